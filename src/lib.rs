@@ -13,13 +13,13 @@ pub mod cli;
 
 #[doc(hidden)]
 pub use matrixkv_service::{
-    api, buggify, claim, gauge, invariant, planted, probe, stored, tagged, text, threshold, types, wire,
+    api, buggify, gauge, invariant, planted, probe, read_trace, stored, tagged, text, threshold, types, wire,
 };
 #[cfg(feature = "server")]
 #[doc(hidden)]
 pub use matrixkv_service::{
-    backup, engine, etcd_layer, front, health, http, metrics, migrate, node, port, prophet, raft, redis, router, shard,
-    store,
+    backup, engine, etcd_layer, gateway, health, http, metrics, migrate, node, port, prophet, raft, redis, router,
+    shard, store,
 };
 #[doc(inline)]
 pub use matrixkv_service::{client, config, env};

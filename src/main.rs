@@ -28,9 +28,9 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 // SAFETY: `.init_array` holds pointers to such functions. This one makes a single system call, and does not depend on
 // the Rust runtime.
 #[cfg_attr(not(target_vendor = "apple"), unsafe(link_section = ".init_array.00100"))]
-static BEFORE_ALLOCATOR: extern "C" fn() = refuse_huge_pages;
+static EARLY_CONSTRUCTOR: extern "C" fn() = disable_huge_pages;
 
-extern "C" fn refuse_huge_pages() {
+extern "C" fn disable_huge_pages() {
     // Ignore errors: if a sandbox forbids the call, the process merely uses more memory.
     let _ = matrixkv::env::real::os::refuse_huge_pages();
 }
@@ -44,7 +44,7 @@ fn main() -> ExitCode {
         sigpipe::reset();
     }
     if matches!(cli.command, Some(Command::Ctl(_) | Command::Demo(_))) {
-        matrixkv::env::real::keep_status_of_children();
+        matrixkv::env::real::keep_child_exit_status();
     }
     if let Err(error) = matrixkv::planted::plant_from_environment() {
         eprintln!("matrixkv: {error}");
@@ -64,7 +64,7 @@ fn main() -> ExitCode {
         None => serve::serve(cli.node, &log),
         Some(Command::Demo(args)) => demo::demo(args),
         Some(Command::Ctl(mut args)) => {
-            matrixkv::cli::aim_at_own_node(&mut args);
+            matrixkv::cli::default_to_local_node(&mut args);
             ctl::ctl(args)
         }
         Some(Command::Secret { file }) => cert::secret(&file),

@@ -13,6 +13,6 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 fn main() -> std::process::ExitCode {
     matrixkv::env::real::exit_on_signal_as_init();
-    matrixkv::env::real::keep_status_of_children();
+    matrixkv::env::real::keep_child_exit_status();
     cli::main()
 }

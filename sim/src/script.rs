@@ -4,7 +4,7 @@
 use std::{collections::BTreeMap, fmt, str::FromStr, time::Duration};
 
 use humantime::format_duration;
-use matrixkv::config::read_duration;
+use matrixkv::config::parse_user_duration;
 use serde::{Deserialize, Serialize};
 
 /// How much later than planned a client may have asked and still have asked at once.
@@ -136,7 +136,7 @@ impl FromStr for Step {
         for (word, span) in [("rest ", &mut rest), ("think ", &mut think)] {
             if let Some(behind) = left.strip_prefix(word) {
                 let (time, behind) = behind.split_once(", ").ok_or_else(wrong)?;
-                (*span, left) = (read_duration(time).map_err(|_| wrong())?, behind);
+                (*span, left) = (parse_user_duration(time).map_err(|_| wrong())?, behind);
             }
         }
         let (node, what) = left.strip_prefix("node").and_then(|left| left.split_once(": ")).ok_or_else(wrong)?;

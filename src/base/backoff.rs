@@ -60,7 +60,7 @@ mod tests {
     }
 
     #[test]
-    fn a_slow_try_lengthens_the_delay_and_a_fast_one_never_shortens_it() {
+    fn delay_grows_with_latency_and_never_shrinks() {
         let mut backoff = Backoff::new(2 * MS, 500 * MS);
         let delays = [0, 50, 1, 900, 0].map(|latency| backoff.grow_past(latency * MS).as_millis());
         assert_eq!(delays, [4, 100, 200, 500, 500]);
@@ -74,7 +74,7 @@ mod tests {
 
     #[test]
     #[should_panic = "a positive delay"]
-    fn a_delay_that_cannot_grow_is_refused() {
+    fn zero_minimum_delay_panics() {
         Backoff::new(Duration::ZERO, MS);
     }
 }

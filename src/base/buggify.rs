@@ -36,7 +36,7 @@ macro_rules! declare_site {
     };
     ($world:ident, $area:ident, $name:literal, $held:ident) => {
         let $held = $crate::declare_site!(
-            @ $world, $area, $name, Delay, true, pause, { $crate::buggify::hold(pause, $held).await } { $held }
+            @ $world, $area, $name, Delay, true, pause, { $crate::buggify::yield_after(pause, $held).await } { $held }
         );
     };
     ($world:ident, $area:ident, $name:literal, $condition:expr, return $value:expr) => {
@@ -100,7 +100,7 @@ pub type Pause = Pin<Box<dyn Future<Output = ()> + Send>>;
 /// Decides which fault injection sites fire.
 pub trait Injector {
     /// Returns the delay to inject if `site` should fire now, and `None` otherwise.
-    fn strike(&self, site: &Site) -> Option<Pause>;
+    fn try_inject(&self, site: &Site) -> Option<Pause>;
 }
 
 thread_local! {
@@ -108,7 +108,7 @@ thread_local! {
 }
 
 /// Returns all fault injection sites in this build, sorted by name.
-pub fn declared() -> Vec<Site> {
+pub fn all_sites() -> Vec<Site> {
     let mut sites: Vec<_> = inventory::iter::<Site>.into_iter().copied().collect();
     sites.sort();
     sites
@@ -124,11 +124,11 @@ pub fn install(injector: Weak<dyn Injector>) {
 
 #[doc(hidden)]
 pub fn strike(site: &Site) -> Option<Pause> {
-    INJECTORS.with_borrow(|injectors| injectors.iter().find_map(|injector| injector.upgrade()?.strike(site)))
+    INJECTORS.with_borrow(|injectors| injectors.iter().find_map(|injector| injector.upgrade()?.try_inject(site)))
 }
 
 /// Returns a boxed future that yields `value` once `pause` has elapsed.
-pub fn hold<'a, T: Send + 'a>(pause: Pause, value: T) -> Pin<Box<dyn Future<Output = T> + Send + 'a>> {
+pub fn yield_after<'a, T: Send + 'a>(pause: Pause, value: T) -> Pin<Box<dyn Future<Output = T> + Send + 'a>> {
     Box::pin(async move {
         pause.await;
         value

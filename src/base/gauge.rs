@@ -18,7 +18,7 @@ thread_local! {
 }
 
 /// Sets the `listener` that receives all gauges that this thread subsequently declares.
-pub fn report_to(listener: fn(Gauge)) {
+pub fn set_listener(listener: fn(Gauge)) {
     LISTENER.set(Some(listener));
 }
 

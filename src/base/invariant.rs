@@ -28,7 +28,7 @@ pub use assert_invariant as invariant;
 
 /// The invariant failures collected during one call of [`checked`], at most one for each source location.
 struct Failures {
-    places: BTreeSet<&'static Location<'static>>,
+    locations: BTreeSet<&'static Location<'static>>,
     messages: Vec<String>,
     report: Box<dyn Fn(&str)>,
 }
@@ -44,7 +44,7 @@ thread_local! {
 /// `report` receives the same failures as they occur. It may be called from a destructor, and must not call code that
 /// checks invariants.
 pub fn checked<T>(report: impl Fn(&str) + 'static, work: impl FnOnce() -> T) -> (T, Vec<String>) {
-    FAILURES.set(Some(Failures { places: BTreeSet::new(), messages: Vec::new(), report: Box::new(report) }));
+    FAILURES.set(Some(Failures { locations: BTreeSet::new(), messages: Vec::new(), report: Box::new(report) }));
     IS_CHECKED.set(true);
     let result = work();
     IS_CHECKED.set(false);
@@ -61,12 +61,12 @@ pub fn is_checked() -> bool {
 #[doc(hidden)]
 #[track_caller]
 pub fn fail(message: fmt::Arguments) {
-    let place = Location::caller();
+    let location = Location::caller();
     FAILURES.with_borrow_mut(|failures| {
         if let Some(failures) = failures
-            && failures.places.insert(place)
+            && failures.locations.insert(location)
         {
-            let message = format!("{message} ({}:{})", place.file(), place.line());
+            let message = format!("{message} ({}:{})", location.file(), location.line());
             (failures.report)(&message);
             failures.messages.push(message);
         }

@@ -4,7 +4,6 @@
 
 pub mod backoff;
 pub mod buggify;
-pub mod claim;
 pub mod config;
 pub mod disk;
 pub mod gauge;
@@ -12,6 +11,7 @@ pub mod invariant;
 pub mod log;
 pub mod planted;
 pub mod probe;
+pub mod read_trace;
 pub mod stored;
 pub mod tagged;
 pub mod text;

@@ -46,7 +46,7 @@ macro_rules! log_debug {
 pub use crate::{log_debug as debug, log_error as error, log_info as info, log_warn as warn};
 
 /// Strips the crate name from a module path, leaving a suffix such as `::store`.
-const fn from_separator(path: &[u8]) -> &[u8] {
+const fn strip_crate_name(path: &[u8]) -> &[u8] {
     let mut rest = path;
     while let [first, others @ ..] = rest
         && *first != b':'
@@ -58,7 +58,7 @@ const fn from_separator(path: &[u8]) -> &[u8] {
 
 #[doc(hidden)]
 pub const fn target_len(module: &str) -> usize {
-    PUBLIC_CRATE.len() + from_separator(module.as_bytes()).len()
+    PUBLIC_CRATE.len() + strip_crate_name(module.as_bytes()).len()
 }
 
 #[doc(hidden)]
@@ -66,7 +66,7 @@ pub const fn target<const LEN: usize>(module: &str) -> [u8; LEN] {
     let mut target = [0; LEN];
     let (head, tail) = target.split_at_mut(PUBLIC_CRATE.len());
     head.copy_from_slice(PUBLIC_CRATE);
-    tail.copy_from_slice(from_separator(module.as_bytes()));
+    tail.copy_from_slice(strip_crate_name(module.as_bytes()));
     target
 }
 

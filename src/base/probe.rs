@@ -23,7 +23,7 @@ use std::{
 pub use inventory::submit;
 
 /// Declares a probe, which is a situation that some simulator seed must reach, in an [`Area`]:
-/// `probe!(Reads, "a read waits")`, or with a condition, `probe!(Reads, is_late, "a read waits")`.
+/// `probe!(Reads, "a read waits")`, or with a condition, `probe!(Reads, has_timed_out, "a read waits")`.
 #[macro_export]
 macro_rules! declare_probe {
     ($area:ident, $situation:literal) => {
@@ -48,14 +48,14 @@ pub use declare_probe as probe;
 #[macro_export]
 macro_rules! declare_probes {
     ($condition:expr, $title:literal, $member:expr, $members:expr) => {{
-        $crate::probe::submit!($crate::probe::Family {
+        $crate::probe::submit!($crate::probe::ProbeGroup {
             title: $title,
             members: || $members.into_iter().map(|member| member.to_string()).collect(),
             file: file!(),
             line: line!(),
         });
         if $crate::probe::is_listening() && $condition {
-            $crate::probe::reach($crate::probe::situation_of($title, &$member));
+            $crate::probe::reach($crate::probe::member_probe_name($title, &$member));
         }
     }};
 }
@@ -79,7 +79,7 @@ pub struct Probe {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Area {
     /// Fencing, which decides which nodes and data directories a cluster accepts.
-    Admission,
+    Fencing,
     /// Backups, exports and restores.
     Backups,
     /// The Rust client.
@@ -87,11 +87,11 @@ pub enum Area {
     /// A store's driver iterations, commits and disk syncs.
     Commits,
     /// Consistent snapshots across several shards.
-    Cuts,
+    ConsistentSnapshots,
     /// Corrupt or unreadable values and log entries.
-    Damage,
+    Corruption,
     /// Requests that are relayed around a broken network link.
-    Detours,
+    Relay,
     /// Full disks, and shrinking files to reclaim space.
     DiskSpace,
     /// The storage engine's WAL, flushes and data files.
@@ -99,7 +99,7 @@ pub enum Area {
     /// The layer that implements etcd's API.
     Etcd,
     /// Cluster bootstrap, and the replacement of Prophet members.
-    Founding,
+    Bootstrap,
     /// Adding, removing and destroying replicas.
     Membership,
     /// Throttling, and offloading work from the driver loop.
@@ -144,27 +144,32 @@ inventory::collect!(Probe);
 
 /// The group of probes that one [`probe_each`] declares.
 #[doc(hidden)]
-pub struct Family {
+pub struct ProbeGroup {
     pub file: &'static str,
     pub line: u32,
     pub title: &'static str,
     pub members: fn() -> Vec<String>,
 }
 
-inventory::collect!(Family);
+inventory::collect!(ProbeGroup);
 
-impl Family {
+impl ProbeGroup {
     fn probes(&self) -> impl Iterator<Item = Probe> {
-        let Family { file, line, title, members } = *self;
+        let ProbeGroup { file, line, title, members } = *self;
         let area = Area::Protocols;
-        members().into_iter().map(move |member| Probe { situation: situation_of(title, &member), area, file, line })
+        members().into_iter().map(move |member| Probe {
+            situation: member_probe_name(title, &member),
+            area,
+            file,
+            line,
+        })
     }
 }
 
 /// Returns the probe name for one member of a probe group. Names are interned, and never freed.
 #[cold]
 #[doc(hidden)]
-pub fn situation_of(title: &str, member: &dyn Display) -> &'static str {
+pub fn member_probe_name(title: &str, member: &dyn Display) -> &'static str {
     static NAMES: Mutex<BTreeSet<&'static str>> = Mutex::new(BTreeSet::new());
     let name = format!("{title} {member}");
     let mut names = NAMES.lock().expect("no holder panics");
@@ -186,16 +191,16 @@ thread_local! {
 }
 
 /// Returns all probes in this build, whether hit or not, sorted by name.
-pub fn declared() -> Vec<Probe> {
+pub fn all_probes() -> Vec<Probe> {
     let mut probes: Vec<_> = inventory::iter::<Probe>.into_iter().copied().collect();
-    probes.extend(requests());
+    probes.extend(request_probes());
     probes.sort();
     probes
 }
 
 /// Returns the probes that represent an HTTP route or a Redis command.
-pub fn requests() -> Vec<Probe> {
-    inventory::iter::<Family>.into_iter().flat_map(Family::probes).collect()
+pub fn request_probes() -> Vec<Probe> {
+    inventory::iter::<ProbeGroup>.into_iter().flat_map(ProbeGroup::probes).collect()
 }
 
 /// Starts counting the probes that this thread hits.
@@ -206,7 +211,7 @@ pub fn listen() {
 /// Sets a `listener` that is called with the name of each probe hit that this thread counts. The listener must not call
 /// code that contains probes.
 #[doc(hidden)]
-pub fn report_to(listener: fn(&'static str)) {
+pub fn set_listener(listener: fn(&'static str)) {
     LISTENER.set(listener);
 }
 
@@ -219,7 +224,7 @@ pub fn muted<T>(work: impl FnOnce() -> T) -> T {
 }
 
 /// Returns and resets this thread's hit counts.
-pub fn take() -> Counts {
+pub fn take_counts() -> Counts {
     COUNTS.take()
 }
 
@@ -246,17 +251,17 @@ mod tests {
         pass(2);
         listen();
         [1, 2, 3].into_iter().for_each(pass);
-        assert_eq!(take(), Counts::from([("a test passes a probe", 2)]));
-        assert_eq!(take(), Counts::new());
+        assert_eq!(take_counts(), Counts::from([("a test passes a probe", 2)]));
+        assert_eq!(take_counts(), Counts::new());
     }
 
     #[test]
-    fn each_member_of_a_family_is_declared_and_counted_on_its_own() {
+    fn each_member_of_a_probe_group_is_counted_separately() {
         listen();
         for number in [1, 2, 2] {
             probe_each!(number > 1, "a test passes number", number, 1..=2);
         }
-        assert_eq!(take(), Counts::from([("a test passes number 2", 2)]));
-        assert!(declared().iter().any(|probe| probe.situation == "a test passes number 1"));
+        assert_eq!(take_counts(), Counts::from([("a test passes number 2", 2)]));
+        assert!(all_probes().iter().any(|probe| probe.situation == "a test passes number 1"));
     }
 }

@@ -145,7 +145,7 @@ mod tests {
     }
 
     #[test]
-    fn only_fields_in_use_are_written_and_they_come_back() {
+    fn only_non_default_fields_are_encoded_and_round_trip() {
         assert!(Newer::blank().tagged_fields().is_empty());
         let newer = Newer { weight: 0, hint: "a".into(), limit: None };
         assert_eq!(postcard::to_vec(&newer.tagged_fields()).unwrap(), b"\x02\x03\x02\x01a\x04\x01\x00");
@@ -160,7 +160,7 @@ mod tests {
     }
 
     #[test]
-    fn a_field_that_is_cut_off_too_long_or_repeated_is_refused() {
+    fn truncated_overlong_or_repeated_fields_are_rejected() {
         let read = |fields| Older::blank().with_fields(Fields(fields));
         assert_eq!(read(vec![(4, vec![0x80])]), Err(BadField::Malformed(4)));
         assert_eq!(read(vec![(4, vec![1, 1])]), Err(BadField::Malformed(4)));

@@ -15,7 +15,7 @@ use std::{
 use encoding_rs_io::DecodeReaderBytesBuilder;
 
 /// The Unicode byte order mark (BOM), as a decoded character.
-pub const MARK: char = '\u{feff}';
+pub const BYTE_ORDER_MARK: char = '\u{feff}';
 
 /// The maximum size of a hand-written file, such as a configuration.
 const SMALL_FILE_BYTES_MAX: u64 = 1 << 20;
@@ -32,27 +32,27 @@ pub fn open(path: &Path) -> io::Result<Box<dyn Read>> {
 /// fails once the limit is exceeded.
 pub fn open_limited(path: &Path, bytes_max: u64) -> io::Result<impl Read + use<>> {
     if path != Path::new("-") && expand_home(path).metadata()?.len() > bytes_max {
-        return Err(too_large(bytes_max));
+        return Err(too_large_error(bytes_max));
     }
-    Ok(Limited { input: open(path)?, bytes: 0, bytes_max })
+    Ok(LimitedReader { input: open(path)?, bytes: 0, bytes_max })
 }
 
 /// A reader that fails once more than `bytes_max` bytes have been read.
-struct Limited {
+struct LimitedReader {
     input: Box<dyn Read>,
     bytes: u64,
     bytes_max: u64,
 }
 
-impl Read for Limited {
+impl Read for LimitedReader {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         let count = self.input.read(buffer)?;
         self.bytes += count as u64;
-        if self.bytes > self.bytes_max { Err(too_large(self.bytes_max)) } else { Ok(count) }
+        if self.bytes > self.bytes_max { Err(too_large_error(self.bytes_max)) } else { Ok(count) }
     }
 }
 
-fn too_large(bytes_max: u64) -> io::Error {
+fn too_large_error(bytes_max: u64) -> io::Error {
     io::Error::new(ErrorKind::FileTooLarge, format!("it is larger than the limit of {} MiB", bytes_max >> 20))
 }
 
@@ -71,7 +71,7 @@ pub fn read_limited(path: &Path, bytes_max: u64) -> io::Result<String> {
 pub fn decode(input: impl Read) -> io::Result<String> {
     let mut text = String::new();
     for line in lines(input) {
-        text.push_str(&line?.trim_start_matches(MARK).replace("\r\n", "\n").replace('\r', "\n"));
+        text.push_str(&line?.trim_start_matches(BYTE_ORDER_MARK).replace("\r\n", "\n").replace('\r', "\n"));
     }
     Ok(text)
 }
@@ -94,15 +94,15 @@ fn read_line(input: &mut impl BufRead, number: usize) -> io::Result<String> {
     }
     // UTF-16 without a BOM is often valid UTF-8, and would produce keys with a zero byte next to each letter.
     if number == 1 && bytes.contains(&0) {
-        return Err(not_text(number));
+        return Err(encoding_error(number));
     }
     String::from_utf8(bytes).map_err(|error| {
         let before = &error.as_bytes()[..error.utf8_error().valid_up_to()];
-        not_text(number + before.iter().filter(|byte| **byte == b'\r').count())
+        encoding_error(number + before.iter().filter(|byte| **byte == b'\r').count())
     })
 }
 
-fn not_text(line: usize) -> io::Error {
+fn encoding_error(line: usize) -> io::Error {
     let why = format!("line {line}: the file is neither UTF-8 nor UTF-16 with a byte order mark; save it as UTF-8");
     io::Error::new(ErrorKind::InvalidData, why)
 }
@@ -117,11 +117,13 @@ pub fn expand_home(path: &Path) -> PathBuf {
 
 /// Returns an error hint about the first non-ASCII character in `line` that looks like an ASCII one. Word processors
 /// and web pages leave such characters in copied text, and a parser error then points at something that looks correct.
-pub fn lookalike(line: &str) -> Option<String> {
+pub fn lookalike_hint(line: &str) -> Option<String> {
     line.chars().filter(|letter| !letter.is_ascii()).find_map(|letter| {
         let (name, remedy) = match letter {
             '\u{a0}' | '\u{202f}' | '\u{2007}' => ("a no-break space", "type a plain space instead"),
-            '\u{200b}'..='\u{200f}' | '\u{2060}' | '\u{ad}' | MARK => ("an invisible character", "remove it"),
+            '\u{200b}'..='\u{200f}' | '\u{2060}' | '\u{ad}' | BYTE_ORDER_MARK => {
+                ("an invisible character", "remove it")
+            }
             '\u{2018}'..='\u{201f}' | '\u{ab}' | '\u{bb}' => ("a typographic quote", "type \" instead"),
             '\u{2010}'..='\u{2015}' | '\u{2212}' => ("a typographic dash", "type - instead"),
             '\u{ff01}'..='\u{ff5e}' => ("a full-width character", "type the plain one instead"),
@@ -165,7 +167,7 @@ mod tests {
     }
 
     #[test]
-    fn no_text_steers_a_terminal() {
+    fn terminal_control_sequences_are_escaped() {
         assert_eq!(printable("ä\x1b\u{202e}b"), r"ä\u{1b}\u{202e}b");
         assert_eq!(printable_lines("a\t\x1b\r\n\nb\n"), "a\t\\u{1b}\\r\n\nb\n");
     }
@@ -202,7 +204,7 @@ mod tests {
     }
 
     #[test]
-    fn lines_come_before_the_input_ends() {
+    fn lines_are_read_lazily() {
         let endless = "first\r\n".as_bytes().chain(io::repeat(b'\n'));
         assert_eq!(lines(endless).take(2).map(Result::unwrap).collect::<Vec<_>>(), ["first\r\n", "\n"]);
     }

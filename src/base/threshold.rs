@@ -19,62 +19,62 @@ use std::{
 #[macro_export]
 macro_rules! declare_threshold {
     ($name:literal, $usual:expr) => {{
-        $crate::probe::submit!($crate::threshold::Declared { name: $name, usual: $usual as u64 });
-        $crate::threshold::Threshold::new($crate::threshold::Declared { name: $name, usual: $usual as u64 })
+        $crate::probe::submit!($crate::threshold::ThresholdInfo { name: $name, default: $usual as u64 });
+        $crate::threshold::Threshold::new($crate::threshold::ThresholdInfo { name: $name, default: $usual as u64 })
     }};
 }
 pub use declare_threshold as threshold;
 
 /// The name and the default value of a threshold.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Declared {
+pub struct ThresholdInfo {
     /// The name by which simulator plans override the threshold.
     pub name: &'static str,
     /// The default value, which a production server always uses.
-    pub usual: u64,
+    pub default: u64,
 }
 
-inventory::collect!(Declared);
+inventory::collect!(ThresholdInfo);
 
 /// A size or count of type `T` that is constant in production, but that the simulator can override.
-pub struct Threshold<T>(Declared, PhantomData<T>);
+pub struct Threshold<T>(ThresholdInfo, PhantomData<T>);
 
 thread_local! {
-    static IS_ANY_SET: Cell<bool> = const { Cell::new(false) };
-    static VALUES: RefCell<BTreeMap<String, u64>> = const { RefCell::new(BTreeMap::new()) };
+    static HAS_OVERRIDES: Cell<bool> = const { Cell::new(false) };
+    static OVERRIDES: RefCell<BTreeMap<String, u64>> = const { RefCell::new(BTreeMap::new()) };
 }
 
 impl<T: TryFrom<u64>> Threshold<T> {
     #[doc(hidden)]
-    pub const fn new(declared: Declared) -> Self {
+    pub const fn new(declared: ThresholdInfo) -> Self {
         Threshold(declared, PhantomData)
     }
 
     /// Returns this thread's override of the threshold, or else its default value.
     #[inline]
     pub fn get(self) -> T {
-        let value = if IS_ANY_SET.get() { value_here(self.0.name, self.0.usual) } else { self.0.usual };
+        let value = if HAS_OVERRIDES.get() { override_or_default(self.0.name, self.0.default) } else { self.0.default };
         T::try_from(value).ok().expect("the value of a threshold fits its type")
     }
 }
 
 #[cold]
-fn value_here(name: &str, usual: u64) -> u64 {
-    VALUES.with_borrow(|values| values.get(name).copied()).unwrap_or(usual)
+fn override_or_default(name: &str, default: u64) -> u64 {
+    OVERRIDES.with_borrow(|values| values.get(name).copied()).unwrap_or(default)
 }
 
 /// Returns all thresholds in this build, sorted by name.
-pub fn declared() -> Vec<Declared> {
-    let mut all: Vec<_> = inventory::iter::<Declared>.into_iter().copied().collect();
+pub fn all_thresholds() -> Vec<ThresholdInfo> {
+    let mut all: Vec<_> = inventory::iter::<ThresholdInfo>.into_iter().copied().collect();
     all.sort();
     all
 }
 
 /// Overrides thresholds on this thread, replacing all earlier overrides. Call it before a run starts, since all
 /// replicas must apply their entries with the same values.
-pub fn set(values: BTreeMap<String, u64>) {
-    IS_ANY_SET.set(!values.is_empty());
-    VALUES.set(values);
+pub fn set_overrides(values: BTreeMap<String, u64>) {
+    HAS_OVERRIDES.set(!values.is_empty());
+    OVERRIDES.set(values);
 }
 
 #[cfg(test)]
@@ -84,11 +84,11 @@ mod tests {
     const ROWS: Threshold<u32> = threshold!("rows-of-a-test", 1000);
 
     #[test]
-    fn a_threshold_has_its_usual_value_unless_it_is_set() {
-        assert!(declared().contains(&Declared { name: "rows-of-a-test", usual: 1000 }));
-        set([("rows-of-a-test".into(), 2)].into());
+    fn a_threshold_has_its_default_unless_overridden() {
+        assert!(all_thresholds().contains(&ThresholdInfo { name: "rows-of-a-test", default: 1000 }));
+        set_overrides([("rows-of-a-test".into(), 2)].into());
         assert_eq!(ROWS.get(), 2);
-        set([("another".into(), 2)].into());
+        set_overrides([("another".into(), 2)].into());
         assert_eq!(ROWS.get(), 1000);
     }
 }

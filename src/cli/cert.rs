@@ -13,7 +13,7 @@ use rcgen::KeyPair;
 use time::{Duration, OffsetDateTime};
 
 use super::security::{
-    authority::{self, AUTHORITY_NAME, Issued, Subject},
+    authority::{self, AUTHORITY_NAME, IssuedCertificate, Subject},
     secret::{self, Secret},
 };
 use crate::{
@@ -68,10 +68,10 @@ pub fn secret(path: &Path) -> ExitCode {
 pub fn cert(args: CertArgs) -> ExitCode {
     let CertArgs { dir, days, command } = args;
     let made = match command {
-        CertCommand::Ca => make_authority(&dir),
-        CertCommand::Node { hosts } => make(&dir, days, &Subject { name: hosts[0].clone(), hosts }, None),
+        CertCommand::Ca => create_authority(&dir),
+        CertCommand::Node { hosts } => issue_certificate(&dir, days, &Subject { name: hosts[0].clone(), hosts }, None),
         CertCommand::Client { name, secret } => {
-            make(&dir, days, &Subject { name, hosts: Vec::new() }, secret.as_deref().map(expand_home))
+            issue_certificate(&dir, days, &Subject { name, hosts: Vec::new() }, secret.as_deref().map(expand_home))
         }
     };
     report(made.map(|path| format!("{} and its key are written", path.display())))
@@ -90,16 +90,16 @@ fn report(outcome: Result<String, String>) -> ExitCode {
     }
 }
 
-fn make_authority(dir: &Path) -> Result<PathBuf, String> {
+fn create_authority(dir: &Path) -> Result<PathBuf, String> {
     // Check for the certificate too: the key of a CA that is in use may be stored elsewhere.
     if let Some(path) = ["ca.key", "ca.crt"].map(|name| dir.join(name)).iter().find(|path| path.exists()) {
         return Err(format!("{} exists: with another authority all certificates would be worthless", path.display()));
     }
-    write_pair(dir, "ca", &authority::create()?)
+    write_cert_and_key(dir, "ca", &authority::create()?)
 }
 
 /// Issues a certificate for `subject`, signed by the CA in `secret` or else by `ca.key` in `dir`. Returns its path.
-fn make(dir: &Path, days: u32, subject: &Subject, secret: Option<PathBuf>) -> Result<PathBuf, String> {
+fn issue_certificate(dir: &Path, days: u32, subject: &Subject, secret: Option<PathBuf>) -> Result<PathBuf, String> {
     let name = &subject.name;
     if name == "ca" || name == AUTHORITY_NAME || name.starts_with('.') || name.contains(['/', '\0']) {
         return Err(format!("{name:?} cannot name the files"));
@@ -108,16 +108,16 @@ fn make(dir: &Path, days: u32, subject: &Subject, secret: Option<PathBuf>) -> Re
     let validity = now - CLOCK_MARGIN..now + Duration::days(days.into());
     let ca = dir.join("ca.crt");
     let Some(secret) = secret else {
-        return write_pair(dir, name, &authority::issue(&ca, &read_authority_key(dir)?, subject, validity)?);
+        return write_cert_and_key(dir, name, &authority::issue(&ca, &read_authority_key(dir)?, subject, validity)?);
     };
     let issued = authority::issue(&secret, &Secret::read(&secret)?.authority_key, subject, validity)?;
     if ca.exists() {
         let verified = authority::verify(&ca, &Authorities::read(&ca)?, issued.certificate.der(), &subject.hosts);
         verified.map_err(|_| format!("{} is of another CA than the secret; name another --dir", ca.display()))?;
     } else {
-        replace(&ca, 0o644, &TlsFiles { ca: secret, own: None }.ca_pem()?)?;
+        replace_file(&ca, 0o644, &TlsFiles { ca: secret, own: None }.ca_pem()?)?;
     }
-    write_pair(dir, name, &issued)
+    write_cert_and_key(dir, name, &issued)
 }
 
 fn read_authority_key(dir: &Path) -> Result<KeyPair, String> {
@@ -128,15 +128,15 @@ fn read_authority_key(dir: &Path) -> Result<KeyPair, String> {
 }
 
 /// Writes `NAME.key`, readable only by its owner, and `NAME.crt`. Returns the path of the certificate.
-fn write_pair(dir: &Path, name: &str, issued: &Issued) -> Result<PathBuf, String> {
+fn write_cert_and_key(dir: &Path, name: &str, issued: &IssuedCertificate) -> Result<PathBuf, String> {
     let certificate = dir.join(format!("{name}.crt"));
-    replace(&dir.join(format!("{name}.key")), 0o600, &issued.key.serialize_pem())?;
-    replace(&certificate, 0o644, &issued.certificate.pem())?;
+    replace_file(&dir.join(format!("{name}.key")), 0o600, &issued.key.serialize_pem())?;
+    replace_file(&certificate, 0o644, &issued.certificate.pem())?;
     Ok(certificate)
 }
 
 /// Replaces a file atomically, because a node may be reading it.
-fn replace(path: &Path, mode: u32, text: &str) -> Result<(), String> {
+fn replace_file(path: &Path, mode: u32, text: &str) -> Result<(), String> {
     let write = || -> io::Result<()> {
         fs::create_dir_all(path.parent().expect("the file is in --dir"))?;
         let new = path.with_added_extension("new");

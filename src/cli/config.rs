@@ -4,15 +4,15 @@ use std::io::Write;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
-use super::{KeyFlags, preflight::preflight, run_as};
-use crate::config::{Loaded, SourcedValue, Warning, default_toml};
+use super::{ConfigFlags, preflight::preflight, run_as};
+use crate::config::{LoadedConfig, SourcedValue, Warning, default_toml};
 use crate::text::printable;
 
 /// Runs `config check`, which prints the errors that would prevent a node from starting, and all warnings. A warning
 /// fails the check only if it points to a likely mistake. The source of each value is listed if the values do not all
 /// come from one file, or if `lists_all` is set.
-pub fn check(file: Option<PathBuf>, flags: &KeyFlags, lists_all: bool) -> ExitCode {
-    let Loaded { config, warnings, file, values } = match flags.load(file) {
+pub fn check(file: Option<PathBuf>, flags: &ConfigFlags, lists_all: bool) -> ExitCode {
+    let LoadedConfig { config, warnings, file, values } = match flags.load(file) {
         Ok(loaded) => loaded,
         Err(error) => {
             eprintln!("error: {error}");

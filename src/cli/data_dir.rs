@@ -3,15 +3,15 @@
 
 use std::path::{Path, PathBuf};
 
-use super::volatile::{Mounts, Volatile};
-use crate::config::{IMAGE_DATA, has_data};
+use super::volatile::{Mounts, Volatility};
+use crate::config::{IMAGE_DATA_DIR, has_data};
 
 /// The default data directory of releases up to 0.1.7, which the tutorial's configuration files also use.
 const OLD_DEFAULT: &str = "/tmp/matrixkv";
 
 /// Returns the data directory to use. `given` is the configured `dir-data`, or empty if that is unset.
 pub fn choose(given: &Path, is_in_image: bool) -> Result<PathBuf, String> {
-    let volume = Path::new(IMAGE_DATA);
+    let volume = Path::new(IMAGE_DATA_DIR);
     let directory = if given.as_os_str().is_empty() {
         if holds_data(OLD_DEFAULT.as_ref()) {
             return Err(format!(
@@ -31,28 +31,28 @@ pub fn choose(given: &Path, is_in_image: bool) -> Result<PathBuf, String> {
     }
 
     let mounts = Mounts::read();
-    let is_on_root = |directory: &Path| mounts.point_of(directory).is_none_or(|point| point == Path::new("/"));
+    let is_on_root = |directory: &Path| mounts.mount_point_of(directory).is_none_or(|point| point == Path::new("/"));
     let directory = if is_on_root(directory) && !is_on_root(volume) {
         match (holds_data(directory), holds_data(volume)) {
             (false, _) => volume,
             (true, false) => directory,
             (true, true) => {
                 return Err(format!(
-                    "dir-data = {directory:?} is on no volume, and both it and the volume {IMAGE_DATA} hold a node's \
-                     data. Set dir-data to {IMAGE_DATA}, or remove the data that are outdated"
+                    "dir-data = {directory:?} is on no volume, and both it and the volume {IMAGE_DATA_DIR} hold a node's \
+                     data. Set dir-data to {IMAGE_DATA_DIR}, or remove the data that are outdated"
                 ));
             }
         }
     } else {
         directory
     };
-    if mounts.volatility(directory) == Some(Volatile::AnonymousVolume)
+    if mounts.volatility(directory) == Some(Volatility::AnonymousVolume)
         && !holds_data(directory)
-        && let Some(point) = mounts.point_of(directory)
+        && let Some(point) = mounts.mount_point_of(directory)
         && let Some(hidden) = point.parent().filter(|above| !is_on_root(above))
     {
         return Err(format!(
-            "the mount at {} would stay empty, since an anonymous volume at {} hides it. Mount it at {IMAGE_DATA} instead",
+            "the mount at {} would stay empty, since an anonymous volume at {} hides it. Mount it at {IMAGE_DATA_DIR} instead",
             hidden.display(),
             point.display()
         ));

@@ -23,14 +23,14 @@ use crate::{
         Env,
         real::{
             RealEnv,
-            links::{Command, Links},
+            link_faults::{Command, LinkFaults},
         },
     },
-    node::Stop,
+    node::StopSignal,
 };
 
 /// The interval of the check that breaks connections whose link has been cut for too long.
-const LOOK_EVERY: Duration = Duration::from_millis(200);
+const LINK_CHECK_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Fails unless `address` is a loopback address, because any client of the hook can disrupt the node.
 pub fn check(address: SocketAddr) -> Result<(), String> {
@@ -42,14 +42,20 @@ pub fn check(address: SocketAddr) -> Result<(), String> {
 
 #[derive(Clone)]
 struct Hook {
-    links: Links,
+    links: LinkFaults,
     last: Arc<Mutex<Command>>,
 }
 
 /// Starts the hook's HTTP server in the background. It runs until `stop` is raised.
-pub async fn open(env: RealEnv, links: Links, address: SocketAddr, config: &Config, stop: Stop) -> std::io::Result<()> {
+pub async fn open(
+    env: RealEnv,
+    links: LinkFaults,
+    address: SocketAddr,
+    config: &Config,
+    stop: StopSignal,
+) -> std::io::Result<()> {
     let hook = Hook { links: links.clone(), last: Arc::default() };
-    let app = Router::new().route("/cuts", get(reported).post(cut)).with_state(hook);
+    let app = Router::new().route("/cuts", get(last_command).post(apply_command)).with_state(hook);
     let app = app.route("/panic", post(panic).with_state(env.clone()));
     let serving = crate::port::serve_tool(&env, &address.to_string(), app, config, stop).await?;
     tracing::warn!(%address, "a fault hook is open: any process that connects to it may cut this node off");
@@ -57,8 +63,8 @@ pub async fn open(env: RealEnv, links: Links, address: SocketAddr, config: &Conf
     let timer = env.clone();
     env.spawn("fault hook's clock", async move {
         loop {
-            timer.sleep(LOOK_EVERY).await;
-            links.give_up();
+            timer.sleep(LINK_CHECK_INTERVAL).await;
+            links.break_if_timed_out();
         }
     });
     Ok(())
@@ -68,12 +74,12 @@ async fn panic(State(env): State<RealEnv>) {
     env.spawn("on purpose", async { panic!("a panic that the fault hook ordered") });
 }
 
-async fn reported(State(hook): State<Hook>) -> String {
+async fn last_command(State(hook): State<Hook>) -> String {
     let last = hook.last.lock().expect("no holder panics");
     serde_json::to_string(&*last).expect("a command is JSON")
 }
 
-async fn cut(State(hook): State<Hook>, body: Bytes) -> (StatusCode, String) {
+async fn apply_command(State(hook): State<Hook>, body: Bytes) -> (StatusCode, String) {
     let command: Command = match serde_json::from_slice(&body) {
         Ok(command) => command,
         Err(error) => return (StatusCode::BAD_REQUEST, format!("{error}\n")),
@@ -93,7 +99,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_hook_opens_on_loopback_alone() {
+    fn the_hook_requires_a_loopback_address() {
         check("127.0.0.1:9000".parse().unwrap()).unwrap();
         check("[::1]:9000".parse().unwrap()).unwrap();
         let reported = check("0.0.0.0:9000".parse().unwrap()).unwrap_err();
@@ -101,15 +107,15 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_command_is_obeyed_and_a_bad_one_is_refused_with_the_reason() {
-        let hook = Hook { links: Links::default(), last: Arc::default() };
-        let post = |body: &'static str| cut(State(hook.clone()), Bytes::from_static(body.as_bytes()));
+    async fn valid_commands_are_applied_and_invalid_ones_rejected() {
+        let hook = Hook { links: LinkFaults::default(), last: Arc::default() };
+        let post = |body: &'static str| apply_command(State(hook.clone()), Bytes::from_static(body.as_bytes()));
         assert_eq!(post("{\"number\":1,\"cuts\":{\"a:1\":{\"out\":true}}}").await.0, StatusCode::OK);
         let (status, why) = post("{\"number\":2,\"cuts\":{\"a:1\":{\"up\":true}}}").await;
         assert!(status == StatusCode::BAD_REQUEST && why.contains("up"), "{status}: {why}");
         let (status, why) = post("{\"number\":1}").await;
         assert!(status == StatusCode::CONFLICT && why.contains("must be above 1"), "{status}: {why}");
-        let last = reported(State(hook.clone())).await;
+        let last = last_command(State(hook.clone())).await;
         assert_eq!(last, "{\"number\":1,\"cuts\":{\"a:1\":{\"out\":true,\"in\":false}},\"reset\":[]}");
     }
 }

@@ -19,7 +19,7 @@ use crate::{
         real::{ReadOnlyDisk, RealEnv},
     },
     http::rows::FIRST_LINE,
-    store::{self, Inspection, Rescued, RescuedTtl},
+    store::{self, Inspection, RescuedItem, RescuedTtl},
     types::KeyRange,
 };
 
@@ -43,7 +43,7 @@ pub struct InspectArgs {
 pub fn inspect(args: &InspectArgs) -> ExitCode {
     let runtime = tokio::runtime::Builder::new_current_thread().build().expect("the system has threads");
     let _inside = runtime.enter();
-    let found = match look(&args.dir, args.rows) {
+    let found = match inspect_or_dump(&args.dir, args.rows) {
         Ok(Some(found)) => found,
         Ok(None) => return ExitCode::SUCCESS,
         Err(why) => {
@@ -51,20 +51,30 @@ pub fn inspect(args: &InspectArgs) -> ExitCode {
             return ExitCode::FAILURE;
         }
     };
-    let Inspection { replicas, waiting, tombstones, rows, bytes, garbage_ranges, garbage_rows, orphans, .. } = found;
-    let Inspection { installing, installing_rows, remnant_rows, .. } = found;
-    println!("replicas  {replicas} with data, {waiting} that wait for a snapshot; {tombstones} tombstones");
-    println!("rows      {rows} of replicas ({}), {orphans} without an owner", BinaryBytes(bytes));
+    let Inspection {
+        replicas,
+        awaiting_snapshot,
+        tombstones,
+        rows,
+        bytes,
+        garbage_ranges,
+        garbage_rows,
+        unowned_rows,
+        ..
+    } = found;
+    let Inspection { installing, installing_rows, orphaned_range_rows, .. } = found;
+    println!("replicas  {replicas} with data, {awaiting_snapshot} that wait for a snapshot; {tombstones} tombstones");
+    println!("rows      {rows} of replicas ({}), {unowned_rows} without an owner", BinaryBytes(bytes));
     if installing > 0 {
         println!("snapshots {installing} replicas are being replaced, and have {installing_rows} rows meanwhile");
     }
-    if remnant_rows > 0 {
-        println!("kept      {remnant_rows} rows of former replicas, which may be the last copy of their keys");
+    if orphaned_range_rows > 0 {
+        println!("kept      {orphaned_range_rows} rows of former replicas, which may be the last copy of their keys");
     }
     println!("to sweep  {garbage_rows} rows in {garbage_ranges} ranges of destroyed replicas");
     found.faults.iter().for_each(|fault| println!("FAULT     {fault}"));
-    if found.faults_untold > 0 {
-        println!("FAULT     and {} more", found.faults_untold);
+    if found.faults_omitted > 0 {
+        println!("FAULT     and {} more", found.faults_omitted);
     }
     if args.swept && garbage_ranges > 0 {
         println!("FAULT     some garbage is not swept");
@@ -75,7 +85,7 @@ pub fn inspect(args: &InspectArgs) -> ExitCode {
 
 /// Checks the data directory or quarantined file at `given`. If `prints_rows` is set, dumps its rows and returns `None`
 /// instead.
-fn look(given: &Path, prints_rows: bool) -> Result<Option<Inspection>, String> {
+fn inspect_or_dump(given: &Path, prints_rows: bool) -> Result<Option<Inspection>, String> {
     let new_disk = || ReadOnlyDisk::new(RealEnv::new().disk().clone());
     let is_file = given.is_file() && given.to_string_lossy().ends_with("store.redb");
     let path = if is_file { given.to_owned() } else { given.join("store.redb") };
@@ -92,10 +102,10 @@ fn look(given: &Path, prints_rows: bool) -> Result<Option<Inspection>, String> {
     })?;
     let path = std::path::absolute(&path).ok().filter(|_| dir.as_os_str().is_empty()).unwrap_or(path.clone());
     let mut engine = match Engine::open(&disk, &path) {
-        Err(EngineError::BadFile(..)) if prints_rows => {
+        Err(EngineError::CorruptFile(..)) if prints_rows => {
             return print_salvage(given, || Salvage::open(new_disk, &path)).map(|()| None);
         }
-        Err(EngineError::BadFile(_, why)) => {
+        Err(EngineError::CorruptFile(_, why)) => {
             return Err(format!("{} cannot be opened: {why}; --rows prints what can be read", path.display()));
         }
         opened => opened.map_err(|error| error.to_string())?,
@@ -111,7 +121,7 @@ fn look(given: &Path, prints_rows: bool) -> Result<Option<Inspection>, String> {
     }
     print_size(&path, &engine)?;
     if engine.has_value_log() {
-        let (values, bytes) = (path.with_extension("values"), BinaryBytes(engine.bytes_of_long_values()));
+        let (values, bytes) = (path.with_extension("values"), BinaryBytes(engine.value_log_bytes()));
         println!("file      {}: {bytes} of long values, with those that were replaced lately", values.display());
     }
     let prophet = dir.join("prophet.redb");
@@ -125,7 +135,7 @@ fn look(given: &Path, prints_rows: bool) -> Result<Option<Inspection>, String> {
 /// Prints the rows that can be salvaged from files that are too corrupt for a node to open.
 fn print_salvage(dir: &Path, open: impl Fn() -> Result<Salvage, EngineError>) -> Result<(), String> {
     let mut salvage = open().map_err(|error| format!("no row of {} can be read: {error}", dir.display()))?;
-    let outdated = salvage.outdated.take();
+    let outdated = salvage.stale_range.take();
     print_rows(dir, outdated, || match salvage.view() {
         Some(view) => Ok(view),
         None => open().map(|new| salvage = new).map(|()| salvage.view().expect("it has opened without an error")),
@@ -147,20 +157,20 @@ fn print_rows(
             written.and_then(|()| writeln!(out, "# damaged, so writes may be missing from, and up to: {start}\t{end}"));
     }
     let mut ttl_lines = TtlLines::default();
-    let read = store::rescue_with(open, |row| {
-        lacks += usize::from(matches!(row, Rescued::Damaged(_) | Rescued::Gap(..)));
+    let read = store::rescue_reopening(open, |row| {
+        lacks += usize::from(matches!(row, RescuedItem::Corrupt(_) | RescuedItem::Gap(..)));
         let line = match &row {
-            Rescued::Row(key, value, None) => format!("{}\t{}", escape(key), escape(value)),
-            Rescued::Row(key, value, Some(RescuedTtl { millis, stamp })) => {
+            RescuedItem::Row(key, value, None) => format!("{}\t{}", escape(key), escape(value)),
+            RescuedItem::Row(key, value, Some(RescuedTtl { millis, stamp })) => {
                 format!("{}{}\t{}", ttl_lines.before_row(*millis, *stamp), escape(key), escape(value))
             }
-            Rescued::Doubtful(key, value) => format!("# perhaps old: {}\t{}", escape(key), escape(value)),
-            Rescued::Logged(key, Some(value)) => {
+            RescuedItem::MaybeStale(key, value) => format!("# perhaps old: {}\t{}", escape(key), escape(value)),
+            RescuedItem::Unapplied(key, Some(value)) => {
                 format!("# perhaps written later: {}\t{}", escape(key), escape(value))
             }
-            Rescued::Logged(key, None) => format!("# perhaps deleted later: {}", escape(key)),
-            Rescued::Damaged(key) => format!("# damaged: {}", escape(key)),
-            Rescued::Gap(start, end) => format!("# damaged from, and up to: {}\t{}", escape(start), escape(end)),
+            RescuedItem::Unapplied(key, None) => format!("# perhaps deleted later: {}", escape(key)),
+            RescuedItem::Corrupt(key) => format!("# damaged: {}", escape(key)),
+            RescuedItem::Gap(start, end) => format!("# damaged from, and up to: {}\t{}", escape(start), escape(end)),
         };
         if written.is_ok() {
             written = writeln!(out, "{line}");

@@ -15,13 +15,13 @@ use std::{
 use clap::ValueEnum;
 
 /// The maximum size of all queued lines, in bytes.
-const WAITING_MAX: usize = 1 << 20;
+const QUEUED_BYTES_MAX: usize = 1 << 20;
 /// How long a flush waits for queued lines when the process exits.
-const FLUSH_MAX: Duration = Duration::from_millis(500);
+const FLUSH_TIMEOUT: Duration = Duration::from_millis(500);
 /// How long repeats of a line are suppressed before their count is written.
-const FOLD: Duration = Duration::from_secs(10);
+const REPEAT_WINDOW: Duration = Duration::from_secs(10);
 /// The maximum number of distinct lines that are tracked for repeats at the same time.
-const FOLDED_MAX: usize = 64;
+const RECENT_LINES_MAX: usize = 64;
 
 /// The format of the lines.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
@@ -43,8 +43,8 @@ enum Message {
 pub struct Log {
     queue: Sender<Message>,
     /// The total size of the queued lines, in bytes.
-    waiting: Arc<AtomicUsize>,
-    lost: Arc<AtomicU64>,
+    queued_bytes: Arc<AtomicUsize>,
+    lost_lines: Arc<AtomicU64>,
     node: Arc<OnceLock<String>>,
 }
 
@@ -52,15 +52,15 @@ impl Log {
     /// Creates a log, and spawns the thread that writes its lines to `out`.
     pub fn new(out: impl Write + Send + 'static, format: Format) -> Log {
         let (queue, lines) = mpsc::channel();
-        let log = Log { queue, waiting: Arc::default(), lost: Arc::default(), node: Arc::default() };
-        let Log { waiting, lost, node, .. } = log.clone();
-        let writer = Writer { out, format, waiting, lost, node, folded: Vec::new() };
+        let log = Log { queue, queued_bytes: Arc::default(), lost_lines: Arc::default(), node: Arc::default() };
+        let Log { queued_bytes, lost_lines, node, .. } = log.clone();
+        let writer = Writer { out, format, queued_bytes, lost_lines, node, recent_lines: Vec::new() };
         std::thread::spawn(move || writer.run(&lines));
         log
     }
 
     /// Sets the node name that is added to all later JSON lines.
-    pub fn name_node(&self, name: &str) {
+    pub fn set_node_name(&self, name: &str) {
         let _ = self.node.set(serde_json::json!(name).to_string());
     }
 
@@ -68,17 +68,17 @@ impl Log {
     pub fn flush(&self) {
         let (done, flushed) = mpsc::sync_channel(1);
         if self.queue.send(Message::Flush(done)).is_ok() {
-            let _ = flushed.recv_timeout(FLUSH_MAX);
+            let _ = flushed.recv_timeout(FLUSH_TIMEOUT);
         }
     }
 }
 
 impl Write for Log {
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
-        let waiting = self.waiting.fetch_add(line.len(), Ordering::Relaxed) + line.len();
-        if waiting > WAITING_MAX || self.queue.send(Message::Line(line.to_vec())).is_err() {
-            self.waiting.fetch_sub(line.len(), Ordering::Relaxed);
-            self.lost.fetch_add(1, Ordering::Relaxed);
+        let waiting = self.queued_bytes.fetch_add(line.len(), Ordering::Relaxed) + line.len();
+        if waiting > QUEUED_BYTES_MAX || self.queue.send(Message::Line(line.to_vec())).is_err() {
+            self.queued_bytes.fetch_sub(line.len(), Ordering::Relaxed);
+            self.lost_lines.fetch_add(1, Ordering::Relaxed);
         }
         Ok(line.len())
     }
@@ -89,40 +89,40 @@ impl Write for Log {
 }
 
 /// A recently written line, with the number of repeats that were suppressed since.
-struct Folded {
+struct RecentLine {
     text: Vec<u8>,
     until: Instant,
-    again: u64,
+    repeats: u64,
 }
 
 struct Writer<W> {
     out: W,
     format: Format,
-    waiting: Arc<AtomicUsize>,
-    lost: Arc<AtomicU64>,
+    queued_bytes: Arc<AtomicUsize>,
+    lost_lines: Arc<AtomicU64>,
     node: Arc<OnceLock<String>>,
-    folded: Vec<Folded>,
+    recent_lines: Vec<RecentLine>,
 }
 
 impl<W: Write> Writer<W> {
     fn run(mut self, lines: &Receiver<Message>) {
         loop {
-            let message = match self.folded.iter().map(|folded| folded.until).min() {
+            let message = match self.recent_lines.iter().map(|folded| folded.until).min() {
                 Some(until) => lines.recv_timeout(until.saturating_duration_since(Instant::now())),
                 None => lines.recv().map_err(|_| RecvTimeoutError::Disconnected),
             };
             match message {
                 Ok(Message::Line(line)) => {
-                    if !self.folds(&line) {
+                    if !self.suppress_repeat(&line) {
                         self.write(&line);
                     }
-                    self.waiting.fetch_sub(line.len(), Ordering::Relaxed);
+                    self.queued_bytes.fetch_sub(line.len(), Ordering::Relaxed);
                 }
                 Ok(Message::Flush(done)) => {
-                    self.unfold(None);
+                    self.write_repeat_counts(None);
                     let _ = done.send(());
                 }
-                Err(RecvTimeoutError::Timeout) => self.unfold(Some(Instant::now())),
+                Err(RecvTimeoutError::Timeout) => self.write_repeat_counts(Some(Instant::now())),
                 Err(RecvTimeoutError::Disconnected) => return,
             }
         }
@@ -130,29 +130,33 @@ impl<W: Write> Writer<W> {
 
     /// Records `line`, and returns whether it should be suppressed because it repeats a recent line apart from its
     /// timestamp.
-    fn folds(&mut self, line: &[u8]) -> bool {
+    fn suppress_repeat(&mut self, line: &[u8]) -> bool {
         let after_time = if self.format == Format::Json { b',' } else { b' ' };
         let text = line.iter().position(|byte| *byte == after_time).map_or(line, |end| &line[end..]);
-        if let Some(folded) = self.folded.iter_mut().find(|folded| folded.text == text) {
-            folded.again += 1;
+        if let Some(folded) = self.recent_lines.iter_mut().find(|folded| folded.text == text) {
+            folded.repeats += 1;
             return true;
         }
-        if self.folded.len() < FOLDED_MAX {
-            self.folded.push(Folded { text: text.to_vec(), until: Instant::now() + FOLD, again: 0 });
+        if self.recent_lines.len() < RECENT_LINES_MAX {
+            self.recent_lines.push(RecentLine {
+                text: text.to_vec(),
+                until: Instant::now() + REPEAT_WINDOW,
+                repeats: 0,
+            });
         }
         false
     }
 
     /// Writes the repeat counts of the lines whose suppression window has expired at `now`, or of all lines if `now` is
     /// `None`.
-    fn unfold(&mut self, now: Option<Instant>) {
-        let is_over = |folded: &mut Folded| now.is_none_or(|now| folded.until <= now);
-        let over: Vec<_> = self.folded.extract_if(.., is_over).filter(|folded| folded.again > 0).collect();
-        for Folded { text, again, .. } in over {
-            let start = match (self.format, again) {
-                (Format::Json, _) => format!("{{\"repeated\":{again}"),
-                (Format::Text, 1) => format!("once more within {FOLD:?}:"),
-                (Format::Text, _) => format!("{again} times more within {FOLD:?}:"),
+    fn write_repeat_counts(&mut self, now: Option<Instant>) {
+        let is_over = |folded: &mut RecentLine| now.is_none_or(|now| folded.until <= now);
+        let over: Vec<_> = self.recent_lines.extract_if(.., is_over).filter(|folded| folded.repeats > 0).collect();
+        for RecentLine { text, repeats, .. } in over {
+            let start = match (self.format, repeats) {
+                (Format::Json, _) => format!("{{\"repeated\":{repeats}"),
+                (Format::Text, 1) => format!("once more within {REPEAT_WINDOW:?}:"),
+                (Format::Text, _) => format!("{repeats} times more within {REPEAT_WINDOW:?}:"),
             };
             self.write(&[start.as_bytes(), &text].concat());
         }
@@ -161,7 +165,7 @@ impl<W: Write> Writer<W> {
     /// Writes `line`, preceded by the count of lost lines if there are any. If the write fails, the line counts as
     /// lost.
     fn write(&mut self, line: &[u8]) {
-        let lost = self.lost.swap(0, Ordering::Relaxed);
+        let lost = self.lost_lines.swap(0, Ordering::Relaxed);
         let reported = match self.format {
             _ if lost == 0 => Ok(()),
             Format::Text => writeln!(self.out, "{lost} lines of this log were lost"),
@@ -172,9 +176,9 @@ impl<W: Write> Writer<W> {
             None => line,
         };
         if reported.is_err() {
-            self.lost.fetch_add(lost + 1, Ordering::Relaxed);
+            self.lost_lines.fetch_add(lost + 1, Ordering::Relaxed);
         } else if self.out.write_all(named).is_err() {
-            self.lost.fetch_add(1, Ordering::Relaxed);
+            self.lost_lines.fetch_add(1, Ordering::Relaxed);
         }
     }
 }
@@ -187,12 +191,12 @@ mod tests {
 
     /// A mock output. Writes fail while `is_full` is true, and block while its mutex is held.
     #[derive(Clone, Default)]
-    struct Place {
+    struct MockOutput {
         written: Arc<Mutex<Vec<u8>>>,
         is_full: Arc<Mutex<bool>>,
     }
 
-    impl Write for Place {
+    impl Write for MockOutput {
         fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
             if *self.is_full.lock().unwrap() {
                 return Err(io::ErrorKind::StorageFull.into());
@@ -206,7 +210,7 @@ mod tests {
         }
     }
 
-    impl Place {
+    impl MockOutput {
         fn text(&self) -> String {
             String::from_utf8(self.written.lock().unwrap().clone()).unwrap()
         }
@@ -214,54 +218,54 @@ mod tests {
 
     #[test]
     fn lines_that_cannot_be_written_are_counted() {
-        let place = Place::default();
-        let mut log = Log::new(place.clone(), Format::Text);
-        *place.is_full.lock().unwrap() = true;
+        let output = MockOutput::default();
+        let mut log = Log::new(output.clone(), Format::Text);
+        *output.is_full.lock().unwrap() = true;
         log.write_all(b"1 a\n").unwrap();
         log.write_all(b"2 b\n").unwrap();
         Log::flush(&log);
-        *place.is_full.lock().unwrap() = false;
+        *output.is_full.lock().unwrap() = false;
         log.write_all(b"3 c\n").unwrap();
         Log::flush(&log);
-        assert_eq!(place.text(), "2 lines of this log were lost\n3 c\n");
+        assert_eq!(output.text(), "2 lines of this log were lost\n3 c\n");
     }
 
     #[test]
     fn a_task_that_logs_does_not_wait_for_an_output_that_hangs() {
-        let place = Place::default();
-        let mut log = Log::new(place.clone(), Format::Text);
-        let hangs = place.is_full.lock().unwrap();
+        let output = MockOutput::default();
+        let mut log = Log::new(output.clone(), Format::Text);
+        let hangs = output.is_full.lock().unwrap();
         let line = [b'x'; 1000];
-        for _ in 0..2 * WAITING_MAX / line.len() {
+        for _ in 0..2 * QUEUED_BYTES_MAX / line.len() {
             log.write_all(&line).unwrap();
         }
-        assert!(log.waiting.load(Ordering::Relaxed) <= WAITING_MAX);
-        assert!(log.lost.load(Ordering::Relaxed) > 0);
+        assert!(log.queued_bytes.load(Ordering::Relaxed) <= QUEUED_BYTES_MAX);
+        assert!(log.lost_lines.load(Ordering::Relaxed) > 0);
         drop(hangs);
     }
 
     #[test]
-    fn a_line_that_comes_again_is_counted() {
-        let place = Place::default();
-        let mut log = Log::new(place.clone(), Format::Text);
+    fn repeated_lines_are_suppressed_and_counted() {
+        let output = MockOutput::default();
+        let mut log = Log::new(output.clone(), Format::Text);
         for time in 0..4 {
             log.write_all(format!("{time} refused\n").as_bytes()).unwrap();
         }
         Log::flush(&log);
-        assert_eq!(place.text(), "0 refused\n3 times more within 10s: refused\n");
+        assert_eq!(output.text(), "0 refused\n3 times more within 10s: refused\n");
     }
 
     #[test]
     fn each_line_is_an_object_in_json() {
-        let place = Place::default();
-        let mut log = Log::new(place.clone(), Format::Json);
-        log.name_node("a \"name\"");
+        let output = MockOutput::default();
+        let mut log = Log::new(output.clone(), Format::Json);
+        log.set_node_name("a \"name\"");
         for time in 0..3 {
             log.write_all(format!("{{\"timestamp\":{time},\"message\":\"refused\"}}\n").as_bytes()).unwrap();
         }
         Log::flush(&log);
         let lines: Vec<serde_json::Value> =
-            place.text().lines().map(|line| serde_json::from_str(line).unwrap()).collect();
+            output.text().lines().map(|line| serde_json::from_str(line).unwrap()).collect();
         assert_eq!((&lines[0]["node"], &lines[0]["timestamp"]), (&"a \"name\"".into(), &0.into()));
         assert_eq!((&lines[1]["repeated"], &lines[1]["message"]), (&2.into(), &"refused".into()));
     }

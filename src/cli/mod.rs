@@ -14,12 +14,12 @@ macro_rules! eprintln {
 
 pub mod cert;
 pub mod config;
+mod config_flags;
 pub mod ctl;
 mod data_dir;
 pub mod demo;
 mod hook;
 pub mod inspect;
-mod key_flags;
 pub mod log;
 mod memory;
 mod out;
@@ -37,8 +37,8 @@ use std::path::PathBuf;
 
 use clap::{Args, Parser, Subcommand};
 
-pub use self::key_flags::KeyFlags;
-use crate::config::Loaded;
+pub use self::config_flags::ConfigFlags;
+use crate::config::LoadedConfig;
 
 /// Creates a tokio runtime with one thread per core. More threads would only add wakeups.
 fn runtime() -> tokio::runtime::Runtime {
@@ -76,7 +76,7 @@ pub struct NodeArgs {
     pub cfg: Option<PathBuf>,
     /// The flags that stand in for a file.
     #[command(flatten)]
-    pub keys: KeyFlags,
+    pub keys: ConfigFlags,
     /// Size at which a shard splits, by default 64MB. It applies only when this node founds a cluster; change it later
     /// with `ctl config set shard-capacity`
     #[arg(long, env = "MATRIXKV_SHARD_CAPACITY", value_name = "SIZE", value_parser = values::shard_capacity)]
@@ -94,7 +94,7 @@ pub struct NodeArgs {
 
 impl NodeArgs {
     /// Loads the node's configuration, and returns it with the address of the HTTP API.
-    fn load(&self) -> Result<(Loaded, String), String> {
+    fn load(&self) -> Result<(LoadedConfig, String), String> {
         let loaded = self.keys.load(self.cfg.clone())?;
         let address = self.addr.clone().or_else(|| loaded.config.http_address.clone());
         Ok((loaded, address.unwrap_or_else(|| format!("127.0.0.1:{}", values::PORT))))
@@ -103,7 +103,7 @@ impl NodeArgs {
 
 /// Points `ctl` at the node in the same container, using that node's secret or certificate. Applies only inside the
 /// MatrixKV image, and only if no `--node` is given.
-pub fn aim_at_own_node(args: &mut ctl::CtlArgs) {
+pub fn default_to_local_node(args: &mut ctl::CtlArgs) {
     if !args.node.is_empty() || !is_in_image() {
         return;
     }
@@ -163,7 +163,7 @@ pub enum ConfigCommand {
         file: Option<PathBuf>,
         /// The flags of the node.
         #[command(flatten)]
-        keys: KeyFlags,
+        keys: ConfigFlags,
         /// List every key with its value and its source, also the defaults
         #[arg(long)]
         all: bool,

@@ -8,15 +8,15 @@ use tokio::{net::lookup_host, time::timeout};
 use crate::config::{Config, host_port};
 
 /// The timeout of a DNS lookup.
-const LOOKUP_MAX: Duration = Duration::from_secs(2);
+const DNS_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The loopback address that Debian and Ubuntu assign to the machine's own host name in `/etc/hosts`.
-const DEBIAN: [u8; 4] = [127, 0, 1, 1];
+const DEBIAN_HOSTNAME_IP: [u8; 4] = [127, 0, 1, 1];
 
 const REMEDY: &str = "Give that name the machine's own address in /etc/hosts, or set bind to 0.0.0.0";
 
 /// Returns a warning that describes the likely mistake and its fix, or `None` if the addresses look right.
-pub async fn doubt(config: &Config) -> Option<String> {
+pub async fn address_warning(config: &Config) -> Option<String> {
     let urls = config.prophet.external_etcd.iter().chain(&config.prophet.embed_etcd.join);
     let peers: Vec<_> = urls.filter_map(|url| host_port(url).ok()).collect();
     let is_store = !config.peers.is_empty() && !config.prophet.prophet_node;
@@ -24,7 +24,7 @@ pub async fn doubt(config: &Config) -> Option<String> {
         return None;
     }
     let (bound, own) = join(resolve(&config.addr_raft), resolve(&config.addr_advertise_raft)).await;
-    let own_name = name(&config.addr_advertise_raft);
+    let own_name = host_name(&config.addr_advertise_raft);
     let is_elsewhere = bound.first().is_some_and(|ip| !ip.is_loopback() && !ip.is_unspecified());
     if is_elsewhere && is_loopback(&own) && own_name.parse::<IpAddr>().is_err() {
         return Some(format!(
@@ -43,7 +43,7 @@ pub async fn doubt(config: &Config) -> Option<String> {
         let is_local = |ip: &IpAddr| !ip.is_loopback() && std::net::UdpSocket::bind((*ip, 0)).is_ok();
         let is_own = |ip: &IpAddr| own.contains(ip) || own.iter().all(IpAddr::is_loopback) && is_local(ip);
         if let Some((peer, _)) = peers.iter().zip(&found).find(|(_, ips)| ips.iter().any(is_own)) {
-            let (peer, host) = (name(peer), config.host.as_deref().unwrap_or_default());
+            let (peer, host) = (host_name(peer), config.host.as_deref().unwrap_or_default());
             return Some(format!(
                 "the peer {peer} is this machine, but the node's host {host} is not in the list, so it is a store \
                  only. To make it that member of Prophet, set host to {peer}"
@@ -53,12 +53,12 @@ pub async fn doubt(config: &Config) -> Option<String> {
     // A peer's name may not resolve yet. Such a peer counts as remote only if this node binds Debian's placeholder
     // address.
     let is_distant =
-        |ips: &Vec<IpAddr>| if ips.is_empty() { bound.contains(&DEBIAN.into()) } else { !is_loopback(ips) };
+        |ips: &Vec<IpAddr>| if ips.is_empty() { bound.contains(&DEBIAN_HOSTNAME_IP.into()) } else { !is_loopback(ips) };
     (is_loopback(&bound) && found.iter().any(is_distant)).then(|| {
         format!(
             "{} resolves to the loopback address {} here, so this node listens where its peers cannot reach it. \
              {REMEDY}",
-            name(&config.addr_raft),
+            host_name(&config.addr_raft),
             bound[0]
         )
     })
@@ -66,7 +66,7 @@ pub async fn doubt(config: &Config) -> Option<String> {
 
 /// Resolves `host:port` to IP addresses. Returns an empty list if the lookup fails or times out.
 pub async fn resolve(address: &str) -> Vec<IpAddr> {
-    let found = timeout(LOOKUP_MAX, lookup_host(address)).await.ok().and_then(Result::ok);
+    let found = timeout(DNS_TIMEOUT, lookup_host(address)).await.ok().and_then(Result::ok);
     found.into_iter().flatten().map(|socket| socket.ip()).collect()
 }
 
@@ -75,6 +75,6 @@ fn is_loopback(ips: &[IpAddr]) -> bool {
     ips.first().is_some_and(IpAddr::is_loopback)
 }
 
-fn name(address: &str) -> &str {
+fn host_name(address: &str) -> &str {
     address.rsplit_once(':').map_or(address, |(name, _)| name)
 }

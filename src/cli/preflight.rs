@@ -11,7 +11,7 @@ use tokio::time::timeout;
 
 use super::{
     own_address, run_as,
-    security::{self, Protection},
+    security::{self, PortSecurity},
     volatile::Mounts,
 };
 use crate::{
@@ -24,11 +24,11 @@ use crate::{
 };
 
 /// The timeout for resolving and binding an address.
-const LOOKUP_MAX: Duration = Duration::from_secs(2);
+const BIND_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The errors and warnings of the preflight checks.
 #[derive(Default)]
-pub struct Findings {
+pub struct PreflightReport {
     /// Problems that would prevent the node from starting.
     pub errors: Vec<String>,
     /// Risks that would not prevent a start, and failures that may be specific to this machine, user or moment.
@@ -36,30 +36,30 @@ pub struct Findings {
 }
 
 /// Checks a configuration against this machine.
-pub async fn preflight(config: &Config) -> Findings {
-    let mut findings = Findings::default();
-    findings.security(config).await;
-    findings.addresses(config).await;
-    findings.warnings.extend(own_address::doubt(config).await);
-    findings.folder(config);
+pub async fn preflight(config: &Config) -> PreflightReport {
+    let mut findings = PreflightReport::default();
+    findings.check_security(config).await;
+    findings.check_addresses(config).await;
+    findings.warnings.extend(own_address::address_warning(config).await);
+    findings.check_data_dir(config);
     findings.warnings.extend(Mounts::read().volatility(&config.dir_data).map(|why| why.warning(&config.dir_data)));
     findings
 }
 
-impl Findings {
+impl PreflightReport {
     /// Records a failure as a warning, because it may be specific to this machine, user or moment.
-    fn not_here(&mut self, why: String) {
+    fn warn_of_local_failure(&mut self, why: String) {
         self.warnings.push(format!("a start here and now would fail: {why}"));
     }
 
     /// Checks the security settings. `--addr` is not part of the configuration, so its default is assumed.
-    async fn security(&mut self, config: &Config) {
+    async fn check_security(&mut self, config: &Config) {
         let mut config = config.clone();
         config.http_address.get_or_insert_with(|| "127.0.0.1:8080".into());
         match security::protect(&mut config).await {
             Err(error) => self.errors.push(error),
-            Ok(Protection { warning: Some(warning), .. }) => self.warnings.push(warning),
-            Ok(Protection { tls: Some(_), .. }) => {
+            Ok(PortSecurity { warning: Some(warning), .. }) => self.warnings.push(warning),
+            Ok(PortSecurity { tls: Some(_), .. }) => {
                 config.http_address = Some("0.0.0.0:8080".into());
                 let error = security::protect(&mut config).await.err();
                 self.warnings.extend(error.map(|error| format!("it starts only with a loopback --addr, or {error}")));
@@ -68,7 +68,7 @@ impl Findings {
         }
     }
 
-    async fn addresses(&mut self, config: &Config) {
+    async fn check_addresses(&mut self, config: &Config) {
         let tries =
             config.bound_addresses().into_iter().map(async |(key, address)| (key, address, bind(address).await));
         let mut bound: Vec<(&str, SocketAddr)> = Vec::new();
@@ -80,29 +80,29 @@ impl Findings {
                     self.errors.extend(error);
                     bound.push((key, socket));
                 }
-                Err(error) => self.not_here(format!("{key}: cannot listen on {address}: {error}")),
+                Err(error) => self.warn_of_local_failure(format!("{key}: cannot listen on {address}: {error}")),
             }
         }
     }
 
-    fn folder(&mut self, config: &Config) {
-        let folder = &config.dir_data;
+    fn check_data_dir(&mut self, config: &Config) {
+        let dir = &config.dir_data;
         let env = RealEnv::new();
         let disk = ReadOnlyDisk::new(env.disk().clone());
-        let usable = try_writing(folder).and_then(|()| disk.lock(&folder.join("LOCK")));
-        let why = |error: io::Error| format!("dir-data = {folder:?} cannot be used: {error}");
+        let usable = try_writing(dir).and_then(|()| disk.lock(&dir.join("LOCK")));
+        let why = |error: io::Error| format!("dir-data = {dir:?} cannot be used: {error}");
         match usable {
-            Ok(_lock) if folder.is_dir() => match node::doubt_of_folder(&env, &disk, config) {
+            Ok(_lock) if dir.is_dir() => match node::data_dir_warning(&env, &disk, config) {
                 Ok(doubt) => self.warnings.extend(doubt),
                 Err(error) => self.errors.push(error.to_string()),
             },
             Ok(_) => {}
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
-                self.not_here(format!("dir-data = {folder:?} is in use by a node"));
+                self.warn_of_local_failure(format!("dir-data = {dir:?} is in use by a node"));
             }
-            Err(error) if error.kind() == io::ErrorKind::PermissionDenied => match run_as::wanted() {
+            Err(error) if error.kind() == io::ErrorKind::PermissionDenied => match run_as::requested_ids() {
                 Ok(Some(_)) => self.warnings.push(format!("{}, unless a start as root hands it over", why(error))),
-                _ => self.not_here(why(error)),
+                _ => self.warn_of_local_failure(why(error)),
             },
             Err(error) => self.errors.push(why(error)),
         }
@@ -112,7 +112,7 @@ impl Findings {
 /// Binds `address`, and returns the first socket address that works. The socket never listens, so it does not prevent a
 /// node from starting at the same time.
 async fn bind(address: &str) -> io::Result<SocketAddr> {
-    timeout(LOOKUP_MAX, bind_socket(address)).await??.local_addr()
+    timeout(BIND_TIMEOUT, bind_socket(address)).await??.local_addr()
 }
 
 /// Returns whether two socket addresses are the same. Validating the file cannot catch different spellings of one
@@ -121,12 +121,12 @@ fn collide(one: SocketAddr, other: SocketAddr) -> bool {
     one.port() == other.port() && one.ip().to_canonical() == other.ip().to_canonical()
 }
 
-/// Tests for write access by creating and removing an empty directory in `folder`, or in its nearest existing ancestor.
+/// Tests for write access by creating and removing an empty directory in `check_data_dir`, or in its nearest existing ancestor.
 /// Permission bits do not reveal what root may do, or whether the file system allows new directories.
-fn try_writing(folder: &Path) -> io::Result<()> {
-    let folder = std::path::absolute(folder)?;
+fn try_writing(dir: &Path) -> io::Result<()> {
+    let dir = std::path::absolute(dir)?;
     let is_missing = |path: &&Path| path.symlink_metadata().is_err_and(|error| error.kind() == io::ErrorKind::NotFound);
-    let nearest = folder.ancestors().find(|path| !is_missing(path)).unwrap_or(&folder);
+    let nearest = dir.ancestors().find(|path| !is_missing(path)).unwrap_or(&dir);
     let probe = nearest.join(format!(".matrixkv-check-{}", std::process::id()));
     fs::create_dir(&probe)?;
     fs::remove_dir(&probe)

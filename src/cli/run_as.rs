@@ -28,27 +28,27 @@ const STICKY: u32 = 0o1000;
 
 /// The image's set-user-ID helper, which is owned by the node's user and starts the node as that user. See
 /// `docker/as-user.c`.
-const AS_USER: &str = "/usr/local/libexec/matrixkv-as-user";
+const SETUID_HELPER: &str = "/usr/local/libexec/matrixkv-as-user";
 
 /// Transfers `dir_data` to the user in `MATRIXKV_RUN_AS`, and then calls [`exec_as_user`].
 pub fn switch_user(dir_data: &Path) -> Result<Option<String>, String> {
-    if let Some((user, group)) = pending()? {
+    if let Some((user, group)) = pending_switch()? {
         // Ignore errors: the directory may be usable anyway, as on a network share without owners. If it is not, the
         // node reports that.
-        let _ = hand_over(dir_data, user, group);
+        let _ = chown_data_dir(dir_data, user, group);
     }
     exec_as_user(dir_data)
 }
 
 /// Returns the UID and GID to switch to, if this process still runs as root.
-fn pending() -> Result<Option<(u32, u32)>, String> {
-    Ok(wanted()?.filter(|(user, _)| *user != 0 && rustix::process::geteuid().is_root()))
+fn pending_switch() -> Result<Option<(u32, u32)>, String> {
+    Ok(requested_ids()?.filter(|(user, _)| *user != 0 && rustix::process::geteuid().is_root()))
 }
 
 /// Re-executes this program as the user in `MATRIXKV_RUN_AS`. Returns `Ok` only if the process continues as its current
 /// user, with a warning if a switch was wanted but not possible.
 pub fn exec_as_user(dir_data: &Path) -> Result<Option<String>, String> {
-    let Some((user, group)) = pending()? else { return Ok(None) };
+    let Some((user, group)) = pending_switch()? else { return Ok(None) };
     let program = env::current_exe().map_err(|error| format!("this program's own path: {error}"))?;
     // Switch by `exec`, since changing the user in place would not affect threads that are already running.
     let error = Command::new(program).args(env::args_os().skip(1)).uid(user).gid(group).exec();
@@ -60,9 +60,9 @@ pub fn exec_as_user(dir_data: &Path) -> Result<Option<String>, String> {
     let owner = |path: PathBuf| fs::metadata(path).map(|found| found.uid());
     // Stay root if root created the files at an earlier start, so that they remain usable.
     let is_of_root = owner(dir_data.join("LOCK")).or_else(|_| owner(dir_data.into())).is_ok_and(|owner| owner == 0);
-    if !is_of_root && owner(AS_USER.into()).is_ok_and(|owner| owner == user) && may_gain_privileges() {
-        let error = Command::new(AS_USER).args(env::args_os().skip(1)).exec();
-        return Err(format!("{cause}, and {AS_USER}: {error}. {remedy}"));
+    if !is_of_root && owner(SETUID_HELPER.into()).is_ok_and(|owner| owner == user) && may_gain_privileges() {
+        let error = Command::new(SETUID_HELPER).args(env::args_os().skip(1)).exec();
+        return Err(format!("{cause}, and {SETUID_HELPER}: {error}. {remedy}"));
     }
     match fs::read_dir(dir_data) {
         Err(error) if error.kind() == io::ErrorKind::PermissionDenied => Err(format!("{cause}. {remedy}")),
@@ -76,7 +76,7 @@ fn may_gain_privileges() -> bool {
 }
 
 /// Parses the UID and GID from `MATRIXKV_RUN_AS`, or returns `None` if the variable is unset or empty.
-pub fn wanted() -> Result<Option<(u32, u32)>, String> {
+pub fn requested_ids() -> Result<Option<(u32, u32)>, String> {
     let Some(text) = env::var_os(VARIABLE).filter(|text| !text.is_empty()) else { return Ok(None) };
     let parts = text.to_str().and_then(|text| text.split_once(':'));
     let ids = parts.and_then(|(user, group)| user.parse().ok().zip(group.parse().ok()));
@@ -84,17 +84,17 @@ pub fn wanted() -> Result<Option<(u32, u32)>, String> {
 }
 
 /// Changes the owner of the data directory and of the node's own files in it. Other files are left alone.
-fn hand_over(folder: &Path, user: u32, group: u32) -> std::io::Result<()> {
-    super::runtime().block_on(async { RealEnv::new().disk().create_dir(folder) })?;
-    for entry in fs::read_dir(folder)? {
+fn chown_data_dir(dir: &Path, user: u32, group: u32) -> std::io::Result<()> {
+    super::runtime().block_on(async { RealEnv::new().disk().create_dir(dir) })?;
+    for entry in fs::read_dir(dir)? {
         let entry = entry?;
         if entry.file_name().to_str().is_some_and(is_own_file) && entry.metadata()?.uid() != user {
             lchown(entry.path(), Some(user), Some(group))?;
         }
     }
-    let found = fs::metadata(folder)?;
+    let found = fs::metadata(dir)?;
     if found.uid() != user && found.mode() & STICKY == 0 {
-        chown(folder, Some(user), Some(group))?;
+        chown(dir, Some(user), Some(group))?;
     }
     Ok(())
 }

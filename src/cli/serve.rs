@@ -16,22 +16,22 @@ use super::{
     NodeArgs, hook,
     log::Log,
     memory, own_address, run_as,
-    security::{self, Protection},
+    security::{self, PortSecurity},
     volatile::Mounts,
 };
 use crate::{
-    config::{Config, Loaded},
+    config::{Config, LoadedConfig},
     env::{
-        Raise,
-        real::{RealEnv, links::Links, os},
+        SignalSender,
+        real::{RealEnv, link_faults::LinkFaults, os},
     },
     node::{NodeError, NodeOptions},
-    port::DescriptorShares,
+    port::DescriptorLimits,
     types::ClusterVersion,
 };
 
 /// How long to wait for the runtime's remaining tasks when the node exits.
-const ENDING_MAX: Duration = Duration::from_millis(500);
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Runs a node. The exit code is 0 after a requested shutdown, and 1 if the node could not start or failed.
 pub fn serve(args: NodeArgs, log: &Log) -> ExitCode {
@@ -41,7 +41,7 @@ pub fn serve(args: NodeArgs, log: &Log) -> ExitCode {
     {
         eprintln!("matrixkv: cannot ask for a signal when the parent process ends: {error}");
     }
-    let (Loaded { mut config, warnings, .. }, http_address) = match args.load() {
+    let (LoadedConfig { mut config, warnings, .. }, http_address) = match args.load() {
         Ok(loaded) => loaded,
         Err(error) => {
             eprintln!("matrixkv: {error}");
@@ -55,7 +55,7 @@ pub fn serve(args: NodeArgs, log: &Log) -> ExitCode {
             return ExitCode::FAILURE;
         }
     };
-    log.name_node(&config.prophet.name);
+    log.set_node_name(&config.prophet.name);
     as_root.iter().for_each(|warning| tracing::warn!("{warning}"));
     warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
     if let Err(error) = crate::config::host_port(&format!("http://{http_address}")) {
@@ -74,10 +74,10 @@ pub fn serve(args: NodeArgs, log: &Log) -> ExitCode {
         eprintln!("matrixkv: {error}");
         return ExitCode::from(2);
     }
-    raise_descriptors(&mut config);
-    config.limits.memory_max = config.limits.memory_max.or_else(memory::found);
+    raise_fd_limit(&mut config);
+    config.limits.memory_max = config.limits.memory_max.or_else(memory::default_limit);
     if let Some(bytes) = config.limits.memory_max {
-        memory::spare(bytes);
+        memory::configure_allocator(bytes);
     }
     if let Some(bytes) = args.shard_capacity {
         config.set_shard_capacity(bytes);
@@ -87,23 +87,23 @@ pub fn serve(args: NodeArgs, log: &Log) -> ExitCode {
         Ok(protection) => protection,
         Err(error) => {
             eprintln!("matrixkv: {error}");
-            end(runtime);
+            shut_down_runtime(runtime);
             return ExitCode::FAILURE;
         }
     };
     protection.warning.iter().for_each(|warning| tracing::warn!("{warning}"));
-    config.address_doubt = runtime.block_on(own_address::doubt(&config));
+    config.address_doubt = runtime.block_on(own_address::address_warning(&config));
     let options = NodeOptions { config, http_address, build: ClusterVersion::BUILD };
     let outcome = runtime.block_on(run(options, protection, args.fault_hook));
-    end(runtime);
+    shut_down_runtime(runtime);
     match outcome {
         Ok(()) => ExitCode::SUCCESS,
-        Err(Ended::Damaged(why)) => {
+        Err(NodeFailure::Corrupt(why)) => {
             tracing::error!("this node starts again: {why}");
-            tracing::error!("this node ends, since it cannot start again: {}", start_again(log));
+            tracing::error!("this node ends, since it cannot start again: {}", restart_process(log));
             ExitCode::FAILURE
         }
-        Err(Ended::Failed(error)) => {
+        Err(NodeFailure::Failed(error)) => {
             // Log the error instead of using `eprintln`, which could block, and panics if standard error is not
             // writable.
             tracing::error!("this node ends: {error}");
@@ -113,21 +113,21 @@ pub fn serve(args: NodeArgs, log: &Log) -> ExitCode {
 }
 
 /// The reason why a node exited without being asked to.
-enum Ended {
+enum NodeFailure {
     Failed(String),
-    /// A data file is corrupt, and the process should restart itself. See [`NodeError::Damaged`].
-    Damaged(String),
+    /// A data file is corrupt, and the process should restart itself. See [`NodeError::Corrupt`].
+    Corrupt(String),
 }
 
-impl From<String> for Ended {
-    fn from(why: String) -> Ended {
-        Ended::Failed(why)
+impl From<String> for NodeFailure {
+    fn from(why: String) -> NodeFailure {
+        NodeFailure::Failed(why)
     }
 }
 
 /// Re-executes this program in the same process, so that a repair needs no supervisor. `exec` also terminates all
 /// threads and closes their files. Returns only on failure.
-fn start_again(log: &Log) -> std::io::Error {
+fn restart_process(log: &Log) -> std::io::Error {
     log.flush();
     let mut args = std::env::args_os();
     match std::env::current_exe() {
@@ -138,12 +138,12 @@ fn start_again(log: &Log) -> std::io::Error {
 
 /// Raises the file descriptor limit to its hard limit. If that is low, reduces the limits on connections and watchers,
 /// so that clients leave enough descriptors for peers and data files.
-fn raise_descriptors(config: &mut Config) {
+fn raise_fd_limit(config: &mut Config) {
     let limit = rustix::process::getrlimit(Resource::Nofile);
     let most = limit.maximum.unwrap_or(u64::MAX);
     let raised = rustix::process::setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, ..limit });
     let descriptors = if raised.is_ok() { most } else { limit.current.unwrap_or(u64::MAX) };
-    let shares = DescriptorShares::of(config, usize::try_from(descriptors).unwrap_or(usize::MAX));
+    let shares = DescriptorLimits::of(config, usize::try_from(descriptors).unwrap_or(usize::MAX));
     let (connections, watchers) = (shares.connections_max, shares.watchers_max);
     if connections < config.limits.connections_max {
         let asked = config.limits.connections_max;
@@ -174,13 +174,17 @@ fn log_panic(panic: &std::panic::PanicHookInfo) {
 
 /// Shuts the runtime down, dropping the remaining tasks. Their connections close immediately, even if a thread is stuck
 /// in the kernel and the process cannot exit yet.
-fn end(runtime: tokio::runtime::Runtime) {
-    runtime.shutdown_timeout(ENDING_MAX);
+fn shut_down_runtime(runtime: tokio::runtime::Runtime) {
+    runtime.shutdown_timeout(SHUTDOWN_TIMEOUT);
 }
 
-async fn run(options: NodeOptions, protection: Protection, fault_hook: Option<SocketAddr>) -> Result<(), Ended> {
-    survive_hangups();
-    let stop = Raise::new();
+async fn run(
+    options: NodeOptions,
+    protection: PortSecurity,
+    fault_hook: Option<SocketAddr>,
+) -> Result<(), NodeFailure> {
+    ignore_sighup();
+    let stop = SignalSender::new();
     let stopped = stop.signal();
     tokio::spawn(async move {
         next_signal().await;
@@ -189,11 +193,11 @@ async fn run(options: NodeOptions, protection: Protection, fault_hook: Option<So
         next_signal().await;
         std::process::exit(1);
     });
-    let links = fault_hook.map(|_| Links::default());
+    let links = fault_hook.map(|_| LinkFaults::default());
     if let Some(tls) = protection.tls.clone() {
-        tokio::spawn(tls.keep_fresh());
+        tokio::spawn(tls.run_reload_loop());
     }
-    let env = RealEnv::of_node(links.clone(), protection.tls, protection.filter);
+    let env = RealEnv::for_node(links.clone(), protection.tls, protection.filter);
     if let (Some(address), Some(links)) = (fault_hook, links) {
         let opened = hook::open(env.clone(), links, address, &options.config, stopped.clone()).await;
         opened.map_err(|error| format!("--fault-hook: {error}"))?;
@@ -203,8 +207,8 @@ async fn run(options: NodeOptions, protection: Protection, fault_hook: Option<So
     let panicked = tokio::select! {
         biased;
         outcome = running => match outcome {
-            Ok(Err(error @ NodeError::Damaged { .. })) if !stopped.is_raised() => {
-                return Err(Ended::Damaged(error.to_string()));
+            Ok(Err(error @ NodeError::Corrupt { .. })) if !stopped.is_raised() => {
+                return Err(NodeFailure::Corrupt(error.to_string()));
             }
             Ok(outcome) => return outcome.map_err(|error| error.to_string().into()),
             Err(_) => "node",
@@ -217,7 +221,7 @@ async fn run(options: NodeOptions, protection: Protection, fault_hook: Option<So
 
 /// Logs and ignores SIGHUP, which administrators and logrotate send to make a daemon reload its files. By default the
 /// signal would terminate the process without a log line, and systemd would count that as a clean exit.
-fn survive_hangups() {
+fn ignore_sighup() {
     let mut hangups = signal(SignalKind::hangup()).expect("signals can be listened to");
     tokio::spawn(async move {
         while hangups.recv().await.is_some() {
@@ -240,7 +244,7 @@ mod tests {
 
     #[test]
     #[allow(clippy::disallowed_methods, reason = "a thread that hangs is what is tested")]
-    fn a_thread_that_hangs_does_not_hold_the_end_up_and_connections_close() {
+    fn shutdown_closes_connections_despite_a_hung_thread() {
         use std::io::Read as _;
         let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build().unwrap();
         let mut client = runtime.block_on(async {
@@ -255,7 +259,7 @@ mod tests {
             client
         });
         runtime.spawn_blocking(|| std::thread::sleep(Duration::from_secs(3600)));
-        end(runtime);
+        shut_down_runtime(runtime);
         client.set_read_timeout(Some(Duration::from_secs(5))).unwrap();
         assert_eq!(client.read(&mut [0]).unwrap(), 0, "the connection is closed though a thread still hangs");
     }

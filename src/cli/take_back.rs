@@ -4,7 +4,7 @@ use std::{path::PathBuf, process::ExitCode};
 
 use clap::Args;
 
-use super::{KeyFlags, security};
+use super::{ConfigFlags, security};
 use crate::{env::real::RealEnv, node::TakenBack};
 
 /// The options of `take-back`.
@@ -17,7 +17,7 @@ pub struct TakeBackArgs {
     pub cfg: Option<PathBuf>,
     /// The flags of the node.
     #[command(flatten)]
-    pub keys: KeyFlags,
+    pub keys: ConfigFlags,
     /// Nodes that need not answer. You vouch that no `ctl recover --yes` has run since the files were set aside
     #[arg(long, value_name = "NAME,...", value_delimiter = ',')]
     pub stopped: Vec<String>,

@@ -3,8 +3,8 @@
 use std::{path::Path, time::Duration};
 
 use crate::{
-    config::{SHARD_CAPACITY_MAX, SHARD_CAPACITY_MIN, parse_size, read_duration},
-    text::{self, MARK},
+    config::{SHARD_CAPACITY_MAX, SHARD_CAPACITY_MIN, parse_size, parse_user_duration},
+    text::{self, BYTE_ORDER_MARK},
 };
 
 /// The default port of a node's HTTP address.
@@ -12,7 +12,7 @@ pub(super) const PORT: u16 = 8080;
 
 /// Parses a duration with a unit, or a plain number of seconds.
 pub(super) fn duration(text: &str) -> Result<Duration, String> {
-    text.parse().map(Duration::from_secs).or_else(|_| read_duration(text))
+    text.parse().map(Duration::from_secs).or_else(|_| parse_user_duration(text))
 }
 
 /// Parses a [`duration`] that must be a whole number of seconds, and returns that number.
@@ -37,7 +37,7 @@ pub(super) fn shard_capacity(text: &str) -> Result<u64, String> {
 pub(super) fn token(text: &str) -> Result<String, String> {
     let read = |path: &str| text::read(Path::new(path)).map_err(|error| format!("the token in {path}: {error}"));
     let text = text.strip_prefix("file:").map_or_else(|| Ok(text.to_owned()), read)?;
-    let token = text.trim_start_matches(MARK).trim();
+    let token = text.trim_start_matches(BYTE_ORDER_MARK).trim();
     if token.contains(['\r', '\n']) { Err("a token is one line".into()) } else { Ok(token.to_owned()) }
 }
 

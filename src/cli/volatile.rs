@@ -6,11 +6,11 @@ use std::{
 };
 
 /// Marker files that Docker and Podman create in every container.
-const CONTAINER_MARKS: [&str; 2] = ["/.dockerenv", "/run/.containerenv"];
+const CONTAINER_MARKERS: [&str; 2] = ["/.dockerenv", "/run/.containerenv"];
 
 /// The reason why the files in a directory are not durable.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Volatile {
+pub enum Volatility {
     Memory,
     ContainerLayer,
     AnonymousVolume,
@@ -18,15 +18,15 @@ pub enum Volatile {
     Tmp,
 }
 
-impl Volatile {
+impl Volatility {
     /// Returns the reason as a phrase that follows the directory's name in a sentence.
     pub fn reason(self) -> &'static str {
         match self {
-            Volatile::Memory => "is in memory, and will not outlive a reboot or its container",
-            Volatile::ContainerLayer => "is on no volume, and will not outlive its container",
-            Volatile::AnonymousVolume => "is on a volume without a name, which will not outlive its container",
-            Volatile::EmptyDir => "is on an emptyDir, which will not outlive its pod",
-            Volatile::Tmp => "is under /tmp, and will not outlive a reboot on most systems",
+            Volatility::Memory => "is in memory, and will not outlive a reboot or its container",
+            Volatility::ContainerLayer => "is on no volume, and will not outlive its container",
+            Volatility::AnonymousVolume => "is on a volume without a name, which will not outlive its container",
+            Volatility::EmptyDir => "is on an emptyDir, which will not outlive its pod",
+            Volatility::Tmp => "is under /tmp, and will not outlive a reboot on most systems",
         }
     }
 
@@ -36,7 +36,7 @@ impl Volatile {
     }
 }
 
-impl fmt::Display for Volatile {
+impl fmt::Display for Volatility {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(self.reason())
     }
@@ -46,7 +46,7 @@ impl fmt::Display for Volatile {
 pub struct Mounts {
     /// The content of `/proc/self/mountinfo`.
     mountinfo: String,
-    has_container_mark: bool,
+    has_container_marker: bool,
 }
 
 /// A parsed line of `/proc/self/mountinfo`.
@@ -54,43 +54,43 @@ struct Mount<'a> {
     /// The directory within the source file system that is mounted at `point`.
     root: &'a str,
     point: PathBuf,
-    kind: &'a str,
+    fs_type: &'a str,
 }
 
 impl Mounts {
     pub fn read() -> Mounts {
         Mounts {
             mountinfo: String::from_utf8_lossy(&fs::read("/proc/self/mountinfo").unwrap_or_default()).into(),
-            has_container_mark: CONTAINER_MARKS.iter().any(|mark| Path::new(mark).exists()),
+            has_container_marker: CONTAINER_MARKERS.iter().any(|mark| Path::new(mark).exists()),
         }
     }
 
     /// Returns why the files in `directory` are not durable, or `None` if they appear to be.
-    pub fn volatility(&self, directory: &Path) -> Option<Volatile> {
+    pub fn volatility(&self, directory: &Path) -> Option<Volatility> {
         let directory = resolved(directory)?;
         let (mount, top) = (self.mount_of(&directory)?, self.mount_of(Path::new("/"))?);
         // The marker file is not enough: a machine that was built from a container image has it too, but its root is a
         // whole disk.
         let is_container =
-            top.kind.contains("overlay") || self.has_container_mark && (top.root != "/" || top.kind == "zfs");
+            top.fs_type.contains("overlay") || self.has_container_marker && (top.root != "/" || top.fs_type == "zfs");
         let tmp = Path::new("/tmp");
-        if matches!(mount.kind, "tmpfs" | "ramfs" | "devtmpfs") {
-            Some(Volatile::Memory)
+        if matches!(mount.fs_type, "tmpfs" | "ramfs" | "devtmpfs") {
+            Some(Volatility::Memory)
         } else if is_container && mount.point == top.point {
-            Some(Volatile::ContainerLayer)
+            Some(Volatility::ContainerLayer)
         } else if mount.is_anonymous_volume() {
-            Some(Volatile::AnonymousVolume)
+            Some(Volatility::AnonymousVolume)
         } else if mount.root.contains("/kubernetes.io~empty-dir/") {
-            Some(Volatile::EmptyDir)
+            Some(Volatility::EmptyDir)
         } else if !is_container && directory.starts_with(tmp) && tmp.starts_with(&mount.point) {
-            Some(Volatile::Tmp)
+            Some(Volatility::Tmp)
         } else {
             None
         }
     }
 
     /// Returns the mount point of the file system that contains `directory`.
-    pub fn point_of(&self, directory: &Path) -> Option<PathBuf> {
+    pub fn mount_point_of(&self, directory: &Path) -> Option<PathBuf> {
         Some(self.mount_of(&resolved(directory)?)?.point)
     }
 
@@ -102,9 +102,9 @@ impl Mounts {
 }
 
 /// Makes `folder` absolute, and resolves the symbolic links in the part of the path that exists.
-fn resolved(folder: &Path) -> Option<PathBuf> {
-    let folder = path::absolute(folder).ok()?;
-    folder.ancestors().find_map(|above| Some(above.canonicalize().ok()?.join(folder.strip_prefix(above).ok()?)))
+fn resolved(dir: &Path) -> Option<PathBuf> {
+    let dir = path::absolute(dir).ok()?;
+    dir.ancestors().find_map(|above| Some(above.canonicalize().ok()?.join(dir.strip_prefix(above).ok()?)))
 }
 
 impl Mount<'_> {
@@ -114,7 +114,7 @@ impl Mount<'_> {
         let mut places = places.split(' ').skip(3);
         let root = places.next()?;
         let point = places.next()?.replace("\\040", " ").replace("\\011", "\t").replace("\\134", "\\");
-        Some(Mount { root, point: point.into(), kind: source.split(' ').next()? })
+        Some(Mount { root, point: point.into(), fs_type: source.split(' ').next()? })
     }
 
     /// Returns whether this is an anonymous Docker volume, whose name is 64 random hexadecimal digits.
@@ -129,7 +129,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_mounts_show_which_folders_last() {
+    fn volatile_directories_are_detected_from_mountinfo() {
         let machine = "1 0 8:1 / / rw - ext4 /dev/sda1 rw\n\
                        2 1 0:2 / /run rw shared:5 - tmpfs tmpfs rw\n\
                        3 1 8:2 / /tmp/disk rw - xfs /dev/sda2 rw\n\
@@ -143,7 +143,7 @@ mod tests {
             "3f".repeat(32)
         );
         let container = container.as_str();
-        for (mounts, folder, expected) in [
+        for (mounts, dir, expected) in [
             (machine, "/var/lib/matrixkv", None),
             (machine, "/tmpfiles", None),
             (machine, "/tmp/disk/kv", None),
@@ -156,11 +156,11 @@ mod tests {
             (container, "/database", Some("on no volume")),
             (container, "/unnamed", Some("without a name")),
         ] {
-            let found = Mounts { mountinfo: mounts.into(), has_container_mark: true }
-                .volatility(Path::new(folder))
-                .map(Volatile::reason);
-            assert_eq!(found.is_some(), expected.is_some(), "{folder}: {found:?}");
-            assert!(found.unwrap_or_default().contains(expected.unwrap_or_default()), "{folder}: {found:?}");
+            let found = Mounts { mountinfo: mounts.into(), has_container_marker: true }
+                .volatility(Path::new(dir))
+                .map(Volatility::reason);
+            assert_eq!(found.is_some(), expected.is_some(), "{dir}: {found:?}");
+            assert!(found.unwrap_or_default().contains(expected.unwrap_or_default()), "{dir}: {found:?}");
         }
     }
 }

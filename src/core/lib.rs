@@ -3,9 +3,9 @@
 //!
 //! Programs depend on the crate `matrixkv`, which exports the items that later releases keep.
 
-pub mod admission;
+pub mod data_dir_lifecycle;
 pub mod engine;
-pub mod folder_life;
+pub mod fencing;
 pub mod health;
 pub mod migrate;
 pub mod prophet;
@@ -16,6 +16,6 @@ pub mod store;
 
 // A disk is all that the state machines see of the world.
 pub use matrixkv_base::{
-    claim, config, disk as env, invariant, log, planted, probe, stored, tagged, tagged_fields, text, threshold, types,
-    wire,
+    config, disk as env, invariant, log, planted, probe, read_trace, stored, tagged, tagged_fields, text, threshold,
+    types, wire,
 };

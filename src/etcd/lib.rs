@@ -22,13 +22,14 @@ mod mvcc;
 mod watch;
 mod write;
 
-pub use api::{Caller, Connection, Layer, Peer, Report, Sizes, client};
+pub use api::{Caller, Connection, KeyspaceReport, KeyspaceSizes, Layer, Peer, client};
 pub use format::{
     Cause, Code, Error, Status, fence_appliers,
     grpc::{Socket, Spawner},
     proto, rows,
 };
 pub use host::{
-    Host, Node, Pending, Permit, Pool, Queue, REQUEST_BYTES, Recency, Recent, RowPage, Scan, Space, Storage,
+    Freshness, Host, Node, Pending, Permit, Pool, REQUEST_BYTES, RowPage, Scan, ScanQueue, SpacePolicy, StaleRead,
+    Storage,
 };
 pub use prost::Message;

@@ -23,29 +23,29 @@ use crate::{
     wire::Op,
 };
 
-const IF_IT_LASTS: &str = "If this lasts, ask another node, and read the log of this one";
+const STARTUP_ADVICE: &str = "If this lasts, ask another node, and read the log of this one";
 const NO_FIRST_ADMIN: &str = "it waits until Prophet has added the first administrator";
 
 /// A node's cache of the cluster's users, which authenticates its clients.
-pub struct Access {
+pub struct AccessControl {
     /// Whether token authentication is enabled.
-    wants_tokens: bool,
+    requires_tokens: bool,
     /// Whether every client has full access while the cluster has no users.
-    is_open: bool,
+    is_open_without_users: bool,
     /// Whether the node's secret contains the first administrator's token, in which case an empty user list is only
     /// temporary.
     expects_admin: bool,
     /// The cluster's users. `None` until the node has learned them.
-    known: RwLock<Option<Arc<Users>>>,
+    known: RwLock<Option<Arc<UserIndex>>>,
     /// The node's status, which explains why the users are not known yet.
-    node: Arc<NodeStatus>,
+    status: Arc<NodeStatus>,
     /// Returns the time since the Unix epoch, against which rotated tokens expire.
     clock: Box<dyn Fn() -> Duration + Send + Sync>,
     /// Notified when the cached user list may be out of date.
-    pub stale: Notify,
+    pub users_stale: Notify,
 }
 
-struct Users {
+struct UserIndex {
     by_name: BTreeMap<String, Arc<User>>,
     /// Users by token hash. The entry of a rotated token also holds its expiry time.
     by_token: BTreeMap<[u8; 32], (Arc<User>, Option<Duration>)>,
@@ -58,9 +58,9 @@ pub enum Caller {
     Anonymous,
     /// The node cannot authenticate clients yet, for the given reason: it does not know the users, or is waiting for
     /// the first administrator.
-    TooEarly(Arc<str>),
+    NotReady(Arc<str>),
     /// A client without a valid token, and the reason for rejecting it.
-    Stranger(&'static str),
+    Unauthenticated(&'static str),
     /// An authenticated user.
     User(Arc<User>),
 }
@@ -81,13 +81,13 @@ impl Token {
     }
 
     /// Creates credentials for the user named in a verified client certificate.
-    pub(crate) fn certified(name: String) -> Token {
+    pub(crate) fn from_certificate(name: String) -> Token {
         Token { hash: None, name: Some(name) }
     }
 
     /// Returns whether the name that the client sent, if any, matches `user`. `default` matches everyone, because Redis
     /// clients send it when they have only a password.
-    fn is_of(&self, user: &User) -> bool {
+    fn matches_user(&self, user: &User) -> bool {
         self.name.as_ref().is_none_or(|name| name == "default" || *name == user.name)
     }
 }
@@ -98,33 +98,40 @@ fn hash(secret: &[u8]) -> [u8; 32] {
 
 /// Returns the hash of a token in hexadecimal, as `/users` expects it. The cluster stores only this hash, never the
 /// token.
-pub fn hash_digits(secret: &[u8]) -> String {
+pub fn token_hash_hex(secret: &[u8]) -> String {
     hash(secret).iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
-impl Access {
+impl AccessControl {
     /// Creates the user cache. `users` is the list that the node last knew, if any.
-    pub fn new(config: &SecurityConfig, users: Option<Vec<User>>) -> Access {
+    pub fn new(config: &SecurityConfig, users: Option<Vec<User>>) -> AccessControl {
         let expects_admin = config.first_admin.is_some() && config.token_auth;
-        Access {
-            wants_tokens: config.token_auth,
-            is_open: !config.has_tls() || config.client_cert_auth || config.insecure || !config.token_auth,
+        AccessControl {
+            requires_tokens: config.token_auth,
+            is_open_without_users: !config.has_tls()
+                || config.client_cert_auth
+                || config.insecure
+                || !config.token_auth,
             expects_admin,
-            known: RwLock::new(users.map(|users| Arc::new(Users::new(users)))),
-            node: Arc::default(),
+            known: RwLock::new(users.map(|users| Arc::new(UserIndex::new(users)))),
+            status: Arc::default(),
             clock: Box::new(|| Duration::MAX),
-            stale: Notify::new(),
+            users_stale: Notify::new(),
         }
     }
 
     /// Attaches the node's status and its wall clock.
-    pub(crate) fn of(self, node: Arc<NodeStatus>, clock: impl Fn() -> Duration + Send + Sync + 'static) -> Access {
-        Access { node, clock: Box::new(clock), ..self }
+    pub(crate) fn with_node(
+        self,
+        status: Arc<NodeStatus>,
+        clock: impl Fn() -> Duration + Send + Sync + 'static,
+    ) -> AccessControl {
+        AccessControl { status, clock: Box::new(clock), ..self }
     }
 
     /// Returns why the node has not joined its cluster yet, or `None` once it knows the users.
-    pub fn reason_to_wait(&self) -> Option<Arc<str>> {
-        self.known().is_none().then(|| self.node.why_not_joined())
+    pub fn why_not_joined(&self) -> Option<Arc<str>> {
+        self.known().is_none().then(|| self.status.why_not_joined())
     }
 
     /// Returns the reason for rejecting clients if the node has joined its cluster but the first administrator does not
@@ -140,8 +147,8 @@ impl Access {
     }
 
     /// Replaces the cached users with the cluster's current list.
-    pub fn learn(&self, users: Vec<User>) {
-        *self.known.write().expect("no holder panics") = Some(Arc::new(Users::new(users)));
+    pub fn set_users(&self, users: Vec<User>) {
+        *self.known.write().expect("no holder panics") = Some(Arc::new(UserIndex::new(users)));
     }
 
     /// Returns all users, or `None` if this node has not received the list yet.
@@ -149,37 +156,37 @@ impl Access {
         Some(self.known().as_ref()?.by_name.values().map(|user| User::clone(user)).collect())
     }
 
-    fn known(&self) -> RwLockReadGuard<'_, Option<Arc<Users>>> {
+    fn known(&self) -> RwLockReadGuard<'_, Option<Arc<UserIndex>>> {
         self.known.read().expect("no holder panics")
     }
 
     /// Authenticates a request by its token. Every caller is anonymous if token authentication is disabled.
     pub fn caller(&self, token: Option<&Token>) -> Caller {
-        if self.wants_tokens { self.identify(token) } else { Caller::Anonymous }
+        if self.requires_tokens { self.identify(token) } else { Caller::Anonymous }
     }
 
     /// Authenticates a request by its token, even if token authentication is disabled on this node.
     pub(crate) fn identify(&self, token: Option<&Token>) -> Caller {
         let known = self.known();
-        let Some(users) = &*known else { return Caller::TooEarly(self.node.why_not_joined()) };
+        let Some(users) = &*known else { return Caller::NotReady(self.status.why_not_joined()) };
         if users.by_name.is_empty() && self.expects_admin {
-            return Caller::TooEarly(NO_FIRST_ADMIN.into());
+            return Caller::NotReady(NO_FIRST_ADMIN.into());
         }
-        if users.by_name.is_empty() && self.is_open {
+        if users.by_name.is_empty() && self.is_open_without_users {
             return Caller::Anonymous;
         }
-        let Some(token) = token else { return Caller::Stranger("a user's token is needed") };
+        let Some(token) = token else { return Caller::Unauthenticated("a user's token is needed") };
         let found = match &token.hash {
             Some(hash) => {
-                users.by_token.get(hash).filter(|(user, _)| token.is_of(user)).map(|(user, end)| (user, *end))
+                users.by_token.get(hash).filter(|(user, _)| token.matches_user(user)).map(|(user, end)| (user, *end))
             }
             None => token.name.as_ref().and_then(|name| users.by_name.get(name)).map(|user| (user, None)),
         };
         match found {
-            None => Caller::Stranger("no user has this token"),
+            None => Caller::Unauthenticated("no user has this token"),
             Some((_, Some(end))) if (self.clock)() >= end => {
                 probe!(Users, "an old token has ended");
-                Caller::Stranger("this token was rotated, and its time is over")
+                Caller::Unauthenticated("this token was rotated, and its time is over")
             }
             Some((user, end)) => {
                 probe!(Users, end.is_some(), "an old token is still valid");
@@ -189,11 +196,11 @@ impl Access {
     }
 }
 
-impl Users {
-    fn new(all: Vec<User>) -> Users {
-        let mut users = Users { by_name: BTreeMap::new(), by_token: BTreeMap::new() };
+impl UserIndex {
+    fn new(all: Vec<User>) -> UserIndex {
+        let mut users = UserIndex { by_name: BTreeMap::new(), by_token: BTreeMap::new() };
         for user in all.into_iter().map(Arc::new) {
-            users.by_token.extend(user.old_tokens.iter().map(|old| (old.hash, (user.clone(), Some(old.end)))));
+            users.by_token.extend(user.old_tokens.iter().map(|old| (old.hash, (user.clone(), Some(old.expires_at)))));
             users.by_token.insert(user.token_hash, (user.clone(), None));
             users.by_name.insert(user.name.clone(), user);
         }
@@ -206,35 +213,35 @@ impl Caller {
     pub fn name(&self) -> &str {
         match self {
             Caller::Anonymous => "",
-            Caller::TooEarly(_) => "unknown",
-            Caller::Stranger(_) => "a stranger",
+            Caller::NotReady(_) => "unknown",
+            Caller::Unauthenticated(_) => "a stranger",
             Caller::User(user) => &user.name,
         }
     }
 
     /// Returns an error unless the caller has `role`.
-    pub fn demand(&self, role: Role) -> Result<(), Error> {
+    pub fn require_role(&self, role: Role) -> Result<(), Error> {
         self.check(|user| user.has_role(role), || format!("this needs the role {role:?}").to_lowercase())
     }
 
     /// Returns an error unless the caller may take a backup.
-    pub(crate) fn demand_backups(&self) -> Result<(), Error> {
+    pub(crate) fn require_backup_access(&self) -> Result<(), Error> {
         self.check(User::may_read_all, || "this needs the role admin, or the right to back up".into())
     }
 
     /// Returns an error unless the caller may execute `op`.
-    pub fn demand_op(&self, op: &Op) -> Result<(), Error> {
+    pub fn require_op_access(&self, op: &Op) -> Result<(), Error> {
         match op {
             // These operations can also affect other users' keys.
             Op::Split { .. } | Op::Export { .. } | Op::Scan { .. } | Op::Txn(_) | Op::Range(_) => {
-                self.demand(Role::Admin)
+                self.require_role(Role::Admin)
             }
-            Op::Read(_) | Op::Write(_) => self.demand_key(op.key(), op.is_read()),
+            Op::Read(_) | Op::Write(_) => self.require_key_access(op.key(), op.is_read()),
         }
     }
 
     /// Returns an error unless the caller may read `key` (if `is_read`) or write it (otherwise).
-    pub(crate) fn demand_key(&self, key: &[u8], is_read: bool) -> Result<(), Error> {
+    pub(crate) fn require_key_access(&self, key: &[u8], is_read: bool) -> Result<(), Error> {
         match is_read {
             true => self.check(|user| user.may_read(key), || "this key may not be read".into()),
             false => self.check(|user| user.may_write(key), || "this key may not be written".into()),
@@ -247,13 +254,13 @@ impl Caller {
     }
 
     /// Returns an error unless the caller may write at least one key.
-    pub(crate) fn demand_writer(&self) -> Result<(), Error> {
+    pub(crate) fn require_write_access(&self) -> Result<(), Error> {
         self.check(|_| !self.is_read_only(), || "no key may be written".into())
     }
 
     /// Returns this caller with its read-only permissions removed. Fails if it may not write any key.
-    pub(crate) fn writer(&self) -> Result<Caller, Error> {
-        self.demand_writer()?;
+    pub(crate) fn restrict_to_writable(&self) -> Result<Caller, Error> {
+        self.require_write_access()?;
         let Some(mut user) = self.user()?.cloned() else { return Ok(self.clone()) };
         user.grants.retain(|grant| grant.may_write);
         user.may_back_up = false;
@@ -262,7 +269,7 @@ impl Caller {
 
     /// Returns the parts of `range` that the caller may read, in ascending order.
     pub(crate) fn readable(&self, range: KeyRange) -> Result<Vec<KeyRange>, Error> {
-        Ok(self.user()?.map_or_else(|| vec![range.clone()], |user| user.readable(&range)))
+        Ok(self.user()?.map_or_else(|| vec![range.clone()], |user| user.readable_ranges(&range)))
     }
 
     fn check(&self, allows: impl FnOnce(&User) -> bool, why: impl FnOnce() -> String) -> Result<(), Error> {
@@ -279,10 +286,10 @@ impl Caller {
     fn user(&self) -> Result<Option<&User>, Error> {
         match self {
             Caller::Anonymous => Ok(None),
-            Caller::TooEarly(why) => {
-                Err(Error::new(Cause::Starting, format!("this node is starting: {why}. {IF_IT_LASTS}")))
+            Caller::NotReady(why) => {
+                Err(Error::new(Cause::Starting, format!("this node is starting: {why}. {STARTUP_ADVICE}")))
             }
-            Caller::Stranger(why) => Err(Error::new(Cause::Unauthenticated, *why)),
+            Caller::Unauthenticated(why) => Err(Error::new(Cause::Unauthenticated, *why)),
             Caller::User(user) => Ok(Some(user)),
         }
     }

@@ -14,11 +14,11 @@ use crate::{
 
 /// Responses smaller than this many bytes are not charged to a pool, since their connection already takes more memory.
 /// Requests up to this size count as short.
-pub const COUNTED_BYTES_MIN: u64 = 4 << 10;
+pub const CHARGED_BYTES_MIN: u64 = 4 << 10;
 /// Maximum size of one page of a scan or an export, in bytes.
 pub(crate) const PAGE_BYTES_MAX: u32 = 1 << 20;
 /// The extra pool for short requests is the size of the request pool divided by this.
-const SPARE_PART: usize = 16;
+const SHORT_REQUEST_POOL_DIVISOR: usize = 16;
 /// Maximum number of open web consoles. Each one queries the whole cluster every second.
 const CONSOLES_MAX: usize = 64;
 /// A node's resource pools for client requests. Watches have separate pools.
@@ -28,12 +28,12 @@ pub(crate) struct Budget {
     /// Extra bytes for short requests, used when large ones have exhausted `requests`.
     pub short_requests: Pool,
     /// Bytes of responses, held until their clients have read them.
-    pub answers: Pool,
+    pub responses: Pool,
     /// Bytes that are queued until the client has read earlier responses: Redis pipelines and etcd watch events.
     pub pipelines: Pool,
     /// Bytes of monitoring responses, such as `/status`. A separate pool, so that slow readers of values cannot starve
     /// monitoring.
-    pub views: Pool,
+    pub status_responses: Pool,
     /// One permit for each scan or export page whose rows are being read.
     pub pages: Pool,
     pub consoles: Pool,
@@ -44,10 +44,10 @@ impl Budget {
         let bodies = limits.bodies_bytes_max();
         Budget {
             requests: Pool::new("bytes of requests", bodies),
-            short_requests: Pool::new("bytes of short requests", bodies / SPARE_PART),
-            answers: Pool::new("bytes of answers", bodies),
+            short_requests: Pool::new("bytes of short requests", bodies / SHORT_REQUEST_POOL_DIVISOR),
+            responses: Pool::new("bytes of answers", bodies),
             pipelines: Pool::new("bytes of pipelines", limits.pipelines_bytes_max()),
-            views: Pool::new("bytes of views", bodies / 2),
+            status_responses: Pool::new("bytes of views", bodies / 2),
             pages: Pool::new("pages of scans", (bodies / PAGE_BYTES_MAX as usize).max(1)),
             consoles: Pool::new("consoles", CONSOLES_MAX),
         }
@@ -63,15 +63,15 @@ pub(crate) struct Pool {
 
 /// Bytes or permits reserved from a [`Pool`]. Dropping the reservation releases them.
 #[derive(Default)]
-pub(crate) struct Share(Option<OwnedSemaphorePermit>);
+pub(crate) struct Reservation(Option<OwnedSemaphorePermit>);
 
 /// The error when a pool has too little free capacity.
 #[derive(Debug, thiserror::Error)]
 #[error("the node has no memory for more requests now (limits.memory-max)")]
-pub struct Full;
+pub struct PoolExhausted;
 
-impl From<Full> for Error {
-    fn from(full: Full) -> Error {
+impl From<PoolExhausted> for Error {
+    fn from(full: PoolExhausted) -> Error {
         Error::new(Cause::NoMemory, full.to_string())
     }
 }
@@ -95,44 +95,48 @@ impl Pool {
         self.size
     }
 
-    pub fn is_used_up(&self) -> bool {
+    pub fn is_exhausted(&self) -> bool {
         self.free.available_permits() == 0
     }
 
     /// Returns whether half of the pool would stay free after taking `count`. Reservations that are only an
     /// optimization check this first.
-    pub fn can_spare(&self, count: usize) -> bool {
+    pub fn leaves_half_free(&self, count: usize) -> bool {
         self.free.available_permits() >= count + self.size / 2
     }
 
     /// Returns whether a quarter of the pool would stay free after taking `count`, or the pool is entirely unused.
-    pub fn leaves_a_quarter(&self, count: usize) -> bool {
+    pub fn leaves_quarter_free(&self, count: usize) -> bool {
         self.free.available_permits() >= self.size.min(count + self.size / 4)
     }
 
     /// Reserves `count` units without waiting.
-    pub fn take(&self, count: usize) -> Result<Share, Full> {
-        let count = u32::try_from(count).map_err(|_| Full)?;
-        self.free.clone().try_acquire_many_owned(count).map(|permit| Share(Some(permit))).map_err(|_| Full)
+    pub fn try_reserve(&self, count: usize) -> Result<Reservation, PoolExhausted> {
+        let count = u32::try_from(count).map_err(|_| PoolExhausted)?;
+        self.free
+            .clone()
+            .try_acquire_many_owned(count)
+            .map(|permit| Reservation(Some(permit)))
+            .map_err(|_| PoolExhausted)
     }
 
     /// Reserves `count` units without waiting, capped at the pool's size. An oversized request thus succeeds if the
     /// pool is unused.
-    pub fn take_or_all(&self, count: usize) -> Result<Share, Full> {
-        self.take(count.min(self.size))
+    pub fn try_reserve_capped(&self, count: usize) -> Result<Reservation, PoolExhausted> {
+        self.try_reserve(count.min(self.size))
     }
 
     /// Waits until `count` units are free and reserves them. `count` is capped at the pool's size.
-    pub async fn wait_for(&self, count: usize) -> Share {
+    pub async fn reserve(&self, count: usize) -> Reservation {
         let permit = self.free.clone().acquire_many_owned(count.min(self.size) as u32);
-        Share(Some(permit.await.expect("the semaphore is never closed")))
+        Reservation(Some(permit.await.expect("the semaphore is never closed")))
     }
 
     /// Grows or shrinks `share` to `count` units, capped at the pool's size. On error, `share` is unchanged.
-    pub fn resize(&self, share: &mut Share, count: usize) -> Result<(), Full> {
+    pub fn resize(&self, share: &mut Reservation, count: usize) -> Result<(), PoolExhausted> {
         let (before, after) = (share.size(), count.min(self.size));
         if after > before {
-            match (&mut share.0, self.take(after - before)?.0) {
+            match (&mut share.0, self.try_reserve(after - before)?.0) {
                 (Some(permit), Some(more)) => permit.merge(more),
                 (permit, more) => *permit = more,
             }
@@ -144,7 +148,7 @@ impl Pool {
     }
 }
 
-impl Share {
+impl Reservation {
     pub fn size(&self) -> usize {
         self.0.as_ref().map_or(0, OwnedSemaphorePermit::num_permits)
     }

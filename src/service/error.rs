@@ -25,12 +25,12 @@ pub enum Cause {
     /// The request is invalid, and would be rejected every time.
     Invalid,
     /// The request's sequence number in its client session is stale: a shard may already have executed it.
-    StaleNumber {
+    StaleSequenceNumber {
         /// The lowest sequence number that the shard would have executed.
         next: u64,
     },
     /// The `Idempotency-Key` was already used for a different request on this key.
-    ReusedName,
+    IdempotencyKeyReused,
     /// The caller has no valid token.
     Unauthenticated,
     /// The caller lacks the required permission.
@@ -49,11 +49,11 @@ pub enum Cause {
     /// No leader responded in time, for example during an election.
     Unavailable,
     /// Prophet has no reachable leader.
-    NoProphet,
+    ProphetUnavailable,
     /// Other requests have locked the key, or are modifying it.
     Contended,
     /// The key already records the maximum number of `Idempotency-Key`s.
-    KeyIsBusy {
+    IdempotencyLimitReached {
         /// Seconds until the key can record another one.
         seconds: u64,
     },
@@ -80,13 +80,13 @@ pub struct Error {
     text: Box<str>,
     /// Whether `text` already explains what may have happened. Otherwise `Display` adds a prefix when the outcome is
     /// unknown.
-    is_explained: bool,
+    explains_outcome: bool,
 }
 
 impl Error {
     /// Creates an error for a request that did not take effect.
     pub fn new(cause: Cause, text: impl Into<Box<str>>) -> Error {
-        Error { outcome: Outcome::NotDone, cause, text: text.into(), is_explained: false }
+        Error { outcome: Outcome::NotDone, cause, text: text.into(), explains_outcome: false }
     }
 
     /// Creates an error for an invalid request.
@@ -101,7 +101,7 @@ impl Error {
 
     /// Creates an error for a request that may have taken effect. `text` must say so, since no prefix is added.
     pub fn unknown(cause: Cause, text: impl Into<Box<str>>) -> Error {
-        Error { outcome: Outcome::Unknown, cause, text: text.into(), is_explained: true }
+        Error { outcome: Outcome::Unknown, cause, text: text.into(), explains_outcome: true }
     }
 
     /// Creates an internal error for a reply of the wrong type. `request` names the request, which must have no side
@@ -118,14 +118,14 @@ impl Error {
             // The client is at fault, so the message does not mention the store.
             Refused::Invalid => return Error::invalid(refusal.text.as_str()),
             Refused::StaleNumber(StaleNumber { next }) => {
-                return Error::new(Cause::StaleNumber { next }, refusal.text.as_str());
+                return Error::new(Cause::StaleSequenceNumber { next }, refusal.text.as_str());
             }
-            Refused::ReusedName => return Error::new(Cause::ReusedName, refusal.to_string()),
+            Refused::IdempotencyKeyReused => return Error::new(Cause::IdempotencyKeyReused, refusal.to_string()),
             Refused::NotLeader(_) | Refused::StaleEpoch(_) | Refused::NoSuchShard(_) | Refused::Unavailable => {
                 Cause::Unavailable
             }
             Refused::Overloaded => Cause::Overloaded,
-            Refused::KeyIsBusy(Some(BusyKey { seconds })) => Cause::KeyIsBusy { seconds },
+            Refused::KeyIsBusy(Some(BusyKey { seconds })) => Cause::IdempotencyLimitReached { seconds },
             Refused::KeyIsBusy(None) | Refused::Locked => Cause::Contended,
             Refused::DiskFull => Cause::DiskFull { store },
             Refused::Lost => Cause::ValueLost,
@@ -143,22 +143,22 @@ impl Error {
     /// Accounts for the `earlier` attempts of a retried request: the outcome becomes unknown if any of them may have
     /// taken effect.
     #[must_use]
-    pub fn after(self, earlier: Attempts) -> Error {
+    pub fn after_attempts(self, earlier: Attempts) -> Error {
         if earlier.may_have_happened() { self.may_have_happened() } else { self }
     }
 
     /// Marks the outcome as unknown because the request was, or may have been, partly applied. `part` describes that
     /// part, and is prepended to the message.
     #[must_use]
-    pub fn after_part(self, part: impl fmt::Display) -> Error {
+    pub fn partially_applied(self, part: impl fmt::Display) -> Error {
         Error::unknown(self.cause, format!("{part}: {self}"))
     }
 
     /// Marks the request as not done. Use this for a step that changes no value even if it was applied, such as taking
     /// a lock.
     #[must_use]
-    pub fn without_effect(self) -> Error {
-        match (self.outcome, self.is_final()) {
+    pub fn mark_not_done(self) -> Error {
+        match (self.outcome, self.is_permanent()) {
             // The first attempt may itself have caused the rejection of the retry. Report a transient error, since the
             // client's own retry can still succeed.
             (Outcome::Unknown, true) => Error::new(Cause::Unavailable, self.text),
@@ -188,23 +188,25 @@ impl Error {
 
     /// Returns whether the request did not take effect and may succeed if it is retried.
     pub fn is_transient(&self) -> bool {
-        self.outcome == Outcome::NotDone && !self.is_final()
+        self.outcome == Outcome::NotDone && !self.is_permanent()
     }
 
     /// Returns whether the request or the caller's credentials must change before a retry can succeed.
-    fn is_final(&self) -> bool {
+    fn is_permanent(&self) -> bool {
         match self.cause {
-            Cause::Invalid | Cause::StaleNumber { .. } | Cause::ReusedName | Cause::Unauthenticated | Cause::Denied => {
-                true
-            }
+            Cause::Invalid
+            | Cause::StaleSequenceNumber { .. }
+            | Cause::IdempotencyKeyReused
+            | Cause::Unauthenticated
+            | Cause::Denied => true,
             Cause::Starting
             | Cause::Stopping
             | Cause::NeedsVersion { .. }
             | Cause::NoMajority
             | Cause::Unavailable
-            | Cause::NoProphet
+            | Cause::ProphetUnavailable
             | Cause::Contended
-            | Cause::KeyIsBusy { .. }
+            | Cause::IdempotencyLimitReached { .. }
             | Cause::Overloaded
             | Cause::NoMemory
             | Cause::DiskFull { .. }
@@ -216,7 +218,7 @@ impl Error {
 
 impl fmt::Display for Error {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        if self.is_unknown() && !self.is_explained {
+        if self.is_unknown() && !self.explains_outcome {
             out.write_str("the outcome is unknown: ")?;
         }
         out.write_str(&self.text)
@@ -230,16 +232,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_refusal_after_an_unknown_try_is_unknown_and_keeps_its_cause() {
+    fn a_refusal_after_an_unknown_attempt_is_unknown_and_keeps_its_cause() {
         let full = Error::refused(StoreId(3), &Refusal::disk_full(StoreId(3), 0, 1));
         let mut attempts = Attempts::default();
-        assert!(full.clone().after(attempts).is_transient());
-        attempts.note(true);
-        attempts.note(false);
-        let error = full.clone().after(attempts).after(attempts);
+        assert!(full.clone().after_attempts(attempts).is_transient());
+        attempts.record(true);
+        attempts.record(false);
+        let error = full.clone().after_attempts(attempts).after_attempts(attempts);
         assert_eq!((error.outcome(), error.cause()), (Outcome::Unknown, Cause::DiskFull { store: StoreId(3) }));
         assert_eq!(error.to_string(), format!("the outcome is unknown: {full}"));
         assert!(!error.is(error.cause()) && !error.is_transient());
-        assert_eq!(error.without_effect(), full);
+        assert_eq!(error.mark_not_done(), full);
     }
 }

@@ -24,7 +24,7 @@ pub mod error;
 #[cfg(feature = "server")]
 mod etcd;
 #[cfg(feature = "server")]
-pub mod front;
+pub mod gateway;
 #[cfg(feature = "server")]
 pub mod http;
 #[cfg(feature = "server")]
@@ -47,9 +47,9 @@ mod txn;
 mod watch;
 
 pub use matrixkv_base::{
-    buggify, claim, config, gauge, invariant, log, planted, probe, stored, tagged, text, threshold, types, wire,
+    buggify, config, gauge, invariant, log, planted, probe, read_trace, stored, tagged, text, threshold, types, wire,
 };
 #[cfg(feature = "server")]
-pub use matrixkv_core::{admission, engine, folder_life, health, migrate, prophet, raft, restore, shard, store};
+pub use matrixkv_core::{data_dir_lifecycle, engine, fencing, health, migrate, prophet, raft, restore, shard, store};
 #[cfg(feature = "server")]
 pub use matrixkv_etcd as etcd_layer;

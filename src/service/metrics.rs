@@ -1,8 +1,8 @@
 //! A node's Prometheus metrics. To bound cardinality, no label has a value per shard, key or client.
 
+mod delays;
 mod keyspaces;
 mod process;
-mod strain;
 pub(crate) mod telemetry;
 mod usage;
 
@@ -23,11 +23,13 @@ use prometheus_client::{
 };
 use strum::IntoEnumIterator;
 
-use self::{keyspaces::KeyspaceGauges, process::ProcessGauges, strain::Strain, telemetry::Telemetry, usage::Usage};
-pub(crate) use self::{process::Scrape, strain::Samples};
+pub(crate) use self::{delays::DelaySamples, process::ScrapeValues};
+use self::{
+    delays::DriverDelays, keyspaces::KeyspaceGauges, process::ProcessGauges, telemetry::Telemetry, usage::UsageTracker,
+};
 use crate::{
     mutex::lock,
-    types::{DiskFact, Fact, ShardId},
+    types::{DiskEvent, ShardId, TraceEvent},
     wire::{Health, Severity, SlowCause},
 };
 
@@ -82,19 +84,19 @@ pub(crate) enum RedisEvent {
 
 /// Who can read a metrics endpoint, which determines the metrics that it may expose.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Audience {
+pub(crate) enum MetricsAudience {
     /// Clients of the API port, which is protected by the cluster's certificates and tokens.
     Clients,
     /// Anyone who can reach the monitoring port. The output must not reveal key names or user names.
     Anyone,
 }
 
-type Times = Family<RequestLabels, Histogram, fn() -> Histogram>;
-type States = Family<StateLabel, Gauge>;
+type RequestHistograms = Family<RequestLabels, Histogram, fn() -> Histogram>;
+type StateGauges = Family<StateLabel, Gauge>;
 
 /// Totals of client requests since the node started.
 pub(crate) struct RequestTotals {
-    /// Number of requests in each latency bucket of [`time_limits`], followed by the number above the last bound.
+    /// Number of requests in each latency bucket of [`latency_buckets`], followed by the number above the last bound.
     pub buckets: Vec<u64>,
     /// Number of requests that were rejected or whose outcome is unknown. Excludes errors that are the client's fault.
     pub errors: u64,
@@ -102,106 +104,106 @@ pub(crate) struct RequestTotals {
 
 /// All metrics of a node.
 pub struct Metrics {
-    pub(crate) strain: Strain,
-    pub(crate) usage: Usage,
+    pub(crate) driver_delays: DriverDelays,
+    pub(crate) usage: UsageTracker,
     pub(crate) telemetry: Telemetry,
     pub(crate) keyspaces: KeyspaceGauges,
     process: ProcessGauges,
     registry: Registry,
     /// The metrics whose labels contain user names. They are not exposed on the monitoring port.
     private_registry: Registry,
-    slow: Family<CauseLabel, Gauge>,
-    requests: Times,
+    slow_causes: Family<CauseLabel, Gauge>,
+    requests: RequestHistograms,
     commits: Histogram,
     committed_bytes: Counter,
     throttled_writes: Counter,
     driver_busy: Counter<f64, std::sync::atomic::AtomicU64>,
     driver_cpu: Counter<f64, std::sync::atomic::AtomicU64>,
-    applied: Counter,
+    entries_applied: Counter,
     elections: Counter,
     resignations: Counter,
     snapshots: Counter,
     quarantines: Counter,
-    damaged_values: Gauge,
-    damaged_files: Gauge,
+    corrupt_values: Gauge,
+    corrupt_files: Gauge,
     repaired_values: Counter,
     scrubbed: Counter,
     splits: Counter,
     merges: Counter,
-    replicas: States,
+    replicas: StateGauges,
     disk_capacity: Gauge,
     disk_available: Gauge,
     stored_bytes: Gauge,
     last_backup: Gauge,
-    last_point: Gauge,
-    cluster_shards: States,
-    cluster_stores: States,
+    last_restore_point: Gauge,
+    cluster_shards: StateGauges,
+    cluster_stores: StateGauges,
     cluster_problems: Family<SeverityLabel, Gauge>,
     operators: Family<OperatorLabels, Counter>,
     transactions: Family<EventLabel, Counter>,
     redis_events: Family<EventLabel, Counter>,
     pub(crate) watchers: Gauge,
     watch_events: Counter,
-    read_agains: Counter,
+    read_again_events: Counter,
     watches_ended: Family<CodeLabel, Counter>,
 }
 
 /// Returns the upper bounds of the latency buckets in seconds, from 0.25 ms to about 8 s.
-pub(crate) fn time_limits() -> impl Iterator<Item = f64> {
+pub(crate) fn latency_buckets() -> impl Iterator<Item = f64> {
     exponential_buckets(0.000_25, 2.0, 16)
 }
 
-fn times() -> Histogram {
-    Histogram::new(time_limits())
+fn latency_histogram() -> Histogram {
+    Histogram::new(latency_buckets())
 }
 
 impl Default for Metrics {
     fn default() -> Metrics {
         let mut metrics = Metrics {
-            strain: Strain::default(),
-            usage: Usage::default(),
+            driver_delays: DriverDelays::default(),
+            usage: UsageTracker::default(),
             telemetry: Telemetry::default(),
             keyspaces: KeyspaceGauges::default(),
             process: ProcessGauges::default(),
             registry: Registry::default(),
             private_registry: Registry::with_prefix("matrixkv"),
-            slow: Family::default(),
-            requests: Times::new_with_constructor(times),
-            commits: times(),
+            slow_causes: Family::default(),
+            requests: RequestHistograms::new_with_constructor(latency_histogram),
+            commits: latency_histogram(),
             committed_bytes: Counter::default(),
             throttled_writes: Counter::default(),
             driver_busy: Counter::default(),
             driver_cpu: Counter::default(),
-            applied: Counter::default(),
+            entries_applied: Counter::default(),
             elections: Counter::default(),
             resignations: Counter::default(),
             snapshots: Counter::default(),
             quarantines: Counter::default(),
-            damaged_values: Gauge::default(),
-            damaged_files: Gauge::default(),
+            corrupt_values: Gauge::default(),
+            corrupt_files: Gauge::default(),
             repaired_values: Counter::default(),
             scrubbed: Counter::default(),
             splits: Counter::default(),
             merges: Counter::default(),
-            replicas: States::default(),
+            replicas: StateGauges::default(),
             disk_capacity: Gauge::default(),
             disk_available: Gauge::default(),
             stored_bytes: Gauge::default(),
             last_backup: Gauge::default(),
-            last_point: Gauge::default(),
-            cluster_shards: States::default(),
-            cluster_stores: States::default(),
+            last_restore_point: Gauge::default(),
+            cluster_shards: StateGauges::default(),
+            cluster_stores: StateGauges::default(),
             cluster_problems: Family::default(),
             operators: Family::default(),
             transactions: Family::default(),
             redis_events: Family::default(),
             watchers: Gauge::default(),
             watch_events: Counter::default(),
-            read_agains: Counter::default(),
+            read_again_events: Counter::default(),
             watches_ended: Family::default(),
         };
         metrics.register();
-        metrics.slow_for(None);
+        metrics.set_slow_cause(None);
         metrics
     }
 }
@@ -230,16 +232,16 @@ impl Metrics {
             seconds(),
             self.driver_cpu.clone(),
         );
-        all.register("entries_applied", "Raft entries applied", self.applied.clone());
+        all.register("entries_applied", "Raft entries applied", self.entries_applied.clone());
         all.register("elections_won", "Elections that a replica of this node won", self.elections.clone());
         all.register("leaders_resigned", "Leaders that lost touch with a majority", self.resignations.clone());
         all.register("snapshots_installed", "Snapshots that replaced a replica's data", self.snapshots.clone());
         all.register("replicas_quarantined", "Replicas that were put out of service", self.quarantines.clone());
-        all.register("damaged_values", "Damaged values that are not repaired yet", self.damaged_values.clone());
-        all.register("damaged_files", "1 while the node runs with a damaged file", self.damaged_files.clone());
+        all.register("damaged_values", "Damaged values that are not repaired yet", self.corrupt_values.clone());
+        all.register("damaged_files", "1 while the node runs with a damaged file", self.corrupt_files.clone());
         all.register("values_repaired", "Damaged values that were repaired", self.repaired_values.clone());
         all.register_with_unit("scrubbed", "Keys and values that scrubs have read", bytes(), self.scrubbed.clone());
-        all.register("slow", "1 while Prophet keeps leaders away from this node, by cause", self.slow.clone());
+        all.register("slow", "1 while Prophet keeps leaders away from this node, by cause", self.slow_causes.clone());
         all.register("splits_applied", "Splits that replicas of this node applied", self.splits.clone());
         all.register("merges_applied", "Merges that replicas of this node applied", self.merges.clone());
         all.register("replicas", "Replicas on this node", self.replicas.clone());
@@ -255,7 +257,7 @@ impl Metrics {
             "When the last backup was completed that this node has heard of, as Prophet's leader does; else zero";
         all.register_with_unit("last_backup_timestamp", backup, seconds(), self.last_backup.clone());
         let point = "The latest moment that a continuous backup can restore, as far as this node has heard; else zero";
-        all.register_with_unit("last_point_timestamp", point, seconds(), self.last_point.clone());
+        all.register_with_unit("last_point_timestamp", point, seconds(), self.last_restore_point.clone());
         all.register("cluster_shards", "Shards of the cluster; only on Prophet's leader", self.cluster_shards.clone());
         all.register("cluster_stores", "Stores of the cluster; only on Prophet's leader", self.cluster_stores.clone());
         let problems = "Problems that `ctl status` shows; only on Prophet's leader";
@@ -276,7 +278,7 @@ impl Metrics {
         }
         all.register("watchers", "Watches that are open on this node", self.watchers.clone());
         all.register("watch_events", "Changes and listed keys that were sent to watchers", self.watch_events.clone());
-        all.register("watch_read_agains", "Ranges whose changes a watcher has lost", self.read_agains.clone());
+        all.register("watch_read_agains", "Ranges whose changes a watcher has lost", self.read_again_events.clone());
         all.register("watches_ended", "Watches that this node has ended", self.watches_ended.clone());
         for code in ["slow", "forbidden", "unavailable"] {
             self.watches_ended.get_or_create(&CodeLabel { code }).inc_by(0);
@@ -284,30 +286,30 @@ impl Metrics {
     }
 
     /// Sets the cause for which Prophet considers this node slow, or clears it with `None`.
-    pub(crate) fn slow_for(&self, cause: Option<SlowCause>) {
+    pub(crate) fn set_slow_cause(&self, cause: Option<SlowCause>) {
         for one in SlowCause::ALL {
-            self.slow.get_or_create(&CauseLabel { cause: one.label() }).set((cause == Some(one)).into());
+            self.slow_causes.get_or_create(&CauseLabel { cause: one.label() }).set((cause == Some(one)).into());
         }
     }
 
     /// Sets the number of corrupt values that have not been repaired yet.
-    pub(crate) fn damaged_values(&self, count: u64) {
-        self.damaged_values.set(count as i64);
+    pub(crate) fn corrupt_values(&self, count: u64) {
+        self.corrupt_values.set(count as i64);
     }
 
     /// Sets whether the node is running with a corrupt file.
-    pub(crate) fn damaged_files(&self, has_one: bool) {
-        self.damaged_files.set(has_one.into());
+    pub(crate) fn corrupt_files(&self, has_one: bool) {
+        self.corrupt_files.set(has_one.into());
     }
 
     /// Counts the repair of a corrupt value.
-    pub(crate) fn value_repaired(&self) {
+    pub(crate) fn record_value_repair(&self) {
         self.repaired_values.inc();
     }
 
     /// Adds to the wall-clock `time` and the `cpu` time of the store's driver. They differ by the time that it waited
     /// for the disk or for a core.
-    pub(crate) fn driver_ran(&self, time: Duration, cpu: Duration) {
+    pub(crate) fn record_driver_time(&self, time: Duration, cpu: Duration) {
         self.driver_cpu.inc_by(cpu.as_secs_f64());
         self.driver_busy.inc_by(time.as_secs_f64());
     }
@@ -325,26 +327,26 @@ impl Metrics {
     /// Counts the key events and the `read-again` events that were sent to a watcher.
     pub(crate) fn watch_events(&self, changes: u64, read_agains: u64) {
         self.watch_events.inc_by(changes);
-        self.read_agains.inc_by(read_agains);
+        self.read_again_events.inc_by(read_agains);
     }
 
     /// Counts a watch that this node ended with the error `code`.
-    pub(crate) fn watch_ended(&self, code: &'static str) {
+    pub(crate) fn record_watch_end(&self, code: &'static str) {
         self.watches_ended.get_or_create(&CodeLabel { code }).inc();
     }
 
     /// Counts a transaction event: `conflict`, `finished` or `aborted`.
-    pub(crate) fn transaction(&self, event: &'static str) {
+    pub(crate) fn record_transaction_event(&self, event: &'static str) {
         self.transactions.get_or_create(&EventLabel { event }).inc();
     }
 
     /// Counts a problem on the Redis port.
-    pub(crate) fn redis(&self, event: RedisEvent) {
+    pub(crate) fn record_redis_event(&self, event: RedisEvent) {
         self.redis_events.get_or_create(&EventLabel { event: event.into() }).inc();
     }
 
     /// Records the latency and outcome of a finished client request.
-    pub fn request(&self, kind: &'static str, outcome: &'static str, took: Duration) {
+    pub fn record_request(&self, kind: &'static str, outcome: &'static str, took: Duration) {
         self.requests.get_or_create(&RequestLabels { kind, outcome }).observe(took.as_secs_f64());
     }
 
@@ -354,7 +356,7 @@ impl Metrics {
         let buckets = self.request_totals().buckets;
         let mut within = Vec::new();
         let mut sum = 0;
-        for (limit, count) in time_limits().zip(&buckets) {
+        for (limit, count) in latency_buckets().zip(&buckets) {
             sum += count;
             within.push((Duration::from_secs_f64(limit), sum));
         }
@@ -370,7 +372,7 @@ impl Metrics {
         let mut text = String::new();
         encode(&mut text, &registry).expect("a string takes all text");
         let lines: Vec<_> = text.lines().filter(|line| line.starts_with("requests_bucket")).collect();
-        let mut totals = RequestTotals { buckets: vec![0; time_limits().count() + 1], errors: 0 };
+        let mut totals = RequestTotals { buckets: vec![0; latency_buckets().count() + 1], errors: 0 };
         // Each combination of kind and outcome has one cumulative bucket per bound, followed by the `+Inf` bucket.
         for lines in lines.chunks_exact(totals.buckets.len()) {
             let mut below = 0;
@@ -397,23 +399,23 @@ impl Metrics {
     }
 
     /// Records the duration of a commit to disk.
-    pub fn commit(&self, took: Duration) {
+    pub fn record_commit(&self, took: Duration) {
         self.commits.observe(took.as_secs_f64());
-        self.strain.commit(took);
+        self.driver_delays.record_commit(took);
     }
 
     /// Updates the counter that corresponds to a state machine's trace event, if there is one.
-    pub fn count(&self, fact: &Fact) {
+    pub fn record_trace_event(&self, fact: &TraceEvent) {
         let (counter, by) = match fact {
-            Fact::Disk(DiskFact::Committed { bytes }) => (&self.committed_bytes, *bytes),
-            Fact::Applied { .. } => (&self.applied, 1),
-            Fact::BecameLeader { shard, .. } if *shard != ShardId::METADATA => (&self.elections, 1),
-            Fact::GaveUp { shard, .. } if *shard != ShardId::METADATA => (&self.resignations, 1),
-            Fact::Installed { .. } => (&self.snapshots, 1),
-            Fact::Quarantined { .. } => (&self.quarantines, 1),
-            Fact::Split { .. } => (&self.splits, 1),
-            Fact::Merged { .. } => (&self.merges, 1),
-            Fact::OperatorEnded { kind, is_done } => {
+            TraceEvent::Disk(DiskEvent::Committed { bytes }) => (&self.committed_bytes, *bytes),
+            TraceEvent::Applied { .. } => (&self.entries_applied, 1),
+            TraceEvent::BecameLeader { shard, .. } if *shard != ShardId::METADATA => (&self.elections, 1),
+            TraceEvent::SteppedDown { shard, .. } if *shard != ShardId::METADATA => (&self.resignations, 1),
+            TraceEvent::SnapshotInstalled { .. } => (&self.snapshots, 1),
+            TraceEvent::Quarantined { .. } => (&self.quarantines, 1),
+            TraceEvent::Split { .. } => (&self.splits, 1),
+            TraceEvent::Merged { .. } => (&self.merges, 1),
+            TraceEvent::OperatorEnded { kind, is_done } => {
                 let outcome = if *is_done { "done" } else { "cancelled" };
                 (&*self.operators.get_or_create(&OperatorLabels { kind, outcome }), 1)
             }
@@ -439,18 +441,18 @@ impl Metrics {
     }
 
     /// Sets the latest point in time that a continuous backup can restore, in seconds since the Unix epoch.
-    pub(crate) fn last_point(&self, time: u64) {
-        self.last_point.set(time as i64);
+    pub(crate) fn last_restore_point(&self, time: u64) {
+        self.last_restore_point.set(time as i64);
     }
 
     /// Sets the disk's capacity and available space, in bytes.
-    pub fn disk(&self, capacity: u64, available: u64) {
+    pub fn set_disk_usage(&self, capacity: u64, available: u64) {
         self.disk_capacity.set(capacity as i64);
         self.disk_available.set(available as i64);
     }
 
     /// Sets the cluster-wide gauges from the view of Prophet's leader. Other nodes pass `None`, which clears them.
-    pub fn cluster(&self, health: Option<&Health>) {
+    pub fn set_cluster_health(&self, health: Option<&Health>) {
         let Some(health) = health else {
             self.cluster_shards.clear();
             self.cluster_problems.clear();
@@ -470,19 +472,19 @@ impl Metrics {
         }
     }
 
-    /// Returns whether the last call to [`Self::cluster`] reported shards without a leader or a quorum.
-    pub fn shows_unserved_shards(&self) -> bool {
+    /// Returns whether the last call to [`Self::set_cluster_health`] reported shards without a leader or a quorum.
+    pub fn has_unavailable_shards(&self) -> bool {
         let has_some = |state| self.cluster_shards.get(&StateLabel { state }).is_some_and(|count| count.get() > 0);
         has_some("unavailable") || has_some("leaderless")
     }
 
     /// Encodes the metrics that `audience` may see as text. `now` holds the values that were sampled for this scrape.
-    pub(crate) fn text(&self, now: &Scrape, audience: Audience) -> String {
-        let _scraping = lock(&self.process.scraping);
+    pub(crate) fn encode_text(&self, now: &ScrapeValues, audience: MetricsAudience) -> String {
+        let _scraping = lock(&self.process.scrape_lock);
         self.process.set(now);
         let mut text = String::new();
         encode_registry(&mut text, &self.registry).expect("a string takes all text");
-        if audience == Audience::Clients {
+        if audience == MetricsAudience::Clients {
             encode_registry(&mut text, &self.private_registry).expect("a string takes all text");
         }
         encode_eof(&mut text).expect("a string takes all text");
@@ -490,7 +492,7 @@ impl Metrics {
     }
 }
 
-fn set<const STATES: usize>(family: &States, states: [(&'static str, u64); STATES]) {
+fn set<const STATES: usize>(family: &StateGauges, states: [(&'static str, u64); STATES]) {
     for (state, count) in states {
         family.get_or_create(&StateLabel { state }).set(count as i64);
     }
@@ -504,9 +506,9 @@ mod tests {
     fn requests_of_all_kinds_and_outcomes_are_counted_together() {
         let metrics = Metrics::default();
         assert_eq!(metrics.request_counts().0, 0);
-        metrics.request("get", "done", Duration::from_micros(100));
-        metrics.request("set", "done", Duration::from_micros(900));
-        metrics.request("set", "unknown", Duration::from_secs(60));
+        metrics.record_request("get", "done", Duration::from_micros(100));
+        metrics.record_request("set", "done", Duration::from_micros(900));
+        metrics.record_request("set", "unknown", Duration::from_secs(60));
         let (all, within) = metrics.request_counts();
         let within: Vec<_> = within.iter().map(|(limit, count)| (limit.as_micros(), *count)).collect();
         assert_eq!(within[..3], [(250, 1), (500, 1), (1000, 2)]);

@@ -12,7 +12,7 @@ use std::{
 };
 
 use bytes::BytesMut;
-use matrixkv::env::link::frame::{Frame, take_first};
+use matrixkv::env::link::frame::{Frame, take_first_frame};
 use rustix::net::{AddressFamily, SocketType, bind, connect, socket, sockopt};
 use rustls::{
     ClientConfig, ClientConnection, RootCertStore, StreamOwned,
@@ -119,7 +119,7 @@ impl Caller<'_> {
 
     /// The reason with which a port between nodes refuses bytes that are no hello.
     fn peer_refusal(&self, port: u16) -> String {
-        match take_first(&mut BytesMut::from(&self.exchange(port, "this is no hello")[..])) {
+        match take_first_frame(&mut BytesMut::from(&self.exchange(port, "this is no hello")[..])) {
             Ok(Some(Frame::Refusal(reason))) => reason,
             _ => String::new(),
         }

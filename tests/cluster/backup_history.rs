@@ -9,7 +9,7 @@ use matrixkv::{
     etcd_layer::{
         Message,
         proto::{Event, KeyValue},
-        rows::{Head, LogRow, PartBounds, RESERVED, Rows, current_value},
+        rows::{Head, LogRow, PartBounds, RESERVED, RowKeys, current_value},
     },
     http::rows::unescape,
 };
@@ -32,12 +32,12 @@ fn set_row(node: &Node, key: &[u8], value: &[u8]) {
 }
 
 /// The rows of the log, the parts and the steps among `keys`.
-fn history(rows: &Rows, keys: impl Iterator<Item = Vec<u8>>) -> Vec<Bytes> {
+fn history(rows: &RowKeys, keys: impl Iterator<Item = Vec<u8>>) -> Vec<Bytes> {
     let kind = rows.head().len() - 1;
     keys.filter(|key| rows.all().contains(key) && b"lpq".contains(&key[kind])).map(Bytes::from).collect()
 }
 
-fn history_in_backup(folder: &Path, rows: &Rows) -> Vec<Bytes> {
+fn history_in_backup(folder: &Path, rows: &RowKeys) -> Vec<Bytes> {
     let files = (1..).map_while(|number| fs::read_to_string(folder.join(format!("{number:06}.rows"))).ok());
     let text: String = files.collect();
     let lines = text.lines().filter(|line| !line.starts_with('#'));
@@ -45,7 +45,7 @@ fn history_in_backup(folder: &Path, rows: &Rows) -> Vec<Bytes> {
 }
 
 /// `head` has the further headers of the request.
-pub fn history_in_cluster(node: &Node, head: &str, rows: &Rows) -> Vec<Bytes> {
+pub fn history_in_cluster(node: &Node, head: &str, rows: &RowKeys) -> Vec<Bytes> {
     let answer = send(node, "GET /scan?keys-only=true&limit=1000", &format!("{OPT_IN}{head}"), "").answer();
     let page: Value = serde_json::from_str(&answer.body).unwrap();
     assert!(answer.status == 200 && page["next"].is_null(), "{answer:?}");
@@ -68,7 +68,8 @@ fn a_backup_of_keys_with_ten_updates_each_is_little_larger_than_they_are() {
     }
     // The first two shards end in the log, and each of the three has several pages of it.
     for revision in [150, 300] {
-        let boundary = json!({ "key-base64": BASE64_STANDARD.encode(Rows::of("").log(revision)) }).to_string();
+        let boundary =
+            json!({ "key-base64": BASE64_STANDARD.encode(RowKeys::for_keyspace("").log(revision)) }).to_string();
         within("the shard is split", || old.request("POST", "/presplit", boundary.as_bytes()).status == 200);
     }
     within("the mark has reached the last revision", || listed(&old, &[])[0]["lag"] == 0);
@@ -88,7 +89,7 @@ fn created(key: &'static str, revision: i64) -> KeyValue {
 }
 
 /// Writes a large revision, with one key in a part and one in its log row.
-fn log_revision(node: &Node, rows: &Rows, revision: i64, [in_part, in_row]: [&'static str; 2]) {
+fn log_revision(node: &Node, rows: &RowKeys, revision: i64, [in_part, in_row]: [&'static str; 2]) {
     let events = |key| vec![Event { kv: Some(created(key, revision)), ..Event::default() }];
     let after = revision - 1;
     let commits = after as u64;
@@ -105,7 +106,7 @@ fn a_backup_keeps_the_log_behind_the_mark_of_its_own_snapshot() {
     let path = backup.to_str().unwrap();
     // No client of etcd calls this node, so no applier runs.
     let old = single(&folder, "");
-    let rows = Rows::of("");
+    let rows = RowKeys::for_keyspace("");
     let apply_until = |applied, keys: [&'static str; 2]| {
         for key in keys {
             set_row(&old, &rows.current(key.as_bytes()), &current_value(&created(key, applied)));
@@ -115,8 +116,8 @@ fn a_backup_keeps_the_log_behind_the_mark_of_its_own_snapshot() {
     log_revision(&old, &rows, 2, ["a", "b"]);
     log_revision(&old, &rows, 3, ["c", "d"]);
     apply_until(2, ["a", "b"]);
-    set_row(&old, &rows.step(), &[0; 8]);
-    set_row(&old, &[&rows.step()[..], b"1"].concat(), &[0; 8]);
+    set_row(&old, &rows.legacy_fence(), &[0; 8]);
+    set_row(&old, &[&rows.legacy_fence()[..], b"1"].concat(), &[0; 8]);
     // At its rate the backup needs seconds for these keys, which lie before the keyspace.
     for number in 0..30 {
         assert_eq!(old.request("PUT", &format!("/kv/{number}"), &[b'v'; 100_000]).status, 200);
@@ -143,11 +144,11 @@ fn keys_that_only_look_like_history_are_copied() {
     let folder = Folder::new();
     let backup = folder.0.join("backup");
     let node = single(&folder, "");
-    let rows = Rows::of("");
+    let rows = RowKeys::for_keyspace("");
     let head = Head { revision: 3, applied: 3, ..Head::default() }.encode_to_vec();
-    for key in [RESERVED.into(), rows.log(2), rows.head(), rows.step()] {
+    for key in [RESERVED.into(), rows.log(2), rows.head(), rows.legacy_fence()] {
         assert_eq!(node.request("PUT", &key_path(&key), &head).status, 200);
     }
     done(&node, &["backup", backup.to_str().unwrap()]);
-    assert_eq!(history_in_backup(&backup, &rows), [rows.log(2), rows.step()]);
+    assert_eq!(history_in_backup(&backup, &rows), [rows.log(2), rows.legacy_fence()]);
 }

@@ -5,7 +5,7 @@ use std::fs;
 use bytes::Bytes;
 use matrixkv::{
     etcd_layer::{Message, Status, proto::*},
-    front::hash_digits,
+    gateway::token_hash_hex,
 };
 use serde_json::json;
 
@@ -190,7 +190,7 @@ fn a_restore_keeps_the_limit_and_its_absence() {
     // As a user from before cluster version 18 is stored, and as it is in a backup.
     let mut earlier =
         json!({ "command": "put", "name": "earlier", "role": "client", "read": ["x"], "keyspace": "shop" });
-    earlier["token-sha256"] = hash_digits(b"earlier").into();
+    earlier["token-sha256"] = token_hash_hex(b"earlier").into();
     earlier["prefixes-apply"] = false.into();
     let head = format!("authorization: Bearer {}\r\n", shared.root);
     assert_eq!(send(&shared.node, "POST /users", &head, &earlier.to_string()).answer().status, 200);

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use matrixkv::etcd_layer::{
     Code, Message, Status,
     proto::*,
-    rows::{self, Head, LogRow, PartBounds, RESTORE_RAISE, Rows},
+    rows::{self, Head, LogRow, PartBounds, RESTORE_REVISION_BUMP, RowKeys},
 };
 use serde_json::{Value, json};
 
@@ -85,7 +85,7 @@ fn revisions_jump_once_for_each_restore() {
 
     let [node] = restore(nodes, "first");
     let client = Client::connect(&node, None);
-    let raised = 2 + RESTORE_RAISE;
+    let raised = 2 + RESTORE_REVISION_BUMP;
     assert_eq!(contents(&client), (raised, "kept=1".into()));
     assert_eq!(client.range(RangeRequest { revision: 2, ..everything() }), Err(Status::COMPACTED));
     assert_eq!(watch_from(&client, 4).compact_revision, raised);
@@ -101,7 +101,7 @@ fn revisions_jump_once_for_each_restore() {
     let [mut node] = restore(nodes, "second");
     let client = Client::connect(&node, None);
     let revoked: HeaderResponse = first_answer(|| client.call("Lease/LeaseRevoke", &LeaseId { id: 7 }));
-    assert_eq!(revoked.header.unwrap().revision, raised + RESTORE_RAISE + 2);
+    assert_eq!(revoked.header.unwrap().revision, raised + RESTORE_REVISION_BUMP + 2);
     assert_eq!(contents(&client).1, "new=3");
 
     node.wait_until_ready();
@@ -127,7 +127,7 @@ fn a_first_keyspace_that_is_imported_after_a_restore_keeps_its_revision() {
 /// Writes the rows of a keyspace one by one, as shards of different moments leave them.
 struct Torn<'a> {
     node: &'a Node,
-    rows: Rows,
+    rows: RowKeys,
 }
 
 /// The change of `key` in `revision`, which is also its new value. `-KEY` is a deletion.
@@ -188,7 +188,7 @@ impl Torn<'_> {
 fn each_key_of_a_torn_keyspace_gets_its_latest_contents() {
     let folder = Folder::new();
     let nodes = [open_etcd_port(Plan::member(&folder.0, &next_host(), "", HEARTBEATS))];
-    let torn = |name| Torn { node: &nodes[0], rows: Rows::of(name) };
+    let torn = |name| Torn { node: &nodes[0], rows: RowKeys::for_keyspace(name) };
     torn("old-rows").current(2, "a").current(3, "b").log(4, "a").log(5, "-b").log(6, "c").head(6, 0);
     torn("old-log").current(4, "a").log(2, "a").log(3, "b").head(5, 0);
     torn("old-head").current(2, "a").log(2, "a").log(3, "b").head(2, 0);
@@ -200,7 +200,7 @@ fn each_key_of_a_torn_keyspace_gets_its_latest_contents() {
     torn("trimmed-after-head").log(2, "a").split_log(3).log(4, "b").head(4, 0);
     torn("trimmed-parts").log(2, "a").log_with_parts(3, "-c", 1).log(4, "b").head(4, 4);
     torn("unused").head(1, 0);
-    torn("malformed").set(Rows::of("malformed").head(), b"?");
+    torn("malformed").set(RowKeys::for_keyspace("malformed").head(), b"?");
     snapshot(&nodes);
 
     let [mut node] = restore(nodes, "first");
@@ -219,8 +219,8 @@ fn each_key_of_a_torn_keyspace_gets_its_latest_contents() {
         ("trimmed-parts", 4, "b=4"),
     ] {
         let client = login(name);
-        assert_eq!(contents(&client), (revision + RESTORE_RAISE, pairs.into()), "{name}");
-        assert_eq!(client.put("new", ""), Ok(revision + RESTORE_RAISE + 1), "{name}");
+        assert_eq!(contents(&client), (revision + RESTORE_REVISION_BUMP, pairs.into()), "{name}");
+        assert_eq!(client.put("new", ""), Ok(revision + RESTORE_REVISION_BUMP + 1), "{name}");
     }
     assert_eq!(contents(&login("unused")), (1, String::new()));
     assert_eq!(login("malformed").keys().unwrap_err().code, Code::DATA_LOSS);
@@ -235,11 +235,14 @@ fn a_repair_that_a_crash_has_interrupted_raises_no_keyspace_twice() {
     let [mut node] = restore(nodes, "first");
     node.wait_until_ready();
     // The rows of a repair that is done with `default`, and has not reached `second`.
-    Torn { node: &node, rows: Rows::of("second") }.current(3, "a").head(3, 0).set(rows::restored(), &[0; 16]);
+    Torn { node: &node, rows: RowKeys::for_keyspace("second") }
+        .current(3, "a")
+        .head(3, 0)
+        .set(rows::restore_row_key(), &[0; 16]);
     let mut node = node.kill().start();
     node.wait_until_ready();
-    assert_eq!(contents(&Client::connect(&node, None)), (2 + RESTORE_RAISE, "k=1".into()));
-    assert_eq!(listed(&node, &[])[1]["revision"], 3 + RESTORE_RAISE);
+    assert_eq!(contents(&Client::connect(&node, None)), (2 + RESTORE_REVISION_BUMP, "k=1".into()));
+    assert_eq!(listed(&node, &[])[1]["revision"], 3 + RESTORE_REVISION_BUMP);
 }
 
 /// Moves the replicas of the shard that begins at `start` to `nodes`.
@@ -277,7 +280,7 @@ fn a_keyspace_on_five_nodes_comes_back_from_snapshots_of_two_moments() {
     }
     // The first three nodes get the older snapshots, so a shard is old if it has no other replica.
     let (old, new) = (&nodes[..3], &nodes[1..4]);
-    let rows = Rows::of("");
+    let rows = RowKeys::for_keyspace("");
     // No shard begins at the head itself, so its shard begins behind the last row that the log can have.
     let head = rows.log(i64::MAX);
     let shards =
@@ -300,7 +303,7 @@ fn a_keyspace_on_five_nodes_comes_back_from_snapshots_of_two_moments() {
 
     let nodes = restore(nodes, "first");
     for node in &nodes {
-        assert_eq!(contents(&Client::connect(node, None)), (revision + RESTORE_RAISE, pairs.clone()));
+        assert_eq!(contents(&Client::connect(node, None)), (revision + RESTORE_REVISION_BUMP, pairs.clone()));
     }
     let client = Client::connect(&nodes[4], None);
     let request = LeaseTimeToLiveRequest { id: 7, keys: false };

@@ -14,7 +14,7 @@ use matrixkv::{
         Env,
         real::{ReadOnlyDisk, RealEnv},
     },
-    raft::GroupRow,
+    raft::ApplyState,
     store,
     types::ShardId,
 };
@@ -52,18 +52,18 @@ fn open(path: &Path) -> Option<Engine> {
 }
 
 /// The rows of all replicas by their group, Prophet's too, if each group's have applied the same entries.
-fn caught_up(nodes: &[Node]) -> Option<BTreeMap<ShardId, Vec<GroupRow>>> {
-    let mut groups: BTreeMap<_, Vec<GroupRow>> = BTreeMap::new();
+fn caught_up(nodes: &[Node]) -> Option<BTreeMap<ShardId, Vec<ApplyState>>> {
+    let mut groups: BTreeMap<_, Vec<ApplyState>> = BTreeMap::new();
     let files = nodes.iter().flat_map(|node| ["store.redb", "prophet.redb"].map(|name| node.plan.data().join(name)));
     for path in files.filter(|path| path.exists()) {
         let engine = open(&path)?;
         let view = engine.view();
         for row in view.scan(Table::Group, &[], &[]).ok()? {
             let shard = shard_of(&row.ok()?.0).unwrap();
-            groups.entry(shard).or_default().extend(GroupRow::read(&view, shard).ok()?);
+            groups.entry(shard).or_default().extend(ApplyState::read(&view, shard).ok()?);
         }
     }
-    let is_even = |rows: &Vec<GroupRow>| rows.len() == 3 && rows.iter().all(|row| row.applied == rows[0].applied);
+    let is_even = |rows: &Vec<ApplyState>| rows.len() == 3 && rows.iter().all(|row| row.applied == rows[0].applied);
     groups.values().all(is_even).then_some(groups)
 }
 
@@ -78,7 +78,7 @@ fn assert_replicas_are_equal(nodes: Vec<Node>) {
     });
     for (shard, rows) in groups.unwrap() {
         for row in &rows {
-            assert_eq!((row.rolling, &row.machine), (rows[0].rolling, &rows[0].machine), "{shard}");
+            assert_eq!((row.rolling_hash, &row.machine), (rows[0].rolling_hash, &rows[0].machine), "{shard}");
         }
     }
     for node in nodes {

@@ -111,7 +111,7 @@ fn large_values_do_not_fill_small_nodes() {
     for (key, mark) in acknowledged.into_iter().enumerate().filter_map(|(key, mark)| Some((key, mark?))) {
         within("an acknowledged value is there", || nodes[0].get(&format!("k{key:03}")).body.contains(&mark));
     }
-    // Without `cli::memory::spare` it was more than 200 MB. A container also counts the buffers of its sockets.
+    // Without `cli::memory::configure_allocator` it was more than 200 MB. A container also counts the buffers of its sockets.
     assert!(peaks.iter().all(|peak| *peak < 180), "the nodes had up to {peaks:?} MB");
     assert!(written > refused * 2, "{refused} of {written} writes were refused");
 }

@@ -32,7 +32,7 @@ fn the_described_routes_are_the_served_ones() {
         let route = probe.situation.strip_prefix("HTTP serves ")?;
         Some(route.strip_prefix("a key with ").map_or(route.into(), |method| format!("{method} /kv/{{key}}")))
     };
-    let served: BTreeSet<String> = probe::declared().into_iter().filter_map(route).collect();
+    let served: BTreeSet<String> = probe::all_probes().into_iter().filter_map(route).collect();
     let described: BTreeSet<_> = routes(&description()).map(|(method, path, _)| format!("{method} {path}")).collect();
     let different: Vec<_> = served.symmetric_difference(&described).collect();
     assert!(different.is_empty(), "the node and src/service/api/reference/routes.rs differ in {different:?}");
@@ -148,7 +148,7 @@ fn each_example_is_served_to_the_described_role() {
     let root = serde_json::from_str::<Value>(&added).unwrap()["token"].as_str().unwrap().to_owned();
     let header = |token: &str| format!("authorization: Bearer {token}\r\n");
     for role in ROLES {
-        let hash = matrixkv::front::hash_digits(role.as_bytes());
+        let hash = matrixkv::gateway::token_hash_hex(role.as_bytes());
         let put = json!({ "command": "put", "name": role, "role": role, "token-sha256": hash, "write": [""] });
         let put = Request::new("POST", "/users", &header(&root), put.to_string().as_bytes());
         assert_eq!(described.ask(&put).status, 200);

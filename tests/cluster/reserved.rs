@@ -5,7 +5,7 @@ use std::{fs, thread};
 use base64::{Engine as _, prelude::BASE64_STANDARD};
 use matrixkv::{
     client::key_path,
-    etcd_layer::rows::{RESERVED, Rows},
+    etcd_layer::rows::{RESERVED, RowKeys},
 };
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::{Value, json};
@@ -23,7 +23,7 @@ use crate::{
 const OPT_IN: &str = "etcd-rows: true\r\n";
 
 fn secret_key() -> Vec<u8> {
-    Rows::of("").current(b"secret").into()
+    RowKeys::for_keyspace("").current(b"secret").into()
 }
 
 fn transact(node: &Node, head: &str, mut step: Value) -> Answer {

@@ -12,7 +12,7 @@ use matrixkv::{
         Channel, Identity,
         link::{
             Hello,
-            frame::{Frame, take, take_first},
+            frame::{Frame, take_first_frame, take_frame},
             put_envelope, put_hello,
         },
     },
@@ -51,7 +51,7 @@ impl Stranger {
         line.send(&words);
         let mut input = BytesMut::new();
         let host = loop {
-            match take_first(&mut input).unwrap() {
+            match take_first_frame(&mut input).unwrap() {
                 Some(Frame::Hello(hello)) => break hello.identity,
                 Some(other) => panic!("not a hello: {other:?}"),
                 None => read(&mut line, &mut input),
@@ -72,13 +72,13 @@ impl Stranger {
                 from_incarnation,
                 to_incarnation: self.host.incarnation,
                 seq,
-                durable: 0,
+                durable_batch: 0,
                 body,
             },
         );
         self.line.0.write_all(&words).unwrap();
         loop {
-            match take(&mut self.input, 1 << 20).unwrap() {
+            match take_frame(&mut self.input, 1 << 20).unwrap() {
                 Some(Frame::Envelope(Envelope { body: Body::Response { response, .. }, .. })) => return response,
                 Some(Frame::Hello(_)) => {}
                 Some(other) => panic!("not an answer: {other:?}"),
@@ -117,7 +117,7 @@ fn a_stranger_ends_neither_store_nor_prophet() {
     let heartbeats = ProphetRequest::ShardHeartbeats { store: StoreId(1), heartbeats: vec![heartbeat] };
     let mut store = Stranger::knock(&node.plan.address_at(10001), Channel::Prophet, ClusterId::NONE);
     let answer = store.ask(1, Request::Prophet(heartbeats));
-    assert_matches!(answer, Response::Prophet(ProphetReply::Later(_)));
+    assert_matches!(answer, Response::Prophet(ProphetReply::RetryLater(_)));
 
     assert!(node.reads("k", "v") && node.writes("k", "w") && node.reads("k", "w"));
     assert_eq!(asked(&node, "/shards")["shards"].as_array().unwrap().len(), 1);
@@ -146,7 +146,7 @@ fn a_single_node_with_users_serves_no_imitation_of_a_node() {
     for identity in [other, own] {
         assert_matches!(ask(identity, 20002, Channel::Client, 1 << 40, &scan), Response::Data(DataReply::Refused(_)));
         let answer = ask(identity, 10001, Channel::Prophet, 1 << 41, &put);
-        assert_matches!(answer, Response::Prophet(ProphetReply::Later(why)) if why.contains("trusted-networks"));
+        assert_matches!(answer, Response::Prophet(ProphetReply::RetryLater(why)) if why.contains("trusted-networks"));
     }
 
     // The node still reaches its own Prophet, also after a restart.

@@ -12,7 +12,8 @@ use std::{
 use bytes::Bytes;
 use matrixkv::{
     env::{
-        Channel, Env, Identity, Listen, Network, NetworkEvent, NetworkLimits, NetworkSetup, SharedIdentity, Via,
+        Channel, Env, Identity, ListenAddress, Network, NetworkEvent, NetworkLimits, NetworkSetup, ReplyPath,
+        SharedIdentity,
         link::{self, Hello},
         real::RealEnv,
     },
@@ -69,7 +70,7 @@ impl Node {
     async fn start_at(identity: Identity, address: String, limits: NetworkLimits) -> Node {
         let identity = SharedIdentity::new(identity);
         let channels = vec![Channel::Raft, Channel::Bulk, Channel::Client];
-        let listen = vec![Listen { address: address.clone(), channels }];
+        let listen = vec![ListenAddress { address: address.clone(), channels }];
         let setup = NetworkSetup { identity: identity.clone(), listen, limits };
         let (network, events) = RealEnv::new().network(setup).await.expect("the address is free");
         Node { network, identity, events, passed: VecDeque::new(), address }
@@ -90,7 +91,7 @@ impl Node {
         }
     }
 
-    async fn message(&mut self) -> (Identity, Via, Body) {
+    async fn message(&mut self) -> (Identity, ReplyPath, Body) {
         self.find(|event| match event {
             NetworkEvent::Message { sender, via, body, .. } => Some((sender.identity, via.clone(), body.clone())),
             _ => None,
@@ -124,7 +125,7 @@ impl Node {
 
     async fn refused(&mut self) -> (Option<Identity>, String) {
         self.find(|event| match event {
-            NetworkEvent::Refused { peer, why, .. } => Some((*peer, why.clone())),
+            NetworkEvent::Refused { peer, reason, .. } => Some((*peer, reason.clone())),
             _ => None,
         })
         .await
@@ -132,7 +133,7 @@ impl Node {
 
     async fn contact(&mut self) -> Identity {
         self.find(|event| match event {
-            NetworkEvent::Contact { peer } => Some(*peer),
+            NetworkEvent::ContactedByCluster { peer } => Some(*peer),
             _ => None,
         })
         .await
@@ -161,7 +162,15 @@ fn answer(call: u64) -> Body {
 fn raft(bytes: usize) -> Body {
     let peer = Peer { replica: ReplicaId(1), store: StoreId(1), role: PeerRole::Voter };
     let (epoch, message) = (Default::default(), Bytes::from(vec![7; bytes]));
-    Body::Raft(RaftMessage { shard: ShardId(1), from: peer, to: peer, epoch, range: None, quiet: None, message })
+    Body::Raft(RaftMessage {
+        shard: ShardId(1),
+        from: peer,
+        to: peer,
+        epoch,
+        range: None,
+        quiesce_index: None,
+        message,
+    })
 }
 
 #[tokio::test]
@@ -175,11 +184,11 @@ async fn a_question_and_its_answer_travel() {
     for call in 0..100 {
         let (from, via, body) = b.message().await;
         assert_eq!((from, body), (identity(1, 9, 1), question(call)));
-        assert_matches!(via, Via::Accepted(_));
+        assert_matches!(via, ReplyPath::Accepted(_));
         b.network.reply(&via, answer(call));
         let (from, via, body) = a.message().await;
         assert_eq!((from, body), (identity(2, 9, 5), answer(call)));
-        assert_eq!(via, Via::Dialled { channel: Channel::Client, address: b.address.clone() });
+        assert_eq!(via, ReplyPath::Dialled { channel: Channel::Client, address: b.address.clone() });
     }
 }
 
@@ -199,7 +208,7 @@ async fn a_request_to_an_unreachable_address_is_dropped() {
     let nowhere = free_address();
     a.network.send(Channel::Client, &nowhere, question(1));
     assert_eq!(a.dropped().await, question(1));
-    let causes: Vec<_> = a.network.failures().into_iter().map(|failure| (failure.address, failure.why)).collect();
+    let causes: Vec<_> = a.network.failures().into_iter().map(|failure| (failure.address, failure.reason)).collect();
     assert_eq!(causes, [(nowhere.clone(), "connection refused".to_owned())]);
     a.network.send(Channel::Raft, &nowhere, raft(1));
     a.network.send(Channel::Client, "no.such.name.invalid:1", question(2));
@@ -350,7 +359,7 @@ async fn strangers_and_cut_frames_do_no_harm() {
     let ours = identity(1, 9, 1);
     let mut frames = hello(Hello::new(ours, Channel::Client));
     let start = frames.len();
-    link::put_envelope(&mut frames, &link::Stamp::default().envelope(&ours, 0, Incarnation(1), question(1)));
+    link::put_envelope(&mut frames, &link::EnvelopeStamper::default().envelope(&ours, 0, Incarnation(1), question(1)));
     for cut in [0, 1, start - 1, start + 1, frames.len() - 1] {
         talk(&b.address, frames[..cut].to_vec()).await;
     }
@@ -468,7 +477,7 @@ fn call(body: &Body) -> CallId {
 #[tokio::test]
 async fn an_address_that_cannot_be_bound_is_named() {
     let a = Node::start(identity(1, 9, 1)).await;
-    let listen = vec![Listen { address: a.address.clone(), channels: vec![Channel::Raft] }];
+    let listen = vec![ListenAddress { address: a.address.clone(), channels: vec![Channel::Raft] }];
     let setup = NetworkSetup { identity: SharedIdentity::new(identity(2, 9, 1)), listen, limits: limits() };
     let error = RealEnv::new().network(setup).await.err().expect("the address is taken").to_string();
     assert!(error.contains(&format!("cannot listen on {}", a.address)), "{error}");
@@ -505,7 +514,7 @@ async fn a_node_that_leaves_answers_pings_until_its_last_write_is_answered() {
         tokio::time::sleep(Duration::from_secs(2)).await;
         caller.network.send(Channel::Client, &leaver.address, ask(2, Request::Ping));
         assert_eq!(leaver.message().await.2, ask(2, Request::Ping));
-        let answer = Body::Response { call: CallId(1), response: Response::LastVersion(None) };
+        let answer = Body::Response { call: CallId(1), response: Response::DataDirVersion(None) };
         leaver.network.reply(&via, answer.clone());
         assert_eq!(caller.message().await.2, answer);
     };

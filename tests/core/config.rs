@@ -221,12 +221,12 @@ fn the_body_limit_follows_the_value_limit_and_a_batch_is_never_over_an_entry() {
 #[test]
 fn heartbeats_are_lowered_to_a_fifth_of_the_shorter_down_time() {
     let relaxed = accepted("").cluster;
-    assert_eq!(relaxed.heartbeat(seconds(10)), seconds(10));
+    assert_eq!(relaxed.heartbeat_interval(seconds(10)), seconds(10));
     let demo = accepted("replication.max-peer-down-time = \"15s\"\nprophet.schedule.max-container-down-time = \"10s\"");
-    assert_eq!(demo.cluster.heartbeat(seconds(10)), seconds(2));
-    assert_eq!(demo.cluster.heartbeat(Duration::from_millis(50)), Duration::from_millis(50));
+    assert_eq!(demo.cluster.heartbeat_interval(seconds(10)), seconds(2));
+    assert_eq!(demo.cluster.heartbeat_interval(Duration::from_millis(50)), Duration::from_millis(50));
     let hasty = ClusterSettings { max_peer_down_time: Duration::from_millis(10), ..relaxed };
-    assert_eq!(hasty.heartbeat(seconds(10)), Duration::from_millis(100));
+    assert_eq!(hasty.heartbeat_interval(seconds(10)), Duration::from_millis(100));
 }
 
 #[test]

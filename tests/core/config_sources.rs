@@ -4,7 +4,7 @@
 
 use std::assert_matches;
 
-use matrixkv::config::{Config, KEYS, Loaded, Sources};
+use matrixkv::config::{Config, KEYS, LoadedConfig, Sources};
 
 /// `NAME=VALUE` is a variable, and `--host=VALUE` that flag.
 fn sources(given: &[&str]) -> Sources {
@@ -18,17 +18,17 @@ fn sources(given: &[&str]) -> Sources {
     sources
 }
 
-fn loaded(given: &[&str]) -> Loaded {
+fn loaded(given: &[&str]) -> LoadedConfig {
     sources(given).load().unwrap_or_else(|error| panic!("{given:?}: {error}"))
 }
 
-fn source_of(loaded: &Loaded, key: &str) -> Option<String> {
+fn source_of(loaded: &LoadedConfig, key: &str) -> Option<String> {
     loaded.values.iter().find(|value| value.key == key).unwrap().source.clone()
 }
 
 #[test]
 fn a_listed_host_is_a_member_and_any_other_a_store() {
-    let Loaded { config, warnings, .. } = loaded(&["HOST=B", "PEERS=c, a,b.,", "DATA=/d\r"]);
+    let LoadedConfig { config, warnings, .. } = loaded(&["HOST=B", "PEERS=c, a,b.,", "DATA=/d\r"]);
     assert_eq!(warnings, []);
     assert_eq!((config.peers.concat(), config.dir_data.to_str()), ("abc".into(), Some("/d")));
     assert_eq!((config.http_address.as_deref(), config.redis_addr.as_deref()), (Some("b:8080"), Some("b:6379")));
@@ -151,7 +151,7 @@ fn the_variables_of_a_kubernetes_service_change_nothing() {
         "PEERS_PORT=tcp://10.0.0.2:8080",
         "REDIS_SERVICE_HOST=10.0.0.3",
     ];
-    let Loaded { config, warnings, .. } = loaded(&links);
+    let LoadedConfig { config, warnings, .. } = loaded(&links);
     assert_eq!((config, warnings), (loaded(&links[..1]).config, Vec::new()));
 }
 

@@ -31,7 +31,7 @@ impl Cluster {
         let config = GroupConfig {
             compact_threshold: kept,
             keep_replicated: kept,
-            sends_commits: true,
+            broadcasts_commit: true,
             ..GroupConfig::new(&Config::default())
         };
         let open = |disk: &Engine| {
@@ -57,7 +57,7 @@ impl Cluster {
         let disks = peers.iter().map(|peer| {
             let disk = Engine::open(&MemoryDisk::default(), Path::new("/data/store.redb")).unwrap();
             let mut batch = Batch::new(disk.view());
-            Group::write_first(SHARD, peer.replica, &peers, &machine, &mut batch).unwrap();
+            Group::write_initial_state(SHARD, peer.replica, &peers, &machine, &mut batch).unwrap();
             disk.commit(batch).unwrap();
             disk
         });
@@ -69,8 +69,8 @@ impl Cluster {
     /// The first two replicas lead in turns.
     fn elect(&mut self, times: usize) {
         for _ in 0..times {
-            match self.groups.iter().position(Group::leads) {
-                Some(leader) => self.groups[leader].transfer(ReplicaId(2 - leader as u64)),
+            match self.groups.iter().position(Group::is_leader) {
+                Some(leader) => self.groups[leader].transfer_leadership(ReplicaId(2 - leader as u64)),
                 None => self.groups[0].campaign(),
             }
             self.settle();
@@ -79,7 +79,7 @@ impl Cluster {
 
     fn heartbeat(&mut self) {
         for tick in 1..=2 * Config::default().raft.heartbeat_ticks as u64 {
-            let leader = self.groups.iter_mut().find(|group| group.leads()).unwrap();
+            let leader = self.groups.iter_mut().find(|group| group.is_leader()).unwrap();
             leader.tick(Instant::default(), tick, &BTreeSet::new());
             self.settle();
         }
@@ -114,7 +114,7 @@ fn the_newest_snapshot_finds_its_fork_and_answers_no_read() {
             let mut disks = Cluster::after(2, 1000).disks;
             disks[2] = Cluster::after(12, kept).disks.remove(2);
             let mut cluster = Cluster::open(disks, 2, 1000);
-            let log_end = cluster.groups[2].log_end();
+            let log_end = cluster.groups[2].last_log_position();
             cluster.away = Some(2);
             cluster.elect(elections);
             cluster.away = None;
@@ -123,7 +123,7 @@ fn the_newest_snapshot_finds_its_fork_and_answers_no_read() {
             cluster.settle();
             let forked: Vec<_> = cluster.groups.iter().map(|group| group.fork().is_some()).collect();
             assert_eq!(forked, [false, false, true], "after {elections} elections, keeping {kept} entries");
-            assert_eq!((cluster.answered_reads, cluster.groups[2].log_end()), (0, log_end));
+            assert_eq!((cluster.answered_reads, cluster.groups[2].last_log_position()), (0, log_end));
         }
     }
 }

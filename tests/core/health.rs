@@ -3,11 +3,11 @@
 use std::{assert_matches, collections::BTreeMap};
 
 use matrixkv::{
-    folder_life::{Action, Event, FolderLife, Local, Survey},
-    health::{Answer, Leader, RollCall},
+    data_dir_lifecycle::{Action, ClusterSurvey, DataDirLifecycle, DataDirStatus, Event},
+    health::{HealthPoll, PollResponse, ProphetLeaderStatus},
     planted::Bug,
     types::{ClusterId, Epoch, Instant, KeyRange, Peer, PeerRole, ReplicaId, Shard, ShardId, StoreId},
-    wire::{Checkup, DiskReport, StoreCheckup, StoreInfo},
+    wire::{DiskReport, HealthReport, StoreHealthReport, StoreInfo},
 };
 
 use crate::{planted::fails_only_with, prophet::store};
@@ -20,53 +20,63 @@ fn shard(id: u64, start: &str, end: &str, version: u64) -> Shard {
 }
 
 /// The answer of store 1, whose replicas of these shards know no leader.
-fn answer(leaderless: Vec<Shard>) -> (StoreInfo, Answer) {
+fn answer(leaderless: Vec<Shard>) -> (StoreInfo, PollResponse) {
     let info = store(1, 1, 1);
-    let own =
-        StoreCheckup { id: info.id, led: vec![], leaderless, quarantined: vec![], neighbours: vec![], available: None };
-    let checkup = Checkup {
+    let own = StoreHealthReport {
+        id: info.id,
+        led_shards: vec![],
+        leaderless,
+        quarantined: vec![],
+        neighbours: vec![],
+        available: None,
+    };
+    let checkup = HealthReport {
         name: info.name.clone(),
         node: info.node,
         runs_prophet: false,
         store: Some(own),
         unreachable: vec![],
         certificate_left: None,
-        ..Checkup::default()
+        ..HealthReport::default()
     };
-    (info, Answer::Checkup(Box::new(checkup)))
+    (info, PollResponse::Report(Box::new(checkup)))
 }
 
 /// Only store 1 answers, and it sends no report on its disk.
-fn roll_call(leaderless: Vec<Shard>) -> RollCall {
-    RollCall {
-        leader: Leader::Acts { repairs: 0, blocked: None },
-        prophet_cause: None,
+fn roll_call(leaderless: Vec<Shard>) -> HealthPoll {
+    HealthPoll {
+        leader: ProphetLeaderStatus::Active { repairs: 0, blocked: None },
+        prophet_error: None,
         settings: None,
         stores: [(StoreId(1), answer(leaderless))].into(),
         members: Vec::new(),
         routes: Vec::new(),
         unreachable: Vec::new(),
         disks: BTreeMap::new(),
-        slow: Vec::new(),
-        new_folders: vec![],
+        slow_stores: Vec::new(),
+        new_data_dirs: vec![],
     }
 }
 
 /// A verification passes over such a store, so its copy may be damaged.
 #[test]
 fn files_stay_aside_while_a_store_does_not_report_on_its_disk() {
-    let next_action = |call: RollCall| {
-        let survey =
-            Survey { is_healthy: true, serves: true, ..Survey::new(&call.diagnose(), ClusterId(1), StoreId(2)) };
-        let (mut life, local) = (FolderLife::default(), Local { has_files_aside: true, ..Local::default() });
+    let next_action = |call: HealthPoll| {
+        let survey = ClusterSurvey {
+            is_healthy: true,
+            serves_all_keys: true,
+            ..ClusterSurvey::new(&call.diagnose(), ClusterId(1), StoreId(2))
+        };
+        let (mut life, local) =
+            (DataDirLifecycle::default(), DataDirStatus { has_quarantined_files: true, ..DataDirStatus::default() });
         for event in [Event::Done, Event::Opened(None), Event::Done, Event::Done] {
             life.step(Instant::default(), event, &local);
         }
         life.step(Instant::default(), Event::Surveyed(survey), &local)
     };
     let disks = [(StoreId(1), DiskReport { store: StoreId(1), ..DiskReport::default() })].into();
-    assert_matches!(next_action(RollCall { disks, ..roll_call(Vec::new()) }), Action::Verify);
-    assert_matches!(next_action(roll_call(Vec::new())), Action::Look);
+    assert_matches!(next_action(HealthPoll { disks, ..roll_call(Vec::new()) }), Action::Verify);
+    assert_matches!(next_action(roll_call(Vec::new())), Action::WaitPollInterval);
 }
 
 /// An administrator who is not told of the new half takes its next replica away.
@@ -74,7 +84,7 @@ fn files_stay_aside_while_a_store_does_not_report_on_its_disk() {
 fn trouble_follows_its_keys_over_a_split_between_two_looks() {
     fails_only_with(Bug::LoseTroubleOnSplit, || {
         let mut diagnosis = roll_call(vec![shard(1, "", "", 1)]).diagnose();
-        diagnosis.look_again([answer(vec![shard(1, "", "m", 2), shard(2, "m", "", 2)])]);
+        diagnosis.merge_repoll([answer(vec![shard(1, "", "m", 2), shard(2, "m", "", 2)])]);
         assert_eq!(diagnosis.health().shards, 2);
     });
 }

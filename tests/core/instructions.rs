@@ -12,7 +12,7 @@ use matrixkv::{
     types::{
         ClusterVersion, Epoch, Incarnation, Instant, KeyRange, Peer, PeerRole, ReplicaId, Rng, Shard, ShardId, StoreId,
     },
-    wire::{Answer, DataReply, DataRequest, Found, Op, ReadDetail, StoreOrders, Written},
+    wire::{DataReply, DataRequest, Found, Op, OpResult, ReadDetail, StoreOrders, Written},
 };
 
 const SHARD: ShardId = ShardId(7);
@@ -79,9 +79,9 @@ impl Cluster {
                 members: vec![],
                 create,
                 recover: vec![],
-                seek: vec![],
+                sought_shards: vec![],
                 version: ClusterVersion::BUILD,
-                folder: ClusterVersion::BUILD,
+                data_dir_version: ClusterVersion::BUILD,
                 settings,
             }));
         }
@@ -121,27 +121,27 @@ impl Cluster {
 }
 
 /// An operation of `client` and its answer. `rows` are those of the shard.
-fn operation(client: u8, rng: &mut Rng, rows: &mut BTreeMap<Bytes, Bytes>) -> (Op, Answer) {
+fn operation(client: u8, rng: &mut Rng, rows: &mut BTreeMap<Bytes, Bytes>) -> (Op, OpResult) {
     let key = Bytes::from([[client; 8], [rng.below(KEYS) as u8; 8]].concat());
     match rng.below(16) {
         0..=9 => {
             let value = Bytes::from(vec![rng.below(256) as u8; rng.between(64, 1024) as usize]);
             rows.insert(key.clone(), value.clone());
-            (Op::set(key, value), Answer::Written(Written::DONE))
+            (Op::set(key, value), OpResult::Written(Written::DONE))
         }
         10..=11 => {
             rows.remove(&key);
-            (Op::delete(key), Answer::Written(Written::DONE))
+            (Op::delete(key), OpResult::Written(Written::DONE))
         }
         12..=14 => {
             let found = rows.get(&key).map(|value| Found { value: value.clone(), version: 0, millis_left: None });
-            (Op::get(key), Answer::Found(found, ReadDetail::Value))
+            (Op::get(key), OpResult::Found(found, ReadDetail::Value))
         }
         _ => {
             let range = KeyRange { start: vec![client], end: vec![client + 1] };
             let own = rows.iter().filter(|(key, _)| range.contains(key));
             let rows = own.map(|(key, value)| (key.clone(), value.clone())).collect();
-            (Op::scan(range, u32::MAX, u32::MAX), Answer::Rows { rows, next: None })
+            (Op::scan(range, u32::MAX, u32::MAX), OpResult::Rows { rows, next: None })
         }
     }
 }

@@ -1,10 +1,10 @@
 //! Tests of the engine, Prophet, the diagnosis and the configuration, which need no node.
 
-mod admission;
 mod config;
 mod config_sources;
+mod data_dir_lifecycle;
 mod engine;
-mod folder_life;
+mod fencing;
 mod forks;
 #[path = "../support/garble.rs"]
 mod garble;

@@ -2,10 +2,11 @@
 
 use matrixkv::{
     config::Config,
-    restore::{Outcome, Restore, Wait},
+    restore::{NodeRestoreState, RestoreWait, WaitOutcome},
     types::{Epoch, Incarnation, KeyRange, NodeToken, Peer, PeerRole, ReplicaId, Role, Shard, ShardId, StoreId, User},
     wire::{
-        Knowledge, MemberInfo, Policy, RestoreAnswer, RestoreLoss, RestorePlan, RestoreReport, StoreInfo, StoreState,
+        ClusterKnowledge, MemberInfo, Policy, RestoreLoss, RestorePlan, RestoreQueryReply, RestoreReport, StoreInfo,
+        StoreState,
     },
 };
 
@@ -33,31 +34,37 @@ fn store(id: u64, incarnation: Incarnation) -> StoreInfo {
 }
 
 /// Node `id` of three waits in this incarnation. A higher id has more of Prophet's log.
-fn node(id: u64, incarnation: u64, replicas: Vec<Shard>) -> Restore {
+fn node(id: u64, incarnation: u64, replicas: Vec<Shard>) -> NodeRestoreState {
     let own = store(id, Incarnation(incarnation));
     let [name, peer_address, client_url, rpc_address] = [(); 4].map(|()| own.name.clone());
     let member =
         MemberInfo { id: ReplicaId(id), node: own.node, name, peer_address, client_url, rpc_address, voter: true };
-    let knowledge = Knowledge { stores: (1..=3).map(|id| store(id, Incarnation(7))).collect(), ..Knowledge::default() };
+    let knowledge = ClusterKnowledge {
+        stores: (1..=3).map(|id| store(id, Incarnation(7))).collect(),
+        ..ClusterKnowledge::default()
+    };
     let report =
         RestoreReport { store: own, replicas, member: Some((member, (6, id))), knowledge, ..RestoreReport::default() };
-    Restore { wait: Some(Wait::new("monday".into(), report, vec![Incarnation(incarnation)])), ..Restore::default() }
+    NodeRestoreState {
+        wait: Some(RestoreWait::new("monday".into(), report, vec![Incarnation(incarnation)])),
+        ..NodeRestoreState::default()
+    }
 }
 
-fn nodes<const N: usize>(replicas: [Vec<Shard>; N]) -> Vec<Restore> {
+fn nodes<const N: usize>(replicas: [Vec<Shard>; N]) -> Vec<NodeRestoreState> {
     (1..).zip(replicas).map(|(id, replicas)| node(id, 2, replicas)).collect()
 }
 
-fn wait(node: &mut Restore) -> &mut Wait {
+fn wait(node: &mut NodeRestoreState) -> &mut RestoreWait {
     node.wait.as_mut().expect("it waits")
 }
 
 /// The nodes ask each other for some rounds. Gives the plan that all of them have then, if they have one.
-fn agree(nodes: &mut [Restore]) -> Option<RestorePlan> {
+fn agree(nodes: &mut [NodeRestoreState]) -> Option<RestorePlan> {
     for at in (0..nodes.len()).cycle().take(4 * nodes.len()) {
-        let Some(question) = nodes[at].wait.as_ref().map(Wait::question) else { continue };
-        let answers = (1..).zip(&mut *nodes).map(|(id, node)| node.answer(StoreId(id), question.clone())).collect();
-        if let Some(Outcome::TakePart(plan)) = wait(&mut nodes[at]).step(answers) {
+        let Some(question) = nodes[at].wait.as_ref().map(RestoreWait::request) else { continue };
+        let answers = (1..).zip(&mut *nodes).map(|(id, node)| node.respond(StoreId(id), question.clone())).collect();
+        if let Some(WaitOutcome::Participate(plan)) = wait(&mut nodes[at]).step(answers) {
             nodes[at].record.plan = Some(*plan);
             nodes[at].wait = None;
         }
@@ -89,7 +96,7 @@ fn keys_that_moved_between_the_snapshots_wait_for_an_administrator() {
 #[test]
 fn only_a_missing_store_can_be_given_up() {
     let mut nodes = nodes([whole(), whole()]);
-    nodes.push(Restore::default());
+    nodes.push(NodeRestoreState::default());
     assert_eq!(agree(&mut nodes), None);
     assert!(wait(&mut nodes[0]).confirm(&["node3".into()], false).unwrap_err().contains("answers"));
     nodes.pop();
@@ -100,7 +107,7 @@ fn only_a_missing_store_can_be_given_up() {
 
     wait(&mut nodes[0]).confirm(&["node3".into()], false).unwrap();
     let rival = agree(&mut self::nodes([whole(), whole(), whole()])).unwrap();
-    assert_eq!(wait(&mut nodes[0]).step(vec![RestoreAnswer::Decided(StoreId(3), Box::new(rival))]), None);
+    assert_eq!(wait(&mut nodes[0]).step(vec![RestoreQueryReply::Decided(StoreId(3), Box::new(rival))]), None);
     let plan = agree(&mut nodes).unwrap();
     assert_eq!((plan.survivor.node, plan.knowledge.stores[2].state), (NodeToken(2), StoreState::Lost));
 }
@@ -109,9 +116,15 @@ fn only_a_missing_store_can_be_given_up() {
 fn a_snapshot_that_is_put_back_again_has_missed_the_restore() {
     let plan = agree(&mut nodes([whole(), whole(), whole()])).unwrap();
     let mut again = node(3, 1 << 32 | 2, whole());
-    assert_eq!(wait(&mut again).step(vec![RestoreAnswer::Used(StoreId(99))]), None, "a new store proves nothing");
-    for answer in [RestoreAnswer::Decided(StoreId(1), Box::new(plan)), RestoreAnswer::Used(StoreId(1))] {
-        assert_eq!(wait(&mut again).step(vec![answer]), Some(Outcome::Missed));
+    assert_eq!(
+        wait(&mut again).step(vec![RestoreQueryReply::NameAlreadyUsed(StoreId(99))]),
+        None,
+        "a new store proves nothing"
+    );
+    for answer in
+        [RestoreQueryReply::Decided(StoreId(1), Box::new(plan)), RestoreQueryReply::NameAlreadyUsed(StoreId(1))]
+    {
+        assert_eq!(wait(&mut again).step(vec![answer]), Some(WaitOutcome::Missed));
     }
 }
 
@@ -120,9 +133,9 @@ fn a_snapshot_that_is_put_back_again_has_missed_the_restore() {
 fn a_node_with_outdated_users_gives_no_store_up() {
     let users = vec![User::new("root".into(), [1; 32], Role::Admin, Vec::new())];
     let policy = Some(Policy { stamp: 9, users, settings: Config::default().cluster, draining: Vec::new() });
-    let knowledge = Knowledge { policy, ..Knowledge::default() };
+    let knowledge = ClusterKnowledge { policy, ..ClusterKnowledge::default() };
     let newer = RestoreReport { store: store(2, Incarnation(2)), knowledge, ..RestoreReport::default() };
     let mut older = node(1, 2, whole());
-    wait(&mut older).step(vec![RestoreAnswer::Waiting(Box::new(newer))]);
+    wait(&mut older).step(vec![RestoreQueryReply::Waiting(Box::new(newer))]);
     assert!(wait(&mut older).confirm(&["node3".into()], false).unwrap_err().contains("node2 has newer users"));
 }

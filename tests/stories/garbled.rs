@@ -100,7 +100,7 @@ fn requests(cluster: &mut Cluster) -> Vec<Body> {
             Op::get(key.into()),
             Op::set(key.into(), "1".into()),
             Op::delete(key.into()),
-            Op::Split { key: format!("{key}0").into(), pins: true },
+            Op::Split { key: format!("{key}0").into(), pins_boundary: true },
             scan(range(key, ""), u32::MAX, u32::MAX),
             export(key, None),
             export(key, Some(held)),
@@ -133,8 +133,8 @@ fn a_removal_of_an_impossible_replica_ends_no_store() {
     let mut cluster = cluster(&["stores 1", "shard 1", "damage 1 row", "restart 1"]);
     for replica in [ReplicaId::NONE, ReplicaId(u64::MAX)] {
         let removal = Removal { shard: ShardId(7), replica, epoch: Epoch { conf_ver: 9, version: 9 } };
-        if Body::Removed(removal).is_sound() {
-            cluster.input(1, Input::Removed(removal));
+        if Body::Removed(removal).is_valid() {
+            cluster.input(1, Input::RemovedByPeer(removal));
         }
     }
     assert_eq!(cluster.store(1).status().quarantined.len(), 1);
@@ -147,9 +147,9 @@ fn create(cluster: &mut Cluster, shards: &[(u64, KeyRange)]) {
         Shard { id: ShardId(*id), range: range.clone(), epoch: Epoch::FIRST, peers: vec![peer] }
     });
     let (create, settings) = (create.collect(), Box::new(Config::default().cluster));
-    let (version, folder) = Default::default();
-    let (stores, members, recover, seek) = Default::default();
-    let orders = StoreOrders { stores, members, create, recover, seek, version, folder, settings };
+    let (version, data_dir_version) = Default::default();
+    let (stores, members, recover, sought_shards) = Default::default();
+    let orders = StoreOrders { stores, members, create, recover, sought_shards, version, data_dir_version, settings };
     cluster.input(1, Input::StoreOrders(orders));
 }
 
@@ -176,7 +176,7 @@ fn a_snapshot_of_other_keys_than_it_names_is_refused() {
     let mut inner = Message { msg_type: MessageType::MsgSnapshot, from: 102, to: 101, term: 6, ..Message::default() };
     inner.set_snapshot(snapshot);
     let (message, named) = (inner.write_to_bytes().unwrap().into(), Some(range("", "a")));
-    let head = RaftMessage { shard: id, from: peer(2), to: peer(1), epoch, range: named, quiet: None, message };
+    let head = RaftMessage { shard: id, from: peer(2), to: peer(1), epoch, range: named, quiesce_index: None, message };
     let snapshot = SnapshotId { incarnation: Incarnation(1), number: 1 };
     let chunk = Box::new(SnapshotChunk::new(snapshot, 0, true, head, &[]));
     // The first one creates the replica.

@@ -25,5 +25,5 @@ pub fn arrives(sent: &[Body], (which, changes): &Garbled) -> Option<Body> {
         let at = at.index(bytes.len() - 1) + 1;
         bytes[at] = *byte;
     }
-    decode(&bytes).ok().filter(Body::is_sound)
+    decode(&bytes).ok().filter(Body::is_valid)
 }

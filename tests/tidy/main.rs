@@ -65,7 +65,7 @@ const LAYERS: [(&str, &[&str]); 7] = [
             "backoff",
             "tagged",
             "types",
-            "claim",
+            "read_trace",
             "text",
             "config",
             "wire",
@@ -78,11 +78,11 @@ const LAYERS: [(&str, &[&str]); 7] = [
         &[
             "health",
             "env",
-            "admission",
+            "fencing",
             "restore",
             "engine",
             "migrate",
-            "folder_life",
+            "data_dir_lifecycle",
             "raft",
             "shard",
             "store",
@@ -108,11 +108,11 @@ const LAYERS: [(&str, &[&str]); 7] = [
             "health",
             "metrics",
             "env",
-            "admission",
+            "fencing",
             "restore",
             "engine",
             "migrate",
-            "folder_life",
+            "data_dir_lifecycle",
             "raft",
             "shard",
             "store",
@@ -126,7 +126,7 @@ const LAYERS: [(&str, &[&str]); 7] = [
             "coordinator",
             "txn",
             "watch",
-            "front",
+            "gateway",
             "port",
             "http",
             "redis",
@@ -201,7 +201,7 @@ fn files(folder: &str, extension: &str) -> Vec<PathBuf> {
     found
 }
 
-/// The lines of all these files for which `is_wrong`, with their places.
+/// The lines of all these files for which `reaches_wrong_node`, with their places.
 fn wrong_lines(folders: &[&str], is_wrong: impl Fn(&str) -> bool) -> Vec<String> {
     let mut wrong = Vec::new();
     for path in folders.iter().flat_map(|folder| files(folder, "rs")) {

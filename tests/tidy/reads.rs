@@ -11,9 +11,9 @@ const RAW_ACCESS: [&str; 5] = ["Table::Data", "Head::scan(", "Head::scan_in(", "
 const UNGUARDED: [&str; 30] = [
     "shard/guard.rs",
     // They apply commands.
-    "shard/damage.rs",
+    "shard/corruption.rs",
     "shard/deletion.rs",
-    "shard/head.rs",
+    "shard/header.rs",
     "shard/kv.rs",
     "shard/machine.rs",
     "shard/merge.rs",
@@ -32,7 +32,7 @@ const UNGUARDED: [&str; 30] = [
     "store/readers/prefetch.rs",
     // They find and repair damage. A copy goes to another store, and is taken by its hash.
     "store/change/last_copies.rs",
-    "store/inspect/rehearse.rs",
+    "store/inspect/log_replay.rs",
     "store/scrub.rs",
     "damage/disk_requests.rs",
     "damage/repair.rs",

@@ -41,9 +41,9 @@ use madsim::{
 };
 use matrixkv::{
     buggify::buggify,
-    claim::{self, Claim},
-    env::{Env, Names, NetworkEvent, NetworkSetup, Work, stream_network::StreamNetwork},
-    types::{Fact, Instant, Rng},
+    env::{CpuWork, DnsCache, Env, NetworkEvent, NetworkSetup, stream_network::StreamNetwork},
+    read_trace::{self, ReadTrace},
+    types::{Instant, Rng, TraceEvent},
     wire::Body,
 };
 use tokio::sync::mpsc;
@@ -62,9 +62,9 @@ pub use trace::Trace;
 /// Sees all that one server does.
 pub trait Witness: Send + Sync {
     /// Its state machines report `fact`.
-    fn fact(&self, fact: &Fact);
+    fn fact(&self, fact: &TraceEvent);
     /// Its store makes `claim`.
-    fn claim(&self, claim: &Claim);
+    fn claim(&self, claim: &ReadTrace);
     /// It hands a message for `address` to its network.
     fn message(&self, address: &str, body: &Body);
 }
@@ -97,7 +97,7 @@ struct Inner {
     node: usize,
     disk: SimDisk,
     net: Net,
-    names: Names<Option<usize>>,
+    names: DnsCache<Option<usize>>,
     clock: Clock,
     wall_clock: WallClock,
     trace: Trace,
@@ -116,7 +116,7 @@ impl SimEnv {
     pub fn of_server(setup: SimEnvSetup, cpu: Cpu, witness: Arc<dyn Witness>) -> Self {
         let env = Self::start(setup, cpu, Some(witness));
         SERVERS.with_borrow_mut(|servers| servers.insert(madsim::plugin::node(), Arc::downgrade(&env.0)));
-        claim::report_to(|claim| {
+        read_trace::set_listener(|claim| {
             let machine = Handle::try_current().ok().map(|_| madsim::plugin::node());
             let server = SERVERS.with_borrow(|servers| servers.get(&machine?)?.upgrade());
             server.as_deref().and_then(Inner::witness).inspect(|witness| witness.claim(&claim));
@@ -143,7 +143,7 @@ impl SimEnv {
             node,
             disk,
             net,
-            names: Names::default(),
+            names: DnsCache::default(),
             clock,
             wall_clock,
             trace,
@@ -174,7 +174,7 @@ impl Env for SimEnv {
         buggify!(Self, Commits, "let-others-run");
     }
 
-    async fn compute(&self, work: Work) {
+    async fn compute(&self, work: CpuWork) {
         // A read on this thread has held the work up as well.
         let takes = self.0.cpu.enqueue(time::now().unwrap_or(0), work) + self.disk().take_read_time();
         if !takes.is_zero() {
@@ -228,7 +228,7 @@ impl Env for SimEnv {
     }
 
     fn awaits_name(&self, address: &str) -> bool {
-        self.0.names.is_awaited(address)
+        self.0.names.is_lookup_pending(address)
     }
 
     async fn network(&self, setup: NetworkSetup) -> io::Result<(TappedNetwork, mpsc::Receiver<NetworkEvent>)> {
@@ -239,7 +239,7 @@ impl Env for SimEnv {
         Ok((TappedNetwork { network, disk: self.0.disk.clone(), witness: self.0.witness.clone() }, events))
     }
 
-    fn observe(&self, fact: &Fact) {
+    fn observe(&self, fact: &TraceEvent) {
         if let Some((now, witness)) = time::now().zip(self.0.witness()) {
             self.0.trace.fact(now, self.0.node, fact);
             witness.fact(fact);

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use matrixkv::{
-    env::{Channel, LinkFailure, Network, PeerVerdict, Via, stream_network::StreamNetwork},
+    env::{Channel, LinkFailure, Network, PeerVerdict, ReplyPath, stream_network::StreamNetwork},
     types::{CallId, ClusterId, NodeToken},
     wire::Body,
 };
@@ -31,7 +31,7 @@ impl Network for TappedNetwork {
         self.network.withdraw(channel, address, call)
     }
 
-    fn reply(&self, via: &Via, body: Body) {
+    fn reply(&self, via: &ReplyPath, body: Body) {
         self.network.reply(via, body);
     }
 

@@ -5,7 +5,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use matrixkv::types::{Fact, Incarnation, NodeToken};
+use matrixkv::types::{Incarnation, NodeToken, TraceEvent};
 
 /// Pieces of streams that are kept, one for each write and each arrival; later ones are only counted.
 pub const PIECES_MAX: usize = 1_000_000;
@@ -54,7 +54,7 @@ pub struct Recording {
     /// Bytes that were written to streams between nodes, and bytes that arrived.
     pub pieces: Vec<Piece>,
     /// Facts: when, on which node.
-    pub facts: Vec<(u64, usize, Fact)>,
+    pub facts: Vec<(u64, usize, TraceEvent)>,
     /// When a node became so.
     pub states: Vec<(u64, usize, NodeState)>,
     /// When one direction was cut (true) or mended.
@@ -78,7 +78,7 @@ impl Recording {
     }
 
     /// Records a fact.
-    pub fn fact(&mut self, at: u64, node: usize, fact: &Fact) {
+    pub fn fact(&mut self, at: u64, node: usize, fact: &TraceEvent) {
         keep(&mut self.facts, FACTS_MAX, (at, node, fact.clone()), &mut self.missing);
     }
 }

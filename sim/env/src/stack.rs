@@ -16,9 +16,10 @@ use madsim::{runtime::Handle, task::NodeId, time::sleep};
 use matrixkv::{
     engine::{Batch, Engine, EngineError, Table},
     env::{
-        Channel, Disk, Env, Identity, Listen, Network, NetworkEvent, NetworkLimits, NetworkSetup, SharedIdentity, Via,
+        Channel, Disk, Env, Identity, ListenAddress, Network, NetworkEvent, NetworkLimits, NetworkSetup, ReplyPath,
+        SharedIdentity,
     },
-    types::{CallId, ClusterId, DiskFact, Fact, Incarnation, NodeToken, Rng},
+    types::{CallId, ClusterId, DiskEvent, Incarnation, NodeToken, Rng, TraceEvent},
     wire::{Body, Request, Response},
 };
 
@@ -134,7 +135,7 @@ async fn live(env: SimEnv, node: usize, nodes: usize, incarnation: u64) -> Resul
     env.disk().create_dir(Path::new("/data")).map_err(|error| EngineError::Disk(error.to_string()))?;
     let engine = Engine::open(env.disk(), Path::new(FILE))?;
     let (identity, limits) = (identity(node, incarnation), limits());
-    let listen = vec![Listen { address: "0.0.0.0:81".into(), channels: vec![Channel::Client] }];
+    let listen = vec![ListenAddress { address: "0.0.0.0:81".into(), channels: vec![Channel::Client] }];
     let (network, mut events) = env.network(NetworkSetup { identity, listen, limits }).await.expect("it can bind");
     let (asker, mut rng) = (network.clone(), env.rng());
     let clock = env.clone();
@@ -152,13 +153,13 @@ async fn live(env: SimEnv, node: usize, nodes: usize, incarnation: u64) -> Resul
         batch.put(Table::Data, sender.seq.to_be_bytes().to_vec(), Bytes::from(format!("{body:?}")));
         let (committer, bytes) = (engine.clone(), batch.bytes());
         env.disk().offload(move || committer.commit(batch)).await?;
-        env.observe(&Fact::Disk(DiskFact::Committed { bytes }));
+        env.observe(&TraceEvent::Disk(DiskEvent::Committed { bytes }));
         answer(&network, &via, body);
     }
     Ok(())
 }
 
-fn answer(network: &TappedNetwork, via: &Via, body: Body) {
+fn answer(network: &TappedNetwork, via: &ReplyPath, body: Body) {
     if let Body::Request { call, .. } = body {
         let response = Response::Routes { routes: vec![], stores: vec![] };
         network.reply(via, Body::Response { call, response });
@@ -215,10 +216,10 @@ fn small_world(seed: u64, harms_envelopes: bool, simulated: Duration) -> (Outcom
 
 /// Counts the facts.
 impl Witness for AtomicU64 {
-    fn fact(&self, _: &Fact) {
+    fn fact(&self, _: &TraceEvent) {
         self.fetch_add(1, Ordering::Relaxed);
     }
-    fn claim(&self, _: &matrixkv::claim::Claim) {}
+    fn claim(&self, _: &matrixkv::read_trace::ReadTrace) {}
     fn message(&self, _: &str, _: &Body) {}
 }
 

@@ -15,7 +15,7 @@ use std::{
     sync::{Arc, Mutex, MutexGuard},
 };
 
-use matrixkv::types::Fact;
+use matrixkv::types::TraceEvent;
 use xxhash_rust::xxh3::Xxh3;
 
 use super::recording::Recording;
@@ -50,7 +50,7 @@ enum What {
     Text(&'static str, String),
     /// The words, with `{}` where a number goes.
     Numbers(&'static str, [u64; NUMBERS_MAX]),
-    Fact(Fact),
+    Fact(TraceEvent),
 }
 
 impl Trace {
@@ -127,10 +127,10 @@ impl Trace {
     }
 
     /// At `now`, a state machine on `node` reported `fact`.
-    pub fn fact(&self, now: u64, node: usize, fact: &Fact) {
+    pub fn fact(&self, now: u64, node: usize, fact: &TraceEvent) {
         let mut inner = self.inner();
         fact.hash(&mut inner.hash);
-        if let Some(recording) = inner.recording.as_mut().filter(|_| !fact.is_of_each_request()) {
+        if let Some(recording) = inner.recording.as_mut().filter(|_| !fact.is_per_request()) {
             recording.fact(now, node, fact);
         }
         inner.push(now, node, "fact", What::Fact(fact.clone()));
@@ -231,7 +231,7 @@ mod tests {
         let trace = Trace::new();
         trace.note(1_500_000_000, 2, "-> node{}, {} bytes", [3, 77]);
         trace.record(2, 100, "decides", "to stop");
-        trace.fact(3, 0, &Fact::Decision(matrixkv::types::DecisionKind::Other, "x".into()));
+        trace.fact(3, 0, &TraceEvent::Decision(matrixkv::types::DecisionKind::Other, "x".into()));
         assert_eq!(trace.tail()[0], "    1.500000000 n2   -> node3, 77 bytes");
         assert_eq!(trace.text().lines().count(), 3);
         (0..1000).for_each(|n| trace.note(n, 0, "{}", [n]));

@@ -227,11 +227,11 @@ impl Caller for User {
         true
     }
 
-    fn limited_user(&self) -> Option<Arc<matrixkv_base::types::User>> {
+    fn restricted_user(&self) -> Option<Arc<matrixkv_base::types::User>> {
         None
     }
 
-    fn is_current(&self) -> bool {
+    fn is_still_valid(&self) -> bool {
         true
     }
 

@@ -28,7 +28,7 @@ const TIME_MAX: Duration = Duration::from_secs(1200);
 /// Runs `test` on a new cluster whose shards node 0 leads. The error is the first failure of the oracle or of an
 /// invariant.
 pub fn simulate<T>(setup: Setup, test: impl AsyncFnOnce(&Cluster) -> T) -> Result<T, String> {
-    threshold::set(setup.thresholds.iter().map(|(name, value)| (name.to_string(), *value)).collect());
+    threshold::set_overrides(setup.thresholds.iter().map(|(name, value)| (name.to_string(), *value)).collect());
     let mut runtime = Runtime::with_seed_and_config(setup.seed, madsim::Config::default());
     runtime.set_time_limit(TIME_MAX);
     let run = async {
@@ -79,7 +79,8 @@ impl Cluster {
 
     /// The head of the keyspace without users.
     pub fn head(&self) -> Head {
-        Head::read(self.rows(|stored| stored.get(&rows::Rows::of("").head())).as_ref()).expect("it is sound")
+        Head::decode_row(self.rows(|stored| stored.get(&rows::RowKeys::for_keyspace("").head())).as_ref())
+            .expect("it is sound")
     }
 
     /// The node of that keyspace's sequencer.

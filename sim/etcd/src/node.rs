@@ -7,9 +7,11 @@ use futures_util::{FutureExt, future::BoxFuture};
 use madsim::time::sleep;
 use matrixkv_base::{
     types::{Instant, KeyRange},
-    wire::{Edit, Program, Ran, ScanDetail},
+    wire::{Edit, Program, ProgramResult, ScanDetail},
 };
-use matrixkv_etcd::{Cause, Error, Host, Pending, Permit, Pool, Queue, Recency, Recent, RowPage, Scan, Space, Storage};
+use matrixkv_etcd::{
+    Cause, Error, Freshness, Host, Pending, Permit, Pool, RowPage, Scan, ScanQueue, SpacePolicy, StaleRead, Storage,
+};
 
 use crate::world::{Access, Kind, World};
 
@@ -45,7 +47,7 @@ impl Host for Node {
         madsim::task::spawn(task);
     }
 
-    fn let_others_run(&self) -> BoxFuture<'_, ()> {
+    fn yield_now(&self) -> BoxFuture<'_, ()> {
         madsim::task::yield_now().boxed()
     }
 
@@ -57,11 +59,11 @@ impl Host for Node {
         pending().boxed()
     }
 
-    fn is_cut_off(&self) -> bool {
+    fn is_isolated(&self) -> bool {
         false
     }
 
-    fn has_waited_for_disks(&self, _: &[u8], period: Duration) -> bool {
+    fn is_quorum_stalled(&self, _: &[u8], period: Duration) -> bool {
         let state = self.world.state();
         let is_recent = state.stalled_until.is_some_and(|end| self.world.now() < end + period);
         is_recent && !state.nodes[self.place].is_isolated
@@ -75,12 +77,12 @@ impl Host for Node {
         async { Ok(()) }.boxed()
     }
 
-    fn memory(&self, pool: Pool, bytes: usize) -> Option<Permit<'static>> {
+    fn reserve_memory(&self, pool: Pool, bytes: usize) -> Option<Permit<'static>> {
         let size = self.world.config.limits.bodies_bytes_max();
         let spare = if matches!(pool, Pool::Lists) { size / 4 } else { 0 };
         let pool = match pool {
             Pool::Requests => 0,
-            Pool::Answers | Pool::Lists => 1,
+            Pool::Responses | Pool::Lists => 1,
             Pool::Events => 2,
         };
         let bytes = bytes.min(size);
@@ -92,17 +94,17 @@ impl Host for Node {
         Some(Box::new(Memory { node: self.clone(), pool, bytes }))
     }
 
-    fn count_watches(&self, _: i64, _: u64) {}
+    fn record_watch_metrics(&self, _: i64, _: u64) {}
 
-    fn demand_registered(&self) -> Result<(), Error> {
+    fn require_registered(&self) -> Result<(), Error> {
         Ok(())
     }
 
-    fn restored(&self) -> u64 {
+    fn restore_number(&self) -> u64 {
         self.world.state().restored
     }
 
-    fn recoveries(&self, _: &[u8]) -> Option<u64> {
+    fn recovery_count(&self, _: &[u8]) -> Option<u64> {
         Some(self.world.state().recoveries)
     }
 
@@ -110,7 +112,7 @@ impl Host for Node {
         async { Ok(true) }.boxed()
     }
 
-    fn reserve(&self) -> Pending<'_, ()> {
+    fn reserve_range(&self) -> Pending<'_, ()> {
         async { Ok(()) }.boxed()
     }
 
@@ -143,12 +145,12 @@ impl Host for Node {
         self.world.state().leader == self.place
     }
 
-    fn leaderships(&self) -> u64 {
+    fn leadership_version(&self) -> u64 {
         let state = self.world.state();
         if state.nodes[self.place].leader == self.place { state.term } else { 0 }
     }
 
-    fn patience(&self, usual: Duration) -> Duration {
+    fn scale_timeout(&self, usual: Duration) -> Duration {
         usual + self.world.setup.round_trip
     }
 
@@ -164,7 +166,7 @@ impl Host for Node {
                 return Err(Error::UNKNOWN);
             }
             let (process, layer) = process.ok_or_else(|| Error::unavailable("the node cannot be reached"))?;
-            process.spawn(async move { layer.answer(message).await }).await.map_err(|_| Error::UNKNOWN)
+            process.spawn(async move { layer.handle_call(message).await }).await.map_err(|_| Error::UNKNOWN)
         };
         self.world.carry(Access { node: self.place, kind: Kind::Call, keys: Vec::new() }, timeout, answer).boxed()
     }
@@ -195,7 +197,7 @@ impl Node {
     }
 
     /// As [`Self::page`], from this node's replica if that is recent enough. A replica mostly lags as far as it may.
-    async fn recent_page(&self, range: KeyRange, scan: &Scan, recency: Recency) -> Result<Recent<RowPage>, Error> {
+    async fn recent_page(&self, range: KeyRange, scan: &Scan, recency: Freshness) -> Result<StaleRead<RowPage>, Error> {
         let local = {
             let state = &mut *self.world.state();
             let shard = state.rows.shard_of(&range.start);
@@ -208,20 +210,20 @@ impl Node {
             })
         };
         let Some((rows, as_of)) = local else {
-            return Ok(Recent {
+            return Ok(StaleRead {
                 rows: self.page(range, scan.detail, scan.rows_max, scan.bytes_max).await?,
                 as_of: None,
             });
         };
-        if as_of <= recency.wanted {
+        if as_of <= recency.preferred {
             let node = self.clone();
             madsim::task::spawn(async move { node.page(range, ScanDetail::Keys, 1, 1).await });
         }
-        Ok(Recent { rows, as_of: Some(as_of) })
+        Ok(StaleRead { rows, as_of: Some(as_of) })
     }
 
     /// The rows of as many shards as it takes.
-    async fn pages(&self, mut rest: Scan, recency: Option<Recency>) -> Result<Recent<RowPage>, Error> {
+    async fn pages(&self, mut rest: Scan, recency: Option<Freshness>) -> Result<StaleRead<RowPage>, Error> {
         let mut rows = Vec::new();
         let mut as_of = None;
         loop {
@@ -229,7 +231,7 @@ impl Node {
             let page = match recency {
                 Some(recency) => self.recent_page(range, &rest, recency).await?,
                 None => {
-                    Recent { rows: self.page(range, rest.detail, rest.rows_max, rest.bytes_max).await?, as_of: None }
+                    StaleRead { rows: self.page(range, rest.detail, rest.rows_max, rest.bytes_max).await?, as_of: None }
                 }
             };
             as_of = as_of.into_iter().chain(page.as_of).min();
@@ -239,16 +241,21 @@ impl Node {
             rows.extend(more);
             match next {
                 Some(next) if rest.rows_max > 0 && rest.bytes_max > 0 => rest.range.start = next.into(),
-                next => return Ok(Recent { rows: (rows, next), as_of }),
+                next => return Ok(StaleRead { rows: (rows, next), as_of }),
             }
         }
     }
 
-    async fn all(&self, range: KeyRange, recency: Option<Recency>) -> Result<Recent<Vec<(Bytes, Bytes)>>, Error> {
-        let scan =
-            Scan { range, detail: ScanDetail::Values, rows_max: usize::MAX, bytes_max: usize::MAX, queue: Queue::Node };
-        let Recent { rows: (rows, _), as_of } = self.pages(scan, recency).await?;
-        Ok(Recent { rows, as_of })
+    async fn all(&self, range: KeyRange, recency: Option<Freshness>) -> Result<StaleRead<Vec<(Bytes, Bytes)>>, Error> {
+        let scan = Scan {
+            range,
+            detail: ScanDetail::Values,
+            rows_max: usize::MAX,
+            bytes_max: usize::MAX,
+            queue: ScanQueue::Node,
+        };
+        let StaleRead { rows: (rows, _), as_of } = self.pages(scan, recency).await?;
+        Ok(StaleRead { rows, as_of })
     }
 }
 
@@ -261,15 +268,15 @@ impl Storage for Node {
         async move { Ok(self.pages(scan, None).await?.rows) }.boxed()
     }
 
-    fn get_recent(&self, key: Bytes, recency: Recency) -> Pending<'_, Recent<Option<Bytes>>> {
+    fn get_stale(&self, key: Bytes, recency: Freshness) -> Pending<'_, StaleRead<Option<Bytes>>> {
         async move {
-            let Recent { mut rows, as_of } = self.all(KeyRange::of_key(&key), Some(recency)).await?;
-            Ok(Recent { rows: rows.pop().map(|(_, value)| value), as_of })
+            let StaleRead { mut rows, as_of } = self.all(KeyRange::of_key(&key), Some(recency)).await?;
+            Ok(StaleRead { rows: rows.pop().map(|(_, value)| value), as_of })
         }
         .boxed()
     }
 
-    fn scan_recent(&self, scan: Scan, recency: Recency) -> Pending<'_, Recent<RowPage>> {
+    fn scan_stale(&self, scan: Scan, recency: Freshness) -> Pending<'_, StaleRead<RowPage>> {
         self.pages(scan, Some(recency)).boxed()
     }
 
@@ -281,14 +288,14 @@ impl Storage for Node {
         async move { Ok(self.all(range, None).await?.rows.len() as u64) }.boxed()
     }
 
-    fn transact(&self, program: Program, space: Space) -> Pending<'_, Ran> {
+    fn transact(&self, program: Program, space: SpacePolicy) -> Pending<'_, ProgramResult> {
         let keys = program.keys().into_iter().filter(|(_, key_use)| key_use.may_write).map(|(key, _)| key).collect();
         let access = Access { node: self.place, kind: Kind::Write, keys };
         let deadline = self.world.config.limits.request_deadline;
         self.world.carry(access, deadline, execute(self.world.clone(), program, space)).boxed()
     }
 
-    fn by_shard(&self, rows: &[(Bytes, Edit)]) -> Vec<Range<usize>> {
+    fn group_by_shard(&self, rows: &[(Bytes, Edit)]) -> Vec<Range<usize>> {
         let stored = &self.world.state().rows;
         let mut end = 0;
         let places = rows.chunk_by(|(a, _), (b, _)| stored.shard_of(a) == stored.shard_of(b)).map(|same| {
@@ -304,7 +311,7 @@ fn bytes_of(rows: &[(Bytes, Bytes)]) -> usize {
 }
 
 /// As in a real cluster, a transaction locks its keys beyond the first shard for three round trips.
-async fn execute(world: Arc<World>, program: Program, space: Space) -> Result<Ran, Error> {
+async fn execute(world: Arc<World>, program: Program, space: SpacePolicy) -> Result<ProgramResult, Error> {
     let round_trip = world.setup.round_trip;
     let keys = Vec::from_iter(program.keys().into_iter().map(|(key, _)| key));
     while keys.iter().any(|key| world.state().locks.contains(key)) {
@@ -318,7 +325,7 @@ async fn execute(world: Arc<World>, program: Program, space: Space) -> Result<Ra
     }
     let state = &mut *world.state();
     state.locks.retain(|key| !locked.contains(key));
-    if state.is_disk_full && space == Space::Free && !program.only_removes() {
+    if state.is_disk_full && space == SpacePolicy::Free && !program.only_removes() {
         return Err(Cause::NoSpace.into());
     }
     let (ran, changed) = state.rows.run(&program);

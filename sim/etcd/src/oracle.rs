@@ -46,14 +46,14 @@ impl Oracle {
 
     /// A transaction has `changed` these keys at `now`.
     pub fn see(&mut self, changed: &[Bytes], stored: &Rows, now: Duration) {
-        let rows = rows::Rows::of("");
+        let rows = rows::RowKeys::for_keyspace("");
         let mut suspects = Vec::new();
         for key in changed {
             let value = stored.get(key);
             if (rows.log(0)..rows.head()).contains(key) {
                 value.into_iter().for_each(|row| self.append(LogRow::decode(row).expect("a row of the log"), stored));
             } else if *key == rows.head() {
-                let mark = Head::read(value.as_ref()).expect("a head").applied;
+                let mark = Head::decode_row(value.as_ref()).expect("a head").applied;
                 let passed =
                     self.keys.iter().filter(|(_, changes)| changes.last().is_some_and(|last| last.0 > self.mark));
                 suspects.extend(passed.map(|(key, _)| key.clone()));
@@ -79,7 +79,7 @@ impl Oracle {
             self.fail(format!("a commit follows revision {}, and the last one is {}", row.after, self.revision()));
         }
         self.revision = Some(row.last);
-        let part = |number| stored.get(&rows::Rows::of("").part(row.after, row.commits, number));
+        let part = |number| stored.get(&rows::RowKeys::for_keyspace("").part(row.after, row.commits, number));
         let parts = (0..row.parts.len()).filter_map(part).map(|part| LogRow::decode(part).expect("a part"));
         for event in parts.flat_map(|part| part.events).chain(row.events.clone()) {
             let kv = event.kv.expect("an event has a key");

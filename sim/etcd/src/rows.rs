@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use matrixkv_base::{
     types::KeyRange,
-    wire::{Found, Program, Ran, ScanDetail, Slot},
+    wire::{Found, Program, ProgramResult, ScanDetail, Slot},
 };
 use matrixkv_etcd::RowPage;
 
@@ -62,7 +62,7 @@ impl Rows {
         bytes_max: usize,
         moment: u64,
     ) -> RowPage {
-        let inside = range.shared_with(&self.shard_of(&range.start)).expect("a page has a first key");
+        let inside = range.intersection(&self.shard_of(&range.start)).expect("a page has a first key");
         let mut rows = Vec::new();
         let mut bytes = 0;
         for (key, value) in self.scan(&inside, moment) {
@@ -92,7 +92,7 @@ impl Rows {
     }
 
     /// Runs a transaction, and also gives the keys that it has changed.
-    pub fn run(&mut self, program: &Program) -> (Ran, Vec<Bytes>) {
+    pub fn run(&mut self, program: &Program) -> (ProgramResult, Vec<Bytes>) {
         let slot = |(key, _): (Bytes, _)| {
             let found = self.get(&key).map(|value| Found { value, version: 0, millis_left: None });
             Slot { key, found, next_version: 0, change: None }

@@ -139,7 +139,7 @@ async fn harm(cluster: &Cluster, mut rng: Rng) {
         match rng.below(8) {
             0 => cluster.elect(successor, &[]),
             1 | 2 => {
-                let rows = rows::Rows::of("");
+                let rows = rows::RowKeys::for_keyspace("");
                 let boundaries = [rows.current(key(&mut rng).as_bytes()), rows.log(0), rows.head(), rows.applier()];
                 let boundary = boundaries[rng.below(6).saturating_sub(2) as usize].clone();
                 cluster.rows(|stored| stored.split(boundary));
@@ -180,7 +180,7 @@ async fn renew_at(cluster: &Cluster, node: usize, time: Duration) {
 }
 
 fn leases(cluster: &Cluster) -> Vec<i64> {
-    let range = rows::Rows::of("").leases();
+    let range = rows::RowKeys::for_keyspace("").leases();
     let id = |key: &[u8]| i64::from_be_bytes(*key.last_chunk().expect("the key ends with the id"));
     cluster.rows(|stored| stored.scan(&range, stored.now()).map(|(key, _)| id(&key)).collect())
 }

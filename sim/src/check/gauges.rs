@@ -14,7 +14,7 @@ thread_local! {
 /// Collects the gauges of an incarnation of `node` that starts on the calling machine.
 pub fn collect(node: usize) {
     DECLARED.with_borrow_mut(|declared| declared.insert(plugin::node(), (node, Vec::new())));
-    gauge::report_to(|gauge| {
+    gauge::set_listener(|gauge| {
         DECLARED.with_borrow_mut(|declared| {
             if let Some((_, gauges)) = declared.get_mut(&plugin::node()) {
                 gauges.push(gauge);

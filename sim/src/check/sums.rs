@@ -6,9 +6,9 @@ use std::{collections::BTreeMap, path::Path};
 
 use matrixkv::{
     engine::{Engine, EngineError, Table, View, group_key},
-    raft::GroupRow,
-    shard::{KvMachine, Row, Sums},
-    store::{Rescued, inspect, rescue},
+    raft::ApplyState,
+    shard::{KvMachine, Row, ShardStats},
+    store::{RescuedItem, inspect, rescue},
     types::{ReplicaId, Shard},
     wire::decode,
 };
@@ -42,7 +42,7 @@ struct Rows {
     node: usize,
     replica: ReplicaId,
     machine: KvMachine,
-    by_key: BTreeMap<Vec<u8>, Sums>,
+    by_key: BTreeMap<Vec<u8>, ShardStats>,
 }
 
 /// The contradictions on these disks of nodes and between them, in words.
@@ -71,7 +71,7 @@ pub fn inspect_store(node: usize, view: &View, kept: &mut Kept) -> Result<Vec<(I
 /// The key of a damaged value in a replica on this disk, which no node runs on.
 pub fn damaged_value(disk: &SimDisk) -> Option<String> {
     let rows = Engine::open(&disk.mount(), Path::new(STORE)).and_then(|engine| read(0, &engine.view()));
-    if let Err(EngineError::DamagedValue(key)) = rows { Some(show::bytes(&key)) } else { None }
+    if let Err(EngineError::CorruptValue(key)) = rows { Some(show::bytes(&key)) } else { None }
 }
 
 /// The contradictions on one disk. Its logs are added to `kept`, and its rows to `replicas` and `members`.
@@ -124,7 +124,7 @@ fn judge_rescue(view: &View, machines: &[KvMachine]) -> Result<Option<String>, E
     }
     let mut wrong = None;
     rescue(view, |rescued| {
-        if let Rescued::Row(key, value, ttl) = rescued
+        if let RescuedItem::Row(key, value, ttl) = rescued
             && left.remove(&key) != Some((value, ttl.is_some()))
         {
             wrong = Some(key);
@@ -140,7 +140,7 @@ fn judge_rescue(view: &View, machines: &[KvMachine]) -> Result<Option<String>, E
 fn read(node: usize, view: &View) -> Result<Vec<Rows>, EngineError> {
     let mut replicas = Vec::new();
     for row in view.scan(Table::Group, &[], &[])? {
-        let row: GroupRow = decode(&row?.1)?;
+        let row: ApplyState = decode(&row?.1)?;
         if !row.is_initialised() {
             continue;
         }
@@ -150,7 +150,7 @@ fn read(node: usize, view: &View) -> Result<Vec<Rows>, EngineError> {
             continue;
         }
         let rows = view.scan(Table::Data, &range.start, &range.end)?;
-        let sums = rows.map(|row| row.map(|(key, value)| (key.clone(), Sums::of(&key, &value))));
+        let sums = rows.map(|row| row.map(|(key, value)| (key.clone(), ShardStats::from_row(&key, &value))));
         replicas.push(Rows { node, replica: row.replica, by_key: sums.collect::<Result<_, _>>()?, machine });
     }
     Ok(replicas)
@@ -159,7 +159,8 @@ fn read(node: usize, view: &View) -> Result<Vec<Rows>, EngineError> {
 impl Rows {
     /// The difference between the replica's count and its rows, if there is one.
     fn miscount(&self) -> Option<String> {
-        let (counted, rows) = (self.machine.sums(), self.by_key.values().copied().fold(Sums::default(), Sums::plus));
+        let (counted, rows) =
+            (self.machine.stats(), self.by_key.values().copied().fold(ShardStats::default(), ShardStats::plus));
         let (replica, shard) = (self.replica, self.machine.shard().id);
         (counted != rows)
             .then(|| format!("{replica} of {shard} has counted {counted:?}, but its rows add up to {rows:?}"))
@@ -169,7 +170,8 @@ impl Rows {
     fn blame(&self, all: &[Rows]) -> Option<String> {
         self.miscount()?;
         let shard = self.machine.shard().id;
-        let is_peer = |other: &&Rows| other.machine.shard().id == shard && other.machine.sums() == self.machine.sums();
+        let is_peer =
+            |other: &&Rows| other.machine.shard().id == shard && other.machine.stats() == self.machine.stats();
         let sound = all.iter().filter(is_peer).find(|other| other.miscount().is_none())?;
         let keys = self.by_key.keys().chain(sound.by_key.keys());
         let key = keys.filter(|key| self.by_key.get(*key) != sound.by_key.get(*key)).min()?;

@@ -13,7 +13,7 @@ use std::{
 use matrixkv::{
     engine::{Engine, EngineError, Table, View, group_key, log_key},
     probe,
-    raft::GroupRow,
+    raft::ApplyState,
     types::{ReplicaId, ShardId},
     wire::RaftMessage,
 };
@@ -70,7 +70,7 @@ impl Wire {
         }
         let (shard, replica) = (sent.shard, sent.from.replica);
         let message = Message::parse_from_bytes(&sent.message).map_err(|why| format!("{shard}: {why}"))?;
-        let term = (shard, sent.epoch.losses(), message.term);
+        let term = (shard, sent.epoch.quorum_losses(), message.term);
         let kept = match message.msg_type {
             MsgHeartbeat => return self.lead(term, replica, node).map(|()| None),
             MsgTimeoutNow => {
@@ -130,14 +130,14 @@ impl Promise {
     }
 
     fn lack(&self, view: &View) -> Result<Option<String>, EngineError> {
-        let Some(row) = GroupRow::read(view, self.shard)?.filter(|row| row.replica == self.replica) else {
+        let Some(row) = ApplyState::read(view, self.shard)?.filter(|row| row.replica == self.replica) else {
             // A message may have waited for a sync that has also destroyed its sender. Prophet keeps no tombstones.
             let may_be_gone =
                 self.shard == ShardId::METADATA || view.get(Table::Tombstone, &group_key(self.shard))?.is_some();
             return Ok((!may_be_gone).then(|| "no such replica".into()));
         };
         let hard = view.get(Table::Hard, &group_key(self.shard))?.unwrap_or_default();
-        let hard = HardState::parse_from_bytes(&hard).map_err(|error| EngineError::Damaged(error.to_string()))?;
+        let hard = HardState::parse_from_bytes(&hard).map_err(|error| EngineError::CorruptRow(error.to_string()))?;
         Ok(match self.kept {
             // The leader of a later term may have replaced the entries.
             _ if hard.term > self.term => None,
@@ -161,7 +161,7 @@ mod tests {
         let peer = |id| Peer { replica: ReplicaId(id), store: StoreId(id), role: PeerRole::Voter };
         let message = Message { msg_type, from, to, term, ..Message::default() }.write_to_bytes().unwrap().into();
         let (shard, epoch, from, to) = (ShardId(7), Epoch::FIRST, peer(from), peer(to));
-        let sent = RaftMessage { shard, from, to, epoch, range: None, quiet: None, message };
+        let sent = RaftMessage { shard, from, to, epoch, range: None, quiesce_index: None, message };
         wire.send(from.replica.0 as usize, &sent).map(drop)
     }
 

@@ -60,7 +60,7 @@ fn list_knobs() -> String {
 
 fn list_sites() -> String {
     let site_row = |Site { name, area, file, line, .. }| row(name, &format!("{area:?}, {file}:{line}"));
-    let rows: String = buggify::declared().into_iter().map(site_row).collect();
+    let rows: String = buggify::all_sites().into_iter().map(site_row).collect();
     format!("Sites with their areas, for `sites` of the fault inner-calls:\n{rows}")
 }
 

@@ -62,13 +62,13 @@ async fn wait(delay: Duration, probes: &[Probe], hits: u64, wants_rare: bool) ->
 
 /// Waits for the next rare probe of any area, and gives its machine.
 pub(crate) async fn next_inner_probe() -> NodeId {
-    probe::report_to(reach);
+    probe::set_listener(reach);
     wait(Duration::ZERO, &inner_probes(), 1, true).await.0
 }
 
 /// Routes and commands are left out, since faults at any time meet them.
 fn inner_probes() -> Vec<Probe> {
-    let (mut probes, requests) = (probe::declared(), BTreeSet::from_iter(probe::requests()));
+    let (mut probes, requests) = (probe::all_probes(), BTreeSet::from_iter(probe::request_probes()));
     probes.retain(|probe| !requests.contains(probe));
     probes
 }
@@ -100,7 +100,7 @@ pub struct AtProbe {
 impl AtProbe {
     /// Lets it wait for a probe of one of these `areas`.
     pub(crate) fn aim(&mut self, areas: &[probe::Area], rng: &mut Rng) {
-        let mut probes = probe::declared();
+        let mut probes = probe::all_probes();
         probes.retain(|probe| areas.contains(&probe.area));
         self.probe = pick(rng, &probes).situation.into();
     }
@@ -139,7 +139,7 @@ impl FaultType for AtProbe {
         if self.hit == 0 {
             return Err("hit: the first one is 1".into());
         }
-        let is_declared = probe::declared().iter().any(|probe| probe.situation == self.probe);
+        let is_declared = probe::all_probes().iter().any(|probe| probe.situation == self.probe);
         if is_declared {
             Ok(())
         } else {
@@ -148,8 +148,8 @@ impl FaultType for AtProbe {
     }
 
     async fn simulate(&self, site: &Site<World>) -> Injected {
-        let (world, mut named, others) = (&site.cluster, probe::declared(), inner_probes());
-        probe::report_to(reach);
+        let (world, mut named, others) = (&site.cluster, probe::all_probes(), inner_probes());
+        probe::set_listener(reach);
         named.retain(|probe| probe.situation == self.probe);
         let of_area =
             Vec::from_iter(others.iter().filter(|probe| named.iter().any(|it| it.area == probe.area)).copied());

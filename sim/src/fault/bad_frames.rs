@@ -10,7 +10,7 @@ use matrixkv::{
         Channel, Env, Identity,
         link::{
             Hello,
-            frame::{Frame, take},
+            frame::{Frame, take_frame},
             put_envelope, put_hello,
         },
         within,
@@ -175,7 +175,7 @@ fn question(from_incarnation: Incarnation, to_incarnation: Incarnation) -> Vec<u
     let mut bytes = Vec::new();
     put_envelope(
         &mut bytes,
-        &Envelope { from, from_store, from_incarnation, to_incarnation, seq: 1, durable: 0, body },
+        &Envelope { from, from_store, from_incarnation, to_incarnation, seq: 1, durable_batch: 0, body },
     );
     bytes
 }
@@ -183,7 +183,7 @@ fn question(from_incarnation: Incarnation, to_incarnation: Incarnation) -> Vec<u
 /// The next frame; `None` if the stream ends before.
 async fn hear(stream: &mut SimStream, input: &mut BytesMut) -> Option<Frame> {
     loop {
-        if let Some(frame) = take(input, u64::MAX).ok()? {
+        if let Some(frame) = take_frame(input, u64::MAX).ok()? {
             return Some(frame);
         }
         if stream.read_buf(input).await.ok()? == 0 {

@@ -3,8 +3,8 @@
 use std::{fmt, ops::Range, path::Path, time::Duration};
 
 use matrixkv::{
-    engine::{Batch, Engine, EngineError, Sizes, Table, View, group_key, log_key},
-    raft::GroupRow,
+    engine::{Batch, Engine, EngineError, EngineOptions, Table, View, group_key, log_key},
+    raft::ApplyState,
     types::{Rng, ShardId},
     wire::{decode, encode},
 };
@@ -206,7 +206,7 @@ impl FaultType for BitFlip {
 fn place_of_a_row(world: &World, node: usize, table: Table) -> Option<(&'static str, Range<u64>)> {
     let disk = world.disk(node);
     disk.revive();
-    let sizes = Sizes { must_checkpoint: true, ..Sizes::default() };
+    let sizes = EngineOptions { checkpoint_on_open: true, ..EngineOptions::default() };
     let open =
         || Engine::open_with(&disk.mount(), Path::new(STORE), &sizes).unwrap_or_else(|error| sound(node, &error));
     let engine = open();
@@ -281,7 +281,7 @@ fn initialised(view: &View) -> Result<Vec<ShardId>, EngineError> {
     let mut shards = Vec::new();
     for row in view.scan(Table::Group, &[], &[])? {
         let (key, row) = row?;
-        let row: GroupRow = decode(&row)?;
+        let row: ApplyState = decode(&row)?;
         let shard = ShardId(u64::from_be_bytes(key[..].try_into().expect("a group's key")));
         shards.extend(row.is_initialised().then_some(shard));
     }
@@ -289,18 +289,18 @@ fn initialised(view: &View) -> Result<Vec<ShardId>, EngineError> {
 }
 
 fn write(shard: ShardId, what: Broken, batch: &mut Batch) -> Result<(), EngineError> {
-    let row = GroupRow::read(batch.view(), shard)?.expect("listed just now");
+    let row = ApplyState::read(batch.view(), shard)?.expect("listed just now");
     let last = batch.view().scan(Table::Log, &log_key(shard, 0), &log_key(ShardId(shard.0 + 1), 0))?.last();
     match (what, last.transpose()?) {
         (Broken::Entry, Some((key, _))) => batch.put(Table::Log, key, RUBBISH.into()),
         (Broken::Contradiction, _) => {
             // raft-rs never goes back behind what is truncated.
-            let row = GroupRow { applied: row.truncated - 1, ..row };
+            let row = ApplyState { applied: row.truncated - 1, ..row };
             batch.put(Table::Group, group_key(shard), encode(&row).into());
         }
         (Broken::Field, _) => {
             // The first byte of a number that has more.
-            let row = GroupRow { machine: [&row.machine[..], &[0x80]].concat().into(), ..row };
+            let row = ApplyState { machine: [&row.machine[..], &[0x80]].concat().into(), ..row };
             batch.put(Table::Group, group_key(shard), encode(&row).into());
         }
         (Broken::Row | Broken::Entry, _) => batch.put(Table::Group, group_key(shard), RUBBISH.into()),

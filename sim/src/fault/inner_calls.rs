@@ -92,7 +92,7 @@ impl InnerCalls {
             site.name == YIELD || seeded_rng(seed, site.name).chance(share)
         };
         InnerCalls {
-            sites: Some(buggify::declared().into_iter().filter(is_enabled).map(|site| site.name.into()).collect()),
+            sites: Some(buggify::all_sites().into_iter().filter(is_enabled).map(|site| site.name.into()).collect()),
             chance: pick(rng, &[0.1, 0.25, 0.5]),
             // Busier clients can spare more of their requests, for streaks and for shorter rests.
             streak: if knobs.load_factor > 1 { 0.5 } else { 0.0 },
@@ -104,7 +104,7 @@ impl InnerCalls {
 
     /// Makes the work of these `areas` late for longer than any seed lasts, and lets no call fail.
     pub(crate) fn delays_in(areas: &[Area]) -> Self {
-        let mut sites = buggify::declared();
+        let mut sites = buggify::all_sites();
         sites.retain(|site| areas.contains(&site.area) && site.effect == Effect::Delay);
         let sites = Some(sites.iter().map(|site| site.name.into()).collect());
         let lasts = Duration::from_hours(1);
@@ -113,7 +113,7 @@ impl InnerCalls {
 
     /// Lets each site of these `areas` strike early, and then rest for long enough that a retry gets through.
     pub(crate) fn early_in(areas: &[Area]) -> Self {
-        let mut sites = buggify::declared();
+        let mut sites = buggify::all_sites();
         sites.retain(|site| areas.contains(&site.area));
         let sites = Some(sites.iter().map(|site| site.name.into()).collect());
         InnerCalls { sites, rest: SPAN_MAX, ..Self::delays_in(areas) }
@@ -149,7 +149,7 @@ impl InnerCalls {
 
     /// The names of the enabled sites.
     pub fn enabled(&self) -> Vec<String> {
-        self.sites.clone().unwrap_or_else(|| buggify::declared().iter().map(|site| site.name.into()).collect())
+        self.sites.clone().unwrap_or_else(|| buggify::all_sites().iter().map(|site| site.name.into()).collect())
     }
 }
 
@@ -173,7 +173,7 @@ impl FaultType for InnerCalls {
     }
 
     fn check(&self, _: &Knobs) -> Result<(), String> {
-        let declared = buggify::declared();
+        let declared = buggify::all_sites();
         let enabled = self.enabled();
         if let Some(name) = enabled.iter().find(|name| !declared.iter().any(|site| site.name == **name)) {
             return Err(format!("sites: there is no site {name:?}; `matrixkv-sim explain sites` lists them"));
@@ -262,7 +262,7 @@ fn draw_delay(rng: &mut Rng, longest: Duration) -> Duration {
 }
 
 impl Injector for Active {
-    fn strike(&self, site: &buggify::Site) -> Option<Pause> {
+    fn try_inject(&self, site: &buggify::Site) -> Option<Pause> {
         let Active { fault, world, states, streaks, ended } = self;
         let delay = {
             let mut states = states.lock().expect("no holder panics");

@@ -8,7 +8,7 @@ use matrixkv::{
         Channel, Env, Identity,
         link::{
             Hello, PROTOCOL,
-            frame::{Frame, take_first},
+            frame::{Frame, take_first_frame},
             put_envelope, put_hello,
         },
         within,
@@ -166,7 +166,15 @@ fn words(who: Who) -> Vec<u8> {
     let Identity { node: from, store: from_store, incarnation: from_incarnation, .. } = identity;
     put_envelope(
         &mut words,
-        &Envelope { from, from_store, from_incarnation, to_incarnation: Incarnation(1), seq: 1, durable: 0, body },
+        &Envelope {
+            from,
+            from_store,
+            from_incarnation,
+            to_incarnation: Incarnation(1),
+            seq: 1,
+            durable_batch: 0,
+            body,
+        },
     );
     words
 }
@@ -181,7 +189,7 @@ async fn send<E: Env>(env: &E, address: &str, words: &[u8]) -> Option<E::Stream>
 async fn hear(stream: &mut (impl AsyncRead + Unpin)) -> Option<Frame> {
     let mut input = BytesMut::new();
     loop {
-        if let Some(frame) = take_first(&mut input).ok()? {
+        if let Some(frame) = take_first_frame(&mut input).ok()? {
             return Some(frame);
         }
         if stream.read_buf(&mut input).await.ok()? == 0 {

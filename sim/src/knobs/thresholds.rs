@@ -163,13 +163,13 @@ pub(super) fn draw_age(seed: u64) -> Option<(String, u64)> {
 
 /// Whether the server has these thresholds, and can work with their values.
 pub(crate) fn check(thresholds: &BTreeMap<String, u64>) -> Result<(), String> {
-    let declared = threshold::declared();
+    let declared = threshold::all_thresholds();
     for (name, value) in thresholds {
         let Some(known) = declared.iter().find(|known| known.name == name) else {
             return Err(format!("{name}: there is no such threshold"));
         };
         let tiny = TINY.iter().find(|(known, _)| known == name);
-        let (least, most) = tiny.map_or((0, AGES[1]), |(_, tiny)| (*tiny, known.usual));
+        let (least, most) = tiny.map_or((0, AGES[1]), |(_, tiny)| (*tiny, known.default));
         if !(least..=most).contains(value) {
             return Err(format!("{name}: {value}, must be {least} to {most}"));
         }
@@ -188,7 +188,7 @@ mod tests {
         let drawn = (0..200).flat_map(|seed| draw_tiny(seed).into_iter().chain(draw_age(seed)));
         let drawn: BTreeMap<_, _> = drawn.collect();
         assert_eq!(check(&drawn), Ok(()));
-        let declared: Vec<_> = threshold::declared().iter().map(|declared| declared.name).collect();
+        let declared: Vec<_> = threshold::all_thresholds().iter().map(|declared| declared.name).collect();
         assert_eq!(BTreeSet::from_iter(&declared).len(), declared.len(), "a name is declared twice");
         assert_eq!(Vec::from_iter(drawn.keys()), declared);
     }

@@ -3,7 +3,7 @@
 
 use std::{collections::BTreeMap, fmt, time::Duration};
 
-use matrixkv::config::read_duration;
+use matrixkv::config::parse_user_duration;
 use serde::{Serialize, Serializer, ser::Error as _};
 use toml::{Table, Value};
 
@@ -65,7 +65,7 @@ impl Timed {
     pub fn read(mut written: Table, knobs: &Knobs) -> Result<Self, String> {
         let at = written.remove("at").ok_or("at: it is missing; write a time such as \"5s\"")?;
         let at = at.as_str().ok_or_else(|| format!("at: {at} is no time such as \"5s\""))?;
-        let at = read_duration(at).map_err(|why| format!("at: {why}"))?;
+        let at = parse_user_duration(at).map_err(|why| format!("at: {why}"))?;
         Ok(Self::read_fault(written, knobs)?.later(at))
     }
 

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use matrixkv::types::Fact;
+use matrixkv::types::TraceEvent;
 use serde::Serialize;
 
 use crate::env::{NodeState, Recording};
@@ -68,11 +68,11 @@ pub fn led(recording: &Recording, end: u64) -> Vec<Led> {
         }
         let now = micros(*at);
         match fact {
-            Fact::BecameLeader { shard, replica, term } => {
+            TraceEvent::BecameLeader { shard, replica, term } => {
                 close(&mut leading, now, &|led| led.3 == shard.0 && led.4 < *term);
                 leading.entry(shard.0).or_insert(Led(now, end, *node, shard.0, *term, replica.0));
             }
-            Fact::GaveUp { replica, .. } | Fact::Destroyed { replica, .. } => {
+            TraceEvent::SteppedDown { replica, .. } | TraceEvent::Destroyed { replica, .. } => {
                 close(&mut leading, now, &|led| led.5 == replica.0)
             }
             _ => {}
@@ -96,8 +96,11 @@ mod tests {
 
     #[test]
     fn bands_end_where_they_must() {
-        let leads =
-            |shard, replica, term| Fact::BecameLeader { shard: ShardId(shard), replica: ReplicaId(replica), term };
+        let leads = |shard, replica, term| TraceEvent::BecameLeader {
+            shard: ShardId(shard),
+            replica: ReplicaId(replica),
+            term,
+        };
         let recording = Recording {
             states: vec![
                 (S, 0, NodeState::Up),

@@ -59,8 +59,8 @@ impl Lane {
 
     fn take(&mut self) -> Option<Frame> {
         let taken = match self.framed {
-            0 => frame::take_first(&mut self.input),
-            _ => frame::take(&mut self.input, u64::MAX),
+            0 => frame::take_first_frame(&mut self.input),
+            _ => frame::take_frame(&mut self.input, u64::MAX),
         };
         taken.unwrap_or_else(|_| {
             self.is_foreign = true;

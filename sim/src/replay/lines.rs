@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, time::Duration};
 
 use matrixkv::{
     env::link::frame::Frame,
-    types::{DiskFact, Fact},
+    types::{DiskEvent, TraceEvent},
     wire::{Body, Envelope, RaftMessage, Request, Response},
 };
 use protobuf::Message as _;
@@ -75,7 +75,7 @@ pub fn messages(recording: &Recording, words: &mut Words) -> Vec<Message> {
             Frame::Hello(_) => (("handshake", 0, "hello".to_owned()), None),
             Frame::Refusal(why) => (("handshake", 0, format!("refusal: {why}")), None),
             Frame::Goodbye(goodbye) => {
-                (("handshake", 0, format!("goodbye after envelope {}", goodbye.last_taken)), None)
+                (("handshake", 0, format!("goodbye after envelope {}", goodbye.last_accepted_seq)), None)
             }
             Frame::Envelope(envelope) => {
                 (describe(&envelope), recording.fates.get(&(envelope.from, envelope.from_incarnation, envelope.seq)))
@@ -95,21 +95,21 @@ fn describe(envelope: &Envelope) -> Described {
     let text = format!("{:?}", envelope.body);
     match &envelope.body {
         Body::Raft(message) => raft(message),
-        Body::Rafts(messages) => messages.first().map_or(("store alive", 0, String::new()), |first| {
+        Body::RaftBatch(messages) => messages.first().map_or(("store alive", 0, String::new()), |first| {
             let (kind, shard, text) = raft(first);
             (kind, shard, format!("{text}, and {} more raft messages", messages.len() - 1))
         }),
         Body::Confirm(all) => ("store alive", all.first().map_or(0, |first| first.shard.0), text),
-        Body::Member { message, .. } => {
+        Body::MemberRaft { message, .. } => {
             let (_, shard, text) = raft(message);
             ("prophet raft", shard, text)
         }
         Body::MemberRemoved(_) | Body::MemberReplaced(_) => ("removal", 0, text),
-        Body::MemberCalls { .. } => ("prophet request", 0, text),
-        Body::Chunk(chunk) => ("snapshot chunk", chunk.head.shard.0, text),
+        Body::MemberAnnouncement { .. } => ("prophet request", 0, text),
+        Body::SnapshotChunk(chunk) => ("snapshot chunk", chunk.head.shard.0, text),
         Body::ChunkAck(ack) => ("snapshot chunk", ack.shard.0, text),
         Body::Removed(removal) => ("removal", removal.shard.0, text),
-        Body::Alive { .. } | Body::AliveAt { .. } | Body::Fullness(_) | Body::AskAddresses | Body::Addresses(_) => {
+        Body::Alive { .. } | Body::AliveAt { .. } | Body::Fullness(_) | Body::RequestAddresses | Body::Addresses(_) => {
             ("store alive", 0, text)
         }
         Body::Request { request: Request::Data(_), .. } | Body::Response { response: Response::Data(_), .. } => {
@@ -153,14 +153,19 @@ fn raft(message: &RaftMessage) -> Described {
 
 /// All facts but commits of a disk, which say nothing of a shard.
 pub fn facts(recording: &Recording, words: &mut Words) -> Vec<Happening> {
-    let is_routine = |fact: &Fact| {
-        matches!(fact, Fact::Disk(DiskFact::Committed { .. }) | Fact::Unfinished { .. } | Fact::Uses { .. })
+    let is_routine = |fact: &TraceEvent| {
+        matches!(
+            fact,
+            TraceEvent::Disk(DiskEvent::Committed { .. })
+                | TraceEvent::PendingWork { .. }
+                | TraceEvent::VersionUsed { .. }
+        )
     };
     let shown = recording.facts.iter().filter(|(_, _, fact)| !is_routine(fact));
     let shown = shown.map(|(at, node, fact)| {
         let (kind, shard) = kind(fact);
         let text = match fact {
-            Fact::Decision(_, text) => text.clone(),
+            TraceEvent::Decision(_, text) => text.clone(),
             fact => format!("{fact:?}"),
         };
         Happening(at / 1000, Some(*node), words.of(kind), shard, words.of(cut(text)))
@@ -168,40 +173,45 @@ pub fn facts(recording: &Recording, words: &mut Words) -> Vec<Happening> {
     shown.collect()
 }
 
-fn kind(fact: &Fact) -> (&'static str, u64) {
+fn kind(fact: &TraceEvent) -> (&'static str, u64) {
     match fact {
-        Fact::Opened { shard, .. } => ("opened", shard.0),
-        Fact::Voting { shard, .. } | Fact::Voted { shard, .. } => ("voted", shard.0),
-        Fact::Transferring { shard, .. } => ("hands over", shard.0),
-        Fact::BecameLeader { shard, .. } => ("leads", shard.0),
-        Fact::GaveUp { shard, .. } => ("gives up", shard.0),
-        Fact::WentQuiet { shard, .. } => ("quiet", shard.0),
-        Fact::Applied { shard, .. } => ("applied", shard.0),
-        Fact::Installing { shard, .. } | Fact::Installed { shard, .. } | Fact::Staged { shard, .. } => {
-            ("snapshot", shard.0)
+        TraceEvent::Opened { shard, .. } => ("opened", shard.0),
+        TraceEvent::Voting { shard, .. } | TraceEvent::Voted { shard, .. } => ("voted", shard.0),
+        TraceEvent::TransferringLeader { shard, .. } => ("hands over", shard.0),
+        TraceEvent::BecameLeader { shard, .. } => ("leads", shard.0),
+        TraceEvent::SteppedDown { shard, .. } => ("gives up", shard.0),
+        TraceEvent::Quiesced { shard, .. } => ("quiet", shard.0),
+        TraceEvent::Applied { shard, .. } => ("applied", shard.0),
+        TraceEvent::InstallingSnapshot { shard, .. }
+        | TraceEvent::SnapshotInstalled { shard, .. }
+        | TraceEvent::ChunkStaged { shard, .. } => ("snapshot", shard.0),
+        TraceEvent::DescriptorChanged { shard, .. } => ("membership", shard.id.0),
+        TraceEvent::SplitProposed { shard } => ("split", shard.0),
+        TraceEvent::Split { left, .. } => ("split", left.id.0),
+        TraceEvent::Frozen { shard, .. } | TraceEvent::Merged { left: shard, .. } => ("merge", shard.id.0),
+        TraceEvent::Merging { shard, .. } => ("merge", shard.0),
+        TraceEvent::RangeDeleted { shard, .. } => ("applied", shard.0),
+        TraceEvent::Destroyed { shard, .. } => ("destroyed", shard.0),
+        TraceEvent::Quarantined { shard, .. } => ("quarantined", shard.0),
+        TraceEvent::StaleMessage { shard, .. } => ("stale-message", shard.0),
+        TraceEvent::StoreDownProposed { .. } | TraceEvent::OperatorEnded { .. } | TraceEvent::Decision(..) => {
+            ("decision", 0)
         }
-        Fact::Described { shard, .. } => ("membership", shard.id.0),
-        Fact::SplitProposed { shard } => ("split", shard.0),
-        Fact::Split { left, .. } => ("split", left.id.0),
-        Fact::Frozen { shard, .. } | Fact::Merged { left: shard, .. } => ("merge", shard.id.0),
-        Fact::Absorbing { shard, .. } => ("merge", shard.0),
-        Fact::RangeDeleted { shard, .. } => ("applied", shard.0),
-        Fact::Destroyed { shard, .. } => ("destroyed", shard.0),
-        Fact::Quarantined { shard, .. } => ("quarantined", shard.0),
-        Fact::Stale { shard, .. } => ("stale-message", shard.0),
-        Fact::HeldDown { .. } | Fact::OperatorEnded { .. } | Fact::Decision(..) => ("decision", 0),
-        Fact::Uses { .. } => ("version", 0),
-        Fact::Unfinished { .. } => ("under way", 0),
-        Fact::Disk(_) => ("disk", 0),
-        Fact::Logged { shard, .. } | Fact::Committed { shard, .. } | Fact::Wrote { shard, .. } => ("applied", shard.0),
-        Fact::ReadTaken { shard, .. } | Fact::ReadAnswered { shard, .. } => ("read", shard.0),
-        Fact::RemnantKept { .. } => ("remnant", 0),
-        Fact::Recovers { .. } => ("recovers", 0),
-        Fact::Resumed { .. } => ("cut", 0),
-        Fact::FoldersSaved { .. } => ("folders", 0),
-        Fact::UsersSent { .. } | Fact::UsersKnown { .. } | Fact::PolicyDecided { .. } | Fact::PolicyKnown { .. } => {
-            ("users", 0)
-        }
+        TraceEvent::VersionUsed { .. } => ("version", 0),
+        TraceEvent::PendingWork { .. } => ("under way", 0),
+        TraceEvent::Disk(_) => ("disk", 0),
+        TraceEvent::LogPersisted { shard, .. }
+        | TraceEvent::Committed { shard, .. }
+        | TraceEvent::RowChanged { shard, .. } => ("applied", shard.0),
+        TraceEvent::ReadAccepted { shard, .. } | TraceEvent::ReadServed { shard, .. } => ("read", shard.0),
+        TraceEvent::OrphanedRangeKept { .. } => ("remnant", 0),
+        TraceEvent::RecoveryForced { .. } => ("recovers", 0),
+        TraceEvent::WritesResumed { .. } => ("cut", 0),
+        TraceEvent::FencingPersisted { .. } => ("folders", 0),
+        TraceEvent::UsersSent { .. }
+        | TraceEvent::UsersApplied { .. }
+        | TraceEvent::PolicyDecided { .. }
+        | TraceEvent::PolicyPersisted { .. } => ("users", 0),
     }
 }
 

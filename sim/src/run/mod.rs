@@ -144,7 +144,7 @@ fn stuck(options: Options, trace: &Trace, began: Instant) -> Report {
 fn run_here(options: Options, course: Course, trace: Trace, watchdog: &Watchdog) -> Report {
     let began = Instant::now();
     planted::plant(options.bug);
-    threshold::set(options.knobs.thresholds.clone());
+    threshold::set_overrides(options.knobs.thresholds.clone());
     probe::listen();
     let record = Record::default();
     // A planted bug is to show that its own check can fail, so assertions must not end its run before that.
@@ -170,7 +170,7 @@ fn run_here(options: Options, course: Course, trace: Trace, watchdog: &Watchdog)
             End { simulated: at }
         }
     };
-    record.count_probes(probe::take());
+    record.count_probes(probe::take_counts());
     let history = record.take_history();
     let is_cut_short = options.until == Until::FirstViolation && record.observer.reporter().is_violated();
     let undecided = if is_cut_short { None } else { judge(&options.knobs, &options.plan, &record, &history, end) };

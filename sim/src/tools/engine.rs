@@ -15,7 +15,7 @@ use std::{
 
 use bytes::Bytes;
 use matrixkv::{
-    engine::{Batch, Engine, EngineError, Live, Shrinking, Sizes, Table, View},
+    engine::{Batch, Engine, EngineError, EngineOptions, LiveBytes, ShrinkJob, Table, View},
     env::{Disk, File},
     threshold,
     types::{Order, Rng},
@@ -67,7 +67,7 @@ pub struct Victim {
     random: Rng,
     value_bytes_max: u64,
     /// The sizes for its next start.
-    pub sizes: Sizes,
+    pub sizes: EngineOptions,
     /// The states that it may have: the durable one, and that after each batch since.
     states: Vec<Rows>,
     /// Whether the commit of the last batch failed, so that the batch may or may not be there.
@@ -94,7 +94,7 @@ pub fn run(seed: u64) -> Result<(), String> {
     run_seed(seed, move || async move {
         // The few keys of a victim would never be enough neighbours for the paths of a load.
         if seed % 5 < 2 {
-            threshold::set(["cursor-rows", "dense-rows"].map(|name| (name.into(), 2 + seed % 5)).into());
+            threshold::set_overrides(["cursor-rows", "dense-rows"].map(|name| (name.into(), 2 + seed % 5)).into());
         }
         let mut victim = Victim::new(seed, Trace::new());
         panic::catch(|| victim.run(KILLS)).map(drop)
@@ -108,7 +108,10 @@ impl Victim {
             disk: powered(seed, trace),
             random: Rng::new(seed),
             value_bytes_max: VALUE_BYTES_MAX[seed as usize % VALUE_BYTES_MAX.len()],
-            sizes: Sizes { segment_bytes: SEGMENT_BYTES[seed as usize / 2 % SEGMENT_BYTES.len()], ..Sizes::default() },
+            sizes: EngineOptions {
+                segment_bytes: SEGMENT_BYTES[seed as usize / 2 % SEGMENT_BYTES.len()],
+                ..EngineOptions::default()
+            },
             states: vec![Rows::new()],
             is_undecided: false,
             kills: BTreeMap::new(),
@@ -142,7 +145,7 @@ impl Victim {
         // A start with less memory has to move the deferred rows into the tree.
         let segments = if self.random.chance(0.15) { 0 } else { self.random.between(2, 32) as usize };
         self.sizes.deferred_bytes = (segments * self.sizes.segment_bytes).max(256);
-        self.sizes.cache_bytes = if self.random.chance(0.3) { 32 << 10 } else { Sizes::default().cache_bytes };
+        self.sizes.cache_bytes = if self.random.chance(0.3) { 32 << 10 } else { EngineOptions::default().cache_bytes };
         // Often through a compaction, which is a good place to die in.
         let engine = if self.random.chance(0.4) {
             open_and_shrink(&self.disk, &self.sizes).map(|(engine, done)| {
@@ -188,7 +191,7 @@ impl Victim {
             // Now and then there is no time for a flush between two commits.
             let parts = if self.random.chance(0.3) { 0 } else { self.random.below(12) };
             let ends_segment = self.random.chance(0.1);
-            if ends_segment && engine.end_segment().is_err()
+            if ends_segment && engine.close_segment().is_err()
                 || (0..parts).any(|_| flush_and_audit(engine).is_err())
                 || self.upkeep(engine, &mut shrinking).is_err()
             {
@@ -255,7 +258,7 @@ impl Victim {
             while let Some(from) = next {
                 let found = view.flagged_keys(&from, &end, 1 + first as usize % 7)?;
                 flagged.extend(found.keys);
-                next = found.next;
+                next = found.next_key;
             }
             is_equal &=
                 found.iter().all(|(key, row)| row.first().is_none_or(|kind| *kind == 0) || flagged.contains(key));
@@ -272,26 +275,26 @@ impl Victim {
     }
 
     /// Now and then it raises the format, or gives space back between the commits.
-    fn upkeep(&mut self, engine: &Engine, shrinking: &mut Option<Shrinking>) -> Result<(), EngineError> {
+    fn upkeep(&mut self, engine: &Engine, shrinking: &mut Option<ShrinkJob>) -> Result<(), EngineError> {
         let disk = self.disk.mount();
         if self.may_raise && self.random.chance(0.05) {
-            engine.raise_format(&disk, &path())?;
+            engine.upgrade_format(&disk, &path())?;
         }
         if engine.must_index() && self.random.chance(0.5) {
-            engine.index_part()?;
+            engine.build_index_step()?;
         }
         if shrinking.is_none_or(|last| last.is_done()) {
-            *shrinking = self.random.chance(0.2).then(|| Shrinking::new(Live::default(), 1, 0, 0.75));
+            *shrinking = self.random.chance(0.2).then(|| ShrinkJob::new(LiveBytes::default(), 1, 0, 0.75));
         }
         for _ in 0..self.random.below(10) {
             *shrinking = shrinking.map(|shrinking| engine.shrink(&disk, &path(), shrinking)).transpose()?;
             // A copy of the file has few parts, and flushes shall come between them.
             if disk.list(Path::new(FOLDER)).is_ok_and(|names| names.iter().any(|name| name.ends_with(".new"))) {
-                engine.end_segment()?;
+                engine.close_segment()?;
                 break;
             }
         }
-        engine.release()
+        engine.release_space()
     }
 
     /// A batch, and the rows after it.
@@ -308,10 +311,10 @@ impl Victim {
                 const LOCK: &[u8] = b"lock";
                 if row.starts_with(LOCK) {
                     *row = row.slice(LOCK.len()..);
-                    batch.put_back(&key, row.clone());
+                    batch.put_or_restore(&key, row.clone());
                 } else {
                     *row = [LOCK, row].concat().into();
-                    let put = if key[7].is_multiple_of(2) { Batch::put_head } else { Batch::put_lasting_head };
+                    let put = if key[7].is_multiple_of(2) { Batch::put_header } else { Batch::put_long_lived_header };
                     put(&mut batch, &key, row.clone(), row.len() - LOCK.len());
                 }
             } else {
@@ -342,7 +345,7 @@ impl Victim {
             batch.put(Table::Log, ENTRY.into(), self.entry.clone());
         }
         let behind = self.entry.len().min(self.random.below(100) as usize);
-        batch.applies(ENTRY, self.random.below(behind as u64 + 1) as usize);
+        batch.set_source_command(ENTRY, self.random.below(behind as u64 + 1) as usize);
         [b"head", &self.entry[..self.entry.len() - behind]].concat().into()
     }
 
@@ -398,12 +401,12 @@ pub struct Compaction {
 }
 
 /// Opens the file, and gives all the space back that it can.
-pub fn open_and_shrink(disk: &SimDisk, sizes: &Sizes) -> Result<(Engine, Compaction), EngineError> {
+pub fn open_and_shrink(disk: &SimDisk, sizes: &EngineOptions) -> Result<(Engine, Compaction), EngineError> {
     let mount = disk.mount();
     let occupied =
-        || mount.open(&path()).and_then(|file| file.occupied()).map_err(|e| EngineError::Disk(e.to_string()));
+        || mount.open(&path()).and_then(|file| file.allocated_bytes()).map_err(|e| EngineError::Disk(e.to_string()));
     let (engine, before) = (Engine::open_with(&mount, &path(), sizes)?, occupied()?);
-    let mut shrinking = Shrinking::new(Live::default(), 1, 0, 0.75);
+    let mut shrinking = ShrinkJob::new(LiveBytes::default(), 1, 0, 0.75);
     while !shrinking.is_done() {
         while engine.flush()? {}
         shrinking = engine.shrink(&mount, &path(), shrinking)?;

@@ -91,7 +91,7 @@ mod tests {
 
     #[test]
     fn each_family_names_faults_and_probes_that_exist() {
-        let (kinds, probes) = (Fault::kinds(), matrixkv::probe::declared());
+        let (kinds, probes) = (Fault::kinds(), matrixkv::probe::all_probes());
         for Family { name, faults, areas, .. } in workload::families() {
             assert!(!faults.is_empty(), "{name}");
             for fault in *faults {

@@ -181,13 +181,13 @@ impl Sums {
 
     /// The probes that no seed reached.
     pub fn unreached(&self) -> Vec<Probe> {
-        probe::declared().into_iter().filter(|probe| self.counters.reaches(probe.situation).runs == 0).collect()
+        probe::all_probes().into_iter().filter(|probe| self.counters.reaches(probe.situation).runs == 0).collect()
     }
 
     /// A line for each probe, the rarest last.
     pub fn describe_probes(&self) -> String {
         let mut probes: Vec<_> =
-            probe::declared().into_iter().map(|probe| (self.counters.reaches(probe.situation), probe)).collect();
+            probe::all_probes().into_iter().map(|probe| (self.counters.reaches(probe.situation), probe)).collect();
         probes.sort_by_key(|(reaches, _)| std::cmp::Reverse(reaches.runs));
         let mut text = format!("  {:>6} {:>10}  probe\n", "seeds", "times");
         for (Reaches { runs, times }, Probe { situation, file, line, .. }) in &probes {
@@ -281,7 +281,7 @@ mod tests {
         let mut sums = Sums { seeds: SEEDS_TO_REACH_ALL, ..Sums::default() };
         Fault::kinds().iter().for_each(|kind| sums.counters.fault(kind.name));
         sums.counters.add(FAULTY_MINORITIES, 1);
-        let probes = probe::declared();
+        let probes = probe::all_probes();
         let (last, others) = probes.split_last().expect("the server has probes");
         others.iter().for_each(|probe| sums.counters.probe(probe.situation, 1));
         let complaints = sums.complaints(&Profile::all(), LENGTH);

@@ -1,18 +1,18 @@
 //! The world's numbers for the record of a run.
 
-use matrixkv::types::Stale;
+use matrixkv::types::StaleMessage;
 
 use super::World;
 
-fn words_of(what: Stale) -> &'static str {
+fn words_of(what: StaleMessage) -> &'static str {
     match what {
-        Stale::Route => "requests for old ranges",
-        Stale::Duplicate => "requests that came twice",
-        Stale::Late => "requests that waited too long",
-        Stale::Order => "void orders",
-        Stale::Removed => "messages of removed replicas",
-        Stale::Destroyed => "messages for destroyed replicas",
-        Stale::Early => "messages for missing replicas",
+        StaleMessage::OutdatedRoute => "requests for old ranges",
+        StaleMessage::Duplicate => "requests that came twice",
+        StaleMessage::Late => "requests that waited too long",
+        StaleMessage::OutdatedOrder => "void orders",
+        StaleMessage::Removed => "messages of removed replicas",
+        StaleMessage::Destroyed => "messages for destroyed replicas",
+        StaleMessage::Early => "messages for missing replicas",
     }
 }
 

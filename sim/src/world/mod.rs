@@ -30,7 +30,7 @@ use madsim::{
     time,
 };
 use matrixkv::{
-    env::{Raise, Signal},
+    env::{Signal, SignalSender},
     node::NodeOptions,
     types::{ClusterVersion, ShardId},
 };
@@ -94,7 +94,7 @@ struct Node {
     paused_at: Duration,
     /// Counts its starts, so that a late report of an earlier run is told apart.
     incarnation: u64,
-    stop: Raise,
+    stop: SignalSender,
     lost_folder: bool,
     /// Its folder is an old copy.
     is_old_copy: bool,
@@ -479,7 +479,7 @@ impl Node {
             was_refused: false,
             state: State::NotStarted,
             incarnation: 0,
-            stop: Raise::new(),
+            stop: SignalSender::new(),
             lost_folder: false,
             is_old_copy: false,
             may_be_refused: false,
@@ -508,7 +508,7 @@ impl Node {
         self.gave_up = false;
         self.state = State::Up;
         self.incarnation += 1;
-        self.stop = Raise::new();
+        self.stop = SignalSender::new();
     }
 
     fn incarnation(&self) -> (u64, Signal) {

@@ -142,17 +142,17 @@ impl World {
             Ok(()) if asked => return,
             Err(NodeError::Disk(_)) if disk_failed => return,
             // A node without peers exits, and has a supervisor.
-            Err(NodeError::Disk(_) | NodeError::Damaged { .. }) if is_unreadable && !slot.spoiled => {
+            Err(NodeError::Disk(_) | NodeError::Corrupt { .. }) if is_unreadable && !slot.spoiled => {
                 slot.gave_up = true;
                 self.0.record.count("restarts after a read error", 1);
                 return;
             }
             // A node whose mark has made witnesses starts once more when it removes that mark.
-            Err(NodeError::Damaged { is_given_up: false, .. }) if slot.disk.was_unreadable() && !slot.spoiled => {
+            Err(NodeError::Corrupt { is_abandoned: false, .. }) if slot.disk.was_unreadable() && !slot.spoiled => {
                 slot.gave_up = true;
                 return;
             }
-            Err(NodeError::Damaged { .. }) if slot.spoiled => {
+            Err(NodeError::Corrupt { .. }) if slot.spoiled => {
                 slot.gave_up = true;
                 self.0
                     .record
@@ -163,7 +163,7 @@ impl World {
             }
             // Without peers a node cannot be refilled. A bit that flipped in the last records of a journal looks like
             // writes that never ended; others heard of them.
-            Err(NodeError::Disk(_) | NodeError::Identity(_) | NodeError::Dismissed(_)) if slot.spoiled => {
+            Err(NodeError::Disk(_) | NodeError::Identity(_) | NodeError::StoreRemoved(_)) if slot.spoiled => {
                 slot.state = State::Gone;
                 slot.lost_folder = true;
                 self.0.record.count("flipped bits that were noticed", 1);
@@ -181,11 +181,11 @@ impl World {
                 return;
             }
             // An empty folder is that of a new store and a new member, and its node must stay.
-            Err(NodeError::Identity(_) | NodeError::Dismissed(_)) if slot.is_old_copy || slot.may_be_refused => {
+            Err(NodeError::Identity(_) | NodeError::StoreRemoved(_)) if slot.is_old_copy || slot.may_be_refused => {
                 self.0.record.count("old copies that ended their node", 1);
                 return;
             }
-            Err(NodeError::Dismissed(_)) if slot.is_dismissed => {
+            Err(NodeError::StoreRemoved(_)) if slot.is_dismissed => {
                 (slot.was_refused, slot.is_store) = (true, false);
                 self.0
                     .record
@@ -195,7 +195,7 @@ impl World {
                 return;
             }
             // It came when all others had the new build, or went back when all had it.
-            Err(NodeError::Identity(_) | NodeError::Dismissed(_) | NodeError::Start(_))
+            Err(NodeError::Identity(_) | NodeError::StoreRemoved(_) | NodeError::Start(_))
                 if slot.build(&self.0.knobs) < ClusterVersion::BUILD =>
             {
                 slot.gave_up = true;

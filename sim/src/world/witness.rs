@@ -4,8 +4,8 @@
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use matrixkv::{
-    claim::Claim,
-    types::{ClusterVersion, Fact, Rng, ShardId},
+    read_trace::ReadTrace,
+    types::{ClusterVersion, Rng, ShardId, TraceEvent},
     wire::{Body, RaftMessage},
 };
 
@@ -50,17 +50,17 @@ impl Tapped {
 struct Watched(World, usize);
 
 impl Witness for Watched {
-    fn fact(&self, fact: &Fact) {
+    fn fact(&self, fact: &TraceEvent) {
         let Watched(ref world, node) = *self;
         world.record().observer.fact(node, world.now(), fact);
         match fact {
-            Fact::Opened { shard, .. } if *shard != ShardId::METADATA => world.nodes()[node].is_store = true,
-            Fact::Uses { version } => world.check_version(node, *version),
+            TraceEvent::Opened { shard, .. } if *shard != ShardId::METADATA => world.nodes()[node].is_store = true,
+            TraceEvent::VersionUsed { version } => world.check_version(node, *version),
             _ => {}
         }
     }
 
-    fn claim(&self, claim: &Claim) {
+    fn claim(&self, claim: &ReadTrace) {
         self.0.record().observer.claim(self.1, self.0.now(), claim);
     }
 
@@ -72,8 +72,8 @@ impl Witness for Watched {
             world.record().violation(Invariant::Ranges, world.now(), message);
         }
         match body {
-            Body::Raft(message) | Body::Member { message, .. } => world.tap_raft(node, message),
-            Body::Rafts(messages) => messages.iter().for_each(|message| world.tap_raft(node, message)),
+            Body::Raft(message) | Body::MemberRaft { message, .. } => world.tap_raft(node, message),
+            Body::RaftBatch(messages) => messages.iter().for_each(|message| world.tap_raft(node, message)),
             _ => {}
         }
     }

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use humantime::format_duration;
-use matrixkv::config::read_duration as parse;
+use matrixkv::config::parse_user_duration as parse;
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de::Error};
 
 pub fn serialize<S: Serializer>(span: &Duration, serializer: S) -> Result<S::Ok, S::Error> {

@@ -1,7 +1,7 @@
 //! A store has the address of another one on its disk before they share a shard. Otherwise a copy of its folder could
 //! not ask that store whether it is old. It stops asking at an address that the store has left.
 
-use matrixkv::{planted::Bug, types::Fact};
+use matrixkv::{planted::Bug, types::TraceEvent};
 use matrixkv_sim::{
     knobs::Knobs,
     plan::Plan,
@@ -54,7 +54,8 @@ fn adds_without_prophet(bug: Option<Bug>) -> bool {
     let recorded = report.recorded.as_ref().expect("the run was recorded");
     assert!(recorded.faults.iter().any(|(_, what)| what.contains("node0")), "{:?}", recorded.faults);
     let mut facts = recorded.recording.facts.iter();
-    let added = facts.find(|(.., fact)| matches!(fact, Fact::Described { shard, .. } if shard.peers.len() == 4));
+    let added =
+        facts.find(|(.., fact)| matches!(fact, TraceEvent::DescriptorChanged { shard, .. } if shard.peers.len() == 4));
     u128::from(added.expect("Prophet repeats its order").0) < secs(20).as_nanos()
 }
 

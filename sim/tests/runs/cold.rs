@@ -6,14 +6,14 @@ use std::{assert_matches, collections::BTreeMap, time::Duration};
 use bytes::Bytes;
 use matrixkv::{
     config::Config,
-    engine::{Batch, Engine, Patience, Sizes, Table, rows_scanned},
+    engine::{Batch, BlockingMode, Engine, EngineOptions, Table, rows_scanned},
     store::{Input, ScanResult, Send, Store, StoreConfig, Ticket},
     types::{
         ClusterVersion, Epoch, Incarnation, Instant, KeyRange, Order, Peer, PeerRole, ReplicaId, Rng, Shard, ShardId,
         StoreId,
     },
     wire::{
-        Answer, DataReply, DataRequest, Edit, Op, RangeOp, Refusal, RefusalCause, Removal, ScanDetail, ServedKeys,
+        DataReply, DataRequest, Edit, Op, OpResult, RangeOp, Refusal, RefusalCause, Removal, ScanDetail, ServedKeys,
         StoreOrders, Ttl, Write,
     },
 };
@@ -27,8 +27,13 @@ const KEYS: u64 = 24_000;
 /// Pages of the machine's cache. The tree has about 1,300.
 const CACHED_PAGES: usize = 256;
 
-fn sizes() -> Sizes {
-    Sizes { cache_bytes: 512 << 10, segment_bytes: 256 << 10, deferred_bytes: 512 << 10, ..Sizes::default() }
+fn sizes() -> EngineOptions {
+    EngineOptions {
+        cache_bytes: 512 << 10,
+        segment_bytes: 256 << 10,
+        deferred_bytes: 512 << 10,
+        ..EngineOptions::default()
+    }
 }
 
 /// Keys in no order.
@@ -53,7 +58,7 @@ struct Cost {
 pub fn store_disk() -> SimDisk {
     let disk = powered(1, Trace::new());
     let engine = Engine::open_with(&disk.mount(), &path(), &sizes()).unwrap();
-    engine.raise_format(&disk.mount(), &path()).unwrap();
+    engine.upgrade_format(&disk.mount(), &path()).unwrap();
     disk
 }
 
@@ -81,7 +86,7 @@ impl Node {
         let engine = Engine::open_with(&disk.mount(), &path(), &sizes()).unwrap();
         let config = StoreConfig::new(&Config::default(), Config::default().cluster);
         let mut store = Store::open(StoreId(1), Incarnation(incarnation), config, Rng::new(1), &engine.view()).unwrap();
-        store.use_readers();
+        store.enable_readers();
         let mut node = Node { disk, engine, store, now: Instant(1), cost: Cost::default() };
         let peers = (1..=voters).map(|id| Peer { replica: ReplicaId(id), store: StoreId(id), role: PeerRole::Voter });
         let peers = peers.collect();
@@ -91,9 +96,9 @@ impl Node {
             members: vec![],
             create: if incarnation == 1 { vec![shard] } else { vec![] },
             recover: vec![],
-            seek: vec![],
+            sought_shards: vec![],
             version: ClusterVersion::BUILD,
-            folder: ClusterVersion::BUILD,
+            data_dir_version: ClusterVersion::BUILD,
             settings: Box::new(Config::default().cluster),
         })]);
         node
@@ -116,7 +121,7 @@ impl Node {
     }
 
     /// Gives the answers, in the order of the requests.
-    pub fn ask(&mut self, ops: impl IntoIterator<Item = Op>) -> Vec<Answer> {
+    pub fn ask(&mut self, ops: impl IntoIterator<Item = Op>) -> Vec<OpResult> {
         let arrived = self.now;
         let request = |(ticket, op)| {
             let request = DataRequest::new(SHARD, Epoch::FIRST, Duration::from_secs(5), op);
@@ -144,11 +149,11 @@ impl Node {
                 match send {
                     Send::Read(job) => jobs.push(job),
                     Send::Scan(scan) => {
-                        let ScanResult::Page(page) = scan.read(Patience::Waits) else { panic!("no plain page") };
+                        let ScanResult::Page(page) = scan.read(BlockingMode::Blocking) else { panic!("no plain page") };
                         answers.insert(scan.ticket, DataReply::Done(page));
                     }
                     Send::Reply { ticket, reply } => drop(answers.insert(ticket, reply)),
-                    Send::AskSplitIds { shard, .. } => {
+                    Send::RequestSplitIds { shard, .. } => {
                         results.push(Input::SplitIds { shard, ids: Some((ShardId(8), vec![ReplicaId(2)])) });
                     }
                     _ => {}
@@ -190,7 +195,7 @@ fn no_turn_waits_for_cold_rows_and_bulk_work_reads_many_at_once() {
     let mut node = Node::filled(store_disk());
     node.judge("gets", 1, |node| {
         for (number, answer) in (0..).zip(node.ask((0..1000).map(|number| Op::get(key(number))))) {
-            assert_matches!(answer, Answer::Found(Some(found), _) if found.value == value(number));
+            assert_matches!(answer, OpResult::Found(Some(found), _) if found.value == value(number));
         }
     });
     node.judge("puts", 5, |node| {
@@ -202,7 +207,7 @@ fn no_turn_waits_for_cold_rows_and_bulk_work_reads_many_at_once() {
         let (mut next, mut rows) = (Some((Bytes::new(), None)), 0);
         while let Some((from, view)) = next {
             let op = Op::Export { from, view, bytes_max: 256 << 10, wants_ttls: false };
-            let [Answer::Exported(page)] = &node.ask([op])[..] else { panic!("no page") };
+            let [OpResult::Exported(page)] = &node.ask([op])[..] else { panic!("no page") };
             rows += page.rows.len() as u64;
             next = page.next.clone().map(|(from, view)| (from, Some(view)));
         }
@@ -229,7 +234,7 @@ fn no_turn_waits_for_cold_rows_and_bulk_work_reads_many_at_once() {
                     order: Order::Descending,
                     is_part: false,
                 };
-                let [Answer::Rows { rows, next }] = &node.ask([op])[..] else { panic!("no page") };
+                let [OpResult::Rows { rows, next }] = &node.ask([op])[..] else { panic!("no page") };
                 keys.extend(rows.iter().map(|(key, _)| key.clone()));
                 end = next.as_deref().map(Vec::from);
             }
@@ -253,11 +258,11 @@ fn no_turn_waits_for_cold_rows_and_bulk_work_reads_many_at_once() {
         node.ask([Op::Range(Box::new(RangeOp::Delete(range)))]);
     });
     assert!(node.rows() < KEYS as usize * 4 / 5);
-    node.judge("a split", 5, |node| drop(node.ask([Op::Split { key: "b".into(), pins: false }])));
-    assert_eq!(node.store.recount(&node.engine.view()).unwrap(), []);
+    node.judge("a split", 5, |node| drop(node.ask([Op::Split { key: "b".into(), pins_boundary: false }])));
+    assert_eq!(node.store.find_stats_mismatches(&node.engine.view()).unwrap(), []);
     node.judge("the removal of a replica", 5, |node| {
-        node.settle([Input::NoMember(Removal { shard: SHARD, replica: ReplicaId(1), epoch: Epoch::ENDED })]);
-        node.settle([Input::Served(vec![ServedKeys { replica: ReplicaId(1), range: KeyRange::all() }])]);
+        node.settle([Input::RemovedByProphet(Removal { shard: SHARD, replica: ReplicaId(1), epoch: Epoch::MERGED })]);
+        node.settle([Input::OrphansServed(vec![ServedKeys { replica: ReplicaId(1), range: KeyRange::all() }])]);
     });
     assert!(node.rows() < KEYS as usize / 10);
 }
@@ -275,9 +280,9 @@ fn an_election_reads_only_the_rows_with_locks_and_ttls() {
     }
     let node = node.restart();
     let without_index = node.cost.pages;
-    node.engine.raise_format(&node.disk.mount(), &path()).unwrap();
+    node.engine.upgrade_format(&node.disk.mount(), &path()).unwrap();
     while node.engine.must_index() {
-        node.engine.index_part().unwrap();
+        node.engine.build_index_step().unwrap();
     }
     let mut node = node.restart();
     println!("{without_index} pages without the index, and with it {:?}", node.cost);
@@ -323,9 +328,9 @@ fn a_split_whose_slices_exceed_the_cache_does_not_prefetch_one_for_each_row() {
     let mut node = node.restart();
     node.cost = Cost::default();
     node.disk.set_page_cache(16, Duration::ZERO);
-    node.ask([Op::Split { key: "f".into(), pins: false }]);
+    node.ask([Op::Split { key: "f".into(), pins_boundary: false }]);
     assert!((ROWS / 8..8 * ROWS).contains(&node.cost.pages), "{:?}", node.cost);
-    assert_eq!(node.store.recount(&node.engine.view()).unwrap(), []);
+    assert_eq!(node.store.find_stats_mismatches(&node.engine.view()).unwrap(), []);
 }
 
 /// A local read needs no leader, so it can reach a candidate, or a follower in the turn in which that campaigns.
@@ -339,7 +344,7 @@ fn a_candidate_refuses_a_local_read_of_a_cold_row_and_stays_in_service() {
         let request = DataRequest { is_local: true, ..request };
         let replies = node.settle([Input::Request { ticket: Ticket(0), arrived: node.now, request }, Input::Tick]);
         match &replies[&Ticket(0)] {
-            DataReply::Done(Answer::Found(None, _)) => {}
+            DataReply::Done(OpResult::Found(None, _)) => {}
             DataReply::Refused(Refusal { cause: RefusalCause::NotLeader(_), .. }) => refused += 1,
             reply => panic!("{reply:?}"),
         }
@@ -360,11 +365,11 @@ fn overwrite(engine: &Engine, disk: &SimDisk, numbers: Vec<u64>) -> f64 {
     (disk.counters().bytes_written - before) as f64 / (116 * numbers.len()) as f64
 }
 
-fn filled_engine(sizes: &Sizes) -> (SimDisk, Engine) {
+fn filled_engine(sizes: &EngineOptions) -> (SimDisk, Engine) {
     let disk = powered(1, Trace::new());
     disk.set_page_cache(CACHED_PAGES, Duration::ZERO);
     let engine = Engine::open_with(&disk.mount(), &path(), sizes).unwrap();
-    engine.raise_format(&disk.mount(), &path()).unwrap();
+    engine.upgrade_format(&disk.mount(), &path()).unwrap();
     let mut numbers: Vec<_> = (0..2 * KEYS).collect();
     numbers.sort_by_key(|number| key(*number));
     overwrite(&engine, &disk, numbers);
@@ -396,8 +401,8 @@ fn a_cold_scan_and_a_cold_flush_wait_for_few_of_their_reads() {
 
 #[test]
 fn memory_saves_writes_and_a_start_with_less_memory_keeps_all_rows() {
-    let small = Sizes { segment_bytes: 64 << 10, deferred_bytes: 128 << 10, ..sizes() };
-    let large = Sizes { deferred_bytes: 32 * small.segment_bytes, ..small };
+    let small = EngineOptions { segment_bytes: 64 << 10, deferred_bytes: 128 << 10, ..sizes() };
+    let large = EngineOptions { deferred_bytes: 32 * small.segment_bytes, ..small };
     let [(_, with_little), (disk, with_much)] = [small, large].map(|sizes| {
         let ((disk, engine), mut rng) = (filled_engine(&sizes), Rng::new(1));
         overwrite(&engine, &disk, some_keys(KEYS / 2, &mut rng));
@@ -405,7 +410,7 @@ fn memory_saves_writes_and_a_start_with_less_memory_keeps_all_rows() {
         let mut batch = Batch::new(engine.view());
         (0..100).for_each(|number| batch.delete(Table::Data, key(number).into()));
         engine.commit(batch).unwrap();
-        engine.end_segment().unwrap();
+        engine.close_segment().unwrap();
         while engine.flush().unwrap() {}
         (disk, written)
     });
@@ -422,7 +427,7 @@ fn memory_saves_writes_and_a_start_with_less_memory_keeps_all_rows() {
 /// The view keeps its runs, so the flushes beside it defer fewer rows.
 #[test]
 fn a_view_that_is_held_takes_its_part_of_the_memory_for_deferred_rows() {
-    let sizes = Sizes { segment_bytes: 64 << 10, deferred_bytes: 1 << 20, ..sizes() };
+    let sizes = EngineOptions { segment_bytes: 64 << 10, deferred_bytes: 1 << 20, ..sizes() };
     let ((disk, engine), mut rng) = (filled_engine(&sizes), Rng::new(1));
     let mut written = || {
         overwrite(&engine, &disk, some_keys(KEYS / 3, &mut rng));

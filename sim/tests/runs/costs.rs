@@ -4,13 +4,13 @@ use std::{collections::BTreeMap, time::Duration};
 
 use bytes::Bytes;
 use matrixkv::{
-    engine::{Batch, Engine, Live, Reclaimer, Sizes, Table, row_hash, rows_scanned},
+    engine::{Batch, Engine, EngineOptions, LiveBytes, Reclaimer, Table, row_hash, rows_scanned},
     env::{Disk, File},
-    shard::with_other_head,
+    shard::rebuild_with_header,
     store::Input,
     threshold,
     types::{KeyRange, Order, Rng},
-    wire::{Answer, Edit, Op, RangeOp, ScanDetail, Ttl, Write},
+    wire::{Edit, Op, OpResult, RangeOp, ScanDetail, Ttl, Write},
 };
 use matrixkv_sim::{
     engine::{path, powered},
@@ -26,9 +26,9 @@ fn key(number: u64) -> Bytes {
     format!("k{number:015}").into()
 }
 
-fn open(disk: &SimDisk, sizes: &Sizes) -> Engine {
+fn open(disk: &SimDisk, sizes: &EngineOptions) -> Engine {
     let engine = Engine::open_with(&disk.mount(), &path(), sizes).unwrap();
-    engine.raise_format(&disk.mount(), &path()).unwrap();
+    engine.upgrade_format(&disk.mount(), &path()).unwrap();
     engine
 }
 
@@ -45,13 +45,13 @@ fn write(engine: &Engine, numbers: impl Iterator<Item = u64>, row: Option<&Bytes
         engine.commit(batch).unwrap();
         while engine.flush().unwrap() {}
     }
-    engine.end_segment().unwrap();
+    engine.close_segment().unwrap();
     while engine.flush().unwrap() {}
 }
 
 /// Two shards are loaded side by side, before the rows of a third one.
 fn loaded(disk: &SimDisk) -> Engine {
-    let engine = open(disk, &Sizes::default());
+    let engine = open(disk, &EngineOptions::default());
     let row = Bytes::from(vec![0; ROW_BYTES as usize - key(0).len()]);
     write(&engine, [ROWS].into_iter(), Some(&row));
     write(&engine, (0..ROWS).map(|nth| nth % 2 * ROWS / 2 + nth / 2), Some(&row));
@@ -74,7 +74,7 @@ fn a_cold_scan_of_loaded_rows_reads_neighbouring_leaves_together() {
     let disk = powered(1, Trace::new());
     drop(loaded(&disk));
     disk.set_page_cache(1024, Duration::ZERO);
-    let engine = open(&disk, &Sizes::default());
+    let engine = open(&disk, &EngineOptions::default());
     let before = disk.counters();
     assert_eq!(engine.view().scan(Table::Data, &[], &[]).unwrap().count() as u64, ROWS + 1);
     let megabytes = (ROWS * ROW_BYTES) >> 20;
@@ -97,14 +97,14 @@ fn a_swept_range_leaves_the_tree_with_the_next_flush() {
 
 #[test]
 fn flushes_grow_with_the_file_while_the_disk_has_ample_space() {
-    threshold::set([("flush-growth-bytes".into(), 4096)].into());
+    threshold::set_overrides([("flush-growth-bytes".into(), 4096)].into());
     let keys_of_a_flush = |free_bytes: u64| {
         let disk = powered(1, Trace::new());
-        let engine = open(&disk, &Sizes { segment_rows: 100, ..Sizes::default() });
+        let engine = open(&disk, &EngineOptions { segment_rows: 100, ..EngineOptions::default() });
         disk.set_capacity(disk.used() + free_bytes);
-        assert!(disk.mount().open(&path()).unwrap().occupied().unwrap() > 4 * 4096);
+        assert!(disk.mount().open(&path()).unwrap().allocated_bytes().unwrap() > 4 * 4096);
         engine
-            .look_for_slack(&mut Reclaimer::new(1 << 20, 1 << 20), &disk.mount(), &path(), Some(Live::default()))
+            .check_slack(&mut Reclaimer::new(1 << 20, 1 << 20), &disk.mount(), &path(), Some(LiveBytes::default()))
             .unwrap();
         let fills_segment = |number: &u64| {
             let mut batch = Batch::new(engine.view());
@@ -124,7 +124,7 @@ fn with_id(key: Bytes, edit: Edit, id: u64) -> Op {
 
 fn scan(node: &mut Node, range: KeyRange, order: Order, rows_max: u32) -> Vec<Bytes> {
     let scan = Op::Scan { range, rows_max, bytes_max: u32::MAX, detail: ScanDetail::Values, order, is_part: false };
-    let Some(Answer::Rows { rows, .. }) = node.ask([scan]).pop() else { panic!("a scan has no rows") };
+    let Some(OpResult::Rows { rows, .. }) = node.ask([scan]).pop() else { panic!("a scan has no rows") };
     rows.into_iter().map(|(key, _)| key).collect()
 }
 
@@ -152,7 +152,7 @@ fn the_head_of_a_queue_costs_the_same_behind_many_finished_jobs() {
 
 #[test]
 fn scans_that_seek_past_gaps_miss_no_row() {
-    threshold::set([("gap-rows".into(), 1), ("gaps".into(), 4)].into());
+    threshold::set_overrides([("gap-rows".into(), 1), ("gaps".into(), 4)].into());
     let mut node = Node::start(store_disk(), 1);
     let (mut rng, mut live) = (Rng::new(1), BTreeMap::new());
     for id in 0..3000 {
@@ -184,12 +184,12 @@ fn a_new_ttl_writes_no_long_value_and_other_replicas_can_still_repair_it() {
     assert!(written < value.len() as u64, "{written} bytes were written");
 
     let mut node = node.restart();
-    let Some(Answer::Found(Some(found), _)) = node.ask([Op::get(key(1))]).pop() else { panic!("the key is gone") };
+    let Some(OpResult::Found(Some(found), _)) = node.ask([Op::get(key(1))]).pop() else { panic!("the key is gone") };
     assert_eq!(found.value, value);
     // One replica has the value under its first head, and one has got it in a snapshot under the present one.
     let view = node.engine.view();
     for row in [first, view.get(Table::Data, &key(1)).unwrap().unwrap()] {
-        assert_eq!(with_other_head(&view, &key(1), row_hash(&key(1), &row), &row[..10]).unwrap(), Some(row));
+        assert_eq!(rebuild_with_header(&view, &key(1), row_hash(&key(1), &row), &row[..10]).unwrap(), Some(row));
     }
     node.ask([RangeOp::Delete(KeyRange::all()).into()]);
     node.settle([Input::Tick]);

@@ -4,7 +4,7 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use crate::support::{self, LENGTH, busy, crowd, everywhere, millis, moving, patient, repeated, secs};
-use matrixkv::types::Fact;
+use matrixkv::types::TraceEvent;
 use matrixkv_sim::{
     check::Moment,
     fault::{
@@ -180,7 +180,7 @@ pub fn a_deaf_node_leads_nothing_and_disturbs_no_leader() {
         let facts = &report.recorded.as_ref().expect("the run was recorded").recording.facts;
         let mut leaders = BTreeMap::new();
         for (at, winner, fact) in facts {
-            let (at, Fact::BecameLeader { shard, .. }) = (Duration::from_nanos(*at), fact) else { continue };
+            let (at, TraceEvent::BecameLeader { shard, .. }) = (Duration::from_nanos(*at), fact) else { continue };
             let before = leaders.insert(shard, *winner);
             // The return of the node counts too. The faults at the end of the run do not.
             let is_judged = (secs(8)..LENGTH).contains(&at);

@@ -32,7 +32,7 @@ fn each_family_is_in_a_situation_with_an_audit() {
 
 #[test]
 fn situations_name_sites_that_exist() {
-    let declared = buggify::declared();
+    let declared = buggify::all_sites();
     for name in SITUATIONS.iter().flat_map(|situation| situation.sites) {
         assert!(declared.iter().any(|site| site.name == *name), "{name}");
     }

@@ -34,7 +34,7 @@ fn half_of_the_seeds_have_sites_and_each_site_has_its_own_name() {
     let with_sites = drawn.iter().filter(|sites| !sites.is_empty()).count();
     assert!((75..=125).contains(&with_sites), "{with_sites} of 200");
     let names = Vec::from_iter(BTreeSet::from_iter(drawn.concat()));
-    assert_eq!(names, Vec::from_iter(buggify::declared().iter().map(|site| site.name)));
+    assert_eq!(names, Vec::from_iter(buggify::all_sites().iter().map(|site| site.name)));
 }
 
 #[test]

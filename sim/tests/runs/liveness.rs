@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use crate::support::{at_least, busy, everywhere, millis, must_hold, must_hold_recorded, patient, secs};
-use matrixkv::types::{Fact, ShardId};
+use matrixkv::types::{ShardId, TraceEvent};
 use matrixkv_sim::{
     fault::Isolate,
     knobs::{KeyShape, Knobs, LastFault, Links},
@@ -85,7 +85,8 @@ fn quiet_leaders_of_a_slow_node_give_up_together() {
         let plan = plan.fail_for_good(&knobs, 2, Failing::Slow, secs(20), secs(35));
         let report = must_hold_recorded(knobs, plan);
         let recording = &report.recorded.as_ref().expect("it was recorded").recording;
-        let is_shards = |fact: &Fact| matches!(fact, Fact::GaveUp { shard, .. } if *shard != ShardId::METADATA);
+        let is_shards =
+            |fact: &TraceEvent| matches!(fact, TraceEvent::SteppedDown { shard, .. } if *shard != ShardId::METADATA);
         let gave_up = recording.facts.iter().filter(|(_, node, fact)| *node == 2 && is_shards(fact));
         let gave_up: Vec<u64> = gave_up.map(|(at, ..)| *at).collect();
         // A leader that gives up later than this has another reason.

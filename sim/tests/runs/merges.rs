@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use matrixkv::types::{Fact, ShardId};
+use matrixkv::types::{ShardId, TraceEvent};
 use matrixkv_sim::{
     check::Moment,
     fault::{AtMoment, Harm, LoseMajority, Loss, MergeAndSplit},
@@ -110,8 +110,8 @@ pub fn a_busy_shard_is_split_and_merged_when_its_load_is_over() {
     let mut leaders = BTreeMap::new();
     for (at, node, fact) in facts.iter().take_while(|(at, ..)| Duration::from_nanos(*at) < over - secs(1)) {
         match fact {
-            Fact::BecameLeader { shard, .. } if *shard != ShardId::METADATA => _ = leaders.insert(*shard, *node),
-            Fact::Frozen { shard, .. } => panic!("{shard:?} is merged under its load, after {at} ns\n{report}"),
+            TraceEvent::BecameLeader { shard, .. } if *shard != ShardId::METADATA => _ = leaders.insert(*shard, *node),
+            TraceEvent::Frozen { shard, .. } => panic!("{shard:?} is merged under its load, after {at} ns\n{report}"),
             _ => {}
         }
     }

@@ -1,10 +1,10 @@
 //! The probes of all crates, as the linker has gathered them.
 
-use matrixkv::probe::declared;
+use matrixkv::probe::all_probes;
 
 #[test]
 fn routes_and_commands_are_declared() {
-    let situations: Vec<_> = declared().iter().map(|probe| probe.situation).collect();
+    let situations: Vec<_> = all_probes().iter().map(|probe| probe.situation).collect();
     for situation in [
         "HTTP serves POST /set",
         "HTTP serves a key with HEAD",
@@ -23,7 +23,7 @@ fn routes_and_commands_are_declared() {
 
 #[test]
 fn each_situation_is_declared_once() {
-    let mut situations: Vec<_> = declared().iter().map(|probe| probe.situation).collect();
+    let mut situations: Vec<_> = all_probes().iter().map(|probe| probe.situation).collect();
     situations.sort_unstable();
     assert_eq!(situations.windows(2).find(|pair| pair[0] == pair[1]), None);
 }
@@ -31,7 +31,7 @@ fn each_situation_is_declared_once() {
 /// A linker may drop the registrations of a library, and a sweep cannot miss a probe that it does not know.
 #[test]
 fn each_probe_of_the_sources_is_declared() {
-    let declared = declared();
+    let declared = all_probes();
     let root = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap();
     let mut paths = vec![root.join("src/core"), root.join("src/service")];
     let mut count = 0;

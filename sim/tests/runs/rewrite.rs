@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use matrixkv::{
-    engine::{Batch, Engine, Live, Reclaimer, Sizes, Table},
+    engine::{Batch, Engine, EngineOptions, LiveBytes, Reclaimer, Table},
     env::{Disk as _, File as _},
 };
 use matrixkv_sim::{
@@ -21,7 +21,7 @@ struct Files {
 impl Files {
     fn new() -> Files {
         let disk = powered(1, Trace::new()).mount();
-        let sizes = Sizes { segment_bytes: 256 << 10, ..Sizes::default() };
+        let sizes = EngineOptions { segment_bytes: 256 << 10, ..EngineOptions::default() };
         let engine = Engine::open_with(&disk, &path(), &sizes).unwrap();
         Files { disk, engine, reclaimer: Reclaimer::new(256 << 10, RESERVE) }
     }
@@ -44,14 +44,14 @@ impl Files {
     fn is_rewritten(&mut self) -> bool {
         let Files { disk, engine, reclaimer } = self;
         for _ in 0..10 {
-            engine.release().unwrap();
-            let (_, due) = engine.look_for_slack(reclaimer, disk, &path(), Some(Live::default())).unwrap();
+            engine.release_space().unwrap();
+            let (_, due) = engine.check_slack(reclaimer, disk, &path(), Some(LiveBytes::default())).unwrap();
             let Some(mut shrinking) = due else { continue };
             while !shrinking.is_done() {
                 while engine.flush().unwrap() {}
                 shrinking = engine.shrink(disk, &path(), shrinking).unwrap();
             }
-            reclaimer.has_shrunk(&shrinking);
+            reclaimer.on_shrink_done(&shrinking);
         }
         disk.open(&path()).unwrap().len().unwrap() < 2_000_000
     }

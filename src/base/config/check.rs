@@ -3,13 +3,13 @@
 use super::error::{ConfigError, Warning};
 use super::keys::{ClusterSettings, Config};
 use super::units::{MB, bare_address, format_size, is_wildcard, split_address};
-use crate::text::lookalike;
+use crate::text::lookalike_hint;
 
 /// The bytes that a frame reserves in addition to an entry or snapshot chunk, for epochs, headers and other messages.
-const FRAME_BYTES_OVER: u64 = MB;
+const FRAME_OVERHEAD_BYTES: u64 = MB;
 
 /// A validation failure: the key, its value as TOML, and a description of the valid values.
-pub(super) type Fault = (&'static str, String, String);
+pub(super) type InvalidSetting = (&'static str, String, String);
 
 /// A port that this node listens on: its bind address and its advertised address, each with its configuration key.
 struct Service<'a> {
@@ -44,7 +44,7 @@ impl Config {
     }
 
     /// Returns a warning for each key that has no effect because of other keys.
-    pub(super) fn ignored(&self, file_name: &str) -> Vec<Warning> {
+    pub(super) fn ignored_key_warnings(&self, file_name: &str) -> Vec<Warning> {
         let ignored = |key: &str, why: &str| Warning::Ignored {
             file: file_name.to_owned(),
             key: key.to_owned(),
@@ -103,7 +103,7 @@ impl Config {
     }
 
     /// Returns whether the node has no peers and uses the loopback host, so that no other machine can join it.
-    pub fn is_alone(&self) -> bool {
+    pub fn is_standalone(&self) -> bool {
         self.peers.is_empty() && self.host.as_deref() == Some("127.0.0.1")
     }
 
@@ -152,11 +152,11 @@ fn service<'a>(bind_key: &'static str, bind: &'a str, advertise_key: &'static st
     Service { bind_key, bind, advertise_key, advertise }
 }
 
-fn check_hosts(config: &Config) -> Result<(), Fault> {
+fn check_hosts(config: &Config) -> Result<(), InvalidSetting> {
     let hosts = config.host.iter().map(|host| ("host", host)).chain(config.peers.iter().map(|peer| ("peers", peer)));
     for (key, host) in hosts.chain(config.bind.iter().map(|bind| ("bind", bind))) {
         if split_address(&format!("{host}:1")).is_none() {
-            let cause = lookalike(host).map_or_else(String::new, |cause| format!(" ({cause})"));
+            let cause = lookalike_hint(host).map_or_else(String::new, |cause| format!(" ({cause})"));
             let valid = format!("a name or an IP address without a scheme or a port, several with commas{cause}");
             return Err((
                 key,
@@ -195,7 +195,7 @@ fn check_hosts(config: &Config) -> Result<(), Fault> {
 }
 
 /// Checks that the election timeout is long enough that a single lost heartbeat does not trigger an election.
-fn check_raft(config: &Config) -> Result<(), Fault> {
+fn check_raft(config: &Config) -> Result<(), InvalidSetting> {
     let raft = &config.raft;
     if raft.election_timeout_ticks > 2 * raft.heartbeat_ticks {
         return Ok(());
@@ -206,7 +206,7 @@ fn check_raft(config: &Config) -> Result<(), Fault> {
 
 impl ClusterSettings {
     /// Checks that the cluster settings are consistent with each other.
-    pub(super) fn check(&self) -> Result<(), Fault> {
+    pub(super) fn check(&self) -> Result<(), InvalidSetting> {
         if self.low_space_ratio > self.high_space_ratio {
             return Ok(());
         }
@@ -216,9 +216,9 @@ impl ClusterSettings {
 }
 
 /// Checks that every valid proposal fits into a network frame. A larger one could never reach a follower.
-fn check_frames(config: &Config) -> Result<(), Fault> {
+fn check_frames(config: &Config) -> Result<(), InvalidSetting> {
     let frame = config.limits.frame_bytes_max;
-    let payload_max = frame.saturating_sub(FRAME_BYTES_OVER);
+    let payload_max = frame.saturating_sub(FRAME_OVERHEAD_BYTES);
     let sizes = [
         ("raft.max-entry-bytes", config.raft.max_entry_bytes),
         ("raft.max-size-per-msg", config.raft.max_size_per_msg),
@@ -233,7 +233,7 @@ fn check_frames(config: &Config) -> Result<(), Fault> {
 }
 
 /// Checks that a raft snapshot chunk fits into a network frame. A chunk may exceed its configured size by one row.
-fn check_chunks(config: &Config, payload_max: u64) -> Result<(), Fault> {
+fn check_chunks(config: &Config, payload_max: u64) -> Result<(), InvalidSetting> {
     let row = (config.limits.value_bytes_max + config.limits.key_bytes_max) as u64;
     let (chunk, payload_max) = (config.snapshot.snap_chunk_size, payload_max.saturating_sub(row));
     if chunk <= payload_max {
@@ -245,7 +245,7 @@ fn check_chunks(config: &Config, payload_max: u64) -> Result<(), Fault> {
 
 /// Checks that no initial split key exceeds the maximum key length. A client must be able to write the first key of a
 /// shard, or else the preceding shard could not be filled.
-fn check_split_keys(config: &Config) -> Result<(), Fault> {
+fn check_split_keys(config: &Config) -> Result<(), InvalidSetting> {
     let limit = config.limits.key_bytes_max;
     let keys = &config.prophet.initial_split_keys;
     match keys.iter().find(|key| key.len() > limit) {
@@ -257,7 +257,7 @@ fn check_split_keys(config: &Config) -> Result<(), Fault> {
     }
 }
 
-fn check_prophet(config: &Config) -> Result<(), Fault> {
+fn check_prophet(config: &Config) -> Result<(), InvalidSetting> {
     let prophet = &config.prophet;
     if !prophet.prophet_node && prophet.external_etcd.is_empty() {
         let valid = "the client URLs of the Prophet members, because prophet.prophet-node is false; \
@@ -275,18 +275,18 @@ fn check_prophet(config: &Config) -> Result<(), Fault> {
     }
 }
 
-fn check_services(config: &Config) -> Result<(), Fault> {
+fn check_services(config: &Config) -> Result<(), InvalidSetting> {
     let services = config.services();
     for (index, service) in services.iter().enumerate() {
         check_dialable(service)?;
         for earlier in &services[..index] {
-            check_apart(earlier, service)?;
+            check_distinct_addresses(earlier, service)?;
         }
     }
     Ok(())
 }
 
-fn check_dialable(service: &Service<'_>) -> Result<(), Fault> {
+fn check_dialable(service: &Service<'_>) -> Result<(), InvalidSetting> {
     match split_address(bare_address(service.advertise)) {
         Some((host, _)) if is_wildcard(host) => {
             let valid = format!("an address that others can dial; {host} can only be bound");
@@ -297,9 +297,9 @@ fn check_dialable(service: &Service<'_>) -> Result<(), Fault> {
 }
 
 /// Checks that two ports of this node share neither a bind address nor an advertised address.
-fn check_apart(earlier: &Service<'_>, later: &Service<'_>) -> Result<(), Fault> {
+fn check_distinct_addresses(earlier: &Service<'_>, later: &Service<'_>) -> Result<(), InvalidSetting> {
     let taken = |by: &str| format!("an address of its own; {by} has this one");
-    if collide(bare_address(earlier.bind), bare_address(later.bind)) {
+    if addresses_conflict(bare_address(earlier.bind), bare_address(later.bind)) {
         return Err((later.bind_key, quoted(later.bind), taken(earlier.bind_key)));
     }
     // Client ports need not have an advertised address.
@@ -310,7 +310,7 @@ fn check_apart(earlier: &Service<'_>, later: &Service<'_>) -> Result<(), Fault> 
 }
 
 /// Returns whether two bind addresses conflict. A wildcard address occupies its port on every interface.
-fn collide(left: &str, right: &str) -> bool {
+fn addresses_conflict(left: &str, right: &str) -> bool {
     let (Some(left), Some(right)) = (split_address(left), split_address(right)) else {
         return left == right;
     };
@@ -323,7 +323,7 @@ pub(super) fn quoted(text: &str) -> String {
 
 /// Rejects `{n}` in the name of the data directory. Releases before 0.2.0 replaced it with a number, so taking it
 /// literally would start an empty node.
-fn check_dir_data(config: &Config) -> Result<(), Fault> {
+fn check_dir_data(config: &Config) -> Result<(), InvalidSetting> {
     if config.dir_data.file_name().is_some_and(|name| name.to_string_lossy().contains("{n}")) {
         let valid = "a path without {n}; give each node one of the numbered directories, see docs/upgrades.md";
         return Err(("dir-data", format!("{:?}", config.dir_data), valid.into()));
@@ -332,7 +332,7 @@ fn check_dir_data(config: &Config) -> Result<(), Fault> {
 }
 
 /// Checks that the reported etcd version consists of three numbers. Clients parse it, and some exit if that fails.
-fn check_etcd_version(config: &Config) -> Result<(), Fault> {
+fn check_etcd_version(config: &Config) -> Result<(), InvalidSetting> {
     let numbers = Vec::from_iter(config.etcd_version.split('.'));
     let is_number = |text: &&str| text.parse::<u16>().is_ok_and(|number| number.to_string() == *text);
     if numbers.len() == 3 && numbers.iter().all(is_number) {

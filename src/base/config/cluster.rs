@@ -122,7 +122,7 @@ impl ClusterSettings {
     /// Returns the key and the current value of each setting.
     pub(super) fn values(&self) -> Vec<(&'static KeyInfo, Setting)> {
         let mut copy = self.clone();
-        copy.fields().iter().map(|(path, field)| (key_at(path), field.get())).collect()
+        copy.fields().iter().map(|(path, field)| (key_info(path), field.get())).collect()
     }
 
     /// Returns the key path of each setting.
@@ -149,9 +149,9 @@ impl ClusterSettings {
             return Err(format!("a key or a value of {bytes} bytes; at most {TEXT_BYTES_MAX} are valid"));
         }
         let mut changed = self.clone();
-        let found = changed.fields().into_iter().find(|(path, _)| *path == key || key_at(path).name() == key);
-        let Some((path, field)) = found else { return Err(unknown(key, self)) };
-        let info = key_at(path);
+        let found = changed.fields().into_iter().find(|(path, _)| *path == key || key_info(path).name() == key);
+        let Some((path, field)) = found else { return Err(unknown_setting_error(key, self)) };
+        let info = key_info(path);
         let setting = read(info.kind, text);
         field.set(setting.ok_or_else(|| format!("{} = {text}: expected {}", info.name(), info.kind))?);
         changed.check().map_err(|(key, value, valid)| format!("{key} would be {value}: expected {valid}"))?;
@@ -161,8 +161,8 @@ impl ClusterSettings {
 
     /// Normalizes the value `text` of `key` for a raft proposal. Each Prophet member parses the value independently, so
     /// it must be in a form that all builds read identically. An ambiguous value is rejected.
-    pub fn proposed_text(&self, key: &str, text: &str) -> Result<String, String> {
-        let info = self.paths().map(key_at).find(|info| info.path == key || info.name() == key);
+    pub fn normalize_for_proposal(&self, key: &str, text: &str) -> Result<String, String> {
+        let info = self.paths().map(key_info).find(|info| info.path == key || info.name() == key);
         let Some(kind @ (Kind::Duration(..) | Kind::Size(..))) = info.map(|info| info.kind) else {
             return Ok(text.to_owned());
         };
@@ -171,12 +171,12 @@ impl ClusterSettings {
     }
 
     /// Returns a store's effective heartbeat interval: the `configured` one, reduced if the down-time is short.
-    pub fn heartbeat(&self, configured: Duration) -> Duration {
+    pub fn heartbeat_interval(&self, configured: Duration) -> Duration {
         configured.min((self.down_time() / HEARTBEATS_IN_DOWN_TIME).max(HEARTBEAT_MIN))
     }
 
     /// Returns whether a store with these labels matches `prefer-leaders`. If that setting is empty, every store does.
-    pub fn prefers(&self, labels: &[(String, String)]) -> bool {
+    pub fn is_preferred_for_leaders(&self, labels: &[(String, String)]) -> bool {
         self.prefer_leaders.iter().all(|wanted| labels.contains(wanted))
     }
 
@@ -193,7 +193,7 @@ impl ClusterSettings {
     }
 }
 
-fn key_at(path: &str) -> &'static KeyInfo {
+fn key_info(path: &str) -> &'static KeyInfo {
     match KeyInfo::find(path) {
         Some(key) => key,
         None => &SHARD_CAPACITY_KEY,
@@ -207,7 +207,7 @@ fn read(kind: Kind, text: &str) -> Option<Setting> {
 }
 
 /// Returns the error message for a `key` that is not a cluster setting.
-fn unknown(key: &str, settings: &ClusterSettings) -> String {
+fn unknown_setting_error(key: &str, settings: &ClusterSettings) -> String {
     let of_a_node = super::KEYS.iter().find(|known| known.path == key || known.name() == key);
     if let Some(known) = of_a_node {
         return format!("{} belongs to each node and is set in its configuration file", known.path);
@@ -226,7 +226,7 @@ mod tests {
     }
 
     #[test]
-    fn every_setting_is_shown_as_it_can_be_set() {
+    fn every_setting_round_trips_through_set_and_describe() {
         for (changed, value) in [
             ("max-replicas", "5"),
             ("location-labels", r#"["zone", "rack"]"#),
@@ -271,13 +271,18 @@ mod tests {
             ("shard-capacity", "1M", r#""1MB""#),
             ("max-replicas", "5", "5"),
         ] {
-            assert_eq!(settings().proposed_text(key, text).as_deref(), Ok(proposed));
+            assert_eq!(settings().normalize_for_proposal(key, text).as_deref(), Ok(proposed));
         }
-        assert!(settings().proposed_text("max-peer-down-time", "\"1M\"").unwrap_err().contains("minutes or months"));
+        assert!(
+            settings()
+                .normalize_for_proposal("max-peer-down-time", "\"1M\"")
+                .unwrap_err()
+                .contains("minutes or months")
+        );
     }
 
     #[test]
-    fn what_is_not_valid_is_refused_and_changes_nothing() {
+    fn invalid_values_are_rejected_and_change_nothing() {
         for (key, value, why) in [
             ("max-replicas", "0", "max-replicas = 0: expected a number from 1 to 9"),
             ("max-replicas", "three", "expected a number from 1 to 9"),

@@ -61,7 +61,7 @@ macro_rules! configuration {
 
         impl ClusterSettings {
             fn read(values: Values) -> Self {
-                Self { shard_capacity: SHARD_CAPACITY, first_generation: 0, $($($($($c_field: field(values, $c_path),)?)*)?)* }
+                Self { shard_capacity: DEFAULT_SHARD_CAPACITY, first_generation: 0, $($($($($c_field: field(values, $c_path),)?)*)?)* }
             }
         }
     };

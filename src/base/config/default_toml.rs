@@ -5,14 +5,14 @@ use super::keys::{Fallback, KEYS, KeyInfo};
 /// The keys that a node needs in order to run, with the values that the generated file gives them.
 const REQUIRED: [(&str, &str); 2] = [("dir-data", r#""./matrixkv-data""#), ("prophet.prophet-node", "true")];
 
-const HEAD: &str = "\
+const FILE_HEADER: &str = "\
 # The configuration of a MatrixKV node. Every key has its default, except for dir-data and prophet-node, which make this
 # file start a cluster of one node. A key behind a `#` is not set, because its default follows from something else.
 ";
 
 /// Returns a complete, commented configuration file, which passes validation without warnings.
 pub fn default_toml() -> String {
-    let mut text = HEAD.to_owned();
+    let mut text = FILE_HEADER.to_owned();
     let mut section = "";
     for key in KEYS {
         if key.section() != section {
@@ -25,7 +25,7 @@ pub fn default_toml() -> String {
 }
 
 /// Returns a hint on how to create a configuration file, for error messages.
-pub(super) fn how_to_get_one(file: &str) -> String {
+pub(super) fn missing_file_hint(file: &str) -> String {
     format!(
         "`matrixkv config default > {file}` writes one that starts a single node. With --host, --peers and --data a \
          node needs no file, and `matrixkv demo` runs a whole cluster without any"

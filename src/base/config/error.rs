@@ -2,14 +2,14 @@
 
 use std::fmt;
 
-use super::{default_toml::how_to_get_one, doubts::likely_meant};
-use crate::text::{lookalike, printable};
+use super::{default_toml::missing_file_hint, hints::suggest_key};
+use crate::text::{lookalike_hint, printable};
 
 /// The reason why a configuration was rejected. At this point the node has not opened any files or ports.
 #[derive(Debug, thiserror::Error)]
 pub enum ConfigError {
     /// The file does not exist.
-    #[error("{file}: there is no such file. {}", how_to_get_one(file))]
+    #[error("{file}: there is no such file. {}", missing_file_hint(file))]
     Missing {
         /// The name of the configuration file.
         file: String,
@@ -63,7 +63,7 @@ pub enum ConfigError {
 /// Formats one error line for each unknown key, with a suggestion if a known key is similar.
 fn unknown_keys(file: &str, keys: &[String]) -> String {
     let line = |key: &String| {
-        let hint = match likely_meant(key) {
+        let hint = match suggest_key(key) {
             Some(meant) => format!("did you mean {meant}?"),
             None => "`matrixkv config default` lists all keys".into(),
         };
@@ -127,7 +127,7 @@ impl ConfigError {
 
 /// A cluster setting whose value in this node's file is ignored, because the cluster has a different one.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Overruled {
+pub struct OverruledSetting {
     /// The setting's name.
     pub key: &'static str,
     /// The value in this node's file.
@@ -136,9 +136,9 @@ pub struct Overruled {
     pub theirs: String,
 }
 
-impl fmt::Display for Overruled {
+impl fmt::Display for OverruledSetting {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Overruled { key, ours, theirs } = self;
+        let OverruledSetting { key, ours, theirs } = self;
         // A shell would remove the quotes.
         let quote = if ours.contains('"') { "'" } else { "" };
         write!(
@@ -160,11 +160,11 @@ impl fmt::Display for Warning {
     }
 }
 
-/// Formats a parse `error` in the TOML `text`, adding a hint if the offending line contains a [`lookalike`] character.
+/// Formats a parse `error` in the TOML `text`, adding a hint if the offending line contains a [`lookalike_hint`] character.
 pub fn toml_error(text: &str, error: &toml::de::Error) -> String {
     let before = error.span().and_then(|span| text.get(..span.start));
     let line = before.and_then(|before| text[before.rfind('\n').map_or(0, |end| end + 1)..].lines().next());
-    let cause = line.and_then(lookalike).map_or_else(String::new, |cause| format!("\n{cause}"));
+    let cause = line.and_then(lookalike_hint).map_or_else(String::new, |cause| format!("\n{cause}"));
     format!("{}{cause}", error.to_string().trim_end())
 }
 
@@ -173,7 +173,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_character_that_looks_right_is_named() {
+    fn syntax_error_points_out_lookalike_characters() {
         let error = |text: &str| toml_error(text, &text.parse::<toml::Table>().unwrap_err());
         assert!(error("a = 1\nb =\u{a0} 2\n").contains("a no-break space (U+00A0)"));
         assert!(error("a = \u{201c}x\u{201d}").contains("a typographic quote"));

@@ -27,75 +27,79 @@ const PORTS: [(&str, &str, u16, &str); 5] = [
 ];
 
 /// The default data directory in the container image, which is on the image's volume.
-pub const IMAGE_DATA: &str = "/data/matrixkv";
+pub const IMAGE_DATA_DIR: &str = "/data/matrixkv";
 /// The wildcard host, which binds all IPv6 and IPv4 interfaces.
 pub(super) const ALL_INTERFACES: &str = "[::]";
 
 /// The circumstances of a node's start that affect which defaults are derived.
 #[derive(Clone, Copy, Default)]
-pub(super) struct Start {
+pub(super) struct StartContext {
     pub lacks_file: bool,
     /// Whether the configuration file sets some key and caused no warning. An empty file or a misspelled role must not
     /// bootstrap a cluster.
-    pub has_sound_file: bool,
+    pub has_clean_file: bool,
     pub is_in_image: bool,
 }
 
 /// Returns this machine's hostname.
-pub(super) fn of_machine() -> String {
+pub(super) fn machine_hostname() -> String {
     rustix::system::uname().nodename().to_string_lossy().into_owned()
 }
 
 /// Returns whether the node's role, Prophet member or plain store, is set directly instead of through `peers`.
 pub(super) fn has_role(settings: &Settings) -> bool {
-    settings.is_given("prophet.prophet-node") || settings.is_given("prophet.external-etcd")
+    settings.is_set("prophet.prophet-node") || settings.is_set("prophet.external-etcd")
 }
 
 /// Returns whether a key is set that only makes sense in a cluster of several nodes. Such a node must not bootstrap a
 /// cluster unless its role says so.
-fn expects_others(settings: &Settings) -> bool {
+fn has_cluster_keys(settings: &Settings) -> bool {
     let mut keys = PORTS.iter().flat_map(|(bound, advertised, ..)| [*bound, *advertised]);
-    has_role(settings) || settings.is_given("prophet.embed-etcd.join") || keys.any(|key| settings.is_given(key))
+    has_role(settings) || settings.is_set("prophet.embed-etcd.join") || keys.any(|key| settings.is_set(key))
 }
 
 /// Adds the keys that derive from `host` and `peers` to `settings`. A file that sets addresses or a role, but neither
 /// `host` nor `peers`, is left unchanged.
-pub(super) fn imply(settings: &mut Settings, mut start: Start) {
-    let has_hosts = settings.is_given("host") || settings.is_given("peers");
-    let has_only_defaults = start.lacks_file && !expects_others(settings);
-    start.lacks_file |= start.has_sound_file && !has_hosts && !expects_others(settings);
+pub(super) fn derive_keys(settings: &mut Settings, mut start: StartContext) {
+    let has_hosts = settings.is_set("host") || settings.is_set("peers");
+    let has_only_defaults = start.lacks_file && !has_cluster_keys(settings);
+    start.lacks_file |= start.has_clean_file && !has_hosts && !has_cluster_keys(settings);
     if start.is_in_image && start.lacks_file {
-        settings.imply("dir-data", Setting::Text(IMAGE_DATA.into()), Origin::Implied("the image"));
+        settings.set_if_absent("dir-data", Setting::Text(IMAGE_DATA_DIR.into()), Origin::Derived("the image"));
     }
     normalize(settings);
     let peers = settings.list("peers");
-    let is_chosen = settings.is_given("host");
+    let is_chosen = settings.is_set("host");
     if !is_chosen && peers.is_empty() && (!start.lacks_file || has_role(settings)) {
         return;
     }
     let host = find_host(settings, &peers);
     let is_local = is_loopback(&format!("{host}:1"));
-    let (for_nodes, for_clients) = match settings.is_given("bind") {
+    let (for_nodes, for_clients) = match settings.is_set("bind") {
         true => (settings.text("bind"), settings.text("bind")),
         // Published ports are forwarded to the container's own address, which may differ from `host`.
         false if start.is_in_image && !is_local => (ALL_INTERFACES.into(), ALL_INTERFACES.into()),
         false if start.is_in_image && !is_chosen => (host.clone(), ALL_INTERFACES.into()),
         false => (host.clone(), host.clone()),
     };
-    let by_host = || Origin::Implied("host");
+    let by_host = || Origin::Derived("host");
     for (bound, advertised, port, scheme) in PORTS {
-        settings.imply(bound, Setting::Text(format!("{scheme}{for_nodes}:{port}")), by_host());
+        settings.set_if_absent(bound, Setting::Text(format!("{scheme}{for_nodes}:{port}")), by_host());
         let port = split_address(bare_address(&settings.text(bound))).map_or(port, |(_, port)| port);
-        settings.imply(advertised, Setting::Text(format!("{scheme}{host}:{port}")), by_host());
+        settings.set_if_absent(advertised, Setting::Text(format!("{scheme}{host}:{port}")), by_host());
     }
-    settings.imply("redis.addr", Setting::Text(format!("{for_clients}:{REDIS_PORT}")), by_host());
+    settings.set_if_absent("redis.addr", Setting::Text(format!("{for_clients}:{REDIS_PORT}")), by_host());
     settings.http_address = Some(format!("{for_clients}:{HTTP_PORT}"));
-    imply_role(settings, &host, &peers);
+    derive_role(settings, &host, &peers);
 
     // A loopback-only node cannot have shared a cluster with other machines, so skip the wait for an existing cluster.
     let is_alone = has_only_defaults && peers.is_empty() && host == LOOPBACK && for_nodes == LOOPBACK;
     if is_alone && settings.text("prophet.embed-etcd.initial-cluster-state") != "existing" {
-        settings.imply("prophet.founding-wait", Setting::Duration(Duration::ZERO), Origin::Implied("a single node"));
+        settings.set_if_absent(
+            "prophet.founding-wait",
+            Setting::Duration(Duration::ZERO),
+            Origin::Derived("a single node"),
+        );
     }
 }
 
@@ -121,33 +125,37 @@ pub(super) fn normalize(settings: &mut Settings) {
 
 /// Fills in `host` and `prophet.name` if they are not set, and returns the host.
 fn find_host(settings: &mut Settings, peers: &[String]) -> String {
-    if !settings.is_given("host") && peers.is_empty() {
-        settings.set("host", Setting::Text(LOOPBACK.into()), Origin::Implied("a start without peers"));
+    if !settings.is_set("host") && peers.is_empty() {
+        settings.set("host", Setting::Text(LOOPBACK.into()), Origin::Derived("a start without peers"));
         return settings.text("host");
     }
-    let machine = of_machine().to_ascii_lowercase();
+    let machine = machine_hostname().to_ascii_lowercase();
     let own = peers.iter().find(|peer| **peer == machine || peer.split('.').next() == Some(&machine));
-    let is_steady = settings.is_given("host") || own.is_some();
-    settings.imply("host", Setting::Text(own.unwrap_or(&machine).clone()), Origin::Machine);
-    let origin = if is_steady { Origin::Implied("host") } else { Origin::Machine };
-    settings.imply("prophet.name", settings.get("host"), origin);
+    let is_steady = settings.is_set("host") || own.is_some();
+    settings.set_if_absent("host", Setting::Text(own.unwrap_or(&machine).clone()), Origin::Hostname);
+    let origin = if is_steady { Origin::Derived("host") } else { Origin::Hostname };
+    settings.set_if_absent("prophet.name", settings.get("host"), origin);
     settings.text("host")
 }
 
-fn imply_role(settings: &mut Settings, host: &str, peers: &[String]) {
+fn derive_role(settings: &mut Settings, host: &str, peers: &[String]) {
     if peers.is_empty() {
         if !has_role(settings) {
-            settings.imply("prophet.prophet-node", Setting::Flag(true), Origin::Implied("a start without peers"));
+            settings.set_if_absent(
+                "prophet.prophet-node",
+                Setting::Flag(true),
+                Origin::Derived("a start without peers"),
+            );
         }
         return;
     }
     let is_member = peers.iter().any(|peer| peer == host);
     let others = peers.iter().filter(|peer| *peer != host);
     let urls = |port| Setting::List(others.clone().map(|peer| format!("http://{peer}:{port}")).collect());
-    let by_peers = || Origin::Implied("peers");
-    settings.imply("prophet.prophet-node", Setting::Flag(is_member), by_peers());
-    settings.imply("prophet.external-etcd", urls(CLIENT_URL_PORT), by_peers());
+    let by_peers = || Origin::Derived("peers");
+    settings.set_if_absent("prophet.prophet-node", Setting::Flag(is_member), by_peers());
+    settings.set_if_absent("prophet.external-etcd", urls(CLIENT_URL_PORT), by_peers());
     if is_member {
-        settings.imply("prophet.embed-etcd.join", urls(PEER_URL_PORT), by_peers());
+        settings.set_if_absent("prophet.embed-etcd.join", urls(PEER_URL_PORT), by_peers());
     }
 }

@@ -16,9 +16,9 @@ const MINUTE: u64 = 60 * SECOND;
 const HOUR: u64 = 60 * MINUTE;
 const DAY: u64 = 24 * HOUR;
 /// The upper bound for any key that limits the length of a queue or list.
-const MANY: u64 = 16_777_216;
+const COUNT_MAX: u64 = 16_777_216;
 /// The shard capacity in bytes of a cluster that was bootstrapped without `--shard-capacity`.
-const SHARD_CAPACITY: u64 = 64 << 20;
+const DEFAULT_SHARD_CAPACITY: u64 = 64 << 20;
 
 /// Describes a configuration key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -41,7 +41,7 @@ pub enum Fallback {
     /// The value of another key.
     SameAs(&'static str),
     /// A value that is determined at startup. The string describes it for the user's reference.
-    Found(&'static str),
+    AtStartup(&'static str),
 }
 
 impl KeyInfo {
@@ -71,7 +71,7 @@ impl fmt::Display for Fallback {
         match self {
             Self::Value(toml) => f.write_str(toml),
             Self::SameAs(path) => write!(f, "= {path}"),
-            Self::Found(words) => f.write_str(words),
+            Self::AtStartup(words) => f.write_str(words),
         }
     }
 }
@@ -81,12 +81,12 @@ configuration! {
     struct Config {
         /// the name or IP address at which others reach this node; it gives the defaults of all addresses and of
         /// prophet.name
-        host: Option<String> = "host", Found("none, or with peers the machine's name"), Name;
+        host: Option<String> = "host", AtStartup("none, or with peers the machine's name"), Name;
         // The hosts in `peers` are normalized to lower case, and sorted.
         /// the hosts of Prophet's members, the same list on every node; any other host is a store only
         peers: Vec<String> = "peers", Value("[]"), Names;
         /// the interface on which a node with host listens
-        bind: Option<String> = "bind", Found("host, or [::] in the image"), Name;
+        bind: Option<String> = "bind", AtStartup("host, or [::] in the image"), Name;
         /// listen address for raft messages and snapshots between stores
         addr_raft: String = "addr-raft", Value(r#""127.0.0.1:20001""#), Address;
         /// the address at which other nodes reach addr-raft
@@ -96,11 +96,11 @@ configuration! {
         /// the address at which other nodes reach addr-client
         addr_advertise_client: String = "addr-advertise-client", SameAs("addr-client"), Address;
         /// where data is kept; capacity and free space of its disk are reported to Prophet
-        dir_data: PathBuf = "dir-data", Found("none, or /data/matrixkv in the image"), Directory;
+        dir_data: PathBuf = "dir-data", AtStartup("none, or /data/matrixkv in the image"), Directory;
         /// labels of this store, such as its zone, for the placement of replicas
         labels: Vec<(String, String)> = "labels", Value("[]"), Labels;
         /// what to report to Prophet instead of the disk's size
-        capacity: Option<u64> = "capacity", Found("disk size"), Size(1, 1024 * 1024 * TB);
+        capacity: Option<u64> = "capacity", AtStartup("disk size"), Size(1, 1024 * 1024 * TB);
         /// how long the node goes on serving after SIGTERM while /ready fails, so that a load balancer stops sending
         /// first
         shutdown_delay: Duration = "shutdown-delay", Value(r#""0s""#), Duration(0, HOUR);
@@ -112,22 +112,22 @@ configuration! {
         disown_incarnation: u64 = "disown-incarnation", Value("0"), Count(0, 1_000_000_000);
         /// a new name for each restore of all nodes from snapshots of their volumes. The nodes wait for each other, and
         /// each shard continues from its latest log
-        restored: Option<String> = "restored", Found("none, and the node starts as usual"), Name;
+        restored: Option<String> = "restored", AtStartup("none, and the node starts as usual"), Name;
         /// listen address for clients of Redis
-        redis_addr: Option<String> = "redis.addr", Found("port 6379, or off if the file gives a role"), Address;
+        redis_addr: Option<String> = "redis.addr", AtStartup("port 6379, or off if the file gives a role"), Address;
         /// what the node names to clients of Sentinel; other hosts of its subnet get the default in place of a loopback
         /// address
         redis_advertise_addr: Option<String> = "redis.advertise-addr",
-            Found("redis.addr, with the advertised host for all interfaces"), Address;
+            AtStartup("redis.addr, with the advertised host for all interfaces"), Address;
         /// which commands of a connection take effect in their order: all, or only those with a key in the same shard,
         /// which is faster across shards
         redis_pipeline_order: String = "redis.pipeline-order",
             Value(r#""connection""#), OneOf(&["connection", "shard"]);
         /// listen address for clients of etcd, with gRPC and the JSON gateway
-        etcd_addr: Option<String> = "etcd.addr", Found("none, and the API of etcd is off"), Address;
+        etcd_addr: Option<String> = "etcd.addr", AtStartup("none, and the API of etcd is off"), Address;
         /// the client URL of this node in the list of members
         etcd_advertise_addr: Option<String> = "etcd.advertise-addr",
-            Found("etcd.addr, with the advertised host for all interfaces"), Address;
+            AtStartup("etcd.addr, with the advertised host for all interfaces"), Address;
         /// old revisions of etcd's keys stay for this time at least, and for about twice as long at most; with "0s"
         /// only clients compact
         etcd_retention: Duration = "etcd.auto-compaction-retention", Value(r#""1h""#), Duration(0, 24 * 366 * HOUR);
@@ -136,7 +136,7 @@ configuration! {
         /// the version of etcd that clients are told, for a program that demands a later one
         etcd_version: String = "etcd.reported-version", Value(r#""3.5.30""#), Name;
         /// listen address for `/health`, `/ready` and `/metrics` without TLS and tokens; they show no key and no user
-        monitor_addr: Option<String> = "monitor.addr", Found("none, and that port is off"), Address;
+        monitor_addr: Option<String> = "monitor.addr", AtStartup("none, and that port is off"), Address;
     }
     sections {
         /// Section `[security]`.
@@ -173,16 +173,16 @@ configuration! {
     struct SecurityConfig {
         /// the file from `matrixkv secret`, the same on all nodes; it gives every port TLS, and the cluster its first
         /// administrator. Prefer the flag --secret, which a release without secrets refuses instead of ignoring it
-        secret_path: Option<PathBuf> = "security.secret-path", Found("none"), File;
+        secret_path: Option<PathBuf> = "security.secret-path", AtStartup("none"), File;
         /// instead of a secret: certificate of the authority that has signed those of all nodes and clients, in PEM;
         /// with the next two keys every port speaks TLS. New files are loaded without a restart
-        ca_path: Option<PathBuf> = "security.ca-path", Found("none"), File;
+        ca_path: Option<PathBuf> = "security.ca-path", AtStartup("none"), File;
         /// certificate of this node; it must name the host of each address at which others reach the node
-        cert_path: Option<PathBuf> = "security.cert-path", Found("none"), File;
+        cert_path: Option<PathBuf> = "security.cert-path", AtStartup("none"), File;
         /// private key of this certificate
-        key_path: Option<PathBuf> = "security.key-path", Found("none"), File;
+        key_path: Option<PathBuf> = "security.key-path", AtStartup("none"), File;
         /// clients need a certificate too; nodes always do
-        client_cert_auth: bool = "security.client-cert-auth", Found("true, or false if the secret has a token"), Flag;
+        client_cert_auth: bool = "security.client-cert-auth", AtStartup("true, or false if the secret has a token"), Flag;
         /// once the cluster has users, requests need the token of one; false admits every client that reaches this
         /// node, for an administrator who has lost all tokens
         token_auth: bool = "security.token-auth", Value("true"), Flag;
@@ -217,7 +217,7 @@ configuration! {
         /// bytes of entries in one append message; one entry always goes, whatever its size
         max_size_per_msg: u64 = "raft.max-size-per-msg", Value(r#""1MB""#), Size(KB, GB);
         /// append messages under way to one follower
-        max_inflight_msgs: usize = "raft.max-inflight-msgs", Value("256"), Count(1, MANY);
+        max_inflight_msgs: usize = "raft.max-inflight-msgs", Value("256"), Count(1, COUNT_MAX);
         /// limit of one batched proposal, so that a large batch does not starve heartbeats; never over max-entry-bytes
         batch_bytes_max: u64 = "raft.batch-bytes-max", Value(r#""256KB""#), Size(1, GB);
     }
@@ -229,10 +229,10 @@ configuration! {
     /// Section `[raft.raft-log]`.
     struct RaftLogConfig {
         /// entries kept before the log is compacted; four times as many for a follower that lags
-        compact_threshold: u64 = "raft.raft-log.compact-threshold", Value("256"), Count(1, MANY);
+        compact_threshold: u64 = "raft.raft-log.compact-threshold", Value("256"), Count(1, COUNT_MAX);
         /// applied entries kept of those that every replica has; entries that are removed this early never reach the
         /// data file
-        keep_replicated: u64 = "raft.raft-log.keep-replicated", Value("1"), Count(1, MANY);
+        keep_replicated: u64 = "raft.raft-log.keep-replicated", Value("1"), Count(1, COUNT_MAX);
         /// bytes of entries over which fewer are kept; four times as many for a follower that lags
         compact_bytes: u64 = "raft.raft-log.compact-bytes", Value(r#""16MB""#), Size(1, TB);
     }
@@ -265,7 +265,7 @@ configuration! {
     /// Section `[prophet]`.
     struct ProphetConfig {
         /// this node's name, unique in the cluster
-        name: String = "prophet.name", Found("prophet-<hostname>"), Name;
+        name: String = "prophet.name", AtStartup("prophet-<hostname>"), Name;
         /// listen address of a member of Prophet for heartbeats and look-ups
         rpc_addr: String = "prophet.rpc-addr", Value(r#""127.0.0.1:10001""#), Address;
         /// the address at which other nodes reach rpc-addr
@@ -293,15 +293,15 @@ configuration! {
         max_store_down_time = "prophet.schedule.max-container-down-time",
             Value(r#""30m""#), Duration(SECOND, 365 * DAY);
         /// leader moves under way at once; 0 is none
-        leader_limit = "prophet.schedule.leader-schedule-limit", Value("4"), Count(0, MANY);
+        leader_limit = "prophet.schedule.leader-schedule-limit", Value("4"), Count(0, COUNT_MAX);
         /// shard moves under way at once; 0 is none
-        shard_limit = "prophet.schedule.resource-schedule-limit", Value("2048"), Count(0, MANY);
+        shard_limit = "prophet.schedule.resource-schedule-limit", Value("2048"), Count(0, COUNT_MAX);
         /// repairs under way at once; 0 is none
-        repair_limit = "prophet.schedule.replica-schedule-limit", Value("64"), Count(0, MANY);
+        repair_limit = "prophet.schedule.replica-schedule-limit", Value("64"), Count(0, COUNT_MAX);
         /// a store with more snapshots under way gets no more replicas; those under 1MB do not count
-        max_snapshots = "prophet.schedule.max-snapshot-count", Value("3"), Count(1, MANY);
+        max_snapshots = "prophet.schedule.max-snapshot-count", Value("3"), Count(1, COUNT_MAX);
         /// a store with more replicas that lag gets no more
-        max_pending_peers = "prophet.schedule.max-pending-peer-count", Value("16"), Count(1, MANY);
+        max_pending_peers = "prophet.schedule.max-pending-peer-count", Value("16"), Count(1, COUNT_MAX);
         /// a shard of at most 256KB that has not changed for so long is merged into the one before it; "0s" turns this
         /// off
         merge_after = "prophet.schedule.merge-after", Value(r#""1h""#), Duration(0, 365 * DAY);
@@ -354,14 +354,14 @@ configuration! {
         slow_request: Duration = "limits.slow-request", Value(r#""1s""#), Duration(1, HOUR);
         /// how long writes pause at most for a backup or a consistent scan
         cut_pause_max: Duration = "limits.cut-pause-max",
-            Found("50ms, and up to 1s where distant nodes or slow disks need it"), Duration(1, 1000);
+            AtStartup("50ms, and up to 1s where distant nodes or slow disks need it"), Duration(1, 1000);
         /// longest key
         key_bytes_max: usize = "limits.key-bytes-max", Value(r#""4KB""#), Size(1, MB);
         /// longest value
         value_bytes_max: usize = "limits.value-bytes-max", Value(r#""8MB""#), Size(1, GB);
         /// longest HTTP body, as sent: what JSON escapes add counts
         body_bytes_max: usize = "limits.body-bytes-max",
-            Found("value-bytes-max + key-bytes-max + 64KB"), Size(1, 2 * GB);
+            AtStartup("value-bytes-max + key-bytes-max + 64KB"), Size(1, 2 * GB);
         /// headers of one request
         headers_max: usize = "limits.headers-max", Value("64"), Count(1, 1024);
         /// bytes of all headers of one request together
@@ -369,23 +369,23 @@ configuration! {
         /// how long a connection may take to send its headers, or stall in a request
         header_timeout: Duration = "limits.header-timeout", Value(r#""10s""#), Duration(10, HOUR);
         /// connections of clients at once, on each port
-        connections_max: usize = "limits.connections-max", Value("4096"), Count(1, MANY);
+        connections_max: usize = "limits.connections-max", Value("4096"), Count(1, COUNT_MAX);
         /// the same, of clients at one address; lower it so that one of them cannot take all places, but not behind a
         /// proxy
         connections_per_client_max: usize = "limits.connections-per-client-max",
-            SameAs("limits.connections-max"), Count(1, MANY);
+            SameAs("limits.connections-max"), Count(1, COUNT_MAX);
         /// requests of clients at once; one more is answered 503, or waits if it came by the Redis protocol. A store
         /// has eight times as many under way, from all nodes together
-        requests_in_flight_max: usize = "limits.requests-in-flight-max", Value("4096"), Count(1, MANY);
+        requests_in_flight_max: usize = "limits.requests-in-flight-max", Value("4096"), Count(1, COUNT_MAX);
         /// the same, of clients at one address; lower it so that one of them cannot take all places, but not behind a
         /// proxy
         requests_per_client_max: usize = "limits.requests-per-client-max",
-            SameAs("limits.requests-in-flight-max"), Count(1, MANY);
+            SameAs("limits.requests-in-flight-max"), Count(1, COUNT_MAX);
         /// wrong tokens a second from one address; the answer to each further one waits a second. Valid tokens never
         /// wait
-        failed_logins_per_client_max: usize = "limits.failed-logins-per-client-max", Value("10"), Count(1, MANY);
+        failed_logins_per_client_max: usize = "limits.failed-logins-per-client-max", Value("10"), Count(1, COUNT_MAX);
         /// watches that a node serves at once; one more is refused
-        watchers_max: usize = "limits.watchers-max", Value("10000"), Count(0, MANY);
+        watchers_max: usize = "limits.watchers-max", Value("10000"), Count(0, COUNT_MAX);
         /// memory for a store's last changes, from which watches resume, limited to 1/16 of memory-max; a watcher that
         /// is further behind has to read again
         watch_history_bytes: u64 = "limits.watch-history-bytes", Value(r#""16MB""#), Size(0, 16 * GB);
@@ -393,18 +393,18 @@ configuration! {
         /// memory-max; a backup that is further behind copies whole shards
         backup_history_bytes: u64 = "limits.backup-history-bytes", Value(r#""128MB""#), Size(0, 16 * GB);
         /// messages waiting for the store's loop, and for Prophet's
-        inbox_messages_max: usize = "limits.inbox-messages-max", Value("65536"), Count(16, MANY);
+        inbox_messages_max: usize = "limits.inbox-messages-max", Value("65536"), Count(16, COUNT_MAX);
         /// bytes waiting to be sent to one peer on one channel
         peer_queue_bytes_max: u64 = "limits.peer-queue-bytes-max", Value(r#""64MB""#), Size(KB, 16 * GB);
         /// messages waiting to be sent to one peer on one channel
-        peer_queue_messages_max: usize = "limits.peer-queue-messages-max", Value("8192"), Count(1, MANY);
+        peer_queue_messages_max: usize = "limits.peer-queue-messages-max", Value("8192"), Count(1, COUNT_MAX);
         /// longest message between nodes; 1MB over max-entry-bytes and max-size-per-msg at least, and over a chunk with
         /// a value
         frame_bytes_max: u64 = "limits.frame-bytes-max", Value(r#""256MB""#), Size(2 * MB, 2 * GB);
         /// writes of one shard that wait for their decision
-        proposals_pending_max: usize = "limits.proposals-pending-max", Value("16384"), Count(1, MANY);
+        proposals_pending_max: usize = "limits.proposals-pending-max", Value("16384"), Count(1, COUNT_MAX);
         /// reads of one shard that wait for their read index
-        reads_pending_max: usize = "limits.reads-pending-max", Value("16384"), Count(1, MANY);
+        reads_pending_max: usize = "limits.reads-pending-max", Value("16384"), Count(1, COUNT_MAX);
         /// size of each of the two segments of the journal (write-ahead log), limited to 1/32 of memory-max and of
         /// disk-reserve. The rows of a full segment are flushed to the data file in the background, and stay in memory
         /// until then. A higher value applies to new data folders only
@@ -415,7 +415,7 @@ configuration! {
         scrub_interval: Duration = "limits.scrub-interval", Value(r#""7d""#), Duration(0, 366 * DAY);
         /// memory for request bodies, logs, caches and queues; what the process uses beside them is not counted
         memory_max: Option<u64> = "limits.memory-max",
-            Found("half of the memory of the machine or container, 4GB at most"), Size(64 * MB, 1024 * TB);
+            AtStartup("half of the memory of the machine or container, 4GB at most"), Size(64 * MB, 1024 * TB);
         /// the node exits if a read or a commit takes longer than this, so that other nodes take over its shards
         disk_stall_max: Duration = "limits.disk-stall-max", Value(r#""60s""#), Duration(SECOND, DAY);
         /// free space on the disk of dir-data below which the node refuses writes; 0 turns this off. Below half of it

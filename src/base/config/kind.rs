@@ -80,10 +80,10 @@ impl Kind {
                 text(value).filter(|it| !it.is_empty() && !it.contains('\0')).map(Setting::Text)
             }
             Self::Name => text(value).filter(|it| is_name(it)).map(Setting::Text),
-            Self::Names => texts(value).filter(|it| are_names(it)).map(Setting::List),
+            Self::Names => texts(value).filter(|it| are_distinct_names(it)).map(Setting::List),
             Self::Networks => texts(value)?.iter().map(|it| network(it)).collect::<Option<_>>().map(Setting::Networks),
             Self::Labels => labels(value).map(Setting::Pairs),
-            Self::AscendingKeys => texts(value).filter(|it| ascend(it)).map(Setting::List),
+            Self::AscendingKeys => texts(value).filter(|it| keys_are_ascending(it)).map(Setting::List),
             Self::OneOf(words) => text(value).filter(|it| words.contains(&it.as_str())).map(Setting::Text),
             Self::Flag => value.as_bool().map(Setting::Flag),
             Self::Duration(min, max) => duration(value, min, max).map(Setting::Duration),
@@ -211,7 +211,7 @@ fn is_name(text: &str) -> bool {
     (1..=NAME_BYTES_MAX).contains(&text.len()) && !text.chars().any(char::is_control)
 }
 
-fn are_names(texts: &[String]) -> bool {
+fn are_distinct_names(texts: &[String]) -> bool {
     let different: BTreeSet<_> = texts.iter().collect();
     different.len() == texts.len() && texts.iter().all(|it| is_name(it))
 }
@@ -219,7 +219,7 @@ fn are_names(texts: &[String]) -> bool {
 fn labels(value: &Value) -> Option<Vec<(String, String)>> {
     let pairs = value.as_array()?.iter().map(label).collect::<Option<Vec<_>>>()?;
     let names: Vec<String> = pairs.iter().map(|(name, _)| name.clone()).collect();
-    are_names(&names).then_some(pairs)
+    are_distinct_names(&names).then_some(pairs)
 }
 
 fn label(value: &Value) -> Option<(String, String)> {
@@ -228,7 +228,7 @@ fn label(value: &Value) -> Option<(String, String)> {
     is_name(&value).then_some((name, value))
 }
 
-fn ascend(keys: &[String]) -> bool {
+fn keys_are_ascending(keys: &[String]) -> bool {
     keys.iter().all(|key| !key.is_empty()) && keys.is_sorted_by(|left, right| left < right)
 }
 

@@ -7,7 +7,7 @@ use super::Limits;
 use crate::threshold::{Threshold, threshold};
 
 /// The memory limit in bytes if neither the configuration nor the system provides one, as in the simulator.
-const DEFAULT: u64 = 256 << 20;
+const DEFAULT_MEMORY_BYTES: u64 = 256 << 20;
 /// The minimum size of the page cache in bytes, since redb needs some memory to work.
 const CACHE_MIN: u64 = 4 << 20;
 /// A cap on the page cache for simulations. In production only the memory limit applies.
@@ -22,7 +22,7 @@ const SNAPSHOTS_MAX: usize = 64;
 
 impl Limits {
     fn memory(&self) -> u64 {
-        self.memory_max.unwrap_or(DEFAULT)
+        self.memory_max.unwrap_or(DEFAULT_MEMORY_BYTES)
     }
 
     /// Returns the budget in bytes for request bodies, which always fits the largest body. Responses get an equal
@@ -45,7 +45,7 @@ impl Limits {
 
     /// Returns how many bytes the reads in one turn of a store may return, which they can exceed by one value. These
     /// bytes are not yet charged to the budget for responses.
-    pub fn turn_answers_bytes_max(&self) -> u64 {
+    pub fn turn_response_bytes_max(&self) -> u64 {
         self.memory() / 32
     }
 
@@ -89,7 +89,7 @@ impl Limits {
 
     /// Returns the longest write pause for a consistent snapshot. Unless `cut-pause-max` is set, a slow cluster gets
     /// one second.
-    pub fn longest_cut_pause(&self) -> Duration {
+    pub fn longest_write_pause(&self) -> Duration {
         if self.cut_pause_grows { Duration::from_secs(1) } else { self.cut_pause_max }
     }
 

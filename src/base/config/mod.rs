@@ -17,8 +17,8 @@ mod check;
 mod cluster;
 mod declare;
 mod default_toml;
-mod doubts;
 mod error;
+mod hints;
 mod host;
 mod keys;
 mod kind;
@@ -35,13 +35,13 @@ use std::path::Path;
 
 pub use cluster::{HEARTBEATS_IN_DOWN_TIME, SHARD_CAPACITY_MAX, SHARD_CAPACITY_MIN, SettingInfo, ZONE_LABEL, has_zone};
 pub use default_toml::default_toml;
-pub use error::{ConfigError, Overruled, Warning, toml_error};
-pub use host::IMAGE_DATA;
+pub use error::{ConfigError, OverruledSetting, Warning, toml_error};
+pub use host::IMAGE_DATA_DIR;
 pub use keys::*;
 pub use kind::Kind;
 pub use overrides::has_data;
-pub use sources::{Loaded, SourcedValue, Sources};
-pub use units::{NotAUrl, host_port, parse_duration, parse_size, read_duration};
+pub use sources::{LoadedConfig, SourcedValue, Sources};
+pub use units::{NotAUrl, host_port, parse_duration, parse_size, parse_user_duration};
 pub use variables::{IN_IMAGE, variables};
 
 use crate::text;
@@ -51,8 +51,8 @@ impl Config {
     /// Parses a configuration. `file_name` is used in errors and warnings.
     pub fn parse(text: &str, file_name: &str) -> Result<(Self, Vec<Warning>), ConfigError> {
         let (mut settings, warnings) = Settings::read(text, file_name)?;
-        host::imply(&mut settings, host::Start::default());
-        Self::of(&settings, warnings, file_name)
+        host::derive_keys(&mut settings, host::StartContext::default());
+        Self::from_settings(&settings, warnings, file_name)
     }
 
     /// Reads a configuration from a file, or from standard input if `path` is `-`.
@@ -64,17 +64,21 @@ impl Config {
     }
 
     /// Builds and validates the configuration. An error reports the file, variable or flag that set the invalid value.
-    fn of(settings: &Settings, mut warnings: Vec<Warning>, file: &str) -> Result<(Self, Vec<Warning>), ConfigError> {
+    fn from_settings(
+        settings: &Settings,
+        mut warnings: Vec<Warning>,
+        file: &str,
+    ) -> Result<(Self, Vec<Warning>), ConfigError> {
         let config = build::build(settings);
         if let Err(mut error) = config.validate(file) {
             if let ConfigError::Value { file, key, .. } = &mut error
-                && let Some(Origin::Given(source)) = settings.origin(key)
+                && let Some(Origin::Explicit(source)) = settings.origin(key)
             {
                 file.clone_from(source);
             }
             return Err(error.with_mistakes(&warnings));
         }
-        warnings.extend(config.ignored(file));
+        warnings.extend(config.ignored_key_warnings(file));
         Ok((config, warnings))
     }
 
@@ -87,7 +91,7 @@ impl Config {
         let doubts = keys.into_iter().zip(paths).filter_map(|(key, path)| {
             let path = path?;
             *path = text::expand_home(path);
-            doubts::unexpanded(path).map(|why| Warning::ambiguous(file, key, why))
+            hints::unexpanded_path_hint(path).map(|why| Warning::ambiguous(file, key, why))
         });
         doubts.collect()
     }

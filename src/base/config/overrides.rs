@@ -9,7 +9,7 @@ use std::{
 
 use super::{
     error::Warning,
-    host::{self, Start},
+    host::{self, StartContext},
     keys::KeyInfo,
     settings::{Origin, Settings},
     variables,
@@ -17,7 +17,7 @@ use super::{
 use crate::text::expand_home;
 
 /// The keys that identify a node to its cluster, and those by which the node finds its cluster.
-const IDENTITY: [&str; 17] = [
+const IDENTITY_KEYS: [&str; 17] = [
     "host",
     "peers",
     "addr-raft",
@@ -39,29 +39,29 @@ const IDENTITY: [&str; 17] = [
 
 /// Warns about each directory with existing data that the node would have used if no variable or flag had overridden
 /// `dir-data`.
-pub(super) fn hidden_folders(
+pub(super) fn hidden_data_dir_warnings(
     file: &str,
-    of_file: &Settings,
+    file_settings: &Settings,
     variables: &BTreeMap<String, String>,
-    start: Start,
+    start: StartContext,
     settings: &Settings,
 ) -> Vec<Warning> {
     let Some(source) = overriding_source(file, settings, "dir-data") else { return Vec::new() };
-    let mut folders = BTreeSet::new();
-    if of_file.is_given("dir-data") {
-        folders.insert(of_file.text("dir-data"));
+    let mut dirs = BTreeSet::new();
+    if file_settings.is_set("dir-data") {
+        dirs.insert(file_settings.text("dir-data"));
     } else if start.is_in_image {
-        folders.insert(host::IMAGE_DATA.into());
+        dirs.insert(host::IMAGE_DATA_DIR.into());
     }
     for (name, text) in variables {
         if variables::key_of(name).is_some_and(|key| key.path == "dir-data") {
-            folders.insert(text.trim().into());
+            dirs.insert(text.trim().into());
         }
     }
     let used = expand_home(settings.text("dir-data").as_ref());
     let mut warnings = Vec::new();
-    for folder in folders.iter().map(|folder| expand_home(folder.as_ref())).filter(|folder| !is_same(folder, &used)) {
-        let state = match has_data(&folder) {
+    for dir in dirs.iter().map(|dir| expand_home(dir.as_ref())).filter(|dir| !is_same_path(dir, &used)) {
+        let state = match has_data(&dir) {
             Ok(true) => "holds a node's data",
             Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
                 "cannot be read and may hold a node's data"
@@ -69,7 +69,7 @@ pub(super) fn hidden_folders(
             Ok(false) | Err(_) => continue,
         };
         let why = format!(
-            "{source} makes this node use {used:?} instead of {folder:?}, which {state}. With an empty folder a node \
+            "{source} makes this node use {used:?} instead of {dir:?}, which {state}. With an empty folder a node \
              begins anew, and may found an empty cluster. To use those data, start it without {source}"
         );
         warnings.push(Warning::Overridden { file: file.into(), key: "dir-data".into(), why });
@@ -78,17 +78,17 @@ pub(super) fn hidden_folders(
 }
 
 /// Warns about each key of the node's identity that an environment variable or a flag changes.
-pub(super) fn changed_identity(file: &str, mut of_file: Settings, settings: &Settings) -> Vec<Warning> {
-    host::normalize(&mut of_file);
+pub(super) fn changed_identity_warnings(file: &str, mut file_settings: Settings, settings: &Settings) -> Vec<Warning> {
+    host::normalize(&mut file_settings);
     // A file with a role but no `host` or `peers` fully describes a node. Setting either key would change the name,
     // addresses and peers that the file leaves at their defaults.
-    let is_complete = host::has_role(&of_file) && !of_file.is_given("host") && !of_file.is_given("peers");
+    let is_complete = host::has_role(&file_settings) && !file_settings.is_set("host") && !file_settings.is_set("peers");
     let mut warnings = Vec::new();
-    for key in IDENTITY {
+    for key in IDENTITY_KEYS {
         let Some(source) = overriding_source(file, settings, key) else { continue };
         let value = |settings: &Settings| KeyInfo::find(key).expect("it is a key").kind.write(&settings.get(key));
-        let effect = if of_file.is_given(key) && of_file.get(key) != settings.get(key) {
-            format!("instead of the file's {}", value(&of_file))
+        let effect = if file_settings.is_set(key) && file_settings.get(key) != settings.get(key) {
+            format!("instead of the file's {}", value(&file_settings))
         } else if is_complete && matches!(key, "host" | "peers") {
             "and so the name, addresses and peers that the file leaves out".into()
         } else {
@@ -103,16 +103,16 @@ pub(super) fn changed_identity(file: &str, mut of_file: Settings, settings: &Set
 /// Returns the name of the environment variable or flag that set `key`, if any.
 fn overriding_source<'a>(file: &str, settings: &'a Settings, key: &str) -> Option<&'a str> {
     match settings.origin(key)? {
-        Origin::Given(source) if source != file => Some(source),
+        Origin::Explicit(source) if source != file => Some(source),
         _ => None,
     }
 }
 
-fn is_same(one: &Path, other: &Path) -> bool {
+fn is_same_path(one: &Path, other: &Path) -> bool {
     one == other || one.canonicalize().is_ok_and(|one| other.canonicalize().is_ok_and(|other| one == other))
 }
 
 /// Returns whether the directory contains a data file of a store or of Prophet, including a quarantined one.
-pub fn has_data(folder: &Path) -> io::Result<bool> {
-    Ok(folder.read_dir()?.flatten().any(|entry| entry.path().extension().is_some_and(|it| it == "redb")))
+pub fn has_data(dir: &Path) -> io::Result<bool> {
+    Ok(dir.read_dir()?.flatten().any(|entry| entry.path().extension().is_some_and(|it| it == "redb")))
 }

@@ -2,7 +2,7 @@
 
 use super::{
     cluster::SHARD_CAPACITY_KEY,
-    error::Overruled,
+    error::OverruledSetting,
     keys::{ClusterSettings, Config},
 };
 
@@ -15,10 +15,10 @@ impl Config {
 
     /// Returns the settings in this node's configuration that are ignored because they differ from the cluster's
     /// `settings`.
-    pub fn overruled(&self, settings: &ClusterSettings) -> Vec<Overruled> {
+    pub fn overruled(&self, settings: &ClusterSettings) -> Vec<OverruledSetting> {
         let pairs = self.cluster.values().into_iter().zip(settings.values());
         let named = pairs.filter(|((key, ours), (_, theirs))| self.cluster_keys.contains(key.path) && ours != theirs);
-        let overruled = named.map(|((key, ours), (_, theirs))| Overruled {
+        let overruled = named.map(|((key, ours), (_, theirs))| OverruledSetting {
             key: key.name(),
             ours: key.kind.write(&ours),
             theirs: key.kind.write(&theirs),
@@ -36,7 +36,8 @@ mod tests {
         let text = "prophet.prophet-node = true\nprophet.replication.max-replicas = 1\nreplication.max-peer-down-time = \"30m\"";
         let mut config = Config::parse(text, "cube.toml").unwrap().0;
         let settings = ClusterSettings { leader_limit: 1, shard_capacity: 2048, ..Config::default().cluster };
-        let output = |config: &Config| config.overruled(&settings).iter().map(Overruled::to_string).collect::<Vec<_>>();
+        let output =
+            |config: &Config| config.overruled(&settings).iter().map(OverruledSetting::to_string).collect::<Vec<_>>();
         let [one] = &output(&config)[..] else { panic!("{:?}", output(&config)) };
         for part in ["max-replicas = 1", "the cluster has 3", "matrixkv ctl config set max-replicas 1"] {
             assert!(one.contains(part), "{one}");

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use super::{
-    check::{Fault, quoted},
+    check::{InvalidSetting, quoted},
     keys::{Config, SecurityConfig},
     units::{is_wildcard, split_address},
 };
@@ -30,7 +30,7 @@ impl SecurityConfig {
     }
 
     /// Checks that the keys of the section `[security]` are consistent with each other.
-    pub(super) fn check(&self) -> Result<(), Fault> {
+    pub(super) fn check(&self) -> Result<(), InvalidSetting> {
         for name in &self.host_names {
             if split_address(&format!("{name}:1")).is_none() && name.parse::<std::net::Ipv6Addr>().is_err() {
                 let valid = "host names or IP addresses, without a scheme, a port or a wildcard";

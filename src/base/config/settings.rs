@@ -10,25 +10,25 @@ use super::declare::FromSetting;
 use super::error::{ConfigError, Warning, toml_error};
 use super::keys::{Fallback, KEYS, KeyInfo};
 use super::kind::{Kind, Setting};
-use crate::text::lookalike;
+use crate::text::lookalike_hint;
 
 /// The source of a value that is not a default.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Origin {
     /// The value was set explicitly by the named file, environment variable or flag.
-    Given(String),
+    Explicit(String),
     /// The value was derived from the named key, or from the environment in which the node runs.
-    Implied(&'static str),
+    Derived(&'static str),
     /// The value is the machine's hostname.
-    Machine,
+    Hostname,
 }
 
 impl fmt::Display for Origin {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Origin::Given(name) => f.write_str(name),
-            Origin::Implied(cause) => write!(f, "follows from {cause}"),
-            Origin::Machine => f.write_str("the name of this machine"),
+            Origin::Explicit(name) => f.write_str(name),
+            Origin::Derived(cause) => write!(f, "follows from {cause}"),
+            Origin::Hostname => f.write_str("the name of this machine"),
         }
     }
 }
@@ -49,7 +49,7 @@ impl Settings {
         let table = text
             .parse::<Table>()
             .map_err(|error| ConfigError::Syntax { file: file.to_owned(), message: toml_error(text, &error) })?;
-        let mut walk = Walk { file, settings: Self::default(), warnings: Vec::new(), unknown: Vec::new() };
+        let mut walk = TomlWalker { file, settings: Self::default(), warnings: Vec::new(), unknown: Vec::new() };
         walk.table("", &table)?;
         if !walk.unknown.is_empty() {
             return Err(ConfigError::UnknownKeys { file: file.to_owned(), keys: walk.unknown });
@@ -63,7 +63,7 @@ impl Settings {
     }
 
     /// Sets a derived value for a key, unless the key already has a value.
-    pub(super) fn imply(&mut self, path: &'static str, setting: Setting, origin: Origin) {
+    pub(super) fn set_if_absent(&mut self, path: &'static str, setting: Setting, origin: Origin) {
         self.given.entry(path).or_insert((setting, origin));
     }
 
@@ -81,7 +81,7 @@ impl Settings {
         match key.default {
             Fallback::Value(toml) => Some(read_default(key, toml)),
             Fallback::SameAs(other) => self.value(other),
-            Fallback::Found(_) => None,
+            Fallback::AtStartup(_) => None,
         }
     }
 
@@ -99,7 +99,7 @@ impl Settings {
     }
 
     /// Returns whether the key was set or derived, as opposed to left at its default.
-    pub(super) fn is_given(&self, path: &str) -> bool {
+    pub(super) fn is_set(&self, path: &str) -> bool {
         self.given.contains_key(path)
     }
 }
@@ -110,14 +110,14 @@ fn read_default(key: &KeyInfo, toml: &str) -> Setting {
 }
 
 /// Walks the tables of a TOML file, collecting settings, warnings and unknown keys.
-struct Walk<'a> {
+struct TomlWalker<'a> {
     file: &'a str,
     settings: Settings,
     warnings: Vec<Warning>,
     unknown: Vec<String>,
 }
 
-impl Walk<'_> {
+impl TomlWalker<'_> {
     fn table(&mut self, section: &str, table: &Table) -> Result<(), ConfigError> {
         for (name, value) in table {
             let path = if section.is_empty() { name.clone() } else { format!("{section}.{name}") };
@@ -132,7 +132,7 @@ impl Walk<'_> {
         }
         match value {
             Value::Table(table) if is_section(&path) => self.table(&path, table),
-            _ if is_section(&path) => Err(self.refuse(&path, value, format!("a section, [{path}]"))),
+            _ if is_section(&path) => Err(self.invalid_value(&path, value, format!("a section, [{path}]"))),
             _ => {
                 self.unknown.push(path);
                 Ok(())
@@ -147,20 +147,20 @@ impl Walk<'_> {
             .contains("${")
             .then(|| format!("a file expands no variables; the environment sets this key by {}", key.variable()));
         let Some(setting) = key.kind.read(value).filter(|_| ambiguity.is_none()) else {
-            let cause = ambiguity.map(String::from).or(unexpanded).or_else(|| value.as_str().and_then(lookalike));
+            let cause = ambiguity.map(String::from).or(unexpanded).or_else(|| value.as_str().and_then(lookalike_hint));
             let cause = cause.map_or_else(String::new, |why| format!(" ({why})"));
-            return Err(self.refuse(key.path, value, format!("{}{cause}", key.kind)));
+            return Err(self.invalid_value(key.path, value, format!("{}{cause}", key.kind)));
         };
         // Only warn for names and labels: a path that begins with a variable has its own warning, and user keys may
         // contain anything.
         if let Some(why) = unexpanded.filter(|_| matches!(key.kind, Kind::Name | Kind::Names | Kind::Labels)) {
             self.warnings.push(Warning::ambiguous(self.file, key.path, format!("{value} counts as it stands: {why}")));
         }
-        self.settings.set(key.path, setting, Origin::Given(self.file.to_owned()));
+        self.settings.set(key.path, setting, Origin::Explicit(self.file.to_owned()));
         Ok(())
     }
 
-    fn refuse(&self, path: &str, value: &Value, valid: String) -> ConfigError {
+    fn invalid_value(&self, path: &str, value: &Value, valid: String) -> ConfigError {
         ConfigError::Value { file: self.file.to_owned(), key: path.to_owned(), value: value.to_string(), valid }
     }
 }

@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, path::PathBuf};
 
 use super::{
     error::{ConfigError, Warning},
-    host::{self, Start},
+    host::{self, StartContext},
     keys::{Config, Fallback, KEYS, KeyInfo},
     kind::{Kind, Setting},
     overrides,
@@ -14,7 +14,7 @@ use super::{
 };
 
 /// The configuration file that is read if none is specified.
-const USUAL_FILE: &str = "./cube.toml";
+const DEFAULT_FILE: &str = "./cube.toml";
 /// The configuration file that the container image falls back to.
 const IMAGE_FILE: &str = "/etc/cube.toml";
 
@@ -31,7 +31,7 @@ pub struct Sources {
 
 /// A loaded configuration, with its warnings and the source of each value.
 #[derive(Clone, Debug)]
-pub struct Loaded {
+pub struct LoadedConfig {
     /// The validated configuration.
     pub config: Config,
     /// The warnings about ignored, ambiguous or overridden keys.
@@ -55,9 +55,9 @@ pub struct SourcedValue {
 
 impl Sources {
     /// Reads and merges all sources, and validates the resulting configuration.
-    pub fn load(&self) -> Result<Loaded, ConfigError> {
+    pub fn load(&self) -> Result<LoadedConfig, ConfigError> {
         let is_in_image = self.variables.get(IN_IMAGE).is_some_and(|value| value == "true");
-        let usual = [USUAL_FILE].into_iter().chain(is_in_image.then_some(IMAGE_FILE)).map(PathBuf::from);
+        let usual = [DEFAULT_FILE].into_iter().chain(is_in_image.then_some(IMAGE_FILE)).map(PathBuf::from);
         // A dangling symlink counts as present, since the user clearly meant that file to be read.
         let file = self.file.clone().or_else(|| usual.into_iter().find(|path| path.symlink_metadata().is_ok()));
         let name = file.as_ref().map_or_else(|| "the configuration".into(), |path| path.display().to_string());
@@ -65,24 +65,24 @@ impl Sources {
         let (mut settings, mut warnings) = Settings::read(&text, &name)?;
         let of_file = settings.clone();
         self.apply(&mut settings, &mut warnings)?;
-        let is_meant = ["host", "peers", "dir-data"].iter().any(|key| settings.is_given(key));
+        let is_meant = ["host", "peers", "dir-data"].iter().any(|key| settings.is_set(key));
         if file.is_none() && !is_in_image && !is_meant && !host::has_role(&settings) {
-            return Err(ConfigError::Missing { file: USUAL_FILE.into() });
+            return Err(ConfigError::Missing { file: DEFAULT_FILE.into() });
         }
-        let has_sound_file = warnings.is_empty() && KEYS.iter().any(|key| of_file.is_given(key.path));
-        let start = Start { lacks_file: file.is_none(), has_sound_file, is_in_image };
-        host::imply(&mut settings, start);
-        let (mut config, mut warnings) = Config::of(&settings, warnings, &name)?;
+        let has_clean_file = warnings.is_empty() && KEYS.iter().any(|key| of_file.is_set(key.path));
+        let start = StartContext { lacks_file: file.is_none(), has_clean_file, is_in_image };
+        host::derive_keys(&mut settings, start);
+        let (mut config, mut warnings) = Config::from_settings(&settings, warnings, &name)?;
         warnings.extend(config.expand_paths(&name));
-        warnings.extend(overrides::hidden_folders(&name, &of_file, &self.variables, start, &settings));
-        warnings.extend(overrides::changed_identity(&name, of_file, &settings));
+        warnings.extend(overrides::hidden_data_dir_warnings(&name, &of_file, &self.variables, start, &settings));
+        warnings.extend(overrides::changed_identity_warnings(&name, of_file, &settings));
         if self.file.is_none() && file.as_deref() == Some(IMAGE_FILE.as_ref()) {
             // Bind all interfaces: published ports are forwarded to the container's address, and a file cannot set
             // `--addr`.
             config.http_address.get_or_insert_with(|| format!("{}:8080", host::ALL_INTERFACES));
         }
-        let values = KEYS.iter().map(|key| sourced(key, &settings)).collect();
-        Ok(Loaded { config, warnings, file, values })
+        let values = KEYS.iter().map(|key| sourced_value(key, &settings)).collect();
+        Ok(LoadedConfig { config, warnings, file, values })
     }
 
     fn apply(&self, settings: &mut Settings, warnings: &mut Vec<Warning>) -> Result<(), ConfigError> {
@@ -142,14 +142,14 @@ fn set(
             warnings.push(Warning::Ignored { file: source.into(), key: key.path.into(), why });
         }
     }
-    settings.set(key.path, setting, Origin::Given(source.into()));
+    settings.set(key.path, setting, Origin::Explicit(source.into()));
     Ok(())
 }
 
-fn sourced(key: &'static KeyInfo, settings: &Settings) -> SourcedValue {
+fn sourced_value(key: &'static KeyInfo, settings: &Settings) -> SourcedValue {
     let source = settings.origin(key.path).map(Origin::to_string);
     let value = match (key.default, &source) {
-        (Fallback::Found(words), None) => format!("({words})"),
+        (Fallback::AtStartup(words), None) => format!("({words})"),
         _ => key.kind.write(&settings.get(key.path)),
     };
     SourcedValue { key: key.path, value, source }

@@ -104,13 +104,13 @@ pub(super) fn has_capital_m(text: &str) -> bool {
 
 /// Parses a duration from user input, such as `15s`, `15S` or `1h 30m`. The ambiguous unit `M` is rejected, and the
 /// error explains what is wrong.
-pub fn read_duration(text: &str) -> Result<Duration, String> {
+pub fn parse_user_duration(text: &str) -> Result<Duration, String> {
     let why = if has_capital_m(text) { MONTH_OR_MINUTE } else { "each number needs a unit: ms, s, m, h or d" };
     let duration = parse_duration(text).filter(|_| !has_capital_m(text));
     duration.ok_or_else(|| format!("{text:?} is not a duration such as \"12s 500ms\": {why}"))
 }
 
-/// Parses a stored duration. Unlike [`read_duration`], this accepts `M` as months, since a setting in Prophet's log may
+/// Parses a stored duration. Unlike [`parse_user_duration`], this accepts `M` as months, since a setting in Prophet's log may
 /// use it.
 pub fn parse_duration(text: &str) -> Option<Duration> {
     let text = if has_capital_m(text) { text.to_owned() } else { text.to_ascii_lowercase() };
@@ -166,7 +166,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_written_is_read_again() {
+    fn sizes_and_durations_round_trip() {
         for bytes in [0, 1, 1023, KB, 5 * MB, MB + 1, 3 * TB] {
             assert_eq!(parse_size(&format_size(bytes)), Some(bytes));
         }
@@ -187,12 +187,14 @@ mod tests {
     }
 
     #[test]
-    fn units_of_time_may_be_capitals_but_for_the_month() {
+    fn time_units_ignore_case_except_capital_m() {
         for (text, millis) in [("15S", 15_000), ("1H 30Min", 5_400_000), ("5MS", 5), ("1 Month", 2_630_016_000)] {
-            assert_eq!(read_duration(text), Ok(Duration::from_millis(millis)), "{text}");
+            assert_eq!(parse_user_duration(text), Ok(Duration::from_millis(millis)), "{text}");
         }
         assert_eq!(["1M", "1H30M"].map(parse_duration), [parse_duration("1month"), None]);
-        assert!(["1M", "1h 30 M"].map(read_duration).iter().all(|read| read.as_ref().unwrap_err().contains("months")));
+        assert!(
+            ["1M", "1h 30 M"].map(parse_user_duration).iter().all(|read| read.as_ref().unwrap_err().contains("months"))
+        );
     }
 
     #[test]

@@ -21,7 +21,7 @@ pub const IN_IMAGE: &str = "MATRIXKV_IN_IMAGE";
 
 /// Known variables that set no configuration key, without their prefix. They belong to flags, `ctl`, the simulator and
 /// the build.
-const OF_OTHERS: [&str; 23] = [
+const NON_CONFIG_VARIABLES: [&str; 23] = [
     "BACKTRACE",
     "CA",
     "CERT",
@@ -65,10 +65,10 @@ pub(super) fn key_of(name: &str) -> Option<&'static KeyInfo> {
 /// may be a secret, and is never displayed.
 pub(super) fn check_unknown(name: &str, value: &str) -> Result<Option<Warning>, ConfigError> {
     let Some(rest) = name.strip_prefix(PREFIX) else { return Ok(None) };
-    if OF_OTHERS.contains(&rest) || is_service_link(rest, value) {
+    if NON_CONFIG_VARIABLES.contains(&rest) || is_service_link(rest, value) {
         return Ok(None);
     }
-    match security_variable_meant(name, rest) {
+    match suggest_security_variable(name, rest) {
         Some(meant) => Err(ConfigError::UnknownVariable { name: name.escape_debug().to_string(), meant }),
         None => Ok(Some(warning(name, rest))),
     }
@@ -76,7 +76,7 @@ pub(super) fn check_unknown(name: &str, value: &str) -> Result<Option<Warning>, 
 
 /// Returns the `[security]` variable of which `name` is probably a misspelling. Ignoring such a variable could leave
 /// the node less protected than intended.
-fn security_variable_meant(name: &str, rest: &str) -> Option<String> {
+fn suggest_security_variable(name: &str, rest: &str) -> Option<String> {
     let keys = KEYS.iter().filter(|key| key.section() == "security");
     // Users often omit the section name.
     let distance = |known: &String| {

@@ -26,7 +26,7 @@ impl Lock for NoLock {}
 impl Disk for MemoryDisk {
     type File = MemoryFile;
 
-    fn create_dir(&self, _folder: &Path) -> io::Result<()> {
+    fn create_dir(&self, _dir: &Path) -> io::Result<()> {
         Ok(())
     }
 
@@ -51,17 +51,17 @@ impl Disk for MemoryDisk {
         self.0.lock().unwrap().remove(path).map(drop).ok_or_else(|| io::ErrorKind::NotFound.into())
     }
 
-    fn list(&self, folder: &Path) -> io::Result<Vec<String>> {
+    fn list(&self, dir: &Path) -> io::Result<Vec<String>> {
         let files = self.0.lock().unwrap();
-        let inside = files.keys().filter(|path| path.parent() == Some(folder));
+        let inside = files.keys().filter(|path| path.parent() == Some(dir));
         Ok(inside.map(|path| path.file_name().unwrap().to_string_lossy().into_owned()).collect())
     }
 
-    fn sync_dir(&self, _folder: &Path) -> io::Result<()> {
+    fn sync_dir(&self, _dir: &Path) -> io::Result<()> {
         Ok(())
     }
 
-    fn space(&self, _folder: &Path) -> io::Result<Space> {
+    fn space(&self, _dir: &Path) -> io::Result<Space> {
         Ok(Space { capacity: 1 << 30, available: 1 << 30 })
     }
 
@@ -82,7 +82,7 @@ impl File for MemoryFile {
         Ok(self.0.lock().unwrap().len() as u64)
     }
 
-    fn occupied(&self) -> io::Result<u64> {
+    fn allocated_bytes(&self) -> io::Result<u64> {
         self.len()
     }
 

@@ -9,7 +9,7 @@ pub use memory::MemoryDisk;
 
 /// The suffix of every error message that reports corrupt data. Code must branch on [`ReadFault`], not on this text.
 #[doc(hidden)]
-pub const DAMAGED: &str = "the disk is damaged";
+pub const CORRUPTION_SUFFIX: &str = "the disk is damaged";
 
 /// The reason why a read did not return the bytes that were written to the file.
 #[doc(hidden)]
@@ -30,18 +30,18 @@ struct Unreadable(String);
 /// this corruption, because the block looks as if it was never written.
 #[doc(hidden)]
 #[derive(Debug, thiserror::Error)]
-#[error("{0}: {DAMAGED}")]
-pub struct Zeroed(pub String);
+#[error("{0}: {CORRUPTION_SUFFIX}")]
+pub struct ZeroedBlock(pub String);
 
-impl From<Zeroed> for io::Error {
-    fn from(zeroed: Zeroed) -> io::Error {
+impl From<ZeroedBlock> for io::Error {
+    fn from(zeroed: ZeroedBlock) -> io::Error {
         io::Error::new(io::ErrorKind::InvalidData, zeroed)
     }
 }
 
 impl ReadFault {
     /// Classifies `error` as a read fault. Returns `None` for other errors, such as a full disk.
-    pub fn of(error: &io::Error) -> Option<ReadFault> {
+    pub fn from_error(error: &io::Error) -> Option<ReadFault> {
         match error.kind() {
             io::ErrorKind::InvalidData | io::ErrorKind::UnexpectedEof => Some(ReadFault::WrongBytes),
             _ => error.get_ref()?.is::<Unreadable>().then_some(ReadFault::Unreadable),
@@ -51,7 +51,7 @@ impl ReadFault {
     /// Creates an I/O error that carries this fault and the given message.
     pub fn error(self, why: String) -> io::Error {
         match self {
-            ReadFault::WrongBytes => io::Error::new(io::ErrorKind::InvalidData, format!("{why}: {DAMAGED}")),
+            ReadFault::WrongBytes => io::Error::new(io::ErrorKind::InvalidData, format!("{why}: {CORRUPTION_SUFFIX}")),
             ReadFault::Unreadable => io::Error::other(Unreadable(why)),
         }
     }
@@ -88,14 +88,14 @@ pub trait Disk: Clone + Send + Sync + 'static {
     type File: File;
 
     /// Creates a directory and any missing parents.
-    fn create_dir(&self, folder: &Path) -> io::Result<()>;
+    fn create_dir(&self, dir: &Path) -> io::Result<()>;
 
     /// Creates a directory like [`Self::create_dir`], and revokes other users' permissions on it. A directory with an
     /// entry for which `is_own` is false keeps its permissions, since other programs may need it.
-    fn create_private_dir(&self, folder: &Path, is_own: impl Fn(&str) -> bool) -> io::Result<()> {
-        self.create_dir(folder)?;
-        if self.list(folder)?.iter().all(|name| is_own(name) || name == "lost+found") {
-            self.make_private(folder);
+    fn create_private_dir(&self, dir: &Path, is_own: impl Fn(&str) -> bool) -> io::Result<()> {
+        self.create_dir(dir)?;
+        if self.list(dir)?.iter().all(|name| is_own(name) || name == "lost+found") {
+            self.make_private(dir);
         }
         Ok(())
     }
@@ -106,7 +106,7 @@ pub trait Disk: Clone + Send + Sync + 'static {
     /// Returns a number that distinguishes this directory from any copy of it, on any machine. The number may change
     /// when the machine reboots. Returns `None` if the disk cannot provide one.
     #[doc(hidden)]
-    fn fingerprint(&self, _folder: &Path) -> Option<u64> {
+    fn fingerprint(&self, _dir: &Path) -> Option<u64> {
         None
     }
 
@@ -143,13 +143,13 @@ pub trait Disk: Clone + Send + Sync + 'static {
     fn remove(&self, path: &Path) -> io::Result<()>;
 
     /// Returns the names of a directory's entries, in ascending order.
-    fn list(&self, folder: &Path) -> io::Result<Vec<String>>;
+    fn list(&self, dir: &Path) -> io::Result<Vec<String>>;
 
     /// Makes a directory's entries durable.
-    fn sync_dir(&self, folder: &Path) -> io::Result<()>;
+    fn sync_dir(&self, dir: &Path) -> io::Result<()>;
 
     /// Returns the capacity and free space of the disk that holds the directory.
-    fn space(&self, folder: &Path) -> io::Result<Space>;
+    fn space(&self, dir: &Path) -> io::Result<Space>;
 
     /// Locks `path` for this process. Fails with `WouldBlock` if another process holds the lock.
     fn lock(&self, path: &Path) -> io::Result<Box<dyn Lock>>;
@@ -170,7 +170,7 @@ pub trait Disk: Clone + Send + Sync + 'static {
 
     /// Runs short blocking work that does not sync. Unlike [`Self::offload`], a real node runs it on the caller's
     /// thread, since waking another thread would take longer.
-    fn run_briefly<T: Send + 'static>(
+    fn run_inline<T: Send + 'static>(
         &self,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> impl Future<Output = T> + Send {
@@ -184,7 +184,7 @@ pub trait File: Debug + Send + Sync + 'static {
     fn len(&self) -> io::Result<u64>;
 
     /// Returns the bytes that the file occupies on disk. Holes that were never written do not count.
-    fn occupied(&self) -> io::Result<u64>;
+    fn allocated_bytes(&self) -> io::Result<u64>;
 
     /// Returns whether the file is empty.
     fn is_empty(&self) -> io::Result<bool> {
@@ -203,7 +203,7 @@ pub trait File: Debug + Send + Sync + 'static {
     fn read_ahead(&self, _offset: u64, _bytes: u64) {}
 
     /// Advises the operating system that the file gets small random reads and writes, so it should not read ahead.
-    fn expect_scattered_use(&self) {}
+    fn advise_random_access(&self) {}
 
     /// Returns the space of this range to the file system, if that is supported. The range may read as zeros
     /// afterwards.

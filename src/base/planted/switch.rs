@@ -24,7 +24,7 @@ thread_local!(static PLANTED_AT: Cell<Duration> = const { Cell::new(Duration::ZE
 static IS_ANY_PLANTED: AtomicBool = AtomicBool::new(false);
 
 /// The bug that is planted for all threads of the process.
-static EVERYWHERE: OnceLock<Bug> = OnceLock::new();
+static PROCESS_BUG: OnceLock<Bug> = OnceLock::new();
 
 /// Plants `bug` on this thread, replacing any earlier one. Call this before a simulation starts, since some bugs
 /// capture state from the host.
@@ -46,7 +46,7 @@ pub fn plant_from_environment() -> Result<(), String> {
     let Ok(name) = std::env::var("MATRIXKV_PLANT") else { return Ok(()) };
     let found = Bug::ALL.iter().find(|bug| bug.name() == name);
     let bug = found.ok_or_else(|| format!("MATRIXKV_PLANT: there is no bug {name:?}"))?;
-    EVERYWHERE.get_or_init(|| *bug);
+    PROCESS_BUG.get_or_init(|| *bug);
     IS_ANY_PLANTED.store(true, Ordering::Relaxed);
     Ok(())
 }
@@ -58,12 +58,12 @@ pub fn is_planted(bug: Bug) -> bool {
 }
 
 fn is_planted_here(bug: Bug) -> bool {
-    PLANTED.get() == Some(bug) || EVERYWHERE.get() == Some(&bug)
+    PLANTED.get() == Some(bug) || PROCESS_BUG.get() == Some(&bug)
 }
 
 /// Returns a short, nondeterministic duration if one of the `Leak*` bugs is planted, and zero otherwise.
 #[allow(clippy::disallowed_types, clippy::disallowed_methods, reason = "what is forbidden elsewhere is what leaks")]
-pub fn leak() -> Duration {
+pub fn nondeterministic_delay() -> Duration {
     static COUNTER: AtomicU64 = AtomicU64::new(0);
     let nanos = if is_planted(Bug::LeakHashOrder) {
         (0..64).collect::<std::collections::HashSet<u64>>().into_iter().next().unwrap_or_default()

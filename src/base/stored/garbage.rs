@@ -8,7 +8,7 @@ const UNFINISHED: ReplicaId = ReplicaId(u64::MAX - 1);
 
 /// The origin of a shard's garbage rows. The variants are declared in the order of their encoded keys.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Origin {
+pub enum GarbageOrigin {
     /// The rows belonged to this replica, which was destroyed.
     Replica(ReplicaId),
     /// An incoming raft snapshot is writing the rows in place, or was doing so until it was aborted.
@@ -19,22 +19,22 @@ pub enum Origin {
 }
 
 /// Encodes a key of the garbage table.
-pub fn key(shard: ShardId, origin: Origin) -> Vec<u8> {
+pub fn key(shard: ShardId, origin: GarbageOrigin) -> Vec<u8> {
     let replica = match origin {
-        Origin::Replica(replica) => replica,
-        Origin::UnfinishedSnapshot => UNFINISHED,
-        Origin::Spared => SPARED,
+        GarbageOrigin::Replica(replica) => replica,
+        GarbageOrigin::UnfinishedSnapshot => UNFINISHED,
+        GarbageOrigin::Spared => SPARED,
     };
     [shard.0.to_be_bytes(), replica.0.to_be_bytes()].concat()
 }
 
 /// Decodes a key of the garbage table into its shard and origin. Returns `None` if the key is malformed.
-pub fn parse_key(key: &[u8]) -> Option<(ShardId, Origin)> {
+pub fn parse_key(key: &[u8]) -> Option<(ShardId, GarbageOrigin)> {
     let (&[shard, replica], []) = key.as_chunks() else { return None };
     let origin = match ReplicaId(u64::from_be_bytes(replica)) {
-        UNFINISHED => Origin::UnfinishedSnapshot,
-        SPARED => Origin::Spared,
-        replica => Origin::Replica(replica),
+        UNFINISHED => GarbageOrigin::UnfinishedSnapshot,
+        SPARED => GarbageOrigin::Spared,
+        replica => GarbageOrigin::Replica(replica),
     };
     Some((ShardId(u64::from_be_bytes(shard)), origin))
 }

@@ -9,9 +9,9 @@
 
 #![allow(clippy::needless_update, reason = "`..blank()` fills the fields that a type gains later")]
 
-mod checkup;
 pub mod garbage;
-pub mod greeting;
+pub mod handshake;
+mod health_report;
 mod operator;
 mod refusal;
 pub mod saved_versions;
@@ -32,7 +32,7 @@ use crate::{
     config::ClusterSettings,
     tagged::Tagged,
     types::User,
-    wire::{Checkup, OperatorInfo, Refusal, StoreInfo, WriteId},
+    wire::{HealthReport, OperatorInfo, Refusal, StoreInfo, WriteId},
 };
 
 /// A sentinel at the end of a list of names, which signals that tagged fields follow. No configured name can equal it.
@@ -40,7 +40,7 @@ const FIELDS_FOLLOW: &str = "\0fields";
 
 /// A type whose encoding was fixed by a release. The encoding reserves one sentinel to signal that tagged fields
 /// follow.
-trait Released: Tagged {
+trait ReleasedEncoding: Tagged {
     type Form: Serialize + DeserializeOwned;
 
     fn to_form(&self, fields_follow: bool) -> Self::Form;
@@ -66,16 +66,16 @@ macro_rules! encode_as_released {
         impl<'de> Deserialize<'de> for $type {
             fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
                 // postcard writes no length for a tuple, so the second element may be absent.
-                deserializer.deserialize_tuple(2, FormAndFields(PhantomData))
+                deserializer.deserialize_tuple(2, ReleasedVisitor(PhantomData))
             }
         }
     )*};
 }
-encode_as_released!(Checkup, ClusterSettings, OperatorInfo, Refusal, StoreInfo, User, WriteId);
+encode_as_released!(HealthReport, ClusterSettings, OperatorInfo, Refusal, StoreInfo, User, WriteId);
 
-struct FormAndFields<T>(PhantomData<T>);
+struct ReleasedVisitor<T>(PhantomData<T>);
 
-impl<'de, T: Released> Visitor<'de> for FormAndFields<T> {
+impl<'de, T: ReleasedEncoding> Visitor<'de> for ReleasedVisitor<T> {
     type Value = T;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -83,13 +83,13 @@ impl<'de, T: Released> Visitor<'de> for FormAndFields<T> {
     }
 
     fn visit_seq<A: SeqAccess<'de>>(self, mut parts: A) -> Result<T, A::Error> {
-        match T::from_form(next(&mut parts)?).ok_or_else(|| Error::custom("no build writes this form"))? {
+        match T::from_form(next_element(&mut parts)?).ok_or_else(|| Error::custom("no build writes this form"))? {
             (value, false) => Ok(value),
-            (value, true) => value.with_fields(next(&mut parts)?).map_err(Error::custom),
+            (value, true) => value.with_fields(next_element(&mut parts)?).map_err(Error::custom),
         }
     }
 }
 
-fn next<'de, T: Deserialize<'de>, A: SeqAccess<'de>>(parts: &mut A) -> Result<T, A::Error> {
+fn next_element<'de, T: Deserialize<'de>, A: SeqAccess<'de>>(parts: &mut A) -> Result<T, A::Error> {
     parts.next_element()?.ok_or_else(|| Error::custom("a form is cut short"))
 }

@@ -1,10 +1,10 @@
 //! The released encoding of an operator, with its fields by position. A sentinel as the last step signals that tagged
 //! fields follow.
 
-use super::{FIELDS_FOLLOW, Released};
+use super::{FIELDS_FOLLOW, ReleasedEncoding};
 use crate::{tagged::Tagged, types::ShardId, wire::OperatorInfo};
 
-impl Released for OperatorInfo {
+impl ReleasedEncoding for OperatorInfo {
     /// The operator's shard, kind, steps, number of completed steps, reason, outcome and age in milliseconds.
     type Form = (ShardId, String, Vec<String>, u32, String, String, u64);
 

@@ -3,7 +3,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::Released;
+use super::ReleasedEncoding;
 use crate::{
     types::{ShardId, ShardRoute},
     wire::{Refusal, RefusalCause as Cause},
@@ -26,7 +26,7 @@ pub(super) enum Form {
     Any(Cause, String, bool),
 }
 
-impl Released for Refusal {
+impl ReleasedEncoding for Refusal {
     type Form = Form;
 
     fn to_form(&self, fields_follow: bool) -> Form {

@@ -5,18 +5,18 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use crate::types::{FolderVersion, Incarnation, NodeToken};
+use crate::types::{DataDirVersion, Incarnation, NodeToken};
 
 const REFUSAL: NodeToken = NodeToken::NONE;
 
-type Form = BTreeMap<NodeToken, FolderVersion>;
+type Form = BTreeMap<NodeToken, DataDirVersion>;
 
 /// The fencing state that a node persists across restarts.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(from = "Form", into = "Form")]
 pub struct SavedVersions {
     /// The latest version at which each other data directory took part in the cluster.
-    pub folders: BTreeMap<NodeToken, FolderVersion>,
+    pub data_dirs: BTreeMap<NodeToken, DataDirVersion>,
     /// The reason why this node's own data directory is fenced, if it is.
     pub refusal: Option<SavedRefusal>,
 }
@@ -25,31 +25,33 @@ pub struct SavedVersions {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SavedRefusal {
     /// The directory is a stale copy, which lacks batches written by this incarnation.
-    OldCopy(Incarnation),
+    StaleCopy(Incarnation),
     /// The directory's store was removed or abandoned. Holds the incarnation that was notified, which is `None` if
     /// release 0.1.5 wrote the row.
-    GivenUp(Option<Incarnation>),
+    StoreRemoved(Option<Incarnation>),
 }
 
 impl From<Form> for SavedVersions {
-    fn from(mut folders: Form) -> SavedVersions {
-        let refusal = folders.remove(&REFUSAL).map(|version| match version {
-            FolderVersion { incarnation: Incarnation::NONE, batch: 0 } => SavedRefusal::GivenUp(None),
-            FolderVersion { incarnation: Incarnation::NONE, batch } => SavedRefusal::GivenUp(Some(Incarnation(batch))),
-            FolderVersion { incarnation, .. } => SavedRefusal::OldCopy(incarnation),
+    fn from(mut data_dirs: Form) -> SavedVersions {
+        let refusal = data_dirs.remove(&REFUSAL).map(|version| match version {
+            DataDirVersion { incarnation: Incarnation::NONE, batch: 0 } => SavedRefusal::StoreRemoved(None),
+            DataDirVersion { incarnation: Incarnation::NONE, batch } => {
+                SavedRefusal::StoreRemoved(Some(Incarnation(batch)))
+            }
+            DataDirVersion { incarnation, .. } => SavedRefusal::StaleCopy(incarnation),
         });
-        SavedVersions { folders, refusal }
+        SavedVersions { data_dirs, refusal }
     }
 }
 
 impl From<SavedVersions> for Form {
-    fn from(SavedVersions { mut folders, refusal }: SavedVersions) -> Form {
+    fn from(SavedVersions { mut data_dirs, refusal }: SavedVersions) -> Form {
         let (incarnation, batch) = match refusal {
-            None => return folders,
-            Some(SavedRefusal::OldCopy(incarnation)) => (incarnation, 0),
-            Some(SavedRefusal::GivenUp(told)) => (Incarnation::NONE, told.map_or(0, |told| told.0)),
+            None => return data_dirs,
+            Some(SavedRefusal::StaleCopy(incarnation)) => (incarnation, 0),
+            Some(SavedRefusal::StoreRemoved(told)) => (Incarnation::NONE, told.map_or(0, |told| told.0)),
         };
-        folders.insert(REFUSAL, FolderVersion { incarnation, batch });
-        folders
+        data_dirs.insert(REFUSAL, DataDirVersion { incarnation, batch });
+        data_dirs
     }
 }

@@ -9,19 +9,19 @@ use serde::{
     de::{SeqAccess, Visitor},
 };
 
-use super::{Released, next};
+use super::{ReleasedEncoding, next_element};
 use crate::{
     config::{ClusterSettings, MERGE_AFTER_IF_MISSING, SPLIT_LOAD_IF_MISSING},
     tagged::Tagged,
 };
 
 /// The values of `merge_after` and `split_load` if the encoding omits them.
-const MISSING: (Duration, u64) = (MERGE_AFTER_IF_MISSING, SPLIT_LOAD_IF_MISSING);
+const DEFAULTS_IF_OMITTED: (Duration, u64) = (MERGE_AFTER_IF_MISSING, SPLIT_LOAD_IF_MISSING);
 
 /// The cluster settings in their released encoding, and whether tagged fields follow.
 pub(super) struct Form(ClusterSettings, bool);
 
-impl Released for ClusterSettings {
+impl ReleasedEncoding for ClusterSettings {
     type Form = Form;
 
     fn to_form(&self, fields_follow: bool) -> Form {
@@ -49,7 +49,7 @@ impl Serialize for Form {
             (for_ranges, for_leaders, 0_usize, first).serialize(serializer)
         } else if !all.avoid_leaders.is_empty() || !all.prefer_leaders.is_empty() {
             (for_ranges, for_leaders, first).serialize(serializer)
-        } else if (all.merge_after, all.split_load) != MISSING {
+        } else if (all.merge_after, all.split_load) != DEFAULTS_IF_OMITTED {
             (for_ranges, first).serialize(serializer)
         } else {
             first.serialize(serializer)
@@ -59,13 +59,13 @@ impl Serialize for Form {
 
 impl<'de> Deserialize<'de> for Form {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Form, D::Error> {
-        deserializer.deserialize_tuple(5, Groups)
+        deserializer.deserialize_tuple(5, SettingsVisitor)
     }
 }
 
-struct Groups;
+struct SettingsVisitor;
 
-impl<'de> Visitor<'de> for Groups {
+impl<'de> Visitor<'de> for SettingsVisitor {
     type Value = Form;
 
     fn expecting(&self, f: &mut fmt::Formatter) -> fmt::Result {
@@ -73,19 +73,19 @@ impl<'de> Visitor<'de> for Groups {
     }
 
     fn visit_seq<A: SeqAccess<'de>>(self, mut parts: A) -> Result<Form, A::Error> {
-        let ((merge_after, split_load), max_replicas) = match next(&mut parts)? {
-            0 => next(&mut parts)?,
-            max_replicas => (MISSING, max_replicas),
+        let ((merge_after, split_load), max_replicas) = match next_element(&mut parts)? {
+            0 => next_element(&mut parts)?,
+            max_replicas => (DEFAULTS_IF_OMITTED, max_replicas),
         };
         let ((avoid_leaders, prefer_leaders), max_replicas) = match max_replicas {
-            0 => next(&mut parts)?,
+            0 => next_element(&mut parts)?,
             max_replicas => (Default::default(), max_replicas),
         };
         let (fields_follow, max_replicas) = match max_replicas {
-            0 => (true, next(&mut parts)?),
+            0 => (true, next_element(&mut parts)?),
             max_replicas => (false, max_replicas),
         };
-        let (location_labels, (max_peer_down_time, max_store_down_time), limits, space) = next(&mut parts)?;
+        let (location_labels, (max_peer_down_time, max_store_down_time), limits, space) = next_element(&mut parts)?;
         let [leader_limit, shard_limit, repair_limit, max_snapshots, max_pending_peers]: [u64; 5] = limits;
         let (low_space_ratio, high_space_ratio, shard_capacity) = space;
         let settings = ClusterSettings {

@@ -5,16 +5,16 @@ use serde::{Serialize, Serializer, de::DeserializeOwned, ser::SerializeTuple};
 
 use crate::{
     tagged::Fields,
-    wire::{CodecError, without_version},
+    wire::{CodecError, strip_version},
 };
 
 /// An optional trailing field of the shard row, which is only encoded if it or a later field is in use.
-pub trait InUse {
+pub trait TrailingField {
     /// Returns whether the field must be encoded. An omitted field decodes to its default.
     fn is_in_use(&self) -> bool;
 }
 
-impl<T> InUse for Option<T> {
+impl<T> TrailingField for Option<T> {
     fn is_in_use(&self) -> bool {
         self.is_some()
     }
@@ -39,11 +39,11 @@ pub struct ShardRow<First, Tail, Sessions, SessionTable, Replays, ReplayTable> {
 impl<F, T, S, ST, R, RT> Serialize for ShardRow<F, &T, &S, &ST, &R, &RT>
 where
     F: Serialize,
-    T: Serialize + InUse,
-    S: Serialize + InUse,
-    ST: Serialize + InUse,
-    R: Serialize + InUse,
-    RT: Serialize + InUse,
+    T: Serialize + TrailingField,
+    S: Serialize + TrailingField,
+    ST: Serialize + TrailingField,
+    R: Serialize + TrailingField,
+    RT: Serialize + TrailingField,
 {
     fn serialize<Out: Serializer>(&self, serializer: Out) -> Result<Out::Ok, Out::Error> {
         let in_use = [
@@ -86,7 +86,7 @@ where
 {
     /// Decodes a row. The bytes may end between two fields, but not in the middle of one.
     pub fn read(bytes: &[u8]) -> Result<Self, CodecError> {
-        let rest = &mut without_version(bytes)?;
+        let rest = &mut strip_version(bytes)?;
         let row = ShardRow {
             first: take(rest)?,
             time: take_optional(rest)?,
@@ -98,7 +98,7 @@ where
             packed_replays: take_optional(rest)?,
             tagged: take_optional(rest)?,
         };
-        if rest.is_empty() { Ok(row) } else { Err(CodecError::too_long(rest)) }
+        if rest.is_empty() { Ok(row) } else { Err(CodecError::trailing_bytes(rest)) }
     }
 }
 

@@ -5,20 +5,20 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use super::{FIELDS_FOLLOW, Released};
+use super::{FIELDS_FOLLOW, ReleasedEncoding};
 use crate::{
     tagged::Tagged,
     types::{ClusterVersion, Incarnation, NodeToken, StoreId},
     wire::{EtcdPort, StoreInfo, StoreState},
 };
 
-const HOLDS: &str = "matrixkv-holds-upgrade";
-const FINISHES: &str = "matrixkv-finishes-upgrade";
+const HOLDS_UPGRADE_LABEL: &str = "matrixkv-holds-upgrade";
+const FINISHES_UPGRADE_LABEL: &str = "matrixkv-finishes-upgrade";
 /// The label for the node's etcd client URL. The value is empty if the node has no etcd port.
-const ETCD_URL: &str = "matrixkv-etcd-url";
+const ETCD_URL_LABEL: &str = "matrixkv-etcd-url";
 /// The label for the node's retention of etcd revisions, in milliseconds.
-const ETCD_RETENTION: &str = "matrixkv-etcd-retention";
-const RESTORED: &str = "matrixkv-restored";
+const ETCD_RETENTION_LABEL: &str = "matrixkv-etcd-retention";
+const RESTORED_LABEL: &str = "matrixkv-restored";
 
 #[derive(Serialize, Deserialize)]
 pub(super) struct Form {
@@ -29,7 +29,7 @@ pub(super) struct Form {
     raft_address: String,
     client_address: String,
     build: ClusterVersion,
-    folder: ClusterVersion,
+    data_dir_version: ClusterVersion,
     labels: Vec<(String, String)>,
     capacity: u64,
     available: u64,
@@ -37,7 +37,7 @@ pub(super) struct Form {
     leader_count: u64,
     heartbeat_ms: u64,
     state: StoreState,
-    heard_ms_ago: Option<u64>,
+    heartbeat_age_ms: Option<u64>,
 }
 
 /// Removes the last label if it has the given name, and returns its parsed value. A label whose value would not be
@@ -50,7 +50,7 @@ fn take_last<T: std::str::FromStr + ToString>(labels: &mut Vec<(String, String)>
     Some(value)
 }
 
-impl Released for StoreInfo {
+impl ReleasedEncoding for StoreInfo {
     type Form = Form;
 
     fn to_form(&self, fields_follow: bool) -> Form {
@@ -60,11 +60,11 @@ impl Released for StoreInfo {
             EtcdPort::At(url) => Some(url.clone()),
         };
         let reserved = [
-            (HOLDS, self.held_build.map(|version| version.0.to_string())),
-            (FINISHES, self.finishes_upgrade.map(|version| version.0.to_string())),
-            (ETCD_URL, etcd_url),
-            (ETCD_RETENTION, self.etcd_retention.map(|retention| retention.as_millis().to_string())),
-            (RESTORED, self.restored.map(|id| id.to_string())),
+            (HOLDS_UPGRADE_LABEL, self.held_build.map(|version| version.0.to_string())),
+            (FINISHES_UPGRADE_LABEL, self.upgrade_target.map(|version| version.0.to_string())),
+            (ETCD_URL_LABEL, etcd_url),
+            (ETCD_RETENTION_LABEL, self.etcd_retention.map(|retention| retention.as_millis().to_string())),
+            (RESTORED_LABEL, self.restore_first_id.map(|id| id.to_string())),
             (FIELDS_FOLLOW, fields_follow.then(String::new)),
         ];
         let mut labels = self.labels.clone();
@@ -77,7 +77,7 @@ impl Released for StoreInfo {
             raft_address: self.raft_address.clone(),
             client_address: self.client_address.clone(),
             build: self.build,
-            folder: self.folder,
+            data_dir_version: self.data_dir_version,
             labels,
             capacity: self.capacity,
             available: self.available,
@@ -85,22 +85,22 @@ impl Released for StoreInfo {
             leader_count: self.leader_count,
             heartbeat_ms: self.heartbeat_ms,
             state: self.state,
-            heard_ms_ago: self.heard_ms_ago,
+            heartbeat_age_ms: self.heartbeat_age_ms,
         }
     }
 
     fn from_form(form: Form) -> Option<(StoreInfo, bool)> {
         let mut labels = form.labels;
         let fields_follow = take_last::<String>(&mut labels, FIELDS_FOLLOW).is_some();
-        let restored = take_last(&mut labels, RESTORED);
-        let etcd_retention = take_last(&mut labels, ETCD_RETENTION).map(Duration::from_millis);
-        let etcd_port = match take_last::<String>(&mut labels, ETCD_URL) {
+        let restore_first_id = take_last(&mut labels, RESTORED_LABEL);
+        let etcd_retention = take_last(&mut labels, ETCD_RETENTION_LABEL).map(Duration::from_millis);
+        let etcd_port = match take_last::<String>(&mut labels, ETCD_URL_LABEL) {
             None => EtcdPort::Unknown,
             Some(url) if url.is_empty() => EtcdPort::Closed,
             Some(url) => EtcdPort::At(url),
         };
-        let finishes_upgrade = take_last(&mut labels, FINISHES).map(ClusterVersion);
-        let held_build = take_last(&mut labels, HOLDS).map(ClusterVersion);
+        let upgrade_target = take_last(&mut labels, FINISHES_UPGRADE_LABEL).map(ClusterVersion);
+        let held_build = take_last(&mut labels, HOLDS_UPGRADE_LABEL).map(ClusterVersion);
         let info = StoreInfo {
             id: form.id,
             node: form.node,
@@ -109,7 +109,7 @@ impl Released for StoreInfo {
             raft_address: form.raft_address,
             client_address: form.client_address,
             build: form.build,
-            folder: form.folder,
+            data_dir_version: form.data_dir_version,
             labels,
             capacity: form.capacity,
             available: form.available,
@@ -117,12 +117,12 @@ impl Released for StoreInfo {
             leader_count: form.leader_count,
             heartbeat_ms: form.heartbeat_ms,
             state: form.state,
-            heard_ms_ago: form.heard_ms_ago,
+            heartbeat_age_ms: form.heartbeat_age_ms,
             held_build,
-            finishes_upgrade,
+            upgrade_target,
             etcd_port,
             etcd_retention,
-            restored,
+            restore_first_id,
             ..StoreInfo::blank()
         };
         Some((info, fields_follow))

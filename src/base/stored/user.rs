@@ -7,13 +7,13 @@ use std::time::Duration;
 use bytes::Bytes;
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de::Error};
 
-use super::Released;
+use super::ReleasedEncoding;
 use crate::{
     tagged::Tagged,
     types::{Grant, OldToken, Rights, Role, User, UserEdit},
 };
 
-const MARK: &[u8] = b"\xff";
+const MARKER_PREFIX: &[u8] = b"\xff";
 /// The prefix of the marker grant for a keyspace, followed by the keyspace's name.
 const KEYSPACE: &[u8] = b"\xffkeyspace:";
 const BACKUP: &[u8] = b"\xffbackup";
@@ -22,55 +22,56 @@ const OLD_TOKEN: &[u8] = b"\xffold-token:";
 /// The marker grant that comes last if the user has tagged fields.
 const FIELDS_FOLLOW: &[u8] = b"\xfffields";
 
-fn mark(parts: &[&[u8]]) -> Grant {
+fn marker_grant(parts: &[&[u8]]) -> Grant {
     Grant { prefix: Bytes::from(parts.concat()), may_write: false }
 }
 
-fn old_token(rest: &[u8]) -> Option<OldToken> {
+fn decode_old_token(rest: &[u8]) -> Option<OldToken> {
     let (hash, millis) = rest.split_first_chunk()?;
-    Some(OldToken { hash: *hash, end: Duration::from_millis(u64::from_be_bytes(millis.try_into().ok()?)) })
+    Some(OldToken { hash: *hash, expires_at: Duration::from_millis(u64::from_be_bytes(millis.try_into().ok()?)) })
 }
 
 impl User {
     /// Returns this user with `edit` applied, or the reason why the edit is rejected.
     #[doc(hidden)]
-    pub fn edited(self, edit: UserEdit) -> Result<User, String> {
+    pub fn apply_edit(self, edit: UserEdit) -> Result<User, String> {
         // Keep the order of grants that a Prophet member with an older build produces, since all members must write the
         // same row: new grants are appended, and a rotation re-appends all old tokens.
         let mut grants = self.released_grants();
         if matches!(edit, UserEdit::Rotate { .. }) {
             grants.retain(|grant| !grant.prefix.starts_with(OLD_TOKEN));
         }
-        let mut edited = User { released_order: Vec::new(), ..self }.with_edit(edit)?;
+        let mut edited = User { marker_positions: Vec::new(), ..self }.with_edit(edit)?;
         let present = edited.released_grants();
         grants.retain(|grant| present.contains(grant));
         let added: Vec<_> = present.into_iter().filter(|grant| !grants.contains(grant)).collect();
         grants.extend(added);
-        edited.released_order = edited.places_of_marks(&grants);
+        edited.marker_positions = edited.find_marker_positions(&grants);
         Ok(edited)
     }
 
     /// Returns the marker grants that encode the backup permission, the keyspace and the old tokens.
-    fn marks(&self) -> impl Iterator<Item = Grant> {
-        let backup = self.may_back_up.then(|| mark(&[BACKUP]));
-        let keyspace = self.keyspace.as_ref().map(|name| mark(&[KEYSPACE, name.as_bytes()]));
-        let old_tokens = self.old_tokens.iter().map(|OldToken { hash, end }| {
-            mark(&[OLD_TOKEN, hash, &u64::try_from(end.as_millis()).unwrap_or(u64::MAX).to_be_bytes()])
+    fn marker_grants(&self) -> impl Iterator<Item = Grant> {
+        let backup = self.may_back_up.then(|| marker_grant(&[BACKUP]));
+        let keyspace = self.keyspace.as_ref().map(|name| marker_grant(&[KEYSPACE, name.as_bytes()]));
+        let old_tokens = self.old_tokens.iter().map(|OldToken { hash, expires_at }| {
+            marker_grant(&[OLD_TOKEN, hash, &u64::try_from(expires_at.as_millis()).unwrap_or(u64::MAX).to_be_bytes()])
         });
         backup.into_iter().chain(keyspace).chain(old_tokens)
     }
 
-    /// Returns the position of each of [`Self::marks`] within the encoded `grants`. The result is empty if the markers
+    /// Returns the position of each of [`Self::marker_grants`] within the encoded `grants`. The result is empty if the markers
     /// come last and in their default order.
-    fn places_of_marks(&self, grants: &[Grant]) -> Vec<usize> {
-        let places: Vec<_> = self.marks().filter_map(|mark| grants.iter().position(|grant| *grant == mark)).collect();
+    fn find_marker_positions(&self, grants: &[Grant]) -> Vec<usize> {
+        let places: Vec<_> =
+            self.marker_grants().filter_map(|mark| grants.iter().position(|grant| *grant == mark)).collect();
         if places.iter().copied().eq(self.grants.len()..grants.len()) { Vec::new() } else { places }
     }
 
     /// Returns the grants as the released encoding lists them, with the markers inserted at their positions.
     fn released_grants(&self) -> Vec<Grant> {
-        let place = |nth: usize| self.released_order.get(nth).copied().unwrap_or(usize::MAX);
-        let mut marks: Vec<_> = self.marks().enumerate().map(|(nth, mark)| (place(nth), mark)).collect();
+        let place = |nth: usize| self.marker_positions.get(nth).copied().unwrap_or(usize::MAX);
+        let mut marks: Vec<_> = self.marker_grants().enumerate().map(|(nth, mark)| (place(nth), mark)).collect();
         marks.sort_by_key(|(place, _)| *place);
         let mut grants = self.grants.clone();
         for (place, mark) in marks {
@@ -80,14 +81,14 @@ impl User {
     }
 }
 
-impl Released for User {
+impl ReleasedEncoding for User {
     /// The user's name, token hash, role and grants.
     type Form = (String, [u8; 32], Role, Vec<Grant>);
 
     fn to_form(&self, fields_follow: bool) -> Self::Form {
         let mut grants = self.released_grants();
         if fields_follow {
-            grants.push(mark(&[FIELDS_FOLLOW]));
+            grants.push(marker_grant(&[FIELDS_FOLLOW]));
         }
         (self.name.clone(), self.token_hash, self.role, grants)
     }
@@ -101,14 +102,14 @@ impl Released for User {
             } else if let Some(name) = grant.prefix.strip_prefix(KEYSPACE) {
                 user.keyspace = Some(str::from_utf8(name).ok()?.into());
             } else if let Some(rest) = grant.prefix.strip_prefix(OLD_TOKEN) {
-                user.old_tokens.push(old_token(rest)?);
-            } else if grant.prefix.starts_with(MARK) {
+                user.old_tokens.push(decode_old_token(rest)?);
+            } else if grant.prefix.starts_with(MARKER_PREFIX) {
                 return None;
             } else {
                 user.grants.push(grant.clone());
             }
         }
-        user.released_order = user.places_of_marks(&grants);
+        user.marker_positions = user.find_marker_positions(&grants);
         Some((user, fields_follow))
     }
 }
@@ -117,7 +118,7 @@ impl Serialize for Rights {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let mut grants = self.grants.clone();
         if self.may_back_up {
-            grants.push(mark(&[BACKUP]));
+            grants.push(marker_grant(&[BACKUP]));
         }
         (self.role, grants).serialize(serializer)
     }
@@ -127,7 +128,7 @@ impl<'de> Deserialize<'de> for Rights {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Rights, D::Error> {
         let (role, mut grants): (_, Vec<Grant>) = Deserialize::deserialize(deserializer)?;
         let may_back_up = grants.pop_if(|last| last.prefix == BACKUP).is_some();
-        if grants.iter().any(|grant| grant.prefix.starts_with(MARK)) {
+        if grants.iter().any(|grant| grant.prefix.starts_with(MARKER_PREFIX)) {
             return Err(Error::custom("no build gives or takes this right"));
         }
         Ok(Rights { role, grants, may_back_up })

@@ -8,17 +8,17 @@ use serde::{
     de::{SeqAccess, Visitor},
 };
 
-use super::{Released, next};
+use super::{ReleasedEncoding, next_element};
 use crate::{
     tagged::Tagged,
-    wire::{Judged, RecentWrite, Scope, Sequence, WriteId},
+    wire::{ConditionResult, RecentWrite, Scope, Sequence, WriteId},
 };
 
 /// The sentinel for an id within a client session. The real hash and the position in the session follow.
 const SESSION_FOLLOWS: [u8; 16] = [0xff; 16];
 /// The sentinel for an id that [keeps results](WriteId::keeping_results).
 const KEEPS_RESULTS: [u8; 16] = [0xfe; 16];
-/// The sentinel for an `Idempotency-Key` that is [scoped to a user](WriteId::of_user).
+/// The sentinel for an `Idempotency-Key` that is [scoped to a user](WriteId::scoped_to_user).
 const USER_FOLLOWS: [u8; 16] = [0xfd; 16];
 /// The sentinel for an `Idempotency-Key` that [may spill](WriteId::spilling) from the key's row into a bucket.
 const MAY_SPILL: [u8; 16] = [0xfc; 16];
@@ -30,7 +30,7 @@ const FIELDS_FOLLOW: [u8; 16] = [0xfa; 16];
 impl WriteId {
     /// Creates the id with this hash, which is recorded in the written key's row. A reserved hash is replaced with
     /// zeros.
-    pub(crate) fn named(hash: [u8; 16]) -> WriteId {
+    pub(crate) fn from_hash(hash: [u8; 16]) -> WriteId {
         let is_reserved =
             [SESSION_FOLLOWS, KEEPS_RESULTS, USER_FOLLOWS, MAY_SPILL, SPILLED, FIELDS_FOLLOW].contains(&hash);
         WriteId::plain(if is_reserved { [0; 16] } else { hash }, Scope::Anyone)
@@ -40,7 +40,7 @@ impl WriteId {
 /// A write id in its released encoding, and whether tagged fields follow.
 pub(super) struct Form(WriteId, bool);
 
-impl Released for WriteId {
+impl ReleasedEncoding for WriteId {
     type Form = Form;
 
     #[inline]
@@ -59,7 +59,7 @@ impl Serialize for Form {
         let Form(id @ WriteId { hash, scope, keeps_results, may_spill, .. }, fields_follow) = *self;
         match scope {
             _ if fields_follow => (FIELDS_FOLLOW, (hash, scope, keeps_results, may_spill)).serialize(serializer),
-            _ if may_spill => (MAY_SPILL, (hash, id.user_of_key(), keeps_results)).serialize(serializer),
+            _ if may_spill => (MAY_SPILL, (hash, id.user_hash(), keeps_results)).serialize(serializer),
             Scope::User(user) => (USER_FOLLOWS, (hash, user, keeps_results)).serialize(serializer),
             _ if keeps_results => (KEEPS_RESULTS, (hash, id.sequence())).serialize(serializer),
             Scope::Anyone => hash.serialize(serializer),
@@ -71,13 +71,13 @@ impl Serialize for Form {
 impl<'de> Deserialize<'de> for Form {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Form, D::Error> {
         // postcard writes no length for a tuple, so the second element may be absent.
-        deserializer.deserialize_tuple(2, AnyForm)
+        deserializer.deserialize_tuple(2, WriteIdVisitor)
     }
 }
 
-struct AnyForm;
+struct WriteIdVisitor;
 
-impl<'de> Visitor<'de> for AnyForm {
+impl<'de> Visitor<'de> for WriteIdVisitor {
     type Value = Form;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -85,25 +85,25 @@ impl<'de> Visitor<'de> for AnyForm {
     }
 
     fn visit_seq<A: SeqAccess<'de>>(self, mut parts: A) -> Result<Form, A::Error> {
-        let first = next(&mut parts)?;
+        let first = next_element(&mut parts)?;
         let (hash, scope, keeps_results, may_spill) = match first {
             SESSION_FOLLOWS => {
-                let (hash, sequence) = next(&mut parts)?;
+                let (hash, sequence) = next_element(&mut parts)?;
                 (hash, Scope::Session(sequence), false, false)
             }
             KEEPS_RESULTS => {
-                let (hash, sequence): (_, Option<Sequence>) = next(&mut parts)?;
+                let (hash, sequence): (_, Option<Sequence>) = next_element(&mut parts)?;
                 (hash, sequence.map_or(Scope::Anyone, Scope::Session), true, false)
             }
             USER_FOLLOWS => {
-                let (hash, user, keeps_results) = next(&mut parts)?;
+                let (hash, user, keeps_results) = next_element(&mut parts)?;
                 (hash, Scope::User(user), keeps_results, false)
             }
             MAY_SPILL => {
-                let (hash, user, keeps_results): (_, Option<u64>, _) = next(&mut parts)?;
+                let (hash, user, keeps_results): (_, Option<u64>, _) = next_element(&mut parts)?;
                 (hash, user.map_or(Scope::Anyone, Scope::User), keeps_results, true)
             }
-            FIELDS_FOLLOW => next(&mut parts)?,
+            FIELDS_FOLLOW => next_element(&mut parts)?,
             hash => (hash, Scope::Anyone, false, false),
         };
         Ok(Form(WriteId { hash, scope, keeps_results, may_spill, ..WriteId::blank() }, first == FIELDS_FOLLOW))
@@ -114,7 +114,9 @@ impl Serialize for RecentWrite {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let write = match *self {
             RecentWrite::Id(id, judged) => (id, judged),
-            RecentWrite::Spill => (WriteId::plain(SPILLED, Scope::Anyone), Judged { is_done: false, version: None }),
+            RecentWrite::Spill => {
+                (WriteId::plain(SPILLED, Scope::Anyone), ConditionResult { is_done: false, version: None })
+            }
         };
         write.serialize(serializer)
     }
@@ -122,7 +124,7 @@ impl Serialize for RecentWrite {
 
 impl<'de> Deserialize<'de> for RecentWrite {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<RecentWrite, D::Error> {
-        let (id, judged): (WriteId, Judged) = Deserialize::deserialize(deserializer)?;
+        let (id, judged): (WriteId, ConditionResult) = Deserialize::deserialize(deserializer)?;
         Ok(if id.hash == SPILLED { RecentWrite::Spill } else { RecentWrite::Id(id, judged) })
     }
 }
@@ -135,7 +137,8 @@ mod tests {
     #[test]
     fn a_write_whose_hash_is_reserved_gets_another_one() {
         for hash in [SESSION_FOLLOWS, KEEPS_RESULTS, USER_FOLLOWS, MAY_SPILL, SPILLED, FIELDS_FOLLOW] {
-            let write = (RecentWrite::Id(WriteId::named(hash), Judged { is_done: true, version: None }), 9_u8);
+            let write =
+                (RecentWrite::Id(WriteId::from_hash(hash), ConditionResult { is_done: true, version: None }), 9_u8);
             assert_eq!(decode(&encode(&write)), Ok(write));
         }
     }

@@ -9,7 +9,7 @@ pub struct Attempts {
 
 impl Attempts {
     /// Records a finished attempt, and whether its outcome is unknown. Later attempts never clear an unknown outcome.
-    pub fn note(&mut self, is_unknown: bool) {
+    pub fn record(&mut self, is_unknown: bool) {
         self.may_have_happened |= is_unknown;
     }
 

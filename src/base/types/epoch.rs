@@ -4,8 +4,8 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-/// The number of low bits in an epoch counter. The bits above them count quorum losses; see [`Epoch::after_loss`].
-const LOSS_BITS: u32 = 32;
+/// The number of low bits in an epoch counter. The bits above them count quorum losses; see [`Epoch::after_quorum_loss`].
+const QUORUM_LOSS_SHIFT: u32 = 32;
 
 /// The version of a shard's membership (`conf_ver`) and of its key range (`version`). Neither counter ever decreases.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Default, Serialize, Deserialize)]
@@ -24,44 +24,44 @@ impl Epoch {
     pub const NONE: Epoch = Epoch { conf_ver: 0, version: 0 };
 
     /// The epoch of a shard that was merged into another one. It is newer than any epoch that the shard ever had.
-    pub const ENDED: Epoch = Epoch { conf_ver: 1 << 55, version: 1 << 55 };
+    pub const MERGED: Epoch = Epoch { conf_ver: 1 << 55, version: 1 << 55 };
 
     /// Returns the epoch with which a shard continues after permanently losing its quorum. Both counters jump beyond
     /// any value that a lost replica can have reached.
-    pub fn after_loss(self) -> Epoch {
-        let ahead = |counter: u64| ((counter >> LOSS_BITS) + 1) << LOSS_BITS;
+    pub fn after_quorum_loss(self) -> Epoch {
+        let ahead = |counter: u64| ((counter >> QUORUM_LOSS_SHIFT) + 1) << QUORUM_LOSS_SHIFT;
         Epoch { conf_ver: ahead(self.conf_ver), version: ahead(self.version) }
     }
 
-    /// Returns this epoch, advanced as if the shard had recovered from at least `losses` quorum losses.
-    pub fn with_losses_at_least(self, losses: u64) -> Epoch {
-        let least = losses << LOSS_BITS;
+    /// Returns this epoch, advanced as if the shard had recovered from at least `quorum_losses` quorum losses.
+    pub fn with_min_quorum_losses(self, losses: u64) -> Epoch {
+        let least = losses << QUORUM_LOSS_SHIFT;
         Epoch { conf_ver: self.conf_ver.max(least), version: self.version.max(least) }
     }
 
     /// Returns how often the shard has permanently lost its quorum. In a cluster that was restored from a backup, the
     /// count starts at [`crate::config::ClusterSettings::first_generation`].
-    pub fn losses(self) -> u64 {
-        self.conf_ver >> LOSS_BITS
+    pub fn quorum_losses(self) -> u64 {
+        self.conf_ver >> QUORUM_LOSS_SHIFT
     }
 
-    /// Returns the number of quorum losses like [`Self::losses`], but also accounts for shards that were merged into
+    /// Returns the number of quorum losses like [`Self::quorum_losses`], but also accounts for shards that were merged into
     /// this one.
-    pub fn losses_of_keys(self) -> u64 {
-        self.version >> LOSS_BITS
+    pub fn quorum_losses_with_merges(self) -> u64 {
+        self.version >> QUORUM_LOSS_SHIFT
     }
 
     /// Returns whether any of the shard's keys went through a recovery from quorum loss. Both counters are checked,
     /// because a merge only carries over `version`.
-    pub fn follows_loss(self) -> bool {
-        self.conf_ver.max(self.version) >> LOSS_BITS > 0
+    pub fn follows_quorum_loss(self) -> bool {
+        self.conf_ver.max(self.version) >> QUORUM_LOSS_SHIFT > 0
     }
 
     /// Returns whether the rows of a shard at this epoch supersede the rows that the same keys had at the epoch
     /// `older`. A shard that was recovered from quorum loss supersedes all such rows, regardless of its version.
     #[doc(hidden)]
     pub fn supersedes_rows_of(self, older: Epoch) -> bool {
-        self.version >= older.version || self.follows_loss()
+        self.version >= older.version || self.follows_quorum_loss()
     }
 
     /// Whether `self` is older than `other` in either counter.

@@ -78,7 +78,7 @@ pub struct Incarnation(pub u64);
 /// remember the latest durable version that they have seen. The directory itself records the version at which each
 /// incarnation started.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-pub struct FolderVersion {
+pub struct DataDirVersion {
     /// The incarnation of the node that wrote this version.
     pub incarnation: Incarnation,
     /// The number of batches committed to all files of the data directory.
@@ -117,18 +117,18 @@ impl Incarnation {
     /// Returns whether a data directory that was last seen at incarnation `heard` can have reached this one, which must
     /// be the same or a later incarnation. A different incarnation with the same counter belongs to a copy of the
     /// directory.
-    pub fn may_follow(self, heard: Incarnation) -> bool {
-        self == heard || self.number() > heard.number()
+    pub fn may_follow(self, last_seen: Incarnation) -> bool {
+        self == last_seen || self.number() > last_seen.number()
     }
 
-    fn rank(self) -> (u32, u64) {
+    fn sort_key(self) -> (u32, u64) {
         (self.number(), self.0)
     }
 }
 
 impl Ord for Incarnation {
     fn cmp(&self, other: &Self) -> std::cmp::Ordering {
-        self.rank().cmp(&other.rank())
+        self.sort_key().cmp(&other.sort_key())
     }
 }
 
@@ -164,7 +164,7 @@ mod tests {
     use super::Incarnation;
 
     #[test]
-    fn a_copy_comes_to_the_same_number_and_is_told_apart() {
+    fn copied_data_dir_gets_a_distinct_incarnation() {
         let copied = Incarnation(7);
         let (real, copy) = (copied.next(1), copied.next(u64::MAX));
         assert_eq!((real.number(), copy.number()), (8, 8));

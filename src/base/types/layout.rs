@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use super::{KeyRange, Shard, ShardId};
 
 /// Returns the newest descriptor of each shard, sorted by shard id.
-pub fn newest<'a>(all: impl IntoIterator<Item = &'a Shard>) -> Vec<&'a Shard> {
+pub fn newest_descriptors<'a>(all: impl IntoIterator<Item = &'a Shard>) -> Vec<&'a Shard> {
     let mut newest: BTreeMap<ShardId, &Shard> = BTreeMap::new();
     for shard in all {
         let known = newest.entry(shard.id).or_insert(shard);
@@ -38,7 +38,7 @@ impl Layout {
     /// Builds a layout from shard descriptors. Where two overlap, the one with the higher version owns the keys, since
     /// it was derived from the other.
     pub fn new<'a>(all: impl IntoIterator<Item = &'a Shard>) -> Layout {
-        let mut all = newest(all);
+        let mut all = newest_descriptors(all);
         all.sort_by_key(|shard| std::cmp::Reverse(shard.epoch.version));
         let mut placed: BTreeMap<&[u8], Shard> = BTreeMap::new();
         for shard in all {
@@ -51,7 +51,7 @@ impl Layout {
             placed.insert(start, Shard { range, ..shard.clone() });
         }
         let shards: Vec<_> = placed.into_values().collect();
-        let gaps = KeyRange::all().without(shards.iter().map(|shard| shard.range.clone()).collect());
+        let gaps = KeyRange::all().subtract(shards.iter().map(|shard| shard.range.clone()).collect());
         Layout { shards, gaps }
     }
 }

@@ -2,7 +2,6 @@
 
 mod attempts;
 mod epoch;
-mod fact;
 mod id;
 mod layout;
 mod order;
@@ -12,25 +11,28 @@ mod rng;
 mod shard;
 mod sort_key;
 mod time;
+mod trace_event;
 mod user;
 mod user_edit;
 mod version;
 
 pub use attempts::Attempts;
 pub use epoch::Epoch;
-pub use fact::{Cause, DecisionKind, DiskFact, Fact, Part, RowChange, RowState, Stale};
-pub use id::{CallId, ClusterId, FolderVersion, Incarnation, NodeToken, ReplicaId, ShardId, StoreId};
-pub use layout::{Layout, is_etcd_head, newest};
+pub use id::{CallId, ClusterId, DataDirVersion, Incarnation, NodeToken, ReplicaId, ShardId, StoreId};
+pub use layout::{Layout, is_etcd_head, newest_descriptors};
 #[doc(hidden)]
 pub use order::Order;
-pub use range::{KeyRange, brief};
+pub use range::{KeyRange, abbreviate_key};
 #[doc(hidden)]
-pub use range_index::{RangeIndex, Topic};
+pub use range_index::{RangeIndex, WatchedRange};
 pub use rng::Rng;
 pub use shard::{Peer, PeerRole, Shard, ShardRoute};
 pub use sort_key::SortKey;
-pub use time::{Instant, Steady};
+pub use time::{Instant, SteadyClock};
+pub use trace_event::{
+    ChangeCause, DecisionKind, DiskEvent, NodeComponent, RowChange, RowState, StaleMessage, TraceEvent,
+};
 pub use user::{Grant, OldToken, Role, User};
 #[doc(hidden)]
 pub use user_edit::{Rights, UserEdit};
-pub use version::{ClusterVersion, FULL_STOP, OldCluster};
+pub use version::{ClusterVersion, FULL_STOP_ADVICE, UnsupportedVersion};

@@ -40,7 +40,7 @@ impl Order {
     }
 
     /// Returns the position at which a scan of `range` begins.
-    pub fn beginning(self, range: &KeyRange) -> &[u8] {
+    pub fn start_position(self, range: &KeyRange) -> &[u8] {
         match self {
             Order::Ascending => &range.start,
             Order::Descending => &range.end,
@@ -64,7 +64,7 @@ impl Order {
     }
 
     /// Returns the part of `range` that remains to be scanned from `position`, or `None` if nothing remains.
-    pub fn rest(self, range: KeyRange, position: &[u8]) -> Option<KeyRange> {
+    pub fn remaining(self, range: KeyRange, position: &[u8]) -> Option<KeyRange> {
         let rest = match self {
             Order::Ascending => KeyRange { start: position.to_vec(), ..range },
             Order::Descending => KeyRange { end: position.to_vec(), ..range },
@@ -83,9 +83,9 @@ mod tests {
 
     proptest! {
         #[test]
-        fn the_rest_at_a_key_has_that_key_and_all_later_ones(key in vec(0..3_u8, 0..3), other in vec(0..3_u8, 0..4)) {
+        fn remaining_range_has_the_key_and_all_later_ones(key in vec(0..3_u8, 0..3), other in vec(0..3_u8, 0..4)) {
             for order in [Order::Ascending, Order::Descending] {
-                let rest = order.rest(KeyRange::all(), &order.position_of(key.clone())).unwrap();
+                let rest = order.remaining(KeyRange::all(), &order.position_of(key.clone())).unwrap();
                 prop_assert_eq!(rest.contains(&other), order.compare(&key, &other).is_le());
                 prop_assert_eq!(order.begins_with(&rest, &other), key == other);
             }

@@ -63,7 +63,7 @@ impl KeyRange {
     }
 
     /// Returns the intersection of the two ranges, or `None` if they do not overlap.
-    pub fn shared_with(&self, other: &KeyRange) -> Option<KeyRange> {
+    pub fn intersection(&self, other: &KeyRange) -> Option<KeyRange> {
         let end = match (self.end.is_empty(), other.end.is_empty()) {
             (true, _) => &other.end,
             (_, true) => &self.end,
@@ -86,7 +86,7 @@ impl KeyRange {
 
     /// Subtracts the ranges in `held` from this range, and returns the remaining parts in ascending order. The ranges
     /// in `held` may overlap.
-    pub fn without(&self, mut held: Vec<KeyRange>) -> Vec<KeyRange> {
+    pub fn subtract(&self, mut held: Vec<KeyRange>) -> Vec<KeyRange> {
         held.retain(|range| range.overlaps(self));
         held.sort_by(|a, b| a.start.cmp(&b.start));
         let (mut rest, mut start) = (Vec::new(), self.start.clone());
@@ -110,12 +110,12 @@ impl KeyRange {
     /// Returns the union of `ranges`, as sorted ranges that neither overlap nor touch.
     #[doc(hidden)]
     pub fn union(ranges: Vec<KeyRange>) -> Vec<KeyRange> {
-        KeyRange::all().without(KeyRange::all().without(ranges))
+        KeyRange::all().subtract(KeyRange::all().subtract(ranges))
     }
 
     /// Splits the range at the sorted `keys`, and returns the parts in order. Keys at or outside its bounds are
     /// ignored.
-    pub fn cut(&self, keys: &[Vec<u8>]) -> Vec<KeyRange> {
+    pub fn split_at_keys(&self, keys: &[Vec<u8>]) -> Vec<KeyRange> {
         let mut ranges = vec![self.clone()];
         for key in keys {
             let last = ranges.last_mut().expect("starts with one range");
@@ -130,20 +130,20 @@ impl KeyRange {
 
 impl fmt::Debug for KeyRange {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let end = if self.end.is_empty() { "∞".into() } else { brief(&self.end) };
-        write!(f, "[{}, {})", brief(&self.start), end)
+        let end = if self.end.is_empty() { "∞".into() } else { abbreviate_key(&self.end) };
+        write!(f, "[{}, {})", abbreviate_key(&self.start), end)
     }
 }
 
 /// The number of bytes that are displayed from each end of a long key.
-const SHOWN: usize = 24;
+const KEY_DISPLAY_BYTES: usize = 24;
 
 /// Formats a key for logs and errors. A long key is abbreviated to its first and last bytes, and its length.
-pub fn brief(key: &[u8]) -> String {
-    if key.len() <= 3 * SHOWN {
+pub fn abbreviate_key(key: &[u8]) -> String {
+    if key.len() <= 3 * KEY_DISPLAY_BYTES {
         return key.escape_ascii().to_string();
     }
-    let (head, tail) = (&key[..SHOWN], &key[key.len() - SHOWN..]);
+    let (head, tail) = (&key[..KEY_DISPLAY_BYTES], &key[key.len() - KEY_DISPLAY_BYTES..]);
     format!("{}…{} ({} bytes)", head.escape_ascii(), tail.escape_ascii(), key.len())
 }
 
@@ -155,10 +155,10 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_cut_covers_the_range_once(cuts in proptest::collection::btree_set(proptest::collection::vec(any::<u8>(), 0..3), 0..6),
+        fn split_parts_cover_the_range_exactly_once(cuts in proptest::collection::btree_set(proptest::collection::vec(any::<u8>(), 0..3), 0..6),
                                        key in proptest::collection::vec(any::<u8>(), 0..4)) {
             let cuts: Vec<_> = cuts.into_iter().collect();
-            let ranges = KeyRange::all().cut(&cuts);
+            let ranges = KeyRange::all().split_at_keys(&cuts);
             prop_assert_eq!(ranges.iter().filter(|range| range.contains(&key)).count(), 1);
             for (i, a) in ranges.iter().enumerate() {
                 for b in &ranges[i + 1..] {
@@ -177,9 +177,9 @@ mod tests {
 
     proptest! {
         #[test]
-        fn the_rest_of_a_range_overlaps_no_held_one(range in any_range(), held in proptest::collection::vec(any_range(), 0..5),
+        fn subtraction_leaves_exactly_the_uncovered_keys(range in any_range(), held in proptest::collection::vec(any_range(), 0..5),
                                                      key in proptest::collection::vec(0..4_u8, 0..4)) {
-            let rest = range.without(held.clone());
+            let rest = range.subtract(held.clone());
             let is_left = range.contains(&key) && !held.iter().any(|held| held.contains(&key));
             prop_assert_eq!(rest.iter().filter(|range| range.contains(&key)).count(), usize::from(is_left));
             prop_assert!(rest.windows(2).all(|pair| pair[0].start < pair[1].start));
@@ -187,7 +187,7 @@ mod tests {
     }
 
     #[test]
-    fn a_long_key_is_shown_by_its_ends() {
+    fn long_keys_are_abbreviated() {
         let range = KeyRange { start: b"a\n".to_vec(), end: [vec![b'k'; 1024], b"007".to_vec()].concat() };
         let shown = format!("{range:?}");
         assert!(shown.starts_with("[a\\n, kkkk") && shown.ends_with("kkk007 (1027 bytes))"), "{shown}");

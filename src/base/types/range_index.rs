@@ -11,7 +11,7 @@ use std::{
 use super::KeyRange;
 
 /// All watchers that watch the same key range.
-pub struct Topic<W> {
+pub struct WatchedRange<W> {
     /// The watched key range.
     pub range: KeyRange,
     /// The watchers of the range, by their numeric ids.
@@ -21,14 +21,14 @@ pub struct Topic<W> {
 /// An index of watchers by the key ranges that they watch.
 pub struct RangeIndex<W> {
     /// The watched ranges, by the longest prefix that all keys of a range share (its stem).
-    by_stem: BTreeMap<Vec<u8>, Vec<Topic<W>>>,
+    by_stem: BTreeMap<Vec<u8>, Vec<WatchedRange<W>>>,
     /// The number of stems of each length, so that a lookup only tries prefix lengths that exist.
-    lengths: BTreeMap<usize, usize>,
+    stem_lengths: BTreeMap<usize, usize>,
 }
 
 impl<W> Default for RangeIndex<W> {
     fn default() -> Self {
-        RangeIndex { by_stem: BTreeMap::new(), lengths: BTreeMap::new() }
+        RangeIndex { by_stem: BTreeMap::new(), stem_lengths: BTreeMap::new() }
     }
 }
 
@@ -37,12 +37,12 @@ impl<W> RangeIndex<W> {
     pub fn insert(&mut self, range: &KeyRange, number: u64, watcher: W) {
         let stem = stem(range);
         let topics = self.by_stem.entry(stem.to_vec()).or_insert_with(|| {
-            *self.lengths.entry(stem.len()).or_default() += 1;
+            *self.stem_lengths.entry(stem.len()).or_default() += 1;
             Vec::with_capacity(1)
         });
         match topics.iter_mut().find(|topic| topic.range == *range) {
             Some(topic) => drop(topic.watchers.insert(number, watcher)),
-            None => topics.push(Topic { range: range.clone(), watchers: [(number, watcher)].into() }),
+            None => topics.push(WatchedRange { range: range.clone(), watchers: [(number, watcher)].into() }),
         }
     }
 
@@ -57,15 +57,16 @@ impl<W> RangeIndex<W> {
         }
         if topics.is_empty() {
             self.by_stem.remove(stem);
-            self.lengths.entry(stem.len()).and_modify(|count| *count -= 1);
-            self.lengths.retain(|_, count| *count > 0);
+            self.stem_lengths.entry(stem.len()).and_modify(|count| *count -= 1);
+            self.stem_lengths.retain(|_, count| *count > 0);
         }
     }
 
     /// Returns the watched ranges that overlap `range`, each with its watchers.
-    pub fn overlapping<'a>(&'a self, range: &'a KeyRange) -> impl Iterator<Item = &'a Topic<W>> {
+    pub fn overlapping<'a>(&'a self, range: &'a KeyRange) -> impl Iterator<Item = &'a WatchedRange<W>> {
         let KeyRange { start, end } = range;
-        let prefixes = self.lengths.range(..=start.len()).filter_map(|(length, _)| self.by_stem.get(&start[..*length]));
+        let prefixes =
+            self.stem_lengths.range(..=start.len()).filter_map(|(length, _)| self.by_stem.get(&start[..*length]));
         let end = if end.is_empty() { Unbounded } else { Excluded(&end[..]) };
         let inside = self.by_stem.range::<[u8], _>((Excluded(&start[..]), end)).map(|(_, topics)| topics);
         prefixes.chain(inside).flatten().filter(|topic| topic.range.overlaps(range))

@@ -11,15 +11,15 @@ const PREFIX_BYTES: usize = 16;
 pub struct SortKey {
     /// The first bytes of the key, padded with zeros.
     prefix: [u8; PREFIX_BYTES],
-    whole: Whole,
+    storage: KeyStorage,
 }
 
 /// Where the complete key is stored: inline in the prefix, or on the heap.
 #[derive(Clone, Debug, PartialEq, Eq)]
-enum Whole {
+enum KeyStorage {
     /// The key fits into the inline prefix, and has this length.
-    Short(u8),
-    Long(Box<[u8]>),
+    Inline(u8),
+    Heap(Box<[u8]>),
 }
 
 impl SortKey {
@@ -30,7 +30,11 @@ impl SortKey {
         prefix[..length].copy_from_slice(&bytes[..length]);
         SortKey {
             prefix,
-            whole: if length == bytes.len() { Whole::Short(length as u8) } else { Whole::Long(bytes.into()) },
+            storage: if length == bytes.len() {
+                KeyStorage::Inline(length as u8)
+            } else {
+                KeyStorage::Heap(bytes.into())
+            },
         }
     }
 }
@@ -38,8 +42,8 @@ impl SortKey {
 impl Ord for SortKey {
     #[inline]
     fn cmp(&self, other: &SortKey) -> Ordering {
-        let by_rest = || match (&self.whole, &other.whole) {
-            (Whole::Long(own), Whole::Long(other)) => own.cmp(other),
+        let by_rest = || match (&self.storage, &other.storage) {
+            (KeyStorage::Heap(own), KeyStorage::Heap(other)) => own.cmp(other),
             _ => self.len().cmp(&other.len()),
         };
         u128::from_be_bytes(self.prefix).cmp(&u128::from_be_bytes(other.prefix)).then_with(by_rest)
@@ -57,9 +61,9 @@ impl Deref for SortKey {
 
     #[inline]
     fn deref(&self) -> &[u8] {
-        match &self.whole {
-            Whole::Short(length) => &self.prefix[..usize::from(*length)],
-            Whole::Long(bytes) => bytes,
+        match &self.storage {
+            KeyStorage::Inline(length) => &self.prefix[..usize::from(*length)],
+            KeyStorage::Heap(bytes) => bytes,
         }
     }
 }

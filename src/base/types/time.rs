@@ -21,27 +21,27 @@ impl Instant {
 /// A clock that never jumps, for measuring how long a peer has been silent. A pause of the local process or an
 /// adjustment of its clock must not count as silence of the peer.
 #[derive(Clone, Copy, Debug)]
-pub struct Steady {
+pub struct SteadyClock {
     /// The current time of this clock, with jumps removed.
-    shown: Instant,
+    current: Instant,
     /// The latest reading of the underlying clock.
-    seen: Instant,
-    leap_max: Duration,
+    last_reading: Instant,
+    step_max: Duration,
 }
 
-impl Steady {
-    /// Creates a clock that starts at `now`, and advances by at most `leap_max` between two calls of [`Self::at`].
-    pub fn new(now: Instant, leap_max: Duration) -> Self {
-        Steady { shown: now, seen: now, leap_max }
+impl SteadyClock {
+    /// Creates a clock that starts at `now`, and advances by at most `step_max` between two calls of [`Self::advance`].
+    pub fn new(now: Instant, step_max: Duration) -> Self {
+        SteadyClock { current: now, last_reading: now, step_max }
     }
 
     /// Advances the clock, given that the underlying clock reads `now`. Returns the time with jumps removed, and the
     /// duration that this call skipped.
-    pub fn at(&mut self, now: Instant) -> (Instant, Duration) {
-        let passed = now.since(self.seen);
-        self.shown = self.shown + passed.min(self.leap_max);
-        self.seen = self.seen.max(now);
-        (self.shown, passed.saturating_sub(self.leap_max))
+    pub fn advance(&mut self, now: Instant) -> (Instant, Duration) {
+        let passed = now.since(self.last_reading);
+        self.current = self.current + passed.min(self.step_max);
+        self.last_reading = self.last_reading.max(now);
+        (self.current, passed.saturating_sub(self.step_max))
     }
 }
 
@@ -72,12 +72,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_steady_clock_goes_on_and_does_not_leap() {
+    fn steady_clock_advances_without_jumping() {
         let (start, second) = (Instant(7), Duration::from_secs(1));
-        let mut steady = Steady::new(start, second);
-        assert_eq!(steady.at(start + second), (start + second, Duration::ZERO));
-        assert_eq!(steady.at(start + second * 3600), (start + second * 2, second * 3598));
-        assert_eq!(steady.at(start + second * 3600), (start + second * 2, Duration::ZERO));
-        assert_eq!(steady.at(start + second * 3600 + second / 2), (start + second * 5 / 2, Duration::ZERO));
+        let mut steady = SteadyClock::new(start, second);
+        assert_eq!(steady.advance(start + second), (start + second, Duration::ZERO));
+        assert_eq!(steady.advance(start + second * 3600), (start + second * 2, second * 3598));
+        assert_eq!(steady.advance(start + second * 3600), (start + second * 2, Duration::ZERO));
+        assert_eq!(steady.advance(start + second * 3600 + second / 2), (start + second * 5 / 2, Duration::ZERO));
     }
 }

@@ -29,7 +29,7 @@ pub struct User {
     pub old_tokens: Vec<OldToken>,
     /// The positions at which the released row format stores `may_back_up`, `keyspace` and `old_tokens` among the
     /// grants. Only used to convert to that format, and empty for a new user.
-    pub released_order: Vec<usize>,
+    pub marker_positions: Vec<usize>,
     /// Whether the user's grants also restrict which keys it may use in [`Self::keyspace`]. Only set from
     /// [`super::ClusterVersion::SAFE_DEFAULTS`] on, since the prefixes of users created earlier are unrelated to their
     /// etcd keys.
@@ -37,7 +37,7 @@ pub struct User {
 }
 
 crate::tagged_fields!(User {
-    untagged: [name, token_hash, role, grants, may_back_up, keyspace, old_tokens, released_order],
+    untagged: [name, token_hash, role, grants, may_back_up, keyspace, old_tokens, marker_positions],
     2 => prefixes_apply,
 });
 
@@ -70,7 +70,7 @@ pub struct OldToken {
     /// The SHA-256 hash of the token.
     pub hash: [u8; 32],
     /// The Unix time at which the token expires, truncated to whole milliseconds.
-    pub end: Duration,
+    pub expires_at: Duration,
 }
 
 impl User {
@@ -80,7 +80,7 @@ impl User {
 
     /// The name of the temporary administrator that a restore creates to protect a cluster that has no users yet.
     #[doc(hidden)]
-    pub const RESTORER: &str = "matrixkv-restore";
+    pub const RESTORE_ADMIN: &str = "matrixkv-restore";
 
     /// Creates a user with the given role and grants, and no other permissions.
     #[doc(hidden)]
@@ -88,13 +88,13 @@ impl User {
         User { name, token_hash, role, grants, ..User::blank() }
     }
 
-    /// Describes the names that [`Self::is_name`] accepts, for error messages.
+    /// Describes the names that [`Self::is_valid_name`] accepts, for error messages.
     #[doc(hidden)]
     pub const VALID_NAMES: &str = "1 to 64 letters, digits and any of -_.@ are valid";
 
     /// Returns whether `name` is a valid name for a user or a keyspace.
     #[doc(hidden)]
-    pub fn is_name(name: &str) -> bool {
+    pub fn is_valid_name(name: &str) -> bool {
         (1..=64).contains(&name.len())
             && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.@".contains(&byte))
     }
@@ -135,7 +135,7 @@ impl User {
 
     /// Returns whether this user may read every key that `other` may read, and write every key that `other` may write.
     #[doc(hidden)]
-    pub fn has_keys_of(&self, other: &User) -> bool {
+    pub fn covers_keys_of(&self, other: &User) -> bool {
         (!other.may_read_all() || self.may_read(b""))
             && other.grants.iter().all(|grant| self.may_read(&grant.prefix))
             && other.writable_prefixes().iter().all(|prefix| self.may_write(prefix))
@@ -151,7 +151,7 @@ impl User {
     }
 
     /// Returns the parts of `range` that the user may read, in ascending order.
-    pub fn readable(&self, range: &KeyRange) -> Vec<KeyRange> {
+    pub fn readable_ranges(&self, range: &KeyRange) -> Vec<KeyRange> {
         if self.may_read_all() {
             return vec![range.clone()];
         }
@@ -159,7 +159,7 @@ impl User {
         // Prefix ranges are either disjoint or nested, so keep only the outermost prefixes.
         let outer = prefixes()
             .filter(|prefix| !prefixes().any(|other| other.len() < prefix.len() && prefix.starts_with(other)));
-        let mut parts: Vec<_> = outer.filter_map(|prefix| KeyRange::of_prefix(prefix).shared_with(range)).collect();
+        let mut parts: Vec<_> = outer.filter_map(|prefix| KeyRange::of_prefix(prefix).intersection(range)).collect();
         parts.sort_by(|a, b| a.start.cmp(&b.start));
         parts.dedup();
         parts
@@ -177,16 +177,16 @@ mod tests {
     }
 
     #[test]
-    fn keys_outside_of_the_prefixes_are_out_of_reach() {
+    fn keys_outside_granted_prefixes_are_denied() {
         let user = user(&[("a/", false), ("a/b/", true), ("c", true), ("a/", false)]);
         assert!(user.may_read(b"a/x") && !user.may_write(b"a/x"));
         assert!(user.may_write(b"a/b/x") && user.may_write(b"c"));
         assert!(!user.may_read(b"a") && !user.may_read(b"b") && !user.may_read(b""));
         let range = |start: &str, end: &str| KeyRange { start: start.into(), end: end.into() };
-        assert_eq!(user.readable(&KeyRange::all()), [range("a/", "a0"), range("c", "d")]);
-        assert_eq!(user.readable(&range("a/c", "c5")), [range("a/c", "a0"), range("c", "c5")]);
-        assert_eq!(user.readable(&range("d", "")), []);
-        assert_eq!(User { role: Role::Admin, ..user }.readable(&range("x", "")), [range("x", "")]);
+        assert_eq!(user.readable_ranges(&KeyRange::all()), [range("a/", "a0"), range("c", "d")]);
+        assert_eq!(user.readable_ranges(&range("a/c", "c5")), [range("a/c", "a0"), range("c", "c5")]);
+        assert_eq!(user.readable_ranges(&range("d", "")), []);
+        assert_eq!(User { role: Role::Admin, ..user }.readable_ranges(&range("x", "")), [range("x", "")]);
     }
 
     #[test]

@@ -40,7 +40,7 @@ pub struct Rights {
 }
 
 impl User {
-    /// Applies `edit` to the user's fields. Use [`Self::edited`] to also preserve their order in the released row
+    /// Applies `edit` to the user's fields. Use [`Self::apply_edit`] to also preserve their order in the released row
     /// format.
     pub(crate) fn with_edit(mut self, edit: UserEdit) -> Result<User, String> {
         match edit {
@@ -53,16 +53,16 @@ impl User {
 
     fn rotate(&mut self, token_hash: [u8; 32], now: Duration, keep_old: Duration) -> Result<(), String> {
         let last_end = now.saturating_add(keep_old);
-        let replaced = OldToken { hash: self.token_hash, end: last_end };
+        let replaced = OldToken { hash: self.token_hash, expires_at: last_end };
         let mut kept = Vec::new();
-        for OldToken { hash, end } in self.old_tokens.iter().copied().chain([replaced]) {
-            let end = end.min(last_end);
+        for OldToken { hash, expires_at } in self.old_tokens.iter().copied().chain([replaced]) {
+            let end = expires_at.min(last_end);
             // A retried command finds its new token already in place, which must not become an old token.
             if end > now && hash != token_hash {
                 // Truncate to milliseconds as the stored row does, so that a Prophet member that has reloaded the row
                 // handles the next rotation identically.
-                let end = Duration::from_millis(u64::try_from(end.as_millis()).unwrap_or(u64::MAX));
-                kept.push(OldToken { hash, end });
+                let expires_at = Duration::from_millis(u64::try_from(end.as_millis()).unwrap_or(u64::MAX));
+                kept.push(OldToken { hash, expires_at });
             }
         }
         if kept.len() > OLD_TOKENS_MAX {
@@ -118,47 +118,47 @@ mod tests {
         Grant { prefix: prefix.into(), may_write }
     }
 
-    fn shop() -> User {
+    fn sample_user() -> User {
         User::new("shop".into(), [0; 32], Role::Client, vec![prefix("a/", true)])
     }
 
     fn rotated(user: User, token: u8, now: u64, keep_old: u64) -> Result<User, String> {
         let [now, keep_old] = [now, keep_old].map(Duration::from_secs);
-        user.edited(UserEdit::Rotate { token_hash: [token; 32], now, keep_old })
+        user.apply_edit(UserEdit::Rotate { token_hash: [token; 32], now, keep_old })
     }
 
-    fn old_ends(user: &User) -> Vec<(u8, u64)> {
-        user.old_tokens.iter().map(|old| (old.hash[0], old.end.as_secs())).collect()
+    fn old_token_expiries(user: &User) -> Vec<(u8, u64)> {
+        user.old_tokens.iter().map(|old| (old.hash[0], old.expires_at.as_secs())).collect()
     }
 
     #[test]
     fn a_rotation_keeps_the_rights_and_prolongs_no_old_token() {
-        let first = rotated(shop(), 1, 100, 60).unwrap();
-        assert!(first.role == shop().role && first.grants == shop().grants);
+        let first = rotated(sample_user(), 1, 100, 60).unwrap();
+        assert!(first.role == sample_user().role && first.grants == sample_user().grants);
         assert_eq!(rotated(first.clone(), 1, 110, 60).as_ref(), Ok(&first), "a repetition changes nothing");
         let second = rotated(first, 2, 150, 60).unwrap();
-        assert_eq!(old_ends(&second), [(0, 160), (1, 210)]);
-        assert_eq!(old_ends(&rotated(second.clone(), 3, 170, 10).unwrap()), [(1, 180), (2, 180)]);
-        assert_eq!(old_ends(&rotated(second, 3, 151, 0).unwrap()), []);
+        assert_eq!(old_token_expiries(&second), [(0, 160), (1, 210)]);
+        assert_eq!(old_token_expiries(&rotated(second.clone(), 3, 170, 10).unwrap()), [(1, 180), (2, 180)]);
+        assert_eq!(old_token_expiries(&rotated(second, 3, 151, 0).unwrap()), []);
     }
 
     #[test]
-    fn old_tokens_are_limited_and_can_always_be_ended() {
-        let full = (1..=8).fold(shop(), |user, token| rotated(user, token, 100, 60).unwrap());
+    fn old_tokens_are_limited_and_can_always_be_expired() {
+        let full = (1..=8).fold(sample_user(), |user, token| rotated(user, token, 100, 60).unwrap());
         assert!(rotated(full.clone(), 9, 100, 60).is_err());
-        assert_eq!(old_ends(&rotated(full, 9, 100, 0).unwrap()), []);
+        assert_eq!(old_token_expiries(&rotated(full, 9, 100, 0).unwrap()), []);
     }
 
     #[test]
-    fn a_right_that_was_not_given_is_not_revoked() {
+    fn revoking_a_missing_permission_fails() {
         let rights = |role, grants: &[Grant]| Rights { role, grants: grants.to_vec(), may_back_up: false };
         let more = Rights { may_back_up: true, ..rights(Some(Role::Admin), &[prefix("b/", false)]) };
-        let granted = shop().edited(UserEdit::Grant(more.clone())).unwrap();
+        let granted = sample_user().apply_edit(UserEdit::Grant(more.clone())).unwrap();
         assert_eq!(
-            granted.clone().edited(UserEdit::Grant(Rights { role: Some(Role::Viewer), ..more.clone() })).as_ref(),
+            granted.clone().apply_edit(UserEdit::Grant(Rights { role: Some(Role::Viewer), ..more.clone() })).as_ref(),
             Ok(&granted)
         );
-        assert_eq!(granted.edited(UserEdit::Revoke(more)), Ok(shop()));
+        assert_eq!(granted.apply_edit(UserEdit::Revoke(more)), Ok(sample_user()));
         for missing in [
             rights(None, &[prefix("a/", true), prefix("a", true)]),
             rights(None, &[prefix("a/", false)]),
@@ -166,7 +166,7 @@ mod tests {
             rights(Some(Role::Viewer), &[]),
             rights(Some(Role::Client), &[]),
         ] {
-            assert!(shop().edited(UserEdit::Revoke(missing.clone())).is_err(), "{missing:?}");
+            assert!(sample_user().apply_edit(UserEdit::Revoke(missing.clone())).is_err(), "{missing:?}");
         }
     }
 }

@@ -27,18 +27,18 @@ impl ClusterVersion {
 }
 
 /// The upgrade instructions shown in errors about a cluster below [`ClusterVersion::OLDEST`].
-pub const FULL_STOP: &str = "stop all nodes, copy their data directories for a way back, and start all of them with this \
+pub const FULL_STOP_ADVICE: &str = "stop all nodes, copy their data directories for a way back, and start all of them with this \
     build; see docs/upgrades.md";
 
 /// The error for a running cluster whose version is below [`ClusterVersion::OLDEST`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("the cluster's version is below {}, that of release 0.1.7: {FULL_STOP}", ClusterVersion::OLDEST.0)]
-pub struct OldCluster;
+#[error("the cluster's version is below {}, that of release 0.1.7: {FULL_STOP_ADVICE}", ClusterVersion::OLDEST.0)]
+pub struct UnsupportedVersion;
 
 impl ClusterVersion {
     /// Fails unless this build can work with a running cluster of this version.
-    pub fn demand_supported(self) -> Result<(), OldCluster> {
-        if self < ClusterVersion::OLDEST { Err(OldCluster) } else { Ok(()) }
+    pub fn ensure_supported(self) -> Result<(), UnsupportedVersion> {
+        if self < ClusterVersion::OLDEST { Err(UnsupportedVersion) } else { Ok(()) }
     }
 }
 

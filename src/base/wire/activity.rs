@@ -19,7 +19,7 @@ pub struct Activity {
     /// A random sample of the requested keys, each with its shard.
     pub samples: Vec<(ShardId, Bytes)>,
     /// Small shards led by the store that have not changed for `merge-after`, each with the version of its range.
-    pub idle: Vec<(ShardId, u64)>,
+    pub idle_shards: Vec<(ShardId, u64)>,
 }
 
 impl Activity {

@@ -23,7 +23,7 @@ pub enum CodecError {
 
 impl CodecError {
     #[cold]
-    pub(crate) fn too_long(more: &[u8]) -> CodecError {
+    pub(crate) fn trailing_bytes(more: &[u8]) -> CodecError {
         CodecError::Malformed(format!("{} bytes too many", more.len()))
     }
 }
@@ -63,15 +63,15 @@ pub fn encoded_bytes<T: Serialize>(value: &T) -> usize {
 
 /// Decodes a value written by [`encode`]. Trailing bytes are an error.
 pub fn decode<'a, T: Deserialize<'a>>(bytes: &'a [u8]) -> Result<T, CodecError> {
-    match postcard::take_from_bytes(without_version(bytes)?)? {
+    match postcard::take_from_bytes(strip_version(bytes)?)? {
         (value, []) => Ok(value),
-        (_, more) => Err(CodecError::too_long(more)),
+        (_, more) => Err(CodecError::trailing_bytes(more)),
     }
 }
 
 /// Checks the version byte written by [`encode`], and returns the postcard payload that follows it.
 #[inline]
-pub(crate) fn without_version(bytes: &[u8]) -> Result<&[u8], CodecError> {
+pub(crate) fn strip_version(bytes: &[u8]) -> Result<&[u8], CodecError> {
     match bytes.split_first() {
         Some((&VERSION, rest)) => Ok(rest),
         Some((&other, _)) => Err(CodecError::Version(other)),
@@ -85,13 +85,13 @@ mod tests {
     use crate::types::{Epoch, KeyRange};
 
     #[test]
-    fn what_was_encoded_is_decoded() {
+    fn values_round_trip() {
         let range = KeyRange { start: vec![0, 255], end: vec![] };
         assert_eq!(decode::<KeyRange>(&encode(&range)), Ok(range));
     }
 
     #[test]
-    fn another_version_a_cut_and_a_tail_are_refused() {
+    fn rejects_wrong_version_truncation_and_trailing_bytes() {
         let good = encode(&Epoch { conf_ver: 300, version: 2 });
         let mut other = good.clone();
         other[0] = VERSION + 1;

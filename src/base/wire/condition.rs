@@ -18,11 +18,11 @@ pub enum SlowCause {
 }
 
 impl SlowCause {
-    /// All causes, in the order of [`Condition::delays`].
+    /// All causes, in the order of [`NodeCondition::delays`].
     pub const ALL: [SlowCause; 3] = [SlowCause::Cpu, SlowCause::Disk, SlowCause::Network];
 
     /// Returns the minimum delay at which a node can be considered slow for this cause, however fast its peers are.
-    pub fn floor(self) -> Duration {
+    pub fn min_delay(self) -> Duration {
         Duration::from_millis(match self {
             SlowCause::Cpu | SlowCause::Network => 20,
             SlowCause::Disk => 40,
@@ -41,24 +41,24 @@ impl SlowCause {
 
 /// A node's typical CPU, disk and network delays over the last few seconds.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Condition {
+pub struct NodeCondition {
     /// The store on the reporting node.
     pub store: StoreId,
     /// The delay for each cause in [`SlowCause::ALL`], or zero if the node has no measurement.
     pub delays: [Duration; 3],
     /// Whether the node is running with a corrupt page, which a read could hit.
-    pub has_damaged_file: bool,
+    pub has_corrupt_file: bool,
 }
 
-impl Condition {
+impl NodeCondition {
     /// A node is slow if one of its delays is this many times the usual delay of its peers.
     pub const SLOW_FACTOR: u32 = 4;
 
     /// Returns whether Prophet needs this report to assess this node or to compare others with it. Prophet assumes that
     /// a node without a report is fast.
-    pub fn is_remarkable(&self) -> bool {
-        let counts = |(cause, delay): (SlowCause, Duration)| delay > cause.floor() / Self::SLOW_FACTOR;
-        self.has_damaged_file || SlowCause::ALL.into_iter().zip(self.delays).any(counts)
+    pub fn should_report(&self) -> bool {
+        let counts = |(cause, delay): (SlowCause, Duration)| delay > cause.min_delay() / Self::SLOW_FACTOR;
+        self.has_corrupt_file || SlowCause::ALL.into_iter().zip(self.delays).any(counts)
     }
 }
 
@@ -72,14 +72,15 @@ pub struct SlowStore {
     /// The store's delay and the median delay of its peers, as of the last time that the delay was too long.
     pub delays: (Duration, Duration),
     /// The time since Prophet marked the store as slow.
-    pub since: Duration,
+    pub slow_for: Duration,
     /// How much longer the store must stay fast before Prophet stops treating it as slow.
     pub probation: Duration,
 }
 
 impl fmt::Display for SlowStore {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (own, usual) = (self.delays.0.as_millis(), self.delays.1.max(self.cause.floor() / Condition::SLOW_FACTOR));
+        let (own, usual) =
+            (self.delays.0.as_millis(), self.delays.1.max(self.cause.min_delay() / NodeCondition::SLOW_FACTOR));
         let what = match self.cause {
             SlowCause::Cpu => "CPU: its work waits",
             SlowCause::Disk => "disk: a sync takes",

@@ -26,7 +26,7 @@ pub struct Confirmation {
 pub enum ConfirmStep {
     /// From a leader, requests that a voter confirm that it is in the same term. From a voter, requests a read index
     /// from the leader.
-    Ask,
+    Request,
     /// The voter confirms that it is in the leader's term.
     Agree,
     /// The leader's response to a follower read. Sent if the leader and the requesting voter form a quorum in this

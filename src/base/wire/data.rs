@@ -1,12 +1,12 @@
 //! Requests to a shard, and their responses. All single-key operations are a [`Read`] or a [`Write`], and their
-//! [`Answer`] passes unchanged from the shard to the caller of the router. The wire formats are in `encoding`.
+//! [`OpResult`] passes unchanged from the shard to the caller of the router. The wire formats are in `encoding`.
 
 use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use super::{Edit, Found, RangeAnswer, RangeOp, Read, ReadDetail, Refusal, TxnAnswer, TxnOp, Value, Write, Written};
+use super::{Edit, Found, RangeOp, RangeReply, Read, ReadDetail, Refusal, TxnOp, TxnReply, Value, Write, Written};
 use crate::types::{ClusterVersion, Epoch, Incarnation, KeyRange, Order, ShardId, StoreId};
 
 /// An operation on the keys of a shard.
@@ -28,10 +28,10 @@ pub enum Op {
         /// What to return for each row.
         detail: ScanDetail,
         /// The direction of the scan. A descending scan is also routed to the shard that contains the start of the
-        /// range. If the range extends beyond that shard, the response is [`RangeAnswer::Next`] with the shard's end
+        /// range. If the range extends beyond that shard, the response is [`RangeReply::Next`] with the shard's end
         /// key.
         order: Order,
-        /// Whether to return a page of rows or keys as [`RangeAnswer::Part`], which can later be checked for changes.
+        /// Whether to return a page of rows or keys as [`RangeReply::Part`], which can later be checked for changes.
         /// Requires [`crate::types::ClusterVersion::SAFE_DEFAULTS`].
         is_part: bool,
     },
@@ -51,7 +51,7 @@ pub enum Op {
         /// The split key, which becomes the first key of the right shard.
         key: Bytes,
         /// Whether to pin the new boundary, so that Prophet never merges the two shards again.
-        pins: bool,
+        pins_boundary: bool,
     },
     /// An operation of the transaction protocol.
     Txn(Arc<TxnOp>),
@@ -64,11 +64,11 @@ pub enum Op {
 pub enum ScanDetail {
     /// Keys and values.
     Values,
-    /// Keys only, returned as [`Answer::Rows`] with empty values.
+    /// Keys only, returned as [`OpResult::Rows`] with empty values.
     Keys,
-    /// The number of keys, returned as [`Answer::Counted`].
+    /// The number of keys, returned as [`OpResult::Counted`].
     Count,
-    /// The stored size of the rows in bytes, returned as [`Answer::Counted`] in place of the count. Does not wait for
+    /// The stored size of the rows in bytes, returned as [`OpResult::Counted`] in place of the count. Does not wait for
     /// locks.
     Size,
     /// Keys, each with an encoded [`TimedValue`]. Served only by the leader. Requires
@@ -135,7 +135,7 @@ impl Op {
     }
 
     /// Returns the store that holds the pinned view, if the operation continues an export.
-    pub fn holder(&self) -> Option<StoreId> {
+    pub fn view_holder(&self) -> Option<StoreId> {
         let Op::Export { view, .. } = self else { return None };
         view.map(|view| view.store)
     }
@@ -170,7 +170,7 @@ impl Op {
 
     /// Returns whether the operation is safe to retry: it changes nothing, or an id of the write or its transaction
     /// identifies duplicates.
-    pub fn may_repeat(&self) -> bool {
+    pub fn is_idempotent(&self) -> bool {
         match self {
             Op::Txn(op) => !matches!(**op, TxnOp::Run(_, None) | TxnOp::RunSteps(_) | TxnOp::Commit(..)),
             Op::Range(op) => op.is_read() || matches!(**op, RangeOp::Absorb { .. } | RangeOp::RaiseGeneration { .. }),
@@ -183,23 +183,23 @@ impl Op {
         match self {
             Op::Read(_) | Op::Scan { .. } | Op::Export { .. } => true,
             Op::Write(_) | Op::Split { .. } => false,
-            Op::Txn(op) => matches!(**op, TxnOp::Look(_) | TxnOp::LookWithTime(_)),
+            Op::Txn(op) => matches!(**op, TxnOp::Read(_) | TxnOp::ReadWithTime(_)),
             Op::Range(op) => op.is_read(),
         }
     }
 
     /// Returns whether a follower may serve the operation. Exports and the initial listings of watches need state that
     /// only the leader has.
-    pub fn may_follower_answer(&self) -> bool {
-        self.followers_answer_since().is_some()
+    pub fn allows_follower_read(&self) -> bool {
+        self.follower_read_since().is_some()
     }
 
     /// Returns the first cluster version in which followers serve the operation, or `None` if only the leader does.
-    pub fn followers_answer_since(&self) -> Option<ClusterVersion> {
+    pub fn follower_read_since(&self) -> Option<ClusterVersion> {
         match self {
             Op::Scan { detail: ScanDetail::Timed, .. } => None,
             Op::Read(_) | Op::Scan { .. } => Some(ClusterVersion::OLDEST),
-            Op::Txn(op) if matches!(**op, TxnOp::Look(_)) => Some(ClusterVersion::OLDEST),
+            Op::Txn(op) if matches!(**op, TxnOp::Read(_)) => Some(ClusterVersion::OLDEST),
             Op::Range(op) if matches!(**op, RangeOp::Check(_)) => Some(ClusterVersion::SAFE_DEFAULTS),
             _ => None,
         }
@@ -270,7 +270,7 @@ impl DataRequest {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum DataReply {
     /// The request succeeded. A write is durable on a quorum and has been applied.
-    Done(Answer),
+    Done(OpResult),
     /// The request was rejected and had no effect.
     Refused(Refusal),
     /// A write may or may not have taken effect. The message explains why the outcome is unknown.
@@ -279,7 +279,7 @@ pub enum DataReply {
 
 /// The result of an [`Op`].
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Answer {
+pub enum OpResult {
     /// The result of a read, or `None` if the key does not exist, and the level of detail that the read requested.
     Found(Option<Found>, ReadDetail),
     /// The result of a write or a split.
@@ -301,20 +301,20 @@ pub enum Answer {
     /// A page of an export.
     Exported(Exported),
     /// The result of a [`TxnOp`].
-    Txn(TxnAnswer),
+    Txn(TxnReply),
     /// The result of a [`RangeOp`].
-    Range(RangeAnswer),
+    Range(RangeReply),
 }
 
-impl From<TxnAnswer> for DataReply {
-    fn from(answer: TxnAnswer) -> DataReply {
-        DataReply::Done(Answer::Txn(answer))
+impl From<TxnReply> for DataReply {
+    fn from(answer: TxnReply) -> DataReply {
+        DataReply::Done(OpResult::Txn(answer))
     }
 }
 
-impl From<RangeAnswer> for DataReply {
-    fn from(answer: RangeAnswer) -> DataReply {
-        DataReply::Done(Answer::Range(answer))
+impl From<RangeReply> for DataReply {
+    fn from(answer: RangeReply) -> DataReply {
+        DataReply::Done(OpResult::Range(answer))
     }
 }
 

@@ -4,7 +4,7 @@
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use super::{Leaderless, LockOwner};
+use super::{LeaderlessReplica, LockOwner};
 use crate::types::{ShardId, StoreId};
 
 /// A request to a store's node about the data on its disk.
@@ -25,12 +25,12 @@ pub enum DiskRequest {
     Report,
     /// Starts a scrub at full speed. The response is the node's [`DiskReport`].
     Verify,
-    /// Discards the values that are [`Fate::Lost`]. The response is the node's [`DiskReport`].
+    /// Discards the values that are [`RepairState::Lost`]. The response is the node's [`DiskReport`].
     Discard,
     /// Requests the state hashes of all replicas on the store.
     Hashes,
     /// Lists the store's orphaned ranges, which are rows that it has kept from former replicas.
-    Remnants,
+    OrphanedRanges,
     /// Requests a page of the write locks in the store's replicas. Requires
     /// [`crate::types::ClusterVersion::SAFE_DEFAULTS`].
     Locks {
@@ -45,7 +45,7 @@ pub enum DiskReply {
     /// The requested row.
     Copy(Bytes),
     /// The store has the requested row, but its copy is corrupt too.
-    AlsoDamaged,
+    AlsoCorrupt,
     /// The store does not have the requested row.
     NoCopy {
         /// The applied index of the store's replica: zero if it has no replica, and `u64::MAX` if the replica was
@@ -53,14 +53,14 @@ pub enum DiskReply {
         applied: u64,
         /// Whether the store has a different row for the key. Stores may keep the same locked row in different
         /// encodings.
-        has_other: bool,
+        has_other_row: bool,
     },
     /// The state of the node's disk.
     Report(Box<DiskReport>),
     /// The state hashes of each replica that has data.
     Hashes(Vec<ReplicaHashes>),
-    /// The store's first [`Leaderless::MAX`] orphaned ranges, in key order.
-    Remnants(Vec<Leaderless>),
+    /// The store's first [`LeaderlessReplica::MAX`] orphaned ranges, in key order.
+    OrphanedRanges(Vec<LeaderlessReplica>),
     /// Response to [`DiskRequest::Locks`].
     Locks(LockPage),
 }
@@ -97,9 +97,9 @@ pub enum Fullness {
 
 /// The state of the attempt to repair a corrupt value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub enum Fate {
+pub enum RepairState {
     /// A replica that may have a copy has not responded yet, or still has to catch up.
-    Sought,
+    Searching,
     /// Another replica has already overwritten the value. The newer row will arrive through the raft log or a snapshot.
     Superseded,
     /// All replicas have responded, and none has an intact copy.
@@ -116,21 +116,21 @@ pub struct DiskReport {
     /// Whether the disk is so full that the store drops the entries that leaders send.
     pub drops_entries: bool,
     /// The number of corrupt values that have not been repaired.
-    pub damaged: u64,
+    pub corrupt_values: u64,
     /// The keys and repair states of the first few corrupt values, with lost values first.
-    pub keys: Vec<(Bytes, Fate)>,
+    pub keys: Vec<(Bytes, RepairState)>,
     /// The replicas that cannot apply their log because of a corrupt value: the shard and the key of each.
-    pub stalls: Vec<(ShardId, Bytes)>,
+    pub stalled_shards: Vec<(ShardId, Bytes)>,
     /// The number of values repaired since the node started.
     pub repaired: u64,
     /// The error that revealed a corrupt file, if any.
-    pub damaged_file: Option<String>,
+    pub corrupt_file: Option<String>,
     /// Why the node had to keep its corrupt files when it last tried to give them up.
-    pub obstacle: Option<String>,
+    pub quarantine_blocker: Option<String>,
     /// Whether the node is about to quarantine its files.
-    pub is_leaving: bool,
+    pub is_quarantine_pending: bool,
     /// Whether the data directory contains corrupt files that were quarantined.
-    pub has_files_aside: bool,
+    pub has_quarantined_files: bool,
     /// The progress of the scrub started by [`DiskRequest::Verify`], if there has been one since the node started.
     pub verification: Option<Verification>,
 }
@@ -145,5 +145,5 @@ pub struct Verification {
     /// Whether the scrub has read everything.
     pub is_done: bool,
     /// The shards whose stored rows do not match the local replica's shard stats. These replicas are quarantined.
-    pub miscounted: Vec<ShardId>,
+    pub mismatched_shards: Vec<ShardId>,
 }

@@ -41,7 +41,7 @@ impl Edit {
 
     /// Applies the edit to `old`, and returns the new value and the numeric result for the response. Fails if an append
     /// exceeds `bytes_max`, or if an addition overflows or `old` is not an integer.
-    pub fn result(self, old: Option<&Bytes>, bytes_max: u64) -> Result<(Option<Bytes>, i64), String> {
+    pub fn apply(self, old: Option<&Bytes>, bytes_max: u64) -> Result<(Option<Bytes>, i64), String> {
         match self {
             Edit::Keep => Ok((old.cloned(), 0)),
             Edit::Put(value) => Ok((Some(value), 0)),
@@ -55,7 +55,7 @@ impl Edit {
                 Ok((Some(value.into()), length))
             }
             Edit::Add(by) => {
-                let old = old.map_or(Some(0), |old| number(old));
+                let old = old.map_or(Some(0), |old| parse_integer(old));
                 let old = old.ok_or("value is not an integer or out of range")?;
                 let sum = old.checked_add(by).ok_or("increment or decrement would overflow")?;
                 Ok((Some(sum.to_string().into()), sum))
@@ -65,7 +65,7 @@ impl Edit {
 }
 
 /// Parses a decimal integer in canonical form. Returns `None` for other spellings, such as `+1` and `01`.
-pub fn number(digits: &[u8]) -> Option<i64> {
+pub fn parse_integer(digits: &[u8]) -> Option<i64> {
     let number: i64 = str::from_utf8(digits).ok()?.parse().ok()?;
     (number.to_string().as_bytes() == digits).then_some(number)
 }
@@ -75,12 +75,12 @@ mod tests {
     use super::*;
 
     fn result(edit: Edit, old: &'static [u8]) -> Result<(Option<Bytes>, i64), String> {
-        edit.result(Some(&Bytes::from_static(old)), 8)
+        edit.apply(Some(&Bytes::from_static(old)), 8)
     }
 
     #[test]
     fn numbers_are_added_as_redis_adds_them() {
-        assert_eq!(Edit::Add(-7).result(None, 8), Ok((Some("-7".into()), -7)));
+        assert_eq!(Edit::Add(-7).apply(None, 8), Ok((Some("-7".into()), -7)));
         assert_eq!(result(Edit::Add(2), b"40"), Ok((Some("42".into()), 42)));
         for other in [&b""[..], b"+1", b"01", b"-0", b" 1", b"1.0", b"9223372036854775808", b"\xff"] {
             assert!(result(Edit::Add(1), other).unwrap_err().contains("not an integer"), "{other:?}");
@@ -91,7 +91,7 @@ mod tests {
     #[test]
     fn a_value_grows_up_to_the_limit() {
         let tail = || Edit::Append(Bytes::from_static(b"abc"));
-        assert_eq!(tail().result(None, 8), Ok((Some("abc".into()), 3)));
+        assert_eq!(tail().apply(None, 8), Ok((Some("abc".into()), 3)));
         assert_eq!(result(tail(), b"12345"), Ok((Some("12345abc".into()), 8)));
         assert!(result(tail(), b"123456").unwrap_err().contains("9 bytes"));
     }

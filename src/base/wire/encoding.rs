@@ -15,8 +15,8 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use xxhash_rust::xxh3::xxh3_128;
 
 use super::{
-    Answer, DataReply, Edit, Exported, Found, HeldView, Judged, Op, RangeAnswer, RangeOp, Read, ReadDetail, Refusal,
-    ScanDetail, Sequence, Ttl, TxnAnswer, TxnOp, When, Write, WriteDetail, WriteId, Written, encode,
+    ConditionResult, DataReply, Edit, Exported, Found, HeldView, Op, OpResult, RangeOp, RangeReply, Read, ReadDetail,
+    Refusal, ScanDetail, Sequence, Ttl, TxnOp, TxnReply, When, Write, WriteDetail, WriteId, Written, encode,
 };
 use crate::types::{ClusterVersion, KeyRange, Order};
 
@@ -49,7 +49,7 @@ pub struct Update<'a>(Key<'a>, When, Cow<'a, Edit>, Ttl, bool);
 
 /// The encoding of a put or delete with an id that deduplicates retries.
 #[derive(Serialize, Deserialize)]
-pub struct Once<'a>(Key<'a>, When, Change<'a>, Ttl, WriteId);
+pub struct Idempotent<'a>(Key<'a>, When, Change<'a>, Ttl, WriteId);
 
 /// A write in one of its encodings, which are shared by requests and raft log entries.
 pub enum Form<'a> {
@@ -62,7 +62,7 @@ pub enum Form<'a> {
     /// Any write without an id.
     Update(Update<'a>),
     /// A put or delete with an id that deduplicates retries.
-    Once(Once<'a>),
+    Idempotent(Idempotent<'a>),
 }
 
 impl Form<'_> {
@@ -72,7 +72,7 @@ impl Form<'_> {
         let Write { ref key, when, ref edit, ttl, id, detail } = *write;
         let key = Borrowed(key);
         if let Some(id) = id {
-            return Form::Once(Once(key, when, write.change_with_id(), ttl, id));
+            return Form::Idempotent(Idempotent(key, when, write.change_with_id(), ttl, id));
         }
         let is_short = ttl == Ttl::Forever && detail <= WriteDetail::Version;
         match (Change::of(edit), when, detail) {
@@ -97,7 +97,7 @@ impl Form<'_> {
                 let detail = if wants_old { WriteDetail::OldValue } else { WriteDetail::Number };
                 Write { when, ttl, detail, ..plain(key, edit.into_owned()) }
             }
-            Form::Once(Once(key, when, change, ttl, id)) => {
+            Form::Idempotent(Idempotent(key, when, change, ttl, id)) => {
                 Write { when, ttl, id: Some(id), detail: WriteDetail::Number, ..plain(key, change.into_edit()) }
             }
         }
@@ -130,7 +130,7 @@ impl Write {
     pub fn once(self, name: &[u8]) -> Write {
         // A retry may arrive through a node that runs a different build, so every build must compute the same hash.
         let hash = xxh3_128(&encode(&(name, self.when, self.change_with_id(), self.ttl)));
-        Write { id: Some(WriteId::named(hash.to_be_bytes())), ..self }
+        Write { id: Some(WriteId::from_hash(hash.to_be_bytes())), ..self }
     }
 
     /// Returns this write with an id like [`Self::once`], but makes the shard reject a different change that reuses
@@ -166,7 +166,7 @@ enum OpForm<'a> {
     Conditional(Conditional<'a>),
     GetTimed(Key<'a>),
     Update(Update<'a>),
-    Once(Once<'a>),
+    Idempotent(Idempotent<'a>),
     ExportTimed(Key<'a>, Option<HeldView>, u32),
     Txn(Cow<'a, TxnOp>),
     Range(Cow<'a, Box<RangeOp>>),
@@ -184,10 +184,10 @@ impl Op {
     /// Returns the first cluster version in which all nodes can decode the operation, or [`ClusterVersion::OLDEST`] if
     /// that is later.
     #[inline]
-    pub fn since(&self) -> ClusterVersion {
+    pub fn min_version(&self) -> ClusterVersion {
         match OpForm::of(self) {
-            OpForm::Once(Once(.., id)) if id.has_name() => ClusterVersion::SAFE_DEFAULTS,
-            OpForm::Txn(op) => op.since(),
+            OpForm::Idempotent(Idempotent(.., id)) if id.has_name() => ClusterVersion::SAFE_DEFAULTS,
+            OpForm::Txn(op) => op.min_version(),
             OpForm::Range(op) if matches!(**op.as_ref(), RangeOp::RaiseGeneration { .. } | RangeOp::Check(_)) => {
                 ClusterVersion::SAFE_DEFAULTS
             }
@@ -210,7 +210,7 @@ impl OpForm<'_> {
                 Form::Delete(form) => OpForm::Delete(form),
                 Form::Conditional(form) => OpForm::Conditional(form),
                 Form::Update(form) => OpForm::Update(form),
-                Form::Once(form) => OpForm::Once(form),
+                Form::Idempotent(form) => OpForm::Idempotent(form),
             },
             Op::Scan { range, rows_max, bytes_max, detail, order, is_part: true } => {
                 OpForm::Part(Borrowed(range), *rows_max, *bytes_max, *detail, *order == Order::Descending)
@@ -232,8 +232,8 @@ impl OpForm<'_> {
                 let form = if *wants_ttls { OpForm::ExportTimed } else { OpForm::Export };
                 form(Borrowed(from), *view, *bytes_max)
             }
-            Op::Split { key, pins: true } => OpForm::Split(Borrowed(key)),
-            Op::Split { key, pins: false } => OpForm::Presplit(Borrowed(key)),
+            Op::Split { key, pins_boundary: true } => OpForm::Split(Borrowed(key)),
+            Op::Split { key, pins_boundary: false } => OpForm::Presplit(Borrowed(key)),
             Op::Txn(op) => OpForm::Txn(Borrowed(op)),
             Op::Range(op) => OpForm::Range(Borrowed(op)),
         }
@@ -263,7 +263,7 @@ impl OpForm<'_> {
             OpForm::Delete(form) => Op::Write(Form::Delete(form).into_write()),
             OpForm::Conditional(form) => Op::Write(Form::Conditional(form).into_write()),
             OpForm::Update(form) => Op::Write(Form::Update(form).into_write()),
-            OpForm::Once(form) => Op::Write(Form::Once(form).into_write()),
+            OpForm::Idempotent(form) => Op::Write(Form::Idempotent(form).into_write()),
             OpForm::Scan(range, rows_max, bytes_max) => scan(range, rows_max, bytes_max, ScanDetail::Values),
             OpForm::ScanKeys(range, rows_max, bytes_max) => scan(range, rows_max, bytes_max, ScanDetail::Keys),
             OpForm::Count(range, rows_max, bytes_max) => scan(range, rows_max, bytes_max, ScanDetail::Count),
@@ -283,8 +283,8 @@ impl OpForm<'_> {
             }
             OpForm::Export(from, view, bytes_max) => export(from, view, bytes_max, false),
             OpForm::ExportTimed(from, view, bytes_max) => export(from, view, bytes_max, true),
-            OpForm::Split(key) => Op::Split { key: key.into_owned(), pins: true },
-            OpForm::Presplit(key) => Op::Split { key: key.into_owned(), pins: false },
+            OpForm::Split(key) => Op::Split { key: key.into_owned(), pins_boundary: true },
+            OpForm::Presplit(key) => Op::Split { key: key.into_owned(), pins_boundary: false },
             OpForm::Txn(op) => Op::Txn(op.into_owned().into()),
             OpForm::Range(op) => Op::Range(op.into_owned()),
         }
@@ -318,32 +318,34 @@ enum ReplyForm<'a> {
     Unknown(Cow<'a, str>),
     /// The version and the value of a key that was read.
     Versioned(Option<(u64, Value<'a>)>),
-    Judged(Judged),
+    Judged(ConditionResult),
     /// The version, the remaining TTL in milliseconds, and the value of a key that was read.
     Timed(Option<(u64, Option<u64>, Value<'a>)>),
     /// The result of a write, with the old value and the numeric result of the edit.
-    Updated(Judged, Cow<'a, Option<Bytes>>, i64),
+    Updated(ConditionResult, Cow<'a, Option<Bytes>>, i64),
     ExportedTimed(Page<'a>, Cow<'a, [(usize, u64)]>),
-    Txn(Cow<'a, TxnAnswer>),
-    Range(Cow<'a, RangeAnswer>),
+    Txn(Cow<'a, TxnReply>),
+    Range(Cow<'a, RangeReply>),
     Counted(u64, Cow<'a, Option<Bytes>>),
     /// The result of a transaction operation, with the shard's Unix time in milliseconds.
-    TxnAt(Cow<'a, TxnAnswer>, u64),
+    TxnAt(Cow<'a, TxnReply>, u64),
     ExportedStamped(Page<'a>, Cow<'a, [(usize, u64)]>, u64),
 }
 
 impl ReplyForm<'_> {
     fn of(reply: &DataReply) -> ReplyForm<'_> {
         match reply {
-            DataReply::Done(Answer::Found(found, detail)) => ReplyForm::of_found(found.as_ref(), *detail),
-            DataReply::Done(Answer::Written(Written { judged, number, old, detail })) => match detail {
+            DataReply::Done(OpResult::Found(found, detail)) => ReplyForm::of_found(found.as_ref(), *detail),
+            DataReply::Done(OpResult::Written(Written { condition_result, number, old, detail })) => match detail {
                 WriteDetail::Done => ReplyForm::Written,
-                WriteDetail::Version => ReplyForm::Judged(*judged),
-                WriteDetail::Number | WriteDetail::OldValue => ReplyForm::Updated(*judged, Borrowed(old), *number),
+                WriteDetail::Version => ReplyForm::Judged(*condition_result),
+                WriteDetail::Number | WriteDetail::OldValue => {
+                    ReplyForm::Updated(*condition_result, Borrowed(old), *number)
+                }
             },
-            DataReply::Done(Answer::Rows { rows, next }) => ReplyForm::Rows(Borrowed(rows), Borrowed(next)),
-            DataReply::Done(Answer::Counted { keys, next }) => ReplyForm::Counted(*keys, Borrowed(next)),
-            DataReply::Done(Answer::Exported(Exported { rows, end, next, ttls, stamp })) => {
+            DataReply::Done(OpResult::Rows { rows, next }) => ReplyForm::Rows(Borrowed(rows), Borrowed(next)),
+            DataReply::Done(OpResult::Counted { keys, next }) => ReplyForm::Counted(*keys, Borrowed(next)),
+            DataReply::Done(OpResult::Exported(Exported { rows, end, next, ttls, stamp })) => {
                 let page = Page(Borrowed(rows), Borrowed(end), Borrowed(next));
                 match (ttls, stamp) {
                     (Some(ttls), Some(stamp)) => ReplyForm::ExportedStamped(page, Borrowed(ttls), *stamp),
@@ -351,15 +353,15 @@ impl ReplyForm<'_> {
                     (None, _) => ReplyForm::Exported(page),
                 }
             }
-            DataReply::Done(Answer::Txn(answer)) => ReplyForm::of_txn(answer),
-            DataReply::Done(Answer::Range(answer)) => ReplyForm::Range(Borrowed(answer)),
+            DataReply::Done(OpResult::Txn(answer)) => ReplyForm::of_txn(answer),
+            DataReply::Done(OpResult::Range(answer)) => ReplyForm::Range(Borrowed(answer)),
             DataReply::Refused(refusal) => ReplyForm::Refused(Borrowed(refusal)),
             DataReply::Unknown(why) => ReplyForm::Unknown(Borrowed(why)),
         }
     }
 
-    fn of_txn(answer: &TxnAnswer) -> ReplyForm<'_> {
-        if let TxnAnswer::Seen(seen) = answer
+    fn of_txn(answer: &TxnReply) -> ReplyForm<'_> {
+        if let TxnReply::ObservedKey(seen) = answer
             && let Some(unix_time) = seen.first().and_then(|seen| seen.unix_time)
         {
             return ReplyForm::TxnAt(Borrowed(answer), unix_time);
@@ -380,11 +382,11 @@ impl ReplyForm<'_> {
         let found = |found: Option<(u64, Option<u64>, Value)>, detail| {
             let found =
                 found.map(|(version, millis_left, value)| Found { value: value.into_owned(), version, millis_left });
-            Answer::Found(found, detail)
+            OpResult::Found(found, detail)
         };
         let exported = |Page(rows, end, next), ttls, stamp| {
             let (rows, end, next) = (rows.into_owned(), end.into_owned(), next.into_owned());
-            Answer::Exported(Exported { rows, end, next, ttls, stamp })
+            OpResult::Exported(Exported { rows, end, next, ttls, stamp })
         };
         DataReply::Done(match self {
             ReplyForm::Refused(refusal) => return DataReply::Refused(refusal.into_owned()),
@@ -394,26 +396,26 @@ impl ReplyForm<'_> {
                 found(versioned.map(|(version, value)| (version, None, value)), ReadDetail::Version)
             }
             ReplyForm::Timed(timed) => found(timed, ReadDetail::Ttl),
-            ReplyForm::Written => Answer::Written(Written::DONE),
-            ReplyForm::Judged(judged) => {
-                Answer::Written(Written { judged, detail: WriteDetail::Version, ..Written::DONE })
+            ReplyForm::Written => OpResult::Written(Written::DONE),
+            ReplyForm::Judged(condition_result) => {
+                OpResult::Written(Written { condition_result, detail: WriteDetail::Version, ..Written::DONE })
             }
-            ReplyForm::Updated(judged, old, number) => {
+            ReplyForm::Updated(condition_result, old, number) => {
                 let detail = if old.is_some() { WriteDetail::OldValue } else { WriteDetail::Number };
-                Answer::Written(Written { judged, number, old: old.into_owned(), detail })
+                OpResult::Written(Written { condition_result, number, old: old.into_owned(), detail })
             }
-            ReplyForm::Rows(rows, next) => Answer::Rows { rows: rows.into_owned(), next: next.into_owned() },
-            ReplyForm::Counted(keys, next) => Answer::Counted { keys, next: next.into_owned() },
+            ReplyForm::Rows(rows, next) => OpResult::Rows { rows: rows.into_owned(), next: next.into_owned() },
+            ReplyForm::Counted(keys, next) => OpResult::Counted { keys, next: next.into_owned() },
             ReplyForm::Exported(page) => exported(page, None, None),
             ReplyForm::ExportedTimed(page, ttls) => exported(page, Some(ttls.into_owned()), None),
             ReplyForm::ExportedStamped(page, ttls, stamp) => exported(page, Some(ttls.into_owned()), Some(stamp)),
-            ReplyForm::Txn(answer) => Answer::Txn(answer.into_owned()),
+            ReplyForm::Txn(answer) => OpResult::Txn(answer.into_owned()),
             ReplyForm::TxnAt(answer, unix_time) => {
                 let mut answer = answer.into_owned();
                 answer.set_unix_time(unix_time);
-                Answer::Txn(answer)
+                OpResult::Txn(answer)
             }
-            ReplyForm::Range(answer) => Answer::Range(answer.into_owned()),
+            ReplyForm::Range(answer) => OpResult::Range(answer.into_owned()),
         })
     }
 }
@@ -462,8 +464,10 @@ mod tests {
         let op = |when, edit, ttl, detail| Op::Write(write(when, edit, ttl, detail));
         let export = |view, wants_ttls| Op::Export { from: "k".into(), view, bytes_max: 9, wants_ttls };
         let range = KeyRange { start: "a".into(), end: "z".into() };
-        let once =
-            Write { id: Some(WriteId::named(*b"0123456789abcdef")), ..write(When::Absent, put(), Millis(9), Number) };
+        let once = Write {
+            id: Some(WriteId::from_hash(*b"0123456789abcdef")),
+            ..write(When::Absent, put(), Millis(9), Number)
+        };
         let keys = |order, is_part| Op::Scan {
             range: range.clone(),
             rows_max: 8,
@@ -480,7 +484,7 @@ mod tests {
             (keys(Order::Ascending, false), b"\x0e\x01a\x01z\x08\x09"),
             (keys(Order::Descending, false), b"\x12\x01a\x01z\x08\x09\x01"),
             (export(Some(VIEW), false), b"\x04\x01k\x01\x03\x04\x05\x09"),
-            (Op::Split { key: "k".into(), pins: true }, b"\x05\x01k"),
+            (Op::Split { key: "k".into(), pins_boundary: true }, b"\x05\x01k"),
             (read(ReadDetail::Version), b"\x06\x01k"),
             (op(When::Always, put(), Forever, Version), b"\x07\x01k\x00\x00\x01v"),
             (op(When::Version(7), Edit::Remove, Forever, Version), b"\x07\x01k\x03\x07\x01"),
@@ -495,38 +499,43 @@ mod tests {
         ];
         for (op, bytes) in requests {
             assert_bytes(&op, bytes);
-            assert_eq!(op.since(), ClusterVersion::OLDEST, "{op:?}");
+            assert_eq!(op.min_version(), ClusterVersion::OLDEST, "{op:?}");
         }
         let part = keys(Order::Descending, true);
         assert_bytes(&part, b"\x13\x01a\x01z\x08\x09\x01\x01");
-        assert_eq!(part.since(), ClusterVersion::SAFE_DEFAULTS);
+        assert_eq!(part.min_version(), ClusterVersion::SAFE_DEFAULTS);
     }
 
     #[test]
     fn replies_keep_their_bytes() {
         use {DataReply::Done, WriteDetail::*};
         let found = |version, millis_left, detail| {
-            Done(Answer::Found(Some(Found { value: "v".into(), version, millis_left }), detail))
+            Done(OpResult::Found(Some(Found { value: "v".into(), version, millis_left }), detail))
         };
         let written = |is_done, version, number, old, detail| {
-            Done(Answer::Written(Written { judged: Judged { is_done, version }, number, old, detail }))
+            Done(OpResult::Written(Written {
+                condition_result: ConditionResult { is_done, version },
+                number,
+                old,
+                detail,
+            }))
         };
         let rows = || vec![("k".into(), "v".into())];
         let page =
-            |next, ttls| Done(Answer::Exported(Exported { rows: rows(), end: "z".into(), next, ttls, stamp: None }));
+            |next, ttls| Done(OpResult::Exported(Exported { rows: rows(), end: "z".into(), next, ttls, stamp: None }));
         let replies: [(DataReply, &[u8]); 15] = [
             (found(0, None, ReadDetail::Value), b"\x00\x01\x01v"),
-            (Done(Answer::Found(None, ReadDetail::Value)), b"\x00\x00"),
-            (Done(Answer::Rows { rows: rows(), next: Some("n".into()) }), b"\x01\x01\x01k\x01v\x01\x01n"),
+            (Done(OpResult::Found(None, ReadDetail::Value)), b"\x00\x00"),
+            (Done(OpResult::Rows { rows: rows(), next: Some("n".into()) }), b"\x01\x01\x01k\x01v\x01\x01n"),
             (page(Some(("n".into(), VIEW)), None), b"\x02\x01\x01k\x01v\x01z\x01\x01n\x03\x04\x05"),
-            (Done(Answer::Written(Written::DONE)), b"\x03"),
+            (Done(OpResult::Written(Written::DONE)), b"\x03"),
             (DataReply::Refused(RefusalCause::NoSuchShard(ShardId(7)).into()), b"\x04\x02\x07"),
             (DataReply::Unknown("why".into()), b"\x05\x03why"),
             (found(7, None, ReadDetail::Version), b"\x06\x01\x07\x01v"),
-            (Done(Answer::Found(None, ReadDetail::Version)), b"\x06\x00"),
+            (Done(OpResult::Found(None, ReadDetail::Version)), b"\x06\x00"),
             (written(false, Some(7), 0, None, Version), b"\x07\x00\x01\x07"),
             (found(7, Some(9), ReadDetail::Ttl), b"\x08\x01\x07\x01\x09\x01v"),
-            (Done(Answer::Found(None, ReadDetail::Ttl)), b"\x08\x00"),
+            (Done(OpResult::Found(None, ReadDetail::Ttl)), b"\x08\x00"),
             (written(true, Some(7), -2, None, Number), b"\x09\x01\x01\x07\x00\x03"),
             (written(true, None, 0, Some("v".into()), OldValue), b"\x09\x01\x00\x01\x01v\x00"),
             (page(None, Some(vec![(0, 9)])), b"\x0a\x01\x01k\x01v\x01z\x00\x01\x00\x09"),
@@ -535,15 +544,15 @@ mod tests {
     }
 
     #[test]
-    fn an_id_is_the_hash_that_the_releases_compute() {
+    fn write_id_hash_matches_released_builds() {
         let id = |edit| write(When::Version(7), edit, Ttl::Millis(9), WriteDetail::Version).once(b"id").id;
-        let hash = |bytes: &[u8]| Some(WriteId::named(xxh3_128(bytes).to_be_bytes()));
+        let hash = |bytes: &[u8]| Some(WriteId::from_hash(xxh3_128(bytes).to_be_bytes()));
         assert_eq!(id(put()), hash(b"\x0b\x02id\x03\x07\x00\x01v\x02\x09"));
         assert_eq!(id(Edit::Remove), hash(b"\x0b\x02id\x03\x07\x01\x02\x09"));
     }
 
     #[test]
-    fn no_write_loses_anything_to_its_form_or_changes_it_when_it_is_forwarded() {
+    fn writes_round_trip_and_keep_their_form_when_forwarded() {
         use WriteDetail::*;
         let mut writes = Vec::new();
         for when in [When::Always, When::Absent, When::Present, When::Version(7)] {

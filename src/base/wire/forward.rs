@@ -12,7 +12,7 @@ pub struct Forward {
     /// The destination: the client address of a store, or the `rpc_address` of a Prophet member.
     pub address: String,
     /// How long the relaying node waits for the response.
-    pub patience: Duration,
+    pub timeout: Duration,
     /// The request to relay.
     pub request: Forwarded,
 }

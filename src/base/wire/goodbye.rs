@@ -7,5 +7,5 @@ use serde::{Deserialize, Serialize};
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Goodbye {
     /// The sequence number of the last accepted envelope.
-    pub last_taken: u64,
+    pub last_accepted_seq: u64,
 }

@@ -155,7 +155,7 @@ impl Health {
 
 /// The state of the cluster as seen by Prophet's leader, which is one input to the health diagnosis.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub struct Oversight {
+pub struct ProphetHealthView {
     /// The routes of all shards.
     pub routes: Vec<ShardRoute>,
     /// All stores in the cluster.

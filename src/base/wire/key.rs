@@ -58,7 +58,7 @@ pub enum Ttl {
         millis: u64,
         /// The expiry that the client specified, as Unix time in milliseconds. Stored with the key only to be reported
         /// back to clients.
-        unix_end: u64,
+        expires_at_ms: u64,
     },
 }
 
@@ -80,10 +80,10 @@ impl Ttl {
     }
 
     /// Returns the key's client-specified absolute expiry after a write, given the one `before` the write.
-    pub fn named_end(self, before: Option<u64>) -> Option<u64> {
+    pub fn absolute_expiry(self, before: Option<u64>) -> Option<u64> {
         match self {
             Ttl::Keep => before,
-            Ttl::Until { unix_end, .. } => Some(unix_end),
+            Ttl::Until { expires_at_ms, .. } => Some(expires_at_ms),
             Ttl::Forever | Ttl::Millis(_) => None,
         }
     }
@@ -177,8 +177,8 @@ pub struct Found {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Written {
     /// Whether the condition held, and the version of the key.
-    pub judged: Judged,
-    /// The numeric result of the edit, as returned by [`Edit::result`].
+    pub condition_result: ConditionResult,
+    /// The numeric result of the edit, as returned by [`Edit::apply`].
     pub number: i64,
     /// The value before the write, if the key existed.
     pub old: Option<Value>,
@@ -189,13 +189,17 @@ pub struct Written {
 
 impl Written {
     /// The result of a plain write, and of a split.
-    pub const DONE: Written =
-        Written { judged: Judged { is_done: true, version: None }, number: 0, old: None, detail: WriteDetail::Done };
+    pub const DONE: Written = Written {
+        condition_result: ConditionResult { is_done: true, version: None },
+        number: 0,
+        old: None,
+        detail: WriteDetail::Done,
+    };
 }
 
 /// The result of a conditional write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Judged {
+pub struct ConditionResult {
     /// Whether the condition held, and the change was made.
     pub is_done: bool,
     /// The key's version after the write, or `None` if the key does not exist.
@@ -206,7 +210,7 @@ pub struct Judged {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RecentWrite {
     /// The id of a write, and its result.
-    Id(WriteId, Judged),
+    Id(WriteId, ConditionResult),
     /// A marker that a write was recorded in one of the key's overflow [buckets](WriteId::bucket).
     Spill,
 }

@@ -6,12 +6,13 @@
 //! - a response states whether a write took effect: [`DataReply::Refused`] means that it did not, and
 //!   [`DataReply::Unknown`] means that it may have.
 
+mod absolute_ttl;
 mod activity;
-mod checkup;
+mod cluster_knowledge;
 mod codec;
 mod condition;
 mod confirm;
-mod cut;
+mod consistent_snapshot;
 mod data;
 mod disk;
 mod edit;
@@ -19,9 +20,8 @@ pub mod encoding;
 mod forward;
 mod goodbye;
 mod health;
+mod health_report;
 mod key;
-mod knowledge;
-mod named_ends;
 mod nodes;
 mod program;
 mod prophet;
@@ -31,11 +31,11 @@ mod replay;
 mod restore;
 mod shared;
 mod snapshot;
-mod sound;
 mod telemetry;
 mod top;
 mod traffic;
 mod txn;
+mod validate;
 mod watch;
 mod write_id;
 
@@ -43,44 +43,49 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 pub use activity::{Activity, BoundaryOrder, HotKey};
-pub use checkup::{Checkup, Note, StoreCheckup};
-pub(crate) use codec::without_version;
+pub use cluster_knowledge::{ClusterKnowledge, Inventory, Policy};
+pub(crate) use codec::strip_version;
 pub use codec::{CodecError, VERSION, decode, encode, encode_into, encoded_bytes};
-pub use condition::{Condition, SlowCause, SlowStore};
+pub use condition::{NodeCondition, SlowCause, SlowStore};
 pub use confirm::{ConfirmStep, Confirmation};
-pub use cut::{ChangedKeys, CutId, CutPage, CutReply, CutRow, CutStep, PieceRevision, PieceTime, SharedCut};
-pub use data::{Answer, DataReply, DataRequest, Exported, HeldView, Op, ScanDetail, TimedValue};
-pub use disk::{DiskReply, DiskReport, DiskRequest, Fate, Fullness, LockPage, ReplicaHashes, Verification};
-pub use edit::{Edit, number};
+pub use consistent_snapshot::{
+    ChangedKeys, ConsistentSnapshotId, ConsistentSnapshotPage, ConsistentSnapshotReply, ConsistentSnapshotRow,
+    ConsistentSnapshotStep, ShardViewRevision, ShardViewTime, SharedSnapshot,
+};
+pub use data::{DataReply, DataRequest, Exported, HeldView, Op, OpResult, ScanDetail, TimedValue};
+pub use disk::{DiskReply, DiskReport, DiskRequest, Fullness, LockPage, RepairState, ReplicaHashes, Verification};
+pub use edit::{Edit, parse_integer};
 pub use forward::{Forward, Forwarded};
 #[doc(hidden)]
 pub use goodbye::Goodbye;
-pub use health::{Health, Oversight, Problem, ProblemCode, Severity};
-pub use key::{Found, Judged, Read, ReadDetail, RecentWrite, Ttl, Value, Versioned, When, Write, WriteDetail, Written};
-pub use knowledge::{Inventory, Knowledge, Policy};
+pub use health::{Health, Problem, ProblemCode, ProphetHealthView, Severity};
+pub use health_report::{HealthNote, HealthReport, StoreHealthReport};
+pub use key::{
+    ConditionResult, Found, Read, ReadDetail, RecentWrite, Ttl, Value, Versioned, When, Write, WriteDetail, Written,
+};
 pub use nodes::{EtcdPort, MemberInfo, StoreInfo, StoreState};
-pub use program::{Change, KEYS_MAX, KeyUse, LARGE_KEYS_MAX, Program, Ran, Slot, Step, StepResult, Test};
+pub use program::{Change, KEYS_MAX, KeyUse, LARGE_KEYS_MAX, Program, ProgramResult, Slot, Step, StepResult, Test};
 pub use prophet::{
-    AdminRequest, Decision, JoinReply, JoinRequest, Leaderless, MembershipAsk, OperatorEnd, OperatorInfo,
+    AdminRequest, Decision, JoinReply, JoinRequest, LeaderlessReplica, MembershipQuery, OperatorInfo, OperatorOutcome,
     ProphetRefusal, ProphetReply, ProphetRequest, Recovery, ServedKeys, ShardHeartbeat, ShardOrder, ShardStep,
     StoreHeartbeat, StoreOrders,
 };
-pub use range::{Frozen, RangeAnswer, RangeOp};
+pub use range::{FrozenShard, RangeOp, RangeReply};
 pub use refusal::{BusyKey, Refusal, RefusalCause, StaleNumber};
-pub use replay::{Remember, Replay};
-pub use restore::{RestoreAnswer, RestoreLoss, RestorePlan, RestoreQuestion, RestoreReport};
-pub use shared::Sharing;
+pub use replay::{Replay, RetryRecord};
+pub use restore::{RestoreLoss, RestorePlan, RestoreQuery, RestoreQueryReply, RestoreReport};
+pub use shared::ZeroCopyGuard;
 pub use snapshot::{SnapshotAck, SnapshotChunk, SnapshotId, SnapshotRow, SnapshotState};
 pub use telemetry::{EventKind, LoadSample, Record, Recorded, RunId, RunInfo, TelemetryCursor, TelemetryPage};
-pub use top::{Busy, ShardLoad, SlowRequest, SlowTries, Top};
+pub use top::{ShardLoad, SlowAttempts, SlowRequest, Top, TopEntry};
 pub use traffic::Traffic;
-pub use txn::{Effect, LockOwner, LongLock, Seen, Settlements, Take, TxnAnswer, TxnId, TxnOp};
-pub use watch::{Changed, Happened, News, Poll, Polled, Span};
+pub use txn::{Effect, LockOwner, LockRequest, LongLock, ObservedKey, Settlements, TxnId, TxnOp, TxnReply};
+pub use watch::{ChangeEvent, ChangeKind, Poll, PollOutcome, Span, SpanUpdate};
 pub(crate) use write_id::Scope;
 pub use write_id::{Sequence, WriteId};
 
 use crate::types::{
-    CallId, Epoch, FolderVersion, Incarnation, KeyRange, NodeToken, Peer, ReplicaId, ShardId, ShardRoute, StoreId,
+    CallId, DataDirVersion, Epoch, Incarnation, KeyRange, NodeToken, Peer, ReplicaId, ShardId, ShardRoute, StoreId,
 };
 
 /// A message together with the identity of its sender. The network layer fills in the sender's fields.
@@ -100,7 +105,7 @@ pub struct Envelope {
     pub seq: u64,
     /// The number of the last durable write batch in the sender's data directory. A stale copy of that directory lacks
     /// this batch, which lets peers detect the copy.
-    pub durable: u64,
+    pub durable_batch: u64,
     /// The payload of the envelope.
     pub body: Body,
 }
@@ -112,23 +117,23 @@ pub enum Body {
     Raft(RaftMessage),
     /// A raft message between two members of Prophet's group. Includes the sender's addresses, because the receiver may
     /// not know a new member yet.
-    Member {
+    MemberRaft {
         /// The sender's id and addresses, if the sender knows its own member record.
         from: Option<Box<MemberInfo>>,
         /// The raft message.
         message: RaftMessage,
     },
     /// Announces the addresses of a Prophet member that knows no leader.
-    MemberCalls {
+    MemberAnnouncement {
         /// The member that announces its addresses.
         from: Box<MemberInfo>,
         /// Whether another member has forwarded the announcement to the leader.
-        is_passed_on: bool,
+        is_forwarded: bool,
     },
     /// Notifies a former member of Prophet's group that it was removed.
     MemberRemoved(ReplicaId),
     /// A chunk of the rows of a raft snapshot.
-    Chunk(Box<SnapshotChunk>),
+    SnapshotChunk(Box<SnapshotChunk>),
     /// Acknowledges a chunk of a raft snapshot.
     ChunkAck(SnapshotAck),
     /// Notifies a replica that it was removed.
@@ -136,7 +141,7 @@ pub enum Body {
     /// A store-level heartbeat, which replaces the raft heartbeats of all quiesced groups on the sending store.
     Alive {
         /// Shards that the heartbeat does not cover: both stores have a replica, but the sender's is out of service.
-        without: Vec<ShardId>,
+        excluded_shards: Vec<ShardId>,
     },
     /// An RPC request. The response carries the same call id.
     Request {
@@ -155,13 +160,13 @@ pub enum Body {
     /// A batch of requests and responses that confirm leadership for linearizable reads.
     Confirm(Vec<Confirmation>),
     /// A batch of raft messages, possibly for different shards.
-    Rafts(Vec<RaftMessage>),
+    RaftBatch(Vec<RaftMessage>),
     /// Requests a store's addresses over a connection that the store has dialled.
     ///
     /// When sent to a node that is joining or registering, the message instead signals that the cluster has moved. That
     /// node must then keep an allow-list, and connect only to addresses that it has learned from the cluster.
-    AskAddresses,
-    /// The response to [`Self::AskAddresses`]: Prophet's latest record of the sending store.
+    RequestAddresses,
+    /// The response to [`Self::RequestAddresses`]: Prophet's latest record of the sending store.
     Addresses(Box<StoreInfo>),
     /// How full the sending store's disk is. Sent on each change, and with each [`Self::Alive`] while the disk is full.
     Fullness(Fullness),
@@ -171,7 +176,7 @@ pub enum Body {
     /// [`crate::types::ClusterVersion::SAFE_DEFAULTS`].
     AliveAt {
         /// Shards that the heartbeat does not cover: both stores have a replica, but the sender's is out of service.
-        without: Vec<ShardId>,
+        excluded_shards: Vec<ShardId>,
         /// The sender's wall clock, in milliseconds since the Unix epoch.
         unix_millis: u64,
     },
@@ -201,7 +206,7 @@ pub struct RaftMessage {
     /// On a leader's heartbeat, signals that the group is quiescing and carries the leader's last log index. A follower
     /// may quiesce too if its log ends at that index and is fully committed. On a response, signals that the message
     /// must not wake the leader.
-    pub quiet: Option<u64>,
+    pub quiesce_index: Option<u64>,
     /// The encoded `eraftpb::Message` of raft-rs.
     pub message: Bytes,
 }
@@ -248,12 +253,12 @@ pub enum Request {
     /// Requests that the sender be added to Prophet's group. May be sent to any member.
     Join(JoinRequest),
     /// Requests the last version of the sender's data directory that the receiver has seen. Sent by a starting node.
-    LastVersion,
+    GetDataDirVersion,
     /// Makes the receiver record the current version of the sender's data directory. Sent once the node has verified
     /// that its directory descends from the version returned by [`Self::LastVersion`].
-    NewVersion,
+    RecordDataDirVersion,
     /// Requests the current health report of any node.
-    Checkup,
+    HealthReport,
     /// Requests the replicas and the cluster metadata that a store's node holds, in preparation for a recovery.
     Inventory,
     /// Checks whether a store or a Prophet member responds.
@@ -261,7 +266,7 @@ pub enum Request {
     /// Makes a store relay a request to a third node, and relay the response back.
     Forward(Box<Forward>),
     /// A request to Prophet's leader that a store relays on behalf of another node.
-    ProphetFor {
+    RelayedProphet {
         /// The node that issued the request.
         node: NodeToken,
         /// The relayed request.
@@ -270,11 +275,11 @@ pub enum Request {
     /// Requests the counters of the client requests that a store's node has served.
     Traffic,
     /// Checks whether a store's node is still coordinating this transaction.
-    Works(TxnId),
+    IsTxnActive(TxnId),
     /// Requests the locks that have been held for too long in the shards that a store leads.
     LongLocks,
     /// Executes one step of a consistent snapshot on a store.
-    Cut(CutId, CutStep),
+    ConsistentSnapshot(ConsistentSnapshotId, ConsistentSnapshotStep),
     /// Polls a store for changes to watched keys.
     Poll(Box<Poll>),
     /// Resolves a Redis `SCAN` cursor to its key, on the node that issued the cursor.
@@ -290,7 +295,7 @@ pub enum Request {
     /// Requests the load samples and events that the sender does not have yet.
     Telemetry(TelemetryCursor),
     /// Requests a node's state in a restore from volume snapshots.
-    Restore(Box<RestoreQuestion>),
+    Restore(Box<RestoreQuery>),
     /// Checks whether a store's node enforces the [`Policy`] with this stamp, or a later one. If not, that node
     /// immediately fetches the policy from Prophet.
     KnowsPolicy(u64),
@@ -300,10 +305,10 @@ pub enum Request {
     WallClock,
     /// Makes a store's node include this range in the next consistent snapshot that it takes on behalf of all scans.
     /// Requires [`crate::types::ClusterVersion::SAFE_DEFAULTS`].
-    ShareCut(KeyRange),
-    /// Releases a snapshot obtained with [`Self::ShareCut`] once the reader has finished. Sent to the store that served
+    AcquireSharedSnapshot(KeyRange),
+    /// Releases a snapshot obtained with [`Self::AcquireSharedSnapshot`] once the reader has finished. Sent to the store that served
     /// that request. Requires [`crate::types::ClusterVersion::SAFE_DEFAULTS`].
-    ReleaseCut(CutId),
+    ReleaseSharedSnapshot(ConsistentSnapshotId),
 }
 
 impl Request {
@@ -311,7 +316,7 @@ impl Request {
     pub fn is_write(&self) -> bool {
         match self {
             Request::Data(data) => !data.op.is_read(),
-            Request::Prophet(request) | Request::ProphetFor { request, .. } => request.changes_cluster(),
+            Request::Prophet(request) | Request::RelayedProphet { request, .. } => request.changes_cluster(),
             Request::Forward(forward) => match &forward.request {
                 Forwarded::Data(data) => !data.op.is_read(),
                 Forwarded::Prophet(request) => request.changes_cluster(),
@@ -353,32 +358,32 @@ pub enum Response {
     Prophet(ProphetReply),
     /// Response to [`Request::Join`].
     Join(JoinReply),
-    /// Response to [`Request::LastVersion`]: the version of the requester's data directory that the responder had
-    /// recorded. Also acknowledges [`Request::NewVersion`], with `None`.
-    LastVersion(Option<FolderVersion>),
-    /// Response to [`Request::LastVersion`] if an administrator has declared the requester's store lost, and its shards
+    /// Response to [`Request::GetDataDirVersion`]: the version of the requester's data directory that the responder had
+    /// recorded. Also acknowledges [`Request::RecordDataDirVersion`], with `None`.
+    DataDirVersion(Option<DataDirVersion>),
+    /// Response to [`Request::GetDataDirVersion`] if an administrator has declared the requester's store lost, and its shards
     /// have continued without it.
     GivenUp,
-    /// Response to [`Request::Checkup`].
-    Checkup(Box<Checkup>),
+    /// Response to [`Request::HealthReport`].
+    HealthReport(Box<HealthReport>),
     /// Response to [`Request::Ping`].
     Pong,
     /// Response to [`Request::Forward`]: the request was not relayed, so it had no effect.
     NotForwarded,
     /// Response to [`Request::Forward`]: the request was relayed but got no response, so it may have taken effect.
-    Unanswered,
+    NoResponse,
     /// Response to [`Request::Inventory`].
     Inventory(Box<Inventory>),
     /// Response to [`Request::Traffic`].
     Traffic(Box<Traffic>),
-    /// Response to [`Request::Works`]: whether the node is still coordinating the transaction.
-    Works(bool),
+    /// Response to [`Request::IsTxnActive`]: whether the node is still coordinating the transaction.
+    IsTxnActive(bool),
     /// Response to [`Request::LongLocks`].
     LongLocks(Vec<LongLock>),
-    /// Response to [`Request::Cut`] and [`Request::ReleaseCut`].
-    Cut(CutReply),
+    /// Response to [`Request::ConsistentSnapshot`] and [`Request::ReleaseSharedSnapshot`].
+    ConsistentSnapshot(ConsistentSnapshotReply),
     /// Response to [`Request::Poll`]. The error explains why the store cannot accept a poll at the moment.
-    Polled(Result<Vec<Polled>, String>),
+    Polled(Result<Vec<SpanUpdate>, String>),
     /// Response to [`Request::ScanCursor`]: the cursor's key, or `None` if the node does not know the cursor.
     ScanCursor(Option<Bytes>),
     /// Response to [`Request::KnowsIssuer`].
@@ -392,7 +397,7 @@ pub enum Response {
     /// Response to [`Request::Telemetry`].
     Telemetry(Box<TelemetryPage>),
     /// Response to [`Request::Restore`].
-    Restore(RestoreAnswer),
+    Restore(RestoreQueryReply),
     /// Response to [`Request::KnowsPolicy`].
     KnowsPolicy(bool),
     /// Response to [`Request::Ping`] if the node is running but its store has made no progress for an election timeout,
@@ -402,6 +407,6 @@ pub enum Response {
     ShardLoad(crate::types::StoreId, Box<ShardLoad>),
     /// Response to [`Request::WallClock`]: the responding store, and its clock in milliseconds since the Unix epoch.
     WallClock(StoreId, u64),
-    /// Response to [`Request::ShareCut`]. The error explains why no consistent snapshot could be taken.
-    SharedCut(Result<SharedCut, String>),
+    /// Response to [`Request::AcquireSharedSnapshot`]. The error explains why no consistent snapshot could be taken.
+    SharedSnapshot(Result<SharedSnapshot, String>),
 }

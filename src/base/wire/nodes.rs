@@ -10,7 +10,7 @@ use crate::{
 };
 
 /// The number of missed heartbeats after which a store is considered unresponsive.
-const HEARTBEATS_MISSED: u32 = 3;
+const MISSED_HEARTBEATS_MAX: u32 = 3;
 
 /// The record of a store: what the store reports about itself, and the state that Prophet adds.
 #[derive(Clone, Debug, PartialEq)]
@@ -32,7 +32,7 @@ pub struct StoreInfo {
     pub build: ClusterVersion,
     /// The cluster version of the store's data directory. A build that does not support this version refuses to open
     /// the directory.
-    pub folder: ClusterVersion,
+    pub data_dir_version: ClusterVersion,
     /// The labels from the node's configuration, used for replica placement.
     pub labels: Vec<(String, String)>,
     /// The size of the store's disk in bytes, or the configured capacity.
@@ -48,18 +48,18 @@ pub struct StoreInfo {
     /// The state that Prophet has assigned to the store. The store does not report this field.
     pub state: StoreState,
     /// Milliseconds since Prophet's leader last heard from the store, or `None` if it has not since its election.
-    pub heard_ms_ago: Option<u64>,
+    pub heartbeat_age_ms: Option<u64>,
     /// The newest cluster version that the node's build supports. Set only while the node holds an upgrade.
     pub held_build: Option<ClusterVersion>,
     /// The version up to which an administrator has instructed the node to finish a held upgrade.
-    pub finishes_upgrade: Option<ClusterVersion>,
+    pub upgrade_target: Option<ClusterVersion>,
     /// The endpoint at which the node serves etcd clients.
     pub etcd_port: EtcdPort,
     /// The node's `etcd.auto-compaction-retention`, in whole milliseconds. Set only on a node that serves etcd clients.
     pub etcd_retention: Option<Duration>,
     /// The first id allocated after the cluster's last restore from volume snapshots, if any. Every node reports the
     /// highest value that it knows, so a new node learns it along with its first store addresses.
-    pub restored: Option<u64>,
+    pub restore_first_id: Option<u64>,
 }
 
 crate::tagged_fields!(StoreInfo {
@@ -71,7 +71,7 @@ crate::tagged_fields!(StoreInfo {
         raft_address,
         client_address,
         build,
-        folder,
+        data_dir_version,
         labels,
         capacity,
         available,
@@ -79,12 +79,12 @@ crate::tagged_fields!(StoreInfo {
         leader_count,
         heartbeat_ms,
         state,
-        heard_ms_ago,
+        heartbeat_age_ms,
         held_build,
-        finishes_upgrade,
+        upgrade_target,
         etcd_port,
         etcd_retention,
-        restored,
+        restore_first_id,
     ],
 });
 
@@ -114,7 +114,7 @@ impl StoreInfo {
 
     /// Returns the node's name and raft address. Both stay the same when the node gets a new data directory, so they
     /// identify a store's replacement.
-    pub fn seat(&self) -> (&str, &str) {
+    pub fn name_and_address(&self) -> (&str, &str) {
         (&self.name, &self.raft_address)
     }
 
@@ -124,18 +124,18 @@ impl StoreInfo {
     }
 
     /// Returns the interval between the store's heartbeats.
-    pub fn heartbeat(&self) -> Duration {
+    pub fn heartbeat_interval(&self) -> Duration {
         Duration::from_millis(self.heartbeat_ms)
     }
 
     /// Returns the heartbeat timeout, after which the store gets no new replicas and is assumed to lead no shards.
     pub fn silence_max(&self) -> Duration {
-        self.heartbeat().saturating_mul(HEARTBEATS_MISSED)
+        self.heartbeat_interval().saturating_mul(MISSED_HEARTBEATS_MAX)
     }
 
     /// Returns whether the store is down, or has sent Prophet's leader no heartbeat for [`Self::silence_max`].
     pub fn is_silent(&self) -> bool {
-        let silence = self.heard_ms_ago.map(Duration::from_millis);
+        let silence = self.heartbeat_age_ms.map(Duration::from_millis);
         self.state == StoreState::Down || silence.is_some_and(|silence| silence > self.silence_max())
     }
 }
@@ -195,7 +195,7 @@ pub struct MemberInfo {
 
 impl MemberInfo {
     /// Returns this member with its addresses replaced by those of `now`.
-    pub fn moved(self, now: &MemberInfo) -> MemberInfo {
+    pub fn with_addresses_of(self, now: &MemberInfo) -> MemberInfo {
         let MemberInfo { peer_address, client_url, rpc_address, .. } = now.clone();
         MemberInfo { peer_address, client_url, rpc_address, ..self }
     }

@@ -88,7 +88,7 @@ pub enum Change {
 
 impl Change {
     /// Returns this change with `passed` milliseconds deducted from the TTL that it sets, leaving at least one.
-    pub fn after(mut self, passed: u64) -> Change {
+    pub fn after_elapsed(mut self, passed: u64) -> Change {
         if let Change::Put(_, ttl) | Change::Keep(ttl) = &mut self
             && let Ttl::Millis(millis) | Ttl::Until { millis, .. } = ttl
         {
@@ -105,9 +105,9 @@ impl Change {
 
 /// The result of a [`Program`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Ran {
+pub struct ProgramResult {
     /// Whether all conditions held, so that the `then` branch ran.
-    pub is_then: bool,
+    pub conditions_held: bool,
     /// The result of each step in the branch that ran. `None` if an earlier attempt already executed the program and no
     /// shard has kept its results.
     pub results: Option<Vec<StepResult>>,
@@ -121,10 +121,10 @@ pub enum StepResult {
     /// The result of a write or a copy.
     Written {
         /// Whether the key existed before the step. For a copy, this refers to the source key.
-        was_there: bool,
+        existed: bool,
         /// The version of the written key after the step, or `None` if the key does not exist.
         version: Option<u64>,
-        /// The numeric result of the edit, as returned by [`Edit::result`].
+        /// The numeric result of the edit, as returned by [`Edit::apply`].
         number: i64,
     },
 }
@@ -163,7 +163,7 @@ impl Program {
     }
 
     /// Returns the keys in the conditions and in both branches, including duplicates.
-    pub(super) fn named_keys(&self) -> impl Iterator<Item = &Bytes> {
+    pub(super) fn referenced_keys(&self) -> impl Iterator<Item = &Bytes> {
         let sources =
             self.steps().filter_map(|step| if let Step::Copy { from, .. } = step { Some(from) } else { None });
         let targets = self.steps().map(|(Step::Get(key) | Step::Write(key, ..) | Step::Copy { to: key, .. })| key);
@@ -204,7 +204,7 @@ impl Program {
     }
 
     /// Returns the index of the key whose row records the program's write id: the first key that the program may write.
-    pub fn place_of_id<K>(keys: &[(K, KeyUse)]) -> Option<usize> {
+    pub fn id_key_index<K>(keys: &[(K, KeyUse)]) -> Option<usize> {
         keys.iter().position(|(_, key_use)| key_use.may_write)
     }
 
@@ -222,11 +222,11 @@ impl Program {
     pub fn bytes(&self) -> usize {
         let tested =
             self.conditions.iter().map(|(_, test)| if let Test::Value(value) = test { value.len() } else { 0 });
-        self.named_keys().map(Bytes::len).chain(tested).chain(self.value_lengths()).sum()
+        self.referenced_keys().map(Bytes::len).chain(tested).chain(self.value_lengths()).sum()
     }
 
     /// Returns, for each of the sorted `keys`, how many bytes of the encoded program follow the last write to that key.
-    /// `is_then` selects the branch that ran.
+    /// `conditions_held` selects the branch that ran.
     pub fn bytes_after(&self, is_then: bool, keys: &[(&Bytes, KeyUse)]) -> SmallVec<usize, 8> {
         let (steps, mut later) =
             if is_then { (&self.then, encoded_bytes(&self.otherwise)) } else { (&self.otherwise, 0) };
@@ -255,14 +255,14 @@ impl Program {
     /// Returns the write id derived from the client's `name` and from the program itself. A different program with the
     /// same name gets a different id.
     pub fn id(&self, name: &[u8]) -> WriteId {
-        WriteId::named(xxh3_128(&encode(&(name, self))).to_be_bytes())
+        WriteId::from_hash(xxh3_128(&encode(&(name, self))).to_be_bytes())
     }
 
     /// Evaluates the program on `slots`, which must have one slot for each of [`Self::keys`]. After an error, the slots
     /// must be discarded.
-    pub fn evaluate(&self, slots: &mut [Slot], value_bytes_max: u64) -> Result<Ran, String> {
-        let is_then = self.conditions.iter().all(|(key, test)| test.holds(slot(slots, key).found.as_ref()));
-        let steps = if is_then { &self.then } else { &self.otherwise };
+    pub fn evaluate(&self, slots: &mut [Slot], value_bytes_max: u64) -> Result<ProgramResult, String> {
+        let conditions_held = self.conditions.iter().all(|(key, test)| test.holds(slot(slots, key).found.as_ref()));
+        let steps = if conditions_held { &self.then } else { &self.otherwise };
         let mut results = Vec::with_capacity(steps.len());
         // Limit the total bytes copied: a few short steps could otherwise copy a large value many times.
         let (mut made, made_max) = (0, value_bytes_max.max(1 << 20).saturating_mul(GROWTH_MAX));
@@ -276,7 +276,7 @@ impl Program {
                 return Err(format!("the steps get, copy or extend more than {made_max} bytes of values"));
             }
         }
-        Ok(Ran { is_then, results: Some(results) })
+        Ok(ProgramResult { conditions_held, results: Some(results) })
     }
 }
 
@@ -305,18 +305,18 @@ impl Step {
             Step::Copy { from, to } => {
                 let Some(Found { value, millis_left, .. }) = slot(slots, from).found.clone() else {
                     let version = slot(slots, to).found.as_ref().map(|found| found.version);
-                    return Ok(StepResult::Written { was_there: false, version, number: 0 });
+                    return Ok(StepResult::Written { existed: false, version, number: 0 });
                 };
                 (to, Edit::Put(value), millis_left.map_or(Ttl::Forever, Ttl::Millis), true)
             }
         };
         let slot = slot(slots, key);
-        let was_there = is_copy || slot.found.is_some();
+        let existed = is_copy || slot.found.is_some();
         let is_kept = matches!(edit, Edit::Keep);
-        let (value, number) = edit.result(slot.found.as_ref().map(|found| &found.value), value_bytes_max)?;
+        let (value, number) = edit.apply(slot.found.as_ref().map(|found| &found.value), value_bytes_max)?;
         if slot.found.is_none() && value.is_none() {
             slot.change.get_or_insert(Change::Keep(Ttl::Keep));
-            return Ok(StepResult::Written { was_there, version: None, number });
+            return Ok(StepResult::Written { existed, version: None, number });
         }
         let earlier = slot.change.take();
         let ttl = match (ttl, &earlier) {
@@ -332,7 +332,7 @@ impl Step {
             Some(_) if is_kept && !matches!(earlier, Some(Change::Put(..))) => Change::Keep(ttl),
             Some(value) => Change::Put(value, ttl),
         });
-        Ok(StepResult::Written { was_there, version: slot.found.as_ref().map(|found| found.version), number })
+        Ok(StepResult::Written { existed, version: slot.found.as_ref().map(|found| found.version), number })
     }
 }
 
@@ -343,7 +343,10 @@ mod tests {
     use super::*;
 
     /// Evaluates a program in a state where `a` is "1" with a TTL of 5 ms, and `b` does not exist.
-    fn evaluate(conditions: Vec<(Bytes, Test)>, then: Vec<Step>) -> Result<(Ran, BTreeMap<Bytes, Change>), String> {
+    fn evaluate(
+        conditions: Vec<(Bytes, Test)>,
+        then: Vec<Step>,
+    ) -> Result<(ProgramResult, BTreeMap<Bytes, Change>), String> {
         let a = Some(Found { value: "1".into(), version: 3, millis_left: Some(5) });
         let mut slots =
             [("a", a), ("b", None)].map(|(key, found)| Slot { key: key.into(), found, next_version: 9, change: None });
@@ -361,7 +364,7 @@ mod tests {
         let conditions =
             |value: &'static str| vec![("b".into(), Test::When(When::Absent)), ("a".into(), Test::Value(value.into()))];
         assert_eq!(evaluate(conditions("1"), then()).unwrap().1, [("a".into(), Change::Remove)].into());
-        let otherwise = Ran { is_then: false, results: Some(vec![StepResult::Found(None)]) };
+        let otherwise = ProgramResult { conditions_held: false, results: Some(vec![StepResult::Found(None)]) };
         assert_eq!(evaluate(conditions("2"), then()), Ok((otherwise, BTreeMap::new())));
     }
 
@@ -387,14 +390,14 @@ mod tests {
     }
 
     #[test]
-    fn time_shortens_only_a_ttl_that_begins() {
-        let until = |millis| Change::Keep(Ttl::Until { millis, unix_end: 99 });
-        assert_eq!((until(9).after(4), until(9).after(40)), (until(5), until(1)));
-        assert_eq!(Change::Keep(Ttl::Keep).after(4), Change::Keep(Ttl::Keep));
+    fn elapsed_time_shortens_only_new_ttls() {
+        let until = |millis| Change::Keep(Ttl::Until { millis, expires_at_ms: 99 });
+        assert_eq!((until(9).after_elapsed(4), until(9).after_elapsed(40)), (until(5), until(1)));
+        assert_eq!(Change::Keep(Ttl::Keep).after_elapsed(4), Change::Keep(Ttl::Keep));
     }
 
     #[test]
-    fn a_step_that_does_not_fit_fails_the_program() {
+    fn an_invalid_step_fails_the_program() {
         let put = |value: Bytes| write("b", Edit::Put(value), Ttl::Forever);
         let error = evaluate(Vec::new(), vec![put("x".into()), write("b", Edit::Add(1), Ttl::Keep)]).unwrap_err();
         assert!(error.starts_with("step 2: value is not an integer"), "{error}");

@@ -11,19 +11,22 @@ use crate::{
     },
 };
 
-use super::{Activity, BoundaryOrder, Health, HotKey, Knowledge, MemberInfo, Oversight, Policy, Removal, StoreInfo};
+use super::{
+    Activity, BoundaryOrder, ClusterKnowledge, Health, HotKey, MemberInfo, Policy, ProphetHealthView, Removal,
+    StoreInfo,
+};
 
 /// A store's heartbeat.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct StoreHeartbeat {
-    /// The store's description of itself. Prophet ignores the field `heard_ms_ago`.
+    /// The store's description of itself. Prophet ignores the field `heartbeat_age_ms`.
     pub info: StoreInfo,
     /// The store's quarantined replicas, in ascending order. The replica id is zero if the replica's row is unreadable.
     pub quarantined: Vec<(ShardId, ReplicaId)>,
-    /// The store's replicas that have data but know no leader, sorted by shard and limited to [`Leaderless::MAX`].
-    pub leaderless: Vec<Leaderless>,
+    /// The store's replicas that have data but know no leader, sorted by shard and limited to [`LeaderlessReplica::MAX`].
+    pub leaderless: Vec<LeaderlessReplica>,
     /// The shards that Prophet is seeking data for, and for which this store has none.
-    pub without: Vec<ShardId>,
+    pub missing_shards: Vec<ShardId>,
 }
 
 /// A replica that has data but knows no leader. If the other replicas are permanently lost, the shard can be recovered
@@ -32,7 +35,7 @@ pub struct StoreHeartbeat {
 /// An *orphaned range*, the rows that a store has kept from a former replica, is reported in the same form. Its
 /// descriptor then covers only the kept keys, and its log ends at the last applied entry.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Leaderless {
+pub struct LeaderlessReplica {
     /// The id of the replica.
     pub replica: ReplicaId,
     /// The replica's shard descriptor. Entries that the replica has not applied yet may still change it.
@@ -41,7 +44,7 @@ pub struct Leaderless {
     pub log_end: (u64, u64),
 }
 
-impl Leaderless {
+impl LeaderlessReplica {
     /// Maximum number of leaderless replicas in one heartbeat.
     pub const MAX: usize = 1024;
 }
@@ -64,7 +67,7 @@ pub struct Recovery {
     /// The surviving replica, or zero if no data is left, in which case the shards start empty.
     pub replica: ReplicaId,
     /// The recovered shards. Each has a single new replica, on the store of the surviving one.
-    pub into: Vec<Shard>,
+    pub new_shards: Vec<Shard>,
 }
 
 /// A shard's heartbeat, sent by its leader.
@@ -111,7 +114,7 @@ pub enum ProphetRequest {
         replicas: u32,
     },
     /// Checks whether these replicas are still members of their shards.
-    Membership(Vec<MembershipAsk>),
+    Membership(Vec<MembershipQuery>),
     /// An administrator's command.
     Admin(AdminRequest),
     /// Requests the cluster settings.
@@ -132,7 +135,7 @@ pub enum ProphetRequest {
     /// Requests the term and index of the last log entry from a member that knows no leader.
     LogEnd,
     /// Unused. Kept because postcard numbers variants by position.
-    GoOnAlone(Vec<String>),
+    ContinueAlone(Vec<String>),
     /// Lists all users. The response omits them if the sender's list is current.
     Users {
         /// The [`User::hash_all`] of the sender's list of users.
@@ -143,7 +146,7 @@ pub enum ProphetRequest {
     /// Removes the user with this name.
     RemoveUser(String),
     /// Requests the leader's view of the cluster, for the health diagnosis.
-    Oversight,
+    HealthView,
     /// Requests the current [`Policy`]. The response omits it if the sender's copy is current.
     Policy {
         /// The stamp of the sender's policy, or zero if it has none.
@@ -153,11 +156,11 @@ pub enum ProphetRequest {
     Knowledge,
     /// Makes a leaderless member continue as Prophet's only member, because the majority was on the `lost` nodes. The
     /// member first adopts the metadata that it has missed.
-    CatchUpAndGoOn {
+    CatchUpAndContinueAlone {
         /// The names of the lost nodes.
         lost: Vec<String>,
         /// The merged metadata of all surviving nodes.
-        knowledge: Box<Knowledge>,
+        knowledge: Box<ClusterKnowledge>,
     },
     /// Reports the request load and the idle shards of a store.
     Activity(Box<Activity>),
@@ -167,30 +170,30 @@ pub enum ProphetRequest {
     /// Lists the keys that receive too many requests.
     HotKeys,
     /// Lists the slow stores. A store includes its own latency measurements.
-    SlowStores(Option<super::Condition>),
+    SlowStores(Option<super::NodeCondition>),
     /// Changes the user with this name.
     EditUser(String, UserEdit),
     /// Records that a backup completed at this Unix time, in seconds.
-    NoteBackup(u64),
+    RecordBackup(u64),
     /// Requests the time of the last backup.
     LastBackup,
-    /// The heartbeat of a store that has orphaned ranges, with the first [`Leaderless::MAX`] of those ranges.
-    StoreHeartbeatWithRemnants(Box<StoreHeartbeat>, Vec<Leaderless>),
+    /// The heartbeat of a store that has orphaned ranges, with the first [`LeaderlessReplica::MAX`] of those ranges.
+    StoreHeartbeatWithOrphans(Box<StoreHeartbeat>, Vec<LeaderlessReplica>),
     /// Records that a continuous backup can restore to this Unix time, in seconds.
-    NotePoint(u64),
+    RecordRestorePoint(u64),
     /// Requests the time of the latest restore point of a continuous backup.
-    LastPoint,
+    LastRestorePoint,
     /// Raises [`ClusterSettings::first_generation`]. Requires [`ClusterVersion::SAFE_DEFAULTS`].
     RaiseGeneration(u64),
 }
 
 impl ProphetRequest {
     /// Builds a store heartbeat request, using the variant with orphaned ranges only if the store has any.
-    pub fn store_heartbeat(heartbeat: StoreHeartbeat, remnants: Vec<Leaderless>) -> ProphetRequest {
-        if remnants.is_empty() {
+    pub fn store_heartbeat(heartbeat: StoreHeartbeat, orphaned_ranges: Vec<LeaderlessReplica>) -> ProphetRequest {
+        if orphaned_ranges.is_empty() {
             return ProphetRequest::StoreHeartbeat(Box::new(heartbeat));
         }
-        ProphetRequest::StoreHeartbeatWithRemnants(Box::new(heartbeat), remnants)
+        ProphetRequest::StoreHeartbeatWithOrphans(Box::new(heartbeat), orphaned_ranges)
     }
 
     /// Returns whether the request is an administrator's command. Such a request must not be retried, because the retry
@@ -283,45 +286,45 @@ pub enum ProphetReply {
     /// Response to [`ProphetRequest::LogEnd`]: the term and index of the last log entry.
     LogEnd((u64, u64)),
     /// Prophet cannot serve the request at the moment, and the sender may retry.
-    Later(String),
+    RetryLater(String),
     /// The request had no effect, because it conflicts with Prophet's state.
     Refused(String),
     /// The outcome is unknown: the request may have been committed, or may still be.
     Unknown(String),
     /// Response to [`ProphetRequest::Users`]: all users sorted by name, or `None` if the sender's list is current.
     Users(Option<Vec<User>>),
-    /// Response to [`ProphetRequest::Oversight`].
-    Oversight(Box<Oversight>),
+    /// Response to [`ProphetRequest::HealthView`].
+    HealthView(Box<ProphetHealthView>),
     /// Response to [`ProphetRequest::Policy`], with `None` if the sender's copy is current.
     Policy(Option<Box<Policy>>),
     /// Response to [`ProphetRequest::Knowledge`].
-    Knowledge(Box<Knowledge>),
+    Knowledge(Box<ClusterKnowledge>),
     /// Response to [`ProphetRequest::Activity`]: the splits and merges that the store should execute.
     Boundaries(Vec<BoundaryOrder>),
     /// Response to [`ProphetRequest::HotKeys`], hottest key first.
     HotKeys(Vec<HotKey>),
     /// Response to [`ProphetRequest::SlowStores`].
     SlowStores(Vec<super::SlowStore>),
-    /// Response to [`ProphetRequest::LastBackup`] and [`ProphetRequest::LastPoint`]: the Unix time in seconds, if one
+    /// Response to [`ProphetRequest::LastBackup`] and [`ProphetRequest::LastRestorePoint`]: the Unix time in seconds, if one
     /// was recorded.
     LastBackup(Option<u64>),
-    /// Response to [`ProphetRequest::StoreHeartbeatWithRemnants`] if shards serve some keys of the orphaned ranges.
+    /// Response to [`ProphetRequest::StoreHeartbeatWithOrphans`] if shards serve some keys of the orphaned ranges.
     StoreWithServedKeys(StoreOrders, Vec<ServedKeys>),
     /// A rejection like [`Self::Refused`], with a cause that the sender can match on.
-    RefusedFor(ProphetRefusal, String),
+    RefusedWithCause(ProphetRefusal, String),
 }
 
 impl ProphetReply {
     /// Returns the response to a heartbeat from a store that an administrator has removed.
     pub fn store_removed(store: StoreId) -> ProphetReply {
         let text = format!("{store} was removed from the cluster by an administrator");
-        ProphetReply::RefusedFor(ProphetRefusal::StoreRemoved, text)
+        ProphetReply::RefusedWithCause(ProphetRefusal::StoreRemoved, text)
     }
 
     /// Returns the rejection of a merge at a key that lies inside `shard`.
     pub fn no_boundary(shard: ShardId) -> ProphetReply {
         let text = format!("key: no border between two shards is there; it is in {shard}");
-        ProphetReply::RefusedFor(ProphetRefusal::NoBoundary, text)
+        ProphetReply::RefusedWithCause(ProphetRefusal::NoBoundary, text)
     }
 }
 
@@ -338,11 +341,11 @@ pub struct StoreOrders {
     pub recover: Vec<Recovery>,
     /// Shards that have lost their quorum and may have data on this store. The store's next heartbeat reports whether
     /// they do.
-    pub seek: Vec<ShardId>,
+    pub sought_shards: Vec<ShardId>,
     /// The version of the cluster.
     pub version: ClusterVersion,
     /// The cluster version to which the store must raise its data directory. All builds in the cluster support it.
-    pub folder: ClusterVersion,
+    pub data_dir_version: ClusterVersion,
     /// The cluster settings, which determine the store's heartbeat intervals and shard capacity.
     pub settings: Box<ClusterSettings>,
 }
@@ -367,12 +370,12 @@ pub enum ShardStep {
     /// Removes a replica.
     Remove(Peer),
     /// Transfers the leadership to this voter.
-    Lead(Peer),
+    TransferLeader(Peer),
 }
 
 /// A query to Prophet whether a replica is still a member of its shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct MembershipAsk {
+pub struct MembershipQuery {
     /// The shard that the replica belongs to.
     pub shard: ShardId,
     /// The id of the replica, or zero if the store cannot read it.
@@ -420,7 +423,7 @@ pub struct OperatorInfo {
     /// Milliseconds since the operator finished, or since it started if it is still running.
     pub age_ms: u64,
     /// How the operator finished, or `None` while it is running.
-    pub end: Option<OperatorEnd>,
+    pub end: Option<OperatorOutcome>,
 }
 
 crate::tagged_fields!(OperatorInfo { untagged: [shard, kind, steps, done, reason, outcome, age_ms], 1 => end });
@@ -428,7 +431,7 @@ crate::tagged_fields!(OperatorInfo { untagged: [shard, kind, steps, done, reason
 /// The ways in which an operator can finish. Client programs see the variant names.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, strum::IntoStaticStr, strum::EnumString)]
 #[strum(serialize_all = "kebab-case")]
-pub enum OperatorEnd {
+pub enum OperatorOutcome {
     /// The operator completed all its steps.
     Done,
     /// The shard's membership was changed by something other than the operator's steps.
@@ -439,14 +442,14 @@ pub enum OperatorEnd {
     Cancelled,
 }
 
-impl OperatorEnd {
+impl OperatorOutcome {
     /// Returns the description of the outcome. For a cancelled operator, the caller appends the reason.
     pub const fn text(self) -> &'static str {
         match self {
-            OperatorEnd::Done => "done",
-            OperatorEnd::Overtaken => "cancelled: the membership changed otherwise",
-            OperatorEnd::Replaced => "replaced by another one",
-            OperatorEnd::Cancelled => "cancelled",
+            OperatorOutcome::Done => "done",
+            OperatorOutcome::Overtaken => "cancelled: the membership changed otherwise",
+            OperatorOutcome::Replaced => "replaced by another one",
+            OperatorOutcome::Cancelled => "cancelled",
         }
     }
 }
@@ -482,7 +485,7 @@ pub enum JoinReply {
     /// The member is not the leader. Contains the leader's address, if known.
     NotLeader(Option<String>),
     /// The node cannot join at the moment and should retry.
-    Later(String),
+    RetryLater(String),
     /// The request is rejected permanently, because it conflicts with Prophet's state.
     Refused(String),
     /// The request is rejected permanently, because the member with this data directory was removed.

@@ -28,9 +28,9 @@ pub enum RangeOp {
         /// A key to the left of the frozen shard, by which the request is routed.
         via: Bytes,
         /// The frozen shard to absorb.
-        right: Frozen,
+        right: FrozenShard,
         /// Whether the request only checks that the merge is confirmed. `right` then has no rows.
-        only_asks: bool,
+        confirm_only: bool,
     },
     /// Makes all future key versions in a shard belong to this generation or a later one. The response contains the
     /// start of the next shard. Requires [`crate::types::ClusterVersion::SAFE_DEFAULTS`].
@@ -40,7 +40,7 @@ pub enum RangeOp {
         /// The minimum generation, as in [`crate::config::ClusterSettings::first_generation`].
         generation: u64,
     },
-    /// Checks, as a linearizable read, whether the keys of a [scanned page](RangeAnswer::Part) are unchanged since the
+    /// Checks, as a linearizable read, whether the keys of a [scanned page](RangeReply::Part) are unchanged since the
     /// page's revision. Requires [`crate::types::ClusterVersion::SAFE_DEFAULTS`].
     Check(Span),
 }
@@ -48,14 +48,14 @@ pub enum RangeOp {
 /// A shard that accepts no more writes because it is being merged, with all the state that its left neighbour needs to
 /// absorb it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Frozen {
+pub struct FrozenShard {
     /// The encoded row of the shard's state machine.
     pub machine: Bytes,
     /// The shard's keys and stored rows, in ascending key order.
     pub rows: Vec<(Bytes, Bytes)>,
 }
 
-impl Frozen {
+impl FrozenShard {
     /// Maximum total size of a shard's rows for the shard to be merged, in bytes.
     pub const BYTES_MAX: u64 = 256 << 10;
 
@@ -108,7 +108,7 @@ impl RangeOp {
 
 /// The result of a [`RangeOp`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum RangeAnswer {
+pub enum RangeReply {
     /// A page of a listing, which contains all keys up to `next` or to the end of the range.
     Listed {
         /// The rows, in ascending key order.

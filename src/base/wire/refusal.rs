@@ -50,7 +50,7 @@ pub enum RefusalCause {
     StaleNumber(StaleNumber),
     /// The same `Idempotency-Key` was already used for a different request on this key. Requires
     /// [`crate::types::ClusterVersion::SAFE_DEFAULTS`].
-    ReusedName,
+    IdempotencyKeyReused,
 }
 
 /// Details of a rejected session sequence number, which the shard may already have executed.
@@ -117,7 +117,7 @@ impl Refusal {
     }
 
     /// Creates the refusal for a request whose deadline passed while it was queued in the store.
-    pub fn too_late() -> Refusal {
+    pub fn deadline_exceeded() -> Refusal {
         Refusal::unavailable("the request waited in this store until its sender gave up".into())
     }
 
@@ -162,7 +162,7 @@ impl fmt::Display for Refusal {
             DiskFull => write!(f, "disk full: {why}"),
             Unavailable => write!(f, "not available: {why}"),
             Invalid | StaleNumber(_) | KeyIsBusy(_) | Lost => f.write_str(why),
-            ReusedName => f.write_str(
+            IdempotencyKeyReused => f.write_str(
                 "this Idempotency-Key was used for a different request within the last ten minutes. Retry with the \
                  original request, or use a new Idempotency-Key for a new write",
             ),

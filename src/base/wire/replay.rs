@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use super::{Program, Ran, StepResult, WriteId, decode, encode, encoded_bytes};
+use super::{Program, ProgramResult, StepResult, WriteId, decode, encode, encoded_bytes};
 
 /// The encoded results of a transaction, together with its keys.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -14,7 +14,7 @@ impl Replay {
     pub const BYTES_MAX: usize = 16 << 10;
 
     /// Encodes the results of `program`. Returns `None` if there are none, or if they exceed [`Self::BYTES_MAX`].
-    pub fn new(program: &Program, ran: &Ran) -> Option<Replay> {
+    pub fn new(program: &Program, ran: &ProgramResult) -> Option<Replay> {
         let uses = program.sorted_uses();
         let content = (Vec::from_iter(uses.iter().map(|(key, _)| key)), ran.results.as_ref()?);
         (encoded_bytes(&content) <= Replay::BYTES_MAX).then(|| Replay(encode(&content).into()))
@@ -36,7 +36,7 @@ impl Replay {
 /// What a shard must record about a transaction to recognise its retries. The first two variants encode like an
 /// `Option`, which commands and rows of released builds have in this position.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Remember {
+pub enum RetryRecord {
     /// Record nothing.
     Nothing,
     /// Record the transaction's id, and whether its conditions held.
@@ -45,18 +45,18 @@ pub enum Remember {
     Results(WriteId, bool, Replay),
 }
 
-impl Remember {
+impl RetryRecord {
     /// Returns the transaction's id and whether its conditions held, unless nothing is to be recorded.
     pub fn branch(&self) -> Option<(WriteId, bool)> {
         match *self {
-            Remember::Nothing => None,
-            Remember::Branch(id, is_then) | Remember::Results(id, is_then, _) => Some((id, is_then)),
+            RetryRecord::Nothing => None,
+            RetryRecord::Branch(id, is_then) | RetryRecord::Results(id, is_then, _) => Some((id, is_then)),
         }
     }
 
     /// Returns the results to record, if any.
     pub fn replay(&self) -> Option<&Replay> {
-        if let Remember::Results(.., replay) = self { Some(replay) } else { None }
+        if let RetryRecord::Results(.., replay) = self { Some(replay) } else { None }
     }
 }
 
@@ -70,7 +70,7 @@ mod tests {
         let get = |key: &'static str| Program { then: vec![Step::Get(key.into())], ..Program::default() };
         let found =
             |bytes| Some(Found { value: vec![0; bytes].into(), version: u64::MAX, millis_left: Some(u64::MAX) });
-        let ran = |bytes| Ran { is_then: true, results: Some(vec![StepResult::Found(found(bytes))]) };
+        let ran = |bytes| ProgramResult { conditions_held: true, results: Some(vec![StepResult::Found(found(bytes))]) };
         let longest = ran(Replay::BYTES_MAX - 33);
         let replay = Replay::new(&get("a"), &longest).unwrap();
         assert_eq!((replay.results(&get("a")), replay.results(&get("b"))), (longest.results, None));
@@ -80,6 +80,9 @@ mod tests {
     #[test]
     fn a_branch_keeps_its_released_bytes() {
         let id = Program::default().id(b"name");
-        assert_eq!(encode(&(Remember::Nothing, Remember::Branch(id, true))), encode(&(None::<()>, Some((id, true)))));
+        assert_eq!(
+            encode(&(RetryRecord::Nothing, RetryRecord::Branch(id, true))),
+            encode(&(None::<()>, Some((id, true))))
+        );
     }
 }

@@ -4,21 +4,21 @@ use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
 
-use super::{Knowledge, MemberInfo, StoreInfo};
+use super::{ClusterKnowledge, MemberInfo, StoreInfo};
 use crate::types::{KeyRange, Shard, StoreId};
 
 /// A query from a node that is waiting for a restore, requesting another node's state in that restore.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub struct RestoreQuestion {
+pub struct RestoreQuery {
     /// The name of the restore, from the `restored` setting.
     pub name: String,
     /// The querying store, with its current addresses.
     pub from: StoreInfo,
 }
 
-/// The response to a [`RestoreQuestion`].
+/// The response to a [`RestoreQuery`].
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub enum RestoreAnswer {
+pub enum RestoreQueryReply {
     /// The responding store is running without this restore name.
     NotWaiting(StoreId),
     /// The responding node is waiting for the same restore.
@@ -26,7 +26,7 @@ pub enum RestoreAnswer {
     /// The responding store has already adopted this plan for the restore.
     Decided(StoreId, Box<RestorePlan>),
     /// The responding store has already used this name, in an earlier restore or at its own first start.
-    Used(StoreId),
+    NameAlreadyUsed(StoreId),
 }
 
 /// The report of a node that is waiting for a restore: the contents of its data directory, and what it has learned
@@ -40,7 +40,7 @@ pub struct RestoreReport {
     /// The node's Prophet member, with the term and index of its last log entry, if that member has data.
     pub member: Option<(MemberInfo, (u64, u64))>,
     /// The stores, cluster version and policy recorded in the data directory.
-    pub knowledge: Knowledge,
+    pub knowledge: ClusterKnowledge,
     /// A value that Prophet's id counter had reached, according to the data directory.
     pub last_id: u64,
     /// The stores that have queried this node, with their current addresses.
@@ -48,7 +48,7 @@ pub struct RestoreReport {
     /// The stores that an administrator has declared lost.
     pub given_up: BTreeSet<StoreId>,
     /// The data losses that an administrator has accepted.
-    pub accepted: Vec<RestoreLoss>,
+    pub accepted_losses: Vec<RestoreLoss>,
 }
 
 /// A key range that may lose writes in a restore, even writes made before the oldest volume snapshot.
@@ -69,7 +69,7 @@ pub struct RestorePlan {
     pub survivor: MemberInfo,
     /// All stores, the shards in their data directories, the cluster version and the policy. Each store is either
     /// marked as gone or listed with the incarnation in which it waited for the restore.
-    pub knowledge: Knowledge,
+    pub knowledge: ClusterKnowledge,
     /// The data losses that an administrator has accepted.
     pub losses: Vec<RestoreLoss>,
 }

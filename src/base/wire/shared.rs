@@ -13,17 +13,17 @@ thread_local!(static SOURCE: RefCell<Option<Bytes>> = const { RefCell::new(None)
 
 /// A guard that enables zero-copy decoding on this thread. While it exists, fields that are deserialized with this
 /// module's functions become slices of the source buffer.
-pub struct Sharing(());
+pub struct ZeroCopyGuard(());
 
-impl Sharing {
+impl ZeroCopyGuard {
     /// Makes the fields that this thread decodes share the memory of `source`, until the guard is dropped.
-    pub fn of(source: &Bytes) -> Sharing {
+    pub fn of(source: &Bytes) -> ZeroCopyGuard {
         SOURCE.set(Some(source.clone()));
-        Sharing(())
+        ZeroCopyGuard(())
     }
 }
 
-impl Drop for Sharing {
+impl Drop for ZeroCopyGuard {
     fn drop(&mut self) {
         SOURCE.set(None);
     }
@@ -54,17 +54,17 @@ mod tests {
     use crate::wire::{Edit, Program, Step, Test, Ttl, When, decode, encode};
 
     #[test]
-    fn only_bytes_of_the_source_are_shared_and_only_meanwhile() {
+    fn only_source_bytes_are_shared_while_the_guard_lives() {
         let put = |value: &'static str| Step::Write("key".into(), Edit::Put(value.into()), Ttl::Forever);
         let conditions = vec![("key".into(), Test::When(When::Present))];
         let program = Program { conditions, then: vec![put("value")], otherwise: vec![put("")] };
         let [source, other] = [(); 2].map(|()| Bytes::from(encode(&program)));
-        let sharing = Sharing::of(&source);
+        let sharing = ZeroCopyGuard::of(&source);
         let [shared, apart] = [&source, &other].map(|bytes| decode::<Program>(bytes).unwrap());
         drop(sharing);
         let later = decode::<Program>(&source).unwrap();
         assert_eq!([&shared, &apart, &later], [&program; 3]);
-        assert!(shared.named_keys().all(|key| source.as_ptr_range().contains(&key.as_ptr())));
+        assert!(shared.referenced_keys().all(|key| source.as_ptr_range().contains(&key.as_ptr())));
         drop(shared);
         assert!(source.is_unique() && other.is_unique());
     }

@@ -76,7 +76,7 @@ pub struct SnapshotAck {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum SnapshotState {
     /// All chunks before this index are durably staged.
-    Has(u32),
+    Staged(u32),
     /// The snapshot is installed, or the replica already had all of its contents.
     Done,
     /// The receiver rejects this snapshot, because it lacks earlier chunks or cannot accept the key range at the
@@ -90,7 +90,7 @@ mod tests {
     use crate::types::{Epoch, PeerRole, ReplicaId, StoreId};
 
     #[test]
-    fn rows_that_are_not_what_was_sent_are_refused() {
+    fn corrupt_rows_fail_the_checksum() {
         let peer = Peer { replica: ReplicaId(1), store: StoreId(1), role: PeerRole::Voter };
         let head = RaftMessage {
             shard: ShardId(1),
@@ -98,7 +98,7 @@ mod tests {
             to: peer,
             epoch: Epoch::NONE,
             range: None,
-            quiet: None,
+            quiesce_index: None,
             message: Bytes::new(),
         };
         let rows = vec![(b"key\xff".to_vec(), Bytes::from_static(b"value")), (vec![0], Bytes::new())];

@@ -13,7 +13,7 @@ pub struct Top {
     /// The period over which the requests were counted.
     pub window: Duration,
     /// Three lists, of the busiest users, client addresses and keys. Each has the top entries by requests and by bytes.
-    pub busiest: [Vec<Busy>; 3],
+    pub busiest: [Vec<TopEntry>; 3],
     /// The recent slow requests, newest first.
     pub slow: Vec<SlowRequest>,
 }
@@ -29,7 +29,7 @@ pub struct ShardLoad {
 
 /// The load caused by one user, client address or key.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Busy {
+pub struct TopEntry {
     /// The user name, client address or key.
     pub name: Bytes,
     /// The approximate number of requests.
@@ -58,18 +58,18 @@ pub struct SlowRequest {
     /// The first key of the request, possibly truncated.
     pub key: Bytes,
     /// A breakdown of the time spent on the shard that contains `key`, if that part of the request was slow.
-    pub tries: Option<SlowTries>,
+    pub attempts: Option<SlowAttempts>,
 }
 
 /// A breakdown of the time that a slow request spent on its attempts to reach one shard.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct SlowTries {
+pub struct SlowAttempts {
     /// The time spent queued behind other expensive requests on the same node.
     pub queued: Duration,
     /// The number of attempts before the last one, and their total duration including backoff.
-    pub earlier: (u32, Duration),
+    pub earlier_attempts: (u32, Duration),
     /// The error that caused the last retry.
-    pub why: String,
+    pub retry_reason: String,
     /// The store that received the last attempt, and the time spent waiting for its response.
-    pub last: (StoreId, Duration),
+    pub last_attempt: (StoreId, Duration),
 }

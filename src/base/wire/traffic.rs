@@ -19,5 +19,5 @@ pub struct Traffic {
     /// The total number of requests.
     pub requests: u64,
     /// A cumulative latency histogram: ascending bounds, each with the number of requests that took at most that long.
-    pub within: Vec<(Duration, u64)>,
+    pub latency_buckets: Vec<(Duration, u64)>,
 }

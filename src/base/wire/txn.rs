@@ -8,10 +8,13 @@ use std::{fmt, ops::Range, time::Duration};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use super::{Change, Found, Judged, KEYS_MAX, KeyUse, Program, Ran, Remember, Replay, Slot, Step, WriteId, shared};
+use super::{
+    Change, ConditionResult, Found, KEYS_MAX, KeyUse, Program, ProgramResult, Replay, RetryRecord, Slot, Step, WriteId,
+    shared,
+};
 use crate::types::{ClusterVersion, Incarnation, ShardId, StoreId};
 
-/// The number of steps that may copy a value before [`TxnOp::may_multiply`] reports the program.
+/// The number of steps that may copy a value before [`TxnOp::may_amplify`] reports the program.
 const COPIES_MAX: usize = 4;
 
 /// Identifies one attempt of a transaction, and the node that coordinates it.
@@ -44,26 +47,26 @@ pub struct LockOwner {
 
 /// The state of a key as observed by a transaction.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Seen {
+pub struct ObservedKey {
     /// The key's value, version and TTL, or `None` if the key does not exist.
     pub found: Option<Found>,
     /// The key's expiry as Unix time in milliseconds, if a client specified it as an absolute time.
-    pub unix_end: Option<u64>,
+    pub expires_at_ms: Option<u64>,
     /// The revision of the key's shard. If the key is locked for a write, this is the version reserved for that write.
     pub revision: u64,
     /// An upper bound on the revision at which the key was last deleted.
-    pub removed: u64,
+    pub last_removal: u64,
     /// Whether the observed state may be stale, because a transaction may have a write to the key that is not visible
     /// yet, or because the key's TTL has expired. Never set for the transaction that holds the lock.
     pub is_in_doubt: bool,
-    /// The shard's Unix time in milliseconds. Set in responses to [`TxnOp::LookWithTime`] and [`TxnOp::Lock`] from
+    /// The shard's Unix time in milliseconds. Set in responses to [`TxnOp::ReadWithTime`] and [`TxnOp::Lock`] from
     /// [`ClusterVersion::SAFE_DEFAULTS`] on. A response carries it once for all keys, and it is never written to the
     /// raft log.
     #[serde(skip)]
     pub unix_time: Option<u64>,
 }
 
-impl Seen {
+impl ObservedKey {
     /// Returns the size of the observed value in bytes.
     pub fn bytes(&self) -> usize {
         self.found.as_ref().map_or(0, |found| found.value.len())
@@ -76,10 +79,10 @@ impl Seen {
 
     /// Returns whether the key has not been written since the `earlier` observation. A missing key may be falsely
     /// reported as changed after many deletes in its shard, a split, or a restart of the leader's node.
-    pub fn is_unchanged_since(&self, earlier: &Seen) -> bool {
+    pub fn is_unchanged_since(&self, earlier: &ObservedKey) -> bool {
         match (&earlier.found, &self.found) {
             (Some(earlier), Some(found)) => earlier.version == found.version,
-            (None, None) => self.removed <= earlier.revision,
+            (None, None) => self.last_removal <= earlier.revision,
             _ => false,
         }
     }
@@ -93,18 +96,18 @@ pub struct Effect {
     /// The change to the key, if any.
     pub change: Option<Change>,
     /// What the shard must record to recognise retries of the transaction.
-    pub remember: Remember,
+    pub retry_record: RetryRecord,
 }
 
 impl Effect {
     /// Creates an effect that applies `change` and records nothing for retries.
     pub fn of(version: u64, change: Change) -> Effect {
-        Effect { version, change: Some(change), remember: Remember::Nothing }
+        Effect { version, change: Some(change), retry_record: RetryRecord::Nothing }
     }
 
     /// Returns the total size of the written value and the recorded results, in bytes.
     pub fn bytes(&self) -> usize {
-        self.change.as_ref().map_or(0, Change::bytes) + self.remember.replay().map_or(0, Replay::bytes)
+        self.change.as_ref().map_or(0, Change::bytes) + self.retry_record.replay().map_or(0, Replay::bytes)
     }
 }
 
@@ -113,7 +116,7 @@ pub type Settlements = Vec<(Bytes, Option<Effect>)>;
 
 /// A transaction's request to lock keys.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Take {
+pub struct LockRequest {
     /// The transaction that requests the locks.
     pub owner: LockOwner,
     /// The keys to lock, each with its kind of access. May include the key of the primary lock.
@@ -134,9 +137,9 @@ pub enum TxnOp {
     /// Evaluates a program whose keys are all in this shard. With an id, retries are deduplicated.
     Run(Program, Option<WriteId>),
     /// Reads keys atomically, without locking them. Each flag specifies whether to return that key's value.
-    Look(Vec<(Bytes, bool)>),
+    Read(Vec<(Bytes, bool)>),
     /// Locks keys and reads them.
-    Lock(Take),
+    Lock(LockRequest),
     /// Commits the transaction: stores all effects in the primary lock, and applies and unlocks the keys in the same
     /// shard.
     Decide(LockOwner, #[serde(deserialize_with = "shared::keys")] Settlements),
@@ -149,7 +152,7 @@ pub enum TxnOp {
     /// Takes the primary lock, locks a contiguous run of the program's keys, evaluates the program and commits, all in
     /// one command. The transaction has already locked the other keys, and sends their observed state. The command is
     /// never retried, because a retry would evaluate the program again.
-    Commit(LockOwner, Program, #[serde(deserialize_with = "shared::keys")] Vec<(Bytes, Seen)>),
+    Commit(LockOwner, Program, #[serde(deserialize_with = "shared::keys")] Vec<(Bytes, ObservedKey)>),
     /// Applies effects and unlocks keys like [`TxnOp::Settle`], but for several transactions. The same key may occur
     /// for more than one of them.
     SettleMany(#[serde(deserialize_with = "shared::keys")] Vec<(Bytes, (TxnId, Option<Effect>))>),
@@ -161,21 +164,21 @@ pub enum TxnOp {
     /// failing step, unless that is the first step, and the response has the results of the completed steps. The
     /// program has no `otherwise` branch, and conditions require [`ClusterVersion::SAFE_DEFAULTS`].
     RunSteps(Program),
-    /// Reads keys like [`TxnOp::Look`], and also returns [`Seen::unix_time`]. Served only by the leader.
-    LookWithTime(Vec<(Bytes, bool)>),
+    /// Reads keys like [`TxnOp::Read`], and also returns [`ObservedKey::unix_time`]. Served only by the leader.
+    ReadWithTime(Vec<(Bytes, bool)>),
 }
 
 impl TxnOp {
     /// Returns the first cluster version in which all nodes support the operation, or [`ClusterVersion::OLDEST`] if
     /// that is later.
-    pub fn since(&self) -> ClusterVersion {
+    pub fn min_version(&self) -> ClusterVersion {
         match self {
-            TxnOp::LookWithTime(_) => ClusterVersion::SAFE_DEFAULTS,
+            TxnOp::ReadWithTime(_) => ClusterVersion::SAFE_DEFAULTS,
             TxnOp::RunSteps(program) if !program.conditions.is_empty() => ClusterVersion::SAFE_DEFAULTS,
             TxnOp::Decide(_, keys) if keys.len() > KEYS_MAX + 1 => ClusterVersion::SAFE_DEFAULTS,
             // `Decide` and `Settle` need no such check: they only carry an id that the transaction has already used in
             // `Lock`.
-            TxnOp::Run(_, Some(id)) | TxnOp::Lock(Take { write_id: Some((_, id)), .. }) if id.has_name() => {
+            TxnOp::Run(_, Some(id)) | TxnOp::Lock(LockRequest { write_id: Some((_, id)), .. }) if id.has_name() => {
                 ClusterVersion::SAFE_DEFAULTS
             }
             _ => ClusterVersion::OLDEST,
@@ -202,7 +205,7 @@ impl TxnOp {
             TxnOp::Decide(owner, _) | TxnOp::Resolve(owner) | TxnOp::Inquire(owner, _) | TxnOp::Commit(owner, ..) => {
                 Some(&owner.primary)
             }
-            TxnOp::Run(program, _) | TxnOp::RunSteps(program) => program.named_keys().min(),
+            TxnOp::Run(program, _) | TxnOp::RunSteps(program) => program.referenced_keys().min(),
             _ => self.listed_key(0),
         };
         first.map_or(&[], |key| key)
@@ -211,7 +214,7 @@ impl TxnOp {
     /// Returns the key at index `place` in the operation's explicit key list, if it has such a list.
     fn listed_key(&self, place: usize) -> Option<&Bytes> {
         match self {
-            TxnOp::Look(keys) | TxnOp::LookWithTime(keys) => keys.get(place).map(|(key, _)| key),
+            TxnOp::Read(keys) | TxnOp::ReadWithTime(keys) => keys.get(place).map(|(key, _)| key),
             TxnOp::Lock(take) => take.keys.get(place).map(|(key, _)| key),
             TxnOp::Decide(_, keys) | TxnOp::Settle(_, keys) => keys.get(place).map(|(key, _)| key),
             TxnOp::SettleMany(keys) => keys.get(place).map(|(key, _)| key),
@@ -224,7 +227,7 @@ impl TxnOp {
     /// [`TxnOp::Commit`] has locked beforehand.
     pub fn keys(&self) -> impl Iterator<Item = &Bytes> {
         let locked = if let TxnOp::Commit(.., locked) = self { &locked[..] } else { &[] };
-        let named = self.program().into_iter().flat_map(Program::named_keys);
+        let named = self.program().into_iter().flat_map(Program::referenced_keys);
         let named = named.filter(move |key| locked.binary_search_by_key(key, |(locked, _)| locked).is_err());
         (0..).map_while(|place| self.listed_key(place)).chain(named)
     }
@@ -248,7 +251,7 @@ impl TxnOp {
     }
 
     /// Returns whether the operation may write or return far more bytes than the request and its rows contain.
-    pub fn may_multiply(&self) -> bool {
+    pub fn may_amplify(&self) -> bool {
         match self {
             TxnOp::Run(program, _) | TxnOp::Commit(_, program, _) => {
                 program.steps().filter_map(Step::copied_key).nth(COPIES_MAX).is_some()
@@ -259,7 +262,7 @@ impl TxnOp {
     }
 
     /// Returns whether the operation commits, aborts or cleans up a transaction that has already taken its locks.
-    pub fn is_ending(&self) -> bool {
+    pub fn finishes_txn(&self) -> bool {
         matches!(
             self,
             TxnOp::Decide(..)
@@ -285,17 +288,17 @@ impl TxnOp {
 
 /// The result of a [`TxnOp`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum TxnAnswer {
+pub enum TxnReply {
     /// The program was evaluated, with this result.
-    Ran(Ran),
+    Evaluated(ProgramResult),
     /// The state of a prefix of the requested keys. For [`TxnOp::Lock`], these are the keys that were locked.
-    Seen(Vec<Seen>),
+    ObservedKey(Vec<ObservedKey>),
     /// An earlier request with the same id was already executed, with this result. No key was locked.
-    Remembered(Judged),
+    Remembered(ConditionResult),
     /// The request had no effect, because another transaction holds a lock on one of the keys.
     Conflict,
     /// The request had no effect, because its keys cannot be handled by a single command in this shard.
-    Spans,
+    DoesNotFit,
     /// The request had no effect, because the shard rejects primary locks of transactions numbered up to this fence.
     Fenced(u64),
     /// The transaction is committed.
@@ -313,19 +316,19 @@ pub enum TxnAnswer {
     NoPrimaryLock,
     /// The program was evaluated and committed, and the coordinator must still settle the previously locked keys. A
     /// primary lock exists if any of those keys has an effect.
-    Concluded(Ran, Settlements),
+    Concluded(ProgramResult, Settlements),
     /// Whether the transaction has committed, or `None` if the leader no longer knows. The transaction cannot commit
     /// after this response.
     Outcome(Option<bool>),
-    /// An earlier request with the same id was already executed, as with [`TxnAnswer::Remembered`]. Contains whether
+    /// An earlier request with the same id was already executed, as with [`TxnReply::Remembered`]. Contains whether
     /// its conditions held, and its stored results.
     Replayed(bool, Replay),
 }
 
-impl TxnAnswer {
+impl TxnReply {
     /// Sets the shard's Unix time on each observed key in the response.
     pub fn set_unix_time(&mut self, unix_time: u64) {
-        if let TxnAnswer::Seen(keys) = self {
+        if let TxnReply::ObservedKey(keys) = self {
             for seen in keys {
                 seen.unix_time = Some(unix_time);
             }

@@ -32,7 +32,7 @@ pub struct Poll {
     /// never split.
     pub bytes_max: u32,
     /// Whether a follower may also serve the poll, although it may lag behind the leader.
-    pub asks_followers: bool,
+    pub allows_followers: bool,
 }
 
 impl Poll {
@@ -43,40 +43,40 @@ impl Poll {
 /// The result of a poll for one part of a span. A span has several results if it covers several shards, and none if
 /// there are no changes and its revision has not advanced.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Polled {
+pub struct SpanUpdate {
     /// The index of the span in the poll.
     pub span: u32,
     /// The part of the span's range that this result covers.
     pub range: KeyRange,
     /// The changes in `range`, or the reason why the store cannot return them.
-    pub news: News,
+    pub outcome: PollOutcome,
 }
 
 /// The changes that a store returns for a polled key range, or the reason why it cannot return them.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum News {
+pub enum PollOutcome {
     /// All changes up to the given revision, sorted by revision and then by key. The list may be empty.
-    Changes(Vec<Changed>, u64),
+    Changes(Vec<ChangeEvent>, u64),
     /// The replica has discarded part of the requested history. Another replica may still have it.
-    Forgotten,
+    Compacted,
     /// The store has no replica of these keys, or is not their leader. Contains the shard's route, if known.
     Elsewhere(Option<Box<ShardRoute>>),
 }
 
 /// A change event for one key, or for a deleted range that starts at the key.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Changed {
+pub struct ChangeEvent {
     /// The shard's revision at the change. A transaction's changes within one shard may share a revision.
     pub revision: u64,
     /// The changed key, or the start of the deleted range.
     pub key: Bytes,
     /// The kind of change.
-    pub happened: Happened,
+    pub kind: ChangeKind,
 }
 
 /// The kinds of changes.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Happened {
+pub enum ChangeKind {
     /// The key was written, or its TTL was changed.
     Put {
         /// The key's value after the change.
@@ -95,22 +95,22 @@ pub enum Happened {
     DeleteRange(Bytes),
 }
 
-impl Changed {
+impl ChangeEvent {
     /// Returns the total size of the event's key and value, in bytes.
     pub fn bytes(&self) -> usize {
         self.key.len()
-            + match &self.happened {
-                Happened::Put { value: more, .. } | Happened::DeleteRange(more) => more.len(),
-                Happened::Delete | Happened::Expire => 0,
+            + match &self.kind {
+                ChangeKind::Put { value: more, .. } | ChangeKind::DeleteRange(more) => more.len(),
+                ChangeKind::Delete | ChangeKind::Expire => 0,
             }
     }
 
     /// Returns the part of this change that falls within `range`, if any.
-    pub fn within(&self, range: &KeyRange) -> Option<Changed> {
-        let Happened::DeleteRange(end) = &self.happened else {
+    pub fn within(&self, range: &KeyRange) -> Option<ChangeEvent> {
+        let ChangeKind::DeleteRange(end) = &self.kind else {
             return range.contains(&self.key).then(|| self.clone());
         };
-        let KeyRange { start, end } = range.shared_with(&KeyRange { start: self.key.to_vec(), end: end.to_vec() })?;
-        Some(Changed { revision: self.revision, key: start.into(), happened: Happened::DeleteRange(end.into()) })
+        let KeyRange { start, end } = range.intersection(&KeyRange { start: self.key.to_vec(), end: end.to_vec() })?;
+        Some(ChangeEvent { revision: self.revision, key: start.into(), kind: ChangeKind::DeleteRange(end.into()) })
     }
 }

@@ -79,15 +79,15 @@ impl WriteId {
 
     /// Returns this `Idempotency-Key` id scoped to `user`. A session id already has a user and is returned unchanged.
     /// The hash stays the same, so that [`Self::is_same_write`] still matches an attempt without a user.
-    pub fn of_user(self, user: &str) -> WriteId {
+    pub fn scoped_to_user(self, user: &str) -> WriteId {
         match self.scope {
             Scope::Anyone => WriteId { scope: Scope::User(xxh3_64(user.as_bytes())), ..self },
             Scope::User(_) | Scope::Session(_) => self,
         }
     }
 
-    /// Returns the hash of the user name passed to [`Self::of_user`], if the id is scoped to a user.
-    pub fn user_of_key(self) -> Option<u64> {
+    /// Returns the hash of the user name passed to [`Self::scoped_to_user`], if the id is scoped to a user.
+    pub fn user_hash(self) -> Option<u64> {
         if let Scope::User(user) = self.scope { Some(user) } else { None }
     }
 
@@ -105,7 +105,7 @@ impl WriteId {
 
     /// Returns whether the two ids have the same user, or at least one has no user.
     fn may_share_user(self, other: WriteId) -> bool {
-        self.user_of_key().zip(other.user_of_key()).is_none_or(|(own, other)| own == other)
+        self.user_hash().zip(other.user_hash()).is_none_or(|(own, other)| own == other)
     }
 
     /// Adds a hash of the `Idempotency-Key` that this id was derived from, so that a shard can reject a different
@@ -171,7 +171,7 @@ impl WriteId {
 
     /// Returns the keys that a shard boundary at `position` would separate from some of their buckets, shortest first.
     #[doc(hidden)]
-    pub fn parted_by(position: &[u8]) -> impl Iterator<Item = &[u8]> {
+    pub fn keys_separated_by(position: &[u8]) -> impl Iterator<Item = &[u8]> {
         let last = WriteId::last_bucket(&[]);
         (0..position.len()).filter(move |end| position[*end..] <= *last).map(|end| &position[..end])
     }

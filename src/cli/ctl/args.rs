@@ -8,7 +8,7 @@ use super::{backup::BackupArgs, etcd::EtcdCommand, help, keys::KeyCommand, resto
 use crate::cli::values;
 
 /// The `--help` heading that separates the global options from those of a single command.
-const GLOBAL: &str = "Options of all commands";
+const GLOBAL_HEADING: &str = "Options of all commands";
 
 /// The options of `ctl`.
 #[derive(Debug, Args)]
@@ -19,26 +19,26 @@ const GLOBAL: &str = "Options of all commands";
 pub struct CtlArgs {
     /// Comma-separated HTTP addresses or URLs of nodes; the first reachable one is used. The default is the node on
     /// this machine or in this container
-    #[arg(long, global = true, help_heading = GLOBAL, env = "MATRIXKV_NODES", hide_env_values = true, value_name = "HOST:PORT,...", value_delimiter = ',')]
+    #[arg(long, global = true, help_heading = GLOBAL_HEADING, env = "MATRIXKV_NODES", hide_env_values = true, value_name = "HOST:PORT,...", value_delimiter = ',')]
     pub node: Vec<String>,
     /// The cluster's secret, which stands for --ca, --cert, --key and the first administrator's --token
     // clap copies a global option to the top level, where the node's flag has the id `secret`.
-    #[arg(id = "ctl_secret", long = "secret", global = true, help_heading = GLOBAL, env = "MATRIXKV_SECRET", value_name = "FILE")]
+    #[arg(id = "ctl_secret", long = "secret", global = true, help_heading = GLOBAL_HEADING, env = "MATRIXKV_SECRET", value_name = "FILE")]
     pub secret: Option<PathBuf>,
     /// CA certificate of the cluster, in PEM, if the nodes use TLS
-    #[arg(long, global = true, help_heading = GLOBAL, env = "MATRIXKV_CA", value_name = "FILE")]
+    #[arg(long, global = true, help_heading = GLOBAL_HEADING, env = "MATRIXKV_CA", value_name = "FILE")]
     pub ca: Option<PathBuf>,
     /// Client certificate, if the nodes require one
-    #[arg(long, global = true, help_heading = GLOBAL, env = "MATRIXKV_CERT", value_name = "FILE")]
+    #[arg(long, global = true, help_heading = GLOBAL_HEADING, env = "MATRIXKV_CERT", value_name = "FILE")]
     pub cert: Option<PathBuf>,
     /// Private key of this certificate
-    #[arg(long = "key", global = true, help_heading = GLOBAL, env = "MATRIXKV_KEY", value_name = "FILE")]
+    #[arg(long = "key", global = true, help_heading = GLOBAL_HEADING, env = "MATRIXKV_KEY", value_name = "FILE")]
     pub private_key: Option<PathBuf>,
     /// Token of a user, once the cluster has users; file:PATH reads it from a file
-    #[arg(long, global = true, help_heading = GLOBAL, env = "MATRIXKV_TOKEN", hide_env_values = true, allow_hyphen_values = true)]
+    #[arg(long, global = true, help_heading = GLOBAL_HEADING, env = "MATRIXKV_TOKEN", hide_env_values = true, allow_hyphen_values = true)]
     pub token: Option<String>,
     /// Print text, or one JSON object for each line
-    #[arg(short, long, global = true, help_heading = GLOBAL, value_enum, default_value_t)]
+    #[arg(short, long, global = true, help_heading = GLOBAL_HEADING, value_enum, default_value_t)]
     pub output: Output,
     /// The command.
     #[command(subcommand)]
@@ -92,7 +92,7 @@ pub enum CtlCommand {
         key: String,
         /// The time limit.
         #[command(flatten)]
-        wait: Wait,
+        wait: WaitArgs,
     },
     /// Merge the small shard that begins at KEY into the preceding shard. This also undoes a `split`
     Merge {
@@ -100,7 +100,7 @@ pub enum CtlCommand {
         key: String,
         /// The time limit.
         #[command(flatten)]
-        wait: Wait,
+        wait: WaitArgs,
     },
     /// Transfer the leadership of SHARD to its replica on STORE
     TransferLeader {
@@ -110,7 +110,7 @@ pub enum CtlCommand {
         store: String,
         /// The time limit.
         #[command(flatten)]
-        wait: Wait,
+        wait: WaitArgs,
     },
     /// Add a replica of SHARD on STORE. If the shard then has too many, Prophet removes one
     AddReplica {
@@ -120,7 +120,7 @@ pub enum CtlCommand {
         store: String,
         /// The time limit.
         #[command(flatten)]
-        wait: Wait,
+        wait: WaitArgs,
     },
     /// Remove the replica of SHARD from STORE. If the shard then has too few, Prophet adds one
     RemoveReplica {
@@ -130,7 +130,7 @@ pub enum CtlCommand {
         store: String,
         /// The time limit.
         #[command(flatten)]
-        wait: Wait,
+        wait: WaitArgs,
     },
     /// Move all replicas off STORE, and place no new ones there
     Drain {
@@ -138,7 +138,7 @@ pub enum CtlCommand {
         store: String,
         /// The time limit.
         #[command(flatten)]
-        wait: Wait,
+        wait: WaitArgs,
     },
     /// Let a drained STORE receive replicas again
     Undrain {
@@ -146,7 +146,7 @@ pub enum CtlCommand {
         store: String,
         /// The time limit.
         #[command(flatten)]
-        wait: Wait,
+        wait: WaitArgs,
     },
     /// Remove an empty STORE from the cluster permanently
     RemoveStore {
@@ -154,7 +154,7 @@ pub enum CtlCommand {
         store: String,
         /// The time limit.
         #[command(flatten)]
-        wait: Wait,
+        wait: WaitArgs,
     },
     /// Recover shards that have lost their majority, by giving up the lost STORES. This can lose acknowledged writes.
     /// Without --yes it only shows what would be lost
@@ -167,7 +167,7 @@ pub enum CtlCommand {
         yes: bool,
         /// The time limit.
         #[command(flatten)]
-        wait: Wait,
+        wait: WaitArgs,
     },
     /// Follow a restore from snapshots of volumes, after all nodes were started with `restored = NAME`. Waits until every
     /// shard is served, and fails if keys would be lost. For a backup, see `restore`
@@ -180,7 +180,7 @@ pub enum CtlCommand {
         accept_loss: bool,
         /// The time limit.
         #[command(flatten)]
-        wait: Wait,
+        wait: WaitArgs,
     },
     /// Wait until the cluster is healthy, fully replicated and balanced, and no replica is moving
     Settled {
@@ -252,7 +252,7 @@ pub enum CtlCommand {
         finish: bool,
         /// The time limit.
         #[command(flatten)]
-        wait: Wait,
+        wait: WaitArgs,
     },
     /// Users and their tokens
     User {
@@ -308,7 +308,7 @@ pub enum ConfigCommand {
         value: String,
         /// The time limit.
         #[command(flatten)]
-        wait: Wait,
+        wait: WaitArgs,
     },
 }
 
@@ -322,13 +322,13 @@ pub enum ProphetChange {
         member: String,
         /// The time limit.
         #[command(flatten)]
-        wait: Wait,
+        wait: WaitArgs,
     },
 }
 
 /// The time limit of a command.
 #[derive(Clone, Copy, Debug, Args)]
-pub struct Wait {
+pub struct WaitArgs {
     /// Seconds to wait for the change to take effect
     #[arg(long = "wait", default_value_t = 300, value_parser = values::seconds)]
     pub seconds: u64,

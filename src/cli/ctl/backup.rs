@@ -10,15 +10,14 @@ use indicatif::BinaryBytes;
 use serde_json::json;
 
 use super::{
-    End, ask, daily,
-    dated::{Moment, moment, refuse_series},
-    file,
-    marks::Marking,
-    notes::note_header,
-    reason,
+    CommandStatus, daily,
+    dated::{RestoreTime, ensure_not_series, parse_restore_time},
+    markers::MarkingStorage,
+    progress, reason, send_request,
     show::json,
+    sidecars::write_header,
     storage::{Formats, MUST_WRITE_AGAIN, Storages, place},
-    usage, waiting,
+    usage_error, waiting,
 };
 use crate::{
     api::export::{BackupCommand, ExportedMetadata},
@@ -26,7 +25,7 @@ use crate::{
     cli::{
         is_in_image,
         out::{self, print_line},
-        volatile::{Mounts, Volatile},
+        volatile::{Mounts, Volatility},
     },
     client::{http::Answer, tool::parse},
     env::Env,
@@ -93,12 +92,16 @@ pub struct BackupArgs {
 pub(super) enum At {
     /// Seconds since midnight.
     Daily(u64),
-    Moment(Moment),
+    Moment(RestoreTime),
 }
 
 fn time_of_day_or_moment(text: &str) -> Result<At, &'static str> {
     let is_time_of_day = !text.contains(|letter: char| letter == '-' || letter.is_alphabetic());
-    if is_time_of_day { daily::time_of_day(text).map(At::Daily) } else { moment(text).map(At::Moment) }
+    if is_time_of_day {
+        daily::parse_time_of_day(text).map(At::Daily)
+    } else {
+        parse_restore_time(text).map(At::Moment)
+    }
 }
 
 impl BackupArgs {
@@ -124,7 +127,7 @@ impl BackupArgs {
             return Ok(());
         }
         match Mounts::read().volatility(&directory) {
-            Some(why @ (Volatile::ContainerLayer | Volatile::AnonymousVolume)) if is_in_image() => Err(format!(
+            Some(why @ (Volatility::ContainerLayer | Volatility::AnonymousVolume)) if is_in_image() => Err(format!(
                 "{} {why}, so no backup is made. Name a directory on a mounted volume, or add --copy-out if you will \
                  copy the files out of the container",
                 shown(&directory)
@@ -163,7 +166,7 @@ pub(super) fn open<'a>(
         false => folder.canonicalize().or_else(|_| path::absolute(folder)).unwrap_or_else(|_| folder.clone()),
     };
     let folders = Vec::from_iter(folders.into_iter().map(whole));
-    let series = || folders.iter().find_map(|folder| refuse_series(storages, folder).err());
+    let series = || folders.iter().find_map(|folder| ensure_not_series(storages, folder).err());
     Backup::open_chain(storages, &folders).map_err(|why| series().unwrap_or(why))
 }
 
@@ -175,30 +178,30 @@ pub(super) fn resolve<'a>(arguments: impl IntoIterator<Item = &'a mut PathBuf>) 
     Ok(())
 }
 
-pub(super) async fn backup<E: Env>(env: &E, nodes: &[String], mut args: BackupArgs) -> End {
+pub(super) async fn backup<E: Env>(env: &E, nodes: &[String], mut args: BackupArgs) -> CommandStatus {
     if let Err(why) = resolve(args.since.iter_mut().chain([&mut args.dir])) {
-        return usage(&why);
+        return usage_error(&why);
     }
     let storages = match args.storages(env) {
         Ok(storages) => storages,
-        Err(why) => return usage(&why),
+        Err(why) => return usage_error(&why),
     };
     let done = async {
         if args.verify {
-            return report_soundness(&open(&Marking::new(&storages), args.since.iter().chain([&args.dir]))?);
+            return report_soundness(&open(&MarkingStorage::new(&storages), args.since.iter().chain([&args.dir]))?);
         }
-        refuse_series(&storages, &args.dir)?;
-        let base = (!args.since.is_empty()).then(|| open(&Marking::new(&storages), &args.since)).transpose()?;
+        ensure_not_series(&storages, &args.dir)?;
+        let base = (!args.since.is_empty()).then(|| open(&MarkingStorage::new(&storages), &args.since)).transpose()?;
         copy(env, nodes, &storages, &args.dir, base.as_ref(), args.moments(), &args).await.map_err(|(why, _)| why)?;
         note_completion(env, nodes).await;
         Ok(())
     };
-    done.await.map_or_else(|why| file::failed(&why), |()| End::Done)
+    done.await.map_or_else(|why| progress::failed(&why), |()| CommandStatus::Done)
 }
 
 /// Tells the cluster of a complete backup, for its metric and its console. A failure takes nothing from the backup.
 pub(super) async fn note_completion<E: Env>(env: &E, nodes: &[String]) {
-    let why = match ask(env, nodes, "POST", "/backups", json(BackupCommand::Done {}).as_bytes()).await {
+    let why = match send_request(env, nodes, "POST", "/backups", json(BackupCommand::Done {}).as_bytes()).await {
         Ok(Answer { status: 200, .. }) => return,
         Ok(Answer { status, body, .. }) => reason(status, &body),
         Err(error) => error.to_string(),
@@ -224,7 +227,7 @@ pub(super) fn report_soundness(backup: &Backup) -> Result<(), String> {
 
 /// `None` if no node tells it. The backup then reports the reason.
 pub(super) async fn cluster_of<E: Env>(env: &E, nodes: &[String]) -> Option<u64> {
-    let answer = ask(env, nodes, "GET", "/export/metadata", &[]).await.ok()?;
+    let answer = send_request(env, nodes, "GET", "/export/metadata", &[]).await.ok()?;
     Some(parse::<ExportedMetadata>(&answer).ok()?.metadata.cluster_id)
 }
 
@@ -251,7 +254,7 @@ async fn prepare_encryption<E: Env>(
         }
     } else if encrypts {
         let header = Header { cluster: cluster_of(env, nodes).await, since: base.map(Backup::link).transpose()? };
-        note_header(storages, folder, &header).map_err(|error| error.to_string())?;
+        write_header(storages, folder, &header).map_err(|error| error.to_string())?;
     }
     Ok(())
 }
@@ -272,9 +275,9 @@ pub(super) async fn copy<E: Env>(
         let prepared = prepare_encryption(env, nodes, storages, folder, base, args.encrypt_to.is_some()).await;
         prepared.map_err(|why| (why, storages.take_obstacle()))?;
     }
-    let bar = file::spinner("copying");
+    let bar = progress::spinner("copying");
     let began = env.now();
-    let mut lines = waiting::Progress::new(began);
+    let mut lines = waiting::ProgressReporter::new(began);
     let mut on_progress = |progress: Progress<'_>| match progress {
         Progress::File(backup) => {
             let state = format!("{} keys of {} shards are copied", backup.rows, backup.shards());

@@ -17,7 +17,7 @@ use std::{
 use serde::de::IgnoredAny;
 use serde_json::json;
 
-use super::{End, ask, decode};
+use super::{CommandStatus, decode, send_request};
 use crate::{
     api::cluster::Shards,
     cli::out,
@@ -25,22 +25,22 @@ use crate::{
         Failure,
         http::{Answer, reason},
         key_path,
-        tool::{self, Tool},
+        tool::{self, ToolClient},
     },
     env::Env,
     types::{Instant, Rng},
 };
 
 /// The interval at which `/shards` is polled for splits.
-const LOOK_PAUSE: Duration = Duration::from_millis(50);
+const SPLIT_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// How long a split may take to show up in `/shards`.
-const SEEN_LATE: Duration = Duration::from_secs(1);
+const SPLIT_DETECTION_DELAY: Duration = Duration::from_secs(1);
 /// How long a request is retried before the benchmark fails.
-const GIVE_UP: Duration = Duration::from_secs(5 * 60);
+const RETRY_TIMEOUT: Duration = Duration::from_secs(5 * 60);
 
 /// The options of a benchmark run.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Load {
+pub(super) struct BenchOptions {
     pub clients: usize,
     pub keys: u64,
     pub value_bytes: usize,
@@ -48,10 +48,10 @@ pub(super) struct Load {
     /// The total requests per second of all clients, or `None` to send as fast as possible.
     pub rate: Option<u64>,
     /// The percentage of requests that are reads.
-    pub reads: u64,
+    pub read_percent: u64,
 }
 
-impl Load {
+impl BenchOptions {
     /// Returns the time between two requests of one client, or zero if the rate is unlimited.
     fn interval(&self) -> Duration {
         self.rate.map_or(Duration::ZERO, |rate| Duration::from_secs_f64(self.clients as f64 / rate as f64))
@@ -60,50 +60,50 @@ impl Load {
 
 /// The completion time and latency of a successful request.
 #[derive(Clone, Copy)]
-struct Request {
-    end: Instant,
-    took: Duration,
+struct LatencySample {
+    finished_at: Instant,
+    latency: Duration,
 }
 
 /// The results that all clients of a benchmark collect.
 #[derive(Default)]
-struct Found {
-    writes: Mutex<Vec<Request>>,
-    reads: Mutex<Vec<Request>>,
+struct BenchResults {
+    writes: Mutex<Vec<LatencySample>>,
+    reads: Mutex<Vec<LatencySample>>,
     failures: Mutex<Vec<Failure>>,
     /// Set when a client fails, to stop the others.
-    is_over: AtomicBool,
+    is_aborted: AtomicBool,
 }
 
-pub(super) async fn bench<E: Env>(env: &E, nodes: &[String], load: Load) -> End {
-    let before = match shards(env, nodes).await {
+pub(super) async fn bench<E: Env>(env: &E, nodes: &[String], load: BenchOptions) -> CommandStatus {
+    let before = match count_shards(env, nodes).await {
         Ok(shards) => shards,
         Err(why) => {
             eprintln!("matrixkv: {why}");
-            return End::NotDone;
+            return CommandStatus::Failed;
         }
     };
-    let tool = Arc::new(Tool::for_bench(env, nodes, GIVE_UP));
-    let (found, began) = (Arc::new(Found::default()), env.now());
+    let tool = Arc::new(ToolClient::for_bench(env, nodes, RETRY_TIMEOUT));
+    let (results, began) = (Arc::new(BenchResults::default()), env.now());
     let (done, mut finished) = tokio::sync::mpsc::channel::<()>(1);
     for client in 0..load.clients {
-        let (found, done) = (found.clone(), done.clone());
-        let writer = Writer { env: env.clone(), tool: tool.clone(), number: client, rng: env.rng() };
+        let (results, done) = (results.clone(), done.clone());
+        let writer = BenchClient { env: env.clone(), tool: tool.clone(), index: client, rng: env.rng() };
         env.spawn("bench", async move {
-            writer.run(load, began + load.duration, &found).await;
+            writer.run(load, began + load.duration, &results).await;
             drop(done);
         });
     }
     drop(done);
-    let (splits, after) = watch(env, nodes, before, began + load.duration, &mut finished).await;
-    let retried = tool.take_retried();
+    let (splits, after) = poll_splits(env, nodes, before, began + load.duration, &mut finished).await;
+    let retried = tool.take_retry_counts();
     let tried_again = retried.after_refusal + retried.after_unknown;
-    report(&found, load, tried_again, &splits, [before, after], env.now().since(began))
+    report(&results, load, tried_again, &splits, [before, after], env.now().since(began))
 }
 
-/// Polls for splits until `end`, then waits for all clients to finish. Returns the time and number of the splits that
+/// Polls for splits until `finished_at`, then waits for all clients to finish. Returns the time and number of the splits that
 /// each poll found, and the final shard count, which also reflects merges.
-async fn watch<E: Env>(
+async fn poll_splits<E: Env>(
     env: &E,
     nodes: &[String],
     mut known: usize,
@@ -112,20 +112,20 @@ async fn watch<E: Env>(
 ) -> (Vec<(Instant, usize)>, usize) {
     let mut splits = Vec::new();
     while env.now() < end {
-        let current = shards(env, nodes).await.unwrap_or(known);
+        let current = count_shards(env, nodes).await.unwrap_or(known);
         if current > known {
             splits.push((env.now(), current - known));
         }
         known = current;
-        env.sleep(LOOK_PAUSE).await;
+        env.sleep(SPLIT_POLL_INTERVAL).await;
     }
     // `recv` returns once every client has dropped its sender.
     let _ = finished.recv().await;
     (splits, known)
 }
 
-async fn shards<E: Env>(env: &E, nodes: &[String]) -> Result<usize, String> {
-    match ask(env, nodes, "GET", "/shards", &[]).await {
+async fn count_shards<E: Env>(env: &E, nodes: &[String]) -> Result<usize, String> {
+    match send_request(env, nodes, "GET", "/shards", &[]).await {
         // Skip decoding the shards: only their count matters, and the work would distort the clients' latencies.
         Ok(Answer { status: 200, body, .. }) => Ok(decode::<Shards<IgnoredAny>>(&body)?.all().len()),
         Ok(Answer { status, .. }) => Err(format!("/shards is answered with {status}")),
@@ -134,43 +134,43 @@ async fn shards<E: Env>(env: &E, nodes: &[String]) -> Result<usize, String> {
 }
 
 /// One benchmark client, with one request in flight at a time.
-struct Writer<E: Env> {
+struct BenchClient<E: Env> {
     env: E,
-    tool: Arc<Tool<E>>,
+    tool: Arc<ToolClient<E>>,
     /// The index of this client, from 0.
-    number: usize,
+    index: usize,
     rng: Rng,
 }
 
-impl<E: Env> Writer<E> {
-    async fn run(mut self, load: Load, end: Instant, found: &Found) {
+impl<E: Env> BenchClient<E> {
+    async fn run(mut self, load: BenchOptions, end: Instant, results: &BenchResults) {
         let value = "v".repeat(load.value_bytes);
         let (mut writes, mut reads) = (Vec::new(), Vec::new());
         // Stagger the clients, so that their requests are spread evenly over the interval.
-        let mut due = self.env.now() + load.interval().mul_f64(self.number as f64 / load.clients as f64);
-        while self.env.now() < end && !found.is_over.load(Ordering::Relaxed) {
+        let mut due = self.env.now() + load.interval().mul_f64(self.index as f64 / load.clients as f64);
+        while self.env.now() < end && !results.is_aborted.load(Ordering::Relaxed) {
             due = if load.rate.is_some() { due + load.interval() } else { self.env.now() };
             // Avoid a zero-length sleep, which would still last until the timer's next millisecond tick.
             if due > self.env.now() {
                 self.env.sleep(due.since(self.env.now())).await;
             }
             let key = format!("bench{:09}", self.rng.below(load.keys));
-            let is_read = self.rng.below(100) < load.reads;
-            if let Err(failure) = self.ask(&key, (!is_read).then_some(&value)).await {
-                found.is_over.store(true, Ordering::Relaxed);
-                found.failures.lock().expect("no holder panics").push(failure);
+            let is_read = self.rng.below(100) < load.read_percent;
+            if let Err(failure) = self.send(&key, (!is_read).then_some(&value)).await {
+                results.is_aborted.store(true, Ordering::Relaxed);
+                results.failures.lock().expect("no holder panics").push(failure);
                 return;
             }
-            let end = self.env.now();
+            let finished_at = self.env.now();
             let requests = if is_read { &mut reads } else { &mut writes };
-            requests.push(Request { end, took: end.since(due) });
+            requests.push(LatencySample { finished_at, latency: finished_at.since(due) });
         }
-        found.writes.lock().expect("no holder panics").extend(writes);
-        found.reads.lock().expect("no holder panics").extend(reads);
+        results.writes.lock().expect("no holder panics").extend(writes);
+        results.reads.lock().expect("no holder panics").extend(reads);
     }
 
     /// Writes `value` to `key`, or reads `key` if `value` is `None`.
-    async fn ask(&self, key: &str, value: Option<&str>) -> Result<(), Failure> {
+    async fn send(&self, key: &str, value: Option<&str>) -> Result<(), Failure> {
         // Setting `key` allows the client to batch this request with others.
         let path = key_path(key.as_bytes());
         let get = tool::Request { key: Some(key.as_bytes()), ..tool::Request::get(&path) };
@@ -184,35 +184,35 @@ impl<E: Env> Writer<E> {
 }
 
 fn report(
-    found: &Found,
-    load: Load,
+    results: &BenchResults,
+    load: BenchOptions,
     tried_again: u64,
     splits: &[(Instant, usize)],
     [before, after]: [usize; 2],
     took: Duration,
-) -> End {
-    let failures = found.failures.lock().expect("no holder panics");
+) -> CommandStatus {
+    let failures = results.failures.lock().expect("no holder panics");
     if let Some(unknown) = failures.iter().find(|failure| matches!(failure, Failure::Unknown(_))) {
         eprintln!("matrixkv: a write has an unknown outcome, and may still take effect: {unknown}");
-        return End::Unknown;
+        return CommandStatus::Unknown;
     }
     if let Some(failure) = failures.first() {
         eprintln!("matrixkv: {failure}");
-        return End::NotDone;
+        return CommandStatus::Failed;
     }
-    let writes = found.writes.lock().expect("no holder panics");
-    let reads = found.reads.lock().expect("no holder panics");
-    let is_near = |write: &&Request| {
-        let began = Instant(write.end.0.saturating_sub(write.took.as_nanos() as u64));
-        splits.iter().any(|(seen, _)| began <= *seen && write.end + SEEN_LATE >= *seen)
+    let writes = results.writes.lock().expect("no holder panics");
+    let reads = results.reads.lock().expect("no holder panics");
+    let is_near = |write: &&LatencySample| {
+        let began = Instant(write.finished_at.0.saturating_sub(write.latency.as_nanos() as u64));
+        splits.iter().any(|(seen, _)| began <= *seen && write.finished_at + SPLIT_DETECTION_DELAY >= *seen)
     };
-    let (near, far): (Vec<Request>, Vec<Request>) = {
-        let (near, far): (Vec<&Request>, Vec<&Request>) = writes.iter().partition(is_near);
+    let (near, far): (Vec<LatencySample>, Vec<LatencySample>) = {
+        let (near, far): (Vec<&LatencySample>, Vec<&LatencySample>) = writes.iter().partition(is_near);
         (near.into_iter().copied().collect(), far.into_iter().copied().collect())
     };
     let split = splits.iter().map(|(_, count)| count).sum::<usize>();
     let rate = (writes.len() + reads.len()) as f64 / took.as_secs_f64().max(0.001);
-    let Load { clients, keys, value_bytes, .. } = load;
+    let BenchOptions { clients, keys, value_bytes, .. } = load;
     let message = format!(
         "{clients} clients, {keys} keys, values of {value_bytes} bytes: {rate:.0} requests a second for {took:.0?}; \
          tried again {tried_again}; {before} shards, then {after}"
@@ -232,13 +232,13 @@ fn report(
     print_latencies("writes", "all writes         ", &writes);
     print_latencies("writes-around-splits", &format!("around {split:>4} splits  "), &near);
     print_latencies("other-writes", "otherwise          ", &far);
-    End::Done
+    CommandStatus::Done
 }
 
 /// Prints the latency percentiles of `requests`: as a line that starts with `label`, or as a JSON object of this
 /// `kind`.
-fn print_latencies(kind: &str, label: &str, requests: &[Request]) {
-    let mut times: Vec<Duration> = requests.iter().map(|request| request.took).collect();
+fn print_latencies(kind: &str, label: &str, requests: &[LatencySample]) {
+    let mut times: Vec<Duration> = requests.iter().map(|request| request.latency).collect();
     times.sort();
     let count = times.len();
     let (text, object) = if count == 0 {

@@ -5,39 +5,41 @@
 
 /// The parser's state within the current field.
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
-enum Place {
+enum FieldState {
     #[default]
     Start,
-    Bare,
+    Unquoted,
     Quoted,
     /// Just after a quote inside a quoted field. The quote closes the field, unless a second quote follows.
-    Closed,
+    AfterQuote,
 }
 
 /// A partially parsed CSV record, which may span several lines.
 #[derive(Default)]
-pub(super) struct Record {
+pub(super) struct CsvRecord {
     fields: Vec<String>,
     field: String,
-    place: Place,
+    state: FieldState,
 }
 
-impl Record {
+impl CsvRecord {
     /// Parses one line, including its terminator. Returns the record's fields, or `None` if a quoted field continues on
     /// the next line.
     pub fn push(&mut self, line: &str, separator: char) -> Result<Option<Vec<String>>, String> {
         for letter in line.chars() {
-            self.place = match (self.place, letter) {
-                (Place::Quoted, '"') => Place::Closed,
-                (Place::Start, '"') => Place::Quoted,
-                (Place::Quoted, _) | (Place::Closed, '"') => self.keep(letter, Place::Quoted),
+            self.state = match (self.state, letter) {
+                (FieldState::Quoted, '"') => FieldState::AfterQuote,
+                (FieldState::Start, '"') => FieldState::Quoted,
+                (FieldState::Quoted, _) | (FieldState::AfterQuote, '"') => self.push_char(letter, FieldState::Quoted),
                 (_, '\r' | '\n') => break,
                 _ if letter == separator => self.end_field(),
-                (Place::Closed, _) => return Err("text follows a closing quote; a quote within quotes is \"\"".into()),
-                (Place::Start | Place::Bare, _) => self.keep(letter, Place::Bare),
+                (FieldState::AfterQuote, _) => {
+                    return Err("text follows a closing quote; a quote within quotes is \"\"".into());
+                }
+                (FieldState::Start | FieldState::Unquoted, _) => self.push_char(letter, FieldState::Unquoted),
             };
         }
-        if self.is_open() {
+        if self.has_open_quote() {
             return Ok(None);
         }
         self.end_field();
@@ -45,23 +47,23 @@ impl Record {
     }
 
     /// Returns whether the parser is inside a quoted field that has not been closed yet.
-    pub fn is_open(&self) -> bool {
-        self.place == Place::Quoted
+    pub fn has_open_quote(&self) -> bool {
+        self.state == FieldState::Quoted
     }
 
-    fn keep(&mut self, letter: char, place: Place) -> Place {
+    fn push_char(&mut self, letter: char, place: FieldState) -> FieldState {
         self.field.push(letter);
         place
     }
 
-    fn end_field(&mut self) -> Place {
+    fn end_field(&mut self) -> FieldState {
         self.fields.push(std::mem::take(&mut self.field));
-        Place::Start
+        FieldState::Start
     }
 }
 
 /// Returns the `candidates` that occur in `line` outside of quotes.
-pub(super) fn separators(line: &str, candidates: &[char]) -> Vec<char> {
+pub(super) fn unquoted_separators(line: &str, candidates: &[char]) -> Vec<char> {
     let outside = |separator: &char| line.split('"').step_by(2).any(|part| part.contains(*separator));
     candidates.iter().copied().filter(outside).collect()
 }

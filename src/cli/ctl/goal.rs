@@ -5,8 +5,8 @@ use std::{fmt, time::Duration};
 use serde::de::DeserializeOwned;
 
 use super::{
-    show::{json, word},
-    waiting::{Unseen, look},
+    show::{json, variant_name},
+    waiting::{FetchError, fetch_json},
 };
 use crate::{
     api::{
@@ -19,12 +19,12 @@ use crate::{
 
 /// A store's ID and the name of its node.
 #[derive(Clone)]
-pub(super) struct Store {
+pub(super) struct StoreRef {
     pub id: u64,
     pub name: String,
 }
 
-impl fmt::Display for Store {
+impl fmt::Display for StoreRef {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.name.as_str() {
             "" => write!(f, "store {}", self.id),
@@ -36,37 +36,37 @@ impl fmt::Display for Store {
 /// The cluster state that an administrative command is meant to bring about.
 pub(super) enum Goal {
     /// The replica on `store` is the leader of `shard`.
-    Leads { shard: u64, store: Store },
+    IsLeader { shard: u64, store: StoreRef },
     /// `shard` has a voter on `store`.
-    Has { shard: u64, store: Store },
+    HasVoter { shard: u64, store: StoreRef },
     /// `shard` has no replica on `store`.
-    HasNot { shard: u64, store: Store },
+    HasNoReplica { shard: u64, store: StoreRef },
     /// `store` holds no replicas.
-    Empty { store: Store },
+    StoreEmpty { store: StoreRef },
     /// A shard starts at `key`, and has been reported to Prophet.
-    Begins { key: String },
+    SplitAt { key: String },
     /// A shard contains `key`, but does not start at it.
-    Merged { key: String },
+    MergedAt { key: String },
     /// `store` is in the given state.
-    State { store: Store, state: StoreState },
+    StoreInState { store: StoreRef, state: StoreState },
     /// Every shard has a leader and a quorum.
-    Served,
+    AllShardsAvailable,
     /// `member` is not a member of Prophet.
-    NoMember { member: u64, name: String },
+    MemberRemoved { member: u64, name: String },
 }
 
 impl fmt::Display for Goal {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Goal::Leads { shard, store } => write!(f, "{store} leads shard {shard}"),
-            Goal::Has { shard, store } => write!(f, "{store} has a replica of shard {shard}"),
-            Goal::HasNot { shard, store } => write!(f, "{store} has no replica of shard {shard}"),
-            Goal::Empty { store } => write!(f, "{store} is empty, and gets nothing new"),
-            Goal::Begins { key } => write!(f, "a shard begins at {key:?}"),
-            Goal::Merged { key } => write!(f, "the shards are merged at {key:?}"),
-            Goal::State { store, state } => write!(f, "{store} is {}", word(state)),
-            Goal::Served => write!(f, "every shard can be read and written"),
-            Goal::NoMember { name, .. } => write!(f, "{name} is removed from Prophet"),
+            Goal::IsLeader { shard, store } => write!(f, "{store} leads shard {shard}"),
+            Goal::HasVoter { shard, store } => write!(f, "{store} has a replica of shard {shard}"),
+            Goal::HasNoReplica { shard, store } => write!(f, "{store} has no replica of shard {shard}"),
+            Goal::StoreEmpty { store } => write!(f, "{store} is empty, and gets nothing new"),
+            Goal::SplitAt { key } => write!(f, "a shard begins at {key:?}"),
+            Goal::MergedAt { key } => write!(f, "the shards are merged at {key:?}"),
+            Goal::StoreInState { store, state } => write!(f, "{store} is {}", variant_name(state)),
+            Goal::AllShardsAvailable => write!(f, "every shard can be read and written"),
+            Goal::MemberRemoved { name, .. } => write!(f, "{name} is removed from Prophet"),
         }
     }
 }
@@ -75,9 +75,11 @@ impl Goal {
     /// Returns the shard that the goal refers to by ID, if any.
     pub fn shard(&self) -> Option<u64> {
         match *self {
-            Goal::Leads { shard, .. } | Goal::Has { shard, .. } | Goal::HasNot { shard, .. } => Some(shard),
-            Goal::Begins { .. } | Goal::Merged { .. } | Goal::Empty { .. } | Goal::State { .. } => None,
-            Goal::Served | Goal::NoMember { .. } => None,
+            Goal::IsLeader { shard, .. } | Goal::HasVoter { shard, .. } | Goal::HasNoReplica { shard, .. } => {
+                Some(shard)
+            }
+            Goal::SplitAt { .. } | Goal::MergedAt { .. } | Goal::StoreEmpty { .. } | Goal::StoreInState { .. } => None,
+            Goal::AllShardsAvailable | Goal::MemberRemoved { .. } => None,
         }
     }
 }
@@ -93,27 +95,27 @@ fn has_gap(known: &Shards) -> bool {
 }
 
 /// A client that inspects a cluster, and sends it the administrative commands in `operate.rs`.
-pub(super) struct Asker<'a, E: Env> {
+pub(super) struct AdminClient<'a, E: Env> {
     pub env: &'a E,
     pub nodes: &'a [String],
     /// How long to wait for a command to take effect.
-    pub patience: Duration,
+    pub timeout: Duration,
 }
 
-impl<E: Env> Asker<'_, E> {
+impl<E: Env> AdminClient<'_, E> {
     pub async fn get<T: DeserializeOwned>(&self, path: &str) -> Result<T, String> {
-        self.look(path).await.map_err(|unseen| unseen.why)
+        self.fetch(path).await.map_err(|unseen| unseen.message)
     }
 
-    async fn look<T: DeserializeOwned>(&self, path: &str) -> Result<T, Unseen> {
-        look(self.env, self.nodes, path).await
+    async fn fetch<T: DeserializeOwned>(&self, path: &str) -> Result<T, FetchError> {
+        fetch_json(self.env, self.nodes, path).await
     }
 
     /// Returns `None` if the goal is reached, and otherwise a description of the current state.
-    pub async fn reached(&self, goal: &Goal) -> Result<Option<String>, Unseen> {
+    pub async fn check_goal(&self, goal: &Goal) -> Result<Option<String>, FetchError> {
         match goal {
-            Goal::Begins { key } => {
-                let known: Shards = self.look("/shards").await?;
+            Goal::SplitAt { key } => {
+                let known: Shards = self.fetch("/shards").await?;
                 let Some(shard) = known.all().iter().find(|shard| shard.range.begins_at(key)) else {
                     return Ok(Some(format!("no shard begins at {key:?}")));
                 };
@@ -121,51 +123,51 @@ impl<E: Env> Asker<'_, E> {
                 let explanation = self.get::<Explained>(&format!("/explain?shard={}", shard.shard_id)).await;
                 Ok(explanation.err().map(|why| format!("Prophet does not know the new shard yet: {why}")))
             }
-            Goal::Merged { key } => {
-                let known: Shards = self.look("/shards").await?;
+            Goal::MergedAt { key } => {
+                let known: Shards = self.fetch("/shards").await?;
                 let is_merged = !has_gap(&known) && !known.all().iter().any(|shard| shard.range.begins_at(key));
                 Ok((!is_merged).then(|| format!("a shard still begins at {key:?}")))
             }
-            Goal::Leads { shard, store } => {
+            Goal::IsLeader { shard, store } => {
                 let replica = self.replica(*shard, store).await?;
                 let leads = replica.is_some_and(|replica| replica.role == ReplicaRole::Leader);
                 Ok((!leads).then(|| format!("{store} does not lead shard {shard}")))
             }
-            Goal::Has { shard, store } => {
+            Goal::HasVoter { shard, store } => {
                 let replica = self.replica(*shard, store).await?;
                 let votes = replica.is_some_and(|replica| !replica.learner);
                 Ok((!votes).then(|| format!("shard {shard} has no voter on {store}")))
             }
-            Goal::HasNot { shard, store } => {
+            Goal::HasNoReplica { shard, store } => {
                 let replica = self.replica(*shard, store).await?;
                 Ok(replica.map(|_| format!("shard {shard} still has a replica on {store}")))
             }
-            Goal::Empty { store } => self.emptied(store).await,
-            Goal::NoMember { member, name } => {
-                let Prophet { members, .. } = self.look("/prophet").await?;
+            Goal::StoreEmpty { store } => self.check_drained(store).await,
+            Goal::MemberRemoved { member, name } => {
+                let Prophet { members, .. } = self.fetch("/prophet").await?;
                 Ok(members
                     .iter()
                     .any(|known| known.id == *member)
                     .then(|| format!("{name} is still a member of Prophet")))
             }
-            Goal::Served => {
-                if has_gap(&self.look("/shards").await?) {
+            Goal::AllShardsAvailable => {
+                if has_gap(&self.fetch("/shards").await?) {
                     return Ok(Some("some keys are in no shard yet".into()));
                 }
                 let Status { shards_unavailable: unavailable, shards_leaderless: leaderless, .. } =
-                    self.look("/status").await?;
+                    self.fetch("/status").await?;
                 let is_served = (unavailable, leaderless) == (0, 0);
                 Ok((!is_served).then(|| format!("{unavailable} shards lack a majority, {leaderless} others a leader")))
             }
-            Goal::State { store, state } => {
-                let is = self.info(store).await?.map(|info| info.state);
-                Ok((is != Some(*state)).then(|| format!("{store} is {}, not {}", json(is), word(state))))
+            Goal::StoreInState { store, state } => {
+                let is = self.store_info(store).await?.map(|info| info.state);
+                Ok((is != Some(*state)).then(|| format!("{store} is {}, not {}", json(is), variant_name(state))))
             }
         }
     }
 
     /// Returns `None` if `store` holds no replicas, and otherwise a description of what is left.
-    async fn emptied(&self, store: &Store) -> Result<Option<String>, Unseen> {
+    async fn check_drained(&self, store: &StoreRef) -> Result<Option<String>, FetchError> {
         let held = self.shards_on(store).await?.len();
         if held > 0 {
             return Ok(Some(format!("{store} holds {held} replicas")));
@@ -174,39 +176,39 @@ impl<E: Env> Asker<'_, E> {
         let is_heard = |info: &cluster::Store| {
             info.last_heartbeat_ms_ago.is_some() && info.state != StoreState::Down && !info.silent
         };
-        let own = self.info(store).await?.filter(is_heard).map_or(0, |info| info.shard_count);
+        let own = self.store_info(store).await?.filter(is_heard).map_or(0, |info| info.shard_count);
         Ok((own > 0).then(|| format!("{store} still has {own} replicas by its last heartbeat")))
     }
 
     /// Returns whether `shard` is absent while other shards cover all keys. If the shard ever existed, it has been
     /// merged.
-    pub async fn is_gone(&self, shard: u64) -> bool {
+    pub async fn is_merged_away(&self, shard: u64) -> bool {
         self.get::<Shards>("/shards").await.is_ok_and(|known| known.find(shard).is_none() && !has_gap(&known))
     }
 
     /// Returns the first shard that has no leader.
-    pub async fn leaderless(&self) -> Result<Option<u64>, Unseen> {
-        let known: Shards = self.look("/shards").await?;
+    pub async fn first_leaderless_shard(&self) -> Result<Option<u64>, FetchError> {
+        let known: Shards = self.fetch("/shards").await?;
         let is_led = |shard: &Shard| shard.replicas.iter().any(|replica| replica.role == ReplicaRole::Leader);
         Ok(known.all().iter().find(|shard| !is_led(shard)).map(|shard| shard.shard_id))
     }
 
     /// Returns the IDs of the shards that have a replica on `store`.
-    pub async fn shards_on(&self, store: &Store) -> Result<Vec<u64>, Unseen> {
-        let known: Shards = self.look("/shards").await?;
+    pub async fn shards_on(&self, store: &StoreRef) -> Result<Vec<u64>, FetchError> {
+        let known: Shards = self.fetch("/shards").await?;
         let is_held = |shard: &&Shard| shard.replicas.iter().any(|replica| replica.store_id == store.id);
         Ok(known.all().iter().filter(is_held).map(|shard| shard.shard_id).collect())
     }
 
     /// Returns the entry for `store` in `/stores`.
-    async fn info(&self, store: &Store) -> Result<Option<cluster::Store>, Unseen> {
-        let Stores { stores, .. } = self.look("/stores").await?;
+    async fn store_info(&self, store: &StoreRef) -> Result<Option<cluster::Store>, FetchError> {
+        let Stores { stores, .. } = self.fetch("/stores").await?;
         Ok(stores.into_iter().find(|info| info.store_id == store.id))
     }
 
-    async fn replica(&self, shard: u64, store: &Store) -> Result<Option<Replica>, Unseen> {
-        let known: Shards = self.look("/shards").await?;
-        let found = known.find(shard).ok_or_else(|| Unseen::for_now(format!("there is no shard {shard}")))?;
+    async fn replica(&self, shard: u64, store: &StoreRef) -> Result<Option<Replica>, FetchError> {
+        let known: Shards = self.fetch("/shards").await?;
+        let found = known.find(shard).ok_or_else(|| FetchError::transient(format!("there is no shard {shard}")))?;
         Ok(found.replicas.iter().find(|replica| replica.store_id == store.id).cloned())
     }
 }

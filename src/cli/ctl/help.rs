@@ -2,7 +2,7 @@
 
 use clap::{Command, builder::Styles};
 
-/// The commands, grouped by task. A command that is missing here is listed under [`OTHERS`].
+/// The commands, grouped by task. A command that is missing here is listed under [`OTHERS_HEADING`].
 const GROUPS: [(&str, &[&str]); 6] = [
     ("Keys", &["get", "set", "delete", "scan", "txn", "watch", "lock"]),
     ("Data sets", &["load", "verify", "backup", "backups", "restore", "etcd"]),
@@ -11,7 +11,7 @@ const GROUPS: [(&str, &[&str]); 6] = [
     ("Nodes", &["drain", "undrain", "remove-store", "recover", "restored", "prophet", "upgrade"]),
     ("Administration", &["config", "user", "bench"]),
 ];
-const OTHERS: &str = "Other commands";
+const OTHERS_HEADING: &str = "Other commands";
 
 /// Builds the help template for `ctl`. The template shows only the first sentence about each subcommand, and leaves the
 /// rest to that subcommand's own help.
@@ -23,7 +23,9 @@ pub(super) fn template(ctl: &Command) -> String {
     let is_grouped = |name: &&str| GROUPS.iter().any(|(_, names)| names.contains(name));
     let others: Vec<_> = shown.iter().map(|command| command.get_name()).filter(|name| !is_grouped(name)).collect();
     let mut page = "{about-with-newline}\n{usage-heading} {usage}\n".to_owned();
-    for (title, names) in GROUPS.into_iter().chain([(OTHERS, &others[..])]).filter(|(_, names)| !names.is_empty()) {
+    for (title, names) in
+        GROUPS.into_iter().chain([(OTHERS_HEADING, &others[..])]).filter(|(_, names)| !names.is_empty())
+    {
         page += &format!("\n{header}{title}:{header:#}\n");
         for command in names.iter().filter_map(|name| ctl.find_subcommand(name)) {
             let about = command.get_about().map(ToString::to_string).unwrap_or_default();

@@ -5,58 +5,58 @@ use std::{io, process, sync::OnceLock, time::Duration};
 
 use rustix::process::{Signal, getpid};
 
-use super::End;
-use crate::env::{self, Env, Raise, real::stop_signal};
+use super::CommandStatus;
+use crate::env::{self, Env, SignalSender, real::stop_signal};
 
 /// How long cleanup may take after a signal. The process then exits even if it is blocked on backup storage.
-const GRACE: Duration = Duration::from_secs(5);
+const GRACE_PERIOD: Duration = Duration::from_secs(5);
 /// The grace period for a command that still has work to do after the signal. Docker sends SIGKILL after ten seconds.
-pub(super) const GRACE_MAX: Duration = Duration::from_secs(9);
+pub(super) const GRACE_PERIOD_MAX: Duration = Duration::from_secs(9);
 
-static CAUGHT: OnceLock<Signal> = OnceLock::new();
+static CAUGHT_SIGNAL: OnceLock<Signal> = OnceLock::new();
 
 /// Fails if a signal has been caught. A backup verification has no `await` at which it could be cancelled, so it calls
 /// this on each read.
 pub(super) fn check() -> io::Result<()> {
-    CAUGHT.get().map_or(Ok(()), |_| Err(io::Error::other("the command is interrupted")))
+    CAUGHT_SIGNAL.get().map_or(Ok(()), |_| Err(io::Error::other("the command is interrupted")))
 }
 
 /// Runs `work`. If a signal arrives, cancels the work and then terminates the process with that signal.
-pub(super) async fn until_signal<E: Env>(env: &E, work: impl Future<Output = End>) -> End {
-    let stopped = catch(env, GRACE);
+pub(super) async fn until_signal<E: Env>(env: &E, work: impl Future<Output = CommandStatus>) -> CommandStatus {
+    let stopped = catch(env, GRACE_PERIOD);
     let end = tokio::select! {
-        () = stopped.raised() => End::NotDone,
+        () = stopped.raised() => CommandStatus::Failed,
         end = work => end,
     };
-    end_if_caught();
+    exit_if_caught();
     end
 }
 
 /// Installs a handler for SIGINT and SIGTERM, and returns a flag that is raised at the first one. The process is
 /// terminated `grace` later.
 pub(super) fn catch<E: Env>(env: &E, grace: Duration) -> env::Signal {
-    let stop = Raise::new();
+    let stop = SignalSender::new();
     let stopped = stop.signal();
     let signal = stop_signal();
     let clock = env.clone();
     env.spawn("wait for a signal", async move {
         let signal = signal.await;
-        CAUGHT.get_or_init(|| signal);
+        CAUGHT_SIGNAL.get_or_init(|| signal);
         stop.raise();
         clock.sleep(grace).await;
-        end_by(signal);
+        exit_with_signal(signal);
     });
     stopped
 }
 
 /// Terminates the process with the caught signal, if there is one.
-pub(super) fn end_if_caught() {
-    if let Some(signal) = CAUGHT.get() {
-        end_by(*signal);
+pub(super) fn exit_if_caught() {
+    if let Some(signal) = CAUGHT_SIGNAL.get() {
+        exit_with_signal(*signal);
     }
 }
 
-fn end_by(signal: Signal) {
+fn exit_with_signal(signal: Signal) {
     // The default action of a signal does not terminate PID 1 of a container, which must exit explicitly.
     if !getpid().is_init() {
         let _ = signal_hook::low_level::emulate_default_handler(signal.as_raw());

@@ -12,17 +12,18 @@ use clap::{Args, Subcommand};
 use serde_json::json;
 
 use super::{
-    End, accepted, decode, get_path, load,
-    lock::{self, Locked},
-    operate::refused,
+    CommandStatus, decode, get_path, load,
+    lock::{self, LockArgs},
+    operate::report_error,
     print_done,
-    ranges::{self, Range},
+    ranges::{self, KeysToDelete},
+    require_ok, retry_options,
     rows::RowsFile,
-    scan::{self, Scan},
-    scrub, show, tries,
-    txn::{self, TxnFile},
-    usage, verify,
-    watch::{self, Watched},
+    scan::{self, ScanArgs},
+    scrub, show,
+    txn::{self, TxnArgs},
+    usage_error, verify,
+    watch::{self, WatchArgs},
 };
 use crate::{
     api::keys::{self, Key, Pair},
@@ -81,25 +82,25 @@ pub enum KeyCommand {
         if_version: Option<u64>,
     },
     /// Run a transaction on several keys; exit code 1 if a condition does not hold
-    Txn(TxnFile),
+    Txn(TxnArgs),
     /// Run a command while holding a lock, and exit with its code. If the lock is lost, end the command and exit with 7
-    Lock(Locked),
+    Lock(LockArgs),
     /// Read the keys from START on, in order, as rows that `load` reads back exactly
-    Scan(Scan),
+    Scan(ScanArgs),
     /// Print the changes of a key, a prefix or a range as they happen, until Ctrl-C. If a node fails, the watch resumes
     /// on another of the given nodes
-    Watch(Watched),
+    Watch(WatchArgs),
     /// Write the keys and values of a TSV or CSV file; exit code 0 only if every key is written
-    Load(Bulk),
+    Load(LoadArgs),
     /// Check and repair the data of all nodes, and compare the replicas. Exit code 0 only if no damage is left. With
     /// FILE, read every key of FILE through each given node instead, and report the differences
-    Verify(Verify),
+    Verify(VerifyArgs),
 }
 
 /// The options of `verify`.
 #[derive(Debug, Args)]
 #[command(mut_arg("file", |file| file.required(false)))]
-pub struct Verify {
+pub struct VerifyArgs {
     #[command(flatten)]
     pub(super) file: Option<RowsFile>,
     /// With FILE: number of concurrent requests
@@ -115,7 +116,7 @@ pub struct Verify {
 
 /// The options of `load`.
 #[derive(Debug, Args)]
-pub struct Bulk {
+pub struct LoadArgs {
     #[command(flatten)]
     pub(super) file: RowsFile,
     /// Give each key the TTL that it had left in the file. Without it, the time since the file's stamp is subtracted,
@@ -155,16 +156,16 @@ impl Condition {
     }
 }
 
-pub(super) async fn run<E: Env>(env: &E, nodes: &[String], command: KeyCommand) -> End {
+pub(super) async fn run<E: Env>(env: &E, nodes: &[String], command: KeyCommand) -> CommandStatus {
     let client = Client::with_env(env.clone(), nodes);
     match command {
-        KeyCommand::Set { key, value, ttl, condition } => match value_of(value) {
+        KeyCommand::Set { key, value, ttl, condition } => match read_value(value) {
             Ok(value) => report(set(&client, &key, &value, ttl, condition).await, &key, "written"),
             Err(end) => end,
         },
         KeyCommand::Get { key, print_version } => {
-            match accepted(client.request("GET", &get_path(&key), None, &[]).await) {
-                Ok(answer) => print_value(&key, &answer, print_version),
+            match require_ok(client.request("GET", &get_path(&key), None, &[]).await) {
+                Ok(response) => print_value(&key, &response, print_version),
                 Err(end) => end,
             }
         }
@@ -173,49 +174,53 @@ pub(super) async fn run<E: Env>(env: &E, nodes: &[String], command: KeyCommand) 
         }
         KeyCommand::Delete { key: Some(prefix), prefix: Some(None), .. }
         | KeyCommand::Delete { key: None, prefix: Some(Some(prefix)), .. } => {
-            ranges::delete(&client, Range::Prefix(prefix)).await
+            ranges::delete(&client, KeysToDelete::Prefix(prefix)).await
         }
         KeyCommand::Delete { key: Some(start), end: Some(end), .. } => {
-            ranges::delete(&client, Range::Between(start, end)).await
+            ranges::delete(&client, KeysToDelete::Between(start, end)).await
         }
-        KeyCommand::Delete { .. } => usage("give either a key or --prefix PREFIX"),
+        KeyCommand::Delete { .. } => usage_error("give either a key or --prefix PREFIX"),
         KeyCommand::Txn(options) => txn::txn(&client, options).await,
         KeyCommand::Lock(options) => lock::lock(env, &client, options).await,
         KeyCommand::Scan(options) => scan::scan(&client, options).await,
         KeyCommand::Watch(options) => watch::watch(env, &client, options).await,
-        KeyCommand::Load(Bulk { file, keep_ttls, in_flight, give_up }) => match file.read() {
-            Ok(pairs) => load::load(env, nodes, pairs, keep_ttls, tries(in_flight, give_up)).await,
-            Err(why) => refused(&why),
+        KeyCommand::Load(LoadArgs { file, keep_ttls, in_flight, give_up }) => match file.read() {
+            Ok(pairs) => load::load(env, nodes, pairs, keep_ttls, retry_options(in_flight, give_up)).await,
+            Err(why) => report_error(&why),
         },
-        KeyCommand::Verify(Verify { file: None, delete_lost, .. }) => scrub::verify(env, &client, delete_lost).await,
-        KeyCommand::Verify(Verify { file: Some(file), in_flight, give_up, .. }) => match file.read() {
-            Ok(pairs) => verify::verify(env, nodes, pairs, tries(in_flight, give_up)).await,
-            Err(why) => refused(&why),
+        KeyCommand::Verify(VerifyArgs { file: None, delete_lost, .. }) => {
+            scrub::verify(env, &client, delete_lost).await
+        }
+        KeyCommand::Verify(VerifyArgs { file: Some(file), in_flight, give_up, .. }) => match file.read() {
+            Ok(pairs) => verify::verify(env, nodes, pairs, retry_options(in_flight, give_up)).await,
+            Err(why) => report_error(&why),
         },
     }
 }
 
 /// Returns the value to write: the argument if there is one, and otherwise standard input. The argument `-` is rejected
 /// as ambiguous if standard input is a pipe or a file.
-fn value_of(argument: Option<String>) -> Result<Vec<u8>, End> {
+fn read_value(argument: Option<String>) -> Result<Vec<u8>, CommandStatus> {
     // If standard input is a terminal or `/dev/null`, the user more likely forgot the value.
     let has_input = !fs::metadata("/dev/stdin").is_ok_and(|input| input.file_type().is_char_device());
     if let Some(value) = argument {
         if value == "-" && has_input {
-            return Err(usage(
+            return Err(usage_error(
                 "to read standard input, give no VALUE; to write the value \"-\", pipe it in: printf - | ...",
             ));
         }
         return Ok(value.into_bytes());
     }
     if !has_input {
-        return Err(usage("give a VALUE, or a pipe or a file as standard input"));
+        return Err(usage_error("give a VALUE, or a pipe or a file as standard input"));
     }
     let mut value = Vec::new();
     match stdin().take(VALUE_BYTES_MAX + 1).read_to_end(&mut value) {
-        Ok(bytes) if bytes as u64 > VALUE_BYTES_MAX => Err(refused("standard input is longer than any value may be")),
+        Ok(bytes) if bytes as u64 > VALUE_BYTES_MAX => {
+            Err(report_error("standard input is longer than any value may be"))
+        }
         Ok(_) => Ok(value),
-        Err(error) => Err(refused(&format!("standard input: {error}"))),
+        Err(error) => Err(report_error(&format!("standard input: {error}"))),
     }
 }
 
@@ -243,30 +248,30 @@ async fn delete<E: Env>(client: &Client<E>, key: &str, condition: Condition) -> 
     }
 }
 
-fn report(answer: Result<Answer, RequestError>, key: &str, done: &str) -> End {
-    print_done(answer, format!("{} is {done}", printable(key)))
+fn report(response: Result<Answer, RequestError>, key: &str, done: &str) -> CommandStatus {
+    print_done(response, format!("{} is {done}", printable(key)))
 }
 
 /// Prints the value or version from a `/get` response.
-fn print_value(key: &str, answer: &Answer, prints_version: bool) -> End {
-    let read: keys::Read = match decode(&answer.body) {
+fn print_value(key: &str, response: &Answer, prints_version: bool) -> CommandStatus {
+    let read: keys::Read = match decode(&response.body) {
         Ok(read) => read,
-        Err(why) => return refused(&why),
+        Err(why) => return report_error(&why),
     };
     if !read.found {
         eprintln!("matrixkv: {key:?} is missing");
-        return End::Missing;
+        return CommandStatus::NotFound;
     }
     let exact = read.value_base64.and_then(|base64| BASE64_STANDARD.decode(base64).ok());
     let value = exact.as_deref().unwrap_or(read.value.as_bytes());
-    match (prints_version, answer.version()) {
-        (true, None) => return refused("the answer has no version; a proxy may have removed its ETag"),
+    match (prints_version, response.version()) {
+        (true, None) => return report_error("the answer has no version; a proxy may have removed its ETag"),
         // Print the version as a string, since many JSON parsers round large integers.
         (true, Some(version)) if out::is_json() => out::print(json!({ "key": key, "version": version.to_string() })),
         (true, Some(version)) => out::print(version),
-        _ if out::is_json() => out::print(String::from_utf8_lossy(&answer.body)),
+        _ if out::is_json() => out::print(String::from_utf8_lossy(&response.body)),
         _ if stdout().is_terminal() => out::print(out::plain(value).map_or_else(|| out::escape(value), String::from)),
         _ => out::bytes(value),
     }
-    End::Done
+    CommandStatus::Done
 }

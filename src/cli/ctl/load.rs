@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::{End, file};
+use super::{CommandStatus, progress};
 use crate::{
     backup::{self, Pairs, Sums, Tries},
     cli::out::print_line,
@@ -10,12 +10,18 @@ use crate::{
 };
 
 /// The maximum number of rejected writes that are printed.
-const SHOWN: usize = 20;
+const REJECTIONS_SHOWN_MAX: usize = 20;
 
 /// The hint that is printed when keys are skipped because their TTL has expired.
-pub(super) const KEEP_TTLS: &str = "--keep-ttls gives each key the TTL that it had left when it was saved";
+pub(super) const KEEP_TTLS_HINT: &str = "--keep-ttls gives each key the TTL that it had left when it was saved";
 
-pub(super) async fn load<E: Env>(env: &E, nodes: &[String], mut pairs: Pairs, keep_ttls: bool, tries: Tries) -> End {
+pub(super) async fn load<E: Env>(
+    env: &E,
+    nodes: &[String],
+    mut pairs: Pairs,
+    keep_ttls: bool,
+    tries: Tries,
+) -> CommandStatus {
     if keep_ttls {
         for entry in pairs.values_mut() {
             entry.stamp = None;
@@ -24,8 +30,8 @@ pub(super) async fn load<E: Env>(env: &E, nodes: &[String], mut pairs: Pairs, ke
     let keyspaces = backup::Rescued::take(&mut pairs);
     let total = pairs.len();
     let plain = async {
-        let (bar, began) = (file::bar(total, "loading"), env.now());
-        let sums = backup::load(env, nodes, pairs, tries, Sums::default(), file::counter(&bar)).await;
+        let (bar, began) = (progress::bar(total, "loading"), env.now());
+        let sums = backup::load(env, nodes, pairs, tries, Sums::default(), progress::progress_callback(&bar)).await;
         bar.finish_and_clear();
         report(&sums, total, env.now().since(began))
     };
@@ -38,13 +44,13 @@ pub(super) async fn load<E: Env>(env: &E, nodes: &[String], mut pairs: Pairs, ke
         );
     }
     let of_keyspaces = report_keyspaces(outcomes);
-    if end == End::Done { of_keyspaces } else { end }
+    if end == CommandStatus::Done { of_keyspaces } else { end }
 }
 
 /// Prints a summary of a load of `total` keys. The command succeeds only if every unexpired key was written.
-pub(super) fn report(sums: &Sums, total: usize, took: Duration) -> End {
+pub(super) fn report(sums: &Sums, total: usize, took: Duration) -> CommandStatus {
     if sums.ended > 0 {
-        print_line!("{} of {total} keys are skipped, since their TTL has ended; {KEEP_TTLS}", sums.ended);
+        print_line!("{} of {total} keys are skipped, since their TTL has ended; {KEEP_TTLS_HINT}", sums.ended);
     }
     if sums.has_kept_ttls {
         eprintln!(
@@ -62,20 +68,20 @@ pub(super) fn report(sums: &Sums, total: usize, took: Duration) -> End {
         sums.tried_again,
         sums.repeated
     );
-    sums.refused.iter().take(SHOWN).for_each(|why| eprintln!("  {why}"));
+    sums.refused.iter().take(REJECTIONS_SHOWN_MAX).for_each(|why| eprintln!("  {why}"));
     if sums.unknown > 0 {
         eprintln!("matrixkv: the writes of {} keys have an unknown outcome, and may still take effect", sums.unknown);
     }
-    if sums.done == total as u64 { End::Done } else { End::NotDone }
+    if sums.done == total as u64 { CommandStatus::Done } else { CommandStatus::Failed }
 }
 
 /// Prints the outcome of loading each etcd keyspace. The command fails if any outcome is an error.
-pub(super) fn report_keyspaces(outcomes: Vec<Result<String, String>>) -> End {
-    let mut end = End::Done;
+pub(super) fn report_keyspaces(outcomes: Vec<Result<String, String>>) -> CommandStatus {
+    let mut end = CommandStatus::Done;
     for outcome in outcomes {
         match outcome {
             Ok(done) => print_line!("{done}"),
-            Err(why) => end = file::failed(&why),
+            Err(why) => end = progress::failed(&why),
         }
     }
     end

@@ -11,8 +11,9 @@ use futures_util::{Stream, StreamExt};
 use rustix::process::Signal;
 
 use super::{
-    End, accepted, failed,
+    CommandStatus,
     process_tree::{ProcessTree, catch_signals},
+    report_failure, require_ok,
 };
 use crate::{
     cli::values,
@@ -23,20 +24,20 @@ use crate::{
 
 /// The command gets the TTL divided by this value to exit after SIGTERM. The client considers a lock lost a tenth of
 /// its TTL before it expires, so this is half of that margin.
-const GRACE_PART: u32 = 20;
+const GRACE_TTL_DIVISOR: u32 = 20;
 /// The timeout of the initial connectivity check, and of the first read before a lock attempt.
-const REACH_MAX: Duration = Duration::from_secs(2);
+const CONNECT_CHECK_TIMEOUT: Duration = Duration::from_secs(2);
 /// The minimum timeout of the first lock attempt. It applies even under a shorter `--wait`, so that a failover does not
 /// fail the attempt.
-const FIRST_ANSWER: Duration = Duration::from_secs(5);
+const FIRST_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(5);
 /// The upper bound for the timeout of the read that precedes each lock attempt.
 const READ_TIMEOUT_MAX: Duration = Duration::from_secs(8);
 /// The delay between two lock attempts during an outage.
-const OUTAGE_PAUSE: Duration = Duration::from_millis(250);
+const OUTAGE_RETRY_DELAY: Duration = Duration::from_millis(250);
 
 /// The options of `lock`.
 #[derive(Debug, Args)]
-pub struct Locked {
+pub struct LockArgs {
     /// The key of the lock
     name: String,
     /// Time after which the lock is released if its holder dies; a plain number is seconds
@@ -57,19 +58,19 @@ fn ttl(text: &str) -> Result<Duration, String> {
     if ttl < Duration::from_secs(1) { Err("at least 1s is valid".into()) } else { Ok(ttl) }
 }
 
-pub(super) async fn lock<E: Env>(env: &E, client: &Client<E>, options: Locked) -> End {
+pub(super) async fn lock<E: Env>(env: &E, client: &Client<E>, options: LockArgs) -> CommandStatus {
     let mut signals = catch_signals();
     let taken = tokio::select! {
         biased;
-        Some(signal) = signals.next() => return End::Command(128 + signal.as_raw() as u8),
-        taken = take(env, client, &options) => taken,
+        Some(signal) = signals.next() => return CommandStatus::ChildExit(128 + signal.as_raw() as u8),
+        taken = acquire(env, client, &options) => taken,
     };
     let lock = match taken {
         Ok(lock) => lock,
         Err(end) => return end,
     };
-    let end = run(env, &lock, &options, &mut signals).await;
-    let (was_held, ended, grace) = (lock.is_held(), env.now(), options.ttl / GRACE_PART);
+    let end = run_command(env, &lock, &options, &mut signals).await;
+    let (was_held, ended, grace) = (lock.is_held(), env.now(), options.ttl / GRACE_TTL_DIVISOR);
     let released = tokio::select! {
         biased;
         // Waiting longer is pointless, since the key expires by then.
@@ -81,7 +82,7 @@ pub(super) async fn lock<E: Env>(env: &E, client: &Client<E>, options: Locked) -
     let was_taken_away = released == Some(Ok(false)) && env.now().since(ended) < grace;
     if !was_held || was_taken_away {
         report(format!("the lock {} was lost while the command ran", printable(&options.name)));
-        return End::Lost;
+        return CommandStatus::LockLost;
     }
     if !matches!(released, Some(Ok(_))) {
         report("warning: the lock could not be released, so it stays until its TTL is over".into());
@@ -90,34 +91,38 @@ pub(super) async fn lock<E: Env>(env: &E, client: &Client<E>, options: Locked) -
 }
 
 /// Acquires the lock, waiting for at most `--wait`. Prints the reason if that fails.
-async fn take<E: Env>(env: &E, client: &Client<E>, Locked { name, ttl, wait, .. }: &Locked) -> Result<Lock, End> {
+async fn acquire<E: Env>(
+    env: &E,
+    client: &Client<E>,
+    LockArgs { name, ttl, wait, .. }: &LockArgs,
+) -> Result<Lock, CommandStatus> {
     let began = env.now();
     let left = |least: Duration| wait.map(|wait| wait.max(least).saturating_sub(env.now().since(began)));
     // Check connectivity with a short timeout first, since retries would hide a wrong address for a long time.
-    let hasty = client.clone().with_timeout(REACH_MAX);
-    match within_limit(env, left(FIRST_ANSWER), hasty.request("GET", "/health", None, &[])).await {
+    let hasty = client.clone().with_timeout(CONNECT_CHECK_TIMEOUT);
+    match within_limit(env, left(FIRST_ATTEMPT_TIMEOUT), hasty.request("GET", "/health", None, &[])).await {
         Some(reached @ Err(RequestError::NotSent(_))) => {
-            return Err(accepted(reached).err().unwrap_or(End::Unreachable));
+            return Err(require_ok(reached).err().unwrap_or(CommandStatus::Unreachable));
         }
         Some(_) => {}
         None => {
             report("no node has answered in time, so the command did not run".into());
-            return Err(End::Unreachable);
+            return Err(CommandStatus::Unreachable);
         }
     }
-    let first = outlast_outages(env, client, name, || client.try_lock(name, *ttl));
-    let Some(first) = within_limit(env, left(FIRST_ANSWER), first).await else {
+    let first = retry_during_outage(env, client, name, || client.try_lock(name, *ttl));
+    let Some(first) = within_limit(env, left(FIRST_ATTEMPT_TIMEOUT), first).await else {
         let why = "the cluster has not answered in time, so the command did not run";
         report(format!("{why}; a late request may still take the lock {} for one TTL", printable(name)));
-        return Err(End::NotDone);
+        return Err(CommandStatus::Failed);
     };
     if let Some(lock) = first? {
         return Ok(lock);
     }
-    let waiting = outlast_outages(env, client, name, || client.lock(name, *ttl));
+    let waiting = retry_during_outage(env, client, name, || client.lock(name, *ttl));
     within_limit(env, left(Duration::ZERO), waiting).await.unwrap_or_else(|| {
         report(format!("another program holds the lock {}, so the command did not run", printable(name)));
-        Err(End::NotDone)
+        Err(CommandStatus::Failed)
     })
 }
 
@@ -132,16 +137,16 @@ async fn within_limit<E: Env, T>(env: &E, limit: Option<Duration>, task: impl Fu
 
 /// Retries `attempt` on the lock `name` until it succeeds or fails permanently. Each attempt uses a new holder ID, so
 /// one with an unknown outcome can at worst delay the next by a TTL.
-async fn outlast_outages<E: Env, T, F: Future<Output = Result<T, Failure>>>(
+async fn retry_during_outage<E: Env, T, F: Future<Output = Result<T, Failure>>>(
     env: &E,
     client: &Client<E>,
     name: &str,
     attempt: impl Fn() -> F,
-) -> Result<T, End> {
+) -> Result<T, CommandStatus> {
     let mut is_reported = false;
     // Start with a short timeout to move on quickly from a partitioned node, and increase it to reach a distant
     // cluster.
-    let mut timeout = REACH_MAX;
+    let mut timeout = CONNECT_CHECK_TIMEOUT;
     loop {
         // A write sent during an outage may commit later, when nobody is left to release the lock. So first confirm
         // with a read that the shard has a quorum.
@@ -155,20 +160,20 @@ async fn outlast_outages<E: Env, T, F: Future<Output = Result<T, Failure>>>(
                     report(format!("{}; trying again", printable(&why)));
                 }
                 timeout = READ_TIMEOUT_MAX.min(2 * timeout);
-                env.sleep(OUTAGE_PAUSE).await;
+                env.sleep(OUTAGE_RETRY_DELAY).await;
             }
-            result => return result.map_err(|failure| failed(&failure)),
+            result => return result.map_err(|failure| report_failure(&failure)),
         }
     }
 }
 
 /// Runs the user's command under `lock`. Returns when the command and all its descendants have exited.
-async fn run<E: Env>(
+async fn run_command<E: Env>(
     env: &E,
     lock: &Lock,
-    options: &Locked,
+    options: &LockArgs,
     signals: &mut (impl Stream<Item = Signal> + Unpin),
-) -> End {
+) -> CommandStatus {
     let (token, holder) = (lock.token().to_string(), String::from_utf8_lossy(lock.holder()));
     let variables = [("MATRIXKV_LOCK_TOKEN", &token[..]), ("MATRIXKV_LOCK_HOLDER", &holder)];
     let tree = match ProcessTree::start(&options.command, variables) {
@@ -176,29 +181,29 @@ async fn run<E: Env>(
         Err(error) => {
             report(format!("{}: {error}", printable(&options.command[0].to_string_lossy())));
             // Use a shell's exit codes: 127 if the command is not found, and 126 if it cannot be executed.
-            return End::Command(if error.kind() == ErrorKind::NotFound { 127 } else { 126 });
+            return CommandStatus::ChildExit(if error.kind() == ErrorKind::NotFound { 127 } else { 126 });
         }
     };
     let end = loop {
         tokio::select! {
             biased;
-            () = lock.lost() => break End::Lost,
-            code = tree.exit_code(env) => break End::Command(code),
-            Some(signal) = signals.next() => tree.pass_on(signal),
+            () = lock.lost() => break CommandStatus::LockLost,
+            code = tree.exit_code(env) => break CommandStatus::ChildExit(code),
+            Some(signal) = signals.next() => tree.forward_signal(signal),
         }
     };
     // Terminate any processes that the command left behind, which would otherwise keep running without the lock.
-    let grace = options.ttl / GRACE_PART;
+    let grace = options.ttl / GRACE_TTL_DIVISOR;
     let is_over = async {
         within(env, options.ttl, lock.lost()).await;
         env.sleep(grace).await;
     };
     tokio::select! {
         biased;
-        () = tree.end(env, Signal::TERM) => return end,
+        () = tree.terminate(env, Signal::TERM) => return end,
         () = is_over => {}
     }
-    if within(env, options.ttl, tree.end(env, Signal::KILL)).await.is_none() {
+    if within(env, options.ttl, tree.terminate(env, Signal::KILL)).await.is_none() {
         report("warning: a process of the command cannot be killed".into());
     }
     end

@@ -11,17 +11,16 @@ mod csv;
 mod daily;
 mod dated;
 mod etcd;
-mod file;
 mod goal;
 mod help;
 mod interrupt;
 mod keys;
 mod load;
 mod lock;
-mod marks;
-mod notes;
+mod markers;
 mod operate;
 mod process_tree;
+mod progress;
 mod ranges;
 mod recover;
 #[cfg(test)]
@@ -34,6 +33,7 @@ mod scrub;
 mod series;
 mod settled;
 mod show;
+mod sidecars;
 mod storage;
 mod timeline;
 mod top;
@@ -50,23 +50,23 @@ use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde::de::{DeserializeOwned, IgnoredAny};
 use serde_json::Value;
 
-pub use self::args::{ConfigCommand, CtlArgs, CtlCommand, Output, ProphetChange, Wait};
+pub use self::args::{ConfigCommand, CtlArgs, CtlCommand, Output, ProphetChange, WaitArgs};
 use futures_util::{StreamExt, stream::FuturesUnordered};
 
 use self::{
     backup::At,
-    goal::{Asker, Goal, Store},
-    show::{Names, Shown},
+    goal::{AdminClient, Goal, StoreRef},
+    show::{NodeNames, RenderedOutput},
 };
 pub use self::{
     backup::BackupArgs,
-    keys::{Bulk, Condition, KeyCommand},
-    lock::Locked,
+    keys::{Condition, KeyCommand, LoadArgs},
+    lock::LockArgs,
     restore::RestoreArgs,
     rows::RowsFile,
-    scan::Scan,
-    txn::TxnFile,
-    watch::Watched,
+    scan::ScanArgs,
+    txn::TxnArgs,
+    watch::WatchArgs,
 };
 use super::{
     out,
@@ -82,7 +82,7 @@ use crate::{
     client::{
         Client, Failure,
         http::{Answer, Connection, RequestError, reason},
-        version_in,
+        parse_cluster_version,
     },
     env::{
         Env,
@@ -90,7 +90,7 @@ use crate::{
         within,
     },
     text::expand_home,
-    types::OldCluster,
+    types::UnsupportedVersion,
 };
 
 /// How long `ctl` waits for any node to report its cluster version. The full timeout elapses only if all nodes hang.
@@ -98,18 +98,18 @@ const VERSION_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The result of a `ctl` command, which determines the process's exit code.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum End {
+pub(super) enum CommandStatus {
     Done,
-    NotDone,
+    Failed,
     Usage,
     Unknown,
-    Missing,
+    NotFound,
     Unhealthy,
     Unreachable,
     /// `ctl lock` lost its lock.
-    Lost,
+    LockLost,
     /// The exit code of the command that `ctl lock` ran.
-    Command(u8),
+    ChildExit(u8),
 }
 
 /// Runs a `ctl` command, and returns its exit code.
@@ -117,22 +117,22 @@ pub fn ctl(args: CtlArgs) -> ExitCode {
     if args.output == Output::Json {
         out::use_json();
     }
-    let end = connect_and_run(args).unwrap_or_else(|why| usage(&why));
+    let end = connect_and_run(args).unwrap_or_else(|why| usage_error(&why));
     ExitCode::from(match end {
-        End::Done => 0,
-        End::NotDone => 1,
-        End::Usage => 2,
-        End::Unknown => 3,
-        End::Missing => 4,
-        End::Unhealthy => 5,
-        End::Unreachable => 6,
-        End::Lost => 7,
-        End::Command(code) => code,
+        CommandStatus::Done => 0,
+        CommandStatus::Failed => 1,
+        CommandStatus::Usage => 2,
+        CommandStatus::Unknown => 3,
+        CommandStatus::NotFound => 4,
+        CommandStatus::Unhealthy => 5,
+        CommandStatus::Unreachable => 6,
+        CommandStatus::LockLost => 7,
+        CommandStatus::ChildExit(code) => code,
     })
 }
 
 /// Sets up TLS, the token and the node addresses, and runs the command. An `Err` is a usage error.
-fn connect_and_run(args: CtlArgs) -> Result<End, String> {
+fn connect_and_run(args: CtlArgs) -> Result<CommandStatus, String> {
     let tls_files = tls_files(&args)?;
     let tls = match tls_files.clone() {
         Some(files) if args.secret.is_some() => Some(Tls::issue(files.ca, Box::new(Subject::ctl()))?),
@@ -148,7 +148,7 @@ fn connect_and_run(args: CtlArgs) -> Result<End, String> {
         let tried =
             crate::cli::runtime().block_on(async { series::try_place(&RealEnv::connected(None, None), backup) });
         if let Err(why) = tried {
-            return Ok(file::failed(&why));
+            return Ok(progress::failed(&why));
         }
         daily::wait_until(*time);
     }
@@ -163,13 +163,13 @@ fn connect_and_run(args: CtlArgs) -> Result<End, String> {
     if let CtlCommand::User { command } = &args.command
         && let Err(why) = command.save_ca(tls_files.as_ref())
     {
-        return Ok(file::failed(&why));
+        return Ok(progress::failed(&why));
     }
     let end = crate::cli::runtime().block_on(async move {
         let env = RealEnv::connected(None, tls);
         let needs_node =
             !matches!(args.command, CtlCommand::Backup(BackupArgs { verify: true, .. }) | CtlCommand::Backups { .. });
-        let mut nodes = if given.is_empty() && needs_node { vec![own_node(&env).await] } else { given };
+        let mut nodes = if given.is_empty() && needs_node { vec![local_node_address(&env).await] } else { given };
         if let Some(token) = token {
             nodes.iter_mut().for_each(|node| node.insert_str(0, &format!("{token}@")));
         }
@@ -182,14 +182,14 @@ fn connect_and_run(args: CtlArgs) -> Result<End, String> {
         );
         if needs_node
             && waits_for_nodes
-            && let Some(why) = waiting::refused_handshake(&env, &nodes).await
+            && let Some(why) = waiting::tls_handshake_error(&env, &nodes).await
         {
-            return operate::refused(&why);
+            return operate::report_error(&why);
         }
         // Skip the version check for a health check, which concerns one node and must stay a single cheap request.
         let needs_cluster = needs_node && !matches!(args.command, CtlCommand::Health { .. });
         if needs_cluster && let Err(old) = check_version(&env, &nodes).await {
-            return operate::refused(&format!("{old}. Until then, use the ctl of the cluster's own release"));
+            return operate::report_error(&format!("{old}. Until then, use the ctl of the cluster's own release"));
         }
         if args.secret.is_some() && matches!(args.command, CtlCommand::User { command: user::UserCommand::Add { .. } })
         {
@@ -197,10 +197,10 @@ fn connect_and_run(args: CtlArgs) -> Result<End, String> {
         }
         // Box the future. The runtime polls it from several places, and each would otherwise inline its own copy of all
         // commands.
-        let command: std::pin::Pin<Box<dyn Future<Output = End>>> = Box::pin(run(&env, &nodes, args.command));
+        let command: std::pin::Pin<Box<dyn Future<Output = CommandStatus>>> = Box::pin(run(&env, &nodes, args.command));
         command.await
     });
-    if let Some(path) = empty_file.filter(|_| end == End::NotDone) {
+    if let Some(path) = empty_file.filter(|_| end == CommandStatus::Failed) {
         eprintln!("matrixkv: no token was sent, since the file {path} is empty");
     }
     Ok(end)
@@ -235,12 +235,13 @@ fn token(args: &CtlArgs) -> Result<Option<String>, String> {
 
 /// Fails if a node reports a cluster version that is too old for this build. Other errors are ignored: the command runs
 /// into them too, and decides for itself whether to wait or fail.
-async fn check_version<E: Env>(env: &E, nodes: &[String]) -> Result<(), OldCluster> {
-    let mut answers: FuturesUnordered<_> = nodes.chunks(1).map(|node| ask(env, node, "GET", "/version", &[])).collect();
+async fn check_version<E: Env>(env: &E, nodes: &[String]) -> Result<(), UnsupportedVersion> {
+    let mut responses: FuturesUnordered<_> =
+        nodes.chunks(1).map(|node| send_request(env, node, "GET", "/version", &[])).collect();
     let first_version = async {
-        while let Some(answer) = answers.next().await {
-            if let Ok(Ok(version)) = answer.as_ref().map(version_in) {
-                return version.demand_supported();
+        while let Some(response) = responses.next().await {
+            if let Ok(Ok(version)) = response.as_ref().map(parse_cluster_version) {
+                return version.ensure_supported();
             }
         }
         Ok(())
@@ -250,7 +251,7 @@ async fn check_version<E: Env>(env: &E, nodes: &[String]) -> Result<(), OldClust
 
 /// Finds the address of the node on this machine. In a container the node may listen only on the container's host name,
 /// so that is tried after loopback.
-async fn own_node<E: Env>(env: &E) -> String {
+async fn local_node_address<E: Env>(env: &E) -> String {
     let local = format!("127.0.0.1:{PORT}");
     let names = ["MATRIXKV_HOST", "HOSTNAME"].into_iter().filter_map(|variable| std::env::var(variable).ok());
     for address in std::iter::once(local.clone()).chain(names.map(|name| format!("{name}:{PORT}"))) {
@@ -261,106 +262,116 @@ async fn own_node<E: Env>(env: &E) -> String {
     local
 }
 
-async fn run<E: Env>(env: &E, nodes: &[String], command: CtlCommand) -> End {
-    let get = async |path: &str| ask(env, nodes, "GET", path, &[]).await;
+async fn run<E: Env>(env: &E, nodes: &[String], command: CtlCommand) -> CommandStatus {
+    let get = async |path: &str| send_request(env, nodes, "GET", path, &[]).await;
     match command {
         CtlCommand::Status { can_stop: None } => {
-            print_answer(get("/status").await, |status| show::status(status, env.unix_time()))
+            print_response(get("/status").await, |status| show::status(status, env.unix_time()))
         }
         CtlCommand::Status { can_stop: Some(node) } => {
-            let answer = get(&format!("/status?can-stop={}", utf8_percent_encode(&node, NON_ALPHANUMERIC))).await;
-            let is_missing = matches!(answer, Ok(Answer { status: 404, .. }));
-            let end = print_answer(answer, |status| show::can_stop(status, &node));
-            if is_missing { End::Missing } else { end }
+            let response = get(&format!("/status?can-stop={}", utf8_percent_encode(&node, NON_ALPHANUMERIC))).await;
+            let is_missing = matches!(response, Ok(Answer { status: 404, .. }));
+            let end = print_response(response, |status| show::can_stop(status, &node));
+            if is_missing { CommandStatus::NotFound } else { end }
         }
         CtlCommand::Keys(command) => keys::run(env, nodes, command).await,
         CtlCommand::Shards { local } => {
-            let (path, names) = (if local { "/shards?local=true" } else { "/shards" }, names(env, nodes).await);
-            print_answer(get(path).await, |shards| show::shards(shards, &names))
+            let (path, names) =
+                (if local { "/shards?local=true" } else { "/shards" }, fetch_node_names(env, nodes).await);
+            print_response(get(path).await, |shards| show::shards(shards, &names))
         }
         CtlCommand::Where { key } => {
-            let names = names(env, nodes).await;
-            print_answer(get("/shards").await, |shards| show::place(shards, &key, &names))
+            let names = fetch_node_names(env, nodes).await;
+            print_response(get("/shards").await, |shards| show::shard_for_key(shards, &key, &names))
         }
         CtlCommand::Shard { id, explain } => {
-            let names = names(env, nodes).await;
-            match print_answer(get("/shards").await, |shards| show::shard(shards, id, &names)) {
-                End::Done if explain => {
-                    print_answer(get(&format!("/explain?shard={id}")).await, |lines| show::explanation(lines, &names))
+            let names = fetch_node_names(env, nodes).await;
+            match print_response(get("/shards").await, |shards| show::shard(shards, id, &names)) {
+                CommandStatus::Done if explain => {
+                    print_response(get(&format!("/explain?shard={id}")).await, |lines| show::explanation(lines, &names))
                 }
                 end => end,
             }
         }
-        CtlCommand::Split { key, wait } => wait.asker(env, nodes).split(&key).await,
-        CtlCommand::Merge { key, wait } => wait.asker(env, nodes).merge(&key).await,
+        CtlCommand::Split { key, wait } => wait.admin_client(env, nodes).split(&key).await,
+        CtlCommand::Merge { key, wait } => wait.admin_client(env, nodes).merge(&key).await,
         CtlCommand::TransferLeader { shard, store, wait } => {
-            let order = |store: Store| (Admin::TransferLeader { shard, store: store.id }, Goal::Leads { shard, store });
-            wait.asker(env, nodes).about_replica(shard, &store, order).await
+            let order =
+                |store: StoreRef| (Admin::TransferLeader { shard, store: store.id }, Goal::IsLeader { shard, store });
+            wait.admin_client(env, nodes).run_replica_command(shard, &store, order).await
         }
         CtlCommand::AddReplica { shard, store, wait } => {
-            let order = |store: Store| (Admin::AddReplica { shard, store: store.id }, Goal::Has { shard, store });
-            wait.asker(env, nodes).about_replica(shard, &store, order).await
+            let order =
+                |store: StoreRef| (Admin::AddReplica { shard, store: store.id }, Goal::HasVoter { shard, store });
+            wait.admin_client(env, nodes).run_replica_command(shard, &store, order).await
         }
         CtlCommand::RemoveReplica { shard, store, wait } => {
-            let order = |store: Store| (Admin::RemoveReplica { shard, store: store.id }, Goal::HasNot { shard, store });
-            wait.asker(env, nodes).about_replica(shard, &store, order).await
+            let order = |store: StoreRef| {
+                (Admin::RemoveReplica { shard, store: store.id }, Goal::HasNoReplica { shard, store })
+            };
+            wait.admin_client(env, nodes).run_replica_command(shard, &store, order).await
         }
         CtlCommand::Drain { store, wait } => {
-            let order = |store: Store| (Admin::Drain { store: store.id }, Goal::Empty { store });
-            let end = wait.asker(env, nodes).about_store(&store, order).await;
-            if let (End::Done, Ok(status)) = (&end, waiting::look(env, nodes, "/status").await) {
-                show::zones(&status).for_each(|notice| eprintln!("{notice}"));
+            let order = |store: StoreRef| (Admin::Drain { store: store.id }, Goal::StoreEmpty { store });
+            let end = wait.admin_client(env, nodes).run_store_command(&store, order).await;
+            if let (CommandStatus::Done, Ok(status)) = (&end, waiting::fetch_json(env, nodes, "/status").await) {
+                show::zone_notices(&status).for_each(|notice| eprintln!("{notice}"));
             }
             end
         }
         CtlCommand::Undrain { store, wait } => {
             let state = StoreState::Up;
-            let order = |store: Store| (Admin::Undrain { store: store.id }, Goal::State { store, state });
-            wait.asker(env, nodes).about_store(&store, order).await
+            let order = |store: StoreRef| (Admin::Undrain { store: store.id }, Goal::StoreInState { store, state });
+            wait.admin_client(env, nodes).run_store_command(&store, order).await
         }
         CtlCommand::RemoveStore { store, wait } => {
             let state = StoreState::Removed;
-            let order = |store: Store| (Admin::RemoveStore { store: store.id }, Goal::State { store, state });
-            wait.asker(env, nodes).about_store(&store, order).await
+            let order = |store: StoreRef| (Admin::RemoveStore { store: store.id }, Goal::StoreInState { store, state });
+            wait.admin_client(env, nodes).run_store_command(&store, order).await
         }
-        CtlCommand::Recover { stores, yes, wait } => wait.asker(env, nodes).recover(&stores, yes).await,
+        CtlCommand::Recover { stores, yes, wait } => wait.admin_client(env, nodes).recover(&stores, yes).await,
         CtlCommand::Restored { without, accept_loss, wait } => {
-            wait.asker(env, nodes).restored(without, accept_loss).await
+            wait.admin_client(env, nodes).restored(without, accept_loss).await
         }
-        CtlCommand::Bench { clients, keys, value_bytes, seconds, rate, reads } => {
+        CtlCommand::Bench { clients, keys, value_bytes, seconds, rate, reads: read_percent } => {
             let (clients, value_bytes) = (clients as usize, value_bytes as usize);
             let duration = Duration::from_secs(seconds);
-            let load = bench::Load { clients, keys, value_bytes, duration, rate, reads };
+            let load = bench::BenchOptions { clients, keys, value_bytes, duration, rate, read_percent };
             bench::bench(env, nodes, load).await
         }
-        CtlCommand::Settled { replicas, stores, even, calm, wait } => {
-            let (calm, patience) = (Duration::from_secs(calm), Duration::from_secs(wait));
-            let demand =
-                settled::Demand { replicas: (replicas > 0).then_some(replicas as usize), stores, even, calm, patience };
+        CtlCommand::Settled { replicas, stores, even: tolerance_percent, calm, wait } => {
+            let (quiet_period, timeout) = (Duration::from_secs(calm), Duration::from_secs(wait));
+            let demand = settled::SettleOptions {
+                replicas: (replicas > 0).then_some(replicas as usize),
+                stores,
+                tolerance_percent,
+                quiet_period,
+                timeout,
+            };
             settled::settled(env, nodes, demand).await
         }
-        CtlCommand::Config { command: ConfigCommand::Show } => print_answer(get("/config").await, show::settings),
+        CtlCommand::Config { command: ConfigCommand::Show } => print_response(get("/config").await, show::settings),
         CtlCommand::Config { command: ConfigCommand::Set { key, value, wait } } => {
-            wait.asker(env, nodes).set_setting(&key, &value).await
+            wait.admin_client(env, nodes).set_setting(&key, &value).await
         }
         CtlCommand::Operators => {
-            let names = names(env, nodes).await;
-            print_answer(get("/operators").await, |operators| show::operators(operators, &names))
+            let names = fetch_node_names(env, nodes).await;
+            print_response(get("/operators").await, |operators| show::operators(operators, &names))
         }
         CtlCommand::Timeline => {
-            let names = names(env, nodes).await;
-            print_answer(get("/timeline").await, |timeline| timeline::show(timeline, &names))
+            let names = fetch_node_names(env, nodes).await;
+            print_response(get("/timeline").await, |timeline| timeline::show(timeline, &names))
         }
         CtlCommand::User { command } => user::run(env, nodes, command).await,
         CtlCommand::Etcd { command } => etcd::run(env, nodes, command).await,
         CtlCommand::Top { once } => top::top(env, nodes, once).await,
         CtlCommand::Upgrade { finish: false, .. } => upgrade::show(env, nodes).await,
         CtlCommand::Upgrade { wait, .. } => upgrade::finish(env, nodes, Duration::from_secs(wait.seconds)).await,
-        CtlCommand::Stores => print_answer(get("/stores").await, show::stores),
+        CtlCommand::Stores => print_response(get("/stores").await, show::stores),
         CtlCommand::Prophet { change: Some(ProphetChange::Remove { member, wait }) } => {
-            wait.asker(env, nodes).remove_member(&member).await
+            wait.admin_client(env, nodes).remove_member(&member).await
         }
-        CtlCommand::Prophet { change: None } => print_answer(get("/prophet").await, show::prophet),
+        CtlCommand::Prophet { change: None } => print_response(get("/prophet").await, show::prophet),
         CtlCommand::Health { strict: true, .. } => {
             print_done(get("/ready?strict=true").await, "the node is ready".to_owned())
         }
@@ -381,54 +392,57 @@ async fn run<E: Env>(env: &E, nodes: &[String], command: CtlCommand) -> End {
     }
 }
 
-fn tries(in_flight: u64, give_up_seconds: u64) -> Tries {
+fn retry_options(in_flight: u64, give_up_seconds: u64) -> Tries {
     Tries { in_flight: in_flight as usize, give_up: Duration::from_secs(give_up_seconds) }
 }
 
-impl Wait {
-    fn asker<'a, E: Env>(&self, env: &'a E, nodes: &'a [String]) -> Asker<'a, E> {
-        Asker { env, nodes, patience: Duration::from_secs(self.seconds) }
+impl WaitArgs {
+    fn admin_client<'a, E: Env>(&self, env: &'a E, nodes: &'a [String]) -> AdminClient<'a, E> {
+        AdminClient { env, nodes, timeout: Duration::from_secs(self.seconds) }
     }
 }
 
 /// Fetches the node names of all stores. Returns an empty map if the request fails.
-async fn names<E: Env>(env: &E, nodes: &[String]) -> Names {
-    let answer = ask(env, nodes, "GET", "/stores", &[]).await;
-    Names::new(answer.ok().and_then(|answer| decode(&answer.body).ok()).unwrap_or_default())
+async fn fetch_node_names<E: Env>(env: &E, nodes: &[String]) -> NodeNames {
+    let response = send_request(env, nodes, "GET", "/stores", &[]).await;
+    NodeNames::new(response.ok().and_then(|response| decode(&response.body).ok()).unwrap_or_default())
 }
 
 /// Prints a response, rendered by `show`, or the reason why the request failed. JSON output is passed through as the
 /// node sent it, including fields that this build does not know.
-fn print_answer<T: DeserializeOwned>(answer: Result<Answer, RequestError>, show: impl FnOnce(T) -> Shown) -> End {
-    let body = match accepted(answer) {
-        Ok(answer) => answer.body,
+fn print_response<T: DeserializeOwned>(
+    response: Result<Answer, RequestError>,
+    show: impl FnOnce(T) -> RenderedOutput,
+) -> CommandStatus {
+    let body = match require_ok(response) {
+        Ok(response) => response.body,
         Err(end) => return end,
     };
-    let Shown { lines, end, shard } = match decode(&body) {
-        Ok(answer) => show(answer),
+    let RenderedOutput { lines, status, shard_index } = match decode(&body) {
+        Ok(response) => show(response),
         Err(why) => {
             if out::is_json() && decode::<Value>(&body).is_ok() {
                 out::print(String::from_utf8_lossy(&body));
             }
-            return operate::refused(&why);
+            return operate::report_error(&why);
         }
     };
-    if let Some(place) = shard.filter(|_| out::is_json()) {
+    if let Some(place) = shard_index.filter(|_| out::is_json()) {
         out::print(&decode::<Shards<Value>>(&body).expect("the shards were decoded before").all()[place]);
-    } else if out::is_json() && end != End::Missing {
+    } else if out::is_json() && status != CommandStatus::NotFound {
         out::print(String::from_utf8_lossy(&body));
-    } else if end == End::Missing {
+    } else if status == CommandStatus::NotFound {
         lines.iter().for_each(|line| eprintln!("matrixkv: {line}"));
     } else {
         lines.iter().for_each(out::print);
     }
-    end
+    status
 }
 
 /// Prints `lines` if the request succeeded, and otherwise the error. For responses whose status code is all that
 /// matters.
-fn print_done(answer: Result<Answer, RequestError>, lines: impl Into<Shown>) -> End {
-    print_answer(answer, |_: IgnoredAny| lines.into())
+fn print_done(response: Result<Answer, RequestError>, lines: impl Into<RenderedOutput>) -> CommandStatus {
+    print_response(response, |_: IgnoredAny| lines.into())
 }
 
 fn decode<T: DeserializeOwned>(body: &[u8]) -> Result<T, String> {
@@ -440,15 +454,17 @@ const TOKEN_HINT: &str = "give a token with --token or MATRIXKV_TOKEN";
 
 /// Returns the response if its status is 200. Otherwise prints the error, and returns the status with which the command
 /// should exit.
-fn accepted(answer: Result<Answer, RequestError>) -> Result<Answer, End> {
-    let (why, end) = match answer {
-        Ok(answer @ Answer { status: 200, .. }) => return Ok(answer),
-        Ok(Answer { status: 504, body, .. }) => (reason(504, &body), End::Unknown),
-        Ok(Answer { status: 401, body, .. }) => (format!("{}; {TOKEN_HINT}", reason(401, &body)), End::NotDone),
-        Ok(Answer { status, body, .. }) => (reason(status, &body), End::NotDone),
-        Err(error @ RequestError::NotSent(_)) => (error.to_string(), End::Unreachable),
+fn require_ok(response: Result<Answer, RequestError>) -> Result<Answer, CommandStatus> {
+    let (why, end) = match response {
+        Ok(response @ Answer { status: 200, .. }) => return Ok(response),
+        Ok(Answer { status: 504, body, .. }) => (reason(504, &body), CommandStatus::Unknown),
+        Ok(Answer { status: 401, body, .. }) => {
+            (format!("{}; {TOKEN_HINT}", reason(401, &body)), CommandStatus::Failed)
+        }
+        Ok(Answer { status, body, .. }) => (reason(status, &body), CommandStatus::Failed),
+        Err(error @ RequestError::NotSent(_)) => (error.to_string(), CommandStatus::Unreachable),
         Err(error @ RequestError::Lost(_)) => {
-            (format!("{error}; if it was a write, it may or may not have happened"), End::Unknown)
+            (format!("{error}; if it was a write, it may or may not have happened"), CommandStatus::Unknown)
         }
     };
     eprintln!("matrixkv: {why}");
@@ -456,28 +472,34 @@ fn accepted(answer: Result<Answer, RequestError>) -> Result<Answer, End> {
 }
 
 /// Prints the error of a failed client call, with a hint if a token is missing.
-fn failed(failure: &Failure) -> End {
+fn report_failure(failure: &Failure) -> CommandStatus {
     match failure {
         Failure::Unauthenticated(_) => eprintln!("matrixkv: {failure}; {TOKEN_HINT}"),
         _ => eprintln!("matrixkv: {failure}"),
     }
-    End::NotDone
+    CommandStatus::Failed
 }
 
 /// Prints why a command's first request got no response from any node.
-fn unanswered(error: &RequestError) -> End {
+fn report_no_response(error: &RequestError) -> CommandStatus {
     eprintln!("matrixkv: {error}");
-    if matches!(error, RequestError::NotSent(_)) { End::Unreachable } else { End::NotDone }
+    if matches!(error, RequestError::NotSent(_)) { CommandStatus::Unreachable } else { CommandStatus::Failed }
 }
 
 /// Prints a usage error.
-fn usage(why: &str) -> End {
+fn usage_error(why: &str) -> CommandStatus {
     eprintln!("matrixkv: {why}");
-    End::Usage
+    CommandStatus::Usage
 }
 
 /// Sends a request to the first reachable node.
-async fn ask<E: Env>(env: &E, nodes: &[String], method: &str, path: &str, body: &[u8]) -> Result<Answer, RequestError> {
+async fn send_request<E: Env>(
+    env: &E,
+    nodes: &[String],
+    method: &str,
+    path: &str,
+    body: &[u8],
+) -> Result<Answer, RequestError> {
     Client::with_env(env.clone(), nodes).request(method, path, None, body).await
 }
 

@@ -16,20 +16,20 @@ use crate::env::{
 };
 
 /// The interval at which child processes are polled.
-const POLL: Duration = Duration::from_millis(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// The index of the parent PID in `/proc/PID/stat`. This index and the next two count from the field after the program
 /// name.
-const PARENT: usize = 1;
-const GROUP: usize = 2;
-const FOREGROUND_GROUP: usize = 5;
+const STAT_PARENT_PID: usize = 1;
+const STAT_GROUP: usize = 2;
+const STAT_FOREGROUND_GROUP: usize = 5;
 
 /// A running command and its descendants.
 pub(super) struct ProcessTree {
     root: Pid,
     /// The descendants that this process had before it started the command, such as those of a shell that it replaced
     /// with `exec`.
-    others: BTreeSet<i32>,
+    preexisting: BTreeSet<i32>,
 }
 
 /// Catches the common terminating signals and returns them as a stream. A signal that is ignored stays ignored, so that
@@ -50,18 +50,18 @@ pub(super) fn catch_signals() -> impl Stream<Item = Signal> + Unpin {
 
 impl ProcessTree {
     pub fn start(command: &[OsString], variables: [(&str, &str); 2]) -> io::Result<ProcessTree> {
-        let others = descendants(&BTreeSet::new()).into_iter().map(Pid::as_raw_pid).collect();
+        let preexisting = descendants(&BTreeSet::new()).into_iter().map(Pid::as_raw_pid).collect();
         let mut root = Command::new(&command[0]);
         tie_to_this_process(root.args(&command[1..]).envs(variables))?;
-        Ok(ProcessTree { root: Pid::from_child(&root.spawn()?), others })
+        Ok(ProcessTree { root: Pid::from_child(&root.spawn()?), preexisting })
     }
 
     /// Forwards a signal to the command. Must not be called after [`Self::exit_code`] has returned.
-    pub fn pass_on(&self, signal: Signal) {
+    pub fn forward_signal(&self, signal: Signal) {
         // The terminal already sent SIGINT or SIGQUIT to the whole foreground group. Do not duplicate it, since many
         // programs treat a second Ctrl-C as a forced exit.
         let own = Some(getpgrp().as_raw_pid());
-        let has_it = stat_field(getpid(), FOREGROUND_GROUP) == own && stat_field(self.root, GROUP) == own;
+        let has_it = stat_field(getpid(), STAT_FOREGROUND_GROUP) == own && stat_field(self.root, STAT_GROUP) == own;
         if !(has_it && matches!(signal, Signal::INT | Signal::QUIT)) {
             let _ = kill_process(self.root, signal);
         }
@@ -76,17 +76,17 @@ impl ProcessTree {
                         as u8;
                 }
             }
-            env.sleep(POLL).await;
+            env.sleep(POLL_INTERVAL).await;
         }
     }
 
     /// Sends `signal` once to each process in the tree, and waits until all have exited. A process of another user
     /// cannot be signalled.
-    pub async fn end<E: Env>(&self, env: &E, signal: Signal) {
+    pub async fn terminate<E: Env>(&self, env: &E, signal: Signal) {
         let mut signalled = BTreeSet::new();
         loop {
             while let Ok(Some(_)) = wait(WaitOptions::NOHANG) {}
-            let left = descendants(&self.others);
+            let left = descendants(&self.preexisting);
             if left.is_empty() {
                 return;
             }
@@ -96,7 +96,7 @@ impl ProcessTree {
                     let _ = kill_process(pid, signal);
                 }
             }
-            env.sleep(POLL).await;
+            env.sleep(POLL_INTERVAL).await;
         }
     }
 }
@@ -106,13 +106,13 @@ fn stat_field(pid: Pid, place: usize) -> Option<i32> {
     String::from_utf8_lossy(&stat).rsplit_once(')')?.1.split_whitespace().nth(place)?.parse().ok()
 }
 
-/// Returns the descendants of this process, excluding `others` and their descendants. Parents come first, so that a
+/// Returns the descendants of this process, excluding `preexisting` and their descendants. Parents come first, so that a
 /// shell is signalled before it can start its next command.
 fn descendants(others: &BTreeSet<i32>) -> Vec<Pid> {
     let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
     let pids = entries.filter_map(|entry| Pid::from_raw(entry.file_name().to_str()?.parse().ok()?));
     let pids = pids.filter(|pid| !others.contains(&pid.as_raw_pid()));
-    let parents: Vec<_> = pids.filter_map(|pid| Some((pid, stat_field(pid, PARENT)?))).collect();
+    let parents: Vec<_> = pids.filter_map(|pid| Some((pid, stat_field(pid, STAT_PARENT_PID)?))).collect();
     let (mut found, mut open) = (Vec::new(), vec![getpid()]);
     while let Some(parent) = open.pop() {
         for (child, _) in parents.iter().filter(|(_, of)| *of == parent.as_raw_pid()) {

@@ -3,9 +3,9 @@
 use serde_json::json;
 
 use super::{
-    End, accepted,
-    scan::{PAGE_ROWS, Pages},
-    usage,
+    CommandStatus, require_ok,
+    scan::{PAGE_ROWS_MAX, ScanPager},
+    usage_error,
 };
 use crate::{
     cli::out::{self, print_line},
@@ -15,39 +15,39 @@ use crate::{
 
 /// The number of keys after which counting stops, as it does after [`COUNTED_BYTES_MAX`]. Counting costs time per key,
 /// whereas the deletion does not.
-const COUNTED_KEYS_MAX: u64 = PAGE_ROWS;
+const COUNTED_KEYS_MAX: u64 = PAGE_ROWS_MAX;
 const COUNTED_BYTES_MAX: usize = 16 << 20;
 
 /// The keys to delete.
-pub(super) enum Range {
+pub(super) enum KeysToDelete {
     Prefix(String),
     Between(String, String),
 }
 
-impl Range {
+impl KeysToDelete {
     fn keys(&self) -> Result<Keys, &'static str> {
         // Reject empty bounds, so that an unset shell variable cannot widen the range.
         match self {
-            Range::Prefix(prefix) if prefix.is_empty() => Err("an empty prefix would delete all keys"),
-            Range::Prefix(prefix) => Ok(Keys::prefix(prefix)),
-            Range::Between(start, end) if start.is_empty() || end <= start => {
+            KeysToDelete::Prefix(prefix) if prefix.is_empty() => Err("an empty prefix would delete all keys"),
+            KeysToDelete::Prefix(prefix) => Ok(Keys::prefix(prefix)),
+            KeysToDelete::Between(start, end) if start.is_empty() || end <= start => {
                 Err("KEY must not be empty, and must come before END")
             }
-            Range::Between(start, end) => Ok(Keys::range(start, end)),
+            KeysToDelete::Between(start, end) => Ok(Keys::range(start, end)),
         }
     }
 
-    fn pages(&self) -> Pages {
+    fn pages(&self) -> ScanPager {
         match self {
-            Range::Prefix(prefix) => Pages::of_prefix(prefix, ""),
-            Range::Between(start, end) => Pages::between(start, end),
+            KeysToDelete::Prefix(prefix) => ScanPager::for_prefix(prefix, ""),
+            KeysToDelete::Between(start, end) => ScanPager::between(start, end),
         }
     }
 
-    fn report(&self, Count { keys, is_complete }: Count) {
+    fn report(&self, KeyCount { keys, is_complete }: KeyCount) {
         let (mut object, words) = match self {
-            Range::Prefix(prefix) => (json!({ "prefix": prefix }), format!("that begin with {prefix:?}")),
-            Range::Between(start, end) => {
+            KeysToDelete::Prefix(prefix) => (json!({ "prefix": prefix }), format!("that begin with {prefix:?}")),
+            KeysToDelete::Between(start, end) => {
                 (json!({ "start": start, "end": end }), format!("from {start:?} on and before {end:?}"))
             }
         };
@@ -68,38 +68,38 @@ impl Range {
 
 /// The number of keys in a range, which is a lower bound unless `is_complete` is set.
 #[derive(Clone, Copy)]
-struct Count {
+struct KeyCount {
     keys: u64,
     is_complete: bool,
 }
 
 /// Deletes the keys in `range`, and prints how many there were. The deletion is not atomic, so rerun the command after
 /// a failure.
-pub(super) async fn delete<E: Env>(client: &Client<E>, range: Range) -> End {
+pub(super) async fn delete<E: Env>(client: &Client<E>, range: KeysToDelete) -> CommandStatus {
     let keys = match range.keys() {
         Ok(keys) => keys,
-        Err(why) => return usage(why),
+        Err(why) => return usage_error(why),
     };
     let deleting = async {
         let count = count(client, range.pages()).await?;
-        let answer = client.request("POST", "/delete-range", None, &keys.deletion()).await;
-        accepted(answer).map(|_| count).inspect_err(|end| {
-            if *end == End::Unknown {
+        let answer = client.request("POST", "/delete-range", None, &keys.delete_range_body()).await;
+        require_ok(answer).map(|_| count).inspect_err(|end| {
+            if *end == CommandStatus::Unknown {
                 eprintln!("matrixkv: some of the keys may be deleted; the same command goes on with the others");
             }
         })
     };
-    deleting.await.map(|count| range.report(count)).err().unwrap_or(End::Done)
+    deleting.await.map(|count| range.report(count)).err().unwrap_or(CommandStatus::Done)
 }
 
 /// Counts the keys in a range with a bounded scan. The deletion returns no count, but an administrator should notice
 /// when a prefix matched nothing.
-async fn count<E: Env>(client: &Client<E>, mut pages: Pages) -> Result<Count, End> {
+async fn count<E: Env>(client: &Client<E>, mut pages: ScanPager) -> Result<KeyCount, CommandStatus> {
     let (mut keys, mut bytes) = (0, 0);
     while !pages.is_done() && keys < COUNTED_KEYS_MAX && bytes < COUNTED_BYTES_MAX {
         let (page, body) = pages.read(client, COUNTED_KEYS_MAX - keys).await?;
         keys += page.rows.len() as u64;
         bytes += body.len();
     }
-    Ok(Count { keys, is_complete: pages.is_done() })
+    Ok(KeyCount { keys, is_complete: pages.is_done() })
 }

@@ -6,14 +6,15 @@ use clap::{ArgGroup, Args};
 use serde_json::json;
 
 use super::{
-    End,
+    CommandStatus,
     backup::{open, resolve},
-    dated::{Moment, date, moment},
-    file, load,
-    marks::Marking,
+    dated::{RestoreTime, format_timestamp, parse_restore_time},
+    load,
+    markers::MarkingStorage,
+    progress, retry_options,
     series::{Restorable, Target, open_chain, time_of},
     storage::{Formats, Storages},
-    tries, usage,
+    usage_error,
     user::new_token,
 };
 use crate::{
@@ -23,7 +24,7 @@ use crate::{
         out::{self, print_line},
         values,
     },
-    client::tool::Tool,
+    client::tool::ToolClient,
     env::Env,
     types::KeyRange,
 };
@@ -43,8 +44,8 @@ pub struct RestoreArgs {
     pub(super) dirs: Vec<PathBuf>,
     /// The moment of a continuous backup to restore: `latest`, or a time with its zone, as 2027-01-04T12:50:00Z. It gives
     /// the last point up to that time. `ctl backups` shows the periods that can be restored
-    #[arg(long, value_name = "TIME", value_parser = moment)]
-    pub(super) at: Option<Moment>,
+    #[arg(long, value_name = "TIME", value_parser = parse_restore_time)]
+    pub(super) at: Option<RestoreTime>,
     /// Accept a cluster that has keys. The backup's values replace those of the same keys; other keys stay
     #[arg(long)]
     pub(super) overwrite: bool,
@@ -104,20 +105,20 @@ impl RestoreArgs {
 }
 
 /// Writes the backup through all nodes.
-pub(super) async fn restore<E: Env>(env: &E, nodes: &[String], mut args: RestoreArgs) -> End {
+pub(super) async fn restore<E: Env>(env: &E, nodes: &[String], mut args: RestoreArgs) -> CommandStatus {
     if let Err(why) = resolve(&mut args.dirs) {
-        return usage(&why);
+        return usage_error(&why);
     }
     let selection = match args.selection() {
         Ok(selection) => selection,
-        Err(why) => return usage(why),
+        Err(why) => return usage_error(why),
     };
     if args.at.is_some() && args.dirs.len() > 1 {
-        return usage("--at takes one folder or URL: the one that `backup --follow` was given");
+        return usage_error("--at takes one folder or URL: the one that `backup --follow` was given");
     }
     let storages = match Formats::new(false, None, args.identity.as_deref()) {
         Ok(formats) => Storages::new(env.disk(), formats),
-        Err(why) => return usage(&why),
+        Err(why) => return usage_error(&why),
     };
     let restored = async {
         let mut backup = match args.at {
@@ -125,20 +126,22 @@ pub(super) async fn restore<E: Env>(env: &E, nodes: &[String], mut args: Restore
                 let restorable = Restorable::read(&storages, &args.dirs[0])?;
                 let is_whole = selection.is_none() && args.keyspace.is_empty();
                 let mut target = None;
-                if is_whole && moment == Moment::Latest {
+                if is_whole && moment == RestoreTime::Latest {
                     let cluster = cluster_behind(env, nodes, Duration::from_secs(args.give_up)).await?;
                     target = Some(Target { cluster, may_have_keys: args.overwrite });
                 }
                 open_chain(env, &storages, &restorable.chain(moment, target)?)?
             }
-            None => open(&Marking::new(&storages), &args.dirs).inspect(|backup| note_age(env, &storages, backup))?,
+            None => {
+                open(&MarkingStorage::new(&storages), &args.dirs).inspect(|backup| note_age(env, &storages, backup))?
+            }
         };
         if args.keep_ttls {
             backup.keep_ttls();
         }
         backup.gaps().iter().for_each(|gap| eprintln!("matrixkv: {gap}"));
         if !args.keyspace.is_empty() {
-            let tries = tries(args.in_flight, args.give_up);
+            let tries = retry_options(args.in_flight, args.give_up);
             let outcomes =
                 backup::restore_keyspaces(env, nodes, &backup, &args.keyspace, args.overwrite, tries).await?;
             return Ok(load::report_keyspaces(outcomes));
@@ -152,27 +155,29 @@ pub(super) async fn restore<E: Env>(env: &E, nodes: &[String], mut args: Restore
         if selection.is_some() && keys > 0 {
             eprintln!("matrixkv: the keys come back with their old values, also those that were deleted on purpose");
         }
-        if selection.is_none() && backup::locks_out(env, nodes, &backup, tries(args.in_flight, args.give_up)).await {
+        if selection.is_none()
+            && backup::locks_out(env, nodes, &backup, retry_options(args.in_flight, args.give_up)).await
+        {
             eprintln!("matrixkv: warning: {LOCKED_OUT}");
         }
         let restore = Restore { env, nodes, backup, keys, args };
         match selection {
             Some(_) if keys == 0 => {
                 eprintln!("matrixkv: none of the {} keys of the backup is selected", restore.backup.keys());
-                Ok(End::Missing)
+                Ok(CommandStatus::NotFound)
             }
             selection if restore.args.dry_run => restore.preview(selection).await,
             Some(selection) => restore.some(&selection).await,
             None => restore.all().await,
         }
     };
-    restored.await.unwrap_or_else(|why: String| file::failed(&why))
+    restored.await.unwrap_or_else(|why: String| progress::failed(&why))
 }
 
 /// The cluster into which a backup is restored. It waits as the restore does, since that cluster may have just been started.
 async fn cluster_behind<E: Env>(env: &E, nodes: &[String], give_up: Duration) -> Result<u64, String> {
-    let tool = Tool::new(env, nodes, give_up);
-    tool.reach().await.map_err(|error| error.to_string())?;
+    let tool = ToolClient::new(env, nodes, give_up);
+    tool.check_reachable().await.map_err(|error| error.to_string())?;
     Ok(tool.get::<Prophet>("/prophet").await?.cluster_id)
 }
 
@@ -182,7 +187,7 @@ fn note_age(env: &impl Env, storages: &Storages, backup: &Backup) {
     let minutes = env.unix_time().saturating_sub(time).as_secs() / 60;
     let age = humantime::format_duration(Duration::from_secs(60 * minutes));
     let age = if minutes == 0 { "less than a minute".into() } else { age.to_string() };
-    eprintln!("matrixkv: the backup is of {}, {age} ago", date(time));
+    eprintln!("matrixkv: the backup is of {}, {age} ago", format_timestamp(time));
 }
 
 struct Restore<'a, E> {
@@ -195,23 +200,26 @@ struct Restore<'a, E> {
 }
 
 impl<E: Env> Restore<'_, E> {
-    async fn all(&self) -> Result<End, String> {
+    async fn all(&self) -> Result<CommandStatus, String> {
         let Restore { env, nodes, backup, keys, args } = self;
         let token = new_token().ok_or("the system gives no random numbers")?;
-        let (bar, began) = (file::bar(*keys, "restoring"), env.now());
-        let options = RestoreOptions { overwrite: args.overwrite, tries: tries(args.in_flight, args.give_up), token };
-        let restored = backup::restore(*env, nodes, backup, options, file::counter(&bar)).await;
+        let (bar, began) = (progress::bar(*keys, "restoring"), env.now());
+        let options =
+            RestoreOptions { overwrite: args.overwrite, tries: retry_options(args.in_flight, args.give_up), token };
+        let restored = backup::restore(*env, nodes, backup, options, progress::progress_callback(&bar)).await;
         bar.finish_and_clear();
         let Restored { sums, notes, refused } = restored?;
         notes.iter().chain(&refused).for_each(|note| eprintln!("matrixkv: {note}"));
         let end = load::report(&sums, *keys, env.now().since(began));
-        Ok(if refused.is_empty() { end } else { End::NotDone })
+        Ok(if refused.is_empty() { end } else { CommandStatus::Failed })
     }
 
-    async fn some(&self, selection: &Selection) -> Result<End, String> {
+    async fn some(&self, selection: &Selection) -> Result<CommandStatus, String> {
         let Restore { env, nodes, backup, keys, args } = self;
-        let (bar, began, tries) = (file::bar(*keys, "restoring"), env.now(), tries(args.in_flight, args.give_up));
-        let sums = selection.restore(*env, nodes, backup, args.overwrite, tries, file::counter(&bar)).await;
+        let (bar, began, tries) =
+            (progress::bar(*keys, "restoring"), env.now(), retry_options(args.in_flight, args.give_up));
+        let sums =
+            selection.restore(*env, nodes, backup, args.overwrite, tries, progress::progress_callback(&bar)).await;
         bar.finish_and_clear();
         let sums = sums?;
         if sums.kept > 0 {
@@ -223,24 +231,28 @@ impl<E: Env> Restore<'_, E> {
         Ok(load::report(&sums, keys - sums.kept as usize, env.now().since(began)))
     }
 
-    async fn preview(&self, selection: Option<Selection>) -> Result<End, String> {
+    async fn preview(&self, selection: Option<Selection>) -> Result<CommandStatus, String> {
         let Restore { env, nodes, backup, keys, args } = self;
-        let (is_whole, tries) = (selection.is_none(), tries(args.in_flight, args.give_up));
+        let (is_whole, tries) = (selection.is_none(), retry_options(args.in_flight, args.give_up));
         if !is_whole {
             Selection::check_cluster(*env, nodes, backup, tries).await?;
         }
-        let bar = file::bar(*keys, "comparing");
-        let preview = selection.unwrap_or_default().preview(*env, nodes, backup, tries, file::counter(&bar)).await;
+        let bar = progress::bar(*keys, "comparing");
+        let preview =
+            selection.unwrap_or_default().preview(*env, nodes, backup, tries, progress::progress_callback(&bar)).await;
         bar.finish_and_clear();
         let Preview { missing, different, equal, ended } = preview?;
         if out::is_json() {
             out::print(
                 json!({ "keys": keys, "missing": missing, "different": different, "equal": equal, "ended": ended }),
             );
-            return Ok(End::Done);
+            return Ok(CommandStatus::Done);
         }
         if ended > 0 {
-            print_line!("a restore would skip {ended} of {keys} keys, since their TTL has ended; {}", load::KEEP_TTLS);
+            print_line!(
+                "a restore would skip {ended} of {keys} keys, since their TTL has ended; {}",
+                load::KEEP_TTLS_HINT
+            );
         }
         let keys = keys - ended as usize;
         let effect = match args.overwrite {
@@ -254,6 +266,6 @@ impl<E: Env> Restore<'_, E> {
             "nothing was changed. Of {keys} keys, {missing} are missing in the cluster, {different} have another value, \
              and {equal} the same. {effect}"
         );
-        Ok(End::Done)
+        Ok(CommandStatus::Done)
     }
 }

@@ -4,11 +4,12 @@
 use std::time::Duration;
 
 use super::{
-    End, ask, decode,
-    goal::{Asker, Goal},
-    operate::{PAUSE, refused},
+    CommandStatus, decode,
+    goal::{AdminClient, Goal},
+    operate::{POLL_INTERVAL, report_error},
     reason,
-    recover::{keys_of, span},
+    recover::{describe_range, to_key_range},
+    send_request,
     show::json,
 };
 use crate::{
@@ -22,30 +23,30 @@ use crate::{
 /// How long to wait for a node that has just been started to open its port.
 const START_TIMEOUT: Duration = Duration::from_secs(10);
 
-impl<E: Env> Asker<'_, E> {
+impl<E: Env> AdminClient<'_, E> {
     /// Waits until the restore is decided, and then until every shard is available.
-    pub async fn restored(&self, without: Vec<String>, accept_loss: bool) -> End {
-        let started_by = self.env.now() + START_TIMEOUT.min(self.patience);
-        while let Err(error) = ask(self.env, self.nodes, "GET", "/restored", &[]).await {
+    pub async fn restored(&self, without: Vec<String>, accept_loss: bool) -> CommandStatus {
+        let started_by = self.env.now() + START_TIMEOUT.min(self.timeout);
+        while let Err(error) = send_request(self.env, self.nodes, "GET", "/restored", &[]).await {
             if self.env.now() >= started_by {
                 eprintln!("matrixkv: {error}");
-                return End::Unreachable;
+                return CommandStatus::Unreachable;
             }
-            self.env.sleep(PAUSE).await;
+            self.env.sleep(POLL_INTERVAL).await;
         }
         match self.await_decision(without, accept_loss).await {
             Ok(restore) => {
-                print_toll(&restore);
+                print_losses(&restore);
                 print_line!("the restore {} is decided: each shard continues from its latest log", json(&restore.name));
                 print_line!("if a node is lost for good meanwhile, begin again with a new name, see docs/snapshots.md");
-                self.wait_for(Goal::Served).await
+                self.wait_for(Goal::AllShardsAvailable).await
             }
-            Err(why) => refused(&why),
+            Err(why) => report_error(&why),
         }
     }
 
     async fn await_decision(&self, without: Vec<String>, accept_loss: bool) -> Result<Restored, String> {
-        let deadline = self.env.now() + self.patience;
+        let deadline = self.env.now() + self.timeout;
         let mut restore: Restored = self.get("/restored").await?;
         // Stay idempotent: a script may rerun the command after the restore is decided.
         let is_given_up = |name: &String| {
@@ -54,7 +55,7 @@ impl<E: Env> Asker<'_, E> {
         let is_done = restore.state == RestoreState::Decided && without.iter().all(is_given_up);
         if restore.state != RestoreState::None && !is_done && (accept_loss || !without.is_empty()) {
             let command = json(ConfirmRestore { name: restore.name, without, accept_loss });
-            restore = match ask(self.env, self.nodes, "POST", "/restored", command.as_bytes()).await {
+            restore = match send_request(self.env, self.nodes, "POST", "/restored", command.as_bytes()).await {
                 Ok(Answer { status: 200, body, .. }) => decode(&body)?,
                 Ok(Answer { status, body, .. }) => return Err(reason(status, &body)),
                 Err(error) => return Err(error.to_string()),
@@ -63,7 +64,7 @@ impl<E: Env> Asker<'_, E> {
         let mut reported = String::new();
         while restore.state == RestoreState::Waiting {
             if !restore.losses.is_empty() && !accept_loss {
-                print_toll(&restore);
+                print_losses(&restore);
                 return Err(
                     "no data are changed yet. Stop all nodes and bring other snapshots, or go on with --accept-loss"
                         .into(),
@@ -76,7 +77,7 @@ impl<E: Env> Asker<'_, E> {
                 eprintln!("matrixkv: {}", printable(&restore.why));
                 reported = restore.why;
             }
-            self.env.sleep(PAUSE).await;
+            self.env.sleep(POLL_INTERVAL).await;
             restore = self.get("/restored").await?;
         }
         if restore.state == RestoreState::None {
@@ -90,7 +91,7 @@ impl<E: Env> Asker<'_, E> {
     }
 }
 
-fn print_toll(restore: &Restored) {
+fn print_losses(restore: &Restored) {
     for store in &restore.given_up {
         print_line!("given up: {} (store {})", printable(&store.name), store.store_id);
     }
@@ -100,6 +101,6 @@ fn print_toll(restore: &Restored) {
         } else {
             "may lack writes from before the oldest snapshot"
         };
-        print_line!("the keys {} {fate}", span(&keys_of(&loss.range)));
+        print_line!("the keys {} {fate}", describe_range(&to_key_range(&loss.range)));
     }
 }

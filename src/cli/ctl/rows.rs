@@ -5,7 +5,7 @@
 //!   Ambiguous input is rejected, and the error lists the options that resolve the ambiguity;
 //! - the whole file is read before a key is written, so a file with a bad line writes nothing;
 //! - a file with escaped rows comes from our own tools, which terminate every line. If its last line is unterminated,
-//!   the file is rejected as truncated (test `an_export_that_is_cut_off_gives_no_shortened_value`).
+//!   the file is rejected as truncated (test `a_truncated_export_never_yields_a_partial_value`).
 
 use std::{
     collections::BTreeMap,
@@ -16,12 +16,12 @@ use std::{
 
 use clap::{Args, ValueEnum};
 
-use super::csv::{self, Record};
+use super::csv::{self, CsvRecord};
 use crate::{
     backup::{END_OF_ESCAPES, INCREMENT, PairReader, Pairs},
     cli::memory,
     http::rows::FIRST_LINE,
-    text::{self, MARK},
+    text::{self, BYTE_ORDER_MARK},
 };
 
 /// Common names for the key column in a header row.
@@ -29,33 +29,36 @@ const KEY_NAMES: [&str; 4] = ["key", "keys", "id", "name"];
 const VALUE_NAMES: [&str; 4] = ["value", "values", "val", "data"];
 
 /// The approximate memory overhead of one row, in bytes, on top of its key and value.
-const ROW_MEMORY: u64 = 200;
+const ROW_OVERHEAD_BYTES: u64 = 200;
 
 /// The last line on which a header row is detected. A header may come below a title.
 const HEADER_LINE_MAX: usize = 10;
 
-const TITLE: &str = "this looks like a header row below a title; remove the rows above it and give --header, or give \
+const HEADER_BELOW_TITLE_ERROR: &str = "this looks like a header row below a title; remove the rows above it and give --header, or give \
                      --no-header to load them all as keys";
-const LONE_TITLE: &str = "this first row has no value and looks like a title; --header skips it, --no-header loads it";
-const HEADER: &str = "this looks like a header row; --header skips it, --no-header loads it";
-const SWAPPED: &str = "this header row has the value before the key; swap the columns, or give --no-header to load \
+const TITLE_ERROR: &str = "this first row has no value and looks like a title; --header skips it, --no-header loads it";
+const HEADER_ERROR: &str = "this looks like a header row; --header skips it, --no-header loads it";
+const SWAPPED_COLUMNS_ERROR: &str = "this header row has the value before the key; swap the columns, or give --no-header to load \
                        this row and the others as they are";
-const QUOTES: &str = "a field is in quotes; --format csv removes those of a spreadsheet, --format tsv keeps them";
-const MORE_COLUMNS: &str = "the row has a further TAB; --format csv drops empty columns, --format tsv makes the TAB and \
+const QUOTED_FIELD_ERROR: &str =
+    "a field is in quotes; --format csv removes those of a spreadsheet, --format tsv keeps them";
+const EXTRA_COLUMN_ERROR: &str = "the row has a further TAB; --format csv drops empty columns, --format tsv makes the TAB and \
                             all behind it part of the value";
-const PADDED_KEY: &str = "the key begins or ends with a space; remove it, or give --format tsv to keep it";
-const CONTROL: &str = "the row has a CR or a zero byte within it; --format tsv makes that part of the key or the value";
-const SPACES: &str =
+const PADDED_KEY_ERROR: &str = "the key begins or ends with a space; remove it, or give --format tsv to keep it";
+const CONTROL_CHAR_ERROR: &str =
+    "the row has a CR or a zero byte within it; --format tsv makes that part of the key or the value";
+const PADDED_SEPARATOR_ERROR: &str =
     "a space stands beside the separator; remove it, or give --format csv to make it part of the key or the value";
 
 const HEADER_SKIPPED: &str = "the header row is skipped; --no-header makes a key of it";
-const UNCLOSED: &str = "the escaped rows that begin here have no closing line, so the file may have been cut off";
+const UNCLOSED_WARNING: &str =
+    "the escaped rows that begin here have no closing line, so the file may have been cut off";
 
 const TOO_LARGE: &str =
     "the rows may take a third of the memory of this process; use a larger machine, or smaller files";
 
 /// The advice for a file that was truncated in the middle of a line.
-const WHOLE_LINES: &str =
+const TRUNCATION_HINT: &str =
     "load or verify the whole lines, remove the last one, as in `sed '$d' FILE | matrixkv ctl load -`";
 
 /// A file of rows and its layout.
@@ -96,7 +99,7 @@ type Warnings = BTreeMap<&'static str, usize>;
 impl RowsFile {
     /// Reads all key-value pairs from the file, and prints any warnings. An error includes the line number.
     pub(super) fn read(&self) -> Result<Pairs, String> {
-        let input = text::open_limited(&self.file, memory_max()).map_err(|error| self.unreadable(&error))?;
+        let input = text::open_limited(&self.file, memory_max()).map_err(|error| self.describe_io_error(&error))?;
         let (pairs, warnings) = self.parse(input)?;
         for (warning, line) in warnings {
             eprintln!("matrixkv: warning: {}:{line}: {warning}", self.name());
@@ -108,7 +111,7 @@ impl RowsFile {
         if self.file == Path::new("-") { "standard input".into() } else { self.file.display().to_string() }
     }
 
-    fn unreadable(&self, error: &io::Error) -> String {
+    fn describe_io_error(&self, error: &io::Error) -> String {
         let advice = if error.kind() == ErrorKind::FileTooLarge { format!(": {TOO_LARGE}") } else { String::new() };
         format!("{}: {error}{advice}", self.name())
     }
@@ -117,28 +120,28 @@ impl RowsFile {
         if self.format == Some(Format::Tsv) && self.separator.is_some() {
             return Err("--separator is for CSV, and --format tsv has TABs".into());
         }
-        let unreadable = |error| self.unreadable(&error);
-        let mut rows = Rows::new(self);
+        let unreadable = |error| self.describe_io_error(&error);
+        let mut rows = RowParser::new(self);
         let mut bytes = 0;
         let memory_max = memory_max();
-        for (place, piece) in text::lines(input).enumerate() {
+        for (place, chunk) in text::lines(input).enumerate() {
             // Invalid UTF-8 may mean that the file was truncated in the middle of a character.
-            let piece =
-                piece.map_err(|error| match rows.has_escaped_rows && error.kind() == ErrorKind::InvalidData {
-                    true => format!("{}. Or it was cut off in that line: to {WHOLE_LINES}", unreadable(error)),
+            let chunk =
+                chunk.map_err(|error| match rows.has_escaped_rows && error.kind() == ErrorKind::InvalidData {
+                    true => format!("{}. Or it was cut off in that line: to {TRUNCATION_HINT}", unreadable(error)),
                     false => unreadable(error),
                 })?;
-            rows.piece(&piece, place == 0).map_err(|why| format!("{}:{}: {why}", self.name(), rows.row_line))?;
-            bytes += piece.len() as u64;
-            if bytes + ROW_MEMORY * rows.reader.pairs.len() as u64 > memory_max {
+            rows.parse_chunk(&chunk, place == 0).map_err(|why| format!("{}:{}: {why}", self.name(), rows.row_line))?;
+            bytes += chunk.len() as u64;
+            if bytes + ROW_OVERHEAD_BYTES * rows.reader.pairs.len() as u64 > memory_max {
                 return Err(format!("{}:{}: too many rows: {TOO_LARGE}", self.name(), rows.row_line));
             }
         }
-        if rows.record.is_open() {
+        if rows.record.has_open_quote() {
             return Err(format!("{}:{}: a quote is never closed", self.name(), rows.row_line));
         }
         if let Some(line) = rows.unclosed_header {
-            rows.warnings.insert(UNCLOSED, line);
+            rows.warnings.insert(UNCLOSED_WARNING, line);
         }
         Ok((rows.reader.pairs, rows.warnings))
     }
@@ -158,12 +161,12 @@ enum Layout {
 }
 
 /// The state of parsing one file.
-struct Rows<'a> {
+struct RowParser<'a> {
     options: &'a RowsFile,
     /// The file's layout, detected from the first non-blank line.
     layout: Option<Layout>,
     reader: PairReader,
-    record: Record,
+    record: CsvRecord,
     warnings: Warnings,
     line: usize,
     /// The number of the line on which the current row starts.
@@ -179,10 +182,10 @@ struct Rows<'a> {
     unclosed_header: Option<usize>,
 }
 
-impl<'a> Rows<'a> {
+impl<'a> RowParser<'a> {
     fn new(options: &'a RowsFile) -> Self {
         let (reader, record, warnings) = Default::default();
-        Rows {
+        RowParser {
             options,
             layout: None,
             reader,
@@ -199,16 +202,16 @@ impl<'a> Rows<'a> {
 
     /// Parses the input up to and including the next LF. A CR terminates a line in CSV and in a file without any LF.
     /// Elsewhere it is data.
-    fn piece(&mut self, piece: &str, is_first: bool) -> Result<(), String> {
-        let has_cr_ends = is_first && !piece.ends_with('\n');
-        let mut rest = piece;
+    fn parse_chunk(&mut self, chunk: &str, is_first: bool) -> Result<(), String> {
+        let has_cr_ends = is_first && !chunk.ends_with('\n');
+        let mut rest = chunk;
         while !rest.is_empty() {
             let first_line = &rest[..line_length(rest)];
             if self.layout.is_none() && !first_line.trim().is_empty() {
-                self.layout = Some(self.layout_of(first_line, rest)?);
+                self.layout = Some(self.detect_layout(first_line, rest)?);
             }
             // In a file with a single row, a CR may be part of the value.
-            let is_one_row = rest.len() == piece.len() && !rest[first_line.len()..].contains(['\t', '\r']);
+            let is_one_row = rest.len() == chunk.len() && !rest[first_line.len()..].contains(['\t', '\r']);
             let is_data = matches!(self.layout, Some(Layout::Tsv)) && (!has_cr_ends || is_one_row);
             let (line, others) = rest.split_at(if is_data { rest.len() } else { first_line.len() });
             self.line(line)?;
@@ -217,11 +220,11 @@ impl<'a> Rows<'a> {
         Ok(())
     }
 
-    /// Detects the file's layout from `line`, which is the first line of `piece`.
-    fn layout_of(&mut self, line: &str, piece: &str) -> Result<Layout, String> {
+    /// Detects the file's layout from `line`, which is the first line of `parse_chunk`.
+    fn detect_layout(&mut self, line: &str, chunk: &str) -> Result<Layout, String> {
         self.row_line = self.line + 1;
         let RowsFile { format, separator, .. } = *self.options;
-        let has_tab = if piece.ends_with('\n') { piece } else { line }.contains('\t');
+        let has_tab = if chunk.ends_with('\n') { chunk } else { line }.contains('\t');
         if line.trim_end() == INCREMENT {
             return Err(
                 "this file has only the changes of an incremental backup; `ctl restore` takes its folder".into()
@@ -233,7 +236,7 @@ impl<'a> Rows<'a> {
         if let Some(separator) = separator.or_else(|| announced_separator(line)) {
             return Ok(Layout::Csv(separator));
         }
-        match (format, &csv::separators(line, &['\t', ',', ';'])[..]) {
+        match (format, &csv::unquoted_separators(line, &['\t', ',', ';'])[..]) {
             (None, _) if has_tab => Ok(Layout::Tsv),
             (_, [separator] | [separator @ '\t', ..]) => Ok(Layout::Csv(*separator)),
             (_, []) => Err("no TAB between key and value, and no comma or semicolon either".into()),
@@ -243,12 +246,12 @@ impl<'a> Rows<'a> {
 
     fn line(&mut self, line: &str) -> Result<(), String> {
         self.line += 1;
-        if self.record.is_open() {
+        if self.record.has_open_quote() {
             return self.csv_line(line);
         }
         self.row_line = self.line;
         // Strip byte order marks on any line, since `cat` keeps those of the files that it joins.
-        let line = if self.reader.is_escaped { line } else { line.trim_start_matches(MARK) };
+        let line = if self.reader.is_escaped { line } else { line.trim_start_matches(BYTE_ORDER_MARK) };
         if matches!(self.layout, Some(Layout::Csv(_))) { self.csv_line(line) } else { self.tsv_line(line) }
     }
 
@@ -268,19 +271,19 @@ impl<'a> Rows<'a> {
         // closing line is fine: a shell's `$(...)` strips the final newline, and all rows are complete.
         if self.has_escaped_rows && !has_end && line != END_OF_ESCAPES {
             return Err(format!(
-                "the last line has no line end, so the file seems to be cut off. To {WHOLE_LINES}. If that line is whole, \
+                "the last line has no line end, so the file seems to be cut off. To {TRUNCATION_HINT}. If that line is whole, \
                  add its line end"
             ));
         }
         let Some((key, value)) = row? else { return Ok(()) };
-        if self.skips(key, value, false)? {
+        if self.should_skip_row(key, value, false)? {
             return Ok(());
         }
         if self.options.format.is_none() && !self.reader.is_escaped {
-            refuse_if(is_quoted(key) || is_quoted(value), QUOTES)?;
-            refuse_if(line.contains(['\r', '\0']), CONTROL)?;
-            refuse_if(value.contains('\t'), MORE_COLUMNS)?;
-            refuse_if(is_padded(key), PADDED_KEY)?;
+            refuse_if(is_quoted(key) || is_quoted(value), QUOTED_FIELD_ERROR)?;
+            refuse_if(line.contains(['\r', '\0']), CONTROL_CHAR_ERROR)?;
+            refuse_if(value.contains('\t'), EXTRA_COLUMN_ERROR)?;
+            refuse_if(is_padded(key), PADDED_KEY_ERROR)?;
         }
         self.reader.insert(key, value)
     }
@@ -294,11 +297,11 @@ impl<'a> Rows<'a> {
             [first, others @ ..] if others.is_empty() && first.trim().is_empty() => Ok(()),
             _ if fields.iter().all(String::is_empty) => Ok(()),
             [key, value, others @ ..] if others.iter().all(String::is_empty) => {
-                if self.skips(key, value, true)? {
+                if self.should_skip_row(key, value, true)? {
                     return Ok(());
                 }
                 let has_spaces = key.ends_with(' ') || value.starts_with(' ');
-                refuse_if(has_spaces && self.options.format.is_none(), SPACES)?;
+                refuse_if(has_spaces && self.options.format.is_none(), PADDED_SEPARATOR_ERROR)?;
                 self.reader.insert(key, value)
             }
             _ => Err(format!(
@@ -312,7 +315,7 @@ impl<'a> Rows<'a> {
     /// Returns whether this row is a header that must be skipped. A CSV row `key,value` counts as one even without
     /// `--header`. Any other row that looks like a header or a title is an error, unless an option says how to treat
     /// it.
-    fn skips(&mut self, key: &str, value: &str, is_csv: bool) -> Result<bool, String> {
+    fn should_skip_row(&mut self, key: &str, value: &str, is_csv: bool) -> Result<bool, String> {
         let is_first = !std::mem::replace(&mut self.has_rows, true);
         let is_skipped = is_first && self.options.header;
         let is_far_down = !is_first && self.row_line > HEADER_LINE_MAX;
@@ -320,7 +323,10 @@ impl<'a> Rows<'a> {
             return Ok(is_skipped);
         }
         let names = [key, value].map(column_name);
-        refuse_if(is_first && VALUE_NAMES.contains(&&*names[0]) && KEY_NAMES.contains(&&*names[1]), SWAPPED)?;
+        refuse_if(
+            is_first && VALUE_NAMES.contains(&&*names[0]) && KEY_NAMES.contains(&&*names[1]),
+            SWAPPED_COLUMNS_ERROR,
+        )?;
         let is_header = is_header(key, value);
         // A spreadsheet saves a title as a row with empty cells next to it. In a list of keys without values, by
         // contrast, the next row has no value either.
@@ -329,17 +335,17 @@ impl<'a> Rows<'a> {
             self.bare_first_row = Some(self.row_line);
         }
         if self.options.header {
-            refuse_if(is_header && title.is_some(), TITLE)?;
+            refuse_if(is_header && title.is_some(), HEADER_BELOW_TITLE_ERROR)?;
             return Ok(is_skipped);
         }
         if is_first && is_csv && names == ["key", "value"] {
             self.warnings.insert(HEADER_SKIPPED, self.row_line);
             return Ok(true);
         }
-        refuse_if(is_header, if is_first { HEADER } else { TITLE })?;
+        refuse_if(is_header, if is_first { HEADER_ERROR } else { HEADER_BELOW_TITLE_ERROR })?;
         if let Some(line) = title.filter(|_| !value.is_empty()) {
             self.row_line = line;
-            return Err(LONE_TITLE.into());
+            return Err(TITLE_ERROR.into());
         }
         Ok(false)
     }
@@ -404,7 +410,7 @@ mod tests {
     }
 
     #[test]
-    fn each_way_to_save_two_rows_gives_those() {
+    fn every_layout_parses_to_the_same_rows() {
         for (options, text) in [
             ("", "a\t1\nb\t2"),
             ("", "\u{feff}a\t1\r\n\u{feff}b\t2\r\n"),
@@ -425,7 +431,7 @@ mod tests {
     }
 
     #[test]
-    fn quotes_of_csv_hold_separators_quotes_and_line_ends() {
+    fn quoted_csv_fields_may_contain_separators_quotes_and_newlines() {
         let rows = parse("", "\"a;,\",\"x\"\"y\r\n\n\u{feff}z\"\nb,5\" disk\nc,\n").unwrap().0;
         assert_eq!(rows, "a;,=x\"y\r\n\n\u{feff}z|b=5\" disk|c=");
         assert_eq!(parse("--separator ;", "a;1,5\n").unwrap().0, "a=1,5");
@@ -433,7 +439,7 @@ mod tests {
     }
 
     #[test]
-    fn rows_with_a_tab_stay_as_they_stand() {
+    fn tsv_rows_are_read_literally() {
         for (text, rows) in [("#a\tC:\\new,1;2\n", "#a=C:\\new,1;2"), ("a\t\nb\t\n", "a=|b=")] {
             assert_eq!(parse("", text), Ok((rows.into(), vec![])), "{text:?}");
         }
@@ -442,27 +448,27 @@ mod tests {
     #[test]
     fn an_ambiguous_file_is_refused_until_an_option_settles_it() {
         for (text, line, why, options, rows) in [
-            ("key\tvalue\na\t1\n", 1, HEADER, "--header", "a=1"),
-            ("key\tvalue\na\t1\n", 1, HEADER, "--no-header", "a=1|key=value"),
-            ("id, name\nname,data\n", 1, HEADER, "--header", "name=data"),
-            ("value,key\n1,a\n", 1, SWAPPED, "--no-header", "1=a|value=key"),
-            ("title,\nkey,value\n", 2, TITLE, "--no-header", "key=value|title="),
-            ("Report\t\n\t\na\t1\n", 1, LONE_TITLE, "--header", "a=1"),
-            ("\"a\"\t\"1\"\n", 1, QUOTES, "--format csv", "a=1"),
-            ("a\t\"[\"\"x\"\"]\"\n", 1, QUOTES, "--format tsv", "a=\"[\"\"x\"\"]\""),
-            ("a\t1\t2\n", 1, MORE_COLUMNS, "--format tsv", "a=1\t2"),
-            ("a\r1\t2\nb\t3\r4\n", 1, CONTROL, "--format tsv", "a\r1=2|b=3\r4"),
-            ("a\t1\r2", 1, CONTROL, "--format tsv", "a=1\r2"),
-            ("a\t1\nb\t\0\n", 2, CONTROL, "--format tsv", "a=1|b=\0"),
-            ("a\t1\t\n", 1, MORE_COLUMNS, "--format csv", "a=1"),
-            ("a\t1\n \t \n", 2, PADDED_KEY, "--format tsv", " = |a=1"),
-            ("a,1\nb, 2\n", 2, SPACES, "--format csv", "a=1|b= 2"),
+            ("key\tvalue\na\t1\n", 1, HEADER_ERROR, "--header", "a=1"),
+            ("key\tvalue\na\t1\n", 1, HEADER_ERROR, "--no-header", "a=1|key=value"),
+            ("id, name\nname,data\n", 1, HEADER_ERROR, "--header", "name=data"),
+            ("value,key\n1,a\n", 1, SWAPPED_COLUMNS_ERROR, "--no-header", "1=a|value=key"),
+            ("title,\nkey,value\n", 2, HEADER_BELOW_TITLE_ERROR, "--no-header", "key=value|title="),
+            ("Report\t\n\t\na\t1\n", 1, TITLE_ERROR, "--header", "a=1"),
+            ("\"a\"\t\"1\"\n", 1, QUOTED_FIELD_ERROR, "--format csv", "a=1"),
+            ("a\t\"[\"\"x\"\"]\"\n", 1, QUOTED_FIELD_ERROR, "--format tsv", "a=\"[\"\"x\"\"]\""),
+            ("a\t1\t2\n", 1, EXTRA_COLUMN_ERROR, "--format tsv", "a=1\t2"),
+            ("a\r1\t2\nb\t3\r4\n", 1, CONTROL_CHAR_ERROR, "--format tsv", "a\r1=2|b=3\r4"),
+            ("a\t1\r2", 1, CONTROL_CHAR_ERROR, "--format tsv", "a=1\r2"),
+            ("a\t1\nb\t\0\n", 2, CONTROL_CHAR_ERROR, "--format tsv", "a=1|b=\0"),
+            ("a\t1\t\n", 1, EXTRA_COLUMN_ERROR, "--format csv", "a=1"),
+            ("a\t1\n \t \n", 2, PADDED_KEY_ERROR, "--format tsv", " = |a=1"),
+            ("a,1\nb, 2\n", 2, PADDED_SEPARATOR_ERROR, "--format csv", "a=1|b= 2"),
         ] {
             assert_eq!(parse("", text), Err(format!("rows:{line}: {why}")), "{text:?}");
             assert_eq!(parse(options, text), Ok((rows.into(), vec![])), "{options} {text:?}");
         }
-        assert_eq!(parse("--header", "value,key\n1,a\n"), Err(format!("rows:1: {SWAPPED}")));
-        assert_eq!(parse("--header", "title,\nkey,value\n"), Err(format!("rows:2: {TITLE}")));
+        assert_eq!(parse("--header", "value,key\n1,a\n"), Err(format!("rows:1: {SWAPPED_COLUMNS_ERROR}")));
+        assert_eq!(parse("--header", "title,\nkey,value\n"), Err(format!("rows:2: {HEADER_BELOW_TITLE_ERROR}")));
     }
 
     #[test]
@@ -472,7 +478,7 @@ mod tests {
     }
 
     #[test]
-    fn an_export_that_is_cut_off_gives_no_shortened_value() {
+    fn a_truncated_export_never_yields_a_partial_value() {
         let scan = "# matrixkv rows\na\t25\\né\nb\t\\x41\n# end of escaped rows\nc\t300\n";
         let backup = "# matrixkv rows\t\t\n# ttl 50ms\na\t25\n# end 1 0a1b2c3d\n";
         for text in [scan, backup, "# matrixkv rows of data\na\t25\n"] {
@@ -483,11 +489,11 @@ mod tests {
                 if kept.ends_with(b"\n") || kept.ends_with(END_OF_ESCAPES.as_bytes()) {
                     assert!(read(length).unwrap().iter().all(|(key, entry)| whole[key] == *entry));
                 } else {
-                    assert!(read(length).unwrap_err().contains(WHOLE_LINES), "{length} bytes of {text:?}");
+                    assert!(read(length).unwrap_err().contains(TRUNCATION_HINT), "{length} bytes of {text:?}");
                 }
             }
         }
-        assert_eq!(parse("", "# matrixkv rows\na\t1\n"), Ok(("a=1".into(), vec![UNCLOSED])));
+        assert_eq!(parse("", "# matrixkv rows\na\t1\n"), Ok(("a=1".into(), vec![UNCLOSED_WARNING])));
         assert_eq!(parse("", "# matrixkv rows of data\na\t1\n"), Ok(("a=1".into(), vec![])));
         assert_eq!(parse("", "# matrixkv rows\ra\t1\r# end of escaped rows"), Ok(("a=1".into(), vec![])));
     }

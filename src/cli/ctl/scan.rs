@@ -12,31 +12,31 @@ use clap::Args;
 use percent_encoding::{NON_ALPHANUMERIC, percent_encode};
 use serde::{Deserialize, de::IgnoredAny};
 
-use super::{End, accepted, decode, operate::refused, rows::is_ambiguous, usage};
+use super::{CommandStatus, decode, operate::report_error, require_ok, rows::is_ambiguous, usage_error};
 use crate::{
-    api::keys::{Scanned, WANT_TTLS},
+    api::keys::{Scanned, WANT_TTLS_HEADER},
     backup::{END_OF_ESCAPES, KEY_BYTES_MAX, PairReader, TtlLines},
     cli::out,
-    client::{Client, Page, page},
+    client::{Client, Page, parse_page},
     env::Env,
-    http::{export::cut_parameter, rows::FIRST_LINE},
-    text::MARK,
+    http::{export::snapshot_parameter, rows::FIRST_LINE},
+    text::BYTE_ORDER_MARK,
     types::KeyRange,
 };
 
 /// The maximum number of rows that a node returns for one request.
-pub(super) const PAGE_ROWS: u64 = 10_000;
+pub(super) const PAGE_ROWS_MAX: u64 = 10_000;
 
 /// The row limit for a terminal or for JSON output, unless `--limit` or `--all` is given.
 const DEFAULT_ROWS: u64 = 100;
 
 /// The interval of keep-alive reads of the consistent snapshot while the output is blocked. Stores release a snapshot
 /// after ten seconds without a read.
-const KEEP_ALIVE: Duration = Duration::from_millis(2500);
+const KEEP_ALIVE_INTERVAL: Duration = Duration::from_millis(2500);
 
 /// The options of `scan`.
 #[derive(Debug, Default, Args)]
-pub struct Scan {
+pub struct ScanArgs {
     /// The first key; from the beginning if it is empty
     #[arg(default_value = "")]
     pub(super) start: String,
@@ -47,7 +47,7 @@ pub struct Scan {
     #[arg(long, conflicts_with = "end")]
     pub(super) prefix: Option<Option<String>>,
     /// Maximum number of keys [default: 100 for a terminal and for a page of JSON, otherwise all]
-    #[arg(long, value_parser = clap::value_parser!(u64).range(1..=PAGE_ROWS))]
+    #[arg(long, value_parser = clap::value_parser!(u64).range(1..=PAGE_ROWS_MAX))]
     pub(super) limit: Option<u64>,
     /// All keys, without a limit
     #[arg(long, conflicts_with = "limit")]
@@ -69,7 +69,7 @@ pub struct Scan {
 
 /// A cursor that reads a key range page by page.
 #[derive(Clone)]
-pub(super) struct Pages {
+pub(super) struct ScanPager {
     /// The start of the next page, or its end in a reverse scan. `None` after the last page.
     next: Option<Bytes>,
     end: Bytes,
@@ -80,32 +80,32 @@ pub(super) struct Pages {
     is_keys_only: bool,
     wants_ttls: bool,
     /// The ID of the consistent snapshot from which the remaining pages are read.
-    cut: Option<String>,
+    snapshot_id: Option<String>,
 }
 
-impl Pages {
-    fn new(next: Option<Bytes>, end: Bytes) -> Pages {
-        Pages {
+impl ScanPager {
+    fn new(next: Option<Bytes>, end: Bytes) -> ScanPager {
+        ScanPager {
             next,
             end,
             reverse_to: None,
             consistent: Some(false),
             is_keys_only: false,
             wants_ttls: false,
-            cut: None,
+            snapshot_id: None,
         }
     }
 
     /// Creates a cursor over the keys that have `prefix`, starting at `start`.
-    pub fn of_prefix(prefix: &str, start: &str) -> Pages {
+    pub fn for_prefix(prefix: &str, start: &str) -> ScanPager {
         let start = start.max(prefix);
         let next = start.starts_with(prefix).then(|| Bytes::from(start.to_owned()));
-        Pages::new(next, KeyRange::of_prefix(prefix.as_bytes()).end.into())
+        ScanPager::new(next, KeyRange::of_prefix(prefix.as_bytes()).end.into())
     }
 
     /// Creates a cursor over the keys in `[start, end)`. An empty `end` means unbounded.
-    pub fn between(start: &str, end: &str) -> Pages {
-        Pages::new(Some(start.to_owned().into()), end.to_owned().into())
+    pub fn between(start: &str, end: &str) -> ScanPager {
+        ScanPager::new(Some(start.to_owned().into()), end.to_owned().into())
     }
 
     /// Switches to reverse order. Must be called before the first page is read.
@@ -123,11 +123,13 @@ impl Pages {
     fn path(&self, parameters: &str) -> String {
         let next = self.next.clone().unwrap_or_default();
         let range = match &self.reverse_to {
-            Some(start) => format!("reverse=true&{}&{}", bound("start", start), bound("end", &next)),
-            None => format!("{}&{}", bound("start", &next), bound("end", &self.end)),
+            Some(start) => {
+                format!("reverse=true&{}&{}", bound_parameter("start", start), bound_parameter("end", &next))
+            }
+            None => format!("{}&{}", bound_parameter("start", &next), bound_parameter("end", &self.end)),
         };
-        let moment = match (&self.cut, self.consistent) {
-            (Some(cut), _) => format!("&{}", cut_parameter(cut)),
+        let moment = match (&self.snapshot_id, self.consistent) {
+            (Some(cut), _) => format!("&{}", snapshot_parameter(cut)),
             (None, Some(consistent)) => format!("&consistent={consistent}"),
             (None, None) => String::new(),
         };
@@ -135,33 +137,33 @@ impl Pages {
     }
 
     /// Requests the next page with the additional query `parameters`, and returns the response body. Prints any error.
-    async fn ask<E: Env>(&mut self, client: &Client<E>, parameters: &str) -> Result<Bytes, End> {
+    async fn request_page<E: Env>(&mut self, client: &Client<E>, parameters: &str) -> Result<Bytes, CommandStatus> {
         let path = self.path(parameters);
         self.next = None;
-        let answer = client.request("GET", &path, self.wants_ttls.then_some(WANT_TTLS), &[]).await;
+        let response = client.request("GET", &path, self.wants_ttls.then_some(WANT_TTLS_HEADER), &[]).await;
         let is_consistent = self.consistent == Some(true);
-        let lacks_cut = answer.as_ref().is_ok_and(|answer| match answer.status {
+        let lacks_snapshot = response.as_ref().is_ok_and(|response| match response.status {
             503 => is_consistent,
-            400 => self.cut.is_some(),
+            400 => self.snapshot_id.is_some(),
             _ => false,
         });
-        let answer = accepted(answer);
-        if lacks_cut {
+        let response = require_ok(response);
+        if lacks_snapshot {
             eprintln!("matrixkv: --consistent=false needs no snapshot, and may show a part of a transaction");
         }
-        let body = answer?.body;
-        if is_consistent && self.cut.is_none() {
-            self.cut = decode::<Scanned<IgnoredAny>>(&body).map_err(|why| refused(&why))?.cut;
+        let body = response?.body;
+        if is_consistent && self.snapshot_id.is_none() {
+            self.snapshot_id = decode::<Scanned<IgnoredAny>>(&body).map_err(|why| report_error(&why))?.cut;
         }
         Ok(body)
     }
 
     /// Reads the next page of up to `limit` rows. Returns the parsed page and the raw response body, and prints any
     /// error.
-    pub async fn read<E: Env>(&mut self, client: &Client<E>, limit: u64) -> Result<(Page, Bytes), End> {
+    pub async fn read<E: Env>(&mut self, client: &Client<E>, limit: u64) -> Result<(Page, Bytes), CommandStatus> {
         let keys_only = if self.is_keys_only { "&keys-only=true" } else { "" };
-        let body = self.ask(client, &format!("limit={limit}{keys_only}")).await?;
-        let page = parse_page(&body)?;
+        let body = self.request_page(client, &format!("limit={limit}{keys_only}")).await?;
+        let page = require_page(&body)?;
         self.next.clone_from(&page.next);
         Ok((page, body))
     }
@@ -169,8 +171,8 @@ impl Pages {
     /// Reads the next page of an output of up to `rows_max` rows. A single response is consistent by itself, so this
     /// first tries without a consistent snapshot, whose slots are scarce. If the output needs more than one page, the
     /// scan restarts in a snapshot.
-    async fn read_output<E: Env>(&mut self, client: &Client<E>, rows_max: u64) -> Result<(Page, Bytes), End> {
-        let limit = rows_max.min(PAGE_ROWS);
+    async fn read_output<E: Env>(&mut self, client: &Client<E>, rows_max: u64) -> Result<(Page, Bytes), CommandStatus> {
+        let limit = rows_max.min(PAGE_ROWS_MAX);
         if self.consistent.is_none() {
             let mut plain = self.clone();
             let (page, body) = plain.read(client, limit).await?;
@@ -190,12 +192,12 @@ impl Pages {
         client: &Client<E>,
         print: impl FnOnce() -> io::Result<()> + Send + 'static,
     ) -> io::Result<()> {
-        if self.cut.is_none() || self.is_done() {
+        if self.snapshot_id.is_none() || self.is_done() {
             return print();
         }
         let mut printing = pin!(tokio::task::spawn_blocking(print));
         loop {
-            if let Ok(printed) = tokio::time::timeout(KEEP_ALIVE, &mut printing).await {
+            if let Ok(printed) = tokio::time::timeout(KEEP_ALIVE_INTERVAL, &mut printing).await {
                 return printed?;
             }
             // Ignore errors: if the snapshot is lost, reading the next page will report it.
@@ -204,43 +206,43 @@ impl Pages {
     }
 
     /// Counts the keys in all remaining pages. Prints any error.
-    async fn count<E: Env>(&mut self, client: &Client<E>) -> Result<u64, End> {
+    async fn count<E: Env>(&mut self, client: &Client<E>) -> Result<u64, CommandStatus> {
         let mut keys = 0;
         while !self.is_done() {
-            let body = self.ask(client, "count-only=true").await?;
-            let counted = decode::<Scanned>(&body).map_err(|why| refused(&why))?.count;
-            keys += counted.ok_or_else(|| refused("the answer has no count"))?;
-            self.next = parse_page(&body)?.next;
+            let body = self.request_page(client, "count-only=true").await?;
+            let counted = decode::<Scanned>(&body).map_err(|why| report_error(&why))?.count;
+            keys += counted.ok_or_else(|| report_error("the answer has no count"))?;
+            self.next = require_page(&body)?.next;
         }
         Ok(keys)
     }
 
     /// Releases the scan's consistent snapshot, if it has one. If the request fails, the snapshot expires by itself.
     async fn release<E: Env>(&mut self, client: &Client<E>) {
-        if let Some(cut) = &self.cut.take() {
-            let _ = client.request("DELETE", &format!("/cuts?{}", cut_parameter(cut)), None, &[]).await;
+        if let Some(cut) = &self.snapshot_id.take() {
+            let _ = client.request("DELETE", &format!("/cuts?{}", snapshot_parameter(cut)), None, &[]).await;
         }
     }
 }
 
 /// Formats the query parameter for the start or end of a range, using base64 only if the key is not UTF-8.
-fn bound(name: &str, key: &[u8]) -> String {
+fn bound_parameter(name: &str, key: &[u8]) -> String {
     match str::from_utf8(key) {
         Ok(_) => format!("{name}={}", percent_encode(key, NON_ALPHANUMERIC)),
         Err(_) => format!("{name}-base64={}", percent_encode(BASE64_STANDARD.encode(key).as_bytes(), NON_ALPHANUMERIC)),
     }
 }
 
-fn parse_page(body: &[u8]) -> Result<Page, End> {
-    page(body).ok_or_else(|| refused("the answer is no page of a scan"))
+fn require_page(body: &[u8]) -> Result<Page, CommandStatus> {
+    parse_page(body).ok_or_else(|| report_error("the answer is no page of a scan"))
 }
 
-pub(super) async fn scan<E: Env>(client: &Client<E>, scan: Scan) -> End {
-    let Scan { start, end, prefix, limit, all, reverse, consistent, keys_only, count_only } = scan;
+pub(super) async fn scan<E: Env>(client: &Client<E>, scan: ScanArgs) -> CommandStatus {
+    let ScanArgs { start, end, prefix, limit, all, reverse, consistent, keys_only, count_only } = scan;
     let mut pages = match prefix {
-        Some(None) if start.is_empty() => return usage("--prefix needs a value"),
-        Some(prefix) => Pages::of_prefix(prefix.as_ref().unwrap_or(&start), &start),
-        None => Pages::between(&start, &end),
+        Some(None) if start.is_empty() => return usage_error("--prefix needs a value"),
+        Some(prefix) => ScanPager::for_prefix(prefix.as_ref().unwrap_or(&start), &start),
+        None => ScanPager::between(&start, &end),
     };
     if reverse {
         pages.reverse();
@@ -256,7 +258,7 @@ pub(super) async fn scan<E: Env>(client: &Client<E>, scan: Scan) -> End {
             Ok(count) => out::print_line!("{count}"),
             Err(end) => return end,
         }
-        return End::Done;
+        return CommandStatus::Done;
     }
     // Do not limit output to a file or a pipe, where missing rows would go unnoticed. A JSON page is safe to limit,
     // since it includes the next key.
@@ -277,7 +279,7 @@ pub(super) async fn scan<E: Env>(client: &Client<E>, scan: Scan) -> End {
         let print = move || match out::is_json() {
             true => out::try_print(String::from_utf8_lossy(&body)),
             false if keys_only => out::try_bytes(keys_text(&page.rows).as_bytes()),
-            false => out::try_bytes(rows_text(&page.rows, &ttls_in(&body).map_err(io::Error::other)?).as_bytes()),
+            false => out::try_bytes(rows_text(&page.rows, &parse_ttls(&body).map_err(io::Error::other)?).as_bytes()),
         };
         if let Err(error) = pages.print(client, print).await {
             // Release the snapshot before exiting. A store keeps only a few, so repeated runs of `ctl scan | head`
@@ -298,7 +300,7 @@ pub(super) async fn scan<E: Env>(client: &Client<E>, scan: Scan) -> End {
         let place = if reverse { format!("before {next:?}") } else { format!("from {next:?} on") };
         eprintln!("matrixkv: there may be more, {place}; --all prints all");
     }
-    End::Done
+    CommandStatus::Done
 }
 
 /// A row's remaining TTL in milliseconds, and the Unix time from which it counts, if known. `None` if the row has no
@@ -306,7 +308,7 @@ pub(super) async fn scan<E: Env>(client: &Client<E>, scan: Scan) -> End {
 type RowTtl = Option<(u64, Option<u64>)>;
 
 /// Extracts the TTL of each row from a `/scan` response.
-fn ttls_in(body: &[u8]) -> Result<Vec<RowTtl>, String> {
+fn parse_ttls(body: &[u8]) -> Result<Vec<RowTtl>, String> {
     #[derive(Deserialize)]
     struct Row {
         ttl: Option<String>,
@@ -349,7 +351,7 @@ fn keys_text(rows: &[(Bytes, Bytes)]) -> String {
 /// Formats a row without escapes, or returns `None` if `ctl load` would not read it back exactly.
 fn plain_row(key: &[u8], value: &[u8]) -> Option<String> {
     let (key, value) = out::plain(key).zip(out::plain(value))?;
-    let is_plain = key.len() <= KEY_BYTES_MAX && !key.starts_with(MARK) && !PairReader::is_header(key);
+    let is_plain = key.len() <= KEY_BYTES_MAX && !key.starts_with(BYTE_ORDER_MARK) && !PairReader::is_header(key);
     (is_plain && !is_ambiguous(key, value)).then(|| format!("{key}\t{value}\n"))
 }
 
@@ -410,7 +412,7 @@ mod tests {
 
     #[test]
     fn a_prefix_whose_end_is_not_utf8_uses_base64() {
-        let path = |prefix| Pages::of_prefix(prefix, "").path("limit=1");
+        let path = |prefix| ScanPager::for_prefix(prefix, "").path("limit=1");
         assert_eq!(path("a"), "/scan?start=a&end=b&limit=1&consistent=false");
         assert_eq!(path("\x7f"), "/scan?start=%7F&end-base64=gA%3D%3D&limit=1&consistent=false");
     }

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use indicatif::{BinaryBytes, ProgressBar, ProgressStyle};
 
-use super::{End, accepted, decode, operate::refused};
+use super::{CommandStatus, decode, operate::report_error, require_ok};
 use crate::{
     api::{
         status::Status,
@@ -15,35 +15,35 @@ use crate::{
     env::Env,
 };
 
-const POLL_EVERY: Duration = Duration::from_millis(300);
+const POLL_INTERVAL: Duration = Duration::from_millis(300);
 /// How long to keep waiting for repairs that make no progress.
 const REPAIR_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long to keep retrying the comparison of a lagging replica.
 const LAG_TIMEOUT: Duration = Duration::from_secs(15);
 
-pub(super) async fn verify<E: Env>(env: &E, client: &Client<E>, delete_lost: bool) -> End {
+pub(super) async fn verify<E: Env>(env: &E, client: &Client<E>, delete_lost: bool) -> CommandStatus {
     let verified = async { compare_laggards(env, client, run(env, client, delete_lost).await?).await };
     match verified.await.map(|verified| report(&verified)) {
-        Ok(End::Done) => has_all_replicas(client).await.unwrap_or_else(|end| end),
+        Ok(CommandStatus::Done) => check_replication(client).await.unwrap_or_else(|end| end),
         Ok(end) | Err(end) => end,
     }
 }
 
 /// Fails the verification if any shard lacks replicas. A node that is being rebuilt has no data to read, so its scrub
 /// would pass trivially.
-async fn has_all_replicas<E: Env>(client: &Client<E>) -> Result<End, End> {
-    let answer = accepted(client.request("GET", "/status", None, &[]).await)?;
-    let status: Status = decode(&answer.body).map_err(|why| refused(&why))?;
+async fn check_replication<E: Env>(client: &Client<E>) -> Result<CommandStatus, CommandStatus> {
+    let response = require_ok(client.request("GET", "/status", None, &[]).await)?;
+    let status: Status = decode(&response.body).map_err(|why| report_error(&why))?;
     let lacking = status.shards_unavailable + if status.stores >= status.replicas { status.shards_short } else { 0 };
     if lacking == 0 {
-        return Ok(End::Done);
+        return Ok(CommandStatus::Done);
     }
     eprintln!("matrixkv: {lacking} shards lack replicas in service, so not all copies were compared; see `ctl status`");
-    Ok(End::NotDone)
+    Ok(CommandStatus::Failed)
 }
 
-async fn run<E: Env>(env: &E, client: &Client<E>, delete_lost: bool) -> Result<Verified, End> {
-    ask(client, Some(Verify::default())).await?;
+async fn run<E: Env>(env: &E, client: &Client<E>, delete_lost: bool) -> Result<Verified, CommandStatus> {
+    request_verify(client, Some(Verify::default())).await?;
     // A report lists only the first lost keys, so with more of them the wait ends by timeout.
     let is_settled = |store: &VerifiedStore| store.damaged == store.lost_keys.len() as u64;
     let verified = wait(env, client, is_settled).await?;
@@ -53,36 +53,40 @@ async fn run<E: Env>(env: &E, client: &Client<E>, delete_lost: bool) -> Result<V
     if !out::is_json() {
         lost_keys(&verified).into_iter().for_each(|key| print_line!("deleting {key}"));
     }
-    ask(client, Some(Verify { delete_lost })).await?;
+    request_verify(client, Some(Verify { delete_lost })).await?;
     wait(env, client, |store| store.damaged == 0).await
 }
 
 /// Repeats the comparison until every shard has been compared in at least one response. In a busy cluster, each
 /// response may skip a different shard.
-async fn compare_laggards<E: Env>(env: &E, client: &Client<E>, mut verified: Verified) -> Result<Verified, End> {
+async fn compare_laggards<E: Env>(
+    env: &E,
+    client: &Client<E>,
+    mut verified: Verified,
+) -> Result<Verified, CommandStatus> {
     let until = env.now() + LAG_TIMEOUT;
     while let Some(earlier) = verified.replicas.as_ref().filter(|found| !found.undecided.is_empty()) {
-        if env.now() >= until || !has_all_stores(&verified) {
+        if env.now() >= until || !all_stores_done(&verified) {
             break;
         }
-        env.sleep(POLL_EVERY).await;
-        let mut again = ask(client, None).await?;
-        let has_all = has_all_stores(&again);
+        env.sleep(POLL_INTERVAL).await;
+        let mut again = request_verify(client, None).await?;
+        let has_all = all_stores_done(&again);
         if let Some(later) = again.replicas.as_mut().filter(|_| has_all) {
-            add_earlier(later, earlier);
+            merge_comparisons(later, earlier);
             verified = again;
         }
     }
     Ok(verified)
 }
 
-fn has_all_stores(verified: &Verified) -> bool {
+fn all_stores_done(verified: &Verified) -> bool {
     verified.stores.iter().all(|store| store.state == ScrubState::Done)
 }
 
 /// Merges the `earlier` comparison into `later`. A shard stays undecided only if both left it so, and differs if either
 /// found a difference.
-fn add_earlier(later: &mut Compared, earlier: &Compared) {
+fn merge_comparisons(later: &mut Compared, earlier: &Compared) {
     let shards = later.equal + later.different.len() + later.undecided.len();
     later.undecided.retain(|shard| earlier.undecided.contains(shard));
     later.different.extend(&earlier.different);
@@ -92,19 +96,23 @@ fn add_earlier(later: &mut Compared, earlier: &Compared) {
 }
 
 /// Sends `order` to `POST /verify`, or fetches the progress if it is `None`.
-async fn ask<E: Env>(client: &Client<E>, order: Option<Verify>) -> Result<Verified, End> {
+async fn request_verify<E: Env>(client: &Client<E>, order: Option<Verify>) -> Result<Verified, CommandStatus> {
     let body = order.as_ref().map(|order| serde_json::to_vec(order).expect("it is JSON")).unwrap_or_default();
-    let answer = client.request(if order.is_some() { "POST" } else { "GET" }, "/verify", None, &body).await;
-    decode(&accepted(answer)?.body).map_err(|why| refused(&why))
+    let response = client.request(if order.is_some() { "POST" } else { "GET" }, "/verify", None, &body).await;
+    decode(&require_ok(response)?.body).map_err(|why| report_error(&why))
 }
 
 /// Polls until no store is scrubbing, and either all stores satisfy `is_settled` or repairs stop making progress.
-async fn wait<E: Env>(env: &E, client: &Client<E>, is_settled: fn(&VerifiedStore) -> bool) -> Result<Verified, End> {
+async fn wait<E: Env>(
+    env: &E,
+    client: &Client<E>,
+    is_settled: fn(&VerifiedStore) -> bool,
+) -> Result<Verified, CommandStatus> {
     let style = ProgressStyle::with_template("verifying {wide_bar} {bytes}/{total_bytes} ({eta} left)");
     let bar = ProgressBar::new(0).with_style(style.expect("the template is sound"));
     let mut progress = (Vec::new(), env.now());
     loop {
-        let verified = ask(client, None).await.inspect_err(|_| bar.finish_and_clear())?;
+        let verified = request_verify(client, None).await.inspect_err(|_| bar.finish_and_clear())?;
         bar.set_length(verified.stores.iter().map(|store| store.bytes_total).sum());
         bar.set_position(verified.stores.iter().map(|store| store.bytes_read.min(store.bytes_total)).sum());
         let counts: Vec<_> = verified.stores.iter().map(|store| (store.bytes_read, store.damaged)).collect();
@@ -116,7 +124,7 @@ async fn wait<E: Env>(env: &E, client: &Client<E>, is_settled: fn(&VerifiedStore
             bar.finish_and_clear();
             return Ok(verified);
         }
-        env.sleep(POLL_EVERY).await;
+        env.sleep(POLL_INTERVAL).await;
     }
 }
 
@@ -124,18 +132,18 @@ fn lost_keys(verified: &Verified) -> std::collections::BTreeSet<&String> {
     verified.stores.iter().flat_map(|store| &store.lost_keys).collect()
 }
 
-fn report(verified: &Verified) -> End {
+fn report(verified: &Verified) -> CommandStatus {
     let Compared { equal, different, undecided } = verified.replicas.as_ref().expect("no store reads any more");
-    let is_sound =
+    let is_healthy =
         |store: &VerifiedStore| store.state == ScrubState::Done && store.damaged == 0 && store.miscounted.is_empty();
-    let is_sound = verified.stores.iter().all(is_sound) && different.is_empty() && undecided.is_empty();
+    let is_healthy = verified.stores.iter().all(is_healthy) && different.is_empty() && undecided.is_empty();
     if out::is_json() {
         out::print(serde_json::to_string(verified).expect("it is JSON"));
     } else {
         verified
             .stores
             .iter()
-            .for_each(|store| print_line!("{} (store-{}): {}", store.name, store.store_id, line(store)));
+            .for_each(|store| print_line!("{} (store-{}): {}", store.name, store.store_id, describe_store(store)));
         lost_keys(verified).into_iter().for_each(|key| print_line!("damaged on all replicas: {key}"));
         print_line!("the replicas of {equal} shards are equal");
         different
@@ -147,10 +155,10 @@ fn report(verified: &Verified) -> End {
             );
         }
     }
-    if is_sound { End::Done } else { End::NotDone }
+    if is_healthy { CommandStatus::Done } else { CommandStatus::Failed }
 }
 
-fn line(store: &VerifiedStore) -> String {
+fn describe_store(store: &VerifiedStore) -> String {
     let mut line = match (store.state, &store.damaged_file) {
         (_, Some(why)) => format!("a file is damaged: {}", why.escape_debug()),
         (ScrubState::Silent, _) => return "does not answer".into(),
@@ -169,10 +177,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_shard_is_undecided_only_if_no_answer_has_compared_it() {
+    fn a_shard_is_undecided_only_if_it_was_never_compared() {
         let earlier = Compared { equal: 2, different: vec![1], undecided: vec![2, 3] };
         let mut later = Compared { equal: 2, different: vec![], undecided: vec![1, 3, 4] };
-        add_earlier(&mut later, &earlier);
+        merge_comparisons(&mut later, &earlier);
         assert_eq!((later.equal, later.different, later.undecided), (3, vec![1], vec![3]));
     }
 }

@@ -7,7 +7,7 @@ use std::{
 
 use serde::Serialize;
 
-use super::End;
+use super::CommandStatus;
 use crate::{
     api::{
         cluster::{Prophet, ReplicaRole, Shard, Shards, Stores, Unserved},
@@ -24,41 +24,41 @@ use crate::{
 use comfy_table::Table;
 
 /// A response rendered as lines of text, and the resulting status of the command.
-pub(super) struct Shown {
+pub(super) struct RenderedOutput {
     pub lines: Vec<String>,
-    pub end: End,
+    pub status: CommandStatus,
     /// The index of a shard in the `/shards` response, if the command asked for only that shard.
-    pub shard: Option<usize>,
+    pub shard_index: Option<usize>,
 }
 
-impl From<String> for Shown {
-    fn from(line: String) -> Shown {
+impl From<String> for RenderedOutput {
+    fn from(line: String) -> RenderedOutput {
         vec![line].into()
     }
 }
 
-impl From<Vec<String>> for Shown {
-    fn from(lines: Vec<String>) -> Shown {
-        Shown { lines, end: End::Done, shard: None }
+impl From<Vec<String>> for RenderedOutput {
+    fn from(lines: Vec<String>) -> RenderedOutput {
+        RenderedOutput { lines, status: CommandStatus::Done, shard_index: None }
     }
 }
 
-impl Shown {
-    fn missing(why: String) -> Shown {
-        Shown { lines: vec![why], end: End::Missing, shard: None }
+impl RenderedOutput {
+    fn not_found(why: String) -> RenderedOutput {
+        RenderedOutput { lines: vec![why], status: CommandStatus::NotFound, shard_index: None }
     }
 }
 
 /// Node names by store ID.
-pub(super) struct Names(BTreeMap<u64, String>);
+pub(super) struct NodeNames(BTreeMap<u64, String>);
 
-impl Names {
-    pub fn new(Stores { stores, .. }: Stores) -> Names {
-        Names(stores.iter().map(|store| (store.store_id, printable(&store.name))).collect())
+impl NodeNames {
+    pub fn new(Stores { stores, .. }: Stores) -> NodeNames {
+        NodeNames(stores.iter().map(|store| (store.store_id, printable(&store.name))).collect())
     }
 
     /// Returns `text` with the node name added to each store reference that lacks it, as in `node0 (store-7)`.
-    pub fn add_to(&self, text: &str) -> String {
+    pub fn annotate(&self, text: &str) -> String {
         let mut parts = text.split("store-");
         let mut named = printable(parts.next().unwrap_or_default());
         for part in parts {
@@ -73,13 +73,13 @@ impl Names {
         named
     }
 
-    fn of(&self, store: u64) -> String {
+    fn name_of(&self, store: u64) -> String {
         self.0.get(&store).filter(|name| !name.is_empty()).cloned().unwrap_or_else(|| format!("store-{store}"))
     }
 }
 
 /// Renders `/status`: a summary, and a paragraph for each problem.
-pub(super) fn status(status: Status, now: Duration) -> Shown {
+pub(super) fn status(status: Status, now: Duration) -> RenderedOutput {
     let Status { healthy, stores, shards, replicas, problems, last_backup, last_point, .. } = status;
     let state = if healthy { "healthy" } else { "NOT healthy" };
     let replicas = if replicas == 0 { "unknown".into() } else { replicas.to_string() };
@@ -94,45 +94,53 @@ pub(super) fn status(status: Status, now: Duration) -> Shown {
     for problem in problems {
         let since = problem.since_ms.map(|ms| Duration::from_secs(ms / 1000));
         let since = since.map_or_else(String::new, |since| format!(" (for {})", humantime::format_duration(since)));
-        lines.push(format!("\n{}: {}{since}", word(problem.severity).to_uppercase(), printable(&problem.what)));
+        lines.push(format!("\n{}: {}{since}", variant_name(problem.severity).to_uppercase(), printable(&problem.what)));
         for (label, part) in [("under way", problem.under_way), ("to do", problem.remedy)] {
             lines.extend((!part.is_empty()).then(|| format!("  {label}: {}", printable(&part))));
         }
     }
-    Shown { lines, end: if healthy { End::Done } else { End::Unhealthy }, shard: None }
+    RenderedOutput {
+        lines,
+        status: if healthy { CommandStatus::Done } else { CommandStatus::Unhealthy },
+        shard_index: None,
+    }
 }
 
 /// Renders `/status?can-stop=NODE`.
-pub(super) fn can_stop(status: Status, node: &str) -> Shown {
+pub(super) fn can_stop(status: Status, node: &str) -> RenderedOutput {
     let can_stop = &status.can_stop;
     let (verdict, end) = match can_stop {
-        Some(CanStop { yes: true, .. }) => (format!("{node} can stop now"), End::Done),
-        Some(CanStop { yes: false, .. }) => (format!("{node} must NOT stop now:"), End::Unhealthy),
-        None => ("the answer does not say whether the node can stop".into(), End::NotDone),
+        Some(CanStop { yes: true, .. }) => (format!("{node} can stop now"), CommandStatus::Done),
+        Some(CanStop { yes: false, .. }) => (format!("{node} must NOT stop now:"), CommandStatus::Unhealthy),
+        None => ("the answer does not say whether the node can stop".into(), CommandStatus::Failed),
     };
     let obstacles = can_stop.iter().flat_map(|answer| &answer.obstacles).map(|why| format!("  {}", printable(why)));
-    Shown { lines: std::iter::once(verdict).chain(obstacles).chain(zones(&status)).collect(), end, shard: None }
+    RenderedOutput {
+        lines: std::iter::once(verdict).chain(obstacles).chain(zone_notices(&status)).collect(),
+        status: end,
+        shard_index: None,
+    }
 }
 
 /// Returns the notices about zones. These block nothing, but matter to an administrator who is removing nodes.
-pub(super) fn zones(status: &Status) -> impl Iterator<Item = String> {
+pub(super) fn zone_notices(status: &Status) -> impl Iterator<Item = String> {
     let notices = status.problems.iter().filter(|problem| problem.is(ProblemCode::Zones));
     notices.map(|problem| format!("NOTICE: {}", printable(&problem.what)))
 }
 
 /// Renders `/shards` as a table.
-pub(super) fn shards(shards: Shards, names: &Names) -> Shown {
-    table_of(shards.all(), names).into()
+pub(super) fn shards(shards: Shards, names: &NodeNames) -> RenderedOutput {
+    shard_table(shards.all(), names).into()
 }
 
-fn table_of(shards: &[Shard], names: &Names) -> String {
+fn shard_table(shards: &[Shard], names: &NodeNames) -> String {
     let mut table = table(&["shard", "range", "epoch", "replicas (* leads, + learns, ! is quarantined)"]);
     for Shard { shard_id, replicas, range, epoch, unserved, .. } in shards {
         let replicas = replicas.iter().map(|replica| {
             let leads = if replica.role == ReplicaRole::Leader { "*" } else { "" };
             let learns = if replica.learner { "+" } else { "" };
             let bad = if replica.quarantined { "!" } else { "" };
-            format!("{}{leads}{learns}{bad}", names.of(replica.store_id))
+            format!("{}{leads}{learns}{bad}", names.name_of(replica.store_id))
         });
         let trouble = unserved.map(|why| match why {
             Unserved::NoMajority => "(no majority)".to_owned(),
@@ -149,53 +157,54 @@ fn table_of(shards: &[Shard], names: &Names) -> String {
 }
 
 /// Renders the shard `id` from `/shards`.
-pub(super) fn shard(shards: Shards, id: u64, names: &Names) -> Shown {
+pub(super) fn shard(shards: Shards, id: u64, names: &NodeNames) -> RenderedOutput {
     let found = first_shard(&shards, names, |shard| shard.shard_id == id);
-    found.unwrap_or_else(|| Shown::missing(format!("there is no shard {id}")))
+    found.unwrap_or_else(|| RenderedOutput::not_found(format!("there is no shard {id}")))
 }
 
 /// Renders the shard from `/shards` that contains `key`.
-pub(super) fn place(shards: Shards, key: &str, names: &Names) -> Shown {
+pub(super) fn shard_for_key(shards: Shards, key: &str, names: &NodeNames) -> RenderedOutput {
     let holds = |Shard { range, .. }: &Shard| {
         KeyRange { start: range.start_key(), end: range.end_key() }.contains(key.as_bytes())
     };
     let found = first_shard(&shards, names, holds);
-    found.unwrap_or_else(|| Shown::missing(format!("no shard is known that holds {key:?}")))
+    found.unwrap_or_else(|| RenderedOutput::not_found(format!("no shard is known that holds {key:?}")))
 }
 
-fn first_shard(shards: &Shards, names: &Names, is_wanted: impl Fn(&Shard) -> bool) -> Option<Shown> {
+fn first_shard(shards: &Shards, names: &NodeNames, is_wanted: impl Fn(&Shard) -> bool) -> Option<RenderedOutput> {
     let place = shards.all().iter().position(is_wanted)?;
-    Some(Shown { shard: Some(place), ..table_of(&shards.all()[place..=place], names).into() })
+    Some(RenderedOutput { shard_index: Some(place), ..shard_table(&shards.all()[place..=place], names).into() })
 }
 
 /// Renders `/explain`, with node names added to the stores.
-pub(super) fn explanation(Explained { explanation, .. }: Explained, names: &Names) -> Shown {
-    explanation.iter().map(|line| names.add_to(line)).collect::<Vec<_>>().into()
+pub(super) fn explanation(Explained { explanation, .. }: Explained, names: &NodeNames) -> RenderedOutput {
+    explanation.iter().map(|line| names.annotate(line)).collect::<Vec<_>>().into()
 }
 
 /// Renders `/operators`: a table of operators, followed by the recent decisions.
-pub(super) fn operators(Operators { running, recent, decisions, .. }: Operators, names: &Names) -> Shown {
+pub(super) fn operators(Operators { running, recent, decisions, .. }: Operators, names: &NodeNames) -> RenderedOutput {
     let mut table = table(&["shard", "kind", "steps", "why", "outcome", "age"]);
     for operator in running.iter().chain(&recent) {
         let steps = (0..).zip(&operator.steps).map(|(step, what)| {
             let mark = if step < operator.done { "x" } else { " " };
-            format!("[{mark}] {}", names.add_to(what))
+            format!("[{mark}] {}", names.annotate(what))
         });
         table.add_row(vec![
             operator.shard.to_string(),
             printable(&operator.kind),
             steps.collect::<Vec<_>>().join("\n"),
-            names.add_to(&operator.reason),
+            names.annotate(&operator.reason),
             if operator.outcome.is_empty() { "under way".into() } else { printable(&operator.outcome) },
-            seconds(operator.age_ms),
+            format_seconds(operator.age_ms),
         ]);
     }
-    let decisions = decisions.iter().map(|one| format!("{} ago: {}", seconds(one.age_ms), names.add_to(&one.what)));
+    let decisions =
+        decisions.iter().map(|one| format!("{} ago: {}", format_seconds(one.age_ms), names.annotate(&one.what)));
     [table.to_string()].into_iter().chain(decisions).collect::<Vec<_>>().into()
 }
 
 /// Renders `/config` as a table.
-pub(super) fn settings(Settings { settings, .. }: Settings) -> Shown {
+pub(super) fn settings(Settings { settings, .. }: Settings) -> RenderedOutput {
     let mut table = table(&["key", "value", "meaning"]);
     for setting in settings {
         table.add_row([setting.key, setting.value, setting.meaning].map(|text| printable(&text)));
@@ -204,28 +213,30 @@ pub(super) fn settings(Settings { settings, .. }: Settings) -> Shown {
 }
 
 /// Renders `/stores` as a table.
-pub(super) fn stores(Stores { fresh, stores }: Stores) -> Shown {
+pub(super) fn stores(Stores { fresh, stores }: Stores) -> RenderedOutput {
     let mut table =
         table(&["store", "name", "state", "raft", "internal RPC", "shards", "leaders", "free", "last heartbeat"]);
     for store in stores {
         table.add_row(vec![
             store.store_id.to_string(),
             printable(&store.name),
-            word(store.state),
+            variant_name(store.state),
             printable(&store.raft_address),
             printable(&store.client_address),
             store.shard_count.to_string(),
             store.leader_count.to_string(),
             // The capacity is unknown until the store's first heartbeat.
             if store.capacity == 0 { "-".into() } else { indicatif::HumanBytes(store.available).to_string() },
-            store.last_heartbeat_ms_ago.map_or_else(|| "no heartbeat".into(), |ms| format!("{} ago", seconds(ms))),
+            store
+                .last_heartbeat_ms_ago
+                .map_or_else(|| "no heartbeat".into(), |ms| format!("{} ago", format_seconds(ms))),
         ]);
     }
-    format!("{table}{}", freshness(fresh)).into()
+    format!("{table}{}", staleness_note(fresh)).into()
 }
 
 /// Renders `/prophet` as a table of members.
-pub(super) fn prophet(Prophet { fresh, cluster_id, leader, members }: Prophet) -> Shown {
+pub(super) fn prophet(Prophet { fresh, cluster_id, leader, members }: Prophet) -> RenderedOutput {
     let mut table = table(&["member", "name", "peer", "client URL", "RPC", "role"]);
     for member in members {
         let role = match (member.id == leader, member.voter) {
@@ -242,11 +253,11 @@ pub(super) fn prophet(Prophet { fresh, cluster_id, leader, members }: Prophet) -
             role.to_owned(),
         ]);
     }
-    format!("cluster {cluster_id}\n{table}{}", freshness(fresh)).into()
+    format!("cluster {cluster_id}\n{table}{}", staleness_note(fresh)).into()
 }
 
 /// Renders `/users` as a table.
-pub(super) fn users(Users { users, .. }: Users) -> Shown {
+pub(super) fn users(Users { users, .. }: Users) -> RenderedOutput {
     let has_keyspaces = users.iter().any(|user| user.keyspace.is_some());
     let has_old_tokens = users.iter().any(|user| user.old_tokens_end.is_some());
     let mut header = vec!["user", "role", "reads", "writes"];
@@ -255,7 +266,7 @@ pub(super) fn users(Users { users, .. }: Users) -> Shown {
     let mut table = table(&header);
     let list = |prefixes: &[String]| prefixes.iter().map(json).collect::<Vec<_>>().join(", ");
     for user in users {
-        let role = word(user.role) + if user.backup { ", backup" } else { "" };
+        let role = variant_name(user.role) + if user.backup { ", backup" } else { "" };
         let mut row = vec![printable(&user.name), role, list(&user.read), list(&user.write)];
         if has_keyspaces {
             let keys = if user.prefixes_apply { "prefixes only" } else { "whole" };
@@ -280,15 +291,15 @@ pub(super) fn json(value: impl Serialize) -> String {
 }
 
 /// Returns the name that an enum variant has in the JSON API.
-pub(super) fn word(variant: impl Serialize) -> String {
+pub(super) fn variant_name(variant: impl Serialize) -> String {
     json(variant).replace('"', "")
 }
 
-fn freshness(is_fresh: bool) -> &'static str {
+fn staleness_note(is_fresh: bool) -> &'static str {
     if is_fresh { "" } else { "\nProphet does not answer: this is what the node heard last" }
 }
 
-fn seconds(millis: u64) -> String {
+fn format_seconds(millis: u64) -> String {
     format!("{:.1} s", millis as f64 / 1000.0)
 }
 
@@ -304,8 +315,8 @@ mod tests {
 
     #[test]
     fn stores_in_a_text_get_their_names_once() {
-        let names = Names(BTreeMap::from([(7, "a".into())]));
-        let text = names.add_to("store-7, a (store-7), store-78 and store-\n");
+        let names = NodeNames(BTreeMap::from([(7, "a".into())]));
+        let text = names.annotate("store-7, a (store-7), store-78 and store-\n");
         assert_eq!(text, format!("a (store-7), a (store-7), store-78 and store-{}", printable("\n")));
     }
 }

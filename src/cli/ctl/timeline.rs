@@ -2,18 +2,18 @@
 
 use std::time::{Duration, UNIX_EPOCH};
 
-use super::show::{Names, Shown};
+use super::show::{NodeNames, RenderedOutput};
 use crate::{api::timeline::Timeline, text::printable};
 
 /// The Unix time of the end of the year 9999. A later time cannot be formatted.
 const SECONDS_MAX: u64 = 253_402_300_799;
 
-pub(super) fn show(Timeline { events, missing_nodes, .. }: Timeline, names: &Names) -> Shown {
+pub(super) fn show(Timeline { events, missing_nodes, .. }: Timeline, names: &NodeNames) -> RenderedOutput {
     let mut lines = Vec::new();
     for event in events {
         let time = UNIX_EPOCH + Duration::from_secs((event.at_ms / 1000).min(SECONDS_MAX));
         let (time, kind) = (humantime::format_rfc3339_seconds(time), printable(&event.kind));
-        let mut line = format!("{time}  {kind:<8}  {}", names.add_to(&event.what));
+        let mut line = format!("{time}  {kind:<8}  {}", names.annotate(&event.what));
         if !event.nodes.iter().any(|node| event.what.starts_with(&format!("{node} "))) {
             line += &format!(" [{}]", printable(&event.nodes.join(", ")));
         }

@@ -8,11 +8,11 @@ use std::{
 use base64::{Engine as _, prelude::BASE64_STANDARD};
 use clap::Args;
 
-use super::{End, accepted, operate::refused, show, usage};
+use super::{CommandStatus, operate::report_error, require_ok, show, usage_error};
 use crate::{
     api::txn::{Step, StepKind, Transaction},
     cli::out,
-    client::{Client, StepResult, TxnResult, txn_result},
+    client::{Client, StepResult, TxnResult, parse_txn_result},
     env::Env,
     text,
 };
@@ -22,42 +22,42 @@ const FILE_BYTES_MAX: u64 = 64 << 20;
 
 /// The options of `txn`.
 #[derive(Debug, Args)]
-pub struct TxnFile {
+pub struct TxnArgs {
     /// The JSON of `POST /txn`, with the lists `if`, `then` and `else`; without it, or for -, standard input
     file: Option<PathBuf>,
     /// A random name that makes a retry safe: for ten minutes, the same transaction with this name is not applied again
-    #[arg(long, value_name = "NAME", value_parser = header_value)]
+    #[arg(long, value_name = "NAME", value_parser = parse_idempotency_key)]
     idempotency_key: Option<String>,
 }
 
-fn header_value(name: &str) -> Result<String, &'static str> {
+fn parse_idempotency_key(name: &str) -> Result<String, &'static str> {
     let is_valid = (1..=255).contains(&name.len()) && name.bytes().all(|byte| byte.is_ascii_graphic());
     is_valid.then(|| name.to_owned()).ok_or("1 to 255 letters, digits and punctuation marks of ASCII are valid")
 }
 
-pub(super) async fn txn<E: Env>(client: &Client<E>, TxnFile { file, idempotency_key }: TxnFile) -> End {
+pub(super) async fn txn<E: Env>(client: &Client<E>, TxnArgs { file, idempotency_key }: TxnArgs) -> CommandStatus {
     if file.is_none() && stdin().is_terminal() {
-        return usage("give a FILE, or a pipe or a file as standard input");
+        return usage_error("give a FILE, or a pipe or a file as standard input");
     }
     let transaction = match read(file.as_deref().unwrap_or(Path::new("-"))) {
         Ok(transaction) => transaction,
-        Err(why) => return refused(&why),
+        Err(why) => return report_error(&why),
     };
     let header = idempotency_key.as_deref().map(|name| ("idempotency-key", name));
-    let body = match accepted(client.request("POST", "/txn", header, show::json(&transaction).as_bytes()).await) {
+    let body = match require_ok(client.request("POST", "/txn", header, show::json(&transaction).as_bytes()).await) {
         Ok(answer) => answer.body,
         Err(end) => return end,
     };
-    let Some(result) = txn_result(&body) else {
+    let Some(result) = parse_txn_result(&body) else {
         eprintln!("matrixkv: this build cannot read the answer, so the transaction may have happened");
-        return End::Unknown;
+        return CommandStatus::Unknown;
     };
     if out::is_json() {
         out::print(String::from_utf8_lossy(&body));
     } else {
-        lines(&transaction, &result).iter().for_each(out::print);
+        render_result(&transaction, &result).iter().for_each(out::print);
     }
-    if result.is_then { End::Done } else { End::NotDone }
+    if result.is_then { CommandStatus::Done } else { CommandStatus::Failed }
 }
 
 fn read(file: &Path) -> Result<Transaction, String> {
@@ -66,7 +66,7 @@ fn read(file: &Path) -> Result<Transaction, String> {
     Transaction::parse(json.as_bytes()).map_err(|error| format!("{name} is not a transaction: {error}"))
 }
 
-fn lines(transaction: &Transaction, TxnResult { is_then, results, .. }: &TxnResult) -> Vec<String> {
+fn render_result(transaction: &Transaction, TxnResult { is_then, results, .. }: &TxnResult) -> Vec<String> {
     let (head, steps) = match is_then {
         true => ("the transaction is done", &transaction.then),
         false if transaction.otherwise.is_empty() => ("a condition does not hold", &transaction.otherwise),
@@ -77,11 +77,11 @@ fn lines(transaction: &Transaction, TxnResult { is_then, results, .. }: &TxnResu
             "{head}; that was the answer to an earlier request with this idempotency key, whose results are not kept"
         )];
     };
-    let steps = steps.iter().zip(results).map(|(step, result)| line(step, result));
+    let steps = steps.iter().zip(results).map(|(step, result)| render_step(step, result));
     [head.to_owned()].into_iter().chain(steps).collect()
 }
 
-fn line(step: &Step, StepResult { found, version, value, lifetime, number, .. }: &StepResult) -> String {
+fn render_step(step: &Step, StepResult { found, version, value, lifetime, number, .. }: &StepResult) -> String {
     let exact = step.key_base64.as_ref().and_then(|base64| BASE64_STANDARD.decode(base64).ok());
     let key = exact.unwrap_or_else(|| step.key.clone().unwrap_or_default().into());
     let missing = match step.op {

@@ -3,10 +3,10 @@
 use std::time::Duration;
 
 use super::{
-    End, ask, decode,
-    operate::refused,
-    print_answer,
-    show::{self, Shown},
+    CommandStatus, decode,
+    operate::report_error,
+    print_response, send_request,
+    show::{self, RenderedOutput},
 };
 use crate::{
     api::upgrade::{Upgrade, UpgradeCommand, UpgradedNode},
@@ -15,52 +15,52 @@ use crate::{
     text::printable,
 };
 
-const POLL_EVERY: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The interval at which the nodes that still block the upgrade are printed. A running node acknowledges the command
 /// within a few heartbeats.
-const NAME_EVERY: Duration = Duration::from_secs(30);
+const REPORT_INTERVAL: Duration = Duration::from_secs(30);
 
-pub(super) async fn show<E: Env>(env: &E, nodes: &[String]) -> End {
-    report(ask(env, nodes, "GET", "/upgrade", &[]).await)
+pub(super) async fn show<E: Env>(env: &E, nodes: &[String]) -> CommandStatus {
+    report(send_request(env, nodes, "GET", "/upgrade", &[]).await)
 }
 
 /// Finalizes the upgrade and waits for it to complete. The request is resent on every poll, because the receiving node
 /// keeps it only in memory.
-pub(super) async fn finish<E: Env>(env: &E, nodes: &[String], timeout: Duration) -> End {
+pub(super) async fn finish<E: Env>(env: &E, nodes: &[String], timeout: Duration) -> CommandStatus {
     let (body, deadline) = (show::json(UpgradeCommand::Finish {}), env.now() + timeout);
     let (mut has_begun, mut name_at) = (false, env.now());
     loop {
-        let answer = ask(env, nodes, "POST", "/upgrade", body.as_bytes()).await;
-        let goes_on = match &answer {
+        let response = send_request(env, nodes, "POST", "/upgrade", body.as_bytes()).await;
+        let keeps_polling = match &response {
             Ok(Answer { status: 200, body, .. }) => {
                 has_begun = true;
                 let open = decode(body).ok().filter(|upgrade: &Upgrade| upgrade.finishing);
                 if let Some(upgrade) = open.as_ref().filter(|_| env.now() >= name_at) {
-                    name_awaited(upgrade);
-                    name_at = env.now() + NAME_EVERY;
+                    print_pending_nodes(upgrade);
+                    name_at = env.now() + REPORT_INTERVAL;
                 }
                 open.is_some()
             }
             Ok(Answer { status, .. }) => *status == 503,
             Err(_) => has_begun,
         };
-        if !goes_on {
-            return report(answer);
+        if !keeps_polling {
+            return report(response);
         }
         if env.now() >= deadline {
-            let end = report(answer);
+            let end = report(response);
             if !has_begun {
                 return end;
             }
-            refused(&format!("not finished after {timeout:?}; the upgrade ends by itself once all nodes are up"));
-            return End::Unknown;
+            report_error(&format!("not finished after {timeout:?}; the upgrade ends by itself once all nodes are up"));
+            return CommandStatus::Unknown;
         }
-        env.sleep(POLL_EVERY).await;
+        env.sleep(POLL_INTERVAL).await;
     }
 }
 
 /// Prints the nodes that the upgrade is still waiting for.
-fn name_awaited(upgrade: &Upgrade) {
+fn print_pending_nodes(upgrade: &Upgrade) {
     let awaited = upgrade.nodes.iter().filter(|node| node.holds || node.folder < upgrade.newest_version);
     let (holding, others): (Vec<_>, Vec<_>) = awaited.partition(|node| node.holds);
     let names: Vec<_> =
@@ -70,11 +70,11 @@ fn name_awaited(upgrade: &Upgrade) {
     }
 }
 
-fn report(answer: Result<Answer, RequestError>) -> End {
-    print_answer(answer, versions)
+fn report(response: Result<Answer, RequestError>) -> CommandStatus {
+    print_response(response, render_versions)
 }
 
-fn versions(Upgrade { cluster_version, newest_version, finishing, nodes, .. }: Upgrade) -> Shown {
+fn render_versions(Upgrade { cluster_version, newest_version, finishing, nodes, .. }: Upgrade) -> RenderedOutput {
     let state = if cluster_version >= newest_version {
         "no upgrade is under way".to_owned()
     } else if finishing || nodes.iter().all(|node| !node.holds && node.build == newest_version) {

@@ -10,10 +10,10 @@ use serde::de::IgnoredAny;
 use serde_json::json;
 
 use super::{
-    End, ask, decode,
-    operate::refused,
-    print_answer, print_done, show, usage,
-    waiting::{Progress, look, refused_handshake},
+    CommandStatus, decode,
+    operate::report_error,
+    print_done, print_response, send_request, show, usage_error,
+    waiting::{ProgressReporter, fetch_json, tls_handshake_error},
 };
 use crate::{
     api::{
@@ -23,15 +23,15 @@ use crate::{
     cli::{out, values},
     client::http::{Answer, RequestError},
     env::{Env, real::TlsFiles, within},
-    front::hash_digits,
+    gateway::token_hash_hex,
     text::{expand_home, printable},
 };
 
 /// The number of random bytes in a token.
 const TOKEN_BYTES: usize = 32;
 /// How long `user add` waits for a new cluster to form.
-const FORMING_TIMEOUT: Duration = Duration::from_secs(60);
-const FORMING_POLL: Duration = Duration::from_millis(200);
+const BOOTSTRAP_TIMEOUT: Duration = Duration::from_secs(60);
+const BOOTSTRAP_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// The commands about users.
 #[derive(Debug, Subcommand)]
@@ -100,23 +100,23 @@ impl UserCommand {
 /// Waits until a newly started cluster can accept a user, or until an error shows that waiting cannot help. The
 /// subsequent command reports any remaining problem.
 pub(super) async fn wait_for_cluster<E: Env>(env: &E, nodes: &[String]) {
-    let mut progress = Progress::new(env.now());
+    let mut progress = ProgressReporter::new(env.now());
     let formed = async {
         loop {
-            let seen = match look::<E, Users>(env, nodes, "/users").await {
-                Ok(_) => look::<E, IgnoredAny>(env, nodes, "/ready").await,
+            let seen = match fetch_json::<E, Users>(env, nodes, "/users").await {
+                Ok(_) => fetch_json::<E, IgnoredAny>(env, nodes, "/ready").await,
                 Err(unseen) => Err(unseen),
             };
             match seen {
-                Err(unseen) if !unseen.is_denied && refused_handshake(env, nodes).await.is_none() => {
-                    progress.report(env.now(), &unseen.why);
+                Err(unseen) if !unseen.is_denied && tls_handshake_error(env, nodes).await.is_none() => {
+                    progress.report(env.now(), &unseen.message);
                 }
                 _ => return,
             }
-            env.sleep(FORMING_POLL).await;
+            env.sleep(BOOTSTRAP_POLL_INTERVAL).await;
         }
     };
-    within(env, FORMING_TIMEOUT, formed).await;
+    within(env, BOOTSTRAP_TIMEOUT, formed).await;
 }
 
 /// The options of `grant` and `revoke`.
@@ -172,17 +172,17 @@ impl From<RoleArg> for Role {
     }
 }
 
-pub(super) async fn run<E: Env>(env: &E, nodes: &[String], command: UserCommand) -> End {
+pub(super) async fn run<E: Env>(env: &E, nodes: &[String], command: UserCommand) -> CommandStatus {
     match command {
-        UserCommand::List => print_answer(ask(env, nodes, "GET", "/users", &[]).await, show::users),
+        UserCommand::List => print_response(send_request(env, nodes, "GET", "/users", &[]).await, show::users),
         UserCommand::Remove { name } => {
             let done = format!("{name} is removed");
             print_done(send(env, nodes, Change::Remove { name }).await, done)
         }
         // Reject the reserved name: Prophet exempts it from the rule for the first user, and the next restore would
         // remove it.
-        UserCommand::Add { name, .. } if name == crate::types::User::RESTORER => {
-            usage(&format!("the name {name} is reserved for `ctl restore`; choose another one"))
+        UserCommand::Add { name, .. } if name == crate::types::User::RESTORE_ADMIN => {
+            usage_error(&format!("the name {name} is reserved for `ctl restore`; choose another one"))
         }
         UserCommand::Add { name, read, write, role, keyspace, backup, save_ca: _ } => {
             let prefixes_apply = is_shared_keyspace(&name, keyspace.as_deref());
@@ -199,23 +199,23 @@ pub(super) async fn run<E: Env>(env: &E, nodes: &[String], command: UserCommand)
             issue_token(env, nodes, &name, rotate).await
         }
         UserCommand::Grant(args) => {
-            let answer = send(env, nodes, Change::Grant { name: args.name.clone(), rights: args.rights() }).await;
-            print_rights(answer, find(env, nodes, &args.name).await)
+            let response = send(env, nodes, Change::Grant { name: args.name.clone(), rights: args.rights() }).await;
+            print_rights(response, find(env, nodes, &args.name).await)
         }
         UserCommand::Revoke(args) => {
-            let answer = send(env, nodes, Change::Revoke { name: args.name.clone(), rights: args.rights() }).await;
+            let response = send(env, nodes, Change::Revoke { name: args.name.clone(), rights: args.rights() }).await;
             let user = find(env, nodes, &args.name).await;
-            if let (Ok(Answer { status: 200, .. }), Some(user)) = (&answer, &user) {
+            if let (Ok(Answer { status: 200, .. }), Some(user)) = (&response, &user) {
                 for (right, _) in rights_held(&args.rights(), user).into_iter().filter(|(_, is_held)| *is_held) {
                     eprintln!("matrixkv: warning: the other rights of {} still include {right}", user.name);
                 }
             }
-            print_rights(answer, user)
+            print_rights(response, user)
         }
     }
 }
 
-async fn add<E: Env>(env: &E, nodes: &[String], user: User) -> End {
+async fn add<E: Env>(env: &E, nodes: &[String], user: User) -> CommandStatus {
     let User { name, role, read, write, keyspace, backup, .. } = user.clone();
     let is_lone_reader = keyspace.is_none() && write.is_empty() && !read.is_empty() && role != Role::Admin;
     if is_lone_reader || keyspace.is_some() {
@@ -228,7 +228,7 @@ async fn add<E: Env>(env: &E, nodes: &[String], user: User) -> End {
     let put = |token_hash| Change::Put { name, token_hash, role, read, write, keyspace, prefixes_apply, backup };
     let end = issue_token(env, nodes, &user.name, put).await;
     if let Some(User { name, role, read, write, keyspace, prefixes_apply, backup, .. }) =
-        before.filter(|_| end != End::NotDone)
+        before.filter(|_| end != CommandStatus::Failed)
     {
         if user.prefixes_apply && !prefixes_apply && keyspace == user.keyspace {
             eprintln!("matrixkv: warning: {name} had its whole keyspace, and now has only the keys with its prefixes");
@@ -265,14 +265,14 @@ fn rights_held(rights: &Rights, user: &User) -> Vec<(String, bool)> {
 
 /// Returns the user `name`, or `None` if it does not exist or the users cannot be listed.
 async fn find<E: Env>(env: &E, nodes: &[String], name: &str) -> Option<User> {
-    let Users { users, .. } = look(env, nodes, "/users").await.ok()?;
+    let Users { users, .. } = fetch_json(env, nodes, "/users").await.ok()?;
     users.into_iter().find(|user| user.name == name)
 }
 
 /// Sends a change to `POST /users`, and warns about nodes that have not received it yet.
 async fn send<E: Env>(env: &E, nodes: &[String], change: Change) -> Result<Answer, RequestError> {
-    let answer = ask(env, nodes, "POST", "/users", show::json(change).as_bytes()).await;
-    if let Ok(Answer { status: 200, body, .. }) = &answer
+    let response = send_request(env, nodes, "POST", "/users", show::json(change).as_bytes()).await;
+    if let Ok(Answer { status: 200, body, .. }) = &response
         && let Ok(UserChanged { nodes, .. }) = decode(body)
     {
         let late: Vec<_> = nodes.iter().filter(|node| !node.knows).map(|node| printable(&node.name)).collect();
@@ -281,37 +281,42 @@ async fn send<E: Env>(env: &E, nodes: &[String], change: Change) -> Result<Answe
             eprintln!("matrixkv: warning: these nodes keep the old users until they reach Prophet again: {late}");
         }
     }
-    answer
+    response
 }
 
 /// Generates a token for the user `name`, and sends the `change` that is built from its hash. Prints the token unless
 /// the change certainly failed.
-async fn issue_token<E: Env>(env: &E, nodes: &[String], name: &str, change: impl FnOnce(String) -> Change) -> End {
-    let Some(token) = new_token() else { return refused("the system gives no random numbers") };
-    let answer = send(env, nodes, change(hash_digits(token.as_bytes()))).await;
-    if out::is_json() && matches!(answer, Ok(Answer { status: 200, .. })) {
+async fn issue_token<E: Env>(
+    env: &E,
+    nodes: &[String],
+    name: &str,
+    change: impl FnOnce(String) -> Change,
+) -> CommandStatus {
+    let Some(token) = new_token() else { return report_error("the system gives no random numbers") };
+    let response = send(env, nodes, change(token_hash_hex(token.as_bytes()))).await;
+    if out::is_json() && matches!(response, Ok(Answer { status: 200, .. })) {
         out::print(json!({ "name": name, "token": token }));
-        return End::Done;
+        return CommandStatus::Done;
     }
-    let end = print_done(answer, vec![format!("The token of {name}, which is shown this once:"), token.clone()]);
-    if end == End::Unknown {
+    let end = print_done(response, vec![format!("The token of {name}, which is shown this once:"), token.clone()]);
+    if end == CommandStatus::Unknown {
         eprintln!("matrixkv: if the command has taken effect for {name}, its token is {token}");
     }
     end
 }
 
 /// Prints the result of a grant or revocation, with the current rights of `user` if they are known.
-fn print_rights(answer: Result<Answer, RequestError>, user: Option<User>) -> End {
+fn print_rights(response: Result<Answer, RequestError>, user: Option<User>) -> CommandStatus {
     match user {
-        Some(user) => print_done(answer, show::users(Users { users: vec![user], error: String::new() })),
-        None => print_done(answer, "the rights are changed".to_owned()),
+        Some(user) => print_done(response, show::users(Users { users: vec![user], error: String::new() })),
+        None => print_done(response, "the rights are changed".to_owned()),
     }
 }
 
 /// Warns if the user `name` would see an empty keyspace through the etcd API, in a cluster where that API is in use.
 async fn warn_of_empty_keyspace<E: Env>(env: &E, nodes: &[String], name: &str, shared: Option<&str>) {
-    let Ok(answer) = ask(env, nodes, "GET", "/keyspaces", &[]).await else { return };
-    let Ok(Keyspaces { mut keyspaces, .. }) = serde_json::from_slice(&answer.body) else { return };
+    let Ok(response) = send_request(env, nodes, "GET", "/keyspaces", &[]).await else { return };
+    let Ok(Keyspaces { mut keyspaces, .. }) = serde_json::from_slice(&response.body) else { return };
     keyspaces.retain(|keyspace| keyspace.revision > 1);
     if keyspaces.is_empty() || keyspaces.iter().any(|keyspace| keyspace.name == shared.unwrap_or(name)) {
         return;

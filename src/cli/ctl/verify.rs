@@ -5,36 +5,36 @@ use std::{
     time::Duration,
 };
 
-use super::{End, file, get_path};
+use super::{CommandStatus, get_path, progress};
 use crate::{
     api::keys::Read,
     backup::{Pairs, Rescued, TargetClock, Tries},
     cli::out::print_line,
     client::{
         http::{Answer, ask_one, host_of, reason},
-        tool::Tool,
+        tool::ToolClient,
     },
     env::Env,
     http::kv,
 };
 
 /// The delay before a failed read is retried.
-const PAUSE: Duration = Duration::from_millis(100);
+const RETRY_DELAY: Duration = Duration::from_millis(100);
 /// The maximum number of differences that are printed per node.
-const SHOWN: usize = 20;
+const DIFFERENCES_SHOWN_MAX: usize = 20;
 
 pub(super) async fn verify<E: Env>(
     env: &E,
     nodes: &[String],
     mut pairs: Pairs,
     Tries { in_flight, give_up }: Tries,
-) -> End {
+) -> CommandStatus {
     if !Rescued::take(&mut pairs).is_empty() {
         eprintln!("matrixkv: the keyspaces of etcd's API are not compared, since a load changes their rows");
     }
-    let clock = match TargetClock::for_pairs(&Tool::new(env, nodes, give_up), &pairs).await {
+    let clock = match TargetClock::for_pairs(&ToolClient::new(env, nodes, give_up), &pairs).await {
         Ok(clock) => clock,
-        Err(why) => return file::failed(&why),
+        Err(why) => return progress::failed(&why),
     };
     let mut all_equal = true;
     for node in nodes {
@@ -44,7 +44,7 @@ pub(super) async fn verify<E: Env>(
             print_line!("{ended} keys are not compared, since their TTL has ended");
         }
         let values = pairs.iter().map(|(key, entry)| (key.clone(), entry.value.clone())).collect();
-        let differences = through(env, node, values, in_flight, give_up).await;
+        let differences = verify_on_node(env, node, values, in_flight, give_up).await;
         let took = env.now().since(began);
         let node = host_of(node);
         print_line!(
@@ -52,21 +52,21 @@ pub(super) async fn verify<E: Env>(
             pairs.len() - differences.len(),
             pairs.len()
         );
-        differences.iter().take(SHOWN).for_each(|what| eprintln!("  {what}"));
+        differences.iter().take(DIFFERENCES_SHOWN_MAX).for_each(|what| eprintln!("  {what}"));
         all_equal &= differences.is_empty();
     }
-    if all_equal { End::Done } else { End::NotDone }
+    if all_equal { CommandStatus::Done } else { CommandStatus::Failed }
 }
 
 /// Reads all `pairs` through `node`, and returns a sorted description of each mismatch or failed read.
-async fn through<E: Env>(
+async fn verify_on_node<E: Env>(
     env: &E,
     node: &str,
     pairs: Vec<(Vec<u8>, Vec<u8>)>,
     in_flight: usize,
     give_up: Duration,
 ) -> Vec<String> {
-    let bar = file::bar(pairs.len(), "verifying");
+    let bar = progress::bar(pairs.len(), "verifying");
     let work = Arc::new(Mutex::new(pairs.into_iter()));
     let differences = Arc::new(Mutex::new(Vec::new()));
     let (done, mut finished) = tokio::sync::mpsc::channel::<()>(1);
@@ -125,7 +125,7 @@ async fn read_back<E: Env>(
         if env.now() >= deadline {
             return Err(format!("{name:?}: {why}"));
         }
-        env.sleep(PAUSE).await;
+        env.sleep(RETRY_DELAY).await;
     }
 }
 

@@ -5,7 +5,7 @@ use std::{io::ErrorKind, time::Duration};
 use serde::de::DeserializeOwned;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
-use super::{TOKEN_HINT, ask, decode, reason};
+use super::{TOKEN_HINT, decode, reason, send_request};
 use crate::{
     client::http::{Answer, host_of},
     env::{Env, within},
@@ -15,38 +15,42 @@ use crate::{
 
 /// The delay before the first progress report, so that a quick command prints none.
 const FIRST_REPORT_AFTER: Duration = Duration::from_secs(2);
-const REPORT_EVERY: Duration = Duration::from_secs(5);
+const REPORT_INTERVAL: Duration = Duration::from_secs(5);
 /// The timeout for the TLS handshake and the first byte of a response.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The error of a failed request for cluster state.
-pub(super) struct Unseen {
-    pub why: String,
+pub(super) struct FetchError {
+    pub message: String,
     /// Whether the node rejected the token (401), or the user lacks permission (403).
     pub is_denied: bool,
 }
 
-impl Unseen {
-    pub fn for_now(why: String) -> Unseen {
-        Unseen { why, is_denied: false }
+impl FetchError {
+    pub fn transient(message: String) -> FetchError {
+        FetchError { message, is_denied: false }
     }
 }
 
 /// Sends `GET path`, and decodes the JSON response.
-pub(super) async fn look<E: Env, T: DeserializeOwned>(env: &E, nodes: &[String], path: &str) -> Result<T, Unseen> {
-    match ask(env, nodes, "GET", path, &[]).await {
-        Ok(Answer { status: 200, body, .. }) => decode(&body).map_err(Unseen::for_now),
+pub(super) async fn fetch_json<E: Env, T: DeserializeOwned>(
+    env: &E,
+    nodes: &[String],
+    path: &str,
+) -> Result<T, FetchError> {
+    match send_request(env, nodes, "GET", path, &[]).await {
+        Ok(Answer { status: 200, body, .. }) => decode(&body).map_err(FetchError::transient),
         Ok(Answer { status: 401, body, .. }) => {
-            Err(Unseen { why: format!("{}; {TOKEN_HINT}", reason(401, &body)), is_denied: true })
+            Err(FetchError { message: format!("{}; {TOKEN_HINT}", reason(401, &body)), is_denied: true })
         }
-        Ok(Answer { status, body, .. }) => Err(Unseen { why: reason(status, &body), is_denied: status == 403 }),
-        Err(error) => Err(Unseen::for_now(error.to_string())),
+        Ok(Answer { status, body, .. }) => Err(FetchError { message: reason(status, &body), is_denied: status == 403 }),
+        Err(error) => Err(FetchError::transient(error.to_string())),
     }
 }
 
 /// Returns the TLS error if all `nodes` are running but fail the handshake. Without this check, a command that waits
 /// for nodes would treat them as down and keep waiting.
-pub(super) async fn refused_handshake<E: Env>(env: &E, nodes: &[String]) -> Option<String> {
+pub(super) async fn tls_handshake_error<E: Env>(env: &E, nodes: &[String]) -> Option<String> {
     let mut refusal = None;
     for address in nodes.iter().map(|node| host_of(node)) {
         let exchange = async {
@@ -67,19 +71,19 @@ pub(super) async fn refused_handshake<E: Env>(env: &E, nodes: &[String]) -> Opti
 }
 
 /// Periodically prints to standard error what a command is still waiting for.
-pub(super) struct Progress {
+pub(super) struct ProgressReporter {
     began: Instant,
-    due: Instant,
+    next_report_at: Instant,
 }
 
-impl Progress {
-    pub fn new(now: Instant) -> Progress {
-        Progress { began: now, due: now + FIRST_REPORT_AFTER }
+impl ProgressReporter {
+    pub fn new(now: Instant) -> ProgressReporter {
+        ProgressReporter { began: now, next_report_at: now + FIRST_REPORT_AFTER }
     }
 
     pub fn report(&mut self, now: Instant, state: &str) {
-        if now >= self.due {
-            self.due = now + REPORT_EVERY;
+        if now >= self.next_report_at {
+            self.next_report_at = now + REPORT_INTERVAL;
             eprintln!("matrixkv: waiting for {}s: {}", now.since(self.began).as_secs(), printable(state));
         }
     }

@@ -8,7 +8,7 @@ use futures_util::future::{Either, FutureExt, select};
 use serde_json::{Map, Value, json};
 use tokio::{io::Interest, net::unix::pipe, sync::oneshot};
 
-use super::{End, failed, usage};
+use super::{CommandStatus, report_failure, usage_error};
 use crate::{
     cli::{out, values},
     client::{Client, Event, Keys, Start, Watch},
@@ -17,11 +17,11 @@ use crate::{
 };
 
 /// How long the command has to print its resume token after a signal, before it is terminated.
-const LAST_WORDS_WITHIN: Duration = Duration::from_secs(2);
+const EXIT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The options of `watch`.
 #[derive(Debug, Args)]
-pub struct Watched {
+pub struct WatchArgs {
     /// The key
     #[arg(required_unless_present_any = ["prefix", "resume"])]
     key: Option<String>,
@@ -42,7 +42,7 @@ pub struct Watched {
     count: Option<u64>,
 }
 
-impl Watched {
+impl WatchArgs {
     fn keys(&self) -> Result<Keys, &'static str> {
         match (&self.key, &self.prefix, &self.end) {
             (Some(start), None, Some(end)) if !end.is_empty() && end <= start => Err("--end must come after the key"),
@@ -55,21 +55,21 @@ impl Watched {
     }
 }
 
-pub(super) async fn watch<E: Env>(env: &E, client: &Client<E>, options: Watched) -> End {
+pub(super) async fn watch<E: Env>(env: &E, client: &Client<E>, options: WatchArgs) -> CommandStatus {
     let begin = match (options.resume.as_deref().map(values::token), options.keys()) {
         (Some(Ok(token)), _) => Either::Left(async move { client.resume_watch(&token).await }),
-        (Some(Err(why)), _) => return usage(&why),
+        (Some(Err(why)), _) => return usage_error(&why),
         (None, Ok(keys)) => Either::Right(client.watch(keys, if options.list { Start::List } else { Start::Now })),
-        (None, Err(why)) => return usage(why),
+        (None, Err(why)) => return usage_error(why),
     };
     // Check connectivity first. A watch error does not reveal whether any node was reached, which the exit code must
     // report.
     if let Err(error) = client.request("GET", "/health", None, b"").await {
-        return super::unanswered(&error);
+        return super::report_no_response(&error);
     }
     let mut watch = match begin.await {
         Ok(watch) => watch,
-        Err(failure) => return failed(&failure),
+        Err(failure) => return report_failure(&failure),
     };
     let end = print_events(env, &mut watch, options.count).await;
     if out::is_json() {
@@ -81,8 +81,8 @@ pub(super) async fn watch<E: Env>(env: &E, client: &Client<E>, options: Watched)
 }
 
 /// Prints events until `count` changes have arrived, a signal is caught, or the watch fails permanently.
-async fn print_events<E: Env>(env: &E, watch: &mut Watch, mut count: Option<u64>) -> End {
-    let (signalled, reader_gone) = (pin!(on_signal(env)), pin!(on_closed_pipe()));
+async fn print_events<E: Env>(env: &E, watch: &mut Watch, mut count: Option<u64>) -> CommandStatus {
+    let (signalled, reader_gone) = (pin!(on_signal(env)), pin!(exit_on_closed_pipe()));
     let mut asked_to_end = select(signalled, reader_gone);
     // Announce that the watch is established. A script can start writing once it sees this line.
     if out::is_json() {
@@ -94,7 +94,7 @@ async fn print_events<E: Env>(env: &E, watch: &mut Watch, mut count: Option<u64>
         let event = match select(&mut asked_to_end, pin!(watch.event())).await {
             Either::Left(_) => break,
             Either::Right((Ok(event), _)) => event,
-            Either::Right((Err(failure), _)) => return failed(&failure),
+            Either::Right((Err(failure), _)) => return report_failure(&failure),
         };
         match &event {
             Event::Interrupted(why) => {
@@ -106,7 +106,7 @@ async fn print_events<E: Env>(env: &E, watch: &mut Watch, mut count: Option<u64>
         }
         count = count.map(|left| left - u64::from(is_change(&event)));
     }
-    End::Done
+    CommandStatus::Done
 }
 
 /// Installs handlers for SIGINT and SIGTERM immediately, and returns a future that resolves when one arrives.
@@ -118,7 +118,7 @@ fn on_signal<E: Env>(env: &E) -> impl Future<Output = ()> {
         signal.await;
         let _ = caught.send(());
         // Force an exit after the timeout, since the command may be blocked writing to a full pipe.
-        sleeper.sleep(LAST_WORDS_WITHIN).await;
+        sleeper.sleep(EXIT_TIMEOUT).await;
         process::exit(1);
     });
     heard.map(drop)
@@ -126,7 +126,7 @@ fn on_signal<E: Env>(env: &E) -> impl Future<Output = ()> {
 
 /// Exits silently when the reader of standard output closes the pipe. The next write would detect that too, but there
 /// may never be one.
-async fn on_closed_pipe() {
+async fn exit_on_closed_pipe() {
     // Registering fails for a regular file, which cannot be polled. Use the unchecked constructor, because the checked
     // one would make the pipe non-blocking.
     if let Ok(output) = stdout().as_fd().try_clone_to_owned().and_then(pipe::Sender::from_owned_fd_unchecked)

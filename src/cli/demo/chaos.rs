@@ -9,7 +9,7 @@ use std::{
 
 use serde_json::json;
 
-use super::{HTTP_PORT, NODES, Node, find_etcd_port, wait_until_served};
+use super::{HTTP_PORT, NODES, Node, find_etcd_port, wait_until_ready};
 use crate::{
     api::keys::{Pair, Read},
     cli::ctl::get_path,
@@ -21,21 +21,21 @@ use crate::{
 /// The number of distinct keys. It is small, to keep the number of shards low.
 const KEYS: usize = 50;
 /// The client's pause after each write and read.
-const THINK: Duration = Duration::from_millis(5);
+const THINK_TIME: Duration = Duration::from_millis(5);
 /// The delay between a node's recovery and the next kill.
-const CALM: Duration = Duration::from_secs(3);
+const KILL_INTERVAL: Duration = Duration::from_secs(3);
 /// The minimum and maximum time, in seconds, for which a killed node stays down.
-const AWAY: (u64, u64) = (2, 8);
+const DOWNTIME_SECONDS: (u64, u64) = (2, 8);
 
 /// The values that a read of one key may legally return.
 #[derive(Clone, Debug, Default)]
-struct Known {
+struct ExpectedValues {
     acknowledged: Option<u64>,
     /// The values of writes with an unknown outcome, each of which may still take effect at any time.
     unknown: Vec<u64>,
 }
 
-impl Known {
+impl ExpectedValues {
     /// Returns whether a read may return `found`. Observing a write with an unknown outcome confirms it, so the key may
     /// not revert afterwards.
     fn allows(&mut self, found: Option<u64>) -> bool {
@@ -49,7 +49,7 @@ impl Known {
 
 /// The counters of the chaos client.
 #[derive(Default)]
-pub(super) struct Tally {
+pub(super) struct ChaosStats {
     written: u64,
     /// The highest latency of an acknowledged write.
     slowest: Duration,
@@ -57,15 +57,15 @@ pub(super) struct Tally {
     lost: u64,
 }
 
-impl Tally {
-    pub fn has_lost(&self) -> bool {
+impl ChaosStats {
+    pub fn has_lost_writes(&self) -> bool {
         self.lost > 0
     }
 }
 
-impl fmt::Display for Tally {
+impl fmt::Display for ChaosStats {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Tally { written, slowest, read, lost } = self;
+        let ChaosStats { written, slowest, read, lost } = self;
         write!(
             f,
             "{written} writes acknowledged, the slowest in {slowest:.1?}; {read} reads checked, {lost} writes lost"
@@ -73,39 +73,44 @@ impl fmt::Display for Tally {
     }
 }
 
-fn lock(tally: &Mutex<Tally>) -> MutexGuard<'_, Tally> {
+fn lock(tally: &Mutex<ChaosStats>) -> MutexGuard<'_, ChaosStats> {
     tally.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Runs the fault injection and the client. Returns only if a node cannot be killed or fails to come back.
-pub(super) async fn run(nodes: &mut [Node], folder: &Path, tally: &Mutex<Tally>) -> Result<(), String> {
+pub(super) async fn run(nodes: &mut [Node], dir: &Path, tally: &Mutex<ChaosStats>) -> Result<(), String> {
     let env = RealEnv::new();
     println!("\nnodes are killed from now on, one at a time:\n");
     tokio::select! {
-        outcome = harm(env.rng(), nodes, folder, tally) => outcome,
+        outcome = kill_and_restart(env.rng(), nodes, dir, tally) => outcome,
         () = write_and_read(&env, tally) => Ok(()),
     }
 }
 
 /// Repeatedly kills a random node, restarts it, and waits until all shards are fully replicated.
-async fn harm(mut rng: Rng, nodes: &mut [Node], folder: &Path, tally: &Mutex<Tally>) -> Result<(), String> {
+async fn kill_and_restart(
+    mut rng: Rng,
+    nodes: &mut [Node],
+    dir: &Path,
+    tally: &Mutex<ChaosStats>,
+) -> Result<(), String> {
     let began = Instant::now();
     let print_line = |what: String| println!("{:>5} s  {what:<30} {}", began.elapsed().as_secs(), lock(tally));
     loop {
-        tokio::time::sleep(CALM).await;
+        tokio::time::sleep(KILL_INTERVAL).await;
         let victim = rng.below(u64::from(NODES)) as usize;
         nodes[victim].child.kill().await.map_err(|error| format!("node{victim} cannot be killed: {error}"))?;
         print_line(format!("node{victim} is killed"));
-        tokio::time::sleep(Duration::from_secs(rng.between(AWAY.0, AWAY.1))).await;
-        nodes[victim] = Node::start(folder, victim as u16, find_etcd_port(victim as u16))?;
-        wait_until_served(nodes, folder).await?;
+        tokio::time::sleep(Duration::from_secs(rng.between(DOWNTIME_SECONDS.0, DOWNTIME_SECONDS.1))).await;
+        nodes[victim] = Node::start(dir, victim as u16, find_etcd_port(victim as u16))?;
+        wait_until_ready(nodes, dir).await?;
         print_line(format!("node{victim} is back, all shards are fully replicated"));
     }
 }
 
 /// Repeatedly writes a random key and checks another, each through a random node.
-async fn write_and_read(env: &RealEnv, tally: &Mutex<Tally>) {
-    let (mut rng, mut keys) = (env.rng(), vec![Known::default(); KEYS]);
+async fn write_and_read(env: &RealEnv, tally: &Mutex<ChaosStats>) {
+    let (mut rng, mut keys) = (env.rng(), vec![ExpectedValues::default(); KEYS]);
     // Use a random key prefix, since the data directories may hold keys from an earlier demo.
     let run = rng.below(1 << 20);
     let name = |key: usize| format!("chaos-{run}-{key}");
@@ -114,7 +119,7 @@ async fn write_and_read(env: &RealEnv, tally: &Mutex<Tally>) {
         let (key, node) = (rng.below(KEYS as u64) as usize, rng.below(u64::from(NODES)) as usize);
         let body = json!(Pair { key: &name(key), value: &value.to_string() }).to_string();
         let began = Instant::now();
-        let written = ask(env, &mut connections, node, "POST", "/set", &body).await;
+        let written = send_request(env, &mut connections, node, "POST", "/set", &body).await;
         match written {
             Ok(Answer { status: 200, .. }) => {
                 keys[key].acknowledged = Some(value);
@@ -128,7 +133,7 @@ async fn write_and_read(env: &RealEnv, tally: &Mutex<Tally>) {
         }
         let (key, node) = (rng.below(KEYS as u64) as usize, rng.below(u64::from(NODES)) as usize);
         if let Ok(Answer { status: 200, body, .. }) =
-            ask(env, &mut connections, node, "GET", &get_path(&name(key)), "").await
+            send_request(env, &mut connections, node, "GET", &get_path(&name(key)), "").await
         {
             let found = serde_json::from_slice::<Read>(&body).ok().and_then(|read| read.value.parse().ok());
             lock(tally).read += 1;
@@ -137,11 +142,11 @@ async fn write_and_read(env: &RealEnv, tally: &Mutex<Tally>) {
                 lock(tally).lost += 1;
             }
         }
-        tokio::time::sleep(THINK).await;
+        tokio::time::sleep(THINK_TIME).await;
     }
 }
 
-async fn ask(
+async fn send_request(
     env: &RealEnv,
     connections: &mut [Option<Connection>],
     node: usize,
@@ -155,13 +160,13 @@ async fn ask(
 
 #[cfg(test)]
 mod tests {
-    use super::Known;
+    use super::ExpectedValues;
 
     #[test]
     fn an_old_value_is_a_lost_write_unless_its_outcome_was_unknown() {
-        let mut known = Known { acknowledged: Some(7), unknown: vec![5] };
+        let mut known = ExpectedValues { acknowledged: Some(7), unknown: vec![5] };
         assert!(known.allows(Some(7)) && !known.allows(Some(6)) && !known.allows(None));
         assert!(known.allows(Some(5)) && known.allows(Some(5)) && !known.allows(Some(7)));
-        assert!(Known::default().allows(None));
+        assert!(ExpectedValues::default().allows(None));
     }
 }

@@ -9,19 +9,19 @@ use crate::{
 };
 
 /// Succeeds if the node at `address` is ready, and otherwise returns the reason.
-pub(super) async fn serves(env: &RealEnv, address: &str) -> Result<(), String> {
-    ask::<IgnoredAny>(env, address, "/ready").await.map(drop)
+pub(super) async fn check_ready(env: &RealEnv, address: &str) -> Result<(), String> {
+    get_json::<IgnoredAny>(env, address, "/ready").await.map(drop)
 }
 
 /// Succeeds if the node at `address` sees `replicas` voters in every shard and `members` voters in Prophet. `/ready` is
 /// not enough, because the first node is ready while it holds the only replica.
-pub(super) async fn survives_a_loss(
+pub(super) async fn check_fault_tolerant(
     env: &RealEnv,
     address: &str,
     replicas: usize,
     members: usize,
 ) -> Result<(), String> {
-    let shards: Shards = ask(env, address, "/shards").await?;
+    let shards: Shards = get_json(env, address, "/shards").await?;
     let shards = shards.all();
     if shards.is_empty() {
         return Err("no shard is known yet".into());
@@ -32,7 +32,7 @@ pub(super) async fn survives_a_loss(
             return Err(format!("shard {} has {voters} voters of {replicas}", shard.shard_id));
         }
     }
-    let prophet: Prophet = ask(env, address, "/prophet").await?;
+    let prophet: Prophet = get_json(env, address, "/prophet").await?;
     let voters = prophet.members.iter().filter(|member| member.voter).count();
     if voters != members {
         return Err(format!("Prophet has {voters} voters of {members}"));
@@ -40,12 +40,12 @@ pub(super) async fn survives_a_loss(
     Ok(())
 }
 
-async fn ask<T: DeserializeOwned>(env: &RealEnv, address: &str, path: &str) -> Result<T, String> {
+async fn get_json<T: DeserializeOwned>(env: &RealEnv, address: &str, path: &str) -> Result<T, String> {
     let describe = |error: RequestError| format!("{address}: {error}");
     let mut connection = Connection::open(env, address).await.map_err(describe)?;
-    let answer = connection.request("GET", path, &[]).await.map_err(describe)?;
-    match answer.status {
-        200 => serde_json::from_slice(&answer.body).map_err(|error| format!("{address}{path}: {error}")),
-        _ => Err(format!("{address}: {}", String::from_utf8_lossy(&answer.body))),
+    let response = connection.request("GET", path, &[]).await.map_err(describe)?;
+    match response.status {
+        200 => serde_json::from_slice(&response.body).map_err(|error| format!("{address}{path}: {error}")),
+        _ => Err(format!("{address}: {}", String::from_utf8_lossy(&response.body))),
     }
 }

@@ -25,18 +25,18 @@ const NODES: u16 = 4;
 const REPLICAS: usize = 3;
 const HTTP_PORT: u16 = 8080;
 /// The base of the internal ports. Those of node `i` are offsets from this port plus `10 * i`.
-const INNER_PORT: u16 = 18_080;
+const INTERNAL_PORT_BASE: u16 = 18_080;
 /// The offset of a node's Redis port from the base of its internal ports.
-const REDIS_PORT: u16 = 6;
+const REDIS_PORT_OFFSET: u16 = 6;
 /// etcd's default port. The first node serves the etcd API here if the port is free, so that `etcdctl` needs no flag.
-const USUAL_ETCD_PORT: u16 = 2379;
+const DEFAULT_ETCD_PORT: u16 = 2379;
 /// The offset of a node's etcd port from the base of its internal ports, unless it uses the default port.
-const ETCD_PORT: u16 = 7;
+const ETCD_PORT_OFFSET: u16 = 7;
 /// How long to wait for all nodes to become ready.
-const START_MAX: Duration = Duration::from_secs(60);
+const START_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long to wait for a node to shut down before it is killed.
-const STOP_MAX: Duration = Duration::from_secs(8);
-const POLL: Duration = Duration::from_millis(100);
+const STOP_TIMEOUT: Duration = Duration::from_secs(8);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The options of the demo.
 #[derive(Debug, Args)]
@@ -63,18 +63,18 @@ pub fn demo(args: DemoArgs) -> ExitCode {
 
 async fn run(args: DemoArgs) -> Result<(), String> {
     check_ports()?;
-    let (folder, is_fresh) = match args.dir {
-        Some(folder) => (folder, false),
+    let (dir, is_fresh) = match args.dir {
+        Some(dir) => (dir, false),
         None => (std::env::temp_dir().join(format!("matrixkv-demo-{}", std::process::id())), true),
     };
     let mut nodes = Vec::new();
     for number in 0..NODES {
-        nodes.push(Node::start(&folder, number, find_etcd_port(number))?);
+        nodes.push(Node::start(&dir, number, find_etcd_port(number))?);
     }
-    let outcome = attend(&mut nodes, &folder, args.chaos).await;
+    let outcome = supervise(&mut nodes, &dir, args.chaos).await;
     stop(&mut nodes).await;
     if is_fresh && outcome.is_ok() {
-        fs::remove_dir_all(&folder).map_err(|error| format!("{}: {error}", folder.display()))?;
+        fs::remove_dir_all(&dir).map_err(|error| format!("{}: {error}", dir.display()))?;
     }
     outcome
 }
@@ -82,7 +82,8 @@ async fn run(args: DemoArgs) -> Result<(), String> {
 /// Fails if any required port is in use, before any node is started.
 fn check_ports() -> Result<(), String> {
     let http = (0..NODES).map(|number| HTTP_PORT + number);
-    let inner = (0..NODES).flat_map(|number| (1..=REDIS_PORT).map(move |port| INNER_PORT + 10 * number + port));
+    let inner =
+        (0..NODES).flat_map(|number| (1..=REDIS_PORT_OFFSET).map(move |port| INTERNAL_PORT_BASE + 10 * number + port));
     for port in http.chain(inner) {
         std::net::TcpListener::bind(("127.0.0.1", port))
             .map_err(|error| format!("127.0.0.1:{port} cannot be bound: {error}"))?;
@@ -92,13 +93,13 @@ fn check_ports() -> Result<(), String> {
 
 /// Returns the Redis port of the node `number`.
 fn redis_port_of(number: u16) -> u16 {
-    INNER_PORT + 10 * number + REDIS_PORT
+    INTERNAL_PORT_BASE + 10 * number + REDIS_PORT_OFFSET
 }
 
 /// Finds a free port for a node's etcd API. If there is none, the node runs without that API.
 fn find_etcd_port(number: u16) -> Option<u16> {
-    let own = INNER_PORT + 10 * number + ETCD_PORT;
-    let ports = if number == 0 { &[USUAL_ETCD_PORT, own][..] } else { &[own] };
+    let own = INTERNAL_PORT_BASE + 10 * number + ETCD_PORT_OFFSET;
+    let ports = if number == 0 { &[DEFAULT_ETCD_PORT, own][..] } else { &[own] };
     ports.iter().copied().find(|port| std::net::TcpListener::bind(("127.0.0.1", *port)).is_ok())
 }
 
@@ -109,16 +110,16 @@ struct Node {
     program: PathBuf,
     /// The shell command with which the user can restart the node.
     command: String,
-    is_gone: bool,
+    has_exited: bool,
 }
 
 impl Node {
-    fn start(folder: &Path, number: u16, etcd_port: Option<u16>) -> Result<Node, String> {
+    fn start(dir: &Path, number: u16, etcd_port: Option<u16>) -> Result<Node, String> {
         let describe = |path: &Path, error: std::io::Error| format!("{}: {error}", path.display());
-        fs::create_dir_all(folder).map_err(|error| describe(folder, error))?;
-        let config = folder.join(format!("node{number}.toml"));
-        fs::write(&config, config_text(folder, number, etcd_port)).map_err(|error| describe(&config, error))?;
-        let log = folder.join(format!("node{number}.log"));
+        fs::create_dir_all(dir).map_err(|error| describe(dir, error))?;
+        let config = dir.join(format!("node{number}.toml"));
+        fs::write(&config, config_text(dir, number, etcd_port)).map_err(|error| describe(&config, error))?;
+        let log = dir.join(format!("node{number}.log"));
         let log = fs::File::options().create(true).append(true).open(&log).map_err(|error| describe(&log, error))?;
         let program = std::env::current_exe().map_err(|error| format!("this program's own path: {error}"))?;
         let address = format!("127.0.0.1:{}", HTTP_PORT + number);
@@ -141,7 +142,7 @@ impl Node {
             .spawn()
             .map_err(|error| format!("cannot start node{number}: {error}"))?;
         let command = format!("{} {}", program.display(), arguments.join(" "));
-        Ok(Node { number, etcd_port, child, program: program.to_owned(), command, is_gone: false })
+        Ok(Node { number, etcd_port, child, program: program.to_owned(), command, has_exited: false })
     }
 
     fn pid(&self) -> u32 {
@@ -153,80 +154,80 @@ impl Node {
     }
 
     /// Returns the exit status if the node's process has exited. An exit is reported only once.
-    fn has_ended(&mut self) -> Option<String> {
-        if self.is_gone {
+    fn poll_exit(&mut self) -> Option<String> {
+        if self.has_exited {
             return None;
         }
         let status = self.child.try_wait().ok().flatten()?;
-        self.is_gone = true;
+        self.has_exited = true;
         Some(status.to_string())
     }
 }
 
 /// Waits until the cluster can survive the loss of a node, prints commands to try, and then monitors the nodes until a
 /// signal arrives.
-async fn attend(nodes: &mut [Node], folder: &Path, is_chaos: bool) -> Result<(), String> {
-    println!("starting {NODES} nodes; data, configurations and logs are in {}", folder.display());
+async fn supervise(nodes: &mut [Node], dir: &Path, is_chaos: bool) -> Result<(), String> {
+    println!("starting {NODES} nodes; data, configurations and logs are in {}", dir.display());
     tokio::select! {
         biased;
         () = next_signal() => return Ok(()),
-        served = wait_until_served(nodes, folder) => served?,
+        served = wait_until_ready(nodes, dir) => served?,
     }
-    explain(nodes, redis_port::open().await);
+    print_instructions(nodes, redis_port::open().await);
     if is_chaos {
-        return disturb(nodes, folder).await;
+        return run_chaos(nodes, dir).await;
     }
     tokio::select! {
         biased;
         () = next_signal() => {}
-        () = watch(nodes) => {}
+        () = report_exits(nodes) => {}
     }
     println!("\nstopping");
     Ok(())
 }
 
 /// Kills and restarts nodes until a signal arrives. Fails if an acknowledged write was lost.
-async fn disturb(nodes: &mut [Node], folder: &Path) -> Result<(), String> {
+async fn run_chaos(nodes: &mut [Node], dir: &Path) -> Result<(), String> {
     let tally = Mutex::default();
     tokio::select! {
         biased;
         () = next_signal() => {}
-        outcome = chaos::run(nodes, folder, &tally) => outcome?,
+        outcome = chaos::run(nodes, dir, &tally) => outcome?,
     }
-    let tally: chaos::Tally = tally.into_inner().unwrap_or_else(PoisonError::into_inner);
+    let tally: chaos::ChaosStats = tally.into_inner().unwrap_or_else(PoisonError::into_inner);
     println!("\nstopping; {tally}");
-    if tally.has_lost() { Err("writes were lost".into()) } else { Ok(()) }
+    if tally.has_lost_writes() { Err("writes were lost".into()) } else { Ok(()) }
 }
 
-async fn wait_until_served(nodes: &mut [Node], folder: &Path) -> Result<(), String> {
+async fn wait_until_ready(nodes: &mut [Node], dir: &Path) -> Result<(), String> {
     let env = RealEnv::new();
     let began = std::time::Instant::now();
     loop {
         let mut waiting = None;
         for node in nodes.iter_mut() {
-            if let Some(status) = node.has_ended() {
-                let log = folder.join(format!("node{}.log", node.number));
+            if let Some(status) = node.poll_exit() {
+                let log = dir.join(format!("node{}.log", node.number));
                 let output = fs::read_to_string(&log).unwrap_or_default();
                 let last = output.lines().last().unwrap_or("nothing").to_owned();
                 return Err(format!("node{} ended with {status}; its log {} ends: {last}", node.number, log.display()));
             }
             if waiting.is_none() {
-                waiting = converged::serves(&env, &node.address()).await.err();
+                waiting = converged::check_ready(&env, &node.address()).await.err();
             }
         }
         if waiting.is_none() {
             let members = usize::from(NODES - 1);
-            waiting = converged::survives_a_loss(&env, &nodes[0].address(), REPLICAS, members).await.err();
+            waiting = converged::check_fault_tolerant(&env, &nodes[0].address(), REPLICAS, members).await.err();
         }
         let Some(why) = waiting else { return Ok(()) };
-        if began.elapsed() > START_MAX {
-            return Err(format!("not all nodes serve after {START_MAX:?}: {why}; logs are in {}", folder.display()));
+        if began.elapsed() > START_TIMEOUT {
+            return Err(format!("not all nodes serve after {START_TIMEOUT:?}: {why}; logs are in {}", dir.display()));
         }
-        tokio::time::sleep(POLL).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
-fn explain(nodes: &[Node], has_usual_redis_port: bool) {
+fn print_instructions(nodes: &[Node], has_usual_redis_port: bool) {
     println!("\nall nodes serve:\n");
     for node in nodes {
         println!("  node{}  http://{}  pid {}", node.number, node.address(), node.pid());
@@ -266,39 +267,39 @@ fn explain(nodes: &[Node], has_usual_redis_port: bool) {
 }
 
 /// Prints a message whenever a node exits. Never returns.
-async fn watch(nodes: &mut [Node]) {
+async fn report_exits(nodes: &mut [Node]) {
     loop {
         for node in nodes.iter_mut() {
-            if let Some(status) = node.has_ended() {
+            if let Some(status) = node.poll_exit() {
                 println!("node{} is gone ({status}); to start it again:\n\n  {}\n", node.number, node.command);
             }
         }
-        tokio::time::sleep(POLL).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
 /// Sends SIGTERM to all nodes, and kills those that do not exit in time.
 async fn stop(nodes: &mut [Node]) {
-    for node in nodes.iter().filter(|node| !node.is_gone) {
+    for node in nodes.iter().filter(|node| !node.has_exited) {
         let pid = i32::try_from(node.pid()).ok().and_then(rustix::process::Pid::from_raw);
         if let Some(pid) = pid {
             // Ignore errors, since the process may have exited already.
             let _ = rustix::process::kill_process(pid, rustix::process::Signal::TERM);
         }
     }
-    for node in nodes.iter_mut().filter(|node| !node.is_gone) {
-        if tokio::time::timeout(STOP_MAX, node.child.wait()).await.is_err() {
+    for node in nodes.iter_mut().filter(|node| !node.has_exited) {
+        if tokio::time::timeout(STOP_TIMEOUT, node.child.wait()).await.is_err() {
             println!("node{} does not stop and is killed", node.number);
             let _ = node.child.kill().await;
         }
     }
 }
 
-fn config_text(folder: &Path, number: u16, etcd_port: Option<u16>) -> String {
-    let port = |offset: u16| INNER_PORT + 10 * number + offset;
-    let data = folder.join(format!("node{number}"));
+fn config_text(dir: &Path, number: u16, etcd_port: Option<u16>) -> String {
+    let port = |offset: u16| INTERNAL_PORT_BASE + 10 * number + offset;
+    let data = dir.join(format!("node{number}"));
     let member = if number < NODES - 1 {
-        let join = if number == 0 { String::new() } else { format!("http://127.0.0.1:{}", INNER_PORT + 5) };
+        let join = if number == 0 { String::new() } else { format!("http://127.0.0.1:{}", INTERNAL_PORT_BASE + 5) };
         format!(
             "prophet-node = true\nrpc-addr = \"127.0.0.1:{}\"\n\n[prophet.embed-etcd]\njoin = \"{join}\"\n\
              client-urls = \"http://127.0.0.1:{}\"\npeer-urls = \"http://127.0.0.1:{}\"\n",
@@ -307,7 +308,8 @@ fn config_text(folder: &Path, number: u16, etcd_port: Option<u16>) -> String {
             port(5)
         )
     } else {
-        let urls: Vec<_> = (0..NODES - 1).map(|i| format!("http://127.0.0.1:{}", INNER_PORT + 10 * i + 4)).collect();
+        let urls: Vec<_> =
+            (0..NODES - 1).map(|i| format!("http://127.0.0.1:{}", INTERNAL_PORT_BASE + 10 * i + 4)).collect();
         format!("external-etcd = {urls:?}\n")
     };
     let etcd = etcd_port.map_or(String::new(), |port| format!("[etcd]\naddr = \"127.0.0.1:{port}\"\n\n"));

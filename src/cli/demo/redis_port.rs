@@ -5,19 +5,19 @@ use std::io;
 
 use tokio::net::{TcpListener, TcpStream};
 
-use super::{NODES, POLL, redis_port_of};
+use super::{NODES, POLL_INTERVAL, redis_port_of};
 
-const USUAL_PORT: u16 = 6379;
+const DEFAULT_PORT: u16 = 6379;
 
 /// Starts the proxy, which runs until the demo exits. Returns false if the port is in use.
 pub(super) async fn open() -> bool {
-    let Ok(listener) = TcpListener::bind(("127.0.0.1", USUAL_PORT)).await else { return false };
+    let Ok(listener) = TcpListener::bind(("127.0.0.1", DEFAULT_PORT)).await else { return false };
     tokio::spawn(async move {
         loop {
             match listener.accept().await {
-                Ok((client, _)) => drop(tokio::spawn(pass_on(client))),
+                Ok((client, _)) => drop(tokio::spawn(proxy(client))),
                 // Back off: file descriptors may be exhausted until a client disconnects.
-                Err(_) => tokio::time::sleep(POLL).await,
+                Err(_) => tokio::time::sleep(POLL_INTERVAL).await,
             }
         }
     });
@@ -25,7 +25,7 @@ pub(super) async fn open() -> bool {
 }
 
 /// Proxies `client` to the first running node. On an error, the client's connection is closed.
-async fn pass_on(mut client: TcpStream) -> io::Result<()> {
+async fn proxy(mut client: TcpStream) -> io::Result<()> {
     for number in 0..NODES {
         let Ok(mut node) = TcpStream::connect(("127.0.0.1", redis_port_of(number))).await else { continue };
         client.set_nodelay(true)?;

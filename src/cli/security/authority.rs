@@ -9,7 +9,7 @@ use rcgen::{
 use rustls::pki_types::{CertificateDer, ServerName};
 use time::{Duration, OffsetDateTime};
 
-use crate::env::real::{Authorities, names_host};
+use crate::env::real::{Authorities, is_valid_for_host};
 
 /// The common name of every MatrixKV CA. Only their keys distinguish them.
 pub const AUTHORITY_NAME: &str = "MatrixKV CA";
@@ -46,16 +46,16 @@ impl Subject {
 }
 
 /// A newly issued certificate and its private key.
-pub struct Issued {
+pub struct IssuedCertificate {
     pub certificate: Certificate,
     pub key: KeyPair,
 }
 
 /// Creates the certificate and key of a new CA.
-pub fn create() -> Result<Issued, String> {
-    let key = KeyPair::generate().map_err(not_issued)?;
-    let certificate = authority_params()?.self_signed(&key).map_err(not_issued)?;
-    Ok(Issued { certificate, key })
+pub fn create() -> Result<IssuedCertificate, String> {
+    let key = KeyPair::generate().map_err(issue_error)?;
+    let certificate = authority_params()?.self_signed(&key).map_err(issue_error)?;
+    Ok(IssuedCertificate { certificate, key })
 }
 
 /// Signs a certificate for `subject` with `authority_key`, and verifies it against the CA file `ca` in the same way as
@@ -65,7 +65,7 @@ pub fn issue(
     authority_key: &KeyPair,
     subject: &Subject,
     validity: Range<OffsetDateTime>,
-) -> Result<Issued, String> {
+) -> Result<IssuedCertificate, String> {
     let authorities = Authorities::read(ca)?;
     let mut params = params(&subject.name, subject.hosts.clone(), validity)?;
     params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
@@ -79,10 +79,10 @@ pub fn issue(
     let has_identifier = |ca: &CertificateDer| ca.windows(identifier.len()).any(|bytes| bytes == identifier);
     params.use_authority_key_identifier_extension = authorities.certificates().iter().any(has_identifier);
 
-    let key = KeyPair::generate().map_err(not_issued)?;
-    let certificate = params.signed_by(&key, &Issuer::new(authority_params()?, authority_key)).map_err(not_issued)?;
-    verify(ca, &authorities, certificate.der(), &subject.hosts).map_err(not_issued)?;
-    Ok(Issued { certificate, key })
+    let key = KeyPair::generate().map_err(issue_error)?;
+    let certificate = params.signed_by(&key, &Issuer::new(authority_params()?, authority_key)).map_err(issue_error)?;
+    verify(ca, &authorities, certificate.der(), &subject.hosts).map_err(issue_error)?;
+    Ok(IssuedCertificate { certificate, key })
 }
 
 /// Verifies a new certificate against the `authorities` from the file `ca`. `hosts` is empty for a client certificate.
@@ -92,7 +92,7 @@ pub fn verify(
     certificate: &CertificateDer,
     hosts: &[String],
 ) -> Result<(), String> {
-    let is_named = |host: &&String| names_host(certificate, &host.replacen("*.", "any.", 1));
+    let is_named = |host: &&String| is_valid_for_host(certificate, &host.replacen("*.", "any.", 1));
     if let Some(host) = hosts.iter().find(|host| !is_named(host)) {
         return Err(format!("{host:?} is no host name or IP address; write it without a port and without brackets"));
     }
@@ -123,7 +123,7 @@ fn authority_params() -> Result<CertificateParams, String> {
 }
 
 fn params(name: &str, hosts: Vec<String>, validity: Range<OffsetDateTime>) -> Result<CertificateParams, String> {
-    let mut params = CertificateParams::new(hosts).map_err(not_issued)?;
+    let mut params = CertificateParams::new(hosts).map_err(issue_error)?;
     params.distinguished_name.push(DnType::CommonName, name);
     // Clamp to the Unix epoch: a machine may boot with its clock at 1970, and webpki rejects earlier dates.
     params.not_before = validity.start.max(OffsetDateTime::UNIX_EPOCH);
@@ -131,6 +131,6 @@ fn params(name: &str, hosts: Vec<String>, validity: Range<OffsetDateTime>) -> Re
     Ok(params)
 }
 
-fn not_issued(why: impl std::fmt::Display) -> String {
+fn issue_error(why: impl std::fmt::Display) -> String {
     format!("no certificate is made: {why}")
 }

@@ -19,13 +19,13 @@ use crate::{
     env::real::{CallerFilter, Tls, TlsFiles},
 };
 
-const REMEDIES: &str = "Start all nodes with --secret FILE, or set security.trusted-networks. `matrixkv secret FILE` \
+const CREDENTIALS_HINT: &str = "Start all nodes with --secret FILE, or set security.trusted-networks. `matrixkv secret FILE` \
                         writes a secret. A trusted network, as in MATRIXKV_SECURITY_TRUSTED_NETWORKS=10.0.0.0/24, lets \
                         each of its hosts read and write all data";
 
 /// The TLS configuration and address filter that protect a node's ports.
 #[derive(Default)]
-pub struct Protection {
+pub struct PortSecurity {
     pub tls: Option<Tls>,
     pub filter: Option<Arc<dyn CallerFilter>>,
     /// A warning to log if other machines can connect without credentials.
@@ -34,17 +34,17 @@ pub struct Protection {
 
 /// Loads the node's secret or certificates, and completes `config` from the secret. Fails if untrusted clients could
 /// reach the data. `config.http_address` must be set.
-pub async fn protect(config: &mut Config) -> Result<Protection, String> {
+pub async fn protect(config: &mut Config) -> Result<PortSecurity, String> {
     let tls = read_tls(config)?;
     let security = &config.security;
     if tls.is_some() && (security.client_cert_auth || security.token_auth) {
-        return Ok(Protection { tls, ..Protection::default() });
+        return Ok(PortSecurity { tls, ..PortSecurity::default() });
     }
     let exposed = exposed_ports(config).await;
     let is_exposed = !exposed.is_empty();
     let risk = format!("anyone who reaches its ports ({}) can read and write all data", exposed.join(", "));
     if security.insecure {
-        return Ok(Protection {
+        return Ok(PortSecurity {
             tls,
             filter: None,
             warning: is_exposed.then(|| format!("this node is insecure: {risk}")),
@@ -54,14 +54,14 @@ pub async fn protect(config: &mut Config) -> Result<Protection, String> {
         if is_exposed {
             return Err(format!("{risk}. Set client-cert-auth, token-auth or insecure to true in [security]"));
         }
-        return Ok(Protection { tls, ..Protection::default() });
+        return Ok(PortSecurity { tls, ..PortSecurity::default() });
     }
 
     // Do not trust the container's network in Kubernetes, where it is shared by all pods regardless of their owner.
     let is_in_container = super::is_in_image() && std::env::var_os("KUBERNETES_SERVICE_HOST").is_none();
     if is_exposed && !is_in_container && security.trusted_networks.is_empty() {
         return Err(format!(
-            "this node has no credentials, and its {} is not a loopback address. {REMEDIES}",
+            "this node has no credentials, and its {} is not a loopback address. {CREDENTIALS_HINT}",
             exposed[0]
         ));
     }
@@ -70,7 +70,7 @@ pub async fn protect(config: &mut Config) -> Result<Protection, String> {
         check_peers(config, &callers).await?;
     }
     let warning = is_exposed.then(|| format!("this node has no credentials for TLS, so it admits only {callers}"));
-    Ok(Protection { tls: None, filter: Some(Arc::new(callers)), warning })
+    Ok(PortSecurity { tls: None, filter: Some(Arc::new(callers)), warning })
 }
 
 /// Returns the configuration keys of the ports that other machines can reach without a node certificate.
@@ -101,7 +101,7 @@ async fn check_peers(config: &Config, callers: &TrustedCallers) -> Result<(), St
             && !addresses.iter().any(|ip| callers.admits(ip.to_canonical(), true))
         {
             return Err(format!(
-                "this node has no credentials, and would refuse the node {peer} at {address}. {REMEDIES}"
+                "this node has no credentials, and would refuse the node {peer} at {address}. {CREDENTIALS_HINT}"
             ));
         }
     }

@@ -15,7 +15,7 @@ use ring::rand::{SecureRandom, SystemRandom};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use time::OffsetDateTime;
 
-use super::authority::{self, CLOCK_TOLERANCE, Issued, Subject};
+use super::authority::{self, CLOCK_TOLERANCE, IssuedCertificate, Subject};
 use crate::env::real::{Authorities, IssueCertificate, read_pem};
 
 /// The PEM label of the token's section. The section's text is the token itself, so that a person can copy it.
@@ -60,7 +60,7 @@ impl Secret {
 
 /// Writes a new secret that only its owner can read. An existing file is never replaced.
 pub fn create(path: &Path) -> Result<(), String> {
-    let Issued { certificate, key } = authority::create()?;
+    let IssuedCertificate { certificate, key } = authority::create()?;
     let mut random = [0; TOKEN_BYTES];
     SystemRandom::new().fill(&mut random).map_err(|_| "the system has no random numbers")?;
     let mut token = String::new();
@@ -92,7 +92,7 @@ impl IssueCertificate for Subject {
     fn issue(&self, secret: &Path) -> Result<(CertificateDer<'static>, PrivateKeyDer<'static>), String> {
         let now = OffsetDateTime::now_utc();
         let validity = now - CLOCK_TOLERANCE..now + CLOCK_TOLERANCE;
-        let Issued { certificate, key } =
+        let IssuedCertificate { certificate, key } =
             authority::issue(secret, &Secret::read(secret)?.authority_key, self, validity)?;
         Ok((certificate.into(), PrivateKeyDer::Pkcs8(key.serialize_der().into())))
     }

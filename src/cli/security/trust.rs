@@ -14,7 +14,7 @@ use super::interfaces::{self, InterfaceAddress};
 use crate::env::real::CallerFilter;
 
 /// The source address that Docker Desktop uses when it forwards a connection to a published port.
-const DOCKER_DESKTOP: IpAddr = IpAddr::V4(Ipv4Addr::new(192, 168, 65, 1));
+const DOCKER_DESKTOP_GATEWAY: IpAddr = IpAddr::V4(Ipv4Addr::new(192, 168, 65, 1));
 /// How long the list of interfaces is cached. `docker network connect` can add interfaces while a node is running.
 const INTERFACES_MAX_AGE: Duration = Duration::from_millis(100);
 /// How long `ctl status` reports a rejected address.
@@ -47,7 +47,7 @@ impl TrustedCallers {
         if self.interfaces().iter().any(|own| own.network.addr() == caller) {
             return true;
         }
-        if caller == DOCKER_DESKTOP && !is_peer_port && !self.container_networks().is_empty() {
+        if caller == DOCKER_DESKTOP_GATEWAY && !is_peer_port && !self.container_networks().is_empty() {
             return true;
         }
         self.container_network_of(caller).is_some()

@@ -5,15 +5,15 @@ use std::ops::Bound;
 use bytes::Bytes;
 
 use super::{
-    EngineError, Glimpse, Table, View,
-    heads::{self, NewHead},
-    key::{Key, end_of},
+    EngineError, RowPreview, Table, View,
+    headers::{self, HeaderUpdate},
+    key::{Key, end_bound},
     memtable::layers::{self, key_of},
     row_hash,
-    tree::flushed::Scanned,
-    value_log::pointer::START_BYTES,
+    tree::flushed::FromStored,
+    value_log::pointer::PREFIX_BYTES,
     wal::{
-        record::{AllChanges, Source},
+        record::{BatchChanges, EntryPosition},
         references::{ROW_BYTES_MIN, References},
     },
 };
@@ -21,7 +21,7 @@ use crate::{probe::probe, types::Order};
 
 /// How soon the changes in a batch must be durable.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Urgency {
+enum SyncUrgency {
     /// The commit needs no sync, see [`Batch::skip_sync`].
     None,
     /// The commit needs a sync, but the state machine need not wait for it, see [`Batch::defer_sync`].
@@ -35,45 +35,45 @@ enum Urgency {
 pub(crate) struct Savepoint {
     changes: usize,
     bytes: u64,
-    urgency: Urgency,
+    urgency: SyncUrgency,
 }
 
 /// A set of changes that is committed atomically. Reads through the batch see these changes.
 pub struct Batch {
     view: View,
-    changes: AllChanges,
+    changes: BatchChanges,
     bytes: u64,
-    urgency: Urgency,
+    urgency: SyncUrgency,
     /// The values of `bytes` and `urgency` when the current undo scope began, or `None` outside a scope. See
-    /// [`Batch::begin_part`].
-    before_part: Option<(u64, Urgency)>,
+    /// [`Batch::begin_undo_scope`].
+    before_undo_scope: Option<(u64, SyncUrgency)>,
     /// The undo log of the current scope: the table and index of each changed row, and the change that it replaced.
     undo: Vec<(Table, usize, Option<Option<Bytes>>)>,
     /// The position in its raft entry at which the command being applied ends.
-    command: Option<Source>,
-    /// The number of bytes of the current command that follow the part being applied, see [`Batch::applies_part`].
-    later_bytes: u32,
+    command_end: Option<EntryPosition>,
+    /// The number of bytes of the current command that follow the part being applied, see [`Batch::set_source_part`].
+    bytes_after_part: u32,
     /// For each long row, the end position of the command that wrote it. The commit uses these hints to find the value
     /// in its raft entry, so that the WAL stores it only once.
-    hints: References,
-    /// False only if [`Table::Heads`] is empty in both the view and this batch, which lets reads skip that table.
-    may_have_heads: bool,
+    reference_hints: References,
+    /// False only if [`Table::Headers`] is empty in both the view and this batch, which lets reads skip that table.
+    may_have_headers: bool,
 }
 
 impl Batch {
     /// Creates an empty batch on top of `view`.
     pub fn new(view: View) -> Batch {
         Batch {
-            may_have_heads: view.may_have_heads(),
+            may_have_headers: view.may_have_headers(),
             view,
-            changes: AllChanges::new(),
+            changes: BatchChanges::new(),
             bytes: 0,
-            urgency: Urgency::None,
-            before_part: None,
+            urgency: SyncUrgency::None,
+            before_undo_scope: None,
             undo: Vec::new(),
-            command: None,
-            later_bytes: 0,
-            hints: References::new(),
+            command_end: None,
+            bytes_after_part: 0,
+            reference_hints: References::new(),
         }
     }
 
@@ -99,25 +99,25 @@ impl Batch {
 
     /// Returns whether the commit must sync. True unless [`Batch::skip_sync`] was called after the last change.
     pub fn must_sync(&self) -> bool {
-        self.urgency > Urgency::None
+        self.urgency > SyncUrgency::None
     }
 
     /// Returns whether the state machine must wait for the commit before it takes more input. True unless the last
     /// change was followed by [`Batch::skip_sync`] or [`Batch::defer_sync`].
-    pub fn must_wait(&self) -> bool {
-        self.urgency == Urgency::Now
+    pub fn must_wait_for_sync(&self) -> bool {
+        self.urgency == SyncUrgency::Now
     }
 
     /// Lets the state machine continue while the changes made so far are being synced. Only their acknowledgement waits
     /// for the sync.
     pub fn defer_sync(&mut self) {
-        self.urgency = Urgency::Soon;
+        self.urgency = SyncUrgency::Soon;
     }
 
     /// Lets the commit skip its sync. A power failure may then lose the changes made so far, so they must be
     /// reproducible from durable data. They become durable with the next synced batch.
     pub fn skip_sync(&mut self) {
-        self.urgency = Urgency::None;
+        self.urgency = SyncUrgency::None;
     }
 
     /// Returns the value at `key`, including the changes in this batch.
@@ -127,31 +127,35 @@ impl Batch {
 
     /// Looks up `key` like [`Self::get`], but does not read the value log: a value stored there is returned as a
     /// summary.
-    pub(crate) fn glimpse(&self, table: Table, key: &[u8]) -> Result<Option<Glimpse>, EngineError> {
+    pub(crate) fn get_preview(&self, table: Table, key: &[u8]) -> Result<Option<RowPreview>, EngineError> {
         self.get_as(table, key)
     }
 
     #[inline]
-    fn get_as<T: Scanned>(&self, table: Table, key: &[u8]) -> Result<Option<T>, EngineError> {
-        if self.may_have_heads
-            && let Some(row) = self.joined(table, key)?
+    fn get_as<T: FromStored>(&self, table: Table, key: &[u8]) -> Result<Option<T>, EngineError> {
+        if self.may_have_headers
+            && let Some(row) = self.get_with_header(table, key)?
         {
             return Ok(Some(row));
         }
-        self.stored(table, key)
+        self.get_raw(table, key)
     }
 
-    /// Returns the row combined with its newer header, or `None` if it has no such header. See [`heads::joined`].
-    fn joined<T: Scanned>(&self, table: Table, key: &[u8]) -> Result<Option<T>, EngineError> {
-        if table == Table::Data { heads::joined(key, |table, key| self.stored(table, key)) } else { Ok(None) }
+    /// Returns the row combined with its newer header, or `None` if it has no such header. See [`headers::read_with_header`].
+    fn get_with_header<T: FromStored>(&self, table: Table, key: &[u8]) -> Result<Option<T>, EngineError> {
+        if table == Table::Data {
+            headers::read_with_header(key, |table, key| self.get_raw(table, key))
+        } else {
+            Ok(None)
+        }
     }
 
     /// Returns the row as it is stored in its table, ignoring any newer header.
     #[inline]
-    fn stored<T: Scanned>(&self, table: Table, key: &[u8]) -> Result<Option<T>, EngineError> {
+    fn get_raw<T: FromStored>(&self, table: Table, key: &[u8]) -> Result<Option<T>, EngineError> {
         match self.changes.get(&table).and_then(|changes| changes.get(key)) {
             Some(change) => Ok(change.clone().map(T::from)),
-            None => self.view.stored(table, key),
+            None => self.view.get_raw(table, key),
         }
     }
 
@@ -163,77 +167,83 @@ impl Batch {
     /// Writes a row that is known not to exist. If the row is deleted before the next flush, neither change reaches
     /// redb.
     pub fn put_new(&mut self, table: Table, key: &[u8], value: Bytes) {
-        self.change(table, Key::marked(key, self.view.has_value_log()), Some(value));
+        self.record_change(table, Key::with_new_flag(key, self.view.has_value_log()), Some(value));
     }
 
     /// Declares that the following writes come from a command in the raft entry with this [`log_key`](super::log_key),
-    /// and that `behind` bytes of the entry follow the command. The WAL then stores a reference to a value found in
+    /// and that `bytes_after` bytes of the entry follow the command. The WAL then stores a reference to a value found in
     /// that command, instead of a second copy.
-    pub fn applies(&mut self, entry: [u8; 16], behind: usize) {
-        self.command = self.view.has_value_log().then_some(Source { entry, behind: behind as u32 });
-        self.later_bytes = 0;
+    pub fn set_source_command(&mut self, entry: [u8; 16], bytes_after: usize) {
+        self.command_end =
+            self.view.has_value_log().then_some(EntryPosition { entry, bytes_after: bytes_after as u32 });
+        self.bytes_after_part = 0;
     }
 
-    /// Declares that the following writes come from a part of the current command. `later_bytes` is the number of bytes
+    /// Declares that the following writes come from a part of the current command. `bytes_after_part` is the number of bytes
     /// of the command after that part, and may be a slight underestimate.
-    pub(crate) fn applies_part(&mut self, later_bytes: usize) {
-        self.later_bytes = later_bytes as u32;
+    pub(crate) fn set_source_part(&mut self, later_bytes: usize) {
+        self.bytes_after_part = later_bytes as u32;
     }
 
     /// Writes a row, or deletes it if `value` is `None`.
     pub(crate) fn write(&mut self, table: Table, key: &[u8], value: Option<Bytes>) {
         let is_long = table == Table::Data && value.as_ref().is_some_and(|value| value.len() >= ROW_BYTES_MIN);
-        let place = self.change(table, Key::new(key), value);
-        if let Some(command) = self.command.filter(|_| is_long) {
-            self.hints.push((place, Source { behind: command.behind + self.later_bytes, ..command }));
+        let place = self.record_change(table, Key::new(key), value);
+        if let Some(command) = self.command_end.filter(|_| is_long) {
+            self.reference_hints
+                .push((place, EntryPosition { bytes_after: command.bytes_after + self.bytes_after_part, ..command }));
         }
     }
 
     /// Writes a row of [`Table::Data`] in which only the header has changed: its last `value_bytes` bytes must equal
     /// those of the current row. A long value is not rewritten, but reads cost more until the row next changes, for
-    /// example through [`Self::put_back`].
-    pub fn put_head(&mut self, key: &[u8], row: Bytes, value_bytes: usize) {
-        if value_bytes < heads::VALUE_BYTES_MIN.get() || !self.view.has_full_layout() {
-            self.change(Table::Data, Key::new(key), Some(row));
+    /// example through [`Self::put_or_restore`].
+    pub fn put_header(&mut self, key: &[u8], row: Bytes, value_bytes: usize) {
+        if value_bytes < headers::VALUE_BYTES_MIN.get() || !self.view.has_full_layout() {
+            self.record_change(Table::Data, Key::new(key), Some(row));
             return;
         }
-        let is_new = !self.may_have_head(key);
+        let is_new = !self.may_have_header(key);
         let hash = row_hash(key, &row);
-        self.change(Table::Heads, Key::marked(key, is_new), Some(NewHead::split_off(&row, value_bytes, hash)));
-        self.may_have_heads = true;
+        self.record_change(
+            Table::Headers,
+            Key::with_new_flag(key, is_new),
+            Some(HeaderUpdate::encode(&row, value_bytes, hash)),
+        );
+        self.may_have_headers = true;
     }
 
-    /// Writes a row in which only the header has changed, like [`Self::put_head`], for a header that may stay
+    /// Writes a row in which only the header has changed, like [`Self::put_header`], for a header that may stay
     /// indefinitely, such as a new TTL.
-    pub fn put_lasting_head(&mut self, key: &[u8], row: Bytes, value_bytes: usize) {
-        let stored = self.stored::<Glimpse>(Table::Data, key).ok().flatten();
+    pub fn put_long_lived_header(&mut self, key: &[u8], row: Bytes, value_bytes: usize) {
+        let stored = self.get_raw::<RowPreview>(Table::Data, key).ok().flatten();
         // A raft snapshot delivers the value under the new header, so replicas may store it under different headers.
         // They can repair each other only if the whole header fits in the value pointer.
-        let is_short = |row_bytes: usize| row_bytes <= value_bytes + START_BYTES;
+        let is_short = |row_bytes: usize| row_bytes <= value_bytes + PREFIX_BYTES;
         let are_short = is_short(row.len()) && stored.as_ref().is_some_and(|stored| is_short(stored.bytes()));
-        if are_short && self.view.has_full_layout() && !is_same(stored, key, &row) {
+        if are_short && self.view.has_full_layout() && !is_same_row(stored, key, &row) {
             probe!(Engine, "a row gets a new head that lasts, and keeps its long value");
-            self.put_head(key, row, value_bytes);
+            self.put_header(key, row, value_bytes);
         } else {
-            self.put_back(key, row);
+            self.put_or_restore(key, row);
         }
     }
 
-    /// Writes a row of [`Table::Data`]. If `row` equals the row from before [`Self::put_head`], only the newer header
+    /// Writes a row of [`Table::Data`]. If `row` equals the row from before [`Self::put_header`], only the newer header
     /// is deleted, and the value is not rewritten.
-    pub fn put_back(&mut self, key: &[u8], row: Bytes) {
-        if self.may_have_head(key) && is_same(self.stored(Table::Data, key).ok().flatten(), key, &row) {
-            self.change(Table::Heads, Key::new(key), None);
+    pub fn put_or_restore(&mut self, key: &[u8], row: Bytes) {
+        if self.may_have_header(key) && is_same_row(self.get_raw(Table::Data, key).ok().flatten(), key, &row) {
+            self.record_change(Table::Headers, Key::new(key), None);
         } else {
-            self.change(Table::Data, Key::new(key), Some(row));
+            self.record_change(Table::Data, Key::new(key), Some(row));
         }
     }
 
-    /// Returns whether `key` may have a row in [`Table::Heads`]. A failed read counts as true, since deleting a header
+    /// Returns whether `key` may have a row in [`Table::Headers`]. A failed read counts as true, since deleting a header
     /// that does not exist is harmless.
     #[inline]
-    fn may_have_head(&self, key: &[u8]) -> bool {
-        self.may_have_heads && !matches!(self.stored::<Bytes>(Table::Heads, key), Ok(None))
+    fn may_have_header(&self, key: &[u8]) -> bool {
+        self.may_have_headers && !matches!(self.get_raw::<Bytes>(Table::Headers, key), Ok(None))
     }
 
     /// Removes a row, if it exists.
@@ -242,26 +252,26 @@ impl Batch {
     }
 
     /// Records a change, and returns the index of the row among the changes to its table.
-    fn change(&mut self, table: Table, key: Key, value: Option<Bytes>) -> usize {
-        if table == Table::Data && self.may_have_head(&key) {
-            self.change(Table::Heads, Key::new(&key), None);
+    fn record_change(&mut self, table: Table, key: Key, value: Option<Bytes>) -> usize {
+        if table == Table::Data && self.may_have_header(&key) {
+            self.record_change(Table::Headers, Key::new(&key), None);
         }
         self.bytes += (key.len() + value.as_ref().map_or(0, Bytes::len)) as u64;
-        self.urgency = Urgency::Now;
+        self.urgency = SyncUrgency::Now;
         let (place, before) = self.changes.entry(table).or_default().insert(key, value);
-        self.undo.extend(self.before_part.map(|_| (table, place, before)));
+        self.undo.extend(self.before_undo_scope.map(|_| (table, place, before)));
         place
     }
 
     /// Begins an undo scope, whose changes can be rolled back. Until the scope ends, [`Self::must_sync`] considers only
     /// the changes made inside it.
-    pub(crate) fn begin_part(&mut self) {
-        self.before_part = Some((self.bytes, std::mem::replace(&mut self.urgency, Urgency::None)));
+    pub(crate) fn begin_undo_scope(&mut self) {
+        self.before_undo_scope = Some((self.bytes, std::mem::replace(&mut self.urgency, SyncUrgency::None)));
     }
 
-    /// Ends the undo scope opened by [`Self::begin_part`], and keeps or rolls back its changes.
-    pub(crate) fn end_part(&mut self, is_kept: bool) {
-        let (bytes, urgency) = self.before_part.take().expect("a part has begun");
+    /// Ends the undo scope opened by [`Self::begin_undo_scope`], and keeps or rolls back its changes.
+    pub(crate) fn end_undo_scope(&mut self, is_kept: bool) {
+        let (bytes, urgency) = self.before_undo_scope.take().expect("a part has begun");
         if is_kept {
             self.urgency = self.urgency.max(urgency);
             return self.undo.clear();
@@ -296,24 +306,24 @@ impl Batch {
     }
 
     /// Scans like [`Self::scan`], but does not read the value log: values stored there are returned as summaries.
-    pub(crate) fn scan_glimpses(
+    pub(crate) fn scan_previews(
         &self,
         table: Table,
         start: &[u8],
         end: &[u8],
-    ) -> Result<impl Iterator<Item = Result<(Vec<u8>, Glimpse), EngineError>> + use<'_>, EngineError> {
+    ) -> Result<impl Iterator<Item = Result<(Vec<u8>, RowPreview), EngineError>> + use<'_>, EngineError> {
         self.scan_as(table, start, end)
     }
 
-    fn scan_as<T: Scanned>(
+    fn scan_as<T: FromStored>(
         &self,
         table: Table,
         start: &[u8],
         end: &[u8],
     ) -> Result<impl Iterator<Item = Result<(Vec<u8>, T), EngineError>> + use<'_, T>, EngineError> {
-        let changes = self.changes.get(&table).map(|changes| changes.range((Bound::Included(start), end_of(end))));
+        let changes = self.changes.get(&table).map(|changes| changes.range((Bound::Included(start), end_bound(end))));
         let mut ours = changes.into_iter().flatten().peekable();
-        let mut theirs = self.view.scan_stored::<T>(Order::Ascending, table, start, end)?.peekable();
+        let mut theirs = self.view.scan_raw::<T>(Order::Ascending, table, start, end)?.peekable();
         let stored = std::iter::from_fn(move || {
             loop {
                 let is_ours = match (ours.peek(), theirs.peek().map(key_of)) {
@@ -334,36 +344,36 @@ impl Batch {
             }
         });
         Ok(stored.map(move |row| match row {
-            Ok((key, row)) if self.may_have_heads => {
-                self.joined(table, &key).map(|joined| (key, joined.unwrap_or(row)))
+            Ok((key, row)) if self.may_have_headers => {
+                self.get_with_header(table, &key).map(|joined| (key, joined.unwrap_or(row)))
             }
             row => row,
         }))
     }
 
     /// Merges the changes of `other` into this batch. Both batches must have the same view and change different rows.
-    pub fn absorb(&mut self, other: Batch) {
+    pub fn merge(&mut self, other: Batch) {
         self.bytes += other.bytes;
-        self.may_have_heads |= other.may_have_heads;
+        self.may_have_headers |= other.may_have_headers;
         self.urgency = self.urgency.max(other.urgency);
         layers::add(&mut self.changes, other.changes);
     }
 
-    pub(super) fn changes(&self) -> &AllChanges {
+    pub(super) fn changes(&self) -> &BatchChanges {
         &self.changes
     }
 
     /// Returns the changes, and the hints from which the WAL builds its [references](super::wal::references).
-    pub(super) fn into_changes(self) -> (AllChanges, References) {
-        (self.changes, self.hints)
+    pub(super) fn into_changes(self) -> (BatchChanges, References) {
+        (self.changes, self.reference_hints)
     }
 }
 
-/// Returns whether the `stored` row of `key` equals `row`. A row in the value log is compared by length and hash.
-fn is_same(stored: Option<Glimpse>, key: &[u8], row: &Bytes) -> bool {
+/// Returns whether the `get_raw` row of `key` equals `row`. A row in the value log is compared by length and hash.
+fn is_same_row(stored: Option<RowPreview>, key: &[u8], row: &Bytes) -> bool {
     match stored {
-        Some(Glimpse::Whole(stored)) => stored == row,
-        Some(Glimpse::Long(stored)) => stored.bytes == row.len() && stored.hash == row_hash(key, row),
+        Some(RowPreview::Whole(stored)) => stored == row,
+        Some(RowPreview::Summary(stored)) => stored.bytes == row.len() && stored.hash == row_hash(key, row),
         None => false,
     }
 }

@@ -6,8 +6,8 @@ use bytes::Bytes;
 
 use super::{FORMAT_VERSION, PLAIN_FORMAT, Table, old_layout};
 use crate::{
-    env::{DAMAGED, ReadFault, Zeroed},
-    types::{ShardId, brief},
+    env::{CORRUPTION_SUFFIX, ReadFault, ZeroedBlock},
+    types::{ShardId, abbreviate_key},
 };
 
 /// A disk failure, or a problem with the stored data. The node exits unless it can repair the corruption.
@@ -18,10 +18,10 @@ pub enum EngineError {
     Disk(String),
     /// A redb page or the WAL is corrupt or unreadable. The node may replace its files.
     #[error("{1}")]
-    BadFile(ReadFault, BadRead),
+    CorruptFile(ReadFault, FailedRead),
     /// The file has a format version that this build cannot open.
-    #[error("{path}: data format {found}; this build reads format {PLAIN_FORMAT} to {FORMAT_VERSION}. {}", remedy(*found))]
-    Format {
+    #[error("{path}: data format {found}; this build reads format {PLAIN_FORMAT} to {FORMAT_VERSION}. {}", format_advice(*found))]
+    UnsupportedFormat {
         /// The path of the file.
         path: PathBuf,
         /// The format version found in the file.
@@ -29,22 +29,22 @@ pub enum EngineError {
     },
     /// A row cannot be decoded.
     #[error("a row is damaged: {0}")]
-    Damaged(String),
+    CorruptRow(String),
     /// The value of this key in the value log is corrupt. The engine keeps running, and [can repair the
     /// value](super::Engine::repair).
-    #[error("store.values: the value of \"{}\" is not what was written there: {DAMAGED}", brief(.0))]
-    DamagedValue(Bytes),
-    /// A [non-blocking](super::Patience::Fails) read needs a row that is not cached. The engine keeps running.
+    #[error("store.values: the value of \"{}\" is not what was written there: {CORRUPTION_SUFFIX}", abbreviate_key(.0))]
+    CorruptValue(Bytes),
+    /// A [non-blocking](super::BlockingMode::NonBlocking) read needs a row that is not cached. The engine keeps running.
     #[error("a row is not in memory")]
-    Cold(Box<Miss>),
+    NotCached(Box<CacheMiss>),
 }
 
 /// Details of a read that hit a corrupt or unreadable page.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("{why}")]
-pub struct BadRead {
+#[error("{message}")]
+pub struct FailedRead {
     /// The error message.
-    pub why: String,
+    pub message: String,
     /// Whether the corrupt block contained only zeros.
     pub is_zeroed: bool,
     /// The shard that was being processed when the read failed, if any.
@@ -53,20 +53,20 @@ pub struct BadRead {
 
 /// A cache miss: identifies the row for which a read would have blocked on the disk.
 #[derive(Debug, Clone)]
-pub struct Miss {
+pub struct CacheMiss {
     /// The table that was being read.
     pub table: Table,
     /// The key that was being read. If a scan missed a B-tree page, this is the start of the range that remains to be
     /// scanned.
     pub key: Vec<u8>,
     /// True if the miss was in the value log, false if it was on a B-tree page.
-    pub is_value: bool,
+    pub is_in_value_log: bool,
     /// The end of the range that remains to be scanned, if a scan missed a B-tree page.
     pub scan_end: Option<Vec<u8>>,
 }
 
 /// Returns advice for an administrator whose data directory has the unsupported format `found`.
-fn remedy(found: u64) -> &'static str {
+fn format_advice(found: u64) -> &'static str {
     match found {
         old_layout::FORMAT => "A node of this build migrates the folder when it starts; stop all older nodes first",
         FORMAT_VERSION.. => "A newer build wrote the folder; use that build or a later one",
@@ -81,31 +81,33 @@ impl EngineError {
     pub(super) fn disk(error: impl Into<redb::Error>) -> Self {
         match error.into() {
             redb::Error::Io(error) => Self::io(&error),
-            error @ redb::Error::Corrupted(_) => Self::wrong_bytes(error),
+            error @ redb::Error::Corrupted(_) => Self::corruption(error),
             error => Self::Disk(error.to_string()),
         }
     }
 
     /// Converts an I/O error, preserving its [`ReadFault`] if it has one.
     pub fn io(error: &std::io::Error) -> Self {
-        match ReadFault::of(error) {
+        match ReadFault::from_error(error) {
             Some(fault) => {
-                let is_zeroed = error.get_ref().is_some_and(|inner| inner.is::<Zeroed>());
-                Self::BadFile(fault, BadRead { why: error.to_string(), is_zeroed, shard: None })
+                let is_zeroed = error.get_ref().is_some_and(|inner| inner.is::<ZeroedBlock>());
+                Self::CorruptFile(fault, FailedRead { message: error.to_string(), is_zeroed, shard: None })
             }
             None => Self::Disk(error.to_string()),
         }
     }
 
-    pub(super) fn wrong_bytes(why: impl std::fmt::Display) -> Self {
+    pub(super) fn corruption(why: impl std::fmt::Display) -> Self {
         Self::io(&ReadFault::WrongBytes.error(why.to_string()))
     }
 
     /// Rewrites the message of a disk error with `text`, preserving the kind of error.
-    pub(super) fn reworded(self, text: impl FnOnce(String) -> String) -> Self {
+    pub(super) fn map_message(self, text: impl FnOnce(String) -> String) -> Self {
         match self {
             Self::Disk(why) => Self::Disk(text(why)),
-            Self::BadFile(fault, read) => Self::BadFile(fault, BadRead { why: text(read.why), ..read }),
+            Self::CorruptFile(fault, read) => {
+                Self::CorruptFile(fault, FailedRead { message: text(read.message), ..read })
+            }
             other => other,
         }
     }
@@ -113,6 +115,6 @@ impl EngineError {
 
 impl From<crate::wire::CodecError> for EngineError {
     fn from(error: crate::wire::CodecError) -> Self {
-        Self::Damaged(error.to_string())
+        Self::CorruptRow(error.to_string())
     }
 }

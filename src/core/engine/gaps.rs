@@ -15,10 +15,10 @@ use std::{
 
 use super::{
     Table,
-    key::end_of,
+    key::end_bound,
     memtable::layers::{self, Layer},
-    tree::flushed::Tables,
-    wal::record::AllChanges,
+    tree::flushed::FlushedTables,
+    wal::record::BatchChanges,
 };
 use crate::{
     probe::probe,
@@ -28,21 +28,21 @@ use crate::{
 
 /// The number of consecutive hollow rows at which a scan reports a gap. A seek costs about as much as reading this
 /// many.
-const ROWS_MIN: Threshold<usize> = threshold!("gap-rows", 16);
+const GAP_ROWS_MIN: Threshold<usize> = threshold!("gap-rows", 16);
 /// Maximum number of gaps that an engine keeps, and of reports that wait to be applied to the next view.
 const GAPS_MAX: Threshold<usize> = threshold!("gaps", 1024);
 
 /// The prefix of a hollow row: a shard's row that has write ids, but neither a value nor a lock.
-const HOLLOW: [u8; 2] = [2, 0];
+const HOLLOW_ROW_PREFIX: [u8; 2] = [2, 0];
 
 struct Gap {
     range: KeyRange,
     /// The sequence number of the last report that created or extended this gap. The oldest gap is evicted first.
-    report: u64,
+    last_report: u64,
 }
 
 /// A gap found by a scan, together with the flushed state of the view that the scan read.
-struct Report(KeyRange, Weak<Tables>);
+struct GapReport(KeyRange, Weak<FlushedTables>);
 
 /// The known gaps (ranges that contain only deleted keys) as of one commit. Cheap to clone.
 #[derive(Clone, Default)]
@@ -50,13 +50,13 @@ pub(super) struct Gaps {
     /// The gaps, sorted by key. They do not overlap, and none is unbounded.
     known: Arc<Vec<Arc<Gap>>>,
     /// The number of reports applied so far.
-    adopted: u64,
+    reports_applied: u64,
     /// Gaps that scans have reported and that are not yet applied. All clones share this list.
-    reports: Arc<Mutex<Vec<Report>>>,
+    reports: Arc<Mutex<Vec<GapReport>>>,
 }
 
 impl Gaps {
-    fn reports(&self) -> MutexGuard<'_, Vec<Report>> {
+    fn reports(&self) -> MutexGuard<'_, Vec<GapReport>> {
         self.reports.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -65,19 +65,24 @@ impl Gaps {
     }
 
     /// Returns the indices in `known` of the gaps that overlap `start..end`.
-    fn places(&self, start: &[u8], end: &[u8]) -> std::ops::Range<usize> {
+    fn overlapping_indices(&self, start: &[u8], end: &[u8]) -> std::ops::Range<usize> {
         let first = self.known.partition_point(|gap| *gap.range.end <= *start);
         first..first + self.known[first..].partition_point(|gap| end.is_empty() || *gap.range.start < *end)
     }
 
     fn overlapping(&self, start: &[u8], end: &[u8]) -> impl DoubleEndedIterator<Item = &KeyRange> + use<'_> {
-        self.known[self.places(start, end)].iter().map(|gap| &gap.range)
+        self.known[self.overlapping_indices(start, end)].iter().map(|gap| &gap.range)
     }
 
     /// Returns the subranges of `start..end` that lie outside all gaps, in `order`. Each is computed only when the scan
     /// reaches it.
-    pub fn around<'a>(&'a self, order: Order, start: &'a [u8], end: &'a [u8]) -> impl Iterator<Item = [&'a [u8]; 2]> {
-        let gaps = &self.known[self.places(start, end)];
+    pub fn ranges_outside<'a>(
+        &'a self,
+        order: Order,
+        start: &'a [u8],
+        end: &'a [u8],
+    ) -> impl Iterator<Item = [&'a [u8]; 2]> {
+        let gaps = &self.known[self.overlapping_indices(start, end)];
         let mut parts = (0..=gaps.len()).map(move |nth| {
             let start = gaps[..nth].last().map_or(start, |before| &before.range.end);
             (start, gaps.get(nth).map(|behind| &behind.range.start[..]))
@@ -91,67 +96,69 @@ impl Gaps {
 
     /// Updates the gaps for a committed batch, splitting them at every key that the batch makes visible.
     #[inline]
-    pub fn follow(&mut self, changes: &AllChanges) {
+    pub fn on_commit(&mut self, changes: &BatchChanges) {
         if self.known.is_empty() {
             return;
         }
-        for table in [Table::Data, Table::Heads] {
+        for table in [Table::Data, Table::Headers] {
             for (key, row) in changes.get(&table).into_iter().flat_map(|rows| rows.iter()) {
-                if may_show(table, row.as_deref()) {
-                    self.cut_out(key);
+                if may_be_visible(table, row.as_deref()) {
+                    self.exclude_key(key);
                 }
             }
         }
     }
 
     /// Removes `key` from the gap that contains it, if any, by splitting that gap.
-    fn cut_out(&mut self, key: &[u8]) {
+    fn exclude_key(&mut self, key: &[u8]) {
         let place = self.known.partition_point(|gap| *gap.range.end <= *key);
         let Some(gap) = self.known.get(place).filter(|gap| gap.range.contains(key)).cloned() else { return };
         probe!(Reads, "a key is written again among deleted keys that scans seek past");
-        let parts = gap.range.without(vec![KeyRange::of_key(key)]);
-        let parts = parts.into_iter().map(|range| Arc::new(Gap { range, report: gap.report }));
+        let parts = gap.range.subtract(vec![KeyRange::of_key(key)]);
+        let parts = parts.into_iter().map(|range| Arc::new(Gap { range, last_report: gap.last_report }));
         Arc::make_mut(&mut self.known).splice(place..=place, parts);
-        self.limit();
+        self.evict_oldest();
     }
 
     /// Evicts the least recently reported gaps until at most [`GAPS_MAX`] remain.
-    fn limit(&mut self) {
+    fn evict_oldest(&mut self) {
         while self.known.len() > GAPS_MAX.get() {
-            let oldest = (0..self.known.len()).min_by_key(|place| self.known[*place].report).expect("there are some");
+            let oldest =
+                (0..self.known.len()).min_by_key(|place| self.known[*place].last_report).expect("there are some");
             Arc::make_mut(&mut self.known).remove(oldest);
         }
     }
 
     /// Adds the reported gaps to the known ones. `tables` and `layers` are the current state, and keys written in
     /// `layers` are excluded from the new gaps.
-    pub fn adopt(&mut self, tables: &Arc<Tables>, layers: &[Arc<Layer>]) {
+    pub fn apply_reports(&mut self, tables: &Arc<FlushedTables>, layers: &[Arc<Layer>]) {
         let reports = std::mem::take(&mut *self.reports());
         // Drop reports from before the last flush: the layers no longer contain every change made since the scan's
         // view. The next scan will report the gap again.
-        for Report(range, _) in reports.into_iter().filter(|report| report.1.as_ptr() == Arc::as_ptr(tables)) {
-            let unknown = range.without(self.overlapping(&range.start, &range.end).cloned().collect());
-            let places = self.places(&range.start, &range.end);
+        for GapReport(range, _) in reports.into_iter().filter(|report| report.1.as_ptr() == Arc::as_ptr(tables)) {
+            let unknown = range.subtract(self.overlapping(&range.start, &range.end).cloned().collect());
+            let places = self.overlapping_indices(&range.start, &range.end);
             let mut whole = range;
             for gap in &self.known[places.clone()] {
                 whole.start = whole.start.min(gap.range.start.clone());
                 whole.end = whole.end.max(gap.range.end.clone());
             }
-            self.adopted += 1;
-            Arc::make_mut(&mut self.known).splice(places, [Arc::new(Gap { range: whole, report: self.adopted })]);
+            self.reports_applied += 1;
+            Arc::make_mut(&mut self.known)
+                .splice(places, [Arc::new(Gap { range: whole, last_report: self.reports_applied })]);
             for KeyRange { start, end } in &unknown {
-                self.cut_out_written(layers, (Bound::Included(start), end_of(end)));
+                self.exclude_written_keys(layers, (Bound::Included(start), end_bound(end)));
             }
-            self.limit();
+            self.evict_oldest();
         }
     }
 
     /// Removes from the gaps every key within `bounds` that a change in `layers` has made visible.
-    fn cut_out_written(&mut self, layers: &[Arc<Layer>], bounds: (Bound<&[u8]>, Bound<&[u8]>)) {
-        for table in [Table::Data, Table::Heads] {
+    fn exclude_written_keys(&mut self, layers: &[Arc<Layer>], bounds: (Bound<&[u8]>, Bound<&[u8]>)) {
+        for table in [Table::Data, Table::Headers] {
             for (key, _) in layers.iter().filter_map(|layer| layer.get(&table)).flat_map(|rows| rows.range(bounds)) {
-                if may_show(table, layers::find(layers, table, key).and_then(Option::as_deref)) {
-                    self.cut_out(key);
+                if may_be_visible(table, layers::find(layers, table, key).and_then(Option::as_deref)) {
+                    self.exclude_key(key);
                 }
             }
         }
@@ -160,39 +167,52 @@ impl Gaps {
 
 /// Returns whether this change may make its key visible to reads, that is, whether it writes a header or a row that is
 /// not hollow.
-fn may_show(table: Table, row: Option<&[u8]>) -> bool {
-    row.is_some_and(|row| table == Table::Heads || !row.starts_with(&HOLLOW))
+fn may_be_visible(table: Table, row: Option<&[u8]>) -> bool {
+    row.is_some_and(|row| table == Table::Headers || !row.starts_with(&HOLLOW_ROW_PREFIX))
 }
 
-/// Observes a scan over [`View::around_gaps`](super::View::around_gaps), and reports long stretches of deleted keys as
+/// Observes a scan over [`View::ranges_outside_gaps`](super::View::ranges_outside_gaps), and reports long stretches of deleted keys as
 /// new gaps. The scan must pass it every row.
 pub(crate) struct GapFinder<'a> {
     gaps: &'a Gaps,
-    tables: &'a Arc<Tables>,
+    tables: &'a Arc<FlushedTables>,
     order: Order,
     /// The scan position just past the last row that was not hollow, or the position at which the scan began.
     from: Vec<u8>,
-    /// The first hollow key seen since `from`. `last` is the latest one, and `rows` is their count.
-    first: Vec<u8>,
-    last: Vec<u8>,
-    rows: usize,
+    /// The first hollow key seen since `from`. `last` is the latest one, and `hollow_rows` is their count.
+    first_hollow_key: Vec<u8>,
+    last_hollow_key: Vec<u8>,
+    hollow_rows: usize,
 }
 
 impl<'a> GapFinder<'a> {
-    pub(super) fn new(gaps: &'a Gaps, tables: &'a Arc<Tables>, order: Order, range: [&[u8]; 2]) -> GapFinder<'a> {
+    pub(super) fn new(
+        gaps: &'a Gaps,
+        tables: &'a Arc<FlushedTables>,
+        order: Order,
+        range: [&[u8]; 2],
+    ) -> GapFinder<'a> {
         let from = range[usize::from(order == Order::Descending)].to_vec();
-        GapFinder { gaps, tables, order, from, first: Vec::new(), last: Vec::new(), rows: 0 }
+        GapFinder {
+            gaps,
+            tables,
+            order,
+            from,
+            first_hollow_key: Vec::new(),
+            last_hollow_key: Vec::new(),
+            hollow_rows: 0,
+        }
     }
 
     /// Records that the scan has read the row of `key`. `is_hollow` means that the row has neither a value nor a lock.
     #[inline]
-    pub fn meet(&mut self, key: &[u8], is_hollow: bool) {
+    pub fn record_row(&mut self, key: &[u8], is_hollow: bool) {
         if is_hollow {
-            if self.rows == 0 {
-                key.clone_into(&mut self.first);
+            if self.hollow_rows == 0 {
+                key.clone_into(&mut self.first_hollow_key);
             }
-            key.clone_into(&mut self.last);
-            self.rows += 1;
+            key.clone_into(&mut self.last_hollow_key);
+            self.hollow_rows += 1;
             return;
         }
         self.report();
@@ -206,27 +226,27 @@ impl<'a> GapFinder<'a> {
     /// that the scan skipped on the way, but no keys beyond them: new jobs of a queue would keep splitting it there.
     #[inline]
     fn report(&mut self) {
-        if std::mem::take(&mut self.rows) < ROWS_MIN.get() {
+        if std::mem::take(&mut self.hollow_rows) < GAP_ROWS_MIN.get() {
             return;
         }
         let gaps = self.gaps;
         let range = match self.order {
             Order::Ascending => {
-                let skipped = gaps.overlapping(&self.from, &self.first).next();
-                let start = skipped.map_or(&self.first, |gap| (&gap.start).max(&self.from));
-                KeyRange { start: start.clone(), end: KeyRange::of_key(&self.last).end }
+                let skipped = gaps.overlapping(&self.from, &self.first_hollow_key).next();
+                let start = skipped.map_or(&self.first_hollow_key, |gap| (&gap.start).max(&self.from));
+                KeyRange { start: start.clone(), end: KeyRange::of_key(&self.last_hollow_key).end }
             }
             Order::Descending => {
-                let own_end = KeyRange::of_key(&self.first).end;
+                let own_end = KeyRange::of_key(&self.first_hollow_key).end;
                 let skipped = gaps.overlapping(&own_end, &self.from).next_back();
                 let within =
                     |gap: &KeyRange| if self.from.is_empty() { &gap.end } else { (&gap.end).min(&self.from) }.clone();
-                KeyRange { start: self.last.clone(), end: skipped.map_or(own_end, within) }
+                KeyRange { start: self.last_hollow_key.clone(), end: skipped.map_or(own_end, within) }
             }
         };
         let mut reports = gaps.reports();
         if reports.len() < GAPS_MAX.get() {
-            reports.push(Report(range, Arc::downgrade(self.tables)));
+            reports.push(GapReport(range, Arc::downgrade(self.tables)));
         }
     }
 

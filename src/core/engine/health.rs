@@ -15,36 +15,36 @@ use super::{EngineError, value_log::pointer::ValuePointer};
 
 /// The number of times that a flush prefetches after a cache miss. Once is not enough, because the flush also writes
 /// small tables that are mostly cached.
-const MISS_MEMORY: u64 = 32;
+const PREFETCHES_AFTER_MISS: u64 = 32;
 
 /// The first disk error of an engine, and what its reads have observed: cache misses, deleted rows and corrupt values.
 #[derive(Debug, Default)]
-pub struct Health {
+pub struct DiskHealth {
     /// The first disk error. redb swallows errors when it closes a file or writes pages early, so every commit checks
     /// this field.
     error: OnceLock<EngineError>,
-    /// A countdown that is reset on every page cache miss, see [`Health::take_has_missed`].
-    missed: AtomicU64,
+    /// A countdown that is reset on every page cache miss, see [`DiskHealth::take_recent_miss`].
+    miss_countdown: AtomicU64,
     /// The number of deleted rows that scans have skipped since this count last triggered a flush.
-    pub passed_removals: AtomicU64,
-    pub damage: DamageList,
+    pub skipped_deletions: AtomicU64,
+    pub corrupt_values: CorruptValueList,
 }
 
-impl Health {
+impl DiskHealth {
     /// Returns the first disk error, if there was one.
     pub fn error(&self) -> Option<&EngineError> {
         self.error.get()
     }
 
     /// Records that a redb page was not cached.
-    pub fn note_miss(&self) {
-        self.missed.store(MISS_MEMORY, Ordering::Relaxed);
+    pub fn record_cache_miss(&self) {
+        self.miss_countdown.store(PREFETCHES_AFTER_MISS, Ordering::Relaxed);
     }
 
-    /// Returns whether a page cache miss occurred recently, that is, within the last [`MISS_MEMORY`] calls of this
+    /// Returns whether a page cache miss occurred recently, that is, within the last [`PREFETCHES_AFTER_MISS`] calls of this
     /// method.
-    pub fn take_has_missed(&self) -> bool {
-        self.missed.try_update(Ordering::Relaxed, Ordering::Relaxed, |left| left.checked_sub(1)).is_ok()
+    pub fn take_recent_miss(&self) -> bool {
+        self.miss_countdown.try_update(Ordering::Relaxed, Ordering::Relaxed, |left| left.checked_sub(1)).is_ok()
     }
 
     /// Fails with the first disk error, if there was one.
@@ -53,11 +53,11 @@ impl Health {
     }
 
     /// Records `error`, unless an earlier error is already recorded.
-    pub fn keep(&self, error: EngineError) {
+    pub fn record_error(&self, error: EngineError) {
         // Turn everything but a bad file into a disk error: callers would mistake a corrupt row or value for a
         // recoverable error.
         self.error.get_or_init(|| match error {
-            EngineError::BadFile(..) => error,
+            EngineError::CorruptFile(..) => error,
             other => EngineError::Disk(other.to_string()),
         });
     }
@@ -65,30 +65,30 @@ impl Health {
 
 /// Maximum number of corrupt values that an engine tracks. Reads of further corrupt values still fail, and those values
 /// are tracked when they are read again and the list has room.
-pub const DAMAGED_VALUES_MAX: usize = 1 << 16;
+pub const CORRUPT_VALUES_MAX: usize = 1 << 16;
 
 /// The known corrupt values in a value log, indexed by file offset, each with its key and pointer.
 #[derive(Debug, Default)]
-pub struct DamageList {
+pub struct CorruptValueList {
     values: Mutex<BTreeMap<u64, (Bytes, ValuePointer)>>,
     /// Set when a value is added to the list, and cleared when the node polls for new corruption.
-    pub has_news: AtomicBool,
+    pub has_new_entries: AtomicBool,
 }
 
-impl DamageList {
+impl CorruptValueList {
     pub fn values(&self) -> MutexGuard<'_, BTreeMap<u64, (Bytes, ValuePointer)>> {
         self.values.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     pub fn add(&self, key: &[u8], pointer: &ValuePointer) {
         let mut values = self.values();
-        if values.len() < DAMAGED_VALUES_MAX && !values.contains_key(&pointer.offset) {
+        if values.len() < CORRUPT_VALUES_MAX && !values.contains_key(&pointer.offset) {
             values.insert(pointer.offset, (Bytes::copy_from_slice(key), *pointer));
-            self.has_news.store(true, Ordering::Release);
+            self.has_new_entries.store(true, Ordering::Release);
         }
     }
 
-    pub fn forget(&self, offsets: Range<u64>) {
+    pub fn remove_range(&self, offsets: Range<u64>) {
         self.values().extract_if(offsets, |_, _| true).for_each(drop);
     }
 }

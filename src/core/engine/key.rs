@@ -10,7 +10,7 @@ use std::{
 use crate::types::SortKey;
 
 /// Converts the exclusive end key of a scan to a bound. An empty key means unbounded.
-pub(super) fn end_of(end: &[u8]) -> Bound<&[u8]> {
+pub(super) fn end_bound(end: &[u8]) -> Bound<&[u8]> {
     if end.is_empty() { Bound::Unbounded } else { Bound::Excluded(end) }
 }
 
@@ -29,7 +29,7 @@ impl Key {
     }
 
     /// Creates a key with the given `is_new` flag, which states that the row does not exist yet.
-    pub fn marked(bytes: &[u8], is_new: bool) -> Key {
+    pub fn with_new_flag(bytes: &[u8], is_new: bool) -> Key {
         Key { bytes: SortKey::new(bytes), is_new }
     }
 }

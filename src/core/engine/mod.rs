@@ -13,7 +13,7 @@
 //!   (test `a_power_cut_after_an_error_and_a_restart_loses_nothing`);
 //! - a view is immutable, and shows the state immediately after a commit (test `a_commit_is_atomic_and_durable`);
 //! - a corrupt block or value is detected when it is read (test
-//!   `what_was_written_is_read_and_a_flipped_bit_is_noticed`, test
+//!   `writes_round_trip_and_a_flipped_bit_is_detected`, test
 //!   `long_values_that_are_damaged_or_missing_are_noticed`);
 //! - a redb file gets its final name only once it is complete and its WAL exists (test
 //!   `an_engine_that_died_while_it_made_its_file_opens_again`).
@@ -23,16 +23,16 @@
 //! upgrading redb.
 
 mod batch;
+mod blocking_mode;
 mod error;
 mod gaps;
 mod handle;
-mod heads;
+mod headers;
 mod health;
 mod key;
 mod memtable;
 mod numbers;
 pub(crate) mod old_layout;
-mod patience;
 mod prefetch;
 mod reclaim;
 mod repair;
@@ -44,32 +44,32 @@ mod view;
 mod wal;
 
 pub use batch::Batch;
-pub use error::{BadRead, EngineError, Miss};
+pub use blocking_mode::BlockingMode;
+pub use error::{CacheMiss, EngineError, FailedRead};
 pub use handle::Engine;
-pub(crate) use heads::LASTING_VALUE_BYTES_MIN;
-pub use health::DAMAGED_VALUES_MAX;
-pub use patience::Patience;
-pub use prefetch::{Depth, Prefetcher};
-pub use reclaim::{Reclaimer, shrink::Shrinking, usage::Live};
+pub(crate) use headers::LONG_LIVED_VALUE_BYTES_MIN;
+pub use health::CORRUPT_VALUES_MAX;
+pub use prefetch::{PrefetchDepth, Prefetcher};
+pub use reclaim::{Reclaimer, shrink::ShrinkJob, usage::LiveBytes};
 pub use repair::{
-    DamagedValue,
+    CorruptValue,
     salvage::Salvage,
-    scrub::Blocks,
+    scrub::BlockCheck,
     search::{ValueId, ValueSearch},
 };
-pub(crate) use table_keys::{entry_key, shard_key};
 pub use table_keys::{group_key, log_key, shard_of, stage_key};
+pub(crate) use table_keys::{group_key_array, log_key_array};
 pub use tables::Table;
-pub use tree::index::Flagged;
+pub use tree::index::FlaggedKeys;
 pub use value_log::row_hash;
-pub(crate) use value_log::{Glimpse, Outline};
+pub(crate) use value_log::{RowPreview, ValueSummary};
 pub use view::{View, rows_scanned};
 
 use self::tree::files::CACHE_BYTES;
 
 /// The format version of a store's file, which has the *full* layout: a value log, a table of row headers, and an index
 /// of the rows with locks and TTLs. The engine also opens the formats between [`PLAIN_FORMAT`] and this one, which lack
-/// some of these parts until [`Engine::raise_format`] adds them.
+/// some of these parts until [`Engine::upgrade_format`] adds them.
 pub const FORMAT_VERSION: u64 = 15;
 
 /// The format version of Prophet's file and of every new file. These have the *plain* layout, in which all rows are
@@ -84,7 +84,7 @@ const SEGMENT_ROWS: usize = 2048;
 
 /// Cache sizes and flush limits with which an engine is opened.
 #[derive(Clone, Copy, Debug)]
-pub struct Sizes {
+pub struct EngineOptions {
     /// Total size in bytes of redb's page caches: one for the data file, and one for its copy during a
     /// [rewrite](tree::rewrite).
     pub cache_bytes: usize,
@@ -99,10 +99,10 @@ pub struct Sizes {
     pub deferred_bytes: usize,
     /// Whether opening the engine immediately writes the batches in the WAL to redb, however long that takes. The
     /// checkpoint then writes at most as many pages as two segments have rows.
-    pub must_checkpoint: bool,
+    pub checkpoint_on_open: bool,
 }
 
-impl Sizes {
+impl EngineOptions {
     /// Returns the cache size for the copy made by a rewrite. A small cache suffices, because a rewrite inserts rows in
     /// key order and rarely revisits a page.
     fn copy_cache_bytes(&self) -> usize {
@@ -114,14 +114,14 @@ impl Sizes {
     }
 }
 
-impl Default for Sizes {
-    fn default() -> Sizes {
-        Sizes {
+impl Default for EngineOptions {
+    fn default() -> EngineOptions {
+        EngineOptions {
             cache_bytes: CACHE_BYTES,
             segment_bytes: SEGMENT_BYTES,
             segment_rows: SEGMENT_ROWS,
             deferred_bytes: 2 * SEGMENT_BYTES,
-            must_checkpoint: false,
+            checkpoint_on_open: false,
         }
     }
 }

@@ -21,7 +21,7 @@ numbers! {
     FlushNumber,
     /// The version number of the flushed state that a view reads. It is not persisted, and restarts from zero when the
     /// engine is opened.
-    StateNumber,
+    TreeVersion,
 }
 
 impl FlushNumber {

@@ -1,30 +1,30 @@
-//! Loads rows into the caches, so that a later [non-blocking](super::Patience) read finds them there.
+//! Loads rows into the caches, so that a later [non-blocking](super::BlockingMode) read finds them there.
 
 use std::sync::Arc;
 
 use super::{
     EngineError, Table,
-    heads::NewHead,
+    headers::HeaderUpdate,
     key::Key,
-    tree::{flushed::Tables, index::Flagged, read_ahead::Located},
+    tree::{flushed::FlushedTables, index::FlaggedKeys, read_ahead::ValueOrPointer},
     value_log::pointer::ValuePointer,
 };
 use crate::types::Order;
 
 /// Maximum number of value log reads that are in flight together.
-const VALUES_AT_ONCE: usize = 64;
+const CONCURRENT_VALUE_READS: usize = 64;
 /// Limit on the bytes that one prefetch of keys reads from the value log. The last value may exceed it.
 const VALUE_BYTES_MAX: usize = 2 << 20;
 
 /// The highest first byte of a row whose header holds only a version and possibly a TTL. Such a header usually fits in
 /// the value pointer.
-const SHORT_HEAD_MAX: u8 = 1;
+const SHORT_HEADER_FLAGS_MAX: u8 = 1;
 
 /// How much of a row a prefetch must load.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Depth {
+pub enum PrefetchDepth {
     /// Only the row's header. The value log is read only if the header is longer than the prefix kept in the B-tree.
-    Head,
+    Header,
     /// The whole row, including its value.
     Value,
 }
@@ -32,28 +32,28 @@ pub enum Depth {
 /// Loads the flushed rows of a view into the caches. Its methods block on the disk and discard what they read. A
 /// prefetcher holds no memtable layer, so any number of them can exist without slowing other reads.
 #[derive(Clone)]
-pub struct Prefetcher(Arc<Tables>);
+pub struct Prefetcher(Arc<FlushedTables>);
 
 impl Prefetcher {
-    pub(super) fn new(tables: Arc<Tables>) -> Prefetcher {
+    pub(super) fn new(tables: Arc<FlushedTables>) -> Prefetcher {
         Prefetcher(tables)
     }
 
     /// Prefetches the rows of the `wanted` keys concurrently. If their long values exceed a size limit, only those of
     /// the first keys are read.
-    pub fn keys(&self, table: Table, wanted: &[(&[u8], Depth)]) -> Result<(), EngineError> {
+    pub fn prefetch_keys(&self, table: Table, wanted: &[(&[u8], PrefetchDepth)]) -> Result<(), EngineError> {
         let mut keys: Vec<_> = wanted.iter().map(|(key, _)| *key).collect();
         keys.sort_unstable();
         keys.dedup();
-        if table != Table::Stage && self.0.heads > Some(0) {
-            self.0.in_tree(Table::Heads).prefetch(keys.clone())?;
+        if table != Table::Stage && self.0.header_count > Some(0) {
+            self.0.btree_table(Table::Headers).prefetch(keys.clone())?;
         }
         // A row with a newer header is read in full, so prefetch its data row too.
-        let table = if table == Table::Heads { Table::Data } else { table };
+        let table = if table == Table::Headers { Table::Data } else { table };
         keys.retain(|key| table != Table::Data || self.0.deferred.find(&Key::new(key)).is_none());
         // A single key needs no batched prefetch: the lookup below is the cheapest way to load one leaf.
         if keys.len() > 1 {
-            self.0.in_tree(table).prefetch(keys)?;
+            self.0.btree_table(table).prefetch(keys)?;
         }
         let (mut pointers, mut bytes) = (Vec::new(), 0);
         for (key, depth) in wanted {
@@ -63,40 +63,40 @@ impl Prefetcher {
                 pointers.push(pointer);
             }
         }
-        self.values(&pointers)
+        self.prefetch_values(&pointers)
     }
 
     /// Prefetches the first rows with `start <= key < end`. `limits` is a row count and a byte count, and the prefetch
     /// stops one row past either. Keys always count as bytes, and values do if `depth` includes them.
-    pub fn range(
+    pub fn prefetch_range(
         &self,
         table: Table,
         range: (&[u8], &[u8]),
         limits: (usize, usize),
-        depth: Depth,
+        depth: PrefetchDepth,
     ) -> Result<(), EngineError> {
-        self.range_in(Order::Ascending, table, range, limits, depth)
+        self.prefetch_range_in(Order::Ascending, table, range, limits, depth)
     }
 
-    /// Prefetches a range like [`Self::range`], for a scan in the given `order`.
-    pub fn range_in(
+    /// Prefetches a range like [`Self::prefetch_range`], for a scan in the given `order`.
+    pub fn prefetch_range_in(
         &self,
         order: Order,
         table: Table,
         (start, end): (&[u8], &[u8]),
         (rows_max, bytes_max): (usize, usize),
-        depth: Depth,
+        depth: PrefetchDepth,
     ) -> Result<(), EngineError> {
         if !end.is_empty() && start >= end {
             return Ok(());
         }
-        let table = if table == Table::Heads { Table::Data } else { table };
+        let table = if table == Table::Headers { Table::Data } else { table };
         let (mut pointers, mut pointed, mut bytes) = (Vec::new(), 0, 0);
-        for row in self.0.clone().scan::<Located>(table, start, end, order)?.take(rows_max.saturating_add(1)) {
+        for row in self.0.clone().scan::<ValueOrPointer>(table, start, end, order)?.take(rows_max.saturating_add(1)) {
             let (key, row) = row?;
             let value_bytes = match row {
-                Located::Value(value) => value.len(),
-                Located::Pointer(pointer) => {
+                ValueOrPointer::Value(value) => value.len(),
+                ValueOrPointer::Pointer(pointer) => {
                     if pointed <= bytes_max && self.needs_value(&key, &pointer, depth)? {
                         pointed += pointer.bytes as usize;
                         pointers.push(pointer);
@@ -104,35 +104,36 @@ impl Prefetcher {
                     pointer.bytes as usize
                 }
             };
-            bytes += key.len() + if depth == Depth::Value { value_bytes } else { 0 };
+            bytes += key.len() + if depth == PrefetchDepth::Value { value_bytes } else { 0 };
             if bytes > bytes_max {
                 break;
             }
         }
-        self.values(&pointers)
+        self.prefetch_values(&pointers)
     }
 
     /// Prefetches the pages that [`View::flagged_keys`](super::View::flagged_keys) reads for this range, and the
     /// headers of the rows that it finds.
-    pub fn flagged(&self, (start, end): (&[u8], &[u8]), rows_max: usize) -> Result<(), EngineError> {
+    pub fn prefetch_flagged(&self, (start, end): (&[u8], &[u8]), rows_max: usize) -> Result<(), EngineError> {
         if !end.is_empty() && start >= end {
             return Ok(());
         }
-        let mut found = Flagged::new(end, rows_max);
+        let mut found = FlaggedKeys::new(end, rows_max);
         self.0.find_flagged(start, &mut found)?;
-        self.keys(Table::Data, &Vec::from_iter(found.keys.iter().map(|key| (&key[..], Depth::Head))))
+        self.prefetch_keys(Table::Data, &Vec::from_iter(found.keys.iter().map(|key| (&key[..], PrefetchDepth::Header))))
     }
 
-    fn needs_value(&self, key: &[u8], pointer: &ValuePointer, depth: Depth) -> Result<bool, EngineError> {
-        let newer_head = if self.0.heads > Some(0) { self.0.in_tree(Table::Heads).get(key)? } else { None };
+    fn needs_value(&self, key: &[u8], pointer: &ValuePointer, depth: PrefetchDepth) -> Result<bool, EngineError> {
+        let newer_head =
+            if self.0.header_count > Some(0) { self.0.btree_table(Table::Headers).get(key)? } else { None };
         let outline = match newer_head {
-            Some(head) => NewHead::parse(head.value()).and_then(|head| head.outline()),
-            None => Some(pointer.outline()),
+            Some(head) => HeaderUpdate::parse(head.value()).and_then(|head| head.summary()),
+            None => Some(pointer.summary()),
         };
-        Ok(depth == Depth::Value || outline.is_none_or(|outline| outline.start[0] > SHORT_HEAD_MAX))
+        Ok(depth == PrefetchDepth::Value || outline.is_none_or(|outline| outline.prefix[0] > SHORT_HEADER_FLAGS_MAX))
     }
 
-    fn values(&self, pointers: &[ValuePointer]) -> Result<(), EngineError> {
-        pointers.chunks(VALUES_AT_ONCE).try_for_each(|pointers| self.0.long_values().prefetch(pointers))
+    fn prefetch_values(&self, pointers: &[ValuePointer]) -> Result<(), EngineError> {
+        pointers.chunks(CONCURRENT_VALUE_READS).try_for_each(|pointers| self.0.expect_value_log().prefetch(pointers))
     }
 }

@@ -5,27 +5,27 @@ use crate::types::ShardId;
 
 /// Returns the key of a raft group's row in the `Hard` and `Group` tables.
 pub fn group_key(shard: ShardId) -> Vec<u8> {
-    shard_key(shard).to_vec()
+    group_key_array(shard).to_vec()
 }
 
 /// Returns the same bytes as [`group_key`] in an array, which avoids an allocation.
-pub(crate) fn shard_key(shard: ShardId) -> [u8; 8] {
+pub(crate) fn group_key_array(shard: ShardId) -> [u8; 8] {
     shard.0.to_be_bytes()
 }
 
 /// Decodes the shard id at the start of a key built by [`group_key`] or [`log_key`].
 pub fn shard_of(key: &[u8]) -> Result<ShardId, EngineError> {
-    let damaged = || EngineError::Damaged(format!("the key {key:?} does not begin with a shard"));
+    let damaged = || EngineError::CorruptRow(format!("the key {key:?} does not begin with a shard"));
     key.first_chunk().map(|shard| ShardId(u64::from_be_bytes(*shard))).ok_or_else(damaged)
 }
 
 /// Returns the key of a raft entry in the `Log` table. The entries of a group are adjacent and sorted by index.
 pub fn log_key(shard: ShardId, index: u64) -> Vec<u8> {
-    entry_key(shard, index).to_vec()
+    log_key_array(shard, index).to_vec()
 }
 
 /// Returns the same bytes as [`log_key`] in an array, which avoids an allocation.
-pub(crate) fn entry_key(shard: ShardId, index: u64) -> [u8; 16] {
+pub(crate) fn log_key_array(shard: ShardId, index: u64) -> [u8; 16] {
     (u128::from(shard.0) << 64 | u128::from(index)).to_be_bytes()
 }
 

@@ -27,15 +27,15 @@ pub enum Table {
     Meta,
     /// Updated headers of long rows in `Data`, in the full layout. Internal to the engine, see `engine::heads`.
     #[doc(hidden)]
-    Heads,
+    Headers,
 }
 
 impl Table {
     /// All tables that callers outside the engine use. They exist in every format.
-    pub const ALL: &[Table] = Self::JOURNALED.split_at(Table::Heads as usize).0;
+    pub const ALL: &[Table] = Self::ALL_IN_WAL.split_at(Table::Headers as usize).0;
 
     /// All tables that a batch may change.
-    pub(super) const JOURNALED: &[Table] = <Self as strum::VariantArray>::VARIANTS;
+    pub(super) const ALL_IN_WAL: &[Table] = <Self as strum::VariantArray>::VARIANTS;
 
     /// Returns whether this table's long values go to the value log, if the file has one.
     pub(super) fn has_long_values(self) -> bool {
@@ -53,7 +53,7 @@ impl Table {
             Table::Install => "install",
             Table::Data => "data",
             Table::Meta => "meta",
-            Table::Heads => "heads",
+            Table::Headers => "heads",
         })
     }
 }

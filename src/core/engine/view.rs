@@ -5,14 +5,14 @@ use std::{cell::Cell, ops::Bound, sync::Arc};
 use bytes::Bytes;
 
 use super::{
-    EngineError, Glimpse, Prefetcher, Table,
+    EngineError, Prefetcher, RowPreview, Table,
     gaps::{GapFinder, Gaps},
-    heads,
-    key::{Key, end_of},
-    memtable::layers::{self, Layer, Merged},
+    headers,
+    key::{Key, end_bound},
+    memtable::layers::{self, Layer, MergedScan},
     tree::{
-        flushed::{Scanned, Scrubbed, Tables},
-        index::{self, Flagged},
+        flushed::{FlushedTables, FromStored, VerifiedValue},
+        index::{self, FlaggedKeys},
         read_ahead::ReadAhead,
     },
 };
@@ -28,31 +28,31 @@ pub fn rows_scanned() -> u64 {
 
 /// An immutable snapshot of all tables, taken immediately after a commit. Cheap to clone.
 #[derive(Clone)]
-pub struct View(Arc<State>);
+pub struct View(Arc<ViewInner>);
 
-struct State {
-    tables: Arc<Tables>,
+struct ViewInner {
+    tables: Arc<FlushedTables>,
     /// The memtable layers on top of `tables`, oldest first.
     layers: Vec<Arc<Layer>>,
-    /// False if [`Table::Heads`] is empty, which is the common case. Reads and writes then skip a lookup in that table.
-    may_have_heads: bool,
+    /// False if [`Table::Headers`] is empty, which is the common case. Reads and writes then skip a lookup in that table.
+    may_have_headers: bool,
     gaps: Gaps,
 }
 
 impl View {
-    pub(super) fn new(tables: Arc<Tables>, layers: Vec<Arc<Layer>>, gaps: Gaps) -> View {
-        let has_heads = |layer: &Arc<Layer>| layer.get(&Table::Heads).is_some_and(|heads| heads.len() > 0);
-        let may_have_heads = tables.heads > Some(0) || layers.iter().any(has_heads);
-        View(Arc::new(State { tables, layers, may_have_heads, gaps }))
+    pub(super) fn new(tables: Arc<FlushedTables>, layers: Vec<Arc<Layer>>, gaps: Gaps) -> View {
+        let has_heads = |layer: &Arc<Layer>| layer.get(&Table::Headers).is_some_and(|heads| heads.len() > 0);
+        let may_have_headers = tables.header_count > Some(0) || layers.iter().any(has_heads);
+        View(Arc::new(ViewInner { tables, layers, may_have_headers, gaps }))
     }
 
     /// Returns the number of memtable layers that a read may have to search.
-    pub(crate) fn layers(&self) -> usize {
+    pub(crate) fn layer_count(&self) -> usize {
         self.0.layers.len()
     }
 
     pub(super) fn has_value_log(&self) -> bool {
-        self.0.tables.values.is_some()
+        self.0.tables.value_log.is_some()
     }
 
     pub(super) fn has_full_layout(&self) -> bool {
@@ -61,7 +61,7 @@ impl View {
 
     /// Returns whether scans have reported ranges of deleted keys that this view does not know. A new view would let
     /// scans skip them, even without a commit.
-    pub fn lacks_gaps(&self) -> bool {
+    pub fn has_stale_gaps(&self) -> bool {
         self.0.gaps.has_reports()
     }
 
@@ -72,17 +72,17 @@ impl View {
 
     /// Splits a range of [`Table::Data`] around the known [gaps](super::gaps), and returns the start and end of each
     /// remaining part in `order`.
-    pub(crate) fn around_gaps<'a>(
+    pub(crate) fn ranges_outside_gaps<'a>(
         &'a self,
         order: Order,
         [start, end]: [&'a [u8]; 2],
     ) -> impl Iterator<Item = [&'a [u8]; 2]> {
-        self.0.gaps.around(order, start, end)
+        self.0.gaps.ranges_outside(order, start, end)
     }
 
-    /// Returns false if [`Table::Heads`] is known to be empty.
-    pub(super) fn may_have_heads(&self) -> bool {
-        self.0.may_have_heads
+    /// Returns false if [`Table::Headers`] is known to be empty.
+    pub(super) fn may_have_headers(&self) -> bool {
+        self.0.may_have_headers
     }
 
     /// Returns the value at `key`, if there is one.
@@ -92,28 +92,32 @@ impl View {
 
     /// Looks up `key` like [`Self::get`], but does not read the value log: a value stored there is returned as a
     /// summary.
-    pub(crate) fn glimpse(&self, table: Table, key: &[u8]) -> Result<Option<Glimpse>, EngineError> {
+    pub(crate) fn get_preview(&self, table: Table, key: &[u8]) -> Result<Option<RowPreview>, EngineError> {
         self.get_as(table, key)
     }
 
     #[inline]
-    fn get_as<T: Scanned>(&self, table: Table, key: &[u8]) -> Result<Option<T>, EngineError> {
-        if self.0.may_have_heads
-            && let Some(row) = self.joined(table, key)?
+    fn get_as<T: FromStored>(&self, table: Table, key: &[u8]) -> Result<Option<T>, EngineError> {
+        if self.0.may_have_headers
+            && let Some(row) = self.get_with_header(table, key)?
         {
             return Ok(Some(row));
         }
-        self.stored(table, key)
+        self.get_raw(table, key)
     }
 
-    /// Returns the row combined with its newer header, or `None` if it has no such header. See [`heads::joined`].
-    fn joined<T: Scanned>(&self, table: Table, key: &[u8]) -> Result<Option<T>, EngineError> {
-        if table == Table::Data { heads::joined(key, |table, key| self.stored(table, key)) } else { Ok(None) }
+    /// Returns the row combined with its newer header, or `None` if it has no such header. See [`heads::read_with_header`].
+    fn get_with_header<T: FromStored>(&self, table: Table, key: &[u8]) -> Result<Option<T>, EngineError> {
+        if table == Table::Data {
+            headers::read_with_header(key, |table, key| self.get_raw(table, key))
+        } else {
+            Ok(None)
+        }
     }
 
     /// Returns the row as it is stored in its table, ignoring any newer header.
     #[inline]
-    pub(super) fn stored<T: Scanned>(&self, table: Table, key: &[u8]) -> Result<Option<T>, EngineError> {
+    pub(super) fn get_raw<T: FromStored>(&self, table: Table, key: &[u8]) -> Result<Option<T>, EngineError> {
         match layers::find(&self.0.layers, table, key) {
             Some(change) => Ok(change.clone().map(T::from)),
             None => self.0.tables.get(table, &Key::new(key)),
@@ -128,13 +132,13 @@ impl View {
     /// Finds the next keys of [`Table::Data`] in `start..end` whose rows are flagged: their first byte is nonzero, as
     /// with a lock or a TTL. Examines about `rows_max` rows. In the full layout, a complete index saves it from reading
     /// unflagged rows from the disk.
-    pub fn flagged_keys(&self, start: &[u8], end: &[u8], rows_max: usize) -> Result<Flagged, EngineError> {
-        let mut found = Flagged::new(end, rows_max);
+    pub fn flagged_keys(&self, start: &[u8], end: &[u8], rows_max: usize) -> Result<FlaggedKeys, EngineError> {
+        let mut found = FlaggedKeys::new(end, rows_max);
         for layer in &self.0.layers {
-            for table in [Table::Data, Table::Heads] {
+            for table in [Table::Data, Table::Headers] {
                 let Some(rows) = layer.get(&table) else { continue };
-                let is_flagged = |row: &[u8]| table == Table::Heads || index::is_flagged(row);
-                let rows = rows.range((Bound::Included(start), end_of(found.end())));
+                let is_flagged = |row: &[u8]| table == Table::Headers || index::is_flagged(row);
+                let rows = rows.range((Bound::Included(start), end_bound(found.end())));
                 found.add(rows.map(|(key, row)| (&key[..], row.as_deref().is_some_and(is_flagged))));
             }
         }
@@ -161,66 +165,70 @@ impl View {
         start: &[u8],
         end: &[u8],
     ) -> Result<impl Iterator<Item = Result<(Vec<u8>, Bytes), EngineError>> + use<>, EngineError> {
-        let rows = self.scan_stored(order, table, start, end)?;
-        Ok(self.with_heads(table, ReadAhead::new(rows, self.0.tables.clone(), table)))
+        let rows = self.scan_raw(order, table, start, end)?;
+        Ok(self.with_headers(table, ReadAhead::new(rows, self.0.tables.clone(), table)))
     }
 
     /// Scans like [`Self::scan`], but does not read the value log: values stored there are returned as summaries.
-    pub(crate) fn scan_glimpses(
+    pub(crate) fn scan_previews(
         &self,
         table: Table,
         start: &[u8],
         end: &[u8],
-    ) -> Result<impl Iterator<Item = Result<(Vec<u8>, Glimpse), EngineError>> + use<>, EngineError> {
+    ) -> Result<impl Iterator<Item = Result<(Vec<u8>, RowPreview), EngineError>> + use<>, EngineError> {
         self.scan_as(Order::Ascending, table, start, end)
     }
 
-    /// Scans a range in the given `order` without reading the value log, like [`Self::scan_glimpses`].
-    pub(crate) fn scan_glimpses_in(
+    /// Scans a range in the given `order` without reading the value log, like [`Self::scan_previews`].
+    pub(crate) fn scan_previews_in(
         &self,
         order: Order,
         table: Table,
         start: &[u8],
         end: &[u8],
-    ) -> Result<impl Iterator<Item = Result<(Vec<u8>, Glimpse), EngineError>> + use<>, EngineError> {
+    ) -> Result<impl Iterator<Item = Result<(Vec<u8>, RowPreview), EngineError>> + use<>, EngineError> {
         self.scan_as(order, table, start, end)
     }
 
     /// Scans like [`Self::scan`], but reads and verifies every byte that the rows occupy on disk, including the record
     /// headers in the value log.
-    pub(crate) fn scrub(
+    pub(crate) fn scan_verified(
         &self,
         table: Table,
         start: &[u8],
         end: &[u8],
     ) -> Result<impl Iterator<Item = Result<(Vec<u8>, Bytes), EngineError>> + use<>, EngineError> {
-        Ok(self.scan_as(Order::Ascending, table, start, end)?.map(|row| row.map(|(key, Scrubbed(value))| (key, value))))
+        Ok(self
+            .scan_as(Order::Ascending, table, start, end)?
+            .map(|row| row.map(|(key, VerifiedValue(value))| (key, value))))
     }
 
-    fn scan_as<T: Scanned>(
+    fn scan_as<T: FromStored>(
         &self,
         order: Order,
         table: Table,
         start: &[u8],
         end: &[u8],
     ) -> Result<impl Iterator<Item = Result<(Vec<u8>, T), EngineError>> + use<T>, EngineError> {
-        Ok(self.with_heads(table, self.scan_stored(order, table, start, end)?))
+        Ok(self.with_headers(table, self.scan_raw(order, table, start, end)?))
     }
 
     /// Combines each of the stored `rows` with its newer header, if it has one, and counts it in [`rows_scanned`].
-    fn with_heads<T: Scanned, I: Iterator<Item = Result<(Vec<u8>, T), EngineError>>>(
+    fn with_headers<T: FromStored, I: Iterator<Item = Result<(Vec<u8>, T), EngineError>>>(
         &self,
         table: Table,
         rows: I,
     ) -> impl Iterator<Item = I::Item> + use<T, I> {
-        let with_heads = self.0.may_have_heads.then(|| self.clone());
+        let with_heads = self.0.may_have_headers.then(|| self.clone());
         rows.inspect(|_| ROWS_SCANNED.set(ROWS_SCANNED.get() + 1)).map(move |row| match (&with_heads, row) {
-            (Some(view), Ok((key, row))) => view.joined(table, &key).map(|joined| (key, joined.unwrap_or(row))),
+            (Some(view), Ok((key, row))) => {
+                view.get_with_header(table, &key).map(|joined| (key, joined.unwrap_or(row)))
+            }
             (_, row) => row,
         })
     }
 
-    pub(super) fn scan_stored<T: Scanned>(
+    pub(super) fn scan_raw<T: FromStored>(
         &self,
         order: Order,
         table: Table,
@@ -230,6 +238,6 @@ impl View {
         // redb accepts a reversed range, but here it would indicate a bug in the caller.
         assert!(end.is_empty() || start <= end, "a scan from {start:?} to {end:?}");
         let rows = self.0.tables.clone().scan(table, start, end, order)?;
-        Ok(Merged::new(self.0.tables.clone(), &self.0.layers, table, (start, end), order, rows))
+        Ok(MergedScan::new(self.0.tables.clone(), &self.0.layers, table, (start, end), order, rows))
     }
 }

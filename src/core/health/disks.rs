@@ -2,53 +2,58 @@
 
 use std::collections::BTreeSet;
 
-use super::{RollCall, list};
+use super::{HealthPoll, format_list};
 use crate::{
-    types::{ShardId, StoreId, brief},
-    wire::{DiskReport, Fate, Problem, ProblemCode, Severity},
+    types::{ShardId, StoreId, abbreviate_key},
+    wire::{DiskReport, Problem, ProblemCode, RepairState, Severity},
 };
 
-const DELETE_LOST: &str = "`matrixkv ctl verify --delete-lost`";
+const DELETE_LOST_COMMAND: &str = "`matrixkv ctl verify --delete-lost`";
 
 fn problem(code: ProblemCode, severity: Severity, what: String, under_way: &str, remedy: String) -> Problem {
     Problem { code, severity, what, since_ms: None, under_way: under_way.into(), remedy }
 }
 
-fn quoted<'a>(keys: impl IntoIterator<Item = &'a [u8]>) -> String {
-    list(&keys.into_iter().map(|key| format!("\"{}\"", brief(key))).collect::<Vec<_>>())
+fn format_keys<'a>(keys: impl IntoIterator<Item = &'a [u8]>) -> String {
+    format_list(&keys.into_iter().map(|key| format!("\"{}\"", abbreviate_key(key))).collect::<Vec<_>>())
 }
 
-impl RollCall {
+impl HealthPoll {
     /// Whether the disk of `store` allows its replica of `shard` to append and apply entries. The shard's leader cannot
     /// detect this while there are no writes.
-    pub(super) fn can_follow(&self, store: StoreId, shard: ShardId) -> bool {
-        let is_stalled = |disk: &DiskReport| disk.stalls.iter().any(|(stalled, _)| *stalled == shard);
+    pub(super) fn can_replicate(&self, store: StoreId, shard: ShardId) -> bool {
+        let is_stalled = |disk: &DiskReport| disk.stalled_shards.iter().any(|(stalled, _)| *stalled == shard);
         self.disks.get(&store).is_none_or(|disk| !disk.drops_entries && !is_stalled(disk))
     }
 
-    pub(super) fn damage(&self) -> Vec<Problem> {
+    pub(super) fn disk_problems(&self) -> Vec<Problem> {
         let named = self.disks.values().filter_map(|disk| Some((self.stores.get(&disk.store)?.0.full_name(), disk)));
-        let of_stores = named.flat_map(|(name, disk)| [values, file, starved, past].map(|judge| judge(&name, disk)));
-        self.lost().into_iter().chain(of_stores.flatten()).collect()
+        let of_stores = named.flat_map(|(name, disk)| {
+            [corrupt_values_problem, corrupt_file_problem, dropped_entries_problem, past_corruption_problem]
+                .map(|judge| judge(&name, disk))
+        });
+        self.lost_value_problems().into_iter().chain(of_stores.flatten()).collect()
     }
 
     /// Reports the values that are corrupt on all replicas, and the shards that have stalled on such a value.
-    fn lost(&self) -> Vec<Problem> {
+    fn lost_value_problems(&self) -> Vec<Problem> {
         let keys = self.disks.values().flat_map(|disk| &disk.keys);
-        let lost: BTreeSet<&[u8]> = keys.filter(|(_, fate)| *fate >= Fate::Lost).map(|(key, _)| &key[..]).collect();
-        let stalls = self.disks.values().flat_map(|disk| &disk.stalls);
+        let lost: BTreeSet<&[u8]> =
+            keys.filter(|(_, fate)| *fate >= RepairState::Lost).map(|(key, _)| &key[..]).collect();
+        let stalls = self.disks.values().flat_map(|disk| &disk.stalled_shards);
         let stopped: BTreeSet<_> = stalls.filter(|(_, key)| lost.contains(&key[..])).collect();
         let mut problems = Vec::new();
         // Repairs search the flushed values in quarantined files, but not their WAL, so a manual search may still find
         // the values.
-        let first = if self.disks.values().any(|disk| disk.has_files_aside) {
+        let first = if self.disks.values().any(|disk| disk.has_quarantined_files) {
             "; first look for them in the files that were set aside, with `matrixkv inspect --rows`"
         } else {
             ""
         };
         for (shard, key) in stopped {
-            let what = format!("{shard} has stopped: a write needs the value of {}, which is lost", quoted([&key[..]]));
-            let remedy = format!("{DELETE_LOST} lets it go on as if the lost keys were missing{first}");
+            let what =
+                format!("{shard} has stopped: a write needs the value of {}, which is lost", format_keys([&key[..]]));
+            let remedy = format!("{DELETE_LOST_COMMAND} lets it go on as if the lost keys were missing{first}");
             problems.push(problem(
                 ProblemCode::ValuesLost,
                 Severity::Outage,
@@ -58,8 +63,9 @@ impl RollCall {
             ));
         }
         if !lost.is_empty() {
-            let what = format!("the values of {} are damaged on all their replicas", quoted(lost));
-            let remedy = format!("overwrite these keys, from a backup if you have one, or {DELETE_LOST}{first}");
+            let what = format!("the values of {} are damaged on all their replicas", format_keys(lost));
+            let remedy =
+                format!("overwrite these keys, from a backup if you have one, or {DELETE_LOST_COMMAND}{first}");
             problems.push(problem(
                 ProblemCode::ValuesLost,
                 Severity::Outage,
@@ -73,19 +79,25 @@ impl RollCall {
 }
 
 /// Reports a store's corrupt values that another replica may still be able to repair.
-fn values(name: &str, disk: &DiskReport) -> Option<Problem> {
-    let sought: Vec<_> = disk.keys.iter().filter(|(_, fate)| *fate < Fate::Lost).map(|(key, _)| &key[..]).collect();
+fn corrupt_values_problem(name: &str, disk: &DiskReport) -> Option<Problem> {
+    let sought: Vec<_> =
+        disk.keys.iter().filter(|(_, fate)| *fate < RepairState::Lost).map(|(key, _)| &key[..]).collect();
     (!sought.is_empty()).then(|| {
-        let what = format!("{name} has {} damaged values, such as those of {}", disk.damaged, quoted(sought));
+        let what =
+            format!("{name} has {} damaged values, such as those of {}", disk.corrupt_values, format_keys(sought));
         let remedy = "if it lasts, start the nodes with the other replicas, repair their connections, or look for read \
                       errors of their disks";
         problem(ProblemCode::ValuesDamaged, Severity::Risk, what, "it fetches them from other replicas", remedy.into())
     })
 }
 
-fn file(name: &str, disk: &DiskReport) -> Option<Problem> {
-    let waits = disk.obstacle.as_ref().map(|obstacle| format!("; it keeps it for now: {obstacle}")).unwrap_or_default();
-    let what = format!("{name} has a damaged file: {}{waits}", disk.damaged_file.as_ref()?);
+fn corrupt_file_problem(name: &str, disk: &DiskReport) -> Option<Problem> {
+    let waits = disk
+        .quarantine_blocker
+        .as_ref()
+        .map(|obstacle| format!("; it keeps it for now: {obstacle}"))
+        .unwrap_or_default();
+    let what = format!("{name} has a damaged file: {}{waits}", disk.corrupt_file.as_ref()?);
     let under_way = "it reads the file again, and rewrites it if it can. Otherwise it sets its files aside and is \
                      refilled, once the other nodes have verified a majority without it";
     let remedy = "bring all other nodes into service, and overwrite or delete the keys that are reported as lost; \
@@ -93,7 +105,7 @@ fn file(name: &str, disk: &DiskReport) -> Option<Problem> {
     Some(problem(ProblemCode::FileDamaged, Severity::Risk, what, under_way, remedy.into()))
 }
 
-fn starved(name: &str, disk: &DiskReport) -> Option<Problem> {
+fn dropped_entries_problem(name: &str, disk: &DiskReport) -> Option<Problem> {
     let under_way = "it takes a snapshot of each shard that has become smaller, if three times that shard and a \
                      quarter of its reserve are free";
     let remedy = "give its disk more space; deleting keys helps only while a majority takes entries, and once that \
@@ -105,15 +117,15 @@ fn starved(name: &str, disk: &DiskReport) -> Option<Problem> {
 }
 
 /// Reports past corruption: repaired values and quarantined files. Recurring corruption indicates a failing disk.
-fn past(name: &str, disk: &DiskReport) -> Option<Problem> {
-    if let (true, Some(why), None) = (disk.has_files_aside, &disk.obstacle, &disk.damaged_file) {
+fn past_corruption_problem(name: &str, disk: &DiskReport) -> Option<Problem> {
+    if let (true, Some(why), None) = (disk.has_quarantined_files, &disk.quarantine_blocker, &disk.corrupt_file) {
         let what = format!("{name} keeps files that it has set aside, since {why}");
         let remedy = "`matrixkv inspect DIR/damaged-N.store.redb --rows` prints their rows; move `damaged-*` out of its \
                       data folder, and keep them until you know that no write is missing";
         return Some(problem(ProblemCode::DamageRepaired, Severity::Notice, what, "", remedy.into()));
     }
-    let code = if disk.has_files_aside { ProblemCode::FilesAside } else { ProblemCode::DamageRepaired };
-    let (what, under_way) = if disk.has_files_aside {
+    let code = if disk.has_quarantined_files { ProblemCode::FilesAside } else { ProblemCode::DamageRepaired };
+    let (what, under_way) = if disk.has_quarantined_files {
         (format!("{name} has set damaged files aside"), "they are removed when the cluster is healthy and verified")
     } else if disk.repaired > 0 {
         (format!("{name} has repaired {} damaged values since its start", disk.repaired), "")

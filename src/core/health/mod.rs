@@ -1,7 +1,7 @@
 //! Diagnoses a cluster for administrators. Lists the problems, most urgent first, each with its duration, what the
 //! cluster is doing about it, and what the administrator must do.
 //!
-//! The node that receives the request polls all other nodes ([`RollCall`]), because heartbeats are too stale to decide
+//! The node that receives the request polls all other nodes ([`HealthPoll`]), because heartbeats are too stale to decide
 //! whether a node can be stopped safely. `ctl status`, `ctl settled`, the shard list, the console and the metrics all
 //! show this diagnosis.
 
@@ -9,9 +9,9 @@ mod diagnosis;
 mod disks;
 mod nodes;
 mod outage_log;
-mod places;
+mod placement;
+mod poll;
 mod rejoin;
-mod roll_call;
 mod shards;
 mod upgrade;
 
@@ -28,35 +28,35 @@ use crate::{
 pub use self::{
     diagnosis::Diagnosis,
     outage_log::OutageLog,
-    roll_call::{Answer, MemberAnswer, RollCall},
-    shards::Unserved,
+    poll::{HealthPoll, MemberPollStatus, PollResponse},
+    shards::UnavailableReason,
 };
 
 /// Maximum number of names that a message lists before it summarises the rest.
-const NAMES_MAX: usize = 5;
+const LISTED_NAMES_MAX: usize = 5;
 
 /// Minimum number of voters that a raft group needs to tolerate the loss of one.
-pub const REDUNDANT: usize = 3;
+pub const REDUNDANT_VOTERS_MIN: usize = 3;
 
 /// Advice shown when several nodes have each founded their own cluster.
-pub const JOIN_CLUSTERS: &str = "clusters never merge. Choose the one that stays, and `matrixkv ctl backup` each other \
+pub const MULTIPLE_CLUSTERS_HELP: &str = "clusters never merge. Choose the one that stays, and `matrixkv ctl backup` each other \
     one. Then stop its nodes, move their data folders away and start them again, so that they join. `matrixkv ctl \
     restore` brings their keys over, see docs/reference/configuration.md";
 
 /// Advice shown when nodes ignore each other's messages.
-pub const COMPARE_FOLDERS: &str =
+pub const IGNORED_NODE_HELP: &str =
     "if it lasts, stop the node that runs on a copy or was given up, and keep its folder; see docs/reference/copies.md";
 
 /// The repair status shown while Prophet has no leader that could start repairs.
-const UNREPAIRED: &str = "nothing is repaired until Prophet has a leader that knows the cluster";
+const NO_REPAIRS_MESSAGE: &str = "nothing is repaired until Prophet has a leader that knows the cluster";
 
 /// Whether a node is responding.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Contact {
+pub enum Responsiveness {
     /// The node responds.
-    Answers,
+    Responsive,
     /// The node does not respond. Holds the time since its last response, if known.
-    Silent(Option<Duration>),
+    Unresponsive(Option<Duration>),
 }
 
 /// The observed state of a store that has not been removed.
@@ -64,7 +64,7 @@ pub struct ObservedStore {
     /// The store's last report, with the state that Prophet has assigned to it.
     pub info: StoreInfo,
     /// Whether the store is responding.
-    pub contact: Contact,
+    pub responsiveness: Responsiveness,
     /// The number of replicas assigned to the store.
     pub replicas: u64,
     /// The number of quarantined replicas on the store.
@@ -73,72 +73,72 @@ pub struct ObservedStore {
 
 /// The observed status of Prophet's leader.
 #[derive(Clone)]
-pub enum Leader {
+pub enum ProphetLeaderStatus {
     /// The leader is active and repairs shards.
-    Acts {
+    Active {
         /// The number of repairs in progress.
         repairs: u64,
         /// The first shard that cannot be repaired now, with the reason.
         blocked: Option<(ShardId, String)>,
     },
     /// The leader is newly elected, and is waiting for heartbeats.
-    Waits,
+    WarmingUp,
     /// No leader responds. Holds the time since the last response, if known.
-    Silent(Option<Duration>),
+    Unresponsive(Option<Duration>),
 }
 
 /// The state of a cluster as observed by one of its nodes.
-pub struct Observed {
+pub struct ObservedCluster {
     /// The status of Prophet's leader.
-    pub leader: Leader,
+    pub leader: ProphetLeaderStatus,
     /// All stores that have not been removed.
     pub stores: BTreeMap<StoreId, ObservedStore>,
     /// The name of each voter in Prophet's group, and whether it is responding.
-    pub members: Vec<(String, Contact)>,
+    pub members: Vec<(String, Responsiveness)>,
     /// The number of shards with each kind of problem.
     pub shards: ShardCounts,
     /// How long a store may be unresponsive before its replicas are replaced (`max-container-down-time`).
     pub down_time: Duration,
 }
 
-/// Additional findings of a [`RollCall`] that refine the basic diagnosis.
+/// Additional findings of a [`HealthPoll`] that refine the basic diagnosis.
 #[derive(Default)]
-struct Findings {
+struct PollFindings {
     /// The connection error for each store that does not respond.
-    causes: BTreeMap<StoreId, String>,
+    connection_errors: BTreeMap<StoreId, String>,
     /// Stores whose node responds with a new data directory that has not registered as a store yet.
-    new_folders: BTreeSet<StoreId>,
+    new_data_dirs: BTreeSet<StoreId>,
     /// The reason why Prophet does not respond.
-    prophet_cause: Option<String>,
+    prophet_error: Option<String>,
     problems: Vec<Problem>,
 }
 
 /// A summary of the shards that have the same kind of problem.
 #[derive(Default)]
-struct Troubled {
+struct AffectedShards {
     count: usize,
     first: Option<ShardId>,
     /// The stores of the missing replicas.
-    missing: BTreeSet<StoreId>,
+    missing_stores: BTreeSet<StoreId>,
 }
 
 /// Counts of shards by kind of problem.
 #[derive(Default)]
 pub struct ShardCounts {
     /// The desired number of replicas per shard, or zero if unknown.
-    wanted: usize,
-    all: usize,
+    wanted_replicas: usize,
+    total: usize,
     /// Shards without a quorum of running voters.
-    unavailable: Troubled,
-    leaderless: Troubled,
+    unavailable: AffectedShards,
+    leaderless: AffectedShards,
     /// Available shards that have fewer healthy replicas than desired, or cannot tolerate another failure.
-    short: Troubled,
+    under_replicated: AffectedShards,
 }
 
 impl ShardCounts {
-    /// Creates empty counts for a cluster whose shards should each have `wanted` replicas.
-    pub fn new(wanted: usize) -> ShardCounts {
-        ShardCounts { wanted, ..ShardCounts::default() }
+    /// Creates empty counts for a cluster whose shards should each have `wanted_replicas` replicas.
+    pub fn new(wanted_replicas: usize) -> ShardCounts {
+        ShardCounts { wanted_replicas, ..ShardCounts::default() }
     }
 
     /// Counts one shard. `serves` returns whether a replica is healthy.
@@ -156,114 +156,138 @@ impl ShardCounts {
         runs: impl Fn(&Peer) -> bool,
         follows: impl Fn(&Peer) -> bool,
     ) {
-        self.all += 1;
+        self.total += 1;
         let voters = shard.voters().count();
         let is_unavailable = 2 * shard.voters().filter(|peer| runs(peer)).count() <= voters;
         let missing = shard.voters().filter(|peer| !(runs(peer) && (is_unavailable || follows(peer))));
         let missing: Vec<StoreId> = missing.map(|peer| peer.store).collect();
         let serving = voters - missing.len();
         // A shard can have enough healthy voters and still not tolerate a failure, such as with three out of four.
-        let is_fragile = self.wanted >= REDUNDANT && 2 * serving <= voters + 2;
+        let is_fragile = self.wanted_replicas >= REDUNDANT_VOTERS_MIN && 2 * serving <= voters + 2;
         let troubled = if is_unavailable {
             &mut self.unavailable
         } else if !has_leader {
             &mut self.leaderless
-        } else if serving < self.wanted || is_fragile {
-            &mut self.short
+        } else if serving < self.wanted_replicas || is_fragile {
+            &mut self.under_replicated
         } else {
             return;
         };
         troubled.count += 1;
         troubled.first.get_or_insert(shard.id);
-        troubled.missing.extend(missing);
+        troubled.missing_stores.extend(missing);
     }
 }
 
-impl Observed {
+impl ObservedCluster {
     /// Returns the cluster's health summary and its problems, most urgent first.
     pub fn health(&self) -> Health {
-        self.health_with(Findings::default())
+        self.health_with(PollFindings::default())
     }
 
-    fn health_with(&self, Findings { causes, new_folders, prophet_cause, problems: more }: Findings) -> Health {
-        let shards = [self.unavailable(&new_folders), self.leaderless(), self.prophet(prophet_cause), self.short()];
+    fn health_with(
+        &self,
+        PollFindings { connection_errors, new_data_dirs, prophet_error, problems: more }: PollFindings,
+    ) -> Health {
+        let shards = [
+            self.unavailable_problem(&new_data_dirs),
+            self.leaderless_problem(),
+            self.prophet_problem(prophet_error),
+            self.under_replicated_problem(),
+        ];
         let shards = shards.into_iter().flatten();
-        let members = self.members.iter().filter_map(|(name, contact)| self.member(name, *contact));
+        let members = self.members.iter().filter_map(|(name, contact)| self.member_problem(name, *contact));
         let stores = self.stores.values().flat_map(|store| {
-            [self.silent(store, causes.get(&store.info.id)), self.full(store), quarantined(store), draining(store)]
-                .into_iter()
-                .flatten()
+            [
+                self.unresponsive_store_problem(store, connection_errors.get(&store.info.id)),
+                self.disk_full_problem(store),
+                quarantined(store),
+                draining_problem(store),
+            ]
+            .into_iter()
+            .flatten()
         });
-        let upgrade = self.mixed().into_iter().chain(self.held());
+        let upgrade = self.mixed_builds_problem().into_iter().chain(self.held_upgrade_problem());
         let mut problems: Vec<Problem> = shards.chain(stores).chain(members).chain(more).chain(upgrade).collect();
         problems.sort_by_key(|problem| problem.severity);
-        let ShardCounts { wanted, all, unavailable, leaderless, short } = &self.shards;
+        let ShardCounts { wanted_replicas, total, unavailable, leaderless, under_replicated } = &self.shards;
         Health {
-            stores: self.usable().count(),
-            stores_silent: self.stores.values().filter(|store| store.contact != Contact::Answers).count(),
-            shards: *all,
+            stores: self.usable_stores().count(),
+            stores_silent: self
+                .stores
+                .values()
+                .filter(|store| store.responsiveness != Responsiveness::Responsive)
+                .count(),
+            shards: *total,
             shards_unavailable: unavailable.count,
             shards_leaderless: leaderless.count,
-            shards_short: short.count,
-            replicas: *wanted,
+            shards_short: under_replicated.count,
+            replicas: *wanted_replicas,
             problems,
         }
     }
 
     /// Returns the stores that are Up and responding.
-    fn usable(&self) -> impl Iterator<Item = &ObservedStore> {
-        self.stores.values().filter(|store| store.contact == Contact::Answers && store.info.state == StoreState::Up)
+    fn usable_stores(&self) -> impl Iterator<Item = &ObservedStore> {
+        self.stores
+            .values()
+            .filter(|store| store.responsiveness == Responsiveness::Responsive && store.info.state == StoreState::Up)
     }
 
     /// Returns the store that has replaced the unresponsive `store`, if its node now runs with another data directory.
     fn successor(&self, store: StoreId) -> Option<&ObservedStore> {
-        let old = self.stores.get(&store).filter(|old| old.contact != Contact::Answers)?;
-        self.usable().find(|new| new.info.seat() == old.info.seat())
+        let old = self.stores.get(&store).filter(|old| old.responsiveness != Responsiveness::Responsive)?;
+        self.usable_stores().find(|new| new.info.name_and_address() == old.info.name_and_address())
     }
 
     /// Returns the section of the manual to follow if the unresponsive nodes have lost their disks.
-    fn procedure(&self) -> &'static str {
-        let is_silent = |(_, contact): &(String, Contact)| *contact != Contact::Answers;
-        if matches!(self.leader, Leader::Silent(_)) && !self.members.is_empty() && self.members.iter().all(is_silent) {
+    fn disaster_procedure(&self) -> &'static str {
+        let is_silent = |(_, contact): &(String, Responsiveness)| *contact != Responsiveness::Responsive;
+        if matches!(self.leader, ProphetLeaderStatus::Unresponsive(_))
+            && !self.members.is_empty()
+            && self.members.iter().all(is_silent)
+        {
             "\"Most disks are lost\" in docs/disasters.md"
         } else {
             "\"Shards have lost their majority\" in docs/disasters.md"
         }
     }
 
-    fn unavailable(&self, new_folders: &BTreeSet<StoreId>) -> Option<Problem> {
-        let Troubled { count, missing, .. } = &self.shards.unavailable;
+    fn unavailable_problem(&self, new_folders: &BTreeSet<StoreId>) -> Option<Problem> {
+        let AffectedShards { count, missing_stores, .. } = &self.shards.unavailable;
         let what = format!(
             "{count} of {} shards can be neither read nor written: too few replicas are in service. Missing are those \
              on {}",
-            self.shards.all,
-            self.names(missing)
+            self.shards.total,
+            self.store_names(missing_stores)
         );
         // An unknown store was declared lost only if Prophet responds. Otherwise it may be a new store that this node
         // does not know yet.
-        let is_given_up = |store| !matches!(self.leader, Leader::Silent(_)) && !self.stores.contains_key(store);
-        // Check `new_folders` too, because a node with a new data directory cannot register as a store without Prophet.
+        let is_given_up =
+            |store| !matches!(self.leader, ProphetLeaderStatus::Unresponsive(_)) && !self.stores.contains_key(store);
+        // Check `new_data_dirs` too, because a node with a new data directory cannot register as a store without Prophet.
         let has_new_folder = |store: &StoreId| self.successor(*store).is_some() || new_folders.contains(store);
-        let procedure = self.procedure();
+        let procedure = self.disaster_procedure();
         let recover;
-        let (under_way, remedy) = if missing.iter().any(is_given_up) {
+        let (under_way, remedy) = if missing_stores.iter().any(is_given_up) {
             (
                 "Prophet lets them go on without the stores that were given up, once it has heard from all others",
                 "never start a store that was given up; start each other node, and if it lasts, `matrixkv ctl operators` \
                  names the shards that wait",
             )
-        } else if missing.iter().all(has_new_folder) {
-            let numbers = missing.iter().map(|store| store.0.to_string()).collect::<Vec<_>>().join(" ");
+        } else if missing_stores.iter().all(has_new_folder) {
+            let numbers = missing_stores.iter().map(|store| store.0.to_string()).collect::<Vec<_>>().join(" ");
             // Without Prophet, this node's view of the replicas may be stale, and newer replicas may be on any store.
-            let is_stale = matches!(self.leader, Leader::Silent(_));
-            let others =
-                self.stores.iter().filter(|(id, store)| store.contact != Contact::Answers && !missing.contains(id));
+            let is_stale = matches!(self.leader, ProphetLeaderStatus::Unresponsive(_));
+            let others = self.stores.iter().filter(|(id, store)| {
+                store.responsiveness != Responsiveness::Responsive && !missing_stores.contains(id)
+            });
             let others: BTreeSet<_> = others.map(|(id, _)| *id).filter(|_| is_stale).collect();
             let first = match others.is_empty() {
                 true => String::new(),
-                false => format!("first start {}, which may have newer replicas. Then ", self.names(&others)),
+                false => format!("first start {}, which may have newer replicas. Then ", self.store_names(&others)),
             };
-            let take_back = match missing.iter().any(|store| self.successor(*store).is_none()) {
+            let take_back = match missing_stores.iter().any(|store| self.successor(*store).is_none()) {
                 true => ". First try `matrixkv take-back` on files that were set aside, which loses no write",
                 false => "",
             };
@@ -284,28 +308,28 @@ impl Observed {
             severity: Severity::Outage,
             what,
             // The quorum was lost when the last of these stores failed, so use the shortest downtime.
-            since_ms: self.silences(missing).min(),
+            since_ms: self.downtimes_ms(missing_stores).min(),
             under_way: under_way.into(),
             remedy: remedy.into(),
         })
     }
 
-    fn leaderless(&self) -> Option<Problem> {
-        let Troubled { count, first, .. } = &self.shards.leaderless;
+    fn leaderless_problem(&self) -> Option<Problem> {
+        let AffectedShards { count, first, .. } = &self.shards.leaderless;
         first.map(|first| Problem {
             code: ProblemCode::ShardsLeaderless,
             severity: Severity::Outage,
-            what: format!("{count} of {} shards have no leader", self.shards.all),
+            what: format!("{count} of {} shards have no leader", self.shards.total),
             since_ms: None,
             under_way: "their replicas elect one, which takes seconds".into(),
             remedy: format!("if it lasts, `matrixkv ctl shard {} --explain` says more", first.0),
         })
     }
 
-    fn prophet(&self, cause: Option<String>) -> Option<Problem> {
+    fn prophet_problem(&self, cause: Option<String>) -> Option<Problem> {
         let silence = match self.leader {
-            Leader::Acts { .. } => return None,
-            Leader::Waits => {
+            ProphetLeaderStatus::Active { .. } => return None,
+            ProphetLeaderStatus::WarmingUp => {
                 return Some(Problem {
                     code: ProblemCode::ProphetNew,
                     severity: Severity::Notice,
@@ -315,16 +339,17 @@ impl Observed {
                     remedy: String::new(),
                 });
             }
-            Leader::Silent(silence) => silence,
+            ProphetLeaderStatus::Unresponsive(silence) => silence,
         };
-        let silent = self.members.iter().filter(|(_, contact)| *contact != Contact::Answers);
+        let silent = self.members.iter().filter(|(_, contact)| *contact != Responsiveness::Responsive);
         let silent: Vec<&str> = silent.map(|(name, _)| name.as_str()).collect();
         let (what, remedy) = if self.members.is_empty() {
             (cause.map_or_else(String::new, |why| format!(": {why}")), "look into the log of this node".into())
         } else if 2 * silent.len() >= self.members.len() {
             let (lost, all) = (silent.len(), self.members.len());
-            let remedy = format!("start these nodes again; if their disks are lost, follow {}", self.procedure());
-            (format!(": {lost} of its {all} members do not answer: {}", list(&silent)), remedy)
+            let remedy =
+                format!("start these nodes again; if their disks are lost, follow {}", self.disaster_procedure());
+            (format!(": {lost} of its {all} members do not answer: {}", format_list(&silent)), remedy)
         } else {
             (", although most of its members do".into(), "if it lasts, look into the logs of its members".into())
         };
@@ -338,53 +363,60 @@ impl Observed {
         })
     }
 
-    fn short(&self) -> Option<Problem> {
-        let Troubled { count, missing, .. } = &self.shards.short;
-        let wanted = self.shards.wanted;
-        let usable = self.usable().count();
-        let answers = |store: &StoreId| self.stores.get(store).is_some_and(|store| store.contact == Contact::Answers);
+    fn under_replicated_problem(&self) -> Option<Problem> {
+        let AffectedShards { count, missing_stores, .. } = &self.shards.under_replicated;
+        let wanted = self.shards.wanted_replicas;
+        let usable = self.usable_stores().count();
+        let answers = |store: &StoreId| {
+            self.stores.get(store).is_some_and(|store| store.responsiveness == Responsiveness::Responsive)
+        };
         let is_awaited =
             |store: &StoreId| self.stores.get(store).is_some_and(|store| store.info.state == StoreState::Up);
         let under_way = match &self.leader {
-            Leader::Acts { repairs: 1.., .. } => "Prophet is making new ones".into(),
-            Leader::Acts { blocked: Some((shard, why)), .. } => format!("Prophet cannot repair {shard}: {why}"),
-            Leader::Acts { .. } if !missing.is_empty() && missing.iter().all(answers) => {
+            ProphetLeaderStatus::Active { repairs: 1.., .. } => "Prophet is making new ones".into(),
+            ProphetLeaderStatus::Active { blocked: Some((shard, why)), .. } => {
+                format!("Prophet cannot repair {shard}: {why}")
+            }
+            ProphetLeaderStatus::Active { .. } if !missing_stores.is_empty() && missing_stores.iter().all(answers) => {
                 "they catch up with their leaders, if they hear them".into()
             }
-            Leader::Acts { .. } if usable < wanted => "too few stores are in use for new ones".into(),
-            Leader::Acts { .. } if missing.iter().any(is_awaited) => {
+            ProphetLeaderStatus::Active { .. } if usable < wanted => "too few stores are in use for new ones".into(),
+            ProphetLeaderStatus::Active { .. } if missing_stores.iter().any(is_awaited) => {
                 format!("Prophet makes new ones once a store has been silent for {:.0?}", self.down_time)
             }
-            Leader::Acts { .. } => "Prophet is making new ones".into(),
-            Leader::Waits | Leader::Silent(_) => UNREPAIRED.into(),
+            ProphetLeaderStatus::Active { .. } => "Prophet is making new ones".into(),
+            ProphetLeaderStatus::WarmingUp | ProphetLeaderStatus::Unresponsive(_) => NO_REPAIRS_MESSAGE.into(),
         };
-        let remedy = if usable < wanted && !missing.is_empty() {
+        let remedy = if usable < wanted && !missing_stores.is_empty() {
             format!("start or add {} nodes", wanted - usable)
         } else if usable < wanted {
             format!("start or add {} nodes, or `matrixkv ctl config set max-replicas {usable}`", wanted - usable)
         } else {
             String::new()
         };
-        let code = if missing.is_empty() { ProblemCode::FewReplicas } else { ProblemCode::ReplicasMissing };
-        let on =
-            if missing.is_empty() { String::new() } else { format!(": missing are those on {}", self.names(missing)) };
+        let code = if missing_stores.is_empty() { ProblemCode::FewReplicas } else { ProblemCode::ReplicasMissing };
+        let on = if missing_stores.is_empty() {
+            String::new()
+        } else {
+            format!(": missing are those on {}", self.store_names(missing_stores))
+        };
         (*count > 0).then(|| Problem {
             code,
             severity: Severity::Risk,
-            what: format!("{count} of {} shards have fewer than {wanted} replicas in service{on}", self.shards.all),
-            since_ms: self.silences(missing).max(),
+            what: format!("{count} of {} shards have fewer than {wanted} replicas in service{on}", self.shards.total),
+            since_ms: self.downtimes_ms(missing_stores).max(),
             under_way,
             remedy,
         })
     }
 
-    fn silent(&self, store: &ObservedStore, cause: Option<&String>) -> Option<Problem> {
-        let Contact::Silent(silence) = store.contact else { return None };
+    fn unresponsive_store_problem(&self, store: &ObservedStore, cause: Option<&String>) -> Option<Problem> {
+        let Responsiveness::Unresponsive(silence) = store.responsiveness else { return None };
         let replicas = store.replicas;
         let name = store.info.full_name();
         let replaced = match self.leader {
-            Leader::Waits | Leader::Silent(_) => UNREPAIRED.into(),
-            _ if self.shards.unavailable.missing.contains(&store.info.id) => {
+            ProphetLeaderStatus::WarmingUp | ProphetLeaderStatus::Unresponsive(_) => NO_REPAIRS_MESSAGE.into(),
+            _ if self.shards.unavailable.missing_stores.contains(&store.info.id) => {
                 format!("its replicas are replaced only in shards that have a majority, with {replicas} left")
             }
             _ => format!("its replicas are being replaced, with {replicas} left"),
@@ -400,20 +432,19 @@ impl Observed {
             });
         }
         let (severity, under_way) = match (&self.leader, store.info.state) {
-            (Leader::Silent(_), _) if replicas == 0 => {
+            (ProphetLeaderStatus::Unresponsive(_), _) if replicas == 0 => {
                 (Severity::Notice, "this node knows of no replica there, but only Prophet would know of all".into())
             }
             _ if replicas == 0 => (Severity::Notice, "no shard has a replica there".into()),
-            (Leader::Waits | Leader::Silent(_), _) | (_, StoreState::Down | StoreState::Draining) => {
-                (Severity::Risk, replaced)
-            }
+            (ProphetLeaderStatus::WarmingUp | ProphetLeaderStatus::Unresponsive(_), _)
+            | (_, StoreState::Down | StoreState::Draining) => (Severity::Risk, replaced),
             _ => (Severity::Risk, format!("its replicas ({replicas}) are replaced after {:.0?}", self.down_time)),
         };
         // Do not suggest a drain while one of the store's shards has no quorum, since it could never finish.
-        let farewell = if self.shards.unavailable.missing.contains(&store.info.id) {
-            format!("follow {}", self.procedure())
+        let farewell = if self.shards.unavailable.missing_stores.contains(&store.info.id) {
+            format!("follow {}", self.disaster_procedure())
         } else {
-            format!("{}, as in \"A node is lost\" in docs/disasters.md", self.retirement(store))
+            format!("{}, as in \"A node is lost\" in docs/disasters.md", self.removal_steps(store))
         };
         Some(Problem {
             code: ProblemCode::NodeSilent,
@@ -426,7 +457,7 @@ impl Observed {
     }
 
     /// Returns the remaining steps for removing a dead store from the cluster, as text for the administrator.
-    fn retirement(&self, store: &ObservedStore) -> String {
+    fn removal_steps(&self, store: &ObservedStore) -> String {
         let id = store.info.id.0;
         let remove = format!("`matrixkv ctl remove-store {id}`");
         if store.replicas == 0 {
@@ -434,17 +465,21 @@ impl Observed {
         }
         // A drain waits until the store's replicas are replaced, which requires a store without a replica of the same
         // shard.
-        let add = if self.usable().count() < self.shards.wanted { "add a node as in docs/operations.md, " } else { "" };
+        let add = if self.usable_stores().count() < self.shards.wanted_replicas {
+            "add a node as in docs/operations.md, "
+        } else {
+            ""
+        };
         format!("{add}`matrixkv ctl drain {id}`, and then {remove}")
     }
 
-    fn member(&self, name: &str, contact: Contact) -> Option<Problem> {
-        let Contact::Silent(silence) = contact else { return None };
+    fn member_problem(&self, name: &str, contact: Responsiveness) -> Option<Problem> {
+        let Responsiveness::Unresponsive(silence) = contact else { return None };
         // If Prophet has no leader, that problem already lists the unresponsive members.
-        if matches!(self.leader, Leader::Silent(_)) {
+        if matches!(self.leader, ProphetLeaderStatus::Unresponsive(_)) {
             return None;
         }
-        let answering = self.members.iter().filter(|(_, contact)| *contact == Contact::Answers).count();
+        let answering = self.members.iter().filter(|(_, contact)| *contact == Responsiveness::Responsive).count();
         let (all, needed) = (self.members.len(), self.members.len() / 2 + 1);
         if answering < needed {
             return Some(Problem {
@@ -470,11 +505,11 @@ impl Observed {
         })
     }
 
-    fn full(&self, ObservedStore { info, contact, .. }: &ObservedStore) -> Option<Problem> {
+    fn disk_full_problem(&self, ObservedStore { info, responsiveness, .. }: &ObservedStore) -> Option<Problem> {
         let is_full = |info: &StoreInfo| info.capacity > 0 && info.available == 0;
-        (*contact == Contact::Answers && is_full(info)).then(|| {
+        (*responsiveness == Responsiveness::Responsive && is_full(info)).then(|| {
             let (with_space, wanted) =
-                (self.usable().filter(|store| !is_full(&store.info)).count(), self.shards.wanted);
+                (self.usable_stores().filter(|store| !is_full(&store.info)).count(), self.shards.wanted_replicas);
             let leaders = match with_space {
                 0 => "no store has space, so all writes are refused",
                 _ if 2 * with_space <= wanted => "no majority has space, so writes are refused",
@@ -496,15 +531,15 @@ impl Observed {
         })
     }
 
-    fn names(&self, stores: &BTreeSet<StoreId>) -> String {
+    fn store_names(&self, stores: &BTreeSet<StoreId>) -> String {
         let name = |id: &StoreId| self.stores.get(id).map_or_else(|| id.to_string(), |store| store.info.full_name());
-        list(&stores.iter().map(name).collect::<Vec<_>>())
+        format_list(&stores.iter().map(name).collect::<Vec<_>>())
     }
 
-    fn silences(&self, stores: &BTreeSet<StoreId>) -> impl Iterator<Item = u64> {
-        stores.iter().filter_map(|id| match self.stores.get(id)?.contact {
-            Contact::Silent(silence) => silence.map(millis),
-            Contact::Answers => None,
+    fn downtimes_ms(&self, stores: &BTreeSet<StoreId>) -> impl Iterator<Item = u64> {
+        stores.iter().filter_map(|id| match self.stores.get(id)?.responsiveness {
+            Responsiveness::Unresponsive(silence) => silence.map(millis),
+            Responsiveness::Responsive => None,
         })
     }
 }
@@ -520,9 +555,9 @@ fn quarantined(ObservedStore { info, quarantined, .. }: &ObservedStore) -> Optio
     })
 }
 
-fn draining(ObservedStore { info, replicas, contact, .. }: &ObservedStore) -> Option<Problem> {
+fn draining_problem(ObservedStore { info, replicas, responsiveness, .. }: &ObservedStore) -> Option<Problem> {
     let (under_way, remedy) = match replicas {
-        0 if *contact != Contact::Answers => {
+        0 if *responsiveness != Responsiveness::Responsive => {
             ("it is empty".into(), format!("`matrixkv ctl remove-store {}`", info.id.0))
         }
         0 => {
@@ -545,8 +580,8 @@ fn millis(duration: Duration) -> u64 {
 }
 
 /// Formats names as "a, b and c". A long list is cut off with a count of the remaining names.
-fn list<T: AsRef<str>>(names: &[T]) -> String {
-    let shown: Vec<&str> = names.iter().take(NAMES_MAX).map(AsRef::as_ref).collect();
+fn format_list<T: AsRef<str>>(names: &[T]) -> String {
+    let shown: Vec<&str> = names.iter().take(LISTED_NAMES_MAX).map(AsRef::as_ref).collect();
     match (shown.split_last(), names.len() - shown.len()) {
         (None, _) => "none".into(),
         (Some(_), others @ 1..) => format!("{} and {others} others", shown.join(", ")),
@@ -560,11 +595,12 @@ mod tests {
     use super::*;
     use crate::types::{ClusterVersion, Epoch, Incarnation, KeyRange, NodeToken, PeerRole, ReplicaId};
 
-    const SILENT: fn(u64) -> Contact = |seconds| Contact::Silent(Some(Duration::from_secs(seconds)));
+    const UNRESPONSIVE: fn(u64) -> Responsiveness =
+        |seconds| Responsiveness::Unresponsive(Some(Duration::from_secs(seconds)));
 
     /// Builds a cluster of four stores, in which node0 to node2 are Prophet members and host the replicas of two
     /// shards.
-    fn observed(contacts: [Contact; 4], leader: Leader) -> Observed {
+    fn observed(contacts: [Responsiveness; 4], leader: ProphetLeaderStatus) -> ObservedCluster {
         let stores: BTreeMap<_, _> =
             (0..4).map(|node| (StoreId(node + 1), store(node, contacts[node as usize]))).collect();
         let members = (0..3).map(|node| (format!("node{node}"), contacts[node])).collect();
@@ -577,12 +613,12 @@ mod tests {
                 epoch: Epoch { conf_ver: 1, version: 1 },
                 peers: peers.collect(),
             };
-            shards.add(&shard, true, |peer| stores[&peer.store].contact == Contact::Answers);
+            shards.add(&shard, true, |peer| stores[&peer.store].responsiveness == Responsiveness::Responsive);
         }
-        Observed { leader, stores, members, shards, down_time: Duration::from_secs(60) }
+        ObservedCluster { leader, stores, members, shards, down_time: Duration::from_secs(60) }
     }
 
-    pub(super) fn store(node: u64, contact: Contact) -> ObservedStore {
+    pub(super) fn store(node: u64, responsiveness: Responsiveness) -> ObservedStore {
         let info = StoreInfo {
             id: StoreId(node + 1),
             node: NodeToken(node),
@@ -591,7 +627,7 @@ mod tests {
             raft_address: String::new(),
             client_address: String::new(),
             build: ClusterVersion::BUILD,
-            folder: ClusterVersion::BUILD,
+            data_dir_version: ClusterVersion::BUILD,
             labels: Vec::new(),
             capacity: 100,
             available: 50,
@@ -599,14 +635,14 @@ mod tests {
             leader_count: 0,
             heartbeat_ms: 1000,
             state: StoreState::Up,
-            heard_ms_ago: None,
+            heartbeat_age_ms: None,
             ..StoreInfo::default()
         };
-        ObservedStore { info, contact, replicas: if node < 3 { 2 } else { 0 }, quarantined: 0 }
+        ObservedStore { info, responsiveness, replicas: if node < 3 { 2 } else { 0 }, quarantined: 0 }
     }
 
-    fn acts() -> Leader {
-        Leader::Acts { repairs: 0, blocked: None }
+    fn active_leader() -> ProphetLeaderStatus {
+        ProphetLeaderStatus::Active { repairs: 0, blocked: None }
     }
 
     fn findings(health: &Health) -> Vec<(Severity, &str)> {
@@ -614,14 +650,18 @@ mod tests {
     }
 
     #[test]
-    fn a_cluster_without_trouble_is_healthy() {
-        let health = observed([Contact::Answers; 4], acts()).health();
+    fn cluster_without_problems_is_healthy() {
+        let health = observed([Responsiveness::Responsive; 4], active_leader()).health();
         assert_eq!((health.stores, health.shards, health.replicas, findings(&health)), (4, 2, 3, vec![]));
     }
 
     #[test]
-    fn one_silent_node_is_a_risk() {
-        let health = observed([Contact::Answers, SILENT(9), Contact::Answers, Contact::Answers], acts()).health();
+    fn one_unresponsive_node_is_a_risk() {
+        let health = observed(
+            [Responsiveness::Responsive, UNRESPONSIVE(9), Responsiveness::Responsive, Responsiveness::Responsive],
+            active_leader(),
+        )
+        .health();
         let expected = [
             "2 of 2 shards have fewer than 3 replicas in service: missing are those on node1 (store-2)",
             "node1 (store-2) does not answer",
@@ -633,9 +673,13 @@ mod tests {
     }
 
     #[test]
-    fn a_lost_majority_comes_first() {
-        let leader = Leader::Silent(Some(Duration::from_secs(3)));
-        let health = observed([SILENT(9), SILENT(3), Contact::Answers, Contact::Answers], leader).health();
+    fn quorum_loss_is_listed_first() {
+        let leader = ProphetLeaderStatus::Unresponsive(Some(Duration::from_secs(3)));
+        let health = observed(
+            [UNRESPONSIVE(9), UNRESPONSIVE(3), Responsiveness::Responsive, Responsiveness::Responsive],
+            leader,
+        )
+        .health();
         let what = "2 of 2 shards can be neither read nor written: too few replicas are in service. Missing are those on \
                     node0 (store-1) and node1 (store-2)";
         assert_eq!(findings(&health)[0], (Severity::Outage, what));
@@ -645,18 +689,24 @@ mod tests {
     }
 
     #[test]
-    fn stores_that_were_given_up_are_not_to_be_started() {
-        let mut cluster = observed([SILENT(9), SILENT(9), Contact::Answers, Contact::Answers], acts());
+    fn advises_against_starting_lost_stores() {
+        let mut cluster = observed(
+            [UNRESPONSIVE(9), UNRESPONSIVE(9), Responsiveness::Responsive, Responsiveness::Responsive],
+            active_leader(),
+        );
         assert!(cluster.health().problems[0].remedy.starts_with("start these nodes again"));
-        cluster.stores.retain(|_, store| store.contact == Contact::Answers);
+        cluster.stores.retain(|_, store| store.responsiveness == Responsiveness::Responsive);
         assert!(cluster.health().problems[0].remedy.starts_with("never start a store that was given up"));
     }
 
     #[test]
     fn a_majority_on_replaced_disks_needs_a_recovery() {
-        let mut cluster = observed([SILENT(9), SILENT(9), Contact::Answers, Contact::Answers], acts());
+        let mut cluster = observed(
+            [UNRESPONSIVE(9), UNRESPONSIVE(9), Responsiveness::Responsive, Responsiveness::Responsive],
+            active_leader(),
+        );
         for node in [0, 1] {
-            let mut new = store(node, Contact::Answers);
+            let mut new = store(node, Responsiveness::Responsive);
             new.info.id = StoreId(node + 11);
             cluster.stores.insert(new.info.id, new);
         }
@@ -666,16 +716,19 @@ mod tests {
     }
 
     #[test]
-    fn new_folders_need_a_recovery_without_prophet_too() {
-        let cluster = observed([SILENT(9), SILENT(9), Contact::Answers, Contact::Answers], Leader::Silent(None));
-        let new_folders = [1, 2].map(StoreId).into();
-        let problems = cluster.health_with(Findings { new_folders, ..Findings::default() }).problems;
+    fn new_data_dirs_need_recovery_even_without_prophet() {
+        let cluster = observed(
+            [UNRESPONSIVE(9), UNRESPONSIVE(9), Responsiveness::Responsive, Responsiveness::Responsive],
+            ProphetLeaderStatus::Unresponsive(None),
+        );
+        let new_data_dirs = [1, 2].map(StoreId).into();
+        let problems = cluster.health_with(PollFindings { new_data_dirs, ..PollFindings::default() }).problems;
         assert!(problems[0].remedy.contains("as damaged, `matrixkv ctl recover 1 2`"), "{problems:?}");
     }
 
     #[test]
     fn no_drain_is_advised_while_all_disks_are_full() {
-        let mut cluster = observed([Contact::Answers; 4], acts());
+        let mut cluster = observed([Responsiveness::Responsive; 4], active_leader());
         cluster.stores.values_mut().for_each(|store| store.info.available = 0);
         let Problem { under_way, remedy, .. } = &cluster.health().problems[0];
         assert!(under_way.starts_with("no store has space") && !remedy.contains("drain"));
@@ -684,28 +737,35 @@ mod tests {
     #[test]
     fn a_drain_is_advised_only_if_other_stores_can_take_all_replicas() {
         for (full, is_advised) in [(1, true), (2, false)] {
-            let mut cluster = observed([Contact::Answers; 4], acts());
+            let mut cluster = observed([Responsiveness::Responsive; 4], active_leader());
             cluster.stores.values_mut().take(full).for_each(|store| store.info.available = 0);
             assert_eq!(cluster.health().problems[0].remedy.contains("drain"), is_advised);
         }
     }
 
     #[test]
-    fn a_silent_store_without_replicas_is_only_noticed() {
-        let health = observed([Contact::Answers, Contact::Answers, Contact::Answers, SILENT(99)], acts()).health();
+    fn unresponsive_empty_store_is_only_a_notice() {
+        let health = observed(
+            [Responsiveness::Responsive, Responsiveness::Responsive, Responsiveness::Responsive, UNRESPONSIVE(99)],
+            active_leader(),
+        )
+        .health();
         assert_eq!(findings(&health), [(Severity::Notice, "node3 (store-4) does not answer")]);
         assert!(health.is_healthy());
     }
 
     #[test]
-    fn the_remedy_for_a_dead_store_has_the_steps_that_are_left() {
-        let remedy = |cluster: &Observed| {
+    fn dead_store_remedy_lists_remaining_steps() {
+        let remedy = |cluster: &ObservedCluster| {
             let problems = cluster.health().problems;
             let silent = problems.iter().find(|problem| problem.code == ProblemCode::NodeSilent).unwrap();
             let steps = silent.remedy.split_once("come back, ").unwrap().1;
             steps.strip_suffix(r#", as in "A node is lost" in docs/disasters.md"#).unwrap().to_owned()
         };
-        let mut cluster = observed([SILENT(9), Contact::Answers, Contact::Answers, Contact::Answers], acts());
+        let mut cluster = observed(
+            [UNRESPONSIVE(9), Responsiveness::Responsive, Responsiveness::Responsive, Responsiveness::Responsive],
+            active_leader(),
+        );
         assert_eq!(remedy(&cluster), "`matrixkv ctl drain 1`, and then `matrixkv ctl remove-store 1`");
         cluster.stores.remove(&StoreId(4));
         assert!(remedy(&cluster).starts_with("add a node"));
@@ -714,12 +774,15 @@ mod tests {
     }
 
     #[test]
-    fn all_remedies_for_lost_disks_name_the_procedure_for_what_has_survived() {
+    fn lost_disk_remedies_cite_the_matching_procedure() {
         for (contacts, procedure) in [
-            ([SILENT(9), SILENT(9), Contact::Answers, Contact::Answers], "Shards have lost their majority"),
-            ([SILENT(9), SILENT(9), SILENT(9), Contact::Answers], "Most disks are lost"),
+            (
+                [UNRESPONSIVE(9), UNRESPONSIVE(9), Responsiveness::Responsive, Responsiveness::Responsive],
+                "Shards have lost their majority",
+            ),
+            ([UNRESPONSIVE(9), UNRESPONSIVE(9), UNRESPONSIVE(9), Responsiveness::Responsive], "Most disks are lost"),
         ] {
-            let problems = observed(contacts, Leader::Silent(None)).health().problems;
+            let problems = observed(contacts, ProphetLeaderStatus::Unresponsive(None)).health().problems;
             for code in [ProblemCode::ShardsUnavailable, ProblemCode::NoProphet, ProblemCode::NodeSilent] {
                 let Problem { remedy, .. } = problems.iter().find(|problem| problem.code == code).unwrap();
                 assert!(remedy.contains(procedure) && !remedy.contains("drain"), "{remedy}");
@@ -728,28 +791,28 @@ mod tests {
     }
 
     #[test]
-    fn a_full_disk_is_named() {
-        let mut cluster = observed([Contact::Answers; 4], acts());
+    fn full_disk_is_reported() {
+        let mut cluster = observed([Responsiveness::Responsive; 4], active_leader());
         cluster.stores.get_mut(&StoreId(2)).unwrap().info.available = 0;
         let what = "node1 (store-2) takes no writes: only the reserve of its disk is left";
         assert_eq!(findings(&cluster.health()), [(Severity::Risk, what)]);
     }
 
     #[test]
-    fn nodes_with_an_older_build_are_named() {
-        let mut cluster = observed([Contact::Answers; 4], acts());
+    fn nodes_with_an_older_build_are_reported() {
+        let mut cluster = observed([Responsiveness::Responsive; 4], active_leader());
         cluster.stores.get_mut(&StoreId(2)).unwrap().info.build = ClusterVersion(ClusterVersion::BUILD.0 + 1);
         let what = "the upgrade to a newer build waits for node0 (store-1), node2 (store-3) and node3 (store-4)";
         assert_eq!(findings(&cluster.health()), [(Severity::Notice, what)]);
     }
 
     #[test]
-    fn long_lists_are_cut() {
+    fn long_lists_are_truncated() {
         let names = ["a", "b", "c", "d", "e", "f", "g"];
         assert_eq!(
             ["none", "a", "a and b", "a, b and c"],
-            [0, 1, 2, 3].map(|count| list(&names[..count])).each_ref().map(String::as_str)
+            [0, 1, 2, 3].map(|count| format_list(&names[..count])).each_ref().map(String::as_str)
         );
-        assert_eq!(list(&names), "a, b, c, d, e and 2 others");
+        assert_eq!(format_list(&names), "a, b, c, d, e and 2 others");
     }
 }

@@ -2,47 +2,47 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
-use super::list;
+use super::format_list;
 use crate::types::{Instant, ShardId};
 
 /// Tracks outages across successive diagnoses. An outage lasts as long as every diagnosis finds an unavailable shard.
 #[derive(Default)]
 pub struct OutageLog {
-    open: Option<Outage>,
+    current: Option<Outage>,
 }
 
 struct Outage {
-    began: Instant,
+    started_at: Instant,
     /// All shards that the outage has affected so far.
     shards: BTreeSet<ShardId>,
 }
 
 impl OutageLog {
     /// Whether an outage is in progress.
-    pub fn is_open(&self) -> bool {
-        self.open.is_some()
+    pub fn is_ongoing(&self) -> bool {
+        self.current.is_some()
     }
 
     /// Records the shards that are `unserved` at `now`, where `since` is when the trouble was first noticed. If an
     /// outage starts or ends, returns the event's time and text. The text is meant to follow a node's name.
-    pub fn judge(&mut self, since: Instant, now: Instant, unserved: BTreeSet<ShardId>) -> Option<(Instant, String)> {
+    pub fn update(&mut self, since: Instant, now: Instant, unserved: BTreeSet<ShardId>) -> Option<(Instant, String)> {
         if unserved.is_empty() {
-            let Outage { began, shards } = self.open.take()?;
-            let seconds = (now.since(began) + Duration::from_millis(500)).as_secs();
-            return Some((now, format!("sees the end of an outage of about {seconds} s, of {}", names(&shards))));
+            let Outage { started_at, shards } = self.current.take()?;
+            let seconds = (now.since(started_at) + Duration::from_millis(500)).as_secs();
+            return Some((now, format!("sees the end of an outage of about {seconds} s, of {}", shard_names(&shards))));
         }
-        if let Some(outage) = &mut self.open {
+        if let Some(outage) = &mut self.current {
             outage.shards.extend(unserved);
             return None;
         }
-        let what = format!("sees an outage: {} can be neither read nor written", names(&unserved));
-        self.open = Some(Outage { began: since, shards: unserved });
+        let what = format!("sees an outage: {} can be neither read nor written", shard_names(&unserved));
+        self.current = Some(Outage { started_at: since, shards: unserved });
         Some((since, what))
     }
 }
 
-fn names(shards: &BTreeSet<ShardId>) -> String {
-    list(&shards.iter().map(ShardId::to_string).collect::<Vec<_>>())
+fn shard_names(shards: &BTreeSet<ShardId>) -> String {
+    format_list(&shards.iter().map(ShardId::to_string).collect::<Vec<_>>())
 }
 
 #[cfg(test)]
@@ -50,11 +50,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_outage_counts_from_its_first_sign_and_names_all_its_shards() {
+    fn outage_starts_at_first_sign_and_lists_all_shards() {
         let at = |seconds| Instant::default() + Duration::from_secs(seconds);
         let mut log = OutageLog::default();
         let mut judge =
-            |now, shards: &[u64]| log.judge(at(now - 2), at(now), shards.iter().copied().map(ShardId).collect());
+            |now, shards: &[u64]| log.update(at(now - 2), at(now), shards.iter().copied().map(ShardId).collect());
         assert_eq!(judge(5, &[]), None);
         assert_eq!(judge(10, &[7]), Some((at(8), "sees an outage: shard-7 can be neither read nor written".into())));
         assert_eq!(judge(15, &[4]), None);

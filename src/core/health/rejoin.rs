@@ -1,62 +1,64 @@
 //! Decides whether a node that has just started has fully rejoined its cluster. Only problems caused by the node itself
 //! count: a dead peer is no reason to keep the node out of service.
 
-use super::{Diagnosis, Leader, MemberAnswer, shards::Seen};
+use super::{Diagnosis, MemberPollStatus, ProphetLeaderStatus, shards::ObservedShard};
 use crate::{
     planted,
     types::{KeyRange, StoreId},
-    wire::{Checkup, Note, StoreInfo, StoreState},
+    wire::{HealthNote, HealthReport, StoreInfo, StoreState},
 };
 
 impl Diagnosis {
     /// Returns the first reason why the node of `store` has not fully rejoined the cluster, or `None` if it has. The
     /// diagnosis must have been made on that node.
-    pub fn lack_because_of(&self, store: StoreId) -> Option<String> {
-        let Some((own, _)) = self.call.stores.get(&store).filter(|_| self.call.answers(store)) else {
+    pub fn rejoin_blocker(&self, store: StoreId) -> Option<String> {
+        let Some((own, _)) = self.poll.stores.get(&store).filter(|_| self.poll.has_responded(store)) else {
             return Some("the store of this node does not answer yet".into());
         };
         let ranges = self.shards.values().map(|seen| seen.shard.range.clone()).collect();
-        if !KeyRange::all().without(ranges).is_empty() {
+        if !KeyRange::all().subtract(ranges).is_empty() {
             return Some("this node does not know all shards yet".into());
         }
-        let lacks: Vec<_> = self.shards.values().filter_map(|seen| Some((seen, self.lack_of(seen, own)?))).collect();
+        let lacks: Vec<_> =
+            self.shards.values().filter_map(|seen| Some((seen, self.shard_blocker(seen, own)?))).collect();
         if let Some((first, why)) = lacks.first() {
             let (count, all, id) = (lacks.len(), self.shards.len(), first.shard.id);
             return Some(format!("{count} of {all} shards lack a replica because of this node; {id} {why}"));
         }
-        self.lack_of_prophet(own).or_else(|| self.lack_of_links(own))
+        self.prophet_blocker(own).or_else(|| self.connectivity_blocker(own))
     }
 
     /// Returns the stores other than `store` that responded.
-    pub fn peers_of(&self, store: StoreId) -> Vec<&StoreInfo> {
-        self.stores().filter(|info| info.id != store && self.call.answers(info.id)).collect()
+    pub fn responding_peers(&self, store: StoreId) -> Vec<&StoreInfo> {
+        self.stores().filter(|info| info.id != store && self.poll.has_responded(info.id)).collect()
     }
 
     /// Whether the node of `store` should serve although it has not rejoined, because no other node has either. Only
     /// one node does so, and only while another is known to be out of service, so a disruption budget still allows no
     /// eviction.
-    pub fn must_stand_in(&self, store: StoreId) -> bool {
-        let Some((own, _)) = self.call.stores.get(&store) else { return false };
-        let nodes = self.call.nodes();
+    pub fn must_serve_before_rejoin(&self, store: StoreId) -> bool {
+        let Some((own, _)) = self.poll.stores.get(&store) else { return false };
+        let nodes = self.poll.node_reports();
         let others: Vec<_> = nodes.iter().filter(|node| node.node != own.node).collect();
         if others.is_empty() {
-            let mut others = self.stores().filter(|info| info.seat() != own.seat());
+            let mut others = self.stores().filter(|info| info.name_and_address() != own.name_and_address());
             return others.all(|info| info.state == StoreState::Down);
         }
-        let is_out = |node: &Checkup| node.store.is_none() || node.note(Note::NotReady).is_some();
-        let waits = |node: &Checkup| node.note(Note::NotRejoined).is_some() && own.node < node.node;
+        let is_out = |node: &HealthReport| node.store.is_none() || node.note(HealthNote::NotReady).is_some();
+        let waits = |node: &HealthReport| node.note(HealthNote::NotRejoined).is_some() && own.node < node.node;
         others.into_iter().all(|node| is_out(node) || waits(node))
     }
 
     fn stores(&self) -> impl Iterator<Item = &StoreInfo> {
-        self.call.stores.values().map(|(info, _)| info)
+        self.poll.stores.values().map(|(info, _)| info)
     }
 
-    fn lack_of(&self, seen: &Seen, own: &StoreInfo) -> Option<&'static str> {
+    fn shard_blocker(&self, seen: &ObservedShard, own: &StoreInfo) -> Option<&'static str> {
         // Match by name or by address, since a restarted container may have changed either one.
         let was_here = |info: &StoreInfo| info.name == own.name || info.raft_address == own.raft_address;
-        let is_earlier =
-            |store| !self.call.answers(store) && self.call.stores.get(&store).is_some_and(|(info, _)| was_here(info));
+        let is_earlier = |store| {
+            !self.poll.has_responded(store) && self.poll.stores.get(&store).is_some_and(|(info, _)| was_here(info))
+        };
         let has_earlier = seen.shard.voters().any(|peer| is_earlier(peer.store));
         planted!(ReadyBeforeRefill, let has_earlier = false);
         let voters = seen.shard.voters().count();
@@ -66,32 +68,33 @@ impl Diagnosis {
         if !seen.shard.voters().any(|peer| peer.store == own.id) {
             // The replica of the node's previous data directory may have been removed before its replacement became a
             // voter.
-            let wanted = self.call.settings.as_ref().map_or(0, |settings| settings.max_replicas);
+            let wanted = self.poll.settings.as_ref().map_or(0, |settings| settings.max_replicas);
             return (voters < wanted && own.state == StoreState::Up).then_some("has too few voters, and none here");
         }
         if seen.has_leader {
-            return seen.missing.contains(&own.id).then_some("has a replica here that has not caught up");
+            return seen.unhealthy_stores.contains(&own.id).then_some("has a replica here that has not caught up");
         }
-        (2 * (voters - seen.lost.len()) > voters).then_some("has not elected a leader yet")
+        (2 * (voters - seen.failed_stores.len()) > voters).then_some("has not elected a leader yet")
     }
 
-    fn own_checkup(&self, own: &StoreInfo) -> Option<&Checkup> {
-        self.call.nodes().into_iter().find(|node| node.node == own.node)
+    fn own_report(&self, own: &StoreInfo) -> Option<&HealthReport> {
+        self.poll.node_reports().into_iter().find(|node| node.node == own.node)
     }
 
-    fn lack_of_prophet(&self, own: &StoreInfo) -> Option<String> {
-        let is_wanted = self.own_checkup(own)?.runs_prophet && !matches!(self.call.leader, Leader::Silent(_));
-        let mut members = self.call.members.iter();
+    fn prophet_blocker(&self, own: &StoreInfo) -> Option<String> {
+        let is_wanted =
+            self.own_report(own)?.runs_prophet && !matches!(self.poll.leader, ProphetLeaderStatus::Unresponsive(_));
+        let mut members = self.poll.members.iter();
         let takes_part =
-            members.any(|(member, answer, _)| member.node == own.node && *answer == MemberAnswer::TakesPart);
+            members.any(|(member, answer, _)| member.node == own.node && *answer == MemberPollStatus::Participating);
         (is_wanted && !takes_part).then(|| "this node does not vote in Prophet yet".into())
     }
 
-    fn lack_of_links(&self, own: &StoreInfo) -> Option<String> {
-        let member = self.call.members.iter().map(|(member, ..)| member).find(|member| member.node == own.node);
+    fn connectivity_blocker(&self, own: &StoreInfo) -> Option<String> {
+        let member = self.poll.members.iter().map(|(member, ..)| member).find(|member| member.node == own.node);
         let of_member = member.into_iter().flat_map(|member| [&member.peer_address, &member.rpc_address]);
         let addresses: Vec<_> = [&own.raft_address, &own.client_address].into_iter().chain(of_member).collect();
-        for node in self.call.nodes() {
+        for node in self.poll.node_reports() {
             if let Some((address, why)) = node.unreachable.iter().find(|(address, _)| addresses.contains(&address)) {
                 return Some(format!("{} cannot reach this node at {address}: {why}", node.name));
             }
@@ -99,12 +102,13 @@ impl Diagnosis {
         // A peer whose heartbeats reach Prophet is running, even if this node cannot reach it. A new Prophet leader has
         // no heartbeats yet, so reachability decides then.
         let is_dead = |info: &StoreInfo| {
-            let is_unreachable = self.call.unreachable.iter().any(|(address, _)| *address == info.client_address);
-            let has_successor = self.stores().any(|new| new.seat() == info.seat() && new.id > info.id);
-            let is_unheard = info.is_silent() || info.heard_ms_ago.is_none() && is_unreachable;
-            is_unheard || has_successor || matches!(self.call.leader, Leader::Silent(_))
+            let is_unreachable = self.poll.unreachable.iter().any(|(address, _)| *address == info.client_address);
+            let has_successor =
+                self.stores().any(|new| new.name_and_address() == info.name_and_address() && new.id > info.id);
+            let is_unheard = info.is_silent() || info.heartbeat_age_ms.is_none() && is_unreachable;
+            is_unheard || has_successor || matches!(self.poll.leader, ProphetLeaderStatus::Unresponsive(_))
         };
-        let slow = self.stores().find(|info| !self.call.answers(info.id) && !is_dead(info))?;
+        let slow = self.stores().find(|info| !self.poll.has_responded(info.id) && !is_dead(info))?;
         Some(format!("{} runs, and has not answered this node", slow.name))
     }
 }
@@ -113,77 +117,82 @@ impl Diagnosis {
 mod tests {
     use super::*;
     use crate::{
-        health::{Answer, Contact, RollCall, tests::store},
+        health::{HealthPoll, PollResponse, Responsiveness, tests::store},
         types::{Epoch, Peer, PeerRole, ReplicaId, Shard, ShardId, ShardRoute},
-        wire::StoreCheckup,
+        wire::StoreHealthReport,
     };
 
     const OWN: StoreId = StoreId(1);
 
     /// Builds a poll of three responding stores, of which the last two host the only shard.
-    fn call() -> RollCall {
+    fn healthy_poll() -> HealthPoll {
         let answer = |node| {
             let (raft_address, client_address) = (format!("raft{node}"), format!("client{node}"));
-            let info =
-                StoreInfo { raft_address, client_address, heard_ms_ago: Some(0), ..store(node, Contact::Answers).info };
+            let info = StoreInfo {
+                raft_address,
+                client_address,
+                heartbeat_age_ms: Some(0),
+                ..store(node, Responsiveness::Responsive).info
+            };
             let (id, name, node) = (info.id, info.name.clone(), info.node);
-            let (led, leaderless, quarantined, neighbours) = Default::default();
-            let store = Some(StoreCheckup { id, led, leaderless, quarantined, neighbours, available: None });
-            let node = Checkup { name, node, store, ..Checkup::default() };
-            (id, (info, Answer::Checkup(Box::new(node))))
+            let (led_shards, leaderless, quarantined, neighbours) = Default::default();
+            let store =
+                Some(StoreHealthReport { id, led_shards, leaderless, quarantined, neighbours, available: None });
+            let node = HealthReport { name, node, store, ..HealthReport::default() };
+            (id, (info, PollResponse::Report(Box::new(node))))
         };
         let peers = [2, 3].map(|id| Peer { replica: ReplicaId(id), store: StoreId(id), role: PeerRole::Voter }).into();
         let shard = Shard { id: ShardId(9), range: KeyRange::all(), epoch: Epoch::default(), peers };
-        RollCall {
-            leader: Leader::Acts { repairs: 0, blocked: None },
-            prophet_cause: None,
+        HealthPoll {
+            leader: ProphetLeaderStatus::Active { repairs: 0, blocked: None },
+            prophet_error: None,
             settings: None,
             stores: (0..3).map(answer).collect(),
             members: Vec::new(),
             routes: vec![ShardRoute { shard, leader: None, term: 1 }],
             unreachable: Vec::new(),
             disks: Default::default(),
-            slow: Vec::new(),
-            new_folders: vec![],
+            slow_stores: Vec::new(),
+            new_data_dirs: vec![],
         }
     }
 
     /// Returns why the first node has not rejoined when the last store is unreachable, after applying `change` to that
     /// store's info.
-    fn lack_beside(change: impl Fn(&mut StoreInfo)) -> String {
-        let mut call = call();
+    fn blocker_with_dead_peer(change: impl Fn(&mut StoreInfo)) -> String {
+        let mut call = healthy_poll();
         call.unreachable.push(("client2".into(), "refused".into()));
         let (info, answer) = call.stores.get_mut(&StoreId(3)).unwrap();
-        *answer = Answer::Missing;
+        *answer = PollResponse::NoResponse;
         change(info);
-        call.diagnose().lack_because_of(OWN).unwrap_or_default()
+        call.diagnose().rejoin_blocker(OWN).unwrap_or_default()
     }
 
     #[test]
-    fn an_unreachable_peer_is_waited_for_while_prophet_hears_it() {
-        assert_eq!(lack_beside(|_| {}), "node2 runs, and has not answered this node");
-        assert_eq!(lack_beside(|info| info.heard_ms_ago = Some(60_000)), "");
-        assert_eq!(lack_beside(|info| info.heard_ms_ago = None), "");
+    fn waits_for_unreachable_peer_that_still_sends_heartbeats() {
+        assert_eq!(blocker_with_dead_peer(|_| {}), "node2 runs, and has not answered this node");
+        assert_eq!(blocker_with_dead_peer(|info| info.heartbeat_age_ms = Some(60_000)), "");
+        assert_eq!(blocker_with_dead_peer(|info| info.heartbeat_age_ms = None), "");
     }
 
     #[test]
-    fn an_earlier_folder_is_known_by_its_name_or_its_address() {
-        assert!(lack_beside(|info| info.name = "node0".into()).ends_with("its earlier data folder"));
-        assert!(lack_beside(|info| info.raft_address = "raft0".into()).ends_with("its earlier data folder"));
+    fn previous_data_dir_is_matched_by_name_or_address() {
+        assert!(blocker_with_dead_peer(|info| info.name = "node0".into()).ends_with("its earlier data folder"));
+        assert!(blocker_with_dead_peer(|info| info.raft_address = "raft0".into()).ends_with("its earlier data folder"));
     }
 
     #[test]
-    fn a_node_stands_in_only_if_no_other_is_in_service() {
-        let stands_in = |notes: &[Note]| {
-            let mut call = call();
+    fn serves_before_rejoin_only_if_no_other_node_serves() {
+        let stands_in = |notes: &[HealthNote]| {
+            let mut call = healthy_poll();
             for ((_, answer), note) in call.stores.values_mut().skip(1).zip(notes) {
-                let Answer::Checkup(node) = answer else { unreachable!() };
+                let PollResponse::Report(node) = answer else { unreachable!() };
                 node.notes.push(note.entry(""));
             }
-            call.diagnose().must_stand_in(OWN)
+            call.diagnose().must_serve_before_rejoin(OWN)
         };
-        assert!(!stands_in(&[Note::NotRejoined]));
-        assert!(stands_in(&[Note::NotRejoined, Note::NotRejoined]));
-        assert!(stands_in(&[Note::NotRejoined, Note::NotReady]));
+        assert!(!stands_in(&[HealthNote::NotRejoined]));
+        assert!(stands_in(&[HealthNote::NotRejoined, HealthNote::NotRejoined]));
+        assert!(stands_in(&[HealthNote::NotRejoined, HealthNote::NotReady]));
     }
 }

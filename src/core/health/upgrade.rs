@@ -2,23 +2,24 @@
 
 use std::collections::BTreeSet;
 
-use super::{Contact, Observed, ObservedStore};
+use super::{ObservedCluster, ObservedStore, Responsiveness};
 use crate::wire::{Problem, ProblemCode, Severity};
 
-impl Observed {
+impl ObservedCluster {
     /// Reports the nodes that run an older build than the others.
-    pub(super) fn mixed(&self) -> Option<Problem> {
+    pub(super) fn mixed_builds_problem(&self) -> Option<Problem> {
         let newest = self.stores.values().map(|store| store.info.true_build()).max()?;
         // A node that became unresponsive right after its upgrade has not persisted the new version, so it also blocks
         // the upgrade.
         let is_behind = |store: &&ObservedStore| {
             // A store first reports its data directory's version in a heartbeat, not at registration. A nonzero
             // capacity shows that it has sent one.
-            let has_old_folder = store.info.folder < newest && store.info.capacity > 0 && !holds(store);
-            store.info.true_build() < newest || store.contact != Contact::Answers && has_old_folder
+            let has_old_folder =
+                store.info.data_dir_version < newest && store.info.capacity > 0 && !holds_upgrade(store);
+            store.info.true_build() < newest || store.responsiveness != Responsiveness::Responsive && has_old_folder
         };
         let older = self.stores.values().filter(is_behind).map(|store| store.info.id).collect();
-        let behind = self.names(&older);
+        let behind = self.store_names(&older);
         (!older.is_empty()).then(|| Problem {
             code: ProblemCode::UpgradeWaits,
             severity: Severity::Notice,
@@ -30,13 +31,13 @@ impl Observed {
     }
 
     /// Reports the nodes that hold the cluster at its old version, so that a rollback remains possible.
-    pub(super) fn held(&self) -> Option<Problem> {
+    pub(super) fn held_upgrade_problem(&self) -> Option<Problem> {
         let holding: BTreeSet<_> =
-            self.stores.values().filter(|store| holds(store)).map(|store| store.info.id).collect();
+            self.stores.values().filter(|store| holds_upgrade(store)).map(|store| store.info.id).collect();
         (!holding.is_empty()).then(|| Problem {
             code: ProblemCode::UpgradeHeld,
             severity: Severity::Notice,
-            what: format!("the upgrade to a newer build is held open by {}", self.names(&holding)),
+            what: format!("the upgrade to a newer build is held open by {}", self.store_names(&holding)),
             since_ms: None,
             under_way: "all requests are served, but the newer build's features are off".into(),
             remedy: "`matrixkv ctl upgrade --finish`, or roll the nodes back, see docs/upgrades.md".into(),
@@ -44,6 +45,6 @@ impl Observed {
     }
 }
 
-fn holds(store: &ObservedStore) -> bool {
+fn holds_upgrade(store: &ObservedStore) -> bool {
     store.info.held_build.is_some()
 }

@@ -3,10 +3,10 @@
 //! Replicas are migrated at different applied indexes, but must be identical once they have applied the same entries:
 //! - every key gets the version [`KEY_VERSION`], which also becomes the revision of every shard;
 //! - raft logs are not rewritten, so that the rolling hashes still match. A state machine recognizes an old entry by
-//!   its first byte ([`wrote`]), and applies it as if the migration had run after that entry
+//!   its first byte ([`is_format6`]), and applies it as if the migration had run after that entry
 //!   (`Machine::apply_format6`);
 //! - format 6 kept the cluster settings in each node's configuration file. Each Prophet member starts with the settings
-//!   from its own file, and the row [`OWN_SETTINGS`] makes the first leader replicate its settings to the others.
+//!   from its own file, and the row [`LOCAL_SETTINGS_MARKER`] makes the first leader replicate its settings to the others.
 //!
 //! postcard encodes a struct as its fields in order, so tuples stand in for the types of higher modules here. The
 //! tuples stay valid because the fields of stored types never change.
@@ -26,12 +26,12 @@ use crate::{
     config::{ClusterSettings, MERGE_AFTER_IF_MISSING, SPLIT_LOAD_IF_MISSING},
     engine::{
         EngineError, Table, View, group_key,
-        old_layout::{self, Convert, Part, Rows},
+        old_layout::{self, Convert, FileToMigrate, Rows},
         stage_key,
     },
     env::Disk,
     types::{
-        ClusterId, ClusterVersion, FolderVersion, Incarnation, KeyRange, NodeToken, ReplicaId, Shard, ShardId,
+        ClusterId, ClusterVersion, DataDirVersion, Incarnation, KeyRange, NodeToken, ReplicaId, Shard, ShardId,
         ShardRoute, StoreId, User,
     },
     wire::{self, CodecError, MemberInfo, RaftMessage, SnapshotId, StoreInfo, StoreState, encode},
@@ -44,10 +44,10 @@ const CODEC_VERSION: u8 = 5;
 pub(crate) const KEY_VERSION: u64 = 1;
 
 /// The header prepended to each migrated value: the tag of a plain row, followed by [`KEY_VERSION`].
-const ROW_HEAD: [u8; 2] = [0, KEY_VERSION as u8];
+const ROW_HEADER: [u8; 2] = [0, KEY_VERSION as u8];
 
 /// The key prefix of a marker row in Prophet's metadata, which exists while the members' cluster settings may differ.
-pub(crate) const OWN_SETTINGS: u8 = b'f';
+pub(crate) const LOCAL_SETTINGS_MARKER: u8 = b'f';
 
 /// The cluster version after converting from format 6. It is a fixed value, since Prophet members that are migrated by
 /// different builds must end up identical.
@@ -60,23 +60,23 @@ type Row = (Vec<u8>, Vec<u8>);
 
 /// The kind of data that an engine file in a data directory holds.
 #[derive(Clone, Debug)]
-pub enum Content {
+pub enum FileKind {
     /// A store's replicas and the node record.
     Store,
     /// A Prophet member's metadata, with the cluster settings that it starts with after the migration.
     Prophet(ClusterSettings),
 }
 
-impl Content {
+impl FileKind {
     /// Describes a Prophet member's file. Format 6 did not store the cluster settings, so they are taken from the
     /// node's configuration. Settings that were added later get the values that apply when a stored row omits them.
-    pub fn prophet(configured: &ClusterSettings) -> Content {
+    pub fn prophet(configured: &ClusterSettings) -> FileKind {
         let mut settings = configured.clone();
         settings.merge_after = MERGE_AFTER_IF_MISSING;
         settings.split_load = SPLIT_LOAD_IF_MISSING;
         settings.avoid_leaders = Default::default();
         settings.prefer_leaders = Default::default();
-        Content::Prophet(settings)
+        FileKind::Prophet(settings)
     }
 }
 
@@ -86,33 +86,36 @@ pub struct DataFile {
     /// The file's name in the data directory.
     pub name: &'static str,
     /// The kind of data in the file.
-    pub content: Content,
+    pub content: FileKind,
     /// The WAL segment size in bytes that the file has after the migration.
     pub segment_bytes: usize,
 }
 
 /// Returns whether `error` means that a file could not be opened only because it is in format 6.
 pub fn needs_migration(error: &EngineError) -> bool {
-    matches!(error, EngineError::Format { found: old_layout::FORMAT, .. })
+    matches!(error, EngineError::UnsupportedFormat { found: old_layout::FORMAT, .. })
 }
 
-/// Migrates each of `files` in `folder` that exists and is in format 6. The caller must hold the data directory's lock.
+/// Migrates each of `files` in `data_dir_version` that exists and is in format 6. The caller must hold the data directory's lock.
 /// This function blocks, so call it through [`Disk::offload`].
-pub fn migrate<D: Disk>(disk: &D, folder: &Path, files: &[DataFile]) -> Result<(), EngineError> {
-    let parts =
-        files.iter().map(|file| Part { name: file.name, converter: &file.content, segment_bytes: file.segment_bytes });
-    old_layout::copy_files(disk, folder, &parts.collect::<Vec<_>>())
+pub fn migrate<D: Disk>(disk: &D, data_dir: &Path, files: &[DataFile]) -> Result<(), EngineError> {
+    let parts = files.iter().map(|file| FileToMigrate {
+        name: file.name,
+        converter: &file.content,
+        segment_bytes: file.segment_bytes,
+    });
+    old_layout::copy_files(disk, data_dir, &parts.collect::<Vec<_>>())
 }
 
 /// Returns whether `bytes` is a row, log entry or command encoded by format 6.
-pub(crate) fn wrote(bytes: &[u8]) -> bool {
+pub(crate) fn is_format6(bytes: &[u8]) -> bool {
     bytes.first() == Some(&CODEC_VERSION)
 }
 
 /// Decodes `bytes` in either the current format ([`wire::decode`]) or format 6. The layout of `T` must be the same in
 /// both.
 pub(crate) fn decode<'a, T: Deserialize<'a>>(bytes: &'a [u8]) -> Result<T, CodecError> {
-    if !wrote(bytes) {
+    if !is_format6(bytes) {
         return wire::decode(bytes);
     }
     match postcard::take_from_bytes(&bytes[1..]) {
@@ -133,12 +136,12 @@ struct OldStore {
     available: u64,
     shard_count: u64,
     leader_count: u64,
-    state: OldState,
-    heard_ms_ago: Option<u64>,
+    state: OldStoreState,
+    heartbeat_age_ms: Option<u64>,
 }
 
 #[derive(Deserialize)]
-enum OldState {
+enum OldStoreState {
     Up,
     Down,
     Draining,
@@ -150,39 +153,39 @@ enum OldProphetCommand {
     Register(OldStore, Vec<Vec<u8>>),
     PutStores(Vec<OldStore>),
     PutShards(Vec<Shard>),
-    SetStoreState(StoreId, OldState),
+    SetStoreState(StoreId, OldStoreState),
     TakeIds(u64),
     PutMember(MemberInfo),
 }
 
 /// A shard's stats in format 6: its size in bytes, and the sum of its row hashes.
-type Sums = (u64, u64);
+type OldShardStats = (u64, u64);
 
 #[derive(Serialize, Deserialize)]
 struct OldShard {
     shard: Shard,
-    sums: Sums,
+    stats: OldShardStats,
     /// A prepared split: the split key, the id of the new shard, and the stats of the changes left of the key.
-    preparation: Option<(Bytes, ShardId, Sums)>,
+    preparation: Option<(Bytes, ShardId, OldShardStats)>,
 }
 
 /// The node record in format 6. The last two fields are the node's name and its replica id in Prophet's raft group.
-type Record = (NodeToken, Incarnation, ClusterId, StoreId, Option<String>, Option<ReplicaId>);
+type OldNodeRecord = (NodeToken, Incarnation, ClusterId, StoreId, Option<String>, Option<ReplicaId>);
 
 /// A raft group's row in format 6: seven integer fields, the voters, the learners, and the encoded state machine.
-type Group = ([u64; 7], Vec<u64>, Vec<u64>, Vec<u8>);
+type OldGroupRow = ([u64; 7], Vec<u64>, Vec<u64>, Vec<u8>);
 
 /// A raft snapshot that is being installed: its raft message, its id, its staging number, and whether the replica's old
 /// rows have been deleted.
-type Installation = (RaftMessage, SnapshotId, u64, bool);
+type OldInstallation = (RaftMessage, SnapshotId, u64, bool);
 
-impl From<OldState> for StoreState {
-    fn from(old: OldState) -> StoreState {
+impl From<OldStoreState> for StoreState {
+    fn from(old: OldStoreState) -> StoreState {
         match old {
-            OldState::Up => StoreState::Up,
-            OldState::Down => StoreState::Down,
-            OldState::Draining => StoreState::Draining,
-            OldState::Removed => StoreState::Removed,
+            OldStoreState::Up => StoreState::Up,
+            OldStoreState::Down => StoreState::Down,
+            OldStoreState::Draining => StoreState::Draining,
+            OldStoreState::Removed => StoreState::Removed,
         }
     }
 }
@@ -198,7 +201,7 @@ impl From<OldStore> for StoreInfo {
             raft_address: old.raft_address,
             client_address: old.client_address,
             build: CLUSTER_VERSION,
-            folder: CLUSTER_VERSION,
+            data_dir_version: CLUSTER_VERSION,
             labels: old.labels,
             capacity: old.capacity,
             available: old.available,
@@ -206,7 +209,7 @@ impl From<OldStore> for StoreInfo {
             leader_count: old.leader_count,
             heartbeat_ms: HEARTBEAT_MS,
             state: old.state.into(),
-            heard_ms_ago: old.heard_ms_ago,
+            heartbeat_age_ms: old.heartbeat_age_ms,
             ..StoreInfo::default()
         }
     }
@@ -214,7 +217,7 @@ impl From<OldStore> for StoreInfo {
 
 /// Re-encodes a Prophet command from format 6 in the current format. The integer tags are variant indexes of
 /// `prophet::Command`.
-pub(crate) fn prophet_command(old: &[u8]) -> Result<Vec<u8>, CodecError> {
+pub(crate) fn convert_prophet_command(old: &[u8]) -> Result<Vec<u8>, CodecError> {
     Ok(match decode(old)? {
         OldProphetCommand::Register(store, cuts) => encode(&(0u32, StoreInfo::from(store), cuts)),
         OldProphetCommand::PutStores(all) => encode(&(1u32, all.into_iter().map(StoreInfo::from).collect::<Vec<_>>())),
@@ -225,7 +228,7 @@ pub(crate) fn prophet_command(old: &[u8]) -> Result<Vec<u8>, CodecError> {
     })
 }
 
-impl Convert for Content {
+impl Convert for FileKind {
     fn rows<'a>(&'a self, old: &'a View, table: Table) -> Result<Rows<'a>, EngineError> {
         Converter { old, content: self }.rows(table)
     }
@@ -235,7 +238,7 @@ impl Convert for Content {
 #[derive(Clone, Copy)]
 struct Converter<'a> {
     old: &'a View,
-    content: &'a Content,
+    content: &'a FileKind,
 }
 
 impl<'a> Converter<'a> {
@@ -244,15 +247,15 @@ impl<'a> Converter<'a> {
         let converted = self.old.scan(table, &[], &[])?.map(move |row| {
             let (key, old) = row?;
             match self.convert(table, &key, &old) {
-                Err(EngineError::Damaged(_)) => Ok((key, old.to_vec())),
+                Err(EngineError::CorruptRow(_)) => Ok((key, old.to_vec())),
                 new => Ok((key, new?)),
             }
         });
         let added = match (table, self.content) {
-            (Table::Data, Content::Prophet(_)) if self.has_metadata()? => Some(own_settings()),
+            (Table::Data, FileKind::Prophet(_)) if self.has_metadata()? => Some(local_settings_row()),
             // Store an empty user list. The node then knows that there are no users, and can serve before it has
             // reached Prophet.
-            (Table::Meta, Content::Store) if self.is_registered()? => {
+            (Table::Meta, FileKind::Store) if self.is_registered()? => {
                 Some((b"users".to_vec(), encode(&Vec::<User>::new())))
             }
             _ => None,
@@ -264,45 +267,47 @@ impl<'a> Converter<'a> {
     /// users.
     fn is_registered(&self) -> Result<bool, EngineError> {
         let row = self.old.get(Table::Meta, b"node")?;
-        Ok(row.is_some_and(|row| decode(&row).is_ok_and(|(_, _, _, store, ..): Record| !store.is_none())))
+        Ok(row.is_some_and(|row| decode(&row).is_ok_and(|(_, _, _, store, ..): OldNodeRecord| !store.is_none())))
     }
 
     /// Returns whether this Prophet member has metadata. It has none while it waits for its first raft snapshot.
     fn has_metadata(&self) -> Result<bool, EngineError> {
         let row = self.old.get(Table::Group, &group_key(ShardId::METADATA))?;
-        Ok(row.is_some_and(|row| decode(&row).is_ok_and(|(.., machine): Group| !machine.is_empty())))
+        Ok(row.is_some_and(|row| decode(&row).is_ok_and(|(.., machine): OldGroupRow| !machine.is_empty())))
     }
 
     fn convert(&self, table: Table, key: &[u8], old: &[u8]) -> Result<Vec<u8>, EngineError> {
         Ok(match (table, self.content) {
-            (Table::Log | Table::Hard | Table::Tombstone | Table::Heads, _) => old.to_vec(),
-            (Table::Data | Table::Stage, Content::Store) => [&ROW_HEAD, old].concat(),
-            (Table::Data | Table::Stage, Content::Prophet(_)) => match key.first() {
+            (Table::Log | Table::Hard | Table::Tombstone | Table::Headers, _) => old.to_vec(),
+            (Table::Data | Table::Stage, FileKind::Store) => [&ROW_HEADER, old].concat(),
+            (Table::Data | Table::Stage, FileKind::Prophet(_)) => match key.first() {
                 Some(b's') => encode(&StoreInfo::from(decode::<OldStore>(old)?)),
                 Some(b'm') => encode(&decode::<MemberInfo>(old)?),
                 _ => encode(&decode::<Shard>(old)?),
             },
             // An empty row means an unknown range. It fails to decode, and is therefore copied unchanged.
             (Table::Garbage, _) => encode(&decode::<KeyRange>(old)?),
-            (Table::Group, _) => self.group(decode(old)?)?,
-            (Table::Install, _) => self.installation(decode(old)?)?,
+            (Table::Group, _) => self.convert_group(decode(old)?)?,
+            (Table::Install, _) => self.convert_installation(decode(old)?)?,
             (Table::Meta, _) => match key {
-                b"node" => record(old)?,
-                b"book" => address_book(old)?,
+                b"node" => convert_node_record(old)?,
+                b"book" => convert_address_book(old)?,
                 _ => old.to_vec(),
             },
         })
     }
 
-    fn group(&self, (numbers, voters, learners, old): Group) -> Result<Vec<u8>, EngineError> {
+    fn convert_group(&self, (numbers, voters, learners, old): OldGroupRow) -> Result<Vec<u8>, EngineError> {
         let machine = match self.content {
-            Content::Store => self.shard(&old, |range| self.growth(Table::Data, &range.start, &range.end, 0)),
-            Content::Prophet(settings) => self.metadata(&old, settings),
+            FileKind::Store => {
+                self.convert_shard(&old, |range| self.checksum_delta(Table::Data, &range.start, &range.end, 0))
+            }
+            FileKind::Prophet(settings) => self.convert_metadata(&old, settings),
         };
         let machine = match machine {
             // Keep a state machine that does not decode. It is empty for a replica without data, and a corrupt replica
             // needs the rest of its row, with its id, to be removed.
-            Err(EngineError::Damaged(_)) => old,
+            Err(EngineError::CorruptRow(_)) => old,
             new => new?,
         };
         Ok(encode(&(numbers, voters, learners, machine)))
@@ -310,34 +315,35 @@ impl<'a> Converter<'a> {
 
     /// Converts a shard's row, and appends its revision. The change stats of a prepared split are reset, since a format
     /// 6 split counts its rows when it is applied.
-    fn shard(
+    fn convert_shard(
         &self,
         old: &[u8],
         growth: impl FnOnce(&KeyRange) -> Result<u64, EngineError>,
     ) -> Result<Vec<u8>, EngineError> {
         let mut row: OldShard = decode(old)?;
-        row.sums.1 = row.sums.1.wrapping_add(growth(&row.shard.range)?);
-        row.preparation = row.preparation.map(|(key, shard, _)| (key, shard, Sums::default()));
+        row.stats.1 = row.stats.1.wrapping_add(growth(&row.shard.range)?);
+        row.preparation = row.preparation.map(|(key, shard, _)| (key, shard, OldShardStats::default()));
         Ok(encode(&(row, KEY_VERSION)))
     }
 
-    fn metadata(&self, old: &[u8], settings: &ClusterSettings) -> Result<Vec<u8>, EngineError> {
+    fn convert_metadata(&self, old: &[u8], settings: &ClusterSettings) -> Result<Vec<u8>, EngineError> {
         let (cluster, next_id, content): (ClusterId, u64, u64) = decode(old)?;
-        let (key, row) = own_settings();
-        let content = content.wrapping_add(self.growth(Table::Data, &[], &[], 0)?).wrapping_add(hash(&key, &row));
+        let (key, row) = local_settings_row();
+        let content =
+            content.wrapping_add(self.checksum_delta(Table::Data, &[], &[], 0)?).wrapping_add(hash(&key, &row));
         Ok(encode(&(cluster, next_id, CLUSTER_VERSION, settings, content)))
     }
 
     /// Converts the record of a partly installed raft snapshot. Its rows are in the staging table, and once the old
     /// rows have been deleted, some may already be in the data table.
-    fn installation(&self, (mut head, id, stage, is_cleared): Installation) -> Result<Vec<u8>, EngineError> {
-        let damaged = |error: protobuf::ProtobufError| EngineError::Damaged(error.to_string());
+    fn convert_installation(&self, (mut head, id, stage, is_cleared): OldInstallation) -> Result<Vec<u8>, EngineError> {
+        let damaged = |error: protobuf::ProtobufError| EngineError::CorruptRow(error.to_string());
         let mut message = Message::parse_from_bytes(&head.message).map_err(damaged)?;
         let (rolling, old): (u64, Vec<u8>) = decode(&message.get_snapshot().data)?;
-        let machine = self.shard(&old, |range| {
+        let machine = self.convert_shard(&old, |range| {
             let start = stage_key(stage, &[]);
-            let staged = self.growth(Table::Stage, &start, &stage_key(stage + 1, &[]), start.len())?;
-            let moved = if is_cleared { self.growth(Table::Data, &range.start, &range.end, 0)? } else { 0 };
+            let staged = self.checksum_delta(Table::Stage, &start, &stage_key(stage + 1, &[]), start.len())?;
+            let moved = if is_cleared { self.checksum_delta(Table::Data, &range.start, &range.end, 0)? } else { 0 };
             Ok(staged.wrapping_add(moved))
         })?;
         message.mut_snapshot().data = encode(&(rolling, machine)).into();
@@ -348,7 +354,7 @@ impl<'a> Converter<'a> {
     /// Returns how much the conversion changes the sum of row hashes in a key range. The hashed key starts at byte
     /// `key_at`. Recomputing the sum instead of adjusting it would hide an existing mismatch between a replica's rows
     /// and its stats.
-    fn growth(&self, table: Table, start: &[u8], end: &[u8], key_at: usize) -> Result<u64, EngineError> {
+    fn checksum_delta(&self, table: Table, start: &[u8], end: &[u8], key_at: usize) -> Result<u64, EngineError> {
         self.old.scan(table, start, end)?.try_fold(0u64, |sum, row| {
             let (key, old) = row?;
             let (new, key) = (self.convert(table, &key, &old)?, &key[key_at..]);
@@ -362,21 +368,21 @@ fn hash(key: &[u8], row: &[u8]) -> u64 {
     xxh3_64_with_seed(row, xxh3_64(key))
 }
 
-fn own_settings() -> Row {
-    ([&[OWN_SETTINGS][..], &0u64.to_be_bytes()].concat(), encode(&()))
+fn local_settings_row() -> Row {
+    ([&[LOCAL_SETTINGS_MARKER][..], &0u64.to_be_bytes()].concat(), encode(&()))
 }
 
 /// Converts the node record. The Prophet membership is encoded as an `Option`. The version history starts empty, since
 /// no other node has seen a version of this data directory.
-fn record(old: &[u8]) -> Result<Vec<u8>, CodecError> {
-    let (node, incarnation, cluster, store, name, member): Record = decode(old)?;
-    let (versions, prophet_batches) = (Vec::<FolderVersion>::new(), 0u64);
+fn convert_node_record(old: &[u8]) -> Result<Vec<u8>, CodecError> {
+    let (node, incarnation, cluster, store, name, member): OldNodeRecord = decode(old)?;
+    let (versions, prophet_batches) = (Vec::<DataDirVersion>::new(), 0u64);
     Ok(encode(&(node, incarnation, versions, cluster, store, name, member, prophet_batches, CLUSTER_VERSION)))
 }
 
-fn address_book(old: &[u8]) -> Result<Vec<u8>, CodecError> {
+fn convert_address_book(old: &[u8]) -> Result<Vec<u8>, CodecError> {
     let (stores, members, routes): (BTreeMap<StoreId, OldStore>, Vec<MemberInfo>, Vec<ShardRoute>) = decode(old)?;
     let stores: BTreeMap<_, _> = stores.into_iter().map(|(id, store)| (id, StoreInfo::from(store))).collect();
-    let versions = BTreeMap::<NodeToken, FolderVersion>::new();
+    let versions = BTreeMap::<NodeToken, DataDirVersion>::new();
     Ok(encode(&(stores, members, routes, None::<ClusterSettings>, CLUSTER_VERSION, versions)))
 }

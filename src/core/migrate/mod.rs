@@ -5,10 +5,10 @@
 //! steps are:
 //! 1. [`check_start`] rejects incompatible options before anything is changed.
 //! 2. A data directory in [`format6`] is copied to the current format.
-//! 3. The [`raised`] version is written to the node record, so that older builds reject the directory. The node then
+//! 3. The [`migrated_version`] version is written to the node record, so that older builds reject the directory. The node then
 //!    runs at that version.
 //! 4. [`raise_format`] upgrades the store's file to the current format.
-//! 5. Prophet's leader serves no requests until it has committed the [`raised_stores`] and the new version. Every
+//! 5. Prophet's leader serves no requests until it has committed the [`migrated_stores`] and the new version. Every
 //!    member therefore applies earlier entries under the old rules, and later entries under the new ones.
 //!
 //! Raft logs are not rewritten. A stopped node does not know which entries are committed, and a lagging replica
@@ -16,7 +16,7 @@
 //!
 //! Invariants:
 //! - each step can be retried after a crash (test `killed_clusters_of_all_releases_are_migrated_under_power_cuts`);
-//! - an older build exchanges no message with a migrated node, see [`must_shut_out_old_builds`]
+//! - an older build exchanges no message with a migrated node, see [`must_lock_out_old_builds`]
 //!   (test `a_migrated_node_sends_a_hello_that_older_builds_refuse`);
 //! - a store that never restarts does not block the migration of the other stores (test
 //!   `an_old_cluster_gets_the_oldest_version_without_its_stores`).
@@ -29,51 +29,51 @@ use crate::{
     config::Config,
     engine::{Engine, EngineError},
     env::{Disk, ReadFault},
-    types::{ClusterVersion, FULL_STOP, ShardId},
+    types::{ClusterVersion, FULL_STOP_ADVICE, ShardId},
     wire::StoreInfo,
 };
 
 /// The first cluster version in which every change of Prophet's policy allocates an id as its stamp.
-const POLICY_STAMPS: ClusterVersion = ClusterVersion(7);
+const POLICY_STAMPS_SINCE: ClusterVersion = ClusterVersion(7);
 /// The first cluster version whose data directories support a restore from volume snapshots.
-const RESTORES: ClusterVersion = ClusterVersion(16);
+const VOLUME_RESTORE_SINCE: ClusterVersion = ClusterVersion(16);
 
 /// The reason why a node refuses to migrate its data directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Refusal {
+pub enum MigrationRefusal {
     /// `hold-upgrade` is set. It guarantees that a rollback is possible, but a migration is irreversible.
     #[error(
         "it has {0}, whose upgrade cannot be held open or done node by node. Its data are unchanged. Remove hold-upgrade, \
-         {FULL_STOP}"
+         {FULL_STOP_ADVICE}"
     )]
-    Held(ClusterVersion),
+    UpgradeHeld(ClusterVersion),
     /// `restored` is set, but the data directory is too old for a restore from volume snapshots.
     #[error(
-        "it has {0}, and `restored` needs {RESTORES}; remove the key. If the nodes were restored from snapshots of running \
+        "it has {0}, and `restored` needs {VOLUME_RESTORE_SINCE}; remove the key. If the nodes were restored from snapshots of running \
          volumes, keep all of them: start only the newest of a member of Prophet, and give the others up with \
          `matrixkv ctl recover`, see docs/upgrades.md"
     )]
-    Restored(ClusterVersion),
+    RestoreUnsupported(ClusterVersion),
 }
 
 /// Returns whether data at `version` must be migrated.
-pub fn is_old(version: ClusterVersion) -> bool {
+pub fn is_pre_migration(version: ClusterVersion) -> bool {
     version < ClusterVersion::OLDEST
 }
 
 /// Returns the version that data at `version` have after the migration.
-pub fn raised(version: ClusterVersion) -> ClusterVersion {
+pub fn migrated_version(version: ClusterVersion) -> ClusterVersion {
     version.max(ClusterVersion::OLDEST)
 }
 
 /// Checks whether a registered store whose data directory is at `version` may start with `config`. `is_restore` is true
 /// if the key `restored` is set to a name that this directory has not used before.
-pub fn check_start(config: &Config, version: ClusterVersion, is_restore: bool) -> Result<(), Refusal> {
-    if is_old(version) && config.hold_upgrade {
-        return Err(Refusal::Held(version));
+pub fn check_start(config: &Config, version: ClusterVersion, is_restore: bool) -> Result<(), MigrationRefusal> {
+    if is_pre_migration(version) && config.hold_upgrade {
+        return Err(MigrationRefusal::UpgradeHeld(version));
     }
-    if version < RESTORES && is_restore {
-        return Err(Refusal::Restored(version));
+    if version < VOLUME_RESTORE_SINCE && is_restore {
+        return Err(MigrationRefusal::RestoreUnsupported(version));
     }
     Ok(())
 }
@@ -81,7 +81,7 @@ pub fn check_start(config: &Config, version: ClusterVersion, is_restore: bool) -
 /// Upgrades the store's file at `path` to the current format. A newly created file goes through the same step. This
 /// function blocks, so call it through [`Disk::offload`].
 pub fn raise_format<D: Disk>(engine: &Engine, disk: &D, path: &Path) -> Result<(), EngineError> {
-    engine.raise_format(disk, path)
+    engine.upgrade_format(disk, path)
 }
 
 /// Returns whether any of `stores` may still run a pre-migration build. Such a build would quarantine its replicas on
@@ -89,27 +89,27 @@ pub fn raise_format<D: Disk>(engine: &Engine, disk: &D, path: &Path) -> Result<(
 ///
 /// The check uses each store's build rather than its data directory version, which a new store reports only in its
 /// first heartbeat.
-pub fn must_shut_out_old_builds<'a>(stores: impl IntoIterator<Item = &'a StoreInfo>) -> bool {
-    stores.into_iter().any(|store| !store.state.is_gone() && is_old(store.build))
+pub fn must_lock_out_old_builds<'a>(stores: impl IntoIterator<Item = &'a StoreInfo>) -> bool {
+    stores.into_iter().any(|store| !store.state.is_gone() && is_pre_migration(store.build))
 }
 
 /// Returns the updated store rows that let Prophet raise the version of an old cluster. Every store in use is marked as
 /// migrated, since a store that is down can only rejoin by migrating. Its `build` is left unchanged for
-/// [`must_shut_out_old_builds`].
-pub fn raised_stores<'a>(stores: impl IntoIterator<Item = &'a StoreInfo>) -> Vec<StoreInfo> {
-    let old = stores.into_iter().filter(|store| !store.state.is_gone() && is_old(store.folder));
-    old.map(|store| StoreInfo { folder: ClusterVersion::OLDEST, ..store.clone() }).collect()
+/// [`must_lock_out_old_builds`].
+pub fn migrated_stores<'a>(stores: impl IntoIterator<Item = &'a StoreInfo>) -> Vec<StoreInfo> {
+    let old = stores.into_iter().filter(|store| !store.state.is_gone() && is_pre_migration(store.data_dir_version));
+    old.map(|store| StoreInfo { data_dir_version: ClusterVersion::OLDEST, ..store.clone() }).collect()
 }
 
 /// Returns whether a policy change allocates an id in metadata at `version`. One Prophet member may have applied such a
 /// command with its old build while another applies it with this one, and both must end up with the same id counter.
 pub fn stamps_policy(version: ClusterVersion) -> bool {
-    version >= POLICY_STAMPS
+    version >= POLICY_STAMPS_SINCE
 }
 
 /// Parses a line that a release before 0.1.7 wrote to `store.damaged`, which contains only an error message. Returns
 /// the kind of read fault, whether the block was all zeros, and the shard that was being processed.
-pub fn parse_damage_line(line: &str) -> (ReadFault, bool, Option<ShardId>) {
+pub fn parse_old_corruption_marker(line: &str) -> (ReadFault, bool, Option<ShardId>) {
     let fault = if line.contains("(os error ") { ReadFault::Unreadable } else { ReadFault::WrongBytes };
     let shard = line.rsplit_once(", in a turn of shard-").and_then(|(_, shard)| shard.parse().ok()).map(ShardId);
     (fault, line.contains("has only zeros"), shard)

@@ -3,7 +3,7 @@
 //! Without TLS, anyone who can reach the inter-node ports can act as a node, and each node decides for itself whether
 //! to check tokens. So unless [`ProphetConfig::trusts_peers`](super::ProphetConfig::trusts_peers) is set, a cluster may
 //! add users or more nodes, but not both. Removing the last user would make all keys public, so that is rejected too. A
-//! restore is exempt from both rules, through [`User::RESTORER`].
+//! restore is exempt from both rules, through [`User::RESTORE_ADMIN`].
 //!
 //! The rules are checked before proposing rather than on apply, because commands from released builds must keep their
 //! effect. A check is valid only if the log has no conflicting unapplied command, so the leader postpones the request
@@ -15,7 +15,7 @@
 
 use std::collections::BTreeSet;
 
-use super::{Command, MetaMachine, Prophet, Ticket, Waiting};
+use super::{Command, MetaMachine, PendingRequest, Prophet, Ticket};
 use crate::{
     log, planted,
     probe::probe,
@@ -23,41 +23,41 @@ use crate::{
     wire::ProphetReply,
 };
 
-const REMEDIES: &str = "Start all nodes with --secret, or set security.trusted-networks on all nodes if only they can \
+const UNTRUSTED_NETWORK_HELP: &str = "Start all nodes with --secret, or set security.trusted-networks on all nodes if only they can \
                         reach the ports between nodes";
 
 /// The leader's decision on a node's request to join Prophet or to register a store.
-pub(super) enum Entry {
+pub(super) enum JoinDecision {
     Allowed,
     /// The node must retry, because the cluster may be adding its first user.
-    Later,
+    RetryLater,
     Refused(String),
 }
 
 /// Returns the data directories of all members, and of all stores that are not lost or removed.
-fn nodes(meta: &MetaMachine) -> BTreeSet<NodeToken> {
+fn known_nodes(meta: &MetaMachine) -> BTreeSet<NodeToken> {
     let stores = meta.stores().values().filter(|store| !store.state.is_gone()).map(|store| store.node);
     stores.chain(meta.members().into_iter().map(|member| member.node)).collect()
 }
 
 impl Prophet {
     /// Decides whether the data directory `node` may become a member or a store.
-    pub(super) fn check_entry(&self, meta: &MetaMachine, node: NodeToken) -> Entry {
-        planted!(AdmitAnyNode, return Entry::Allowed);
-        if self.config.trusts_peers || nodes(meta).contains(&node) {
-            return Entry::Allowed;
+    pub(super) fn check_node_access(&self, meta: &MetaMachine, node: NodeToken) -> JoinDecision {
+        planted!(AdmitAnyNode, return JoinDecision::Allowed);
+        if self.config.trusts_peers || known_nodes(meta).contains(&node) {
+            return JoinDecision::Allowed;
         }
         if !meta.users().is_empty() {
             probe!(Users, "a cluster with users refuses a node from a network that it does not trust");
-            return Entry::Refused(format!(
+            return JoinDecision::Refused(format!(
                 "the cluster has users and no TLS, so it takes no new node or data directory, which could bypass the \
-                 users. {REMEDIES}"
+                 users. {UNTRUSTED_NETWORK_HELP}"
             ));
         }
         if !self.group.has_applied_own_term() || self.pending_user_changes() > 0 {
-            return Entry::Later;
+            return JoinDecision::RetryLater;
         }
-        Entry::Allowed
+        JoinDecision::Allowed
     }
 
     /// Adds or replaces a user. Returns `None` if the response is deferred until the proposal completes.
@@ -66,18 +66,20 @@ impl Prophet {
         if user.prefixes_apply && meta.version() < ClusterVersion::SAFE_DEFAULTS {
             return Some(ProphetReply::Refused(format!("this command needs {}", ClusterVersion::SAFE_DEFAULTS)));
         }
-        if meta.users().is_empty() && !self.config.trusts_peers && user.name != User::RESTORER {
-            if nodes(meta).len() > 1 {
+        if meta.users().is_empty() && !self.config.trusts_peers && user.name != User::RESTORE_ADMIN {
+            if known_nodes(meta).len() > 1 {
                 probe!(Users, "several nodes on a network that they do not trust refuse the first user");
                 return Some(ProphetReply::Refused(format!(
                     "the cluster has several nodes and no TLS, so anyone who can reach them could act as a node and \
-                     bypass the users. {REMEDIES}"
+                     bypass the users. {UNTRUSTED_NETWORK_HELP}"
                 )));
             }
-            let has_newcomer =
-                self.waiting.values().any(|waiting| matches!(waiting, Waiting::Register(_) | Waiting::Join(..)));
+            let has_newcomer = self
+                .pending
+                .values()
+                .any(|waiting| matches!(waiting, PendingRequest::Register(_) | PendingRequest::Join(..)));
             if has_newcomer || !self.group.has_applied_own_term() {
-                return Some(ProphetReply::Later("a node may be joining the cluster".into()));
+                return Some(ProphetReply::RetryLater("a node may be joining the cluster".into()));
             }
         }
         self.change_users(ticket, &Command::PutUser(user))
@@ -89,10 +91,10 @@ impl Prophet {
         // A restore that fails early must be able to remove its temporary user, whose token nobody has. The exception
         // does not apply if a first administrator is configured: the restore then needs no such user, and an empty user
         // list would bring back the secret's token after it was rotated.
-        if name != User::RESTORER || self.config.first_admin.is_some() {
+        if name != User::RESTORE_ADMIN || self.config.first_admin.is_some() {
             let pending = self.pending_user_changes();
             if !self.group.has_applied_own_term() || pending > 0 && users.len() <= pending + 1 {
-                return Some(ProphetReply::Later("another change of the users may be under way".into()));
+                return Some(ProphetReply::RetryLater("another change of the users may be under way".into()));
             }
             if matches!(users, [last] if last.name == name) {
                 return Some(ProphetReply::Refused(format!(
@@ -112,17 +114,17 @@ impl Prophet {
             return;
         }
         let admin = User::new(User::FIRST_ADMIN.into(), token_hash, Role::Admin, Vec::new());
-        if self.propose(Waiting::UserChange(None), &Command::PutUser(admin)) {
+        if self.propose(PendingRequest::UserChange(None), &Command::PutUser(admin)) {
             probe!(Users, "Prophet adds the first administrator");
             log::info!(user = User::FIRST_ADMIN, "the cluster has no user: adding the administrator of the secret");
         }
     }
 
     fn change_users(&mut self, ticket: Ticket, command: &Command) -> Option<ProphetReply> {
-        self.propose_or_postpone(Waiting::UserChange(Some(ticket)), command)
+        self.propose_or_postpone(PendingRequest::UserChange(Some(ticket)), command)
     }
 
     fn pending_user_changes(&self) -> usize {
-        self.waiting.values().filter(|waiting| matches!(waiting, Waiting::UserChange(_))).count()
+        self.pending.values().filter(|waiting| matches!(waiting, PendingRequest::UserChange(_))).count()
     }
 }

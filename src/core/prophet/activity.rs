@@ -19,36 +19,36 @@ pub(super) struct Traffic {
     pub reports: BTreeMap<StoreId, (Activity, Instant)>,
     pub next_round: Instant,
     /// Requests per second of each busy shard.
-    pub busy: BTreeMap<ShardId, f64>,
+    pub busy_rates: BTreeMap<ShardId, f64>,
     /// When each shard was last busy.
-    pub busy_at: BTreeMap<ShardId, Instant>,
+    pub last_busy_at: BTreeMap<ShardId, Instant>,
     /// The candidate split key of each shard whose request rate exceeds `split-load`.
-    pub hot: BTreeMap<ShardId, Candidate>,
+    pub split_candidates: BTreeMap<ShardId, SplitCandidate>,
     pub hot_keys: Vec<HotKey>,
     /// Split orders that will be sent in response to the next report from the shard leader's store.
-    pub splits: Vec<BoundaryOrder>,
+    pub pending_splits: Vec<BoundaryOrder>,
 }
 
 /// A candidate split key. The key divided a shard's past requests evenly, and must also divide later ones before it is
 /// used.
 #[derive(Clone, Debug)]
-pub(super) struct Candidate {
+pub(super) struct SplitCandidate {
     pub key: Bytes,
     /// The shard's epoch version when the key was chosen.
     pub version: u64,
     pub chosen_at: Instant,
     /// Consecutive rounds in which the shard exceeded `split-load`, including the round that chose the key.
-    pub rounds: u32,
+    pub hot_rounds: u32,
 }
 
 impl Traffic {
     pub fn is_busy(&self, shard: ShardId) -> bool {
-        self.busy.contains_key(&shard)
+        self.busy_rates.contains_key(&shard)
     }
 
     /// Returns the time since the shard was last busy, or `Duration::MAX` if there is no record of that.
-    pub fn calm_for(&self, shard: ShardId, now: Instant) -> Duration {
-        self.busy_at.get(&shard).map_or(Duration::MAX, |at| now.since(*at))
+    pub fn time_since_busy(&self, shard: ShardId, now: Instant) -> Duration {
+        self.last_busy_at.get(&shard).map_or(Duration::MAX, |at| now.since(*at))
     }
 
     pub fn hot_keys(&self) -> Vec<HotKey> {
@@ -56,7 +56,7 @@ impl Traffic {
     }
 
     /// Returns the estimated requests per second of each sampled key, grouped by shard.
-    pub fn rates(&self) -> BTreeMap<ShardId, BTreeMap<Bytes, f64>> {
+    pub fn key_rates(&self) -> BTreeMap<ShardId, BTreeMap<Bytes, f64>> {
         let mut rates = BTreeMap::<ShardId, BTreeMap<Bytes, f64>>::new();
         for (report, _) in self.reports.values() {
             for (shard, key) in &report.samples {
@@ -68,7 +68,7 @@ impl Traffic {
 
     /// Returns the fraction (0 to 0.5) of the shard's requests that fell on the less busy side of `candidate` since it
     /// was chosen. Returns `None` until such requests are reported.
-    pub fn smaller_part(&self, shard: ShardId, candidate: &Candidate) -> Option<f64> {
+    pub fn smaller_side_fraction(&self, shard: ShardId, candidate: &SplitCandidate) -> Option<f64> {
         let mut left = 0.0_f64;
         let mut right = 0.0;
         for (report, _) in self.reports.values().filter(|(report, at)| at.since(candidate.chosen_at) >= report.window) {
@@ -88,19 +88,19 @@ fn rate_of_sample(Activity { window, requests, samples, .. }: &Activity) -> f64 
 
 /// The merges that this leader is tracking.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Merges {
+pub(super) struct MergeTracker {
     /// Maps both shards of each ordered merge to the right-hand shard and the time of the order.
     pub ordered: BTreeMap<ShardId, (ShardId, Instant)>,
     /// The merged shards that this leader has proposed to drop from the metadata, with the time of the proposal.
     pub dropping: BTreeMap<ShardId, Instant>,
     /// Dropped shards that still have a leader, with their key range and the time of their last heartbeat.
-    pub offered: BTreeMap<ShardId, (KeyRange, Instant)>,
+    pub dropped_with_leader: BTreeMap<ShardId, (KeyRange, Instant)>,
 }
 
-impl Merges {
+impl MergeTracker {
     /// Whether a dropped shard that overlaps `range` has sent a heartbeat since `since`. Such a shard is still offering
     /// its keys to its neighbour.
-    pub fn is_offered(&self, range: &KeyRange, since: Instant) -> bool {
-        self.offered.values().any(|(own, heard)| *heard >= since && own.overlaps(range))
+    pub fn has_dropped_leader_in(&self, range: &KeyRange, since: Instant) -> bool {
+        self.dropped_with_leader.values().any(|(own, heard)| *heard >= since && own.overlaps(range))
     }
 }

@@ -1,39 +1,40 @@
 //! Tracks the addresses of Prophet's members.
 //!
 //! Each raft message carries its sender's addresses, and the receiver uses the latest ones. The leader persists changes
-//! in the metadata. A member that knows no leader also announces itself to the `join` addresses. Otherwise, members
+//! in the metadata. A member that knows no leader also announces itself to the `join_addresses` addresses. Otherwise, members
 //! that all changed their addresses at the same time would never find each other.
 
 use std::collections::BTreeMap;
 
-use super::{Command, Prophet, Send, Waiting};
+use super::{Command, PendingRequest, Prophet, Send};
 use crate::{planted, probe::probe, types::ReplicaId, wire::MemberInfo};
 
 /// Maximum number of members whose addresses are cached from their messages.
-const HEARD_MAX: usize = 16;
+const CACHED_ADDRESSES_MAX: usize = 16;
 
 /// Member addresses learned from messages and not yet in the local metadata, because the member moved or joined
 /// recently. Each is paired with the member's metadata entry at that time. Once that entry changes, the metadata is
 /// newer and takes precedence.
-pub(super) type Heard = BTreeMap<ReplicaId, (MemberInfo, Option<MemberInfo>)>;
+pub(super) type MemberAddressCache = BTreeMap<ReplicaId, (MemberInfo, Option<MemberInfo>)>;
 
 impl Prophet {
-    pub(super) fn hear_member(&mut self, now: MemberInfo) {
+    pub(super) fn record_member_addresses(&mut self, now: MemberInfo) {
         let known = self.meta().and_then(|meta| meta.member(now.id)).cloned();
-        self.heard.remove(&now.id);
-        if known.as_ref().is_some_and(|known| known.node != now.node || known.clone().moved(&now) == *known) {
+        self.address_cache.remove(&now.id);
+        if known.as_ref().is_some_and(|known| known.node != now.node || known.clone().with_addresses_of(&now) == *known)
+        {
             return;
         }
-        if self.heard.len() >= HEARD_MAX {
-            self.heard.pop_first();
+        if self.address_cache.len() >= CACHED_ADDRESSES_MAX {
+            self.address_cache.pop_first();
         }
-        self.heard.insert(now.id, (now, known));
+        self.address_cache.insert(now.id, (now, known));
     }
 
     /// Returns the member `id` with its latest known addresses.
     pub(super) fn member(&self, id: ReplicaId) -> Option<&MemberInfo> {
         let known = self.meta().and_then(|meta| meta.member(id));
-        let heard = self.heard.get(&id).filter(|(_, before)| before.as_ref() == known);
+        let heard = self.address_cache.get(&id).filter(|(_, before)| before.as_ref() == known);
         planted!(IgnoreUnknownMember, let heard = heard.filter(|_| known.is_some()));
         heard.map(|(now, _)| now).or(known)
     }
@@ -52,45 +53,45 @@ impl Prophet {
         let (own, members) = (self.own_info(), self.meta().map(|meta| meta.members()).unwrap_or_default());
         let moved = members.into_iter().find_map(|known| {
             let current = own.as_ref().filter(|own| own.id == known.id).or_else(|| self.member(known.id))?;
-            let current = known.clone().moved(current);
+            let current = known.clone().with_addresses_of(current);
             (current != known).then_some(current)
         });
         if let Some(member) = moved {
-            probe!(Admission, "a member of Prophet has moved to other addresses");
-            self.propose(Waiting::NoRequest, &Command::MoveMember(member));
+            probe!(Fencing, "a member of Prophet has moved to other addresses");
+            self.propose(PendingRequest::Internal, &Command::UpdateMemberAddresses(member));
         }
     }
 
-    /// Announces this member's addresses to the `join` addresses, once per election timeout while it knows no leader.
-    pub(super) fn call_members(&mut self) {
+    /// Announces this member's addresses to the `join_addresses` addresses, once per election timeout while it knows no leader.
+    pub(super) fn announce_if_leaderless(&mut self) {
         let is_time = self.ticks.is_multiple_of(self.config.group.election_ticks as u64);
         if !is_time || !self.group.status().leader.is_none() {
             return;
         }
         let Some(own) = self.own_info() else { return };
-        let calls = self.config.join.iter().map(|address| Send::Call {
+        let calls = self.config.join_addresses.iter().map(|address| Send::Announce {
             address: address.clone(),
             from: Box::new(own.clone()),
-            is_passed_on: false,
+            is_forwarded: false,
         });
         self.next_ready.send_before_commit.extend(calls);
     }
 
     /// Handles an address announcement from a member that knows no leader. A follower forwards it once, so that the
     /// leader can contact that member.
-    pub(super) fn called(&mut self, from: Box<MemberInfo>, is_passed_on: bool) {
+    pub(super) fn handle_announcement(&mut self, from: Box<MemberInfo>, is_forwarded: bool) {
         // A learner sends no vote requests, so its announcements are the only chance to tell it that it was removed.
         let removed = self.meta().and_then(|meta| meta.removed_member(from.id));
         if removed.is_some_and(|removed| removed.node == from.node) {
             return self.notify_removed(from.peer_address, from.id);
         }
-        self.hear_member((*from).clone());
+        self.record_member_addresses((*from).clone());
         let leader = self.group.status().leader;
-        if is_passed_on || self.group.leads() || leader == from.id {
+        if is_forwarded || self.group.is_leader() || leader == from.id {
             return;
         }
         if let Some(address) = self.member(leader).map(|leader| leader.peer_address.clone()) {
-            self.next_ready.send_before_commit.push(Send::Call { address, from, is_passed_on: true });
+            self.next_ready.send_before_commit.push(Send::Announce { address, from, is_forwarded: true });
         }
     }
 }

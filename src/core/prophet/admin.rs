@@ -2,10 +2,11 @@
 //! and the administrator monitors its progress.
 
 use super::{
-    Command, Prophet, Ticket, checker::OperatorDraft, cluster::Cluster, guard::Liveness, operator::Kind, scheduler,
+    Command, Prophet, Ticket, checker::OperatorDraft, cluster::Cluster, guard::Liveness, operator::OperatorKind,
+    scheduler,
 };
 use crate::{
-    health::Contact,
+    health::Responsiveness,
     planted,
     types::{DecisionKind, Peer, PeerRole, ShardId, StoreId},
     wire::{AdminRequest, ProphetReply, ShardHeartbeat, ShardStep, StoreState},
@@ -16,29 +17,32 @@ const SPLIT_IDS_MAX: usize = 1024;
 
 impl Prophet {
     /// Handles an admin request. Returns `None` if the response is deferred until a proposal completes.
-    pub(super) fn admin(&mut self, ticket: Ticket, request: AdminRequest) -> Option<ProphetReply> {
+    pub(super) fn handle_admin(&mut self, ticket: Ticket, request: AdminRequest) -> Option<ProphetReply> {
         if let AdminRequest::RemoveMember(member) = request {
             return self.remove_member(ticket, member);
         }
-        if !self.has_heard_enough() {
+        if !self.has_enough_heartbeats() {
             // A new leader lacks heartbeats, so it would reject valid commands. Ask the client to retry.
-            let later = || ProphetReply::Later("Prophet's leader is new and waits for heartbeats".into());
-            return Some(self.never_given(request).map_or_else(later, ProphetReply::Refused));
+            let later = || ProphetReply::RetryLater("Prophet's leader is new and waits for heartbeats".into());
+            return Some(self.unallocated_id_error(request).map_or_else(later, ProphetReply::Refused));
         }
         if let AdminRequest::GiveUp(store) = request
-            && let Some(why) = self.may_live(store)
+            && let Some(why) = self.give_up_retry_reason(store)
         {
-            return Some(ProphetReply::Later(why));
+            return Some(ProphetReply::RetryLater(why));
         }
         if let AdminRequest::Drain(store) = request
-            && let Some(why) = self.waits_for_stores(store)
+            && let Some(why) = self.drain_retry_reason(store)
         {
-            return Some(ProphetReply::Later(why));
+            return Some(ProphetReply::RetryLater(why));
         }
         if let AdminRequest::TransferLeader(shard, store) = request
-            && self.is_out_of_touch(shard, store)
+            && self.is_voter_unresponsive(shard, store)
         {
-            return Some(ProphetReply::Later(format!("the replica on {} does not answer", self.name_of(store))));
+            return Some(ProphetReply::RetryLater(format!(
+                "the replica on {} does not answer",
+                self.store_name(store)
+            )));
         }
         let done = match request {
             AdminRequest::TransferLeader(shard, store) => self.transfer_leader(shard, store),
@@ -46,20 +50,21 @@ impl Prophet {
             AdminRequest::RemoveReplica(shard, store) => self.remove_replica(shard, store),
             AdminRequest::Drain(store) => self.check_drain(store).map(|()| Some((store, StoreState::Draining))),
             AdminRequest::Undrain(store) => self.check_undrain(store).map(|()| Some((store, StoreState::Up))),
-            AdminRequest::RemoveStore(store) if self.known_store(store) == Ok(StoreState::Removed) => Ok(None),
+            AdminRequest::RemoveStore(store) if self.known_store_state(store) == Ok(StoreState::Removed) => Ok(None),
             AdminRequest::RemoveStore(store) => self.check_removal(store).map(|()| Some((store, StoreState::Removed))),
-            AdminRequest::GiveUp(store) if self.is_gone(store) => Ok(None),
-            AdminRequest::GiveUp(store) => self.check_loss(store).map(|()| Some((store, StoreState::Lost))),
+            AdminRequest::GiveUp(store) if self.is_store_gone(store) => Ok(None),
+            AdminRequest::GiveUp(store) => self.check_give_up(store).map(|()| Some((store, StoreState::Lost))),
             AdminRequest::RemoveMember(_) => unreachable!("it was handled above"),
         };
         match done {
             Ok(None) => Some(ProphetReply::Accepted),
             Ok(Some((store, state))) => {
-                self.decide(format!("an administrator sets {} to {}", self.name_of(store), state.name()));
+                self.record_decision(format!("an administrator sets {} to {}", self.store_name(store), state.name()));
                 if state == StoreState::Removed {
                     // Cancel the store's operators: their learners may exist already, and must not be promoted before
                     // the removal is applied.
-                    let shards: Vec<_> = self.leader.view().operators.on(store).map(|(shard, _)| shard).collect();
+                    let shards: Vec<_> =
+                        self.leader.view().operators.involving(store).map(|(shard, _)| shard).collect();
                     planted!(PromoteOnRemovedStore, let shards = Vec::new());
                     for shard in shards {
                         self.leader.view_mut().operators.cancel(shard, "its store is being removed", self.now);
@@ -67,16 +72,16 @@ impl Prophet {
                 }
                 self.propose_for_admin(ticket, &Command::SetStoreState { store, state })
             }
-            Err(why) => Some(self.refusal(request, why)),
+            Err(why) => Some(self.rejection_reply(request, why)),
         }
     }
 
     /// Replans an admin command, whose last step is `goal`, after another membership change has invalidated its
     /// operator. The command was validated against a heartbeat, which may predate a change that the administrator had
     /// already seen.
-    pub(super) fn decide_again(&mut self, shard: ShardId, goal: ShardStep) {
+    pub(super) fn replan_admin_command(&mut self, shard: ShardId, goal: ShardStep) {
         let begun = match goal {
-            ShardStep::Lead(peer) => self.transfer_leader(shard, peer.store),
+            ShardStep::TransferLeader(peer) => self.transfer_leader(shard, peer.store),
             ShardStep::Put(peer) => self.add_replica(shard, peer.store),
             ShardStep::Remove(peer) => self.remove_replica(shard, peer.store),
         };
@@ -89,22 +94,22 @@ impl Prophet {
     }
 
     /// Builds the response to a command that cannot start: retryable if the obstacle is transient, and final otherwise.
-    fn refusal(&self, request: AdminRequest, why: String) -> ProphetReply {
+    fn rejection_reply(&self, request: AdminRequest, why: String) -> ProphetReply {
         use AdminRequest::*;
         if let TransferLeader(shard, store) | AddReplica(shard, store) | RemoveReplica(shard, store) = request
-            && self.known_store(store).is_ok()
-            && let Some(why) = self.unreported(shard)
+            && self.known_store_state(store).is_ok()
+            && let Some(why) = self.unreported_reason(shard)
         {
-            return ProphetReply::Later(why);
+            return ProphetReply::RetryLater(why);
         }
         let is_transient = match request {
             TransferLeader(shard, store) | RemoveReplica(shard, store) => self.is_being_added(shard, store),
-            AddReplica(shard, store) => self.takes_replica_soon(shard, store),
-            RemoveStore(store) => self.known_store(store) == Ok(StoreState::Draining),
+            AddReplica(shard, store) => self.could_host_replica(shard, store),
+            RemoveStore(store) => self.known_store_state(store) == Ok(StoreState::Draining),
             // Never retry `GiveUp`: a retry would succeed as soon as a live store pauses.
             Drain(_) | Undrain(_) | GiveUp(_) | RemoveMember(_) => false,
         };
-        if is_transient { ProphetReply::Later(why) } else { ProphetReply::Refused(why) }
+        if is_transient { ProphetReply::RetryLater(why) } else { ProphetReply::Refused(why) }
     }
 
     /// Records that a split may create `shard`.
@@ -117,13 +122,17 @@ impl Prophet {
 
     /// Returns a reason to retry later if `shard` exists or is being split off, but has not reported to this leader
     /// yet.
-    pub(super) fn unreported(&self, shard: ShardId) -> Option<String> {
+    pub(super) fn unreported_reason(&self, shard: ShardId) -> Option<String> {
         let meta = self.meta()?;
-        if self.leader.view().shards.contains_key(&shard) || meta.dropped(shard).is_some() {
+        if self.leader.view().shards.contains_key(&shard) || meta.dropped_start_key(shard).is_some() {
             return None;
         }
-        let is_new =
-            self.leader.view().split_ids.get(&shard).is_some_and(|given| self.now.since(*given) < self.patience());
+        let is_new = self
+            .leader
+            .view()
+            .split_ids
+            .get(&shard)
+            .is_some_and(|given| self.now.since(*given) < self.warmup_timeout());
         (is_new || meta.shards().contains_key(&shard)).then(|| format!("{shard} has no leader that Prophet knows of"))
     }
 
@@ -131,19 +140,19 @@ impl Prophet {
     /// request.
     fn is_being_added(&self, shard: ShardId, store: StoreId) -> bool {
         let Some(operator) = self.leader.view().operators.get(shard) else { return false };
-        let peer = operator.puts().filter(|peer| peer.store == store);
-        peer.is_some_and(|peer| peer.role == PeerRole::Voter || operator.kind == Kind::Admin)
+        let peer = operator.incoming_peer().filter(|peer| peer.store == store);
+        peer.is_some_and(|peer| peer.role == PeerRole::Voter || operator.kind == OperatorKind::Admin)
     }
 
     /// Whether `store` can hold a new replica of `shard`, ignoring transient obstacles such as in-flight snapshots.
-    fn takes_replica_soon(&self, shard: ShardId, store: StoreId) -> bool {
-        let (Ok(heartbeat), Some(cluster)) = (self.last_heartbeat(shard), self.look()) else { return false };
-        cluster.could_hold(&heartbeat.route.shard, store)
+    fn could_host_replica(&self, shard: ShardId, store: StoreId) -> bool {
+        let (Ok(heartbeat), Some(cluster)) = (self.last_heartbeat(shard), self.scheduling_view()) else { return false };
+        cluster.could_host(&heartbeat.route.shard, store)
     }
 
     /// Returns an error message if the request refers to an id that has never been allocated. No heartbeat can make
     /// such a request valid.
-    fn never_given(&self, request: AdminRequest) -> Option<String> {
+    fn unallocated_id_error(&self, request: AdminRequest) -> Option<String> {
         use AdminRequest::*;
         let next_id = self.meta().filter(|_| self.group.has_applied_own_term())?.next_id();
         match request {
@@ -170,13 +179,13 @@ impl Prophet {
         }
     }
 
-    fn known_store(&self, store: StoreId) -> Result<StoreState, String> {
+    fn known_store_state(&self, store: StoreId) -> Result<StoreState, String> {
         let info = self.meta().and_then(|meta| meta.stores().get(&store));
         info.map(|info| info.state).ok_or_else(|| format!("there is no {store}"))
     }
 
     /// Whether the shard has a voter on `store` that is unresponsive to Prophet or to the shard's leader.
-    fn is_out_of_touch(&self, shard: ShardId, store: StoreId) -> bool {
+    fn is_voter_unresponsive(&self, shard: ShardId, store: StoreId) -> bool {
         self.leader.view().shards.get(&shard).is_some_and(|heartbeat| {
             let is_missed = |peer: &Peer| heartbeat.silence(peer.replica).is_some();
             heartbeat
@@ -185,12 +194,12 @@ impl Prophet {
                 .peer_on(store)
                 // A learner could not lead even if it responded, so that case is rejected rather than retried.
                 .filter(|peer| peer.role == PeerRole::Voter)
-                .is_some_and(|peer| is_missed(peer) || self.contact(store) != Contact::Answers)
+                .is_some_and(|peer| is_missed(peer) || self.store_responsiveness(store) != Responsiveness::Responsive)
         })
     }
 
     fn transfer_leader(&mut self, shard: ShardId, store: StoreId) -> Result<Option<(StoreId, StoreState)>, String> {
-        self.known_store(store)?;
+        self.known_store_state(store)?;
         let heartbeat = self.last_heartbeat(shard)?;
         let peer = heartbeat.route.shard.peer_on(store).ok_or_else(|| format!("{shard} has no replica on {store}"))?;
         if peer.role != PeerRole::Voter {
@@ -200,26 +209,28 @@ impl Prophet {
             return Ok(None);
         }
         let draft = OperatorDraft {
-            lead: Some(peer.replica),
-            ..OperatorDraft::new(Kind::Admin, "an administrator asked for it")
+            transfer_to: Some(peer.replica),
+            ..OperatorDraft::new(OperatorKind::Admin, "an administrator asked for it")
         };
-        self.start(shard, draft).map(|()| None)
+        self.start_operator(shard, draft).map(|()| None)
     }
 
     fn add_replica(&mut self, shard: ShardId, store: StoreId) -> Result<Option<(StoreId, StoreState)>, String> {
-        self.known_store(store)?;
+        self.known_store_state(store)?;
         let heartbeat = self.last_heartbeat(shard)?;
-        let cluster = self.look().ok_or("Prophet has no data yet")?;
-        if let Some(why) = cluster.unfit(&heartbeat.route.shard, store) {
+        let cluster = self.scheduling_view().ok_or("Prophet has no data yet")?;
+        if let Some(why) = cluster.placement_blocker(&heartbeat.route.shard, store) {
             return Err(format!("{store} takes no replica of {shard}: {why}"));
         }
-        let draft =
-            OperatorDraft { add: Some(store), ..OperatorDraft::new(Kind::Admin, "an administrator asked for it") };
-        self.start(shard, draft).map(|()| None)
+        let draft = OperatorDraft {
+            add: Some(store),
+            ..OperatorDraft::new(OperatorKind::Admin, "an administrator asked for it")
+        };
+        self.start_operator(shard, draft).map(|()| None)
     }
 
     fn remove_replica(&mut self, shard: ShardId, store: StoreId) -> Result<Option<(StoreId, StoreState)>, String> {
-        self.known_store(store)?;
+        self.known_store_state(store)?;
         let heartbeat = self.last_heartbeat(shard)?;
         let known = &heartbeat.route.shard;
         let peer = known.peer_on(store).ok_or_else(|| format!("{shard} has no replica on {store}"))?;
@@ -227,25 +238,28 @@ impl Prophet {
             return Err(format!("the replica on {store} is the last voter of {shard}"));
         }
         // Voters that only lag do not refuse the command. Its order waits for them.
-        if !self.look().is_some_and(|cluster| cluster.keeps_majority(heartbeat, peer, Liveness::Lagging)) {
+        if !self
+            .scheduling_view()
+            .is_some_and(|cluster| cluster.keeps_quorum_without(heartbeat, peer, Liveness::Lagging))
+        {
             return Err(format!("without the replica on {store}, too few voters of {shard} are in service"));
         }
         let draft = OperatorDraft {
             remove: Some(peer.replica),
-            ..OperatorDraft::new(Kind::Admin, "an administrator asked for it")
+            ..OperatorDraft::new(OperatorKind::Admin, "an administrator asked for it")
         };
-        self.start(shard, draft).map(|()| None)
+        self.start_operator(shard, draft).map(|()| None)
     }
 
     /// Checks that `store` can be drained: enough other usable stores must remain to hold every replica.
     fn check_drain(&self, store: StoreId) -> Result<(), String> {
-        match self.known_store(store)? {
+        match self.known_store_state(store)? {
             StoreState::Draining => return Ok(()),
             state @ (StoreState::Lost | StoreState::Removed) => return Err(format!("{store} is {}", state.name())),
             StoreState::Up | StoreState::Down => {}
         }
-        let cluster = self.look().ok_or("Prophet has no data yet")?;
-        let left = cluster.usable().filter(|other| *other != store).count();
+        let cluster = self.scheduling_view().ok_or("Prophet has no data yet")?;
+        let left = cluster.usable_stores().filter(|other| *other != store).count();
         let wanted = cluster.settings.max_replicas;
         if left < wanted {
             return Err(format!("{left} stores would be left in use, and each shard wants {wanted} replicas"));
@@ -255,58 +269,58 @@ impl Prophet {
 
     /// Returns a reason to retry draining `store` later if enough other stores are Up, but some of them have recently
     /// missed heartbeats.
-    fn waits_for_stores(&self, store: StoreId) -> Option<String> {
-        let cluster = self.look()?;
+    fn drain_retry_reason(&self, store: StoreId) -> Option<String> {
+        let cluster = self.scheduling_view()?;
         cluster.stores.get(&store).filter(|info| matches!(info.state, StoreState::Up | StoreState::Down))?;
         let others = cluster.stores.iter().filter(|(other, info)| **other != store && info.state == StoreState::Up);
-        let (in_use, usable) = (others.count(), cluster.usable().filter(|other| *other != store).count());
+        let (in_use, usable) = (others.count(), cluster.usable_stores().filter(|other| *other != store).count());
         let wanted = cluster.settings.max_replicas;
         (usable < wanted && wanted <= in_use).then(|| format!("{} stores do not answer now", in_use - usable))
     }
 
     fn check_undrain(&self, store: StoreId) -> Result<(), String> {
-        match self.known_store(store)? {
+        match self.known_store_state(store)? {
             StoreState::Draining | StoreState::Up => Ok(()),
             other => Err(format!("{store} is {}, not draining", other.name())),
         }
     }
 
     fn check_removal(&self, store: StoreId) -> Result<(), String> {
-        self.known_store(store)?;
+        self.known_store_state(store)?;
         self.check_store_removal(store)
     }
 
     /// Returns a reason to retry later if this leader is new and still waiting for the store's first heartbeat.
-    fn may_live(&self, store: StoreId) -> Option<String> {
-        let is_new = !self.leader.view().stores.contains_key(&store) && self.may_run(store);
-        is_new.then(|| format!("Prophet's leader is new and waits for a heartbeat of {}", self.name_of(store)))
+    fn give_up_retry_reason(&self, store: StoreId) -> Option<String> {
+        let is_new = !self.leader.view().stores.contains_key(&store) && self.may_be_running(store);
+        is_new.then(|| format!("Prophet's leader is new and waits for a heartbeat of {}", self.store_name(store)))
     }
 
     /// Whether the store may still be running: its heartbeat is not overdue, and no newer store has replaced it.
-    fn may_run(&self, store: StoreId) -> bool {
-        self.contact(store) == Contact::Answers && !self.successors().contains_key(&store)
+    fn may_be_running(&self, store: StoreId) -> bool {
+        self.store_responsiveness(store) == Responsiveness::Responsive && !self.successor_stores().contains_key(&store)
     }
 
     /// Checks that `store` may be declared lost. A store that still sends heartbeats has its data, so it is rejected.
-    fn check_loss(&self, store: StoreId) -> Result<(), String> {
-        self.known_store(store)?;
-        if !self.may_run(store) {
+    fn check_give_up(&self, store: StoreId) -> Result<(), String> {
+        self.known_store_state(store)?;
+        if !self.may_be_running(store) {
             return Ok(());
         }
-        let (name, silence) = (self.name_of(store), self.leader.view().silence(store, self.now));
+        let (name, silence) = (self.store_name(store), self.leader.view().time_since_heartbeat(store, self.now));
         Err(format!(
             "{name} sent a heartbeat {silence:.1?} ago: drain it if it lives, or wait until it counts as silent"
         ))
     }
 
     /// Explains why balancing does not move the shard's leader or replicas.
-    fn why_still(&self, cluster: &Cluster, heartbeat: &ShardHeartbeat) -> Vec<String> {
-        if let Some(why) = scheduler::unrest(cluster, heartbeat) {
+    fn explain_no_move(&self, cluster: &Cluster, heartbeat: &ShardHeartbeat) -> Vec<String> {
+        if let Some(why) = scheduler::balance_blocker(cluster, heartbeat) {
             return vec![format!("it is not moved for balance or location: {why}")];
         }
         let reasons = [
-            ("leadership", Kind::BalanceLeaders, scheduler::leaders::why_still(cluster, heartbeat)),
-            ("replica", Kind::BalanceShards, scheduler::shards::why_still(cluster, heartbeat)),
+            ("leadership", OperatorKind::BalanceLeaders, scheduler::leaders::explain_no_move(cluster, heartbeat)),
+            ("replica", OperatorKind::BalanceShards, scheduler::shards::explain_no_move(cluster, heartbeat)),
         ];
         let reasons = reasons.into_iter().map(|(what, kind, why)| match cluster.limit_reached(kind) {
             Some(limit) => format!("no {what} is moved for balance: {limit} operators are under way"),
@@ -324,12 +338,12 @@ impl Prophet {
                 return Ok(vec![format!("nothing can be done: {blocked}")]);
             }
         };
-        let leader = heartbeat.route.leader.map_or_else(|| "no replica".into(), |leader| self.name_of(leader.store));
+        let leader = heartbeat.route.leader.map_or_else(|| "no replica".into(), |leader| self.store_name(leader.store));
         let size = indicatif::HumanBytes(heartbeat.size);
         let mut lines = vec![format!("{shard} has {size}, by its last heartbeat, which came from {leader}")];
         if let Some(operator) = self.leader.view().operators.get(shard) {
             let info = operator.describe(shard, 0);
-            let next = &info.steps[operator.done.min(info.steps.len() - 1)];
+            let next = &info.steps[operator.steps_done.min(info.steps.len() - 1)];
             lines.push(format!("operator {} ({}): {} is next", info.kind, info.reason, next));
         }
         if let Some(why) = self.leader.view().blocked.get(&shard) {
@@ -338,14 +352,14 @@ impl Prophet {
         for (replica, silent) in &heartbeat.down {
             lines.push(format!("{replica} has been silent for {silent:.1?}"));
         }
-        let cluster = self.look().ok_or("Prophet has no data yet")?;
-        if !self.has_heard_enough() {
+        let cluster = self.scheduling_view().ok_or("Prophet has no data yet")?;
+        if !self.has_enough_heartbeats() {
             lines.push("Prophet's leader is new and waits for heartbeats".into());
         }
-        lines.extend(self.why_still(&cluster, heartbeat));
+        lines.extend(self.explain_no_move(&cluster, heartbeat));
         for store in cluster.stores.keys() {
-            let score = cluster.score(*store);
-            lines.push(match cluster.unfit(&heartbeat.route.shard, *store) {
+            let score = cluster.load_score(*store);
+            lines.push(match cluster.placement_blocker(&heartbeat.route.shard, *store) {
                 Some(why) => format!("{store} (score {score:.1}) takes no replica of it: {why}"),
                 None => format!("{store} (score {score:.1}) could take a replica of it"),
             });

@@ -6,9 +6,9 @@ use crate::types::{ShardId, StoreId};
 
 /// An index from stores to shards. A shard may be listed under several stores.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub(super) struct ByStore(BTreeSet<(StoreId, ShardId)>);
+pub(super) struct ShardsByStore(BTreeSet<(StoreId, ShardId)>);
 
-impl ByStore {
+impl ShardsByStore {
     pub fn add(&mut self, shard: ShardId, stores: impl IntoIterator<Item = StoreId>) {
         self.0.extend(stores.into_iter().map(|store| (store, shard)));
     }
@@ -25,7 +25,7 @@ impl ByStore {
     }
 
     /// Returns the shards listed under `store`, in ascending order.
-    pub fn of(&self, store: StoreId) -> impl Iterator<Item = ShardId> {
+    pub fn shards_of(&self, store: StoreId) -> impl Iterator<Item = ShardId> {
         self.0.range((store, ShardId(0))..=(store, ShardId(u64::MAX))).map(|(_, shard)| *shard)
     }
 }

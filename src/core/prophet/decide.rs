@@ -4,80 +4,80 @@
 use std::time::Duration;
 
 use super::{
-    Command, Prophet, SCHEDULE_EVERY, Waiting,
-    checker::{OperatorDraft, Verdict, location, replicas},
+    Command, PendingRequest, Prophet, SCHEDULE_INTERVAL,
+    checker::{CheckResult, OperatorDraft, location, replicas},
     cluster::Cluster,
     guard::Liveness,
-    operator::{Kind, Operator},
+    operator::{Operator, OperatorKind},
     scheduler,
 };
 use crate::{
     log, planted,
     probe::probe,
     threshold::{Threshold, threshold},
-    types::{DecisionKind, Fact, Peer, PeerRole, ReplicaId, ShardId, StoreId},
-    wire::{OperatorEnd, ShardOrder, ShardStep, StoreInfo, StoreState},
+    types::{DecisionKind, Peer, PeerRole, ReplicaId, ShardId, StoreId, TraceEvent},
+    wire::{OperatorOutcome, ShardOrder, ShardStep, StoreInfo, StoreState},
 };
 
 /// Fraction of stores and shards from which a new leader needs a heartbeat before it schedules anything.
-const HEARD_ENOUGH: f64 = 0.8;
+const WARMUP_FRACTION: f64 = 0.8;
 /// Minimum time that a new replica gets to catch up. Long enough to send the snapshot of a large shard over a slow
 /// link.
-const CATCH_UP_DEADLINE: Duration = Duration::from_secs(600);
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(600);
 /// Maximum number of shards that the patrol (the periodic check of all shards) visits in one turn.
-const PATROLLED_AT_ONCE: Threshold<usize> = threshold!("patrolled-shards", 4096);
+const PATROL_BATCH_SIZE: Threshold<usize> = threshold!("patrolled-shards", 4096);
 /// Maximum number of blocked shards to recheck when a store reports operator progress. The periodic patrol handles the
 /// rest.
-const RECHECKED_AT_ONCE: usize = 16;
+const RECHECK_BATCH_SIZE: usize = 16;
 /// Maximum number of operators that one scheduler starts per turn.
-const STARTED_AT_ONCE: Threshold<usize> = threshold!("started-operators", 64);
+const OPERATORS_PER_TURN: Threshold<usize> = threshold!("started-operators", 64);
 /// Maximum number of recent decisions kept for administrators.
 const DECISIONS_MAX: usize = 64;
 
 impl Prophet {
-    pub(super) fn look(&self) -> Option<Cluster<'_>> {
+    pub(super) fn scheduling_view(&self) -> Option<Cluster<'_>> {
         let meta = self.meta()?;
-        let (settings, stores, places) = (meta.settings(), meta.stores(), meta.places());
+        let (settings, stores, location_counts) = (meta.settings(), meta.stores(), meta.location_counts());
         Some(Cluster {
             settings,
             stores,
-            places,
-            restoring_from: meta.is_restoring().then(|| self.leader.view().fewest_voters.max(1)),
+            location_counts,
+            restore_min_voters: meta.is_restoring().then(|| self.leader.view().fewest_voters.max(1)),
             view: self.leader.view(),
             now: self.now,
         })
     }
 
     /// Whether this leader has heartbeats from most stores and shards, or has timed out waiting for them.
-    pub(super) fn has_heard_enough(&self) -> bool {
+    pub(super) fn has_enough_heartbeats(&self) -> bool {
         let Some(meta) = self.meta() else { return false };
         let is_expected = |store: &&StoreInfo| !store.state.is_gone() && store.state != StoreState::Down;
         let stores = || meta.stores().values().filter(is_expected).count();
-        let most = |heard: usize, all: usize| heard as f64 >= all as f64 * HEARD_ENOUGH;
+        let most = |heard: usize, all: usize| heard as f64 >= all as f64 * WARMUP_FRACTION;
         // This runs for every shard heartbeat, so count the stores only if the cheaper checks do not decide.
-        self.now.since(self.leader.view().since) > self.patience()
+        self.now.since(self.leader.view().leader_since) > self.warmup_timeout()
             || most(self.leader.view().shards.len(), meta.shards().len())
                 && most(self.leader.view().stores.len(), stores())
     }
 
     /// Advances the shard's operator, or runs the checkers to create one. Returns the order to send to the shard's
     /// leader, if any.
-    pub(super) fn consider(&mut self, shard: ShardId) -> Option<ShardOrder> {
+    pub(super) fn advance_shard(&mut self, shard: ShardId) -> Option<ShardOrder> {
         let view = self.leader.view_mut();
         let heartbeat = view.shards.get(&shard)?;
-        let commanded = view.operators.get(shard).filter(|operator| operator.kind == Kind::Admin);
+        let commanded = view.operators.get(shard).filter(|operator| operator.kind == OperatorKind::Admin);
         let goal = commanded.and_then(|operator| operator.steps.last().copied());
         if let Some(outcome) = view.operators.observe(heartbeat, self.now) {
             self.log_decision(DecisionKind::OperatorEnd, format!("{shard}: operator {}", outcome.text()));
             // The checkers recreate Prophet's own operators, but an admin command must be retried explicitly.
-            if outcome == OperatorEnd::Overtaken
+            if outcome == OperatorOutcome::Overtaken
                 && let Some(goal) = goal
             {
-                self.decide_again(shard, goal);
+                self.replan_admin_command(shard, goal);
             }
         }
-        if self.has_heard_enough() {
-            self.check(shard);
+        if self.has_enough_heartbeats() {
+            self.run_checkers(shard);
         }
         self.take_order(shard)
     }
@@ -85,54 +85,57 @@ impl Prophet {
     /// Returns the order to send for `shard` now. An order that is unsafe for now stays marked as unsent, because it
     /// may become safe long before the shard's next heartbeat.
     fn take_order(&mut self, shard: ShardId) -> Option<ShardOrder> {
-        let order = self.order(shard);
+        let order = self.next_safe_order(shard);
         let is_withheld = order.is_none() && self.leader.view().operators.get(shard).is_some();
         self.leader.get_mut().set_unsent(shard, is_withheld);
         order
     }
 
     /// Returns the next order of the shard's operator, or `None` if there is none or it is unsafe to send now.
-    fn order(&self, shard: ShardId) -> Option<ShardOrder> {
+    fn next_safe_order(&self, shard: ShardId) -> Option<ShardOrder> {
         let operator = self.leader.view().operators.get(shard)?;
         let order = operator.order(shard);
-        (self.may_order(&order) && !self.weakens(shard, operator)).then_some(order)
+        (self.is_order_safe(&order) && !self.removes_live_voter_first(shard, operator)).then_some(order)
     }
 
     /// Whether the operator's next step would remove a live voter while keeping one whose store is down. Always false
     /// for admin operators.
-    fn weakens(&self, shard: ShardId, operator: &Operator) -> bool {
+    fn removes_live_voter_first(&self, shard: ShardId, operator: &Operator) -> bool {
         let ShardStep::Remove(leaving) = operator.order(shard).step else { return false };
-        let (Some(cluster), Some(heartbeat)) = (self.look(), self.leader.view().shards.get(&shard)) else {
+        let (Some(cluster), Some(heartbeat)) = (self.scheduling_view(), self.leader.view().shards.get(&shard)) else {
             return false;
         };
-        let is_down = |peer: &Peer| cluster.state(peer.store) == StoreState::Down || self.is_gone(peer.store);
+        let is_down =
+            |peer: &Peer| cluster.store_state(peer.store) == StoreState::Down || self.is_store_gone(peer.store);
         planted!(RemoveNeededVoter | RemoveSoundVoter, return false);
-        operator.kind != Kind::Admin
+        operator.kind != OperatorKind::Admin
             && leaving.role == PeerRole::Voter
             && cluster.liveness(heartbeat, &leaving) != Liveness::Dead
             && heartbeat.route.shard.voters().any(is_down)
     }
 
     /// Runs the checkers on a shard that has no operator, and starts an operator if one is needed.
-    fn check(&mut self, shard: ShardId) {
+    fn run_checkers(&mut self, shard: ShardId) {
         if self.leader.view().operators.get(shard).is_some() {
             return;
         }
-        let (Some(cluster), Some(heartbeat)) = (self.look(), self.leader.view().shards.get(&shard)) else { return };
-        if self.leader.get().search().is_some() && !self.keeps_majority(&heartbeat.route.shard) {
+        let (Some(cluster), Some(heartbeat)) = (self.scheduling_view(), self.leader.view().shards.get(&shard)) else {
+            return;
+        };
+        if self.leader.get().recovery_round().is_some() && !self.has_surviving_quorum(&heartbeat.route.shard) {
             // The shard has lost its quorum, so it has no leader to execute an operator.
             return;
         }
         let verdict = match replicas::check(&cluster, heartbeat) {
-            Verdict::Fine => location::check(&cluster, heartbeat),
+            CheckResult::Healthy => location::check(&cluster, heartbeat),
             trouble => trouble,
         };
         let blocked = match verdict {
-            Verdict::Fine => None,
-            Verdict::Blocked(why) => Some(why),
-            Verdict::Do(draft) => match cluster.limited(draft.kind, &draft.reason) {
+            CheckResult::Healthy => None,
+            CheckResult::Blocked(why) => Some(why),
+            CheckResult::NeedsOperator(draft) => match cluster.blocked_by_limit(draft.kind, &draft.reason) {
                 Some(why) => Some(why),
-                None => self.start(shard, draft).err(),
+                None => self.start_operator(shard, draft).err(),
             },
         };
         match blocked {
@@ -150,28 +153,28 @@ impl Prophet {
             }
             self.next_patrol = self.now + self.shard_heartbeat_interval();
         }
-        let part = self.leader.get_mut().next_of_patrol(PATROLLED_AT_ONCE.get());
-        part.into_iter().for_each(|shard| self.check(shard));
+        let part = self.leader.get_mut().next_patrol_batch(PATROL_BATCH_SIZE.get());
+        part.into_iter().for_each(|shard| self.run_checkers(shard));
     }
 
     /// Rechecks some blocked shards after an operator has advanced, so that a shard waiting for a snapshot slot does
     /// not also have to wait for the next patrol.
-    pub(super) fn check_blocked(&mut self) {
-        if self.has_heard_enough() {
-            let blocked: Vec<_> = self.leader.view().blocked.keys().copied().take(RECHECKED_AT_ONCE).collect();
-            blocked.into_iter().for_each(|shard| self.check(shard));
+    pub(super) fn recheck_blocked(&mut self) {
+        if self.has_enough_heartbeats() {
+            let blocked: Vec<_> = self.leader.view().blocked.keys().copied().take(RECHECK_BATCH_SIZE).collect();
+            blocked.into_iter().for_each(|shard| self.run_checkers(shard));
         }
     }
 
     /// Moves the next patrol up to the next scheduling round. Called after proposing that a store is Down: the change
     /// is applied by then, so repairs can start.
     pub(super) fn patrol_soon(&mut self) {
-        self.next_patrol = self.next_patrol.min(self.now + SCHEDULE_EVERY);
+        self.next_patrol = self.next_patrol.min(self.now + SCHEDULE_INTERVAL);
     }
 
     /// Starts an operator from `draft`. Fails if the shard has not reported, no replica id is available, or the draft
     /// has no steps.
-    pub(super) fn start(&mut self, shard: ShardId, draft: OperatorDraft) -> Result<(), String> {
+    pub(super) fn start_operator(&mut self, shard: ShardId, draft: OperatorDraft) -> Result<(), String> {
         let heartbeat =
             self.leader.view().shards.get(&shard).ok_or_else(|| format!("{shard} has sent no heartbeat yet"))?;
         let known = heartbeat.route.shard.clone();
@@ -179,7 +182,7 @@ impl Prophet {
         let reason = draft.reason.clone();
         let new = match draft.add {
             Some(store) => {
-                let replica = ReplicaId(self.leader.get_mut().take_ids(1).ok_or("Prophet is allocating ids")?);
+                let replica = ReplicaId(self.leader.get_mut().allocate_ids(1).ok_or("Prophet is allocating ids")?);
                 if let Some(heard) = self.leader.view_mut().stores.get_mut(&store) {
                     heard.incoming_bytes += size;
                 }
@@ -193,15 +196,23 @@ impl Prophet {
         steps.extend(new.map(ShardStep::Put));
         steps.extend(new.map(voter));
         steps.extend(peer(draft.promote).map(voter));
-        steps.extend(peer(draft.lead).map(ShardStep::Lead));
+        steps.extend(peer(draft.transfer_to).map(ShardStep::TransferLeader));
         steps.extend(peer(draft.remove).map(ShardStep::Remove));
         if steps.is_empty() {
             return Err("nothing is to be done".into());
         }
-        let (conf_ver, since) = (known.epoch.conf_ver, self.now);
-        let kind = if draft.kind == Kind::Repair { DecisionKind::Repair } else { DecisionKind::Move };
+        let (conf_ver, created_at) = (known.epoch.conf_ver, self.now);
+        let kind = if draft.kind == OperatorKind::Repair { DecisionKind::Repair } else { DecisionKind::Move };
         self.log_decision(kind, format!("{shard}: {}: {reason}", draft.kind));
-        let operator = Operator { kind: draft.kind, steps, done: 0, reason, since, step_since: since, conf_ver };
+        let operator = Operator {
+            kind: draft.kind,
+            steps,
+            steps_done: 0,
+            reason,
+            created_at,
+            step_started_at: created_at,
+            conf_ver,
+        };
         self.leader.view_mut().blocked.remove(&shard);
         self.leader.view_mut().operators.start(shard, operator, self.now);
         self.leader.get_mut().set_unsent(shard, true);
@@ -209,7 +220,7 @@ impl Prophet {
     }
 
     /// Logs a decision, and adds it to the list of recent decisions shown to administrators.
-    pub(super) fn decide(&mut self, decision: String) {
+    pub(super) fn record_decision(&mut self, decision: String) {
         log::info!("Prophet: {decision}");
         self.leader.view_mut().decisions.push_front((self.now, decision.clone()));
         self.leader.view_mut().decisions.truncate(DECISIONS_MAX);
@@ -217,14 +228,14 @@ impl Prophet {
     }
 
     /// Formats a store for messages, including its node's name if known.
-    pub(super) fn name_of(&self, store: StoreId) -> String {
+    pub(super) fn store_name(&self, store: StoreId) -> String {
         let known = self.meta().and_then(|meta| meta.stores().get(&store));
         known.map_or_else(|| store.to_string(), StoreInfo::full_name)
     }
 
     pub(super) fn log_decision(&mut self, kind: DecisionKind, decision: String) {
         log::debug!(decision);
-        self.next_ready.facts.push(Fact::Decision(kind, decision));
+        self.next_ready.trace_events.push(TraceEvent::Decision(kind, decision));
     }
 
     /// Returns the unsent orders for the shards whose leader is on `store`.
@@ -233,14 +244,18 @@ impl Prophet {
             let leader = self.leader.view().shards.get(shard).and_then(|heartbeat| heartbeat.route.leader);
             leader.is_some_and(|leader| leader.store == store)
         };
-        let fetched: Vec<_> = self.leader.get().unsent().filter(leads).collect();
+        let fetched: Vec<_> = self.leader.get().unsent_shards().filter(leads).collect();
         fetched.into_iter().filter_map(|shard| self.take_order(shard)).collect()
     }
 
     /// Cancels operators that are unsafe or have timed out, then runs the patrol and the balancing schedulers.
     pub(super) fn schedule(&mut self) {
-        let weakening =
-            self.leader.view().operators.running().filter(|(shard, operator)| self.weakens(**shard, operator));
+        let weakening = self
+            .leader
+            .view()
+            .operators
+            .running()
+            .filter(|(shard, operator)| self.removes_live_voter_first(**shard, operator));
         for shard in weakening.map(|(shard, _)| *shard).collect::<Vec<_>>() {
             // Cancelling leaves the shard with a surplus voter, and the replica checker then removes the one that is
             // down.
@@ -249,7 +264,7 @@ impl Prophet {
         let Some(meta) = self.group.machine() else { return };
         let in_use = |store| meta.stores().get(&store).is_some_and(|store| store.state == StoreState::Up);
         let mut operators = std::mem::take(&mut self.leader.view_mut().operators);
-        let catch_up = CATCH_UP_DEADLINE.max(self.save_interval());
+        let catch_up = CATCH_UP_TIMEOUT.max(self.save_interval());
         let is_heard = |store| {
             planted!(WaitForSilentStore, return true);
             self.leader.view().is_alive(store, self.now)
@@ -257,39 +272,39 @@ impl Prophet {
         operators.expire(self.now, catch_up, |shard, peer| match peer {
             peer if !in_use(peer.store) => Some("the target store is not in use any more"),
             // The store cannot distinguish the quarantined replica from the new one until the old one is removed.
-            peer if self.leader.view().is_quarantined_known(shard, peer) => Some("its new replica is quarantined"),
+            peer if self.leader.view().is_quarantined_by_id(shard, peer) => Some("its new replica is quarantined"),
             // The new replica holds nothing of value yet, so choosing another store is faster than waiting for this
             // one.
             peer if !is_heard(peer.store) => Some("the target store is silent"),
             // Cancelling frees the shard for another operator, so that a checker can remove the replica.
-            peer if self.is_silent(shard, peer.replica) => Some("its new replica is silent"),
+            peer if self.is_replica_down(shard, peer.replica) => Some("its new replica is silent"),
             _ => None,
         });
         self.leader.view_mut().operators = operators;
-        if !self.has_heard_enough() {
+        if !self.has_enough_heartbeats() {
             return;
         }
         self.patrol();
-        (0..scheduler::ALL.len()).for_each(|nth| self.balance(nth));
+        (0..scheduler::ALL.len()).for_each(|nth| self.run_scheduler(nth));
     }
 
     /// Starts operators until the `nth` scheduler finds no more, or a limit is reached.
-    fn balance(&mut self, nth: usize) {
+    fn run_scheduler(&mut self, nth: usize) {
         let (kind, schedule) = scheduler::ALL[nth];
-        let mut search = std::mem::take(self.leader.get_mut().scheduler_search(nth));
-        search.begin();
-        for _ in 0..STARTED_AT_ONCE.get() {
-            let cluster = self.look().filter(|cluster| cluster.limit_reached(kind).is_none());
+        let mut search = std::mem::take(self.leader.get_mut().scheduler_scan(nth));
+        search.begin_round();
+        for _ in 0..OPERATORS_PER_TURN.get() {
+            let cluster = self.scheduling_view().filter(|cluster| cluster.limit_reached(kind).is_none());
             let found = cluster.and_then(|cluster| schedule(&cluster, &mut search));
-            if found.is_none_or(|(shard, draft)| self.start(shard, draft).is_err()) {
+            if found.is_none_or(|(shard, draft)| self.start_operator(shard, draft).is_err()) {
                 break;
             }
         }
-        *self.leader.get_mut().scheduler_search(nth) = search;
+        *self.leader.get_mut().scheduler_scan(nth) = search;
     }
 
     /// Whether the shard's leader has had no response from `replica` for at least `max-peer-down-time`.
-    fn is_silent(&self, shard: ShardId, replica: ReplicaId) -> bool {
+    fn is_replica_down(&self, shard: ShardId, replica: ReplicaId) -> bool {
         planted!(WaitForSilentReplica, return false);
         let silent = self.leader.view().shards.get(&shard).and_then(|heartbeat| heartbeat.silence(replica));
         let away_max = self.meta().map(|meta| meta.settings().max_peer_down_time);
@@ -297,12 +312,12 @@ impl Prophet {
     }
 
     /// Proposes to mark stores Down when their heartbeats time out, and Up when their heartbeats resume.
-    pub(super) fn judge_stores(&mut self) {
-        let successors = self.successors();
-        successors.iter().for_each(|(old, new)| self.retire(*old, *new));
+    pub(super) fn update_store_states(&mut self) {
+        let successors = self.successor_stores();
+        successors.iter().for_each(|(old, new)| self.retire_replaced_store(*old, *new));
         let Some(meta) = self.meta() else { return };
         let judged = meta.stores().values().filter(|store| !successors.contains_key(&store.id)).filter_map(|store| {
-            let silence = self.leader.view().silence(store.id, self.now);
+            let silence = self.leader.view().time_since_heartbeat(store.id, self.now);
             let is_down = silence > self.store_down_time(meta, store);
             planted!(DownFromSaved if !self.leader.view().stores.contains_key(&store.id), let is_down = true);
             match store.state {
@@ -315,19 +330,19 @@ impl Prophet {
         });
         for (store, state, silence) in judged.collect::<Vec<_>>() {
             probe!(Prophet, state == StoreState::Up, "a store that was down is back");
-            if self.propose(Waiting::NoRequest, &Command::SetStoreState { store, state }) {
+            if self.propose(PendingRequest::Internal, &Command::SetStoreState { store, state }) {
                 if state == StoreState::Down {
                     probe!(Prophet, "Prophet holds a store for down");
                     self.patrol_soon();
-                    let led_for = self.now.since(self.leader.view().since);
-                    self.next_ready.facts.push(Fact::HeldDown { store, led_for });
+                    let led_for = self.now.since(self.leader.view().leader_since);
+                    self.next_ready.trace_events.push(TraceEvent::StoreDownProposed { store, led_for });
                 }
                 let why = if state == StoreState::Up {
                     "it answers again".into()
                 } else {
                     format!("silent for {silence:.1?}")
                 };
-                self.decide(format!("{} is {}: {why}", self.name_of(store), state.name()));
+                self.record_decision(format!("{} is {}: {why}", self.store_name(store), state.name()));
             }
         }
     }

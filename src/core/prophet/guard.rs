@@ -1,7 +1,7 @@
 //! Safety checks for removals: never remove a voter or a store that a raft group needs for a live quorum.
 //!
 //! Repairs, balancing, drains and admin commands all result in orders, and each order is checked by
-//! [`Prophet::may_order`] every time it is sent. Heartbeats are always slightly stale, so the shard's leader checks
+//! [`Prophet::is_order_safe`] every time it is sent. Heartbeats are always slightly stale, so the shard's leader checks
 //! again before it proposes the removal. Both checks use [`keeps_live_majority`].
 //!
 //! Invariant: a learner is promoted only after the replicated metadata contains it. Every Prophet leader therefore
@@ -23,21 +23,21 @@ pub(super) enum Liveness {
     /// The replica has not caught up, or has not responded to a new leader yet.
     Lagging,
     /// The replica's store has not sent a heartbeat recently.
-    Unheard,
+    StoreUnresponsive,
     /// The replica is reported down by its leader, is quarantined, or is on a store that is Down, Lost or Removed.
     Dead,
 }
 
 impl Cluster<'_> {
     pub(super) fn liveness(&self, heartbeat: &ShardHeartbeat, peer: &Peer) -> Liveness {
-        let is_in_use = matches!(self.state(peer.store), StoreState::Up | StoreState::Draining);
+        let is_in_use = matches!(self.store_state(peer.store), StoreState::Up | StoreState::Draining);
         let is_quarantined = self.view.is_quarantined(heartbeat.route.shard.id, peer);
         let is_heard = self.is_alive(peer.store);
         planted!(CountUnheardVoter, let is_heard = true);
         if !is_in_use || is_quarantined || heartbeat.silence(peer.replica).is_some() {
             Liveness::Dead
         } else if !is_heard {
-            Liveness::Unheard
+            Liveness::StoreUnresponsive
         } else if !heartbeat.caught_up.contains(&peer.replica) {
             Liveness::Lagging
         } else {
@@ -47,12 +47,12 @@ impl Cluster<'_> {
 
     /// Whether the shard keeps a live quorum after removing `leaving`.
     pub(super) fn may_remove(&self, heartbeat: &ShardHeartbeat, leaving: &Peer) -> bool {
-        self.keeps_majority(heartbeat, leaving, Liveness::Live)
+        self.keeps_quorum_without(heartbeat, leaving, Liveness::Live)
     }
 
     /// Whether the shard keeps a quorum after removing `leaving`, counting the voters whose liveness is no worse than
     /// `worst`.
-    pub(super) fn keeps_majority(&self, heartbeat: &ShardHeartbeat, leaving: &Peer, worst: Liveness) -> bool {
+    pub(super) fn keeps_quorum_without(&self, heartbeat: &ShardHeartbeat, leaving: &Peer, worst: Liveness) -> bool {
         let shard = &heartbeat.route.shard;
         let voters: Vec<_> = shard.voters().map(|peer| peer.replica).collect();
         let counts = |replica| shard.peer(replica).is_some_and(|peer| self.liveness(heartbeat, peer) <= worst);
@@ -62,8 +62,8 @@ impl Cluster<'_> {
 
 impl Prophet {
     /// Whether it is safe to send `order` now.
-    pub(super) fn may_order(&self, order: &ShardOrder) -> bool {
-        let (Some(meta), Some(cluster)) = (self.meta(), self.look()) else { return false };
+    pub(super) fn is_order_safe(&self, order: &ShardOrder) -> bool {
+        let (Some(meta), Some(cluster)) = (self.meta(), self.scheduling_view()) else { return false };
         match order.step {
             ShardStep::Remove(peer) => {
                 let heartbeat = self.leader.view().shards.get(&order.shard);
@@ -73,11 +73,11 @@ impl Prophet {
                 let is_saved = meta.shards().get(&order.shard).is_some_and(|shard| shard.peer(peer.replica).is_some());
                 planted!(RemoveNeededStore, let is_saved = true);
                 // An operator on a lost or removed store is not cancelled until the next tick, so check here too.
-                let is_gone = self.is_gone(peer.store);
+                let is_gone = self.is_store_gone(peer.store);
                 planted!(PromoteOnRemovedStore, let is_gone = false);
                 !is_gone && (peer.role == PeerRole::Learner || is_saved)
             }
-            ShardStep::Lead(_) => true,
+            ShardStep::TransferLeader(_) => true,
         }
     }
 
@@ -94,7 +94,7 @@ impl Prophet {
         // A gap in the key space means that the new shard of a split has not reported yet. That shard may have a
         // replica on this store.
         let ranges = meta.shards().values().map(|shard| shard.range.clone()).collect();
-        if !KeyRange::all().without(ranges).is_empty() {
+        if !KeyRange::all().subtract(ranges).is_empty() {
             return Err(format!("a new shard has not reported yet, and may have a replica on {store}"));
         }
         // The metadata may be missing a voter after a recovery of Prophet, or if an older build wrote it.
@@ -102,7 +102,7 @@ impl Prophet {
             return Err(format!("{id} has no leader that Prophet knows of, and may have a replica on {store}"));
         }
         match meta.stores().get(&store).and_then(|info| meta.member_of(info.node)) {
-            Some(member) if !self.group.has_live_majority_beside(member.id) => Err(format!(
+            Some(member) if !self.group.has_live_quorum_without(member.id) => Err(format!(
                 "the node of {store} would exit, and Prophet needs its member {0} for a majority: add members, or \
                  run `matrixkv ctl prophet remove {0}` first",
                 member.name

@@ -2,35 +2,36 @@
 
 use super::{
     Prophet,
-    checker::{Verdict, replicas},
-    operator::Kind,
+    checker::{CheckResult, replicas},
+    operator::OperatorKind,
 };
 use crate::{
-    health::Contact,
+    health::Responsiveness,
     types::{PeerRole, ShardId, StoreId},
-    wire::{Oversight, StoreInfo, StoreState},
+    wire::{ProphetHealthView, StoreInfo, StoreState},
 };
 
 impl Prophet {
-    pub(super) fn oversight(&self) -> Oversight {
+    pub(super) fn health_view(&self) -> ProphetHealthView {
         let meta = self.meta().expect("checked by request");
-        Oversight {
+        ProphetHealthView {
             routes: self.routes(),
             stores: self.stores(),
             members: meta.members(),
             silent_members: self.group.status().silent,
             settings: meta.settings().clone(),
-            repairs: self.has_heard_enough().then(|| self.leader.view().operators.count(Kind::Repair)),
-            blocked: self.beyond_repair(),
+            repairs: self.has_enough_heartbeats().then(|| self.leader.view().operators.count(OperatorKind::Repair)),
+            blocked: self.first_unrepairable_shard(),
         }
     }
 
     /// Returns the first shard whose repair needs an administrator, with the reason. Skips shards that only wait for an
     /// operator slot, a snapshot or a store's first heartbeat, since those are repaired automatically.
-    fn beyond_repair(&self) -> Option<(ShardId, String)> {
-        let cluster = self.look()?;
-        let takes_replicas =
-            |store: &&StoreInfo| store.state == StoreState::Up && self.contact(store.id) == Contact::Answers;
+    fn first_unrepairable_shard(&self) -> Option<(ShardId, String)> {
+        let cluster = self.scheduling_view()?;
+        let takes_replicas = |store: &&StoreInfo| {
+            store.state == StoreState::Up && self.store_responsiveness(store.id) == Responsiveness::Responsive
+        };
         let takers: Vec<StoreId> = cluster.stores.values().filter(takes_replicas).map(|store| store.id).collect();
         self.leader.view().blocked.keys().filter_map(|shard| self.leader.view().shards.get(shard)).find_map(
             |heartbeat| {
@@ -45,7 +46,7 @@ impl Prophet {
                 if has_place && cluster.settings.repair_limit > 0 {
                     return None;
                 }
-                let Verdict::Blocked(why) = replicas::check(&cluster, heartbeat) else { return None };
+                let CheckResult::Blocked(why) = replicas::check(&cluster, heartbeat) else { return None };
                 Some((shard.id, why))
             },
         )
@@ -53,10 +54,10 @@ impl Prophet {
 
     /// Returns whether the store's heartbeats are arriving. A new leader treats every store as if it had sent one at
     /// the election.
-    pub(super) fn contact(&self, store: StoreId) -> Contact {
-        let silence = self.leader.view().silence(store, self.now);
+    pub(super) fn store_responsiveness(&self, store: StoreId) -> Responsiveness {
+        let silence = self.leader.view().time_since_heartbeat(store, self.now);
         let known = self.meta().and_then(|meta| meta.stores().get(&store));
         let is_silent = known.is_none_or(|known| silence > known.silence_max());
-        if is_silent { Contact::Silent(Some(silence)) } else { Contact::Answers }
+        if is_silent { Responsiveness::Unresponsive(Some(silence)) } else { Responsiveness::Responsive }
     }
 }

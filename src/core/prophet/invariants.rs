@@ -8,12 +8,12 @@ impl Prophet {
         let Some(meta) = self.meta() else { return };
         let has_admin = meta.users().iter().any(|user| user.role == Role::Admin);
         assert!(has_admin || meta.users().is_empty(), "there are users, and none is an administrator");
-        if !self.leader.is_held() {
+        if !self.leader.is_leader() {
             return;
         }
         let leader = self.leader.get();
-        assert!(self.group.leads(), "the state of a leader is left from an earlier leadership");
-        let ids = leader.ids();
+        assert!(self.group.is_leader(), "the state of a leader is left from an earlier leadership");
+        let ids = leader.reserved_ids();
         assert!(ids.end <= meta.next_id(), "ids {ids:?} do not come from the counter at {}", meta.next_id());
         let shard = meta.shards().last_key_value().map_or(0, |(shard, _)| shard.0);
         let store = meta.stores().last_key_value().map_or(0, |(store, _)| store.0);

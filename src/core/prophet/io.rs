@@ -5,7 +5,7 @@ use std::time::Duration;
 use crate::{
     config::Config,
     raft::{Fork, GroupConfig},
-    types::{ClusterId, Fact, NodeToken, ReplicaId},
+    types::{ClusterId, NodeToken, ReplicaId, TraceEvent},
     wire::{JoinReply, JoinRequest, MemberInfo, ProphetReply, ProphetRequest, RaftMessage},
 };
 
@@ -44,11 +44,11 @@ pub enum Input {
         request: JoinRequest,
     },
     /// An address announcement from a member that knows no leader.
-    Called {
+    Announcement {
         /// The announcing member, with its current addresses.
         from: Box<MemberInfo>,
         /// Whether another member forwarded the announcement.
-        is_passed_on: bool,
+        is_forwarded: bool,
     },
     /// A notice from another member that the given replica was removed from the group.
     Removed(ReplicaId),
@@ -56,16 +56,16 @@ pub enum Input {
     Replaced(ReplicaId),
     /// A node of another cluster sent a raft message to this member's peer address, which means that the other cluster
     /// counts this node as a member.
-    CalledFrom(ClusterId),
+    ForeignCluster(ClusterId),
     /// Transfers the leadership away because the node is shutting down.
-    HandOver,
+    TransferLeader,
     /// Retries the leadership transfer during shutdown, unless one is in progress. Retries at most twice.
-    KeepHandingOver,
+    RetryLeaderTransfer,
 }
 
 impl Input {
     /// Returns the payload size in bytes for inputs that can be large, and 0 for all others.
-    pub fn bytes(&self) -> usize {
+    pub fn payload_bytes(&self) -> usize {
         match self {
             Input::Raft { message, .. } => message.message.len(),
             _ => 0,
@@ -85,15 +85,15 @@ pub enum Send {
         /// The raft message.
         message: RaftMessage,
     },
-    /// An address announcement of a member that knows no leader. Sent to a configured `join` address, or forwarded to
+    /// An address announcement of a member that knows no leader. Sent to a configured `join_addresses` address, or forwarded to
     /// the leader.
-    Call {
+    Announce {
         /// The recipient's peer address.
         address: String,
         /// The announcing member, with its current addresses.
         from: Box<MemberInfo>,
         /// Whether this member is forwarding another member's announcement.
-        is_passed_on: bool,
+        is_forwarded: bool,
     },
     /// Notifies a replica that it was removed.
     Removed {
@@ -127,7 +127,7 @@ pub enum Send {
 
 /// The reason why a member has stopped participating in Prophet's group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Ended {
+pub enum MemberExit {
     /// The member was permanently removed from the group.
     Removed,
     /// The member was replaced by one with another data directory, or dropped by a recovery. Its node rejoins under a
@@ -150,7 +150,7 @@ pub struct ProphetReady {
     /// Messages that must not be sent until the batch is committed.
     pub send_after_commit: Vec<Send>,
     /// Trace events for the simulator.
-    pub facts: Vec<Fact>,
+    pub trace_events: Vec<TraceEvent>,
 }
 
 /// The local configuration of one member. For the replicated cluster settings, see
@@ -162,7 +162,7 @@ pub struct ProphetConfig {
     /// This member's peer address, client URL and RPC address. `None` keeps the addresses stored in the metadata.
     pub addresses: Option<[String; 3]>,
     /// Peer addresses to which this member announces itself while it knows no leader.
-    pub join: Vec<String>,
+    pub join_addresses: Vec<String>,
     /// The keys at which the first shard is split when it is created.
     pub initial_split_keys: Vec<Vec<u8>>,
     /// The configured interval between store heartbeats. Short down-time settings may lower the effective interval.
@@ -182,13 +182,13 @@ impl ProphetConfig {
         ProphetConfig {
             // Prophet always has heartbeats to handle, so its group never quiesces. Followers get commit updates
             // eagerly, because a new leader responds from its applied state.
-            group: GroupConfig { quiet_after_ticks: 0, sends_commits: true, ..GroupConfig::new(config) },
+            group: GroupConfig { quiesce_after_ticks: 0, broadcasts_commit: true, ..GroupConfig::new(config) },
             addresses: config.prophet.prophet_node.then(|| {
                 let prophet = &config.prophet;
                 let client_url = prophet.embed_etcd.advertise_client_urls.clone();
                 [config.peer_address(), client_url, prophet.rpc_advertise_addr.clone()]
             }),
-            join: config.join_addresses(),
+            join_addresses: config.join_addresses(),
             initial_split_keys: config.prophet.initial_split_keys.iter().map(|key| key.as_bytes().to_vec()).collect(),
             store_heartbeat: config.replication.store_heartbeat_duration,
             shard_heartbeat: config.replication.shard_heartbeat_duration,

@@ -3,16 +3,16 @@
 
 use std::{collections::BTreeSet, ops::Range, time::Duration};
 
-use super::{recovery::Search, scheduler, view::ClusterView};
+use super::{recovery::RecoveryRound, scheduler, view::ClusterView};
 use crate::types::{Instant, ShardId};
 
-/// Holds the [`Leader`] state while this member is the leader. Kept in a separate field so that it can be borrowed
+/// Holds the [`LeaderState`] state while this member is the leader. Kept in a separate field so that it can be borrowed
 /// alongside the raft group.
 #[derive(Default)]
-pub(super) struct Leadership(Option<Leader>);
+pub(super) struct LeaderSlot(Option<LeaderState>);
 
-impl Leadership {
-    pub fn begin(&mut self, leader: Leader) {
+impl LeaderSlot {
+    pub fn begin(&mut self, leader: LeaderState) {
         assert!(self.0.is_none(), "a leadership ends before the next one begins");
         self.0 = Some(leader);
     }
@@ -21,23 +21,23 @@ impl Leadership {
         self.0 = None;
     }
 
-    pub fn is_held(&self) -> bool {
+    pub fn is_leader(&self) -> bool {
         self.0.is_some()
     }
 
     /// Returns the leader state, or `None` after a step-down. Used for proposal outcomes, which may arrive after the
     /// leadership was lost.
-    pub fn held_mut(&mut self) -> Option<&mut Leader> {
+    pub fn try_get_mut(&mut self) -> Option<&mut LeaderState> {
         self.0.as_mut()
     }
 
     /// Returns the leader state, and panics on a follower. Only the leader serves requests and makes decisions, so that
     /// code may assume the leadership.
-    pub fn get(&self) -> &Leader {
+    pub fn get(&self) -> &LeaderState {
         self.0.as_ref().expect("only the leader decides")
     }
 
-    pub fn get_mut(&mut self) -> &mut Leader {
+    pub fn get_mut(&mut self) -> &mut LeaderState {
         self.0.as_mut().expect("only the leader decides")
     }
 
@@ -51,75 +51,75 @@ impl Leadership {
 }
 
 /// The in-memory state of one term as Prophet's leader.
-pub(super) struct Leader {
+pub(super) struct LeaderState {
     view: ClusterView,
     /// Shards whose operator has an order that has not been sent in a heartbeat response yet.
-    unsent: BTreeSet<ShardId>,
+    unsent_shards: BTreeSet<ShardId>,
     /// Ids that this leader has reserved from the replicated counter and not allocated yet.
-    ids: Range<u64>,
+    reserved_ids: Range<u64>,
     /// Whether a proposal to reserve more ids is in flight.
-    has_asked_for_ids: bool,
+    is_reserving_ids: bool,
     next_save: Instant,
     /// The current round of the search for shards that have lost their quorum. Set while stores are lost or a restore
     /// is recovering shards.
-    search: Option<Search>,
+    recovery_round: Option<RecoveryRound>,
     /// Whether this leader has found that every shard has been recovered after a restore from volume snapshots.
     pub has_restored_shards: bool,
     /// The shard at which the patrol (the periodic check of all shards) resumes. `None` between patrols.
-    patrolled: Option<ShardId>,
+    patrol_cursor: Option<ShardId>,
     /// The search progress of each scheduler.
-    searches: [scheduler::Search; scheduler::ALL.len()],
+    scheduler_scans: [scheduler::StoreScan; scheduler::ALL.len()],
 }
 
-impl Leader {
+impl LeaderState {
     /// Creates the state for a new term. Store heartbeats are first persisted at `next_save`.
-    pub fn new(now: Instant, next_save: Instant) -> Leader {
-        Leader {
+    pub fn new(now: Instant, next_save: Instant) -> LeaderState {
+        LeaderState {
             view: ClusterView::new(now),
-            unsent: BTreeSet::new(),
-            ids: 0..0,
-            has_asked_for_ids: false,
+            unsent_shards: BTreeSet::new(),
+            reserved_ids: 0..0,
+            is_reserving_ids: false,
             next_save,
-            search: None,
+            recovery_round: None,
             has_restored_shards: false,
-            patrolled: None,
-            searches: Default::default(),
+            patrol_cursor: None,
+            scheduler_scans: Default::default(),
         }
     }
 
-    pub fn ids(&self) -> &Range<u64> {
-        &self.ids
+    pub fn reserved_ids(&self) -> &Range<u64> {
+        &self.reserved_ids
     }
 
     /// Allocates `count` consecutive ids and returns the first, or `None` if too few are reserved.
-    pub fn take_ids(&mut self, count: u64) -> Option<u64> {
-        let first = self.ids.start;
-        if self.ids.end - first < count {
+    pub fn allocate_ids(&mut self, count: u64) -> Option<u64> {
+        let first = self.reserved_ids.start;
+        if self.reserved_ids.end - first < count {
             return None;
         }
-        self.ids.start += count;
+        self.reserved_ids.start += count;
         Some(first)
     }
 
     /// Whether fewer than `count` ids are left and no reservation is in flight.
     pub fn needs_ids(&self, count: u64) -> bool {
-        self.ids.end - self.ids.start < count && !self.has_asked_for_ids
+        self.reserved_ids.end - self.reserved_ids.start < count && !self.is_reserving_ids
     }
 
-    pub fn await_ids(&mut self) {
-        self.has_asked_for_ids = true;
+    pub fn begin_id_reservation(&mut self) {
+        self.is_reserving_ids = true;
     }
 
-    /// Completes the in-flight id reservation. `ids` is `None` if the proposal failed.
-    pub fn receive_ids(&mut self, ids: Option<Range<u64>>) {
-        self.has_asked_for_ids = false;
+    /// Completes the in-flight id reservation. `reserved_ids` is `None` if the proposal failed.
+    pub fn finish_id_reservation(&mut self, ids: Option<Range<u64>>) {
+        self.is_reserving_ids = false;
         if let Some(ids) = ids {
-            self.ids = ids;
+            self.reserved_ids = ids;
         }
     }
 
     pub fn discard_ids(&mut self) {
-        self.ids = 0..0;
+        self.reserved_ids = 0..0;
     }
 
     /// Returns whether the store heartbeats are due to be persisted, and if so schedules the next save after
@@ -132,42 +132,42 @@ impl Leader {
         is_due
     }
 
-    pub fn unsent(&self) -> impl Iterator<Item = ShardId> {
-        self.unsent.iter().copied()
+    pub fn unsent_shards(&self) -> impl Iterator<Item = ShardId> {
+        self.unsent_shards.iter().copied()
     }
 
     pub fn set_unsent(&mut self, shard: ShardId, is_unsent: bool) {
         if is_unsent {
-            self.unsent.insert(shard);
+            self.unsent_shards.insert(shard);
         } else {
-            self.unsent.remove(&shard);
+            self.unsent_shards.remove(&shard);
         }
     }
 
-    pub fn search(&self) -> Option<&Search> {
-        self.search.as_ref()
+    pub fn recovery_round(&self) -> Option<&RecoveryRound> {
+        self.recovery_round.as_ref()
     }
 
     /// Replaces the current round of the search for shards without a quorum, and returns the previous one.
-    pub fn replace_search(&mut self, search: Option<Search>) -> Option<Search> {
-        std::mem::replace(&mut self.search, search)
+    pub fn replace_recovery_round(&mut self, search: Option<RecoveryRound>) -> Option<RecoveryRound> {
+        std::mem::replace(&mut self.recovery_round, search)
     }
 
     pub fn is_patrolling(&self) -> bool {
-        self.patrolled.is_some()
+        self.patrol_cursor.is_some()
     }
 
     /// Returns the next `count` shards of the current patrol, or the first ones of a new patrol.
-    pub fn next_of_patrol(&mut self, count: usize) -> Vec<ShardId> {
-        let from = self.patrolled.unwrap_or(ShardId(0));
+    pub fn next_patrol_batch(&mut self, count: usize) -> Vec<ShardId> {
+        let from = self.patrol_cursor.unwrap_or(ShardId(0));
         let mut shards = self.view.shards.range(from..).map(|(shard, _)| *shard);
         let part = shards.by_ref().take(count).collect();
-        self.patrolled = shards.next();
+        self.patrol_cursor = shards.next();
         part
     }
 
     /// Returns the search progress of the `nth` scheduler in [`scheduler::ALL`].
-    pub fn scheduler_search(&mut self, nth: usize) -> &mut scheduler::Search {
-        &mut self.searches[nth]
+    pub fn scheduler_scan(&mut self, nth: usize) -> &mut scheduler::StoreScan {
+        &mut self.scheduler_scans[nth]
     }
 }

@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 
-use super::{Prophet, activity::Candidate, checker::OperatorDraft, operator::Kind, scheduler};
+use super::{Prophet, activity::SplitCandidate, checker::OperatorDraft, operator::OperatorKind, scheduler};
 use crate::{
     probe::probe,
     types::{ShardId, StoreId},
@@ -21,35 +21,35 @@ use crate::{
 const HOT_ROUNDS: u32 = 5;
 /// Fraction of `split-load` at which a shard counts as busy. A busy shard is not merged, and its leader is placed by
 /// load.
-const BUSY_PART: f64 = 0.25;
+const BUSY_FRACTION: f64 = 0.25;
 /// A shard is split only if its request rate exceeds this multiple of the average rate per store.
-const SHARE_MAX: f64 = 1.5;
+const HOT_SHARD_FACTOR: f64 = 1.5;
 /// Minimum fraction of a shard's requests that each half of a split must receive.
-const HALF_MIN: f64 = 0.25;
+const SPLIT_FRACTION_MIN: f64 = 0.25;
 /// After a leader transfer, the target's request rate must be at most this fraction of the source's rate before it. The
 /// margin allows for sampling error.
-const MOVE_GAIN: f64 = 0.8;
+const TARGET_LOAD_RATIO_MAX: f64 = 0.8;
 
-/// Returns the key that divides the requests most evenly, or `None` if one side would get less than `HALF_MIN` of
+/// Returns the key that divides the requests most evenly, or `None` if one side would get less than `SPLIT_FRACTION_MIN` of
 /// `rate`.
-fn middle(keys: &BTreeMap<Bytes, f64>, rate: f64) -> Option<Bytes> {
+fn median_split_key(keys: &BTreeMap<Bytes, f64>, rate: f64) -> Option<Bytes> {
     let smaller_halves = keys.iter().scan(0.0, |before: &mut f64, (key, own)| {
         let smaller = before.min(rate - *before);
         *before += own;
         Some((smaller, key))
     });
     let (smaller, key) = smaller_halves.max_by(|a, b| a.0.total_cmp(&b.0))?;
-    (smaller >= rate * HALF_MIN).then(|| key.clone())
+    (smaller >= rate * SPLIT_FRACTION_MIN).then(|| key.clone())
 }
 
 impl Prophet {
     /// Records a store's activity report, and returns the split and merge orders for the shards that it leads.
-    pub(super) fn hear_activity(&mut self, mut activity: Activity) -> Vec<BoundaryOrder> {
+    pub(super) fn handle_activity(&mut self, mut activity: Activity) -> Vec<BoundaryOrder> {
         let store = activity.store;
         if !self.leader.view().stores.contains_key(&store) {
             return Vec::new();
         }
-        let mut orders = self.order_merges(store, &std::mem::take(&mut activity.idle));
+        let mut orders = self.order_merges(store, &std::mem::take(&mut activity.idle_shards));
         match activity.samples.is_empty() {
             true => drop(self.leader.view_mut().traffic.reports.remove(&store)),
             false => drop(self.leader.view_mut().traffic.reports.insert(store, (activity, self.now))),
@@ -57,11 +57,14 @@ impl Prophet {
         let view = self.leader.view_mut();
         let leader = |shard| view.shards.get(&shard).and_then(|heartbeat| heartbeat.route.leader);
         let is_led = |order: &mut BoundaryOrder| leader(order.shard).is_some_and(|leader| leader.store == store);
-        for order in view.traffic.splits.extract_if(.., is_led).collect::<Vec<_>>() {
+        for order in view.traffic.pending_splits.extract_if(.., is_led).collect::<Vec<_>>() {
             probe!(SplitsAndMerges, "Prophet orders a split by load");
-            let rate = self.leader.view().traffic.busy.get(&order.shard).copied().unwrap_or_default();
-            self.decide(format!("{} is split: it takes {rate:.0} requests a second, which is most", order.shard));
-            self.leader.view_mut().traffic.hot.remove(&order.shard);
+            let rate = self.leader.view().traffic.busy_rates.get(&order.shard).copied().unwrap_or_default();
+            self.record_decision(format!(
+                "{} is split: it takes {rate:.0} requests a second, which is most",
+                order.shard
+            ));
+            self.leader.view_mut().traffic.split_candidates.remove(&order.shard);
             orders.push(order);
         }
         orders
@@ -69,25 +72,28 @@ impl Prophet {
 
     /// Evaluates the activity reports once per shard heartbeat interval, to find hot shards to split and busy leaders
     /// to move.
-    pub(super) fn follow_load(&mut self) {
-        let Some(cluster) = self.look().filter(|_| self.now >= self.leader.view().traffic.next_round) else { return };
+    pub(super) fn schedule_by_load(&mut self) {
+        let Some(cluster) = self.scheduling_view().filter(|_| self.now >= self.leader.view().traffic.next_round) else {
+            return;
+        };
         let (split_load, merge_after) = (cluster.settings.split_load as f64, cluster.settings.merge_after);
-        let (now, interval, stores) = (self.now, self.shard_heartbeat_interval(), cluster.usable().count() as f64);
+        let (now, interval, stores) =
+            (self.now, self.shard_heartbeat_interval(), cluster.usable_stores().count() as f64);
         let view = self.leader.view_mut();
         let traffic = &mut view.traffic;
         traffic.next_round = now + interval;
         traffic.reports.retain(|_, (report, at)| split_load > 0.0 && now.since(*at) <= report.window * 2);
-        traffic.busy_at.retain(|_, at| now.since(*at) <= merge_after + interval * HOT_ROUNDS);
-        let (rates, mut was_hot) = (traffic.rates(), std::mem::take(&mut traffic.hot));
+        traffic.last_busy_at.retain(|_, at| now.since(*at) <= merge_after + interval * HOT_ROUNDS);
+        let (rates, mut was_hot) = (traffic.key_rates(), std::mem::take(&mut traffic.split_candidates));
         let total: f64 = rates.values().flat_map(BTreeMap::values).sum();
-        (traffic.busy, traffic.hot_keys, traffic.splits) = Default::default();
+        (traffic.busy_rates, traffic.hot_keys, traffic.pending_splits) = Default::default();
         for (shard, keys) in rates {
             let rate: f64 = keys.values().sum();
-            let Some(heartbeat) = view.shards.get(&shard).filter(|_| rate >= split_load * BUSY_PART) else {
+            let Some(heartbeat) = view.shards.get(&shard).filter(|_| rate >= split_load * BUSY_FRACTION) else {
                 continue;
             };
-            traffic.busy.insert(shard, rate);
-            traffic.busy_at.insert(shard, now);
+            traffic.busy_rates.insert(shard, rate);
+            traffic.last_busy_at.insert(shard, now);
             if rate < split_load {
                 continue;
             }
@@ -98,55 +104,64 @@ impl Prophet {
                 per_second: *own as u64,
             }));
             let version = heartbeat.route.shard.epoch.version;
-            let choose = || middle(&keys, rate).map(|key| Candidate { key, version, chosen_at: now, rounds: 0 });
+            let choose = || {
+                median_split_key(&keys, rate).map(|key| SplitCandidate { key, version, chosen_at: now, hot_rounds: 0 })
+            };
             let earlier = was_hot.remove(&shard).filter(|candidate| candidate.version == version);
             let Some(mut candidate) = earlier.or_else(choose) else { continue };
-            candidate.rounds += 1;
-            if candidate.rounds >= HOT_ROUNDS
-                && rate * stores > total * SHARE_MAX
-                && let Some(part) = traffic.smaller_part(shard, &candidate)
+            candidate.hot_rounds += 1;
+            if candidate.hot_rounds >= HOT_ROUNDS
+                && rate * stores > total * HOT_SHARD_FACTOR
+                && let Some(part) = traffic.smaller_side_fraction(shard, &candidate)
             {
-                if part < HALF_MIN {
+                if part < SPLIT_FRACTION_MIN {
                     // The load has shifted, so drop the candidate. The next round chooses a new split key.
                     continue;
                 }
-                traffic.splits.push(BoundaryOrder { shard, version, split_key: Some(candidate.key.clone()) });
+                traffic.pending_splits.push(BoundaryOrder { shard, version, split_key: Some(candidate.key.clone()) });
             }
-            traffic.hot.insert(shard, candidate);
+            traffic.split_candidates.insert(shard, candidate);
         }
         traffic.hot_keys.sort_by_key(|hot| std::cmp::Reverse(hot.per_second));
-        if let Some((shard, draft)) = self.busy_leader_to_move().filter(|_| self.has_heard_enough()) {
+        if let Some((shard, draft)) = self.busy_leader_to_move().filter(|_| self.has_enough_heartbeats()) {
             probe!(SplitsAndMerges, "Prophet moves the leader of a busy shard");
-            let _ = self.start(shard, draft);
+            let _ = self.start_operator(shard, draft);
         }
     }
 
     /// Returns the leader transfer that relieves the busiest store most. Only one runs at a time, because samples
     /// reflect a move with a delay.
     fn busy_leader_to_move(&self) -> Option<(ShardId, OperatorDraft)> {
-        let cluster = self.look().filter(|cluster| cluster.limit_reached(Kind::BalanceLeaders).is_none())?;
+        let cluster =
+            self.scheduling_view().filter(|cluster| cluster.limit_reached(OperatorKind::BalanceLeaders).is_none())?;
         let mut busy = Vec::new();
-        let mut led: BTreeMap<StoreId, f64> = cluster.usable().map(|store| (store, 0.0)).collect();
-        for (shard, rate) in &self.leader.view().traffic.busy {
+        let mut led: BTreeMap<StoreId, f64> = cluster.usable_stores().map(|store| (store, 0.0)).collect();
+        for (shard, rate) in &self.leader.view().traffic.busy_rates {
             let heartbeat =
                 self.leader.view().shards.get(shard).filter(|_| self.leader.view().operators.get(*shard).is_none())?;
             let leader = heartbeat.route.leader?.store;
             *led.get_mut(&leader)? += rate;
             busy.push((heartbeat, leader, *rate));
         }
-        busy.retain(|(heartbeat, ..)| scheduler::unrest(&cluster, heartbeat).is_none());
-        let moves = busy.iter().flat_map(|(heartbeat, giver, rate)| {
+        busy.retain(|(heartbeat, ..)| scheduler::balance_blocker(&cluster, heartbeat).is_none());
+        let moves = busy.iter().flat_map(|(heartbeat, source, rate)| {
             let fit = heartbeat.route.shard.voters().filter(|peer| heartbeat.caught_up.contains(&peer.replica));
-            let fit = fit.filter(|peer| cluster.bars_balance(*giver, peer.store).is_none());
+            let fit = fit.filter(|peer| cluster.leader_move_blocker(*source, peer.store).is_none());
             fit.filter_map(|peer| {
-                Some((led[giver], led.get(&peer.store)? + *rate, heartbeat.route.shard.id, *giver, peer))
+                Some((led[source], led.get(&peer.store)? + *rate, heartbeat.route.shard.id, *source, peer))
             })
         });
-        let gains = moves.filter(|(before, after, ..)| *after <= before * MOVE_GAIN);
-        let (before, _, shard, giver, taker) = gains.max_by(|a, b| a.0.total_cmp(&b.0).then(b.1.total_cmp(&a.1)))?;
+        let gains = moves.filter(|(before, after, ..)| *after <= before * TARGET_LOAD_RATIO_MAX);
+        let (before, _, shard, source, target) = gains.max_by(|a, b| a.0.total_cmp(&b.0).then(b.1.total_cmp(&a.1)))?;
         let reason =
-            format!("{giver} leads {before:.0} requests a second, {} leads {:.0}", taker.store, led[&taker.store]);
-        Some((shard, OperatorDraft { lead: Some(taker.replica), ..OperatorDraft::new(Kind::BalanceLeaders, reason) }))
+            format!("{source} leads {before:.0} requests a second, {} leads {:.0}", target.store, led[&target.store]);
+        Some((
+            shard,
+            OperatorDraft {
+                transfer_to: Some(target.replica),
+                ..OperatorDraft::new(OperatorKind::BalanceLeaders, reason)
+            },
+        ))
     }
 }
 
@@ -158,7 +173,7 @@ mod tests {
     fn a_split_needs_requests_on_both_sides() {
         let split = |rates: &[f64]| {
             let keys = (b'a'..).zip(rates).map(|(key, rate)| (Bytes::from(vec![key]), *rate)).collect();
-            middle(&keys, rates.iter().sum())
+            median_split_key(&keys, rates.iter().sum())
         };
         assert_eq!(split(&[1.0, 1.0, 1.0, 1.0]), Some("c".into()));
         assert_eq!(split(&[6.0, 1.0, 1.0, 1.0]), Some("b".into()));

@@ -7,9 +7,9 @@
 //! two never both vote.
 
 use super::{
-    MetaMachine, Prophet, Send, Ticket, Waiting,
-    access::Entry,
-    meta::{Command, too_old},
+    MetaMachine, PendingRequest, Prophet, Send, Ticket,
+    access::JoinDecision,
+    meta::{Command, build_too_old_error},
 };
 use crate::{
     planted,
@@ -22,12 +22,12 @@ use crate::{
 const MEMBERS_MAX: usize = 64;
 
 impl Prophet {
-    pub(super) fn join(&mut self, ticket: Ticket, request: JoinRequest) {
+    pub(super) fn handle_join(&mut self, ticket: Ticket, request: JoinRequest) {
         let reply = match self.check_join(&request) {
             Some(reply) => reply,
             None => match self.propose_member(ticket, request.member) {
                 Ok(()) => return,
-                Err(why) => JoinReply::Later(why),
+                Err(why) => JoinReply::RetryLater(why),
             },
         };
         self.next_ready.send_before_commit.push(Send::JoinReply { ticket, reply });
@@ -35,18 +35,18 @@ impl Prophet {
 
     /// Validates a join request. Returns the response to send, or `None` if the node can be added now.
     fn check_join(&mut self, JoinRequest { member, build }: &JoinRequest) -> Option<JoinReply> {
-        let Some(meta) = self.meta().filter(|_| self.group.leads()) else {
-            return Some(JoinReply::NotLeader(self.leader_peer()));
+        let Some(meta) = self.meta().filter(|_| self.group.is_leader()) else {
+            return Some(JoinReply::NotLeader(self.leader_peer_address()));
         };
         if self.is_migrating() {
-            return Some(JoinReply::Later("Prophet is migrating the metadata of an older release".into()));
+            return Some(JoinReply::RetryLater("Prophet is migrating the metadata of an older release".into()));
         }
-        if let Some(why) = too_old(*build, meta.version()) {
+        if let Some(why) = build_too_old_error(*build, meta.version()) {
             return Some(JoinReply::Refused(why));
         }
         if let Some(known) = meta.member_of(member.node) {
             return Some(if self.group.is_new_learner(known.id) {
-                self.welcome(meta, known.id)
+                self.joined_reply(meta, known.id)
             } else {
                 JoinReply::Refused(format!(
                     "{} was a member and lost its data; with an empty data folder it takes its old place. Keep the \
@@ -55,19 +55,21 @@ impl Prophet {
                 ))
             });
         }
-        if meta.is_folder_removed(member.node) {
+        if meta.is_data_dir_removed(member.node) {
             return Some(JoinReply::removed());
         }
         // Check access before replacing a member of the same name, so that a rejected node cannot remove anyone.
-        match self.check_entry(meta, member.node) {
-            Entry::Allowed => {}
-            Entry::Later => return Some(JoinReply::Later("the cluster may be getting its first user".into())),
-            Entry::Refused(why) => return Some(JoinReply::Refused(why)),
+        match self.check_node_access(meta, member.node) {
+            JoinDecision::Allowed => {}
+            JoinDecision::RetryLater => {
+                return Some(JoinReply::RetryLater("the cluster may be getting its first user".into()));
+            }
+            JoinDecision::Refused(why) => return Some(JoinReply::Refused(why)),
         }
         let members = meta.members();
         if let Some(known) = members.iter().find(|known| known.name == member.name) {
-            planted!(ReviveMember, return Some(self.welcome(self.meta()?, known.id)));
-            return Some(self.replace(known, &member.peer_address));
+            planted!(ReviveMember, return Some(self.joined_reply(self.meta()?, known.id)));
+            return Some(self.replace_lost_member(known, &member.peer_address));
         }
         if let Some(known) = members.iter().find(|known| known.peer_address == member.peer_address) {
             return Some(JoinReply::Refused(format!(
@@ -80,21 +82,21 @@ impl Prophet {
     }
 
     fn propose_member(&mut self, ticket: Ticket, member: MemberInfo) -> Result<(), String> {
-        if self.leader.get().ids().is_empty() {
+        if self.leader.get().reserved_ids().is_empty() {
             self.refill_ids();
             return Err("Prophet is allocating ids".into());
         }
-        let member = MemberInfo { id: ReplicaId(self.leader.get().ids().start), voter: false, ..member };
+        let member = MemberInfo { id: ReplicaId(self.leader.get().reserved_ids().start), voter: false, ..member };
         self.next_token += 1;
         self.group
             .propose(self.next_token, &Command::PutMember(member.clone()))
             .map_err(|refused| refused.to_string())?;
-        self.leader.get_mut().take_ids(1);
-        self.waiting.insert(self.next_token, Waiting::Join(ticket, member));
+        self.leader.get_mut().allocate_ids(1);
+        self.pending.insert(self.next_token, PendingRequest::Join(ticket, member));
         Ok(())
     }
 
-    pub(super) fn welcome(&self, meta: &MetaMachine, id: ReplicaId) -> JoinReply {
+    pub(super) fn joined_reply(&self, meta: &MetaMachine, id: ReplicaId) -> JoinReply {
         JoinReply::Joined { cluster: meta.cluster(), id }
     }
 
@@ -104,15 +106,15 @@ impl Prophet {
         let Some(meta) = self.meta() else { return };
         let learner = meta.members().into_iter().find(|member| !member.voter && caught_up.contains(&member.id));
         if let Some(learner) = learner {
-            self.propose(Waiting::NoRequest, &Command::PutMember(MemberInfo { voter: true, ..learner }));
+            self.propose(PendingRequest::Internal, &Command::PutMember(MemberInfo { voter: true, ..learner }));
         }
     }
 
-    pub(super) fn leader_rpc(&self) -> Option<String> {
+    pub(super) fn leader_rpc_address(&self) -> Option<String> {
         self.member(self.group.status().leader).map(|member| member.rpc_address.clone())
     }
 
-    fn leader_peer(&self) -> Option<String> {
+    fn leader_peer_address(&self) -> Option<String> {
         self.member(self.group.status().leader).map(|member| member.peer_address.clone())
     }
 }

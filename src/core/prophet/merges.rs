@@ -8,25 +8,25 @@
 
 use std::time::Duration;
 
-use super::{Command, Prophet, Waiting, cluster::Cluster};
+use super::{Command, PendingRequest, Prophet, cluster::Cluster};
 use crate::{
     planted,
     probe::probe,
     threshold::{Threshold, threshold},
     types::{DecisionKind, PeerRole, Shard, ShardId, StoreId},
-    wire::{BoundaryOrder, Leaderless, ProphetReply, ShardHeartbeat},
+    wire::{BoundaryOrder, LeaderlessReplica, ProphetReply, ShardHeartbeat},
 };
 
 /// Maximum number of shards involved in merges at the same time.
-const MERGING_MAX: Threshold<usize> = threshold!("merging-shards", 256);
+const MERGING_SHARDS_MAX: Threshold<usize> = threshold!("merging-shards", 256);
 /// A merge may be ordered again if it has not been reported after this many shard heartbeat intervals.
-const HEARTBEATS_OF_PATIENCE: u32 = 3;
+const MERGE_TIMEOUT_HEARTBEATS: u32 = 3;
 
 /// The id and first key of a shard that was merged away.
-type Ended = (ShardId, Vec<u8>);
+type MergedShard = (ShardId, Vec<u8>);
 
 /// Whether the descriptor `newer` proves that `older` was merged away.
-fn ends(newer: &Shard, older: &Shard) -> bool {
+fn has_absorbed(newer: &Shard, older: &Shard) -> bool {
     let is_newer = newer.epoch.version > older.epoch.version;
     planted!(DropAnyVersion, let is_newer = true);
     let is_within = newer.range.contains(&older.range.start);
@@ -36,62 +36,67 @@ fn ends(newer: &Shard, older: &Shard) -> bool {
 
 impl Prophet {
     /// Returns the known shards that the descriptor `shard` proves to have been merged away.
-    pub(super) fn ended_by(&self, shard: &Shard) -> Vec<Ended> {
+    pub(super) fn absorbed_by(&self, shard: &Shard) -> Vec<MergedShard> {
         let Some(meta) = self.meta() else { return Vec::new() };
-        let ended = |other: &Shard| ends(shard, other).then(|| (other.id, other.range.start.clone()));
-        let within = meta.beginning_in(&shard.range);
-        planted!(DropOverlapped, return within.chain(meta.before(&shard.range.start)).filter_map(ended).collect());
+        let ended = |other: &Shard| has_absorbed(shard, other).then(|| (other.id, other.range.start.clone()));
+        let within = meta.shards_starting_in(&shard.range);
+        planted!(
+            DropOverlapped,
+            return within.chain(meta.shard_before(&shard.range.start)).filter_map(ended).collect()
+        );
         within.filter_map(ended).collect()
     }
 
     /// Whether a reported shard was merged away. If the metadata does not record that yet, also appends the shard to
     /// `ended`.
-    pub(super) fn has_ended(&mut self, shard: &Shard, ended: &mut Vec<Ended>) -> bool {
+    pub(super) fn detect_merged(&mut self, shard: &Shard, ended: &mut Vec<MergedShard>) -> bool {
         let Some(meta) = self.meta() else { return false };
-        if meta.dropped(shard.id).is_some() {
-            let (now, kept) = (self.now, self.patience() * 10);
-            self.leader.view_mut().merges.offered.retain(|_, (_, heard)| now.since(*heard) < kept);
-            self.leader.view_mut().merges.offered.insert(shard.id, (shard.range.clone(), now));
+        if meta.dropped_start_key(shard.id).is_some() {
+            let (now, kept) = (self.now, self.warmup_timeout() * 10);
+            self.leader.view_mut().merges.dropped_with_leader.retain(|_, (_, heard)| now.since(*heard) < kept);
+            self.leader.view_mut().merges.dropped_with_leader.insert(shard.id, (shard.range.clone(), now));
             return true;
         }
         let is_new = !meta.shards().contains_key(&shard.id);
-        let has_ended = is_new && self.is_covered(shard);
+        let has_ended = is_new && self.is_absorbed(shard);
         ended.extend(has_ended.then(|| (shard.id, shard.range.start.clone())));
         has_ended
     }
 
     /// Whether a known descriptor proves that `shard` was merged away. A descriptor created by a recovery does not
     /// count until a leader reports it, since it is only a plan.
-    fn is_covered(&self, shard: &Shard) -> bool {
+    fn is_absorbed(&self, shard: &Shard) -> bool {
         let owner = self.meta().and_then(|meta| meta.shard_of(&shard.range.start));
-        owner.is_some_and(|owner| ends(owner, shard) && !self.is_being_recovered(owner.id))
-            && self.was_given(shard.id.0)
+        owner.is_some_and(|owner| has_absorbed(owner, shard) && !self.is_being_recovered(owner.id))
+            && self.is_allocated(shard.id.0)
     }
 
     /// Detects merges from a store's leaderless replicas. Such a replica may be the only evidence of a merge, or a
     /// leftover from one.
-    pub(super) fn hear_leaderless(&mut self, replicas: &[Leaderless]) {
+    pub(super) fn detect_leaderless_merges(&mut self, replicas: &[LeaderlessReplica]) {
         let Some(meta) = self.meta() else { return };
         let (mut grown, mut ended) = (Vec::new(), Vec::new());
-        for Leaderless { shard, .. } in replicas.iter().filter(|replica| meta.dropped(replica.shard.id).is_none()) {
-            let covered = self.ended_by(shard);
-            if !meta.shards().contains_key(&shard.id) && self.is_covered(shard) {
+        for LeaderlessReplica { shard, .. } in
+            replicas.iter().filter(|replica| meta.dropped_start_key(replica.shard.id).is_none())
+        {
+            let covered = self.absorbed_by(shard);
+            if !meta.shards().contains_key(&shard.id) && self.is_absorbed(shard) {
                 ended.push((shard.id, shard.range.start.clone()));
-            } else if !covered.is_empty() && self.was_given(shard.id.0) {
+            } else if !covered.is_empty() && self.is_allocated(shard.id.0) {
                 grown.push(shard.clone());
                 ended.extend(covered);
             }
         }
         if !grown.is_empty() {
-            self.propose(Waiting::NoRequest, &Command::PutShards(grown));
+            self.propose(PendingRequest::Internal, &Command::PutShards(grown));
         }
         self.drop_shards(ended);
     }
 
-    pub(super) fn drop_shards(&mut self, ended: Vec<Ended>) {
+    pub(super) fn drop_shards(&mut self, ended: Vec<MergedShard>) {
         if !ended.is_empty() {
             self.leader.view_mut().merges.dropping.extend(ended.iter().map(|(shard, _)| (*shard, self.now)));
-            self.propose(Waiting::NoRequest, &Command::DropShards(ended));
+            self.propose(PendingRequest::Internal, &Command::DropShards(ended));
         }
     }
 
@@ -102,7 +107,7 @@ impl Prophet {
         let is_outdated = self.leader.view().shards.len() > meta.shards().len();
         let heard = is_outdated.then(|| self.leader.view().shards.keys()).into_iter().flatten();
         let candidates = self.leader.view().merges.dropping.keys().chain(heard).copied();
-        for shard in candidates.filter(|shard| meta.dropped(*shard).is_some()).collect::<Vec<_>>() {
+        for shard in candidates.filter(|shard| meta.dropped_start_key(*shard).is_some()).collect::<Vec<_>>() {
             probe!(SplitsAndMerges, "Prophet drops a shard that was merged");
             self.leader.view_mut().forget_shard(shard, self.now);
             self.leader.view_mut().merges.dropping.remove(&shard);
@@ -112,81 +117,85 @@ impl Prophet {
 
     /// Returns the heartbeats of `right`'s left neighbour and of `right`, or the reason why the two cannot be merged
     /// now.
-    fn pair(&self, right: &Shard) -> Result<(&ShardHeartbeat, &ShardHeartbeat), String> {
-        let (meta, cluster) = self.meta().zip(self.look()).ok_or("Prophet has not started")?;
-        if !self.sought().is_empty() {
+    fn merge_pair(&self, right: &Shard) -> Result<(&ShardHeartbeat, &ShardHeartbeat), String> {
+        let (meta, cluster) = self.meta().zip(self.scheduling_view()).ok_or("Prophet has not started")?;
+        if !self.queried_shards().is_empty() {
             return Err("a recovery from lost stores is under way".into());
         }
-        let left = meta.before(&right.range.start).filter(|left| left.range.end == right.range.start);
+        let left = meta.shard_before(&right.range.start).filter(|left| left.range.end == right.range.start);
         let left = left.ok_or_else(|| format!("the shard before {} has not reported yet", right.id))?;
         let [left, right] = [left, right].map(|known| {
             let heartbeat =
                 self.leader.view().shards.get(&known.id).filter(|heard| heard.route.shard.epoch == known.epoch);
             let heartbeat = heartbeat.ok_or_else(|| format!("{} has not reported yet", known.id))?;
-            trouble(&cluster, heartbeat).map_or(Ok(heartbeat), |why| Err(format!("{}: {why}", known.id)))
+            merge_blocker(&cluster, heartbeat).map_or(Ok(heartbeat), |why| Err(format!("{}: {why}", known.id)))
         });
         Ok((left?, right?))
     }
 
     /// Checks whether an administrator may merge the shard that starts at `key` into its left neighbour. The shard's
     /// leader enforces the limit on the shard's own size.
-    pub(super) fn may_merge(&self, key: &[u8]) -> ProphetReply {
+    pub(super) fn check_merge(&self, key: &[u8]) -> ProphetReply {
         let meta = self.meta().expect("checked by request");
-        let Some(right) = meta.shard_of(key).filter(|_| self.has_heard_enough()) else {
-            return ProphetReply::Later("Prophet waits for the heartbeats of shards".into());
+        let Some(right) = meta.shard_of(key).filter(|_| self.has_enough_heartbeats()) else {
+            return ProphetReply::RetryLater("Prophet waits for the heartbeats of shards".into());
         };
         if right.range.start != key || key.is_empty() {
             return ProphetReply::no_boundary(right.id);
         }
         let capacity = meta.settings().shard_capacity;
-        match self.pair(right) {
+        match self.merge_pair(right) {
             Ok((left, right)) if right.size > 0 && left.size + right.size > capacity => ProphetReply::Refused(format!(
                 "both shards have {} bytes, so they would be split again: shard-capacity is {capacity}",
                 left.size + right.size
             )),
             Ok(_) => ProphetReply::Accepted,
-            Err(why) => ProphetReply::Later(why),
+            Err(why) => ProphetReply::RetryLater(why),
         }
     }
 
     /// Returns merge orders for the eligible `idle` shards led by `store`. No shard takes part in two merges at once.
     pub(super) fn order_merges(&mut self, store: StoreId, idle: &[(ShardId, u64)]) -> Vec<BoundaryOrder> {
         let (now, interval) = (self.now, self.shard_heartbeat_interval());
-        let patience = interval * HEARTBEATS_OF_PATIENCE;
+        let patience = interval * MERGE_TIMEOUT_HEARTBEATS;
         self.leader.view_mut().merges.ordered.retain(|_, (_, since)| now.since(*since) < patience);
         self.leader.view_mut().merges.dropping.retain(|_, since| now.since(*since) < patience * 10);
         // A new leader does not know yet which shards are busy.
-        if !self.has_heard_enough() || now.since(self.leader.view().since) < patience {
+        if !self.has_enough_heartbeats() || now.since(self.leader.view().leader_since) < patience {
             return Vec::new();
         }
         let mut orders = Vec::new();
         for &(shard, version) in idle {
-            let Some(left) = self.partner(store, shard, version, patience) else { continue };
+            let Some(left) = self.merge_target(store, shard, version, patience) else { continue };
             self.leader.view_mut().merges.ordered.extend([(left, (shard, now)), (shard, (shard, now))]);
             orders.push(BoundaryOrder { shard, version, split_key: None });
             self.log_decision(DecisionKind::Other, format!("{shard} is merged into {left}"));
         }
         if let Some(first) = orders.first() {
-            self.decide(format!("{} small and idle shards are merged, the first is {}", orders.len(), first.shard));
+            self.record_decision(format!(
+                "{} small and idle shards are merged, the first is {}",
+                orders.len(),
+                first.shard
+            ));
         }
         orders
     }
 
     /// Returns the left neighbour into which the idle `shard` should be merged now, if any.
-    fn partner(&self, store: StoreId, shard: ShardId, version: u64, patience: Duration) -> Option<ShardId> {
+    fn merge_target(&self, store: StoreId, shard: ShardId, version: u64, patience: Duration) -> Option<ShardId> {
         let (meta, ordered) = (self.meta()?, &self.leader.view().merges.ordered);
         let settings = meta.settings();
         let known = meta.shards().get(&shard).filter(|known| known.epoch.version == version)?;
         // Check for initial split keys here, because shards created by an older build do not record that their boundary
         // is pinned.
-        let is_initial = meta.is_initial(known, &self.config.initial_split_keys);
+        let is_initial = meta.is_initial_shard(known, &self.config.initial_split_keys);
         planted!(MergePinned, let is_initial = false);
-        if ordered.len() >= MERGING_MAX.get() || settings.merge_after.is_zero() || is_initial {
+        if ordered.len() >= MERGING_SHARDS_MAX.get() || settings.merge_after.is_zero() || is_initial {
             return None;
         }
-        let (left, right) = self.pair(known).ok()?;
+        let (left, right) = self.merge_pair(known).ok()?;
         let is_free = |shard: ShardId| {
-            let calm = self.leader.view().traffic.calm_for(shard, self.now);
+            let calm = self.leader.view().traffic.time_since_busy(shard, self.now);
             planted!(MergeBusy, let calm = Duration::MAX);
             !ordered.contains_key(&shard) && calm >= settings.merge_after.max(patience)
         };
@@ -197,16 +206,16 @@ impl Prophet {
 }
 
 /// Returns the reason why a shard cannot take part in a merge now, if any.
-fn trouble(cluster: &Cluster, heartbeat: &ShardHeartbeat) -> Option<String> {
+fn merge_blocker(cluster: &Cluster, heartbeat: &ShardHeartbeat) -> Option<String> {
     let shard = &heartbeat.route.shard;
     if cluster.view.operators.get(shard.id).is_some() {
         return Some("an operator is under way".into());
     }
     shard.peers.iter().find_map(|peer| {
         let follows = peer.role == PeerRole::Voter && heartbeat.caught_up.contains(&peer.replica);
-        match cluster.trouble(heartbeat, peer) {
+        match cluster.replacement_reason(heartbeat, peer) {
             None if !cluster.is_alive(peer.store) => Some(format!("{} is silent", peer.store)),
-            None if !cluster.takes_writes(peer.store) => Some(format!("the disk of {} is full", peer.store)),
+            None if !cluster.accepts_writes(peer.store) => Some(format!("the disk of {} is full", peer.store)),
             None if !follows => Some(format!("the replica on {} has not caught up", peer.store)),
             trouble => trouble,
         }

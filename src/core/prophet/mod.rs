@@ -22,8 +22,7 @@ mod admin;
 mod by_store;
 pub mod checker;
 pub mod cluster;
-mod conditions;
-mod copies;
+mod copysets;
 mod decide;
 mod guard;
 mod health;
@@ -31,19 +30,20 @@ mod invariants;
 mod io;
 mod leader;
 mod load;
+mod locations;
 mod members;
 mod merges;
 mod meta;
 pub mod operator;
-mod partners;
-mod places;
 mod policy;
 mod recovery;
 mod removal;
+mod replica_gc;
 mod requests;
 pub mod scheduler;
 mod settings;
 mod slow;
+mod slow_detector;
 mod successors;
 mod survivor;
 mod version;
@@ -54,13 +54,13 @@ use std::{
     time::Duration,
 };
 
-pub use io::{Ended, Input, ProphetConfig, ProphetReady, ProphetStatus, Send, Ticket};
+pub use io::{Input, MemberExit, ProphetConfig, ProphetReady, ProphetStatus, Send, Ticket};
 pub use meta::{Command, MetaMachine, Reply};
 #[doc(hidden)]
-pub use removal::ESTABLISHED_STORES;
-pub use view::{ClusterView, HeardStore, Load};
+pub use removal::ESTABLISHED_CLUSTER_STORES;
+pub use view::{ClusterView, ReportedStore, StoreLoad};
 
-use self::leader::{Leader, Leadership};
+use self::leader::{LeaderSlot, LeaderState};
 use crate::{
     config::ClusterSettings,
     engine::{Batch, EngineError, View},
@@ -68,34 +68,34 @@ use crate::{
     probe::probe,
     raft::{Group, Outcome, Outgoing},
     threshold::{Threshold, threshold},
-    types::{ClusterId, ClusterVersion, Fact, Incarnation, Instant, NodeToken, ReplicaId, Rng, ShardId},
-    wire::{JoinReply, Leaderless, MemberInfo, ProphetReply, RaftMessage, StoreHeartbeat},
+    types::{ClusterId, ClusterVersion, Incarnation, Instant, NodeToken, ReplicaId, Rng, ShardId, TraceEvent},
+    wire::{JoinReply, LeaderlessReplica, MemberInfo, ProphetReply, RaftMessage, StoreHeartbeat},
 };
 
 /// Number of ids that a leader reserves from the replicated counter per proposal. Ids still unused when the leader
 /// steps down are discarded.
-const IDS_AT_ONCE: Threshold<u64> = threshold!("reserved-ids", 1024);
+const ID_BATCH_SIZE: Threshold<u64> = threshold!("reserved-ids", 1024);
 /// How often the leader persists the latest store heartbeats, in store heartbeat intervals.
 const HEARTBEATS_PER_SAVE: u32 = 6;
 /// How often the leader runs the schedulers and checks for unresponsive stores.
-const SCHEDULE_EVERY: Duration = Duration::from_millis(100);
+const SCHEDULE_INTERVAL: Duration = Duration::from_millis(100);
 
 /// A request that is waiting for a proposal to be applied, or for a quorum to confirm the leadership.
-enum Waiting {
+enum PendingRequest {
     Register(Ticket),
     /// A heartbeat from an unknown store, which only a confirmed leader may reject.
-    Unknown(Ticket, NodeToken, StoreHeartbeat, Vec<Leaderless>),
-    Question(Ticket, policy::Question),
+    UnknownStore(Ticket, NodeToken, StoreHeartbeat, Vec<LeaderlessReplica>),
+    PolicyRead(Ticket, policy::PolicyQuery),
     Join(Ticket, MemberInfo),
     /// A reservation of more ids from the replicated counter.
-    Ids,
+    ReserveIds,
     Admin(Ticket),
     /// Adds, replaces or removes a user. The ticket is `None` when Prophet itself adds the first administrator.
     UserChange(Option<Ticket>),
     /// Removes a member. The ticket is `Some` if an administrator requested the removal.
-    Removal(Option<Ticket>, MemberInfo),
+    RemoveMember(Option<Ticket>, MemberInfo),
     /// A proposal made by Prophet itself, which needs no response.
-    NoRequest,
+    Internal,
 }
 
 /// One member of Prophet's raft group.
@@ -104,35 +104,35 @@ pub struct Prophet {
     incarnation: Incarnation,
     config: ProphetConfig,
     rng: Rng,
-    heard: addresses::Heard,
-    leader: Leadership,
-    waiting: BTreeMap<u64, Waiting>,
+    address_cache: addresses::MemberAddressCache,
+    leader: LeaderSlot,
+    pending: BTreeMap<u64, PendingRequest>,
     next_token: u64,
     now: Instant,
     ticks: u64,
     next_schedule: Instant,
     next_patrol: Instant,
     /// Set while this member is rebuilding the group with itself as the only member, after a quorum loss or a restore.
-    survivor: Option<survivor::Survivor>,
-    callers: survivor::Callers,
-    ended: Option<Ended>,
+    survivor: Option<survivor::SurvivorState>,
+    heartbeat_senders: survivor::HeartbeatSenders,
+    exit_reason: Option<MemberExit>,
     next_ready: ProphetReady,
     /// Whether `ready` has run the raft group since the last `advance`.
-    turned: bool,
+    needs_advance: bool,
 }
 
 impl Prophet {
     /// Writes the initial state of a new cluster's first member, including the initial settings.
-    pub fn write_founding(
+    pub fn write_bootstrap(
         cluster: ClusterId,
         founder: &MemberInfo,
         version: ClusterVersion,
         settings: ClusterSettings,
         batch: &mut Batch,
     ) -> Result<(), EngineError> {
-        let machine = MetaMachine::found(cluster, founder, version, settings, batch);
+        let machine = MetaMachine::bootstrap(cluster, founder, version, settings, batch);
         let peers = [meta::peer_of(founder)];
-        Group::write_first(ShardId::METADATA, founder.id, &peers, &machine, batch)
+        Group::write_initial_state(ShardId::METADATA, founder.id, &peers, &machine, batch)
     }
 
     /// Writes the initial state of a member that has joined the group and is waiting for its first raft snapshot.
@@ -157,7 +157,7 @@ impl Prophet {
         view: &View,
     ) -> Result<Prophet, EngineError> {
         let mut prophet = Prophet::open_idle(now, incarnation, config, rng, view)?;
-        prophet.group.campaign_alone();
+        prophet.group.campaign_if_sole_voter();
         Ok(prophet)
     }
 
@@ -175,19 +175,19 @@ impl Prophet {
             incarnation,
             config,
             rng,
-            heard: addresses::Heard::default(),
-            leader: Leadership::default(),
-            waiting: BTreeMap::new(),
+            address_cache: addresses::MemberAddressCache::default(),
+            leader: LeaderSlot::default(),
+            pending: BTreeMap::new(),
             next_token: 1,
             now,
             ticks: 0,
             next_schedule: Instant::default(),
             next_patrol: Instant::default(),
             survivor: None,
-            callers: survivor::Callers::new(now),
-            ended: None,
+            heartbeat_senders: survivor::HeartbeatSenders::new(now),
+            exit_reason: None,
             next_ready: ProphetReady::default(),
-            turned: false,
+            needs_advance: false,
         })
     }
 
@@ -195,23 +195,23 @@ impl Prophet {
     pub fn step(&mut self, now: Instant, input: Input) {
         self.now = self.now.max(now);
         // A sole voter is already the leader when it is opened, so check before the first input too.
-        self.notice_leadership();
+        self.sync_leader_state();
         // Propose the first administrator before handling the input, so that no request can create another first user
         // ahead of it.
         self.add_first_admin();
         match input {
             Input::Tick => self.tick(),
             Input::Raft { cluster, from, message } => self.step_raft(cluster, from, message),
-            Input::Request { ticket, node, request } => self.request(ticket, node, request),
-            Input::Join { ticket, request } => self.join(ticket, request),
-            Input::Called { from, is_passed_on } => self.called(from, is_passed_on),
-            Input::Removed(replica) => self.removed_from_group(replica, Ended::Removed),
-            Input::Replaced(replica) => self.removed_from_group(replica, Ended::Replaced),
-            Input::CalledFrom(other) => self.called_from(other),
-            Input::HandOver => self.group.hand_over(),
-            Input::KeepHandingOver => _ = self.group.keep_handing_over(),
+            Input::Request { ticket, node, request } => self.handle_request(ticket, node, request),
+            Input::Join { ticket, request } => self.handle_join(ticket, request),
+            Input::Announcement { from, is_forwarded } => self.handle_announcement(from, is_forwarded),
+            Input::Removed(replica) => self.handle_removal_notice(replica, MemberExit::Removed),
+            Input::Replaced(replica) => self.handle_removal_notice(replica, MemberExit::Replaced),
+            Input::ForeignCluster(other) => self.handle_foreign_cluster(other),
+            Input::TransferLeader => self.group.transfer_to_best_voter(),
+            Input::RetryLeaderTransfer => _ = self.group.transfer_for_shutdown(),
         }
-        self.notice_leadership();
+        self.sync_leader_state();
     }
 
     fn step_raft(&mut self, cluster: ClusterId, from: Option<Box<MemberInfo>>, message: RaftMessage) {
@@ -227,7 +227,7 @@ impl Prophet {
             }
         }
         if let Some(from) = from.filter(|from| from.id == sender) {
-            self.hear_member(*from);
+            self.record_member_addresses(*from);
         }
         self.group.step(message);
     }
@@ -235,32 +235,32 @@ impl Prophet {
     fn tick(&mut self) {
         self.ticks += 1;
         self.group.tick(self.now, self.ticks, &BTreeSet::new());
-        self.notice_leadership();
-        self.call_members();
-        if self.group.leads() && self.is_migrating() {
+        self.sync_leader_state();
+        self.announce_if_leaderless();
+        if self.group.is_leader() && self.is_migrating() {
             self.finish_migration();
-        } else if self.group.leads() {
+        } else if self.group.is_leader() {
             self.promote_members();
             self.refill_ids();
             self.save_heartbeats();
             if self.now >= self.next_schedule {
-                self.next_schedule = self.now + SCHEDULE_EVERY;
+                self.next_schedule = self.now + SCHEDULE_INTERVAL;
                 self.save_addresses();
-                self.judge_stores();
+                self.update_store_states();
                 self.raise_version();
                 self.share_settings();
                 self.recover_shards();
-                self.judge_conditions();
-                self.follow_load();
+                self.update_slow_stores();
+                self.schedule_by_load();
                 self.schedule();
             }
         }
     }
 
-    /// Creates the [`Leader`] state when this member becomes leader, and drops it when the member steps down.
-    fn notice_leadership(&mut self) {
-        let leads = self.group.leads();
-        if self.leader.is_held() == leads {
+    /// Creates the [`LeaderState`] state when this member becomes leader, and drops it when the member steps down.
+    fn sync_leader_state(&mut self) {
+        let leads = self.group.is_leader();
+        if self.leader.is_leader() == leads {
             return;
         }
         log::info!("this node {} Prophet", if leads { "leads" } else { "no longer leads" });
@@ -273,19 +273,23 @@ impl Prophet {
             self.leader.end();
             return;
         }
-        self.leader.begin(Leader::new(self.now, self.now + self.save_interval()));
+        self.leader.begin(LeaderState::new(self.now, self.now + self.save_interval()));
         planted!(GiveIdTwice, {
             let next = self.meta().map(MetaMachine::next_id);
-            self.leader.get_mut().receive_ids(next.map(|next| next.saturating_sub(IDS_AT_ONCE.get()).max(1)..next));
+            self.leader
+                .get_mut()
+                .finish_id_reservation(next.map(|next| next.saturating_sub(ID_BATCH_SIZE.get()).max(1)..next));
         });
         self.refill_ids();
     }
 
     fn refill_ids(&mut self) {
-        let is_short = self.leader.is_held() && self.leader.get().needs_ids(IDS_AT_ONCE.get() / 2);
-        if self.group.leads() && is_short && self.propose(Waiting::Ids, &Command::TakeIds { count: IDS_AT_ONCE.get() })
+        let is_short = self.leader.is_leader() && self.leader.get().needs_ids(ID_BATCH_SIZE.get() / 2);
+        if self.group.is_leader()
+            && is_short
+            && self.propose(PendingRequest::ReserveIds, &Command::ReserveIds { count: ID_BATCH_SIZE.get() })
         {
-            self.leader.get_mut().await_ids();
+            self.leader.get_mut().begin_id_reservation();
         }
     }
 
@@ -299,28 +303,28 @@ impl Prophet {
         if !self.leader.get_mut().take_due_save(self.now, interval) {
             return;
         }
-        let heard = self.leader.view_mut().heard_since_save();
+        let heard = self.leader.view_mut().take_unsaved_heartbeats();
         if !heard.is_empty() {
-            self.propose(Waiting::NoRequest, &Command::PutStores(heard));
+            self.propose(PendingRequest::Internal, &Command::PutStores(heard));
         }
     }
 
-    fn propose(&mut self, waiting: Waiting, command: &Command) -> bool {
+    fn propose(&mut self, waiting: PendingRequest, command: &Command) -> bool {
         self.next_token += 1;
         let taken = self.group.propose(self.next_token, command).is_ok();
         if taken {
-            self.waiting.insert(self.next_token, waiting);
+            self.pending.insert(self.next_token, waiting);
         }
         taken
     }
 
     /// Starts a read-index round to confirm that this member is still the leader. Returns false if the round cannot
     /// start.
-    fn confirm(&mut self, waiting: Waiting) -> bool {
+    fn confirm_leadership(&mut self, waiting: PendingRequest) -> bool {
         self.next_token += 1;
         let taken = self.group.read(self.next_token, false).is_ok();
         if taken {
-            self.waiting.insert(self.next_token, waiting);
+            self.pending.insert(self.next_token, waiting);
         }
         taken
     }
@@ -334,13 +338,13 @@ impl Prophet {
         self.group.has_work()
             || self.survivor.is_some()
             || !self.next_ready.send_before_commit.is_empty()
-            || !self.next_ready.facts.is_empty()
+            || !self.next_ready.trace_events.is_empty()
     }
 
     /// Adds this turn's writes to `batch` and returns the outgoing messages. The caller must commit the batch and call
     /// [`Self::advance`] before the next input.
     pub fn ready(&mut self, batch: &mut Batch) -> Result<ProphetReady, EngineError> {
-        self.open_successor(batch.view())?;
+        self.open_new_group(batch.view())?;
         let mut out = std::mem::take(&mut self.next_ready);
         let had_metadata = self.meta().is_some();
         let ready = self.group.ready(batch)?;
@@ -349,130 +353,139 @@ impl Prophet {
             // it, so that the member never becomes a voter that the quorum depends on, or a leader that migrates the
             // other members.
             *batch = Batch::new(batch.view().clone());
-            self.ended = Some(Ended::OldCluster);
+            self.exit_reason = Some(MemberExit::OldCluster);
             return Ok(ProphetReady::default());
         }
-        self.write_successor(batch)?;
-        self.turned = true;
-        out.send_before_commit.extend(ready.send_before_commit.into_iter().filter_map(|message| self.send(message)));
-        out.send_after_commit.extend(ready.send_after_commit.into_iter().filter_map(|message| self.send(message)));
+        self.write_new_group(batch)?;
+        self.needs_advance = true;
+        out.send_before_commit
+            .extend(ready.send_before_commit.into_iter().filter_map(|message| self.address_message(message)));
+        out.send_after_commit
+            .extend(ready.send_after_commit.into_iter().filter_map(|message| self.address_message(message)));
         for (token, outcome) in ready.outcomes {
-            out.send_after_commit.extend(self.answer(token, outcome));
+            out.send_after_commit.extend(self.on_proposal_outcome(token, outcome));
         }
-        out.send_after_commit.extend(ready.reads.into_iter().filter_map(|token| self.confirmed(token)));
-        out.send_after_commit.extend(ready.refused_reads.into_iter().filter_map(|token| self.not_confirmed(token)));
-        if self.leader.is_held() {
+        out.send_after_commit.extend(ready.reads.into_iter().filter_map(|token| self.on_read_confirmed(token)));
+        out.send_after_commit.extend(ready.refused_reads.into_iter().filter_map(|token| self.on_read_refused(token)));
+        if self.leader.is_leader() {
             self.forget_dropped();
         }
-        out.facts.extend(ready.facts);
-        out.facts.append(&mut self.next_ready.facts);
-        if self.leader.is_held() {
-            out.facts.extend(self.leader.view_mut().operators.take_ended());
+        out.trace_events.extend(ready.trace_events);
+        out.trace_events.append(&mut self.next_ready.trace_events);
+        if self.leader.is_leader() {
+            out.trace_events.extend(self.leader.view_mut().operators.take_end_events());
         }
-        self.notice_leadership();
+        self.sync_leader_state();
         Ok(out)
     }
 
     /// Reports that the batch of the last [`Self::ready`] is committed. Returns the messages that can now be sent.
     pub fn advance(&mut self) -> Vec<Send> {
-        if !std::mem::take(&mut self.turned) {
+        if !std::mem::take(&mut self.needs_advance) {
             return Vec::new();
         }
         let messages = self.group.advance();
-        self.notice_leadership();
+        self.sync_leader_state();
         self.assert_invariants();
-        messages.into_iter().filter_map(|message| self.send(message)).collect()
+        messages.into_iter().filter_map(|message| self.address_message(message)).collect()
     }
 
-    fn send(&self, outgoing: Outgoing) -> Option<Send> {
+    fn address_message(&self, outgoing: Outgoing) -> Option<Send> {
         let to = outgoing.message.to.replica;
         let address = self.member(to)?.peer_address.clone();
         let from = self.own_info().map(Box::new);
         Some(Send::Raft { address, from, message: outgoing.message })
     }
 
-    fn answer(&mut self, token: u64, outcome: Outcome<Reply>) -> Option<Send> {
-        let waiting = self.waiting.remove(&token)?;
+    fn on_proposal_outcome(&mut self, token: u64, outcome: Outcome<Reply>) -> Option<Send> {
+        let waiting = self.pending.remove(&token)?;
         match waiting {
-            Waiting::NoRequest | Waiting::UserChange(None) | Waiting::Unknown(..) | Waiting::Question(..) => None,
-            Waiting::Admin(ticket) | Waiting::UserChange(Some(ticket)) => {
+            PendingRequest::Internal
+            | PendingRequest::UserChange(None)
+            | PendingRequest::UnknownStore(..)
+            | PendingRequest::PolicyRead(..) => None,
+            PendingRequest::Admin(ticket) | PendingRequest::UserChange(Some(ticket)) => {
                 let reply = match outcome {
                     Outcome::Applied(Reply::Done) => {
                         let stamp = self.meta()?.next_id();
-                        self.next_ready.facts.push(Fact::PolicyDecided { stamp });
+                        self.next_ready.trace_events.push(TraceEvent::PolicyDecided { stamp });
                         ProphetReply::Accepted
                     }
                     Outcome::Applied(Reply::Refused(why)) => ProphetReply::Refused(why),
                     Outcome::Applied(_) => ProphetReply::Refused("the store's state has changed meanwhile".into()),
-                    Outcome::Refused(why) => ProphetReply::Later(why.to_string()),
+                    Outcome::Refused(why) => ProphetReply::RetryLater(why.to_string()),
                     Outcome::Unknown => ProphetReply::Unknown("Prophet's leadership changed meanwhile".into()),
                 };
                 Some(Send::Reply { ticket, reply })
             }
-            Waiting::Ids => {
+            PendingRequest::ReserveIds => {
                 let ids = if let Outcome::Applied(Reply::Ids(ids)) = outcome { Some(ids) } else { None };
-                self.leader.held_mut()?.receive_ids(ids);
+                self.leader.try_get_mut()?.finish_id_reservation(ids);
                 None
             }
-            Waiting::Register(ticket) => {
-                if let Some(leader) = self.leader.held_mut() {
+            PendingRequest::Register(ticket) => {
+                if let Some(leader) = self.leader.try_get_mut() {
                     // The registration consumed ids greater than this leader's reserved ones, so discard those. Ids
                     // must keep increasing, because stores recognise a stale replica by its id.
                     leader.discard_ids();
                     self.refill_ids();
                     if let Outcome::Applied(Reply::Store(store)) = outcome {
-                        self.leader.view_mut().registered.insert(store, self.now);
+                        self.leader.view_mut().registered_at.insert(store, self.now);
                     }
                 }
-                Some(Send::Reply { ticket, reply: self.registered(outcome) })
+                Some(Send::Reply { ticket, reply: self.register_reply(outcome) })
             }
-            Waiting::Join(ticket, member) => Some(Send::JoinReply { ticket, reply: self.joined(&member, outcome) }),
-            Waiting::Removal(ticket, member) => {
-                let reply = self.member_removed(member, outcome);
+            PendingRequest::Join(ticket, member) => {
+                Some(Send::JoinReply { ticket, reply: self.join_reply(&member, outcome) })
+            }
+            PendingRequest::RemoveMember(ticket, member) => {
+                let reply = self.on_removal_outcome(member, outcome);
                 ticket.map(|ticket| Send::Reply { ticket, reply })
             }
         }
     }
 
     /// Responds to the request that was waiting under `token`, once a quorum has confirmed the leadership.
-    fn confirmed(&mut self, token: u64) -> Option<Send> {
-        let (ticket, reply) = match self.waiting.remove(&token)? {
-            Waiting::Unknown(ticket, ..) if !self.leader.is_held() => {
-                (ticket, ProphetReply::NotLeader(self.leader_rpc()))
+    fn on_read_confirmed(&mut self, token: u64) -> Option<Send> {
+        let (ticket, reply) = match self.pending.remove(&token)? {
+            PendingRequest::UnknownStore(ticket, ..) if !self.leader.is_leader() => {
+                (ticket, ProphetReply::NotLeader(self.leader_rpc_address()))
             }
-            Waiting::Unknown(ticket, node, heartbeat, remnants) => {
-                (ticket, self.judge_unknown(node, heartbeat, remnants))
+            PendingRequest::UnknownStore(ticket, node, heartbeat, orphaned_ranges) => {
+                (ticket, self.handle_unknown_store(node, heartbeat, orphaned_ranges))
             }
-            Waiting::Question(ticket, question) => (ticket, self.answer_question(question)),
+            PendingRequest::PolicyRead(ticket, question) => (ticket, self.policy_reply(question)),
             _ => return None,
         };
         Some(Send::Reply { ticket, reply })
     }
 
-    fn not_confirmed(&mut self, token: u64) -> Option<Send> {
-        let (Waiting::Unknown(ticket, ..) | Waiting::Question(ticket, _)) = self.waiting.remove(&token)? else {
+    fn on_read_refused(&mut self, token: u64) -> Option<Send> {
+        let (PendingRequest::UnknownStore(ticket, ..) | PendingRequest::PolicyRead(ticket, _)) =
+            self.pending.remove(&token)?
+        else {
             return None;
         };
-        Some(Send::Reply { ticket, reply: ProphetReply::NotLeader(self.leader_rpc()) })
+        Some(Send::Reply { ticket, reply: ProphetReply::NotLeader(self.leader_rpc_address()) })
     }
 
-    fn registered(&self, outcome: Outcome<Reply>) -> ProphetReply {
+    fn register_reply(&self, outcome: Outcome<Reply>) -> ProphetReply {
         match (outcome, self.meta()) {
             (Outcome::Applied(Reply::Store(store)), Some(meta)) if !self.is_migrating() => {
                 ProphetReply::Registered { cluster: meta.cluster(), store, version: meta.version() }
             }
             (Outcome::Applied(Reply::Refused(why)), _) => ProphetReply::Refused(why),
-            _ => ProphetReply::NotLeader(self.leader_rpc()),
+            _ => ProphetReply::NotLeader(self.leader_rpc_address()),
         }
     }
 
-    fn joined(&self, member: &MemberInfo, outcome: Outcome<Reply>) -> JoinReply {
+    fn join_reply(&self, member: &MemberInfo, outcome: Outcome<Reply>) -> JoinReply {
         match (outcome, self.meta()) {
             (Outcome::Applied(Reply::Member { .. }), Some(meta)) => match meta.member_of(member.node) {
-                Some(member) => self.welcome(meta, member.id),
-                None => JoinReply::Later("another membership change came first".into()),
+                Some(member) => self.joined_reply(meta, member.id),
+                None => JoinReply::RetryLater("another membership change came first".into()),
             },
-            _ => JoinReply::Later("leadership changed meanwhile".into()),
+            _ => JoinReply::RetryLater("leadership changed meanwhile".into()),
         }
     }
 
@@ -482,12 +495,12 @@ impl Prophet {
     }
 
     /// Returns why this member has left the group, if it has. The driver then stops.
-    pub fn ended(&self) -> Option<Ended> {
+    pub fn exit_reason(&self) -> Option<MemberExit> {
         // The surviving member of a restore keeps running even if its own log contains its removal.
         if self.survivor.is_some() {
             return None;
         }
-        self.ended.or(self.end_of(self.group.replica())).or(self.group.fork().map(Ended::Forked))
+        self.exit_reason.or(self.exit_reason_of(self.group.replica())).or(self.group.fork().map(MemberExit::Forked))
     }
 
     /// Returns the status that the node publishes to its other tasks.

@@ -13,22 +13,22 @@ use std::{
     time::Duration,
 };
 
-use super::by_store::ByStore;
+use super::by_store::ShardsByStore;
 use crate::{
     probe::probe,
-    types::{Fact, Instant, Peer, PeerRole, ShardId, StoreId},
-    wire::{OperatorEnd, OperatorInfo, ShardHeartbeat, ShardOrder, ShardStep},
+    types::{Instant, Peer, PeerRole, ShardId, StoreId, TraceEvent},
+    wire::{OperatorInfo, OperatorOutcome, ShardHeartbeat, ShardOrder, ShardStep},
 };
 
 /// Maximum number of finished operators kept for display.
-const RECENT_MAX: usize = 256;
+const RECENT_OPERATORS_MAX: usize = 256;
 
 /// Timeout for a step that needs only a quorum. After it, the operator is cancelled and the shard is checked again.
-const STEP_PATIENCE: Duration = Duration::from_secs(10);
+const STEP_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The purpose of an operator, which determines the concurrency limit that applies to it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Kind {
+pub enum OperatorKind {
     /// Repairs a shard with missing, surplus or failed replicas. Limited by `replica-schedule-limit`.
     Repair,
     /// Moves a leader to balance the stores. Limited by `leader-schedule-limit`.
@@ -36,25 +36,25 @@ pub enum Kind {
     /// Moves a replica to balance the stores. Limited by `resource-schedule-limit`.
     BalanceShards,
     /// Spreads a shard's replicas over more failure domains. Shares `resource-schedule-limit` with
-    /// [`Kind::BalanceShards`].
+    /// [`OperatorKind::BalanceShards`].
     Location,
     /// Requested by an administrator. Not limited.
     Admin,
 }
 
-impl Kind {
+impl OperatorKind {
     fn name(self) -> &'static str {
         match self {
-            Kind::Repair => "repair",
-            Kind::BalanceLeaders => "balance-leaders",
-            Kind::BalanceShards => "balance-shards",
-            Kind::Location => "location",
-            Kind::Admin => "admin",
+            OperatorKind::Repair => "repair",
+            OperatorKind::BalanceLeaders => "balance-leaders",
+            OperatorKind::BalanceShards => "balance-shards",
+            OperatorKind::Location => "location",
+            OperatorKind::Admin => "admin",
         }
     }
 }
 
-impl fmt::Display for Kind {
+impl fmt::Display for OperatorKind {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(self.name())
     }
@@ -64,66 +64,66 @@ impl fmt::Display for Kind {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Operator {
     /// The purpose of the operator.
-    pub kind: Kind,
+    pub kind: OperatorKind,
     /// The steps, in execution order.
     pub steps: Vec<ShardStep>,
     /// The number of completed steps.
-    pub done: usize,
+    pub steps_done: usize,
     /// Why the operator was created, for logs and administrators.
     pub reason: String,
     /// When the operator was created.
-    pub since: Instant,
+    pub created_at: Instant,
     /// When the current step began.
-    pub step_since: Instant,
+    pub step_started_at: Instant,
     /// The `conf_ver` that the shard must have for the next step to apply.
     pub conf_ver: u64,
 }
 
 /// An operator's progress, as shown by a shard heartbeat.
 #[derive(Debug, PartialEq, Eq)]
-pub enum Progress {
+pub enum OperatorProgress {
     /// The next step is not done yet.
-    Runs,
+    Running,
     /// All steps are done.
     Finished,
     /// The membership was changed by something other than this operator.
-    Overtaken,
+    Superseded,
 }
 
 impl Operator {
     /// Returns the order that tells the shard's leader to execute the current step.
     pub fn order(&self, shard: ShardId) -> ShardOrder {
-        ShardOrder { shard, conf_ver: self.conf_ver, step: self.steps[self.done] }
+        ShardOrder { shard, conf_ver: self.conf_ver, step: self.steps[self.steps_done] }
     }
 
     /// Advances past the steps that `heartbeat` shows as done, and returns the operator's progress.
-    pub fn observe(&mut self, heartbeat: &ShardHeartbeat, now: Instant) -> Progress {
+    pub fn observe(&mut self, heartbeat: &ShardHeartbeat, now: Instant) -> OperatorProgress {
         let conf_ver = heartbeat.route.shard.epoch.conf_ver;
-        while let Some(step) = self.steps.get(self.done).filter(|step| is_done(step, heartbeat)) {
-            self.conf_ver += u64::from(!matches!(step, ShardStep::Lead(_)));
-            self.done += 1;
-            self.step_since = now;
+        while let Some(step) = self.steps.get(self.steps_done).filter(|step| is_done(step, heartbeat)) {
+            self.conf_ver += u64::from(!matches!(step, ShardStep::TransferLeader(_)));
+            self.steps_done += 1;
+            self.step_started_at = now;
         }
-        match self.steps.get(self.done) {
+        match self.steps.get(self.steps_done) {
             // An unrelated change may have had the effect of the last step. That counts as finished too.
-            None => Progress::Finished,
-            Some(_) if conf_ver == self.conf_ver => Progress::Runs,
-            Some(_) => Progress::Overtaken,
+            None => OperatorProgress::Finished,
+            Some(_) if conf_ver == self.conf_ver => OperatorProgress::Running,
+            Some(_) => OperatorProgress::Superseded,
         }
     }
 
     /// Returns the timeout of the current step. Only a promotion, which waits for the learner to catch up, gets the
     /// longer `catch_up`.
-    fn patience(&self, catch_up: Duration) -> Duration {
-        match self.steps.get(self.done) {
+    fn step_timeout(&self, catch_up: Duration) -> Duration {
+        match self.steps.get(self.steps_done) {
             Some(ShardStep::Put(peer)) if peer.role == PeerRole::Voter => catch_up,
-            _ => STEP_PATIENCE,
+            _ => STEP_TIMEOUT,
         }
     }
 
     /// Returns the replica that the current step adds or promotes, if any.
-    pub fn puts(&self) -> Option<&Peer> {
-        match self.steps.get(self.done)? {
+    pub fn incoming_peer(&self) -> Option<&Peer> {
+        match self.steps.get(self.steps_done)? {
             ShardStep::Put(peer) => Some(peer),
             _ => None,
         }
@@ -131,7 +131,9 @@ impl Operator {
 
     /// Returns the stores involved in the operator's steps.
     fn stores(&self) -> impl Iterator<Item = StoreId> {
-        self.steps.iter().map(|(ShardStep::Put(peer) | ShardStep::Remove(peer) | ShardStep::Lead(peer))| peer.store)
+        self.steps
+            .iter()
+            .map(|(ShardStep::Put(peer) | ShardStep::Remove(peer) | ShardStep::TransferLeader(peer))| peer.store)
     }
 
     /// Describes the running operator for administrators.
@@ -140,7 +142,7 @@ impl Operator {
             shard,
             kind: self.kind.to_string(),
             steps: self.steps.iter().map(describe).collect(),
-            done: self.done as u32,
+            done: self.steps_done as u32,
             reason: self.reason.clone(),
             outcome: String::new(),
             age_ms,
@@ -155,7 +157,7 @@ fn is_done(step: &ShardStep, heartbeat: &ShardHeartbeat) -> bool {
         ShardStep::Put(peer) if peer.role == PeerRole::Learner => current(peer).is_some(),
         ShardStep::Put(peer) => current(peer) == Some(PeerRole::Voter),
         ShardStep::Remove(peer) => current(peer).is_none(),
-        ShardStep::Lead(peer) => heartbeat.route.leader.is_some_and(|leader| leader.replica == peer.replica),
+        ShardStep::TransferLeader(peer) => heartbeat.route.leader.is_some_and(|leader| leader.replica == peer.replica),
     }
 }
 
@@ -166,7 +168,7 @@ fn describe(step: &ShardStep) -> String {
         }
         ShardStep::Put(peer) => format!("promote {} on {}", peer.replica, peer.store),
         ShardStep::Remove(peer) => format!("remove {} from {}", peer.replica, peer.store),
-        ShardStep::Lead(peer) => format!("transfer the leadership to {}", peer.store),
+        ShardStep::TransferLeader(peer) => format!("transfer the leadership to {}", peer.store),
     }
 }
 
@@ -175,12 +177,12 @@ fn describe(step: &ShardStep) -> String {
 pub struct Operators {
     running: BTreeMap<ShardId, Operator>,
     /// Index of the running operators' shards by the stores involved in their steps.
-    by_store: ByStore,
-    counts: BTreeMap<Kind, u64>,
+    by_store: ShardsByStore,
+    counts: BTreeMap<OperatorKind, u64>,
     recent: VecDeque<(OperatorInfo, Instant)>,
-    begun: u64,
-    /// Trace events for the operators that have ended since the last [`Self::take_ended`].
-    ended: Vec<Fact>,
+    total_started: u64,
+    /// Trace events for the operators that have ended since the last [`Self::take_end_events`].
+    end_events: Vec<TraceEvent>,
 }
 
 impl Operators {
@@ -195,49 +197,54 @@ impl Operators {
     }
 
     /// Returns the running operators that have a step on `store`, whether completed or not.
-    pub fn on(&self, store: StoreId) -> impl Iterator<Item = (ShardId, &Operator)> {
-        self.by_store.of(store).map(|shard| (shard, &self.running[&shard]))
+    pub fn involving(&self, store: StoreId) -> impl Iterator<Item = (ShardId, &Operator)> {
+        self.by_store.shards_of(store).map(|shard| (shard, &self.running[&shard]))
     }
 
     /// Returns the number of running operators of the given kind.
-    pub fn count(&self, kind: Kind) -> u64 {
+    pub fn count(&self, kind: OperatorKind) -> u64 {
         self.counts.get(&kind).copied().unwrap_or_default()
     }
 
     /// Returns the shards for which an operator has yet to add a replica on `store`.
-    pub fn coming(&self, store: StoreId) -> impl Iterator<Item = ShardId> {
+    pub fn incoming_shards(&self, store: StoreId) -> impl Iterator<Item = ShardId> {
         let comes = move |step: &ShardStep| matches!(step, ShardStep::Put(peer) if peer.store == store && peer.role == PeerRole::Learner);
-        self.left(store, comes)
+        self.with_remaining_step(store, comes)
     }
 
     /// Returns the shards for which an operator has yet to remove the replica on `store`.
-    pub fn going(&self, store: StoreId) -> impl Iterator<Item = ShardId> {
-        self.left(store, move |step| matches!(step, ShardStep::Remove(peer) if peer.store == store))
+    pub fn outgoing_shards(&self, store: StoreId) -> impl Iterator<Item = ShardId> {
+        self.with_remaining_step(store, move |step| matches!(step, ShardStep::Remove(peer) if peer.store == store))
     }
 
-    fn left(&self, store: StoreId, is_meant: impl Fn(&ShardStep) -> bool) -> impl Iterator<Item = ShardId> {
-        let operators =
-            self.on(store).filter(move |(_, operator)| operator.steps[operator.done..].iter().any(&is_meant));
+    fn with_remaining_step(
+        &self,
+        store: StoreId,
+        is_meant: impl Fn(&ShardStep) -> bool,
+    ) -> impl Iterator<Item = ShardId> {
+        let operators = self
+            .involving(store)
+            .filter(move |(_, operator)| operator.steps[operator.steps_done..].iter().any(&is_meant));
         operators.map(|(shard, _)| shard)
     }
 
     /// Starts an operator, replacing any running operator of the same shard.
     pub fn start(&mut self, shard: ShardId, operator: Operator, now: Instant) {
         assert!(!operator.steps.is_empty(), "an operator does something");
-        self.end(shard, OperatorEnd::Replaced, None, now);
+        self.end(shard, OperatorOutcome::Replaced, None, now);
         self.by_store.add(shard, operator.stores());
         *self.counts.entry(operator.kind).or_default() += 1;
         self.running.insert(shard, operator);
-        self.begun += 1;
+        self.total_started += 1;
     }
 
     /// Advances the shard's operator according to `heartbeat`. Returns the outcome if the operator has ended.
-    pub fn observe(&mut self, heartbeat: &ShardHeartbeat, now: Instant) -> Option<OperatorEnd> {
+    pub fn observe(&mut self, heartbeat: &ShardHeartbeat, now: Instant) -> Option<OperatorOutcome> {
         let shard = heartbeat.route.shard.id;
         let outcome = match self.running.get_mut(&shard)?.observe(heartbeat, now) {
-            Progress::Runs => return None,
-            Progress::Finished => OperatorEnd::Done,
-            Progress::Overtaken => OperatorEnd::Overtaken,
+            OperatorProgress::Running => return None,
+            OperatorProgress::Finished => OperatorOutcome::Done,
+            OperatorProgress::Superseded => OperatorOutcome::Overtaken,
         };
         self.end(shard, outcome, None, now);
         Some(outcome)
@@ -245,19 +252,19 @@ impl Operators {
 
     /// Cancels the operator of `shard`, for the reason `why`.
     pub fn cancel(&mut self, shard: ShardId, why: &str, now: Instant) {
-        self.end(shard, OperatorEnd::Cancelled, Some(why), now);
+        self.end(shard, OperatorOutcome::Cancelled, Some(why), now);
     }
 
-    fn end(&mut self, shard: ShardId, end: OperatorEnd, why: Option<&str>, now: Instant) {
+    fn end(&mut self, shard: ShardId, end: OperatorOutcome, why: Option<&str>, now: Instant) {
         let Some(operator) = self.running.remove(&shard) else { return };
         self.by_store.remove(shard, operator.stores());
         *self.counts.entry(operator.kind).or_default() -= 1;
-        let is_done = end == OperatorEnd::Done;
-        probe!(Membership, !is_done && operator.done > 0, "an operator is cancelled between two of its steps");
-        self.ended.push(Fact::OperatorEnded { kind: operator.kind.name(), is_done });
+        let is_done = end == OperatorOutcome::Done;
+        probe!(Membership, !is_done && operator.steps_done > 0, "an operator is cancelled between two of its steps");
+        self.end_events.push(TraceEvent::OperatorEnded { kind: operator.kind.name(), is_done });
         let outcome = why.map_or_else(|| end.text().into(), |why| format!("{}: {why}", end.text()));
         self.recent.push_front((OperatorInfo { outcome, end: Some(end), ..operator.describe(shard, 0) }, now));
-        self.recent.truncate(RECENT_MAX);
+        self.recent.truncate(RECENT_OPERATORS_MAX);
     }
 
     /// Cancels operators whose current step has timed out, and those for whose new replica `is_lost` returns a reason.
@@ -267,9 +274,12 @@ impl Operators {
         catch_up: Duration,
         is_lost: impl Fn(ShardId, &Peer) -> Option<&'static str>,
     ) {
-        let judge = |shard: ShardId, operator: &Operator| match operator.puts().and_then(|peer| is_lost(shard, peer)) {
+        let judge = |shard: ShardId, operator: &Operator| match operator
+            .incoming_peer()
+            .and_then(|peer| is_lost(shard, peer))
+        {
             Some(why) => Some(why),
-            None if now.since(operator.step_since) > operator.patience(catch_up) => Some("not done in time"),
+            None if now.since(operator.step_started_at) > operator.step_timeout(catch_up) => Some("not done in time"),
             None => None,
         };
         let over = self.running.iter().filter_map(|(shard, operator)| Some((*shard, judge(*shard, operator)?)));
@@ -279,19 +289,19 @@ impl Operators {
     }
 
     /// Returns the trace events of the operators that have ended since the last call.
-    pub fn take_ended(&mut self) -> Vec<Fact> {
-        std::mem::take(&mut self.ended)
+    pub fn take_end_events(&mut self) -> Vec<TraceEvent> {
+        std::mem::take(&mut self.end_events)
     }
 
     /// Returns the total number of operators started by this leader.
-    pub fn begun(&self) -> u64 {
-        self.begun
+    pub fn total_started(&self) -> u64 {
+        self.total_started
     }
 
     /// Describes the running and the recently finished operators for administrators.
     pub fn describe(&self, now: Instant) -> (Vec<OperatorInfo>, Vec<OperatorInfo>) {
         let age = |since| now.since(since).as_millis() as u64;
-        let running = self.running.iter().map(|(shard, operator)| operator.describe(*shard, age(operator.since)));
+        let running = self.running.iter().map(|(shard, operator)| operator.describe(*shard, age(operator.created_at)));
         let recent = self.recent.iter().map(|(operator, at)| OperatorInfo { age_ms: age(*at), ..operator.clone() });
         (running.collect(), recent.collect())
     }

@@ -7,7 +7,7 @@
 
 use std::time::Duration;
 
-use super::{Command, Ended, Outcome, Prophet, Reply, Send, Ticket, Waiting};
+use super::{Command, MemberExit, Outcome, PendingRequest, Prophet, Reply, Send, Ticket};
 use crate::{
     probe::probe,
     types::{ClusterId, ReplicaId},
@@ -16,14 +16,14 @@ use crate::{
 
 /// Number of election timeouts that a member must be unresponsive before a new data directory with the same name may
 /// replace it. One timeout is enough if the address is the same too.
-const LOST_AFTER: u32 = 3;
+const REPLACE_AFTER_TIMEOUTS: u32 = 3;
 /// Number of election timeouts after which a new leader has had a response from every running member.
-const ACQUAINTED_AFTER: u32 = 2;
+const LEADER_WARMUP_TIMEOUTS: u32 = 2;
 
 /// A cluster that has ever had this many stores never stops because another cluster contacts it. A smaller cluster has
 /// no quorum without its founder, so it stops as a whole when the founder does.
 #[doc(hidden)]
-pub const ESTABLISHED_STORES: usize = 3;
+pub const ESTABLISHED_CLUSTER_STORES: usize = 3;
 
 impl Prophet {
     /// Removes a member at an administrator's request. Returns `None` if the response is deferred until the proposal
@@ -35,31 +35,32 @@ impl Prophet {
         if !self.group.may_remove(id) {
             let why =
                 format!("without {}, too few members of Prophet are in touch: it would lose its quorum", member.name);
-            let is_acquainted = self.now.since(self.leader.view().since) > self.election_timeout() * ACQUAINTED_AFTER;
-            return Some(if is_acquainted { ProphetReply::Refused(why) } else { ProphetReply::Later(why) });
+            let is_acquainted =
+                self.now.since(self.leader.view().leader_since) > self.election_timeout() * LEADER_WARMUP_TIMEOUTS;
+            return Some(if is_acquainted { ProphetReply::Refused(why) } else { ProphetReply::RetryLater(why) });
         }
         if id == self.group.replica() {
             probe!(Membership, "Prophet's leader is to be removed and hands over first");
-            self.group.hand_over();
-            return Some(ProphetReply::Later(format!(
+            self.group.transfer_to_best_voter();
+            return Some(ProphetReply::RetryLater(format!(
                 "{} leads Prophet, and hands its leadership over first",
                 member.name
             )));
         }
         let reason = format!("{} is to leave Prophet: an administrator asked for it", member.name);
-        self.propose_removal(Some(ticket), member, reason).err().map(ProphetReply::Later)
+        self.propose_removal(Some(ticket), member, reason).err().map(ProphetReply::RetryLater)
     }
 
     /// Handles a join request from a new data directory at `peer_address` that has the name of the member `known`.
     /// Proposes to remove the old member once it has been unresponsive long enough.
-    pub(super) fn replace(&mut self, known: &MemberInfo, peer_address: &str) -> JoinReply {
+    pub(super) fn replace_lost_member(&mut self, known: &MemberInfo, peer_address: &str) -> JoinReply {
         let silent = self.group.status().silent;
         let silence = silent.iter().find(|(id, _)| *id == known.id).map_or(Duration::ZERO, |(_, silence)| *silence);
         // If the new node listens on the old member's address, the old member is unreachable rather than just slow, so
         // wait less.
-        let lost_after = if peer_address == known.peer_address { 1 } else { LOST_AFTER };
+        let lost_after = if peer_address == known.peer_address { 1 } else { REPLACE_AFTER_TIMEOUTS };
         if silence < self.election_timeout() * lost_after || !self.group.may_remove(known.id) {
-            return JoinReply::Later(format!(
+            return JoinReply::RetryLater(format!(
                 "the member {} has another data folder and answered lately; names are unique, and a new folder takes \
                  its place only once it is silent",
                 known.name
@@ -68,28 +69,32 @@ impl Prophet {
         let reason = format!("{} is to leave Prophet: it comes back with a new data folder", known.name);
         probe!(Membership, "a new data folder takes the place of a member of Prophet");
         let removed = self.propose_removal(None, known.clone(), reason);
-        JoinReply::Later(removed.err().unwrap_or_else(|| "the lost replica is removed first".into()))
+        JoinReply::RetryLater(removed.err().unwrap_or_else(|| "the lost replica is removed first".into()))
     }
 
     /// Handles a notice from another member that `replica` was removed. A leader ignores the notice, because a leader
     /// transfers its leadership before it is removed. If it was partitioned at the time, it will step down, contact the
     /// others, and be notified again.
-    pub(super) fn removed_from_group(&mut self, replica: ReplicaId, how: Ended) {
-        if replica == self.group.replica() && !self.group.leads() {
-            self.ended = Some(how);
+    pub(super) fn handle_removal_notice(&mut self, replica: ReplicaId, how: MemberExit) {
+        if replica == self.group.replica() && !self.group.is_leader() {
+            self.exit_reason = Some(how);
         }
     }
 
     /// Returns how the member `id` left the group, if the local metadata records its removal.
-    pub(super) fn end_of(&self, id: ReplicaId) -> Option<Ended> {
+    pub(super) fn exit_reason_of(&self, id: ReplicaId) -> Option<MemberExit> {
         let meta = self.meta()?;
-        Some(if meta.is_folder_removed(meta.removed_member(id)?.node) { Ended::Removed } else { Ended::Replaced })
+        Some(if meta.is_data_dir_removed(meta.removed_member(id)?.node) {
+            MemberExit::Removed
+        } else {
+            MemberExit::Replaced
+        })
     }
 
     /// Notifies the former member `id` that it was removed or replaced.
     pub(super) fn notify_removed(&mut self, address: String, id: ReplicaId) {
-        self.next_ready.send_before_commit.push(match self.end_of(id) {
-            Some(Ended::Replaced) => Send::Replaced { address, id },
+        self.next_ready.send_before_commit.push(match self.exit_reason_of(id) {
+            Some(MemberExit::Replaced) => Send::Replaced { address, id },
             _ => Send::Removed { address, id },
         });
     }
@@ -98,14 +103,14 @@ impl Prophet {
         // Only an administrator's removal has a ticket.
         let may_return = ticket.is_none();
         let command = if may_return { Command::ReplaceMember(member.id) } else { Command::RemoveMember(member.id) };
-        if !self.propose(Waiting::Removal(ticket, member), &command) {
+        if !self.propose(PendingRequest::RemoveMember(ticket, member), &command) {
             return Err("Prophet takes no change of its members just now".into());
         }
-        self.decide(reason);
+        self.record_decision(reason);
         Ok(())
     }
 
-    pub(super) fn member_removed(&mut self, member: MemberInfo, outcome: Outcome<Reply>) -> ProphetReply {
+    pub(super) fn on_removal_outcome(&mut self, member: MemberInfo, outcome: Outcome<Reply>) -> ProphetReply {
         match outcome {
             Outcome::Applied(Reply::Member { changed: true }) => {
                 probe!(Membership, self.group.voters().len() >= 4, "a member is removed from a Prophet of five");
@@ -113,7 +118,7 @@ impl Prophet {
                 ProphetReply::Accepted
             }
             Outcome::Applied(_) => ProphetReply::Refused(format!("{} is no member, or the only one", member.name)),
-            Outcome::Refused(why) => ProphetReply::Later(why.to_string()),
+            Outcome::Refused(why) => ProphetReply::RetryLater(why.to_string()),
             Outcome::Unknown => ProphetReply::Unknown("Prophet's leadership changed meanwhile".into()),
         }
     }
@@ -126,11 +131,11 @@ impl Prophet {
     /// node belongs to `other`, lost its data directory, and founded or joined a second cluster instead of rejoining,
     /// so the member stops. An established cluster ignores the message, since the sender is more likely a leftover of
     /// an earlier cluster at the same addresses.
-    pub(super) fn called_from(&mut self, other: ClusterId) {
+    pub(super) fn handle_foreign_cluster(&mut self, other: ClusterId) {
         let Some(meta) = self.meta() else { return };
         let is_other = !other.is_none() && other != meta.cluster();
-        if is_other && meta.stores().len() < ESTABLISHED_STORES {
-            self.ended = Some(Ended::SecondCluster(other));
+        if is_other && meta.stores().len() < ESTABLISHED_CLUSTER_STORES {
+            self.exit_reason = Some(MemberExit::SecondCluster(other));
         }
     }
 }

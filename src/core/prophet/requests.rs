@@ -1,14 +1,17 @@
 //! Handles requests from stores and routers. Only the leader serves them, and other members redirect to it.
 
-use super::{Command, Prophet, Send, Ticket, Waiting, access::Entry, meta::too_old, recovery::given_up};
+use super::{
+    Command, PendingRequest, Prophet, Send, Ticket, access::JoinDecision, meta::build_too_old_error,
+    recovery::lost_store_message,
+};
 use crate::{
     config::ClusterSettings,
     log, planted,
     probe::probe,
     types::{ClusterVersion, NodeToken, Peer, ReplicaId, Shard, ShardId, ShardRoute, StoreId},
     wire::{
-        Decision, Leaderless, ProphetReply, ProphetRequest, ShardHeartbeat, ShardOrder, StoreHeartbeat, StoreInfo,
-        StoreOrders, StoreState,
+        Decision, LeaderlessReplica, ProphetReply, ProphetRequest, ShardHeartbeat, ShardOrder, StoreHeartbeat,
+        StoreInfo, StoreOrders, StoreState,
     },
 };
 
@@ -19,18 +22,20 @@ const SPLIT_REPLICAS_MAX: u32 = 64;
 pub(super) const STORES_MAX: usize = 1024;
 
 impl Prophet {
-    pub(super) fn request(&mut self, ticket: Ticket, node: NodeToken, request: ProphetRequest) {
+    pub(super) fn handle_request(&mut self, ticket: Ticket, node: NodeToken, request: ProphetRequest) {
         let reply = match request {
-            ProphetRequest::LogEnd => Some(self.log_end()),
-            ProphetRequest::GoOnAlone(_) | ProphetRequest::Health => {
+            ProphetRequest::LogEnd => Some(self.log_end_reply()),
+            ProphetRequest::ContinueAlone(_) | ProphetRequest::Health => {
                 Some(ProphetReply::Refused("this request is no longer in use".into()))
             }
-            ProphetRequest::CatchUpAndGoOn { lost, knowledge } => self.go_on_alone(ticket, &lost, knowledge),
-            ProphetRequest::Knowledge => Some(self.knowledge()),
-            request if self.may_serve(&request) => self.serve(ticket, node, request),
+            ProphetRequest::CatchUpAndContinueAlone { lost, knowledge } => {
+                self.continue_alone(ticket, &lost, knowledge)
+            }
+            ProphetRequest::Knowledge => Some(self.knowledge_reply()),
+            request if self.may_serve(&request) => self.serve_as_leader(ticket, node, request),
             request => {
-                self.note_caller(node, request);
-                Some(ProphetReply::NotLeader(self.leader_rpc()))
+                self.record_heartbeat_sender(node, request);
+                Some(ProphetReply::NotLeader(self.leader_rpc_address()))
             }
         };
         self.next_ready.send_before_commit.extend(reply.map(|reply| Send::Reply { ticket, reply }));
@@ -38,78 +43,83 @@ impl Prophet {
 
     /// Handles a request on the leader. Returns `None` if the response is deferred until a proposal or a quorum check
     /// completes.
-    fn serve(&mut self, ticket: Ticket, node: NodeToken, request: ProphetRequest) -> Option<ProphetReply> {
+    fn serve_as_leader(&mut self, ticket: Ticket, node: NodeToken, request: ProphetRequest) -> Option<ProphetReply> {
         Some(match request {
             ProphetRequest::Register(info) => return self.register(ticket, node, *info),
             ProphetRequest::StoreHeartbeat(heartbeat) => {
-                return self.answer_store_heartbeat(ticket, node, *heartbeat, Vec::new());
+                return self.handle_store_heartbeat(ticket, node, *heartbeat, Vec::new());
             }
-            ProphetRequest::StoreHeartbeatWithRemnants(heartbeat, remnants) => {
-                return self.answer_store_heartbeat(ticket, node, *heartbeat, remnants);
+            ProphetRequest::StoreHeartbeatWithOrphans(heartbeat, orphaned_ranges) => {
+                return self.handle_store_heartbeat(ticket, node, *heartbeat, orphaned_ranges);
             }
-            ProphetRequest::Admin(request) => return self.admin(ticket, request),
+            ProphetRequest::Admin(request) => return self.handle_admin(ticket, request),
             ProphetRequest::SetSetting { key, value } => return self.set_setting(ticket, key, value),
-            ProphetRequest::ShardHeartbeats { store, .. } if self.is_gone(store) => {
+            ProphetRequest::ShardHeartbeats { store, .. } if self.is_store_gone(store) => {
                 ProphetReply::Refused(format!("{store} is not in use any more"))
             }
             ProphetRequest::ShardHeartbeats { store, heartbeats } => {
-                let orders = self.shard_heartbeats(store, heartbeats);
+                let orders = self.handle_shard_heartbeats(store, heartbeats);
                 ProphetReply::Shards {
                     orders,
-                    report_all: !self.has_heard_enough() || self.leader.get().search().is_some(),
+                    report_all: !self.has_enough_heartbeats() || self.leader.get().recovery_round().is_some(),
                 }
             }
-            ProphetRequest::Activity(activity) => ProphetReply::Boundaries(self.hear_activity(*activity)),
-            ProphetRequest::MayMerge(key) => self.may_merge(&key),
+            ProphetRequest::Activity(activity) => ProphetReply::Boundaries(self.handle_activity(*activity)),
+            ProphetRequest::MayMerge(key) => self.check_merge(&key),
             ProphetRequest::HotKeys => ProphetReply::HotKeys(self.leader.view().traffic.hot_keys()),
-            ProphetRequest::SlowStores(condition) => self.hear_condition(condition),
-            ProphetRequest::Cluster => self.cluster(),
-            ProphetRequest::SplitIds { shard, replicas } => self.split_ids(shard, replicas),
-            ProphetRequest::Membership(asks) => ProphetReply::Removed(self.removed(node, &asks)),
+            ProphetRequest::SlowStores(condition) => self.handle_condition(condition),
+            ProphetRequest::Cluster => self.cluster_reply(),
+            ProphetRequest::SplitIds { shard, replicas } => self.allocate_split_ids(shard, replicas),
+            ProphetRequest::Membership(asks) => ProphetReply::Removed(self.removed_replicas(node, &asks)),
             ProphetRequest::Settings | ProphetRequest::Users { .. } | ProphetRequest::Policy { .. } => {
-                return self.ask_for_policy(ticket, node, &request);
+                return self.handle_policy_read(ticket, node, &request);
             }
             ProphetRequest::Operators => {
                 let (running, recent) = self.leader.view().operators.describe(self.now);
                 let decisions = self.leader.view().decisions.iter();
                 let decisions = decisions
                     .map(|(at, what)| Decision { what: what.clone(), age_ms: self.now.since(*at).as_millis() as u64 });
-                let (decisions, total) = (decisions.collect(), self.leader.view().operators.begun());
+                let (decisions, total) = (decisions.collect(), self.leader.view().operators.total_started());
                 ProphetReply::Operators { running, recent, decisions, total }
             }
             ProphetRequest::Explain(shard) => match self.explain(shard) {
                 Ok(lines) => ProphetReply::Explained(lines),
-                Err(why) => self.unreported(shard).map_or(ProphetReply::Refused(why), ProphetReply::Later),
+                Err(why) => self.unreported_reason(shard).map_or(ProphetReply::Refused(why), ProphetReply::RetryLater),
             },
             ProphetRequest::PutUser(user) => return self.put_user(ticket, user),
             ProphetRequest::RemoveUser(name) => return self.remove_user(ticket, name),
             ProphetRequest::EditUser(name, edit) => {
                 return self.propose_for_admin(ticket, &Command::EditUser(name, edit));
             }
-            ProphetRequest::NoteBackup(time) => {
-                return self.propose_for_admin(ticket, &Command::NoteBackup(time));
+            ProphetRequest::RecordBackup(time) => {
+                return self.propose_for_admin(ticket, &Command::RecordBackup(time));
             }
-            ProphetRequest::NotePoint(time) => {
-                return self.propose_for_admin(ticket, &Command::NotePoint(time));
+            ProphetRequest::RecordRestorePoint(time) => {
+                return self.propose_for_admin(ticket, &Command::RecordRestorePoint(time));
             }
             ProphetRequest::RaiseGeneration(generation) => {
                 let command = Command::RaiseGeneration(generation);
-                return self.propose_since(ClusterVersion::SAFE_DEFAULTS, ticket, &command);
+                return self.propose_if_supported(ClusterVersion::SAFE_DEFAULTS, ticket, &command);
             }
-            ProphetRequest::LastPoint => ProphetReply::LastBackup(self.meta()?.last_point()),
+            ProphetRequest::LastRestorePoint => ProphetReply::LastBackup(self.meta()?.last_restore_point()),
             ProphetRequest::LastBackup => ProphetReply::LastBackup(self.meta()?.last_backup()),
-            ProphetRequest::Oversight => ProphetReply::Oversight(Box::new(self.oversight())),
+            ProphetRequest::HealthView => ProphetReply::HealthView(Box::new(self.health_view())),
             ProphetRequest::LogEnd
-            | ProphetRequest::GoOnAlone(_)
+            | ProphetRequest::ContinueAlone(_)
             | ProphetRequest::Health
-            | ProphetRequest::CatchUpAndGoOn { .. }
+            | ProphetRequest::CatchUpAndContinueAlone { .. }
             | ProphetRequest::Knowledge => unreachable!("any member answers these"),
         })
     }
 
     /// Proposes an admin command that members understand only from cluster version `version` on, or rejects it if the
     /// cluster is older. See [`Self::propose_for_admin`].
-    fn propose_since(&mut self, version: ClusterVersion, ticket: Ticket, command: &Command) -> Option<ProphetReply> {
+    fn propose_if_supported(
+        &mut self,
+        version: ClusterVersion,
+        ticket: Ticket,
+        command: &Command,
+    ) -> Option<ProphetReply> {
         if self.meta()?.version() < version {
             return Some(ProphetReply::Refused(format!("this command needs {version}")));
         }
@@ -118,14 +128,14 @@ impl Prophet {
 
     /// Proposes an admin command. Returns `None` if the response is deferred until the proposal completes.
     pub(super) fn propose_for_admin(&mut self, ticket: Ticket, command: &Command) -> Option<ProphetReply> {
-        self.propose_or_postpone(Waiting::Admin(ticket), command)
+        self.propose_or_postpone(PendingRequest::Admin(ticket), command)
     }
 
     /// Proposes `command` and returns `None`. If raft rejects the proposal, returns a response that tells the sender to
     /// retry.
-    pub(super) fn propose_or_postpone(&mut self, waiting: Waiting, command: &Command) -> Option<ProphetReply> {
+    pub(super) fn propose_or_postpone(&mut self, waiting: PendingRequest, command: &Command) -> Option<ProphetReply> {
         let taken = self.propose(waiting, command);
-        (!taken).then(|| ProphetReply::Later("Prophet takes no proposals just now".into()))
+        (!taken).then(|| ProphetReply::RetryLater("Prophet takes no proposals just now".into()))
     }
 
     /// Registers a new store. Returns `None` if the response is deferred until the proposal completes.
@@ -138,11 +148,11 @@ impl Prophet {
             let (cluster, version) = (meta.cluster(), meta.version());
             return Some(ProphetReply::Registered { cluster, store: known.id, version });
         }
-        match self.check_entry(meta, node) {
-            Entry::Allowed => {}
+        match self.check_node_access(meta, node) {
+            JoinDecision::Allowed => {}
             // `NotLeader` makes the node retry.
-            Entry::Later => return Some(ProphetReply::NotLeader(self.leader_rpc())),
-            Entry::Refused(why) => return Some(ProphetReply::Refused(why)),
+            JoinDecision::RetryLater => return Some(ProphetReply::NotLeader(self.leader_rpc_address())),
+            JoinDecision::Refused(why) => return Some(ProphetReply::Refused(why)),
         }
         let clash = meta.stores().values().find(|known| known.raft_address == info.raft_address);
         if let Some(known) = clash {
@@ -153,48 +163,49 @@ impl Prophet {
         if meta.stores().values().filter(|store| !store.state.is_gone()).count() >= STORES_MAX {
             return Some(ProphetReply::Refused(format!("the cluster has {STORES_MAX} stores, and takes no more")));
         }
-        let Some(state) = self.first_state(&info) else {
+        let Some(state) = self.initial_store_state(&info) else {
             // `NotLeader` makes the node retry.
-            return Some(ProphetReply::NotLeader(self.leader_rpc()));
+            return Some(ProphetReply::NotLeader(self.leader_rpc_address()));
         };
         if state == StoreState::Draining {
-            self.decide(format!("{} returns with a new data folder, and stays drained", info.name));
+            self.record_decision(format!("{} returns with a new data folder, and stays drained", info.name));
         }
-        let (info, cuts) = (StoreInfo { state, ..info }, self.config.initial_split_keys.clone());
-        let taken = self.propose(Waiting::Register(ticket), &Command::Register { info, cuts });
-        (!taken).then(|| ProphetReply::NotLeader(self.leader_rpc()))
+        let (info, split_keys) = (StoreInfo { state, ..info }, self.config.initial_split_keys.clone());
+        let taken = self.propose(PendingRequest::Register(ticket), &Command::Register { info, split_keys });
+        (!taken).then(|| ProphetReply::NotLeader(self.leader_rpc_address()))
     }
 
     /// Handles a store heartbeat. Returns `None` if the response is deferred.
     ///
     /// A rejected store exits, so an unknown store is rejected only after a quorum confirms the leadership. Otherwise
     /// this member might be deposed, or might not have applied a registration that a previous leader acknowledged.
-    fn answer_store_heartbeat(
+    fn handle_store_heartbeat(
         &mut self,
         ticket: Ticket,
         node: NodeToken,
         heartbeat: StoreHeartbeat,
-        remnants: Vec<Leaderless>,
+        orphaned_ranges: Vec<LeaderlessReplica>,
     ) -> Option<ProphetReply> {
-        match self.knows(node, &heartbeat.info) {
-            Some(known) => Some(self.hear(known, heartbeat, remnants)),
+        match self.registered_store(node, &heartbeat.info) {
+            Some(known) => Some(self.accept_store_heartbeat(known, heartbeat, orphaned_ranges)),
             None => {
-                planted!(RefuseUnconfirmed, return Some(self.judge_unknown(node, heartbeat, remnants)));
-                let taken = self.confirm(Waiting::Unknown(ticket, node, heartbeat, remnants));
-                (!taken).then(|| ProphetReply::NotLeader(self.leader_rpc()))
+                planted!(RefuseUnconfirmed, return Some(self.handle_unknown_store(node, heartbeat, orphaned_ranges)));
+                let taken =
+                    self.confirm_leadership(PendingRequest::UnknownStore(ticket, node, heartbeat, orphaned_ranges));
+                (!taken).then(|| ProphetReply::NotLeader(self.leader_rpc_address()))
             }
         }
     }
 
     /// Handles the heartbeat of a previously unknown store, after a quorum has confirmed the leadership.
-    pub(super) fn judge_unknown(
+    pub(super) fn handle_unknown_store(
         &mut self,
         node: NodeToken,
         heartbeat: StoreHeartbeat,
-        remnants: Vec<Leaderless>,
+        orphaned_ranges: Vec<LeaderlessReplica>,
     ) -> ProphetReply {
-        match self.knows(node, &heartbeat.info) {
-            Some(known) => self.hear(known, heartbeat, remnants),
+        match self.registered_store(node, &heartbeat.info) {
+            Some(known) => self.accept_store_heartbeat(known, heartbeat, orphaned_ranges),
             None => ProphetReply::Refused(format!(
                 "{} is not a store of this data folder, or no node knew it when Prophet was recovered. `matrixkv inspect` \
                  reads out its rows, and with an empty data folder the node returns as a new store. Keep the present \
@@ -205,12 +216,17 @@ impl Prophet {
     }
 
     /// Returns the store's metadata, if the store is registered to the data directory `node` that sent the request.
-    fn knows(&self, node: NodeToken, info: &StoreInfo) -> Option<StoreInfo> {
+    fn registered_store(&self, node: NodeToken, info: &StoreInfo) -> Option<StoreInfo> {
         let known = self.meta()?.stores().get(&info.id)?;
         (known.node == node && info.node == node).then(|| known.clone())
     }
 
-    fn hear(&mut self, known: StoreInfo, heartbeat: StoreHeartbeat, remnants: Vec<Leaderless>) -> ProphetReply {
+    fn accept_store_heartbeat(
+        &mut self,
+        known: StoreInfo,
+        heartbeat: StoreHeartbeat,
+        orphaned_ranges: Vec<LeaderlessReplica>,
+    ) -> ProphetReply {
         let info = heartbeat.info.clone();
         let heard = self
             .leader
@@ -228,10 +244,10 @@ impl Prophet {
         let version = self.meta().expect("checked by request").version();
         match known.state {
             StoreState::Removed => return ProphetReply::store_removed(info.id),
-            StoreState::Lost => return ProphetReply::Refused(given_up(&info)),
+            StoreState::Lost => return ProphetReply::Refused(lost_store_message(&info)),
             StoreState::Up | StoreState::Down | StoreState::Draining => {}
         }
-        if let Some(why) = too_old(info.build, version) {
+        if let Some(why) = build_too_old_error(info.build, version) {
             return ProphetReply::Refused(why);
         }
         let moved = known.incarnation != info.incarnation
@@ -239,35 +255,37 @@ impl Prophet {
             || known.heartbeat_ms != info.heartbeat_ms
             || known.raft_address != info.raft_address
             || known.client_address != info.client_address
-            || (known.build, known.folder) != (info.build, info.folder);
+            || (known.build, known.data_dir_version) != (info.build, info.data_dir_version);
         let (id, build) = (info.id, info.build);
-        self.hear_leaderless(&heartbeat.leaderless);
+        self.detect_leaderless_merges(&heartbeat.leaderless);
         // `served_keys` uses the store's previous heartbeat, so call it before recording the new one.
-        let served = if remnants.is_empty() { Vec::new() } else { self.served_keys(id) };
-        if self.leader.view_mut().hear_store(self.now, heartbeat) {
+        let served = if orphaned_ranges.is_empty() { Vec::new() } else { self.served_keys(id) };
+        if self.leader.view_mut().record_store_heartbeat(self.now, heartbeat) {
             // Patrol immediately, so that quarantined replicas are replaced without delay.
             self.next_patrol = self.now;
         }
-        self.leader.view_mut().stores.get_mut(&id).expect("it was heard just now").remnants = remnants;
+        self.leader.view_mut().stores.get_mut(&id).expect("it was heard just now").orphaned_ranges = orphaned_ranges;
         if moved {
-            self.propose(Waiting::NoRequest, &Command::PutStores(vec![info]));
+            self.propose(PendingRequest::Internal, &Command::PutStores(vec![info]));
         }
         let (stores, members) = (self.stores(), self.members());
-        let (create, recover, seek) = (self.to_create(id), self.to_recover(id), self.sought());
+        let (create, recover, sought_shards) =
+            (self.shards_to_create(id), self.recovery_orders_for(id), self.queried_shards());
         // Cap the version at the node's build, so that a node that was rolled back can still open its data directory.
-        let (folder, settings) = (self.folder_version().min(build), self.settings());
-        let orders = StoreOrders { stores, members, create, recover, seek, version, folder, settings };
+        let (data_dir_version, settings) = (self.data_dir_version().min(build), self.settings());
+        let orders =
+            StoreOrders { stores, members, create, recover, sought_shards, version, data_dir_version, settings };
         if served.is_empty() { ProphetReply::Store(orders) } else { ProphetReply::StoreWithServedKeys(orders, served) }
     }
 
     /// Returns the initial shards that `store` must create: those whose only replica belongs there, and that have not
     /// reported yet.
-    fn to_create(&self, store: StoreId) -> Vec<Shard> {
+    fn shards_to_create(&self, store: StoreId) -> Vec<Shard> {
         let new = self.meta().into_iter().flat_map(|meta| meta.new_shards(store));
         new.filter(|shard| !self.leader.view().shards.contains_key(&shard.id)).cloned().collect()
     }
 
-    fn shard_heartbeats(&mut self, store: StoreId, heartbeats: Vec<ShardHeartbeat>) -> Vec<ShardOrder> {
+    fn handle_shard_heartbeats(&mut self, store: StoreId, heartbeats: Vec<ShardHeartbeat>) -> Vec<ShardOrder> {
         let mut news = Vec::new();
         let (mut orders, mut ended) = (Vec::new(), Vec::new());
         let is_of_operator =
@@ -276,31 +294,31 @@ impl Prophet {
         for heartbeat in heartbeats {
             let Shard { id, epoch, .. } = heartbeat.route.shard;
             // A leader from before the restore runs on a data directory that missed the restore, so ignore it.
-            let is_fenced = heartbeat.route.leader.is_some_and(|leader| self.is_fenced(&leader));
-            if is_fenced || self.has_ended(&heartbeat.route.shard, &mut ended) {
+            let is_fenced = heartbeat.route.leader.is_some_and(|leader| self.predates_restore(&leader));
+            if is_fenced || self.detect_merged(&heartbeat.route.shard, &mut ended) {
                 continue;
             }
             let known = self.meta().and_then(|meta| meta.shards().get(&id)).map(|shard| shard.epoch);
             // An unknown shard must come from a split, so its id must have been allocated. A new leader may not know of
             // the allocation yet, and will then accept a later heartbeat.
-            let is_wrong = known.map_or(!self.was_given(id.0), |known| epoch.is_older_than(known));
-            if is_wrong || !self.leader.view_mut().hear_shard(heartbeat) {
+            let is_wrong = known.map_or(!self.is_allocated(id.0), |known| epoch.is_older_than(known));
+            if is_wrong || !self.leader.view_mut().record_shard_heartbeat(heartbeat) {
                 probe!(Prophet, "Prophet gets an outdated heartbeat of a shard");
                 continue;
             }
-            self.leader.view_mut().shards_heard.insert(id, self.now);
+            self.leader.view_mut().shard_heartbeat_times.insert(id, self.now);
             if known != Some(epoch) {
                 news.push(self.leader.view().shards[&id].route.shard.clone());
             }
-            ended.extend(self.ended_by(&self.leader.view().shards[&id].route.shard));
-            orders.extend(self.consider(id));
+            ended.extend(self.absorbed_by(&self.leader.view().shards[&id].route.shard));
+            orders.extend(self.advance_shard(id));
         }
         if !news.is_empty() {
-            self.propose(Waiting::NoRequest, &Command::PutShards(news));
+            self.propose(PendingRequest::Internal, &Command::PutShards(news));
         }
         self.drop_shards(ended);
         if may_free_a_store {
-            self.check_blocked();
+            self.recheck_blocked();
         }
         orders.extend(self.unsent_orders(store));
         orders
@@ -308,22 +326,22 @@ impl Prophet {
 
     /// Whether `id` has been allocated: it is below the replicated counter, and not in this leader's unused
     /// reservation.
-    pub(super) fn was_given(&self, id: u64) -> bool {
+    pub(super) fn is_allocated(&self, id: u64) -> bool {
         let next = self.meta().map_or(0, |meta| meta.next_id());
-        let ids = self.leader.get().ids();
+        let ids = self.leader.get().reserved_ids();
         id < if ids.is_empty() { next } else { ids.start }
     }
 
-    fn split_ids(&mut self, shard: ShardId, replicas: u32) -> ProphetReply {
+    fn allocate_split_ids(&mut self, shard: ShardId, replicas: u32) -> ProphetReply {
         let wanted = u64::from(replicas) + 1;
         if replicas == 0 || replicas > SPLIT_REPLICAS_MAX {
             return ProphetReply::Refused(format!(
                 "{shard} has {replicas} replicas; 1 to {SPLIT_REPLICAS_MAX} are valid"
             ));
         }
-        let Some(first) = self.leader.get_mut().take_ids(wanted) else {
+        let Some(first) = self.leader.get_mut().allocate_ids(wanted) else {
             self.refill_ids();
-            return ProphetReply::Later("Prophet is allocating ids".into());
+            return ProphetReply::RetryLater("Prophet is allocating ids".into());
         };
         self.expect_shard(ShardId(first));
         self.refill_ids();
@@ -344,8 +362,8 @@ impl Prophet {
         known
             .map(|store| match self.leader.view().stores.get(&store.id) {
                 Some(heard) => {
-                    let ago = self.now.since(heard.at).as_millis() as u64;
-                    StoreInfo { heard_ms_ago: Some(ago), state: store.state, ..heard.info.clone() }
+                    let ago = self.now.since(heard.received_at).as_millis() as u64;
+                    StoreInfo { heartbeat_age_ms: Some(ago), state: store.state, ..heard.info.clone() }
                 }
                 None => store.clone(),
             })
@@ -365,7 +383,7 @@ impl Prophet {
         routes.collect()
     }
 
-    fn cluster(&self) -> ProphetReply {
+    fn cluster_reply(&self) -> ProphetReply {
         let meta = self.meta().expect("checked by request");
         ProphetReply::Cluster {
             cluster: meta.cluster(),
@@ -373,12 +391,12 @@ impl Prophet {
             stores: self.stores(),
             members: meta.members(),
             leader: self.group.replica(),
-            quarantined: self.quarantined(),
+            quarantined: self.quarantined_replicas(),
         }
     }
 
     /// Returns the quarantined replicas that are still members of their shards.
-    fn quarantined(&self) -> Vec<ReplicaId> {
+    fn quarantined_replicas(&self) -> Vec<ReplicaId> {
         let reasons = self
             .leader
             .view()

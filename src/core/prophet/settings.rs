@@ -9,7 +9,7 @@
 
 use std::time::Duration;
 
-use super::{Command, MetaMachine, Prophet, Ticket, Waiting};
+use super::{Command, MetaMachine, PendingRequest, Prophet, Ticket};
 use crate::{
     config::HEARTBEATS_IN_DOWN_TIME,
     planted,
@@ -20,47 +20,51 @@ use crate::{
 impl Prophet {
     /// Changes one cluster setting. Returns `None` if the response is deferred until the proposal completes.
     pub(super) fn set_setting(&mut self, ticket: Ticket, key: String, value: String) -> Option<ProphetReply> {
-        if self.meta()?.has_own_settings() {
-            return Some(ProphetReply::Later("Prophet's members have not shared their settings yet".into()));
+        if self.meta()?.has_local_settings() {
+            return Some(ProphetReply::RetryLater("Prophet's members have not shared their settings yet".into()));
         }
         let settings = self.meta()?.settings();
         let mut changed = settings.clone();
-        let proposed = match changed.set(&key, &value).and_then(|()| settings.proposed_text(&key, &value)) {
+        let proposed = match changed.set(&key, &value).and_then(|()| settings.normalize_for_proposal(&key, &value)) {
             Ok(proposed) => proposed,
             Err(why) => return Some(ProphetReply::Refused(why)),
         };
         let is_shorter = changed.max_store_down_time < settings.max_store_down_time;
-        if let Some(store) = self.unheard_store().filter(|_| is_shorter) {
+        if let Some(store) = self.unreported_store().filter(|_| is_shorter) {
             let why = format!("Prophet's leader is new and waits for a heartbeat of {store}");
-            return Some(ProphetReply::Later(why));
+            return Some(ProphetReply::RetryLater(why));
         }
-        self.decide(format!("{key} is to be {value}: an administrator asked for it"));
+        self.record_decision(format!("{key} is to be {value}: an administrator asked for it"));
         self.propose_for_admin(ticket, &Command::SetSetting { key, value: proposed })
     }
 
     /// After a migration from data format 6, replicates the first leader's settings as the cluster settings.
     pub(super) fn share_settings(&mut self) {
-        let Some(meta) = self.meta().filter(|meta| meta.has_own_settings()) else { return };
-        self.propose(Waiting::NoRequest, &Command::ShareSettings(Box::new(meta.settings().clone())));
+        let Some(meta) = self.meta().filter(|meta| meta.has_local_settings()) else { return };
+        self.propose(PendingRequest::Internal, &Command::ShareSettings(Box::new(meta.settings().clone())));
     }
 
     /// Returns a store that may be alive but has not sent this new leader a heartbeat yet, if any.
-    fn unheard_store(&self) -> Option<StoreId> {
-        let meta = self.meta().filter(|_| self.now.since(self.leader.view().since) <= self.patience())?;
+    fn unreported_store(&self) -> Option<StoreId> {
+        let meta = self.meta().filter(|_| self.now.since(self.leader.view().leader_since) <= self.warmup_timeout())?;
         let mut used = meta.stores().values().filter(|store| store.state != StoreState::Down && !store.state.is_gone());
         used.find(|store| !self.leader.view().stores.contains_key(&store.id)).map(|store| store.id)
     }
 
     /// Returns how long the store may go without a heartbeat before it is marked Down.
     pub(super) fn store_down_time(&self, meta: &MetaMachine, store: &StoreInfo) -> Duration {
-        let promised =
-            self.leader.view().stores.get(&store.id).map_or(store.heartbeat(), |heard| heard.info.heartbeat());
+        let promised = self
+            .leader
+            .view()
+            .stores
+            .get(&store.id)
+            .map_or(store.heartbeat_interval(), |heard| heard.info.heartbeat_interval());
         planted!(IgnorePromise, let promised = self.store_heartbeat_interval());
         meta.settings().max_store_down_time.max(promised.saturating_mul(HEARTBEATS_IN_DOWN_TIME))
     }
 
     /// Returns the maximum time that a new leader waits for the first heartbeats.
-    pub(super) fn patience(&self) -> Duration {
+    pub(super) fn warmup_timeout(&self) -> Duration {
         self.store_heartbeat_interval().max(self.shard_heartbeat_interval()) * 3
     }
 
@@ -75,6 +79,6 @@ impl Prophet {
     }
 
     fn heartbeat_interval(&self, configured: Duration) -> Duration {
-        self.meta().map_or(configured, |meta| meta.settings().heartbeat(configured))
+        self.meta().map_or(configured, |meta| meta.settings().heartbeat_interval(configured))
     }
 }

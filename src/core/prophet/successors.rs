@@ -9,9 +9,9 @@
 
 use std::collections::BTreeMap;
 
-use super::{Command, HeardStore, Prophet, Waiting};
+use super::{Command, PendingRequest, Prophet, ReportedStore};
 use crate::{
-    health::Contact,
+    health::Responsiveness,
     planted,
     probe::probe,
     types::StoreId,
@@ -20,22 +20,23 @@ use crate::{
 
 impl Prophet {
     /// Maps each store whose node now runs another store to that successor.
-    pub(super) fn successors(&self) -> BTreeMap<StoreId, StoreId> {
+    pub(super) fn successor_stores(&self) -> BTreeMap<StoreId, StoreId> {
         let in_use = || self.meta().into_iter().flat_map(|meta| meta.stores().values()).filter(|s| !s.state.is_gone());
-        let mut latest: BTreeMap<_, &HeardStore> = BTreeMap::new();
+        let mut latest: BTreeMap<_, &ReportedStore> = BTreeMap::new();
         for heard in in_use().filter_map(|store| self.leader.view().stores.get(&store.id)) {
-            let known = latest.entry(heard.info.seat()).or_insert(heard);
-            *known = if known.at < heard.at { heard } else { known };
+            let known = latest.entry(heard.info.name_and_address()).or_insert(heard);
+            *known = if known.received_at < heard.received_at { heard } else { known };
         }
         let successor = |old: &StoreInfo| {
-            let new = latest.get(&old.seat()).filter(|new| new.info.id != old.id)?;
+            let new = latest.get(&old.name_and_address()).filter(|new| new.info.id != old.id)?;
             // Require that the old heartbeats stopped before the new ones began. Two live nodes with the same
             // configuration both keep sending them.
-            let has_ended = self.leader.view().stores.get(&old.id).is_none_or(|old| old.at < new.first_at);
+            let has_ended =
+                self.leader.view().stores.get(&old.id).is_none_or(|old| old.received_at < new.first_received_at);
             // An older store may be the successor too, if its data directory has come back. Require a timeout then,
             // since the node's latest heartbeat may just be the old directory's last one.
-            let is_missed =
-                self.contact(old.id) != Contact::Answers && self.leader.view().is_alive(new.info.id, self.now);
+            let is_missed = self.store_responsiveness(old.id) != Responsiveness::Responsive
+                && self.leader.view().is_alive(new.info.id, self.now);
             (has_ended && new.info.id > old.id || is_missed).then_some((old.id, new.info.id))
         };
         in_use().filter_map(successor).collect()
@@ -43,15 +44,17 @@ impl Prophet {
 
     /// Returns the state in which to register `new`, or `None` while a drain of its predecessor may be in the log but
     /// unapplied. The state is part of the registration, so a store that should be draining never receives a replica.
-    pub(super) fn first_state(&self, new: &StoreInfo) -> Option<StoreState> {
+    pub(super) fn initial_store_state(&self, new: &StoreInfo) -> Option<StoreState> {
         let stores = self.meta()?.stores().values();
-        let earlier = stores.filter(|old| !old.state.is_gone() && old.seat() == new.seat());
-        let successors = self.successors();
+        let earlier = stores.filter(|old| !old.state.is_gone() && old.name_and_address() == new.name_and_address());
+        let successors = self.successor_stores();
         // Inherit from the store that ran most recently, since the administrator's last command applied to that one.
         let Some(old) = earlier.max_by_key(|old| (!successors.contains_key(&old.id), old.id)) else {
             return Some(StoreState::Up);
         };
-        if !self.group.has_applied_own_term() || self.waiting.values().any(|other| matches!(other, Waiting::Admin(_))) {
+        if !self.group.has_applied_own_term()
+            || self.pending.values().any(|other| matches!(other, PendingRequest::Admin(_)))
+        {
             return None;
         }
         let is_drained = old.state == StoreState::Draining;
@@ -60,11 +63,11 @@ impl Prophet {
     }
 
     /// Declares `old` Down, and removes it once it is empty.
-    pub(super) fn retire(&mut self, old: StoreId, new: StoreId) {
+    pub(super) fn retire_replaced_store(&mut self, old: StoreId, new: StoreId) {
         let Some(meta) = self.meta() else { return };
         let may_go = || {
-            self.contact(old) != Contact::Answers
-                && self.leader.get().search().is_none()
+            self.store_responsiveness(old) != Responsiveness::Responsive
+                && self.leader.get().recovery_round().is_none()
                 && self.check_store_removal(old).is_ok()
         };
         let state = match meta.stores()[&old].state {
@@ -72,14 +75,14 @@ impl Prophet {
             _ if may_go() => StoreState::Removed,
             _ => return,
         };
-        if self.propose(Waiting::NoRequest, &Command::SetStoreState { store: old, state }) {
+        if self.propose(PendingRequest::Internal, &Command::SetStoreState { store: old, state }) {
             probe!(
-                Founding,
+                Bootstrap,
                 state == StoreState::Removed,
                 "a store is removed whose node came back with an empty folder"
             );
             self.patrol_soon();
-            self.decide(format!("{} is {}: {new} runs in its place", self.name_of(old), state.name()));
+            self.record_decision(format!("{} is {}: {new} runs in its place", self.store_name(old), state.name()));
         }
     }
 }

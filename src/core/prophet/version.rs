@@ -2,12 +2,12 @@
 //! version into their data directories, which older builds then cannot open. Once all stores have done so, the cluster
 //! version is raised. Until the first step begins, any node can be rolled back to its older build.
 
-use super::{Command, MetaMachine, Prophet, Waiting};
+use super::{Command, MetaMachine, PendingRequest, Prophet};
 use crate::{migrate, probe::probe, types::ClusterVersion, wire::ProphetRequest};
 
 impl Prophet {
     /// Returns the version that stores must write into their data directories.
-    pub(super) fn folder_version(&self) -> ClusterVersion {
+    pub(super) fn data_dir_version(&self) -> ClusterVersion {
         let Some(meta) = self.meta() else { return ClusterVersion::FIRST };
         meta.lowest_version(|store| store.build).max(meta.version())
     }
@@ -15,13 +15,13 @@ impl Prophet {
     /// Whether the metadata still has the cluster version of an older release. Until the version is raised, the leader
     /// serves no requests and makes no decisions, because commands would be applied with that release's rules.
     pub(super) fn is_migrating(&self) -> bool {
-        self.meta().is_some_and(|meta| migrate::is_old(meta.version()))
+        self.meta().is_some_and(|meta| migrate::is_pre_migration(meta.version()))
     }
 
     /// Whether this member is the leader and may serve `request`. Raising the version requires a store, so a migrating
     /// cluster that has none yet still accepts a registration.
     pub(super) fn may_serve(&self, request: &ProphetRequest) -> bool {
-        let Some(meta) = self.meta().filter(|_| self.group.leads()) else { return false };
+        let Some(meta) = self.meta().filter(|_| self.group.is_leader()) else { return false };
         !self.is_migrating() || meta.stores().is_empty() && matches!(request, ProphetRequest::Register(_))
     }
 
@@ -31,9 +31,9 @@ impl Prophet {
         if !self.group.has_applied_own_term() {
             return;
         }
-        let stores = migrate::raised_stores(meta.stores().values());
-        if self.propose(Waiting::NoRequest, &Command::PutStores(stores)) {
-            self.propose(Waiting::NoRequest, &Command::RaiseVersion);
+        let stores = migrate::migrated_stores(meta.stores().values());
+        if self.propose(PendingRequest::Internal, &Command::PutStores(stores)) {
+            self.propose(PendingRequest::Internal, &Command::RaiseVersion);
         }
     }
 
@@ -41,10 +41,10 @@ impl Prophet {
     pub(super) fn raise_version(&mut self) {
         let next = self.meta().and_then(MetaMachine::next_version);
         if let Some(version) = next
-            && self.propose(Waiting::NoRequest, &Command::RaiseVersion)
+            && self.propose(PendingRequest::Internal, &Command::RaiseVersion)
         {
             probe!(Upgrades, "the version of the cluster rises");
-            self.decide(format!("all nodes know {version}, and the cluster uses it from now on"));
+            self.record_decision(format!("all nodes know {version}, and the cluster uses it from now on"));
         }
     }
 }

@@ -6,71 +6,71 @@ use std::{
 };
 
 use super::{
-    activity::{Merges, Traffic},
-    by_store::ByStore,
-    conditions::Conditions,
+    activity::{MergeTracker, Traffic},
+    by_store::ShardsByStore,
+    copysets::SharedShardCounts,
     operator::Operators,
-    partners::Partners,
+    slow_detector::SlowStoreDetector,
 };
 use crate::{
     planted,
     types::{Instant, Peer, PeerRole, ReplicaId, Shard, ShardId, ShardRoute, StoreId},
-    wire::{Leaderless, ShardHeartbeat, StoreHeartbeat, StoreInfo},
+    wire::{LeaderlessReplica, ShardHeartbeat, StoreHeartbeat, StoreInfo},
 };
 
 /// Time within which a store is expected to delete the rows of a removed replica and report the space as free.
-const FREED_WITHIN: Duration = Duration::from_secs(15);
+const SPACE_RECLAIM_TIME: Duration = Duration::from_secs(15);
 
 /// The latest heartbeat of a store, and the state that the leader derives from it.
 #[derive(Clone, Debug)]
-pub struct HeardStore {
+pub struct ReportedStore {
     /// The store's own report of its addresses, labels and disk space.
     pub info: StoreInfo,
     /// The store's quarantined replicas, sorted. The replica id is zero if the store cannot read it.
     pub quarantined: Vec<(ShardId, ReplicaId)>,
     /// The store's replicas that have data but know no leader, sorted.
-    pub leaderless: Vec<Leaderless>,
+    pub leaderless: Vec<LeaderlessReplica>,
     /// The orphaned ranges that the store has kept from former replicas, sorted by key.
-    pub remnants: Vec<Leaderless>,
+    pub orphaned_ranges: Vec<LeaderlessReplica>,
     /// Shards that Prophet asked about for a recovery, and for which the store has no data.
-    pub without: Vec<ShardId>,
+    pub shards_without_data: Vec<ShardId>,
     /// Total bytes of the replicas that were being added to the store at the heartbeat, or were ordered since.
     pub(super) incoming_bytes: u64,
     /// When the store last made progress: the latest heartbeat at which it had no incoming replicas, or after which one
     /// completed.
-    pub(super) unstuck_at: Instant,
+    pub(super) last_progress_at: Instant,
     /// Space of removed replicas that the store has not reported as free yet.
-    pub(super) freeing: Freeing,
+    pub(super) reclaimable: ReclaimableSpace,
     /// The decrease in free bytes since the previous heartbeat.
-    pub(super) newly_used: u64,
+    pub(super) newly_used_bytes: u64,
     /// When the heartbeat arrived.
-    pub at: Instant,
+    pub received_at: Instant,
     /// When the first heartbeat of the store's current incarnation arrived.
-    pub(super) first_at: Instant,
-    saved: bool,
+    pub(super) first_received_at: Instant,
+    is_persisted: bool,
 }
 
 /// Space that a store is about to free.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Freeing {
+pub(super) struct ReclaimableSpace {
     pub bytes: u64,
     /// When to stop expecting the space. A deadline is needed because new writes may use the space before any heartbeat
     /// shows it as free.
     until: Instant,
 }
 
-impl HeardStore {
+impl ReportedStore {
     /// Returns the space that remains to be freed, given that a new heartbeat reports `available` bytes.
-    fn still_freeing(&self, available: u64, now: Instant) -> Freeing {
+    fn still_reclaimable(&self, available: u64, now: Instant) -> ReclaimableSpace {
         let freed = available.saturating_sub(self.info.available);
-        let bytes = if now < self.freeing.until { self.freeing.bytes.saturating_sub(freed) } else { 0 };
-        Freeing { bytes, ..self.freeing }
+        let bytes = if now < self.reclaimable.until { self.reclaimable.bytes.saturating_sub(freed) } else { 0 };
+        ReclaimableSpace { bytes, ..self.reclaimable }
     }
 }
 
 /// Replica totals for a store, computed from shard heartbeats.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Load {
+pub struct StoreLoad {
     /// The number of replicas.
     pub replicas: u64,
     /// The total size of the replicas' keys and values, in bytes.
@@ -78,7 +78,7 @@ pub struct Load {
     /// The number of leaders.
     pub leaders: u64,
     /// The number of learners that have not caught up.
-    pub pending: u64,
+    pub pending_learners: u64,
 }
 
 /// The total disk capacity and the number of the stores that have reported a capacity.
@@ -100,13 +100,13 @@ impl Capacities {
 #[derive(Clone, Debug, Default)]
 pub struct ClusterView {
     /// When this member became the leader.
-    pub since: Instant,
+    pub leader_since: Instant,
     /// The latest heartbeat of each store.
-    pub stores: BTreeMap<StoreId, HeardStore>,
+    pub stores: BTreeMap<StoreId, ReportedStore>,
     /// The latest heartbeat of each shard.
     pub shards: BTreeMap<ShardId, ShardHeartbeat>,
     /// When the latest heartbeat of each shard arrived.
-    pub shards_heard: BTreeMap<ShardId, Instant>,
+    pub shard_heartbeat_times: BTreeMap<ShardId, Instant>,
     /// The running and recently finished operators.
     pub operators: Operators,
     /// Shards that need a repair which cannot start now, with the reason.
@@ -116,63 +116,65 @@ pub struct ClusterView {
     /// Recent scheduling decisions with their times, newest first. Shown to administrators.
     pub decisions: VecDeque<(Instant, String)>,
     /// When this leader registered each new store. Time before the registration does not count as missed heartbeats.
-    pub(super) registered: BTreeMap<StoreId, Instant>,
+    pub(super) registered_at: BTreeMap<StoreId, Instant>,
     /// Shard ids that this leader recently allocated for splits, with the allocation times. These shards may not have
     /// reported yet.
     pub(super) split_ids: BTreeMap<ShardId, Instant>,
     /// Request rates per shard, for load-based splits and leader placement.
     pub(super) traffic: Traffic,
     /// The state of slow-store detection.
-    pub(super) conditions: Conditions,
+    pub(super) slow_detector: SlowStoreDetector,
     /// The merges in progress, and the shards that merges have absorbed.
-    pub(super) merges: Merges,
+    pub(super) merges: MergeTracker,
     /// The number of shards that each pair of stores has in common.
-    pub(super) partners: Partners,
-    loads: BTreeMap<StoreId, Load>,
+    pub(super) copysets: SharedShardCounts,
+    loads: BTreeMap<StoreId, StoreLoad>,
     /// The sum of the loads of all stores.
-    total: Load,
+    total: StoreLoad,
     capacities: Capacities,
     /// Index of shards by the stores of their replicas.
-    held: ByStore,
+    by_replica_store: ShardsByStore,
     /// Index of shards by the store of their leader.
-    led: ByStore,
+    by_leader_store: ShardsByStore,
 }
 
 impl ClusterView {
     /// Creates an empty view for a leader elected at `now`.
     pub fn new(now: Instant) -> ClusterView {
-        ClusterView { since: now, ..ClusterView::default() }
+        ClusterView { leader_since: now, ..ClusterView::default() }
     }
 
     /// Records a store heartbeat. Returns true if the store's set of quarantined replicas has changed.
-    pub fn hear_store(&mut self, now: Instant, heartbeat: StoreHeartbeat) -> bool {
-        let StoreHeartbeat { info, mut quarantined, leaderless, without } = heartbeat;
+    pub fn record_store_heartbeat(&mut self, now: Instant, heartbeat: StoreHeartbeat) -> bool {
+        let StoreHeartbeat { info, mut quarantined, leaderless, missing_shards } = heartbeat;
         quarantined.sort_unstable();
         let (id, reported) = (info.id, quarantined.clone());
         let known = self.stores.get(&id).filter(|known| known.info.incarnation == info.incarnation);
-        let first_at = known.map_or(now, |known| known.first_at);
-        let incoming =
-            self.operators.on(id).filter(|(_, operator)| operator.puts().is_some_and(|peer| peer.store == id));
-        let incoming: Vec<u64> = incoming.map(|(shard, _)| self.size(shard)).collect();
+        let first_received_at = known.map_or(now, |known| known.first_received_at);
+        let incoming = self
+            .operators
+            .involving(id)
+            .filter(|(_, operator)| operator.incoming_peer().is_some_and(|peer| peer.store == id));
+        let incoming: Vec<u64> = incoming.map(|(shard, _)| self.shard_size(shard)).collect();
         let last = self.stores.get(&id);
-        let is_receiving = !incoming.is_empty() || self.load(id).pending > 0;
-        let unstuck_at = last.filter(|_| is_receiving).map_or(now, |last| last.unstuck_at);
-        let freeing = last.map(|last| last.still_freeing(info.available, now)).unwrap_or_default();
-        let newly_used = last.map_or(0, |last| last.info.available.saturating_sub(info.available));
+        let is_receiving = !incoming.is_empty() || self.load(id).pending_learners > 0;
+        let last_progress_at = last.filter(|_| is_receiving).map_or(now, |last| last.last_progress_at);
+        let reclaimable = last.map(|last| last.still_reclaimable(info.available, now)).unwrap_or_default();
+        let newly_used_bytes = last.map_or(0, |last| last.info.available.saturating_sub(info.available));
         self.capacities.replace(last.map_or(0, |last| last.info.capacity), info.capacity);
-        let heard = HeardStore {
+        let heard = ReportedStore {
             info,
             quarantined,
             leaderless,
-            remnants: Vec::new(),
-            without,
+            orphaned_ranges: Vec::new(),
+            shards_without_data: missing_shards,
             incoming_bytes: incoming.into_iter().fold(0, u64::saturating_add),
-            unstuck_at,
-            freeing,
-            newly_used,
-            at: now,
-            first_at,
-            saved: false,
+            last_progress_at,
+            reclaimable,
+            newly_used_bytes,
+            received_at: now,
+            first_received_at,
+            is_persisted: false,
         };
         let before = self.stores.insert(id, heard);
         before.map(|heard| heard.quarantined).unwrap_or_default() != reported
@@ -187,56 +189,56 @@ impl ClusterView {
 
     /// Whether the store has reported `peer` as quarantined by its exact replica id. Unlike [`Self::is_quarantined`],
     /// ignores reports with an unreadable id.
-    pub fn is_quarantined_known(&self, shard: ShardId, peer: &Peer) -> bool {
+    pub fn is_quarantined_by_id(&self, shard: ShardId, peer: &Peer) -> bool {
         let heard = self.stores.get(&peer.store);
         heard.is_some_and(|heard| heard.quarantined.binary_search(&(shard, peer.replica)).is_ok())
     }
 
     /// Records a shard heartbeat. Returns false, and ignores the heartbeat, if its epoch or term is stale.
-    pub fn hear_shard(&mut self, heartbeat: ShardHeartbeat) -> bool {
+    pub fn record_shard_heartbeat(&mut self, heartbeat: ShardHeartbeat) -> bool {
         let (id, route) = (heartbeat.route.shard.id, &heartbeat.route);
         let known = self.shards.get(&id).map(|known| &known.route);
         if known.is_some_and(|known| is_stale(route, known)) {
             return false;
         }
         if known.is_none_or(|known| known.leader != route.leader || known.shard.peers != route.shard.peers) {
-            self.held.remove(id, known.into_iter().flat_map(stores));
-            self.held.add(id, stores(route));
-            self.led.remove(id, known.and_then(|known| known.leader).map(|leader| leader.store));
-            self.led.add(id, route.leader.map(|leader| leader.store));
+            self.by_replica_store.remove(id, known.into_iter().flat_map(stores));
+            self.by_replica_store.add(id, stores(route));
+            self.by_leader_store.remove(id, known.and_then(|known| known.leader).map(|leader| leader.store));
+            self.by_leader_store.add(id, route.leader.map(|leader| leader.store));
         }
         if known.is_none_or(|known| known.shard.peers != route.shard.peers) {
-            self.partners.add(&route.shard);
+            self.copysets.add(&route.shard);
             if let Some(known) = known {
-                self.partners.remove(&known.shard);
-                note_moves(&mut self.stores, &known.shard, &heartbeat);
+                self.copysets.remove(&known.shard);
+                record_voter_moves(&mut self.stores, &known.shard, &heartbeat);
             }
         }
-        self.weigh(&heartbeat, u64::wrapping_add);
+        self.update_loads(&heartbeat, u64::wrapping_add);
         if let Some(before) = self.shards.insert(id, heartbeat) {
             planted!(WeighTheGone, let before = {
                 let mut before = before;
                 before.route.shard.peers.retain(|peer| self.shards[&id].route.shard.peer(peer.replica).is_some());
                 before
             });
-            self.weigh(&before, u64::wrapping_sub);
+            self.update_loads(&before, u64::wrapping_sub);
         }
         true
     }
 
     /// Removes a shard that was merged away, and cancels its operator.
     pub(super) fn forget_shard(&mut self, shard: ShardId, now: Instant) {
-        self.shards_heard.remove(&shard);
+        self.shard_heartbeat_times.remove(&shard);
         self.blocked.remove(&shard);
         self.operators.cancel(shard, "the shard was merged", now);
         let Some(last) = self.shards.remove(&shard) else { return };
-        self.held.remove(shard, stores(&last.route));
-        self.led.remove(shard, last.route.leader.map(|leader| leader.store));
-        self.partners.remove(&last.route.shard);
-        self.weigh(&last, u64::wrapping_sub);
+        self.by_replica_store.remove(shard, stores(&last.route));
+        self.by_leader_store.remove(shard, last.route.leader.map(|leader| leader.store));
+        self.copysets.remove(&last.route.shard);
+        self.update_loads(&last, u64::wrapping_sub);
     }
 
-    fn weigh(&mut self, heartbeat: &ShardHeartbeat, change: impl Fn(u64, u64) -> u64) {
+    fn update_loads(&mut self, heartbeat: &ShardHeartbeat, change: impl Fn(u64, u64) -> u64) {
         for peer in &heartbeat.route.shard.peers {
             let leads = heartbeat.route.leader.is_some_and(|leader| leader.replica == peer.replica);
             let lags = peer.role == PeerRole::Learner && !heartbeat.caught_up.contains(&peer.replica);
@@ -245,26 +247,26 @@ impl ClusterView {
                 load.replicas = change(load.replicas, 1);
                 load.bytes = change(load.bytes, heartbeat.size);
                 load.leaders = change(load.leaders, u64::from(leads));
-                load.pending = change(load.pending, u64::from(lags));
+                load.pending_learners = change(load.pending_learners, u64::from(lags));
             }
-            if *load == Load::default() {
+            if *load == StoreLoad::default() {
                 self.loads.remove(&peer.store);
             }
         }
     }
 
     /// Returns the replica totals for `store`.
-    pub fn load(&self, store: StoreId) -> Load {
+    pub fn load(&self, store: StoreId) -> StoreLoad {
         self.loads.get(&store).copied().unwrap_or_default()
     }
 
     /// Returns the shard's size in bytes, or 0 if it has not reported.
-    pub(super) fn size(&self, shard: ShardId) -> u64 {
+    pub(super) fn shard_size(&self, shard: ShardId) -> u64 {
         self.shards.get(&shard).map_or(0, |heartbeat| heartbeat.size)
     }
 
     /// Returns the capacity of `store` relative to the average capacity, or 1 if it is unknown.
-    pub fn share(&self, store: StoreId) -> f64 {
+    pub fn capacity_share(&self, store: StoreId) -> f64 {
         match self.stores.get(&store).map_or(0, |heard| heard.info.capacity) {
             0 => 1.0,
             capacity => capacity as f64 / (self.capacities.bytes / self.capacities.stores) as f64,
@@ -272,32 +274,36 @@ impl ClusterView {
     }
 
     /// Returns the replica totals across all stores.
-    pub fn total(&self) -> Load {
+    pub fn total(&self) -> StoreLoad {
         self.total
     }
 
     /// Asserts that the loads count each replica exactly once. A wrong load only affects balancing, so release builds
     /// skip the check.
     pub(super) fn assert_invariants(&self) {
-        debug_assert_eq!(self.total.replicas, self.held.len(), "the loads count replicas that no heartbeat names");
+        debug_assert_eq!(
+            self.total.replicas,
+            self.by_replica_store.len(),
+            "the loads count replicas that no heartbeat names"
+        );
     }
 
     /// Returns the heartbeats of the shards with a replica on `store`, in order of shard id.
-    pub fn held_by(&self, store: StoreId) -> impl Iterator<Item = &ShardHeartbeat> {
-        self.held.of(store).map(|shard| &self.shards[&shard])
+    pub fn shards_on(&self, store: StoreId) -> impl Iterator<Item = &ShardHeartbeat> {
+        self.by_replica_store.shards_of(store).map(|shard| &self.shards[&shard])
     }
 
     /// Returns the heartbeats of the shards whose leader is on `store`, in order of shard id.
     pub fn led_by(&self, store: StoreId) -> impl Iterator<Item = &ShardHeartbeat> {
-        self.led.of(store).map(|shard| &self.shards[&shard])
+        self.by_leader_store.shards_of(store).map(|shard| &self.shards[&shard])
     }
 
     /// Returns the store heartbeats that arrived since the last call, and marks them as saved.
-    pub fn heard_since_save(&mut self) -> Vec<StoreInfo> {
-        let unsaved = self.stores.values_mut().filter(|store| !store.saved);
+    pub fn take_unsaved_heartbeats(&mut self) -> Vec<StoreInfo> {
+        let unsaved = self.stores.values_mut().filter(|store| !store.is_persisted);
         unsaved
             .map(|store| {
-                store.saved = true;
+                store.is_persisted = true;
                 store.info.clone()
             })
             .collect()
@@ -305,33 +311,35 @@ impl ClusterView {
 
     /// Returns the time since the store's last heartbeat. Without one, counts from the store's registration or this
     /// leader's election, whichever is later.
-    pub fn silence(&self, store: StoreId, now: Instant) -> Duration {
-        let heard = self.stores.get(&store).map(|heard| heard.at).or_else(|| self.registered.get(&store).copied());
-        now.since(heard.map_or(self.since, |at| at.max(self.since)))
+    pub fn time_since_heartbeat(&self, store: StoreId, now: Instant) -> Duration {
+        let heard =
+            self.stores.get(&store).map(|heard| heard.received_at).or_else(|| self.registered_at.get(&store).copied());
+        now.since(heard.map_or(self.leader_since, |at| at.max(self.leader_since)))
     }
 
     /// Whether this leader has received a recent heartbeat from the store. A store stops being alive after missing
     /// several.
     pub fn is_alive(&self, store: StoreId, now: Instant) -> bool {
         let heard = self.stores.get(&store);
-        heard.is_some_and(|heard| now.since(heard.at) <= heard.info.silence_max())
+        heard.is_some_and(|heard| now.since(heard.received_at) <= heard.info.silence_max())
     }
 }
 
 /// Records the voters that a shard has gained and lost since the descriptor `before`, updating each store's progress
 /// time and the space it is about to free.
-fn note_moves(stores: &mut BTreeMap<StoreId, HeardStore>, before: &Shard, heartbeat: &ShardHeartbeat) {
+fn record_voter_moves(stores: &mut BTreeMap<StoreId, ReportedStore>, before: &Shard, heartbeat: &ShardHeartbeat) {
     let after = &heartbeat.route.shard;
     for arrived in after.voters().filter(|peer| !before.peers.contains(peer)) {
         if let Some(heard) = stores.get_mut(&arrived.store) {
-            heard.unstuck_at = heard.at;
+            heard.last_progress_at = heard.received_at;
         }
     }
     for removed in before.voters().filter(|peer| after.peer(peer.replica).is_none()) {
         if let Some(heard) = stores.get_mut(&removed.store) {
             // The removal happened up to one heartbeat interval after the store's last heartbeat.
-            let until = heard.at + heard.info.heartbeat().saturating_add(FREED_WITHIN);
-            heard.freeing = Freeing { bytes: heard.freeing.bytes.saturating_add(heartbeat.size), until };
+            let until = heard.received_at + heard.info.heartbeat_interval().saturating_add(SPACE_RECLAIM_TIME);
+            heard.reclaimable =
+                ReclaimableSpace { bytes: heard.reclaimable.bytes.saturating_add(heartbeat.size), until };
         }
     }
 }

@@ -4,10 +4,10 @@
 //! for a lagging follower, it gets `LogTemporarilyUnavailable`, and the next turn reads them from disk.
 //!
 //! Invariants:
-//! - entries are contiguous from `truncated + 1`, and `recent` holds a suffix of them;
+//! - entries are contiguous from `truncated + 1`, and `unapplied_entries` holds a suffix of them;
 //! - memory and batch change together: the rows of overwritten or truncated entries are removed in the batch that
 //!   replaces them;
-//! - `start` and the end offsets in `kept` ascend by the size of each entry.
+//! - `start_offset` and the end offsets in `entry_metas` ascend by the size of each entry.
 
 use std::{cell::RefCell, collections::VecDeque};
 
@@ -18,9 +18,9 @@ use raft::{
     eraftpb::{ConfState, Entry, EntryType, HardState, Snapshot, SnapshotMetadata},
 };
 
-use super::GroupRow;
+use super::ApplyState;
 use crate::{
-    engine::{Batch, EngineError, Table, View, entry_key, group_key, log_key, shard_key},
+    engine::{Batch, EngineError, Table, View, group_key, group_key_array, log_key, log_key_array},
     migrate::format6,
     planted,
     probe::probe,
@@ -30,117 +30,117 @@ use crate::{
 /// The raft log and hard state of one replica. Implements the `Storage` trait of raft-rs.
 pub(super) struct Log {
     shard: ShardId,
-    hard: HardState,
-    conf: ConfState,
+    hard_state: HardState,
+    conf_state: ConfState,
     truncated: u64,
     truncated_term: u64,
     /// The term and end offset of each entry after `truncated`.
-    kept: VecDeque<Kept>,
-    /// The term of the last entry in `kept`, if there is one.
+    entry_metas: VecDeque<EntryMeta>,
+    /// The term of the last entry in `entry_metas`, if there is one.
     last_term: u64,
     /// The byte [offset](Self::offset) at index `truncated`, where the retained log begins.
-    start: u64,
+    start_offset: u64,
     /// The entries that are not applied yet.
-    recent: VecDeque<Entry>,
+    unapplied_entries: VecDeque<Entry>,
     /// Applied entries that were read back from disk. They are held only while raft-rs builds a message from them.
     read: VecDeque<Entry>,
     /// The deduplicated requests of raft-rs for entries that must be read from disk.
-    wanted: RefCell<Vec<Wanted>>,
+    fetch_requests: RefCell<Vec<FetchRequest>>,
 }
 
 /// The in-memory metadata of a log entry on disk.
-struct Kept {
+struct EntryMeta {
     term: u64,
     /// The byte offset of the end of the entry.
-    end: u64,
+    end_offset: u64,
 }
 
-impl Kept {
-    fn new(entry: &Entry, offset: u64) -> Kept {
-        Kept { term: entry.term, end: offset + entry_bytes(entry) }
+impl EntryMeta {
+    fn new(entry: &Entry, offset: u64) -> EntryMeta {
+        EntryMeta { term: entry.term, end_offset: offset + entry_bytes(entry) }
     }
 }
 
 /// Returns the size charged for an entry, which is an upper bound of its encoded length.
 pub(super) fn entry_bytes(entry: &Entry) -> u64 {
-    (entry.data.len() + entry.context.len()) as u64 + ENTRY_BYTES
+    (entry.data.len() + entry.context.len()) as u64 + ENTRY_OVERHEAD_BYTES
 }
 
 /// A request from raft-rs for entries that are only on disk.
-pub(super) struct Wanted {
+pub(super) struct FetchRequest {
     /// The index of the first requested entry.
     pub from: u64,
     /// Identifies the request for raft-rs.
     pub context: GetEntriesContext,
 }
 
-impl Wanted {
-    fn is(&self, other: &Wanted) -> bool {
+impl FetchRequest {
+    fn is_duplicate_of(&self, other: &FetchRequest) -> bool {
         // The context identifies the follower, but raft-rs exposes it only through `Debug`.
         self.from == other.from && format!("{:?}", self.context) == format!("{:?}", other.context)
     }
 }
 
 /// The overhead in bytes charged for each entry, in addition to its payload.
-const ENTRY_BYTES: u64 = 64;
+const ENTRY_OVERHEAD_BYTES: u64 = 64;
 
 impl Log {
     /// Loads the log and hard state of `shard`, whose apply state is `row`.
-    pub fn open(shard: ShardId, row: &GroupRow, view: &View) -> Result<Log, EngineError> {
-        let hard = match view.get(Table::Hard, &group_key(shard))? {
-            Some(bytes) => HardState::parse_from_bytes(&bytes).map_err(damaged)?,
+    pub fn open(shard: ShardId, row: &ApplyState, view: &View) -> Result<Log, EngineError> {
+        let hard_state = match view.get(Table::Hard, &group_key(shard))? {
+            Some(bytes) => HardState::parse_from_bytes(&bytes).map_err(corruption_error)?,
             None => HardState::default(),
         };
-        let (mut kept, mut recent) = (VecDeque::<Kept>::new(), VecDeque::new());
+        let (mut entry_metas, mut unapplied_entries) = (VecDeque::<EntryMeta>::new(), VecDeque::new());
         for entry in entries_from(shard, row.truncated + 1, view)? {
             let entry = entry?;
-            kept.push_back(Kept::new(&entry, kept.back().map_or(0, |before| before.end)));
+            entry_metas.push_back(EntryMeta::new(&entry, entry_metas.back().map_or(0, |before| before.end_offset)));
             if entry.index > row.applied {
-                recent.push_back(entry);
+                unapplied_entries.push_back(entry);
             }
         }
-        let last = row.truncated + kept.len() as u64;
-        if hard.commit < row.applied || row.applied > last {
-            return Err(EngineError::Damaged(format!(
+        let last = row.truncated + entry_metas.len() as u64;
+        if hard_state.commit < row.applied || row.applied > last {
+            return Err(EngineError::CorruptRow(format!(
                 "{shard}: applied {}, committed {}, last {last}",
-                row.applied, hard.commit
+                row.applied, hard_state.commit
             )));
         }
         Ok(Log {
             shard,
-            hard,
-            conf: row.conf_state(),
+            hard_state,
+            conf_state: row.conf_state(),
             truncated: row.truncated,
             truncated_term: row.truncated_term,
-            start: 0,
-            last_term: kept.back().map_or(0, |entry| entry.term),
-            kept,
-            recent,
+            start_offset: 0,
+            last_term: entry_metas.back().map_or(0, |entry| entry.term),
+            entry_metas,
+            unapplied_entries,
             read: VecDeque::new(),
-            wanted: RefCell::default(),
+            fetch_requests: RefCell::default(),
         })
     }
 
-    /// Writes the initial hard state of a new group; see [`super::FIRST_INDEX`]. An uninitialised replica may already
+    /// Writes the initial hard state of a new group; see [`super::INITIAL_LOG_INDEX`]. An uninitialised replica may already
     /// have voted in a later term, in which case its term and vote are preserved.
-    pub fn write_first(shard: ShardId, batch: &mut Batch) -> Result<(), EngineError> {
+    pub fn write_initial_state(shard: ShardId, batch: &mut Batch) -> Result<(), EngineError> {
         let stored = batch.get(Table::Hard, &group_key(shard))?;
         planted!(LoseVoteOnSplit, let stored = None);
         let before = match stored {
-            Some(bytes) => HardState::parse_from_bytes(&bytes).map_err(damaged)?,
+            Some(bytes) => HardState::parse_from_bytes(&bytes).map_err(corruption_error)?,
             None => HardState::default(),
         };
         probe!(Raft, before.term > 0, "a split meets a replica of the new shard that exists without data");
-        let first = HardState { term: super::FIRST_INDEX, ..Default::default() };
+        let first = HardState { term: super::INITIAL_LOG_INDEX, ..Default::default() };
         let mut hard = if before.term > first.term { before } else { first };
-        hard.commit = super::FIRST_INDEX;
-        write_hard(shard, &hard, batch);
+        hard.commit = super::INITIAL_LOG_INDEX;
+        write_hard_state(shard, &hard, batch);
         Ok(())
     }
 
     /// Writes the hard state of a group whose log begins after `index`, with `term` as its current term.
-    pub fn write_beginning(shard: ShardId, term: u64, index: u64, batch: &mut Batch) {
-        write_hard(shard, &HardState { term, commit: index, ..Default::default() }, batch);
+    pub fn write_hard_state_at(shard: ShardId, term: u64, index: u64, batch: &mut Batch) {
+        write_hard_state(shard, &HardState { term, commit: index, ..Default::default() }, batch);
     }
 
     /// Deletes all log entries and the hard state.
@@ -163,7 +163,7 @@ impl Log {
     }
 
     pub fn last(&self) -> u64 {
-        self.truncated + self.kept.len() as u64
+        self.truncated + self.entry_metas.len() as u64
     }
 
     pub fn truncated(&self) -> u64 {
@@ -172,77 +172,81 @@ impl Log {
 
     /// Returns the total size of the retained entries in bytes.
     pub fn bytes(&self) -> u64 {
-        self.end() - self.start
+        self.end_offset() - self.start_offset
     }
 
-    fn end(&self) -> u64 {
-        self.kept.back().map_or(self.start, |last| last.end)
+    fn end_offset(&self) -> u64 {
+        self.entry_metas.back().map_or(self.start_offset, |last| last.end_offset)
     }
 
     /// Returns the byte offset of the end of entry `index`, counted from the start of the log when it was opened.
     /// `index` is clamped to the retained entries.
     pub fn offset(&self, index: u64) -> u64 {
         let count = index.min(self.last()).saturating_sub(self.truncated) as usize;
-        count.checked_sub(1).map_or(self.start, |last| self.kept[last].end)
+        count.checked_sub(1).map_or(self.start_offset, |last| self.entry_metas[last].end_offset)
     }
 
     /// Returns the lowest index to truncate at so that at most `limit` bytes remain.
-    pub fn beyond(&self, limit: u64) -> u64 {
+    pub fn truncation_index_for(&self, limit: u64) -> u64 {
         if self.bytes() <= limit {
             return self.truncated;
         }
-        let first_kept = self.end() - limit;
-        self.truncated + 1 + self.kept.partition_point(|entry| entry.end < first_kept) as u64
+        let first_kept = self.end_offset() - limit;
+        self.truncated + 1 + self.entry_metas.partition_point(|entry| entry.end_offset < first_kept) as u64
     }
 
     /// Appends entries, and removes the conflicting suffix that they overwrite.
     pub fn append(&mut self, entries: Vec<Entry>, batch: &mut Batch) {
         let Some(first) = entries.first().map(|entry| entry.index) else { return };
         assert!(first > self.truncated && first <= self.last() + 1, "{}: a gap in the log", self.shard);
-        assert!(first > self.hard.commit || self.same_terms(&entries), "{}: a committed entry changes", self.shard);
+        assert!(
+            first > self.hard_state.commit || self.matches_committed_terms(&entries),
+            "{}: a committed entry changes",
+            self.shard
+        );
         probe!(Raft, first <= self.last(), "a new leader overwrites uncommitted entries");
         for index in first..=self.last() {
             batch.delete(Table::Log, log_key(self.shard, index));
         }
-        self.kept.truncate((first - self.truncated - 1) as usize);
-        self.recent.retain(|entry| entry.index < first);
+        self.entry_metas.truncate((first - self.truncated - 1) as usize);
+        self.unapplied_entries.retain(|entry| entry.index < first);
         for entry in entries {
             let bytes = entry.write_to_bytes().expect("an entry encodes");
-            batch.put_new(Table::Log, &entry_key(self.shard, entry.index), bytes.into());
-            let kept = Kept::new(&entry, self.end());
+            batch.put_new(Table::Log, &log_key_array(self.shard, entry.index), bytes.into());
+            let kept = EntryMeta::new(&entry, self.end_offset());
             self.last_term = kept.term;
-            self.kept.push_back(kept);
-            self.recent.push_back(entry);
+            self.entry_metas.push_back(kept);
+            self.unapplied_entries.push_back(entry);
         }
     }
 
     /// Evicts the entries up to `index` from memory. They must be applied, and their batch committed.
-    pub fn forget_applied(&mut self, index: u64) {
-        while self.recent.front().is_some_and(|entry| entry.index <= index) {
-            self.recent.pop_front();
+    pub fn evict_applied(&mut self, index: u64) {
+        while self.unapplied_entries.front().is_some_and(|entry| entry.index <= index) {
+            self.unapplied_entries.pop_front();
         }
     }
 
     /// Returns whether raft-rs is waiting for entries to be read from disk.
-    pub fn is_waited_for(&self) -> bool {
-        !self.wanted.borrow().is_empty()
+    pub fn has_fetch_requests(&self) -> bool {
+        !self.fetch_requests.borrow().is_empty()
     }
 
     /// Takes the pending requests for entries on disk. The caller must [read](Self::read) each one and then notify
     /// raft-rs.
-    pub fn take_wanted(&mut self) -> Vec<Wanted> {
-        std::mem::take(self.wanted.get_mut())
+    pub fn take_fetch_requests(&mut self) -> Vec<FetchRequest> {
+        std::mem::take(self.fetch_requests.get_mut())
     }
 
-    /// Requeues a request from [`Self::take_wanted`] that was not served, at the front of the queue.
-    pub fn want_again(&mut self, wanted: Wanted) {
-        let all = self.wanted.get_mut();
-        all.retain(|other| !other.is(&wanted));
+    /// Requeues a request from [`Self::take_fetch_requests`] that was not served, at the front of the queue.
+    pub fn requeue_fetch(&mut self, wanted: FetchRequest) {
+        let all = self.fetch_requests.get_mut();
+        all.retain(|other| !other.is_duplicate_of(&wanted));
         all.insert(0, wanted);
     }
 
     /// Reads about `bytes_max` bytes of the requested entries into memory, replacing any that were read earlier.
-    pub fn read(&mut self, wanted: &Wanted, bytes_max: u64, view: &View) -> Result<(), EngineError> {
+    pub fn read(&mut self, wanted: &FetchRequest, bytes_max: u64, view: &View) -> Result<(), EngineError> {
         probe!(Raft, "a leader reads old entries from disk for a follower");
         self.read.clear();
         let mut bytes = 0;
@@ -250,7 +254,7 @@ impl Log {
         for entry in entries_from(self.shard, wanted.from.max(self.truncated + 1), view)? {
             let entry = match entry {
                 // Stop at the first uncached entry. The rest is requested once the follower acknowledges these.
-                Err(EngineError::Cold(_)) if !self.read.is_empty() => break,
+                Err(EngineError::NotCached(_)) if !self.read.is_empty() => break,
                 entry => entry?,
             };
             bytes += u64::from(entry.compute_size());
@@ -263,50 +267,58 @@ impl Log {
     }
 
     /// Frees the entries that were read back from disk.
-    pub fn forget_read(&mut self) {
+    pub fn clear_fetched(&mut self) {
         self.read = VecDeque::new();
     }
 
     /// Returns whether the committed entries among `entries` have the same terms as those in the log.
-    fn same_terms(&self, entries: &[Entry]) -> bool {
-        let committed = entries.iter().filter(|entry| entry.index <= self.hard.commit);
+    fn matches_committed_terms(&self, entries: &[Entry]) -> bool {
+        let committed = entries.iter().filter(|entry| entry.index <= self.hard_state.commit);
         committed.into_iter().all(|entry| self.term(entry.index).is_ok_and(|term| term == entry.term))
     }
 
-    pub fn set_hard(&mut self, hard: HardState, batch: &mut Batch) {
-        assert!(hard.term >= self.hard.term && hard.commit >= self.hard.commit, "{}: hard state goes back", self.shard);
-        let may_vote = hard.term > self.hard.term || [0, hard.vote].contains(&self.hard.vote);
+    pub fn set_hard_state(&mut self, hard: HardState, batch: &mut Batch) {
+        assert!(
+            hard.term >= self.hard_state.term && hard.commit >= self.hard_state.commit,
+            "{}: hard state goes back",
+            self.shard
+        );
+        let may_vote = hard.term > self.hard_state.term || [0, hard.vote].contains(&self.hard_state.vote);
         assert!(may_vote, "{}: a second vote in term {}", self.shard, hard.term);
-        self.hard = hard;
-        self.write_hard(batch);
+        self.hard_state = hard;
+        self.write_hard_state(batch);
     }
 
     /// Returns the term and vote of the last hard state that was written to a batch.
-    pub fn vote(&self) -> (u64, ReplicaId) {
-        (self.hard.term, ReplicaId(self.hard.vote))
+    pub fn term_and_vote(&self) -> (u64, ReplicaId) {
+        (self.hard_state.term, ReplicaId(self.hard_state.vote))
     }
 
     /// Records a new commit index in memory. It is persisted together with the entries that are applied as a result.
     pub fn set_commit(&mut self, commit: u64) {
-        self.hard.commit = commit;
+        self.hard_state.commit = commit;
     }
 
-    pub fn write_hard(&self, batch: &mut Batch) {
+    pub fn write_hard_state(&self, batch: &mut Batch) {
         planted!(ForgetVote, {
-            let first = HardState { term: super::FIRST_INDEX, vote: 0, ..self.hard.clone() };
-            return write_hard(self.shard, if self.hard.term > first.term { &first } else { &self.hard }, batch);
+            let first = HardState { term: super::INITIAL_LOG_INDEX, vote: 0, ..self.hard_state.clone() };
+            return write_hard_state(
+                self.shard,
+                if self.hard_state.term > first.term { &first } else { &self.hard_state },
+                batch,
+            );
         });
-        write_hard(self.shard, &self.hard, batch);
+        write_hard_state(self.shard, &self.hard_state, batch);
     }
 
     /// Writes the hard state with its commit index lowered to `commit`.
-    pub fn write_hard_up_to(&self, commit: u64, batch: &mut Batch) {
-        assert!(commit <= self.hard.commit, "{}: {commit} is not committed", self.shard);
-        write_hard(self.shard, &HardState { commit, ..self.hard.clone() }, batch);
+    pub fn write_hard_state_up_to(&self, commit: u64, batch: &mut Batch) {
+        assert!(commit <= self.hard_state.commit, "{}: {commit} is not committed", self.shard);
+        write_hard_state(self.shard, &HardState { commit, ..self.hard_state.clone() }, batch);
     }
 
     pub fn set_conf(&mut self, conf: ConfState) {
-        self.conf = conf;
+        self.conf_state = conf;
     }
 
     /// Removes the entries up to `index`. They must have been applied in this batch or an earlier one, so that a crash
@@ -315,32 +327,32 @@ impl Log {
         assert!(index <= self.last(), "{}: truncated past the end", self.shard);
         self.truncated_term = self.term(index).expect("the entry is in the log");
         for old in self.truncated + 1..=index {
-            batch.write(Table::Log, &entry_key(self.shard, old), None);
-            self.start = self.kept.pop_front().map_or(self.start, |entry| entry.end);
+            batch.write(Table::Log, &log_key_array(self.shard, old), None);
+            self.start_offset = self.entry_metas.pop_front().map_or(self.start_offset, |entry| entry.end_offset);
         }
         self.truncated = index;
-        self.forget_applied(index);
+        self.evict_applied(index);
     }
 
     /// Discards the whole log after a snapshot at `index` and `term` was installed.
-    pub fn restart_from(&mut self, index: u64, term: u64, conf: ConfState, batch: &mut Batch) {
+    pub fn reset_to_snapshot(&mut self, index: u64, term: u64, conf: ConfState, batch: &mut Batch) {
         for old in self.truncated + 1..=self.last() {
             batch.delete(Table::Log, log_key(self.shard, old));
         }
-        self.kept.clear();
-        self.recent.clear();
+        self.entry_metas.clear();
+        self.unapplied_entries.clear();
         self.truncated = index;
         self.truncated_term = term;
-        self.conf = conf;
-        self.hard.commit = self.hard.commit.max(index);
-        self.write_hard(batch);
+        self.conf_state = conf;
+        self.hard_state.commit = self.hard_state.commit.max(index);
+        self.write_hard_state(batch);
     }
 }
 
 /// Returns the encoded commands in the stored log of `shard` that are not applied yet, in log order.
-pub fn unapplied(shard: ShardId, view: &View) -> Result<Vec<Bytes>, EngineError> {
+pub fn unapplied_commands(shard: ShardId, view: &View) -> Result<Vec<Bytes>, EngineError> {
     let mut commands = Vec::new();
-    let Some(row) = GroupRow::read(view, shard)? else { return Ok(commands) };
+    let Some(row) = ApplyState::read(view, shard)? else { return Ok(commands) };
     for entry in entries_from(shard, row.applied + 1, view)? {
         let entry = entry?;
         if entry.get_entry_type() == EntryType::EntryNormal && !entry.data.is_empty() {
@@ -358,25 +370,29 @@ fn entries_from(
 ) -> Result<impl Iterator<Item = Result<Entry, EngineError>> + use<>, EngineError> {
     let rows = view.scan(Table::Log, &log_key(shard, first), &log_key(ShardId(shard.0 + 1), 0))?;
     Ok(rows.zip(first..).map(move |(row, expected)| {
-        let entry = Entry::parse_from_bytes(&row?.1).map_err(damaged)?;
+        let entry = Entry::parse_from_bytes(&row?.1).map_err(corruption_error)?;
         if entry.index != expected {
-            return Err(EngineError::Damaged(format!("{shard}: entry {expected} is missing from the log")));
+            return Err(EngineError::CorruptRow(format!("{shard}: entry {expected} is missing from the log")));
         }
         Ok(entry)
     }))
 }
 
-fn write_hard(shard: ShardId, hard: &HardState, batch: &mut Batch) {
-    batch.write(Table::Hard, &shard_key(shard), Some(hard.write_to_bytes().expect("a hard state encodes").into()));
+fn write_hard_state(shard: ShardId, hard: &HardState, batch: &mut Batch) {
+    batch.write(
+        Table::Hard,
+        &group_key_array(shard),
+        Some(hard.write_to_bytes().expect("a hard state encodes").into()),
+    );
 }
 
-fn damaged(error: protobuf::ProtobufError) -> EngineError {
-    EngineError::Damaged(error.to_string())
+fn corruption_error(error: protobuf::ProtobufError) -> EngineError {
+    EngineError::CorruptRow(error.to_string())
 }
 
 impl Storage for Log {
     fn initial_state(&self) -> raft::Result<RaftState> {
-        Ok(RaftState { hard_state: self.hard.clone(), conf_state: self.conf.clone() })
+        Ok(RaftState { hard_state: self.hard_state.clone(), conf_state: self.conf_state.clone() })
     }
 
     fn entries(
@@ -394,11 +410,11 @@ impl Storage for Log {
         let has_first = |run: &&VecDeque<Entry>| {
             run.front().is_some_and(|first| (first.index..first.index + run.len() as u64).contains(&low))
         };
-        let Some(run) = [&self.recent, &self.read].into_iter().find(has_first) else {
+        let Some(run) = [&self.unapplied_entries, &self.read].into_iter().find(has_first) else {
             assert!(context.can_async(), "{}: entry {low} is not applied, and not in memory", self.shard);
-            let question = Wanted { from: low, context };
-            let mut wanted = self.wanted.borrow_mut();
-            if !wanted.iter().any(|known| known.is(&question)) {
+            let question = FetchRequest { from: low, context };
+            let mut wanted = self.fetch_requests.borrow_mut();
+            if !wanted.iter().any(|known| known.is_duplicate_of(&question)) {
                 wanted.push(question);
             }
             return Err(Error::Store(StorageError::LogTemporarilyUnavailable));
@@ -418,11 +434,11 @@ impl Storage for Log {
             return Err(Error::Store(StorageError::Compacted));
         }
         // Fast path: terms never decrease, so if the first and last terms are equal, all entries have that term.
-        // raft-rs calls this often, and `kept` is rarely in the CPU cache.
+        // raft-rs calls this often, and `entry_metas` is rarely in the CPU cache.
         if self.truncated_term == self.last_term && index <= self.last() {
             return Ok(self.truncated_term);
         }
-        let entry = self.kept.get((index - self.truncated - 1) as usize);
+        let entry = self.entry_metas.get((index - self.truncated - 1) as usize);
         entry.map(|entry| entry.term).ok_or(Error::Store(StorageError::Unavailable))
     }
 
@@ -440,7 +456,7 @@ impl Storage for Log {
         let metadata = SnapshotMetadata {
             index: self.truncated,
             term: self.truncated_term,
-            conf_state: SingularPtrField::some(self.conf.clone()),
+            conf_state: SingularPtrField::some(self.conf_state.clone()),
             ..Default::default()
         };
         let mut placeholder = Snapshot::default();

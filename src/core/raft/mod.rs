@@ -28,12 +28,12 @@ use std::{fmt::Debug, time::Duration};
 
 use serde::{Serialize, de::DeserializeOwned};
 
-pub(crate) use group::Prefetch;
+pub(crate) use group::PrefetchOutcome;
 pub(crate) use group::keeps_live_majority;
-pub use group::{Fork, Group, GroupReady, Outgoing, SnapshotUse, Status, Timed};
-pub use log::unapplied;
-pub use row::GroupRow;
-pub(crate) use windows::{WINDOW_MIN, Windows};
+pub use group::{Fork, Group, GroupReady, Outgoing, SnapshotVerdict, Status, TimestampedEntry};
+pub use log::unapplied_commands;
+pub use row::ApplyState;
+pub(crate) use windows::{SEND_WINDOW_MIN, SendWindows};
 
 use crate::{
     engine::{Batch, EngineError, View},
@@ -42,7 +42,7 @@ use crate::{
 
 /// The index and term at which the log of a new group is truncated. The value is above zero so that a new replica needs
 /// a snapshot, and cannot be built from log entries alone (TiKV's `RAFT_INIT_LOG_INDEX`).
-pub const FIRST_INDEX: u64 = 5;
+pub const INITIAL_LOG_INDEX: u64 = 5;
 
 /// The replicated state machine that a raft group's log drives.
 pub trait Machine: Sized + Send + 'static {
@@ -58,7 +58,7 @@ pub trait Machine: Sized + Send + 'static {
 
     /// Encodes the metadata row that [`Self::open`] reads. The row must be small, because it is written whenever
     /// entries are applied.
-    fn row(&self) -> Vec<u8>;
+    fn encode_metadata(&self) -> Vec<u8>;
 
     /// Applies a committed command. Must be deterministic: the result depends only on the command and the batch.
     fn apply(&mut self, command: Self::Command, batch: &mut Batch) -> Result<Self::Reply, EngineError>;
@@ -70,14 +70,14 @@ pub trait Machine: Sized + Send + 'static {
     }
 
     /// Removes the row of `key`, whose value is corrupt on every replica. The removal does not go through the log; see
-    /// [`Group::discard`].
-    fn discard(&mut self, _key: &[u8], _batch: &mut Batch) -> Result<(), EngineError> {
+    /// [`Group::discard_lost_value`].
+    fn discard_corrupt_row(&mut self, _key: &[u8], _batch: &mut Batch) -> Result<(), EngineError> {
         unreachable!("it has no long values")
     }
 
     /// Returns the shard whose key range the encoded command would add to this machine, as a merge does. The group
     /// applies such a command only after [`Group::grant_claim`].
-    fn claim(&self, _command: &[u8]) -> Option<Shard> {
+    fn claimed_shard(&self, _command: &[u8]) -> Option<Shard> {
         None
     }
 
@@ -88,11 +88,11 @@ pub trait Machine: Sized + Send + 'static {
     }
 
     /// Returns the membership change that `command` requests, if any.
-    fn membership(command: &Self::Command) -> Option<MemberChange>;
+    fn membership_change(command: &Self::Command) -> Option<MemberChange>;
 
     /// Returns the most expensive way in which `command` may use existing rows.
-    fn row_use(_command: &Self::Command) -> RowUse {
-        RowUse::Replaces
+    fn row_access(_command: &Self::Command) -> RowAccess {
+        RowAccess::Replaces
     }
 
     /// Returns and resets the bytes of rows that commands have read. Called once at the end of each entry.
@@ -101,7 +101,7 @@ pub trait Machine: Sized + Send + 'static {
     }
 
     /// Returns whether a membership command took effect. The command is a no-op if another change was applied first.
-    fn accepted(reply: &Self::Reply) -> bool;
+    fn is_change_accepted(reply: &Self::Reply) -> bool;
 
     /// Returns the store and role of `replica`, or `None` if it is not a member.
     fn peer(&self, replica: ReplicaId) -> Option<Peer>;
@@ -126,7 +126,7 @@ pub trait Machine: Sized + Send + 'static {
     }
 
     /// Returns whether any command applied since the last call carried a proposal timestamp.
-    fn take_is_timed(&mut self) -> bool {
+    fn take_has_timestamp(&mut self) -> bool {
         false
     }
 
@@ -136,7 +136,7 @@ pub trait Machine: Sized + Send + 'static {
 
     /// Builds the machine from a payload of [`Self::snapshot`]. Rows that were streamed separately must already be
     /// stored.
-    fn install(snapshot: &[u8], batch: &mut Batch) -> Result<Self, EngineError>;
+    fn install_snapshot(snapshot: &[u8], batch: &mut Batch) -> Result<Self, EngineError>;
 
     /// Returns a hash of the data and the descriptor, which is equal on all replicas at the same applied index.
     fn data_hash(&self) -> u64;
@@ -145,7 +145,7 @@ pub trait Machine: Sized + Send + 'static {
 /// How a command uses existing rows, which determines how many commands may share a log entry. A small command may read
 /// a large row, and an entry is applied atomically, so the size of the commands alone does not bound the work.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum RowUse {
+pub enum RowAccess {
     /// The command replaces or removes the row, so all such commands of an entry together read at most the machine's
     /// data once.
     Replaces,
@@ -155,7 +155,7 @@ pub enum RowUse {
     Copies,
     /// The command carries the rows of another machine. It gets an entry of its own, which may exceed
     /// `max-entry-bytes`.
-    Brings,
+    Imports,
 }
 
 /// A change of a group's membership.
@@ -193,7 +193,7 @@ pub enum Refused {
     /// The leader was asked to remove itself. Once removed, it could not tell the followers that the removal is
     /// committed.
     #[error("the leader does not remove itself")]
-    IsLeader,
+    RemovesLeader,
     /// Another membership change is still pending.
     #[error("another membership change is under way")]
     ChangePending,
@@ -202,7 +202,7 @@ pub enum Refused {
     TooLarge,
     /// Removing the voter would leave the group without a live quorum.
     #[error("the group needs that voter for a live majority")]
-    NeededVoter,
+    WouldLoseQuorum,
 }
 
 /// The settings shared by all raft groups of a node.
@@ -232,10 +232,10 @@ pub struct GroupConfig {
     /// The maximum number of pending reads per group.
     pub reads_max: usize,
     /// The number of idle ticks after which a group quiesces. Zero disables quiescence.
-    pub quiet_after_ticks: u64,
+    pub quiesce_after_ticks: u64,
     /// Whether a leader broadcasts each new commit index immediately. Otherwise followers learn it from the next append
     /// or heartbeat, which saves them one turn per write.
-    pub sends_commits: bool,
+    pub broadcasts_commit: bool,
     /// The duration of one tick.
     pub tick: Duration,
 }
@@ -255,8 +255,8 @@ impl GroupConfig {
             compact_bytes: config.raft.raft_log.compact_bytes,
             proposals_max: config.limits.proposals_pending_max,
             reads_max: config.limits.reads_pending_max,
-            quiet_after_ticks: config.raft.quiet_after_ticks,
-            sends_commits: false,
+            quiesce_after_ticks: config.raft.quiet_after_ticks,
+            broadcasts_commit: false,
             tick: config.raft.tick_interval,
         }
     }

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet, btree_map::Entry};
 use bytes::Bytes;
 use smallvec::SmallVec;
 
-use super::{Outcome, Refused, RowUse};
+use super::{Outcome, Refused, RowAccess};
 use crate::{
     probe::probe,
     types::{Instant, ReplicaId},
@@ -19,39 +19,39 @@ pub type Token = u64;
 #[derive(Default)]
 pub(super) struct Proposals {
     /// Encoded commands that are not in the log yet.
-    pub queued: Vec<(Token, Vec<u8>, RowUse)>,
+    pub queued: Vec<(Token, Vec<u8>, RowAccess)>,
     /// Appended proposals by log index: the term of the entry, and the tokens of its commands in order.
     in_log: BTreeMap<u64, (u64, Vec<Token>)>,
     /// The total number of tokens in `in_log`.
-    waiting: usize,
+    in_log_count: usize,
 }
 
 impl Proposals {
     pub fn len(&self) -> usize {
-        self.queued.len() + self.waiting
+        self.queued.len() + self.in_log_count
     }
 
     /// Returns the lowest log index that has a pending proposal.
-    pub fn next_index(&self) -> Option<u64> {
+    pub fn first_pending_index(&self) -> Option<u64> {
         self.in_log.first_key_value().map(|(index, _)| *index)
     }
 
-    pub fn appended(&mut self, index: u64, term: u64, tokens: Vec<Token>) {
-        self.waiting += tokens.len();
+    pub fn record_appended(&mut self, index: u64, term: u64, tokens: Vec<Token>) {
+        self.in_log_count += tokens.len();
         let before = self.in_log.insert(index, (term, tokens));
         assert!(before.is_none(), "two proposals at index {index}");
     }
 
     /// Returns the tokens of the proposals in the entry with this index and term.
-    pub fn of(&self, index: u64, term: u64) -> &[Token] {
+    pub fn tokens_at(&self, index: u64, term: u64) -> &[Token] {
         self.in_log.get(&index).filter(|(proposed, _)| *proposed == term).map_or(&[], |(_, tokens)| tokens)
     }
 
     /// Stops tracking the proposals at `index`, whose entry has been applied. If the applied entry has a different
     /// term, it overwrote the proposed one. That entry can then never commit, so its proposals are rejected.
-    pub fn end<R>(&mut self, index: u64, term: u64, outcomes: &mut Vec<(Token, Outcome<R>)>) {
+    pub fn finish_entry<R>(&mut self, index: u64, term: u64, outcomes: &mut Vec<(Token, Outcome<R>)>) {
         let Some((proposed, tokens)) = self.in_log.remove(&index) else { return };
-        self.waiting -= tokens.len();
+        self.in_log_count -= tokens.len();
         if proposed != term {
             outcomes.extend(tokens.into_iter().map(|token| (token, Outcome::Refused(Refused::NotLeader))));
         }
@@ -59,24 +59,24 @@ impl Proposals {
 
     /// Fails all pending proposals when leadership ends. Those in the log get an unknown outcome, because the next
     /// leader may still commit them. Queued ones are rejected.
-    pub fn give_up<R>(&mut self, outcomes: &mut Vec<(Token, Outcome<R>)>) {
+    pub fn abort_all<R>(&mut self, outcomes: &mut Vec<(Token, Outcome<R>)>) {
         let queued = std::mem::take(&mut self.queued);
         outcomes.extend(queued.into_iter().map(|(token, ..)| (token, Outcome::Refused(Refused::NotLeader))));
         for (_, (_, tokens)) in std::mem::take(&mut self.in_log) {
             outcomes.extend(tokens.into_iter().map(|token| (token, Outcome::Unknown)));
         }
-        self.waiting = 0;
+        self.in_log_count = 0;
     }
 }
 
 /// A round of read confirmation that queries the other stores directly, bypassing raft-rs.
-pub(super) struct Direct {
+pub(super) struct DirectRound {
     pub number: u64,
     /// The last tick before the round began.
-    pub tick: u64,
+    pub start_tick: u64,
     pub tokens: Vec<Token>,
     /// On a leader: the replicas that have confirmed its term in this round.
-    pub agreed: SmallVec<ReplicaId, 4>,
+    pub confirmed_by: SmallVec<ReplicaId, 4>,
 }
 
 /// Pending reads, grouped by what they are waiting for.
@@ -85,38 +85,38 @@ pub(super) struct Reads {
     /// Reads for which no confirmation round has started yet.
     pub queued: Vec<Token>,
     /// In-flight ReadIndex rounds by context, oldest first. Each has its start time and its reads.
-    pub asked: BTreeMap<Vec<u8>, (Instant, Vec<Token>)>,
+    pub in_flight: BTreeMap<Vec<u8>, (Instant, Vec<Token>)>,
     /// Reads that a quorum has confirmed, by the read index that must be applied first. Each group has the start time
     /// of its oldest round.
     confirmed: BTreeMap<u64, (Instant, Vec<Token>)>,
     /// Confirmed reads that are waiting for their rows to be read from disk.
     pub parked: BTreeSet<Token>,
     /// In-flight direct confirmation rounds, oldest first.
-    direct: Vec<Direct>,
+    direct: Vec<DirectRound>,
     /// Whether reads may be confirmed directly between stores, bypassing raft-rs.
-    pub may_be_direct: bool,
+    pub allows_direct: bool,
     /// Whether direct confirmation has failed for some of the queued reads, so that they need a ReadIndex round.
     has_fallen_back: bool,
     /// The sequence number of the most recent round.
-    pub counter: u64,
+    pub round_counter: u64,
 }
 
 impl Reads {
     /// Returns whether the next round may use direct confirmation. It may not while reads depend on a ReadIndex round
     /// of raft-rs.
-    pub fn is_direct(&self) -> bool {
-        self.may_be_direct && !self.has_fallen_back && self.asked.values().all(|(_, tokens)| tokens.is_empty())
+    pub fn can_confirm_directly(&self) -> bool {
+        self.allows_direct && !self.has_fallen_back && self.in_flight.values().all(|(_, tokens)| tokens.is_empty())
     }
 
     /// Starts a direct confirmation round for all queued reads, and returns its sequence number.
-    pub fn ask_directly(&mut self, tick: u64) -> u64 {
-        self.counter += 1;
+    pub fn start_direct_round(&mut self, start_tick: u64) -> u64 {
+        self.round_counter += 1;
         let tokens = std::mem::take(&mut self.queued);
-        self.direct.push(Direct { number: self.counter, tick, tokens, agreed: SmallVec::new() });
-        self.counter
+        self.direct.push(DirectRound { number: self.round_counter, start_tick, tokens, confirmed_by: SmallVec::new() });
+        self.round_counter
     }
 
-    pub fn direct(&mut self, number: u64) -> Option<&mut Direct> {
+    pub fn direct(&mut self, number: u64) -> Option<&mut DirectRound> {
         self.direct.iter_mut().find(|round| round.number == number)
     }
 
@@ -131,7 +131,7 @@ impl Reads {
 
     /// Requeues the reads of the direct rounds that match `is_over`, to be confirmed by ReadIndex instead. Returns
     /// whether any read was requeued.
-    pub fn fall_back(&mut self, mut is_over: impl FnMut(&Direct) -> bool) -> bool {
+    pub fn fall_back(&mut self, mut is_over: impl FnMut(&DirectRound) -> bool) -> bool {
         let before = self.queued.len();
         self.queued.extend(self.direct.extract_if(.., |round| is_over(round)).flat_map(|round| round.tokens));
         self.has_fallen_back |= self.queued.len() > before;
@@ -142,7 +142,7 @@ impl Reads {
     /// confirmed reads whose index is at most `committed`.
     pub fn need_ticks(&self, committed: u64) -> bool {
         let lacks_entries = self.confirmed.last_key_value().is_some_and(|(index, _)| *index > committed);
-        lacks_entries || !self.queued.is_empty() || self.asked.values().any(|(_, tokens)| !tokens.is_empty())
+        lacks_entries || !self.queued.is_empty() || self.in_flight.values().any(|(_, tokens)| !tokens.is_empty())
     }
 
     /// Returns the number of reads in direct confirmation rounds.
@@ -154,36 +154,36 @@ impl Reads {
         self.queued.len()
             + self.parked.len()
             + self.len_direct()
-            + self.asked.values().map(|(_, tokens)| tokens.len()).sum::<usize>()
+            + self.in_flight.values().map(|(_, tokens)| tokens.len()).sum::<usize>()
             + self.confirmed.values().map(|(_, tokens)| tokens.len()).sum::<usize>()
     }
 
     /// Starts a ReadIndex round for all queued reads, and returns its context. The context (replica, incarnation,
     /// counter) is never reused, because raft-rs matches late responses by context alone. It also encodes the round's
     /// start time.
-    pub fn ask(&mut self, replica: u64, incarnation: u64, now: Instant) -> Vec<u8> {
-        (self.counter, self.has_fallen_back) = (self.counter + 1, false);
-        let context = [replica, incarnation, self.counter, now.0].map(u64::to_be_bytes).concat();
-        self.asked.insert(context.clone(), (now, std::mem::take(&mut self.queued)));
+    pub fn start_round(&mut self, replica: u64, incarnation: u64, now: Instant) -> Vec<u8> {
+        (self.round_counter, self.has_fallen_back) = (self.round_counter + 1, false);
+        let context = [replica, incarnation, self.round_counter, now.0].map(u64::to_be_bytes).concat();
+        self.in_flight.insert(context.clone(), (now, std::mem::take(&mut self.queued)));
         context
     }
 
     /// Extends a follower's ReadIndex context with a counter, to make it unique on the leader. The network may
     /// duplicate the follower's request. If the context were reused, late responses to the first round would confirm
     /// all reads that have arrived since.
-    pub fn round_for_follower(&mut self, context: &[u8]) -> Bytes {
-        self.counter += 1;
-        [context, &self.counter.to_be_bytes()].concat().into()
+    pub fn unique_follower_context(&mut self, context: &[u8]) -> Bytes {
+        self.round_counter += 1;
+        [context, &self.round_counter.to_be_bytes()].concat().into()
     }
 
-    /// Recovers the follower's original context from one that [`Self::round_for_follower`] returned.
+    /// Recovers the follower's original context from one that [`Self::unique_follower_context`] returned.
     pub fn follower_context(round: &Bytes) -> Bytes {
         round.slice(..round.len() - size_of::<u64>())
     }
 
     /// Decodes the start time of a round from its `context`. Returns `None` unless this replica and incarnation started
     /// the round.
-    pub fn asked_at(replica: u64, incarnation: u64, context: &[u8]) -> Option<Instant> {
+    pub fn round_start_time(replica: u64, incarnation: u64, context: &[u8]) -> Option<Instant> {
         let (words, rest) = context.as_chunks::<8>();
         let words: Vec<_> = words.iter().map(|word| u64::from_be_bytes(*word)).collect();
         match words[..] {
@@ -193,28 +193,28 @@ impl Reads {
     }
 
     /// Returns the reads of the unconfirmed round with this context.
-    pub fn of_round(&self, context: &[u8]) -> &[Token] {
-        self.asked.get(context).map_or(&[], |(_, tokens)| tokens)
+    pub fn reads_in_round(&self, context: &[u8]) -> &[Token] {
+        self.in_flight.get(context).map_or(&[], |(_, tokens)| tokens)
     }
 
     /// Returns the start time of the oldest unconfirmed ReadIndex round.
-    pub fn oldest(&self) -> Option<Instant> {
-        self.asked.first_key_value().map(|(_, (at, _))| *at)
+    pub fn oldest_round_start(&self) -> Option<Instant> {
+        self.in_flight.first_key_value().map(|(_, (at, _))| *at)
     }
 
     /// Returns the start time of the oldest round whose reads are still unconfirmed or waiting for their read index.
-    pub fn oldest_unanswered(&self) -> Option<Instant> {
-        self.asked.values().chain(self.confirmed.values()).map(|(at, _)| *at).min()
+    pub fn oldest_pending_start(&self) -> Option<Instant> {
+        self.in_flight.values().chain(self.confirmed.values()).map(|(at, _)| *at).min()
     }
 
     /// Resets the start time of all unconfirmed rounds to `now`.
-    pub fn count_anew(&mut self, now: Instant) {
-        self.asked.values_mut().for_each(|(at, _)| *at = now);
+    pub fn reset_timers(&mut self, now: Instant) {
+        self.in_flight.values_mut().for_each(|(at, _)| *at = now);
     }
 
     pub fn confirm(&mut self, context: &[u8], index: u64) {
-        probe!(Raft, !self.asked.contains_key(context), "a read index arrives for a round that is over");
-        if let Some((at, tokens)) = self.asked.remove(context).filter(|(_, tokens)| !tokens.is_empty()) {
+        probe!(Raft, !self.in_flight.contains_key(context), "a read index arrives for a round that is over");
+        if let Some((at, tokens)) = self.in_flight.remove(context).filter(|(_, tokens)| !tokens.is_empty()) {
             self.confirmed.entry(index).or_insert((at, Vec::new())).1.extend(tokens);
         }
     }
@@ -232,12 +232,12 @@ impl Reads {
         self.confirmed.entry(index).or_insert((now, Vec::new())).1.push(token);
     }
 
-    pub fn is_due(&self, applied: u64) -> bool {
+    pub fn has_ready(&self, applied: u64) -> bool {
         self.confirmed.first_key_value().is_some_and(|(index, _)| *index <= applied)
     }
 
     /// Removes and returns the confirmed reads whose read index is at most `applied`.
-    pub fn due(&mut self, applied: u64) -> Vec<Token> {
+    pub fn take_ready(&mut self, applied: u64) -> Vec<Token> {
         let mut due = Vec::new();
         while let Some(first) = self.confirmed.first_entry().filter(|first| *first.key() <= applied) {
             let (_, tokens) = first.remove();
@@ -247,16 +247,16 @@ impl Reads {
     }
 
     /// Removes all pending reads and returns their tokens, so that the caller can reject them.
-    pub fn give_up(&mut self) -> Vec<Token> {
+    pub fn abort_all(&mut self) -> Vec<Token> {
         self.fall_back(|_| true);
-        self.give_up_indirect()
+        self.abort_all_but_direct()
     }
 
     /// Removes and returns all pending reads, except for those in direct confirmation rounds.
-    pub fn give_up_indirect(&mut self) -> Vec<Token> {
+    pub fn abort_all_but_direct(&mut self) -> Vec<Token> {
         self.has_fallen_back = false;
         let queued = std::mem::take(&mut self.queued).into_iter();
-        let asked = std::mem::take(&mut self.asked).into_values().flat_map(|(_, tokens)| tokens);
+        let asked = std::mem::take(&mut self.in_flight).into_values().flat_map(|(_, tokens)| tokens);
         let confirmed = std::mem::take(&mut self.confirmed).into_values().flat_map(|(_, tokens)| tokens);
         queued.chain(asked).chain(confirmed).chain(std::mem::take(&mut self.parked)).collect()
     }

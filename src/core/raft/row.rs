@@ -4,9 +4,9 @@ use bytes::Bytes;
 use raft::eraftpb::ConfState;
 use serde::{Deserialize, Serialize};
 
-use super::FIRST_INDEX;
+use super::INITIAL_LOG_INDEX;
 use crate::{
-    engine::{Batch, EngineError, Table, View, group_key, shard_key},
+    engine::{Batch, EngineError, Table, View, group_key, group_key_array},
     types::{Peer, PeerRole, ReplicaId, ShardId},
     wire::{decode, encode},
 };
@@ -14,7 +14,7 @@ use crate::{
 /// The persisted apply state of a replica. It is written in the same batch that applies entries, truncates the log or
 /// installs a snapshot.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct GroupRow {
+pub struct ApplyState {
     /// The id of this store's replica.
     pub replica: ReplicaId,
     /// The `conf_ver` of the leader or candidate whose message created this replica. Only a later membership that
@@ -26,7 +26,7 @@ pub struct GroupRow {
     pub applied_term: u64,
     /// A rolling hash over all applied entries. It reveals an entry that was applied twice, even if the data are
     /// unchanged.
-    pub rolling: u64,
+    pub rolling_hash: u64,
     /// The index of the last entry that was compacted out of the log.
     pub truncated: u64,
     /// The term of the last compacted entry.
@@ -39,15 +39,15 @@ pub struct GroupRow {
     pub machine: Bytes,
 }
 
-impl GroupRow {
+impl ApplyState {
     /// Returns the state of an empty replica that waits for its first snapshot.
-    pub fn uninitialised(replica: ReplicaId, first_conf_ver: u64) -> GroupRow {
-        GroupRow {
+    pub fn uninitialised(replica: ReplicaId, first_conf_ver: u64) -> ApplyState {
+        ApplyState {
             replica,
             first_conf_ver,
             applied: 0,
             applied_term: 0,
-            rolling: 0,
+            rolling_hash: 0,
             truncated: 0,
             truncated_term: 0,
             voters: Vec::new(),
@@ -62,16 +62,16 @@ impl GroupRow {
     }
 
     /// Returns the initial state of a replica in a new group whose members are `peers`.
-    pub fn first(replica: ReplicaId, peers: &[Peer], machine: Vec<u8>) -> GroupRow {
+    pub fn initial(replica: ReplicaId, peers: &[Peer], machine: Vec<u8>) -> ApplyState {
         let of = |role| peers.iter().filter(|peer| peer.role == role).map(|peer| peer.replica.0).collect();
-        GroupRow {
+        ApplyState {
             replica,
             first_conf_ver: 0,
-            applied: FIRST_INDEX,
-            applied_term: FIRST_INDEX,
-            rolling: 0,
-            truncated: FIRST_INDEX,
-            truncated_term: FIRST_INDEX,
+            applied: INITIAL_LOG_INDEX,
+            applied_term: INITIAL_LOG_INDEX,
+            rolling_hash: 0,
+            truncated: INITIAL_LOG_INDEX,
+            truncated_term: INITIAL_LOG_INDEX,
             voters: of(PeerRole::Voter),
             learners: of(PeerRole::Learner),
             machine: machine.into(),
@@ -84,7 +84,7 @@ impl GroupRow {
     }
 
     /// Reads the apply state of `shard`. Returns `None` if this store has no replica of it.
-    pub fn read(view: &View, shard: ShardId) -> Result<Option<GroupRow>, EngineError> {
+    pub fn read(view: &View, shard: ShardId) -> Result<Option<ApplyState>, EngineError> {
         let row = view.get(Table::Group, &group_key(shard))?;
         row.map(|row| Ok(decode(&row)?)).transpose()
     }
@@ -92,7 +92,7 @@ impl GroupRow {
     /// Writes this state to `batch`.
     pub fn write(&self, shard: ShardId, batch: &mut Batch) {
         assert!(self.truncated <= self.applied, "the log of {shard} was truncated past what is applied");
-        batch.write(Table::Group, &shard_key(shard), Some(encode(self).into()));
+        batch.write(Table::Group, &group_key_array(shard), Some(encode(self).into()));
     }
 
     pub(super) fn conf_state(&self) -> ConfState {

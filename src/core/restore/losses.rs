@@ -14,9 +14,9 @@ use crate::{
 
 /// Returns the key ranges that may lose writes in a restore from these data directories. The ranges are sorted, and
 /// adjacent ones are merged.
-pub(super) fn losses(reports: &[&RestoreReport]) -> Vec<RestoreLoss> {
-    let held: BTreeMap<StoreId, HeldKeys> =
-        reports.iter().map(|report| (report.store.id, HeldKeys::new(report))).collect();
+pub(super) fn find_losses(reports: &[&RestoreReport]) -> Vec<RestoreLoss> {
+    let held: BTreeMap<StoreId, HeldRanges> =
+        reports.iter().map(|report| (report.store.id, HeldRanges::new(report))).collect();
     let Layout { shards, gaps } = Layout::new(reports.iter().flat_map(|report| &report.replicas));
     let mut losses = Vec::new();
     for shard in shards {
@@ -50,13 +50,13 @@ pub(super) fn losses(reports: &[&RestoreReport]) -> Vec<RestoreLoss> {
 }
 
 /// The key ranges of one store's replicas, sorted. They never overlap.
-struct HeldKeys<'a>(Vec<&'a KeyRange>);
+struct HeldRanges<'a>(Vec<&'a KeyRange>);
 
-impl<'a> HeldKeys<'a> {
-    fn new(report: &'a RestoreReport) -> HeldKeys<'a> {
+impl<'a> HeldRanges<'a> {
+    fn new(report: &'a RestoreReport) -> HeldRanges<'a> {
         let mut ranges: Vec<_> = report.replicas.iter().map(|shard| &shard.range).collect();
         ranges.sort_by(|a, b| a.start.cmp(&b.start));
-        HeldKeys(ranges)
+        HeldRanges(ranges)
     }
 
     /// Returns the first held range that overlaps `range`.

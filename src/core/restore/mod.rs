@@ -1,7 +1,7 @@
 //! Restores a whole cluster from volume snapshots that were taken at different times. Each data directory has then lost
 //! votes and entries that it had acknowledged, so no raft group may simply resume.
 //!
-//! 1. All nodes start with `restored = NAME`, and ask each other what their data directories contain ([`Wait`]). They
+//! 1. All nodes start with `restored = NAME`, and ask each other what their data directories contain ([`RestoreWait`]). They
 //!    run neither their stores nor Prophet, and modify nothing.
 //! 2. Once every store is waiting or given up, and an administrator has accepted every loss, the node with Prophet's
 //!    most up-to-date log decides on a plan. Each node persists the plan, and only then clears the fencing state of
@@ -22,42 +22,42 @@ mod losses;
 mod wait;
 
 use serde::{Deserialize, Serialize};
-pub use wait::{Outcome, Wait};
+pub use wait::{RestoreWait, WaitOutcome};
 
 use crate::{
     types::StoreId,
-    wire::{RestoreAnswer, RestorePlan, RestoreQuestion},
+    wire::{RestorePlan, RestoreQuery, RestoreQueryReply},
 };
 
 /// A data directory's persisted record of cluster restores.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct RestoreRecord {
     /// The restore names that are already used. The node does not wait if it is started with one of them.
-    pub used: Vec<String>,
+    pub used_names: Vec<String>,
     /// The plan of the last restore in which this data directory took part.
     pub plan: Option<RestorePlan>,
 }
 
 /// A node's state in the protocol that restores a cluster from volume snapshots.
 #[derive(Default)]
-pub struct Restore {
+pub struct NodeRestoreState {
     /// The restore record, as stored on disk.
     pub record: RestoreRecord,
     /// The state of the wait for a restore plan. `None` unless the node is waiting.
-    pub wait: Option<Wait>,
+    pub wait: Option<RestoreWait>,
     /// Whether the last restore was already complete when the node started, meaning that no replica from before it was
     /// left. If so, this start has restored nothing, even if volume snapshots were put back.
-    pub was_over_at_start: bool,
+    pub was_complete_at_start: bool,
 }
 
-impl Restore {
+impl NodeRestoreState {
     /// Returns the response of the store `own` to another node's query about a restore.
-    pub fn answer(&mut self, own: StoreId, RestoreQuestion { name, from }: RestoreQuestion) -> RestoreAnswer {
+    pub fn respond(&mut self, own: StoreId, RestoreQuery { name, from }: RestoreQuery) -> RestoreQueryReply {
         match (&mut self.wait, &self.record.plan) {
-            (Some(wait), _) if wait.name() == name => RestoreAnswer::Waiting(Box::new(wait.answer(from))),
-            (_, Some(plan)) if plan.name == name => RestoreAnswer::Decided(own, Box::new(plan.clone())),
-            _ if self.record.used.contains(&name) => RestoreAnswer::Used(own),
-            _ => RestoreAnswer::NotWaiting(own),
+            (Some(wait), _) if wait.name() == name => RestoreQueryReply::Waiting(Box::new(wait.respond(from))),
+            (_, Some(plan)) if plan.name == name => RestoreQueryReply::Decided(own, Box::new(plan.clone())),
+            _ if self.record.used_names.contains(&name) => RestoreQueryReply::NameAlreadyUsed(own),
+            _ => RestoreQueryReply::NotWaiting(own),
         }
     }
 }

@@ -7,12 +7,12 @@ use std::{
     collections::{BTreeMap, BTreeSet},
 };
 
-use super::losses::losses;
+use super::losses::find_losses;
 use crate::{
-    types::{Incarnation, ReplicaId, StoreId, newest},
+    types::{Incarnation, ReplicaId, StoreId, newest_descriptors},
     wire::{
-        Knowledge, MemberInfo, RestoreAnswer, RestoreLoss, RestorePlan, RestoreQuestion, RestoreReport, StoreInfo,
-        StoreState,
+        ClusterKnowledge, MemberInfo, RestoreLoss, RestorePlan, RestoreQuery, RestoreQueryReply, RestoreReport,
+        StoreInfo, StoreState,
     },
 };
 
@@ -24,79 +24,85 @@ const CALLERS_MAX: usize = 1024;
 
 /// The result of waiting for a restore plan.
 #[derive(Debug, PartialEq)]
-pub enum Outcome {
+pub enum WaitOutcome {
     /// The node must persist this plan and follow it.
-    TakePart(Box<RestorePlan>),
-    /// The restore took place without this data directory. The node starts as if `restored` were not set.
+    Participate(Box<RestorePlan>),
+    /// The restore took place without this data directory. The node starts as if `restore_first_id` were not set.
     Missed,
 }
 
 /// The state of a node that polls its peers until a restore plan is decided.
-pub struct Wait {
+pub struct RestoreWait {
     name: String,
-    own: RestoreReport,
+    own_report: RestoreReport,
     /// All incarnations of this data directory.
-    runs: Vec<Incarnation>,
+    incarnations: Vec<Incarnation>,
     /// The reports of the other nodes that were waiting in the last round.
-    others: BTreeMap<StoreId, RestoreReport>,
+    peer_reports: BTreeMap<StoreId, RestoreReport>,
     /// The stores that were running without this restore name in the last round. `None` before the first round.
     not_waiting: Option<BTreeSet<StoreId>>,
 }
 
-impl Wait {
-    /// Starts waiting for the restore `name`. `own` describes this data directory, and `runs` lists its incarnations.
-    pub fn new(name: String, own: RestoreReport, runs: Vec<Incarnation>) -> Wait {
-        assert!(runs.contains(&own.store.incarnation) && !own.store.id.is_none(), "only a registered folder waits");
-        Wait { name, own, runs, others: BTreeMap::new(), not_waiting: None }
+impl RestoreWait {
+    /// Starts waiting for the restore `name`. `own_report` describes this data directory, and `incarnations` lists its incarnations.
+    pub fn new(name: String, own_report: RestoreReport, incarnations: Vec<Incarnation>) -> RestoreWait {
+        assert!(
+            incarnations.contains(&own_report.store.incarnation) && !own_report.store.id.is_none(),
+            "only a registered folder waits"
+        );
+        RestoreWait { name, own_report, incarnations, peer_reports: BTreeMap::new(), not_waiting: None }
     }
 
-    /// Returns the name of the restore, which is the value of the setting `restored`.
+    /// Returns the name of the restore, which is the value of the setting `restore_first_id`.
     pub fn name(&self) -> &str {
         &self.name
     }
 
     /// Returns the request to send to the other nodes in each round.
-    pub fn question(&self) -> RestoreQuestion {
-        RestoreQuestion { name: self.name.clone(), from: self.own.store.clone() }
+    pub fn request(&self) -> RestoreQuery {
+        RestoreQuery { name: self.name.clone(), from: self.own_report.store.clone() }
     }
 
-    pub(super) fn answer(&mut self, caller: StoreInfo) -> RestoreReport {
-        self.own.callers.retain(|known| known.id != caller.id);
-        if self.own.callers.len() < CALLERS_MAX {
-            self.own.callers.push(caller);
+    pub(super) fn respond(&mut self, caller: StoreInfo) -> RestoreReport {
+        self.own_report.callers.retain(|known| known.id != caller.id);
+        if self.own_report.callers.len() < CALLERS_MAX {
+            self.own_report.callers.push(caller);
         }
-        self.own.clone()
+        self.own_report.clone()
     }
 
     fn reports(&self) -> impl Iterator<Item = &RestoreReport> {
-        self.others.values().chain([&self.own])
+        self.peer_reports.values().chain([&self.own_report])
     }
 
     /// Returns the stores that have been heard from since the restore, with their current addresses. The addresses in
     /// the data directories may be stale.
-    pub fn heard(&self) -> impl Iterator<Item = &StoreInfo> {
+    pub fn contacted_stores(&self) -> impl Iterator<Item = &StoreInfo> {
         self.reports().flat_map(|report| report.callers.iter().chain([&report.store]))
     }
 
     /// Returns the client addresses to poll in the next round.
     pub fn addresses(&self) -> BTreeSet<String> {
         let missing = self.missing();
-        let others = self.heard().chain(&missing).filter(|store| store.client_address != self.own.store.client_address);
+        let others = self
+            .contacted_stores()
+            .chain(&missing)
+            .filter(|store| store.client_address != self.own_report.store.client_address);
         others
-            .filter(|store| !self.own.given_up.contains(&store.id))
+            .filter(|store| !self.own_report.given_up.contains(&store.id))
             .map(|store| store.client_address.clone())
             .collect()
     }
 
     /// Merges the newest cluster metadata from all reports. Each waiting store is described as it is running now.
-    fn knowledge(&self) -> Knowledge {
-        let mut known = Knowledge::default();
+    fn knowledge(&self) -> ClusterKnowledge {
+        let mut known = ClusterKnowledge::default();
         for report in self.reports() {
             known.merge(report.knowledge.clone());
-            known.merge(Knowledge { stores: vec![report.store.clone()], ..Knowledge::default() });
+            known.merge(ClusterKnowledge { stores: vec![report.store.clone()], ..ClusterKnowledge::default() });
         }
         for store in known.stores.iter_mut().filter(|store| !store.state.is_gone()) {
-            if self.own.given_up.contains(&store.id) {
+            if self.own_report.given_up.contains(&store.id) {
                 store.state = StoreState::Lost;
             } else if let Some(report) = self.reports().find(|report| report.store.id == store.id) {
                 // Use the store's own report. A newer snapshot may know a later incarnation, which would make Prophet
@@ -119,20 +125,20 @@ impl Wait {
     pub fn missing(&self) -> Vec<StoreInfo> {
         let mut stores = self.knowledge().stores;
         stores.retain(|store| {
-            !store.state.is_gone() && store.id != self.own.store.id && !self.others.contains_key(&store.id)
+            !store.state.is_gone() && store.id != self.own_report.store.id && !self.peer_reports.contains_key(&store.id)
         });
         stores
     }
 
     /// Returns the stores that an administrator has given up for this restore.
     pub fn given_up(&self) -> Vec<StoreInfo> {
-        self.knowledge().stores.into_iter().filter(|store| self.own.given_up.contains(&store.id)).collect()
+        self.knowledge().stores.into_iter().filter(|store| self.own_report.given_up.contains(&store.id)).collect()
     }
 
     /// Returns the key ranges that may lack writes from before the oldest snapshot. The result is empty while any store
     /// is missing, because the losses are not known yet.
     pub fn losses(&self) -> Vec<RestoreLoss> {
-        if self.missing().is_empty() { losses(&self.participants()) } else { Vec::new() }
+        if self.missing().is_empty() { find_losses(&self.participants()) } else { Vec::new() }
     }
 
     fn is_running(&self, store: StoreId) -> bool {
@@ -162,7 +168,9 @@ impl Wait {
         let Some(((survivor, _), _)) = members.max_by_key(|((_, log_end), store)| (*log_end, Reverse(*store))) else {
             return Err("no folder has a member of Prophet; see \"Most disks are lost\" in docs/disasters.md".into());
         };
-        if let Some(loss) = losses(&participants).iter().find(|loss| !self.own.accepted.contains(loss)) {
+        if let Some(loss) =
+            find_losses(&participants).iter().find(|loss| !self.own_report.accepted_losses.contains(loss))
+        {
             return Err(format!(
                 "the folders lack most replicas of some keys, such as {:?}; `matrixkv ctl restored` lists them, and with \
                  --accept-loss goes on",
@@ -170,59 +178,60 @@ impl Wait {
             ));
         }
         // A node that does not know yet which stores are given up could still accept a different plan from one of them.
-        if let Some(report) = participants.iter().find(|report| report.given_up != self.own.given_up) {
+        if let Some(report) = participants.iter().find(|report| report.given_up != self.own_report.given_up) {
             return Err(format!("{} has not heard yet which stores are given up", report.store.full_name()));
         }
         Ok(survivor)
     }
 
     /// Returns a message that explains why the node is still waiting, and what to do about it.
-    pub fn why(&self) -> String {
+    pub fn wait_reason(&self) -> String {
         let why = self.survivor().map_or_else(|why| why, |survivor| format!("{} is about to decide", survivor.name));
         format!("the restore {:?} waits: {why}", self.name)
     }
 
     /// Processes all responses of one round. Returns `None` if the node must keep waiting.
-    pub fn step(&mut self, answers: Vec<RestoreAnswer>) -> Option<Outcome> {
+    pub fn step(&mut self, answers: Vec<RestoreQueryReply>) -> Option<WaitOutcome> {
         let mut not_waiting = BTreeSet::new();
         let mut used_by = Vec::new();
         let mut plans = Vec::new();
-        self.others.clear();
+        self.peer_reports.clear();
         for answer in answers {
             match answer {
-                RestoreAnswer::NotWaiting(store) => _ = not_waiting.insert(store),
-                RestoreAnswer::Waiting(report) if report.store.id == self.own.store.id => {}
-                RestoreAnswer::Waiting(report) => self.hear(*report),
-                RestoreAnswer::Decided(store, plan) => plans.push((store, plan)),
-                RestoreAnswer::Used(store) => used_by.push(store),
+                RestoreQueryReply::NotWaiting(store) => _ = not_waiting.insert(store),
+                RestoreQueryReply::Waiting(report) if report.store.id == self.own_report.store.id => {}
+                RestoreQueryReply::Waiting(report) => self.record_report(*report),
+                RestoreQueryReply::Decided(store, plan) => plans.push((store, plan)),
+                RestoreQueryReply::NameAlreadyUsed(store) => used_by.push(store),
             }
         }
         self.not_waiting = Some(not_waiting);
-        if let Some((_, plan)) = plans.into_iter().find(|(store, _)| !self.own.given_up.contains(store)) {
-            let is_own_run =
-                |store: &StoreInfo| store.node == self.own.store.node && self.runs.contains(&store.incarnation);
+        if let Some((_, plan)) = plans.into_iter().find(|(store, _)| !self.own_report.given_up.contains(store)) {
+            let is_own_run = |store: &StoreInfo| {
+                store.node == self.own_report.store.node && self.incarnations.contains(&store.incarnation)
+            };
             let takes_part = plan.knowledge.stores.iter().any(|store| is_own_run(store) && !store.state.is_gone());
-            return Some(if takes_part { Outcome::TakePart(plan) } else { Outcome::Missed });
+            return Some(if takes_part { WaitOutcome::Participate(plan) } else { WaitOutcome::Missed });
         }
-        // Trust "used" only from known stores. An unknown store may have been created with `restored` set just after
+        // Trust "used" only from known stores. An unknown store may have been created with `restore_first_id` set just after
         // the decision, and so lack the plan.
         if self.missing().iter().any(|store| used_by.contains(&store.id)) {
-            return Some(Outcome::Missed);
+            return Some(WaitOutcome::Missed);
         }
-        let survivor = self.survivor().ok().filter(|survivor| survivor.node == self.own.store.node)?;
-        Some(Outcome::TakePart(Box::new(self.plan(survivor))))
+        let survivor = self.survivor().ok().filter(|survivor| survivor.node == self.own_report.store.node)?;
+        Some(WaitOutcome::Participate(Box::new(self.plan(survivor))))
     }
 
-    fn hear(&mut self, report: RestoreReport) {
-        self.own.given_up.extend(&report.given_up);
-        self.accept(&report.accepted);
-        self.others.insert(report.store.id, report);
+    fn record_report(&mut self, report: RestoreReport) {
+        self.own_report.given_up.extend(&report.given_up);
+        self.accept_losses(&report.accepted_losses);
+        self.peer_reports.insert(report.store.id, report);
     }
 
-    fn accept(&mut self, losses: &[RestoreLoss]) {
+    fn accept_losses(&mut self, losses: &[RestoreLoss]) {
         for loss in losses {
-            if !self.own.accepted.contains(loss) {
-                self.own.accepted.push(loss.clone());
+            if !self.own_report.accepted_losses.contains(loss) {
+                self.own_report.accepted_losses.push(loss.clone());
             }
         }
     }
@@ -233,15 +242,15 @@ impl Wait {
         // Derive the shards from the replicas alone, because Prophet may know of splits and merges that no data
         // directory contains.
         knowledge.shards =
-            newest(participants.iter().flat_map(|report| &report.replicas)).into_iter().cloned().collect();
+            newest_descriptors(participants.iter().flat_map(|report| &report.replicas)).into_iter().cloned().collect();
         let replicas = knowledge.shards.iter().flat_map(|shard| &shard.peers).map(|peer| peer.replica.0);
         let first_id =
             self.reports().map(|report| report.last_id).chain(replicas).fold(knowledge.stamp(), u64::max) + IDS_SKIPPED;
         for store in &mut knowledge.stores {
-            store.restored = Some(first_id);
+            store.restore_first_id = Some(first_id);
         }
         let survivor = MemberInfo { id: ReplicaId(first_id), voter: true, ..survivor.clone() };
-        RestorePlan { name: self.name.clone(), survivor, knowledge, losses: losses(&participants) }
+        RestorePlan { name: self.name.clone(), survivor, knowledge, losses: find_losses(&participants) }
     }
 
     /// Handles an administrator's confirmation. Gives up the missing stores whose names or ids are in `without`, and
@@ -255,7 +264,7 @@ impl Wait {
         let users =
             |report: &RestoreReport| report.knowledge.policy.clone().map(|policy| policy.users).unwrap_or_default();
         let newest = self.reports().max_by_key(|report| report.knowledge.stamp());
-        if let Some(newest) = newest.filter(|newest| users(newest) != users(&self.own)) {
+        if let Some(newest) = newest.filter(|newest| users(newest) != users(&self.own_report)) {
             return Err(format!("the snapshot of {} has newer users, so send this command there", newest.store.name));
         }
         let is_named = |store: &StoreInfo, name: &String| store.name == *name || store.id.0.to_string() == *name;
@@ -272,9 +281,9 @@ impl Wait {
         if let Some(store) = left.first().filter(|_| accepts_loss) {
             return Err(format!("the loss is not known while {} is missing", store.full_name()));
         }
-        self.own.given_up.extend(lost.iter().map(|store| store.id));
+        self.own_report.given_up.extend(lost.iter().map(|store| store.id));
         if accepts_loss {
-            self.accept(&self.losses());
+            self.accept_losses(&self.losses());
         }
         Ok(())
     }

@@ -1,7 +1,7 @@
 //! Chooses valid split keys. Every split that an administrator has not pinned gets its boundary from here, whether the
 //! candidate key comes from a search by size, from Prophet's load samples or from a bulk load.
 
-use super::Head;
+use super::RowHeader;
 use crate::{
     engine::{EngineError, View},
     probe::probe,
@@ -14,14 +14,14 @@ use crate::{
 /// The result is `wanted` itself, unless that would separate a key from its [buckets](super::buckets). In that case the
 /// boundary moves before the key or, failing that, after the buckets. Returns `None` if no such position is inside the
 /// range, or if it is [the head of an etcd keyspace](is_etcd_head).
-pub(crate) fn legal_boundary(view: &View, range: &KeyRange, wanted: &[u8]) -> Result<Option<Vec<u8>>, EngineError> {
+pub(crate) fn valid_split_key(view: &View, range: &KeyRange, wanted: &[u8]) -> Result<Option<Vec<u8>>, EngineError> {
     let is_legal = |key: &Vec<u8>| *key > range.start && range.contains(key) && !is_etcd_head(key);
-    for key in WriteId::parted_by(wanted).filter(|key| range.contains(key)) {
+    for key in WriteId::keys_separated_by(wanted).filter(|key| range.contains(key)) {
         // If the key has no buckets yet, avoid only the resume positions that scans return (the key plus zero bytes).
         // Clients may store any number of their own keys in the bucket range, and such a shard must still split.
-        let is_position = wanted[key.len()..].iter().all(|byte| *byte == 0) && Head::read(view, wanted)?.is_none();
-        let needs_buckets = |head: Head| is_position || head.row.writes.has_spilled();
-        if WriteId::is_bucket(wanted) || Head::read(view, key)?.is_some_and(needs_buckets) {
+        let is_position = wanted[key.len()..].iter().all(|byte| *byte == 0) && RowHeader::read(view, wanted)?.is_none();
+        let needs_buckets = |head: RowHeader| is_position || head.row.writes.has_spilled();
+        if WriteId::is_bucket(wanted) || RowHeader::read(view, key)?.is_some_and(needs_buckets) {
             probe!(SplitsAndMerges, "a boundary is moved, since it would part a key from its buckets");
             return Ok([key.to_vec(), [key, &[1]].concat()].into_iter().find(is_legal));
         }
@@ -35,7 +35,7 @@ mod tests {
     use crate::{
         engine::{Batch, Engine},
         env::MemoryDisk,
-        shard::{KvMachine, Proposal, ShardView},
+        shard::{KvMachine, ProposalContext, ShardView},
         types::{Epoch, Order, Shard, ShardId},
         wire::{Edit, Write},
     };
@@ -48,17 +48,17 @@ mod tests {
         for (number, key) in (0_u64..).zip(["a", "a\0", "c"].into_iter().chain(["busy"; 100])) {
             let mut write = Write::plain(key.into(), Edit::Put("v".into())).once(&number.to_be_bytes());
             write.id = write.id.map(|id| id.spilling(true));
-            machine.write(write, Proposal::plain(Epoch::FIRST.version), &mut batch).unwrap();
+            machine.write(write, ProposalContext::plain(Epoch::FIRST.version), &mut batch).unwrap();
         }
         engine.commit(batch).unwrap();
         (engine, machine)
     }
 
     #[test]
-    fn no_boundary_parts_a_key_from_its_buckets() {
+    fn split_key_never_separates_a_key_from_its_buckets() {
         let view = shard().0.view();
         let moved = |start: &str, end: &[u8], wanted: &[u8]| {
-            legal_boundary(&view, &KeyRange { start: start.into(), end: end.into() }, wanted).unwrap()
+            valid_split_key(&view, &KeyRange { start: start.into(), end: end.into() }, wanted).unwrap()
         };
         let among = |key: &[u8]| [key, &[0; 16], b"!"].concat();
         let bucket = |number: &str| [&among(b"busy"), &b"ids."[..], number.as_bytes()].concat();

@@ -10,38 +10,38 @@
 use bytes::Bytes;
 
 use super::{
-    KvMachine, Reply, Row, Sums,
-    kv::Stored,
-    writes::{RecentWrites, SpilledBy},
+    KvMachine, Reply, Row, ShardStats,
+    kv::RowSummary,
+    recent_writes::{BucketSelector, RecentWrites},
 };
 use crate::{
     engine::{Batch, EngineError},
     probe::probe,
     threshold::{Threshold, threshold},
-    types::Cause,
-    wire::{BusyKey, Judged, WriteId},
+    types::ChangeCause,
+    wire::{BusyKey, ConditionResult, WriteId},
 };
 
 /// The number of write ids in a key's row above which new ids spill into buckets. It is small because every write to
 /// the key copies them.
-const ROW_IDS: Threshold<usize> = threshold!("row-write-ids", 16);
+const INLINE_WRITE_IDS_MAX: Threshold<usize> = threshold!("row-write-ids", 16);
 
 /// The retry delay in milliseconds for a write whose id has no name, when the key's buckets can only be searched by
 /// name.
-const NAME_WAIT_MILLIS: u64 = 1000;
+const UNNAMED_ID_RETRY_MILLIS: u64 = 1000;
 
 /// A decoded bucket row, which holds write ids that have spilled from a busy key.
 pub(super) struct Bucket {
     key: Bytes,
     row: Row,
-    sums: Sums,
+    stats: ShardStats,
 }
 
 impl Bucket {
     /// Returns the milliseconds until the bucket can accept another write id, or `None` if it can at `time`.
-    fn wait_for_room(&self, time: u64) -> Option<u64> {
+    fn millis_until_room(&self, time: u64) -> Option<u64> {
         // A client's key may collide with the bucket's key, and be locked briefly.
-        self.row.writes.wait_for_room(time).or(self.row.lock.as_ref().map(|_| 1))
+        self.row.writes.millis_until_room(time).or(self.row.lock.as_ref().map(|_| 1))
     }
 }
 
@@ -55,26 +55,26 @@ impl KvMachine {
         id: WriteId,
         writes: &RecentWrites,
         batch: &mut Batch,
-    ) -> Result<Result<Option<(WriteId, Judged)>, Reply>, EngineError> {
+    ) -> Result<Result<Option<(WriteId, ConditionResult)>, Reply>, EngineError> {
         let time = self.service_time();
         if let Some(found) = writes.find(id, time) {
             return Ok(Ok(Some(found)));
         }
         let mut has_conflict = writes.has_conflict(id, time);
-        let mut wait = writes.wait_for_room(time);
+        let mut wait = writes.millis_until_room(time);
         let mut wait_for_lookup = None;
-        let own = SpilledBy::of(id);
+        let own = BucketSelector::for_id(id);
         // Search both kinds of buckets: an attempt from before the upgrade to cluster version 18 had no name.
-        for (by, form) in [(SpilledBy::Name, id), (SpilledBy::Hash, id.without_name())] {
-            let spilled_for = writes.spilled_for(by, time);
-            let spills = by == own && self.spills(id, writes);
+        for (by, form) in [(BucketSelector::Name, id), (BucketSelector::Hash, id.without_name())] {
+            let spilled_for = writes.spill_millis_left(by, time);
+            let spills = by == own && self.should_spill(id, writes);
             if spilled_for.is_none() && !spills {
                 continue;
             }
-            if SpilledBy::of(form) != by {
+            if BucketSelector::for_id(form) != by {
                 // The sending node has not learned of the upgrade yet. It will soon send ids with names, so let it
                 // retry.
-                wait_for_lookup = Some(NAME_WAIT_MILLIS);
+                wait_for_lookup = Some(UNNAMED_ID_RETRY_MILLIS);
                 continue;
             }
             let Some(bucket) = self.bucket(key, form, batch)? else {
@@ -89,13 +89,13 @@ impl KvMachine {
             has_conflict |= bucket.row.writes.has_conflict(id, time);
             if spills {
                 // `None` means that there is room now, and compares below every `Some`.
-                wait = wait.min(bucket.wait_for_room(time));
+                wait = wait.min(bucket.millis_until_room(time));
             }
         }
         if has_conflict {
-            return Ok(Err(Reply::ReusedName));
+            return Ok(Err(Reply::IdempotencyKeyReused));
         }
-        Ok(wait_for_lookup.or(wait).map_or(Ok(None), |millis| Err(busy(millis))))
+        Ok(wait_for_lookup.or(wait).map_or(Ok(None), |millis| Err(key_busy_reply(millis))))
     }
 
     /// Returns the bucket that should store the new write `id` of `key`, or `None` if it belongs in `writes`, in the
@@ -107,20 +107,20 @@ impl KvMachine {
         writes: &RecentWrites,
         batch: &mut Batch,
     ) -> Result<Option<Bucket>, EngineError> {
-        let bucket = if self.spills(id, writes) { self.bucket(key, id, batch)? } else { None };
-        Ok(bucket.filter(|bucket| bucket.wait_for_room(self.service_time()).is_none()))
+        let bucket = if self.should_spill(id, writes) { self.bucket(key, id, batch)? } else { None };
+        Ok(bucket.filter(|bucket| bucket.millis_until_room(self.service_time()).is_none()))
     }
 
-    /// Writes a bucket that [`remember`] has updated. Returns the bucket's key and its expiry in shard time.
-    pub(super) fn write_bucket(&mut self, Bucket { key, row, sums }: Bucket, batch: &mut Batch) -> (Bytes, u64) {
+    /// Writes a bucket that [`record_write_id`] has updated. Returns the bucket's key and its expiry in shard time.
+    pub(super) fn write_bucket(&mut self, Bucket { key, row, stats }: Bucket, batch: &mut Batch) -> (Bytes, u64) {
         probe!(Retries, "a busy key spills an id into a bucket");
-        let stored = Stored::with_sums(sums, row.content.as_ref());
-        self.replace(key.clone(), stored, &row, Cause::Write { id: None, is_done: false }, batch);
-        (key, row.due(self.outage_millis()).expect("it remembers a write"))
+        let stored = RowSummary::with_stats(stats, row.content.as_ref());
+        self.replace_row(key.clone(), stored, &row, ChangeCause::Write { id: None, is_done: false }, batch);
+        (key, row.next_expiry(self.outage_millis()).expect("it remembers a write"))
     }
 
-    fn spills(&self, id: WriteId, writes: &RecentWrites) -> bool {
-        id.may_spill() && writes.count(self.service_time()) >= ROW_IDS.get()
+    fn should_spill(&self, id: WriteId, writes: &RecentWrites) -> bool {
+        id.may_spill() && writes.count(self.service_time()) >= INLINE_WRITE_IDS_MAX.get()
     }
 
     /// Reads the bucket for the write `id` of `key`. Returns `None` if the bucket is in another shard.
@@ -129,20 +129,26 @@ impl KvMachine {
         if !self.shard.range.contains(&key) {
             return Ok(None);
         }
-        let (row, sums) = self.old_row(&key, true, batch)?;
-        Ok(Some(Bucket { key, row, sums }))
+        let (row, stats) = self.load_row(&key, true, batch)?;
+        Ok(Some(Bucket { key, row, stats }))
     }
 }
 
 /// Records a write that is applied at `time` in `bucket` if there is one, and otherwise in the key's own `writes`.
-pub(super) fn remember(writes: &mut RecentWrites, bucket: Option<&mut Bucket>, id: WriteId, judged: Judged, time: u64) {
+pub(super) fn record_write_id(
+    writes: &mut RecentWrites,
+    bucket: Option<&mut Bucket>,
+    id: WriteId,
+    judged: ConditionResult,
+    time: u64,
+) {
     let Some(Bucket { row, .. }) = bucket else { return writes.add(id, judged, time) };
-    row.writes.forget(time);
+    row.writes.remove_expired(time);
     row.writes.add(id, judged, time);
     writes.mark_spill(id, judged, time);
 }
 
-fn busy(millis: u64) -> Reply {
+fn key_busy_reply(millis: u64) -> Reply {
     Reply::KeyIsBusy(BusyKey { seconds: millis.div_ceil(1000) })
 }
 
@@ -152,23 +158,24 @@ mod tests {
     use crate::{
         engine::Engine,
         env::MemoryDisk,
-        shard::Proposal,
+        shard::ProposalContext,
         types::{Epoch, KeyRange, Shard, ShardId},
         wire::{Edit, Write, WriteDetail},
     };
 
-    struct Rig {
+    struct Fixture {
         machine: KvMachine,
         batch: Batch,
         _engine: Engine,
     }
 
-    impl Rig {
+    impl Fixture {
         /// Creates a shard whose key `k` has received `count` writes, with the ids `0..count`.
-        fn with(count: u64, may_spill: bool) -> Rig {
+        fn with_writes(count: u64, may_spill: bool) -> Fixture {
             let engine = Engine::open(&MemoryDisk::default(), "/store.redb".as_ref()).unwrap();
             let shard = Shard { id: ShardId(1), range: KeyRange::all(), epoch: Epoch::FIRST, peers: Vec::new() };
-            let mut rig = Rig { machine: KvMachine::empty(shard), batch: Batch::new(engine.view()), _engine: engine };
+            let mut rig =
+                Fixture { machine: KvMachine::empty(shard), batch: Batch::new(engine.view()), _engine: engine };
             (0..count).for_each(|number| assert_eq!(rig.write(number, may_spill), Ok(number + 1)));
             rig
         }
@@ -178,24 +185,24 @@ mod tests {
             let put = Write { detail: WriteDetail::Version, ..Write::plain("k".into(), Edit::Put("v".into())) };
             let mut write = put.once(&number.to_be_bytes());
             write.id = write.id.map(|id| id.spilling(may_spill));
-            match self.machine.write(write, Proposal::plain(Epoch::FIRST.version), &mut self.batch).unwrap() {
-                Reply::Written(written, ..) => Ok(written.judged.version.unwrap()),
+            match self.machine.write(write, ProposalContext::plain(Epoch::FIRST.version), &mut self.batch).unwrap() {
+                Reply::Written(written, ..) => Ok(written.condition_result.version.unwrap()),
                 Reply::KeyIsBusy(why) => Err(why),
                 other => panic!("{other:?}"),
             }
         }
     }
 
-    impl Rig {
+    impl Fixture {
         /// Writes `k` with the idempotency key `number`, as a node at cluster version 18 does. Returns the write's
         /// version, or `None` if the idempotency key is rejected as reused.
         fn write_named(&mut self, number: u64, value: &'static str) -> Option<u64> {
             let put = Write { detail: WriteDetail::Version, ..Write::plain("k".into(), Edit::Put(value.into())) };
             let mut write = put.with_idempotency_key(&number.to_be_bytes());
             write.id = write.id.map(|id| id.spilling(true));
-            match self.machine.write(write, Proposal::plain(Epoch::FIRST.version), &mut self.batch).unwrap() {
-                Reply::Written(written, ..) => written.judged.version,
-                Reply::ReusedName => None,
+            match self.machine.write(write, ProposalContext::plain(Epoch::FIRST.version), &mut self.batch).unwrap() {
+                Reply::Written(written, ..) => written.condition_result.version,
+                Reply::IdempotencyKeyReused => None,
                 other => panic!("{other:?}"),
             }
         }
@@ -203,7 +210,7 @@ mod tests {
 
     #[test]
     fn a_busy_key_refuses_a_changed_request_for_ten_minutes() {
-        let mut rig = Rig::with(0, true);
+        let mut rig = Fixture::with_writes(0, true);
         (0..1000).for_each(|number| assert_eq!(rig.write_named(number, "v"), Some(number + 1)));
         for number in 0..1000 {
             rig.machine.bytes_read = 0;
@@ -216,8 +223,8 @@ mod tests {
     }
 
     #[test]
-    fn no_retry_is_applied_twice_across_the_upgrade_to_names() {
-        let mut rig = Rig::with(100, true);
+    fn retries_apply_once_across_upgrade_to_named_ids() {
+        let mut rig = Fixture::with_writes(100, true);
         (0..200).for_each(|number| assert_eq!(rig.write_named(number, "v"), Some(number + 1)));
         (0..200).for_each(|number| assert_eq!(rig.write_named(number, "v"), Some(number + 1)));
         // These retries come through a node that has not learned of the upgrade.
@@ -231,7 +238,7 @@ mod tests {
 
     #[test]
     fn a_busy_key_finds_each_id_by_reading_two_short_rows() {
-        let mut rig = Rig::with(10_000, true);
+        let mut rig = Fixture::with_writes(10_000, true);
         for number in 0..10_000 {
             rig.machine.bytes_read = 0;
             assert_eq!(rig.write(number, number % 2 == 0), Ok(number + 1));
@@ -243,15 +250,15 @@ mod tests {
 
     #[test]
     fn a_full_row_from_before_the_upgrade_keeps_its_ids_and_spills() {
-        let mut rig = Rig::with(256, false);
+        let mut rig = Fixture::with_writes(256, false);
         rig.machine.time += 100_500;
         assert_eq!(rig.write(256, false), Err(BusyKey { seconds: 500 }));
         assert_eq!([256, 3, 256].map(|number| rig.write(number, true)), [257, 4, 257].map(Ok));
     }
 
     #[test]
-    fn a_key_that_is_parted_from_its_buckets_repeats_no_write() {
-        let mut rig = Rig::with(100, true);
+    fn key_separated_from_its_buckets_repeats_no_write() {
+        let mut rig = Fixture::with_writes(100, true);
         rig.machine.shard.range.end = b"k\0".to_vec();
         assert_eq!(rig.write(3, true), Ok(4));
         assert!(rig.write(99, true).is_err());

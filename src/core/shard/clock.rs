@@ -9,7 +9,7 @@
 
 use super::{
     KvMachine, Reply,
-    offsets::{ClockState, SLACK_MILLIS, WallTime, offset},
+    offsets::{ClockState, OFFSET_TOLERANCE_MILLIS, WallTime, offset},
 };
 use crate::planted;
 
@@ -22,28 +22,31 @@ impl KvMachine {
         if ends_outage {
             clock.outage_millis += time.saturating_sub(self.time);
         }
-        clock.low = clock.low.max(wall.map(|wall| offset(wall.earliest, time)));
-        clock.high = wall.map(|wall| offset(wall.latest, time));
+        clock.earliest_offset = clock.earliest_offset.max(wall.map(|wall| offset(wall.earliest, time)));
+        clock.latest_offset = wall.map(|wall| offset(wall.latest, time));
         if let Some(wall) = wall {
             let lowest = offset(wall.earliest, time);
             let highest = offset(wall.latest, time);
-            let kept = clock.agreed.map(|agreed| agreed.max(lowest).min(highest));
-            clock.agreed = if wall.is_precise() { Some(highest) } else { kept };
+            let kept = clock.agreed_offset.map(|agreed| agreed.max(lowest).min(highest));
+            clock.agreed_offset = if wall.is_precise() { Some(highest) } else { kept };
         }
-        self.learn_time(time);
+        self.advance_time(time);
         Reply::Done
     }
 
     /// Returns whether the logged wall-clock offsets are still close to those that `wall` implies at shard time `time`.
-    pub(crate) fn has_offsets_of(&self, time: u64, wall: WallTime) -> bool {
-        let Some(ClockState { low: Some(low), high: Some(high), .. }) = self.clock else { return false };
-        offset(wall.earliest, time) <= low + SLACK_MILLIS && (offset(wall.latest, time) - high).abs() <= SLACK_MILLIS
+    pub(crate) fn offsets_match(&self, time: u64, wall: WallTime) -> bool {
+        let Some(ClockState { earliest_offset: Some(low), latest_offset: Some(high), .. }) = self.clock else {
+            return false;
+        };
+        offset(wall.earliest, time) <= low + OFFSET_TOLERANCE_MILLIS
+            && (offset(wall.latest, time) - high).abs() <= OFFSET_TOLERANCE_MILLIS
     }
 
     /// Returns an upper bound for the offset from shard time to Unix time, or `None` if the offsets are unknown.
     fn offset_max(&self) -> Option<i64> {
         let clock = self.clock?;
-        Some(clock.low?.max(clock.high?) + SLACK_MILLIS)
+        Some(clock.earliest_offset?.max(clock.latest_offset?) + OFFSET_TOLERANCE_MILLIS)
     }
 
     /// Returns whether wall-clock offsets are logged, so that a leader can measure downtime.
@@ -52,21 +55,21 @@ impl KvMachine {
     }
 
     /// Returns a lower bound for the shard time when the wall clocks show `wall`, or zero if the offsets are unknown.
-    pub(crate) fn time_at(&self, wall: WallTime) -> u64 {
+    pub(crate) fn shard_time_at(&self, wall: WallTime) -> u64 {
         self.offset_max().map_or(0, |offset| wall.earliest.saturating_sub_signed(offset))
     }
 
     /// Returns an upper bound for the Unix time in milliseconds at shard time `time`, or `None` if the offsets are
     /// unknown. TTLs that are exported with this timestamp can later be reduced by the time since then, without
     /// expiring early.
-    pub fn stamp(&self, time: u64) -> Option<u64> {
+    pub fn unix_millis_upper_bound(&self, time: u64) -> Option<u64> {
         self.offset_max().map(|offset| time.saturating_add_signed(offset))
     }
 
     /// Returns the best estimate of the Unix time in milliseconds at shard time `time`, or `None` if the voters' clocks
     /// have never agreed.
     pub(crate) fn unix_millis(&self, time: u64) -> Option<u64> {
-        Some(time.saturating_add_signed(self.clock?.agreed?))
+        Some(time.saturating_add_signed(self.clock?.agreed_offset?))
     }
 
     /// Returns the total outage time in milliseconds, by which the service time lags behind the shard time.
@@ -89,16 +92,16 @@ impl KvMachine {
         }
     }
 
-    /// Merges in the `low` wall-clock offset of the absorbed shard `right`, converted to this shard's time.
+    /// Merges in the `earliest_offset` wall-clock offset of the absorbed shard `right`, converted to this shard's time.
     pub(super) fn absorb_clock(&mut self, right: &KvMachine) {
         if let Some(clock) = &mut self.clock {
-            let low = right.clock.and_then(|clock| clock.low);
-            clock.low = clock.low.max(low.map(|low| low + offset(right.time, self.time)));
+            let low = right.clock.and_then(|clock| clock.earliest_offset);
+            clock.earliest_offset = clock.earliest_offset.max(low.map(|low| low + offset(right.time, self.time)));
         }
     }
 
     /// Returns this recovered machine with the shard time and clock state of `source`.
-    pub(crate) fn with_clock_of(self, source: &KvMachine) -> KvMachine {
+    pub(crate) fn with_clock_from(self, source: &KvMachine) -> KvMachine {
         KvMachine { time: source.time, clock: source.clock, ..self }
     }
 }
@@ -117,10 +120,10 @@ mod tests {
     #[test]
     fn one_wrong_clock_of_three_never_moves_a_bound_past_the_true_time() {
         for wrong in [0, UNIX - 5, UNIX + 5, 2 * UNIX] {
-            assert_eq!(WallTime::of_majority(&mut [wrong, UNIX, UNIX], 3), Some(agreed(UNIX)));
-            let two = WallTime::of_majority(&mut [wrong, UNIX], 3).unwrap();
+            assert_eq!(WallTime::from_majority(&mut [wrong, UNIX, UNIX], 3), Some(agreed(UNIX)));
+            let two = WallTime::from_majority(&mut [wrong, UNIX], 3).unwrap();
             assert!((two.earliest..=two.latest).contains(&UNIX), "{two:?}");
-            assert_eq!(WallTime::of_majority(&mut [wrong], 3), None);
+            assert_eq!(WallTime::from_majority(&mut [wrong], 3), None);
         }
     }
 
@@ -129,7 +132,7 @@ mod tests {
         let mut machine = KvMachine::blank();
         machine.set_clock(5000, true, Some(agreed(UNIX)));
         machine.set_clock(9000, true, Some(agreed(0)));
-        assert_eq!(machine.time_at(agreed(UNIX + 60_000)), 64_000);
+        assert_eq!(machine.shard_time_at(agreed(UNIX + 60_000)), 64_000);
     }
 
     #[test]
@@ -143,11 +146,11 @@ mod tests {
     }
 
     #[test]
-    fn a_term_without_wall_clocks_suspends_the_offsets() {
+    fn offsets_are_unusable_after_a_term_without_wall_clocks() {
         let mut machine = KvMachine::blank();
         machine.set_clock(5000, true, Some(agreed(UNIX)));
         machine.set_clock(6000, true, None);
-        assert_eq!((machine.time_at(agreed(UNIX + 60_000)), machine.stamp(6000)), (0, None));
-        assert!(!machine.has_offsets_of(6000, agreed(UNIX + 1000)));
+        assert_eq!((machine.shard_time_at(agreed(UNIX + 60_000)), machine.unix_millis_upper_bound(6000)), (0, None));
+        assert!(!machine.offsets_match(6000, agreed(UNIX + 1000)));
     }
 }

@@ -4,10 +4,10 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::{Sums, WallTime};
+use super::{ShardStats, WallTime};
 use crate::{
     types::{Epoch, KeyRange, Peer, ReplicaId, Shard, ShardId},
-    wire::{BusyKey, Frozen, LockOwner, RangeAnswer, StaleNumber, TxnAnswer, TxnOp, Write, Written},
+    wire::{BusyKey, FrozenShard, LockOwner, RangeReply, StaleNumber, TxnOp, TxnReply, Write, Written},
 };
 
 /// A replicated command. Its encoding starts with a version byte. A replica stops at an unknown version instead of
@@ -15,7 +15,7 @@ use crate::{
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Command {
     /// Write or delete a single key.
-    Write(Write, Proposal),
+    Write(Write, ProposalContext),
     /// Add a learner, or promote a learner to a voter.
     ChangePeer {
         /// The membership version on which the change is based. The command is a no-op if it is stale.
@@ -49,7 +49,7 @@ pub enum Command {
         /// The new shard's replica ids, one for each peer of this shard, in the same order and on the same stores.
         replicas: Vec<ReplicaId>,
         /// The size and checksum of the rows left of the split key, as of the `PrepareSplit` entry.
-        left: Sums,
+        left: ShardStats,
         /// Whether an administrator requested the split, in which case no automatic merge removes the boundary.
         is_pinned: bool,
     },
@@ -63,7 +63,7 @@ pub enum Command {
         keys: Vec<Bytes>,
     },
     /// A step of a transaction.
-    Txn(Arc<TxnOp>, Proposal),
+    Txn(Arc<TxnOp>, ProposalContext),
     /// Delete the part of a key range that lies within this shard.
     DeleteRange {
         /// The shard's epoch version at proposal time.
@@ -72,28 +72,28 @@ pub enum Command {
         range: KeyRange,
     },
     /// Physically remove the next batch of rows that range tombstones cover.
-    Sweep,
+    SweepTombstones,
     /// Stop serving requests, and wait to be merged into the left neighbour.
     Freeze {
         /// The shard's epoch version at proposal time.
         epoch_version: u64,
         /// The stats that the proposer found small enough to merge. The command is a no-op if they have changed.
-        sums: Sums,
+        sums: ShardStats,
     },
     /// Take over the keys of the frozen right neighbour.
     Absorb {
         /// The state machine and rows of the frozen shard.
-        right: Box<Frozen>,
+        right: Box<FrozenShard>,
         /// This shard's time at proposal, in milliseconds. Zero if neither shard has a clock.
         time: u64,
     },
     /// Pin the boundary at the shard's start key, so that no automatic merge removes it.
-    Pin {
+    PinBoundary {
         /// The shard's epoch version at proposal time.
         epoch_version: u64,
     },
     /// Record that all members have applied the last merge.
-    Confirm {
+    ConfirmMerge {
         /// The shard's epoch version after the merge that is being confirmed.
         epoch_version: u64,
     },
@@ -117,7 +117,7 @@ pub enum Command {
 
 /// The context that a leader attaches to a proposed write, so that all replicas apply it identically.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Proposal {
+pub struct ProposalContext {
     /// The shard's epoch version at proposal time. The command is a no-op if the range has changed since.
     pub epoch_version: u64,
     /// The maximum size in bytes of a value that an edit may produce. It is logged because nodes may be configured
@@ -127,11 +127,11 @@ pub struct Proposal {
     pub time: u64,
 }
 
-impl Proposal {
+impl ProposalContext {
     /// Creates the context for a write that needs no timestamp and carries its whole value, whose size the leader has
     /// already checked.
-    pub fn plain(epoch_version: u64) -> Proposal {
-        Proposal { epoch_version, value_bytes_max: u64::MAX, time: 0 }
+    pub fn plain(epoch_version: u64) -> ProposalContext {
+        ProposalContext { epoch_version, value_bytes_max: u64::MAX, time: 0 }
     }
 }
 
@@ -142,41 +142,41 @@ pub enum Reply {
     /// ever. The third is the key and expiry time of the bucket that stores the write's id, if any.
     Written(Written, Option<u64>, Option<Box<(Bytes, u64)>>),
     /// The split was prepared.
-    Prepared,
+    SplitPrepared,
     /// Expired values and write ids were removed. Lists the keys that remain and expire later, each with its expiry in
     /// shard time.
     Expired(Vec<(Bytes, u64)>),
     /// Nothing changed, because the edit cannot be applied to the old value, or the new value would be too long.
     Invalid(String),
     /// The membership or the range changed. Contains the new descriptor.
-    Changed(Shard),
+    DescriptorChanged(Shard),
     /// Nothing changed, because the membership or range has changed since the proposal. Contains the current
     /// descriptor.
     StaleEpoch(Shard),
     /// Nothing changed, because the key cannot currently store or look up another write id.
     KeyIsBusy(BusyKey),
     /// Nothing changed, because the client session may already have used this sequence number.
-    StaleNumber(StaleNumber),
+    StaleSequenceNumber(StaleNumber),
     /// Nothing changed, because a different request to the key has used the same `Idempotency-Key`.
-    ReusedName,
+    IdempotencyKeyReused,
     /// Nothing changed, because this key is locked by this transaction.
     Locked(Bytes, LockOwner),
     /// The result of a step of a transaction.
     Transacted(Box<Transacted>),
     /// Nothing changed, because earlier transactions in this log entry have used up its budget for copying rows.
-    Crowded,
+    EntryBudgetExceeded,
     /// The range was deleted up to `end`.
-    Deleted {
+    RangeDeleted {
         /// The exclusive end of the deleted range.
         end: Bytes,
         /// Whether `end` is also the end of the shard's range.
         is_at_boundary: bool,
     },
     /// The result of an `Absorb` or a `RaiseGeneration`.
-    Range(RangeAnswer),
+    Range(RangeReply),
     /// Nothing changed, for the given temporary reason. The request can be retried later.
-    Later(String),
-    /// A command without a result, such as `Sweep` or `SetClock`, was applied.
+    RetryLater(String),
+    /// A command without a result, such as `SweepTombstones` or `SetClock`, was applied.
     Done,
 }
 
@@ -184,9 +184,9 @@ pub enum Reply {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Transacted {
     /// The response to the sender of the command.
-    pub answer: TxnAnswer,
+    pub response: TxnReply,
     /// The keys whose locks the command released.
-    pub released: Vec<Bytes>,
+    pub released_keys: Vec<Bytes>,
     /// The written or released keys whose rows contain something that expires, each with the expiry in shard time.
-    pub dues: Vec<(Bytes, u64)>,
+    pub expiries: Vec<(Bytes, u64)>,
 }

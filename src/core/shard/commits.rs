@@ -14,7 +14,7 @@ use crate::{
 
 /// How long a commit is retained, in milliseconds of the shard's service time. The transaction's coordinator has given
 /// up by then.
-const MILLIS: u64 = 10_000;
+const RETENTION_MILLIS: u64 = 10_000;
 /// The maximum number of blocks retained. On a hot shard, each block holds up to 64 commits.
 const BLOCKS_MAX: Threshold<usize> = threshold!("commit-blocks", 2048);
 /// How many of the newest blocks are searched when a commit is recorded. A miss only wastes space on a duplicate block.
@@ -22,16 +22,16 @@ const BLOCKS_SEARCHED: Threshold<usize> = threshold!("commit-blocks-searched", 1
 
 /// The recent commits of a shard.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Commits {
+pub(super) struct RecentCommits {
     /// The blocks of commits, oldest first.
-    blocks: VecDeque<Block>,
+    blocks: VecDeque<CommitBitmap>,
     /// An upper bound for the shard's revision after any commit that is not tracked.
     floor: u64,
 }
 
 /// A bitmap of which of 64 consecutive transaction ids of one coordinator have committed.
 #[derive(Clone, Debug)]
-struct Block {
+struct CommitBitmap {
     first: TxnId,
     bits: u64,
     /// The shard's revision after the last commit in this block.
@@ -41,52 +41,52 @@ struct Block {
 }
 
 /// Always equal, so that comparing two state machines considers only their replicated state.
-impl PartialEq for Commits {
-    fn eq(&self, _: &Commits) -> bool {
+impl PartialEq for RecentCommits {
+    fn eq(&self, _: &RecentCommits) -> bool {
         true
     }
 }
 
-impl Eq for Commits {}
+impl Eq for RecentCommits {}
 
 /// Returns the first id of the block that contains `id`, and the bit mask for `id` in that block.
-fn place(id: TxnId) -> (TxnId, u64) {
+fn bitmap_position(id: TxnId) -> (TxnId, u64) {
     let bit = id.number % u64::from(u64::BITS);
     (TxnId { number: id.number - bit, ..id }, 1 << bit)
 }
 
-impl Commits {
+impl RecentCommits {
     /// Creates an empty record, in which commits up to `revision` are unknown.
-    pub fn since(revision: u64) -> Commits {
-        Commits { blocks: VecDeque::new(), floor: revision }
+    pub fn since(revision: u64) -> RecentCommits {
+        RecentCommits { blocks: VecDeque::new(), floor: revision }
     }
 
     /// Records that commits up to `revision` may be missing from the record.
-    pub fn miss_up_to(&mut self, revision: u64) {
+    pub fn raise_floor(&mut self, revision: u64) {
         self.floor = self.floor.max(revision);
     }
 
     pub fn add(&mut self, id: TxnId, revision: u64, time: u64) {
-        let (first, bit) = place(id);
+        let (first, bit) = bitmap_position(id);
         if let Some(block) = self.blocks.iter_mut().rev().take(BLOCKS_SEARCHED.get()).find(|block| block.first == first)
         {
-            *block = Block { first, bits: block.bits | bit, revision, time };
+            *block = CommitBitmap { first, bits: block.bits | bit, revision, time };
             return;
         }
         while let Some(oldest) = self.blocks.front()
-            && (self.blocks.len() >= BLOCKS_MAX.get() || time.saturating_sub(oldest.time) > MILLIS)
+            && (self.blocks.len() >= BLOCKS_MAX.get() || time.saturating_sub(oldest.time) > RETENTION_MILLIS)
         {
-            self.miss_up_to(oldest.revision);
+            self.raise_floor(oldest.revision);
             self.blocks.pop_front();
         }
-        self.blocks.push_back(Block { first, bits: bit, revision, time });
+        self.blocks.push_back(CommitBitmap { first, bits: bit, revision, time });
         self.blocks.shrink_to(4 * self.blocks.len());
     }
 
     /// Returns whether transaction `id` has committed, given that its commit would have left the shard at `revision` or
     /// later. Returns `None` if the record does not reach back that far.
     pub fn outcome(&self, id: TxnId, revision: u64) -> Option<bool> {
-        let (first, bit) = place(id);
+        let (first, bit) = bitmap_position(id);
         let is_found = self.blocks.iter().rev().any(|block| block.first == first && block.bits & bit != 0);
         (is_found || revision > self.floor).then_some(is_found)
     }
@@ -102,14 +102,14 @@ mod tests {
     }
 
     #[test]
-    fn a_hot_key_keeps_its_outcomes_and_a_forgotten_commit_is_never_denied() {
-        let mut commits = Commits::default();
+    fn evicted_commit_is_reported_as_unknown() {
+        let mut commits = RecentCommits::default();
         (2..100_000).for_each(|number| commits.add(id(number), number, 0));
         assert_eq!([1, 2].map(|number| commits.outcome(id(number), number)), [Some(false), Some(true)]);
         assert_eq!(commits.outcome(TxnId { incarnation: Incarnation(2), ..id(2) }, 2), Some(false));
         (100_000..200_000).for_each(|number| commits.add(id(number), number, 0));
         assert_eq!((commits.outcome(id(2), 2), commits.blocks.len()), (None, BLOCKS_MAX.get()));
-        commits.add(id(300_000), 200_000, MILLIS + 1);
+        commits.add(id(300_000), 200_000, RETENTION_MILLIS + 1);
         assert_eq!([199_999, 200_000].map(|number| commits.outcome(id(number), number)), [None, Some(false)]);
     }
 }

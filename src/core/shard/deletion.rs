@@ -8,30 +8,30 @@
 
 use bytes::Bytes;
 
-use super::{Head, KvMachine, Reply, Row, kv::Stored, tail::Deleted};
+use super::{KvMachine, Reply, Row, RowHeader, kv::RowSummary, range_state::RangeTombstone};
 use crate::{
-    engine::{Batch, EngineError, Glimpse, Table},
+    engine::{Batch, EngineError, RowPreview, Table},
     planted,
     probe::probe,
     threshold::{Threshold, threshold},
-    types::{Cause, KeyRange},
-    wire::{Changed, Happened},
+    types::{ChangeCause, KeyRange},
+    wire::{ChangeEvent, ChangeKind},
 };
 
 /// The maximum number of range tombstones in a shard. They are part of the machine's row, which is written in every
 /// turn and must stay small.
-const RANGES_MAX: Threshold<usize> = threshold!("unswept-ranges", 16);
+const TOMBSTONES_MAX: Threshold<usize> = threshold!("unswept-ranges", 16);
 /// The maximum number of rows, and of bytes, that one `Sweep` command processes.
-const SLICE: (Threshold<usize>, usize) = (threshold!("sweep-rows", 2048), 1 << 20);
+const SWEEP_LIMITS: (Threshold<usize>, usize) = (threshold!("sweep-rows", 2048), 1 << 20);
 /// The row and byte limits for the sweep that `DeleteRange` itself performs, so that a small range needs no `Sweep`
 /// command.
-const FIRST_SLICE: (Threshold<usize>, usize) = (threshold!("first-sweep-rows", 4), 16 << 10);
+const FIRST_SWEEP_LIMITS: (Threshold<usize>, usize) = (threshold!("first-sweep-rows", 4), 16 << 10);
 
 impl KvMachine {
     /// Returns the revision of the latest range tombstone that covers `key`. All versions up to it are deleted.
     #[inline]
-    fn deleted_up_to(&self, key: &[u8]) -> Option<u64> {
-        let deleted = self.tail.as_ref()?.deleted.iter().rev().find(|deleted| deleted.range.contains(key))?;
+    fn tombstone_revision(&self, key: &[u8]) -> Option<u64> {
+        let deleted = self.range_state.as_ref()?.tombstones.iter().rev().find(|deleted| deleted.range.contains(key))?;
         planted!(SweepNewer, return Some(u64::MAX));
         Some(deleted.revision)
     }
@@ -45,28 +45,28 @@ impl KvMachine {
     /// Returns the revision of the range tombstone that hides the value in this row, if any.
     #[inline]
     pub(super) fn deleted_at(&self, key: &[u8], row: &Row) -> Option<u64> {
-        self.deleted_up_to(key).filter(|last| row.content.as_ref().is_some_and(|content| content.version <= *last))
+        self.tombstone_revision(key).filter(|last| row.content.as_ref().is_some_and(|content| content.version <= *last))
     }
 
     /// Removes the value of `key` if a range tombstone hides it. Commands call this before they read a row.
     #[inline]
     pub(super) fn sweep_key(&mut self, key: &[u8], batch: &mut Batch) -> Result<(), EngineError> {
         planted!(WriteOverDeleted, return Ok(()));
-        if self.deleted_up_to(key).is_none() {
+        if self.tombstone_revision(key).is_none() {
             return Ok(());
         }
         probe!(RangeDeletions, "a command meets a key of a deleted range that is not swept yet");
-        let row = batch.glimpse(Table::Data, key)?;
+        let row = batch.get_preview(Table::Data, key)?;
         row.map_or(Ok(()), |row| self.sweep_row(Bytes::copy_from_slice(key), row, batch))
     }
 
-    fn sweep_row(&mut self, key: Bytes, glimpse: Glimpse, batch: &mut Batch) -> Result<(), EngineError> {
-        let Head { row, sums, bytes } = Head::new(&key, glimpse, || batch.get(Table::Data, &key))?;
+    fn sweep_row(&mut self, key: Bytes, glimpse: RowPreview, batch: &mut Batch) -> Result<(), EngineError> {
+        let RowHeader { row, stats, bytes } = RowHeader::new(&key, glimpse, || batch.get(Table::Data, &key))?;
         self.bytes_read += bytes as u64;
         if let Some(revision) = self.deleted_at(&key, &row) {
             self.removals.add(&key, revision);
-            let before = Stored::with_sums(sums, row.content.as_ref());
-            self.replace(key, before, &Row { content: None, ..row }, Cause::Sweep, batch);
+            let before = RowSummary::with_stats(stats, row.content.as_ref());
+            self.replace_row(key, before, &Row { content: None, ..row }, ChangeCause::Sweep, batch);
         }
         Ok(())
     }
@@ -78,43 +78,47 @@ impl KvMachine {
         range: &KeyRange,
         batch: &mut Batch,
     ) -> Result<Reply, EngineError> {
-        let own = range.shared_with(&self.shard.range).filter(|_| self.is_current(epoch_version, &range.start));
+        let own = range.intersection(&self.shard.range).filter(|_| self.accepts_write(epoch_version, &range.start));
         let Some(range) = own else { return Ok(Reply::StaleEpoch(self.shard.clone())) };
-        let deleted = &mut self.tail_mut().deleted;
-        if deleted.iter().filter(|earlier| !range.covers(&earlier.range)).count() >= RANGES_MAX.get() {
-            return Ok(Reply::Later(format!("the rows of {} deleted ranges are not swept yet", RANGES_MAX.get())));
+        let deleted = &mut self.range_state_mut().tombstones;
+        if deleted.iter().filter(|earlier| !range.covers(&earlier.range)).count() >= TOMBSTONES_MAX.get() {
+            return Ok(Reply::RetryLater(format!(
+                "the rows of {} deleted ranges are not swept yet",
+                TOMBSTONES_MAX.get()
+            )));
         }
         deleted.retain(|earlier| !range.covers(&earlier.range));
         self.revision += 1;
         let (revision, end) = (self.revision, Bytes::from(range.end.clone()));
-        self.tail_mut().deleted.push(Deleted { range: range.clone(), revision });
-        self.news.push(Changed {
+        self.range_state_mut().tombstones.push(RangeTombstone { range: range.clone(), revision });
+        self.watch_events.push(ChangeEvent {
             revision,
             key: range.start.clone().into(),
-            happened: Happened::DeleteRange(end.clone()),
+            kind: ChangeKind::DeleteRange(end.clone()),
         });
         self.deleted_range = Some(range);
-        self.sweep_last(FIRST_SLICE, batch)?;
-        Ok(Reply::Deleted { is_at_boundary: end == self.shard.range.end, end })
+        self.sweep_newest_tombstone(FIRST_SWEEP_LIMITS, batch)?;
+        Ok(Reply::RangeDeleted { is_at_boundary: end == self.shard.range.end, end })
     }
 
     /// Applies `Sweep`: removes the next batch of rows that a range tombstone hides.
     pub(super) fn sweep(&mut self, batch: &mut Batch) -> Result<Reply, EngineError> {
         probe!(RangeDeletions, self.has_deleted_ranges(), "the rows of a deleted range are swept in slices");
-        self.sweep_last(SLICE, batch).map(|()| Reply::Done)
+        self.sweep_newest_tombstone(SWEEP_LIMITS, batch).map(|()| Reply::Done)
     }
 
     /// Sweeps rows under the newest range tombstone, up to the limits, and then shrinks or drops the tombstone.
-    fn sweep_last(
+    fn sweep_newest_tombstone(
         &mut self,
         (rows_max, bytes_max): (Threshold<usize>, usize),
         batch: &mut Batch,
     ) -> Result<(), EngineError> {
-        let Some(Deleted { range, .. }) = self.tail.as_ref().and_then(|tail| tail.deleted.last()) else {
+        let Some(RangeTombstone { range, .. }) = self.range_state.as_ref().and_then(|tail| tail.tombstones.last())
+        else {
             return Ok(());
         };
         let (rows_max, mut rows, mut bytes, mut next) = (rows_max.get(), Vec::new(), 0, None);
-        for row in batch.scan_glimpses(Table::Data, &range.start, &range.end)? {
+        for row in batch.scan_previews(Table::Data, &range.start, &range.end)? {
             let (key, row) = row?;
             if rows.len() == rows_max || bytes >= bytes_max {
                 next = Some(key);
@@ -124,9 +128,9 @@ impl KvMachine {
             rows.push((key, row));
         }
         rows.into_iter().try_for_each(|(key, row)| self.sweep_row(key.into(), row, batch))?;
-        let deleted = &mut self.tail_mut().deleted;
+        let deleted = &mut self.range_state_mut().tombstones;
         let last = deleted.pop().expect("looked at just now");
-        deleted.extend(next.map(|start| Deleted { range: KeyRange { start, ..last.range }, ..last }));
+        deleted.extend(next.map(|start| RangeTombstone { range: KeyRange { start, ..last.range }, ..last }));
         Ok(())
     }
 }

@@ -5,35 +5,35 @@ use std::borrow::Cow::{self, Borrowed};
 use bytes::Bytes;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-use super::{Command, Proposal, Sums, WallTime};
+use super::{Command, ProposalContext, ShardStats, WallTime};
 use crate::{
     types::{Epoch, KeyRange, Peer, ReplicaId, ShardId},
     wire::{
-        Frozen, TxnOp,
-        encoding::{Conditional, Delete, Form, Once, Set, Update},
+        FrozenShard, TxnOp,
+        encoding::{Conditional, Delete, Form, Idempotent, Set, Update},
     },
 };
 
 /// The serialized form of a [`Command`] in the raft log. A variant's position is its tag, so the order must not change.
 #[derive(Serialize, Deserialize)]
-enum Logged<'a> {
+enum LoggedCommand<'a> {
     Set { epoch_version: u64, form: Set<'a> },
     Delete { epoch_version: u64, form: Delete<'a> },
     ChangePeer { conf_ver: u64, peer: Peer },
     RemovePeer { conf_ver: u64, replica: ReplicaId },
     PrepareSplit { epoch_version: u64, key: Cow<'a, Bytes>, shard: ShardId },
-    Split { epoch: Epoch, shard: ShardId, replicas: Cow<'a, [ReplicaId]>, left: Sums },
+    Split { epoch: Epoch, shard: ShardId, replicas: Cow<'a, [ReplicaId]>, left: ShardStats },
     Conditional { epoch_version: u64, form: Conditional<'a> },
     Update { epoch_version: u64, form: Update<'a>, value_bytes_max: u64, time: u64 },
     Expire { epoch_version: u64, time: u64, keys: Cow<'a, [Bytes]> },
-    Once { epoch_version: u64, form: Once<'a>, time: u64 },
+    Once { epoch_version: u64, form: Idempotent<'a>, time: u64 },
     Txn { epoch_version: u64, op: Cow<'a, TxnOp>, value_bytes_max: u64, time: u64 },
-    Absorb { right: Cow<'a, Box<Frozen>>, time: u64 },
-    PinnedSplit { epoch: Epoch, shard: ShardId, replicas: Cow<'a, [ReplicaId]>, left: Sums },
+    Absorb { right: Cow<'a, Box<FrozenShard>>, time: u64 },
+    PinnedSplit { epoch: Epoch, shard: ShardId, replicas: Cow<'a, [ReplicaId]>, left: ShardStats },
     DeleteRange { epoch_version: u64, range: Cow<'a, KeyRange> },
     Sweep,
-    Freeze { epoch_version: u64, sums: Sums },
-    Confirm { epoch_version: u64 },
+    Freeze { epoch_version: u64, sums: ShardStats },
+    ConfirmMerge { epoch_version: u64 },
     Pin { epoch_version: u64 },
     RaiseGeneration { epoch_version: u64, generation: u64 },
     SetClock { time: u64, ends_outage: bool, wall: Option<WallTime> },
@@ -45,92 +45,97 @@ pub(super) fn is_absorb(command: &[u8]) -> bool {
     command.starts_with(&[crate::wire::VERSION, 11])
 }
 
-impl Logged<'_> {
+impl LoggedCommand<'_> {
     #[inline]
-    fn of(command: &Command) -> Logged<'_> {
+    fn from_command(command: &Command) -> LoggedCommand<'_> {
         match *command {
-            Command::Write(ref write, Proposal { epoch_version, value_bytes_max, time }) => match Form::of(write) {
-                Form::Set(form) => Logged::Set { epoch_version, form },
-                Form::Delete(form) => Logged::Delete { epoch_version, form },
-                Form::Conditional(form) => Logged::Conditional { epoch_version, form },
-                Form::Update(form) => Logged::Update { epoch_version, form, value_bytes_max, time },
-                Form::Once(form) => Logged::Once { epoch_version, form, time },
-            },
-            Command::ChangePeer { conf_ver, peer } => Logged::ChangePeer { conf_ver, peer },
-            Command::RemovePeer { conf_ver, replica } => Logged::RemovePeer { conf_ver, replica },
+            Command::Write(ref write, ProposalContext { epoch_version, value_bytes_max, time }) => {
+                match Form::of(write) {
+                    Form::Set(form) => LoggedCommand::Set { epoch_version, form },
+                    Form::Delete(form) => LoggedCommand::Delete { epoch_version, form },
+                    Form::Conditional(form) => LoggedCommand::Conditional { epoch_version, form },
+                    Form::Update(form) => LoggedCommand::Update { epoch_version, form, value_bytes_max, time },
+                    Form::Idempotent(form) => LoggedCommand::Once { epoch_version, form, time },
+                }
+            }
+            Command::ChangePeer { conf_ver, peer } => LoggedCommand::ChangePeer { conf_ver, peer },
+            Command::RemovePeer { conf_ver, replica } => LoggedCommand::RemovePeer { conf_ver, replica },
             Command::PrepareSplit { epoch_version, ref key, shard } => {
-                Logged::PrepareSplit { epoch_version, key: Borrowed(key), shard }
+                LoggedCommand::PrepareSplit { epoch_version, key: Borrowed(key), shard }
             }
             Command::Split { epoch, shard, ref replicas, left, is_pinned } => match is_pinned {
-                false => Logged::Split { epoch, shard, replicas: Borrowed(replicas), left },
-                true => Logged::PinnedSplit { epoch, shard, replicas: Borrowed(replicas), left },
+                false => LoggedCommand::Split { epoch, shard, replicas: Borrowed(replicas), left },
+                true => LoggedCommand::PinnedSplit { epoch, shard, replicas: Borrowed(replicas), left },
             },
             Command::DeleteRange { epoch_version, ref range } => {
-                Logged::DeleteRange { epoch_version, range: Borrowed(range) }
+                LoggedCommand::DeleteRange { epoch_version, range: Borrowed(range) }
             }
-            Command::Sweep => Logged::Sweep,
-            Command::SetClock { time, ends_outage, wall } => Logged::SetClock { time, ends_outage, wall },
-            Command::Pin { epoch_version } => Logged::Pin { epoch_version },
+            Command::SweepTombstones => LoggedCommand::Sweep,
+            Command::SetClock { time, ends_outage, wall } => LoggedCommand::SetClock { time, ends_outage, wall },
+            Command::PinBoundary { epoch_version } => LoggedCommand::Pin { epoch_version },
             Command::RaiseGeneration { epoch_version, generation } => {
-                Logged::RaiseGeneration { epoch_version, generation }
+                LoggedCommand::RaiseGeneration { epoch_version, generation }
             }
-            Command::Freeze { epoch_version, sums } => Logged::Freeze { epoch_version, sums },
-            Command::Absorb { ref right, time } => Logged::Absorb { right: Borrowed(right), time },
-            Command::Confirm { epoch_version } => Logged::Confirm { epoch_version },
+            Command::Freeze { epoch_version, sums } => LoggedCommand::Freeze { epoch_version, sums },
+            Command::Absorb { ref right, time } => LoggedCommand::Absorb { right: Borrowed(right), time },
+            Command::ConfirmMerge { epoch_version } => LoggedCommand::ConfirmMerge { epoch_version },
             Command::Expire { epoch_version, time, ref keys } => {
-                Logged::Expire { epoch_version, time, keys: Borrowed(keys) }
+                LoggedCommand::Expire { epoch_version, time, keys: Borrowed(keys) }
             }
-            Command::Txn(ref op, Proposal { epoch_version, value_bytes_max, time }) => {
-                Logged::Txn { epoch_version, op: Borrowed(op), value_bytes_max, time }
+            Command::Txn(ref op, ProposalContext { epoch_version, value_bytes_max, time }) => {
+                LoggedCommand::Txn { epoch_version, op: Borrowed(op), value_bytes_max, time }
             }
         }
     }
 
     #[inline]
     fn into_command(self) -> Command {
-        let plain = Proposal::plain;
+        let plain = ProposalContext::plain;
         match self {
-            Logged::Set { epoch_version, form } => Command::Write(Form::Set(form).into_write(), plain(epoch_version)),
-            Logged::Delete { epoch_version, form } => {
+            LoggedCommand::Set { epoch_version, form } => {
+                Command::Write(Form::Set(form).into_write(), plain(epoch_version))
+            }
+            LoggedCommand::Delete { epoch_version, form } => {
                 Command::Write(Form::Delete(form).into_write(), plain(epoch_version))
             }
-            Logged::Conditional { epoch_version, form } => {
+            LoggedCommand::Conditional { epoch_version, form } => {
                 Command::Write(Form::Conditional(form).into_write(), plain(epoch_version))
             }
-            Logged::Update { epoch_version, form, value_bytes_max, time } => {
-                Command::Write(Form::Update(form).into_write(), Proposal { epoch_version, value_bytes_max, time })
+            LoggedCommand::Update { epoch_version, form, value_bytes_max, time } => Command::Write(
+                Form::Update(form).into_write(),
+                ProposalContext { epoch_version, value_bytes_max, time },
+            ),
+            LoggedCommand::Once { epoch_version, form, time } => {
+                Command::Write(Form::Idempotent(form).into_write(), ProposalContext { time, ..plain(epoch_version) })
             }
-            Logged::Once { epoch_version, form, time } => {
-                Command::Write(Form::Once(form).into_write(), Proposal { time, ..plain(epoch_version) })
-            }
-            Logged::ChangePeer { conf_ver, peer } => Command::ChangePeer { conf_ver, peer },
-            Logged::RemovePeer { conf_ver, replica } => Command::RemovePeer { conf_ver, replica },
-            Logged::PrepareSplit { epoch_version, key, shard } => {
+            LoggedCommand::ChangePeer { conf_ver, peer } => Command::ChangePeer { conf_ver, peer },
+            LoggedCommand::RemovePeer { conf_ver, replica } => Command::RemovePeer { conf_ver, replica },
+            LoggedCommand::PrepareSplit { epoch_version, key, shard } => {
                 Command::PrepareSplit { epoch_version, key: key.into_owned(), shard }
             }
-            Logged::Split { epoch, shard, replicas, left } => {
+            LoggedCommand::Split { epoch, shard, replicas, left } => {
                 Command::Split { epoch, shard, replicas: replicas.into_owned(), left, is_pinned: false }
             }
-            Logged::PinnedSplit { epoch, shard, replicas, left } => {
+            LoggedCommand::PinnedSplit { epoch, shard, replicas, left } => {
                 Command::Split { epoch, shard, replicas: replicas.into_owned(), left, is_pinned: true }
             }
-            Logged::DeleteRange { epoch_version, range } => {
+            LoggedCommand::DeleteRange { epoch_version, range } => {
                 Command::DeleteRange { epoch_version, range: range.into_owned() }
             }
-            Logged::Sweep => Command::Sweep,
-            Logged::SetClock { time, ends_outage, wall } => Command::SetClock { time, ends_outage, wall },
-            Logged::Pin { epoch_version } => Command::Pin { epoch_version },
-            Logged::RaiseGeneration { epoch_version, generation } => {
+            LoggedCommand::Sweep => Command::SweepTombstones,
+            LoggedCommand::SetClock { time, ends_outage, wall } => Command::SetClock { time, ends_outage, wall },
+            LoggedCommand::Pin { epoch_version } => Command::PinBoundary { epoch_version },
+            LoggedCommand::RaiseGeneration { epoch_version, generation } => {
                 Command::RaiseGeneration { epoch_version, generation }
             }
-            Logged::Freeze { epoch_version, sums } => Command::Freeze { epoch_version, sums },
-            Logged::Absorb { right, time } => Command::Absorb { right: right.into_owned(), time },
-            Logged::Confirm { epoch_version } => Command::Confirm { epoch_version },
-            Logged::Expire { epoch_version, time, keys } => {
+            LoggedCommand::Freeze { epoch_version, sums } => Command::Freeze { epoch_version, sums },
+            LoggedCommand::Absorb { right, time } => Command::Absorb { right: right.into_owned(), time },
+            LoggedCommand::ConfirmMerge { epoch_version } => Command::ConfirmMerge { epoch_version },
+            LoggedCommand::Expire { epoch_version, time, keys } => {
                 Command::Expire { epoch_version, time, keys: keys.into_owned() }
             }
-            Logged::Txn { epoch_version, op, value_bytes_max, time } => {
-                Command::Txn(op.into_owned().into(), Proposal { epoch_version, value_bytes_max, time })
+            LoggedCommand::Txn { epoch_version, op, value_bytes_max, time } => {
+                Command::Txn(op.into_owned().into(), ProposalContext { epoch_version, value_bytes_max, time })
             }
         }
     }
@@ -138,13 +143,13 @@ impl Logged<'_> {
 
 impl Serialize for Command {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        Logged::of(self).serialize(serializer)
+        LoggedCommand::from_command(self).serialize(serializer)
     }
 }
 
 impl<'de> Deserialize<'de> for Command {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Command, D::Error> {
-        Logged::deserialize(deserializer).map(Logged::into_command)
+        LoggedCommand::deserialize(deserializer).map(LoggedCommand::into_command)
     }
 }
 
@@ -158,11 +163,11 @@ mod tests {
 
     /// The expected bytes are what released builds write to their logs, after the version byte.
     #[test]
-    fn commands_keep_their_bytes() {
+    fn command_encoding_is_stable() {
         let (epoch_version, conf_ver, replica, shard) = (4, 5, ReplicaId(6), ShardId(7));
         let peer = Peer { replica, store: StoreId(2), role: PeerRole::Learner };
-        let (epoch, left) = (Epoch { conf_ver, version: epoch_version }, Sums { bytes: 8, content: 9 });
-        let plain = Proposal::plain(epoch_version);
+        let (epoch, left) = (Epoch { conf_ver, version: epoch_version }, ShardStats { bytes: 8, checksum: 9 });
+        let plain = ProposalContext::plain(epoch_version);
         let put = Write::plain("k".into(), Edit::Put("v".into()));
         let conditional = Write { when: When::Version(8), detail: WriteDetail::Version, ..put.clone() };
         let timed = Write { ttl: Ttl::Millis(9), detail: WriteDetail::OldValue, ..put.clone() };
@@ -180,11 +185,11 @@ mod tests {
             ),
             (Command::Write(conditional, plain), b"\x06\x04\x01k\x03\x08\x00\x01v"),
             (
-                Command::Write(timed, Proposal { epoch_version, value_bytes_max: 8, time: 3 }),
+                Command::Write(timed, ProposalContext { epoch_version, value_bytes_max: 8, time: 3 }),
                 b"\x07\x04\x01k\x00\x01\x01v\x02\x09\x01\x08\x03",
             ),
             (Command::Expire { epoch_version, time: 3, keys: vec!["k".into()] }, b"\x08\x04\x03\x01\x01k"),
-            (Command::Write(once, Proposal { time: 3, ..plain }), &once_bytes),
+            (Command::Write(once, ProposalContext { time: 3, ..plain }), &once_bytes),
         ];
         for (command, bytes) in commands {
             let bytes = [&[VERSION], bytes].concat();
@@ -192,7 +197,7 @@ mod tests {
             assert!(!is_absorb(&bytes), "{command:?}");
             assert_eq!(decode(&bytes), Ok(command));
         }
-        let right = Box::new(Frozen { machine: Bytes::new(), rows: Vec::new() });
+        let right = Box::new(FrozenShard { machine: Bytes::new(), rows: Vec::new() });
         assert!(is_absorb(&encode(&Command::Absorb { right, time: 3 })));
     }
 }

@@ -1,9 +1,9 @@
 //! The checks that every read applies to stored rows. `src/core/shard/README.md` lists each read path against each
 //! guard.
 //!
-//! A [`ShardView`] returns rows only if the shard serves them, and only as [`Guarded`] rows. Their fields are private
+//! A [`ShardView`] returns rows only if the shard serves them, and only as [`GuardedRow`] rows. Their fields are private
 //! to this file, so a read must get the value through one of three methods, each of which handles locks and TTLs:
-//! [`Guarded::current`], [`Guarded::pinned`] and [`Guarded::seen`]. The `tidy` test forbids reading the data table
+//! [`GuardedRow::current`], [`GuardedRow::pinned`] and [`GuardedRow::for_txn_read`]. The `tidy` test forbids reading the data table
 //! directly.
 //!
 //! Invariants:
@@ -16,20 +16,20 @@ use std::cell::{Cell, OnceCell};
 
 use bytes::Bytes;
 
-use super::{Content, Head, KvMachine, Row, RowLock};
+use super::{KvMachine, Row, RowHeader, RowLock, VersionedValue};
 use crate::{
-    claim::{self, AsOf, Claim, KeyState},
-    engine::{EngineError, Table, View, shard_key},
+    engine::{EngineError, Table, View, group_key_array},
     planted,
     probe::probe,
-    raft::GroupRow,
+    raft::ApplyState,
+    read_trace::{self, KeyState, ReadPosition, ReadTrace},
     types::{KeyRange, Order, ShardId},
-    wire::{LockOwner, ScanDetail, Seen, TxnId, WriteId},
+    wire::{LockOwner, ObservedKey, ScanDetail, TxnId, WriteId},
 };
 
 /// The grace period in milliseconds for which reads may still return an expired key. After that, the key is *overdue*.
 /// Without this margin, every read in a shard with constantly expiring keys would wait for a commit.
-pub(crate) const OVERDUE_MILLIS: u64 = 10;
+pub(crate) const EXPIRY_GRACE_MILLIS: u64 = 10;
 
 /// The shard does not own the key in this view, or there is no such replica.
 #[derive(Debug, PartialEq, Eq)]
@@ -56,7 +56,7 @@ pub struct ShardView<'a> {
     /// The applied index and the state machine, loaded from the view on first use.
     machine: OnceCell<Result<Option<(u64, KvMachine)>, EngineError>>,
     /// The applied index and the state machine, if the caller supplied them. Takes precedence over `machine`.
-    known: Option<(u64, &'a KvMachine)>,
+    supplied_machine: Option<(u64, &'a KvMachine)>,
     /// Whether a raft snapshot is replacing the replica's rows in this view. Loaded on first use.
     pub(crate) is_installing: OnceCell<bool>,
 }
@@ -64,20 +64,24 @@ pub struct ShardView<'a> {
 impl<'a> ShardView<'a> {
     /// Creates a reader for `shard` in `view`.
     pub fn new(view: &View, shard: ShardId) -> ShardView<'_> {
-        ShardView { view, shard, machine: OnceCell::new(), known: None, is_installing: OnceCell::new() }
+        ShardView { view, shard, machine: OnceCell::new(), supplied_machine: None, is_installing: OnceCell::new() }
     }
 
     /// Returns a copy of this view that uses the caller's `machine` instead of loading it. The machine must be at the
     /// view's `applied` index.
     pub(crate) fn with_machine(&self, applied: u64, machine: &'a KvMachine) -> Result<ShardView<'a>, EngineError> {
         let is_installing = self.is_installing()?.into();
-        Ok(ShardView { known: Some((applied, machine)), is_installing, ..ShardView::new(self.view, self.shard) })
+        Ok(ShardView {
+            supplied_machine: Some((applied, machine)),
+            is_installing,
+            ..ShardView::new(self.view, self.shard)
+        })
     }
 
     /// Returns the state machine if the shard serves `key` in this view. Every row read goes through this check. A
     /// frozen shard serves no keys, and neither does a replica with a partly installed raft snapshot.
     #[inline]
-    pub(super) fn owner_of(&self, key: &[u8]) -> Result<Option<&KvMachine>, EngineError> {
+    pub(super) fn machine_serving(&self, key: &[u8]) -> Result<Option<&KvMachine>, EngineError> {
         if self.is_installing()? {
             probe!(Snapshots, "a read is refused since a snapshot replaces its rows");
             return Ok(None);
@@ -94,7 +98,7 @@ impl<'a> ShardView<'a> {
         if let Some(is_installing) = self.is_installing.get() {
             return Ok(*is_installing);
         }
-        let has_record = self.view.get(Table::Install, &shard_key(self.shard))?.is_some();
+        let has_record = self.view.get(Table::Install, &group_key_array(self.shard))?.is_some();
         Ok(*self.is_installing.get_or_init(|| has_record))
     }
 
@@ -113,11 +117,11 @@ impl<'a> ShardView<'a> {
     }
 
     fn machine(&self) -> Result<Option<(u64, &KvMachine)>, EngineError> {
-        if self.known.is_some() {
-            return Ok(self.known);
+        if self.supplied_machine.is_some() {
+            return Ok(self.supplied_machine);
         }
         let machine = self.machine.get_or_init(|| {
-            let row = GroupRow::read(self.view, self.shard)?.filter(GroupRow::is_initialised);
+            let row = ApplyState::read(self.view, self.shard)?.filter(ApplyState::is_initialised);
             row.map(|row| Ok((row.applied, KvMachine::decode(&row.machine)?))).transpose()
         });
         Ok(machine.as_ref().map_err(Clone::clone)?.as_ref().map(|(applied, machine)| (*applied, machine)))
@@ -125,30 +129,34 @@ impl<'a> ShardView<'a> {
 
     /// Reads the row of `key`, if the shard serves that key in this view.
     #[inline]
-    pub(crate) fn row(&self, key: &[u8]) -> Result<Result<Guarded, NotOwned>, EngineError> {
+    pub(crate) fn row(&self, key: &[u8]) -> Result<Result<GuardedRow, NotOwned>, EngineError> {
         planted!(DropRangeCheck | ReadAcrossSplit, {
             let row = self.view.get(Table::Data, key)?.map(|row| Row::decode(&row)).transpose()?.unwrap_or_default();
             return Ok(Ok(match self.machine()? {
-                Some((_, machine)) if machine.is_serving() => Guarded::new(machine, key, row),
-                _ => Guarded { row, deleted_at: 0, logged_time: 0 },
+                Some((_, machine)) if machine.is_serving() => GuardedRow::new(machine, key, row),
+                _ => GuardedRow { row, deleted_at: 0, logged_time: 0 },
             }));
         });
-        let Some(machine) = self.owner_of(key)? else {
+        let Some(machine) = self.machine_serving(key)? else {
             probe!(Ttls, "a split takes a key away while its read waits");
             return Ok(Err(NotOwned));
         };
         let row = self.view.get(Table::Data, key)?.map(|row| Row::decode(&row)).transpose()?;
-        let row = Guarded::new(machine, key, row.unwrap_or_default());
-        claim::report(|| {
-            Claim::Read(self.as_of(machine), KeyRange::of_key(key), vec![(Bytes::copy_from_slice(key), row.state())])
+        let row = GuardedRow::new(machine, key, row.unwrap_or_default());
+        read_trace::report(|| {
+            ReadTrace::Read(
+                self.as_of(machine),
+                KeyRange::of_key(key),
+                vec![(Bytes::copy_from_slice(key), row.state())],
+            )
         });
         Ok(Ok(row))
     }
 
-    /// Returns the shard, epoch and applied index for a read trace. `machine` must come from [`Self::owner_of`].
-    fn as_of(&self, machine: &KvMachine) -> AsOf {
+    /// Returns the shard, epoch and applied index for a read trace. `machine` must come from [`Self::machine_serving`].
+    fn as_of(&self, machine: &KvMachine) -> ReadPosition {
         let applied = self.applied().expect("the machine was read with this index");
-        AsOf { shard: self.shard, epoch: machine.shard().epoch, applied }
+        ReadPosition { shard: self.shard, epoch: machine.shard().epoch, applied }
     }
 
     /// Passes the rows of `range` to `take`, until it returns false or the rows total about `bytes_max` bytes. Returns
@@ -159,20 +167,20 @@ impl<'a> ShardView<'a> {
         range: &KeyRange,
         order: Order,
         bytes_max: usize,
-        take: impl FnMut(&Bytes, Guarded) -> bool,
+        take: impl FnMut(&Bytes, GuardedRow) -> bool,
     ) -> Result<Result<(Option<Bytes>, Bytes), NotOwned>, EngineError> {
-        self.scan_for(ScanDetail::Values, range, order, bytes_max, take)
+        self.scan_with_detail(ScanDetail::Values, range, order, bytes_max, take)
     }
 
     /// Scans like [`Self::scan`], but reads values only if `detail` includes them. Otherwise the rows have empty
     /// values.
-    pub(crate) fn scan_for(
+    pub(crate) fn scan_with_detail(
         &self,
         detail: ScanDetail,
         range: &KeyRange,
         order: Order,
         bytes_max: usize,
-        take: impl FnMut(&Bytes, Guarded) -> bool,
+        take: impl FnMut(&Bytes, GuardedRow) -> bool,
     ) -> Result<Result<(Option<Bytes>, Bytes), NotOwned>, EngineError> {
         if detail.has_values() {
             let decode = |(key, stored): (_, Bytes)| Ok((key, Row::decode(&stored)?, stored.len()));
@@ -181,9 +189,9 @@ impl<'a> ShardView<'a> {
             };
             return self.scan_rows(range, order, bytes_max, rows, take);
         }
-        let without_value = |(key, head): (_, Head)| (key, head.row, head.bytes);
+        let without_value = |(key, head): (_, RowHeader)| (key, head.row, head.bytes);
         let rows = |start: &[u8], end: &[u8]| {
-            Ok(Head::scan_in(order, self.view, start, end)?.map(|head| head.map(without_value)))
+            Ok(RowHeader::scan_in(order, self.view, start, end)?.map(|head| head.map(without_value)))
         };
         self.scan_rows(range, order, bytes_max, rows, take)
     }
@@ -196,12 +204,12 @@ impl<'a> ShardView<'a> {
         (rows_max, bytes_max): (usize, usize),
     ) -> Result<Result<(u64, Option<Bytes>), NotOwned>, EngineError> {
         let (mut count, mut bytes, last_bytes) = (0, 0, Cell::new(0));
-        let without_value = |(key, head): (_, Head)| {
+        let without_value = |(key, head): (_, RowHeader)| {
             last_bytes.set(head.bytes);
             (key, head.row, head.bytes)
         };
         let rows =
-            |start: &[u8], end: &[u8]| Ok(Head::scan(self.view, start, end)?.map(|head| head.map(without_value)));
+            |start: &[u8], end: &[u8]| Ok(RowHeader::scan(self.view, start, end)?.map(|head| head.map(without_value)));
         let scanned = self.scan_rows(range, Order::Ascending, bytes_max, rows, |key, _| {
             if count == rows_max {
                 return false;
@@ -219,19 +227,19 @@ impl<'a> ShardView<'a> {
         range: &KeyRange,
         rows_max: usize,
     ) -> Result<Result<KeyPage, NotOwned>, EngineError> {
-        if !self.owner_of(&range.start)?.is_some_and(|machine| machine.shard().range.covers(range)) {
+        if !self.machine_serving(&range.start)?.is_some_and(|machine| machine.shard().range.covers(range)) {
             return Ok(Err(NotOwned));
         }
         let flagged = self.view.flagged_keys(&range.start, &range.end, rows_max)?;
         let mut keys = Vec::new();
         for key in flagged.keys {
-            if Head::read(self.view, &key)?
+            if RowHeader::read(self.view, &key)?
                 .is_some_and(|head| head.row.writer().is_some() && !head.row.is_private(&key))
             {
                 keys.push(key.into());
             }
         }
-        Ok(Ok((keys, flagged.next.map(Bytes::from))))
+        Ok(Ok((keys, flagged.next_key.map(Bytes::from))))
     }
 
     /// Implements all scans. `rows_in` yields the key, row and stored length of each row between a start and an end
@@ -242,10 +250,10 @@ impl<'a> ShardView<'a> {
         order: Order,
         bytes_max: usize,
         rows_in: impl Fn(&[u8], &[u8]) -> Result<I, EngineError>,
-        mut take: impl FnMut(&Bytes, Guarded) -> bool,
+        mut take: impl FnMut(&Bytes, GuardedRow) -> bool,
     ) -> Result<Result<(Option<Bytes>, Bytes), NotOwned>, EngineError> {
         planted!(PanicOverScan, panic!("a scan panics on purpose"));
-        let Some(machine) = self.owner_of(&range.start)? else { return Ok(Err(NotOwned)) };
+        let Some(machine) = self.machine_serving(&range.start)? else { return Ok(Err(NotOwned)) };
         let own = &machine.shard().range;
         let ends_here = !range.end.is_empty() && (own.end.is_empty() || range.end <= own.end);
         let end = if ends_here { &range.end } else { &own.end };
@@ -256,9 +264,9 @@ impl<'a> ShardView<'a> {
         }
         let (mut last, mut stop) = (None::<Bytes>, None);
         let mut bytes = 0;
-        let mut claimed = claim::is_heard().then(Vec::new);
+        let mut claimed = read_trace::has_listener().then(Vec::new);
         let mut gaps = self.view.gap_finder(order, [&range.start, end]);
-        let mut parts = self.view.around_gaps(order, [&range.start, end]);
+        let mut parts = self.view.ranges_outside_gaps(order, [&range.start, end]);
         let mut rows = None::<I>;
         loop {
             let Some(row) = rows.as_mut().and_then(Iterator::next) else {
@@ -268,7 +276,7 @@ impl<'a> ShardView<'a> {
             };
             let (key, row, stored_bytes) = match row {
                 // End the page before a corrupt value instead of failing, since the caller may not need that row.
-                Err(EngineError::DamagedValue(key)) if last.is_some() => {
+                Err(EngineError::CorruptValue(key)) if last.is_some() => {
                     stop = Some(order.position_of(key));
                     break;
                 }
@@ -278,8 +286,8 @@ impl<'a> ShardView<'a> {
             let is_in_order =
                 last.as_ref().map_or_else(|| range.contains(&key), |last| order.compare(last, &key).is_lt());
             assert!(is_in_order && own.contains(&key), "{}: a scan finds a key out of its order or range", self.shard);
-            gaps.meet(&key, row.content.is_none() && row.lock.is_none());
-            let guarded = Guarded::new(machine, &key, row);
+            gaps.record_row(&key, row.content.is_none() && row.lock.is_none());
+            let guarded = GuardedRow::new(machine, &key, row);
             let row = &guarded.row;
             // Rows without a value also count towards the limit, so that a page ends even in a long run of them.
             let length = key.len() + row.content.as_ref().map_or(stored_bytes, |content| content.value.len());
@@ -295,14 +303,14 @@ impl<'a> ShardView<'a> {
             (last, bytes) = (Some(key), bytes + length);
         }
         gaps.finish();
-        claim::report(|| {
+        read_trace::report(|| {
             let mut read = KeyRange { start: range.start.clone(), end: end.clone() };
             match (&stop, order) {
                 (Some(stop), Order::Ascending) => read.end = stop.to_vec(),
                 (Some(stop), Order::Descending) => read.start = stop.to_vec(),
                 (None, _) => {}
             }
-            Claim::Read(self.as_of(machine), read, claimed.unwrap_or_default())
+            ReadTrace::Read(self.as_of(machine), read, claimed.unwrap_or_default())
         });
         Ok(Ok((stop.or_else(|| (!is_over).then(|| shard_end.clone())), shard_end)))
     }
@@ -320,20 +328,20 @@ impl Row {
 
 /// The parameters that determine which locks and expired values a linearizable read must wait for.
 #[derive(Clone, Copy)]
-pub(crate) struct Since {
+pub(crate) struct ReadStart {
     /// The read must not return a value that expires before this shard time.
-    pub overdue: u64,
+    pub expiry_cutoff: u64,
     /// The transaction that the read has already waited for at its key. Any other lock on that key was taken after the
     /// read began.
-    pub waited: Option<TxnId>,
+    pub waited_for: Option<TxnId>,
 }
 
 /// The state of a key, as seen by a linearizable read.
-pub(crate) enum Current {
+pub(crate) enum CurrentValue {
     /// The key's content as of the view. No lock blocks the read.
-    Free(Option<Content>),
+    Free(Option<VersionedValue>),
     /// The content under a write lock that was taken after the read began. It may be older than the view.
-    BeforeLock(Option<Content>),
+    BeforeLock(Option<VersionedValue>),
     /// The read has to wait until this transaction releases the key.
     Locked(LockOwner),
     /// The value expired at the given shard time. The read has to wait for its removal.
@@ -341,14 +349,14 @@ pub(crate) enum Current {
 }
 
 /// The state of a key in a pinned view, whose reader cannot wait for locks or expiry.
-pub(crate) struct Pinned {
-    pub content: Option<Content>,
+pub(crate) struct PinnedValue {
+    pub content: Option<VersionedValue>,
     /// The transaction that may have committed a newer value, and the version that it has reserved.
     pub writer: Option<(LockOwner, u64)>,
 }
 
 /// A row whose key the shard serves. The value is omitted if a range tombstone hides it.
-pub(crate) struct Guarded {
+pub(crate) struct GuardedRow {
     row: Row,
     /// The revision of the range tombstone that hides the value, or zero if there is none.
     deleted_at: u64,
@@ -356,15 +364,15 @@ pub(crate) struct Guarded {
     logged_time: u64,
 }
 
-impl Guarded {
+impl GuardedRow {
     #[inline]
-    fn new(machine: &KvMachine, key: &[u8], mut row: Row) -> Guarded {
+    fn new(machine: &KvMachine, key: &[u8], mut row: Row) -> GuardedRow {
         let deleted_at = machine.deleted_at(key, &row);
         planted!(ReadDeleted, let deleted_at = None);
         if deleted_at.is_some() {
             row.content = None;
         }
-        Guarded { row, deleted_at: deleted_at.unwrap_or(0), logged_time: machine.time() }
+        GuardedRow { row, deleted_at: deleted_at.unwrap_or(0), logged_time: machine.time() }
     }
 
     fn state(&self) -> KeyState {
@@ -387,53 +395,59 @@ impl Guarded {
 
     /// Returns the key's state for a linearizable read: a get, a scan or a watch's list.
     #[inline]
-    pub fn current(self, since: Since) -> Current {
-        let expired = self.expiry_before(since.overdue);
+    pub fn current(self, since: ReadStart) -> CurrentValue {
+        let expired = self.expiry_before(since.expiry_cutoff);
         let Row { content, lock, .. } = self.row;
         let Some(lock) = lock else {
             return match expired {
-                Some(expiry) => Current::Expired(expiry),
-                None => Current::Free(content),
+                Some(expiry) => CurrentValue::Expired(expiry),
+                None => CurrentValue::Free(content),
             };
         };
-        let may_write = lock.reserved.is_some();
+        let may_write = lock.reserved_version.is_some();
         planted!(ReadPastHold, let may_write = false);
         // A lock from before the read began blocks it, since that transaction may already be acknowledged. A later lock
         // does not.
-        let is_later = since.waited.is_some_and(|id| id != lock.owner.id);
+        let is_later = since.waited_for.is_some_and(|id| id != lock.owner.id);
         probe!(Ttls, is_later && may_write, "a read passes a hold that began during it");
         // An expired key cannot be removed while it is locked, even by a read lock, so the read must wait for the
         // release.
         if may_write && !is_later || expired.is_some() {
-            Current::Locked(lock.owner)
+            CurrentValue::Locked(lock.owner)
         } else if may_write {
-            Current::BeforeLock(content)
+            CurrentValue::BeforeLock(content)
         } else {
-            Current::Free(content)
+            CurrentValue::Free(content)
         }
     }
 
     /// Returns the key's state for a consistent snapshot or an export. A value is omitted if it is overdue by the
     /// timestamp in the log: no later leader's clock is behind that timestamp, so no later read can return the value. A
     /// locked value is kept, since its transaction may renew the TTL.
-    pub fn pinned(self) -> Pinned {
-        let overdue = self.logged_time.saturating_sub(OVERDUE_MILLIS);
+    pub fn pinned(self) -> PinnedValue {
+        let overdue = self.logged_time.saturating_sub(EXPIRY_GRACE_MILLIS);
         let is_gone = self.row.lock.is_none() && self.expiry_before(overdue).is_some();
         let writer = self.row.writer().map(|(owner, version)| (owner.clone(), version));
-        Pinned { content: self.row.content.filter(|_| !is_gone), writer }
+        PinnedValue { content: self.row.content.filter(|_| !is_gone), writer }
     }
 
     /// Returns the key's state for a transaction that reads without locks, and falls back to locking if a key is in
-    /// doubt. `revision` is the view's revision, and `removed` is the revision of the key's last known removal.
-    pub(super) fn seen(&self, needs_value: bool, (time, overdue): (u64, u64), revision: u64, removed: u64) -> Seen {
+    /// doubt. `revision` is the view's revision, and `last_removal` is the revision of the key's last known removal.
+    pub(super) fn for_txn_read(
+        &self,
+        needs_value: bool,
+        (time, overdue): (u64, u64),
+        revision: u64,
+        removed: u64,
+    ) -> ObservedKey {
         let is_over = self.expiry_before(overdue).is_some();
         let is_in_doubt = is_over || self.row.writer().is_some();
         planted!(LookPastHold, let is_in_doubt = is_over);
-        Seen {
-            found: self.row.content.as_ref().map(|content| content.found(time, needs_value)),
-            unix_end: self.row.unix_end(),
+        ObservedKey {
+            found: self.row.content.as_ref().map(|content| content.to_read_result(time, needs_value)),
+            expires_at_ms: self.row.unix_expiry(),
             revision,
-            removed: removed.max(self.deleted_at),
+            last_removal: removed.max(self.deleted_at),
             is_in_doubt,
             unix_time: None,
         }

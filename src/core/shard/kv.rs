@@ -6,34 +6,34 @@ use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::{
-    Content, Head, Reply, Row, Sums,
-    commits::Commits,
+    Reply, Row, RowHeader, ShardStats, VersionedValue,
+    commits::RecentCommits,
     offsets::ClockState,
-    removals::Removals,
-    replays::{ReplayTable, Replays},
-    row::value_of,
-    sessions::{SessionTable, Sessions},
-    tail::Tail,
+    range_state::RangeState,
+    removals::RecentRemovals,
+    replays::{ReplaySummary, ReplayTable},
+    row::extract_value,
+    sessions::{SessionSummary, SessionTable},
 };
 use crate::{
-    engine::{Batch, EngineError, LASTING_VALUE_BYTES_MIN, Table, View},
+    engine::{Batch, EngineError, LONG_LIVED_VALUE_BYTES_MIN, Table, View},
     planted,
     probe::{self, probe},
     tagged::Tagged,
     threshold::{Threshold, threshold},
-    types::{Cause, KeyRange, Peer, RowChange, RowState, Shard, ShardId},
-    wire::{Changed, Happened, RangeAnswer},
+    types::{ChangeCause, KeyRange, Peer, RowChange, RowState, Shard, ShardId},
+    wire::{ChangeEvent, ChangeKind, RangeReply},
 };
 
 /// The lowest bit of a version's *generation*, which occupies the high bits. After a recovery from a lost majority, the
 /// generation is the number of such losses. New versions then exceed all earlier ones, because no shard applies 2^44
 /// writes between two losses. A restore from a backup also raises the generation.
-const GENERATION_BIT: u32 = 44;
+const GENERATION_SHIFT: u32 = 44;
 
 /// The initial revision and time of a new cluster's shards are multiples of this value, which is zero in production.
 /// The simulator cannot run for years, so some seeds use it to start with high revisions and widely differing shard
 /// clocks.
-const FIRST_AGE: Threshold<u64> = threshold!("first-shard-age", 0);
+const INITIAL_SHARD_AGE: Threshold<u64> = threshold!("first-shard-age", 0);
 
 /// The key-value state machine of one replica: the shard descriptor, statistics over its rows, and other replicated
 /// metadata. The rows themselves are stored in the engine.
@@ -41,24 +41,24 @@ const FIRST_AGE: Threshold<u64> = threshold!("first-shard-age", 0);
 pub struct KvMachine {
     pub(super) shard: Shard,
     /// The size and checksum of all rows in the shard's range.
-    pub(super) sums: Sums,
-    pub(super) preparation: Option<Preparation>,
+    pub(super) stats: ShardStats,
+    pub(super) prepared_split: Option<PreparedSplit>,
     /// A counter that increases with each write. A value's version is the revision at which it was written.
     pub(crate) revision: u64,
     /// The shard time in milliseconds: the latest timestamp of any applied entry. Zero until a key gets a TTL.
     pub(super) time: u64,
     /// The highest transaction number for which new primary locks are rejected, so that an aborted transaction cannot
     /// commit later.
-    pub(super) fence: u64,
+    pub(super) txn_fence: u64,
     /// The state of merges, pinned boundaries and range tombstones. `None` until the shard has had one of them.
-    pub(super) tail: Option<Box<Tail>>,
+    pub(super) range_state: Option<Box<RangeState>>,
     /// A summary of the client sessions. The sessions themselves are stored in separate rows.
-    pub(super) sessions: Sessions,
+    pub(super) sessions: SessionSummary,
     /// The entries of `sessions`. Filled only while the machine is transferred in a raft snapshot, a split or a merge.
     pub(super) packed_sessions: SessionTable,
     /// A summary of the transaction results that are kept for retries. The results themselves are stored in separate
     /// rows.
-    pub(super) replays: Replays,
+    pub(super) replays: ReplaySummary,
     /// The entries of `replays`. Filled only while the machine is transferred in a raft snapshot, a split or a merge.
     pub(super) packed_replays: ReplayTable,
     /// The offsets from `time` to wall clocks, and the total outage time. `None` until a leader logs them, which
@@ -66,84 +66,84 @@ pub struct KvMachine {
     pub(super) clock: Option<ClockState>,
 
     // The remaining fields exist only in memory, and are not persisted.
-    pub(super) removals: Removals,
-    pub(super) commits: Commits,
-    /// Whether a command with a timestamp was applied since the last call of `take_is_timed`.
-    pub(super) is_timed: bool,
+    pub(super) removals: RecentRemovals,
+    pub(super) commits: RecentCommits,
+    /// Whether a command with a timestamp was applied since the last call of `take_has_timestamp`.
+    pub(super) saw_timestamp: bool,
     /// The bytes of rows read since the last call of `take_bytes_read`.
     pub(super) bytes_read: u64,
     /// The bytes of rows that transactions may have copied in the current log entry. `take_bytes_read` resets it after
     /// each entry.
-    pub(super) entry_bytes: u64,
+    pub(super) entry_copied_bytes: u64,
     /// The events emitted since the last call of `take_events`.
     pub(super) events: Vec<Event>,
     /// The row changes since the last call of `take_changes`.
     pub(super) changes: Vec<RowChange>,
     /// The range that a command has deleted since the last call of `take_deleted_range`.
     pub(super) deleted_range: Option<KeyRange>,
-    /// The value changes to report to watches, since the last call of `take_news`.
-    pub(super) news: Vec<Changed>,
+    /// The value changes to report to watches, since the last call of `take_watch_events`.
+    pub(super) watch_events: Vec<ChangeEvent>,
 }
 
 crate::tagged_fields!(KvMachine {
     untagged: [
         shard,
-        sums,
-        preparation,
+        stats,
+        prepared_split,
         revision,
         time,
-        fence,
-        tail,
+        txn_fence,
+        range_state,
         sessions,
         packed_sessions,
         replays,
         packed_replays,
         removals,
         commits,
-        is_timed,
+        saw_timestamp,
         bytes_read,
-        entry_bytes,
+        entry_copied_bytes,
         events,
         changes,
         deleted_range,
-        news,
+        watch_events,
     ],
     2 => clock,
 });
 
 /// The parts of a row that are needed to update the shard stats and to report a change.
-pub(super) struct Stored {
-    sums: Sums,
+pub(super) struct RowSummary {
+    stats: ShardStats,
     state: RowState,
     /// The row's value, if it was read and is too long to rewrite when only the header changes.
     long_value: Option<Bytes>,
 }
 
-impl Stored {
+impl RowSummary {
     /// Summarizes the row of `key` from its encoded bytes and its decoded content.
-    pub fn new(key: &[u8], row: Option<&[u8]>, content: Option<&Content>) -> Stored {
-        Stored::with_sums(row.map_or_else(Sums::default, |row| Sums::of(key, row)), content)
+    pub fn new(key: &[u8], row: Option<&[u8]>, content: Option<&VersionedValue>) -> RowSummary {
+        RowSummary::with_stats(row.map_or_else(ShardStats::default, |row| ShardStats::from_row(key, row)), content)
     }
 
     /// Summarizes a row whose size and checksum are already known.
-    pub fn with_sums(sums: Sums, content: Option<&Content>) -> Stored {
+    pub fn with_stats(stats: ShardStats, content: Option<&VersionedValue>) -> RowSummary {
         let version = content.map(|content| content.version);
         let expiry = content.and_then(|content| content.expiry);
         let value = content.map(|content| &content.value);
-        let long_value = value.filter(|value| value.len() >= LASTING_VALUE_BYTES_MIN.get()).cloned();
-        Stored { sums, state: RowState { hash: sums.content, bytes: sums.bytes, version, expiry }, long_value }
+        let long_value = value.filter(|value| value.len() >= LONG_LIVED_VALUE_BYTES_MIN.get()).cloned();
+        RowSummary { stats, state: RowState { hash: stats.checksum, bytes: stats.bytes, version, expiry }, long_value }
     }
 }
 
 /// A split that has been prepared but not yet applied.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Preparation {
+pub struct PreparedSplit {
     /// The first key of the right half.
     pub key: Bytes,
     /// The id of the new shard.
     pub shard: ShardId,
     /// The net change in size and checksum of the rows left of the split key, since the split was prepared.
-    pub changed: Sums,
+    pub left_delta: ShardStats,
 }
 
 /// A side effect of an applied command that the store must handle.
@@ -177,17 +177,21 @@ pub enum Event {
 }
 
 impl KvMachine {
-    /// Creates the state machine for a shard whose existing rows add up to `sums`, with no record of earlier writes.
-    pub fn new(shard: Shard, sums: Sums) -> KvMachine {
+    /// Creates the state machine for a shard whose existing rows add up to `stats`, with no record of earlier writes.
+    pub fn new(shard: Shard, stats: ShardStats) -> KvMachine {
         // Start a new generation: a recovery may lose writes, but their versions must never be reused.
-        let revision = shard.epoch.losses() << GENERATION_BIT;
-        KvMachine { shard, sums, revision, ..KvMachine::blank() }.opened()
+        let revision = shard.epoch.quorum_losses() << GENERATION_SHIFT;
+        KvMachine { shard, stats, revision, ..KvMachine::blank() }.reset_recent_history()
     }
 
     /// Resets the in-memory records of recent removals and commits, which a newly loaded machine lacks up to its
     /// current revision.
-    pub(super) fn opened(self) -> KvMachine {
-        KvMachine { removals: Removals::since(self.revision), commits: Commits::since(self.revision), ..self }
+    pub(super) fn reset_recent_history(self) -> KvMachine {
+        KvMachine {
+            removals: RecentRemovals::since(self.revision),
+            commits: RecentCommits::since(self.revision),
+            ..self
+        }
     }
 
     /// Applies [`super::Command::RaiseGeneration`].
@@ -196,32 +200,32 @@ impl KvMachine {
             return Reply::StaleEpoch(self.shard.clone());
         }
         planted!(RestoreRepeatsVersions, let generation = 0);
-        self.revision = self.revision.max(generation << GENERATION_BIT);
+        self.revision = self.revision.max(generation << GENERATION_SHIFT);
         let end = &self.shard.range.end;
-        Reply::Range(if end.is_empty() { RangeAnswer::Done } else { RangeAnswer::Next(end.clone().into()) })
+        Reply::Range(if end.is_empty() { RangeReply::Done } else { RangeReply::Next(end.clone().into()) })
     }
 
     /// Returns an upper bound for the revision at which `key` was last removed.
-    pub(super) fn last_removal(&self, key: &[u8]) -> u64 {
+    pub(super) fn last_removal_revision(&self, key: &[u8]) -> u64 {
         planted!(IgnoreRemovals, return 0);
-        self.removals.latest(key)
+        self.removals.last_removal_revision(key)
     }
 
     /// Returns this machine with the transaction fence of `other`, so that it rejects the same primary locks.
-    pub(crate) fn with_fence_of(self, other: &KvMachine) -> KvMachine {
-        KvMachine { fence: other.fence, ..self }
+    pub(crate) fn with_txn_fence_from(self, other: &KvMachine) -> KvMachine {
+        KvMachine { txn_fence: other.txn_fence, ..self }
     }
 
     /// Creates the state machine for a shard without keys.
     pub fn empty(shard: Shard) -> KvMachine {
-        KvMachine::new(shard, Sums::default())
+        KvMachine::new(shard, ShardStats::default())
     }
 
     /// Creates the state machine for one of the initial shards of a new cluster.
-    pub(crate) fn first(shard: Shard) -> KvMachine {
-        let age = FIRST_AGE.get() * (shard.id.0 % 7);
+    pub(crate) fn bootstrap(shard: Shard) -> KvMachine {
+        let age = INITIAL_SHARD_AGE.get() * (shard.id.0 % 7);
         let machine = KvMachine::empty(shard);
-        KvMachine { revision: machine.revision + age, time: age, ..machine }.opened()
+        KvMachine { revision: machine.revision + age, time: age, ..machine }.reset_recent_history()
     }
 
     /// Returns the shard descriptor.
@@ -231,12 +235,12 @@ impl KvMachine {
 
     /// Returns the total size of the shard's keys and values in bytes.
     pub fn bytes(&self) -> u64 {
-        self.sums.bytes
+        self.stats.bytes
     }
 
     /// Returns the size and checksum of the shard's rows.
-    pub fn sums(&self) -> Sums {
-        self.sums
+    pub fn stats(&self) -> ShardStats {
+        self.stats
     }
 
     /// Returns the revision of the last write.
@@ -245,13 +249,13 @@ impl KvMachine {
     }
 
     /// Drains the value changes since the last call, which the store reports to watches.
-    pub(crate) fn take_news(&mut self) -> std::vec::Drain<'_, Changed> {
-        self.news.drain(..)
+    pub(crate) fn take_watch_events(&mut self) -> std::vec::Drain<'_, ChangeEvent> {
+        self.watch_events.drain(..)
     }
 
     /// Returns the most recently prepared split, unless it has been applied.
-    pub fn preparation(&self) -> Option<&Preparation> {
-        self.preparation.as_ref()
+    pub fn prepared_split(&self) -> Option<&PreparedSplit> {
+        self.prepared_split.as_ref()
     }
 
     /// Returns the shard time in milliseconds, as of the last applied entry with a timestamp. Zero if no key has ever
@@ -261,20 +265,20 @@ impl KvMachine {
     }
 
     /// Advances the shard time to a command's timestamp. Zero means that the command has no timestamp.
-    pub(super) fn learn_time(&mut self, time: u64) {
+    pub(super) fn advance_time(&mut self, time: u64) {
         self.time = self.time.max(time);
-        self.is_timed |= time > 0;
+        self.saw_timestamp |= time > 0;
     }
 
     /// Recomputes the shard stats from the rows in `view`, and returns whether they match the tracked stats.
-    pub fn is_counted_right(&self, view: &View) -> Result<bool, EngineError> {
+    pub fn verify_stats(&self, view: &View) -> Result<bool, EngineError> {
         let range = &self.shard.range;
-        Ok(Sums::count(view.scan(Table::Data, &range.start, &range.end)?)? == self.sums)
+        Ok(ShardStats::from_rows(view.scan(Table::Data, &range.start, &range.end)?)? == self.stats)
     }
 
     /// Returns whether a command may change `key`: the epoch is unchanged since the proposal, the key is in range, and
     /// the shard is not frozen.
-    pub(super) fn is_current(&self, epoch_version: u64, key: &[u8]) -> bool {
+    pub(super) fn accepts_write(&self, epoch_version: u64, key: &[u8]) -> bool {
         let is_current = epoch_version == self.shard.epoch.version && self.shard.range.contains(key);
         planted!(DropEpochCheck, let is_current = true);
         planted!(FrozenWrites, return is_current);
@@ -292,85 +296,93 @@ impl KvMachine {
 
     /// Reads the current row of `key`, with its size and checksum. Unless `needs_value` is set, the returned value may
     /// be empty, which avoids reading a long value from disk.
-    pub(super) fn old_row(
+    pub(super) fn load_row(
         &mut self,
         key: &[u8],
         needs_value: bool,
         batch: &mut Batch,
-    ) -> Result<(Row, Sums), EngineError> {
+    ) -> Result<(Row, ShardStats), EngineError> {
         if !needs_value {
             self.sweep_key(key, batch)?;
-            let Some(glimpse) = batch.glimpse(Table::Data, key)? else { return Ok(Default::default()) };
-            let Head { row, sums, bytes } = Head::new(key, glimpse, || batch.get(Table::Data, key))?;
+            let Some(glimpse) = batch.get_preview(Table::Data, key)? else { return Ok(Default::default()) };
+            let RowHeader { row, stats, bytes } = RowHeader::new(key, glimpse, || batch.get(Table::Data, key))?;
             self.bytes_read += bytes as u64;
-            return Ok((row, sums));
+            return Ok((row, stats));
         }
         let Some(bytes) = self.read_row(key, batch)? else { return Ok(Default::default()) };
         let row = Row::decode(&bytes)?;
-        let sums = Sums::of_decoded(key, &bytes, &row);
+        let sums = ShardStats::from_decoded_row(key, &bytes, &row);
         Ok((row, sums))
     }
 
     /// Writes or removes the row of `key`, and updates the shard stats. Returns the size and checksum of the new row.
-    pub(super) fn replace(&mut self, key: Bytes, old: Stored, new: &Row, cause: Cause, batch: &mut Batch) -> Sums {
+    pub(super) fn replace_row(
+        &mut self,
+        key: Bytes,
+        old: RowSummary,
+        new: &Row,
+        cause: ChangeCause,
+        batch: &mut Batch,
+    ) -> ShardStats {
         let (bytes, is_locked) = (new.encode(), new.lock.is_some());
-        if new.content.as_ref().map(|content| content.version) != old.state.version && cause != Cause::Sweep {
-            self.announce(&key, new.content.as_ref().zip(bytes.as_ref()), cause);
+        if new.content.as_ref().map(|content| content.version) != old.state.version && cause != ChangeCause::Sweep {
+            self.emit_watch_event(&key, new.content.as_ref().zip(bytes.as_ref()), cause);
         }
-        let sums = bytes.as_ref().map_or_else(Sums::default, |bytes| Sums::of_decoded(&key, bytes, new));
+        let sums =
+            bytes.as_ref().map_or_else(ShardStats::default, |bytes| ShardStats::from_decoded_row(&key, bytes, new));
         let value_bytes = new.content.as_ref().map_or(0, |content| content.value.len());
         let written = new.content.as_ref().filter(|content| Some(content.version) != old.state.version);
         let value_hash = written.filter(|_| probe::is_listening()).map(|content| xxh3_64(&content.value));
-        let new = Stored::with_sums(sums, new.content.as_ref());
-        self.count(&key, |sums| sums.minus(old.sums).plus(new.sums));
+        let new = RowSummary::with_stats(sums, new.content.as_ref());
+        self.update_stats(&key, |sums| sums.minus(old.stats).plus(new.stats));
         match bytes {
             // Mark the row as new: a primary lock is usually removed before the next flush, which can then skip it.
-            Some(bytes) if cause == Cause::Lock && old.sums == Sums::default() => {
+            Some(bytes) if cause == ChangeCause::Lock && old.stats == ShardStats::default() => {
                 batch.put_new(Table::Data, &key, bytes)
             }
-            Some(bytes) if cause == Cause::Lock && is_locked => batch.put_head(&key, bytes, value_bytes),
+            Some(bytes) if cause == ChangeCause::Lock && is_locked => batch.put_header(&key, bytes, value_bytes),
             Some(bytes) if old.long_value.is_some() && old.long_value == new.long_value => {
-                batch.put_lasting_head(&key, bytes, value_bytes)
+                batch.put_long_lived_header(&key, bytes, value_bytes)
             }
-            Some(bytes) if cause == Cause::Lock => batch.put_back(&key, bytes),
+            Some(bytes) if cause == ChangeCause::Lock => batch.put_or_restore(&key, bytes),
             bytes => batch.write(Table::Data, &key, bytes),
         }
         let (epoch, time) = (self.shard.epoch, self.time);
         let (before, after) = (old.state, new.state);
         self.changes.push(RowChange { key, epoch, time, cause, before, after, is_locked, value_hash });
-        new.sums
+        new.stats
     }
 
     /// Records a change of the value of `key` for watches. `content` is the new content with its encoded row, or `None`
     /// for a removal.
-    fn announce(&mut self, key: &[u8], content: Option<(&Content, &Bytes)>, cause: Cause) {
+    fn emit_watch_event(&mut self, key: &[u8], content: Option<(&VersionedValue, &Bytes)>, cause: ChangeCause) {
         if content.is_none() {
             self.removals.add(key, self.revision);
         }
-        let happened = match content {
+        let kind = match content {
             // For most rows, the watch history shares the value's buffer with the engine instead of copying it.
-            Some((Content { version, expiry, value }, row)) => Happened::Put {
-                value: value_of(row, row.len() - value.len()),
+            Some((VersionedValue { version, expiry, value }, row)) => ChangeKind::Put {
+                value: extract_value(row, row.len() - value.len()),
                 version: *version,
                 millis_left: expiry.map(|expiry| expiry.saturating_sub(self.time).max(1)),
             },
-            None if cause == Cause::Expiry => Happened::Expire,
-            None => Happened::Delete,
+            None if cause == ChangeCause::Expiry => ChangeKind::Expire,
+            None => ChangeKind::Delete,
         };
-        self.news.push(Changed { revision: self.revision, key: Bytes::copy_from_slice(key), happened });
-        planted!(SilentExpiry, self.news.pop_if(|changed| matches!(changed.happened, Happened::Expire)));
+        self.watch_events.push(ChangeEvent { revision: self.revision, key: Bytes::copy_from_slice(key), kind });
+        planted!(SilentExpiry, self.watch_events.pop_if(|changed| matches!(changed.kind, ChangeKind::Expire)));
     }
 
     /// Applies `change` to the shard stats, and also to those of a prepared split if `key` is in its left half.
-    fn count(&mut self, key: &[u8], change: impl Fn(Sums) -> Sums) {
-        self.sums = change(self.sums);
-        let Some(preparation) = &mut self.preparation else { return };
+    fn update_stats(&mut self, key: &[u8], change: impl Fn(ShardStats) -> ShardStats) {
+        self.stats = change(self.stats);
+        let Some(preparation) = &mut self.prepared_split else { return };
         let is_left = key < &preparation.key[..];
         planted!(CountSplitKey, let is_left = key <= &preparation.key[..]);
         probe!(SplitsAndMerges, is_left, "a key left of a prepared split is written");
         probe!(SplitsAndMerges, key == &preparation.key[..], "the key of a prepared split is written");
         if is_left {
-            preparation.changed = change(preparation.changed);
+            preparation.left_delta = change(preparation.left_delta);
         }
     }
 }

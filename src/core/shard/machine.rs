@@ -4,12 +4,12 @@ use std::sync::Arc;
 
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::{Command, Event, KvMachine, Reply, Sums, encoding};
+use super::{Command, Event, KvMachine, Reply, ShardStats, encoding};
 use crate::{
     engine::{Batch, EngineError, Table, View},
     migrate::format6,
     planted,
-    raft::{Machine, MemberChange, RowUse},
+    raft::{Machine, MemberChange, RowAccess},
     types::{Epoch, KeyRange, Peer, ReplicaId, RowChange, Shard},
     wire::{Edit, When, Write, WriteDetail, decode, encode},
 };
@@ -20,10 +20,10 @@ impl Machine for KvMachine {
     type Event = Event;
 
     fn open(row: &[u8], _view: &View) -> Result<KvMachine, EngineError> {
-        Ok(KvMachine::decode(row)?.opened())
+        Ok(KvMachine::decode(row)?.reset_recent_history())
     }
 
-    fn row(&self) -> Vec<u8> {
+    fn encode_metadata(&self) -> Vec<u8> {
         encode(self)
     }
 
@@ -31,7 +31,7 @@ impl Machine for KvMachine {
         match command {
             Command::Write(write, proposal) => self.write(write, proposal, batch),
             Command::Expire { epoch_version, time, keys } => self.expire(epoch_version, time, keys, batch),
-            Command::Txn(op, proposal) => self.transact(Arc::unwrap_or_clone(op), proposal, batch),
+            Command::Txn(op, proposal) => self.apply_txn(Arc::unwrap_or_clone(op), proposal, batch),
             Command::ChangePeer { conf_ver, peer } => Ok(self.change_peer(conf_ver, peer)),
             Command::RemovePeer { conf_ver, replica } => Ok(self.remove_peer(conf_ver, replica)),
             Command::PrepareSplit { epoch_version, key, shard } => Ok(self.prepare_split(epoch_version, key, shard)),
@@ -40,29 +40,29 @@ impl Machine for KvMachine {
                 self.split(epoch, shard, &replicas, left, is_pinned, tables)
             }
             Command::DeleteRange { epoch_version, range } => self.delete_range(epoch_version, &range, batch),
-            Command::Pin { epoch_version } => Ok(self.pin(epoch_version)),
+            Command::PinBoundary { epoch_version } => Ok(self.pin_boundary(epoch_version)),
             Command::RaiseGeneration { epoch_version, generation } => {
                 Ok(self.raise_generation(epoch_version, generation))
             }
             Command::SetClock { time, ends_outage, wall } => Ok(self.set_clock(time, ends_outage, wall)),
-            Command::Sweep => self.sweep(batch),
+            Command::SweepTombstones => self.sweep(batch),
             Command::Freeze { epoch_version, sums } => Ok(self.freeze(epoch_version, sums)),
             Command::Absorb { right, time } => self.absorb(*right, time, batch),
-            Command::Confirm { epoch_version } => Ok(self.confirm(epoch_version)),
+            Command::ConfirmMerge { epoch_version } => Ok(self.confirm_merge(epoch_version)),
         }
     }
 
     fn roll_back(&mut self, row: &[u8], is_repeated: bool) -> Result<(), EngineError> {
-        self.return_to(KvMachine::decode(row)?, is_repeated);
+        self.roll_back_to(KvMachine::decode(row)?, is_repeated);
         Ok(())
     }
 
-    fn discard(&mut self, key: &[u8], batch: &mut Batch) -> Result<(), EngineError> {
+    fn discard_corrupt_row(&mut self, key: &[u8], batch: &mut Batch) -> Result<(), EngineError> {
         self.discard_row(key, batch)
     }
 
     #[inline]
-    fn claim(&self, command: &[u8]) -> Option<Shard> {
+    fn claimed_shard(&self, command: &[u8]) -> Option<Shard> {
         if !encoding::is_absorb(command) {
             return None;
         }
@@ -74,22 +74,22 @@ impl Machine for KvMachine {
 
     fn apply_format6(&mut self, command: &[u8], batch: &mut Batch) -> Result<Reply, EngineError> {
         let mut command: Command = format6::decode(command)?;
-        match (&mut command, &self.preparation) {
+        match (&mut command, &self.prepared_split) {
             (Command::Write(Write { edit: Edit::Put(_), .. }, _), _) => self.revision = format6::KEY_VERSION - 1,
             // Recompute the stats, because format 6 computed them over rows without headers.
             (Command::Split { left, .. }, Some(prepared)) => {
-                *left = Sums::count(batch.scan(Table::Data, &self.shard.range.start, &prepared.key)?)?;
+                *left = ShardStats::from_rows(batch.scan(Table::Data, &self.shard.range.start, &prepared.key)?)?;
             }
             _ => {}
         }
         let reply = self.apply(command, batch);
         self.revision = format6::KEY_VERSION;
-        self.news.clear();
-        self.preparation.iter_mut().for_each(|prepared| prepared.changed = Sums::default());
+        self.watch_events.clear();
+        self.prepared_split.iter_mut().for_each(|prepared| prepared.left_delta = ShardStats::default());
         reply
     }
 
-    fn membership(command: &Command) -> Option<MemberChange> {
+    fn membership_change(command: &Command) -> Option<MemberChange> {
         match command {
             Command::ChangePeer { peer, .. } => Some(MemberChange::Put(*peer)),
             Command::RemovePeer { replica, .. } => Some(MemberChange::Remove(*replica)),
@@ -97,26 +97,26 @@ impl Machine for KvMachine {
         }
     }
 
-    fn row_use(command: &Command) -> RowUse {
+    fn row_access(command: &Command) -> RowAccess {
         match command {
             Command::Write(write, _) => row_use(write),
             // Expiring a write id rewrites the whole row, even though its value is unchanged.
-            Command::Expire { .. } | Command::DeleteRange { .. } | Command::Sweep => RowUse::Copies,
-            Command::Absorb { .. } => RowUse::Brings,
-            Command::Txn(op, _) if op.may_multiply() => RowUse::Copies,
-            // The other transaction commands limit the bytes that they copy themselves, see `Reply::Crowded`.
-            Command::Txn(..) => RowUse::Reads,
-            _ => RowUse::Replaces,
+            Command::Expire { .. } | Command::DeleteRange { .. } | Command::SweepTombstones => RowAccess::Copies,
+            Command::Absorb { .. } => RowAccess::Imports,
+            Command::Txn(op, _) if op.may_amplify() => RowAccess::Copies,
+            // The other transaction commands limit the bytes that they copy themselves, see `Reply::EntryBudgetExceeded`.
+            Command::Txn(..) => RowAccess::Reads,
+            _ => RowAccess::Replaces,
         }
     }
 
     fn take_bytes_read(&mut self) -> u64 {
-        self.entry_bytes = 0;
+        self.entry_copied_bytes = 0;
         std::mem::take(&mut self.bytes_read)
     }
 
-    fn accepted(reply: &Reply) -> bool {
-        matches!(reply, Reply::Changed(_))
+    fn is_change_accepted(reply: &Reply) -> bool {
+        matches!(reply, Reply::DescriptorChanged(_))
     }
 
     fn peer(&self, replica: ReplicaId) -> Option<Peer> {
@@ -143,17 +143,17 @@ impl Machine for KvMachine {
         self.deleted_range.take()
     }
 
-    fn take_is_timed(&mut self) -> bool {
-        std::mem::take(&mut self.is_timed)
+    fn take_has_timestamp(&mut self) -> bool {
+        std::mem::take(&mut self.saw_timestamp)
     }
 
     /// Encodes the machine's row together with its client sessions. Keys and values are sent separately, in chunks.
     fn snapshot(row: &[u8], view: &View) -> Result<Vec<u8>, EngineError> {
-        Ok(KvMachine::decode(row)?.pack_sessions(view)?.row())
+        Ok(KvMachine::decode(row)?.pack_sessions(view)?.encode_metadata())
     }
 
-    fn install(snapshot: &[u8], batch: &mut Batch) -> Result<KvMachine, EngineError> {
-        let mut machine = KvMachine::decode(snapshot)?.opened();
+    fn install_snapshot(snapshot: &[u8], batch: &mut Batch) -> Result<KvMachine, EngineError> {
+        let mut machine = KvMachine::decode(snapshot)?.reset_recent_history();
         machine.unpack_sessions(batch)?;
         machine.events.push(Event::DescriptorChanged { shard: machine.shard.clone(), removed: None });
         Ok(machine)
@@ -164,13 +164,13 @@ impl Machine for KvMachine {
     }
 }
 
-fn row_use(write: &Write) -> RowUse {
+fn row_use(write: &Write) -> RowAccess {
     match (write.id.filter(|id| id.is_kept_in_row()), write.when, &write.edit) {
-        (Some(_), When::Always, _) => RowUse::Reads,
+        (Some(_), When::Always, _) => RowAccess::Reads,
         // Storing the write id rewrites the whole row, even if the condition fails and the value is unchanged.
-        (Some(_), ..) => RowUse::Copies,
-        _ if write.detail == WriteDetail::OldValue || write.edit.copies_old() => RowUse::Copies,
-        (_, When::Always, Edit::Put(_) | Edit::Remove) | (_, When::Present, Edit::Remove) => RowUse::Replaces,
-        _ => RowUse::Reads,
+        (Some(_), ..) => RowAccess::Copies,
+        _ if write.detail == WriteDetail::OldValue || write.edit.copies_old() => RowAccess::Copies,
+        (_, When::Always, Edit::Put(_) | Edit::Remove) | (_, When::Present, Edit::Remove) => RowAccess::Replaces,
+        _ => RowAccess::Reads,
     }
 }

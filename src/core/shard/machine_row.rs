@@ -4,11 +4,11 @@ use serde::{Serialize, Serializer};
 
 use super::{
     KvMachine,
-    replays::{ReplayTable, Replays},
-    sessions::{SessionTable, Sessions},
+    replays::{ReplaySummary, ReplayTable},
+    sessions::{SessionSummary, SessionTable},
 };
 use crate::{
-    stored::shard_row::{InUse, ShardRow},
+    stored::shard_row::{ShardRow, TrailingField},
     tagged::Tagged,
     wire::CodecError,
 };
@@ -16,10 +16,10 @@ use crate::{
 impl Serialize for KvMachine {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let row = ShardRow {
-            first: (&self.shard, self.sums, &self.preparation, self.revision),
+            first: (&self.shard, self.stats, &self.prepared_split, self.revision),
             time: self.time,
-            fence: self.fence,
-            tail: &self.tail,
+            fence: self.txn_fence,
+            tail: &self.range_state,
             sessions: &self.sessions,
             packed_sessions: &self.packed_sessions,
             replays: &self.replays,
@@ -34,17 +34,26 @@ impl KvMachine {
     /// Decodes a state machine from its stored row. A row from an older release may lack later fields, but any field
     /// that is present must decode fully: substituting a default would make this replica diverge from the others.
     pub fn decode(row: &[u8]) -> Result<KvMachine, CodecError> {
-        let ShardRow { first, time, fence, tail, sessions, packed_sessions, replays, packed_replays, tagged } =
-            ShardRow::read(row)?;
-        let (shard, sums, preparation, revision) = first;
+        let ShardRow {
+            first,
+            time,
+            fence: txn_fence,
+            tail: range_state,
+            sessions,
+            packed_sessions,
+            replays,
+            packed_replays,
+            tagged,
+        } = ShardRow::read(row)?;
+        let (shard, stats, prepared_split, revision) = first;
         let machine = KvMachine {
             shard,
-            sums,
-            preparation,
+            stats,
+            prepared_split,
             revision,
             time,
-            fence,
-            tail,
+            txn_fence,
+            range_state,
             sessions,
             packed_sessions,
             replays,
@@ -55,25 +64,25 @@ impl KvMachine {
     }
 }
 
-impl InUse for Sessions {
+impl TrailingField for SessionSummary {
     fn is_in_use(&self) -> bool {
         self.is_used()
     }
 }
 
-impl InUse for SessionTable {
+impl TrailingField for SessionTable {
     fn is_in_use(&self) -> bool {
         !self.is_empty()
     }
 }
 
-impl InUse for Replays {
+impl TrailingField for ReplaySummary {
     fn is_in_use(&self) -> bool {
         self.is_used()
     }
 }
 
-impl InUse for ReplayTable {
+impl TrailingField for ReplayTable {
     fn is_in_use(&self) -> bool {
         !self.is_empty()
     }

@@ -7,36 +7,39 @@
 //! - a shard is absorbed only once, even if `Absorb` is duplicated or delayed;
 //! - no counter of either shard decreases, and no TTL is shortened.
 
-use super::{Content, Event, KvMachine, Reply, Row, Sums, kv::Stored, removals::Removals};
+use super::{Event, KvMachine, Reply, Row, ShardStats, VersionedValue, kv::RowSummary, removals::RecentRemovals};
 use crate::{
     engine::{Batch, EngineError},
     planted,
     probe::probe,
-    types::{Cause, Epoch, Shard},
-    wire::{Frozen, RangeAnswer},
+    types::{ChangeCause, Epoch, Shard},
+    wire::{FrozenShard, RangeReply},
 };
 
 impl KvMachine {
     /// Decodes the state machine of a frozen shard. Returns `None` unless the accompanying rows match its range and
     /// checksums.
-    pub(crate) fn of_frozen(frozen: &Frozen) -> Option<KvMachine> {
+    pub(crate) fn from_frozen(frozen: &FrozenShard) -> Option<KvMachine> {
         let machine = KvMachine::decode(&frozen.machine).ok()?;
-        let sums = frozen.rows.iter().fold(Sums::default(), |sums, (key, row)| sums.plus(Sums::of(key, row)));
+        let sums = frozen
+            .rows
+            .iter()
+            .fold(ShardStats::default(), |sums, (key, row)| sums.plus(ShardStats::from_row(key, row)));
         let are_own = frozen.rows.iter().all(|(key, _)| machine.shard.range.contains(key));
-        let has_sessions = machine.sessions.describes(&machine.packed_sessions);
-        let has_replays = machine.replays.describes(&machine.packed_replays);
-        (machine.is_frozen() && are_own && has_sessions && has_replays && sums == machine.sums).then_some(machine)
+        let has_sessions = machine.sessions.matches_table(&machine.packed_sessions);
+        let has_replays = machine.replays.matches_table(&machine.packed_replays);
+        (machine.is_frozen() && are_own && has_sessions && has_replays && sums == machine.stats).then_some(machine)
     }
 
     /// Applies `Freeze`. The command is a no-op if the rows have changed since the proposer measured them, because they
     /// must fit into one log entry.
-    pub(super) fn freeze(&mut self, epoch_version: u64, sums: Sums) -> Reply {
-        let is_same = sums == self.sums;
+    pub(super) fn freeze(&mut self, epoch_version: u64, sums: ShardStats) -> Reply {
+        let is_same = sums == self.stats;
         planted!(FreezeAnyRows, let is_same = true);
         if epoch_version != self.shard.epoch.version || !is_same || self.has_deleted_ranges() {
             return Reply::StaleEpoch(self.shard.clone());
         }
-        if !std::mem::replace(&mut self.tail_mut().is_frozen, true) {
+        if !std::mem::replace(&mut self.range_state_mut().is_frozen, true) {
             self.events.push(Event::Frozen(self.shard.clone()));
         }
         Reply::Done
@@ -46,8 +49,8 @@ impl KvMachine {
     /// stale.
     pub(crate) fn has_absorbed(&self, right: &Shard) -> bool {
         // A right neighbour with the same start key but a higher id must have been split off after the merge.
-        let is_split_again =
-            self.shard.range.end == right.range.start && self.tail.as_ref().is_some_and(|tail| tail.next > right.id);
+        let is_split_again = self.shard.range.end == right.range.start
+            && self.range_state.as_ref().is_some_and(|tail| tail.right_neighbour > right.id);
         planted!(IgnoreNext, let is_split_again = false);
         self.shard.epoch.version > right.epoch.version
             && (self.shard.range.contains(&right.range.start) || is_split_again)
@@ -55,8 +58,8 @@ impl KvMachine {
 
     /// Returns the response to a shard that has been absorbed. That shard keeps its replicas until all members of this
     /// one have its rows.
-    pub(crate) fn absorbed(&self) -> RangeAnswer {
-        if self.is_grown() { RangeAnswer::Unconfirmed } else { RangeAnswer::Done }
+    pub(crate) fn absorbed_response(&self) -> RangeReply {
+        if self.has_unconfirmed_merge() { RangeReply::Unconfirmed } else { RangeReply::Done }
     }
 
     /// Returns whether an `Absorb` of `right` would take effect in the current state.
@@ -69,36 +72,40 @@ impl KvMachine {
 
     /// Applies `Absorb`. `time` is this shard's time at proposal. The store has already released the key range from any
     /// other local replica.
-    pub(super) fn absorb(&mut self, frozen: Frozen, time: u64, batch: &mut Batch) -> Result<Reply, EngineError> {
+    pub(super) fn absorb(&mut self, frozen: FrozenShard, time: u64, batch: &mut Batch) -> Result<Reply, EngineError> {
         let right = KvMachine::decode(&frozen.machine)?;
         if !self.may_absorb(&right.shard) {
             // Also check the range: a recovered copy of an absorbed shard has a higher epoch version, so `has_absorbed`
             // misses it.
             let has_key = self.shard.range.contains(&right.shard.range.start);
             let is_done = !self.is_frozen() && (has_key || self.has_absorbed(&right.shard));
-            return Ok(if is_done { Reply::Range(self.absorbed()) } else { Reply::StaleEpoch(self.shard.clone()) });
+            return Ok(if is_done {
+                Reply::Range(self.absorbed_response())
+            } else {
+                Reply::StaleEpoch(self.shard.clone())
+            });
         }
         probe!(SplitsAndMerges, right.time > 0 && !frozen.rows.is_empty(), "a shard with rows and a time is merged");
         planted!(AbsorbWithoutTime, let time = 0);
-        self.learn_time(time);
+        self.advance_time(time);
         let (own, other) = (self.shard.epoch, right.shard.epoch);
         self.shard.epoch =
             Epoch { conf_ver: own.conf_ver.max(other.conf_ver), version: own.version.max(other.version) + 1 };
         planted!(MergeLowVersion, self.shard.epoch.version = own.version + 1);
         self.shard.range.end.clone_from(&right.shard.range.end);
-        planted!(MergeLosesRevision | MergeLosesFence, keep before = (self.revision, self.fence));
+        planted!(MergeLosesRevision | MergeLosesFence, keep before = (self.revision, self.txn_fence));
         self.revision = self.revision.max(right.revision);
-        self.fence = self.fence.max(right.fence);
+        self.txn_fence = self.txn_fence.max(right.txn_fence);
         planted!(MergeLosesRevision, self.revision = before.0);
-        planted!(MergeLosesFence, self.fence = before.1);
-        (self.removals, self.preparation) = (Removals::since(self.revision), None);
-        self.commits.miss_up_to(right.revision);
-        let tail = self.tail_mut();
-        tail.is_grown = true;
-        planted!(MergeKeepsNext, keep next = tail.next);
-        tail.next = right.tail.as_ref().map(|tail| tail.next).unwrap_or_default();
-        planted!(MergeKeepsNext, tail.next = next);
-        self.sums = self.sums.plus(right.sums);
+        planted!(MergeLosesFence, self.txn_fence = before.1);
+        (self.removals, self.prepared_split) = (RecentRemovals::since(self.revision), None);
+        self.commits.raise_floor(right.revision);
+        let tail = self.range_state_mut();
+        tail.has_unconfirmed_merge = true;
+        planted!(MergeKeepsNext, keep next = tail.right_neighbour);
+        tail.right_neighbour = right.range_state.as_ref().map(|tail| tail.right_neighbour).unwrap_or_default();
+        planted!(MergeKeepsNext, tail.right_neighbour = next);
+        self.stats = self.stats.plus(right.stats);
         self.absorb_clock(&right);
         let old_service_time = right.service_time();
         let service_time = self.service_time();
@@ -107,23 +114,23 @@ impl KvMachine {
         for (key, bytes) in frozen.rows {
             let mut row = Row::decode(&bytes)?;
             probe!(SplitsAndMerges, row.lock.is_some(), "a merge carries a hold");
-            let before = Stored::new(&key, Some(&bytes), row.content.as_ref());
-            if let Some(Content { expiry: Some(expiry), .. }) = &mut row.content {
+            let before = RowSummary::new(&key, Some(&bytes), row.content.as_ref());
+            if let Some(VersionedValue { expiry: Some(expiry), .. }) = &mut row.content {
                 *expiry = expiry.saturating_add(self.time).saturating_sub(right.time);
             }
-            row.writes.move_times(|until| until.saturating_add(service_time).saturating_sub(old_service_time));
+            row.writes.map_expiries(|until| until.saturating_add(service_time).saturating_sub(old_service_time));
             planted!(MergeKeepsExpiries, let row = Row::decode(&bytes)?);
-            self.replace(key, before, &row, Cause::Merge, batch);
+            self.replace_row(key, before, &row, ChangeCause::Merge, batch);
         }
         self.events.push(Event::Absorbed { left: self.shard.clone(), right: right.shard, revision: right.revision });
-        Ok(Reply::Range(self.absorbed()))
+        Ok(Reply::Range(self.absorbed_response()))
     }
 
     /// Applies `Confirm`: records that all members have applied the merge that produced `epoch_version`.
-    pub(super) fn confirm(&mut self, epoch_version: u64) -> Reply {
+    pub(super) fn confirm_merge(&mut self, epoch_version: u64) -> Reply {
         planted!(ConfirmAnyVersion, let epoch_version = self.shard.epoch.version);
         if epoch_version == self.shard.epoch.version {
-            self.tail_mut().is_grown = false;
+            self.range_state_mut().has_unconfirmed_merge = false;
         }
         Reply::Done
     }

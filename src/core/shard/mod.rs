@@ -4,7 +4,7 @@
 //! - a data command changes a key only if, *at apply time*, the key is in the descriptor's range and the range is still
 //!   the one that the proposer saw. A membership command likewise needs an unchanged `conf_ver`, and a split needs
 //!   both. A mismatch is a deterministic no-op, and the reply reports it;
-//! - [`Sums`] are exact: they cover all keys and values in the range, and are updated as entries are applied, including
+//! - [`ShardStats`] are exact: they cover all keys and values in the range, and are updated as entries are applied, including
 //!   for both halves of a split;
 //! - rows are keyed by the user's key alone, so a split moves no data. Each value is stored after a header, see
 //!   [`Row`];
@@ -15,43 +15,45 @@ mod buckets;
 mod clock;
 mod command;
 mod commits;
-mod damage;
+mod corruption;
 mod deletion;
 mod encoding;
 mod guard;
-mod head;
+mod header;
 mod kv;
 mod machine;
 mod machine_row;
-mod marks;
 mod members;
 mod merge;
 mod offsets;
+mod range_flags;
+mod range_state;
 mod read;
+mod recent_writes;
 mod removals;
 mod replays;
 mod retries;
 mod row;
 mod sessions;
 mod split;
-mod sums;
-mod tail;
+mod stats;
 mod txn;
-mod waits;
+mod wait_time;
 mod write;
-mod writes;
 
-pub(crate) use boundary::legal_boundary;
-pub use command::{Command, Proposal, Reply, Transacted};
-pub use damage::{head_of, readable_version, with_other_head};
-pub(crate) use guard::{Current, Guarded, OVERDUE_MILLIS, Pinned, Since};
+pub(crate) use boundary::valid_split_key;
+pub use command::{Command, ProposalContext, Reply, Transacted};
+pub use corruption::{readable_version, rebuild_with_header, row_header_bytes};
+pub(crate) use guard::{CurrentValue, EXPIRY_GRACE_MILLIS, GuardedRow, PinnedValue, ReadStart};
 pub use guard::{NotOwned, ShardView};
-pub(crate) use head::Head;
-pub use kv::{Event, KvMachine, Preparation};
+pub(crate) use header::RowHeader;
+pub use kv::{Event, KvMachine, PreparedSplit};
 pub use offsets::WallTime;
-pub(crate) use read::{Blocked, Page, Unread, check, export, list, look, scan};
+pub(crate) use read::{
+    BlockingLock, Page, ReadObstacle, export, is_span_unchanged, list_for_watch, read_for_txn, scan,
+};
 pub(crate) use retries::{erase_sessions, shards_with_sessions};
-pub use row::{Content, Row, RowLock};
-pub use sums::Sums;
-pub use waits::count_wait;
+pub use row::{Row, RowLock, VersionedValue};
+pub use stats::ShardStats;
+pub use wait_time::deduct_wait;
 pub(crate) use write::needs_old_value;

@@ -6,7 +6,7 @@ use crate::planted;
 
 /// The drift in milliseconds above which the leader logs new wall-clock offsets. The logged offsets can be off by this
 /// much, so time conversions add the same margin, in the direction that makes keys expire later.
-pub(super) const SLACK_MILLIS: i64 = 1000;
+pub(super) const OFFSET_TOLERANCE_MILLIS: i64 = 1000;
 
 /// Lower and upper bounds for the current Unix time in milliseconds, from the wall clocks of a shard's voters. If a
 /// majority of the clocks is correct, the true time lies between the bounds.
@@ -21,7 +21,7 @@ pub struct WallTime {
 impl WallTime {
     /// Computes the bounds from the known `clocks` of a shard with `voters` voters. Returns `None` if the clocks are
     /// not a majority.
-    pub fn of_majority(clocks: &mut [u64], voters: usize) -> Option<WallTime> {
+    pub fn from_majority(clocks: &mut [u64], voters: usize) -> Option<WallTime> {
         let majority = voters / 2 + 1;
         let surplus = clocks.len().checked_sub(majority)?;
         clocks.sort_unstable();
@@ -31,7 +31,7 @@ impl WallTime {
 
     /// Returns whether the clocks agree closely enough that more readings would barely change the bounds.
     pub(crate) fn is_precise(self) -> bool {
-        offset(self.latest, self.earliest) <= SLACK_MILLIS
+        offset(self.latest, self.earliest) <= OFFSET_TOLERANCE_MILLIS
     }
 }
 
@@ -43,12 +43,12 @@ pub(super) struct ClockState {
     pub outage_millis: u64,
     /// The highest offset of [`WallTime::earliest`] so far. It never decreases, so that clocks that fall behind and are
     /// corrected during a shutdown are not mistaken for downtime.
-    pub low: Option<i64>,
+    pub earliest_offset: Option<i64>,
     /// The last offset of [`WallTime::latest`], or `None` if the leader had no readings from a majority of the clocks.
-    pub high: Option<i64>,
+    pub latest_offset: Option<i64>,
     /// The last offset on which the voters' clocks agreed. While they disagree, it is only clamped to their bounds,
     /// since either bound may come from the one wrong clock.
-    pub agreed: Option<i64>,
+    pub agreed_offset: Option<i64>,
 }
 
 pub(super) fn offset(unix_millis: u64, time: u64) -> i64 {

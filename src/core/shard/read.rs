@@ -3,8 +3,8 @@
 use bytes::Bytes;
 
 use super::{
-    Content, KvMachine,
-    guard::{Current, NotOwned, ShardView, Since},
+    KvMachine, VersionedValue,
+    guard::{CurrentValue, NotOwned, ReadStart, ShardView},
     txn::ROW_BYTES_MAX,
 };
 use crate::{
@@ -13,7 +13,7 @@ use crate::{
     probe::probe,
     threshold::{Threshold, threshold},
     types::{KeyRange, Order},
-    wire::{Answer, Found, LockOwner, RangeAnswer, ScanDetail, Seen, Span, TimedValue},
+    wire::{Found, LockOwner, ObservedKey, OpResult, RangeReply, ScanDetail, Span, TimedValue},
 };
 
 /// The maximum number of rows searched for further expired keys when a page starts at an expired key, so that one log
@@ -32,49 +32,49 @@ pub(crate) struct Page<T = Bytes> {
 
 /// How a locked key ended a page of a scan.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum MetLock {
+enum LockStop {
     /// The page ends before the locked key.
-    Behind,
+    BeforeLockedKey,
     /// The page contains only the locked key, with its value from before the lock was taken.
-    Passed,
+    ReadPastLock,
 }
 
 /// A locked key that blocks a read, and the transaction that holds the lock.
-pub(crate) struct Blocked(pub Bytes, pub LockOwner);
+pub(crate) struct BlockingLock(pub Bytes, pub LockOwner);
 
 /// The reason why a read cannot be served from a view.
-pub(crate) enum Unread {
+pub(crate) enum ReadObstacle {
     /// The shard does not own the key.
     NotOwned,
     /// These keys have expired, at the given shard times, but their removal is not applied yet. An empty list means
     /// that the log only needs a recent timestamp.
     Expired(Vec<(Bytes, u64)>),
     /// The read requests a remaining TTL, but this follower does not know the leader's shard time.
-    NoTime,
+    NoLeaderTime,
     /// The key is locked, and the read must wait until the lock owner releases it.
-    Locked(Box<Blocked>),
+    Locked(Box<BlockingLock>),
 }
 
 /// Reads a prefix of `keys` for a transaction, without taking locks. The flag of each key says whether its value is
 /// needed. `newest` is the replica's current state machine, which may be ahead of the view. A value that expires before
 /// `overdue` is marked as in doubt.
-pub(crate) fn look(
+pub(crate) fn read_for_txn(
     shard: &ShardView,
     keys: &[(Bytes, bool)],
     newest: &KvMachine,
     (time, overdue): (u64, u64),
-) -> Result<Result<Vec<Seen>, Unread>, EngineError> {
+) -> Result<Result<Vec<ObservedKey>, ReadObstacle>, EngineError> {
     let (mut seen, mut bytes) = (Vec::with_capacity(keys.len()), 0);
     for (key, needs_value) in keys {
-        let Some(machine) = shard.owner_of(key)? else { break };
+        let Some(machine) = shard.machine_serving(key)? else { break };
         let Ok(row) = shard.row(key)? else { break };
-        seen.push(row.seen(*needs_value, (time, overdue), machine.revision, newest.last_removal(key)));
+        seen.push(row.for_txn_read(*needs_value, (time, overdue), machine.revision, newest.last_removal_revision(key)));
         bytes += row.value_bytes() as u64;
         if bytes >= ROW_BYTES_MAX.get() {
             break;
         }
     }
-    Ok(if seen.is_empty() { Err(Unread::NotOwned) } else { Ok(seen) })
+    Ok(if seen.is_empty() { Err(ReadObstacle::NotOwned) } else { Ok(seen) })
 }
 
 /// Reads a page of about `bytes_max` bytes for an export, starting at `from`. `on_expiry` is called with the page index
@@ -108,20 +108,22 @@ pub(crate) fn scan(
     range: &KeyRange,
     order: Order,
     limits: (usize, usize),
-    since: Since,
+    since: ReadStart,
     (detail, time): (ScanDetail, u64),
     is_part: bool,
-) -> Result<Result<Answer, Unread>, EngineError> {
+) -> Result<Result<OpResult, ReadObstacle>, EngineError> {
     if detail == ScanDetail::Size {
         let size = shard.size(range, limits)?;
-        return Ok(size.map(|(bytes, next)| Answer::Counted { keys: bytes, next }).map_err(|_| Unread::NotOwned));
+        return Ok(size
+            .map(|(bytes, next)| OpResult::Counted { keys: bytes, next })
+            .map_err(|_| ReadObstacle::NotOwned));
     }
-    let machine = shard.owner_of(&range.start)?;
-    let shown = |content: Content| match machine {
+    let machine = shard.machine_serving(&range.start)?;
+    let shown = |content: VersionedValue| match machine {
         Some(machine) if detail == ScanDetail::Timed => {
             let time = time.max(machine.time());
-            let Found { value, millis_left, .. } = content.found(time, true);
-            TimedValue { value, millis_left, stamp: machine.stamp(time) }.into_row()
+            let Found { value, millis_left, .. } = content.to_read_result(time, true);
+            TimedValue { value, millis_left, stamp: machine.unix_millis_upper_bound(time) }.into_row()
         }
         _ => content.value,
     };
@@ -133,32 +135,32 @@ pub(crate) fn scan(
         });
         let Page { rows, next, end } = page;
         if order == Order::Descending && range.reaches_beyond(&end) {
-            return Answer::Range(RangeAnswer::Next(end));
+            return OpResult::Range(RangeReply::Next(end));
         }
         match detail {
             ScanDetail::Values | ScanDetail::Keys | ScanDetail::Timed if is_part => {
-                let revision = revision.filter(|_| lock != Some(MetLock::Passed));
-                Answer::Range(RangeAnswer::Part { rows, next, revision, ends_at_lock: lock.is_some() })
+                let revision = revision.filter(|_| lock != Some(LockStop::ReadPastLock));
+                OpResult::Range(RangeReply::Part { rows, next, revision, ends_at_lock: lock.is_some() })
             }
-            ScanDetail::Values | ScanDetail::Keys | ScanDetail::Timed => Answer::Rows { rows, next },
-            ScanDetail::Count | ScanDetail::Size => Answer::Counted { keys: rows.len() as u64, next },
+            ScanDetail::Values | ScanDetail::Keys | ScanDetail::Timed => OpResult::Rows { rows, next },
+            ScanDetail::Count | ScanDetail::Size => OpResult::Counted { keys: rows.len() as u64, next },
         }
     }))
 }
 
 /// Reads a page for a watch's initial list: like [`scan`], but with versions, the remaining TTLs at `time`, and the
 /// view's revision. With a row limit of zero, the empty page extends to the end of the shard.
-pub(crate) fn list(
+pub(crate) fn list_for_watch(
     shard: &ShardView,
     range: &KeyRange,
     limits: (usize, usize),
-    since: Since,
+    since: ReadStart,
     time: u64,
-) -> Result<Result<RangeAnswer, Unread>, EngineError> {
-    let Some(machine) = shard.owner_of(&range.start)? else { return Ok(Err(Unread::NotOwned)) };
+) -> Result<Result<RangeReply, ReadObstacle>, EngineError> {
+    let Some(machine) = shard.machine_serving(&range.start)? else { return Ok(Err(ReadObstacle::NotOwned)) };
     let revision = machine.revision;
     planted!(ListAhead, let revision = revision + 1);
-    let listed = |rows, next: Option<Bytes>| RangeAnswer::Listed {
+    let listed = |rows, next: Option<Bytes>| RangeReply::Listed {
         rows,
         next: next.filter(|next| range.contains(next)),
         revision,
@@ -168,19 +170,19 @@ pub(crate) fn list(
         return Ok(Ok(listed(Vec::new(), (!end.is_empty()).then(|| end.clone().into()))));
     }
     let page = current_page(shard, range, Order::Ascending, limits, since, ScanDetail::Values, |content| {
-        content.found(time, true)
+        content.to_read_result(time, true)
     })?;
     Ok(page.map(|(page, _)| listed(page.rows, page.next)))
 }
 
 /// Returns whether the keys of `span` are unchanged since the span's revision, and no transaction may have committed
 /// new values for them. `has_no_changes` reports whether the replica's change history proves the former.
-pub(crate) fn check(
+pub(crate) fn is_span_unchanged(
     shard: &ShardView,
     span: &Span,
     has_no_changes: impl FnOnce() -> bool,
-) -> Result<Result<bool, Unread>, EngineError> {
-    let Some(machine) = shard.owner_of(&span.range.start)? else { return Ok(Err(Unread::NotOwned)) };
+) -> Result<Result<bool, ReadObstacle>, EngineError> {
+    let Some(machine) = shard.machine_serving(&span.range.start)? else { return Ok(Err(ReadObstacle::NotOwned)) };
     if !machine.shard().range.covers(&span.range) {
         probe!(Reads, "a split divides a part of a scan before its check");
         return Ok(Ok(false));
@@ -194,12 +196,12 @@ pub(crate) fn check(
     }
     planted!(CheckIgnoresLocks, return Ok(Ok(true)));
     // No limit is needed: the range fit into one page, and only lock rows have been added to it since.
-    let Ok((locked, _)) = shard.locked_keys(&span.range, usize::MAX)? else { return Ok(Err(Unread::NotOwned)) };
+    let Ok((locked, _)) = shard.locked_keys(&span.range, usize::MAX)? else { return Ok(Err(ReadObstacle::NotOwned)) };
     probe!(Reads, !locked.is_empty(), "the check of a scan finds a new lock");
     Ok(Ok(locked.is_empty()))
 }
 
-type PageAndLock<T> = (Page<T>, Option<MetLock>);
+type PageAndLock<T> = (Page<T>, Option<LockStop>);
 
 /// Reads one page for a linearizable scan, and reports whether a lock ended it. `shown` converts each value into its
 /// form in the page.
@@ -208,32 +210,32 @@ fn current_page<T>(
     range: &KeyRange,
     order: Order,
     (rows_max, bytes_max): (usize, usize),
-    since: Since,
+    since: ReadStart,
     detail: ScanDetail,
-    shown: impl Fn(Content) -> T,
-) -> Result<Result<PageAndLock<T>, Unread>, EngineError> {
+    shown: impl Fn(VersionedValue) -> T,
+) -> Result<Result<PageAndLock<T>, ReadObstacle>, EngineError> {
     let (mut rows, mut obstacle, mut passed) = (Vec::new(), None, None);
     let mut lock = None;
-    let scanned = shard.scan_for(detail, range, order, bytes_max, |key, row| {
+    let scanned = shard.scan_with_detail(detail, range, order, bytes_max, |key, row| {
         if passed.is_some() || rows.len() >= rows_max {
             return false;
         }
         let is_first = || order.begins_with(range, key);
-        let content = match row.current(Since { waited: since.waited.filter(|_| is_first()), ..since }) {
-            Current::Free(content) => content,
-            Current::BeforeLock(content) => {
+        let content = match row.current(ReadStart { waited_for: since.waited_for.filter(|_| is_first()), ..since }) {
+            CurrentValue::Free(content) => content,
+            CurrentValue::BeforeLock(content) => {
                 passed = Some(key.clone());
-                lock = Some(MetLock::Passed);
+                lock = Some(LockStop::ReadPastLock);
                 content
             }
-            current @ (Current::Locked(_) | Current::Expired(_)) => {
+            current @ (CurrentValue::Locked(_) | CurrentValue::Expired(_)) => {
                 probe!(
                     Reads,
-                    !is_first() && matches!(current, Current::Locked(_)),
+                    !is_first() && matches!(current, CurrentValue::Locked(_)),
                     "a page of a scan ends before a held key"
                 );
-                if matches!(current, Current::Locked(_)) {
-                    lock = Some(MetLock::Behind);
+                if matches!(current, CurrentValue::Locked(_)) {
+                    lock = Some(LockStop::BeforeLockedKey);
                 }
                 obstacle = is_first().then(|| (key.clone(), current));
                 return false;
@@ -242,14 +244,14 @@ fn current_page<T>(
         rows.extend(content.map(|content| (key.clone(), shown(content))));
         true
     })?;
-    let Ok((next, end)) = scanned else { return Ok(Err(Unread::NotOwned)) };
+    let Ok((next, end)) = scanned else { return Ok(Err(ReadObstacle::NotOwned)) };
     Ok(match obstacle {
-        Some((key, Current::Locked(owner))) => Err(Unread::Locked(Box::new(Blocked(key, owner)))),
+        Some((key, CurrentValue::Locked(owner))) => Err(ReadObstacle::Locked(Box::new(BlockingLock(key, owner)))),
         Some(_) => Err(expired_keys(shard, range, order, bytes_max, since, detail)?),
         // If the page read past a newer lock, its value is older than the view. Without `next`, the page would look
         // atomic, although it lacks keys that were removed after that transaction.
         None => {
-            let next = next.or_else(|| passed.map(|key| behind_only_row(key, range, order)));
+            let next = next.or_else(|| passed.map(|key| position_after_only_row(key, range, order)));
             Ok((Page { rows, next, end }, lock))
         }
     })
@@ -261,23 +263,23 @@ fn expired_keys(
     range: &KeyRange,
     order: Order,
     bytes_max: usize,
-    since: Since,
+    since: ReadStart,
     detail: ScanDetail,
-) -> Result<Unread, EngineError> {
+) -> Result<ReadObstacle, EngineError> {
     let (mut keys, mut rows) = (Vec::new(), 0);
-    let scanned = shard.scan_for(detail, range, order, bytes_max, |key, row| {
-        if let Current::Expired(expiry) = row.current(since) {
+    let scanned = shard.scan_with_detail(detail, range, order, bytes_max, |key, row| {
+        if let CurrentValue::Expired(expiry) = row.current(since) {
             keys.push((key.clone(), expiry));
         }
         rows += 1;
         rows < EXPIRED_ROWS_MAX.get()
     })?;
-    Ok(scanned.map_or(Unread::NotOwned, |_| Unread::Expired(keys)))
+    Ok(scanned.map_or(ReadObstacle::NotOwned, |_| ReadObstacle::Expired(keys)))
 }
 
 /// Returns a short resume position after `key`, which is the first and only row of the range. The rest of the range may
 /// be empty at that position, in which case the router does not return it to the client.
-fn behind_only_row(key: Bytes, KeyRange { start, end }: &KeyRange, order: Order) -> Bytes {
+fn position_after_only_row(key: Bytes, KeyRange { start, end }: &KeyRange, order: Order) -> Bytes {
     match start.iter().position(|byte| *byte < u8::MAX) {
         _ if order == Order::Descending => key,
         _ if !end.is_empty() => end.clone().into(),

@@ -19,21 +19,21 @@ use crate::{
 
 /// How long results are retained, in milliseconds of service time. A key retains a write id at least as long, so stored
 /// results never belong to an earlier use of the same id.
-const MILLIS: u64 = 10 * 60_000;
+const RETENTION_MILLIS: u64 = 10 * 60_000;
 /// The minimum interval in milliseconds at which transactions trigger a search for expired results.
-const PRUNE_MILLIS: u64 = 60_000;
+const PRUNE_INTERVAL_MILLIS: u64 = 60_000;
 /// The maximum bytes of stored results in a shard. Together with the sessions and the rows of a merged shard, they fit
 /// into any network frame.
 const BYTES_MAX: Threshold<u64> = threshold!("replay-bytes", 512 << 10);
 
-/// The key prefix of stored results in [`Table::Meta`], followed by the shard id and the [`Name`].
+/// The key prefix of stored results in [`Table::Meta`], followed by the shard id and the [`ReplayKey`].
 const PREFIX: &[u8] = b"replay/";
 
 /// Identifies a stored result: the hash of the write's id, followed by its user. The user is included because two users
 /// may send the same request with the same id.
-type Name = [u8; 24];
+type ReplayKey = [u8; 24];
 
-fn name(hash: [u8; 16], user: u64) -> Name {
+fn replay_key(hash: [u8; 16], user: u64) -> ReplayKey {
     let mut name = [0; 24];
     name[..16].copy_from_slice(&hash);
     name[16..].copy_from_slice(&user.to_be_bytes());
@@ -41,15 +41,15 @@ fn name(hash: [u8; 16], user: u64) -> Name {
 }
 
 fn user_of(id: WriteId) -> u64 {
-    id.sequence().map(|sequence| sequence.user).or(id.user_of_key()).unwrap_or(0)
+    id.sequence().map(|sequence| sequence.user).or(id.user_hash()).unwrap_or(0)
 }
 
-fn key(shard: ShardId, name: &Name) -> Vec<u8> {
+fn key(shard: ShardId, name: &ReplayKey) -> Vec<u8> {
     [PREFIX, &shard.0.to_be_bytes(), name].concat()
 }
 
 /// Returns the inclusive start key and exclusive end key of a shard's results from `first` to `last`.
-fn bounds(shard: ShardId, first: &Name, last: &Name) -> [Vec<u8>; 2] {
+fn bounds(shard: ShardId, first: &ReplayKey, last: &ReplayKey) -> [Vec<u8>; 2] {
     [key(shard, first), [&key(shard, last)[..], &[0]].concat()]
 }
 
@@ -67,29 +67,29 @@ impl Entry {
         self.replay.bytes() as u64 + 40
     }
 
-    fn hash(&self, name: &Name) -> u64 {
+    fn hash(&self, name: &ReplayKey) -> u64 {
         xxh3_64(&encode(&(name, self)))
     }
 
     fn is_expired(&self, time: u64) -> bool {
-        self.time.saturating_add(MILLIS) < time
+        self.time.saturating_add(RETENTION_MILLIS) < time
     }
 }
 
 /// All stored transaction results of a shard in one in-memory table, for pruning, splits, merges and raft snapshots.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct ReplayTable(BTreeMap<Name, Entry>);
+pub(super) struct ReplayTable(BTreeMap<ReplayKey, Entry>);
 
 impl ReplayTable {
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
-    fn read(shard: ShardId, first: &Name, last: &Name, batch: &Batch) -> Result<ReplayTable, EngineError> {
+    fn read(shard: ShardId, first: &ReplayKey, last: &ReplayKey, batch: &Batch) -> Result<ReplayTable, EngineError> {
         let ([start, end], mut table) = (bounds(shard, first, last), ReplayTable::default());
         for row in batch.scan(Table::Meta, &start, &end)? {
             let (key, row) = row?;
-            let damaged = |_| EngineError::Damaged(format!("the key of a replay has {} bytes", key.len()));
+            let damaged = |_| EngineError::CorruptRow(format!("the key of a replay has {} bytes", key.len()));
             table.0.insert(key[PREFIX.len() + 8..].try_into().map_err(damaged)?, decode(&row)?);
         }
         Ok(table)
@@ -99,7 +99,7 @@ impl ReplayTable {
 /// A summary of a shard's stored transaction results, kept in the state machine's row. All fields are zero until a
 /// result is stored.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Replays {
+pub(super) struct ReplaySummary {
     bytes: u64,
     /// The sum of the entries' hashes, which makes the entries part of the state that replicas compare.
     hash: u64,
@@ -107,9 +107,9 @@ pub(super) struct Replays {
     pruned_at: u64,
 }
 
-impl Replays {
+impl ReplaySummary {
     pub fn is_used(&self) -> bool {
-        *self != Replays::default()
+        *self != ReplaySummary::default()
     }
 
     /// Returns the stored results of transaction `id`, which the shard has recorded as executed. `None` if they are not
@@ -118,25 +118,27 @@ impl Replays {
         if self.bytes == 0 {
             return Ok(None);
         }
-        let mut found = ReplayTable::read(shard, &name(id.bytes(), 0), &name(id.bytes(), u64::MAX), batch)?.0;
+        let mut found =
+            ReplayTable::read(shard, &replay_key(id.bytes(), 0), &replay_key(id.bytes(), u64::MAX), batch)?.0;
         // For an `Idempotency-Key`, the key's row has already identified the user. Only a session also tries the
         // anonymous user.
         let anonymous = id.sequence().map(|sequence| sequence.anonymous().user);
-        let own = [user_of(id)].into_iter().chain(anonymous).find_map(|user| found.remove(&name(id.bytes(), user)));
+        let own =
+            [user_of(id)].into_iter().chain(anonymous).find_map(|user| found.remove(&replay_key(id.bytes(), user)));
         // An anonymous caller shares the sessions of every user.
         let entry = own.or_else(|| found.into_values().next().filter(|_| Some(user_of(id)) == anonymous));
         Ok(entry.filter(|entry| !entry.is_expired(time)).map(|entry| entry.replay))
     }
 
     /// Drops the results of the write with this `hash`, which the session's next write `by` has acknowledged.
-    pub fn forget(
+    pub fn remove_acknowledged(
         &mut self,
         shard: ShardId,
         hash: [u8; 16],
         by: WriteId,
         batch: &mut Batch,
     ) -> Result<(), EngineError> {
-        if self.bytes == 0 { Ok(()) } else { self.put(shard, &name(hash, user_of(by)), None, batch) }
+        if self.bytes == 0 { Ok(()) } else { self.put(shard, &replay_key(hash, user_of(by)), None, batch) }
     }
 
     /// Stores the results of transaction `id`, and prunes the table if needed.
@@ -148,8 +150,8 @@ impl Replays {
         time: u64,
         batch: &mut Batch,
     ) -> Result<(), EngineError> {
-        self.put(shard, &name(id.bytes(), user_of(id)), Some(Entry { time, replay }), batch)?;
-        if self.bytes > BYTES_MAX.get() || time >= self.pruned_at.saturating_add(PRUNE_MILLIS) {
+        self.put(shard, &replay_key(id.bytes(), user_of(id)), Some(Entry { time, replay }), batch)?;
+        if self.bytes > BYTES_MAX.get() || time >= self.pruned_at.saturating_add(PRUNE_INTERVAL_MILLIS) {
             self.prune(shard, time, batch)?;
         }
         Ok(())
@@ -180,7 +182,7 @@ impl Replays {
     }
 
     /// Returns whether the size and checksum in this summary match `table`.
-    pub fn describes(&self, table: &ReplayTable) -> bool {
+    pub fn matches_table(&self, table: &ReplayTable) -> bool {
         let hash = table.0.iter().map(|(name, entry)| entry.hash(name)).fold(0, u64::wrapping_add);
         hash == self.hash && table.0.values().map(Entry::bytes).sum::<u64>() == self.bytes
     }
@@ -207,10 +209,12 @@ impl Replays {
     }
 
     fn check(&self, shard: ShardId, table: &ReplayTable) -> Result<(), EngineError> {
-        if self.describes(table) {
+        if self.matches_table(table) {
             return Ok(());
         }
-        Err(EngineError::Damaged(format!("the results of transactions in {shard} are not those that it has counted")))
+        Err(EngineError::CorruptRow(format!(
+            "the results of transactions in {shard} are not those that it has counted"
+        )))
     }
 
     /// Drops expired results. If the table is over budget, also evicts down to three quarters of it, which amortizes
@@ -233,7 +237,13 @@ impl Replays {
         Ok(())
     }
 
-    fn put(&mut self, shard: ShardId, name: &Name, new: Option<Entry>, batch: &mut Batch) -> Result<(), EngineError> {
+    fn put(
+        &mut self,
+        shard: ShardId,
+        name: &ReplayKey,
+        new: Option<Entry>,
+        batch: &mut Batch,
+    ) -> Result<(), EngineError> {
         let key = key(shard, name);
         let old: Option<Entry> = batch.get(Table::Meta, &key)?.map(|row| decode(&row)).transpose()?;
         if old == new {
@@ -271,14 +281,14 @@ mod tests {
     use crate::{
         engine::Engine,
         env::MemoryDisk,
-        wire::{Found, Program, Ran, Sequence, StepResult},
+        wire::{Found, Program, ProgramResult, Sequence, StepResult},
     };
 
     const SHARD: ShardId = ShardId(1);
 
     fn replay(bytes: usize) -> Replay {
         let found = Found { value: vec![0; bytes].into(), version: 1, millis_left: None };
-        let ran = Ran { is_then: true, results: Some(vec![StepResult::Found(Some(found))]) };
+        let ran = ProgramResult { conditions_held: true, results: Some(vec![StepResult::Found(Some(found))]) };
         Replay::new(&Program::default(), &ran).unwrap()
     }
 
@@ -288,7 +298,7 @@ mod tests {
 
     #[test]
     fn long_results_stay_within_the_budget_and_displace_no_short_one() {
-        let (engine, mut replays) = (engine(), Replays::default());
+        let (engine, mut replays) = (engine(), ReplaySummary::default());
         let batch = &mut Batch::new(engine.view());
         let id = |number: u64| Program::default().id(&number.to_be_bytes());
         replays.record(SHARD, id(0), replay(1), 1, batch).unwrap();
@@ -298,18 +308,18 @@ mod tests {
         }
         let find = |number, time| replays.find(SHARD, id(number), time, batch).unwrap();
         assert_eq!([0, 1, 999].map(|number| find(number, 1000)), [Some(replay(1)), None, Some(replay(16_000))]);
-        assert_eq!([find(0, MILLIS + 1), find(0, MILLIS + 2)], [Some(replay(1)), None]);
+        assert_eq!([find(0, RETENTION_MILLIS + 1), find(0, RETENTION_MILLIS + 2)], [Some(replay(1)), None]);
     }
 
     #[test]
     fn each_user_gets_their_own_results_until_the_next_write_of_the_session() {
-        let (engine, mut replays) = (engine(), Replays::default());
+        let (engine, mut replays) = (engine(), ReplaySummary::default());
         let batch = &mut Batch::new(engine.view());
         let id = |user, number| WriteId::in_session(Sequence::new(user, b"session", number), &());
         replays.record(SHARD, id("ann", 1), replay(1), 1, batch).unwrap();
         assert_eq!(replays.find(SHARD, id("bob", 1), 1, batch).unwrap(), None);
         replays.record(SHARD, id("bob", 1), replay(2), 1, batch).unwrap();
-        replays.forget(SHARD, id("ann", 1).bytes(), id("ann", 2), batch).unwrap();
+        replays.remove_acknowledged(SHARD, id("ann", 1).bytes(), id("ann", 2), batch).unwrap();
         replays.record(SHARD, id("ann", 2), replay(3), 1, batch).unwrap();
         let found = [("ann", 1), ("bob", 1), ("", 2)].map(|(user, at)| replays.find(SHARD, id(user, at), 1, batch));
         assert_eq!(found.map(Result::unwrap), [None, Some(replay(2)), Some(replay(3))]);

@@ -5,33 +5,33 @@
 
 use std::collections::BTreeSet;
 
-use super::{KvMachine, Reply, replays, sessions, writes::RecentWrites};
+use super::{KvMachine, Reply, recent_writes::RecentWrites, replays, sessions};
 use crate::{
     engine::{Batch, EngineError, View},
     planted,
     probe::probe,
     types::ShardId,
-    wire::{Judged, Replay, WriteId},
+    wire::{ConditionResult, Replay, WriteId},
 };
 
 impl KvMachine {
     /// Looks up an earlier attempt of the write `id`. Returns that attempt's id and result, `None` if the write should
-    /// be executed, or a rejection. `writes` are the write ids in the row of `key`.
-    pub(super) fn earlier_try(
+    /// be executed, or a rejection. `recent_writes` are the write ids in the row of `key`.
+    pub(super) fn find_earlier_attempt(
         &mut self,
         key: &[u8],
         id: Option<WriteId>,
         writes: &RecentWrites,
         batch: &mut Batch,
-    ) -> Result<Result<Option<(WriteId, Judged)>, Reply>, EngineError> {
+    ) -> Result<Result<Option<(WriteId, ConditionResult)>, Reply>, EngineError> {
         let Some(id) = id else { return Ok(Ok(None)) };
         let Some(sequence) = id.sequence() else { return self.find_write(key, id, writes, batch) };
         let found = self.sessions.find(self.shard.id, sequence, id.bytes(), batch)?;
-        Ok(found.map(|found| found.map(|judged| (id, judged))).map_err(Reply::StaleNumber))
+        Ok(found.map(|found| found.map(|judged| (id, judged))).map_err(Reply::StaleSequenceNumber))
     }
 
-    /// Returns the stored results of a transaction whose `id` was found by [`Self::earlier_try`].
-    pub(super) fn earlier_results(&self, id: WriteId, batch: &Batch) -> Result<Option<Replay>, EngineError> {
+    /// Returns the stored results of a transaction whose `id` was found by [`Self::find_earlier_attempt`].
+    pub(super) fn find_earlier_results(&self, id: WriteId, batch: &Batch) -> Result<Option<Replay>, EngineError> {
         let replay = self.replays.find(self.shard.id, id, self.service_time(), batch)?;
         probe!(Retries, replay.is_some(), "the retry of a transaction gets its results");
         Ok(replay)
@@ -39,10 +39,10 @@ impl KvMachine {
 
     /// Records an executed write in its client session, if it has one, and stores `replay` for retries of a
     /// transaction.
-    pub(super) fn record_try(
+    pub(super) fn record_attempt(
         &mut self,
         id: WriteId,
-        judged: Judged,
+        judged: ConditionResult,
         replay: Option<Replay>,
         batch: &mut Batch,
     ) -> Result<(), EngineError> {
@@ -52,7 +52,7 @@ impl KvMachine {
         }
         planted!(ForgetResults, let replay = None);
         if let Some(hash) = acknowledged {
-            self.replays.forget(shard, hash, id, batch)?;
+            self.replays.remove_acknowledged(shard, hash, id, batch)?;
         }
         replay.map_or(Ok(()), |replay| self.replays.record(shard, id, replay, self.service_time(), batch))
     }
@@ -78,7 +78,7 @@ impl KvMachine {
 
     /// Returns this recovered machine with all sessions of `source` expired, so that their sequence numbers stay
     /// rejected.
-    pub(crate) fn after_sessions_of(self, source: &KvMachine) -> KvMachine {
+    pub(crate) fn with_expired_sessions_from(self, source: &KvMachine) -> KvMachine {
         KvMachine { sessions: source.sessions.all_expired(), ..self }
     }
 }

@@ -4,7 +4,7 @@
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use super::writes::RecentWrites;
+use super::recent_writes::RecentWrites;
 use crate::{
     engine::EngineError,
     planted,
@@ -18,21 +18,21 @@ const EXPIRES: u8 = 1;
 /// The header kind that contains the version and expiry, if there is a value, and then the recent write ids.
 const HAS_WRITES: u8 = 2;
 /// The header kind that contains the fields of [`HAS_WRITES`], and then the lock and the absolute TTL deadline.
-const HAS_MORE: u8 = 3;
+const HAS_LOCK_OR_DEADLINE: u8 = 3;
 /// The maximum size in bytes of a [`PLAIN`] or [`EXPIRES`] header: the kind and two varints.
-const HEAD_BYTES_MAX: usize = 1 + 10 + 10;
+const PLAIN_HEADER_BYTES_MAX: usize = 1 + 10 + 10;
 
 /// Everything that is stored under one key: its value, its recent write ids and its lock.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Row {
     /// The value and its metadata. `None` if the key does not exist, and the row only holds write ids or a lock.
-    pub content: Option<Content>,
+    pub content: Option<VersionedValue>,
     /// The ids and results of recent writes, for deduplicating retries.
     pub writes: RecentWrites,
     /// The lock that a transaction has on the key.
     pub lock: Option<Box<RowLock>>,
     /// The absolute deadline that a client specified for the TTL, in Unix milliseconds. Ignored if the key has no TTL.
-    pub named_end: Option<u64>,
+    pub absolute_expiry: Option<u64>,
 }
 
 /// The lock of a transaction on a key. No other command changes the row until the lock is released.
@@ -41,7 +41,7 @@ pub struct RowLock {
     /// The transaction that holds the lock.
     pub owner: LockOwner,
     /// The version reserved for the transaction's write, or `None` if it only reads the key.
-    pub reserved: Option<u64>,
+    pub reserved_version: Option<u64>,
     /// The writes to other keys that were not applied at the commit. Set only in the primary lock of a committed
     /// transaction.
     pub effects: Option<Settlements>,
@@ -49,7 +49,7 @@ pub struct RowLock {
 
 /// A value with its version and expiry.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Content {
+pub struct VersionedValue {
     /// The revision at which this value was written.
     pub version: u64,
     /// The shard time in milliseconds after which the key expires, if it has a TTL.
@@ -58,10 +58,10 @@ pub struct Content {
     pub value: Value,
 }
 
-impl Content {
+impl VersionedValue {
     /// Converts this content into a read result, with the remaining TTL at shard time `time`. The value is empty unless
     /// `needs_value` is set.
-    pub(crate) fn found(&self, time: u64, needs_value: bool) -> Found {
+    pub(crate) fn to_read_result(&self, time: u64, needs_value: bool) -> Found {
         let value = if needs_value { self.value.clone() } else { Bytes::new() };
         Found {
             value,
@@ -72,43 +72,44 @@ impl Content {
 }
 
 /// The fields of a row header: version and expiry, recent writes, lock, and absolute TTL deadline.
-type Head = (Option<(u64, Option<u64>)>, RecentWrites, Option<Box<RowLock>>, Option<u64>);
+type HeaderFields = (Option<(u64, Option<u64>)>, RecentWrites, Option<Box<RowLock>>, Option<u64>);
 
 impl Row {
     /// Returns the absolute deadline that a client specified for the TTL, in Unix milliseconds, if the key has a TTL.
-    pub(crate) fn unix_end(&self) -> Option<u64> {
-        self.named_end.filter(|_| self.content.as_ref().is_some_and(|content| content.expiry.is_some()))
+    pub(crate) fn unix_expiry(&self) -> Option<u64> {
+        self.absolute_expiry.filter(|_| self.content.as_ref().is_some_and(|content| content.expiry.is_some()))
     }
 
     /// Returns the transaction that has locked the key for writing, and the version that it has reserved.
     pub(crate) fn writer(&self) -> Option<(&LockOwner, u64)> {
-        self.lock.as_ref().and_then(|lock| Some((&lock.owner, lock.reserved?)))
+        self.lock.as_ref().and_then(|lock| Some((&lock.owner, lock.reserved_version?)))
     }
 
     /// Returns the shard time after which the row's value or its write ids expire, whichever is first, assuming no
     /// further outage.
-    pub fn due(&self, outage_millis: u64) -> Option<u64> {
+    pub fn next_expiry(&self, outage_millis: u64) -> Option<u64> {
         let expiry = self.content.as_ref().and_then(|content| content.expiry);
-        expiry.into_iter().chain(self.writes.until().map(|until| until.saturating_add(outage_millis))).min()
+        expiry.into_iter().chain(self.writes.last_expiry().map(|until| until.saturating_add(outage_millis))).min()
     }
 
     /// Encodes the row. Returns `None` if it has nothing to store.
     pub fn encode(&self) -> Option<Bytes> {
-        if self.lock.is_some() || self.unix_end().is_some() {
-            return Some(self.encode_with(HAS_MORE, &(&self.lock, self.unix_end())));
+        if self.lock.is_some() || self.unix_expiry().is_some() {
+            return Some(self.encode_with(HAS_LOCK_OR_DEADLINE, &(&self.lock, self.unix_expiry())));
         }
         planted!(ForgetIdsOfDeleted if self.content.is_none(), return None);
         if self.content.is_none() && self.writes.is_empty() {
             return None;
         }
-        let Some(Content { version, expiry, value }) = self.content.as_ref().filter(|_| self.writes.is_empty()) else {
+        let Some(VersionedValue { version, expiry, value }) = self.content.as_ref().filter(|_| self.writes.is_empty())
+        else {
             return Some(self.encode_with(HAS_WRITES, &()));
         };
-        let mut head = [PLAIN; HEAD_BYTES_MAX];
-        let mut length = 1 + put(&mut head[1..], *version);
+        let mut head = [PLAIN; PLAIN_HEADER_BYTES_MAX];
+        let mut length = 1 + put_varint(&mut head[1..], *version);
         if let Some(expiry) = *expiry {
             head[0] = EXPIRES;
-            length += put(&mut head[length..], expiry);
+            length += put_varint(&mut head[length..], expiry);
         }
         Some([&head[..length], value].concat().into())
     }
@@ -125,43 +126,43 @@ impl Row {
 
     /// Decodes a stored row.
     pub fn decode(row: &Bytes) -> Result<Row, EngineError> {
-        let (mut decoded, head_bytes) = Row::decode_head(row)?;
-        decoded.content.iter_mut().for_each(|content| content.value = value_of(row, head_bytes));
+        let (mut decoded, head_bytes) = Row::decode_header(row)?;
+        decoded.content.iter_mut().for_each(|content| content.value = extract_value(row, head_bytes));
         Ok(decoded)
     }
 
     /// Decodes only the header from the first bytes of a row. Returns the row with an empty value, and the header's
     /// length.
     #[inline]
-    pub(super) fn decode_head(start: &[u8]) -> Result<(Row, usize), EngineError> {
-        let ((known, writes, lock, named_end), value) = parts(start)?;
-        let content = known.map(|(version, expiry)| Content { version, expiry, value: Bytes::new() });
-        Ok((Row { content, writes, lock, named_end }, start.len() - value.len()))
+    pub(super) fn decode_header(start: &[u8]) -> Result<(Row, usize), EngineError> {
+        let ((known, writes, lock, absolute_expiry), value) = split_header(start)?;
+        let content = known.map(|(version, expiry)| VersionedValue { version, expiry, value: Bytes::new() });
+        Ok((Row { content, writes, lock, absolute_expiry }, start.len() - value.len()))
     }
 }
 
 /// Returns the value that follows the header in `row`. A slice keeps the whole row in memory, but histories, pages and
 /// responses account only for the value. The value is therefore copied, unless the header's size is negligible.
 #[inline]
-pub(super) fn value_of(row: &Bytes, head_bytes: usize) -> Bytes {
+pub(super) fn extract_value(row: &Bytes, head_bytes: usize) -> Bytes {
     let value = &row[head_bytes..];
-    if head_bytes <= HEAD_BYTES_MAX + value.len() / 16 {
+    if head_bytes <= PLAIN_HEADER_BYTES_MAX + value.len() / 16 {
         row.slice(head_bytes..)
     } else {
         Bytes::copy_from_slice(value)
     }
 }
 
-fn put(place: &mut [u8], number: u64) -> usize {
+fn put_varint(place: &mut [u8], number: u64) -> usize {
     postcard::to_slice(&number, place).expect("the head has space for any number").len()
 }
 
 /// Returns the length of the value in an encoded row, or zero if the row is corrupt.
 pub(super) fn value_bytes(row: &[u8]) -> usize {
-    parts(row).map_or(0, |(_, value)| value.len())
+    split_header(row).map_or(0, |(_, value)| value.len())
 }
 
-fn parts(row: &[u8]) -> Result<(Head, &[u8]), EngineError> {
+fn split_header(row: &[u8]) -> Result<(HeaderFields, &[u8]), EngineError> {
     let plain = |version, expiry| (Some((version, expiry)), RecentWrites::default(), None, None);
     let parts = match row.split_first() {
         Some((&PLAIN, rest)) => postcard::take_from_bytes(rest).map(|(version, value)| (plain(version, None), value)),
@@ -171,14 +172,14 @@ fn parts(row: &[u8]) -> Result<(Head, &[u8]), EngineError> {
         Some((&HAS_WRITES, rest)) => {
             postcard::take_from_bytes(rest).map(|((known, writes), value)| ((known, writes, None, None), value))
         }
-        Some((&HAS_MORE, rest)) => postcard::take_from_bytes(rest),
+        Some((&HAS_LOCK_OR_DEADLINE, rest)) => postcard::take_from_bytes(rest),
         other => {
             let kind = other.map(|(kind, _)| kind);
             let why = format!("a row of data with a head of kind {kind:?}; this build does not know it");
-            return Err(EngineError::Damaged(why));
+            return Err(EngineError::CorruptRow(why));
         }
     };
-    parts.map_err(|error| EngineError::Damaged(format!("the head of a row of data: {}", CodecError::from(error))))
+    parts.map_err(|error| EngineError::CorruptRow(format!("the head of a row of data: {}", CodecError::from(error))))
 }
 
 #[cfg(test)]
@@ -186,29 +187,33 @@ mod tests {
     use super::*;
     use crate::{
         types::{Incarnation, StoreId},
-        wire::{Edit, Judged, TxnId, Write},
+        wire::{ConditionResult, Edit, TxnId, Write},
     };
 
     fn lock() -> Option<Box<RowLock>> {
         let id = TxnId { number: 1, store: StoreId(2), incarnation: Incarnation(3) };
         let effects = Some(vec![("other".into(), None)]);
-        Some(Box::new(RowLock { owner: LockOwner { id, primary: "anchor".into() }, reserved: Some(4), effects }))
+        Some(Box::new(RowLock {
+            owner: LockOwner { id, primary: "anchor".into() },
+            reserved_version: Some(4),
+            effects,
+        }))
     }
 
     fn row(version: u64, expiry: Option<u64>, value: &'static [u8]) -> Row {
-        let content = Some(Content { version, expiry, value: Bytes::from_static(value) });
+        let content = Some(VersionedValue { version, expiry, value: Bytes::from_static(value) });
         Row { content, ..Row::default() }
     }
 
     #[test]
-    fn a_value_of_any_bytes_comes_back() {
+    fn rows_round_trip_with_any_value() {
         let mut writes = RecentWrites::default();
         let id = Write::plain("key".into(), Edit::Remove).once(b"id").id.unwrap();
-        writes.add(id, Judged { is_done: true, version: None }, 5);
+        writes.add(id, ConditionResult { is_done: true, version: None }, 5);
         for (version, value) in [(0, &b""[..]), (127, b"\0"), (128, b"\x01value"), (u64::MAX, b"\xff")] {
             for expiry in [None, Some(0), Some(300), Some(u64::MAX)] {
                 let plain = row(version, expiry, value);
-                let locked = Row { lock: lock(), named_end: expiry, ..plain.clone() };
+                let locked = Row { lock: lock(), absolute_expiry: expiry, ..plain.clone() };
                 for row in [plain.clone(), locked, Row { writes: writes.clone(), ..plain }] {
                     let bytes = row.encode().unwrap();
                     assert_eq!(value_bytes(&bytes), value.len());
@@ -228,7 +233,7 @@ mod tests {
     }
 
     #[test]
-    fn a_short_value_does_not_keep_a_long_head_in_memory() {
+    fn short_value_does_not_keep_a_long_header_in_memory() {
         let is_shared = |row: Row| {
             let bytes = row.encode().unwrap();
             let value = Row::decode(&bytes).unwrap().content.unwrap().value;
@@ -240,7 +245,7 @@ mod tests {
     }
 
     #[test]
-    fn a_row_without_a_ttl_is_as_the_first_build_wrote_it() {
+    fn row_without_ttl_keeps_its_original_encoding() {
         assert_eq!(&row(300, None, b"value").encode().unwrap()[..], b"\0\xac\x02value");
     }
 }

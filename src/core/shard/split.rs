@@ -8,7 +8,10 @@
 
 use bytes::Bytes;
 
-use super::{Event, KvMachine, Preparation, Reply, Sums, replays::ReplayTable, sessions::SessionTable, tail::Tail};
+use super::{
+    Event, KvMachine, PreparedSplit, Reply, ShardStats, range_state::RangeState, replays::ReplayTable,
+    sessions::SessionTable,
+};
 use crate::{
     engine::EngineError,
     planted,
@@ -23,9 +26,9 @@ impl KvMachine {
         {
             return Reply::StaleEpoch(self.shard.clone());
         }
-        probe!(SplitsAndMerges, self.preparation.is_some(), "a split is prepared over one that was abandoned");
-        self.preparation = Some(Preparation { key, shard, changed: Sums::default() });
-        Reply::Prepared
+        probe!(SplitsAndMerges, self.prepared_split.is_some(), "a split is prepared over one that was abandoned");
+        self.prepared_split = Some(PreparedSplit { key, shard, left_delta: ShardStats::default() });
+        Reply::SplitPrepared
     }
 
     pub(super) fn split(
@@ -33,66 +36,69 @@ impl KvMachine {
         epoch: Epoch,
         shard: ShardId,
         replicas: &[ReplicaId],
-        left: Sums,
+        left: ShardStats,
         is_pinned: bool,
         (packed_sessions, packed_replays): (SessionTable, ReplayTable),
     ) -> Result<Reply, EngineError> {
         let is_stale = epoch != self.shard.epoch;
         planted!(DropEpochCheck, let is_stale = false);
-        let is_prepared = self.preparation.as_ref().is_some_and(|preparation| preparation.shard == shard);
-        let is_merging = self.is_frozen() || self.is_grown();
+        let is_prepared = self.prepared_split.as_ref().is_some_and(|preparation| preparation.shard == shard);
+        let is_merging = self.is_frozen() || self.has_unconfirmed_merge();
         planted!(SplitWhileGrown, let is_merging = self.is_frozen());
         if is_stale || is_merging || !is_prepared || replicas.len() != self.shard.peers.len() {
             return Ok(Reply::StaleEpoch(self.shard.clone()));
         }
-        let Preparation { key, changed, .. } = self.preparation.take().expect("looked at just now");
-        let left = left.plus(changed);
-        if left.bytes > self.sums.bytes {
-            let (part, all) = (left.bytes, self.sums.bytes);
-            return Err(EngineError::Damaged(format!("{}: {part} bytes left of a split of {all}", self.shard.id)));
+        let PreparedSplit { key, left_delta, .. } = self.prepared_split.take().expect("looked at just now");
+        let left = left.plus(left_delta);
+        if left.bytes > self.stats.bytes {
+            let (part, all) = (left.bytes, self.stats.bytes);
+            return Err(EngineError::CorruptRow(format!("{}: {part} bytes left of a split of {all}", self.shard.id)));
         }
         probe!(SplitsAndMerges, self.time > 0, "a shard with lifetimes is split");
         let mut right = KvMachine {
             revision: self.revision,
             time: self.time,
             clock: self.clock,
-            fence: self.fence,
+            txn_fence: self.txn_fence,
             // A session does not record which key it last wrote, so both halves keep all sessions.
             sessions: self.sessions,
             packed_sessions,
             replays: self.replays,
             packed_replays,
-            ..KvMachine::new(self.right_of(&key, shard, replicas), self.sums.minus(left))
+            ..KvMachine::new(self.right_half_descriptor(&key, shard, replicas), self.stats.minus(left))
         }
-        .opened();
-        planted!(LoseRevision, right = KvMachine { revision: 0, ..right }.opened());
-        planted!(SplitLosesFence, right.fence = 0);
-        self.sums = left;
+        .reset_recent_history();
+        planted!(LoseRevision, right = KvMachine { revision: 0, ..right }.reset_recent_history());
+        planted!(SplitLosesFence, right.txn_fence = 0);
+        self.stats = left;
         self.shard.range.end = key.to_vec();
         self.shard.epoch.version += 1;
-        if let Some(tail) = self.tail.take() {
-            self.tail =
-                Some(Box::new(Tail { is_pinned: tail.is_pinned, next: shard, ..tail.for_part(&self.shard.range) }));
-            planted!(SplitKeepsNext, self.tail_mut().next = tail.next);
-            let deleted = tail.for_part(&right.shard.range);
-            planted!(SplitLosesDeleted, let deleted = Tail::default());
-            right.tail = Some(Box::new(Tail { next: tail.next, ..deleted }));
+        if let Some(tail) = self.range_state.take() {
+            self.range_state = Some(Box::new(RangeState {
+                is_pinned: tail.is_pinned,
+                right_neighbour: shard,
+                ..tail.for_subrange(&self.shard.range)
+            }));
+            planted!(SplitKeepsNext, self.range_state_mut().right_neighbour = tail.right_neighbour);
+            let deleted = tail.for_subrange(&right.shard.range);
+            planted!(SplitLosesDeleted, let deleted = RangeState::default());
+            right.range_state = Some(Box::new(RangeState { right_neighbour: tail.right_neighbour, ..deleted }));
         }
-        let right = if is_pinned { right.pinned() } else { right };
+        let right = if is_pinned { right.with_pinned_boundary() } else { right };
         self.events.push(Event::Split { left: self.shard.clone(), right: Box::new(right) });
-        Ok(Reply::Changed(self.shard.clone()))
+        Ok(Reply::DescriptorChanged(self.shard.clone()))
     }
 
-    pub(super) fn pin(&mut self, epoch_version: u64) -> Reply {
+    pub(super) fn pin_boundary(&mut self, epoch_version: u64) -> Reply {
         if epoch_version != self.shard.epoch.version || self.is_frozen() {
             return Reply::StaleEpoch(self.shard.clone());
         }
-        self.tail_mut().is_pinned = true;
+        self.range_state_mut().is_pinned = true;
         Reply::Done
     }
 
     /// Builds the descriptor of the new right half, which starts at `key`.
-    fn right_of(&self, key: &[u8], id: ShardId, replicas: &[ReplicaId]) -> Shard {
+    fn right_half_descriptor(&self, key: &[u8], id: ShardId, replicas: &[ReplicaId]) -> Shard {
         let beside = |(peer, replica): (&Peer, &ReplicaId)| Peer { replica: *replica, ..*peer };
         Shard {
             id,
@@ -110,16 +116,16 @@ mod tests {
     fn machine() -> KvMachine {
         let range = KeyRange { start: b"b".to_vec(), end: b"d\xff".to_vec() };
         let epoch = Epoch { conf_ver: 1, version: 4 };
-        KvMachine::new(Shard { id: ShardId(1), range, epoch, peers: Vec::new() }, Sums::default())
+        KvMachine::new(Shard { id: ShardId(1), range, epoch, peers: Vec::new() }, ShardStats::default())
     }
 
     #[test]
-    fn only_a_key_inside_splits_and_it_may_be_of_any_bytes() {
+    fn split_key_may_be_any_bytes_inside_the_range() {
         let prepare = |epoch_version, key: &'static [u8]| {
             let mut machine = machine();
             let reply = machine.prepare_split(epoch_version, Bytes::from_static(key), ShardId(2));
-            assert_eq!(reply == Reply::Prepared, machine.preparation.is_some());
-            machine.preparation.is_some()
+            assert_eq!(reply == Reply::SplitPrepared, machine.prepared_split.is_some());
+            machine.prepared_split.is_some()
         };
         for inside in [&b"b\0"[..], b"b\xff\xff", b"c", b"d\xfe\xff", "d\u{20ac}".as_bytes()] {
             assert!(prepare(4, inside), "{inside:?}");
@@ -137,14 +143,14 @@ mod tests {
         let epoch = machine.shard.epoch;
         assert!(
             matches!(
-                machine.split(epoch, ShardId(3), &[], Sums::default(), false, Default::default()),
+                machine.split(epoch, ShardId(3), &[], ShardStats::default(), false, Default::default()),
                 Ok(Reply::StaleEpoch(_))
             ),
             "another job's"
         );
         assert!(matches!(
-            machine.split(epoch, ShardId(2), &[], Sums::default(), false, Default::default()),
-            Ok(Reply::Changed(_))
+            machine.split(epoch, ShardId(2), &[], ShardStats::default(), false, Default::default()),
+            Ok(Reply::DescriptorChanged(_))
         ));
         let [Event::Split { left, right }] = &machine.events[..] else { panic!() };
         let right = &right.shard;
@@ -155,7 +161,7 @@ mod tests {
         assert_eq!((left.epoch.version, right.epoch.version), (5, 5));
         assert!(
             matches!(
-                machine.split(epoch, ShardId(2), &[], Sums::default(), false, Default::default()),
+                machine.split(epoch, ShardId(2), &[], ShardStats::default(), false, Default::default()),
                 Ok(Reply::StaleEpoch(_))
             ),
             "it is done once"

@@ -15,19 +15,19 @@ use serde::Serialize;
 use smallvec::SmallVec;
 
 use super::{
-    Content, KvMachine, Proposal, Reply, Row, RowLock, Sums, Transacted,
+    KvMachine, ProposalContext, Reply, Row, RowLock, ShardStats, Transacted, VersionedValue,
     buckets::{self, Bucket},
-    kv::Stored,
+    kv::RowSummary,
 };
 use crate::{
     engine::{Batch, EngineError},
     planted,
     probe::probe,
     threshold::{Threshold, threshold},
-    types::Cause,
+    types::ChangeCause,
     wire::{
-        Change, Effect, Found, Judged, LockOwner, Program, Ran, Remember, Replay, Seen, Settlements, Slot, Take, Ttl,
-        TxnAnswer, TxnId, TxnOp, WriteId, encoded_bytes,
+        Change, ConditionResult, Effect, Found, LockOwner, LockRequest, ObservedKey, Program, ProgramResult, Replay,
+        RetryRecord, Settlements, Slot, Ttl, TxnId, TxnOp, TxnReply, WriteId, encoded_bytes,
     },
 };
 
@@ -35,52 +35,63 @@ use crate::{
 pub(super) const ROW_BYTES_MAX: Threshold<u64> = threshold!("command-row-bytes", 1 << 20);
 
 /// A list with one item for each key of a command, stored inline because most commands have few keys.
-type Few<T> = SmallVec<T, 2>;
+type PerKeyVec<T> = SmallVec<T, 2>;
 
 /// A decoded row that a command has read, with its key and stats.
-struct Open<'k> {
+struct LoadedRow<'k> {
     key: &'k Bytes,
     row: Row,
-    sums: Sums,
+    stats: ShardStats,
 }
 
-impl Open<'_> {
+impl LoadedRow<'_> {
     fn is_locked_by(&self, id: TxnId) -> bool {
         self.row.lock.as_ref().is_some_and(|lock| lock.owner.id == id)
     }
 
     /// Returns a `Locked` reply if any transaction holds a lock on this row.
-    fn locked(&self) -> Option<Reply> {
+    fn locked_reply(&self) -> Option<Reply> {
         self.row.lock.as_ref().map(|lock| Reply::Locked(Bytes::copy_from_slice(self.key), lock.owner.clone()))
     }
 }
 
 /// The context for applying one transaction command.
-struct Applying<'a> {
+struct TxnApplier<'a> {
     machine: &'a mut KvMachine,
     batch: &'a mut Batch,
     /// The total bytes of the rows that the command has read with their values.
-    bytes: u64,
+    bytes_read: u64,
     /// The encoded size in bytes of the remaining steps of a [`TxnOp::RunSteps`].
-    later_bytes: usize,
+    remaining_step_bytes: usize,
     /// The keys whose locks the command has released.
-    released: Vec<Bytes>,
+    released_keys: Vec<Bytes>,
     /// The written keys whose rows contain something that expires, each with the expiry in shard time.
-    dues: Vec<(Bytes, u64)>,
+    expiries: Vec<(Bytes, u64)>,
 }
 
 impl KvMachine {
-    pub(super) fn transact(&mut self, op: TxnOp, proposal: Proposal, batch: &mut Batch) -> Result<Reply, EngineError> {
-        if !self.is_current(proposal.epoch_version, op.key()) {
+    pub(super) fn apply_txn(
+        &mut self,
+        op: TxnOp,
+        proposal: ProposalContext,
+        batch: &mut Batch,
+    ) -> Result<Reply, EngineError> {
+        if !self.accepts_write(proposal.epoch_version, op.key()) {
             probe!(Transactions, "a command of a transaction is applied after a split that overtook it");
             return Ok(Reply::StaleEpoch(self.shard.clone()));
         }
-        if self.entry_bytes >= ROW_BYTES_MAX.get() {
-            return Ok(Reply::Crowded);
+        if self.entry_copied_bytes >= ROW_BYTES_MAX.get() {
+            return Ok(Reply::EntryBudgetExceeded);
         }
-        self.learn_time(proposal.time);
-        let mut applying =
-            Applying { machine: self, batch, bytes: 0, later_bytes: 0, released: Vec::new(), dues: Vec::new() };
+        self.advance_time(proposal.time);
+        let mut applying = TxnApplier {
+            machine: self,
+            batch,
+            bytes_read: 0,
+            remaining_step_bytes: 0,
+            released_keys: Vec::new(),
+            expiries: Vec::new(),
+        };
         let answer = match op {
             TxnOp::Run(program, id) => applying.run(&program, id, &[], proposal.value_bytes_max)?,
             TxnOp::RunSteps(program) => applying.run_steps(program, proposal.value_bytes_max)?,
@@ -90,66 +101,68 @@ impl KvMachine {
             TxnOp::Lock(take) => applying.lock(take)?,
             TxnOp::Decide(owner, settlements) => Ok(applying.decide(owner, settlements)?),
             TxnOp::Settle(id, settlements) => {
-                Ok(TxnAnswer::Settled(applying.settle(&settlements, |effect| (id, effect.as_ref()))?))
+                Ok(TxnReply::Settled(applying.settle(&settlements, |effect| (id, effect.as_ref()))?))
             }
             TxnOp::SettleMany(keys) => {
-                Ok(TxnAnswer::Settled(applying.settle(&keys, |(id, effect)| (*id, effect.as_ref()))?))
+                Ok(TxnReply::Settled(applying.settle(&keys, |(id, effect)| (*id, effect.as_ref()))?))
             }
             TxnOp::Resolve(owner) => Ok(applying.resolve(owner)?),
             TxnOp::Inquire(owner, revision) => Ok(applying.inquire(owner, revision)?),
-            TxnOp::Forget(primaries) => Ok(TxnAnswer::Settled(applying.settle(&primaries, |id| (*id, None))?)),
-            TxnOp::Look(_) | TxnOp::LookWithTime(_) => Err(Reply::Invalid("a read is no command".into())),
+            TxnOp::Forget(primaries) => Ok(TxnReply::Settled(applying.settle(&primaries, |id| (*id, None))?)),
+            TxnOp::Read(_) | TxnOp::ReadWithTime(_) => Err(Reply::Invalid("a read is no command".into())),
         };
-        let Applying { released, dues, bytes, .. } = applying;
-        self.entry_bytes += bytes;
-        Ok(answer
-            .map_or_else(|reply| reply, |answer| Reply::Transacted(Box::new(Transacted { answer, released, dues }))))
+        let TxnApplier { released_keys, expiries, bytes_read, .. } = applying;
+        self.entry_copied_bytes += bytes_read;
+        Ok(answer.map_or_else(
+            |reply| reply,
+            |response| Reply::Transacted(Box::new(Transacted { response, released_keys, expiries })),
+        ))
     }
 }
 
-impl Applying<'_> {
+impl TxnApplier<'_> {
     /// Returns whether the command may process `key`: the key is in this shard, and the read budget is not used up.
-    fn may_take(&self, key: &[u8]) -> bool {
-        self.bytes < ROW_BYTES_MAX.get() && self.machine.shard.range.contains(key)
+    fn can_process(&self, key: &[u8]) -> bool {
+        self.bytes_read < ROW_BYTES_MAX.get() && self.machine.shard.range.contains(key)
     }
 
     /// Reads the row of `key`. Unless `is_whole` is set, the value may be omitted, so the row must not be written back.
-    fn open<'k>(&mut self, key: &'k Bytes, is_whole: bool) -> Result<Open<'k>, EngineError> {
-        let (row, sums) = self.machine.old_row(key, is_whole, self.batch)?;
-        self.bytes += if is_whole { sums.bytes } else { 0 };
-        Ok(Open { key, row, sums })
+    fn load_row<'k>(&mut self, key: &'k Bytes, is_whole: bool) -> Result<LoadedRow<'k>, EngineError> {
+        let (row, stats) = self.machine.load_row(key, is_whole, self.batch)?;
+        self.bytes_read += if is_whole { stats.bytes } else { 0 };
+        Ok(LoadedRow { key, row, stats })
     }
 
-    fn change(&mut self, open: &mut Open, cause: Cause, change: impl FnOnce(&mut Row)) {
-        let before = Stored::with_sums(open.sums, open.row.content.as_ref());
+    fn update_row(&mut self, open: &mut LoadedRow, cause: ChangeCause, change: impl FnOnce(&mut Row)) {
+        let before = RowSummary::with_stats(open.stats, open.row.content.as_ref());
         change(&mut open.row);
-        open.sums = self.machine.replace(open.key.clone(), before, &open.row, cause, self.batch);
+        open.stats = self.machine.replace_row(open.key.clone(), before, &open.row, cause, self.batch);
     }
 
     /// Removes the row's value if it has expired. The transaction must not see it, and hiding it is not enough, since a
     /// later request could still find it.
-    fn remove_if_expired(&mut self, open: &mut Open) {
+    fn remove_if_expired(&mut self, open: &mut LoadedRow) {
         let expiry = open.row.content.as_ref().and_then(|content| content.expiry);
         if expiry.is_some_and(|expiry| expiry < self.machine.time) {
             probe!(Transactions, "a transaction removes a value that has expired");
             self.machine.revision += 1;
-            self.change(open, Cause::Expiry, |row| row.content = None);
+            self.update_row(open, ChangeCause::Expiry, |row| row.content = None);
         }
     }
 
-    fn found(&self, open: &Open, needs_value: bool) -> Option<Found> {
-        open.row.content.as_ref().map(|content| content.found(self.machine.time, needs_value))
+    fn read_result(&self, open: &LoadedRow, needs_value: bool) -> Option<Found> {
+        open.row.content.as_ref().map(|content| content.to_read_result(self.machine.time, needs_value))
     }
 
-    /// Evaluates a program and applies its writes, except to the keys in `locked`, which the transaction has already
+    /// Evaluates a program and applies its writes, except to the keys in `locked_reply`, which the transaction has already
     /// locked and read.
     fn run(
         &mut self,
         program: &Program,
         id: Option<WriteId>,
-        locked: &[(Bytes, Seen)],
+        locked: &[(Bytes, ObservedKey)],
         value_bytes_max: u64,
-    ) -> Result<Result<TxnAnswer, Reply>, EngineError> {
+    ) -> Result<Result<TxnReply, Reply>, EngineError> {
         let mut keys = program.sorted_uses();
         if !locked.is_empty() {
             keys.retain(|(key, _)| locked.binary_search_by_key(key, |(locked, _)| locked).is_err());
@@ -159,27 +172,27 @@ impl Applying<'_> {
         // Store the id without its `keeps_results` flag, since a retry may come through a node with an older cluster
         // version.
         let keeps_results = id.is_some_and(WriteId::keeps_results);
-        let id = id.map(|id| id.keeping_results(false)).zip(Program::place_of_id(&keys).map(|place| keys[place].0));
-        let mut rows = Few::with_capacity(keys.len());
+        let id = id.map(|id| id.keeping_results(false)).zip(Program::id_key_index(&keys).map(|place| keys[place].0));
+        let mut rows = PerKeyVec::with_capacity(keys.len());
         for &(key, key_use) in &keys {
-            if !self.may_take(key) {
+            if !self.can_process(key) {
                 probe!(Transactions, "a program does not fit the shard of its first key");
-                return Ok(Ok(TxnAnswer::Spans));
+                return Ok(Ok(TxnReply::DoesNotFit));
             }
             let open =
-                self.open(key, key_use.needs_value || id.is_some_and(|(id, of)| of == key && id.is_kept_in_row()))?;
-            let locked = open.locked();
+                self.load_row(key, key_use.needs_value || id.is_some_and(|(id, of)| of == key && id.is_kept_in_row()))?;
+            let locked = open.locked_reply();
             planted!(RunOverHold, let locked = None);
             if let Some(locked) = locked {
                 return Ok(Err(locked));
             }
             let own_id = id.filter(|(_, of)| *of == key).map(|(id, _)| id);
-            match self.machine.earlier_try(key, own_id, &open.row.writes, self.batch)? {
+            match self.machine.find_earlier_attempt(key, own_id, &open.row.writes, self.batch)? {
                 Ok(None) => rows.push(open),
                 Ok(Some((id, judged))) => {
                     let results =
-                        self.machine.earlier_results(id, self.batch)?.and_then(|replay| replay.results(program));
-                    return Ok(Ok(TxnAnswer::Ran(Ran { is_then: judged.is_done, results })));
+                        self.machine.find_earlier_results(id, self.batch)?.and_then(|replay| replay.results(program));
+                    return Ok(Ok(TxnReply::Evaluated(ProgramResult { conditions_held: judged.is_done, results })));
                 }
                 Err(busy) => return Ok(Err(busy)),
             }
@@ -188,12 +201,12 @@ impl Applying<'_> {
         let version = self.machine.revision + 1;
         let slots = rows.iter().zip(&keys).map(|(open, &(key, key_use))| Slot {
             key: key.clone(),
-            found: self.found(open, key_use.needs_value),
+            found: self.read_result(open, key_use.needs_value),
             next_version: version,
             change: None,
         });
-        let locked_slot = |(key, seen): &(Bytes, Seen)| seen.slot(key);
-        let mut slots: Few<_> =
+        let locked_slot = |(key, seen): &(Bytes, ObservedKey)| seen.slot(key);
+        let mut slots: PerKeyVec<_> =
             before.iter().map(locked_slot).chain(slots).chain(after.iter().map(locked_slot)).collect();
         let ran = match program.evaluate(&mut slots, value_bytes_max) {
             Ok(ran) => ran,
@@ -202,77 +215,83 @@ impl Applying<'_> {
         self.machine.revision = version;
         if let Some((id, _)) = id {
             let replay = if keeps_results { Replay::new(program, &ran) } else { None };
-            self.machine.record_try(id, Judged { is_done: ran.is_then, version: None }, replay, self.batch)?;
+            self.machine.record_attempt(
+                id,
+                ConditionResult { is_done: ran.conditions_held, version: None },
+                replay,
+                self.batch,
+            )?;
         }
         let own_slots = slots.drain(before.len()..before.len() + rows.len());
         let (bytes_after, locked_bytes) =
-            (program.bytes_after(ran.is_then, &keys), locked.iter().map(encoded_bytes).sum::<usize>());
+            (program.bytes_after(ran.conditions_held, &keys), locked.iter().map(encoded_bytes).sum::<usize>());
         for ((open, later_bytes), Slot { change, .. }) in rows.iter_mut().zip(bytes_after).zip(own_slots) {
             let own_id = id.filter(|(_, of)| *of == open.key).map(|(id, _)| id);
             if change.is_some() || own_id.is_some_and(WriteId::is_kept_in_row) {
-                let remember = own_id.map_or(Remember::Nothing, |id| Remember::Branch(id, ran.is_then));
-                self.batch.applies_part(later_bytes + locked_bytes + self.later_bytes);
-                self.write(open, Some(Effect { version, change, remember }))?;
+                let retry_record =
+                    own_id.map_or(RetryRecord::Nothing, |id| RetryRecord::Branch(id, ran.conditions_held));
+                self.batch.set_source_part(later_bytes + locked_bytes + self.remaining_step_bytes);
+                self.write(open, Some(Effect { version, change, retry_record }))?;
             }
         }
         let settlement =
             |Slot { key, next_version, change, .. }| (key, change.map(|change| Effect::of(next_version, change)));
         Ok(Ok(if locked.is_empty() {
-            TxnAnswer::Ran(ran)
+            TxnReply::Evaluated(ran)
         } else {
-            TxnAnswer::Concluded(ran, slots.into_iter().map(settlement).collect())
+            TxnReply::Concluded(ran, slots.into_iter().map(settlement).collect())
         }))
     }
 
     /// Runs each step of a program as a separate write. Each step gets its own revision, so that watches see every one.
-    fn run_steps(&mut self, program: Program, value_bytes_max: u64) -> Result<Result<TxnAnswer, Reply>, EngineError> {
+    fn run_steps(&mut self, program: Program, value_bytes_max: u64) -> Result<Result<TxnReply, Reply>, EngineError> {
         let Program { conditions, then: steps, .. } = program;
         if !conditions.is_empty() {
             let tested = self.run(&Program { conditions, ..Program::default() }, None, &[], value_bytes_max)?;
-            if !matches!(tested, Ok(TxnAnswer::Ran(Ran { is_then: true, .. }))) {
+            if !matches!(tested, Ok(TxnReply::Evaluated(ProgramResult { conditions_held: true, .. }))) {
                 return Ok(tested);
             }
         }
         let mut results = Vec::with_capacity(steps.len());
-        self.later_bytes = steps.iter().map(encoded_bytes).sum();
+        self.remaining_step_bytes = steps.iter().map(encoded_bytes).sum();
         for step in steps {
-            self.later_bytes -= encoded_bytes(&step);
+            self.remaining_step_bytes -= encoded_bytes(&step);
             match self.run(&Program { then: vec![step], ..Program::default() }, None, &[], value_bytes_max)? {
-                Ok(TxnAnswer::Ran(ran)) => results.extend(ran.results.into_iter().flatten()),
+                Ok(TxnReply::Evaluated(ran)) => results.extend(ran.results.into_iter().flatten()),
                 refused if results.is_empty() => return Ok(refused),
                 _ => break,
             }
         }
-        Ok(Ok(TxnAnswer::Ran(Ran { is_then: true, results: Some(results) })))
+        Ok(Ok(TxnReply::Evaluated(ProgramResult { conditions_held: true, results: Some(results) })))
     }
 
     /// Applies [`TxnOp::Commit`], which combines [`Self::lock`], for the primary lock and the keys that are not in
-    /// `locked`, with [`Self::decide`].
+    /// `locked_reply`, with [`Self::decide`].
     fn commit(
         &mut self,
         owner: LockOwner,
         program: &Program,
-        locked: &[(Bytes, Seen)],
+        locked: &[(Bytes, ObservedKey)],
         value_bytes_max: u64,
-    ) -> Result<Result<TxnAnswer, Reply>, EngineError> {
-        let mut primary = self.open(&owner.primary, true)?;
+    ) -> Result<Result<TxnReply, Reply>, EngineError> {
+        let mut primary = self.load_row(&owner.primary, true)?;
         // A client's key collides with the primary lock's key. Fall back to an explicit lock request: the leader must
         // know of the lock in advance, or a range deletion could cover the locked key.
         if primary.row != Row::default() {
-            return Ok(Ok(TxnAnswer::Spans));
+            return Ok(Ok(TxnReply::DoesNotFit));
         }
         if self.is_fenced(owner.id) {
-            return Ok(Ok(TxnAnswer::Fenced(self.machine.fence)));
+            return Ok(Ok(TxnReply::Fenced(self.machine.txn_fence)));
         }
         let answer = self.run(program, None, locked, value_bytes_max)?;
-        if let Ok(TxnAnswer::Ran(Ran { is_then: true, .. })) = answer {
-            self.remember_commit(owner.id);
+        if let Ok(TxnReply::Evaluated(ProgramResult { conditions_held: true, .. })) = answer {
+            self.record_commit(owner.id);
         }
-        if let Ok(TxnAnswer::Concluded(_, settlements)) = &answer {
+        if let Ok(TxnReply::Concluded(_, settlements)) = &answer {
             let effects: Settlements = settlements.iter().filter(|(_, effect)| effect.is_some()).cloned().collect();
             if !effects.is_empty() {
-                let lock = RowLock { owner: owner.clone(), reserved: None, effects: Some(effects) };
-                self.change(&mut primary, Cause::Lock, |row| row.lock = Some(Box::new(lock)));
+                let lock = RowLock { owner: owner.clone(), reserved_version: None, effects: Some(effects) };
+                self.update_row(&mut primary, ChangeCause::Lock, |row| row.lock = Some(Box::new(lock)));
             }
         }
         Ok(answer)
@@ -280,7 +299,7 @@ impl Applying<'_> {
 
     /// Returns whether the transaction must be denied a primary lock, because a resolver may have aborted it.
     fn is_fenced(&self, id: TxnId) -> bool {
-        let is_fenced = id.number <= self.machine.fence;
+        let is_fenced = id.number <= self.machine.txn_fence;
         planted!(IgnoreFence, let is_fenced = false);
         probe!(Transactions, is_fenced, "an anchor is refused by the fence of its shard");
         is_fenced
@@ -288,33 +307,33 @@ impl Applying<'_> {
 
     fn lock(
         &mut self,
-        Take { owner, keys, waits, write_id, .. }: Take,
-    ) -> Result<Result<TxnAnswer, Reply>, EngineError> {
-        let mut rows = Few::with_capacity(keys.len());
+        LockRequest { owner, keys, waits, write_id, .. }: LockRequest,
+    ) -> Result<Result<TxnReply, Reply>, EngineError> {
+        let mut rows = PerKeyVec::with_capacity(keys.len());
         for (key, _) in &keys {
-            if !self.may_take(key) {
+            if !self.can_process(key) {
                 break;
             }
-            let open = self.open(key, true)?;
+            let open = self.load_row(key, true)?;
             if open.is_locked_by(owner.id) {
                 probe!(Transactions, "a copy of a hold meets the first one");
-            } else if let Some(locked) = open.locked() {
+            } else if let Some(locked) = open.locked_reply() {
                 if waits && !rows.is_empty() {
                     break;
                 }
                 return Ok(Err(locked));
             } else if *key == owner.primary && self.is_fenced(owner.id) {
-                return Ok(Ok(TxnAnswer::Fenced(self.machine.fence)));
+                return Ok(Ok(TxnReply::Fenced(self.machine.txn_fence)));
             }
             let own_id = write_id.iter().find(|(of, _)| of == key).map(|(_, id)| *id);
-            match self.machine.earlier_try(key, own_id, &open.row.writes, self.batch)? {
+            match self.machine.find_earlier_attempt(key, own_id, &open.row.writes, self.batch)? {
                 Ok(None) => rows.push(open),
                 Ok(Some((id, judged))) => {
                     let replayed = self
                         .machine
-                        .earlier_results(id, self.batch)?
-                        .map(|replay| TxnAnswer::Replayed(judged.is_done, replay));
-                    return Ok(Ok(replayed.unwrap_or(TxnAnswer::Remembered(judged))));
+                        .find_earlier_results(id, self.batch)?
+                        .map(|replay| TxnReply::Replayed(judged.is_done, replay));
+                    return Ok(Ok(replayed.unwrap_or(TxnReply::Remembered(judged))));
                 }
                 Err(busy) => return Ok(Err(busy)),
             }
@@ -326,33 +345,36 @@ impl Applying<'_> {
             let must_lock = open.row.lock.is_none();
             planted!(SkipReadHolds if !key_use.may_write && *open.key != owner.primary, let must_lock = false);
             if must_lock {
-                let lock =
-                    RowLock { owner: owner.clone(), reserved: key_use.may_write.then_some(revision), effects: None };
-                self.change(open, Cause::Lock, |row| row.lock = Some(Box::new(lock)));
+                let lock = RowLock {
+                    owner: owner.clone(),
+                    reserved_version: key_use.may_write.then_some(revision),
+                    effects: None,
+                };
+                self.update_row(open, ChangeCause::Lock, |row| row.lock = Some(Box::new(lock)));
             }
-            seen.push(Seen {
-                found: self.found(open, key_use.needs_value),
-                unix_end: open.row.unix_end(),
-                revision: open.row.lock.as_ref().and_then(|lock| lock.reserved).unwrap_or(revision),
-                removed: self.machine.last_removal(open.key),
+            seen.push(ObservedKey {
+                found: self.read_result(open, key_use.needs_value),
+                expires_at_ms: open.row.unix_expiry(),
+                revision: open.row.lock.as_ref().and_then(|lock| lock.reserved_version).unwrap_or(revision),
+                last_removal: self.machine.last_removal_revision(open.key),
                 is_in_doubt: false,
                 unix_time: None,
             });
         }
-        Ok(Ok(TxnAnswer::Seen(seen)))
+        Ok(Ok(TxnReply::ObservedKey(seen)))
     }
 
-    fn decide(&mut self, owner: LockOwner, settlements: Settlements) -> Result<TxnAnswer, EngineError> {
-        let mut primary = self.open(&owner.primary, true)?;
+    fn decide(&mut self, owner: LockOwner, settlements: Settlements) -> Result<TxnReply, EngineError> {
+        let mut primary = self.load_row(&owner.primary, true)?;
         let is_locked = primary.is_locked_by(owner.id);
         planted!(DecideWithoutAnchor, let is_locked = true);
         if !is_locked {
             probe!(Transactions, "a decision finds no anchor");
-            return Ok(TxnAnswer::NoPrimaryLock);
+            return Ok(TxnReply::NoPrimaryLock);
         }
         if primary.row.lock.as_ref().is_some_and(|lock| lock.effects.is_some()) {
             probe!(Transactions, "a copy of a decision meets the first one");
-            return Ok(TxnAnswer::Decided { settled: 0..0, has_primary: true });
+            return Ok(TxnReply::Decided { settled: 0..0, has_primary: true });
         }
         let first = settlements.partition_point(|(key, _)| **key < *self.machine.shard.range.start);
         let settled = first..first + self.settle(&settlements[first..], |effect| (owner.id, effect.as_ref()))?;
@@ -360,24 +382,24 @@ impl Applying<'_> {
         let effects: Settlements = others.map(|(_, other)| other).filter(|(_, effect)| effect.is_some()).collect();
         let has_primary = !effects.is_empty();
         if has_primary {
-            let lock = RowLock { owner: owner.clone(), reserved: None, effects: Some(effects) };
-            self.change(&mut primary, Cause::Lock, |row| row.lock = Some(Box::new(lock)));
+            let lock = RowLock { owner: owner.clone(), reserved_version: None, effects: Some(effects) };
+            self.update_row(&mut primary, ChangeCause::Lock, |row| row.lock = Some(Box::new(lock)));
         } else {
             self.release(primary, None)?;
         }
-        self.remember_commit(owner.id);
-        Ok(TxnAnswer::Decided { settled, has_primary })
+        self.record_commit(owner.id);
+        Ok(TxnReply::Decided { settled, has_primary })
     }
 
-    fn remember_commit(&mut self, id: TxnId) {
+    fn record_commit(&mut self, id: TxnId) {
         self.machine.commits.add(id, self.machine.revision, self.machine.service_time());
     }
 
-    fn inquire(&mut self, owner: LockOwner, revision: u64) -> Result<TxnAnswer, EngineError> {
+    fn inquire(&mut self, owner: LockOwner, revision: u64) -> Result<TxnReply, EngineError> {
         let remembered = self.machine.commits.outcome(owner.id, revision);
         // Resolving raises the fence, so that a commit that is still in flight cannot contradict the response.
-        let has_primary = matches!(self.resolve(owner)?, TxnAnswer::Committed(_));
-        Ok(TxnAnswer::Outcome(if has_primary { Some(true) } else { remembered }))
+        let has_primary = matches!(self.resolve(owner)?, TxnReply::Committed(_));
+        Ok(TxnReply::Outcome(if has_primary { Some(true) } else { remembered }))
     }
 
     /// Releases the locks on `keys` in order, applying their effects. Stops at the end of the shard or of the read
@@ -388,55 +410,55 @@ impl Applying<'_> {
         settlement: impl Fn(&T) -> (TxnId, Option<&Effect>),
     ) -> Result<usize, EngineError> {
         let mut later_bytes: usize = keys.iter().map(encoded_bytes).sum();
-        self.released.reserve(keys.len());
+        self.released_keys.reserve(keys.len());
         for (place, listed @ (key, rest)) in keys.iter().enumerate() {
-            if !self.may_take(key) {
+            if !self.can_process(key) {
                 return Ok(place);
             }
             later_bytes -= encoded_bytes(listed);
-            self.batch.applies_part(later_bytes);
-            let ((id, effect), open) = (settlement(rest), self.open(key, true)?);
+            self.batch.set_source_part(later_bytes);
+            let ((id, effect), open) = (settlement(rest), self.load_row(key, true)?);
             let Some(lock) = open.row.lock.as_ref().filter(|lock| lock.owner.id == id) else { continue };
-            let reserved = effect.filter(|effect| lock.reserved == Some(effect.version));
+            let reserved = effect.filter(|effect| lock.reserved_version == Some(effect.version));
             planted!(SettleAnyVersion, let reserved = effect);
-            if let Some(Effect { remember, .. }) = reserved
-                && let Some((id, is_done)) = remember.branch()
+            if let Some(Effect { retry_record, .. }) = reserved
+                && let Some((id, is_done)) = retry_record.branch()
             {
-                let replay = remember.replay().cloned();
-                self.machine.record_try(id, Judged { is_done, version: None }, replay, self.batch)?;
+                let replay = retry_record.replay().cloned();
+                self.machine.record_attempt(id, ConditionResult { is_done, version: None }, replay, self.batch)?;
             }
             self.release(open, reserved)?;
         }
         Ok(keys.len())
     }
 
-    fn resolve(&mut self, owner: LockOwner) -> Result<TxnAnswer, EngineError> {
-        let primary = self.open(&owner.primary, true)?;
+    fn resolve(&mut self, owner: LockOwner) -> Result<TxnReply, EngineError> {
+        let primary = self.load_row(&owner.primary, true)?;
         if primary.is_locked_by(owner.id) {
             if let Some(effects) = primary.row.lock.as_ref().and_then(|lock| lock.effects.clone()) {
                 probe!(Transactions, "a resolver finds a committed transaction");
-                return Ok(TxnAnswer::Committed(effects));
+                return Ok(TxnReply::Committed(effects));
             }
             probe!(Transactions, "a resolver aborts a transaction");
             self.release(primary, None)?;
         }
-        self.machine.fence = self.machine.fence.max(owner.id.number);
-        Ok(TxnAnswer::NoPrimaryLock)
+        self.machine.txn_fence = self.machine.txn_fence.max(owner.id.number);
+        Ok(TxnReply::NoPrimaryLock)
     }
 
-    fn release(&mut self, mut open: Open, effect: Option<&Effect>) -> Result<(), EngineError> {
+    fn release(&mut self, mut open: LoadedRow, effect: Option<&Effect>) -> Result<(), EngineError> {
         // Raise the revision, because a removal must get one that no read has seen.
         self.machine.revision += u64::from(effect.is_some());
         open.row.lock = None;
-        self.released.push(open.key.clone());
+        self.released_keys.push(open.key.clone());
         self.write(&mut open, effect.cloned())
     }
 
     /// Writes the row, after applying `effect` to it if there is one.
-    fn write(&mut self, open: &mut Open, effect: Option<Effect>) -> Result<(), EngineError> {
+    fn write(&mut self, open: &mut LoadedRow, effect: Option<Effect>) -> Result<(), EngineError> {
         let time = self.machine.time;
         let service_time = self.machine.service_time();
-        let id = effect.as_ref().and_then(|effect| effect.remember.branch()).map(|(id, _)| id);
+        let id = effect.as_ref().and_then(|effect| effect.retry_record.branch()).map(|(id, _)| id);
         let mut bucket = match id {
             Some(id) => self.machine.bucket_to_spill(open.key, id, &open.row.writes, self.batch)?,
             None => None,
@@ -448,21 +470,23 @@ impl Applying<'_> {
             self.machine.removals.add(open.key, self.machine.revision);
         }
         let cause = match change {
-            Some(_) => Cause::Transaction { id },
-            None if id.is_some() => Cause::Write { id, is_done: false },
-            None => Cause::Lock,
+            Some(_) => ChangeCause::Transaction { id },
+            None if id.is_some() => ChangeCause::Write { id, is_done: false },
+            None => ChangeCause::Lock,
         };
-        self.change(open, cause, |row| {
-            effect.into_iter().for_each(|effect| apply(effect, row, bucket.as_mut(), time, service_time))
+        self.update_row(open, cause, |row| {
+            effect.into_iter().for_each(|effect| apply_effect(effect, row, bucket.as_mut(), time, service_time))
         });
-        self.dues.extend(open.row.due(self.machine.outage_millis()).map(|due| (Bytes::copy_from_slice(open.key), due)));
-        self.dues.extend(bucket.map(|bucket| self.machine.write_bucket(bucket, self.batch)));
+        self.expiries.extend(
+            open.row.next_expiry(self.machine.outage_millis()).map(|due| (Bytes::copy_from_slice(open.key), due)),
+        );
+        self.expiries.extend(bucket.map(|bucket| self.machine.write_bucket(bucket, self.batch)));
         Ok(())
     }
 }
 
-fn apply(
-    Effect { version, change, remember }: Effect,
+fn apply_effect(
+    Effect { version, change, retry_record }: Effect,
     row: &mut Row,
     bucket: Option<&mut Bucket>,
     time: u64,
@@ -471,8 +495,8 @@ fn apply(
     let mut put = |value: Option<Bytes>, ttl: Ttl| {
         let expiry = ttl.expiry(row.content.as_ref().and_then(|old| old.expiry), time);
         let value = value.or_else(|| row.content.take().map(|old| old.value));
-        row.content = value.map(|value| Content { version, expiry, value });
-        row.named_end = ttl.named_end(row.named_end);
+        row.content = value.map(|value| VersionedValue { version, expiry, value });
+        row.absolute_expiry = ttl.absolute_expiry(row.absolute_expiry);
     };
     match change {
         Some(Change::Put(value, ttl)) => put(Some(value), ttl),
@@ -480,10 +504,10 @@ fn apply(
         Some(Change::Remove) => row.content = None,
         None => {}
     }
-    row.writes.forget(service_time);
-    if let Some((id, is_done)) = remember.branch().filter(|(id, _)| id.is_kept_in_row()) {
-        let judged = Judged { is_done, version: row.content.as_ref().map(|content| content.version) };
-        buckets::remember(&mut row.writes, bucket, id, judged, service_time);
+    row.writes.remove_expired(service_time);
+    if let Some((id, is_done)) = retry_record.branch().filter(|(id, _)| id.is_kept_in_row()) {
+        let judged = ConditionResult { is_done, version: row.content.as_ref().map(|content| content.version) };
+        buckets::record_write_id(&mut row.writes, bucket, id, judged, service_time);
     }
 }
 

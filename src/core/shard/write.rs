@@ -2,27 +2,35 @@
 
 use bytes::Bytes;
 
-use super::{Content, KvMachine, Proposal, Reply, Row, Sums, buckets::remember, kv::Stored};
+use super::{
+    KvMachine, ProposalContext, Reply, Row, ShardStats, VersionedValue, buckets::record_write_id, kv::RowSummary,
+};
 use crate::{
     engine::{Batch, EngineError},
     planted,
     probe::probe,
-    types::Cause,
-    wire::{Edit, Judged, Ttl, When, Write, WriteDetail, WriteId, Written},
+    types::ChangeCause,
+    wire::{ConditionResult, Edit, Ttl, When, Write, WriteDetail, WriteId, Written},
 };
 
 impl KvMachine {
     /// Applies a single-key write. The write is a no-op if the shard's range has changed since the proposal.
-    pub(super) fn write(&mut self, write: Write, proposal: Proposal, batch: &mut Batch) -> Result<Reply, EngineError> {
+    pub(super) fn write(
+        &mut self,
+        write: Write,
+        proposal: ProposalContext,
+        batch: &mut Batch,
+    ) -> Result<Reply, EngineError> {
         let needs_value = needs_old_value(&write);
         let Write { key, when, edit, ttl, id, detail } = write;
-        let Proposal { epoch_version, value_bytes_max, time } = proposal;
-        if !self.is_current(epoch_version, &key) {
+        let ProposalContext { epoch_version, value_bytes_max, time } = proposal;
+        if !self.accepts_write(epoch_version, &key) {
             probe!(Writes, "a write is applied after a split that overtook it");
             return Ok(Reply::StaleEpoch(self.shard.clone()));
         }
-        self.learn_time(time);
-        let (Row { content: old, mut writes, lock, named_end }, sums) = self.old_row(&key, needs_value, batch)?;
+        self.advance_time(time);
+        let (Row { content: old, mut writes, lock, absolute_expiry }, sums) =
+            self.load_row(&key, needs_value, batch)?;
         planted!(WriteOverHold, keep ignored = lock.clone());
         planted!(WriteOverHold, let lock = None);
         if let Some(lock) = &lock {
@@ -30,8 +38,8 @@ impl KvMachine {
             return Ok(Reply::Locked(key, lock.owner.clone()));
         }
         planted!(WriteOverHold, let lock = ignored);
-        writes.forget(self.service_time());
-        match self.earlier_try(&key, id, &writes, batch)? {
+        writes.remove_expired(self.service_time());
+        match self.find_earlier_attempt(&key, id, &writes, batch)? {
             Ok(None) => {}
             Ok(Some((_, judged))) => {
                 probe!(Writes, "a retry meets the result of its first try");
@@ -40,7 +48,7 @@ impl KvMachine {
                     old.map(|old| old.version) != judged.version,
                     "a retry arrives after its key has changed again"
                 );
-                return Ok(Reply::Written(written(detail, judged, 0, None), None, None));
+                return Ok(Reply::Written(build_result(detail, judged, 0, None), None, None));
             }
             Err(refusal) => return Ok(refusal),
         }
@@ -50,44 +58,49 @@ impl KvMachine {
             "a write meets a value that has expired and is not removed yet"
         );
         let is_done = when.holds(old.as_ref().map(|old| old.version));
-        let changed = if is_done { self.change(&old, edit, ttl, value_bytes_max) } else { Ok((old.clone(), 0)) };
+        let changed = if is_done { self.apply_edit(&old, edit, ttl, value_bytes_max) } else { Ok((old.clone(), 0)) };
         let (content, number) = match changed {
             Ok(changed) => changed,
             Err(why) => return Ok(Reply::Invalid(why)),
         };
-        let judged = Judged { is_done, version: content.as_ref().map(|content| content.version) };
+        let judged = ConditionResult { is_done, version: content.as_ref().map(|content| content.version) };
         let mut bucket = None;
         match id {
             Some(id) if id.is_kept_in_row() => {
                 bucket = self.bucket_to_spill(&key, id, &writes, batch)?;
-                remember(&mut writes, bucket.as_mut(), id, judged, self.service_time());
+                record_write_id(&mut writes, bucket.as_mut(), id, judged, self.service_time());
             }
-            Some(id) => self.record_try(id, judged, None, batch)?,
+            Some(id) => self.record_attempt(id, judged, None, batch)?,
             None => {}
         }
         probe!(Writes, !is_done && id.is_some(), "a write with an id is remembered although its condition fails");
-        let row = Row { content, writes, lock, named_end: if is_done { ttl.named_end(named_end) } else { named_end } };
+        let row = Row {
+            content,
+            writes,
+            lock,
+            absolute_expiry: if is_done { ttl.absolute_expiry(absolute_expiry) } else { absolute_expiry },
+        };
         if is_done || id.is_some_and(WriteId::is_kept_in_row) {
-            let stored = Stored::with_sums(sums, old.as_ref());
-            self.replace(key, stored, &row, Cause::Write { id: id.map(WriteId::bytes), is_done }, batch);
+            let stored = RowSummary::with_stats(sums, old.as_ref());
+            self.replace_row(key, stored, &row, ChangeCause::Write { id: id.map(WriteId::bytes), is_done }, batch);
         }
         let bucket_due = bucket.map(|bucket| Box::new(self.write_bucket(bucket, batch)));
-        Ok(Reply::Written(written(detail, judged, number, old), row.due(self.outage_millis()), bucket_due))
+        Ok(Reply::Written(build_result(detail, judged, number, old), row.next_expiry(self.outage_millis()), bucket_due))
     }
 
     /// Applies `edit` to `old`, and returns the new content and the edit's numeric result. The error explains why the
     /// edit cannot be applied to the old value.
-    fn change(
+    fn apply_edit(
         &mut self,
-        old: &Option<Content>,
+        old: &Option<VersionedValue>,
         edit: Edit,
         ttl: Ttl,
         value_bytes_max: u64,
-    ) -> Result<(Option<Content>, i64), String> {
-        let (value, number) = edit.result(old.as_ref().map(|old| &old.value), value_bytes_max)?;
+    ) -> Result<(Option<VersionedValue>, i64), String> {
+        let (value, number) = edit.apply(old.as_ref().map(|old| &old.value), value_bytes_max)?;
         self.revision += 1;
         let expiry = ttl.expiry(old.as_ref().and_then(|old| old.expiry), self.time);
-        Ok((value.map(|value| Content { version: self.revision, expiry, value }), number))
+        Ok((value.map(|value| VersionedValue { version: self.revision, expiry, value }), number))
     }
 
     /// Removes the expired values and expired write ids of `keys`. Each key is checked again, since it may have been
@@ -102,16 +115,16 @@ impl KvMachine {
         if epoch_version != self.shard.epoch.version || self.is_frozen() {
             return Ok(Reply::StaleEpoch(self.shard.clone()));
         }
-        self.learn_time(time);
+        self.advance_time(time);
         let mut left = Vec::new();
         for key in keys {
-            let (mut before, sums) = self.old_row(&key, false, batch)?;
-            if sums == Sums::default() || !self.shard.range.contains(&key) {
+            let (mut before, sums) = self.load_row(&key, false, batch)?;
+            if sums == ShardStats::default() || !self.shard.range.contains(&key) {
                 continue;
             }
             // Read the value only if the row has write ids, since dropping those rewrites the row with its value.
             if !before.writes.is_empty() {
-                before = self.old_row(&key, true, batch)?.0;
+                before = self.load_row(&key, true, batch)?.0;
             }
             let is_locked = before.lock.is_some();
             planted!(ExpireHeld, let is_locked = false);
@@ -121,7 +134,7 @@ impl KvMachine {
                 continue;
             }
             let mut row = before.clone();
-            row.writes.forget(self.service_time());
+            row.writes.remove_expired(self.service_time());
             // Compare strictly: the shard time is in whole milliseconds, so at equality the TTL may not have elapsed
             // yet.
             let is_over =
@@ -136,12 +149,12 @@ impl KvMachine {
             if is_over && row.content.take().is_some() {
                 self.revision += 1;
             }
-            left.extend(row.due(self.outage_millis()).map(|due| (key.clone(), due)));
+            left.extend(row.next_expiry(self.outage_millis()).map(|due| (key.clone(), due)));
             // Write the row even if only write ids expired. Otherwise every new leader would propose it for expiry
             // again.
             if row != before {
-                let stored = Stored::with_sums(sums, before.content.as_ref());
-                self.replace(key, stored, &row, Cause::Expiry, batch);
+                let stored = RowSummary::with_stats(sums, before.content.as_ref());
+                self.replace_row(key, stored, &row, ChangeCause::Expiry, batch);
             }
         }
         Ok(Reply::Expired(left))
@@ -155,8 +168,9 @@ pub(crate) fn needs_old_value(write: &Write) -> bool {
 }
 
 /// Builds the result of a write, with only the fields that `detail` requests.
-fn written(detail: WriteDetail, judged: Judged, number: i64, old: Option<Content>) -> Written {
-    let judged = Judged { version: judged.version.filter(|_| detail >= WriteDetail::Version), ..judged };
+fn build_result(detail: WriteDetail, judged: ConditionResult, number: i64, old: Option<VersionedValue>) -> Written {
+    let condition_result =
+        ConditionResult { version: judged.version.filter(|_| detail >= WriteDetail::Version), ..judged };
     let old = old.filter(|_| detail == WriteDetail::OldValue).map(|old| old.value);
-    Written { judged, number, old, detail }
+    Written { condition_result, number, old, detail }
 }

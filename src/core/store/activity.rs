@@ -13,56 +13,56 @@ use super::{
 };
 use crate::{
     planted,
-    shard::Sums,
+    shard::ShardStats,
     types::{Instant, Rng, ShardId},
-    wire::{Activity, Frozen, Op, RangeOp, TxnOp},
+    wire::{Activity, FrozenShard, Op, RangeOp, TxnOp},
 };
 
 /// Keys longer than this many bytes are not sampled.
 const KEY_BYTES_MAX: usize = 4 << 10;
 /// Samples are reported once the request rate reaches `split-load` divided by this value. The threshold is lower than
 /// `split-load` because a shard's requests may be spread over its replicas.
-const REPORTED_PART: u64 = 16;
+const REPORT_LOAD_DIVISOR: u64 = 16;
 
 /// Measures the load on a store since its last report to Prophet: counts requests, samples keys and finds idle shards.
-pub struct Meter {
-    since: Option<Instant>,
+pub struct LoadMeter {
+    window_start: Option<Instant>,
     requests: u64,
     samples: Vec<(ShardId, Bytes)>,
     /// On average, one in this many requests is sampled.
-    stride: u64,
+    sample_interval: u64,
     /// The request count at which the next sample is taken.
     next_sample: u64,
     rng: Rng,
     /// The last seen stats of each replica that is small enough to merge, and the time when they last changed. A merge
     /// does not count as a change: it resets the stats to `None` and keeps the time.
-    unchanged: BTreeMap<ShardId, (Option<Sums>, Instant)>,
+    idle_since: BTreeMap<ShardId, (Option<ShardStats>, Instant)>,
     /// The last shard in the previous report of idle shards. The next report resumes after it.
     last_idle: ShardId,
 }
 
-impl Default for Meter {
-    fn default() -> Meter {
-        Meter {
-            since: None,
+impl Default for LoadMeter {
+    fn default() -> LoadMeter {
+        LoadMeter {
+            window_start: None,
             requests: 0,
             samples: Vec::new(),
-            stride: 1,
+            sample_interval: 1,
             next_sample: 0,
             rng: Rng::new(0),
-            unchanged: BTreeMap::new(),
+            idle_since: BTreeMap::new(),
             last_idle: ShardId::default(),
         }
     }
 }
 
-impl Meter {
+impl LoadMeter {
     /// Counts a request that this store serves, and occasionally samples its key.
     #[inline]
     pub fn count(&mut self, shard: ShardId, op: &Op) {
         let is_of_a_key = match op {
             Op::Read(_) | Op::Write(_) | Op::Scan { .. } => true,
-            Op::Txn(op) => !op.is_ending(),
+            Op::Txn(op) => !op.finishes_txn(),
             Op::Range(op) => matches!(**op, RangeOp::List { .. }),
             Op::Export { .. } | Op::Split { .. } => false,
         };
@@ -76,7 +76,7 @@ impl Meter {
     fn sample(&mut self, shard: ShardId, op: &Op) {
         if self.samples.len() == Activity::SAMPLES_MAX {
             self.samples.retain(|_| self.rng.between(0, 1) == 0);
-            self.stride *= 2;
+            self.sample_interval *= 2;
         }
         if let Some(key) = client_key(op)
             && key.len() <= KEY_BYTES_MAX
@@ -85,39 +85,39 @@ impl Meter {
             self.samples.push((shard, Bytes::copy_from_slice(key)));
         }
         // Randomise the stride: a fixed one could sample only one of two alternating keys.
-        self.next_sample = self.requests + self.rng.between(1, 2 * self.stride - 1);
+        self.next_sample = self.requests + self.rng.between(1, 2 * self.sample_interval - 1);
     }
 
     /// Resets the idle time of `shard`, as if it had just changed.
-    pub fn forget(&mut self, shard: ShardId) {
-        self.unchanged.remove(&shard);
+    pub fn reset_idle_time(&mut self, shard: ShardId) {
+        self.idle_since.remove(&shard);
     }
 
     /// Preserves the idle time of `shard` across a merge, although the merge changes its stats.
     pub fn keep_idle(&mut self, shard: ShardId) {
-        self.unchanged.get_mut(&shard).into_iter().for_each(|(sums, _)| *sums = None);
+        self.idle_since.get_mut(&shard).into_iter().for_each(|(stats, _)| *stats = None);
     }
 
-    /// Returns whether `sums` equals the stats that `shard` had at the last report, or the shard is not tracked.
-    pub fn is_unchanged(&self, shard: ShardId, sums: Sums) -> bool {
-        self.unchanged.get(&shard).is_none_or(|(before, _)| *before == Some(sums))
+    /// Returns whether `stats` equals the stats that `shard` had at the last report, or the shard is not tracked.
+    pub fn is_unchanged(&self, shard: ShardId, stats: ShardStats) -> bool {
+        self.idle_since.get(&shard).is_none_or(|(before, _)| *before == Some(stats))
     }
 
     /// Sends the key samples and the idle shards to Prophet, at most once per `interval`.
     pub fn report(&mut self, interval: Duration, cx: &mut Context) {
-        let window = cx.now.since(*self.since.get_or_insert(cx.now));
+        let window = cx.now.since(*self.window_start.get_or_insert(cx.now));
         if window < interval {
             return;
         }
         let (requests, mut samples) = (std::mem::take(&mut self.requests), std::mem::take(&mut self.samples));
-        (self.since, self.stride, self.next_sample) = (Some(cx.now), 1, 0);
+        (self.window_start, self.sample_interval, self.next_sample) = (Some(cx.now), 1, 0);
         let split_load = cx.config.settings.split_load as f64;
-        if split_load == 0.0 || ((requests * REPORTED_PART) as f64) < split_load * window.as_secs_f64() {
+        if split_load == 0.0 || ((requests * REPORT_LOAD_DIVISOR) as f64) < split_load * window.as_secs_f64() {
             samples.clear();
         }
-        let idle = self.idle_shards(cx);
-        if !samples.is_empty() || !idle.is_empty() {
-            let activity = Activity { store: cx.id, window, requests, samples, idle };
+        let idle_shards = self.idle_shards(cx);
+        if !samples.is_empty() || !idle_shards.is_empty() {
+            let activity = Activity { store: cx.id, window, requests, samples, idle_shards };
             cx.out.send_before_commit.push(Send::Activity(Box::new(activity)));
         }
     }
@@ -127,18 +127,18 @@ impl Meter {
     fn idle_shards(&mut self, cx: &Context) -> Vec<(ShardId, u64)> {
         let (merge_after, mut idle) = (cx.config.settings.merge_after, Vec::new());
         for (shard, group) in cx.replicas.groups() {
-            let Some(machine) = group.machine().filter(|machine| machine.bytes() <= Frozen::BYTES_MAX) else {
-                self.forget(shard);
+            let Some(machine) = group.machine().filter(|machine| machine.bytes() <= FrozenShard::BYTES_MAX) else {
+                self.reset_idle_time(shard);
                 continue;
             };
-            let (sums, since) = self.unchanged.entry(shard).or_insert((None, cx.now));
-            if sums.replace(machine.sums()).is_some_and(|before| before != machine.sums()) {
+            let (stats, since) = self.idle_since.entry(shard).or_insert((None, cx.now));
+            if stats.replace(machine.stats()).is_some_and(|before| before != machine.stats()) {
                 *since = cx.now;
             }
             let is_pinned = machine.is_pinned();
             planted!(MergePinned, let is_pinned = false);
             let stays = is_pinned || machine.shard().range.start.is_empty() || merge_after.is_zero();
-            if group.leads() && !stays && !machine.is_unsettled() && cx.now.since(*since) >= merge_after {
+            if group.is_leader() && !stays && !machine.has_pending_range_work() && cx.now.since(*since) >= merge_after {
                 idle.push((shard, machine.shard().epoch.version));
             }
         }
@@ -160,9 +160,9 @@ fn client_key(op: &Op) -> Option<&[u8]> {
     txn.keys().filter(|key| Some(*key) != primary).min().map(|key| &key[..])
 }
 
-impl Feature for Meter {
-    fn replica_gone(&mut self, shard: ShardId, _: &mut Context) {
-        self.forget(shard);
+impl Feature for LoadMeter {
+    fn on_replica_gone(&mut self, shard: ShardId, _: &mut Context) {
+        self.reset_idle_time(shard);
     }
 }
 
@@ -171,22 +171,22 @@ mod tests {
     use super::*;
     use crate::{
         types::{Incarnation, StoreId},
-        wire::{KeyUse, LockOwner, Program, Step, Take, TxnId},
+        wire::{KeyUse, LockOwner, LockRequest, Program, Step, TxnId},
     };
 
     #[test]
-    fn a_transaction_is_sampled_under_its_first_key_and_never_under_its_primary_lock() {
+    fn samples_first_client_key_not_primary_lock() {
         let id = TxnId { number: 1, store: StoreId(1), incarnation: Incarnation(1) };
         // The primary lock of a long key contains only a prefix of that key, and so sorts before it.
         let owner = LockOwner { id, primary: "cou!txn.1.1.1".into() };
         let lock = |keys: &[Bytes]| {
             let keys = keys.iter().map(|key| (key.clone(), KeyUse::UPDATE)).collect();
-            TxnOp::Lock(Take { owner: owner.clone(), keys, waits: false, write_id: None, may_grow: true })
+            TxnOp::Lock(LockRequest { owner: owner.clone(), keys, waits: false, write_id: None, may_grow: true })
         };
         let program =
             Program { then: vec![Step::Get("order".into()), Step::Get("count".into())], ..Program::default() };
         let keys = [owner.primary.clone(), "count".into()];
-        let mut meter = Meter::default();
+        let mut meter = LoadMeter::default();
         for op in [TxnOp::Commit(owner.clone(), program, Vec::new()), lock(&keys), lock(&keys[..1])] {
             meter.count(ShardId(1), &Op::Txn(op.into()));
         }

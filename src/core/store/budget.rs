@@ -18,18 +18,18 @@ pub struct Budget {
 
 impl Budget {
     /// Creates a budget of `bytes` bytes and [`SLICE_ROWS`] rows.
-    pub fn of_bytes(bytes: u64) -> Budget {
+    pub fn with_bytes(bytes: u64) -> Budget {
         Budget { bytes, rows: SLICE_ROWS.get() }
     }
 
     /// Charges one row of `bytes` bytes. The last row may exceed the budget.
-    pub fn take(&mut self, bytes: usize) {
+    pub fn charge_row(&mut self, bytes: usize) {
         self.bytes = self.bytes.saturating_sub(bytes as u64);
         self.rows = self.rows.saturating_sub(1);
     }
 
     /// Charges `rows` rows and no bytes, for rows that were only examined.
-    pub fn take_rows(&mut self, rows: usize) {
+    pub fn charge_rows(&mut self, rows: usize) {
         self.rows = self.rows.saturating_sub(rows);
     }
 
@@ -38,27 +38,27 @@ impl Budget {
     }
 
     /// Returns whether the budget is exhausted, so that the remaining work must wait for another turn.
-    pub fn is_over(&self) -> bool {
+    pub fn is_exhausted(&self) -> bool {
         self.bytes == 0 || self.rows == 0
     }
 }
 
 /// The rows read within a budget, and the key at which to resume if more remain.
-type Slice<T> = (Vec<(Vec<u8>, T)>, Option<Vec<u8>>);
+type RowBatch<T> = (Vec<(Vec<u8>, T)>, Option<Vec<u8>>);
 
 /// Reads rows from `scan` until the budget is exhausted.
-pub(super) fn slice<T>(
+pub(super) fn read_within_budget<T>(
     scan: impl Iterator<Item = Result<(Vec<u8>, T), EngineError>>,
     bytes_of: fn(&T) -> usize,
     budget: &mut Budget,
-) -> Result<Slice<T>, EngineError> {
+) -> Result<RowBatch<T>, EngineError> {
     let mut rows = Vec::new();
     for row in scan {
         let (key, value) = row?;
-        if budget.is_over() {
+        if budget.is_exhausted() {
             return Ok((rows, Some(key)));
         }
-        budget.take(key.len() + bytes_of(&value));
+        budget.charge_row(key.len() + bytes_of(&value));
         rows.push((key, value));
     }
     Ok((rows, None))
@@ -66,20 +66,20 @@ pub(super) fn slice<T>(
 
 /// Deletes the rows from `start` to `end` until the budget is exhausted. Returns the key at which to resume, or `None`
 /// if the range is now empty.
-pub(super) fn clear(
+pub(super) fn delete_within_budget(
     table: Table,
     start: &[u8],
     end: &[u8],
     batch: &mut Batch,
     budget: &mut Budget,
 ) -> Result<Option<Vec<u8>>, EngineError> {
-    planted!(SweepNeedsValue, batch.scan_glimpses(table, start, end)?.try_for_each(|row| row.map(drop))?);
-    let lengths = batch.scan_glimpses(table, start, end)?.map(|row| match row {
+    planted!(SweepNeedsValue, batch.scan_previews(table, start, end)?.try_for_each(|row| row.map(drop))?);
+    let lengths = batch.scan_previews(table, start, end)?.map(|row| match row {
         // Even this scan reads the value of a locked row, which may be corrupt. Delete the row anyway.
-        Err(EngineError::DamagedValue(key)) => Ok((key.into(), 0)),
+        Err(EngineError::CorruptValue(key)) => Ok((key.into(), 0)),
         row => row.map(|(key, glimpse)| (key, glimpse.bytes())),
     });
-    let (rows, rest) = slice(lengths, |bytes| *bytes, budget)?;
+    let (rows, rest) = read_within_budget(lengths, |bytes| *bytes, budget)?;
     rows.into_iter().for_each(|(key, _)| batch.delete(table, key));
     Ok(rest)
 }

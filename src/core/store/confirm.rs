@@ -11,7 +11,7 @@ use crate::{
 };
 
 /// The maximum number of confirmations per message, chosen so that a message fits the smallest frame size.
-const MESSAGE_MAX: Threshold<usize> = threshold!("confirmations", 512);
+const CONFIRMATIONS_PER_MESSAGE: Threshold<usize> = threshold!("confirmations", 512);
 
 /// The read confirmations that the next turn processes or sends.
 #[derive(Default)]
@@ -29,31 +29,34 @@ impl Confirmations {
 impl Store {
     /// Queues the read confirmations from `store` for the next turn, which must check for expired keys before it
     /// processes them.
-    pub(super) fn take_confirmations(&mut self, store: StoreId, confirmations: Vec<Confirmation>) {
-        self.hear_store(store);
-        self.dirty
+    pub(super) fn queue_confirmations(&mut self, store: StoreId, confirmations: Vec<Confirmation>) {
+        self.record_contact(store);
+        self.dirty_shards
             .extend(confirmations.iter().map(|known| known.shard).filter(|shard| self.features.ttls.has_clock(*shard)));
         self.confirmations.incoming.extend(confirmations.into_iter().map(|confirmation| (store, confirmation)));
     }
 
     /// Responds to the queued confirmation requests, and passes the queued responses to their raft groups.
     /// Confirmations for inactive replicas are dropped.
-    pub(super) fn confirm(&mut self) {
+    pub(super) fn process_confirmations(&mut self) {
         for (store, confirmation) in std::mem::take(&mut self.confirmations.incoming) {
             let shard = confirmation.shard;
             let Some(group) = self.replicas.active(shard).filter(|group| group.replica() == confirmation.to) else {
                 continue;
             };
-            if confirmation.step == ConfirmStep::Ask {
-                let answer = group
-                    .answer(&confirmation, || self.features.ttls.time_for_followers(shard, &self.replicas, self.now));
-                self.confirmations.outgoing.entry(store).or_default().push(answer);
+            if confirmation.step == ConfirmStep::Request {
+                let response = group.handle_confirm_request(&confirmation, || {
+                    self.features.ttls.time_for_followers(shard, &self.replicas, self.now)
+                });
+                self.confirmations.outgoing.entry(store).or_default().push(response);
                 continue;
             }
             let mut times = Vec::new();
-            self.with_group(shard, |group| group.take_answer(&confirmation, |token, time| times.push((token, time))));
+            self.with_group(shard, |group| {
+                group.handle_confirm_response(&confirmation, |token, time| times.push((token, time)))
+            });
             times.into_iter().for_each(|(token, time)| self.waiting.set_leader_time(token, time));
-            self.dirty.insert(shard);
+            self.dirty_shards.insert(shard);
         }
     }
 
@@ -62,7 +65,7 @@ impl Store {
     pub(super) fn send_confirmations(&mut self) {
         for (to, mut confirmations) in std::mem::take(&mut self.confirmations.outgoing) {
             while !confirmations.is_empty() {
-                let rest = confirmations.split_off(confirmations.len().min(MESSAGE_MAX.get()));
+                let rest = confirmations.split_off(confirmations.len().min(CONFIRMATIONS_PER_MESSAGE.get()));
                 let confirmations = std::mem::replace(&mut confirmations, rest);
                 self.out.send_before_commit.push(Send::Confirm { to, confirmations });
             }

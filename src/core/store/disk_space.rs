@@ -25,7 +25,7 @@ use raft::eraftpb::{EntryType, Message, MessageType};
 
 use super::{Send, Store};
 use crate::{
-    engine::Live,
+    engine::LiveBytes,
     log, planted,
     probe::probe,
     raft::Group,
@@ -37,19 +37,19 @@ use crate::{
 
 /// A follower that drops entries requests a snapshot of a shard at most once in this many election timeouts. Each
 /// request makes the leader send at least one chunk.
-const ASK_AFTER_ELECTIONS: u64 = 3;
+const SNAPSHOT_REQUEST_ELECTIONS: u64 = 3;
 /// How many times the rows of a snapshot are written to disk: to the WAL, to the staging table, and to the data table.
 const SNAPSHOT_COPIES: u64 = 3;
 /// A snapshot counts as tiny up to the reserve divided by this value, and an append up to the free space divided by it.
-const TINY_PART: u64 = 256;
+const TINY_SIZE_DIVISOR: u64 = 256;
 /// An append that changes the membership is accepted on any disk up to this many bytes, because the WAL has already
 /// allocated the space.
-const MEMBERS_BYTES: u64 = 4 << 10;
+const CONF_CHANGE_BYTES_MAX: u64 = 4 << 10;
 /// Pinned views are released when they retain more than the reserve divided by this value, and the free space beyond
 /// the reserve is less than twice that amount.
-const PINNED_PART: u64 = 8;
+const PINNED_RESERVE_DIVISOR: u64 = 8;
 /// Caps the bytes that pinned views may retain on a nearly full disk, in case the reserve is very large.
-const PINNED_BYTES: Threshold<u64> = threshold!("pinned-bytes", 1 << 30);
+const PINNED_BYTES_MAX: Threshold<u64> = threshold!("pinned-bytes", 1 << 30);
 
 /// The disk usage of a store, in bytes. All values are zero until the disk is first measured.
 #[derive(Debug, Default)]
@@ -62,7 +62,7 @@ pub(super) struct DiskSpace {
     /// The minimum slack since the last time that no view was pinned. Any slack above this is attributed to pinned
     /// views.
     slack_without_views: u64,
-    live: Live,
+    live: LiveBytes,
     /// The free bytes that the next flush may need, or `None` until the driver reports them.
     flush_bytes: Option<u64>,
     /// Whether client writes are being rejected for lack of space.
@@ -71,7 +71,7 @@ pub(super) struct DiskSpace {
     announced: Fullness,
     /// Shards whose entries were dropped for lack of space, each with the tick at which its replica requests a
     /// snapshot.
-    starved: BTreeMap<ShardId, u64>,
+    snapshot_request_at: BTreeMap<ShardId, u64>,
 }
 
 impl DiskSpace {
@@ -87,28 +87,28 @@ impl DiskSpace {
     }
 
     /// Returns the bytes that clients may still write before reaching `reserve`, or zero while writes are rejected.
-    pub fn beyond(&self, reserve: u64) -> u64 {
+    pub fn writable_bytes(&self, reserve: u64) -> u64 {
         if self.is_full { 0 } else { self.free(reserve).saturating_sub(reserve) }
     }
 
     /// Returns whether client writes must be rejected. Once they are, slightly more than the reserve must be free to
     /// accept them again. Without this hysteresis, the store would lose its leaderships every few rows.
-    fn is_short(&self, reserve: u64) -> bool {
+    fn is_below_reserve(&self, reserve: u64) -> bool {
         let enough = if self.is_full { reserve + reserve / 16 } else { reserve };
         self.capacity > 0 && self.free(reserve) < enough
     }
 
     /// Returns whether pinned views retain disk space that client writes will soon need.
-    fn are_views_too_dear(&self, reserve: u64) -> bool {
-        let part = reserve / PINNED_PART;
-        let keep_much = self.slack > self.slack_without_views + part.min(PINNED_BYTES.get());
+    fn should_release_views(&self, reserve: u64) -> bool {
+        let part = reserve / PINNED_RESERVE_DIVISOR;
+        let keep_much = self.slack > self.slack_without_views + part.min(PINNED_BYTES_MAX.get());
         self.capacity > 0 && self.available < reserve + 2 * part && keep_much
     }
 }
 
 /// Returns whether `message` appends a non-empty entry to the log. The empty entry of a new term does not count: if
 /// full disks dropped it, no replica could serve reads.
-pub(super) fn brings_commands(message: &Message) -> bool {
+pub(super) fn appends_commands(message: &Message) -> bool {
     message.get_msg_type() == MessageType::MsgAppend && message.entries.iter().any(|entry| !entry.data.is_empty())
 }
 
@@ -116,14 +116,14 @@ impl Store {
     /// Returns whether `message` must be dropped because the disk has no space for its entries. A membership change is
     /// still accepted, or a shard with most of its replicas on full disks could never move off them.
     #[inline]
-    pub(super) fn must_drop(&self, message: &Message) -> bool {
-        if !self.has_no_space_for_entries() || !brings_commands(message) {
+    pub(super) fn must_drop_append(&self, message: &Message) -> bool {
+        if !self.has_no_space_for_entries() || !appends_commands(message) {
             return false;
         }
         let bytes: u64 = message.entries.iter().map(|entry| entry.data.len() as u64).sum();
         let changes_members = message.entries.iter().any(|entry| entry.get_entry_type() != EntryType::EntryNormal);
         // Allow some payload: writes proposed before the disk filled precede the membership change in the log.
-        let is_tiny = bytes <= MEMBERS_BYTES.max(self.disk_space.available / TINY_PART);
+        let is_tiny = bytes <= CONF_CHANGE_BYTES_MAX.max(self.disk_space.available / TINY_SIZE_DIVISOR);
         !(changes_members && is_tiny)
     }
 
@@ -134,7 +134,7 @@ impl Store {
             || matches!(op, Op::Range(op) if matches!(**op, RangeOp::Absorb { .. } | RangeOp::RaiseGeneration { .. }));
         let leaves_row = match op {
             Op::Write(write) => write.id.is_some_and(|id| id.is_kept_in_row()),
-            _ => op.may_repeat(),
+            _ => op.is_idempotent(),
         };
         let refused_from = if is_harmless || op.only_removes() && !leaves_row {
             // Deletions eventually free space, unless they leave a row behind to deduplicate retries.
@@ -147,7 +147,7 @@ impl Store {
         if self.fullness() >= refused_from {
             return Err(Refusal::disk_full(self.id, self.disk_space.available, self.config.disk_reserve));
         }
-        if let Some(store) = self.full_peers.obstacle(shard, refused_from, &self.peers.lost) {
+        if let Some(store) = self.full_peers.store_blocking_quorum(shard, refused_from, &self.peers.lost) {
             probe!(DiskSpace, "a leader refuses a write since the disks of its followers are full");
             return Err(Refusal::follower_disk_full(store, shard.id));
         }
@@ -174,40 +174,44 @@ impl Store {
     /// Records the reusable bytes inside the data files, and re-evaluates whether the disk is full.
     pub fn set_slack(&mut self, bytes: u64) {
         let space = &mut self.disk_space;
-        let has_views = self.features.cuts.len() + self.features.exports.len() + self.features.sending.len() > 0;
+        let has_views = self.features.consistent_snapshots.len()
+            + self.features.exports.len()
+            + self.features.outgoing_snapshots.len()
+            > 0;
         space.slack = bytes;
         space.slack_without_views = if has_views { space.slack_without_views.min(bytes) } else { bytes };
-        self.judge_disk_space();
+        self.update_disk_state();
     }
 
-    /// Records the free bytes that the next flush may need. See [`crate::engine::Engine::flush_bytes`].
+    /// Records the free bytes that the next flush may need. See [`crate::engine::Engine::space_needed_for_flush`].
     pub fn set_flush_bytes(&mut self, bytes: u64) {
         self.disk_space.flush_bytes = Some(bytes);
     }
 
     /// Returns the total size of all live rows and raft logs, as of the last tick.
-    pub fn live_bytes(&self) -> Live {
+    pub fn live_bytes(&self) -> LiveBytes {
         self.disk_space.live
     }
 
     /// Records a new measurement of the disk, and re-evaluates whether it is full.
     pub(super) fn set_disk_space(&mut self, capacity: u64, available: u64) {
         (self.disk_space.capacity, self.disk_space.available) = (capacity, available);
-        self.judge_disk_space();
+        self.update_disk_state();
     }
 
     pub(super) fn tick_disk_space(&mut self) {
         let counted = self.replicas.groups().filter_map(|(_, group)| group.machine()).map(KvMachine::bytes).sum();
         // Rows without an open replica are not counted, so do not let the total decrease while such rows exist.
-        let is_all = self.replicas.are_all_active() && self.keys.garbage.is_empty() && self.keys.remnants.is_empty();
+        let is_all =
+            self.replicas.are_all_active() && self.keys.garbage.is_empty() && self.keys.orphaned_ranges.is_empty();
         let rows = if is_all { counted } else { self.disk_space.live.rows.max(counted) };
-        self.disk_space.live = Live { rows, logs: self.limit_logs() };
-        if self.disk_space.are_views_too_dear(self.config.disk_reserve) {
-            self.end_views();
+        self.disk_space.live = LiveBytes { rows, logs: self.enforce_log_budget() };
+        if self.disk_space.should_release_views(self.config.disk_reserve) {
+            self.release_pinned_views();
         }
-        self.ask_for_smaller_snapshot();
+        self.request_smaller_snapshot();
         let (ticks, group) = (self.peers.ticks, &self.config.group);
-        self.full_peers.forget_before(ticks.saturating_sub(group.election_ticks as u64));
+        self.full_peers.expire_before(ticks.saturating_sub(group.election_ticks as u64));
         if self.disk_space.is_full && ticks.is_multiple_of(group.heartbeat_ticks as u64) {
             self.announce_fullness();
         }
@@ -215,36 +219,36 @@ impl Store {
 
     /// Releases all pinned views by aborting the consistent snapshots, exports and outgoing raft snapshots. Their
     /// initiators will retry.
-    fn end_views(&mut self) {
+    fn release_pinned_views(&mut self) {
         probe!(DiskSpace, "a store ends its pinned views, since they keep space that writes need");
         let pinned = self.disk_space.slack - self.disk_space.slack_without_views;
         log::warn!(pinned, "backups and snapshots under way are ended: the old rows that they keep fill the disk");
         self.disk_space.slack_without_views = self.disk_space.slack;
-        self.features.cuts.end_all(&mut self.out);
-        self.features.exports.end_all(&mut self.out);
-        for to in self.features.sending.receivers() {
+        self.features.consistent_snapshots.release_all(&mut self.out);
+        self.features.exports.release_all(&mut self.out);
+        for to in self.features.outgoing_snapshots.receivers() {
             self.end_snapshot(to, false);
         }
     }
 
     /// Records that an entry of `shard` was dropped for lack of space, and schedules a snapshot request for that shard.
-    pub(super) fn note_dropped_entry(&mut self, shard: ShardId) {
-        let due = self.peers.ticks + ASK_AFTER_ELECTIONS * self.config.group.election_ticks as u64;
-        self.disk_space.starved.entry(shard).or_insert(due);
+    pub(super) fn record_dropped_entry(&mut self, shard: ShardId) {
+        let due = self.peers.ticks + SNAPSHOT_REQUEST_ELECTIONS * self.config.group.election_ticks as u64;
+        self.disk_space.snapshot_request_at.entry(shard).or_insert(due);
     }
 
     /// Requests a snapshot for a replica that has been dropping entries, since the snapshot may free space. Only one
     /// replica does so per tick: the one that has waited longest.
-    fn ask_for_smaller_snapshot(&mut self) {
+    fn request_smaller_snapshot(&mut self) {
         if !self.has_no_space_for_entries() {
-            return self.disk_space.starved.clear();
+            return self.disk_space.snapshot_request_at.clear();
         }
-        let first = self.disk_space.starved.iter().map(|(shard, due)| (*due, *shard)).min();
+        let first = self.disk_space.snapshot_request_at.iter().map(|(shard, due)| (*due, *shard)).min();
         let Some((_, shard)) = first.filter(|(due, _)| *due <= self.peers.ticks) else { return };
-        self.disk_space.starved.remove(&shard);
+        self.disk_space.snapshot_request_at.remove(&shard);
         if self.replicas.active(shard).is_some() {
-            self.with_group(shard, Group::ask_for_snapshot);
-            self.touch(shard);
+            self.with_group(shard, Group::request_snapshot);
+            self.mark_dirty(shard);
         }
     }
 
@@ -255,13 +259,13 @@ impl Store {
             return true;
         }
         let own = self.replicas.group(head.shard).and_then(Group::machine).map(KvMachine::bytes);
-        let new = Group::<KvMachine>::machine_row_of(head).ok().and_then(|row| KvMachine::decode(&row).ok());
+        let new = Group::<KvMachine>::snapshot_machine_row(head).ok().and_then(|row| KvMachine::decode(&row).ok());
         let Some((own, new)) = own.zip(new.as_ref().map(KvMachine::bytes)) else { return false };
         // A snapshot in progress already has part of its rows on disk, so do not require that space again.
-        let needed = if self.features.receiving.has(head.shard) { 0 } else { SNAPSHOT_COPIES * new };
+        let needed = if self.features.incoming_snapshots.has(head.shard) { 0 } else { SNAPSHOT_COPIES * new };
         // If the file system cannot punch holes, the space of these rows may never be returned. So only a tiny snapshot
         // may use the last free space, which an empty snapshot would need.
-        let (reserve, is_tiny) = (self.config.disk_reserve, new <= self.config.disk_reserve / TINY_PART);
+        let (reserve, is_tiny) = (self.config.disk_reserve, new <= self.config.disk_reserve / TINY_SIZE_DIVISOR);
         planted!(SnapshotTakesLastSpace, let is_tiny = true);
         // A flush may need a quarter of the reserve. Keep more than that free, or the next few writes would make
         // flushing impossible forever.
@@ -274,9 +278,9 @@ impl Store {
     }
 
     /// Re-evaluates whether the disk is full, and reports any change to the other stores and to Prophet.
-    fn judge_disk_space(&mut self) {
+    fn update_disk_state(&mut self) {
         let reserve = self.config.disk_reserve;
-        let is_full = self.disk_space.is_short(reserve);
+        let is_full = self.disk_space.is_below_reserve(reserve);
         let was_full = std::mem::replace(&mut self.disk_space.is_full, is_full);
         if self.fullness() != self.disk_space.announced {
             self.announce_fullness();
@@ -285,7 +289,7 @@ impl Store {
             return;
         }
         // Send a heartbeat immediately, so that Prophet moves leaderships off this store, or may assign some again.
-        self.due.store_heartbeat = self.now;
+        self.timers.store_heartbeat = self.now;
         let (available, free) = (self.disk_space.available, self.disk_space.free(reserve));
         if is_full {
             probe!(DiskSpace, "a store refuses writes since its disk is full");

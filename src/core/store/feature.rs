@@ -6,7 +6,7 @@
 
 use super::{
     StoreConfig, StoreReady, change::recover::Recoveries, keyspace::KeySpace, lifecycle::replica::Replicas,
-    readers::Readers, requests::waiting::WaitingRequests,
+    readers::Readers, requests::waiting::PendingDataRequests,
 };
 use crate::types::{Incarnation, Instant, ShardId, StoreId};
 
@@ -18,7 +18,7 @@ pub struct Context<'a> {
     pub config: &'a StoreConfig,
     pub replicas: &'a Replicas,
     pub keys: &'a mut KeySpace,
-    pub waiting: &'a mut WaitingRequests,
+    pub waiting: &'a mut PendingDataRequests,
     pub out: &'a mut StoreReady,
 }
 
@@ -41,7 +41,7 @@ macro_rules! context {
 pub(super) use context;
 
 /// The store state that a feature reads to decide whether it has work. See [`Feature::has_work`].
-pub struct Conditions<'a> {
+pub struct WorkConditions<'a> {
     pub config: &'a StoreConfig,
     pub replicas: &'a Replicas,
     pub keys: &'a KeySpace,
@@ -54,17 +54,17 @@ pub struct Conditions<'a> {
 /// The hooks that the store calls on each feature in [`super::features::Features`].
 pub trait Feature {
     /// Returns whether the feature needs a turn. That turn must make progress, or the store will busy-loop.
-    fn has_work(&self, _when: &Conditions) -> bool {
+    fn has_work(&self, _when: &WorkConditions) -> bool {
         false
     }
 
     /// Called when the replica of `shard` was destroyed or quarantined.
-    fn replica_gone(&mut self, _shard: ShardId, _cx: &mut Context) {}
+    fn on_replica_gone(&mut self, _shard: ShardId, _cx: &mut Context) {}
 
-    /// Called after [`Self::replica_gone`] if the replica was quarantined. The rows of `shard` in pinned views may be
+    /// Called after [`Self::on_replica_gone`] if the replica was quarantined. The rows of `shard` in pinned views may be
     /// corrupt too, and must not be served.
-    fn distrust(&mut self, _shard: ShardId, _cx: &mut Context) {}
+    fn on_quarantine(&mut self, _shard: ShardId, _cx: &mut Context) {}
 
     /// Checks the consistency of the feature's state with `invariant!`. Only simulations call this, between turns.
-    fn check(&self, _cx: &Context) {}
+    fn check_invariants(&self, _cx: &Context) {}
 }

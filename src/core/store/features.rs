@@ -2,12 +2,12 @@
 //! and its calls in `Store::ready` and `Store::tick`, are wired by hand, because their order matters.
 
 use super::{
-    activity::Meter,
-    change::{absorb::Absorptions, last_copies::LastCopies, merge::Merges, split::Splits},
-    feature::{Conditions, Context, Feature},
+    activity::LoadMeter,
+    change::{absorb::Absorptions, last_copies::LastCopyChecks, merge::Merges, split::Splits},
+    feature::{Context, Feature, WorkConditions},
     history::Histories,
-    requests::{cuts::Cuts, exports::Exports, locks::LockTable, polls::Polls},
-    snapshot::{receive::Receivings, send::Sending},
+    requests::{consistent_snapshots::ConsistentSnapshots, exports::Exports, locks::LockTable, polls::Polls},
+    snapshot::{receive::IncomingSnapshots, send::OutgoingSnapshots},
     ttl::Ttls,
 };
 use crate::types::ShardId;
@@ -24,37 +24,37 @@ macro_rules! features {
 
         impl Features {
             #[inline]
-            pub fn has_work(&self, when: &Conditions) -> bool {
+            pub fn has_work(&self, when: &WorkConditions) -> bool {
                 $(Feature::has_work(&self.$name, when))||*
             }
 
-            pub fn replica_gone(&mut self, shard: ShardId, cx: &mut Context) {
-                $(Feature::replica_gone(&mut self.$name, shard, cx);)*
+            pub fn on_replica_gone(&mut self, shard: ShardId, cx: &mut Context) {
+                $(Feature::on_replica_gone(&mut self.$name, shard, cx);)*
             }
 
-            pub fn distrust(&mut self, shard: ShardId, cx: &mut Context) {
-                $(Feature::distrust(&mut self.$name, shard, cx);)*
+            pub fn on_quarantine(&mut self, shard: ShardId, cx: &mut Context) {
+                $(Feature::on_quarantine(&mut self.$name, shard, cx);)*
             }
 
-            pub fn check(&self, cx: &Context) {
-                $(Feature::check(&self.$name, cx);)*
+            pub fn check_invariants(&self, cx: &Context) {
+                $(Feature::check_invariants(&self.$name, cx);)*
             }
         }
     };
 }
 
 features! {
-    receiving: Receivings,
-    sending: Sending,
+    incoming_snapshots: IncomingSnapshots,
+    outgoing_snapshots: OutgoingSnapshots,
     splits: Splits,
     merges: Merges,
     absorptions: Absorptions,
     ttls: Ttls,
-    activity: Meter,
+    activity: LoadMeter,
     histories: Histories,
     polls: Polls,
     locks: LockTable,
-    cuts: Cuts,
+    consistent_snapshots: ConsistentSnapshots,
     exports: Exports,
-    last_copies: LastCopies,
+    last_copy_checks: LastCopyChecks,
 }

@@ -15,7 +15,7 @@ use crate::{
 pub(super) struct FullPeers(BTreeMap<StoreId, (Fullness, u64)>);
 
 impl FullPeers {
-    pub fn hear(&mut self, store: StoreId, fullness: Fullness, tick: u64) {
+    pub fn record(&mut self, store: StoreId, fullness: Fullness, tick: u64) {
         if fullness == Fullness::HasSpace {
             self.0.remove(&store);
         } else {
@@ -25,13 +25,13 @@ impl FullPeers {
 
     /// Drops the reports received before `tick`. Reports must expire, because the message that a disk has space again
     /// may be lost.
-    pub fn forget_before(&mut self, tick: u64) {
+    pub fn expire_before(&mut self, tick: u64) {
         self.0.retain(|_, (_, heard)| *heard >= tick);
     }
 
     /// Returns a voter's store whose fullness is at least `least`, if such stores leave `shard` without a quorum that
     /// has space. `silent` holds the stores that are currently unresponsive.
-    pub fn obstacle(&self, shard: &Shard, least: Fullness, silent: &BTreeSet<StoreId>) -> Option<StoreId> {
+    pub fn store_blocking_quorum(&self, shard: &Shard, least: Fullness, silent: &BTreeSet<StoreId>) -> Option<StoreId> {
         let is_at =
             |peer: &Peer, least: Fullness| self.0.get(&peer.store).is_some_and(|(fullness, _)| *fullness >= least);
         let full = shard.voters().find(|peer| is_at(peer, least))?;
@@ -49,22 +49,23 @@ mod tests {
     use crate::types::{Epoch, KeyRange, PeerRole, ReplicaId, ShardId};
 
     #[test]
-    fn only_a_majority_without_space_is_an_obstacle() {
+    fn writes_are_blocked_only_if_no_quorum_has_space() {
         let peer = |id| Peer { replica: ReplicaId(id), store: StoreId(id), role: PeerRole::Voter };
         let peers = [1, 2, 3].map(peer).into();
         let shard = Shard { id: ShardId(7), range: KeyRange::all(), epoch: Epoch::FIRST, peers };
         let refused = |full: &FullPeers, silent: &[u64]| {
             let silent = silent.iter().copied().map(StoreId).collect();
-            [Fullness::Full, Fullness::DropsEntries].map(|least| full.obstacle(&shard, least, &silent).is_some())
+            [Fullness::Full, Fullness::DropsEntries]
+                .map(|least| full.store_blocking_quorum(&shard, least, &silent).is_some())
         };
         let mut full = FullPeers::default();
-        full.hear(StoreId(2), Fullness::Full, 0);
+        full.record(StoreId(2), Fullness::Full, 0);
         assert_eq!([refused(&full, &[]), refused(&full, &[3])], [[false; 2]; 2]);
-        full.hear(StoreId(2), Fullness::DropsEntries, 5);
+        full.record(StoreId(2), Fullness::DropsEntries, 5);
         assert_eq!([refused(&full, &[]), refused(&full, &[3])], [[false; 2], [true; 2]]);
-        full.hear(StoreId(3), Fullness::Full, 4);
+        full.record(StoreId(3), Fullness::Full, 4);
         assert_eq!(refused(&full, &[]), [true, false]);
-        full.forget_before(5);
+        full.expire_before(5);
         assert_eq!(refused(&full, &[]), [false; 2]);
     }
 }

@@ -6,8 +6,8 @@ use std::time::Duration;
 use super::{
     Send, Store, StoreStats, Ticket,
     feature::context,
-    lifecycle::replica::{Announced, Open, State},
-    requests::polls::Sources,
+    lifecycle::replica::{LastHeartbeat, OpenReplica, State},
+    requests::polls::PollSources,
     route,
     tokens::Proposer,
 };
@@ -16,42 +16,42 @@ use crate::{
     probe::probe,
     raft::{Group, Status},
     shard::KvMachine,
-    types::{Fact, Instant, Part},
-    wire::{ShardHeartbeat, StoreCheckup},
+    types::{Instant, NodeComponent, TraceEvent},
+    wire::{ShardHeartbeat, StoreHealthReport},
 };
 
 /// A quiesced shard sends a heartbeat only once in this many shard heartbeat intervals.
-const QUIET_HEARTBEATS: u32 = 8;
+const QUIESCED_INTERVAL_FACTOR: u32 = 8;
 
 /// The times at which the next periodic messages to Prophet are due.
 #[derive(Default)]
-pub(super) struct Due {
+pub(super) struct HeartbeatTimers {
     pub store_heartbeat: Instant,
     shard_heartbeat: Instant,
-    quiet_heartbeat: Instant,
-    pub membership_ask: Instant,
-    fetch: Instant,
+    quiesced_heartbeat: Instant,
+    pub membership_check: Instant,
+    order_poll: Instant,
     /// Until this time, the store polls Prophet for orders at every tick.
-    pub busy_until: Instant,
+    pub fast_poll_until: Instant,
 }
 
 impl Store {
     pub(super) fn tick(&mut self, now: Instant) {
-        self.check_counts();
+        self.check_counters();
         self.tick_peer_stores();
-        for late in self.features.sending.tick(&mut self.replicas, &self.config, &self.windows) {
+        for late in self.features.outgoing_snapshots.tick(&mut self.replicas, &self.config, &self.windows) {
             self.end_snapshot(late, false);
         }
         self.tick_readers();
         self.features.exports.tick();
-        self.features.receiving.tick(&self.config, &mut self.keys);
+        self.features.incoming_snapshots.tick(&self.config, &mut self.keys);
         let mut one_gave_up = false;
         let (ticks, lost) = (self.peers.ticks, self.peers.lost.clone());
         let mut windows = std::mem::take(&mut self.windows);
         self.with_each_active_group(|group| {
             group.tick(now, ticks, &lost);
             group.share_windows(&mut windows);
-            one_gave_up |= group.take_gave_up();
+            one_gave_up |= group.take_stepped_down();
             group.has_work()
         });
         windows.end_tick(self.config.group.election_ticks as u64);
@@ -61,18 +61,18 @@ impl Store {
         }
         self.features.splits.tick(|shard| self.features.merges.has(shard), &mut context!(self));
         self.features.merges.tick(&mut context!(self));
-        self.settle_shards();
+        self.finish_pending_changes();
         self.features.activity.report(self.shard_heartbeat_interval(), &mut context!(self));
-        let sources = Sources::new(&self.replicas, &self.features.histories, self.tokens.last());
+        let sources = PollSources::new(&self.replicas, &self.features.histories, self.tokens.last());
         self.features.polls.tick(now, &sources, &mut self.out);
         self.features.histories.tick(now);
         self.tick_ttls();
         self.features.locks.tick(&mut context!(self));
-        if let Some(cut) = self.features.cuts.late_pause(now) {
+        if let Some(cut) = self.features.consistent_snapshots.overdue_pause(now) {
             self.end_pause(cut);
         }
-        self.features.cuts.tick(now, self.is_disk_full(), &mut self.out);
-        self.ask_membership(now);
+        self.features.consistent_snapshots.tick(now, self.is_disk_full(), &mut self.out);
+        self.check_membership(now);
         self.tick_disk_space();
         self.tick_garbage();
         self.resume_stalled(ticks.is_multiple_of(self.config.group.election_ticks as u64));
@@ -81,50 +81,58 @@ impl Store {
     }
 
     /// Includes quiesced shards in the next round of shard heartbeats, because a new Prophet leader needs all of them.
-    pub(super) fn report_all(&mut self) {
-        self.due.quiet_heartbeat = self.due.quiet_heartbeat.min(self.due.shard_heartbeat);
+    pub(super) fn report_all_shards(&mut self) {
+        self.timers.quiesced_heartbeat = self.timers.quiesced_heartbeat.min(self.timers.shard_heartbeat);
     }
 
     fn send_store_heartbeats(&mut self, now: Instant) {
-        if now < self.due.store_heartbeat {
+        if now < self.timers.store_heartbeat {
             return;
         }
         // Send heartbeats more often while there are orphaned ranges. Proving that one can be deleted takes two
         // heartbeats, and it occupies disk space until then.
-        let interval = if self.keys.remnants.is_empty() {
+        let interval = if self.keys.orphaned_ranges.is_empty() {
             self.store_heartbeat_interval()
         } else {
             self.store_heartbeat_interval().min(self.shard_heartbeat_interval())
         };
-        self.due.store_heartbeat = now + interval;
+        self.timers.store_heartbeat = now + interval;
         self.recoveries.forget_caught_up(&self.replicas);
-        self.out.facts.push(Fact::Unfinished { part: Part::Store, counts: self.unfinished() });
+        self.out
+            .trace_events
+            .push(TraceEvent::PendingWork { component: NodeComponent::Store, counts: self.pending_work_counts() });
         self.out.send_before_commit.push(Send::StoreHeartbeat(StoreStats {
             shard_count: self.replicas.durable_count() as u64,
-            quarantined: self.replicas.quarantined_reported(),
-            leaderless: self.for_recoveries(),
-            remnants: self.keys.remnants.reports(),
-            without: self.recoveries.sought().iter().copied().filter(|shard| !self.has_data(*shard)).collect(),
-            leader_count: self.replicas.groups().filter(|(_, group)| group.leads()).count() as u64,
+            quarantined: self.replicas.quarantined_for_heartbeat(),
+            leaderless: self.recovery_candidates(),
+            orphaned_ranges: self.keys.orphaned_ranges.reports(),
+            without_data: self
+                .recoveries
+                .searched_shards()
+                .iter()
+                .copied()
+                .filter(|shard| !self.has_data(*shard))
+                .collect(),
+            leader_count: self.replicas.groups().filter(|(_, group)| group.is_leader()).count() as u64,
             stored_bytes: self.replicas.groups().filter_map(|(_, group)| Some(group.machine()?.bytes())).sum(),
             capacity: self.disk_space.capacity,
-            available: self.disk_space.beyond(self.config.disk_reserve),
+            available: self.disk_space.writable_bytes(self.config.disk_reserve),
             heartbeat: self.store_heartbeat_interval(),
         }));
     }
 
     /// Responds with a health report of the store's current state, without waking any quiesced shard.
-    pub(super) fn check_up(&mut self, ticket: Ticket) {
-        let led = self.replicas.groups().filter(|(_, group)| group.leads());
-        let checkup = Box::new(StoreCheckup {
+    pub(super) fn send_health_report(&mut self, ticket: Ticket) {
+        let led = self.replicas.groups().filter(|(_, group)| group.is_leader());
+        let report = Box::new(StoreHealthReport {
             id: self.id,
-            led: led.filter_map(|(_, group)| heartbeat(group)).collect(),
+            led_shards: led.filter_map(|(_, group)| heartbeat(group)).collect(),
             leaderless: self.leaderless().into_iter().map(|replica| replica.shard).collect(),
-            quarantined: self.replicas.quarantined_reported().into_iter().map(|(shard, _)| shard).collect(),
-            neighbours: self.peers.heard(),
-            available: (self.disk_space.capacity > 0).then(|| self.disk_space.beyond(self.config.disk_reserve)),
+            quarantined: self.replicas.quarantined_for_heartbeat().into_iter().map(|(shard, _)| shard).collect(),
+            neighbours: self.peers.reachability(),
+            available: (self.disk_space.capacity > 0).then(|| self.disk_space.writable_bytes(self.config.disk_reserve)),
         });
-        self.out.send_before_commit.push(Send::Checkup { ticket, checkup });
+        self.out.send_before_commit.push(Send::HealthReport { ticket, report });
     }
 
     /// Applies the cluster settings that Prophet sent. A shorter heartbeat interval takes effect immediately. A longer
@@ -135,81 +143,85 @@ impl Store {
         }
         probe!(Prophet, self.config.settings.shard_capacity != u64::MAX, "a store learns that a setting has changed");
         self.config.settings = settings;
-        self.due.store_heartbeat = self.due.store_heartbeat.min(self.now + self.store_heartbeat_interval());
-        self.due.shard_heartbeat = self.due.shard_heartbeat.min(self.now + self.shard_heartbeat_interval());
+        self.timers.store_heartbeat = self.timers.store_heartbeat.min(self.now + self.store_heartbeat_interval());
+        self.timers.shard_heartbeat = self.timers.shard_heartbeat.min(self.now + self.shard_heartbeat_interval());
     }
 
     fn store_heartbeat_interval(&self) -> Duration {
-        self.config.settings.heartbeat(self.config.store_heartbeat)
+        self.config.settings.heartbeat_interval(self.config.store_heartbeat)
     }
 
     pub(super) fn shard_heartbeat_interval(&self) -> Duration {
-        self.config.settings.heartbeat(self.config.shard_heartbeat)
+        self.config.settings.heartbeat_interval(self.config.shard_heartbeat)
     }
 
     /// Returns the number of pending items for each kind of work, omitting the kinds with none.
-    fn unfinished(&self) -> Vec<(&'static str, u64)> {
-        let machines = || self.unsettled.iter().filter_map(|shard| self.replicas.group(*shard)?.machine());
+    fn pending_work_counts(&self) -> Vec<(&'static str, u64)> {
+        let machines = || self.unsettled_shards.iter().filter_map(|shard| self.replicas.group(*shard)?.machine());
         let unsettled = |is_so: fn(&KvMachine) -> bool| machines().filter(|machine| is_so(machine)).count();
         let counts = [
             ("requests", self.waiting.len()),
-            ("requests in groups", self.replicas.groups().map(|(_, group)| group.waiting()).sum()),
+            ("requests in groups", self.replicas.groups().map(|(_, group)| group.pending_count()).sum()),
             ("reserved ranges", self.keys.reserved().len()),
-            ("snapshots received", self.features.receiving.len()),
-            ("snapshots sent", self.features.sending.len()),
+            ("snapshots received", self.features.incoming_snapshots.len()),
+            ("snapshots sent", self.features.outgoing_snapshots.len()),
             ("exports", self.features.exports.len()),
             ("held keys", self.features.locks.len()),
-            ("cuts", self.features.cuts.len()),
+            ("cuts", self.features.consistent_snapshots.len()),
             ("snapshots installed", self.replicas.in_state(State::Installing).len()),
-            ("replicas to be created", self.creations.len() + self.replicas.in_state(State::Creating).len()),
+            ("replicas to be created", self.pending_creations.len() + self.replicas.in_state(State::Creating).len()),
             ("replicas to be destroyed", self.replicas.removed().count()),
             ("splits", self.features.splits.len()),
             ("merges", self.features.merges.len() + self.features.absorptions.len()),
             ("frozen replicas", unsettled(KvMachine::is_frozen)),
-            ("grown replicas", unsettled(KvMachine::is_grown)),
+            ("grown replicas", unsettled(KvMachine::has_unconfirmed_merge)),
             ("replicas with deleted ranges", unsettled(KvMachine::has_deleted_ranges)),
             ("removals of expired keys", self.tokens.pending(Proposer::Expiry).count()),
             ("recoveries", self.recoveries.len()),
-            ("remnants", self.keys.remnants.len()),
+            ("remnants", self.keys.orphaned_ranges.len()),
         ];
         counts.into_iter().filter(|(_, count)| *count > 0).map(|(what, count)| (what, count as u64)).collect()
     }
 
     fn send_shard_heartbeats(&mut self, now: Instant) {
-        let all = now >= self.due.shard_heartbeat;
+        let all = now >= self.timers.shard_heartbeat;
         if all {
-            self.due.shard_heartbeat = now + self.shard_heartbeat_interval();
+            self.timers.shard_heartbeat = now + self.shard_heartbeat_interval();
         }
-        let quiet_too = now >= self.due.quiet_heartbeat;
-        if quiet_too {
-            self.due.quiet_heartbeat = now + self.shard_heartbeat_interval() * QUIET_HEARTBEATS;
+        let include_quiesced = now >= self.timers.quiesced_heartbeat;
+        if include_quiesced {
+            self.timers.quiesced_heartbeat = now + self.shard_heartbeat_interval() * QUIESCED_INTERVAL_FACTOR;
         }
         let mut heartbeats = Vec::new();
-        for (_, Open { group, announced }) in self.replicas.all_active() {
-            if !group.leads() {
-                *announced = None;
+        for (_, OpenReplica { group, last_heartbeat }) in self.replicas.all_active() {
+            if !group.is_leader() {
+                *last_heartbeat = None;
                 continue;
             }
             // Skip quiesced shards: nothing changes in them, and the store heartbeat shows that their leader is alive.
-            let is_quiet = group.is_quiet();
-            if is_quiet && !quiet_too && announced.as_ref().is_some_and(|announced| announced.is_quiet) {
+            let is_quiesced = group.is_quiesced();
+            if is_quiesced
+                && !include_quiesced
+                && last_heartbeat.as_ref().is_some_and(|announced| announced.is_quiesced)
+            {
                 continue;
             }
             let Some(epoch) = group.machine().map(|machine| machine.shard().epoch) else { continue };
             let Status { term, caught_up, .. } = group.status();
-            let news = (term, epoch, caught_up);
-            let is_due = all || quiet_too || announced.as_ref().is_none_or(|announced| announced.news != news);
+            let summary = (term, epoch, caught_up);
+            let is_due =
+                all || include_quiesced || last_heartbeat.as_ref().is_none_or(|announced| announced.summary != summary);
             if is_due {
                 heartbeats.extend(heartbeat(group));
             }
             // Treat a shard as quiesced only once it was reported in that state. It may wake and quiesce again between
             // two periodic heartbeats, and Prophet still needs its new size.
-            *announced = Some(Announced { news, is_quiet: is_quiet && is_due });
+            *last_heartbeat = Some(LastHeartbeat { summary, is_quiesced: is_quiesced && is_due });
         }
         // Send the message even without heartbeats, to poll Prophet for orders.
-        let is_due = now >= self.due.fetch || now < self.due.busy_until;
+        let is_due = now >= self.timers.order_poll || now < self.timers.fast_poll_until;
         if !heartbeats.is_empty() || is_due {
-            self.due.fetch = now + self.shard_heartbeat_interval() / 4;
+            self.timers.order_poll = now + self.shard_heartbeat_interval() / 4;
             self.out.send_before_commit.push(Send::ShardHeartbeats(heartbeats));
         }
     }

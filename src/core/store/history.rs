@@ -28,11 +28,11 @@ use crate::{
     probe::probe,
     threshold::{Threshold, threshold},
     types::{Instant, KeyRange, ShardId},
-    wire::{Changed, ChangedKeys, Happened},
+    wire::{ChangeEvent, ChangeKind, ChangedKeys},
 };
 
 /// The approximate memory overhead of one change in bytes, excluding its key and value.
-const CHANGE_BYTES: usize = 2 * size_of::<Changed>();
+const CHANGE_OVERHEAD_BYTES: usize = 2 * size_of::<ChangeEvent>();
 /// The maximum number of per-range floor revisions in one history. Each merge adds one.
 const FLOORS_MAX: Threshold<usize> = threshold!("history-floors", 256);
 /// An extra cap, in bytes, on the backup histories, which only simulations lower. In production, only the configured
@@ -42,32 +42,32 @@ const BACKUP_BYTES_MAX: Threshold<usize> = threshold!("backup-history-bytes", us
 /// store's loop, so they must stay small.
 const PAGE_BYTES: Threshold<usize> = threshold!("changed-keys-bytes", 512 << 10);
 /// The backup histories are dropped when no backup has requested them for this long.
-const BACKUP_SILENCE_MAX: Duration = Duration::from_secs(3600);
+const BACKUP_IDLE_TIMEOUT: Duration = Duration::from_secs(3600);
 
 /// The recent key changes of one replica.
 pub struct History {
     /// The changes, in ascending order of revision.
-    changes: VecDeque<Changed>,
+    changes: VecDeque<ChangeEvent>,
     /// The revision above which the history is complete, for the keys before the first entry of `floors`.
     floor: u64,
     /// The floor revisions of later key ranges, as (start key, floor) in ascending key order. Merges add these.
     floors: Vec<(Vec<u8>, u64)>,
 }
 
-fn bytes_of(changed: &Changed) -> usize {
-    CHANGE_BYTES + changed.bytes()
+fn bytes_of(changed: &ChangeEvent) -> usize {
+    CHANGE_OVERHEAD_BYTES + changed.bytes()
 }
 
 /// Strips the value from a change, and records any single-key change as a deletion. A backup reads the values from its
 /// consistent snapshot, so it only needs to know which keys changed.
-fn without_value(changed: &Changed) -> Changed {
-    let is_range = matches!(changed.happened, Happened::DeleteRange(_));
-    let happened = if is_range { changed.happened.clone() } else { Happened::Delete };
-    Changed { revision: changed.revision, key: changed.key.clone(), happened }
+fn without_value(changed: &ChangeEvent) -> ChangeEvent {
+    let is_range = matches!(changed.kind, ChangeKind::DeleteRange(_));
+    let kind = if is_range { changed.kind.clone() } else { ChangeKind::Delete };
+    ChangeEvent { revision: changed.revision, key: changed.key.clone(), kind }
 }
 
 impl History {
-    fn since(floor: u64) -> History {
+    fn with_floor(floor: u64) -> History {
         History { changes: VecDeque::new(), floor, floors: Vec::new() }
     }
 
@@ -78,7 +78,7 @@ impl History {
 
     /// Divides `range` into consecutive parts, each with a flag that says whether the history has all changes of that
     /// part after `revision`.
-    pub fn parts(&self, range: &KeyRange, revision: u64) -> Vec<(KeyRange, bool)> {
+    pub fn coverage(&self, range: &KeyRange, revision: u64) -> Vec<(KeyRange, bool)> {
         let mut parts = vec![(range.clone(), self.floor <= revision)];
         for (start, floor) in &self.floors {
             let (last, is_known) = parts.last_mut().expect("it begins with one");
@@ -93,50 +93,50 @@ impl History {
     }
 
     /// Returns the recorded changes in `range` after `revision`.
-    pub fn after(&self, range: &KeyRange, revision: u64) -> impl Iterator<Item = Changed> {
+    pub fn changes_after(&self, range: &KeyRange, revision: u64) -> impl Iterator<Item = ChangeEvent> {
         let first = self.changes.partition_point(|changed| changed.revision <= revision);
         self.changes.range(first..).filter_map(move |changed| changed.within(range))
     }
 
     /// Returns whether the history proves that no key in `range` has changed after `revision`.
     pub fn has_no_changes(&self, range: &KeyRange, revision: u64) -> bool {
-        let is_known = self.parts(range, revision).iter().all(|(_, is_known)| *is_known);
+        let is_known = self.coverage(range, revision).iter().all(|(_, is_known)| *is_known);
         probe!(Reads, !is_known, "the check of a scan needs changes that a replica has forgotten");
-        is_known && self.after(range, revision).next().is_none()
+        is_known && self.changes_after(range, revision).next().is_none()
     }
 
-    /// Returns the first page of the keys in `range` that changed after revision `after`, up to and including `until`.
+    /// Returns the first page of the keys in `range` that changed after revision `changes_after`, up to and including `until`.
     /// Parts of `range` whose history is incomplete are reported as changed ranges.
     pub fn changed_keys(&self, range: &KeyRange, after: u64, until: u64) -> ChangedKeys {
         // Check the floors for every page, because the oldest changes may be evicted between two pages.
-        let unknown = self.parts(range, after).into_iter().filter(|(_, is_known)| !is_known);
+        let unknown = self.coverage(range, after).into_iter().filter(|(_, is_known)| !is_known);
         let mut ranges = Vec::from_iter(unknown.map(|(part, _)| part));
         probe!(Backups, !ranges.is_empty(), "a store has forgotten changes that a continuous backup asks for");
         let mut keys = BTreeSet::<Bytes>::new();
         let mut bytes = 0;
         let mut last = after;
         let mut next = None;
-        for changed in self.after(range, after).take_while(|changed| changed.revision <= until) {
+        for changed in self.changes_after(range, after).take_while(|changed| changed.revision <= until) {
             if bytes >= PAGE_BYTES.get() && changed.revision > last {
                 next = Some(last);
                 break;
             }
             bytes += bytes_of(&changed);
             last = changed.revision;
-            match changed.happened {
-                Happened::DeleteRange(end) => ranges.push(KeyRange { start: changed.key.into(), end: end.into() }),
+            match changed.kind {
+                ChangeKind::DeleteRange(end) => ranges.push(KeyRange { start: changed.key.into(), end: end.into() }),
                 _ => _ = keys.insert(changed.key),
             }
         }
         ChangedKeys { keys: keys.into_iter().collect(), ranges, next }
     }
 
-    fn forget_up_to(&mut self, revision: u64) {
+    fn evict_up_to(&mut self, revision: u64) {
         while let Some(changed) = self.changes.pop_front_if(|changed| changed.revision <= revision) {
             planted!(TrimKeepsFloor, continue);
             let raise = |floor: &mut u64| *floor = changed.revision.max(*floor);
             raise(self.floor_at(&changed.key));
-            if let Happened::DeleteRange(_) = changed.happened {
+            if let ChangeKind::DeleteRange(_) = changed.kind {
                 self.floors.iter_mut().filter(|(start, _)| **start > *changed.key).for_each(|(_, floor)| raise(floor));
             }
         }
@@ -152,7 +152,7 @@ struct HistorySet {
     by_shard: ByShard<History>,
     /// The eviction queue, oldest first. Each item covers a shard's changes up to a revision, and holds their size in
     /// bytes.
-    ages: VecDeque<(ShardId, u64, usize)>,
+    eviction_queue: VecDeque<(ShardId, u64, usize)>,
     bytes: usize,
 }
 
@@ -165,17 +165,17 @@ impl HistorySet {
             let changes = changes.iter().map(without_value).collect();
             by_shard.insert(shard, History { changes, floor: *floor, floors: floors.clone() });
         }
-        HistorySet { by_shard, ages: self.ages.clone(), bytes: self.bytes }
+        HistorySet { by_shard, eviction_queue: self.eviction_queue.clone(), bytes: self.bytes }
     }
 
     fn open(&mut self, shard: ShardId, revision: u64) {
         planted!(OpenWithoutFloor, let revision = 0);
         if self.by_shard.get(shard).is_none() {
-            self.by_shard.insert(shard, History::since(revision));
+            self.by_shard.insert(shard, History::with_floor(revision));
         }
     }
 
-    fn restart(&mut self, shard: ShardId, revision: u64) {
+    fn reset(&mut self, shard: ShardId, revision: u64) {
         planted!(SnapshotKeepsFloor, return self.open(shard, revision));
         self.forget(shard);
         self.open(shard, revision);
@@ -185,7 +185,7 @@ impl HistorySet {
         self.by_shard.remove(shard);
     }
 
-    fn record(&mut self, shard: ShardId, changes: impl ExactSizeIterator<Item = Changed>, bytes_max: usize) {
+    fn record(&mut self, shard: ShardId, changes: impl ExactSizeIterator<Item = ChangeEvent>, bytes_max: usize) {
         if changes.len() == 0 {
             return;
         }
@@ -201,16 +201,16 @@ impl HistorySet {
         );
         self.trim(bytes_max.saturating_sub(bytes));
         // Keep the newest changes even if they exceed the limit, or watchers would never see a large value.
-        self.ages.push_back((shard, last, bytes));
+        self.eviction_queue.push_back((shard, last, bytes));
         self.bytes += bytes;
         invariant!(self.bytes <= bytes_max.max(bytes), "the histories have {} bytes of {bytes_max}", self.bytes);
     }
 
     fn trim(&mut self, bytes_max: usize) {
-        while let Some((shard, revision, bytes)) = self.ages.pop_front_if(|_| self.bytes > bytes_max) {
+        while let Some((shard, revision, bytes)) = self.eviction_queue.pop_front_if(|_| self.bytes > bytes_max) {
             probe!(Watches, "a store forgets its oldest changes");
             self.bytes -= bytes;
-            self.by_shard.get_mut(shard).into_iter().for_each(|history| history.forget_up_to(revision));
+            self.by_shard.get_mut(shard).into_iter().for_each(|history| history.evict_up_to(revision));
         }
     }
 
@@ -227,7 +227,7 @@ impl HistorySet {
         // These bytes are charged twice until the parent shard's items leave the eviction queue.
         if let Some(last) = changes.back() {
             let bytes = changes.iter().map(bytes_of).sum();
-            self.ages.push_back((right, last.revision, bytes));
+            self.eviction_queue.push_back((right, last.revision, bytes));
             self.bytes += bytes;
         }
         let mut history = History { changes, floor, floors };
@@ -249,7 +249,7 @@ impl HistorySet {
     }
 
     fn check(&self, cx: &Context) {
-        let bytes: usize = self.ages.iter().map(|(.., bytes)| bytes).sum();
+        let bytes: usize = self.eviction_queue.iter().map(|(.., bytes)| bytes).sum();
         invariant!(bytes == self.bytes, "the histories have {bytes} bytes, and {} are counted", self.bytes);
         for (shard, history) in self.by_shard.iter() {
             invariant!(cx.replicas.get(shard).is_some(), "{shard}: its history outlives its replica");
@@ -264,7 +264,7 @@ pub struct Histories {
     for_watches: HistorySet,
     for_backup: Option<HistorySet>,
     /// The time of the last request from a continuous backup.
-    backup_asked: Instant,
+    last_backup_request: Instant,
 }
 
 impl Histories {
@@ -274,7 +274,7 @@ impl Histories {
     }
 
     /// Returns the keys-only history of `shard`, if a continuous backup is active.
-    pub fn of_keys(&self, shard: ShardId) -> Option<&History> {
+    pub fn get_for_backup(&self, shard: ShardId) -> Option<&History> {
         self.for_backup.as_ref()?.by_shard.get(shard)
     }
 
@@ -282,11 +282,11 @@ impl Histories {
     /// which reach back to the backup's last consistent snapshot if this store has only just started.
     pub fn keep_for_backup(&mut self, now: Instant) {
         self.for_backup.get_or_insert_with(|| self.for_watches.without_values());
-        self.backup_asked = now;
+        self.last_backup_request = now;
     }
 
     pub fn tick(&mut self, now: Instant) {
-        self.for_backup.take_if(|_| now.since(self.backup_asked) > BACKUP_SILENCE_MAX);
+        self.for_backup.take_if(|_| now.since(self.last_backup_request) > BACKUP_IDLE_TIMEOUT);
     }
 
     fn sets(&mut self) -> impl Iterator<Item = &mut HistorySet> {
@@ -300,12 +300,12 @@ impl Histories {
     }
 
     /// Discards the history of `shard` and starts a new one at `revision`, after a raft snapshot was installed.
-    pub fn restart(&mut self, shard: ShardId, revision: u64) {
-        self.sets().for_each(|set| set.restart(shard, revision));
+    pub fn reset(&mut self, shard: ShardId, revision: u64) {
+        self.sets().for_each(|set| set.reset(shard, revision));
     }
 
     /// Appends the changes that `shard` applied in this turn, and evicts the oldest changes if over the limit.
-    pub fn record(&mut self, shard: ShardId, changes: Drain<Changed>, config: &StoreConfig) {
+    pub fn record(&mut self, shard: ShardId, changes: Drain<ChangeEvent>, config: &StoreConfig) {
         if let Some(set) = &mut self.for_backup {
             let bytes_max = config.backup_history_bytes_max.min(BACKUP_BYTES_MAX.get());
             set.record(shard, changes.as_slice().iter().map(without_value), bytes_max);
@@ -327,11 +327,11 @@ impl Histories {
 }
 
 impl Feature for Histories {
-    fn replica_gone(&mut self, shard: ShardId, _: &mut Context) {
+    fn on_replica_gone(&mut self, shard: ShardId, _: &mut Context) {
         self.sets().for_each(|set| set.forget(shard));
     }
 
-    fn check(&self, cx: &Context) {
+    fn check_invariants(&self, cx: &Context) {
         std::iter::once(&self.for_watches).chain(&self.for_backup).for_each(|set| set.check(cx));
     }
 }

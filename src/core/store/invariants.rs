@@ -19,7 +19,7 @@ impl Store {
     /// Checks the store's invariants after a turn. `turned` lists the shards whose raft groups wrote to the batch.
     pub(super) fn assert_invariants(&self, turned: &[ShardId]) {
         self.assert_reservations();
-        turned.iter().for_each(|shard| self.assert_keys(*shard));
+        turned.iter().for_each(|shard| self.assert_owns_its_range(*shard));
         if invariant::is_checked() {
             turned.iter().for_each(|shard| self.assert_requests(*shard));
         }
@@ -27,14 +27,14 @@ impl Store {
 
     /// Checks that counters and indexes agree with the collections that they describe. Runs before a tick, and only in
     /// simulations.
-    pub(super) fn check_counts(&mut self) {
+    pub(super) fn check_counters(&mut self) {
         if !invariant::is_checked() || !self.peers.ticks.is_multiple_of(RECOUNT_TICKS) {
             return;
         }
-        self.features.check(&context!(self));
-        let aside = self.features.locks.requests().chain(self.features.cuts.paused_writes());
+        self.features.check_invariants(&context!(self));
+        let aside = self.features.locks.requests().chain(self.features.consistent_snapshots.paused_writes());
         self.waiting.check(aside.chain(self.throttle.writes()).collect());
-        for shard in self.tokens.shards().chain(self.waiting.in_groups().map(|request| request.shard)) {
+        for shard in self.tokens.shards().chain(self.waiting.in_raft_groups().map(|request| request.shard)) {
             invariant!(self.replicas.group(shard).is_some(), "{shard}: a result is awaited from a group that is gone");
         }
     }
@@ -44,27 +44,27 @@ impl Store {
         for shard in self.keys.reserved() {
             let is_installing = match self.replicas.get(shard) {
                 Some(Replica::Installing(..)) => true,
-                Some(Replica::Quarantined(quarantined)) => quarantined.stage.is_some(),
+                Some(Replica::Quarantined(quarantined)) => quarantined.stage_id.is_some(),
                 _ => false,
             };
             assert!(
-                is_installing || self.features.receiving.has(shard),
+                is_installing || self.features.incoming_snapshots.has(shard),
                 "{shard}: keys are reserved without a snapshot"
             );
         }
     }
 
     /// Asserts that the replica of `shard` owns exactly the key range in its descriptor.
-    fn assert_keys(&self, shard: ShardId) {
+    fn assert_owns_its_range(&self, shard: ShardId) {
         let Some(Shard { range, .. }) = self.replicas.descriptor(shard) else { return };
-        assert!(!self.replicas.is(shard, State::AwaitingSnapshot), "{shard} got data without an installation");
-        assert_eq!(self.keys.held_by(shard), Some(range), "{shard} holds other keys than its own");
+        assert!(!self.replicas.is_in_state(shard, State::AwaitingSnapshot), "{shard} got data without an installation");
+        assert_eq!(self.keys.range_of(shard), Some(range), "{shard} holds other keys than its own");
     }
 
     /// Asserts that each pending request for `shard` has a pending proposal or read in the raft group.
     fn assert_requests(&self, shard: ShardId) {
         let here = self.waiting.count_of(shard);
-        let in_group = self.replicas.group(shard).map_or(0, |group| group.unanswered());
+        let in_group = self.replicas.group(shard).map_or(0, |group| group.unreported_count());
         invariant!(here <= in_group, "{shard}: {here} requests wait for {in_group} results");
     }
 }

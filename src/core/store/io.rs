@@ -9,19 +9,20 @@ use crate::{
     config::{ClusterSettings, Config},
     engine::View,
     raft::GroupConfig,
-    types::{Fact, Instant, ReplicaId, ShardId, ShardRoute, StoreId},
+    types::{Instant, ReplicaId, ShardId, ShardRoute, StoreId, TraceEvent},
     wire::{
-        Activity, BoundaryOrder, Confirmation, CutId, CutReply, CutStep, DataReply, DataRequest, DiskReply, Fate,
-        Frozen, Fullness, Leaderless, LockOwner, LongLock, MembershipAsk, Poll, Polled, RaftMessage, RangeAnswer,
-        Removal, ServedKeys, ShardHeartbeat, ShardOrder, SnapshotAck, SnapshotChunk, StoreCheckup, StoreOrders,
+        Activity, BoundaryOrder, Confirmation, ConsistentSnapshotId, ConsistentSnapshotReply, ConsistentSnapshotStep,
+        DataReply, DataRequest, DiskReply, FrozenShard, Fullness, LeaderlessReplica, LockOwner, LongLock,
+        MembershipQuery, Poll, RaftMessage, RangeReply, Removal, RepairState, ServedKeys, ShardHeartbeat, ShardOrder,
+        SnapshotAck, SnapshotChunk, SpanUpdate, StoreHealthReport, StoreOrders,
     },
 };
 
 /// The repair status of a value that is corrupt on this node's disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Damaged {
+pub struct CorruptionStatus {
     /// Whether the value can still be repaired from another replica.
-    pub fate: Fate,
+    pub repair_state: RepairState,
     /// Whether a plain write can replace the value without reading it. See [`crate::shard::readable_version`].
     pub can_overwrite: bool,
 }
@@ -50,7 +51,7 @@ pub enum Input {
     StoreOrders(StoreOrders),
     /// Prophet's response to the shard heartbeats.
     ShardOrders(Vec<ShardOrder>),
-    /// Prophet's response to [`Send::AskSplitIds`].
+    /// Prophet's response to [`Send::RequestSplitIds`].
     SplitIds {
         /// The shard to split.
         shard: ShardId,
@@ -58,12 +59,12 @@ pub enum Input {
         ids: Option<(ShardId, Vec<ReplicaId>)>,
     },
     /// A peer reports that a replica on this store was removed from its shard.
-    Removed(Removal),
+    RemovedByPeer(Removal),
     /// Prophet reports that a replica on this store was removed from its shard. Unlike a peer, Prophet holds no rows,
     /// so this report does not prove that another copy of them exists.
-    NoMember(Removal),
+    RemovedByProphet(Removal),
     /// Prophet reports that a shard leader serves these parts of orphaned ranges, so their rows can be deleted.
-    Served(Vec<ServedKeys>),
+    OrphansServed(Vec<ServedKeys>),
     /// A liveness message from another store.
     Alive {
         /// The sending store.
@@ -76,25 +77,25 @@ pub enum Input {
     /// Another store reports how full its disk is.
     Fullness(StoreId, Fullness),
     /// Prophet needs a heartbeat from every shard that this store leads, including the quiesced ones.
-    ReportAll,
+    ReportAllShards,
     /// The connection to the given store is broken, so messages to it are being lost.
     Unreachable(StoreId),
     /// The process of the given store has probably exited.
-    Gone(StoreId),
+    StoreExited(StoreId),
     /// A new measurement of the local disk.
-    Space {
+    DiskSpace {
         /// The total size of the disk in bytes.
         capacity: u64,
         /// The free space on the disk in bytes.
         available: u64,
     },
     /// The node is shutting down: transfer all leaderships to other stores.
-    HandOver,
+    TransferLeaderships,
     /// The node is shutting down but still leads some shards. Retry the leadership transfer wherever none is in
     /// progress, at most twice per replica.
-    KeepHandingOver,
+    RetryLeaderTransfers,
     /// A request for this store's health report.
-    Checkup(Ticket),
+    HealthReport(Ticket),
     /// Requests and responses of the protocol that confirms leadership for linearizable reads.
     Confirm {
         /// The sending store.
@@ -103,36 +104,36 @@ pub enum Input {
         confirmations: Vec<Confirmation>,
     },
     /// A batch of raft messages from another store.
-    Rafts(Vec<RaftMessage>),
+    RaftBatch(Vec<RaftMessage>),
     /// The result of a [`Send::Read`] job, from a reader thread.
     Read(Box<ReadResult>),
     /// A request to perform one step of a consistent snapshot.
-    Cut(Ticket, CutId, Box<CutStep>),
+    ConsistentSnapshot(Ticket, ConsistentSnapshotId, Box<ConsistentSnapshotStep>),
     /// A timer for the write pause of a consistent snapshot has fired, after half of the pause or at its end. Raft
     /// ticks are too coarse to time the pause.
-    CutTime {
+    WritePauseTimer {
         /// The consistent snapshot that paused writes.
-        cut: CutId,
+        snapshot: ConsistentSnapshotId,
         /// True if the whole pause has elapsed, false if only its first half has.
-        is_over: bool,
+        has_expired: bool,
     },
     /// A request for key changes, on behalf of a node's watchers.
     Poll(Ticket, Box<Poll>),
     /// Prophet's split and merge orders, in response to [`Send::Activity`].
-    Boundaries(Vec<BoundaryOrder>),
+    BoundaryOrders(Vec<BoundaryOrder>),
     /// The result of a [`Send::Absorb`] call.
-    Absorbed {
+    AbsorbResponse {
         /// The frozen shard that is being merged.
         shard: ShardId,
         /// The response of the left neighbour, or `None` if there was none.
-        answer: Option<Box<RangeAnswer>>,
+        response: Option<Box<RangeReply>>,
     },
     /// The full set of known corrupt values that are not repaired yet, by key.
-    Damage(BTreeMap<Bytes, Damaged>),
+    CorruptValues(BTreeMap<Bytes, CorruptionStatus>),
     /// A scrub found that the rows of this shard do not match its stats.
-    Miscounted(ShardId),
+    StatsMismatch(ShardId),
     /// A request for the store's part of the disk report or, if the flag is set, for the hashes of its replicas.
-    Examine(Ticket, bool),
+    DiskRequest(Ticket, bool),
     /// A scan from [`Send::Scan`] that hit a lock, an expired key or corruption. The store must execute it again
     /// itself.
     Rescan(Ticket, Box<DataRequest>),
@@ -141,11 +142,11 @@ pub enum Input {
 impl Input {
     /// Deducts the time that a request has spent queued, from its arrival until `clock`, from its timeout and from any
     /// TTL that has a fixed end. Does nothing for other inputs.
-    pub fn deduct_wait(&mut self, clock: Instant) {
+    pub fn deduct_queue_time(&mut self, clock: Instant) {
         if let Input::Request { arrived, request, .. } = self {
             let waited = clock.since(*arrived);
             request.timeout = request.timeout.saturating_sub(waited);
-            crate::shard::count_wait(&mut request.op, waited);
+            crate::shard::deduct_wait(&mut request.op, waited);
         }
     }
 
@@ -153,7 +154,9 @@ impl Input {
     pub fn bytes(&self) -> usize {
         match self {
             Input::Raft(message) => message.message.len(),
-            Input::Rafts(messages) => messages.iter().map(|message| size_of_val(message) + message.message.len()).sum(),
+            Input::RaftBatch(messages) => {
+                messages.iter().map(|message| size_of_val(message) + message.message.len()).sum()
+            }
             Input::Chunk(chunk) => chunk.bytes() as usize,
             Input::Request { request, .. } => request.op.bytes(),
             Input::Poll(_, poll) => {
@@ -226,9 +229,9 @@ pub enum Send {
         fullness: Fullness,
     },
     /// Asks Prophet whether these replicas are still members of their shards.
-    AskMembership(Vec<MembershipAsk>),
+    CheckMembership(Vec<MembershipQuery>),
     /// Requests ids from Prophet for the new shard of a split and for its replicas.
-    AskSplitIds {
+    RequestSplitIds {
         /// The shard to split.
         shard: ShardId,
         /// The number of replicas that the new shard will have.
@@ -236,12 +239,12 @@ pub enum Send {
     },
     /// Reports to the node that the route or the quarantine status of some replicas changed.
     Status(StatusChange),
-    /// The response to [`Input::Checkup`].
-    Checkup {
+    /// The response to [`Input::HealthReport`].
+    HealthReport {
         /// Identifies the sender of the request.
         ticket: Ticket,
         /// The store's health report.
-        checkup: Box<StoreCheckup>,
+        report: Box<StoreHealthReport>,
     },
     /// Requests and responses of the protocol that confirms leadership for linearizable reads.
     Confirm {
@@ -255,36 +258,36 @@ pub enum Send {
     /// Reports locks that were held for too long. The node resolves their transaction, unless its coordinator is still
     /// working on it.
     Overdue(Box<Overdue>),
-    /// The response to [`Input::Cut`].
-    Cut {
+    /// The response to [`Input::ConsistentSnapshot`].
+    ConsistentSnapshot {
         /// Identifies the sender of the request.
         ticket: Ticket,
         /// The result of the consistent snapshot's step.
-        reply: CutReply,
+        reply: ConsistentSnapshotReply,
     },
     /// The response to [`Input::Poll`].
-    Polled {
+    PollResponse {
         /// Identifies the sender of the poll.
         ticket: Ticket,
         /// The key changes, or the reason why the store currently rejects polls.
-        polled: Result<Vec<Polled>, String>,
+        polled: Result<Vec<SpanUpdate>, String>,
     },
     /// Reports the load of this store's shards to Prophet, which uses it to order splits and merges.
     Activity(Box<Activity>),
     /// A frozen shard that the node must send to its left neighbour for a merge. The result comes back as
-    /// [`Input::Absorbed`].
+    /// [`Input::AbsorbResponse`].
     Absorb {
         /// The frozen shard that is being merged.
         shard: ShardId,
         /// The first key of the frozen shard, by which the node finds the left neighbour.
         start: Bytes,
         /// The encoded state machine and the rows of the frozen shard.
-        right: Box<Frozen>,
+        right: Box<FrozenShard>,
         /// Whether the neighbour already has the rows, so that this call only checks if the merge is confirmed.
-        only_asks: bool,
+        is_status_check: bool,
     },
-    /// The response to [`Input::Examine`].
-    Examined {
+    /// The response to [`Input::DiskRequest`].
+    DiskResponse {
         /// Identifies the sender of the request.
         ticket: Ticket,
         /// The disk report or the replica hashes.
@@ -295,12 +298,12 @@ pub enum Send {
 }
 
 /// A finished page of a consistent snapshot or an export, ready to be sent.
-pub struct Served {
+pub struct PageResponse {
     pub reply: Send,
     /// The size of the page's rows in bytes.
     pub bytes: u64,
     /// The shard and the error message, if the read hit a corrupt row.
-    pub damage: Option<(ShardId, String)>,
+    pub corruption: Option<(ShardId, String)>,
 }
 
 /// A scan whose read index is confirmed, with the view to read from. Any thread can execute it.
@@ -311,9 +314,9 @@ pub struct DetachedScan {
     pub request: DataRequest,
     pub(super) view: View,
     /// The expiry cutoff, in shard time. The page must not contain a value that expires before it.
-    pub(super) overdue: u64,
+    pub(super) expiry_cutoff: u64,
     /// The shard time from which the remaining TTLs in the page are computed.
-    pub(super) time: u64,
+    pub(super) shard_time: u64,
 }
 
 impl fmt::Debug for DetachedScan {
@@ -351,11 +354,11 @@ pub struct StoreStats {
     /// The quarantined replicas. The replica id is zero if the replica's metadata is unreadable.
     pub quarantined: Vec<(ShardId, ReplicaId)>,
     /// Replicas with data that Prophet may need for a recovery, mainly those that know no leader.
-    pub leaderless: Vec<Leaderless>,
+    pub leaderless: Vec<LeaderlessReplica>,
     /// The orphaned ranges: rows of former replicas that the store keeps because no other copy is known.
-    pub remnants: Vec<Leaderless>,
+    pub orphaned_ranges: Vec<LeaderlessReplica>,
     /// Shards for which Prophet is looking for data to recover from, and of which this store has none.
-    pub without: Vec<ShardId>,
+    pub without_data: Vec<ShardId>,
     /// The total size of the disk in bytes.
     pub capacity: u64,
     /// Bytes that clients may still write: the free space beyond the reserve.
@@ -372,7 +375,7 @@ pub struct StoreReady {
     /// Messages that must not be sent until the turn's batch is committed.
     pub send_after_commit: Vec<Send>,
     /// Trace events for the simulator and the metrics.
-    pub facts: Vec<Fact>,
+    pub trace_events: Vec<TraceEvent>,
 }
 
 impl StoreReady {
@@ -383,7 +386,7 @@ impl StoreReady {
 
     /// Returns whether there are no messages and no trace events for the driver.
     pub(super) fn is_empty(&self) -> bool {
-        self.send_before_commit.is_empty() && self.send_after_commit.is_empty() && self.facts.is_empty()
+        self.send_before_commit.is_empty() && self.send_after_commit.is_empty() && self.trace_events.is_empty()
     }
 }
 
@@ -407,13 +410,13 @@ pub struct StoreConfig {
     /// The maximum total size of pending requests in bytes. A pending write sits in a raft log, and so in memory.
     pub requests_bytes_max: usize,
     /// The maximum bytes of read results per turn. The results stay in memory until the network has sent them.
-    pub answers_bytes_max: u64,
+    pub response_bytes_max: u64,
     /// The free disk space, in bytes, below which client writes are rejected. Below half of this reserve, followers
     /// also drop the entries that their leaders send.
     pub disk_reserve: u64,
     /// The lowest replica id created after the last [restore](crate::restore). Replicas with a lower id are fenced:
     /// they only keep their data for a recovery.
-    pub first_replica: ReplicaId,
+    pub min_unfenced_replica: ReplicaId,
     /// The approximate size of a snapshot chunk in bytes.
     pub snapshot_chunk_bytes: u64,
     /// The maximum number of concurrent outgoing raft snapshots. The limit on concurrent exports is half of this.
@@ -421,7 +424,7 @@ pub struct StoreConfig {
     /// The maximum number of unacknowledged snapshot chunks that this store may have in flight.
     pub snapshot_chunks_max: u32,
     /// The interval at which replicas check with Prophet that they are still members of their shards.
-    pub membership_check: Duration,
+    pub membership_check_interval: Duration,
     /// The memory limit, in bytes, for the change history that serves watches.
     pub history_bytes_max: usize,
     /// The memory limit, in bytes, for the change history that serves a continuous backup.
@@ -440,13 +443,13 @@ impl StoreConfig {
             value_bytes_max: config.limits.value_bytes_max,
             requests_max: config.limits.requests_in_flight_max * 8,
             requests_bytes_max: config.limits.requests_bytes_max(),
-            answers_bytes_max: config.limits.turn_answers_bytes_max(),
+            response_bytes_max: config.limits.turn_response_bytes_max(),
             disk_reserve: config.limits.disk_reserve,
-            first_replica: ReplicaId::NONE,
+            min_unfenced_replica: ReplicaId::NONE,
             snapshot_chunk_bytes: config.snapshot.snap_chunk_size.min(config.limits.chunk_bytes_max()),
             snapshots_max: config.limits.snapshots_max(),
             snapshot_chunks_max: config.snapshot.max_concurrency_snap_chunks as u32,
-            membership_check: config.replication.shard_state_check_duration,
+            membership_check_interval: config.replication.shard_state_check_duration,
             history_bytes_max: config.limits.history_bytes_max(),
             backup_history_bytes_max: config.limits.backup_history_bytes_max(),
         }
@@ -459,7 +462,7 @@ pub struct StatusChange {
     /// Routes that are new or have changed.
     pub changed: Vec<ShardRoute>,
     /// Shards that no longer have a usable replica on this store.
-    pub gone: Vec<ShardId>,
+    pub removed: Vec<ShardId>,
     /// The full set of quarantined replicas with their reasons, or `None` if the set is unchanged.
     pub quarantined: Option<BTreeMap<ShardId, String>>,
 }

@@ -11,21 +11,22 @@ use crate::{
 /// The maximum total size of a store's raft logs in bytes. The budget is lower on a small or nearly full disk.
 const LOG_BYTES_MAX: Threshold<u64> = threshold!("store-log-bytes", 256 << 20);
 /// The raft logs may use at most the disk's free space divided by this value.
-const FREE_PART: u64 = 8;
+const FREE_SPACE_DIVISOR: u64 = 8;
 
 impl Store {
     /// Truncates the longest raft logs if their total size exceeds the budget. Returns the total bytes before
     /// truncation.
-    pub(super) fn limit_logs(&mut self) -> u64 {
-        let budget = LOG_BYTES_MAX.get().min(self.disk_space.available().map_or(u64::MAX, |free| free / FREE_PART));
+    pub(super) fn enforce_log_budget(&mut self) -> u64 {
+        let budget =
+            LOG_BYTES_MAX.get().min(self.disk_space.available().map_or(u64::MAX, |free| free / FREE_SPACE_DIVISOR));
         let total = self.replicas.groups().map(|(_, group)| group.log_bytes()).sum();
         if total > budget {
             probe!(Overload, "the raft logs of a store are over their budget");
-            let share = share(self.replicas.groups().map(|(_, group)| group.log_bytes()).collect(), budget);
+            let share = per_log_limit(self.replicas.groups().map(|(_, group)| group.log_bytes()).collect(), budget);
             self.with_each_active_group(|group| {
                 let is_over = group.log_bytes() > share;
                 if is_over {
-                    group.cut_log_to(share);
+                    group.compact_log_to(share);
                 }
                 is_over
             });
@@ -36,7 +37,7 @@ impl Store {
 
 /// Returns the largest per-log size limit with which logs of the given `lengths` fit into `budget`, or `u64::MAX` if
 /// they already fit.
-fn share(mut lengths: Vec<u64>, mut budget: u64) -> u64 {
+fn per_log_limit(mut lengths: Vec<u64>, mut budget: u64) -> u64 {
     lengths.sort_unstable();
     for (nth, length) in lengths.iter().enumerate() {
         let share = budget / (lengths.len() - nth) as u64;
@@ -50,12 +51,12 @@ fn share(mut lengths: Vec<u64>, mut budget: u64) -> u64 {
 
 #[cfg(test)]
 mod tests {
-    use super::share;
+    use super::per_log_limit;
 
     #[test]
     fn short_logs_leave_their_share_to_long_ones() {
-        assert_eq!(share(vec![100, 2, 8, 70], 50), 20);
-        assert_eq!(share(vec![30, 30], 50), 25);
-        assert_eq!(share(vec![30, 20], 50), u64::MAX);
+        assert_eq!(per_log_limit(vec![100, 2, 8, 70], 50), 20);
+        assert_eq!(per_log_limit(vec![30, 30], 50), 25);
+        assert_eq!(per_log_limit(vec![30, 20], 50), u64::MAX);
     }
 }

@@ -18,9 +18,8 @@ mod budget;
 mod by_shard;
 mod change;
 mod confirm;
-mod contained;
 mod copying;
-mod damage;
+mod corruption;
 mod disk_space;
 mod feature;
 mod features;
@@ -33,6 +32,7 @@ mod io;
 mod keyspace;
 mod lifecycle;
 mod log_budget;
+mod panic_guard;
 mod peer_stores;
 mod pinned_view;
 mod readers;
@@ -50,38 +50,41 @@ use std::collections::{BTreeMap, BTreeSet};
 
 pub use inspect::{
     Inspection, inspect,
-    rehearse::{Rehearsed, rehearse},
-    rescue::{Rescued, RescuedTtl, rescue, rescue_with},
+    log_replay::{LogSearchResult, find_row_in_log},
+    rescue::{RescuedItem, RescuedTtl, rescue, rescue_reopening},
 };
 pub use io::{
-    Damaged, DetachedScan, Input, Overdue, Send, StatusChange, StoreConfig, StoreReady, StoreStats, StoreStatus,
+    CorruptionStatus, DetachedScan, Input, Overdue, Send, StatusChange, StoreConfig, StoreReady, StoreStats,
+    StoreStatus,
 };
-pub use keyspace::remnants::stored_remnants;
-pub use readers::job::{Lane, ReadJob, ReadResult};
+pub use keyspace::orphaned_ranges::stored_orphaned_ranges;
+pub use readers::job::{ReadJob, ReadQueue, ReadResult};
 pub use requests::scans::ScanResult;
-pub use scrub::{Scrub, Scrubbed, StoredReplica, arriving_ranges, stored_replicas};
+pub use scrub::{Scrub, ScrubStep, StoredReplica, incoming_snapshot_ranges, stored_replicas};
 pub use stored_locks::stored_locks;
 pub use ticket::Ticket;
 
 use self::{
-    change::{early, recover::Recoveries},
-    contained::contained,
-    copying::Copying,
+    change::{early_messages, recover::Recoveries},
+    copying::CopyPacer,
     features::Features,
     keyspace::KeySpace,
     lifecycle::replica::{Replicas, State},
+    panic_guard::catch_panic,
     readers::Readers,
-    requests::{throttle::Throttle, waiting::WaitingRequests},
-    snapshot::receive::Receivings,
+    requests::{throttle::Throttle, waiting::PendingDataRequests},
+    snapshot::receive::IncomingSnapshots,
     tokens::{Proposer, Tokens},
-    turn::Turns,
+    turn::TurnState,
 };
 use crate::{
     engine::{EngineError, Table, View},
     invariant::invariant,
-    raft::{Fork, Group, GroupRow, Refused},
+    raft::{ApplyState, Fork, Group, Refused},
     shard::{Command, KvMachine},
-    types::{ClusterVersion, Fact, Incarnation, Instant, ReplicaId, Rng, ShardId, ShardRoute, Stale, StoreId},
+    types::{
+        ClusterVersion, Incarnation, Instant, ReplicaId, Rng, ShardId, ShardRoute, StaleMessage, StoreId, TraceEvent,
+    },
 };
 
 /// The state machine that holds all shard replicas of a node. A driver feeds it inputs and commits its write batches.
@@ -95,43 +98,43 @@ pub struct Store {
     features: Features,
     throttle: Throttle,
     /// For each shard whose replica was destroyed here, the lowest replica id that may still be created.
-    tombstones: BTreeMap<ShardId, ReplicaId>,
+    min_replica_ids: BTreeMap<ShardId, ReplicaId>,
     /// Whether a range deletion, or a sweep of its rows, was applied, so that the next sweep should be proposed.
     is_sweep_due: bool,
     /// Shards whose leader may still have to finish a merge or a range deletion.
-    unsettled: BTreeSet<ShardId>,
+    unsettled_shards: BTreeSet<ShardId>,
     recoveries: Recoveries,
     /// Evidence of the first diverged raft log that any replica has detected.
     fork: Option<Fork>,
     /// Replicas that the next turn creates on disk.
-    creations: Vec<lifecycle::PendingCreation>,
-    early_messages: early::EarlyMessages,
+    pending_creations: Vec<lifecycle::PendingCreation>,
+    early_messages: early_messages::EarlyMessages,
     /// Shards whose raft group may have work in the next turn.
-    dirty: BTreeSet<ShardId>,
-    turns: Turns,
+    dirty_shards: BTreeSet<ShardId>,
+    turn_state: TurnState,
     confirmations: confirm::Confirmations,
-    copying: Copying,
-    /// Whether to emit a trace event for each request, which only the simulator needs. See [`Store::omit_proofs`].
-    has_observer: bool,
+    copy_pacer: CopyPacer,
+    /// Whether to emit a trace event for each request, which only the simulator needs. See [`Store::disable_request_tracing`].
+    traces_requests: bool,
     readers: Readers,
-    waiting: WaitingRequests,
+    waiting: PendingDataRequests,
     tokens: Tokens,
     /// The highest cluster version that any request has required so far.
-    newest_used: ClusterVersion,
-    /// The highest cluster version that this store has seen. See [`Store::learn_version`].
+    max_required_version: ClusterVersion,
+    /// The highest cluster version that this store has seen. See [`Store::record_cluster_version`].
     cluster_version: ClusterVersion,
-    /// Bytes of read results produced in this turn, counted against [`StoreConfig::answers_bytes_max`].
-    answered_bytes: u64,
+    /// Bytes of read results produced in this turn, counted against [`StoreConfig::response_bytes_max`].
+    response_bytes: u64,
     /// Messages and trace events produced since the last turn, in order.
     out: StoreReady,
     now: Instant,
-    due: heartbeat::Due,
+    timers: heartbeat::HeartbeatTimers,
     disk_space: disk_space::DiskSpace,
-    damage: damage::Damage,
-    status: status::Reported,
+    corruption: corruption::CorruptionTracker,
+    status: status::ReportedStatus,
     peers: peer_stores::PeerStores,
     full_peers: full_peers::FullPeers,
-    windows: crate::raft::Windows,
+    windows: crate::raft::SendWindows,
 }
 
 impl Store {
@@ -153,44 +156,44 @@ impl Store {
             keys: KeySpace::open(view)?,
             features: Features::default(),
             throttle: Throttle::default(),
-            tombstones: BTreeMap::new(),
+            min_replica_ids: BTreeMap::new(),
             is_sweep_due: false,
-            unsettled: BTreeSet::new(),
+            unsettled_shards: BTreeSet::new(),
             recoveries: Recoveries::default(),
             fork: None,
-            creations: Vec::new(),
-            early_messages: early::EarlyMessages::default(),
-            dirty: BTreeSet::new(),
-            turns: Turns::default(),
+            pending_creations: Vec::new(),
+            early_messages: early_messages::EarlyMessages::default(),
+            dirty_shards: BTreeSet::new(),
+            turn_state: TurnState::default(),
             confirmations: confirm::Confirmations::default(),
-            copying: Copying::default(),
-            has_observer: true,
+            copy_pacer: CopyPacer::default(),
+            traces_requests: true,
             readers: Readers::default(),
-            waiting: WaitingRequests::default(),
+            waiting: PendingDataRequests::default(),
             tokens: Tokens::default(),
-            newest_used: ClusterVersion::OLDEST,
+            max_required_version: ClusterVersion::OLDEST,
             cluster_version: ClusterVersion::OLDEST,
-            answered_bytes: 0,
+            response_bytes: 0,
             out: StoreReady::default(),
             now: Instant::default(),
-            due: heartbeat::Due::default(),
+            timers: heartbeat::HeartbeatTimers::default(),
             disk_space: disk_space::DiskSpace::default(),
-            damage: damage::Damage::default(),
-            status: status::Reported::default(),
+            corruption: corruption::CorruptionTracker::default(),
+            status: status::ReportedStatus::default(),
             peers: peer_stores::PeerStores::default(),
             full_peers: full_peers::FullPeers::default(),
             windows: Default::default(),
         };
-        store.keys.garbage.renew_sparing(store.config.group.election_ticks as u64);
+        store.keys.garbage.restart_grace_period(store.config.group.election_ticks as u64);
         store.read_tombstones(view)?;
         for row in view.scan(Table::Group, &[], &[])? {
             let (key, _) = row?;
             let id = key.as_slice().try_into().map(u64::from_be_bytes);
-            let id = id.map_err(|_| EngineError::Damaged("a group's key is not eight bytes".into()))?;
+            let id = id.map_err(|_| EngineError::CorruptRow("a group's key is not eight bytes".into()))?;
             store.open_replica(ShardId(id), view)?;
         }
-        let installing = store.read_installing(view)?;
-        store.features.receiving = Receivings::open(view, &installing)?;
+        let installing = store.resume_installations(view)?;
+        store.features.incoming_snapshots = IncomingSnapshots::open(view, &installing)?;
         Ok(store)
     }
 
@@ -207,25 +210,25 @@ impl Store {
 
     /// Records that the cluster has reached `version`. The recorded version never decreases, even if a new Prophet
     /// leader reports an older one.
-    pub fn learn_version(&mut self, version: ClusterVersion) {
+    pub fn record_cluster_version(&mut self, version: ClusterVersion) {
         self.cluster_version = self.cluster_version.max(version);
     }
 
     /// Disables the per-request trace events. Call this when no simulator checks the trace of this store.
-    pub fn omit_proofs(&mut self) {
-        self.has_observer = false;
+    pub fn disable_request_tracing(&mut self) {
+        self.traces_requests = false;
     }
 
     /// Emits a trace event for a message or an order that was not processed because it is stale or premature.
-    fn note_stale(&mut self, shard: ShardId, what: Stale) {
-        self.out.facts.push(Fact::Stale { shard, what });
+    fn trace_stale(&mut self, shard: ShardId, kind: StaleMessage) {
+        self.out.trace_events.push(TraceEvent::StaleMessage { shard, kind });
     }
 
     /// Runs `work` on the raft group of `shard`. Returns `None` if there is no such group, or if `work` panics, in
     /// which case the replica is quarantined.
     fn with_group<T>(&mut self, shard: ShardId, work: impl FnOnce(&mut Group<KvMachine>) -> T) -> Option<T> {
         let group = self.replicas.group_mut(shard)?;
-        match contained(|| work(group)) {
+        match catch_panic(|| work(group)) {
             Ok(done) => Some(done),
             Err(why) => {
                 self.quarantine(shard, why);
@@ -245,10 +248,10 @@ impl Store {
     fn with_each_active_group(&mut self, mut work: impl FnMut(&mut Group<KvMachine>) -> bool) {
         let mut broken = Vec::new();
         for (shard, open) in self.replicas.all_active() {
-            match contained(|| work(&mut open.group)) {
+            match catch_panic(|| work(&mut open.group)) {
                 Ok(true) => {
-                    self.dirty.insert(shard);
-                    self.status.touch(shard);
+                    self.dirty_shards.insert(shard);
+                    self.status.mark_dirty(shard);
                 }
                 Ok(false) => {}
                 Err(why) => broken.push((shard, why)),
@@ -267,16 +270,16 @@ impl Store {
     fn try_propose(&mut self, shard: ShardId, command: &Command, proposer: Proposer) -> Result<u64, Refused> {
         let token = self.tokens.issue();
         let proposed = self.with_group(shard, |group| group.propose(token, command));
-        self.touch(shard);
+        self.mark_dirty(shard);
         proposed.unwrap_or(Err(Refused::NotLeader))?;
         self.tokens.assign(token, shard, proposer);
         Ok(token)
     }
 
     /// Schedules the raft group of `shard` for the next turn, and for the next status report.
-    fn touch(&mut self, shard: ShardId) {
-        self.dirty.insert(shard);
-        self.status.touch(shard);
+    fn mark_dirty(&mut self, shard: ShardId) {
+        self.dirty_shards.insert(shard);
+        self.status.mark_dirty(shard);
     }
 
     /// Returns the status of all replicas, for the router and for administrators.
@@ -290,14 +293,14 @@ impl Store {
 
     /// Recomputes the stats of each replica from its rows, and returns the shards whose stored stats differ. Only tests
     /// and the simulator call this.
-    pub fn recount(&self, view: &View) -> Result<Vec<ShardId>, EngineError> {
+    pub fn find_stats_mismatches(&self, view: &View) -> Result<Vec<ShardId>, EngineError> {
         let mut wrong = Vec::new();
-        for (id, group) in self.replicas.groups().filter(|(id, _)| !self.replicas.is(*id, State::Installing)) {
+        for (id, group) in self.replicas.groups().filter(|(id, _)| !self.replicas.is_in_state(*id, State::Installing)) {
             // The in-memory state machine may be ahead of the view, so read the stats from the same view as the rows.
-            let Some(row) = GroupRow::read(view, id)?.filter(GroupRow::is_initialised) else { continue };
+            let Some(row) = ApplyState::read(view, id)?.filter(ApplyState::is_initialised) else { continue };
             let machine = KvMachine::decode(&row.machine)?;
             invariant!(machine.shard().id == id, "{id} has the row of another shard");
-            if group.machine().is_some() && !machine.is_counted_right(view)? {
+            if group.machine().is_some() && !machine.verify_stats(view)? {
                 wrong.push(id);
             }
         }
@@ -308,7 +311,7 @@ impl Store {
 /// Returns the shard's descriptor, leader and term as known to `group`, or `None` if the replica has no data yet.
 fn route(group: &Group<KvMachine>) -> Option<ShardRoute> {
     let shard = group.machine()?.shard().clone();
-    let (leader, term) = group.routed_leadership();
+    let (leader, term) = group.leadership_for_routes();
     let leader = shard.peer(leader).copied();
     Some(ShardRoute { shard, leader, term })
 }

@@ -17,7 +17,7 @@ use crate::{
 };
 
 /// How many times per election timeout the set of peer stores is recomputed.
-const LOOK_UPS: u64 = 2;
+const PEER_REFRESHES_PER_TIMEOUT: u64 = 2;
 
 /// Tracks the liveness of the stores that share a shard with this one.
 #[derive(Default)]
@@ -26,12 +26,12 @@ pub(super) struct PeerStores {
     pub ticks: u64,
     neighbours: BTreeSet<StoreId>,
     /// Stores that have sent an "alive" message since this store last sent its own.
-    callers: BTreeSet<StoreId>,
+    alive_senders: BTreeSet<StoreId>,
     /// Stores that were sent this node's wall clock since the last tick.
-    told_in_tick: BTreeSet<StoreId>,
-    heard_at: BTreeMap<StoreId, u64>,
+    wall_clock_sent_to: BTreeSet<StoreId>,
+    last_contact: BTreeMap<StoreId, u64>,
     /// New peer stores from which no message has arrived yet.
-    unheard: BTreeSet<StoreId>,
+    awaiting_first_contact: BTreeSet<StoreId>,
     /// Peer stores that have been silent for an election timeout.
     pub lost: BTreeSet<StoreId>,
     /// The node name of each store, for log messages.
@@ -41,11 +41,14 @@ pub(super) struct PeerStores {
 impl PeerStores {
     /// Returns each peer store, and whether messages from it are arriving. A new peer is omitted until it has either
     /// sent a message or timed out.
-    pub fn heard(&self) -> Vec<(StoreId, bool)> {
+    pub fn reachability(&self) -> Vec<(StoreId, bool)> {
         planted!(TrustUntriedLink, {
             return self.neighbours().map(|store| (store, !self.lost.contains(&store))).collect();
         });
-        let known = self.neighbours.iter().filter(|store| !self.unheard.contains(store) || self.lost.contains(store));
+        let known = self
+            .neighbours
+            .iter()
+            .filter(|store| !self.awaiting_first_contact.contains(store) || self.lost.contains(store));
         known.map(|store| (*store, !self.lost.contains(store))).collect()
     }
 
@@ -61,44 +64,44 @@ impl PeerStores {
 
 impl Store {
     /// Records the node names of `stores`, for use in log messages.
-    pub fn learn_names<'a>(&mut self, stores: impl IntoIterator<Item = &'a StoreInfo>) {
+    pub fn record_store_names<'a>(&mut self, stores: impl IntoIterator<Item = &'a StoreInfo>) {
         self.peers.names.extend(stores.into_iter().map(|store| (store.id, store.full_name())));
     }
 
     /// Records that a message from `store` arrived. If that store was considered lost, wakes the groups shared with it.
-    pub(super) fn hear_store(&mut self, store: StoreId) {
-        self.peers.heard_at.insert(store, self.peers.ticks);
-        self.peers.unheard.remove(&store);
+    pub(super) fn record_contact(&mut self, store: StoreId) {
+        self.peers.last_contact.insert(store, self.peers.ticks);
+        self.peers.awaiting_first_contact.remove(&store);
         if self.peers.lost.remove(&store) {
             log::info!(store = self.peers.name_of(store), "a store answers again");
-            self.with_each_active_group(|group| wake(group, store, Why::Back));
+            self.with_each_active_group(|group| wake_if_affected(group, store, WakeReason::Reconnected));
         }
     }
 
     /// Sends "alive" messages to the peer stores when due, and detects the peers that have gone silent.
     pub(super) fn tick_peer_stores(&mut self) {
         self.peers.ticks += 1;
-        self.peers.told_in_tick.clear();
+        self.peers.wall_clock_sent_to.clear();
         let (ticks, timeout) = (self.peers.ticks, self.config.group.election_ticks as u64);
-        if ticks % (timeout / LOOK_UPS).max(1) == 0 {
-            self.look_up_neighbours();
+        if ticks % (timeout / PEER_REFRESHES_PER_TIMEOUT).max(1) == 0 {
+            self.refresh_neighbours();
         }
         if ticks.is_multiple_of(self.config.group.heartbeat_ticks as u64) {
             // A replica without data does not know its peers, so also reply to the stores that contacted this one.
             let lacks_peers = self.replicas.awaits_data();
             let callers =
-                self.peers.callers.iter().filter(|store| lacks_peers && !self.peers.neighbours.contains(store));
+                self.peers.alive_senders.iter().filter(|store| lacks_peers && !self.peers.neighbours.contains(store));
             let messages: Vec<_> =
                 self.peers.neighbours.iter().chain(callers).map(|to| self.alive_message(*to)).collect();
             self.out.send_before_commit.extend(messages);
-            self.peers.callers.clear();
+            self.peers.alive_senders.clear();
         }
-        let silent = |store: &&StoreId| ticks - self.peers.heard_at.get(*store).copied().unwrap_or(ticks) > timeout;
+        let silent = |store: &&StoreId| ticks - self.peers.last_contact.get(*store).copied().unwrap_or(ticks) > timeout;
         let lost: Vec<_> = self.peers.neighbours.iter().filter(silent).copied().collect();
         for store in lost {
             if self.peers.lost.insert(store) {
                 log::warn!(store = self.peers.name_of(store), "a store is silent: others lead its shards soon");
-                self.with_each_active_group(|group| wake(group, store, Why::Lost));
+                self.with_each_active_group(|group| wake_if_affected(group, store, WakeReason::Lost));
             }
         }
     }
@@ -109,42 +112,42 @@ impl Store {
 
     fn own_wall_clock(&self) -> Option<u64> {
         let may_send = self.cluster_version >= ClusterVersion::SAFE_DEFAULTS;
-        self.features.ttls.wall_clocks.of_store(self.id, self.now).filter(|_| may_send)
+        self.features.ttls.wall_clocks.store_time(self.id, self.now).filter(|_| may_send)
     }
 
     /// Sends `store` an extra "alive" message that carries the wall clock, at most once per tick.
     pub(super) fn send_wall_clock(&mut self, store: StoreId) {
-        if self.own_wall_clock().is_some() && self.peers.told_in_tick.insert(store) {
+        if self.own_wall_clock().is_some() && self.peers.wall_clock_sent_to.insert(store) {
             self.out.send_before_commit.push(self.alive_message(store));
         }
     }
 
-    fn look_up_neighbours(&mut self) {
+    fn refresh_neighbours(&mut self) {
         let shards = self.replicas.groups().filter_map(|(_, group)| group.machine()).map(|machine| machine.shard());
         let peers = shards.flat_map(|shard| shard.peers.iter().map(|peer| peer.store));
         let all = peers.chain(self.replicas.quarantine_neighbours());
         let neighbours: BTreeSet<_> = all.filter(|store| *store != self.id).collect();
         let ticks = self.peers.ticks;
         for store in &neighbours {
-            if let Entry::Vacant(heard_at) = self.peers.heard_at.entry(*store) {
+            if let Entry::Vacant(heard_at) = self.peers.last_contact.entry(*store) {
                 heard_at.insert(ticks);
-                self.peers.unheard.insert(*store);
+                self.peers.awaiting_first_contact.insert(*store);
             }
         }
-        self.peers.unheard.retain(|store| neighbours.contains(store));
-        self.peers.heard_at.retain(|store, _| neighbours.contains(store));
+        self.peers.awaiting_first_contact.retain(|store| neighbours.contains(store));
+        self.peers.last_contact.retain(|store, _| neighbours.contains(store));
         self.peers.lost.retain(|store| neighbours.contains(store));
         self.peers.neighbours = neighbours;
     }
 
     /// Handles a broken connection to `store`. Leaders switch their followers on that store from replicating to
     /// probing.
-    pub(super) fn unreachable(&mut self, store: StoreId) {
+    pub(super) fn on_store_unreachable(&mut self, store: StoreId) {
         self.with_each_active_group(|group| {
-            let is_woken = wake(group, store, Why::Unreachable);
+            let is_woken = wake_if_affected(group, store, WakeReason::Unreachable);
             let peer = group.machine().and_then(|machine| machine.shard().peer_on(store)).copied();
-            if let Some(peer) = peer.filter(|_| group.leads()) {
-                group.unreachable(peer.replica);
+            if let Some(peer) = peer.filter(|_| group.is_leader()) {
+                group.report_unreachable(peer.replica);
             }
             is_woken
         });
@@ -152,18 +155,18 @@ impl Store {
 
     /// Handles the news that nothing listens at the address of `store`. Voters whose leader was there campaign
     /// immediately, instead of waiting for an election timeout.
-    pub(super) fn gone(&mut self, store: StoreId) {
+    pub(super) fn on_store_exited(&mut self, store: StoreId) {
         // Mark the store unreachable again: its last messages may have arrived after the connection broke, and made it
         // look reachable.
-        self.unreachable(store);
-        self.with_each_active_group(|group| group.leader_is_gone(store));
+        self.on_store_unreachable(store);
+        self.with_each_active_group(|group| group.on_store_down(store));
     }
 
     /// Makes all quiesced leaders verify that a quorum still responds in time. Called after another leader on this
     /// store stepped down because its quorum responded too slowly.
     pub(super) fn check_leaderships(&mut self) {
         self.with_each_active_group(|group| {
-            let must_check = group.is_quiet() && group.leads();
+            let must_check = group.is_quiesced() && group.is_leader();
             if must_check {
                 group.check_leadership();
             }
@@ -172,15 +175,15 @@ impl Store {
     }
 
     /// Handles an "alive" message from `store`. `without` lists the shards whose replica on that store is quarantined.
-    pub(super) fn hear_alive(&mut self, store: StoreId, without: Vec<ShardId>, wall_clock: Option<u64>) {
-        self.hear_store(store);
+    pub(super) fn on_alive(&mut self, store: StoreId, without: Vec<ShardId>, wall_clock: Option<u64>) {
+        self.record_contact(store);
         if let Some(unix_millis) = wall_clock {
-            self.features.ttls.wall_clocks.hear(store, unix_millis, self.now);
+            self.features.ttls.wall_clocks.record(store, unix_millis, self.now);
         }
-        self.peers.callers.insert(store);
+        self.peers.alive_senders.insert(store);
         for shard in without {
-            if self.with_group(shard, |group| wake(group, store, Why::Lost)) == Some(true) {
-                self.dirty.insert(shard);
+            if self.with_group(shard, |group| wake_if_affected(group, store, WakeReason::Lost)) == Some(true) {
+                self.dirty_shards.insert(shard);
             }
         }
     }
@@ -188,13 +191,13 @@ impl Store {
 
 /// The event at a peer store for which a quiesced raft group is woken.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Why {
+enum WakeReason {
     /// The peer store is silent, or its replica is quarantined.
     Lost,
     /// The connection to the peer store broke.
     Unreachable,
     /// The peer store was considered lost, and is responding again.
-    Back,
+    Reconnected,
 }
 
 /// Wakes a quiesced group if the event at `store` affects it, and returns whether it did.
@@ -203,17 +206,17 @@ enum Why {
 /// stays quiesced and leaves the matter to the leader: two followers that lost contact with each other would otherwise
 /// wake, get no heartbeat from their quiesced leader, and elect a new one. Only the return of a store wakes every
 /// replica, since a follower may be the only one to notice it.
-fn wake(group: &mut Group<KvMachine>, store: StoreId, why: Why) -> bool {
+fn wake_if_affected(group: &mut Group<KvMachine>, store: StoreId, why: WakeReason) -> bool {
     let peer = group.machine().and_then(|machine| machine.shard().peer_on(store));
     let Some(peer) = peer.copied() else { return false };
     let is_leader = group.leadership().0 == peer.replica;
     // Campaign even if the group is awake. A request may have woken it just now, so that its election timer has barely
     // started.
-    if is_leader && why == Why::Lost {
+    if is_leader && why == WakeReason::Lost {
         group.wake_to_campaign();
         return true;
     }
-    let must_wake = group.is_quiet() && (is_leader || group.leads() || why == Why::Back);
+    let must_wake = group.is_quiesced() && (is_leader || group.is_leader() || why == WakeReason::Reconnected);
     if must_wake {
         group.wake();
     }

@@ -11,14 +11,14 @@ use crate::{
     engine::{EngineError, Table, View, group_key, shard_of},
     planted,
     probe::probe,
-    raft::GroupRow,
-    shard::{KvMachine, Sums},
+    raft::ApplyState,
+    shard::{KvMachine, ShardStats},
     types::{KeyRange, Shard, ShardId},
     wire::decode,
 };
 
 /// The bytes charged per row in addition to its key and value, so that a step over tiny rows is short too.
-const ROW_BYTES: u64 = 64;
+const ROW_OVERHEAD_BYTES: u64 = 64;
 
 /// The persisted metadata of a replica with data, read from a view.
 #[derive(Clone, Debug)]
@@ -29,7 +29,7 @@ pub struct StoredReplica {
     pub applied: u64,
     /// The index of the last entry that was truncated from the log.
     pub truncated: u64,
-    sums: Sums,
+    stats: ShardStats,
 }
 
 impl StoredReplica {
@@ -37,19 +37,19 @@ impl StoredReplica {
     /// decoded.
     pub fn read(view: &View, shard: ShardId) -> Result<Option<StoredReplica>, EngineError> {
         let row = view.get(Table::Group, &group_key(shard))?;
-        let row = row.and_then(|row| decode::<GroupRow>(&row).ok()).filter(GroupRow::is_initialised);
+        let row = row.and_then(|row| decode::<ApplyState>(&row).ok()).filter(ApplyState::is_initialised);
         let machine = row.as_ref().and_then(|row| KvMachine::decode(&row.machine).ok());
         Ok(row.zip(machine).map(|(row, machine)| StoredReplica {
             shard: machine.shard().clone(),
             applied: row.applied,
             truncated: row.truncated,
-            sums: machine.sums(),
+            stats: machine.stats(),
         }))
     }
 
     /// Returns the applied index of this store's replica of `shard`. Returns `u64::MAX` if the shard was merged into
     /// the replica that now owns `key`, and zero if there is no such replica either.
-    pub fn progress(view: &View, shard: ShardId, key: &[u8]) -> Result<u64, EngineError> {
+    pub fn applied_index(view: &View, shard: ShardId, key: &[u8]) -> Result<u64, EngineError> {
         if let Some(replica) = StoredReplica::read(view, shard)? {
             return Ok(replica.applied);
         }
@@ -87,11 +87,11 @@ pub fn stored_replicas(view: &View) -> Result<Vec<StoredReplica>, EngineError> {
 
 /// Returns the key ranges of the snapshots that are being received or installed. No replica owns their rows yet, but
 /// one will later serve them without reading them first.
-pub fn arriving_ranges(view: &View) -> Result<Vec<KeyRange>, EngineError> {
-    let mut ranges = Garbage::unfinished(view)?;
+pub fn incoming_snapshot_ranges(view: &View) -> Result<Vec<KeyRange>, EngineError> {
+    let mut ranges = Garbage::unfinished_snapshot_ranges(view)?;
     for row in view.scan(Table::Install, &[], &[])? {
         // Skip a record that cannot be decoded. Its replica is quarantined.
-        ranges.extend(decode::<Installing>(&row?.1).ok().and_then(|installing| installing.head.range));
+        ranges.extend(decode::<Installing>(&row?.1).ok().and_then(|installing| installing.header.range));
     }
     Ok(ranges)
 }
@@ -99,12 +99,12 @@ pub fn arriving_ranges(view: &View) -> Result<Vec<KeyRange>, EngineError> {
 /// An incremental pass over all rows of a store, which checks them for corruption.
 pub struct Scrub {
     /// The key at which to resume: all replicas before it are scrubbed. `None` after the last replica.
-    from: Option<Vec<u8>>,
+    next_key: Option<Vec<u8>>,
     /// A cached list of the remaining replicas. Splits, merges and moves may have made it stale.
-    listed: VecDeque<Shard>,
-    reading: Option<Reading>,
+    remaining: VecDeque<Shard>,
+    current: Option<ReplicaScan>,
     /// The unread key ranges of the snapshots that were in progress when the scrub began.
-    arriving: Vec<KeyRange>,
+    incoming_ranges: Vec<KeyRange>,
     /// The other tables that remain to be read, and the next key to read in the first of them.
     tables: (VecDeque<Table>, Vec<u8>),
     /// The total size of the keys and values of all replicas when the scrub began, in bytes.
@@ -114,47 +114,47 @@ pub struct Scrub {
 }
 
 /// The scrub's progress through one replica, whose rows are all read from the same view.
-struct Reading {
+struct ReplicaScan {
     view: View,
     replica: StoredReplica,
-    rest: KeyRange,
+    unread: KeyRange,
     /// The stats of the rows read so far. `None` if they cannot be verified, because a value is corrupt or a snapshot
     /// is replacing the rows.
-    sums: Option<Sums>,
+    stats: Option<ShardStats>,
 }
 
 /// The result of one step of a [`Scrub`].
 #[derive(Debug, Default)]
-pub struct Scrubbed {
+pub struct ScrubStep {
     /// The bytes of user keys and values that the step read.
     pub bytes: u64,
     /// A shard whose rows do not match its stats, if the step found one.
-    pub miscounted: Option<ShardId>,
+    pub stats_mismatch: Option<ShardId>,
 }
 
 impl Scrub {
-    /// Creates a scrub of the replicas in `view` starting at the key `from`, followed by all other tables.
-    pub fn of_store(view: &View, from: Vec<u8>) -> Result<Scrub, EngineError> {
+    /// Creates a scrub of the replicas in `view` starting at the key `next_key`, followed by all other tables.
+    pub fn for_store(view: &View, from: Vec<u8>) -> Result<Scrub, EngineError> {
         let tables = Table::ALL.iter().copied().filter(|table| *table != Table::Data).collect();
         let all = stored_replicas(view)?;
-        let (bytes_total, replicas) = (all.iter().map(|replica| replica.sums.bytes).sum(), all.len());
-        Ok(Scrub { from: Some(from), tables: (tables, Vec::new()), bytes_total, replicas, ..Scrub::of_tables() })
+        let (bytes_total, replicas) = (all.iter().map(|replica| replica.stats.bytes).sum(), all.len());
+        Ok(Scrub { next_key: Some(from), tables: (tables, Vec::new()), bytes_total, replicas, ..Scrub::for_tables() })
     }
 
-    /// Adds the [`arriving_ranges`] of `view` to the scrub. Otherwise, a snapshot that finishes after the scrub has
+    /// Adds the [`incoming_snapshot_ranges`] of `view` to the scrub. Otherwise, a snapshot that finishes after the scrub has
     /// passed its keys would be missed. Snapshots that start later need no check, because their rows are freshly
     /// written.
-    pub fn with_arriving(self, view: &View) -> Result<Scrub, EngineError> {
-        Ok(Scrub { arriving: arriving_ranges(view)?, ..self })
+    pub fn with_incoming_snapshots(self, view: &View) -> Result<Scrub, EngineError> {
+        Ok(Scrub { incoming_ranges: incoming_snapshot_ranges(view)?, ..self })
     }
 
     /// Creates a scrub of all tables of a file that contains no shards.
-    pub fn of_tables() -> Scrub {
+    pub fn for_tables() -> Scrub {
         Scrub {
-            from: None,
-            listed: VecDeque::new(),
-            reading: None,
-            arriving: Vec::new(),
+            next_key: None,
+            remaining: VecDeque::new(),
+            current: None,
+            incoming_ranges: Vec::new(),
             tables: (Table::ALL.iter().copied().collect(), Vec::new()),
             bytes_total: 0,
             replicas: 0,
@@ -163,72 +163,72 @@ impl Scrub {
 
     /// Returns whether the scrub has read everything.
     pub fn is_done(&self) -> bool {
-        self.from.is_none() && self.tables.0.is_empty()
+        self.next_key.is_none() && self.tables.0.is_empty()
     }
 
     /// Returns the key at which the scrub will resume, if it is between two replicas. The scrub holds no view at that
     /// point, so it can pause for a long time.
-    pub fn resting_at(&self) -> Option<&[u8]> {
-        self.from.as_deref().filter(|_| self.reading.is_none())
+    pub fn resume_key(&self) -> Option<&[u8]> {
+        self.next_key.as_deref().filter(|_| self.current.is_none())
     }
 
     /// Reads about `bytes_max` more bytes. `view` must be a current view of the engine.
-    pub fn step(&mut self, view: View, bytes_max: u64) -> Result<Scrubbed, EngineError> {
-        if self.reading.is_none() {
-            self.reading = self.next_replica(&view)?;
+    pub fn step(&mut self, view: View, bytes_max: u64) -> Result<ScrubStep, EngineError> {
+        if self.current.is_none() {
+            self.current = self.next_replica(&view)?;
         }
-        let Some(mut reading) = self.reading.take() else {
-            return self.read_other_rows(&view, bytes_max).map(|()| Scrubbed::default());
+        let Some(mut reading) = self.current.take() else {
+            return self.read_other_rows(&view, bytes_max).map(|()| ScrubStep::default());
         };
-        let (bytes, is_done) = read_rows(&reading.view, &mut reading.rest, &mut reading.sums, bytes_max)?;
+        let (bytes, is_done) = read_rows(&reading.view, &mut reading.unread, &mut reading.stats, bytes_max)?;
         if !is_done {
-            self.reading = Some(reading);
-            return Ok(Scrubbed { bytes, miscounted: None });
+            self.current = Some(reading);
+            return Ok(ScrubStep { bytes, stats_mismatch: None });
         }
-        let StoredReplica { shard, sums, .. } = reading.replica;
+        let StoredReplica { shard, stats, .. } = reading.replica;
         // After the last replica, continue directly with the other tables.
-        self.from = Some(shard.range.end).filter(|end| !end.is_empty());
-        Ok(Scrubbed { bytes, miscounted: reading.sums.is_some_and(|found| found != sums).then_some(shard.id) })
+        self.next_key = Some(shard.range.end).filter(|end| !end.is_empty());
+        Ok(ScrubStep { bytes, stats_mismatch: reading.stats.is_some_and(|found| found != stats).then_some(shard.id) })
     }
 
-    fn next_replica(&mut self, view: &View) -> Result<Option<Reading>, EngineError> {
-        let Some(from) = self.from.clone() else { return Ok(None) };
+    fn next_replica(&mut self, view: &View) -> Result<Option<ReplicaScan>, EngineError> {
+        let Some(from) = self.next_key.clone() else { return Ok(None) };
         // Shards split, merge and move during a scrub, so use the cached list only if its next shard still contains
-        // `from`.
-        let listed = self.listed.pop_front().map(|shard| StoredReplica::read(view, shard.id)).transpose()?.flatten();
+        // `next_key`.
+        let listed = self.remaining.pop_front().map(|shard| StoredReplica::read(view, shard.id)).transpose()?.flatten();
         let mut replica = listed.filter(|replica| replica.shard.range.contains(&from));
         if replica.is_none() {
             let is_ahead = |shard: &Shard| shard.range.end.is_empty() || shard.range.end > from;
             let mut ahead = stored_replicas(view)?.into_iter().filter(|replica| is_ahead(&replica.shard));
             replica = ahead.next();
-            self.listed = ahead.map(|replica| replica.shard).collect();
+            self.remaining = ahead.map(|replica| replica.shard).collect();
         }
         planted!(ScrubSkipsLastShard, let replica = replica.filter(|replica| !replica.shard.range.end.is_empty()));
         let Some(replica) = replica else {
-            self.from = None;
+            self.next_key = None;
             return Ok(None);
         };
         let is_installing = view.get(Table::Install, &group_key(replica.shard.id))?.is_some();
-        let (rest, sums) = (replica.shard.range.clone(), (!is_installing).then(Sums::default));
-        Ok(Some(Reading { view: view.clone(), replica, rest, sums }))
+        let (unread, stats) = (replica.shard.range.clone(), (!is_installing).then(ShardStats::default));
+        Ok(Some(ReplicaScan { view: view.clone(), replica, unread, stats }))
     }
 
     fn read_other_rows(&mut self, view: &View, mut bytes_left: u64) -> Result<(), EngineError> {
-        if let Some(mut rest) = self.arriving.pop() {
-            probe!(Damage, "a scrub reads the rows of an arriving snapshot");
+        if let Some(mut rest) = self.incoming_ranges.pop() {
+            probe!(Corruption, "a scrub reads the rows of an arriving snapshot");
             let (_, is_done) = read_rows(view, &mut rest, &mut None, bytes_left)?;
-            self.arriving.extend((!is_done).then_some(rest));
+            self.incoming_ranges.extend((!is_done).then_some(rest));
             return Ok(());
         }
         while let Some(&table) = self.tables.0.front() {
             // Skip long values. A snapshot's receiver will soon read its staged values anyway.
-            for row in view.scan_glimpses(table, &self.tables.1, &[])? {
+            for row in view.scan_previews(table, &self.tables.1, &[])? {
                 let (key, row) = row?;
                 if bytes_left == 0 {
                     self.tables.1 = key;
                     return Ok(());
                 }
-                bytes_left = bytes_left.saturating_sub(ROW_BYTES + (key.len() + row.bytes()) as u64);
+                bytes_left = bytes_left.saturating_sub(ROW_OVERHEAD_BYTES + (key.len() + row.bytes()) as u64);
             }
             self.tables.0.pop_front();
             self.tables.1.clear();
@@ -237,28 +237,28 @@ impl Scrub {
     }
 }
 
-/// Reads about `bytes_left` bytes from the start of `rest`, advances `rest`, and adds the rows' stats to `found`.
+/// Reads about `bytes_left` bytes from the start of `unread`, advances `unread`, and adds the rows' stats to `found`.
 /// Returns the bytes read, and whether the end of the range was reached.
 fn read_rows(
     view: &View,
     rest: &mut KeyRange,
-    found: &mut Option<Sums>,
+    found: &mut Option<ShardStats>,
     mut bytes_left: u64,
 ) -> Result<(u64, bool), EngineError> {
     let mut bytes = 0;
-    for row in view.scrub(Table::Data, &rest.start, &rest.end)? {
+    for row in view.scan_verified(Table::Data, &rest.start, &rest.end)? {
         let (key, sums) = match row {
             Ok((key, row)) => {
-                let sums = Sums::of(&key, &row);
+                let sums = ShardStats::from_row(&key, &row);
                 (key, Some(sums))
             }
-            Err(EngineError::DamagedValue(key)) => (key.into(), None),
+            Err(EngineError::CorruptValue(key)) => (key.into(), None),
             Err(error) => return Err(error),
         };
         let length = sums.map_or(0, |sums| sums.bytes);
         *found = found.zip(sums).map(|(before, sums)| before.plus(sums));
         bytes += length;
-        bytes_left = bytes_left.saturating_sub(ROW_BYTES + length);
+        bytes_left = bytes_left.saturating_sub(ROW_OVERHEAD_BYTES + length);
         if bytes_left == 0 {
             rest.start = [&key[..], &[0]].concat();
             return Ok((bytes, false));

@@ -10,41 +10,41 @@ type Leadership = (Epoch, ReplicaId, u64);
 
 /// The replica status that was last reported to the node, and what may have changed since.
 #[derive(Default)]
-pub(super) struct Reported {
+pub(super) struct ReportedStatus {
     leaderships: BTreeMap<ShardId, Leadership>,
-    touched: BTreeSet<ShardId>,
-    quarantine: bool,
+    dirty: BTreeSet<ShardId>,
+    has_quarantine_changed: bool,
 }
 
-impl Reported {
+impl ReportedStatus {
     /// Marks the replica of `shard` as possibly changed, so that the next report checks it.
-    pub fn touch(&mut self, shard: ShardId) {
-        self.touched.insert(shard);
+    pub fn mark_dirty(&mut self, shard: ShardId) {
+        self.dirty.insert(shard);
     }
 
     /// Records that a replica was quarantined, or that a quarantined replica was destroyed.
     pub fn quarantine_changed(&mut self) {
-        self.quarantine = true;
+        self.has_quarantine_changed = true;
     }
 
     /// Sends the status changes since the last call, if there are any.
     pub fn report(&mut self, replicas: &Replicas, out: &mut StoreReady) {
         let mut change = StatusChange::default();
-        for shard in std::mem::take(&mut self.touched) {
+        for shard in std::mem::take(&mut self.dirty) {
             let group = replicas.group(shard);
             match group.and_then(|group| Some((group, group.machine()?.shard().epoch))) {
                 Some((group, epoch)) => {
-                    let (leader, term) = group.routed_leadership();
+                    let (leader, term) = group.leadership_for_routes();
                     let leadership = (epoch, leader, term);
                     if self.leaderships.insert(shard, leadership) != Some(leadership) {
                         change.changed.extend(route(group));
                     }
                 }
-                None if self.leaderships.remove(&shard).is_some() => change.gone.push(shard),
+                None if self.leaderships.remove(&shard).is_some() => change.removed.push(shard),
                 None => {}
             }
         }
-        if std::mem::take(&mut self.quarantine) {
+        if std::mem::take(&mut self.has_quarantine_changed) {
             change.quarantined = Some(replicas.quarantine_reasons());
         }
         if change != StatusChange::default() {

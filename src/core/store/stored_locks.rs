@@ -4,7 +4,7 @@
 use super::stored_replicas;
 use crate::{
     engine::{EngineError, View},
-    shard::Head,
+    shard::RowHeader,
     wire::LockPage,
 };
 
@@ -24,7 +24,7 @@ pub fn stored_locks(view: &View, from: &[u8]) -> Result<LockPage, EngineError> {
             return Ok(LockPage { locks, next: Some(key.into()) });
         }
         // Skip keys outside all replicas: the rows of a removed replica keep their locks until they are deleted.
-        if let Some(head) = Head::read(view, &key)?
+        if let Some(head) = RowHeader::read(view, &key)?
             && let Some((owner, _)) = head.row.writer()
             && replicas.iter().any(|replica| replica.shard.range.contains(&key))
         {
@@ -32,5 +32,5 @@ pub fn stored_locks(view: &View, from: &[u8]) -> Result<LockPage, EngineError> {
             locks.push((key.into(), owner.clone()));
         }
     }
-    Ok(LockPage { locks, next: flagged.next.map(Into::into) })
+    Ok(LockPage { locks, next: flagged.next_key.map(Into::into) })
 }

@@ -62,7 +62,7 @@ impl Tokens {
     }
 
     /// Drops the pending proposals of `shard`, whose raft group is gone and will report no more outcomes.
-    pub fn forget(&mut self, shard: ShardId) {
+    pub fn remove_shard(&mut self, shard: ShardId) {
         self.proposers.retain(|_, (own, _)| *own != shard);
     }
 }
@@ -72,14 +72,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_outcome_finds_its_proposer_once_unless_the_replica_is_gone() {
+    fn proposer_is_returned_once_unless_replica_is_gone() {
         let mut tokens = Tokens::default();
         let [split, lost, _] = [(1, Proposer::Split), (2, Proposer::Sweep), (3, Proposer::Sweep)].map(|(shard, by)| {
             let token = tokens.issue();
             tokens.assign(token, ShardId(shard), by);
             token
         });
-        tokens.forget(ShardId(2));
+        tokens.remove_shard(ShardId(2));
         assert!(tokens.pending(Proposer::Sweep).eq([ShardId(3)]));
         assert_eq!(tokens.take(split), Some((ShardId(1), Proposer::Split)));
         assert_eq!([tokens.take(split), tokens.take(lost)], [None, None]);

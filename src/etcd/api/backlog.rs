@@ -16,32 +16,32 @@ use matrixkv_base::types::Instant;
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 
 use crate::{
-    host::{Limits, holding},
+    host::{Limits, attach_permit},
     mvcc::Shared,
 };
 
 /// The time within which a client must read a response. The other ports use the same timeout.
-const PATIENCE: Duration = Duration::from_secs(60);
+const UNREAD_TIMEOUT: Duration = Duration::from_secs(60);
 /// The time within which a client must read a response while other calls are waiting for memory.
-const PATIENCE_IN_NEED: Duration = Duration::from_secs(3);
-const CHECK_EVERY: Duration = Duration::from_secs(1);
+const SHORTAGE_UNREAD_TIMEOUT: Duration = Duration::from_secs(3);
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// One connection may use the memory for responses divided by this number.
-const SHARES: usize = 4;
+const SHARE_DIVISOR: usize = 4;
 
 /// The unread responses of one connection, and the connection's share of the response memory.
 pub(crate) struct Backlog {
     /// The creation time of each unread response, keyed by an ascending sequence number.
     unread: Mutex<BTreeMap<u64, Instant>>,
-    has_some: Notify,
+    has_unread: Notify,
     /// The connection's share of the response memory. One permit is one byte.
     share: Arc<Semaphore>,
     share_bytes: u32,
 }
 
 /// Removes a response from the backlog when it is dropped.
-struct Unread(Arc<Backlog>, u64);
+struct UnreadGuard(Arc<Backlog>, u64);
 
-impl Drop for Unread {
+impl Drop for UnreadGuard {
     fn drop(&mut self) {
         self.0.lock().remove(&self.1);
     }
@@ -49,20 +49,20 @@ impl Drop for Unread {
 
 impl Backlog {
     pub fn new(limits: &Limits) -> Backlog {
-        let share_bytes = u32::try_from(limits.answer_bytes / SHARES).unwrap_or(u32::MAX);
+        let share_bytes = u32::try_from(limits.response_bytes / SHARE_DIVISOR).unwrap_or(u32::MAX);
         let share = Arc::new(Semaphore::new(share_bytes as usize));
-        Backlog { unread: Mutex::default(), has_some: Notify::new(), share, share_bytes }
+        Backlog { unread: Mutex::default(), has_unread: Notify::new(), share, share_bytes }
     }
 
     /// Reserves part of the connection's share for a read response, unless that would have to wait. A response larger
     /// than the share takes all of it.
-    pub fn try_room(&self, bytes: usize) -> Option<OwnedSemaphorePermit> {
+    pub fn try_reserve(&self, bytes: usize) -> Option<OwnedSemaphorePermit> {
         self.share.clone().try_acquire_many_owned(self.permits(bytes)).ok()
     }
 
     /// Reserves part of the connection's share for a read response, waiting until the client has read enough earlier
     /// responses.
-    pub async fn room(&self, bytes: usize) -> OwnedSemaphorePermit {
+    pub async fn reserve(&self, bytes: usize) -> OwnedSemaphorePermit {
         self.share.clone().acquire_many_owned(self.permits(bytes)).await.expect("it is never closed")
     }
 
@@ -79,20 +79,20 @@ impl Backlog {
         let mut unread = self.lock();
         let number = unread.last_key_value().map_or(0, |(last, _)| last + 1);
         unread.insert(number, now);
-        self.has_some.notify_one();
-        holding(response, Box::new(Unread(self.clone(), number)))
+        self.has_unread.notify_one();
+        attach_permit(response, Box::new(UnreadGuard(self.clone(), number)))
     }
 
     /// Resolves when a response has been unread for too long, so that the connection must be closed.
-    pub async fn overdue(&self, shared: &Shared) {
+    pub async fn until_overdue(&self, shared: &Shared) {
         loop {
             if self.lock().is_empty() {
-                self.has_some.notified().await;
+                self.has_unread.notified().await;
             }
-            let shortages = shared.shortages();
-            shared.host.sleep(CHECK_EVERY).await;
-            let patience = if shared.shortages() == shortages { PATIENCE } else { PATIENCE_IN_NEED };
-            if self.lock().first_key_value().is_some_and(|(_, made)| shared.host.now().since(*made) >= patience) {
+            let shortages = shared.memory_shortages();
+            shared.host.sleep(CHECK_INTERVAL).await;
+            let timeout = if shared.memory_shortages() == shortages { UNREAD_TIMEOUT } else { SHORTAGE_UNREAD_TIMEOUT };
+            if self.lock().first_key_value().is_some_and(|(_, made)| shared.host.now().since(*made) >= timeout) {
                 return;
             }
         }

@@ -42,7 +42,7 @@ pub struct Responses {
 
 /// Returns the status for a failed connection, after which a write may have been applied. Servers use the same code,
 /// `UNKNOWN`, only for locks and elections.
-fn broken(why: impl Display) -> Status {
+fn connection_error(why: impl Display) -> Status {
     Status::new(Code::UNKNOWN, format!("the connection has failed: {why}"))
 }
 
@@ -62,7 +62,7 @@ impl Connection {
     ) -> Result<Connection, Status> {
         let mut builder = Builder::new(spawner.clone());
         let handshake = builder.initial_stream_window_size(window).handshake(TokioIo::new(socket));
-        let (sender, driver) = handshake.await.map_err(broken)?;
+        let (sender, driver) = handshake.await.map_err(connection_error)?;
         // Ignore the connection's result: each call gets its own error if the connection fails.
         spawner.execute(async move { drop(driver.await) });
         Ok(Connection { sender, address: address.to_owned(), token: None, metadata: HeaderMap::new() })
@@ -77,7 +77,7 @@ impl Connection {
     /// `v3lockpb.Lock/Lock`.
     pub async fn call<R: Message + Default>(&self, method: &str, request: &impl Message) -> Result<R, Status> {
         let mut responses = self.responses(method, request).await?;
-        let response = responses.next().await?.ok_or_else(|| broken("the call has no response"))?;
+        let response = responses.next().await?.ok_or_else(|| connection_error("the call has no response"))?;
         // Read to the end of the stream, because the status is in the trailers.
         responses.next::<R>().await?;
         Ok(response)
@@ -108,10 +108,13 @@ impl Connection {
         }
         let mut request = request.body(body).map_err(Status::invalid)?;
         request.headers_mut().extend(self.metadata.clone());
-        let response = self.sender.clone().send_request(request).await.map_err(broken)?;
-        grpc::outcome(response.headers()).transpose()?;
+        let response = self.sender.clone().send_request(request).await.map_err(connection_error)?;
+        grpc::parse_status(response.headers()).transpose()?;
         if !response.status().is_success() {
-            return Err(broken(format_args!("the server answers {}, and may not be an etcd", response.status())));
+            return Err(connection_error(format_args!(
+                "the server answers {}, and may not be an etcd",
+                response.status()
+            )));
         }
         Ok(Responses { body: response.into_body(), buffer: BytesMut::new() })
     }
@@ -130,14 +133,14 @@ impl Responses {
     pub async fn next<R: Message + Default>(&mut self) -> Result<Option<R>, Status> {
         loop {
             if let Some(message) = grpc::take_message(&mut self.buffer, i32::MAX as usize)? {
-                return R::decode(message).map(Some).map_err(broken);
+                return R::decode(message).map(Some).map_err(connection_error);
             }
-            let frame = self.body.frame().await.ok_or_else(|| broken("the call has no status"))?;
-            match frame.map_err(broken)?.into_data() {
+            let frame = self.body.frame().await.ok_or_else(|| connection_error("the call has no status"))?;
+            match frame.map_err(connection_error)?.into_data() {
                 Ok(data) => self.buffer.extend_from_slice(&data),
                 Err(frame) => {
-                    let outcome = frame.trailers_ref().and_then(grpc::outcome);
-                    return outcome.ok_or_else(|| broken("the call has no status"))?.map(|()| None);
+                    let outcome = frame.trailers_ref().and_then(grpc::parse_status);
+                    return outcome.ok_or_else(|| connection_error("the call has no status"))?.map(|()| None);
                 }
             }
         }

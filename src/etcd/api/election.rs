@@ -17,7 +17,7 @@ use prost::Message;
 use tokio::sync::oneshot;
 
 use super::{
-    guard::{Wishes, guard},
+    guard::{CallOptions, guard_stream},
     methods::Method,
     outbound::Outbound,
     session::Session,
@@ -35,7 +35,7 @@ use crate::{
 /// The TTL in seconds of the lease granted to a candidate that specifies none, as in etcd.
 const DEFAULT_TTL: i64 = 60;
 /// The delay before a failed read or withdrawal is retried.
-const PAUSE: Duration = Duration::from_millis(200);
+const RETRY_DELAY: Duration = Duration::from_millis(200);
 
 /// etcd's enum values for compare targets, compare results, sort orders and sort targets.
 const CREATE: i32 = 1;
@@ -47,10 +47,10 @@ const BY_CREATE: i32 = 2;
 
 /// The state of one `Lock` or `Campaign` call.
 struct Candidate {
-    own: LeaderKey,
+    leader_key: LeaderKey,
     /// The revision at which this call wrote the key. A later call with the same lease takes the key over by writing it
     /// again.
-    written: i64,
+    written_revision: i64,
     /// Whether it is certain that no earlier call was told that the key leads. That holds if this call created the key,
     /// or saw it waiting behind another candidate.
     is_first_to_lead: bool,
@@ -62,10 +62,10 @@ pub(crate) async fn campaign(
     session: Session,
     method: Method,
     request: Bytes,
-    wishes: Wishes,
+    options: CallOptions,
 ) -> Result<Bytes, Status> {
     let (request, shared) = (decode::<LockRequest>(request)?, Arc::clone(&session.mirror().shared));
-    let (place, (mut sender, outcome)) = (shared.stream_place()?, oneshot::channel());
+    let (place, (mut sender, outcome)) = (shared.stream_permit()?, oneshot::channel());
     let run = async move {
         let _place = place;
         let mut candidate = match session.enqueue(request).await {
@@ -78,13 +78,13 @@ pub(crate) async fn campaign(
             // Keep the key on shutdown, so that the client keeps its place when it retries on another node.
             () = session.mirror().host().stopped() => return drop(sender.send(Err(Status::STOPPED))),
             // The caller of this function enforces the deadline, as it does for any other call.
-            ended = guard(&session, Wishes { deadline: None, ..wishes }) => ended.map(|()| 0),
-            revision = session.wait_for_turn(&mut candidate) => revision,
+            ended = guard_stream(&session, CallOptions { deadline: None, ..options }) => ended.map(|()| 0),
+            revision = session.wait_until_leader(&mut candidate) => revision,
         };
         let has_failed = led.is_err();
         let response = |header| match method {
-            Method::Lock => frame(&LockResponse { header, key: candidate.own.key.clone() }),
-            _ => frame(&CampaignResponse { header, leader: Some(candidate.own.clone()) }),
+            Method::Lock => frame(&LockResponse { header, key: candidate.leader_key.key.clone() }),
+            _ => frame(&CampaignResponse { header, leader: Some(candidate.leader_key.clone()) }),
         };
         let is_gone = sender.send(led.map(|revision| response(session.header(revision)))).is_err();
         if has_failed || is_gone {
@@ -122,21 +122,21 @@ fn delete(key: &Bytes) -> RequestOp {
 }
 
 /// Returns the key range that holds all candidates of the election `name`.
-fn queue(name: &[u8]) -> KeyRange {
+fn candidates_range(name: &[u8]) -> KeyRange {
     KeyRange::of_prefix(&[name, b"/"].concat())
 }
 
 /// Returns an operation that reads the oldest or the newest candidate, depending on `sort_order`. Only keys created up
 /// to `max_create_revision` are considered, unless that is zero.
-fn candidate(name: &[u8], sort_order: i32, max_create_revision: i64) -> RequestOp {
-    let KeyRange { start, end } = queue(name);
+fn read_candidate(name: &[u8], sort_order: i32, max_create_revision: i64) -> RequestOp {
+    let KeyRange { start, end } = candidates_range(name);
     let range = RangeRequest { key: start.into(), range_end: end.into(), limit: 1, ..RangeRequest::default() };
     let range = RangeRequest { sort_order, sort_target: BY_CREATE, max_create_revision, ..range };
     RequestOp { request_range: Some(range), ..RequestOp::default() }
 }
 
 fn only_if(compare: Vec<Compare>, op: RequestOp) -> TxnRequest {
-    TxnRequest { compare, ..TxnRequest::of(op) }
+    TxnRequest { compare, ..TxnRequest::from_op(op) }
 }
 
 impl TxnResponse {
@@ -145,24 +145,25 @@ impl TxnResponse {
     }
 
     /// Returns the first key-value pair that the transaction's first operation has read, if any.
-    fn found(&self) -> Option<&KeyValue> {
-        self.found_by(0)
+    fn first_kv(&self) -> Option<&KeyValue> {
+        self.first_kv_of(0)
     }
 
-    fn found_by(&self, operation: usize) -> Option<&KeyValue> {
+    fn first_kv_of(&self, operation: usize) -> Option<&KeyValue> {
         self.responses.get(operation)?.response_range.as_ref()?.kvs.first()
     }
 }
 
 impl Session {
     /// Handles the non-blocking calls of the Lock and Election services: `Unlock`, `Leader`, `Proclaim` and `Resign`.
-    pub async fn of_election(&self, method: Method, request: Bytes) -> Result<Bytes, Status> {
+    pub async fn handle_election_call(&self, method: Method, request: Bytes) -> Result<Bytes, Status> {
         let response = match method {
-            Method::Unlock => self.run(TxnRequest::of(delete(&decode::<UnlockRequest>(request)?.key))).await?,
+            Method::Unlock => self.run(TxnRequest::from_op(delete(&decode::<UnlockRequest>(request)?.key))).await?,
             Method::Leader => {
-                let read =
-                    self.run(TxnRequest::of(candidate(&decode::<LockRequest>(request)?.name, ASCEND, 0))).await?;
-                let kv = Some(read.found().ok_or(Status::NO_ELECTED_LEADER)?.clone());
+                let read = self
+                    .run(TxnRequest::from_op(read_candidate(&decode::<LockRequest>(request)?.name, ASCEND, 0)))
+                    .await?;
+                let kv = Some(read.first_kv().ok_or(Status::NO_ELECTED_LEADER)?.clone());
                 return Ok(frame(&LeaderResponse { header: self.header(read.revision()), kv }));
             }
             _ => {
@@ -182,12 +183,13 @@ impl Session {
     /// only the latest state.
     pub async fn observe(&self, request: LockRequest, out: &Outbound) -> Result<(), Status> {
         let (listener, mut sent) = (self.mirror().subscriptions().listen(), None);
-        let subscription = listener.subscribe(queue(&request.name), 0);
+        let subscription = listener.subscribe(candidates_range(&request.name), 0);
         loop {
-            let read =
-                self.read_and_rest(&[&subscription], TxnRequest::of(candidate(&request.name, ASCEND, 0))).await?;
-            if read.found().is_some() && read.found() != sent.as_ref() {
-                sent = read.found().cloned();
+            let read = self
+                .park_and_read(&[&subscription], TxnRequest::from_op(read_candidate(&request.name, ASCEND, 0)))
+                .await?;
+            if read.first_kv().is_some() && read.first_kv() != sent.as_ref() {
+                sent = read.first_kv().cloned();
                 out.send(frame(&LeaderResponse { header: self.header(read.revision()), kv: sent.clone() })).await?;
             }
             listener.woken().await;
@@ -210,35 +212,40 @@ impl Session {
     async fn enqueue(&self, LockRequest { name, mut lease, value }: LockRequest) -> Result<Candidate, Status> {
         let _in_flight = self.caller.admit("etcd_lock")?;
         if lease == 0 {
-            let granted = self.change(Command::Grant(LeaseGrantRequest { id: 0, ttl: DEFAULT_TTL })).await?;
+            let granted = self.send_write(Command::Grant(LeaseGrantRequest { id: 0, ttl: DEFAULT_TTL })).await?;
             lease = *granted.leases.first().ok_or(Status::TIMED_OUT)?;
         }
         let digits = format!("/{}{:x}", if lease < 0 { "-" } else { "" }, lease.unsigned_abs());
-        let mut own = LeaderKey { key: [&name[..], digits.as_bytes()].concat().into(), name, rev: 0, lease };
-        let write = TxnRequest { success: vec![get(&own.key), put(&own, value)], ..TxnRequest::default() };
+        let mut leader_key = LeaderKey { key: [&name[..], digits.as_bytes()].concat().into(), name, rev: 0, lease };
+        let write =
+            TxnRequest { success: vec![get(&leader_key.key), put(&leader_key, value)], ..TxnRequest::default() };
         let response = self.run(write).await?;
-        probe!(Etcd, response.found().is_some(), "a candidate for an etcd lock keeps its place after a failed call");
-        own.rev = response.found().map_or(response.revision(), |kv| kv.create_revision);
-        Ok(Candidate { own, written: response.revision(), is_first_to_lead: response.found().is_none() })
+        probe!(Etcd, response.first_kv().is_some(), "a candidate for an etcd lock keeps its place after a failed call");
+        leader_key.rev = response.first_kv().map_or(response.revision(), |kv| kv.create_revision);
+        Ok(Candidate {
+            leader_key,
+            written_revision: response.revision(),
+            is_first_to_lead: response.first_kv().is_none(),
+        })
     }
 
     /// Waits until the candidate leads, and returns a revision at which it does. Each candidate watches only its
     /// predecessor, so a release wakes only one waiter.
-    async fn wait_for_turn(&self, waiter: &mut Candidate) -> Result<i64, Status> {
-        let own = waiter.own.clone();
+    async fn wait_until_leader(&self, waiter: &mut Candidate) -> Result<i64, Status> {
+        let own = waiter.leader_key.clone();
         let listener = self.mirror().subscriptions().listen();
         let of_own = listener.subscribe(KeyRange::of_key(&own.key), 0);
         let mut of_predecessor = None::<Subscription>;
-        let mut look = only_if(vec![is_created_at(&own.key, own.rev)], candidate(&own.name, DESCEND, own.rev - 1));
+        let mut look = only_if(vec![is_created_at(&own.key, own.rev)], read_candidate(&own.name, DESCEND, own.rev - 1));
         look.success.push(get(&own.key));
         loop {
             let subscriptions = Vec::from_iter(of_predecessor.iter().chain([&of_own]));
-            let read = self.read_and_rest(&subscriptions, look.clone()).await?;
+            let read = self.park_and_read(&subscriptions, look.clone()).await?;
             if !read.succeeded {
                 return Err(Status::SESSION_EXPIRED);
             }
-            let Some(predecessor) = read.found().map(|kv| KeyRange::of_key(&kv.key)) else {
-                let is_taken_over = read.found_by(1).is_some_and(|kv| kv.mod_revision != waiter.written);
+            let Some(predecessor) = read.first_kv().map(|kv| KeyRange::of_key(&kv.key)) else {
+                let is_taken_over = read.first_kv_of(1).is_some_and(|kv| kv.mod_revision != waiter.written_revision);
                 return if is_taken_over { self.claim(waiter).await } else { Ok(read.revision()) };
             };
             // The key does not lead yet, so no earlier call has been told that it does, though such a call may still be
@@ -257,7 +264,7 @@ impl Session {
     /// Rewrites the key of a candidate that has become the leader, after a later call has taken the key over. Otherwise
     /// that call could still give up and delete the key.
     async fn claim(&self, candidate: &Candidate) -> Result<i64, Status> {
-        let LeaderKey { key, rev, lease, .. } = &candidate.own;
+        let LeaderKey { key, rev, lease, .. } = &candidate.leader_key;
         let put = PutRequest { key: key.clone(), lease: *lease, ignore_value: true, ..PutRequest::default() };
         let put = RequestOp { request_put: Some(put), ..RequestOp::default() };
         let response = self.run(only_if(vec![is_created_at(key, *rev)], put)).await?;
@@ -266,14 +273,14 @@ impl Session {
 
     /// Parks `subscriptions` and runs `read`, so that any later change wakes their listener. Retries while the keyspace
     /// is unavailable, such as during a failover.
-    async fn read_and_rest(&self, subscriptions: &[&Subscription], read: TxnRequest) -> Result<TxnResponse, Status> {
+    async fn park_and_read(&self, subscriptions: &[&Subscription], read: TxnRequest) -> Result<TxnResponse, Status> {
         loop {
             // Park before the read, so that no change between the two is missed.
             for subscription in subscriptions {
-                subscription.rest(i64::MAX);
+                subscription.try_park(i64::MAX);
             }
             match self.run(read.clone()).await {
-                Err(why) if why.code == Code::UNAVAILABLE => self.mirror().host().sleep(PAUSE).await,
+                Err(why) if why.code == Code::UNAVAILABLE => self.mirror().host().sleep(RETRY_DELAY).await,
                 outcome => return outcome,
             }
         }
@@ -281,22 +288,22 @@ impl Session {
 
     /// Deletes the key of a call that has given up, unless a later call has rewritten it. Retries until an outage is
     /// over.
-    async fn withdraw(&self, Candidate { own, written, is_first_to_lead }: &Candidate) {
-        let mut remove = delete(&own.key);
+    async fn withdraw(&self, Candidate { leader_key, written_revision, is_first_to_lead }: &Candidate) {
+        let mut remove = delete(&leader_key.key);
         if !is_first_to_lead {
             // The current holder may have repeated its call, so delete the key only if an older candidate exists.
-            let KeyRange { start, end } = queue(&own.name);
+            let KeyRange { start, end } = candidates_range(&leader_key.name);
             let is_oldest =
-                Compare { result: GREATER, range_end: end.into(), ..is_created_at(&start.into(), own.rev - 1) };
+                Compare { result: GREATER, range_end: end.into(), ..is_created_at(&start.into(), leader_key.rev - 1) };
             let unless_oldest = TxnRequest { compare: vec![is_oldest], success: Vec::new(), failure: vec![remove] };
             remove = RequestOp { request_txn: Some(unless_oldest), ..RequestOp::default() };
         }
-        let withdrawal = only_if(vec![is_written_at(&own.key, *written)], remove);
+        let withdrawal = only_if(vec![is_written_at(&leader_key.key, *written_revision)], remove);
         probe!(Etcd, "a candidate for an etcd lock leaves the queue");
         // The condition makes retries safe. Retry on a full disk or a memory shortage too, because both are temporary.
         let may_pass = |why: Status| matches!(why.code, Code::UNAVAILABLE | Code::RESOURCE_EXHAUSTED);
         while self.run(withdrawal.clone()).await.is_err_and(may_pass) {
-            self.mirror().host().sleep(PAUSE).await;
+            self.mirror().host().sleep(RETRY_DELAY).await;
         }
     }
 }

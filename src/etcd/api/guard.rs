@@ -8,49 +8,49 @@ use matrixkv_base::types::Instant;
 use super::session::Session;
 use crate::{
     format::{Status, schema::Field},
-    mvcc::Mirror,
+    mvcc::KeyspaceMirror,
 };
 
 /// The interval at which a stream checks its login, and its node's contact with the cluster.
-const CHECK_EVERY: Duration = Duration::from_millis(500);
+const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// A stream that requires a leader reads the head if its node has not done so for this long.
 const HEAD_AGE_MAX: Duration = Duration::from_secs(1);
 /// How long a stream that requires a leader waits for the cluster before it fails, so that its client tries another
 /// node. etcd uses the same timeout.
-pub(crate) const LEADER_WITHIN: Duration = Duration::from_secs(3);
+pub(crate) const LEADER_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The options that a client has set in the headers of a call.
 #[derive(Clone, Copy)]
-pub(crate) struct Wishes {
+pub(crate) struct CallOptions {
     /// Whether the call must fail on an isolated node, so that its client tries another one. Set by the `hasleader`
     /// header.
     pub needs_leader: bool,
     /// The time at which the client gives up.
     pub deadline: Option<Instant>,
     /// The fields of the response message if the client uses JSON, or `None` for gRPC.
-    pub json: Option<&'static [Field]>,
+    pub json_fields: Option<&'static [Field]>,
 }
 
 /// Runs until a stream must end, and returns the reason. It runs beside the stream's work, so it also ends a stream
 /// that is busy, idle or blocked on its client.
-pub(crate) async fn guard(session: &Session, wishes: Wishes) -> Result<(), Status> {
+pub(crate) async fn guard_stream(session: &Session, options: CallOptions) -> Result<(), Status> {
     let host = session.mirror().host();
     loop {
-        let left = wishes.deadline.map(|deadline| deadline.since(host.now()));
+        let left = options.deadline.map(|deadline| deadline.since(host.now()));
         if left == Some(Duration::ZERO) {
             return Err(Status::DEADLINE_EXCEEDED);
         }
-        host.sleep(left.unwrap_or(CHECK_EVERY).min(CHECK_EVERY)).await;
-        session.demand_current()?;
-        if wishes.needs_leader {
+        host.sleep(left.unwrap_or(CHECK_INTERVAL).min(CHECK_INTERVAL)).await;
+        session.require_valid_login()?;
+        if options.needs_leader {
             let mirror = session.mirror();
-            if host.now().since(mirror.confirmed()) > HEAD_AGE_MAX {
+            if host.now().since(mirror.confirmed_at()) > HEAD_AGE_MAX {
                 let mut sync = pin!(mirror.sync());
-                while host.within(CHECK_EVERY, &mut sync).await.is_none() {
-                    demand_leader(mirror)?;
+                while host.with_timeout(CHECK_INTERVAL, &mut sync).await.is_none() {
+                    require_leader(mirror)?;
                 }
             }
-            demand_leader(mirror)?;
+            require_leader(mirror)?;
         }
     }
 }
@@ -58,15 +58,15 @@ pub(crate) async fn guard(session: &Session, wishes: Wishes) -> Result<(), Statu
 /// Fails if this node has lost contact with the cluster. The same check ends streams and rejects new calls, so that a
 /// client whose stream was ended does not hang at the same node again. A fast failure to read the head, such as under
 /// overload, counts only if it persists.
-pub(crate) fn demand_leader(mirror: &Mirror) -> Result<(), Status> {
+pub(crate) fn require_leader(mirror: &KeyspaceMirror) -> Result<(), Status> {
     let host = mirror.host();
-    let (unanswered, is_cut_off) = (mirror.unanswered_for(), host.is_cut_off());
-    if unanswered < CHECK_EVERY && !is_cut_off {
+    let (unanswered, is_cut_off) = (mirror.unreachable_for(), host.is_isolated());
+    if unanswered < CHECK_INTERVAL && !is_cut_off {
         return Ok(());
     }
-    let patience = host.patience(LEADER_WITHIN);
+    let timeout = host.scale_timeout(LEADER_TIMEOUT);
     // If stalled disks are the cause, no other node could read the head either. The host needs time to detect that, so
     // query it before the timeout has expired.
-    let is_stall = host.has_waited_for_disks(&mirror.rows.head(), patience);
-    if (is_cut_off || unanswered >= patience) && !is_stall { Err(Status::NO_LEADER) } else { Ok(()) }
+    let is_stall = host.is_quorum_stalled(&mirror.rows.head(), timeout);
+    if (is_cut_off || unanswered >= timeout) && !is_stall { Err(Status::NO_LEADER) } else { Ok(()) }
 }

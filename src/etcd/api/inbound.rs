@@ -42,17 +42,25 @@ pub(crate) struct Inbound {
     /// Whether the call has a single request. Only a streaming call may be idle between messages.
     is_single: bool,
     /// The deadline for the partly received message, and the buffer length at which that deadline is extended.
-    due: Option<(Instant, usize)>,
+    receive_deadline: Option<(Instant, usize)>,
 }
 
 impl Inbound {
     pub fn new(shared: Arc<Shared>, body: Body, json: Option<&'static [Field]>) -> Inbound {
-        Inbound { shared, body, json, buffer: BytesMut::new(), permits: Vec::new(), is_single: false, due: None }
+        Inbound {
+            shared,
+            body,
+            json,
+            buffer: BytesMut::new(),
+            permits: Vec::new(),
+            is_single: false,
+            receive_deadline: None,
+        }
     }
 
     /// Reads the only request of the call, and returns it encoded as protobuf. Its memory stays charged until `self` is
     /// dropped.
-    pub async fn only(&mut self) -> Result<Bytes, Status> {
+    pub async fn read_single(&mut self) -> Result<Bytes, Status> {
         self.is_single = true;
         let bytes_max = self.shared.limits.message_bytes();
         let message = match self.json {
@@ -64,19 +72,19 @@ impl Inbound {
                     }
                 }
                 // An empty body means a message with no fields set.
-                self.take_json(fields)?.or_else(|| self.is_used_up().then(Bytes::new))
+                self.take_json(fields)?.or_else(|| self.is_buffer_empty().then(Bytes::new))
             }
             None => self.next_encoded(bytes_max).await?,
         };
         let message = message.ok_or_else(|| Status::invalid("the request is missing or incomplete"))?;
-        while self.is_used_up() && self.fill().await? {}
-        if self.is_used_up() { Ok(message) } else { Err(Status::invalid("this call takes one request")) }
+        while self.is_buffer_empty() && self.fill().await? {}
+        if self.is_buffer_empty() { Ok(message) } else { Err(Status::invalid("this call takes one request")) }
     }
 
     /// Returns the next request of a stream, or `None` after the last one. This method is cancel-safe.
     pub async fn next<M: Message + Default>(&mut self) -> Result<Option<M>, Status> {
         let message = self.next_encoded(STREAMED_BYTES_MAX).await?;
-        self.due = None;
+        self.receive_deadline = None;
         if self.buffer.is_empty() {
             (self.buffer, self.permits) = Default::default();
         }
@@ -96,12 +104,16 @@ impl Inbound {
                 return Err(Status::TOO_LARGE);
             }
             if !self.fill().await? {
-                return if self.is_used_up() { Ok(None) } else { Err(Status::invalid("the request is incomplete")) };
+                return if self.is_buffer_empty() {
+                    Ok(None)
+                } else {
+                    Err(Status::invalid("the request is incomplete"))
+                };
             }
         }
     }
 
-    fn is_used_up(&self) -> bool {
+    fn is_buffer_empty(&self) -> bool {
         self.buffer.is_empty() || self.json.is_some() && self.buffer.trim_ascii().is_empty()
     }
 
@@ -114,13 +126,14 @@ impl Inbound {
         let Some(frame) = frame else { return Ok(false) };
         let frame = frame.map_err(|error| Status::invalid(format_args!("the request broke off: {error}")))?;
         let Ok(data) = frame.into_data() else { return Ok(false) };
-        if self.buffer.len() + data.len() > Budget::UNCOUNTED {
+        if self.buffer.len() + data.len() > Budget::UNCHARGED_BYTES {
             // Release the old permits, or a stream whose buffer never fully drains would keep those for everything it
             // has ever sent.
-            if self.buffer.len() <= Budget::UNCOUNTED {
+            if self.buffer.len() <= Budget::UNCHARGED_BYTES {
                 self.permits.clear();
             }
-            self.permits.push(self.shared.host.memory(Pool::Requests, data.len()).ok_or(Status::TOO_MANY_REQUESTS)?);
+            self.permits
+                .push(self.shared.host.reserve_memory(Pool::Requests, data.len()).ok_or(Status::TOO_MANY_REQUESTS)?);
         }
         self.buffer.extend_from_slice(&data);
         Ok(true)
@@ -129,14 +142,16 @@ impl Inbound {
     /// Waits for the next frame of the body. A partly received message must be completed, or grow by
     /// [`PROGRESS_BYTES`], within the request timeout.
     async fn wait_for_frame(&mut self) -> Result<Option<Result<Frame<Bytes>, axum::Error>>, Status> {
-        if !self.is_single && self.is_used_up() && self.body.size_hint().lower() == 0 {
+        if !self.is_single && self.is_buffer_empty() && self.body.size_hint().lower() == 0 {
             return Ok(self.body.frame().await);
         }
         let (host, length) = (&*self.shared.host, self.buffer.len());
-        self.due.take_if(|(_, enough)| length >= *enough);
-        let (due, _) = *self.due.get_or_insert((host.now() + self.shared.limits.deadline, length + PROGRESS_BYTES));
+        self.receive_deadline.take_if(|(_, enough)| length >= *enough);
+        let (due, _) = *self
+            .receive_deadline
+            .get_or_insert((host.now() + self.shared.limits.request_timeout, length + PROGRESS_BYTES));
         let late = || Status::unavailable("the request did not arrive in time (limits.request-deadline)");
-        host.within(due.since(host.now()), self.body.frame()).await.ok_or_else(late)
+        host.with_timeout(due.since(host.now()), self.body.frame()).await.ok_or_else(late)
     }
 
     /// Removes the first JSON value from the buffer if it is complete, and converts it to protobuf.

@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 
 use crate::format::{
     Status,
-    schema::{Field, Kind, Wire, next_field},
+    schema::{Field, Kind, WireValue, next_field},
 };
 
 const ANY_PADDING: GeneralPurposeConfig =
@@ -24,14 +24,14 @@ pub(crate) fn to_protobuf(value: &Value, fields: &[Field]) -> Result<Vec<u8>, St
     let mut message = Vec::new();
     for (name, value) in value.as_object().ok_or_else(|| Status::invalid("a message must be a JSON object"))? {
         // Ignore unknown fields, as etcd does. Its clients rely on that.
-        let Some(field) = fields.iter().find(|field| is_name_of(field, name)) else { continue };
+        let Some(field) = fields.iter().find(|field| matches_name(field, name)) else { continue };
         match value {
             Value::Null => {}
             Value::Array(values) if field.is_repeated => {
-                values.iter().try_for_each(|value| put(field, value, &mut message))?
+                values.iter().try_for_each(|value| encode_field(field, value, &mut message))?
             }
             _ if field.is_repeated => return Err(Status::invalid(format_args!("{} must be a list", field.name))),
-            value => put(field, value, &mut message)?,
+            value => encode_field(field, value, &mut message)?,
         }
     }
     Ok(message)
@@ -39,54 +39,61 @@ pub(crate) fn to_protobuf(value: &Value, fields: &[Field]) -> Result<Vec<u8>, St
 
 /// Returns whether the JSON key `name` refers to `field`. Camel case is accepted too, such as `rangeEnd` for
 /// `range_end`.
-fn is_name_of(field: &Field, name: &str) -> bool {
+fn matches_name(field: &Field, name: &str) -> bool {
     let letters = field.name.bytes().filter(|letter| *letter != b'_');
     field.name == name || letters.map(|letter| letter.to_ascii_lowercase()).eq(name.to_ascii_lowercase().bytes())
 }
 
 /// Parses an integer in floating-point notation, such as `10.0` or `1e3`, as written by languages that have only
 /// floats. Values from 2^53 up are rejected, because they may have been rounded.
-fn whole(value: &Value) -> Option<i64> {
+fn parse_integral_float(value: &Value) -> Option<i64> {
     let number = value.as_f64().or_else(|| value.as_str()?.parse().ok())?;
     (number.fract() == 0.0 && number.abs() < (1_u64 << 53) as f64).then_some(number as i64)
 }
 
-fn put(field: &Field, value: &Value, message: &mut Vec<u8>) -> Result<(), Status> {
+fn encode_field(field: &Field, value: &Value, message: &mut Vec<u8>) -> Result<(), Status> {
     let wrong = |expected: &str| Status::invalid(format_args!("{} must be {expected}", field.name));
     let text = value.as_str();
-    let signed = || value.as_i64().or_else(|| text?.parse().ok()).or_else(|| whole(value)).map(|number| number as u64);
+    let signed = || {
+        value
+            .as_i64()
+            .or_else(|| text?.parse().ok())
+            .or_else(|| parse_integral_float(value))
+            .map(|number| number as u64)
+    };
     let owned;
     let wire = match field.kind {
-        Kind::Signed => Wire::Number(signed().ok_or_else(|| wrong("a whole number of 64 bits"))?),
+        Kind::Signed => WireValue::Number(signed().ok_or_else(|| wrong("a whole number of 64 bits"))?),
         Kind::Unsigned => {
-            let number = value.as_u64().or_else(|| text?.parse().ok()).or_else(|| whole(value)?.try_into().ok());
-            Wire::Number(number.ok_or_else(|| wrong("a whole number from 0"))?)
+            let number =
+                value.as_u64().or_else(|| text?.parse().ok()).or_else(|| parse_integral_float(value)?.try_into().ok());
+            WireValue::Number(number.ok_or_else(|| wrong("a whole number from 0"))?)
         }
         Kind::Enum => {
-            let by_name = field.values.iter().position(|name| Some(*name) == text).map(|place| place as u64);
-            let number = by_name.or_else(signed).filter(|number| *number < field.values.len() as u64);
-            Wire::Number(number.ok_or_else(|| wrong(&format!("one of {}", field.values.join(", "))))?)
+            let by_name = field.enum_values.iter().position(|name| Some(*name) == text).map(|place| place as u64);
+            let number = by_name.or_else(signed).filter(|number| *number < field.enum_values.len() as u64);
+            WireValue::Number(number.ok_or_else(|| wrong(&format!("one of {}", field.enum_values.join(", "))))?)
         }
-        Kind::Bool => Wire::Number(value.as_bool().ok_or_else(|| wrong("true or false"))?.into()),
-        Kind::Text => Wire::Bytes(text.ok_or_else(|| wrong("a string"))?.as_bytes()),
+        Kind::Bool => WireValue::Number(value.as_bool().ok_or_else(|| wrong("true or false"))?.into()),
+        Kind::Text => WireValue::Bytes(text.ok_or_else(|| wrong("a string"))?.as_bytes()),
         Kind::Bytes => {
             let decode = |text: &str| ALPHABETS.iter().find_map(|alphabet| alphabet.decode(text).ok());
             // Retry without line breaks, which the `base64` command and MIME encoders insert.
             let decoded = text.and_then(|text| decode(text).or_else(|| decode(&text.replace(['\r', '\n'], ""))));
             owned = decoded.ok_or_else(|| wrong("a string in base64"))?;
-            Wire::Bytes(&owned)
+            WireValue::Bytes(&owned)
         }
         Kind::Message(fields) => {
             owned = to_protobuf(value, fields())?;
-            Wire::Bytes(&owned)
+            WireValue::Bytes(&owned)
         }
     };
     match wire {
-        Wire::Number(number) => {
+        WireValue::Number(number) => {
             encode_key(field.number, WireType::Varint, message);
             encode_varint(number, message);
         }
-        Wire::Bytes(bytes) => {
+        WireValue::Bytes(bytes) => {
             encode_key(field.number, WireType::LengthDelimited, message);
             encode_varint(bytes.len() as u64, message);
             message.extend_from_slice(bytes);
@@ -97,7 +104,7 @@ fn put(field: &Field, value: &Value, message: &mut Vec<u8>) -> Result<(), Status
 
 /// Appends the JSON form of a protobuf `message` that this server has encoded to `out`. As in protobuf, fields with
 /// default values are omitted.
-pub(crate) fn write(message: &[u8], fields: &[Field], out: &mut Vec<u8>) {
+pub(crate) fn write_message(message: &[u8], fields: &[Field], out: &mut Vec<u8>) {
     out.push(b'{');
     let start = out.len();
     for field in fields {
@@ -123,28 +130,28 @@ pub(crate) fn write(message: &[u8], fields: &[Field], out: &mut Vec<u8>) {
     out.push(b'}');
 }
 
-fn write_value(field: &Field, value: Wire<'_>, out: &mut Vec<u8>) {
+fn write_value(field: &Field, value: WireValue<'_>, out: &mut Vec<u8>) {
     let written = match (field.kind, value) {
-        (Kind::Message(fields), Wire::Bytes(message)) => return write(message, fields(), out),
-        (Kind::Signed, Wire::Number(number)) => write!(out, "\"{}\"", number as i64),
-        (Kind::Unsigned, Wire::Number(number)) => write!(out, "\"{number}\""),
-        (Kind::Enum, Wire::Number(number)) => write!(out, "\"{}\"", field.values[number as usize]),
-        (Kind::Bool, Wire::Number(number)) => write!(out, "{}", number != 0),
-        (Kind::Bytes, Wire::Bytes(bytes)) => write!(out, "\"{}\"", STANDARD.encode(bytes)),
-        (Kind::Text, Wire::Bytes(text)) => write!(out, "{}", json!(String::from_utf8_lossy(text))),
+        (Kind::Message(fields), WireValue::Bytes(message)) => return write_message(message, fields(), out),
+        (Kind::Signed, WireValue::Number(number)) => write!(out, "\"{}\"", number as i64),
+        (Kind::Unsigned, WireValue::Number(number)) => write!(out, "\"{number}\""),
+        (Kind::Enum, WireValue::Number(number)) => write!(out, "\"{}\"", field.enum_values[number as usize]),
+        (Kind::Bool, WireValue::Number(number)) => write!(out, "{}", number != 0),
+        (Kind::Bytes, WireValue::Bytes(bytes)) => write!(out, "\"{}\"", STANDARD.encode(bytes)),
+        (Kind::Text, WireValue::Bytes(text)) => write!(out, "{}", json!(String::from_utf8_lossy(text))),
         _ => unreachable!("codec and table come from one declaration"),
     };
     written.expect("a vector takes all bytes");
 }
 
 /// Returns the JSON body of a failed call.
-pub(crate) fn error(status: &Status) -> Vec<u8> {
+pub(crate) fn error_body(status: &Status) -> Vec<u8> {
     json!({ "error": status.message, "code": status.code.0, "message": status.message }).to_string().into()
 }
 
 /// Returns the JSON line that ends a failed stream.
 pub(crate) fn stream_error(status: &Status) -> Vec<u8> {
-    let http = http::StatusCode::from_u16(status.code.http()).ok().and_then(|code| code.canonical_reason());
-    let error = json!({ "grpc_code": status.code.0, "http_code": status.code.http(), "message": status.message, "http_status": http });
+    let http = http::StatusCode::from_u16(status.code.http_status()).ok().and_then(|code| code.canonical_reason());
+    let error = json!({ "grpc_code": status.code.0, "http_code": status.code.http_status(), "message": status.message, "http_status": http });
     format!("{}\n", json!({ "error": error })).into()
 }

@@ -5,7 +5,7 @@ use std::sync::{Arc, Once};
 use futures_util::future::select;
 
 use crate::{
-    mvcc::{Mirror, Shared},
+    mvcc::{KeyspaceMirror, Shared},
     write::{Writer, follower},
 };
 
@@ -17,10 +17,10 @@ pub(crate) struct Keyspace {
 
 impl Keyspace {
     pub fn new(shared: Arc<Shared>, name: &str) -> Keyspace {
-        Keyspace { writer: Arc::new(Writer::new(Arc::new(Mirror::new(shared, name)))), following: Once::new() }
+        Keyspace { writer: Arc::new(Writer::new(Arc::new(KeyspaceMirror::new(shared, name)))), following: Once::new() }
     }
 
-    pub fn mirror(&self) -> &Mirror {
+    pub fn mirror(&self) -> &KeyspaceMirror {
         &self.writer.mirror
     }
 

@@ -11,13 +11,13 @@ use bytes::Bytes;
 use futures_util::future::join_all;
 use matrixkv_base::config::Config;
 
-use super::{keyspace::Keyspace, members::Members, meter::Meter, peer::Caller, session::Session};
+use super::{keyspace::Keyspace, members::Members, meter::SizeMeter, peer::Caller, session::Session};
 use crate::{
     format::{
         Code, Error, Status,
         call::{Call, Command, Reply},
         grpc::decode,
-        rows::Rows,
+        rows::RowKeys,
     },
     host::{Budget, Host, Limits, Pool, Storage},
     mvcc::{Shared, restore},
@@ -25,10 +25,10 @@ use crate::{
 };
 
 /// The interval at which a node checks which shards it leads. The check is local, and sends no messages.
-const SUPERVISE_EVERY: Duration = Duration::from_millis(500);
+const SUPERVISE_INTERVAL: Duration = Duration::from_millis(500);
 /// The interval at which a leader scans the keyspaces for leases. A restore or an import can add leases without any
 /// etcd client.
-const LIST_LEASES_EVERY: Duration = Duration::from_secs(20);
+const LEASE_SCAN_INTERVAL: Duration = Duration::from_secs(20);
 
 /// The etcd layer of a node. Every node has one, even without an etcd port, because any node may become the leader of
 /// the shard with a keyspace's head.
@@ -37,7 +37,7 @@ pub struct Layer {
     keyspaces: Mutex<BTreeMap<String, Arc<Keyspace>>>,
     /// The size meters by keyspace name. They are separate from `keyspaces`, because each entry there takes a share of
     /// the cache memory.
-    meters: Mutex<BTreeMap<String, Arc<Meter>>>,
+    meters: Mutex<BTreeMap<String, Arc<SizeMeter>>>,
     pub(crate) members: Members,
 }
 
@@ -57,35 +57,35 @@ impl Layer {
     }
 
     /// Returns the keyspaces that this node has used.
-    pub(crate) fn all(&self) -> Vec<Arc<Keyspace>> {
+    pub(crate) fn all_keyspaces(&self) -> Vec<Arc<Keyspace>> {
         self.keyspaces.lock().expect("no holder panics").values().cloned().collect()
     }
 
     /// Returns the number of watchers on this node, by keyspace name.
-    pub(crate) fn own_watchers(&self) -> BTreeMap<String, u64> {
-        self.all()
+    pub(crate) fn local_watchers(&self) -> BTreeMap<String, u64> {
+        self.all_keyspaces()
             .iter()
             .map(|keyspace| (keyspace.mirror().name.clone(), keyspace.mirror().subscriptions().count() as u64))
             .collect()
     }
 
-    pub(crate) fn meter(&self, name: &str) -> Arc<Meter> {
+    pub(crate) fn meter(&self, name: &str) -> Arc<SizeMeter> {
         let mut meters = self.meters.lock().expect("no holder panics");
-        meters.entry(name.to_owned()).or_insert_with(|| Arc::new(Meter::new(self.shared.clone(), name))).clone()
+        meters.entry(name.to_owned()).or_insert_with(|| Arc::new(SizeMeter::new(self.shared.clone(), name))).clone()
     }
 
     /// Handles a message that another node has sent with [`Host::call`], and returns the encoded reply.
-    pub async fn answer(&self, message: Bytes) -> Bytes {
+    pub async fn handle_call(&self, message: Bytes) -> Bytes {
         let outcome = async {
             let mut budget = Budget::new(&*self.shared.host, Pool::Requests, usize::MAX);
-            budget.take(message.len())?;
+            budget.charge(message.len())?;
             let Call { keyspace, timeout, command } = decode(message)?;
             match command.filter(|_| !keyspace.contains('\0')) {
                 None => Err(Error::unavailable("the node of the sequencer does not know this call")),
                 Some(Command::Url(_)) => Ok(Reply { text: self.members.url.clone(), ..Reply::default() }),
-                Some(Command::Watchers(_)) => Ok(Reply { watchers: self.own_watchers(), ..Reply::default() }),
+                Some(Command::Watchers(_)) => Ok(Reply { watchers: self.local_watchers(), ..Reply::default() }),
                 Some(Command::Repair(_)) => {
-                    restore::start(&self.shared);
+                    restore::start_repair(&self.shared);
                     Ok(Reply::default())
                 }
                 Some(command) => {
@@ -98,8 +98,8 @@ impl Layer {
 
     /// Hands the sequencers of a stopping node over to the new leaders of their shards.
     pub async fn hand_over(&self) {
-        let running = self.all().into_iter().filter(|keyspace| keyspace.writer().has_sequencer());
-        join_all(running.map(async |keyspace| handover::leave(keyspace.writer()).await)).await;
+        let running = self.all_keyspaces().into_iter().filter(|keyspace| keyspace.writer().has_sequencer());
+        join_all(running.map(async |keyspace| handover::hand_over(keyspace.writer()).await)).await;
     }
 
     /// Returns the latest revision of the keyspace of `user` that this node has seen, or zero if it has seen none.
@@ -114,20 +114,20 @@ impl Layer {
     /// Waits until the keyspaces are repaired after a restore from volume snapshots. The layer's key range must be
     /// reserved.
     pub async fn wait_for_repair(&self) -> Result<(), Error> {
-        restore::wait(&self.shared).await
+        restore::wait_for_repair(&self.shared).await
     }
 
     /// Opens a session for `caller` in its keyspace. The first session in a cluster reserves the layer's key range.
     pub(crate) async fn session(&self, caller: Box<dyn Caller>) -> Result<Session, Status> {
         let mut keyspace = self.keyspace(caller.keyspace());
         if keyspace.mirror().known().is_none() || !keyspace.is_followed() {
-            self.shared.host.reserve().await?;
+            self.shared.host.reserve_range().await?;
         }
         if keyspace.mirror().may_be_replaced() {
-            keyspace = Box::pin(self.own_or_inherited(keyspace)).await?;
+            keyspace = Box::pin(self.resolve_unused_keyspace(keyspace)).await?;
         }
         keyspace.follow();
-        Ok(Session { caller, keyspace, patience: self.shared.limits.deadline })
+        Ok(Session { caller, keyspace, memory_timeout: self.shared.limits.request_timeout })
     }
 
     /// Keeps the lease timers of all keyspaces running, because leases must expire even if no client connects. While
@@ -138,23 +138,23 @@ impl Layer {
         let mut seen = 0;
         let mut due = host.now();
         loop {
-            let leaderships = host.leaderships();
+            let leaderships = host.leadership_version();
             if leaderships != 0 && (leaderships != seen || host.now() >= due) && self.follow_leases().await.is_ok() {
                 seen = leaderships;
-                due = host.now() + LIST_LEASES_EVERY;
+                due = host.now() + LEASE_SCAN_INTERVAL;
             }
-            host.sleep(SUPERVISE_EVERY).await;
+            host.sleep(SUPERVISE_INTERVAL).await;
         }
     }
 
     /// Starts following each keyspace that has a lease, which keeps its sequencer running.
     pub async fn follow_leases(&self) -> Result<(), Error> {
-        let names = self.shared.names().await?;
+        let names = self.shared.keyspace_names().await?;
         if !names.is_empty() {
             self.wait_for_repair().await?;
         }
         for name in names {
-            if self.shared.first_key(Rows::of(&name).leases()).await?.is_some() {
+            if self.shared.first_key(RowKeys::for_keyspace(&name).leases()).await?.is_some() {
                 self.keyspace(&name).follow();
             }
         }
@@ -168,7 +168,7 @@ impl Layer {
     /// All nodes make the same choice, because it follows from the rows: `ctl etcd give` requires the user's keyspace
     /// to be unused, and afterwards neither a sequencer nor an admin tool writes a first key to it. Older builds could
     /// have done so, in which case the user keeps its own keyspace.
-    async fn own_or_inherited(&self, own: Arc<Keyspace>) -> Result<Arc<Keyspace>, Status> {
+    async fn resolve_unused_keyspace(&self, own: Arc<Keyspace>) -> Result<Arc<Keyspace>, Status> {
         match self.shared.read_default_owner().await? {
             Some(owner) if *owner == own.mirror().name => {
                 let is_unused = own.mirror().known().is_some() || own.mirror().sync().await?.is_unused();

@@ -15,25 +15,25 @@ use crate::{
         grpc::{self, PREFIX_BYTES},
         proto::{KeyValue, RangeRequest, RangeResponse},
     },
-    host::{Budget, Permit, Pool, holding},
+    host::{Budget, Permit, Pool, attach_permit},
     mvcc::{
-        Draft, Mirror, View,
-        range::{Listing, bytes_of},
+        Draft, KeyspaceMirror, View,
+        range::{RangeCursor, bytes_of},
     },
 };
 
 /// The maximum size, in pages, of a range response that is buffered in memory. A larger response is streamed.
-const SHORT_PAGES: usize = 4;
+const BUFFERED_PAGES_MAX: usize = 4;
 /// The protobuf field number of [`RangeResponse::kvs`].
 const KVS_FIELD: u32 = 2;
 /// The maximum size of the key-value pairs in a response: the largest message that gRPC clients accept, minus room for
 /// the other fields.
 const BYTES_MAX: usize = i32::MAX as usize - 256;
 /// The delay before retrying after a failed read, or while there is no memory.
-const PAUSE: Duration = Duration::from_millis(100);
+const RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// A large range response whose key-value pairs have been measured but not sent yet.
-pub(crate) struct LongList {
+pub(crate) struct StreamedRange {
     /// The request, pinned to the revision at which the response was measured.
     request: RangeRequest,
     generation: u64,
@@ -43,16 +43,16 @@ pub(crate) struct LongList {
 }
 
 /// Evaluates an [ascending](RangeRequest::is_ascending) range request. If the result is too large to buffer, the
-/// response has no key-value pairs, and a [`LongList`] is returned to stream them.
+/// response has no key-value pairs, and a [`StreamedRange`] is returned to stream them.
 pub(crate) async fn read(
     draft: &Draft<'_>,
     request: &RangeRequest,
-) -> Result<(RangeResponse, Option<LongList>), Error> {
+) -> Result<(RangeResponse, Option<StreamedRange>), Error> {
     let mirror = draft.view.mirror;
     request.check_revision(&draft.view).await?;
-    let mut listing = Listing::new(draft, request, request.keys_wanted());
+    let mut listing = RangeCursor::new(draft, request, request.keys_wanted());
     let mut response = RangeResponse::default();
-    let mut budget = Some(Budget::new(mirror.host(), Pool::Lists, SHORT_PAGES * mirror.limits().part_bytes));
+    let mut budget = Some(Budget::new(mirror.host(), Pool::Lists, BUFFERED_PAGES_MAX * mirror.limits().part_bytes));
     let (mut keys, mut bytes) = (0, 0);
     loop {
         // On a memory shortage, drop the buffered pages and switch to streaming. Reads that held them while waiting
@@ -65,7 +65,7 @@ pub(crate) async fn read(
                 break;
             }
             (keys, bytes) = (keys + 1, bytes + message::encoded_len(KVS_FIELD, &kv));
-            if budget.as_mut().is_some_and(|budget| budget.take(bytes_of(&kv)).is_ok()) {
+            if budget.as_mut().is_some_and(|budget| budget.charge(bytes_of(&kv)).is_ok()) {
                 response.kvs.push(kv);
             } else {
                 (budget, response.kvs) = (None, Vec::new());
@@ -79,12 +79,17 @@ pub(crate) async fn read(
     (response.header, response.count) = (mirror.shared.header(head.revision), listing.count);
     let long = budget.is_none().then(|| {
         let revision = if request.revision > 0 { request.revision } else { head.revision };
-        LongList { request: RangeRequest { revision, ..request.clone() }, generation: head.generation, keys, bytes }
+        StreamedRange {
+            request: RangeRequest { revision, ..request.clone() },
+            generation: head.generation,
+            keys,
+            bytes,
+        }
     });
     Ok((response, long))
 }
 
-impl LongList {
+impl StreamedRange {
     /// Returns the encoded size of the key-value pairs in the gRPC message.
     pub fn bytes(&self) -> usize {
         self.bytes
@@ -92,11 +97,17 @@ impl LongList {
 
     /// Streams the whole response. `opening` is the framed response without the key-value pairs, which can be appended
     /// because protobuf allows any field order.
-    pub async fn send(&self, mirror: &Mirror, opening: Bytes, is_json: bool, out: &Outbound) -> Result<(), Status> {
+    pub async fn send(
+        &self,
+        mirror: &KeyspaceMirror,
+        opening: Bytes,
+        is_json: bool,
+        out: &Outbound,
+    ) -> Result<(), Status> {
         probe!(Etcd, "a long etcd list is sent in pieces");
         let mut first = Vec::new();
         if is_json {
-            json::write(&opening[PREFIX_BYTES..], RangeResponse::fields(), &mut first);
+            json::write_message(&opening[PREFIX_BYTES..], RangeResponse::fields(), &mut first);
             first.pop();
             first.extend(br#","kvs":["#);
         } else {
@@ -104,8 +115,8 @@ impl LongList {
             grpc::set_length(&mut first, opening.len() - PREFIX_BYTES + self.bytes);
         }
         out.send(first.into()).await?;
-        let draft = Draft::new(View::new(mirror, mirror.limits().deadline));
-        let mut listing = Listing::new(&draft, &self.request, self.keys);
+        let draft = Draft::new(View::new(mirror, mirror.limits().request_timeout));
+        let mut listing = RangeCursor::new(&draft, &self.request, self.keys);
         let (mut keys, mut bytes) = (0, 0);
         while keys < self.keys {
             let permit = wait_for_memory(mirror, &out.backlog).await;
@@ -122,14 +133,14 @@ impl LongList {
             for kv in page {
                 if is_json {
                     piece.extend((keys > 0).then_some(b','));
-                    json::write(&kv.encode_to_vec(), KeyValue::fields(), &mut piece);
+                    json::write_message(&kv.encode_to_vec(), KeyValue::fields(), &mut piece);
                 } else {
                     message::encode(KVS_FIELD, &kv, &mut piece);
                 }
                 keys += 1;
             }
             if !piece.is_empty() {
-                out.send(holding(piece.into(), permit)).await?;
+                out.send(attach_permit(piece.into(), permit)).await?;
             }
         }
         if is_json { out.send(Bytes::from_static(b"]}")).await } else { Ok(()) }
@@ -139,20 +150,20 @@ impl LongList {
 /// Reads the next page of `listing`. After the first page, transient errors are retried until the deadline, because
 /// failing would waste all pages read so far.
 async fn next_page(
-    mirror: &Mirror,
-    listing: &mut Listing<'_>,
+    mirror: &KeyspaceMirror,
+    listing: &mut RangeCursor<'_>,
     mut free_memory: impl FnMut(),
 ) -> Result<Option<Vec<KeyValue>>, Error> {
-    let (host, deadline) = (mirror.host(), mirror.host().now() + mirror.limits().deadline);
+    let (host, deadline) = (mirror.host(), mirror.host().now() + mirror.limits().request_timeout);
     let is_passing = |why: &Error| why.is_transient() || why.is(Cause::NoMemory);
     loop {
         match listing.next().await {
             Err(why) if is_passing(&why) && listing.count > 0 && host.now() < deadline => {
                 if why.is(Cause::NoMemory) {
-                    mirror.shared.note_shortage();
+                    mirror.shared.record_shortage();
                     free_memory();
                 }
-                host.sleep(PAUSE).await;
+                host.sleep(RETRY_DELAY).await;
             }
             outcome => return outcome,
         }
@@ -161,14 +172,14 @@ async fn next_page(
 
 /// Waits for the memory for one chunk. The wait is finite, because connections that do not read their responses are
 /// eventually closed.
-async fn wait_for_memory(mirror: &Mirror, backlog: &Backlog) -> Permit<'static> {
+async fn wait_for_memory(mirror: &KeyspaceMirror, backlog: &Backlog) -> Permit<'static> {
     // Allow extra room for JSON, where base64 makes a page a third larger.
     let bytes = mirror.limits().part_bytes / 2 * 3;
-    let room = backlog.room(bytes).await;
+    let room = backlog.reserve(bytes).await;
     loop {
-        if let Some(permit) = mirror.shared.memory(Pool::Events, bytes) {
+        if let Some(permit) = mirror.shared.reserve_memory(Pool::Events, bytes) {
             return Box::new((room, permit));
         }
-        mirror.host().sleep(PAUSE).await;
+        mirror.host().sleep(RETRY_DELAY).await;
     }
 }

@@ -7,8 +7,8 @@ use bytes::Bytes;
 use super::{
     layer::Layer,
     methods::{Method, Route},
-    pages,
     peer::{Caller, Peer},
+    probes,
 };
 use crate::format::{
     Code, Status,
@@ -17,7 +17,7 @@ use crate::format::{
         AlarmMember, AlarmRequest, AlarmResponse, AuthStatusResponse, Empty, HeaderResponse, HealthCheckRequest,
         HealthCheckResponse, MemberListRequest, MemberListResponse, StatusResponse,
     },
-    rows::{Head, Rows},
+    rows::{Head, RowKeys},
 };
 
 /// How long `Status` waits for a quorum before it reports that there is no leader. etcdctl times out after five
@@ -34,7 +34,7 @@ const SERVING: i32 = 1;
 const NOT_SERVING: i32 = 2;
 
 /// Handles a call that needs no keyspace. Clients make these calls before they log in.
-pub(crate) async fn of_cluster(
+pub(crate) async fn handle_cluster_call(
     layer: &Layer,
     peer: &dyn Peer,
     method: Method,
@@ -44,7 +44,7 @@ pub(crate) async fn of_cluster(
     Ok(match method {
         Method::Members => {
             decode::<MemberListRequest>(request)?;
-            host.demand_registered()?;
+            host.require_registered()?;
             frame(&MemberListResponse { header, members: layer.members.list(host).await? })
         }
         // Defragmentation is a no-op, because the space of removed rows is reclaimed automatically.
@@ -53,7 +53,7 @@ pub(crate) async fn of_cluster(
             return Err(Status::new(Code::NOT_FOUND, "unknown service"));
         }
         Method::Health => {
-            let serves = !host.is_stopping() && pages::serves(&layer.shared).await.is_ok();
+            let serves = !host.is_stopping() && probes::require_serving(&layer.shared).await.is_ok();
             frame(&HealthCheckResponse { status: if serves { SERVING } else { NOT_SERVING } })
         }
         Method::AuthStatus => {
@@ -83,7 +83,7 @@ fn alarms(layer: &Layer, AlarmRequest { action, alarm, .. }: AlarmRequest) -> Re
 
 /// Returns a status with only the fields that do not depend on a keyspace. The database size is never zero, because
 /// etcdctl divides by it.
-pub(crate) fn status_of_node(layer: &Layer, revision: i64) -> StatusResponse {
+pub(crate) fn node_status(layer: &Layer, revision: i64) -> StatusResponse {
     let (header, version) = (layer.shared.header(revision), layer.shared.limits.version.clone());
     StatusResponse { header, version, raft_term: 1, db_size: 1, db_size_in_use: 1, ..StatusResponse::default() }
 }
@@ -97,22 +97,22 @@ pub(crate) async fn status(
 ) -> Result<Bytes, Status> {
     let host = &*layer.shared.host;
     decode::<Empty>(request)?;
-    host.demand_registered()?;
+    host.require_registered()?;
     let revision = layer.known_revision(caller.keyspace());
-    let (errors, patience) = (vec![Status::NO_LEADER.message.into()], host.patience(STATUS_TIMEOUT));
+    let (errors, timeout) = (vec![Status::NO_LEADER.message.into()], host.scale_timeout(STATUS_TIMEOUT));
     let outcome =
-        if host.is_cut_off() { None } else { host.within(patience, with_majority(layer, caller, route)).await };
+        if host.is_isolated() { None } else { host.with_timeout(timeout, quorum_status(layer, caller, route)).await };
     let (mut status, keyspace) = match outcome {
         Some(Ok(found)) => found,
         Some(Err(status)) if status.code != Code::UNAVAILABLE => return Err(status),
         Some(Err(status)) if status == Status::CLOSED => {
-            (StatusResponse { errors: vec![status.message.into()], ..status_of_node(layer, revision) }, None)
+            (StatusResponse { errors: vec![status.message.into()], ..node_status(layer, revision) }, None)
         }
-        _ => (StatusResponse { errors, ..status_of_node(layer, revision) }, None),
+        _ => (StatusResponse { errors, ..node_status(layer, revision) }, None),
     };
     status.errors.extend(host.full_nodes().iter().map(|id| format!("memberID:{id} alarm:NOSPACE ")));
     if let Some(name) = keyspace
-        && let Some(sizes) = layer.meter(&name).fresh().await
+        && let Some(sizes) = layer.meter(&name).wait_for_latest().await
     {
         status.db_size = status.db_size.max((sizes.key_bytes + sizes.history_bytes) as i64);
         status.db_size_in_use = status.db_size;
@@ -122,18 +122,18 @@ pub(crate) async fn status(
 
 /// Reads the part of the status that needs a quorum, without the sizes. Also returns the name of the keyspace, if it
 /// may have rows.
-async fn with_majority(
+async fn quorum_status(
     layer: &Layer,
     caller: Box<dyn Caller>,
     route: &Route,
 ) -> Result<(StatusResponse, Option<String>), Status> {
-    let head_key = Rows::of(caller.keyspace()).head();
+    let head_key = RowKeys::for_keyspace(caller.keyspace()).head();
     let leader = || layer.shared.host.leader_of(&head_key, 0).unwrap_or_default();
     // Do not open a session while the layer is unused, because that would reserve the key range and start a sequencer.
     if !layer.shared.is_in_use().await? {
         let _in_flight = caller.admit(route.kind)?;
 
-        return Ok((StatusResponse { leader: leader(), ..status_of_node(layer, Head::empty().revision) }, None));
+        return Ok((StatusResponse { leader: leader(), ..node_status(layer, Head::empty().revision) }, None));
     }
     let session = layer.session(caller).await?;
     let _in_flight = session.caller.admit(route.kind)?;
@@ -142,7 +142,7 @@ async fn with_majority(
         leader: if head.node != 0 { head.node } else { leader() },
         raft_index: head.commits,
         raft_applied_index: head.commits,
-        ..status_of_node(layer, head.revision)
+        ..node_status(layer, head.revision)
     };
     Ok((status, Some(session.mirror().name.clone())))
 }

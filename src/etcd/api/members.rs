@@ -35,18 +35,18 @@ impl Members {
     pub async fn list(&self, host: &dyn Host) -> Result<Vec<Member>, Status> {
         let nodes = host.nodes();
         let call = Bytes::from(Call { command: Some(Command::Url(Empty {})), ..Call::default() }.encode_to_vec());
-        let ask = async |node: &Node| match &node.url {
+        let request_url = async |node: &Node| match &node.url {
             _ if node.id == host.identity().1 => Ok(self.url.clone()),
             Some(url) => Ok(url.clone()),
             // The node has not announced its URL, because it has just joined or the cluster is being upgraded. Ask it
             // directly.
-            None => Reply::decode_outcome(host.call(node.id, call.clone(), host.patience(URL_TIMEOUT)).await?)
+            None => Reply::decode_outcome(host.call(node.id, call.clone(), host.scale_timeout(URL_TIMEOUT)).await?)
                 .map(|reply| reply.text),
         };
-        let answers = join_all(nodes.iter().map(ask)).await;
+        let responses = join_all(nodes.iter().map(request_url)).await;
         let (mut urls, mut members) = (self.urls.lock().expect("no holder panics"), Vec::new());
-        for (Node { id, name, peer_url, .. }, answer) in nodes.into_iter().zip(answers) {
-            urls.extend(answer.map(|url| (id, url)));
+        for (Node { id, name, peer_url, .. }, response) in nodes.into_iter().zip(responses) {
+            urls.extend(response.map(|url| (id, url)));
             let silent = || Status::unavailable(format_args!("{name} has not told this node its URL yet"));
             let url = urls.get(&id).ok_or_else(silent)?;
             if !url.is_empty() {

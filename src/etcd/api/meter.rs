@@ -10,18 +10,18 @@ use matrixkv_base::types::Instant;
 use tokio::sync::Notify;
 
 use crate::{
-    format::{Error, rows::Rows},
+    format::{Error, rows::RowKeys},
     mvcc::Shared,
 };
 
 /// A result is cached for this many times the duration of its measurement.
-const LASTS_TIMES: u32 = 50;
+const CACHE_DURATION_FACTOR: u32 = 50;
 /// How long a caller waits for a new measurement before it falls back to the cached result.
-const WAIT: Duration = Duration::from_millis(500);
+const WAIT_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The size of a keyspace, not counting replication.
 #[derive(Clone, Copy, Debug)]
-pub struct Sizes {
+pub struct KeyspaceSizes {
     /// The size of the keys and their current values, in bytes.
     pub key_bytes: u64,
     /// The size of the history that has not been trimmed yet, in bytes.
@@ -32,22 +32,22 @@ pub struct Sizes {
 
 #[derive(Default)]
 struct State {
-    last: Option<Sizes>,
+    last: Option<KeyspaceSizes>,
     due: Instant,
     is_running: bool,
 }
 
 /// Measures the size of one keyspace in the background, and caches the result.
-pub(crate) struct Meter {
+pub(crate) struct SizeMeter {
     shared: Arc<Shared>,
-    rows: Rows,
+    rows: RowKeys,
     state: Mutex<State>,
-    ended: Notify,
+    finished: Notify,
 }
 
-impl Meter {
-    pub fn new(shared: Arc<Shared>, name: &str) -> Meter {
-        Meter { shared, rows: Rows::of(name), state: Mutex::default(), ended: Notify::new() }
+impl SizeMeter {
+    pub fn new(shared: Arc<Shared>, name: &str) -> SizeMeter {
+        SizeMeter { shared, rows: RowKeys::for_keyspace(name), state: Mutex::default(), finished: Notify::new() }
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
@@ -55,7 +55,7 @@ impl Meter {
     }
 
     /// Returns the cached result, and starts a new measurement in the background if one is due.
-    pub fn last(self: &Arc<Self>) -> Option<Sizes> {
+    pub fn last(self: &Arc<Self>) -> Option<KeyspaceSizes> {
         let (now, mut state) = (self.shared.host.now(), self.lock());
         if !state.is_running && now >= state.due {
             state.is_running = true;
@@ -65,11 +65,11 @@ impl Meter {
     }
 
     /// Returns the latest result like [`Self::last`], but first waits briefly for a running measurement.
-    pub async fn fresh(self: &Arc<Self>) -> Option<Sizes> {
-        let ended = self.ended.notified();
+    pub async fn wait_for_latest(self: &Arc<Self>) -> Option<KeyspaceSizes> {
+        let ended = self.finished.notified();
         self.last();
         if self.lock().is_running {
-            self.shared.host.within(WAIT, ended).await;
+            self.shared.host.with_timeout(WAIT_TIMEOUT, ended).await;
         }
         self.lock().last
     }
@@ -78,17 +78,17 @@ impl Meter {
         let (sizes, now) = (self.measure().await.ok(), self.shared.host.now());
         // A failed measurement has spent most of its time waiting, so its duration does not reflect its cost. Retry
         // soon.
-        let lasts = if sizes.is_some() { now.since(began) * LASTS_TIMES } else { WAIT };
+        let lasts = if sizes.is_some() { now.since(began) * CACHE_DURATION_FACTOR } else { WAIT_TIMEOUT };
         let mut state = self.lock();
         *state = State { last: sizes.or(state.last), due: now + lasts, is_running: false };
-        self.ended.notify_waiters();
+        self.finished.notify_waiters();
     }
 
-    async fn measure(&self) -> Result<Sizes, Error> {
+    async fn measure(&self) -> Result<KeyspaceSizes, Error> {
         let storage = &self.shared.storage;
-        let [log, parts] = self.rows.history();
-        Ok(Sizes {
-            key_bytes: storage.size(self.rows.keys()).await?,
+        let [log, parts] = self.rows.history_ranges();
+        Ok(KeyspaceSizes {
+            key_bytes: storage.size(self.rows.data_range()).await?,
             history_bytes: storage.size(log).await? + storage.size(parts).await?,
             leases: storage.count(self.rows.leases()).await?,
         })

@@ -8,8 +8,8 @@ type Fields = fn() -> &'static [Field];
 pub(crate) struct Route {
     pub method: Method,
     /// The gRPC path. It includes the package, unless that is `etcdserverpb`.
-    grpc: &'static str,
-    json: &'static [&'static str],
+    grpc_path: &'static str,
+    json_paths: &'static [&'static str],
     /// The method's label in the request metrics.
     pub kind: &'static str,
     pub request: Fields,
@@ -23,8 +23,8 @@ macro_rules! methods {
 
         const ROUTES: &[Route] = &[$(Route {
             method: Method::$method,
-            grpc: $grpc,
-            json: &$json,
+            grpc_path: $grpc,
+            json_paths: &$json,
             kind: $kind,
             request: $request::fields,
             response: $response::fields,
@@ -62,7 +62,7 @@ methods! {
 }
 
 /// Hints for unimplemented methods, each with the keywords to look for in the path. The first match is used.
-const INSTEAD: &[(&[&str], &str)] = &[
+const UNIMPLEMENTED_HINTS: &[(&[&str], &str)] = &[
     (&["snapshot"], "use `matrixkv ctl backup`"),
     (&["hash"], "use `matrixkv ctl verify`"),
     (&["moveleader", "transfer-leadership"], "use `matrixkv ctl transfer-leader`"),
@@ -85,14 +85,14 @@ impl Route {
             let in_other_package = || path.strip_prefix('/').filter(|name| name.contains('.'));
             path.strip_prefix("/etcdserverpb.")
                 .or_else(in_other_package)
-                .and_then(|name| ROUTES.iter().find(|route| route.grpc == name))
+                .and_then(|name| ROUTES.iter().find(|route| route.grpc_path == name))
         } else {
             let name = ["/v3/", "/v3beta/", "/v3alpha/"].iter().find_map(|version| path.strip_prefix(version));
-            name.and_then(|name| ROUTES.iter().find(|route| route.json.contains(&name)))
+            name.and_then(|name| ROUTES.iter().find(|route| route.json_paths.contains(&name)))
         };
         found.ok_or_else(|| {
             let words = path.to_ascii_lowercase();
-            let instead = INSTEAD.iter().find(|(keys, _)| keys.iter().any(|key| words.contains(key)));
+            let instead = UNIMPLEMENTED_HINTS.iter().find(|(keys, _)| keys.iter().any(|key| words.contains(key)));
             let instead = instead.map_or("this port serves the v3 API of etcd", |(_, instead)| instead);
             Status::new(Code::UNIMPLEMENTED, format!("matrixkv: {path:.100} is not implemented; {instead}"))
         })

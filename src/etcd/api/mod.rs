@@ -4,7 +4,6 @@
 mod backlog;
 pub mod client;
 mod election;
-mod filler;
 mod guard;
 mod inbound;
 pub mod json;
@@ -17,9 +16,10 @@ mod members;
 mod meter;
 mod methods;
 mod outbound;
-mod pages;
+mod padding;
 mod peer;
 mod permissions;
+mod probes;
 mod report;
 mod serve;
 mod session;
@@ -30,8 +30,8 @@ mod watch;
 
 pub use self::{
     layer::Layer,
-    meter::Sizes,
+    meter::KeyspaceSizes,
     peer::{Caller, Peer},
-    report::Report,
+    report::KeyspaceReport,
     serve::Connection,
 };

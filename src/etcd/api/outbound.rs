@@ -22,7 +22,7 @@ impl Outbound {
         let place = self.sender.reserve().await.map_err(|_| Status::unavailable("the client has gone"))?;
         // Check the login before each response, so that a removed user gets no more data while the periodic check is
         // asleep.
-        self.session.demand_current()?;
+        self.session.require_valid_login()?;
         place.send(Ok(response));
         Ok(())
     }

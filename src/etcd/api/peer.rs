@@ -26,9 +26,9 @@ pub trait Caller: Send + Sync + 'static {
     /// Returns whether the user may write to its keyspace.
     fn may_write(&self) -> bool;
     /// Returns the user if it is restricted to certain key prefixes within its keyspace, and otherwise `None`.
-    fn limited_user(&self) -> Option<Arc<User>>;
+    fn restricted_user(&self) -> Option<Arc<User>>;
     /// Returns whether the credentials are still valid for the same user, and the user has not lost any permission.
-    fn is_current(&self) -> bool;
+    fn is_still_valid(&self) -> bool;
     /// Counts a request as in flight until the permit is dropped. Fails if too many requests are in flight.
     fn admit(&self, kind: &'static str) -> Result<Permit<'_>, Status>;
     /// Runs `call` and records it for the metrics and for `ctl top`. `key` is the request's first key, and `bytes` is

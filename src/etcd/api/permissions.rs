@@ -18,20 +18,20 @@ use crate::{
 };
 
 /// A set of keys, stored as ranges that neither overlap nor touch.
-struct Keys(Vec<KeyRange>);
+struct KeySet(Vec<KeyRange>);
 
-impl Keys {
-    fn readable(user: &User) -> Keys {
-        Keys(KeyRange::union(user.readable(&KeyRange::all())))
+impl KeySet {
+    fn readable(user: &User) -> KeySet {
+        KeySet(KeyRange::union(user.readable_ranges(&KeyRange::all())))
     }
 
-    fn writable(user: &User) -> Keys {
-        Keys(KeyRange::union(user.writable_prefixes().iter().map(|prefix| KeyRange::of_prefix(prefix)).collect()))
+    fn writable(user: &User) -> KeySet {
+        KeySet(KeyRange::union(user.writable_prefixes().iter().map(|prefix| KeyRange::of_prefix(prefix)).collect()))
     }
 
     /// Returns whether the set contains all keys in the range given by `key` and `range_end`. An empty range is treated
     /// as its start key.
-    fn cover(&self, key: &[u8], range_end: &[u8]) -> bool {
+    fn covers(&self, key: &[u8], range_end: &[u8]) -> bool {
         let wanted = key_range(key, range_end).unwrap_or_else(|| KeyRange::of_key(key));
         self.0.iter().any(|range| range.covers(&wanted))
     }
@@ -39,90 +39,94 @@ impl Keys {
 
 /// Returns whether all compares, and the operations of both branches, are permitted, including those of nested
 /// transactions. A writable key is always readable, so `prev_kv` needs no separate check.
-fn allows(txn: &TxnRequest, readable: &Keys, writable: &Keys) -> bool {
-    txn.compare.iter().all(|compare| readable.cover(&compare.key, &compare.range_end))
+fn allows(txn: &TxnRequest, readable: &KeySet, writable: &KeySet) -> bool {
+    txn.compare.iter().all(|compare| readable.covers(&compare.key, &compare.range_end))
         && txn.ops().all(|op| match op {
-            Op::Range(range) => readable.cover(&range.key, &range.range_end),
-            Op::Put(put) => writable.cover(&put.key, &[]),
-            Op::Delete(delete) => writable.cover(&delete.key, &delete.range_end),
+            Op::Range(range) => readable.covers(&range.key, &range.range_end),
+            Op::Put(put) => writable.covers(&put.key, &[]),
+            Op::Delete(delete) => writable.covers(&delete.key, &delete.range_end),
             Op::Txn(nested) => allows(nested, readable, writable),
         })
 }
 
 /// Adds the ids of the leases to which `txn` may attach a key to `leases`.
-fn add_leases(txn: &TxnRequest, leases: &mut BTreeSet<i64>) {
+fn collect_leases(txn: &TxnRequest, leases: &mut BTreeSet<i64>) {
     for op in txn.ops() {
         match op {
             Op::Put(put) if put.lease != 0 => _ = leases.insert(put.lease),
-            Op::Txn(nested) => add_leases(nested, leases),
+            Op::Txn(nested) => collect_leases(nested, leases),
             _ => {}
         }
     }
 }
 
-fn demand(is_allowed: bool) -> Result<(), Status> {
+fn require(is_allowed: bool) -> Result<(), Status> {
     if is_allowed { Ok(()) } else { Err(Status::PERMISSION_DENIED) }
 }
 
 impl Session {
     /// Rejects a transaction that refers to a key outside the caller's prefixes.
-    pub fn demand_keys(&self, txn: &TxnRequest) -> Result<(), Status> {
-        demand(
-            self.caller.limited_user().is_none_or(|user| allows(txn, &Keys::readable(&user), &Keys::writable(&user))),
+    pub fn require_keys(&self, txn: &TxnRequest) -> Result<(), Status> {
+        require(
+            self.caller
+                .restricted_user()
+                .is_none_or(|user| allows(txn, &KeySet::readable(&user), &KeySet::writable(&user))),
         )
     }
 
     /// Rejects a watch on keys that the caller may not read.
-    pub fn demand_watch(&self, request: &WatchCreateRequest) -> Result<(), Status> {
+    pub fn require_watchable(&self, request: &WatchCreateRequest) -> Result<(), Status> {
         let key = if request.key.is_empty() { &[0][..] } else { &request.key };
-        demand(self.caller.limited_user().is_none_or(|user| Keys::readable(&user).cover(key, &request.range_end)))
+        require(
+            self.caller.restricted_user().is_none_or(|user| KeySet::readable(&user).covers(key, &request.range_end)),
+        )
     }
 
     /// Fails unless the caller may read all of `keys`. Called before their names are revealed.
-    pub fn demand_readable(&self, keys: &[Bytes]) -> Result<(), Status> {
-        demand(self.caller.limited_user().is_none_or(|user| keys.iter().all(|key| user.may_read(key))))
+    pub fn require_readable(&self, keys: &[Bytes]) -> Result<(), Status> {
+        require(self.caller.restricted_user().is_none_or(|user| keys.iter().all(|key| user.may_read(key))))
     }
 
     /// Fails unless the caller may write all keys. A compaction requires this, because it removes the history of every
     /// key.
-    pub fn demand_whole_keyspace(&self) -> Result<(), Status> {
-        demand(self.write_limit().is_none())
+    pub fn require_whole_keyspace(&self) -> Result<(), Status> {
+        require(self.writable_prefixes().is_none())
     }
 
     /// Returns the command that revokes the lease `id` with the caller's permissions. The sequencer checks the attached
     /// keys, so that no key can be attached between the check and the deletion.
-    pub fn revocation(&self, id: i64) -> Command {
-        match self.write_limit() {
+    pub fn revoke_command(&self, id: i64) -> Command {
+        match self.writable_prefixes() {
             Some(prefixes) => Command::LimitedRevoke(LimitedRevoke { id, prefixes }),
             None => Command::Revoke(id),
         }
     }
 
-    /// Applies [`Self::demand_lease`] to each lease to which `txn` may attach a key.
-    pub async fn demand_leases(&self, txn: &TxnRequest) -> Result<(), Status> {
+    /// Applies [`Self::require_lease`] to each lease to which `txn` may attach a key.
+    pub async fn require_leases(&self, txn: &TxnRequest) -> Result<(), Status> {
         let mut leases = BTreeSet::new();
-        add_leases(txn, &mut leases);
+        collect_leases(txn, &mut leases);
         for lease in leases {
-            self.demand_lease(lease).await?;
+            self.require_lease(lease).await?;
         }
         Ok(())
     }
 
     /// Rejects the use of a lease that is attached to a key which the caller may not write. This node reads the keys
     /// itself, so that a keep-alive does not have to wait for a round of the sequencer.
-    pub async fn demand_lease(&self, lease: i64) -> Result<(), Status> {
+    pub async fn require_lease(&self, lease: i64) -> Result<(), Status> {
         // Skip the lease id zero, which would match all keys without a lease.
-        let Some(prefixes) = self.write_limit().filter(|_| lease != 0) else { return Ok(()) };
+        let Some(prefixes) = self.writable_prefixes().filter(|_| lease != 0) else { return Ok(()) };
         let read = || async {
-            let mut draft = Draft::new(View::new(self.mirror(), self.patience));
-            LeasedKeys::are_within(&mut draft, lease, &prefixes).await
+            let mut draft = Draft::new(View::new(self.mirror(), self.memory_timeout));
+            LeasedKeys::all_have_prefix(&mut draft, lease, &prefixes).await
         };
-        demand(Box::pin(self.reread(&TxnRequest::default(), read)).await?)
+        require(Box::pin(self.read_with_retries(&TxnRequest::default(), read)).await?)
     }
 
     /// Returns the key prefixes that the caller may write, or `None` if its writes are not restricted to prefixes.
-    fn write_limit(&self) -> Option<Vec<Bytes>> {
-        let prefixes = self.caller.limited_user()?.writable_prefixes();
+    fn writable_prefixes(&self) -> Option<Vec<Bytes>> {
+        let prefixes = self.caller.restricted_user()?.writable_prefixes();
         (!prefixes.iter().any(Bytes::is_empty)).then_some(prefixes)
     }
 }

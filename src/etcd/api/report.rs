@@ -5,25 +5,25 @@ use std::{collections::BTreeMap, time::Duration};
 use futures_util::future::{join, join_all};
 use prost::Message;
 
-use super::{layer::Layer, meter::Sizes};
+use super::{layer::Layer, meter::KeyspaceSizes};
 use crate::format::{
     Error,
     call::{Call, Command, Reply},
     proto::Empty,
-    rows::{Head, Rows},
+    rows::{Head, RowKeys},
 };
 
 /// The timeout for requesting another node's watcher counts.
 const WATCHERS_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The state and statistics of a keyspace at one point in time.
-pub struct Report {
+pub struct KeyspaceReport {
     /// The keyspace's name, which is empty for the default keyspace.
     pub name: String,
     /// The keyspace's head, with its current and compacted revisions.
     pub head: Head,
     /// The keyspace's size, or `None` if it has not been measured yet.
-    pub sizes: Option<Sizes>,
+    pub sizes: Option<KeyspaceSizes>,
     /// The number of watchers, including those of calls that wait for a lock or an election.
     pub watchers: u64,
     /// The name of the node that most recently ran the keyspace's sequencer.
@@ -32,49 +32,53 @@ pub struct Report {
 
 impl Layer {
     /// Returns a report for each keyspace whose head is readable. Watchers are counted on all nodes that respond.
-    pub async fn report(&self) -> Result<Vec<Report>, Error> {
+    pub async fn report(&self) -> Result<Vec<KeyspaceReport>, Error> {
         let mut reports = Vec::new();
-        let names = self.shared.names().await?;
+        let names = self.shared.keyspace_names().await?;
         if names.is_empty() {
             return Ok(reports);
         }
         let meters = Vec::from_iter(names.iter().map(|name| self.meter(name)));
-        let (sizes, watchers) = join(join_all(meters.iter().map(|meter| meter.fresh())), self.all_watchers()).await;
+        let (sizes, watchers) =
+            join(join_all(meters.iter().map(|meter| meter.wait_for_latest())), self.all_watchers()).await;
         for (name, sizes) in names.into_iter().zip(sizes) {
-            let Ok(head) = Head::read(self.shared.storage.get(Rows::of(&name).head()).await?.as_ref()) else {
+            let Ok(head) =
+                Head::decode_row(self.shared.storage.get(RowKeys::for_keyspace(&name).head()).await?.as_ref())
+            else {
                 continue;
             };
-            let (watchers, sequencer) = (watchers.get(&name).copied().unwrap_or(0), self.name_of(head.node));
-            reports.push(Report { name, head, sizes, watchers, sequencer });
+            let (watchers, sequencer) = (watchers.get(&name).copied().unwrap_or(0), self.node_name(head.node));
+            reports.push(KeyspaceReport { name, head, sizes, watchers, sequencer });
         }
         Ok(reports)
     }
 
     /// Returns a report for each keyspace that this node has cached, without waiting. Only local watchers are counted,
     /// and the sizes and the sequencer are set only if the sequencer runs on this node.
-    pub fn own_report(&self) -> Vec<Report> {
+    pub fn local_report(&self) -> Vec<KeyspaceReport> {
         let mut reports = Vec::new();
-        for keyspace in self.all() {
+        for keyspace in self.all_keyspaces() {
             let Some(head) = keyspace.mirror().known().filter(|_| !keyspace.mirror().is_replaced()) else { continue };
             let (name, watchers) = (keyspace.mirror().name.clone(), keyspace.mirror().subscriptions().count() as u64);
             let is_here = keyspace.writer().has_sequencer() && head.node == self.shared.host.identity().1;
             let (sizes, sequencer) =
-                if is_here { (self.meter(&name).last(), self.name_of(head.node)) } else { (None, None) };
-            reports.push(Report { name, head, sizes, watchers, sequencer });
+                if is_here { (self.meter(&name).last(), self.node_name(head.node)) } else { (None, None) };
+            reports.push(KeyspaceReport { name, head, sizes, watchers, sequencer });
         }
         reports
     }
 
-    fn name_of(&self, id: u64) -> Option<String> {
+    fn node_name(&self, id: u64) -> Option<String> {
         self.shared.host.nodes().into_iter().find(|node| node.id == id).map(|node| node.name)
     }
 
     async fn all_watchers(&self) -> BTreeMap<String, u64> {
-        let (host, mut all) = (&self.shared.host, self.own_watchers());
+        let (host, mut all) = (&self.shared.host, self.local_watchers());
         let mut others = host.nodes();
         others.retain(|node| node.id != host.identity().1);
         let call = Call { command: Some(Command::Watchers(Empty {})), ..Call::default() }.encode_to_vec();
-        let calls = others.iter().map(|node| host.call(node.id, call.clone().into(), host.patience(WATCHERS_TIMEOUT)));
+        let calls =
+            others.iter().map(|node| host.call(node.id, call.clone().into(), host.scale_timeout(WATCHERS_TIMEOUT)));
         for reply in join_all(calls).await.into_iter().flatten().flat_map(Reply::decode_outcome) {
             reply.watchers.into_iter().for_each(|(name, count)| *all.entry(name).or_default() += count);
         }

@@ -13,24 +13,24 @@ use matrixkv_base::log;
 use super::{
     backlog::Backlog,
     election,
-    guard::{LEADER_WITHIN, Wishes, demand_leader},
+    guard::{CallOptions, LEADER_TIMEOUT, require_leader},
     inbound::Inbound,
     json,
     layer::Layer,
     login, maintenance,
     methods::{Method, Route},
-    pages,
     peer::Peer,
+    probes,
     session::Session,
-    streams::{self, Work},
-    unary::{MEMORY_PAUSE, Ranged},
+    streams::{self, StreamKind},
+    unary::{MEMORY_RETRY_DELAY, RangeResult},
 };
 use crate::{
     format::{
         Code, Status,
         grpc::{self, PREFIX_BYTES, decode, frame},
     },
-    host::{Budget, Pool, holding},
+    host::{Budget, Pool, attach_permit},
 };
 
 const JSON: HeaderValue = HeaderValue::from_static("application/json");
@@ -43,13 +43,13 @@ pub struct Connection {
 }
 
 /// The response to a call that has a single request.
-enum Single {
+enum UnaryResponse {
     /// A gRPC frame that still has to be converted to the client's format and charged to a memory pool.
-    Whole(Bytes),
+    Framed(Bytes),
     /// A response that is already in the client's format, and charged to a memory pool.
-    Finished(Bytes),
+    Ready(Bytes),
     /// A response that a separate task streams to the client.
-    InPieces(Session, Box<Work>),
+    Streamed(Session, Box<StreamKind>),
 }
 
 impl Connection {
@@ -60,8 +60,8 @@ impl Connection {
     }
 
     /// Resolves when the connection must be closed, because the client is not reading its responses.
-    pub async fn overdue(&self) {
-        self.backlog.overdue(&self.layer.shared).await;
+    pub async fn until_overdue(&self) {
+        self.backlog.until_overdue(&self.layer.shared).await;
         log::warn!("a client of etcd does not read its responses, so its connection is closed");
     }
 
@@ -71,22 +71,22 @@ impl Connection {
         let outcome = if head.method == http::Method::POST {
             self.call(&head, body).await
         } else {
-            let page = Box::pin(pages::page(&self.layer, &head.uri)).await;
+            let page = Box::pin(probes::handle_probe(&self.layer, &head.uri)).await;
             page.map(|(status, page)| with_status(status, page.to_string().into()))
         };
-        outcome.unwrap_or_else(|status| Connection::refusal(&head.headers, &status))
+        outcome.unwrap_or_else(|status| Connection::error_response(&head.headers, &status))
     }
 
     /// Returns whether `path` is a method of the JSON gateway that blocks until it wins a lock or an election.
-    pub fn is_candidacy(path: &str) -> bool {
+    pub fn is_lock_or_campaign(path: &str) -> bool {
         Route::find(path, false).is_ok_and(|route| matches!(route.method, Method::Lock | Method::Campaign))
     }
 
     /// Returns the error response for `status`, as gRPC or as JSON depending on the request's `headers`.
-    pub fn refusal(headers: &HeaderMap, status: &Status) -> Response<Body> {
+    pub fn error_response(headers: &HeaderMap, status: &Status) -> Response<Body> {
         if !is_grpc(headers) {
-            let code = StatusCode::from_u16(status.code.http()).expect("the table has valid ones");
-            return with_status(code, json::error(status).into());
+            let code = StatusCode::from_u16(status.code.http_status()).expect("the table has valid ones");
+            return with_status(code, json::error_body(status).into());
         }
         let mut response = with_type(grpc::CONTENT_TYPE, Body::empty());
         response.headers_mut().extend(grpc::trailers(Some(status)));
@@ -104,59 +104,68 @@ impl Connection {
         let route = Route::find(head.uri.path(), is_grpc)?;
         let leader = headers.get("hasleader").or_else(|| headers.get("grpc-metadata-hasleader"));
         let needs_leader = leader.is_some_and(|wish| wish == "true");
-        if needs_leader && host.is_cut_off() {
+        if needs_leader && host.is_isolated() {
             return Err(Status::NO_LEADER);
         }
-        let timeout = grpc::timeout(headers)?;
+        let timeout = grpc::parse_timeout(headers)?;
         let deadline = timeout.map(|timeout| host.now() + timeout);
-        let wishes = Wishes { needs_leader, deadline, json: (!is_grpc).then(route.response) };
+        let options = CallOptions { needs_leader, deadline, json_fields: (!is_grpc).then(route.response) };
         let requests = Inbound::new(self.layer.shared.clone(), body, (!is_grpc).then(route.request));
-        let answer = pin!(self.answer(headers, route, requests, wishes));
+        let answer = pin!(self.dispatch(headers, route, requests, options));
         let Some(timeout) = timeout else { return answer.await };
         // Never fail a write with `DEADLINE_EXCEEDED`: etcd's Go client retries on that code if its own timer has not
         // expired yet.
         let late = if route.method.may_write() { Status::TIMED_OUT } else { Status::DEADLINE_EXCEEDED };
-        host.within(timeout, answer).await.unwrap_or(Err(late))
+        host.with_timeout(timeout, answer).await.unwrap_or(Err(late))
     }
 
-    async fn answer(
+    async fn dispatch(
         &self,
         headers: &HeaderMap,
         route: &Route,
         mut requests: Inbound,
-        wishes: Wishes,
+        options: CallOptions,
     ) -> Result<Response<Body>, Status> {
         let (layer, host) = (&*self.layer, &*self.layer.shared.host);
-        let content_type = if wishes.json.is_some() { JSON } else { grpc::CONTENT_TYPE };
+        let content_type = if options.json_fields.is_some() { JSON } else { grpc::CONTENT_TYPE };
         if matches!(route.method, Method::Watch | Method::KeepAlive) {
             let session = pin!(layer.session(login::caller(&*self.peer, headers).await?));
-            let session = match wishes.needs_leader {
-                true => host.within(host.patience(LEADER_WITHIN), session).await.ok_or(Status::NO_LEADER)??,
+            let session = match options.needs_leader {
+                true => {
+                    host.with_timeout(host.scale_timeout(LEADER_TIMEOUT), session).await.ok_or(Status::NO_LEADER)??
+                }
                 false => session.await?,
             };
-            if wishes.needs_leader {
-                demand_leader(session.mirror())?;
+            if options.needs_leader {
+                require_leader(session.mirror())?;
             }
             // hyper sends `100 Continue` on the first read of the body, but only if the response has not started. So
             // read now.
             if headers.contains_key(header::EXPECT) {
                 requests.fill().await?;
             }
-            let work = if route.method == Method::Watch { Work::Watch(requests) } else { Work::KeepAlive(requests) };
-            return Ok(with_type(content_type, streams::begin(session, work, wishes, self.backlog.clone())?));
+            let work = if route.method == Method::Watch {
+                StreamKind::Watch(requests)
+            } else {
+                StreamKind::KeepAlive(requests)
+            };
+            return Ok(with_type(content_type, streams::spawn_stream(session, work, options, self.backlog.clone())?));
         }
-        let response = match self.single(headers, route, requests, wishes).await? {
+        let response = match self.handle_unary(headers, route, requests, options).await? {
             // Any write has already been applied, so report a lack of memory as an unknown outcome rather than a
             // rejection.
-            Single::Whole(response) => {
-                self.count(wanted_form(response, wishes), Pool::Answers).ok_or(Status::TIMED_OUT)?
+            UnaryResponse::Framed(response) => {
+                self.charge_response(to_client_format(response, options), Pool::Responses).ok_or(Status::TIMED_OUT)?
             }
-            Single::Finished(response) => response,
-            Single::InPieces(session, work) => {
-                return Ok(with_type(content_type, streams::begin(session, *work, wishes, self.backlog.clone())?));
+            UnaryResponse::Ready(response) => response,
+            UnaryResponse::Streamed(session, work) => {
+                return Ok(with_type(
+                    content_type,
+                    streams::spawn_stream(session, *work, options, self.backlog.clone())?,
+                ));
             }
         };
-        if wishes.json.is_some() {
+        if options.json_fields.is_some() {
             return Ok(with_type(content_type, response.into()));
         }
         let frames = [Frame::data(response), Frame::trailers(grpc::trailers(None))].map(Ok::<_, Infallible>);
@@ -165,89 +174,100 @@ impl Connection {
 
     /// Charges `response` to `pool` and adds it to the backlog until the client has read it. Returns `None` if the pool
     /// is exhausted.
-    fn count(&self, response: Bytes, pool: Pool) -> Option<Bytes> {
-        if response.len() <= Budget::UNCOUNTED {
+    fn charge_response(&self, response: Bytes, pool: Pool) -> Option<Bytes> {
+        if response.len() <= Budget::UNCHARGED_BYTES {
             return Some(response);
         }
-        let permit = self.layer.shared.memory(pool, response.len())?;
-        Some(self.backlog.track(holding(response, permit), self.layer.shared.host.now()))
+        let permit = self.layer.shared.reserve_memory(pool, response.len())?;
+        Some(self.backlog.track(attach_permit(response, permit), self.layer.shared.host.now()))
     }
 
     /// Handles a call that has a single request.
-    async fn single(
+    async fn handle_unary(
         &self,
         headers: &HeaderMap,
         route: &Route,
         mut requests: Inbound,
-        wishes: Wishes,
-    ) -> Result<Single, Status> {
+        options: CallOptions,
+    ) -> Result<UnaryResponse, Status> {
         let (layer, peer) = (&*self.layer, &*self.peer);
         match route.method {
             Method::Authenticate => {
-                return Box::pin(login::authenticate(layer, peer, requests.only().await?)).await.map(Single::Whole);
+                return Box::pin(login::authenticate(layer, peer, requests.read_single().await?))
+                    .await
+                    .map(UnaryResponse::Framed);
             }
             Method::Members | Method::Alarm | Method::Defragment | Method::Health | Method::AuthStatus => {
-                return Box::pin(maintenance::of_cluster(layer, peer, route.method, requests.only().await?))
-                    .await
-                    .map(Single::Whole);
+                return Box::pin(maintenance::handle_cluster_call(
+                    layer,
+                    peer,
+                    route.method,
+                    requests.read_single().await?,
+                ))
+                .await
+                .map(UnaryResponse::Framed);
             }
             _ => {}
         }
         let caller = match login::caller(peer, headers).await {
             Err(status) if status == Status::USER_EMPTY && route.method == Method::Status => {
-                return Ok(Single::Whole(frame(&maintenance::status_of_node(layer, 0))));
+                return Ok(UnaryResponse::Framed(frame(&maintenance::node_status(layer, 0))));
             }
             caller => caller?,
         };
         // Read the request before anything waits for the cluster, because its memory is not accounted for until it has
         // been read.
-        let request = requests.only().await?;
+        let request = requests.read_single().await?;
         if route.method == Method::Status {
-            return Box::pin(maintenance::status(layer, caller, route, request)).await.map(Single::Whole);
+            return Box::pin(maintenance::status(layer, caller, route, request)).await.map(UnaryResponse::Framed);
         }
         let mut session = layer.session(caller).await?;
         let host = &*layer.shared.host;
-        if let Some(deadline) = wishes.deadline {
-            session.patience = deadline.since(host.now());
+        if let Some(deadline) = options.deadline {
+            session.memory_timeout = deadline.since(host.now());
         }
-        if wishes.needs_leader {
-            demand_leader(session.mirror())?;
+        if options.needs_leader {
+            require_leader(session.mirror())?;
         }
         match route.method {
             Method::Lock | Method::Campaign => {
-                return Box::pin(election::campaign(session, route.method, request, wishes)).await.map(Single::Whole);
+                return Box::pin(election::campaign(session, route.method, request, options))
+                    .await
+                    .map(UnaryResponse::Framed);
             }
-            Method::Observe => return Ok(Single::InPieces(session, Box::new(Work::Observe(decode(request)?)))),
+            Method::Observe => {
+                return Ok(UnaryResponse::Streamed(session, Box::new(StreamKind::Observe(decode(request)?))));
+            }
             _ => {}
         }
         let in_flight = session.caller.admit(route.kind)?;
         if route.method != Method::Range {
-            return session.call(route, request).await.map(Single::Whole);
+            return session.call(route, request).await.map(UnaryResponse::Framed);
         }
         let mut deadline = None;
         let mut room = None;
         loop {
-            let Ranged { response, pool, long } = session.range(route, request.clone()).await?;
-            if let Some(list) = long {
+            let RangeResult { response, pool, streamed } = session.range(route, request.clone()).await?;
+            if let Some(list) = streamed {
                 drop(in_flight);
-                return Ok(Single::InPieces(session, Box::new(Work::List(response, Box::new(list)))));
+                return Ok(UnaryResponse::Streamed(session, Box::new(StreamKind::List(response, Box::new(list)))));
             }
-            let response = wanted_form(response, wishes);
+            let response = to_client_format(response, options);
             let bytes = response.len();
-            if bytes <= Budget::UNCOUNTED {
-                return Ok(Single::Finished(response));
+            if bytes <= Budget::UNCHARGED_BYTES {
+                return Ok(UnaryResponse::Ready(response));
             }
             // If there is no memory, drop the response and repeat the read later. Holding it while waiting would use
             // unaccounted memory.
-            match room.take().or_else(|| self.backlog.try_room(bytes)) {
-                Some(room) => match self.count(holding(response, Box::new(room)), pool) {
-                    Some(response) => return Ok(Single::Finished(response)),
-                    None => host.sleep(MEMORY_PAUSE).await,
+            match room.take().or_else(|| self.backlog.try_reserve(bytes)) {
+                Some(room) => match self.charge_response(attach_permit(response, Box::new(room)), pool) {
+                    Some(response) => return Ok(UnaryResponse::Ready(response)),
+                    None => host.sleep(MEMORY_RETRY_DELAY).await,
                 },
                 None => drop(response),
             }
-            let left = deadline.get_or_insert(host.now() + session.patience).since(host.now());
-            room = host.within(left, self.backlog.room(bytes)).await.filter(|_| !left.is_zero());
+            let left = deadline.get_or_insert(host.now() + session.memory_timeout).since(host.now());
+            room = host.with_timeout(left, self.backlog.reserve(bytes)).await.filter(|_| !left.is_zero());
             if room.is_none() {
                 return Err(Status::TOO_MANY_REQUESTS);
             }
@@ -256,10 +276,10 @@ impl Connection {
 }
 
 /// Converts a framed response to JSON if the client uses the JSON gateway, and otherwise returns it unchanged.
-fn wanted_form(response: Bytes, wishes: Wishes) -> Bytes {
-    let Some(fields) = wishes.json else { return response };
+fn to_client_format(response: Bytes, options: CallOptions) -> Bytes {
+    let Some(fields) = options.json_fields else { return response };
     let mut text = Vec::new();
-    json::write(&response[PREFIX_BYTES..], fields, &mut text);
+    json::write_message(&response[PREFIX_BYTES..], fields, &mut text);
     text.into()
 }
 

@@ -7,18 +7,18 @@ use bytes::Bytes;
 use super::{keyspace::Keyspace, peer::Caller};
 use crate::{
     format::{Status, proto::ResponseHeader, rows::Head},
-    mvcc::Mirror,
+    mvcc::KeyspaceMirror,
 };
 
 pub(crate) struct Session {
     pub caller: Box<dyn Caller>,
     pub keyspace: Arc<Keyspace>,
     /// The maximum time that a read waits for memory.
-    pub patience: Duration,
+    pub memory_timeout: Duration,
 }
 
 impl Session {
-    pub fn mirror(&self) -> &Mirror {
+    pub fn mirror(&self) -> &KeyspaceMirror {
         self.keyspace.mirror()
     }
 
@@ -28,15 +28,15 @@ impl Session {
 
     /// Fails if the session's user has been removed or changed, or has been given another keyspace. Streams must then
     /// end.
-    pub fn demand_current(&self) -> Result<(), Status> {
+    pub fn require_valid_login(&self) -> Result<(), Status> {
         if self.mirror().is_replaced() {
-            return Err(Mirror::replaced().into());
+            return Err(KeyspaceMirror::replaced_error().into());
         }
-        if self.caller.is_current() { Ok(()) } else { Err(Status::INVALID_TOKEN) }
+        if self.caller.is_still_valid() { Ok(()) } else { Err(Status::INVALID_TOKEN) }
     }
 
     /// Records a request of the given `kind` in the metrics, without doing any work.
-    pub async fn count(&self, kind: &'static str, key: &Bytes) -> Result<(), Status> {
+    pub async fn record_request(&self, kind: &'static str, key: &Bytes) -> Result<(), Status> {
         self.caller.measure(kind, key.clone(), key.len(), Box::pin(async { Ok(Bytes::new()) })).await.map(drop)
     }
 

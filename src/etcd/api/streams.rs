@@ -12,12 +12,12 @@ use tokio::sync::mpsc;
 
 use super::{
     backlog::Backlog,
-    filler::Filler,
-    guard::{Wishes, guard},
+    guard::{CallOptions, guard_stream},
     inbound::Inbound,
     json,
-    list::LongList,
+    list::StreamedRange,
     outbound::Outbound,
+    padding::MessagePadder,
     session::Session,
     watch,
 };
@@ -28,44 +28,51 @@ use crate::{
         proto::LockRequest,
         schema::Field,
     },
-    host::holding,
+    host::attach_permit,
 };
 
 /// The kind of streaming call that a task serves, with its input.
-pub(crate) enum Work {
+pub(crate) enum StreamKind {
     Watch(Inbound),
     KeepAlive(Inbound),
     Observe(LockRequest),
     /// A large range read, with its framed response that still lacks the key-value pairs.
-    List(Bytes, Box<LongList>),
+    List(Bytes, Box<StreamedRange>),
 }
 
 /// Spawns the task of a streaming call, and returns the body of its HTTP response.
-pub(crate) fn begin(session: Session, work: Work, wishes: Wishes, backlog: Arc<Backlog>) -> Result<Body, Status> {
+pub(crate) fn spawn_stream(
+    session: Session,
+    work: StreamKind,
+    options: CallOptions,
+    backlog: Arc<Backlog>,
+) -> Result<Body, Status> {
     let (shared, session) = (session.mirror().shared.clone(), Arc::new(session));
-    let place = shared.stream_place()?;
+    let place = shared.stream_permit()?;
     let (sender, mut receiver) = mpsc::channel(1);
     let out = Outbound { sender, session: session.clone(), backlog };
-    let is_one_document = wishes.json.is_some() && matches!(work, Work::List(..));
+    let is_one_document = options.json_fields.is_some() && matches!(work, StreamKind::List(..));
     let mut filler = match &work {
-        Work::List(opening, list) if !is_one_document => Some(Filler::new(opening.len() + list.bytes())),
+        StreamKind::List(opening, list) if !is_one_document => Some(MessagePadder::new(opening.len() + list.bytes())),
         _ => None,
     };
     let run = async move {
         let _place = place;
         let work = async {
             match work {
-                Work::Watch(requests) => watch::serve(&session, requests, &out).await,
-                Work::KeepAlive(requests) => session.keep_alive(requests, &out).await,
-                Work::Observe(request) => session.observe(request, &out).await,
-                Work::List(opening, list) => list.send(session.mirror(), opening, wishes.json.is_some(), &out).await,
+                StreamKind::Watch(requests) => watch::serve(&session, requests, &out).await,
+                StreamKind::KeepAlive(requests) => session.keep_alive(requests, &out).await,
+                StreamKind::Observe(request) => session.observe(request, &out).await,
+                StreamKind::List(opening, list) => {
+                    list.send(session.mirror(), opening, options.json_fields.is_some(), &out).await
+                }
             }
         };
         let outcome = tokio::select! {
             biased;
             () = out.sender.closed() => return,
             () = session.mirror().host().stopped() => Err(Status::STOPPED),
-            outcome = guard(&session, wishes) => outcome,
+            outcome = guard_stream(&session, options) => outcome,
             outcome = work => outcome,
         };
         if let Err(status) = outcome {
@@ -87,7 +94,11 @@ pub(crate) fn begin(session: Session, work: Work, wishes: Wishes, backlog: Arc<B
             has_ended = !matches!(item, Some(Ok(_)));
             // For a single JSON document, the HTTP status has already been sent, so aborting the body is the only way
             // to report an error.
-            if is_one_document { item.map(|piece| piece.map(Frame::data)) } else { frame_of(item, wishes.json).map(Ok) }
+            if is_one_document {
+                item.map(|piece| piece.map(Frame::data))
+            } else {
+                frame_of(item, options.json_fields).map(Ok)
+            }
         })
     });
     Ok(Body::new(StreamBody::new(frames)))
@@ -100,9 +111,9 @@ fn frame_of(item: Option<Result<Bytes, Status>>, json: Option<&[Field]>) -> Opti
         (end, None) => Frame::trailers(grpc::trailers(end.and_then(Result::err).as_ref())),
         (Some(Ok(response)), Some(fields)) => {
             let mut line = b"{\"result\":".to_vec();
-            json::write(&response[PREFIX_BYTES..], fields, &mut line);
+            json::write_message(&response[PREFIX_BYTES..], fields, &mut line);
             line.extend_from_slice(b"}\n");
-            Frame::data(holding(line.into(), Box::new(response)))
+            Frame::data(attach_permit(line.into(), Box::new(response)))
         }
         (Some(Err(status)), Some(_)) => Frame::data(json::stream_error(&status).into()),
         (None, Some(_)) => return None,

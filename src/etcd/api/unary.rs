@@ -8,7 +8,7 @@ use prost::Message;
 
 use super::{
     inbound::Inbound,
-    list::{self, LongList},
+    list::{self, StreamedRange},
     methods::{Method, Route},
     outbound::Outbound,
     session::Session,
@@ -22,31 +22,31 @@ use crate::{
         proto::*,
     },
     host::Pool,
-    mvcc::{Draft, View, read_ahead, txn},
+    mvcc::{Draft, View, prefetch, txn},
     write::routing,
 };
 
 /// The maximum number of attempts for a read of the latest revision, which is retried if a compaction overtakes it.
-const READ_TRIES: usize = 4;
+const READ_ATTEMPTS: usize = 4;
 /// The maximum number of concurrent keep-alives on one stream.
-const RENEWALS_AT_ONCE: usize = 64;
+const CONCURRENT_RENEWALS_MAX: usize = 64;
 
 /// The delay before retrying a read that could not get memory.
-pub(super) const MEMORY_PAUSE: Duration = Duration::from_millis(50);
+pub(super) const MEMORY_RETRY_DELAY: Duration = Duration::from_millis(50);
 
 /// The result of a range request.
-pub(crate) struct Ranged {
-    /// The framed response. If `long` is set, it lacks the key-value pairs, which are streamed afterwards.
+pub(crate) struct RangeResult {
+    /// The framed response. If `streamed` is set, it lacks the key-value pairs, which are streamed afterwards.
     pub response: Bytes,
     /// The memory pool that the response is charged to until the client has read it.
     pub pool: Pool,
-    pub long: Option<LongList>,
+    pub streamed: Option<StreamedRange>,
 }
 
 impl Session {
     /// Runs `read` on this node, and retries while there is no memory. A read of the latest revision is also retried if
     /// a compaction overtakes it.
-    pub async fn reread<T, F: Future<Output = Result<T, Error>>>(
+    pub async fn read_with_retries<T, F: Future<Output = Result<T, Error>>>(
         &self,
         txn: &TxnRequest,
         read: impl Fn() -> F,
@@ -54,14 +54,15 @@ impl Session {
         let host = self.mirror().host();
         let mut deadline = None;
         let mut overtaken = 0;
-        while overtaken < READ_TRIES {
+        while overtaken < READ_ATTEMPTS {
             match read().await {
-                Err(why) if why.is(Cause::Compacted) && !txn.names_revision() => overtaken += 1,
+                Err(why) if why.is(Cause::Compacted) && !txn.has_explicit_revision() => overtaken += 1,
                 Err(why)
-                    if why.is(Cause::NoMemory) && host.now() < *deadline.get_or_insert(host.now() + self.patience) =>
+                    if why.is(Cause::NoMemory)
+                        && host.now() < *deadline.get_or_insert(host.now() + self.memory_timeout) =>
                 {
-                    self.mirror().shared.note_shortage();
-                    host.sleep(MEMORY_PAUSE).await;
+                    self.mirror().shared.record_shortage();
+                    host.sleep(MEMORY_RETRY_DELAY).await;
                 }
                 outcome => return outcome,
             }
@@ -71,34 +72,35 @@ impl Session {
 
     /// Returns an empty draft with the rows for the read-only transaction `txn` prefetched.
     async fn draft_for(&self, txn: &TxnRequest) -> Result<Draft<'_>, Error> {
-        let view = View::new(self.mirror(), self.patience);
-        read_ahead(&view, txn).await?;
+        let view = View::new(self.mirror(), self.memory_timeout);
+        prefetch(&view, txn).await?;
         Ok(Draft::new(view))
     }
 
-    pub async fn range(&self, route: &Route, request: Bytes) -> Result<Ranged, Status> {
+    pub async fn range(&self, route: &Route, request: Bytes) -> Result<RangeResult, Status> {
         let (bytes, range) = (request.len(), decode::<RangeRequest>(request)?);
-        let pool = if range.range_end.is_empty() { Pool::Answers } else { Pool::Lists };
+        let pool = if range.range_end.is_empty() { Pool::Responses } else { Pool::Lists };
         let is_list = !range.range_end.is_empty() && range.is_ascending();
-        let txn = TxnRequest::of(RequestOp { request_range: Some(range), ..RequestOp::default() });
-        let (key, mut long) = (txn.first_key(), None);
+        let txn = TxnRequest::from_op(RequestOp { request_range: Some(range), ..RequestOp::default() });
+        let (key, mut streamed) = (txn.first_key(), None);
         if !is_list {
-            let answer = Box::pin(self.kv(Method::Range, txn, bytes));
-            return Ok(Ranged {
+            let answer = Box::pin(self.handle_kv(Method::Range, txn, bytes));
+            return Ok(RangeResult {
                 response: self.caller.measure(route.kind, key, bytes, answer).await?,
                 pool,
-                long: None,
+                streamed: None,
             });
         }
         let answer = Box::pin(async {
             self.check(&txn)?;
             let range = txn.success[0].request_range.as_ref().expect("it was just made");
             let response;
-            (response, long) =
-                self.reread(&txn, || async { list::read(&self.draft_for(&txn).await?, range).await }).await?;
+            (response, streamed) = self
+                .read_with_retries(&txn, || async { list::read(&self.draft_for(&txn).await?, range).await })
+                .await?;
             Ok(frame(&response))
         });
-        Ok(Ranged { response: self.caller.measure(route.kind, key, bytes, answer).await?, pool, long })
+        Ok(RangeResult { response: self.caller.measure(route.kind, key, bytes, answer).await?, pool, streamed })
     }
 
     /// Handles a unary call on the keyspace other than `Range`, and returns the framed response.
@@ -114,21 +116,23 @@ impl Session {
                     Method::Put => op.request_put = Some(decode(request)?),
                     _ => op.request_delete_range = Some(decode(request)?),
                 }
-                TxnRequest::of(op)
+                TxnRequest::from_op(op)
             }
             method => {
                 return self
                     .caller
-                    .measure(route.kind, Bytes::new(), bytes, Box::pin(self.other(method, request)))
+                    .measure(route.kind, Bytes::new(), bytes, Box::pin(self.handle_non_kv(method, request)))
                     .await;
             }
         };
-        self.caller.measure(route.kind, txn.first_key(), bytes, Box::pin(self.kv(route.method, txn, bytes))).await
+        self.caller
+            .measure(route.kind, txn.first_key(), bytes, Box::pin(self.handle_kv(route.method, txn, bytes)))
+            .await
     }
 
     fn check(&self, txn: &TxnRequest) -> Result<(), Status> {
-        validate::check(txn, self.mirror().limits().key_bytes.saturating_sub(self.mirror().rows.overhead()))?;
-        self.demand_keys(txn)
+        validate::check(txn, self.mirror().limits().key_bytes.saturating_sub(self.mirror().rows.key_overhead()))?;
+        self.require_keys(txn)
     }
 
     /// Validates and runs a transaction. `method` and `bytes` are the method and the size of the client's original
@@ -137,21 +141,21 @@ impl Session {
         self.check(&txn)?;
         if !txn.may_write() {
             let read = || async { txn::run(&mut self.draft_for(&txn).await?, &txn, &|_| false).await };
-            return Ok(self.reread(&txn, read).await?);
+            return Ok(self.read_with_retries(&txn, read).await?);
         }
         if bytes > self.mirror().limits().request_bytes {
             return Err(Status::TOO_LARGE);
         }
-        if self.caller.limited_user().is_some() {
-            Box::pin(self.demand_leases(&txn)).await?;
+        if self.caller.restricted_user().is_some() {
+            Box::pin(self.require_leases(&txn)).await?;
         }
         let command = if method == Method::Put { Command::Put(txn) } else { Command::Txn(txn) };
-        Box::pin(self.change(command)).await?.txn.ok_or(Status::TIMED_OUT)
+        Box::pin(self.send_write(command)).await?.txn.ok_or(Status::TIMED_OUT)
     }
 
     /// Runs `txn`, and returns the framed response in the message type of the key-value `method` that the client
     /// called.
-    async fn kv(&self, method: Method, txn: TxnRequest, bytes: usize) -> Result<Bytes, Status> {
+    async fn handle_kv(&self, method: Method, txn: TxnRequest, bytes: usize) -> Result<Bytes, Status> {
         let mut response = self.transact(method, txn, bytes).await?;
         let header = self.header(response.header.take().map_or(0, |header| header.revision));
         let only =
@@ -165,22 +169,22 @@ impl Session {
     }
 
     /// Sends a mutating command to the sequencer, if the caller may write.
-    pub async fn change(&self, command: Command) -> Result<Reply, Status> {
+    pub async fn send_write(&self, command: Command) -> Result<Reply, Status> {
         if !self.caller.may_write() {
             return Err(Status::PERMISSION_DENIED);
         }
         Ok(routing::send(self.keyspace.writer(), command).await?)
     }
 
-    async fn other(&self, method: Method, request: Bytes) -> Result<Bytes, Status> {
+    async fn handle_non_kv(&self, method: Method, request: Bytes) -> Result<Bytes, Status> {
         Ok(match method {
             Method::Compact => {
-                self.demand_whole_keyspace()?;
-                let reply = self.change(Command::Compact(decode::<CompactionRequest>(request)?.revision)).await?;
+                self.require_whole_keyspace()?;
+                let reply = self.send_write(Command::Compact(decode::<CompactionRequest>(request)?.revision)).await?;
                 frame(&HeaderResponse { header: self.header(reply.revision) })
             }
             Method::Grant => {
-                let Reply { revision, leases, ttl, .. } = self.change(Command::Grant(decode(request)?)).await?;
+                let Reply { revision, leases, ttl, .. } = self.send_write(Command::Grant(decode(request)?)).await?;
                 frame(&LeaseResponse {
                     header: self.header(revision),
                     id: *leases.first().ok_or(Status::TIMED_OUT)?,
@@ -188,7 +192,7 @@ impl Session {
                 })
             }
             Method::Revoke => {
-                let reply = self.change(self.revocation(decode::<LeaseId>(request)?.id)).await?;
+                let reply = self.send_write(self.revoke_command(decode::<LeaseId>(request)?.id)).await?;
                 frame(&HeaderResponse { header: self.header(reply.revision) })
             }
             Method::TimeToLive => {
@@ -196,7 +200,7 @@ impl Session {
                 let (id, command) = (request.id, Command::TimeToLive(request));
                 let Reply { revision, ttl, granted_ttl, keys, .. } =
                     routing::send(self.keyspace.writer(), command).await?;
-                self.demand_readable(&keys)?;
+                self.require_readable(&keys)?;
                 frame(&LeaseTimeToLiveResponse { header: self.header(revision), id, ttl, granted_ttl, keys })
             }
             Method::Leases => {
@@ -206,7 +210,7 @@ impl Session {
                 frame(&LeaseLeasesResponse { header: self.header(revision), leases })
             }
             Method::Unlock | Method::Proclaim | Method::Leader | Method::Resign => {
-                self.of_election(method, request).await?
+                self.handle_election_call(method, request).await?
             }
             _ => unreachable!("the other methods have their own ways"),
         })
@@ -217,7 +221,7 @@ impl Session {
         let requests = stream::unfold(requests, async |mut requests| {
             requests.next::<LeaseId>().await.transpose().map(|request| (request, requests))
         });
-        let mut chunks = Box::pin(requests.ready_chunks(RENEWALS_AT_ONCE));
+        let mut chunks = Box::pin(requests.ready_chunks(CONCURRENT_RENEWALS_MAX));
         while let Some(requests) = chunks.next().await {
             // Finish all renewals before sending. A renewal suspended while the stream waits for its client could block
             // the read of the head that all requests share.
@@ -230,11 +234,11 @@ impl Session {
 
     async fn renew(&self, request: Result<LeaseId, Status>) -> Result<Bytes, Status> {
         let (request, kind) = (request?, "etcd_lease");
-        self.demand_current()?;
+        self.require_valid_login()?;
         let _in_flight = self.caller.admit(kind)?;
         let renew = async {
-            self.demand_lease(request.id).await?;
-            let Reply { revision, ttl, .. } = self.change(Command::KeepAlive(request.id)).await?;
+            self.require_lease(request.id).await?;
+            let Reply { revision, ttl, .. } = self.send_write(Command::KeepAlive(request.id)).await?;
             Ok(frame(&LeaseResponse { header: self.header(revision), id: request.id, ttl }))
         };
         self.caller.measure(kind, Bytes::new(), request.encoded_len(), Box::pin(renew)).await

@@ -5,12 +5,12 @@ use std::collections::BTreeSet;
 use crate::format::{
     Status,
     proto::{COMPARE_RESULTS, COMPARE_TARGETS, Op, RequestOp, SORT_ORDERS, SORT_TARGETS, TxnRequest},
-    schema::{Wire, next_field},
+    schema::{WireValue, next_field},
 };
 
 /// etcd's default limit for the number of compares, or of operations in a branch. A nested transaction gets whatever
 /// its parent leaves unused.
-const LIST_MAX: usize = 128;
+const TXN_OPS_MAX: usize = 128;
 /// The maximum total number of compares and operations, at all nesting levels. An item of two bytes on the wire takes
 /// hundreds in memory.
 const ITEMS_MAX: usize = 8192;
@@ -37,9 +37,9 @@ fn count_items(mut txn: &[u8], depth: usize, items: &mut usize) -> Result<(), St
         if *items > ITEMS_MAX {
             return Err(Status::TOO_MANY_OPS);
         }
-        let Wire::Bytes(mut op) = value else { continue };
+        let WireValue::Bytes(mut op) = value else { continue };
         while number != COMPARE && number <= 3 && !op.is_empty() {
-            if let (NESTED, Wire::Bytes(nested)) = next_field(&mut op).ok_or_else(malformed)? {
+            if let (NESTED, WireValue::Bytes(nested)) = next_field(&mut op).ok_or_else(malformed)? {
                 count_items(nested, depth + 1, items)?;
             }
         }
@@ -49,12 +49,12 @@ fn count_items(mut txn: &[u8], depth: usize, items: &mut usize) -> Result<(), St
 
 /// Validates a decoded transaction. `key_bytes` is the maximum length of a key.
 pub(crate) fn check(txn: &TxnRequest, key_bytes: usize) -> Result<(), Status> {
-    check_items(txn, LIST_MAX, key_bytes)?;
-    writes(&txn.success)?;
-    writes(&txn.failure).map(drop)
+    check_items(txn, TXN_OPS_MAX, key_bytes)?;
+    collect_writes(&txn.success)?;
+    collect_writes(&txn.failure).map(drop)
 }
 
-fn is_value_of(names: &[&str], value: i32) -> bool {
+fn is_valid_enum(names: &[&str], value: i32) -> bool {
     usize::try_from(value).is_ok_and(|value| value < names.len())
 }
 
@@ -71,7 +71,7 @@ fn check_items(txn: &TxnRequest, list_max: usize, key_bytes: usize) -> Result<()
     };
     for compare in &txn.compare {
         check_key(&compare.key, &compare.range_end)?;
-        if !is_value_of(COMPARE_RESULTS, compare.result) || !is_value_of(COMPARE_TARGETS, compare.target) {
+        if !is_valid_enum(COMPARE_RESULTS, compare.result) || !is_valid_enum(COMPARE_TARGETS, compare.target) {
             return Err(Status::invalid("a compare has an unknown result or target"));
         }
     }
@@ -80,7 +80,7 @@ fn check_items(txn: &TxnRequest, list_max: usize, key_bytes: usize) -> Result<()
         match op.op().ok_or(Status::KEY_NOT_FOUND)? {
             Op::Range(range) => {
                 check_key(&range.key, &range.range_end)?;
-                if !is_value_of(SORT_ORDERS, range.sort_order) || !is_value_of(SORT_TARGETS, range.sort_target) {
+                if !is_valid_enum(SORT_ORDERS, range.sort_order) || !is_valid_enum(SORT_TARGETS, range.sort_target) {
                     return Err(Status::INVALID_SORT);
                 }
             }
@@ -102,12 +102,12 @@ fn check_items(txn: &TxnRequest, list_max: usize, key_bytes: usize) -> Result<()
 
 /// The keys that a branch may put, and the ranges that it may delete.
 #[derive(Default)]
-struct Writes<'a> {
+struct WriteSet<'a> {
     puts: BTreeSet<&'a [u8]>,
     deletes: Vec<(&'a [u8], &'a [u8])>,
 }
 
-impl<'a> Writes<'a> {
+impl<'a> WriteSet<'a> {
     fn put(&mut self, key: &'a [u8]) -> Result<(), Status> {
         // As in etcd, an open-ended deletion (a `range_end` of one zero byte) conflicts with no put.
         let has =
@@ -118,13 +118,13 @@ impl<'a> Writes<'a> {
 
 /// Returns the writes of `branch`, and rejects it if it may put a key twice, or both put and delete it. The order of
 /// the checks matches etcd's, because it affects the result in some cases.
-fn writes(branch: &[RequestOp]) -> Result<Writes<'_>, Status> {
-    let mut all = Writes::default();
+fn collect_writes(branch: &[RequestOp]) -> Result<WriteSet<'_>, Status> {
+    let mut all = WriteSet::default();
     for delete in branch.iter().filter_map(|op| op.request_delete_range.as_ref()) {
         all.deletes.push((&delete.key, &delete.range_end));
     }
     for nested in branch.iter().filter_map(|op| op.request_txn.as_ref()) {
-        let (success, failure) = (writes(&nested.success)?, writes(&nested.failure)?);
+        let (success, failure) = (collect_writes(&nested.success)?, collect_writes(&nested.failure)?);
         success.puts.union(&failure.puts).try_for_each(|key| all.put(key))?;
         all.deletes.extend(success.deletes.into_iter().chain(failure.deletes));
     }

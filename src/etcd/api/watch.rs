@@ -1,4 +1,4 @@
-//! Serves a watch stream: passes the client's requests to a [`Stream`], and sends the responses that it produces.
+//! Serves a watch stream: passes the client's requests to a [`WatchStream`], and sends the responses that it produces.
 
 use std::time::Duration;
 
@@ -7,29 +7,29 @@ use futures_util::FutureExt;
 use super::{inbound::Inbound, outbound::Outbound, session::Session};
 use crate::{
     format::{Status, proto::WatchRequest},
-    watch::{Next, Stream},
+    watch::{NextRound, WatchStream},
 };
 
 /// The interval at which an idle watch stream wakes up to send any progress notifications that are due.
-const CHECK_EVERY: Duration = Duration::from_secs(1);
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// The delay before retrying after a failed read, or while there is no memory for events.
-const PAUSE: Duration = Duration::from_millis(200);
+const RETRY_DELAY: Duration = Duration::from_millis(200);
 /// The maximum number of already received watch requests that are handled as a batch, which shares one read of the
 /// head.
-const REQUESTS_AT_ONCE: usize = 256;
+const REQUEST_BATCH_MAX: usize = 256;
 /// etcd's cancel reason for a watch on keys that the user may not read. Clients match on this text.
-const DENIED: &str = "rpc error: code = PermissionDenied desc = etcdserver: permission denied";
+const PERMISSION_DENIED_REASON: &str = "rpc error: code = PermissionDenied desc = etcdserver: permission denied";
 
 /// Serves a watch stream until it fails. After the client has closed its side, the stream continues as long as it has
 /// watchers.
 pub(crate) async fn serve(session: &Session, mut requests: Inbound, out: &Outbound) -> Result<(), Status> {
     let host = session.mirror().host();
-    let mut stream = Stream::open(session.mirror()).await?;
-    let mut check = host.sleep(CHECK_EVERY);
+    let mut stream = WatchStream::open(session.mirror()).await?;
+    let mut check = host.sleep(CHECK_INTERVAL);
     let mut has_requests = true;
 
     loop {
-        let next = stream.round().await?;
+        let next = stream.run_round().await?;
         for response in stream.take_responses() {
             out.send(response).await?;
         }
@@ -38,16 +38,16 @@ pub(crate) async fn serve(session: &Session, mut requests: Inbound, out: &Outbou
         }
         let work = async {
             match next {
-                Next::Now => host.let_others_run().await,
-                Next::AfterPause => host.sleep(PAUSE).await,
-                Next::WhenWoken => stream.woken().await,
+                NextRound::Now => host.yield_now().await,
+                NextRound::AfterDelay => host.sleep(RETRY_DELAY).await,
+                NextRound::WhenWoken => stream.woken().await,
             }
         };
         tokio::select! {
             biased;
-            () = &mut check => check = host.sleep(CHECK_EVERY),
+            () = &mut check => check = host.sleep(CHECK_INTERVAL),
             request = requests.next::<WatchRequest>(), if has_requests => match request? {
-                Some(first) => has_requests = take(session, first, &mut requests, &mut stream).boxed().await?,
+                Some(first) => has_requests = handle_requests(session, first, &mut requests, &mut stream).boxed().await?,
                 None => has_requests = false,
             },
             () = work => {}
@@ -56,15 +56,15 @@ pub(crate) async fn serve(session: &Session, mut requests: Inbound, out: &Outbou
 }
 
 /// Handles `first` and any further requests that have already arrived. Returns whether the client may send more.
-async fn take(
+async fn handle_requests(
     session: &Session,
     first: WatchRequest,
     requests: &mut Inbound,
-    stream: &mut Stream<'_>,
+    stream: &mut WatchStream<'_>,
 ) -> Result<bool, Status> {
     let mut arrived = vec![first];
     let mut has_more = Ok(true);
-    while arrived.len() < REQUESTS_AT_ONCE && has_more == Ok(true) {
+    while arrived.len() < REQUEST_BATCH_MAX && has_more == Ok(true) {
         let Some(next) = requests.next().now_or_never() else { break };
         has_more = next.map(|next| next.map(|request| arrived.push(request)).is_some());
     }
@@ -75,21 +75,21 @@ async fn take(
         match (request.create_request, request.cancel_request, request.progress_request) {
             (Some(create), None, None) => {
                 if is_synced {
-                    session.count("etcd_watch", &create.key).await?;
+                    session.record_request("etcd_watch", &create.key).await?;
                 } else {
                     session.measured_sync("etcd_watch", &create.key).await?;
                     is_synced = true;
                 }
-                let head = session.mirror().known().expect("there was a sync").if_open()?;
-                match session.demand_watch(&create) {
+                let head = session.mirror().known().expect("there was a sync").ensure_open()?;
+                match session.require_watchable(&create) {
                     Ok(()) => stream.create(create, &head),
-                    Err(_) => stream.refuse(DENIED.into(), &head),
+                    Err(_) => stream.refuse(PERMISSION_DENIED_REASON.into(), &head),
                 }
             }
             (None, Some(cancel), None) => stream.remove(cancel.watch_id),
             // Sync first: Kubernetes reads a revision, and then requests progress to learn whether its cache has
             // reached it.
-            (None, None, Some(_)) => stream.ask_for_progress(session.mirror().sync().await?.revision),
+            (None, None, Some(_)) => stream.request_progress(session.mirror().sync().await?.revision),
             _ => return Err(Status::invalid("a watch request must create, cancel or ask for progress")),
         }
     }

@@ -81,30 +81,30 @@ pub(crate) struct LimitedRevoke {
 #[derive(Clone, PartialEq, Message)]
 pub(crate) struct Writes {
     #[prost(bytes = "bytes", repeated, tag = 1)]
-    pub writes: Vec<Bytes>,
+    pub encoded: Vec<Bytes>,
 }
 
 impl Command {
     /// Returns whether the command is safe to retry if its response is lost.
-    pub fn may_repeat(&self) -> bool {
-        !self.may_log() && !matches!(self, Command::Compact(_) | Command::Grant(_))
+    pub fn is_idempotent(&self) -> bool {
+        !self.may_append_events() && !matches!(self, Command::Compact(_) | Command::Grant(_))
     }
 
     /// Returns whether the command may add keys or leases, and must therefore be rejected when the disk is full.
     pub fn needs_space(&self) -> bool {
-        self.may_log() && !self.only_deletes() || matches!(self, Command::Grant(_))
+        self.may_append_events() && !self.only_deletes() || matches!(self, Command::Grant(_))
     }
 
     /// Returns whether the command can only delete keys, so that it stores nothing but their deletion events.
     pub fn only_deletes(&self) -> bool {
         match self {
-            Command::Txn(txn) => !txn.has(|op| matches!(op, Op::Put(_))),
+            Command::Txn(txn) => !txn.any_op(|op| matches!(op, Op::Put(_))),
             command => matches!(command, Command::Revoke(_) | Command::LimitedRevoke(_)),
         }
     }
 
     /// Returns whether the command may append events to the log.
-    pub fn may_log(&self) -> bool {
+    pub fn may_append_events(&self) -> bool {
         matches!(
             self,
             Command::Txn(_) | Command::Put(_) | Command::Revoke(_) | Command::LimitedRevoke(_) | Command::Writes(_)
@@ -139,7 +139,7 @@ pub(crate) struct Reply {
     pub head: Option<Box<Head>>,
     /// The remaining time of each lease in `leases`, in milliseconds.
     #[prost(uint64, repeated, tag = 10)]
-    pub millis_left: Vec<u64>,
+    pub remaining_millis: Vec<u64>,
     /// The node's number of watchers, by keyspace name.
     #[prost(btree_map = "string, uint64", tag = 11)]
     pub watchers: BTreeMap<String, u64>,
@@ -157,6 +157,10 @@ impl Reply {
 
     pub fn decode_outcome(message: Bytes) -> Result<Reply, Error> {
         let reply = Reply::decode(message).map_err(|_| Error::UNKNOWN)?;
-        if reply.code == 0 { Ok(reply) } else { Err(Error::of_reply(Status::new(Code(reply.code as u8), reply.text))) }
+        if reply.code == 0 {
+            Ok(reply)
+        } else {
+            Err(Error::from_status(Status::new(Code(reply.code as u8), reply.text)))
+        }
     }
 }

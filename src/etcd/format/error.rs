@@ -40,7 +40,7 @@ pub enum Cause {
     /// Any other transient failure.
     Unavailable,
     /// The rows of a keyspace are malformed or inconsistent with each other.
-    Torn,
+    Corrupt,
     /// A permanent rejection with the given gRPC code. Only the client needs to know the exact reason.
     Refused(Code),
 }
@@ -58,7 +58,7 @@ pub struct Error {
     outcome: Outcome,
     cause: Cause,
     /// The error message, for causes that have no fixed status in `STATUSES`.
-    text: Cow<'static, str>,
+    message: Cow<'static, str>,
 }
 
 /// The causes that map to a fixed status. Clients and nodes of released versions match on these messages.
@@ -80,10 +80,11 @@ const STATUSES: [(Cause, Status); 13] = [
 
 impl Error {
     /// The error for a missing response. A write may have been applied, or may still be applied later.
-    pub const UNKNOWN: Error = Error { outcome: Outcome::Unknown, cause: Cause::Unavailable, text: Cow::Borrowed("") };
+    pub const UNKNOWN: Error =
+        Error { outcome: Outcome::Unknown, cause: Cause::Unavailable, message: Cow::Borrowed("") };
 
     fn new(cause: Cause, why: impl Display) -> Error {
-        Error { text: format!("matrixkv: {why}").into(), ..cause.into() }
+        Error { message: format!("matrixkv: {why}").into(), ..cause.into() }
     }
 
     /// Returns a transient error: the operation had no effect, and may be retried.
@@ -101,8 +102,8 @@ impl Error {
         Error::refused(Code::RESOURCE_EXHAUSTED, why)
     }
 
-    pub(crate) fn torn(what: &str) -> Error {
-        Error::new(Cause::Torn, format_args!("{what}; restore this keyspace from a backup"))
+    pub(crate) fn corrupt(what: &str) -> Error {
+        Error::new(Cause::Corrupt, format_args!("{what}; restore this keyspace from a backup"))
     }
 
     /// Returns whether the error has the given cause.
@@ -122,7 +123,7 @@ impl Error {
 
     /// Converts the status in another node's reply back into an error. Released versions send only a status, so the
     /// outcome is inferred from its message.
-    pub(crate) fn of_reply(status: Status) -> Error {
+    pub(crate) fn from_status(status: Status) -> Error {
         if status == Status::TIMED_OUT {
             return Error::UNKNOWN;
         }
@@ -131,16 +132,16 @@ impl Error {
         }
         let cause = match status.code {
             Code::UNAVAILABLE => Cause::Unavailable,
-            Code::DATA_LOSS => Cause::Torn,
+            Code::DATA_LOSS => Cause::Corrupt,
             code => Cause::Refused(code),
         };
-        Error { text: status.message, ..cause.into() }
+        Error { message: status.message, ..cause.into() }
     }
 }
 
 impl From<Cause> for Error {
     fn from(cause: Cause) -> Error {
-        Error { outcome: Outcome::NotDone, cause, text: Cow::Borrowed("") }
+        Error { outcome: Outcome::NotDone, cause, message: Cow::Borrowed("") }
     }
 }
 
@@ -154,10 +155,10 @@ impl From<Error> for Status {
         }
         let code = match error.cause {
             Cause::Refused(code) => code,
-            Cause::Torn => Code::DATA_LOSS,
+            Cause::Corrupt => Code::DATA_LOSS,
             _ => Code::UNAVAILABLE,
         };
-        Status::new(code, error.text)
+        Status::new(code, error.message)
     }
 }
 
@@ -174,12 +175,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_error_keeps_its_outcome_and_its_cause_between_nodes() {
-        let others = [Error::UNKNOWN, Error::unavailable("a"), Error::exhausted("b"), Error::torn("c")];
+    fn error_round_trips_through_status() {
+        let others = [Error::UNKNOWN, Error::unavailable("a"), Error::exhausted("b"), Error::corrupt("c")];
         for error in STATUSES.into_iter().map(|(cause, _)| cause.into()).chain(others) {
             let status = Status::from(error.clone());
             assert_eq!(error.is_transient(), status.code == Code::UNAVAILABLE, "{error}");
-            assert_eq!(Error::of_reply(status), error);
+            assert_eq!(Error::from_status(status), error);
         }
     }
 }

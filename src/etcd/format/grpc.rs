@@ -18,7 +18,7 @@ use super::{
 /// The length of the prefix before each gRPC message, which holds a compression flag and the message length.
 pub(crate) const PREFIX_BYTES: usize = 5;
 pub(crate) const CONTENT_TYPE: HeaderValue = HeaderValue::from_static("application/grpc");
-const ESCAPED: &AsciiSet = &CONTROLS.add(b'%');
+const ESCAPED_CHARS: &AsciiSet = &CONTROLS.add(b'%');
 
 pub(crate) type Body = UnsyncBoxBody<Bytes, Infallible>;
 
@@ -83,14 +83,14 @@ pub(crate) fn trailers(failure: Option<&Status>) -> HeaderMap {
         trailers.insert("grpc-status", HeaderValue::from_static("0"));
         return trailers;
     };
-    let message = utf8_percent_encode(message, ESCAPED).to_string();
+    let message = utf8_percent_encode(message, ESCAPED_CHARS).to_string();
     trailers.insert("grpc-status", u16::from(code.0).into());
     trailers.insert("grpc-message", message.try_into().expect("it is escaped"));
     trailers
 }
 
 /// Parses the client's `grpc-timeout` header, if present.
-pub(crate) fn timeout(headers: &HeaderMap) -> Result<Option<Duration>, Status> {
+pub(crate) fn parse_timeout(headers: &HeaderMap) -> Result<Option<Duration>, Status> {
     let parse = |text: &[u8]| {
         let (unit, digits) = text.split_last()?;
         let count = str::from_utf8(digits).ok().filter(|digits| digits.len() <= 8)?.parse().ok()?;
@@ -111,7 +111,7 @@ pub(crate) fn timeout(headers: &HeaderMap) -> Result<Option<Duration>, Status> {
 }
 
 /// Parses the gRPC status in `trailers`. Returns `None` if there is no status.
-pub(crate) fn outcome(trailers: &HeaderMap) -> Option<Result<(), Status>> {
+pub(crate) fn parse_status(trailers: &HeaderMap) -> Option<Result<(), Status>> {
     let code = trailers.get("grpc-status")?.to_str().ok()?.parse().ok()?;
     let message = trailers.get("grpc-message").map_or(&[][..], HeaderValue::as_bytes);
     let message = percent_decode(message).decode_utf8_lossy().into_owned();

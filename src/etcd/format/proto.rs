@@ -282,7 +282,7 @@ messages! {
 
 impl ResponseHeader {
     /// Returns a header with only the revision set, as used for the responses inside a transaction.
-    pub(crate) fn at(revision: i64) -> Option<ResponseHeader> {
+    pub(crate) fn with_revision(revision: i64) -> Option<ResponseHeader> {
         Some(ResponseHeader { revision, ..ResponseHeader::default() })
     }
 }
@@ -290,12 +290,12 @@ impl ResponseHeader {
 impl Event {
     /// Returns the event's key, its revision and, for a put, the new contents. Panics if they are missing, which is
     /// never the case for an event from the log.
-    pub(crate) fn subject(&self) -> &KeyValue {
+    pub(crate) fn key_value(&self) -> &KeyValue {
         self.kv.as_ref().expect("the log's events are checked when they are read")
     }
 
     /// Returns the contents of the key after the event, or `None` for a deletion.
-    pub(crate) fn after(&self) -> Option<&KeyValue> {
+    pub(crate) fn new_contents(&self) -> Option<&KeyValue> {
         self.kv.as_ref().filter(|_| self.kind == PUT)
     }
 }
@@ -324,7 +324,7 @@ impl RequestOp {
 
 impl TxnRequest {
     /// Returns an unconditional transaction that consists of `op`.
-    pub(crate) fn of(op: RequestOp) -> TxnRequest {
+    pub(crate) fn from_op(op: RequestOp) -> TxnRequest {
         TxnRequest { success: vec![op], ..TxnRequest::default() }
     }
 
@@ -334,8 +334,8 @@ impl TxnRequest {
     }
 
     /// Returns whether `test` holds for any operation in either branch, including those of nested transactions.
-    pub(crate) fn has(&self, test: fn(Op<'_>) -> bool) -> bool {
-        self.ops().any(|op| if let Op::Txn(inner) = op { inner.has(test) } else { test(op) })
+    pub(crate) fn any_op(&self, test: fn(Op<'_>) -> bool) -> bool {
+        self.ops().any(|op| if let Op::Txn(inner) = op { inner.any_op(test) } else { test(op) })
     }
 }
 

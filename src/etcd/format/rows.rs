@@ -30,13 +30,13 @@ use super::{
 pub const RESERVED: &[u8] = &[0xff; 17];
 
 /// The value stored under the key [`RESERVED`] once the range has been reserved.
-pub const RESERVATION: &[u8] = b"reserved for the etcd layer, format 1";
+pub const RESERVATION_VALUE: &[u8] = b"reserved for the etcd layer, format 1";
 
 /// The number of fence rows per keyspace, and thus the number of shards that an applier can write concurrently.
-const LANES: u8 = 32;
+const FENCE_LANES: u8 = 32;
 
 /// The amount by which a restore raises the revision, so that no client mistakes its cache for up to date.
-pub const RESTORE_RAISE: i64 = 1_000_000_000;
+pub const RESTORE_REVISION_BUMP: i64 = 1_000_000_000;
 
 /// Returns whether `key` lies in the reserved range, which starts at [`RESERVED`].
 #[inline]
@@ -46,32 +46,32 @@ pub fn is_reserved_key(key: &[u8]) -> bool {
 
 /// Returns the key of the row that names the user who inherited the default keyspace, which clients used before the
 /// cluster had users. The row is written only once.
-pub fn default_owner() -> Bytes {
+pub fn default_owner_key() -> Bytes {
     [RESERVED, b"o"].concat().into()
 }
 
 /// Returns the key of the restore row, which holds the number of the last restore from volume snapshots for which all
 /// keyspaces were repaired. During a repair it holds a zero followed by a random claim. The row is absent if the
 /// cluster was never restored.
-pub fn restored() -> Bytes {
+pub fn restore_row_key() -> Bytes {
     [RESERVED, b"r"].concat().into()
 }
 
 /// Returns the key range that contains the rows of all keyspaces.
-pub fn keyspaces() -> KeyRange {
+pub fn keyspaces_range() -> KeyRange {
     KeyRange::of_prefix(&[RESERVED, b"s"].concat())
 }
 
 /// Returns whether `key` and `value` form a valid row of some keyspace. Such a row proves that the range is reserved,
 /// even if a recovery or a rescue has lost the reservation row.
-pub fn is_of_keyspace(key: &[u8], value: &[u8]) -> bool {
-    let Some(name) = Rows::name_in(key) else { return false };
-    let Some((kind, rest)) = key[Rows::of(name).prefix.len()..].split_first() else { return false };
+pub fn is_keyspace_row(key: &[u8], value: &[u8]) -> bool {
+    let Some(name) = RowKeys::keyspace_of(key) else { return false };
+    let Some((kind, rest)) = key[RowKeys::for_keyspace(name).prefix.len()..].split_first() else { return false };
     match (kind, rest.len()) {
         (b'j', 9..) => value.is_empty(),
         (b'k', 1..) => KeyValue::decode(value).is_ok_and(|kv| (2..=kv.mod_revision).contains(&kv.create_revision)),
         (b'l', 8) => LogRow::decode(value).is_ok_and(|row| rest == row.last.to_be_bytes()),
-        (b'm', 0) => Head::read(Some(&Bytes::copy_from_slice(value))).is_ok(),
+        (b'm', 0) => Head::decode_row(Some(&Bytes::copy_from_slice(value))).is_ok(),
         (b'n', 8) => LeaseRow::decode(value).is_ok_and(|lease| rest == lease.id.to_be_bytes()),
         (b'o' | b'q', 0) | (b'q', 1) => value.len() == size_of::<u64>(),
         (b'p', 24) => LogRow::decode(value).is_ok_and(|part| !part.events.is_empty()),
@@ -100,10 +100,10 @@ pub struct Head {
     pub commits: u64,
     /// The revision up to which the next automatic compaction will compact.
     #[prost(int64, tag = 6)]
-    pub checkpoint: i64,
+    pub next_compaction: i64,
     /// The time since `checkpoint` was the latest revision, in milliseconds, as measured by the sequencers.
     #[prost(uint64, tag = 7)]
-    pub checkpoint_age: u64,
+    pub next_compaction_age_ms: u64,
     /// Whether a restore, an import or a deletion of the keyspace is in progress. A closed keyspace serves no requests.
     #[prost(bool, tag = 8)]
     pub is_closed: bool,
@@ -134,11 +134,11 @@ impl Head {
     }
 
     /// Decodes and validates a head row. A missing row yields the head of an empty keyspace.
-    pub fn read(row: Option<&Bytes>) -> Result<Head, Error> {
+    pub fn decode_row(row: Option<&Bytes>) -> Result<Head, Error> {
         let Some(row) = row else { return Ok(Head::empty()) };
         let head = Head::decode(row.clone()).ok();
-        let is_sound = |head: &Head| (1..=head.revision).contains(&head.applied) && head.compacted <= head.revision;
-        head.filter(is_sound).ok_or_else(|| Error::torn("the head row is malformed"))
+        let is_valid = |head: &Head| (1..=head.revision).contains(&head.applied) && head.compacted <= head.revision;
+        head.filter(is_valid).ok_or_else(|| Error::corrupt("the head row is malformed"))
     }
 
     /// Returns whether the keyspace is open and no key was ever written to it.
@@ -147,7 +147,7 @@ impl Head {
     }
 
     /// Returns this head, or fails with [`Cause::Closed`] if an admin tool has closed the keyspace.
-    pub(crate) fn if_open(self) -> Result<Head, Error> {
+    pub(crate) fn ensure_open(self) -> Result<Head, Error> {
         if self.is_closed { Err(Cause::Closed.into()) } else { Ok(self) }
     }
 
@@ -165,8 +165,8 @@ impl Head {
     /// Returns the head with a raised revision that this keyspace gets when it is restored, and the log row that
     /// bridges the gap. `replaced` is the highest revision of the keyspace being overwritten, which may itself come
     /// from a restore of the same backup.
-    pub fn raised(&self, replaced: i64) -> (Head, LogRow) {
-        let revision = self.highest_revision().max(replaced) + RESTORE_RAISE;
+    pub fn with_bumped_revision(&self, replaced: i64) -> (Head, LogRow) {
+        let revision = self.highest_revision().max(replaced) + RESTORE_REVISION_BUMP;
         let (applied, commits) = (self.applied, self.commits + 1);
         let head = Head { revision, compacted: revision, applied, commits, ..Head::default() };
         (head, LogRow { after: self.revision, last: revision, ..LogRow::default() })
@@ -184,12 +184,12 @@ pub struct LeaseRow {
     pub id: i64,
     /// The stored expiry time, if any. A keep-alive must remove it before the keep-alive is acknowledged.
     #[prost(message, optional, tag = 3)]
-    pub checkpoint: Option<Checkpoint>,
+    pub checkpoint: Option<LeaseCheckpoint>,
 }
 
 /// The stored time at which a lease expires unless it is renewed. A checkpoint keeps a failover from resetting the TTL.
 #[derive(Clone, Copy, PartialEq, Eq, Message)]
-pub struct Checkpoint {
+pub struct LeaseCheckpoint {
     /// The id of the lease clock. The checkpoint is valid only while it equals [`Head::lease_clock`].
     #[prost(uint64, tag = 1)]
     pub clock: u64,
@@ -236,19 +236,19 @@ pub struct PartBounds {
 
 /// Builds the row keys of one keyspace.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Rows {
+pub struct RowKeys {
     prefix: Bytes,
 }
 
-impl Rows {
+impl RowKeys {
     /// Returns the key builder for the keyspace of the user `name`. The default keyspace has the empty name.
-    pub fn of(name: &str) -> Rows {
+    pub fn for_keyspace(name: &str) -> RowKeys {
         assert!(!name.contains('\0'), "the name of a user is checked when it is added");
-        Rows { prefix: [RESERVED, b"s", name.as_bytes(), b"\0"].concat().into() }
+        RowKeys { prefix: [RESERVED, b"s", name.as_bytes(), b"\0"].concat().into() }
     }
 
     /// Returns the name of the keyspace that the row `key` belongs to.
-    pub fn name_in(key: &[u8]) -> Option<&str> {
+    pub fn keyspace_of(key: &[u8]) -> Option<&str> {
         let rest = key.strip_prefix(RESERVED)?.strip_prefix(b"s")?;
         str::from_utf8(&rest[..rest.iter().position(|byte| *byte == 0)?]).ok()
     }
@@ -259,7 +259,7 @@ impl Rows {
     }
 
     /// Returns the maximum number of bytes that a row key adds to the client's key.
-    pub fn overhead(&self) -> usize {
+    pub fn key_overhead(&self) -> usize {
         self.prefix.len() + 1 + size_of::<i64>()
     }
 
@@ -308,12 +308,12 @@ impl Rows {
     }
 
     /// Returns the key range of all lease attachments and current rows.
-    pub(crate) fn keys(&self) -> KeyRange {
+    pub(crate) fn data_range(&self) -> KeyRange {
         KeyRange { start: self.prefix.to_vec(), end: self.log(0).into() }
     }
 
     /// Returns the key ranges of the log rows and of the staged parts.
-    pub(crate) fn history(&self) -> [KeyRange; 2] {
+    pub(crate) fn history_ranges(&self) -> [KeyRange; 2] {
         b"lp".map(|kind| KeyRange::of_prefix(&self.key(kind, &[], &[])))
     }
 
@@ -329,13 +329,13 @@ impl Rows {
 
     /// Returns the key of the single fence row that appliers used before there were lanes. It is also the prefix of the
     /// lanes' keys.
-    pub fn step(&self) -> Bytes {
+    pub fn legacy_fence(&self) -> Bytes {
         self.key(b'q', &[], &[])
     }
 
     /// Returns the keys of the applier's fence rows, one for each lane.
-    pub fn lanes(&self) -> impl Iterator<Item = Bytes> {
-        (0..LANES).map(|lane| self.key(b'q', &[], &[lane]))
+    pub fn lane_fences(&self) -> impl Iterator<Item = Bytes> {
+        (0..FENCE_LANES).map(|lane| self.key(b'q', &[], &[lane]))
     }
 
     /// Returns the key of the staged part `number` of a commit attempt. `revision` and `commits` are those of the head

@@ -11,7 +11,7 @@ pub(crate) struct Field {
     pub kind: Kind,
     pub is_repeated: bool,
     /// The names of an enum field's values, indexed by number. Empty for other fields.
-    pub values: &'static [&'static str],
+    pub enum_values: &'static [&'static str],
 }
 
 /// The protobuf type of a field.
@@ -28,21 +28,21 @@ pub(crate) enum Kind {
 }
 
 /// Maps a Rust type to the protobuf type of a field.
-pub(crate) trait Shape {
+pub(crate) trait FieldType {
     const KIND: Kind;
     const IS_REPEATED: bool = false;
 }
 
 macro_rules! scalars {
-    ($($type:ty => $kind:ident),*) => { $(impl Shape for $type { const KIND: Kind = Kind::$kind; })* };
+    ($($type:ty => $kind:ident),*) => { $(impl FieldType for $type { const KIND: Kind = Kind::$kind; })* };
 }
 scalars!(i64 => Signed, u64 => Unsigned, i32 => Enum, bool => Bool, Bytes => Bytes, String => Text);
 
-impl<T: Shape> Shape for Option<T> {
+impl<T: FieldType> FieldType for Option<T> {
     const KIND: Kind = T::KIND;
 }
 
-impl<T: Shape> Shape for Vec<T> {
+impl<T: FieldType> FieldType for Vec<T> {
     const KIND: Kind = T::KIND;
     const IS_REPEATED: bool = true;
 }
@@ -63,15 +63,15 @@ macro_rules! messages {
                 const FIELDS: &[$crate::format::schema::Field] = &[$($crate::format::schema::Field {
                     number: $number,
                     name: [$($json,)? stringify!($field)][0],
-                    kind: <$outer $(<$inner>)? as $crate::format::schema::Shape>::KIND,
-                    is_repeated: <$outer $(<$inner>)? as $crate::format::schema::Shape>::IS_REPEATED,
-                    values: [$($values,)? &[] as &[&str]][0],
+                    kind: <$outer $(<$inner>)? as $crate::format::schema::FieldType>::KIND,
+                    is_repeated: <$outer $(<$inner>)? as $crate::format::schema::FieldType>::IS_REPEATED,
+                    enum_values: [$($values,)? &[] as &[&str]][0],
                 }),*];
                 FIELDS
             }
         }
 
-        impl $crate::format::schema::Shape for $message {
+        impl $crate::format::schema::FieldType for $message {
             const KIND: $crate::format::schema::Kind = $crate::format::schema::Kind::Message($message::fields);
         }
     )*};
@@ -79,21 +79,21 @@ macro_rules! messages {
 pub(crate) use messages;
 
 /// The value of a field in the protobuf wire format.
-pub(crate) enum Wire<'a> {
+pub(crate) enum WireValue<'a> {
     Number(u64),
     Bytes(&'a [u8]),
 }
 
 /// Splits the next field off `message`, without decoding nested messages. Returns `None` if the bytes are malformed.
-pub(crate) fn next_field<'a>(message: &mut &'a [u8]) -> Option<(u32, Wire<'a>)> {
+pub(crate) fn next_field<'a>(message: &mut &'a [u8]) -> Option<(u32, WireValue<'a>)> {
     use prost::encoding::{WireType, decode_key, decode_varint};
     let (number, wire_type) = decode_key(message).ok()?;
     let length = match wire_type {
-        WireType::Varint => return Some((number, Wire::Number(decode_varint(message).ok()?))),
+        WireType::Varint => return Some((number, WireValue::Number(decode_varint(message).ok()?))),
         WireType::LengthDelimited => usize::try_from(decode_varint(message).ok()?).ok()?,
         WireType::SixtyFourBit => 8,
         WireType::ThirtyTwoBit => 4,
         WireType::StartGroup | WireType::EndGroup => return None,
     };
-    Some((number, Wire::Bytes(message.split_off(..length)?)))
+    Some((number, WireValue::Bytes(message.split_off(..length)?)))
 }

@@ -24,7 +24,7 @@ impl Code {
     pub const UNAUTHENTICATED: Code = Code(16);
 
     /// Returns the HTTP status that the JSON gateway uses for this code.
-    pub(crate) fn http(self) -> u16 {
+    pub(crate) fn http_status(self) -> u16 {
         match self {
             Code::INVALID_ARGUMENT | Code::FAILED_PRECONDITION | Code::OUT_OF_RANGE => 400,
             Code::UNAUTHENTICATED => 401,

@@ -2,7 +2,7 @@
 
 use matrixkv_base::wire::{Edit, Program, Step, Ttl};
 
-use super::rows::Rows;
+use super::rows::RowKeys;
 
 /// Extends an admin tool's `program` so that it fences off all running appliers.
 ///
@@ -13,10 +13,10 @@ pub fn fence_appliers(mut program: Program) -> Program {
     let mut lanes = Vec::new();
     for step in &mut program.then {
         let Step::Write(key, edit, _) = step else { continue };
-        let Some(rows) = Rows::name_in(key).map(Rows::of) else { continue };
+        let Some(rows) = RowKeys::keyspace_of(key).map(RowKeys::for_keyspace) else { continue };
         if *key == rows.applier() {
-            lanes.extend(rows.lanes());
-        } else if key.starts_with(&rows.step()) {
+            lanes.extend(rows.lane_fences());
+        } else if key.starts_with(&rows.legacy_fence()) {
             *edit = Edit::Remove;
         }
     }

@@ -11,30 +11,30 @@ pub(crate) struct Budget<'a> {
     pool: Pool,
     bytes: usize,
     bytes_max: usize,
-    taken: usize,
+    reserved: usize,
     permits: Vec<Permit<'static>>,
 }
 
 impl<'a> Budget<'a> {
     /// The number of bytes that are not charged to the pool, because the call's fixed overhead is larger anyway.
-    pub const UNCOUNTED: usize = 4 << 10;
+    pub const UNCHARGED_BYTES: usize = 4 << 10;
 
     pub fn new(host: &'a dyn Host, pool: Pool, bytes_max: usize) -> Budget<'a> {
-        Budget { host, pool, bytes: 0, bytes_max, taken: Self::UNCOUNTED, permits: Vec::new() }
+        Budget { host, pool, bytes: 0, bytes_max, reserved: Self::UNCHARGED_BYTES, permits: Vec::new() }
     }
 
     /// Charges `bytes` more. Fails if the total exceeds the budget's limit, or if the pool is exhausted.
-    pub fn take(&mut self, bytes: usize) -> Result<(), Error> {
+    pub fn charge(&mut self, bytes: usize) -> Result<(), Error> {
         self.bytes += bytes;
         if self.bytes > self.bytes_max {
             let why = format_args!("the answer has more than {} bytes (limits.memory-max)", self.bytes_max);
             return Err(Error::exhausted(format_args!("{why}; ask for fewer keys, or for no values")));
         }
-        if self.bytes > self.taken {
+        if self.bytes > self.reserved {
             // Reserve an extra eighth, to keep the number of permits small.
-            let more = (self.bytes + self.bytes / 8).min(self.bytes_max) - self.taken;
-            self.permits.push(self.host.memory(self.pool, more).ok_or(Cause::NoMemory)?);
-            self.taken += more;
+            let more = (self.bytes + self.bytes / 8).min(self.bytes_max) - self.reserved;
+            self.permits.push(self.host.reserve_memory(self.pool, more).ok_or(Cause::NoMemory)?);
+            self.reserved += more;
         }
         Ok(())
     }
@@ -44,14 +44,14 @@ impl<'a> Budget<'a> {
         self.permits
     }
 
-    /// Releases `bytes` for reuse by later calls of [`Self::take`]. They stay charged to the pool.
-    pub fn give_back(&mut self, bytes: usize) {
+    /// Releases `bytes` for reuse by later calls of [`Self::charge`]. They stay charged to the pool.
+    pub fn release(&mut self, bytes: usize) {
         self.bytes -= bytes;
     }
 }
 
 /// Attaches `permit` to `bytes`, so that the permit is held until the bytes have been sent and dropped.
-pub(crate) fn holding(bytes: Bytes, permit: Permit<'static>) -> Bytes {
+pub(crate) fn attach_permit(bytes: Bytes, permit: Permit<'static>) -> Bytes {
     struct Held(Bytes, #[expect(dead_code, reason = "it is kept for its drop")] Permit<'static>);
     impl AsRef<[u8]> for Held {
         fn as_ref(&self) -> &[u8] {

@@ -18,18 +18,18 @@ pub const REQUEST_BYTES: usize = 3 << 19;
 /// An upper bound for the size of an encoded event, excluding its keys and values.
 const EVENT_OVERHEAD: usize = 256;
 /// A keyspace may have one lease for every this many bytes of `memory-max`.
-const MEMORY_FOR_A_LEASE: usize = 4 << 10;
+const MEMORY_PER_LEASE: usize = 4 << 10;
 
 /// The limits and settings of the etcd layer, derived from the node's configuration.
 pub(crate) struct Limits {
     /// The time allowed for one request.
-    pub deadline: Duration,
+    pub request_timeout: Duration,
     /// The etcd version that is reported to clients.
     pub version: String,
     /// This node's retention period for automatic compaction. Zero means that only clients compact.
     pub retention: Duration,
     /// Whether a sequencer on this node persists lease checkpoints, which preserve the remaining TTL of long leases.
-    pub has_checkpoints: bool,
+    pub lease_checkpoints: bool,
     /// The maximum length of a row key.
     pub key_bytes: usize,
     /// The maximum size of a write request. It ensures that the event, including the previous value, fits into one row.
@@ -43,13 +43,13 @@ pub(crate) struct Limits {
     /// The amount of history that deletions may add to a full disk between two compactions, for all keyspaces together.
     pub reserve_bytes: usize,
     /// The maximum size of a read response, and of the events that one revision delivers to one watcher.
-    pub answer_bytes: usize,
+    pub response_bytes: usize,
     /// The maximum size of a write response, which may have to be forwarded between nodes.
-    pub write_answer_bytes: usize,
+    pub write_response_bytes: usize,
     /// The maximum number of leases per keyspace.
-    pub leases: usize,
+    pub leases_max: usize,
     /// The maximum number of watchers on the node. The same limit applies to streams.
-    pub watchers: usize,
+    pub watchers_max: usize,
 }
 
 impl Limits {
@@ -59,10 +59,10 @@ impl Limits {
         let row_bytes = limits.value_bytes_max.min(config.raft.max_entry_bytes as usize / 4 * 3);
         let memory = limits.inbox_bytes_max().saturating_mul(8);
         Limits {
-            deadline: limits.request_deadline,
+            request_timeout: limits.request_deadline,
             version: config.etcd_version.clone(),
             retention: config.etcd_retention,
-            has_checkpoints: config.etcd_lease_checkpoints,
+            lease_checkpoints: config.etcd_lease_checkpoints,
             key_bytes: limits.key_bytes_max,
             request_bytes: REQUEST_BYTES.min((row_bytes / 2).saturating_sub(EVENT_OVERHEAD)),
             part_bytes: PART_BYTES.get().min(row_bytes / 2).min(memory / 64),
@@ -71,10 +71,10 @@ impl Limits {
             // Even with its copies in the raft log and the WAL, this stays well below the half of the reserve that a
             // compaction needs.
             reserve_bytes: usize::try_from(limits.disk_reserve / 16).unwrap_or(usize::MAX),
-            answer_bytes: limits.bodies_bytes_max(),
-            write_answer_bytes: limits.bodies_bytes_max().min(limits.queue_bytes_max() as usize / 2),
-            leases: memory / MEMORY_FOR_A_LEASE,
-            watchers: limits.watchers_max,
+            response_bytes: limits.bodies_bytes_max(),
+            write_response_bytes: limits.bodies_bytes_max().min(limits.queue_bytes_max() as usize / 2),
+            leases_max: memory / MEMORY_PER_LEASE,
+            watchers_max: limits.watchers_max,
         }
     }
 

@@ -14,12 +14,12 @@ use matrixkv_base::types::Instant;
 use crate::format::Error;
 
 pub(crate) use self::{
-    budget::{Budget, holding},
+    budget::{Budget, attach_permit},
     limits::{Limits, PAGE_ROWS},
 };
 pub use self::{
     limits::REQUEST_BYTES,
-    storage::{Queue, Recency, Recent, RowPage, Scan, Space, Storage},
+    storage::{Freshness, RowPage, Scan, ScanQueue, SpacePolicy, StaleRead, Storage},
 };
 
 /// A boxed future that resolves to the result of a request.
@@ -37,37 +37,37 @@ pub trait Host: Send + Sync + 'static {
     /// Runs `task` in the background until it completes or the node exits.
     fn spawn(&self, name: &'static str, task: BoxFuture<'static, ()>);
     /// Yields to the other runnable tasks, so that the caller can process their requests in one batch.
-    fn let_others_run(&self) -> BoxFuture<'_, ()>;
+    fn yield_now(&self) -> BoxFuture<'_, ()>;
     /// Returns a random non-zero number.
     fn random(&self) -> u64;
     /// Resolves when the node shuts down.
     fn stopped(&self) -> BoxFuture<'_, ()>;
     /// Returns whether this node has had no response from any shard for longer than an election takes.
-    fn is_cut_off(&self) -> bool;
+    fn is_isolated(&self) -> bool;
     /// Returns whether the shard of `key` lacked a quorum within the last `period`, solely because of stalled disks.
-    fn has_waited_for_disks(&self, key: &[u8], period: Duration) -> bool;
+    fn is_quorum_stalled(&self, key: &[u8], period: Duration) -> bool;
     /// Returns whether the node has begun to shut down. It may keep serving until [`Self::stopped`] resolves.
     fn is_stopping(&self) -> bool;
     /// Fails if a load balancer should not send requests to this node.
     fn readiness(&self) -> Pending<'_, ()>;
     /// Reserves `bytes` from one of the pools of `memory-max`. Returns `None` if the pool is exhausted.
-    fn memory(&self, pool: Pool, bytes: usize) -> Option<Permit<'static>>;
+    fn reserve_memory(&self, pool: Pool, bytes: usize) -> Option<Permit<'static>>;
     /// Updates the metrics with a change in the number of watchers, and with the number of events sent.
-    fn count_watches(&self, watchers: i64, events: u64);
+    fn record_watch_metrics(&self, watchers: i64, events: u64);
 
     /// Fails until this node has registered with Prophet.
-    fn demand_registered(&self) -> Result<(), Error>;
+    fn require_registered(&self) -> Result<(), Error>;
     /// Returns a number that increases with each restore of the cluster from volume snapshots, or zero if there was
     /// none. The number is final once this node has read a row.
-    fn restored(&self) -> u64;
+    fn restore_number(&self) -> u64;
     /// Returns how many times a recovery from quorum loss has rolled back the row `key`, as of this node's last access
     /// to its shard. Returns `None` if the shard's route is unknown.
-    fn recoveries(&self, key: &[u8]) -> Option<u64>;
+    fn recovery_count(&self, key: &[u8]) -> Option<u64>;
     /// Returns whether the layer's key range is reserved. Until it is, keys in that range belong to other clients.
     fn is_reserved(&self) -> Pending<'_, bool>;
     /// Reserves the layer's key range permanently. Fails if the cluster version is too old, or if the range contains
     /// keys.
-    fn reserve(&self) -> Pending<'_, ()>;
+    fn reserve_range(&self) -> Pending<'_, ()>;
     /// Returns the ids of the nodes whose full disks block writes to a shard of the layer, based on their last
     /// heartbeats.
     fn full_nodes(&self) -> Vec<u64>;
@@ -84,10 +84,10 @@ pub trait Host: Send + Sync + 'static {
     fn has_led_since(&self, key: &[u8], time: Instant) -> bool;
     /// Returns a number that changes whenever this node becomes the leader of one of the layer's shards. It is zero
     /// while the node leads none of them.
-    fn leaderships(&self) -> u64;
+    fn leadership_version(&self) -> u64;
     /// Extends the timeout `usual`, which suits nearby nodes, to allow for the network latency of this cluster.
-    fn patience(&self, usual: Duration) -> Duration;
-    /// Delivers `message` to [`crate::Layer::answer`] on another node, at most once, and returns the response.
+    fn scale_timeout(&self, usual: Duration) -> Duration;
+    /// Delivers `message` to [`crate::Layer::handle_call`] on another node, at most once, and returns the response.
     fn call(&self, node: u64, message: Bytes, timeout: Duration) -> Pending<'_, Bytes>;
 }
 
@@ -112,8 +112,8 @@ pub enum Pool {
     /// Memory for in-flight requests.
     Requests,
     /// Memory for responses that clients have not read yet.
-    Answers,
-    /// Memory for the responses to range reads. It comes from the pool of [`Self::Answers`], but must leave a quarter
+    Responses,
+    /// Memory for the responses to range reads. It comes from the pool of [`Self::Responses`], but must leave a quarter
     /// of that pool for other responses unless the pool is entirely unused.
     Lists,
     /// Memory for events that watchers have not read yet, and for large range responses that are streamed.
@@ -122,7 +122,7 @@ pub enum Pool {
 
 impl dyn Host {
     /// Runs `work` and returns its output, or `None` if it takes longer than `timeout`.
-    pub(crate) async fn within<T>(&self, timeout: Duration, work: impl Future<Output = T>) -> Option<T> {
+    pub(crate) async fn with_timeout<T>(&self, timeout: Duration, work: impl Future<Output = T>) -> Option<T> {
         match select(pin!(work), self.sleep(timeout)).await {
             Either::Left((output, _)) => Some(output),
             Either::Right(_) => None,

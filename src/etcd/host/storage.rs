@@ -5,7 +5,7 @@ use std::ops::Range;
 use bytes::Bytes;
 use matrixkv_base::{
     types::{Instant, KeyRange},
-    wire::{Edit, Program, Ran, ScanDetail},
+    wire::{Edit, Program, ProgramResult, ScanDetail},
 };
 
 use super::Pending;
@@ -25,15 +25,15 @@ pub struct Scan {
     /// The approximate maximum size of the returned rows.
     pub bytes_max: usize,
     /// The queue in which the scan waits if the store is busy with other scans.
-    pub queue: Queue,
+    pub queue: ScanQueue,
 }
 
 /// The queue in which an expensive scan waits at a store. Stores serve the queues in turn, for fairness.
 #[derive(Clone, Copy)]
-pub enum Queue {
+pub enum ScanQueue {
     /// The scan bypasses the queues. Used to read the keyspace head, which every request needs and which is usually
     /// cheap.
-    None,
+    Bypass,
     /// The queue for the node's own work, such as that of its sequencers.
     Node,
     /// The queue for the clients of the keyspace with the given number.
@@ -43,25 +43,25 @@ pub enum Queue {
 /// The staleness bound for a read from the local replica. Once a replica has served a linearizable read, it has every
 /// write that was committed before that read began.
 #[derive(Clone, Copy)]
-pub struct Recency {
+pub struct Freshness {
     /// The replica's last linearizable read must have begun after this time.
     pub required: Instant,
     /// If the replica's last linearizable read did not begin after this time, a new one is started in the background.
-    pub wanted: Instant,
+    pub preferred: Instant,
 }
 
 /// The result of a read that may be stale, along with a bound on its staleness.
-pub struct Recent<T> {
+pub struct StaleRead<T> {
     /// The rows that were read.
     pub rows: T,
-    /// The rows reflect every write that was committed before this time. `None` if the read was linearizable.
+    /// The rows reflect every write that was committed before this time. `Bypass` if the read was linearizable.
     pub as_of: Option<Instant>,
 }
 
 impl Scan {
     /// Returns a scan for keys and values, in the queue for the node's own work.
     pub(crate) fn values(range: KeyRange, rows_max: usize, bytes_max: usize) -> Scan {
-        Scan { range, detail: ScanDetail::Values, rows_max, bytes_max, queue: Queue::Node }
+        Scan { range, detail: ScanDetail::Values, rows_max, bytes_max, queue: ScanQueue::Node }
     }
 
     /// Returns a scan for keys only, in the queue for the node's own work.
@@ -69,7 +69,7 @@ impl Scan {
         Scan { detail: ScanDetail::Keys, ..Scan::values(range, rows_max, bytes_max) }
     }
 
-    pub(crate) fn in_queue(self, queue: Queue) -> Scan {
+    pub(crate) fn in_queue(self, queue: ScanQueue) -> Scan {
         Scan { queue, ..self }
     }
 }
@@ -82,23 +82,23 @@ pub trait Storage: Send + Sync + 'static {
     fn scan(&self, scan: Scan) -> Pending<'_, RowPage>;
     /// Reads one row from the local replica if that satisfies `recency`, which saves a round trip. Otherwise behaves
     /// like [`Self::get`].
-    fn get_recent(&self, key: Bytes, recency: Recency) -> Pending<'_, Recent<Option<Bytes>>>;
+    fn get_stale(&self, key: Bytes, recency: Freshness) -> Pending<'_, StaleRead<Option<Bytes>>>;
     /// Scans the local replica if that satisfies `recency`, which saves a round trip. Otherwise behaves like
     /// [`Self::scan`].
-    fn scan_recent(&self, scan: Scan, recency: Recency) -> Pending<'_, Recent<RowPage>>;
+    fn scan_stale(&self, scan: Scan, recency: Freshness) -> Pending<'_, StaleRead<RowPage>>;
     /// Returns the total size of the rows in `range`, in bytes, without reading their values.
     fn size(&self, range: KeyRange) -> Pending<'_, u64>;
     /// Returns the number of rows in `range`.
     fn count(&self, range: KeyRange) -> Pending<'_, u64>;
     /// Runs a transaction. Fails with [`crate::Cause::NoSpace`] if the disk space that `space` allows is used up.
-    fn transact(&self, program: Program, space: Space) -> Pending<'_, Ran>;
+    fn transact(&self, program: Program, space: SpacePolicy) -> Pending<'_, ProgramResult>;
     /// Groups the sorted `rows` by shard, using this node's cached routes. Returns one range of indexes for each shard.
-    fn by_shard(&self, rows: &[(Bytes, Edit)]) -> Vec<Range<usize>>;
+    fn group_by_shard(&self, rows: &[(Bytes, Edit)]) -> Vec<Range<usize>>;
 }
 
 /// The disk space that a transaction may use. A transaction that only removes rows may always use the reserve.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub enum Space {
+pub enum SpacePolicy {
     /// Only the free space beyond `limits.disk-reserve`.
     Free,
     /// The free space and half of the reserve. Used for writes that eventually free space: deletions, and everything

@@ -17,7 +17,7 @@ use crate::format::{
 const BOUND_BYTES: usize = 64;
 
 /// A decoded log row or staged part, with an index of its events by key.
-pub(crate) struct Batch {
+pub(crate) struct LogBatch {
     pub row: LogRow,
     /// The indexes of the row's events, sorted by key and then by log order.
     by_key: Vec<u32>,
@@ -25,50 +25,51 @@ pub(crate) struct Batch {
     pub bytes: usize,
 }
 
-impl Batch {
-    pub fn decode(value: Bytes) -> Result<Arc<Batch>, Error> {
+impl LogBatch {
+    pub fn decode(value: Bytes) -> Result<Arc<LogBatch>, Error> {
         let encoded = value.len();
         let row = LogRow::decode(value).ok().filter(|row| row.events.iter().all(|event| event.kv.is_some()));
-        let row = row.ok_or_else(|| Error::torn("a row of the log is malformed"))?;
+        let row = row.ok_or_else(|| Error::corrupt("a row of the log is malformed"))?;
         let mut by_key = Vec::from_iter(0..row.events.len() as u32);
-        by_key.sort_by_key(|place| &row.events[*place as usize].subject().key);
-        let bytes = encoded + size_of::<Batch>() + row.events.capacity() * size_of::<Event>();
-        Ok(Arc::new(Batch { row, by_key, bytes }))
+        by_key.sort_by_key(|place| &row.events[*place as usize].key_value().key);
+        let bytes = encoded + size_of::<LogBatch>() + row.events.capacity() * size_of::<Event>();
+        Ok(Arc::new(LogBatch { row, by_key, bytes }))
     }
 
     fn event(&self, place: u32) -> &Event {
         &self.row.events[place as usize]
     }
 
-    pub(super) fn places_in(&self, range: &KeyRange) -> &[u32] {
-        let first = self.by_key.partition_point(|place| self.event(*place).subject().key < range.start);
+    pub(super) fn indexes_in(&self, range: &KeyRange) -> &[u32] {
+        let first = self.by_key.partition_point(|place| self.event(*place).key_value().key < range.start);
         let rest = &self.by_key[first..];
-        let is_inside = |place: &u32| range.end.is_empty() || self.event(*place).subject().key < range.end;
+        let is_inside = |place: &u32| range.end.is_empty() || self.event(*place).key_value().key < range.end;
         if rest.first().is_some_and(is_inside) { &rest[..rest.partition_point(is_inside)] } else { &[] }
     }
 
     /// Returns the events in `range` in log order, excluding those in staged parts.
     pub fn events_in(&self, range: &KeyRange) -> impl Iterator<Item = &Event> + use<'_> {
-        let mut places = self.places_in(range).to_vec();
+        let mut places = self.indexes_in(range).to_vec();
         places.sort_unstable();
         places.into_iter().map(|place| self.event(place))
     }
 
     /// Returns the contents that the key of `event` had before the event's revision. They differ from the event's
     /// `prev_kv` if one transaction put the key and then deleted it.
-    pub fn before_revision<'a>(&'a self, event: &'a Event) -> Option<&'a KeyValue> {
-        let (before, KeyValue { key, mod_revision, .. }) = (event.prev_kv.as_ref()?, event.subject());
+    pub fn prev_contents<'a>(&'a self, event: &'a Event) -> Option<&'a KeyValue> {
+        let (before, KeyValue { key, mod_revision, .. }) = (event.prev_kv.as_ref()?, event.key_value());
         if before.mod_revision < *mod_revision {
             return Some(before);
         }
-        let first = self.events_in(&KeyRange::of_key(key)).find(|event| event.subject().mod_revision == *mod_revision);
+        let first =
+            self.events_in(&KeyRange::of_key(key)).find(|event| event.key_value().mod_revision == *mod_revision);
         first?.prev_kv.as_ref()
     }
 
     /// Returns key ranges that together cover all events, including those in staged parts.
     pub fn ranges(&self) -> impl Iterator<Item = KeyRange> {
         let of_parts = self.row.parts.iter().map(|part| KeyRange { start: part.start.clone(), end: part.end.clone() });
-        self.row.events.iter().map(|event| KeyRange::of_key(&event.subject().key)).chain(of_parts)
+        self.row.events.iter().map(|event| KeyRange::of_key(&event.key_value().key)).chain(of_parts)
     }
 
     /// Returns the numbers of the staged parts that may have events in `range`.
@@ -81,8 +82,8 @@ impl Batch {
 
 impl PartBounds {
     /// Returns the bounds of a part with the given events, which must not be empty.
-    pub(crate) fn of(events: &[Event]) -> PartBounds {
-        let keys = || events.iter().map(|event| &event.subject().key[..]);
+    pub(crate) fn from_events(events: &[Event]) -> PartBounds {
+        let keys = || events.iter().map(|event| &event.key_value().key[..]);
         let short = |key: Option<&[u8]>| key.expect("no part is empty").iter().take(BOUND_BYTES).copied().collect();
         let (start, last): (Vec<u8>, Vec<u8>) = (short(keys().min()), short(keys().max()));
         PartBounds { start, end: KeyRange::of_prefix(&last).end }

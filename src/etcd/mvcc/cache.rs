@@ -1,7 +1,7 @@
 //! Caches the contents of recently read or written keys, so that a get, or the compare of an update, needs no row read.
 //!
 //! Invariant: each cached key has had its cached contents from its `mod_revision` up to the end of the
-//! [tail](super::log::Tail). The tail owns the cache and applies each log row to it, so a gap in the log discards both
+//! [tail](super::log::LogTail). The tail owns the cache and applies each log row to it, so a gap in the log discards both
 //! (test `a_cached_key_does_not_hide_a_write_on_another_node`).
 
 use std::{collections::BTreeMap, ops::Bound};
@@ -9,11 +9,11 @@ use std::{collections::BTreeMap, ops::Bound};
 use bytes::Bytes;
 use matrixkv_base::probe::probe;
 
-use super::batch::Batch;
+use super::batch::LogBatch;
 use crate::format::proto::KeyValue;
 
 /// The memory of an entry in addition to its key and value: its share of the B-tree, and the allocation headers.
-const OVERHEAD: usize = 256;
+const ENTRY_OVERHEAD: usize = 256;
 /// An entry may take at most the cache size divided by this number, so that one large value cannot evict all others.
 const ENTRIES_MIN: usize = 8;
 
@@ -23,11 +23,11 @@ pub(crate) struct KeyCache {
     keys: BTreeMap<Bytes, KeyValue>,
     bytes: usize,
     /// The last evicted key. Eviction cycles through the keys in order, so a cache hit needs no bookkeeping.
-    hand: Bytes,
+    eviction_cursor: Bytes,
 }
 
 fn bytes_of(kv: &KeyValue) -> usize {
-    kv.key.len() + kv.value.len() + OVERHEAD
+    kv.key.len() + kv.value.len() + ENTRY_OVERHEAD
 }
 
 impl KeyCache {
@@ -36,15 +36,15 @@ impl KeyCache {
     }
 
     /// Applies the events of the next log row to the cache.
-    pub fn follow(&mut self, batch: &Batch, bytes_max: usize) {
+    pub fn apply_batch(&mut self, batch: &LogBatch, bytes_max: usize) {
         // The row does not contain the events of its staged parts, so any cached key may have changed.
         if !batch.row.parts.is_empty() {
             *self = KeyCache::default();
         }
         for event in &batch.row.events {
-            match event.after() {
+            match event.new_contents() {
                 Some(kv) => self.insert(kv, bytes_max),
-                None => self.remove(&event.subject().key),
+                None => self.remove(&event.key_value().key),
             }
         }
     }
@@ -61,9 +61,9 @@ impl KeyCache {
         self.bytes -= replaced.map_or(0, |replaced| kv.key.len() + bytes_of(&replaced));
         while self.bytes > bytes_max {
             probe!(Etcd, "a key of an etcd keyspace is evicted from its node's cache");
-            let next = self.keys.range::<[u8], _>((Bound::Excluded(&self.hand[..]), Bound::Unbounded));
-            self.hand = next.chain(&self.keys).next().expect("the bytes are theirs").0.clone();
-            self.remove(&self.hand.clone());
+            let next = self.keys.range::<[u8], _>((Bound::Excluded(&self.eviction_cursor[..]), Bound::Unbounded));
+            self.eviction_cursor = next.chain(&self.keys).next().expect("the bytes are theirs").0.clone();
+            self.remove(&self.eviction_cursor.clone());
         }
     }
 
@@ -77,7 +77,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_cache_stays_within_its_size_and_forgets_a_key_that_grows_too_large() {
+    fn cache_respects_its_limit_and_drops_oversized_keys() {
         let kv =
             |key: u8, bytes| KeyValue { key: vec![key].into(), value: vec![0; bytes].into(), ..KeyValue::default() };
         let (mut cache, bytes_max) = (KeyCache::default(), 10 * bytes_of(&kv(0, 100)));

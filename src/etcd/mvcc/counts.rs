@@ -12,29 +12,31 @@ use matrixkv_base::types::KeyRange;
 const COUNTS_MAX: usize = 64;
 
 #[derive(Default)]
-pub(crate) struct Counts(Mutex<VecDeque<Count>>);
+pub(crate) struct CountCache(Mutex<VecDeque<RangeCount>>);
 
 #[derive(Clone)]
-pub(crate) struct Count {
+pub(crate) struct RangeCount {
     /// The keyspace's generation and the revision at which the keys were counted.
-    pub at: (u64, i64),
+    pub version: (u64, i64),
     pub range: KeyRange,
     pub keys: i64,
 }
 
-impl Counts {
-    fn lock(&self) -> MutexGuard<'_, VecDeque<Count>> {
+impl CountCache {
+    fn lock(&self) -> MutexGuard<'_, VecDeque<RangeCount>> {
         self.0.lock().expect("no holder panics")
     }
 
     /// Returns the cached count of the smallest range that has the same end as `range` and the same or an earlier
     /// start.
-    pub fn nearest(&self, at: (u64, i64), range: &KeyRange) -> Option<Count> {
-        let fits = |count: &&Count| count.at == at && count.range.end == range.end && count.range.start <= range.start;
+    pub fn nearest(&self, at: (u64, i64), range: &KeyRange) -> Option<RangeCount> {
+        let fits = |count: &&RangeCount| {
+            count.version == at && count.range.end == range.end && count.range.start <= range.start
+        };
         self.lock().iter().filter(fits).max_by_key(|count| &count.range.start).cloned()
     }
 
-    pub fn add(&self, count: Count) {
+    pub fn add(&self, count: RangeCount) {
         let mut counts = self.lock();
         counts.truncate(COUNTS_MAX - 1);
         counts.push_front(count);

@@ -10,7 +10,7 @@ use prost::Message;
 
 use super::{
     overlay::Changes,
-    page::{Page, Want},
+    page::{Page, PageSpec},
     view::View,
 };
 use crate::format::{
@@ -20,7 +20,7 @@ use crate::format::{
 };
 
 /// The maximum number of keys that are read concurrently. It is about the number of commands in one commit.
-const KEYS_AT_ONCE: usize = 512;
+const CONCURRENT_READS_MAX: usize = 512;
 
 /// A view of a keyspace, plus the uncommitted changes made on top of it.
 pub(crate) struct Draft<'a> {
@@ -30,29 +30,29 @@ pub(crate) struct Draft<'a> {
     /// Whether the next revision is in progress, that is, already has an event.
     is_revision_open: bool,
     /// The contents of the keys that were changed or prefetched. They take precedence over `deleted`.
-    known: Changes,
+    overrides: Changes,
     deleted: Vec<KeyRange>,
     /// The events that have not been staged. They come after the events in `parts`.
     events: Vec<Event>,
     event_bytes: usize,
     parts: Vec<PartBounds>,
-    /// The number of concurrent reads that the next [`Self::get_some`] starts.
-    keys_at_once: usize,
+    /// The number of concurrent reads that the next [`Self::get_batch`] starts.
+    concurrent_reads: usize,
 }
 
 impl<'a> Draft<'a> {
     pub fn new(view: View<'a>) -> Draft<'a> {
-        let (known, deleted, events, parts) = Default::default();
+        let (overrides, deleted, events, parts) = Default::default();
         Draft {
             view,
             revisions: 0,
             is_revision_open: false,
-            known,
+            overrides,
             deleted,
             events,
             event_bytes: 0,
             parts,
-            keys_at_once: KEYS_AT_ONCE,
+            concurrent_reads: CONCURRENT_READS_MAX,
         }
     }
 
@@ -96,7 +96,7 @@ impl<'a> Draft<'a> {
     }
 
     pub async fn get(&self, key: &[u8]) -> Result<Option<KeyValue>, Error> {
-        match self.known.get(key) {
+        match self.overrides.get(key) {
             Some(known) => Ok(known.clone()),
             None if self.is_deleted(key) => Ok(None),
             None => self.view.get(key).await,
@@ -109,8 +109,8 @@ impl<'a> Draft<'a> {
 
     /// Reads a prefix of `keys` concurrently and returns their contents. Reads at least one key, and stops once the
     /// values fill a page.
-    pub(super) async fn get_some(&mut self, keys: &[Bytes]) -> Result<Vec<Option<KeyValue>>, Error> {
-        let mut reads = FuturesOrdered::from_iter(keys.iter().take(self.keys_at_once).map(|key| self.get(key)));
+    pub(super) async fn get_batch(&mut self, keys: &[Bytes]) -> Result<Vec<Option<KeyValue>>, Error> {
+        let mut reads = FuturesOrdered::from_iter(keys.iter().take(self.concurrent_reads).map(|key| self.get(key)));
         let mut found = Vec::new();
         let mut bytes = 0;
         while bytes <= self.view.mirror.limits().part_bytes
@@ -120,21 +120,21 @@ impl<'a> Draft<'a> {
             found.push(kv);
         }
         // Unfinished reads are wasted work, so start fewer next time. If all were used, start more.
-        let keys_at_once = if reads.is_empty() { 2 * self.keys_at_once } else { found.len() };
+        let concurrent_reads = if reads.is_empty() { 2 * self.concurrent_reads } else { found.len() };
         drop(reads);
-        self.keys_at_once = keys_at_once.min(KEYS_AT_ONCE);
+        self.concurrent_reads = concurrent_reads.min(CONCURRENT_READS_MAX);
         Ok(found)
     }
 
     /// Prefetches up to about a page of `keys` concurrently, so that they need not be read one by one later.
-    pub async fn read_ahead(&mut self, keys: BTreeSet<Bytes>) -> Result<(), Error> {
+    pub async fn prefetch(&mut self, keys: BTreeSet<Bytes>) -> Result<(), Error> {
         let mut keys = &Vec::from_iter(keys)[..];
         let mut bytes = 0;
         while !keys.is_empty() && bytes <= self.view.mirror.limits().part_bytes {
-            let found = self.get_some(keys).await?;
+            let found = self.get_batch(keys).await?;
             bytes += found.iter().flatten().map(|kv| kv.value.len()).sum::<usize>();
             let (read, rest) = keys.split_at(found.len());
-            self.known.extend(read.iter().cloned().zip(found));
+            self.overrides.extend(read.iter().cloned().zip(found));
             keys = rest;
         }
         Ok(())
@@ -142,8 +142,8 @@ impl<'a> Draft<'a> {
 
     /// Returns the first page of `range` at the committed `revision`. If that is `None`, the page includes the draft's
     /// changes.
-    pub async fn page(&self, range: &KeyRange, want: Want, revision: Option<i64>) -> Result<Page, Error> {
-        if revision.is_none() && matches!(want, Want::Key) {
+    pub async fn page(&self, range: &KeyRange, want: PageSpec, revision: Option<i64>) -> Result<Page, Error> {
+        if revision.is_none() && matches!(want, PageSpec::Key) {
             return Ok(Page { kvs: Vec::from_iter(self.get(&range.start).await?), next: None });
         }
         let mut page = self.view.page(range, want, revision).await?;
@@ -151,9 +151,9 @@ impl<'a> Draft<'a> {
             page.kvs.retain(|kv| !self.is_deleted(&kv.key));
             let end = page.next.as_deref().unwrap_or(&range.end);
             let end = if end.is_empty() { Bound::Unbounded } else { Bound::Excluded(end) };
-            let known = self.known.range::<[u8], _>((Bound::Included(&range.start[..]), end));
+            let known = self.overrides.range::<[u8], _>((Bound::Included(&range.start[..]), end));
             let changes = known.map(|(key, kv)| (key.clone(), kv.clone())).collect();
-            page.change(changes);
+            page.apply_changes(changes);
         }
         Ok(page)
     }
@@ -165,7 +165,7 @@ impl<'a> Draft<'a> {
         let (create_revision, version) =
             before.as_ref().map_or((mod_revision, 0), |kv| (kv.create_revision, kv.version));
         let kv = KeyValue { key: key.clone(), create_revision, mod_revision, version: version + 1, value, lease };
-        self.known.insert(key, Some(kv.clone()));
+        self.overrides.insert(key, Some(kv.clone()));
         self.push(Event { kind: PUT, kv: Some(kv), prev_kv: before }).await
     }
 
@@ -174,7 +174,7 @@ impl<'a> Draft<'a> {
     pub async fn delete(
         &mut self,
         range: &KeyRange,
-        want: Want,
+        want: PageSpec,
         mut visit: impl FnMut(&KeyValue) -> Result<(), Error> + Send,
     ) -> Result<(), Error> {
         let mut rest = Some(range.clone());
@@ -182,7 +182,7 @@ impl<'a> Draft<'a> {
             let Page { kvs, next } = self.page(&part, want, None).await?;
             for kv in kvs {
                 visit(&kv)?;
-                if let Some(known) = self.known.get_mut(&kv.key) {
+                if let Some(known) = self.overrides.get_mut(&kv.key) {
                     *known = None;
                 }
                 self.push_deletion(kv).await?;
@@ -197,7 +197,7 @@ impl<'a> Draft<'a> {
     pub async fn delete_leased(&mut self, kv: KeyValue) -> Result<(), Error> {
         // A draft with staged parts is full, so no later request will read the key and there is no need to remember it.
         if !self.has_parts() {
-            self.known.insert(kv.key.clone(), None);
+            self.overrides.insert(kv.key.clone(), None);
         }
         self.push_deletion(kv).await
     }
@@ -209,10 +209,10 @@ impl<'a> Draft<'a> {
     }
 
     async fn push(&mut self, event: Event) -> Result<(), Error> {
-        assert!(self.view.is_of_sequencer(), "only a sequencer writes");
+        assert!(self.view.is_for_sequencer(), "only a sequencer writes");
         let bytes = prost::encoding::message::encoded_len(3, &event);
         if !self.events.is_empty() && self.event_bytes + bytes > self.view.mirror.limits().part_bytes {
-            Box::pin(self.stage()).await?;
+            Box::pin(self.stage_part()).await?;
         }
         self.event_bytes += bytes;
         self.events.push(event);
@@ -221,21 +221,21 @@ impl<'a> Draft<'a> {
 
     /// Writes the buffered events to storage as a staged part. Readers ignore the part until a committed log row refers
     /// to it.
-    async fn stage(&mut self) -> Result<(), Error> {
+    async fn stage_part(&mut self) -> Result<(), Error> {
         probe!(Etcd, "a large etcd revision is staged in parts");
         let mirror = self.view.mirror;
         let head = self.view.head().await?;
         let key = mirror.rows.part(head.revision, head.commits, self.parts.len());
-        self.parts.push(PartBounds::of(&self.events));
+        self.parts.push(PartBounds::from_events(&self.events));
         self.event_bytes = 0;
         let part = LogRow { events: mem::take(&mut self.events), ..LogRow::default() };
-        mirror.write_as(head.sequencer, vec![(key, Edit::Put(part.encode_to_vec().into()))]).await?;
-        self.view.note_progress();
+        mirror.write_fenced(head.sequencer, vec![(key, Edit::Put(part.encode_to_vec().into()))]).await?;
+        self.view.record_progress();
         Ok(())
     }
 
     /// Returns the existing keys that the draft has put or prefetched.
     pub(super) fn known_keys(&self) -> impl Iterator<Item = &KeyValue> {
-        self.known.values().flatten()
+        self.overrides.values().flatten()
     }
 }

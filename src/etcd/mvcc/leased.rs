@@ -6,16 +6,16 @@ use bytes::Bytes;
 use futures_util::future::try_join_all;
 use matrixkv_base::types::KeyRange;
 
-use super::{draft::Draft, mirror::Mirror};
+use super::{draft::Draft, mirror::KeyspaceMirror};
 use crate::{
     format::{Error, proto::KeyValue},
     host::{PAGE_ROWS, Scan},
 };
 
 /// The number of keys per lease to prefetch when many leases expire together. Most leases have only one key.
-const KEYS_AHEAD: usize = 4;
+const PREFETCH_KEYS: usize = 4;
 /// The maximum number of keys of one lease that are read concurrently.
-const KEYS_AT_ONCE: usize = 128;
+const CONCURRENT_READS_MAX: usize = 128;
 
 /// Iterates over the keys attached to a lease, in ascending order. The candidates are the keys with an attachment row
 /// or with an event that is not applied yet, and each one is read to check its lease.
@@ -30,12 +30,12 @@ pub(crate) struct LeasedKeys {
 
 impl LeasedKeys {
     /// Starts listing the keys of `lease`.
-    pub async fn of(draft: &Draft<'_>, lease: i64) -> Result<LeasedKeys, Error> {
-        Ok(LeasedKeys::of_each(draft, &[lease]).await?.pop().expect("there is one for each lease"))
+    pub async fn for_lease(draft: &Draft<'_>, lease: i64) -> Result<LeasedKeys, Error> {
+        Ok(LeasedKeys::for_leases(draft, &[lease]).await?.pop().expect("there is one for each lease"))
     }
 
     /// Starts listing the keys of each of `leases`, with a single pass over the log.
-    async fn of_each(draft: &Draft<'_>, leases: &[i64]) -> Result<Vec<LeasedKeys>, Error> {
+    async fn for_leases(draft: &Draft<'_>, leases: &[i64]) -> Result<Vec<LeasedKeys>, Error> {
         let mirror = draft.view.mirror;
         let head = draft.view.head().await?;
         let mut recent: BTreeMap<i64, BTreeSet<Bytes>> = leases.iter().map(|lease| (*lease, BTreeSet::new())).collect();
@@ -46,7 +46,9 @@ impl LeasedKeys {
         };
         draft.known_keys().for_each(&mut attach);
         mirror
-            .visit_log(&KeyRange::all(), head.applied, head, |event| event.after().into_iter().for_each(&mut attach))
+            .visit_log(&KeyRange::all(), head.applied, head, |event| {
+                event.new_contents().into_iter().for_each(&mut attach)
+            })
             .await?;
         let begin = |lease: &i64| {
             let (prefix, candidates) = (mirror.rows.attachment(*lease, &[]), recent.remove(lease).unwrap_or_default());
@@ -57,18 +59,18 @@ impl LeasedKeys {
 
     /// Starts listing the keys of each of `leases`, and prefetches their first keys concurrently. A key has only one
     /// lease, so the lists stay correct while the leases are revoked one after another.
-    pub async fn read_ahead(draft: &mut Draft<'_>, leases: &[i64]) -> Result<Vec<LeasedKeys>, Error> {
+    pub async fn prefetch(draft: &mut Draft<'_>, leases: &[i64]) -> Result<Vec<LeasedKeys>, Error> {
         let mirror = draft.view.mirror;
-        let mut lists = LeasedKeys::of_each(draft, leases).await?;
-        try_join_all(lists.iter_mut().map(|list| list.read_attachments(mirror, KEYS_AHEAD))).await?;
-        let first_keys = lists.iter().flat_map(|list| list.candidates.iter().take(KEYS_AHEAD).cloned());
-        draft.read_ahead(first_keys.collect()).await?;
+        let mut lists = LeasedKeys::for_leases(draft, leases).await?;
+        try_join_all(lists.iter_mut().map(|list| list.read_attachments(mirror, PREFETCH_KEYS))).await?;
+        let first_keys = lists.iter().flat_map(|list| list.candidates.iter().take(PREFETCH_KEYS).cloned());
+        draft.prefetch(first_keys.collect()).await?;
         Ok(lists)
     }
 
     /// Returns whether every key attached to `lease` begins with one of `prefixes`.
-    pub async fn are_within(draft: &mut Draft<'_>, lease: i64, prefixes: &[Bytes]) -> Result<bool, Error> {
-        let mut keys = LeasedKeys::of(draft, lease).await?;
+    pub async fn all_have_prefix(draft: &mut Draft<'_>, lease: i64, prefixes: &[Bytes]) -> Result<bool, Error> {
+        let mut keys = LeasedKeys::for_lease(draft, lease).await?;
         loop {
             // Only candidates outside the prefixes need to be read, to check whether they are still attached to the
             // lease.
@@ -85,7 +87,7 @@ impl LeasedKeys {
     }
 
     /// Reads the next page of attachment rows, and adds their keys to the candidates.
-    async fn read_attachments(&mut self, mirror: &Mirror, rows_max: usize) -> Result<(), Error> {
+    async fn read_attachments(&mut self, mirror: &KeyspaceMirror, rows_max: usize) -> Result<(), Error> {
         let Some(start) = self.next_row.take() else { return Ok(()) };
         let range = KeyRange { start: start.into(), end: KeyRange::of_prefix(&self.prefix).end };
         let (rows, next) = mirror.storage().scan(Scan::keys(range, rows_max, mirror.limits().part_bytes)).await?;
@@ -98,16 +100,16 @@ impl LeasedKeys {
     pub async fn next(&mut self, draft: &mut Draft<'_>) -> Result<Option<Vec<KeyValue>>, Error> {
         let unread = self.next_row.as_ref().map(|row| &row[self.prefix.len()..]);
         let are_next = self.candidates.iter().take_while(|key| unread.is_none_or(|unread| &key[..] < unread));
-        let keys = Vec::from_iter(are_next.take(KEYS_AT_ONCE).cloned());
+        let keys = Vec::from_iter(are_next.take(CONCURRENT_READS_MAX).cloned());
         if keys.is_empty() {
             if self.next_row.is_none() {
                 return Ok(None);
             }
             self.read_attachments(draft.view.mirror, PAGE_ROWS.get()).await?;
-            draft.view.note_progress();
+            draft.view.record_progress();
             return Ok(Some(Vec::new()));
         }
-        let found = draft.get_some(&keys).await?;
+        let found = draft.get_batch(&keys).await?;
         for key in &keys[..found.len()] {
             self.candidates.remove(key);
         }

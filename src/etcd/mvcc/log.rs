@@ -8,30 +8,30 @@ use std::{
 use bytes::Bytes;
 use matrixkv_base::types::{Instant, KeyRange};
 
-use super::{batch::Batch, cache::KeyCache};
+use super::{batch::LogBatch, cache::KeyCache};
 use crate::format::proto::KeyValue;
 
 /// A cache of older log rows that were read recently. Lagging watchers, and the pages of a range read at an old
 /// revision, visit the same rows one after another, so the cache lets them share one read of each row.
 #[derive(Default)]
-pub(crate) struct History {
+pub(crate) struct HistoryCache {
     /// The cached log rows, keyed by their last revision.
-    batches: BTreeMap<i64, Arc<Batch>>,
+    batches: BTreeMap<i64, Arc<LogBatch>>,
     /// The keys of `batches` in the order in which they were read, for eviction.
     order: VecDeque<i64>,
     /// The most recently read staged parts, with their row keys. Reading any key within a part's bounds needs the whole
     /// part.
-    parts: VecDeque<(Bytes, Arc<Batch>)>,
+    parts: VecDeque<(Bytes, Arc<LogBatch>)>,
     bytes: usize,
     /// Incremented when the cache is cleared, so that a read which began earlier cannot insert stale rows.
     pub epoch: u64,
     pub used_at: Instant,
 }
 
-impl History {
+impl HistoryCache {
     /// Caches `batches` if their read began in the current `epoch`, and evicts the earliest reads to stay within
     /// `bytes_max`.
-    pub fn add(&mut self, epoch: u64, batches: &[Arc<Batch>], bytes_max: usize) {
+    pub fn add(&mut self, epoch: u64, batches: &[Arc<LogBatch>], bytes_max: usize) {
         for batch in batches.iter().filter(|_| epoch == self.epoch) {
             if let Entry::Vacant(new) = self.batches.entry(batch.row.last) {
                 self.bytes += new.insert(batch.clone()).bytes;
@@ -46,7 +46,7 @@ impl History {
 
     /// Caches a staged part if its read began in the current `epoch`, and evicts the earliest parts to stay within
     /// `bytes_max`.
-    pub fn add_part(&mut self, epoch: u64, key: Bytes, part: Arc<Batch>, bytes_max: usize) {
+    pub fn add_part(&mut self, epoch: u64, key: Bytes, part: Arc<LogBatch>, bytes_max: usize) {
         if epoch == self.epoch {
             self.parts.push_front((key, part));
         }
@@ -55,12 +55,12 @@ impl History {
         }
     }
 
-    pub fn part(&self, key: &Bytes) -> Option<Arc<Batch>> {
+    pub fn part(&self, key: &Bytes) -> Option<Arc<LogBatch>> {
         self.parts.iter().find(|(own, _)| own == key).map(|(_, part)| part.clone())
     }
 
     /// Returns about `bytes_max` of contiguous log rows after `revision`, or none if the first of them is not cached.
-    pub fn rows_after(&self, revision: i64, bytes_max: usize) -> Vec<Arc<Batch>> {
+    pub fn rows_after(&self, revision: i64, bytes_max: usize) -> Vec<Arc<LogBatch>> {
         let (mut rows, mut bytes, mut end) = (Vec::new(), 0, revision);
         for (last, batch) in self.batches.range(revision + 1..) {
             if batch.row.after > end || bytes >= bytes_max {
@@ -73,14 +73,14 @@ impl History {
     }
 
     pub fn clear(&mut self) {
-        *self = History { epoch: self.epoch + 1, ..History::default() };
+        *self = HistoryCache { epoch: self.epoch + 1, ..HistoryCache::default() };
     }
 }
 
 /// A cache of the latest log rows, which are contiguous. On a miss, a reader fetches the row from the cluster.
 #[derive(Default)]
-pub(crate) struct Tail {
-    batches: VecDeque<Arc<Batch>>,
+pub(crate) struct LogTail {
+    batches: VecDeque<Arc<LogBatch>>,
     bytes: usize,
     /// The last revision that the tail covers. The next row must begin right after it.
     pub end: i64,
@@ -89,23 +89,23 @@ pub(crate) struct Tail {
 
 /// The memory limits of a log tail and of its key cache.
 #[derive(Clone, Copy)]
-pub(crate) struct TailSize {
+pub(crate) struct TailLimits {
     pub log_bytes: usize,
     pub cache_bytes: usize,
 }
 
-impl Tail {
+impl LogTail {
     /// Returns an empty tail whose first row will begin after `revision`.
-    pub fn after(revision: i64) -> Tail {
-        Tail { end: revision, ..Tail::default() }
+    pub fn starting_after(revision: i64) -> LogTail {
+        LogTail { end: revision, ..LogTail::default() }
     }
 
     /// Appends `batch` if it directly follows the tail, and evicts the oldest rows to stay within `size`.
-    pub fn push(&mut self, batch: Arc<Batch>, size: TailSize) {
+    pub fn push(&mut self, batch: Arc<LogBatch>, size: TailLimits) {
         if batch.row.after != self.end {
             return;
         }
-        self.cache.follow(&batch, size.cache_bytes);
+        self.cache.apply_batch(&batch, size.cache_bytes);
         self.end = batch.row.last;
         self.bytes += batch.bytes;
         self.batches.push_back(batch);
@@ -131,20 +131,20 @@ impl Tail {
 
     /// Caches the contents that a key had at `revision`. Does nothing unless the tail ends there, since the key may
     /// have changed later.
-    pub fn keep_key(&mut self, kv: &KeyValue, revision: i64, size: TailSize) {
+    pub fn cache_key(&mut self, kv: &KeyValue, revision: i64, size: TailLimits) {
         if revision == self.end {
             self.cache.insert(kv, size.cache_bytes);
         }
     }
 
-    fn since(&self, revision: i64) -> impl Iterator<Item = &Arc<Batch>> {
+    fn batches_after(&self, revision: i64) -> impl Iterator<Item = &Arc<LogBatch>> {
         self.batches.range(self.batches.partition_point(|batch| batch.row.last <= revision)..)
     }
 
     /// Returns about `bytes_max` of the log rows after `revision`, or none if the first of them is not cached.
-    pub fn rows_after(&self, revision: i64, bytes_max: usize) -> Vec<Arc<Batch>> {
+    pub fn rows_after(&self, revision: i64, bytes_max: usize) -> Vec<Arc<LogBatch>> {
         let (mut rows, mut bytes) = (Vec::new(), 0);
-        for batch in self.since(revision) {
+        for batch in self.batches_after(revision) {
             if rows.is_empty() && batch.row.after > revision || bytes >= bytes_max {
                 break;
             }
@@ -156,7 +156,7 @@ impl Tail {
 
     /// Returns whether the tail has an event in `range` after `revision`.
     pub fn has_event(&self, range: &KeyRange, revision: i64) -> bool {
-        self.since(revision).any(|batch| batch.row.after >= revision && !batch.places_in(range).is_empty())
+        self.batches_after(revision).any(|batch| batch.row.after >= revision && !batch.indexes_in(range).is_empty())
     }
 }
 
@@ -167,16 +167,16 @@ mod tests {
     use super::*;
     use crate::format::rows::LogRow;
 
-    fn batch(after: i64, last: i64) -> Arc<Batch> {
-        Batch::decode(LogRow { after, last, ..LogRow::default() }.encode_to_vec().into()).unwrap()
+    fn batch(after: i64, last: i64) -> Arc<LogBatch> {
+        LogBatch::decode(LogRow { after, last, ..LogRow::default() }.encode_to_vec().into()).unwrap()
     }
 
     #[test]
-    fn the_history_gives_rows_without_a_gap_and_none_of_an_earlier_epoch() {
-        let lasts = |history: &History, revision| {
+    fn history_returns_contiguous_rows_of_the_current_epoch() {
+        let lasts = |history: &HistoryCache, revision| {
             Vec::from_iter(history.rows_after(revision, usize::MAX).iter().map(|batch| batch.row.last))
         };
-        let (mut history, three) = (History::default(), 3 * batch(1, 2).bytes);
+        let (mut history, three) = (HistoryCache::default(), 3 * batch(1, 2).bytes);
         history.add(0, &[batch(1, 3), batch(3, 4), batch(6, 7)], three);
         assert_eq!([2, 4, 6].map(|revision| lasts(&history, revision)), [vec![3, 4], vec![], vec![7]]);
         history.add(0, &[batch(3, 4), batch(4, 6)], three);

@@ -18,60 +18,60 @@ use prost::Message;
 use tokio::sync::{Mutex as AsyncMutex, Notify};
 
 use super::{
-    batch::Batch,
-    counts::Counts,
-    known::{Known, Lineage},
-    log::TailSize,
-    marks::Marks,
-    overlay::Overlays,
+    applied_history::AppliedHistory,
+    batch::LogBatch,
+    cached_state::{CachedState, Lineage},
+    counts::CountCache,
+    log::TailLimits,
+    overlay::OverlayCache,
+    read_queues::ReadQueues,
     restore,
     shared::Shared,
     subscriptions::Subscriptions,
-    turns::Turns,
 };
 use crate::{
     format::{
         Cause, Error,
         call::{Call, Command, Reply},
         proto::{Event, KeyValue},
-        rows::{Head, Rows, number_value},
+        rows::{Head, RowKeys, number_value},
     },
-    host::{Host, Limits, PAGE_ROWS, Queue, Scan, Space, Storage},
+    host::{Host, Limits, PAGE_ROWS, Scan, ScanQueue, SpacePolicy, Storage},
 };
 
 /// The maximum number of log pages that one sync reads. Readers fetch the remaining rows on demand.
-const SYNC_PAGES: usize = 8;
+const SYNC_PAGES_MAX: usize = 8;
 
 /// A node's cache of one keyspace: its head, recent log rows and recently used keys. A *sync* refreshes the cache by
 /// reading the head from the cluster.
-pub(crate) struct Mirror {
+pub(crate) struct KeyspaceMirror {
     pub shared: Arc<Shared>,
     pub name: String,
-    pub rows: Rows,
-    known: Mutex<Known>,
+    pub rows: RowKeys,
+    known: Mutex<CachedState>,
     /// Notified when the cached head advances to a later revision or changes its generation.
     advanced: Notify,
     syncs_begun: AtomicU64,
     /// The sequence number and the result of the last sync.
     last_sync: AsyncMutex<(u64, Result<Head, Error>)>,
     subscriptions: Subscriptions,
-    counts: Counts,
-    turns: Turns,
+    counts: CountCache,
+    read_queues: ReadQueues,
 }
 
-impl Mirror {
-    pub fn new(shared: Arc<Shared>, name: &str) -> Mirror {
+impl KeyspaceMirror {
+    pub fn new(shared: Arc<Shared>, name: &str) -> KeyspaceMirror {
         let number = shared.add_keyspace();
-        Mirror {
+        KeyspaceMirror {
             name: name.to_owned(),
-            rows: Rows::of(name),
-            known: Mutex::new(Known::new(shared.host.now())),
+            rows: RowKeys::for_keyspace(name),
+            known: Mutex::new(CachedState::new(shared.host.now())),
             advanced: Notify::new(),
             syncs_begun: AtomicU64::new(0),
             last_sync: AsyncMutex::new((0, Ok(Head::empty()))),
             subscriptions: Subscriptions::default(),
-            counts: Counts::default(),
-            turns: Turns::new(shared.clone(), number),
+            counts: CountCache::default(),
+            read_queues: ReadQueues::new(shared.clone(), number),
             shared,
         }
     }
@@ -84,16 +84,16 @@ impl Mirror {
         &self.subscriptions
     }
 
-    pub(super) fn turns(&self) -> &Turns {
-        &self.turns
+    pub(super) fn read_queues(&self) -> &ReadQueues {
+        &self.read_queues
     }
 
     /// Calls `work` with the applied revisions that this node has seen recently.
-    pub(super) fn marks<T>(&self, work: impl FnOnce(&Marks) -> T) -> T {
+    pub(super) fn with_applied_history<T>(&self, work: impl FnOnce(&AppliedHistory) -> T) -> T {
         work(&self.lock().marks)
     }
 
-    pub(super) fn counts(&self) -> &Counts {
+    pub(super) fn counts(&self) -> &CountCache {
         &self.counts
     }
 
@@ -105,7 +105,7 @@ impl Mirror {
         &self.shared.limits
     }
 
-    fn lock(&self) -> MutexGuard<'_, Known> {
+    fn lock(&self) -> MutexGuard<'_, CachedState> {
         self.known.lock().expect("no holder panics")
     }
 
@@ -127,17 +127,17 @@ impl Mirror {
     }
 
     /// Returns the error for a request to a keyspace that [was replaced](Self::is_replaced) by the default keyspace.
-    pub fn replaced() -> Error {
+    pub fn replaced_error() -> Error {
         Error::unavailable("the user has got the keyspace default in place of this one")
     }
 
     pub fn tail_bytes(&self) -> usize {
-        self.shared.share_of(self.limits().tail_bytes)
+        self.shared.keyspace_share(self.limits().tail_bytes)
     }
 
-    fn tail_size(&self) -> TailSize {
-        let cache_bytes = self.shared.share_of(self.limits().cache_bytes);
-        TailSize { log_bytes: self.tail_bytes(), cache_bytes }
+    fn tail_size(&self) -> TailLimits {
+        let cache_bytes = self.shared.keyspace_share(self.limits().cache_bytes);
+        TailLimits { log_bytes: self.tail_bytes(), cache_bytes }
     }
 
     /// Returns the latest head that this node has seen, which may be stale.
@@ -146,19 +146,19 @@ impl Mirror {
     }
 
     /// Returns the time at which this node last read or committed the head.
-    pub fn confirmed(&self) -> Instant {
-        self.lock().confirmed()
+    pub fn confirmed_at(&self) -> Instant {
+        self.lock().confirmed_at()
     }
 
     /// Returns how long this node has been trying to read the head without success.
-    pub fn unanswered_for(&self) -> Duration {
+    pub fn unreachable_for(&self) -> Duration {
         let now = self.host().now();
-        self.lock().unanswered_for(now)
+        self.lock().unreachable_for(now)
     }
 
     /// Updates the cache with a committed `head` and with the log rows that were read before it. `before` is the head
     /// that was cached when those reads began.
-    pub fn learn(&self, before: Option<&Head>, head: &Head, batches: Vec<Arc<Batch>>) {
+    pub fn update(&self, before: Option<&Head>, head: &Head, batches: Vec<Arc<LogBatch>>) {
         let size = self.tail_size();
         let now = self.host().now();
         let mut known = self.lock();
@@ -170,7 +170,7 @@ impl Mirror {
             Lineage::Outdated => return,
             Lineage::New => {
                 self.subscriptions.restart(head.revision);
-                known.restart(head, now);
+                known.reset(head, now);
             }
             Lineage::Same => {
                 self.subscriptions.advance(head.revision, &batches);
@@ -184,10 +184,10 @@ impl Mirror {
     }
 
     /// Waits up to `timeout` for a head with a revision after `revision`, or with another generation.
-    pub async fn wait_beyond(&self, revision: i64, timeout: Duration) {
+    pub async fn wait_for_revision_after(&self, revision: i64, timeout: Duration) {
         let advanced = self.advanced.notified();
         if self.known().is_none_or(|head| head.revision <= revision) {
-            self.host().within(timeout, advanced).await;
+            self.host().with_timeout(timeout, advanced).await;
         }
     }
 
@@ -198,7 +198,7 @@ impl Mirror {
         if last.0 <= begun_before {
             let number = self.syncs_begun.fetch_add(1, SeqCst) + 1;
             let result = Box::pin(self.read_head()).await;
-            *last = (number, result.and_then(Head::if_open));
+            *last = (number, result.and_then(Head::ensure_open));
         }
         last.1.clone()
     }
@@ -212,13 +212,14 @@ impl Mirror {
             let (before, end) = {
                 let now = self.host().now();
                 let mut known = self.lock();
-                known.ask(now);
+                known.begin_head_read(now);
                 (known.head().cloned(), known.tail.end)
             };
             let (mut rows, mut has_all) = (Vec::new(), false);
             if before.is_some() {
                 let range = KeyRange { start: self.rows.log(end + 1).into(), end: KeyRange::of_key(&head_key).end };
-                let scan = Scan::values(range, PAGE_ROWS.get() + 1, self.limits().part_bytes).in_queue(Queue::None);
+                let scan =
+                    Scan::values(range, PAGE_ROWS.get() + 1, self.limits().part_bytes).in_queue(ScanQueue::Bypass);
                 let (found, next) = self.storage().scan(scan).await?;
                 (rows, has_all) = (found, next.is_none());
             }
@@ -229,16 +230,16 @@ impl Mirror {
             };
             // The node may learn of a restore only through the read above. Each restore starts a new process, so only
             // the first head that a node reads can predate the repair.
-            if before.is_none() && !is_repaired && self.host().restored() != 0 {
-                Box::pin(restore::wait(&self.shared)).await?;
+            if before.is_none() && !is_repaired && self.host().restore_number() != 0 {
+                Box::pin(restore::wait_for_repair(&self.shared)).await?;
                 is_repaired = true;
                 continue;
             }
-            let head = Head::read(row.as_ref())?;
-            let batches = rows.into_iter().map(|(_, row)| Batch::decode(row)).collect::<Result<_, _>>()?;
-            self.learn(before.as_ref(), &head, batches);
+            let head = Head::decode_row(row.as_ref())?;
+            let batches = rows.into_iter().map(|(_, row)| LogBatch::decode(row)).collect::<Result<_, _>>()?;
+            self.update(before.as_ref(), &head, batches);
             pages += 1;
-            if self.lock().tail.end >= head.revision || pages == SYNC_PAGES {
+            if self.lock().tail.end >= head.revision || pages == SYNC_PAGES_MAX {
                 return Ok(head);
             }
         }
@@ -247,7 +248,7 @@ impl Mirror {
     /// Returns whether the cached tail has an event in `range` after the applied revision of `head`.
     pub fn has_recent_event(&self, range: &KeyRange, head: &Head) -> bool {
         let known = self.lock();
-        known.is_of(head) && known.tail.has_event(range, head.applied)
+        known.has_generation_of(head) && known.tail.has_event(range, head.applied)
     }
 
     pub fn has_cached(&self, key: &[u8]) -> bool {
@@ -255,9 +256,9 @@ impl Mirror {
     }
 
     /// Returns the contents of `key` at the revision of `head`, if they are cached.
-    pub fn cached(&self, key: &[u8], head: &Head) -> Option<KeyValue> {
+    pub fn cached_key(&self, key: &[u8], head: &Head) -> Option<KeyValue> {
         let known = self.lock();
-        known.tail.key_at(key, head.revision).filter(|_| known.is_of(head))
+        known.tail.key_at(key, head.revision).filter(|_| known.has_generation_of(head))
     }
 
     /// Caches `kv`, which must be the contents of its key at the revision of `head`.
@@ -265,19 +266,19 @@ impl Mirror {
         let (size, mut known) = (self.tail_size(), self.lock());
         // Compare the whole head, not just the generation: after a recovery, a revision can be reused for other events.
         if known.head() == Some(head) {
-            known.tail.keep_key(kv, head.revision, size);
+            known.tail.cache_key(kv, head.revision, size);
         }
     }
 
     /// Returns whether the cached tail contains the log row that follows `revision`.
     pub fn has_in_tail(&self, revision: i64, head: &Head) -> bool {
         let known = self.lock();
-        known.is_of(head) && !known.tail.rows_after(revision, 1).is_empty()
+        known.has_generation_of(head) && !known.tail.rows_after(revision, 1).is_empty()
     }
 
     /// Calls `work` with the cached overlays. They are evicted together with the cache of older log rows, so this
     /// counts as a use of that cache.
-    pub fn overlays<T>(&self, work: impl FnOnce(&mut Overlays) -> T) -> T {
+    pub fn with_overlays<T>(&self, work: impl FnOnce(&mut OverlayCache) -> T) -> T {
         let (now, mut known) = (self.host().now(), self.lock());
         known.history.used_at = now;
         work(&mut known.overlays)
@@ -285,42 +286,42 @@ impl Mirror {
 
     /// Returns about one page of the log rows after `revision` from the cached tail, or `None` if the tail lacks the
     /// first of them.
-    pub fn cached_log(&self, revision: i64, head: &Head) -> Option<Vec<Arc<Batch>>> {
+    pub fn cached_log(&self, revision: i64, head: &Head) -> Option<Vec<Arc<LogBatch>>> {
         let known = self.lock();
         let batches = known.tail.rows_after(revision, self.limits().part_bytes);
-        (known.is_of(head) && !batches.is_empty()).then_some(batches)
+        (known.has_generation_of(head) && !batches.is_empty()).then_some(batches)
     }
 
     /// Returns one or more contiguous log rows, starting with the row that contains the revision after `revision`. That
     /// revision must not be beyond `head`. Fails with [`Cause::Compacted`] if the row has been removed.
-    pub async fn log(&self, revision: i64, head: &Head) -> Result<Vec<Arc<Batch>>, Error> {
+    pub async fn read_log(&self, revision: i64, head: &Head) -> Result<Vec<Arc<LogBatch>>, Error> {
         if let Some(batches) = self.cached_log(revision, head) {
             return Ok(batches);
         }
-        if let Ok(batches) = self.read_lately(revision, head) {
+        if let Ok(batches) = self.lookup_history(revision, head) {
             return Ok(batches);
         }
-        let _reading = self.turns.read_log().await;
+        let _reading = self.read_queues.acquire_log_read().await;
         // Check the cache again: a reader ahead of this one in the queue may have fetched the same rows.
-        let epoch = match self.read_lately(revision, head) {
+        let epoch = match self.lookup_history(revision, head) {
             Ok(batches) => return Ok(batches),
             Err(epoch) => epoch,
         };
         probe!(Etcd, "an etcd reader gets rows of the log that its node does not keep");
         let range =
             KeyRange { start: self.rows.log(revision + 1).into(), end: self.rows.log(head.revision + 1).into() };
-        let scan = Scan::values(range, PAGE_ROWS.get(), self.limits().part_bytes).in_queue(self.turns.queue());
+        let scan = Scan::values(range, PAGE_ROWS.get(), self.limits().part_bytes).in_queue(self.read_queues.queue());
         let (rows, _) = self.storage().scan(scan).await?;
-        let mut batches: Vec<Arc<Batch>> = Vec::new();
+        let mut batches: Vec<Arc<LogBatch>> = Vec::new();
         for (_, row) in rows {
-            let batch = Batch::decode(row)?;
+            let batch = LogBatch::decode(row)?;
             if batch.row.after > batches.last().map_or(revision, |before| before.row.last) {
                 break;
             }
             batches.push(batch);
         }
         let mut known = self.lock();
-        if known.is_of(head) {
+        if known.has_generation_of(head) {
             known.history.add(epoch, &batches, self.tail_bytes());
         }
         if batches.is_empty() { Err(Cause::Compacted.into()) } else { Ok(batches) }
@@ -328,23 +329,23 @@ impl Mirror {
 
     /// Looks up the log rows after `revision` in the cache of older rows. On a miss, returns the cache's current epoch
     /// as the error.
-    fn read_lately(&self, revision: i64, head: &Head) -> Result<Vec<Arc<Batch>>, u64> {
+    fn lookup_history(&self, revision: i64, head: &Head) -> Result<Vec<Arc<LogBatch>>, u64> {
         let (now, mut known) = (self.host().now(), self.lock());
         known.history.used_at = now;
         let batches = known.history.rows_after(revision, self.limits().part_bytes);
-        if known.is_of(head) && !batches.is_empty() { Ok(batches) } else { Err(known.history.epoch) }
+        if known.has_generation_of(head) && !batches.is_empty() { Ok(batches) } else { Err(known.history.epoch) }
     }
 
     /// Frees the cache of older log rows if no reader has used it recently.
-    pub fn forget_history(&self) {
+    pub fn evict_unused_history(&self) {
         let now = self.host().now();
-        self.lock().forget_unused_history(now);
+        self.lock().evict_unused_history(now);
     }
 
     /// Returns the staged part `number` of `batch`, from the cache or from the cluster.
-    pub async fn part(&self, batch: &Batch, number: usize) -> Result<Arc<Batch>, Error> {
+    pub async fn read_part(&self, batch: &LogBatch, number: usize) -> Result<Arc<LogBatch>, Error> {
         let key = self.rows.part(batch.row.after, batch.row.commits, number);
-        let _reading = self.turns.read_log().await;
+        let _reading = self.read_queues.acquire_log_read().await;
         let epoch = {
             let (now, mut known) = (self.host().now(), self.lock());
             known.history.used_at = now;
@@ -353,7 +354,7 @@ impl Mirror {
                 None => known.history.epoch,
             }
         };
-        let part = Batch::decode(self.storage().get(key.clone()).await?.ok_or(Cause::Compacted)?)?;
+        let part = LogBatch::decode(self.storage().get(key.clone()).await?.ok_or(Cause::Compacted)?)?;
         let bytes_max = self.tail_bytes() / 4;
         self.lock().history.add_part(epoch, key, part.clone(), bytes_max);
         Ok(part)
@@ -367,15 +368,15 @@ impl Mirror {
         head: &Head,
         mut visit: impl FnMut(&Event) + Send,
     ) -> Result<(), Error> {
-        let mut visit_batch = |batch: &Batch| {
-            batch.events_in(range).filter(|event| event.subject().mod_revision > revision).for_each(&mut visit);
+        let mut visit_batch = |batch: &LogBatch| {
+            batch.events_in(range).filter(|event| event.key_value().mod_revision > revision).for_each(&mut visit);
         };
         let mut done = revision;
         while done < head.revision {
-            let batches = self.log(done, head).await?;
+            let batches = self.read_log(done, head).await?;
             for batch in batches.iter().take_while(|batch| batch.row.after < head.revision) {
                 for number in batch.parts_in(range) {
-                    visit_batch(&*self.part(batch, number).await?);
+                    visit_batch(&*self.read_part(batch, number).await?);
                 }
                 visit_batch(batch);
                 done = batch.row.last;
@@ -385,7 +386,7 @@ impl Mirror {
     }
 
     /// Builds a transaction that applies `writes` only if the applier row still holds the id `sequencer`.
-    pub fn fenced(&self, sequencer: u64, writes: impl IntoIterator<Item = (Bytes, Edit)>) -> Program {
+    pub fn fenced_program(&self, sequencer: u64, writes: impl IntoIterator<Item = (Bytes, Edit)>) -> Program {
         let conditions = vec![(self.rows.applier(), Test::Value(number_value(sequencer)))];
         let then = writes.into_iter().map(|(key, edit)| Step::Write(key, edit, Ttl::Forever)).collect();
         Program { conditions, then, otherwise: Vec::new() }
@@ -393,9 +394,9 @@ impl Mirror {
 
     /// Applies `writes`, unless another sequencer or an admin tool has taken over. A write may still take effect after
     /// an error, so it must be harmless at any later time while `sequencer` remains the applier.
-    pub async fn write_as(&self, sequencer: u64, writes: Vec<(Bytes, Edit)>) -> Result<(), Error> {
-        match self.storage().transact(self.fenced(sequencer, writes), Space::Free).await {
-            Ok(ran) if ran.is_then => Ok(()),
+    pub async fn write_fenced(&self, sequencer: u64, writes: Vec<(Bytes, Edit)>) -> Result<(), Error> {
+        match self.storage().transact(self.fenced_program(sequencer, writes), SpacePolicy::Free).await {
+            Ok(ran) if ran.conditions_held => Ok(()),
             Ok(_) => Err(Cause::Deposed.into()),
             Err(why) if why.may_have_happened() => Err(Error::unavailable("a shard did not answer in time")),
             Err(why) => Err(why),

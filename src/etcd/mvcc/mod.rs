@@ -1,35 +1,35 @@
-//! Reads a keyspace at a revision, and evaluates transactions against it. A [`Mirror`] caches the head and the tail of
+//! Reads a keyspace at a revision, and evaluates transactions against it. A [`KeyspaceMirror`] caches the head and the tail of
 //! the log, a [`View`] corrects the current rows with the events in the log, and a [`Draft`] adds uncommitted changes
 //! on top.
 
-mod ahead;
+mod applied_history;
 mod batch;
 mod cache;
+mod cached_state;
 mod counts;
 mod draft;
-mod known;
 mod leased;
 mod log;
-mod marks;
 mod mirror;
 mod overlay;
 mod page;
+mod prefetch;
 pub mod range;
+mod read_queues;
 pub mod restore;
 mod shared;
 mod stored;
 mod subscriptions;
-mod turns;
 pub mod txn;
 mod view;
 
 pub(crate) use self::{
-    ahead::read_ahead,
-    batch::Batch,
+    batch::LogBatch,
     draft::Draft,
     leased::LeasedKeys,
-    mirror::Mirror,
+    mirror::KeyspaceMirror,
+    prefetch::prefetch,
     shared::Shared,
     subscriptions::{Listener, Subscription},
-    view::{Observer, View},
+    view::{ProgressObserver, View},
 };

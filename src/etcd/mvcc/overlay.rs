@@ -17,7 +17,7 @@ use crate::{
 };
 
 /// The maximum number of overlays that a node caches per keyspace.
-const KEPT_MAX: usize = 2;
+const CACHED_OVERLAYS_MAX: usize = 2;
 
 /// Contents that override the stored rows, by key. `None` means that the key does not exist.
 pub(crate) type Changes = BTreeMap<Bytes, Option<KeyValue>>;
@@ -51,20 +51,20 @@ impl Overlay {
         Overlay { generation, revision, range, after, until: after, changes, bytes: 0, bytes_max, permit: None }
     }
 
-    /// Attaches reserved memory to the overlay, which allows [`Overlays::keep`] to cache it.
+    /// Attaches reserved memory to the overlay, which allows [`OverlayCache::insert`] to cache it.
     pub fn with_memory(self, permit: Permit<'static>) -> Overlay {
         Overlay { permit: Some(permit), ..self }
     }
 
     /// Applies the next event of the log. Events outside the overlay's range are ignored.
     pub fn add(&mut self, event: &Event) {
-        let KeyValue { key, mod_revision, .. } = event.subject();
+        let KeyValue { key, mod_revision, .. } = event.key_value();
         let is_later = *mod_revision > self.revision;
         if !self.range.contains(key) || is_later && self.changes.contains_key(key) {
             return;
         }
         probe!(Etcd, is_later, "an etcd read takes back a later change");
-        let contents = if is_later { event.prev_kv.as_ref() } else { event.after() };
+        let contents = if is_later { event.prev_kv.as_ref() } else { event.new_contents() };
         // Copy the key and the value, because slices would keep whole log rows in memory.
         let key = Bytes::copy_from_slice(key);
         let contents =
@@ -82,7 +82,7 @@ impl Overlay {
 
     /// Returns the first changes in `window`, up to about `bytes_max`. If they do not cover the whole window, also
     /// returns the key at which they end.
-    pub fn first_in(&self, window: &KeyRange, bytes_max: usize) -> (Changes, Option<Vec<u8>>) {
+    pub fn changes_in(&self, window: &KeyRange, bytes_max: usize) -> (Changes, Option<Vec<u8>>) {
         assert!(self.range.contains(&window.start), "a page begins inside its overlay");
         let (mut first, mut bytes) = (Changes::new(), 0);
         let from_start = self.changes.range::<[u8], _>((Bound::Included(&window.start[..]), Bound::Unbounded));
@@ -100,9 +100,9 @@ impl Overlay {
 /// Caches the overlays of recent range reads that needed old log rows. Otherwise, each page of such a read would fetch
 /// those rows again.
 #[derive(Default)]
-pub(crate) struct Overlays(VecDeque<Overlay>);
+pub(crate) struct OverlayCache(VecDeque<Overlay>);
 
-impl Overlays {
+impl OverlayCache {
     /// Removes and returns a cached overlay for `revision` that covers the start of `window` and the events after
     /// `after`.
     pub fn take(&mut self, head: &Head, revision: i64, window: &KeyRange, after: i64) -> Option<Overlay> {
@@ -115,9 +115,9 @@ impl Overlays {
     }
 
     /// Caches `overlay` if it has reserved memory, evicting the oldest one if necessary.
-    pub fn keep(&mut self, overlay: Overlay) {
+    pub fn insert(&mut self, overlay: Overlay) {
         if overlay.permit.is_some() {
-            self.0.truncate(KEPT_MAX - 1);
+            self.0.truncate(CACHED_OVERLAYS_MAX - 1);
             self.0.push_front(overlay);
         }
     }

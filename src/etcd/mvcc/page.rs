@@ -13,7 +13,7 @@ pub(crate) struct Page {
 
 /// Specifies which rows to read for a page.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Want {
+pub(crate) enum PageSpec {
     /// Only the key at the start of the range.
     Key,
     /// About the given number of rows, with their values.
@@ -28,7 +28,7 @@ impl Page {
     }
 
     /// Applies `changes`, whose keys must all lie within this page's range.
-    pub fn change(&mut self, changes: Changes) {
+    pub fn apply_changes(&mut self, changes: Changes) {
         if !changes.is_empty() {
             self.kvs.retain(|kv| !changes.contains_key(&kv.key));
             self.kvs.extend(changes.into_values().flatten());

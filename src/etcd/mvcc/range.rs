@@ -6,9 +6,9 @@ use bytes::Bytes;
 use matrixkv_base::{probe::probe, types::KeyRange};
 
 use super::{
-    counts::Count,
+    counts::RangeCount,
     draft::Draft,
-    page::{Page, Want},
+    page::{Page, PageSpec},
     view::View,
 };
 use crate::{
@@ -24,15 +24,15 @@ const NO_ORDER: i32 = 0;
 const DESCENDING: i32 = 2;
 const BY_KEY: i32 = 0;
 /// A page without values has this many times as many rows as a page with values.
-const KEYS_FACTOR: usize = 10;
+const KEYS_ONLY_PAGE_FACTOR: usize = 10;
 
 /// Returns which rows to read per page in order to visit all keys of a request with this `range_end`.
-pub(crate) fn want_all(range_end: &[u8]) -> Want {
-    if range_end.is_empty() { Want::Key } else { Want::Values(PAGE_ROWS.get()) }
+pub(crate) fn full_page_spec(range_end: &[u8]) -> PageSpec {
+    if range_end.is_empty() { PageSpec::Key } else { PageSpec::Values(PAGE_ROWS.get()) }
 }
 
-fn want_keys() -> Want {
-    Want::Keys(KEYS_FACTOR * PAGE_ROWS.get())
+fn keys_page_spec() -> PageSpec {
+    PageSpec::Keys(KEYS_ONLY_PAGE_FACTOR * PAGE_ROWS.get())
 }
 
 /// Returns the memory that `kv` takes in a response.
@@ -70,7 +70,7 @@ impl RangeRequest {
     }
 
     /// Returns whether `kv` passes the request's revision filters.
-    fn admits(&self, kv: &KeyValue) -> bool {
+    fn passes_filters(&self, kv: &KeyValue) -> bool {
         let is_within = |revision, min, max| (min == 0 || revision >= min) && (max == 0 || revision <= max);
         is_within(kv.mod_revision, self.min_mod_revision, self.max_mod_revision)
             && is_within(kv.create_revision, self.min_create_revision, self.max_create_revision)
@@ -89,9 +89,9 @@ impl RangeRequest {
     }
 
     /// Returns which rows to read for the next page, given that `wanted` more keys are needed.
-    fn want(&self, wanted: usize) -> Want {
-        match want_all(&self.range_end) {
-            Want::Values(rows) if !self.has_filters() => Want::Values(rows.min(wanted)),
+    fn page_spec(&self, wanted: usize) -> PageSpec {
+        match full_page_spec(&self.range_end) {
+            PageSpec::Values(rows) if !self.has_filters() => PageSpec::Values(rows.min(wanted)),
             want => want,
         }
     }
@@ -113,7 +113,7 @@ impl RangeRequest {
 }
 
 /// Iterates page by page over the keys of a range request that pass its filters, in ascending order.
-pub(crate) struct Listing<'a> {
+pub(crate) struct RangeCursor<'a> {
     draft: &'a Draft<'a>,
     request: &'a RangeRequest,
     rest: Option<KeyRange>,
@@ -123,9 +123,9 @@ pub(crate) struct Listing<'a> {
     pub count: i64,
 }
 
-impl<'a> Listing<'a> {
-    pub fn new(draft: &'a Draft<'a>, request: &'a RangeRequest, wanted: usize) -> Listing<'a> {
-        Listing { draft, request, rest: key_range(&request.key, &request.range_end), wanted, count: 0 }
+impl<'a> RangeCursor<'a> {
+    pub fn new(draft: &'a Draft<'a>, request: &'a RangeRequest, wanted: usize) -> RangeCursor<'a> {
+        RangeCursor { draft, request, rest: key_range(&request.key, &request.range_end), wanted, count: 0 }
     }
 
     /// Returns the next page, which may be empty, or `None` at the end. May be called again after an error.
@@ -133,15 +133,15 @@ impl<'a> Listing<'a> {
         let (Some(range), request) = (&self.rest, self.request) else { return Ok(None) };
         let revision = (request.revision > 0).then_some(request.revision);
         if !request.range_end.is_empty() && (request.count_only || self.wanted == 0) {
-            self.count += Box::pin(count_rest(self.draft, range.clone(), revision)).await?;
+            self.count += Box::pin(count_remaining(self.draft, range.clone(), revision)).await?;
             self.rest = None;
             return Ok(None);
         }
-        let want = request.want(self.wanted);
+        let want = request.page_spec(self.wanted);
         let Page { mut kvs, next } = self.draft.page(range, want, revision).await?;
         self.rest = next.map(|start| KeyRange { start, end: range.end.clone() });
         self.count += kvs.len() as i64;
-        kvs.retain(|kv| request.admits(kv) && !request.count_only);
+        kvs.retain(|kv| request.passes_filters(kv) && !request.count_only);
         kvs.truncate(self.wanted);
         self.wanted -= kvs.len();
         if request.keys_only && !request.is_sorted_by_value() {
@@ -154,16 +154,16 @@ impl<'a> Listing<'a> {
     }
 }
 
-/// Prefetches the first page of a [`Listing`], and the first page of keys to count, before the head is read. Returns
+/// Prefetches the first page of a [`RangeCursor`], and the first page of keys to count, before the head is read. Returns
 /// their size in bytes.
-pub(super) async fn read_ahead(view: &View<'_>, request: &RangeRequest) -> Result<usize, Error> {
+pub(super) async fn prefetch(view: &View<'_>, request: &RangeRequest) -> Result<usize, Error> {
     let Some(mut range) = key_range(&request.key, &request.range_end) else { return Ok(0) };
     let mut bytes = 0;
     if !request.count_only {
-        let want = request.want(request.keys_wanted());
-        let Some((page_bytes, next)) = view.read_ahead(&range, want).await? else { return Ok(0) };
+        let want = request.page_spec(request.keys_wanted());
+        let Some((page_bytes, next)) = view.prefetch(&range, want).await? else { return Ok(0) };
         bytes = page_bytes;
-        let Some(next) = next.filter(|_| want == Want::Values(request.keys_wanted())) else { return Ok(bytes) };
+        let Some(next) = next.filter(|_| want == PageSpec::Values(request.keys_wanted())) else { return Ok(bytes) };
         range.start = next;
     }
     let head = view.mirror.known().unwrap_or_else(Head::empty);
@@ -173,7 +173,7 @@ pub(super) async fn read_ahead(view: &View<'_>, request: &RangeRequest) -> Resul
         Some(earlier) => KeyRange { end: range.start, ..earlier.range },
         None => range,
     };
-    Ok(bytes + view.read_ahead(&counted, want_keys()).await?.map_or(0, |(page_bytes, _)| page_bytes))
+    Ok(bytes + view.prefetch(&counted, keys_page_spec()).await?.map_or(0, |(page_bytes, _)| page_bytes))
 }
 
 /// Evaluates `request`. The caller must already have checked its revision.
@@ -184,40 +184,45 @@ pub(crate) async fn read(
 ) -> Result<RangeResponse, Error> {
     // Keep one key beyond the limit, to detect whether there are more.
     let wanted = request.keys_max().saturating_add(1);
-    let mut listing = Listing::new(draft, request, request.keys_wanted());
+    let mut listing = RangeCursor::new(draft, request, request.keys_wanted());
     let mut kvs = Vec::new();
     while let Some(page) = listing.next().await? {
         for kv in page {
-            budget.take(bytes_of(&kv))?;
+            budget.charge(bytes_of(&kv))?;
             kvs.push(kv);
             if kvs.len() >= wanted.saturating_mul(2) {
-                keep_first(&mut kvs, wanted, request, budget);
+                sort_and_truncate(&mut kvs, wanted, request, budget);
             }
         }
     }
     let more = kvs.len() >= wanted;
-    keep_first(&mut kvs, wanted - 1, request, budget);
+    sort_and_truncate(&mut kvs, wanted - 1, request, budget);
     if request.keys_only {
         kvs.iter_mut().for_each(|kv| kv.value = Bytes::new());
     }
-    Ok(RangeResponse { header: ResponseHeader::at(draft.revision().await?), kvs, more, count: listing.count })
+    Ok(RangeResponse {
+        header: ResponseHeader::with_revision(draft.revision().await?),
+        kvs,
+        more,
+        count: listing.count,
+    })
 }
 
 /// Sorts `kvs` in the request's order and keeps the first `count`. Ties stay in key order.
-fn keep_first(kvs: &mut Vec<KeyValue>, count: usize, request: &RangeRequest, budget: &mut Budget<'_>) {
+fn sort_and_truncate(kvs: &mut Vec<KeyValue>, count: usize, request: &RangeRequest, budget: &mut Budget<'_>) {
     kvs.sort_by(|a, b| request.compare(a, b));
-    budget.give_back(kvs.drain(count.min(kvs.len())..).map(|kv| bytes_of(&kv)).sum());
+    budget.release(kvs.drain(count.min(kvs.len())..).map(|kv| bytes_of(&kv)).sum());
 }
 
 /// Returns the number of keys in `range`, reusing the cached count from an earlier page of the same range read if
 /// possible.
-async fn count_rest(draft: &Draft<'_>, range: KeyRange, revision: Option<i64>) -> Result<i64, Error> {
-    if draft.view.is_of_sequencer() {
+async fn count_remaining(draft: &Draft<'_>, range: KeyRange, revision: Option<i64>) -> Result<i64, Error> {
+    if draft.view.is_for_sequencer() {
         return count(draft, range, revision).await;
     }
     let (counts, head) = (draft.view.mirror.counts(), draft.view.head().await?);
-    let at = (head.generation, revision.unwrap_or(head.revision));
-    let keys = match counts.nearest(at, &range) {
+    let version = (head.generation, revision.unwrap_or(head.revision));
+    let keys = match counts.nearest(version, &range) {
         Some(earlier) if earlier.range == range => return Ok(earlier.keys),
         Some(earlier) => {
             probe!(Etcd, "a page of an etcd list takes its count from an earlier page");
@@ -225,14 +230,14 @@ async fn count_rest(draft: &Draft<'_>, range: KeyRange, revision: Option<i64>) -
         }
         None => count(draft, range.clone(), revision).await?,
     };
-    counts.add(Count { at, range, keys });
+    counts.add(RangeCount { version, range, keys });
     Ok(keys)
 }
 
 async fn count(draft: &Draft<'_>, mut range: KeyRange, revision: Option<i64>) -> Result<i64, Error> {
     let mut keys = 0;
     loop {
-        let page = draft.page(&range, want_keys(), revision).await?;
+        let page = draft.page(&range, keys_page_spec(), revision).await?;
         keys += page.kvs.len() as i64;
         let Some(next) = page.next else { return Ok(keys) };
         range.start = next;

@@ -17,13 +17,13 @@ use crate::{
     format::{
         Error,
         proto::ResponseHeader,
-        rows::{self, Rows},
+        rows::{self, RowKeys},
     },
     host::{Host, Limits, Permit, Pool, Scan, Storage},
 };
 
 /// The maximum number of concurrent log reads that a node sends to the cluster.
-pub(super) const LOG_READERS: usize = 4;
+pub(super) const LOG_READERS_MAX: usize = 4;
 
 /// The maximum number of pages of range reads that a node reads concurrently. More would only queue at the stores,
 /// which reject them after a while.
@@ -39,7 +39,7 @@ pub(crate) struct Shared {
     /// Limits the number of watchers, each of which holds one permit.
     watchers: Arc<Semaphore>,
     /// The number of times that a response or an event could not get memory.
-    shortages: AtomicU64,
+    memory_shortages: AtomicU64,
     /// Limits the number of streaming calls, each of which holds one permit.
     streams: Arc<Semaphore>,
     /// Limits the concurrent log reads from the cluster, each of which returns up to one page.
@@ -47,7 +47,7 @@ pub(crate) struct Shared {
     /// Limits the size of the pages that range reads have fetched but not yet corrected from the log. One permit is one
     /// byte.
     page_bytes: Arc<Semaphore>,
-    /// The cached value of the row [`rows::default_owner`], which never changes once written.
+    /// The cached value of the row [`rows::default_owner_key`], which never changes once written.
     default_owner: OnceLock<Bytes>,
     /// A single permit, held while this node runs the repair after a [restore](super::restore).
     repair: Arc<Semaphore>,
@@ -59,12 +59,12 @@ impl Shared {
             host,
             storage,
             keyspaces: 0.into(),
-            watchers: Arc::new(Semaphore::new(limits.watchers)),
-            shortages: 0.into(),
-            streams: Arc::new(Semaphore::new(limits.watchers)),
-            log_readers: Semaphore::new(LOG_READERS),
+            watchers: Arc::new(Semaphore::new(limits.watchers_max)),
+            memory_shortages: 0.into(),
+            streams: Arc::new(Semaphore::new(limits.watchers_max)),
+            log_readers: Semaphore::new(LOG_READERS_MAX),
             page_bytes: Arc::new(Semaphore::new(
-                (limits.answer_bytes / 4).clamp(2 * limits.part_bytes, PAGES_MAX * limits.part_bytes),
+                (limits.response_bytes / 4).clamp(2 * limits.part_bytes, PAGES_MAX * limits.part_bytes),
             )),
             default_owner: OnceLock::new(),
             repair: Arc::new(Semaphore::new(1)),
@@ -78,22 +78,22 @@ impl Shared {
     }
 
     /// Returns one keyspace's equal share of `bytes`.
-    pub fn share_of(&self, bytes: usize) -> usize {
+    pub fn keyspace_share(&self, bytes: usize) -> usize {
         bytes / self.keyspaces.load(SeqCst)
     }
 
     /// Acquires a permit for a watcher. Returns `None` if the node has too many watchers.
-    pub fn watcher_place(&self) -> Option<OwnedSemaphorePermit> {
+    pub fn watcher_permit(&self) -> Option<OwnedSemaphorePermit> {
         self.watchers.clone().try_acquire_owned().ok()
     }
 
     /// Acquires a permit for a long-lived call. Fails if the node has too many of them.
-    pub fn stream_place(&self) -> Result<OwnedSemaphorePermit, Error> {
+    pub fn stream_permit(&self) -> Result<OwnedSemaphorePermit, Error> {
         let place = self.streams.clone().try_acquire_owned();
         place.map_err(|_| Error::unavailable("this node has too many streams (limits.watchers-max)"))
     }
 
-    pub(super) fn repair_place(&self) -> Option<OwnedSemaphorePermit> {
+    pub(super) fn repair_permit(&self) -> Option<OwnedSemaphorePermit> {
         self.repair.clone().try_acquire_owned().ok()
     }
 
@@ -106,23 +106,23 @@ impl Shared {
     }
 
     /// Reserves memory for a response, and records a shortage if the pool is exhausted.
-    pub fn memory(&self, pool: Pool, bytes: usize) -> Option<Permit<'static>> {
-        let permit = self.host.memory(pool, bytes);
+    pub fn reserve_memory(&self, pool: Pool, bytes: usize) -> Option<Permit<'static>> {
+        let permit = self.host.reserve_memory(pool, bytes);
         if permit.is_none() {
-            self.note_shortage();
+            self.record_shortage();
         }
         permit
     }
 
     /// Records that a call could not get memory. During a shortage, connections whose clients do not read their
     /// responses are closed sooner.
-    pub fn note_shortage(&self) {
-        self.shortages.fetch_add(1, SeqCst);
+    pub fn record_shortage(&self) {
+        self.memory_shortages.fetch_add(1, SeqCst);
     }
 
     /// Returns the number of memory shortages recorded so far.
-    pub fn shortages(&self) -> u64 {
-        self.shortages.load(SeqCst)
+    pub fn memory_shortages(&self) -> u64 {
+        self.memory_shortages.load(SeqCst)
     }
 
     /// Returns the user who inherited the default keyspace, if this node has already read that row.
@@ -134,7 +134,7 @@ impl Shared {
     /// cluster.
     pub async fn read_default_owner(&self) -> Result<Option<&Bytes>, Error> {
         if self.default_owner.get().is_none()
-            && let Some(owner) = self.storage.get(rows::default_owner()).await?
+            && let Some(owner) = self.storage.get(rows::default_owner_key()).await?
         {
             self.default_owner.get_or_init(|| Bytes::copy_from_slice(&owner));
         }
@@ -151,18 +151,18 @@ impl Shared {
     /// Returns whether an etcd client or an admin tool has reserved the layer's key range. Fails until this node has
     /// registered with Prophet.
     pub async fn is_in_use(&self) -> Result<bool, Error> {
-        self.host.demand_registered()?;
+        self.host.require_registered()?;
         self.host.is_reserved().await
     }
 
     /// Returns the names of all keyspaces that have at least one row.
-    pub async fn names(&self) -> Result<Vec<String>, Error> {
-        let (mut names, mut rest) = (Vec::new(), rows::keyspaces());
+    pub async fn keyspace_names(&self) -> Result<Vec<String>, Error> {
+        let (mut names, mut rest) = (Vec::new(), rows::keyspaces_range());
         while self.is_in_use().await?
             && let Some(name) =
-                self.first_key(rest.clone()).await?.and_then(|key| Rows::name_in(&key).map(String::from))
+                self.first_key(rest.clone()).await?.and_then(|key| RowKeys::keyspace_of(&key).map(String::from))
         {
-            rest.start = Rows::of(&name).all().end;
+            rest.start = RowKeys::for_keyspace(&name).all().end;
             names.push(name);
         }
         Ok(names)

@@ -17,7 +17,7 @@ use matrixkv_base::{
 };
 use tokio::sync::Notify;
 
-use super::batch::Batch;
+use super::batch::LogBatch;
 
 /// The subscriptions to one keyspace on one node. Clones share the same state.
 #[derive(Clone, Default)]
@@ -37,22 +37,22 @@ struct Table {
 
 struct Entry {
     id: i64,
-    alarm: Arc<Alarm>,
-    is_resting: Arc<AtomicBool>,
+    wakeup: Arc<Wakeup>,
+    is_parked: Arc<AtomicBool>,
 }
 
 /// Wakes the task that owns a set of subscriptions.
 #[derive(Default)]
-struct Alarm {
+struct Wakeup {
     /// Maps the id of each woken subscription to the first revision that may have an event for it.
     woken: Mutex<BTreeMap<i64, i64>>,
-    rung: Notify,
+    notify: Notify,
 }
 
 /// The handle through which a call, such as a watch stream, subscribes to key ranges and waits for events.
 pub(crate) struct Listener {
     subscriptions: Subscriptions,
-    alarm: Arc<Alarm>,
+    wakeup: Arc<Wakeup>,
 }
 
 /// A registration for the events in a key range, which lasts until it is dropped. A new subscription is not parked.
@@ -60,7 +60,7 @@ pub(crate) struct Subscription {
     subscriptions: Subscriptions,
     pub range: KeyRange,
     number: u64,
-    is_resting: Arc<AtomicBool>,
+    is_parked: Arc<AtomicBool>,
 }
 
 impl Subscriptions {
@@ -86,25 +86,25 @@ impl Subscriptions {
         if table.listeners == 1 {
             table.first_listener.notify_one();
         }
-        Listener { subscriptions: self.clone(), alarm: Arc::default() }
+        Listener { subscriptions: self.clone(), wakeup: Arc::default() }
     }
 
     pub fn count(&self) -> usize {
         self.lock().count
     }
 
-    /// Registers a subscription to `range`. When it is woken, `alarm` reports it under `id`.
-    fn add(&self, range: KeyRange, id: i64, alarm: &Arc<Alarm>) -> Subscription {
-        let (mut table, is_resting) = (self.lock(), Arc::<AtomicBool>::default());
+    /// Registers a subscription to `range`. When it is woken, `wakeup` reports it under `id`.
+    fn add(&self, range: KeyRange, id: i64, wakeup: &Arc<Wakeup>) -> Subscription {
+        let (mut table, is_parked) = (self.lock(), Arc::<AtomicBool>::default());
         let number = table.next_number;
-        table.index.insert(&range, number, Entry { id, alarm: alarm.clone(), is_resting: is_resting.clone() });
+        table.index.insert(&range, number, Entry { id, wakeup: wakeup.clone(), is_parked: is_parked.clone() });
         (table.next_number, table.count) = (number + 1, table.count + 1);
-        Subscription { subscriptions: self.clone(), range, number, is_resting }
+        Subscription { subscriptions: self.clone(), range, number, is_parked }
     }
 
     /// Wakes the subscriptions affected by the events up to `revision`, the revision of the new head. `batches` are the
     /// log rows that were read with that head. If they leave a gap, all subscriptions are woken.
-    pub fn advance(&self, revision: i64, batches: &[Arc<Batch>]) {
+    pub fn advance(&self, revision: i64, batches: &[Arc<LogBatch>]) {
         let mut table = self.lock();
         for batch in batches {
             if table.count == 0 || batch.row.last > revision || batch.row.after > table.revision {
@@ -133,10 +133,10 @@ impl Subscriptions {
 
 impl Table {
     fn wake(&self, range: &KeyRange) {
-        for Entry { id, alarm, is_resting } in self.index.watchers(range) {
-            if is_resting.swap(false, SeqCst) {
-                alarm.woken.lock().expect("no holder panics").insert(*id, self.revision + 1);
-                alarm.rung.notify_one();
+        for Entry { id, wakeup, is_parked } in self.index.watchers(range) {
+            if is_parked.swap(false, SeqCst) {
+                wakeup.woken.lock().expect("no holder panics").insert(*id, self.revision + 1);
+                wakeup.notify.notify_one();
             }
         }
     }
@@ -145,18 +145,18 @@ impl Table {
 impl Listener {
     pub fn subscribe(&self, range: KeyRange, id: i64) -> Subscription {
         // Clear any wakeup left over from an earlier subscription with the same id.
-        self.alarm.woken.lock().expect("no holder panics").remove(&id);
-        self.subscriptions.add(range, id, &self.alarm)
+        self.wakeup.woken.lock().expect("no holder panics").remove(&id);
+        self.subscriptions.add(range, id, &self.wakeup)
     }
 
     /// Returns the ids of the subscriptions woken since the last call, each with the first revision that may affect it.
     pub fn take_woken(&self) -> BTreeMap<i64, i64> {
-        std::mem::take(&mut self.alarm.woken.lock().expect("no holder panics"))
+        std::mem::take(&mut self.wakeup.woken.lock().expect("no holder panics"))
     }
 
     /// Resolves once a subscription has been woken since this method last resolved.
     pub async fn woken(&self) {
-        self.alarm.rung.notified().await;
+        self.wakeup.notify.notified().await;
     }
 }
 
@@ -169,9 +169,9 @@ impl Drop for Listener {
 impl Subscription {
     /// Parks the subscription until its next event, and returns whether that succeeded. The owner must have processed
     /// all revisions before `next`. Fails if the node already knows the revision `next`.
-    pub fn rest(&self, next: i64) -> bool {
+    pub fn try_park(&self, next: i64) -> bool {
         let table = self.subscriptions.lock();
-        self.is_resting.store(table.revision < next, SeqCst);
+        self.is_parked.store(table.revision < next, SeqCst);
         table.revision < next
     }
 }
@@ -194,11 +194,11 @@ mod tests {
         rows::LogRow,
     };
 
-    fn put(key: &'static str, revision: i64) -> Arc<Batch> {
+    fn put(key: &'static str, revision: i64) -> Arc<LogBatch> {
         let kv = Some(KeyValue { key: key.into(), mod_revision: revision, ..KeyValue::default() });
         let events = vec![Event { kv, ..Event::default() }];
         let row = LogRow { after: revision - 1, last: revision, events, ..LogRow::default() };
-        Batch::decode(row.encode_to_vec().into()).unwrap()
+        LogBatch::decode(row.encode_to_vec().into()).unwrap()
     }
 
     #[test]
@@ -207,10 +207,10 @@ mod tests {
         let listener = subscriptions.listen();
         subscriptions.restart(1);
         let [a, b] = [(0, "a"), (1, "b")].map(|(id, key)| listener.subscribe(KeyRange::of_key(key.as_bytes()), id));
-        assert!(a.rest(2) && b.rest(2));
+        assert!(a.try_park(2) && b.try_park(2));
         subscriptions.advance(3, &[put("c", 2), put("a", 3)]);
         assert_eq!(listener.take_woken(), [(0, 3)].into());
-        assert!(!a.rest(3) && a.rest(4));
+        assert!(!a.try_park(3) && a.try_park(4));
         subscriptions.advance(6, &[put("c", 4), put("c", 6)]);
         assert_eq!(listener.take_woken(), [(0, 5), (1, 5)].into());
     }

@@ -12,7 +12,7 @@ use matrixkv_base::types::KeyRange;
 
 use super::{
     draft::Draft,
-    range::{self, bytes_of, want_all},
+    range::{self, bytes_of, full_page_spec},
 };
 use crate::{
     format::{Cause, Error, proto::*},
@@ -26,16 +26,16 @@ pub(crate) type HasLease<'a> = &'a (dyn Fn(i64) -> bool + Sync);
 
 impl TxnRequest {
     pub(crate) fn may_write(&self) -> bool {
-        self.has(|op| !matches!(op, Op::Range(_)))
+        self.any_op(|op| !matches!(op, Op::Range(_)))
     }
 
     /// Returns whether any range operation in the transaction specifies an explicit revision.
-    pub(crate) fn names_revision(&self) -> bool {
-        self.has(|op| matches!(op, Op::Range(range) if range.revision > 0))
+    pub(crate) fn has_explicit_revision(&self) -> bool {
+        self.any_op(|op| matches!(op, Op::Range(range) if range.revision > 0))
     }
 
     /// Adds the individual keys that the transaction may read or write to `keys`. Key ranges are skipped.
-    pub(crate) fn add_keys(&self, keys: &mut BTreeSet<Bytes>) {
+    pub(crate) fn collect_keys(&self, keys: &mut BTreeSet<Bytes>) {
         let compared = self.compare.iter().filter(|compare| compare.range_end.is_empty());
         keys.extend(compared.map(|compare| compare.key.clone()));
         for op in self.ops() {
@@ -43,7 +43,7 @@ impl TxnRequest {
                 Op::Range(range) if range.range_end.is_empty() => drop(keys.insert(range.key.clone())),
                 Op::Delete(delete) if delete.range_end.is_empty() => drop(keys.insert(delete.key.clone())),
                 Op::Put(put) => drop(keys.insert(put.key.clone())),
-                Op::Txn(nested) => nested.add_keys(keys),
+                Op::Txn(nested) => nested.collect_keys(keys),
                 Op::Range(_) | Op::Delete(_) => {}
             }
         }
@@ -79,7 +79,7 @@ pub(crate) async fn run(
     let mirror = draft.view.mirror;
     let mut outcomes = Vec::new();
     let mut chosen = Vec::new();
-    choose(draft, txn, &mut outcomes, &mut chosen).await?;
+    select_branches(draft, txn, &mut outcomes, &mut chosen).await?;
     // Validate the puts first, because etcd reports an invalid put before an invalid range.
     for op in &chosen {
         if let Op::Put(put) = op {
@@ -97,17 +97,17 @@ pub(crate) async fn run(
         }
     }
     let limits = mirror.limits();
-    let bytes_max = if draft.view.is_of_sequencer() { limits.write_answer_bytes } else { limits.answer_bytes };
-    let mut budget = Budget::new(mirror.host(), Pool::Answers, bytes_max);
+    let bytes_max = if draft.view.is_for_sequencer() { limits.write_response_bytes } else { limits.response_bytes };
+    let mut budget = Budget::new(mirror.host(), Pool::Responses, bytes_max);
     outcomes.reverse();
     let response = execute(draft, txn, &mut outcomes, &mut budget).await?;
     draft.end_revision();
-    Ok(TxnResponse { header: ResponseHeader::at(draft.revision().await?), ..response })
+    Ok(TxnResponse { header: ResponseHeader::with_revision(draft.revision().await?), ..response })
 }
 
 /// Evaluates the compares of `txn` and of the nested transactions in the selected branches. Appends the results to
 /// `outcomes`, and the selected operations other than transactions to `chosen`.
-fn choose<'a, 't: 'a>(
+fn select_branches<'a, 't: 'a>(
     draft: &'a Draft<'_>,
     txn: &'t TxnRequest,
     outcomes: &'a mut Vec<bool>,
@@ -116,12 +116,12 @@ fn choose<'a, 't: 'a>(
     async move {
         let mut succeeded = true;
         for compare in &txn.compare {
-            succeeded = succeeded && holds(draft, compare).await?;
+            succeeded = succeeded && compare_holds(draft, compare).await?;
         }
         outcomes.push(succeeded);
         for op in txn.branch(succeeded) {
             match op {
-                Op::Txn(nested) => choose(draft, nested, outcomes, chosen).await?,
+                Op::Txn(nested) => select_branches(draft, nested, outcomes, chosen).await?,
                 op => chosen.push(op),
             }
         }
@@ -131,21 +131,21 @@ fn choose<'a, 't: 'a>(
 }
 
 /// Returns whether `compare` holds for all keys in its range.
-async fn holds(draft: &Draft<'_>, compare: &Compare) -> Result<bool, Error> {
+async fn compare_holds(draft: &Draft<'_>, compare: &Compare) -> Result<bool, Error> {
     let (mut rest, mut has_keys) = (key_range(&compare.key, &compare.range_end), false);
     while let Some(range) = rest {
-        let page = draft.page(&range, want_all(&compare.range_end), None).await?;
-        if !page.kvs.iter().all(|kv| passes(kv, compare)) {
+        let page = draft.page(&range, full_page_spec(&compare.range_end), None).await?;
+        if !page.kvs.iter().all(|kv| kv_matches(kv, compare)) {
             return Ok(false);
         }
         has_keys |= !page.kvs.is_empty();
         rest = page.next.map(|start| KeyRange { start, end: range.end });
     }
     // For a missing key, numeric targets compare as zero, while a comparison of the value always fails.
-    Ok(has_keys || compare.target != COMPARE_VALUE && passes(&KeyValue::default(), compare))
+    Ok(has_keys || compare.target != COMPARE_VALUE && kv_matches(&KeyValue::default(), compare))
 }
 
-fn passes(kv: &KeyValue, compare: &Compare) -> bool {
+fn kv_matches(kv: &KeyValue, compare: &Compare) -> bool {
     let order = match compare.target {
         0 => kv.version.cmp(&compare.version.unwrap_or_default()),
         1 => kv.create_revision.cmp(&compare.create_revision.unwrap_or_default()),
@@ -161,7 +161,7 @@ fn passes(kv: &KeyValue, compare: &Compare) -> bool {
     }
 }
 
-/// Executes the selected branch of `txn`. `outcomes` holds the results of [`choose`] in reverse order, so that the next
+/// Executes the selected branch of `txn`. `outcomes` holds the results of [`select_branches`] in reverse order, so that the next
 /// one can be popped.
 fn execute<'a>(
     draft: &'a mut Draft<'_>,
@@ -184,7 +184,7 @@ fn execute<'a>(
             }
             responses.push(response);
         }
-        Ok(TxnResponse { header: ResponseHeader::at(0), succeeded, responses })
+        Ok(TxnResponse { header: ResponseHeader::with_revision(0), succeeded, responses })
     }
     .boxed()
 }
@@ -195,9 +195,9 @@ async fn put(draft: &mut Draft<'_>, request: &PutRequest, budget: &mut Budget<'_
     let value = if request.ignore_value { kept()?.value.clone() } else { request.value.clone() };
     let lease = if request.ignore_lease { kept()?.lease } else { request.lease };
     let prev_kv = before.clone().filter(|_| request.prev_kv);
-    budget.take(prev_kv.as_ref().map_or(0, bytes_of))?;
+    budget.charge(prev_kv.as_ref().map_or(0, bytes_of))?;
     draft.put(request.key.clone(), value, lease, before).await?;
-    Ok(PutResponse { header: ResponseHeader::at(draft.revision().await?), prev_kv })
+    Ok(PutResponse { header: ResponseHeader::with_revision(draft.revision().await?), prev_kv })
 }
 
 async fn delete(
@@ -210,12 +210,12 @@ async fn delete(
         let visit = |kv: &KeyValue| {
             deleted += 1;
             if request.prev_kv {
-                budget.take(bytes_of(kv))?;
+                budget.charge(bytes_of(kv))?;
                 prev_kvs.push(kv.clone());
             }
             Ok(())
         };
-        draft.delete(&range, want_all(&request.range_end), visit).await?;
+        draft.delete(&range, full_page_spec(&request.range_end), visit).await?;
     }
-    Ok(DeleteRangeResponse { header: ResponseHeader::at(draft.revision().await?), deleted, prev_kvs })
+    Ok(DeleteRangeResponse { header: ResponseHeader::with_revision(draft.revision().await?), deleted, prev_kvs })
 }

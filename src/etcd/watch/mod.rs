@@ -4,4 +4,4 @@
 mod stream;
 mod watcher;
 
-pub(crate) use self::stream::{Next, Stream};
+pub(crate) use self::stream::{NextRound, WatchStream};

@@ -18,7 +18,7 @@ use matrixkv_base::{
     types::Instant,
 };
 
-use super::watcher::{Gap, Watcher};
+use super::watcher::{DeliveryError, Watcher};
 use crate::{
     format::{
         Cause, Error,
@@ -26,20 +26,20 @@ use crate::{
         proto::{DELETE, PUT, WatchCreateRequest, WatchResponse, key_range},
         rows::Head,
     },
-    host::{Pool, holding},
-    mvcc::{Listener, Mirror},
+    host::{Pool, attach_permit},
+    mvcc::{KeyspaceMirror, Listener},
 };
 
 /// The watch id of a response that does not belong to a particular watcher.
 const NO_WATCHER: i64 = -1;
 /// The interval of the progress notifications for idle watchers that have set `progress_notify`.
-const PROGRESS_EVERY: Duration = Duration::from_secs(5);
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 /// The response size after which a round stops serving watchers, so that the stream first waits for its client to read.
 const ROUND_BYTES: usize = 1 << 20;
 
 /// The server side of one watch stream. Each *round* produces the responses for a stretch of the log.
-pub(crate) struct Stream<'a> {
-    mirror: &'a Mirror,
+pub(crate) struct WatchStream<'a> {
+    mirror: &'a KeyspaceMirror,
     listener: Listener,
     watchers: BTreeMap<i64, Watcher>,
     /// The ids of the watchers whose subscriptions are not parked. A round looks for events only for these.
@@ -47,7 +47,7 @@ pub(crate) struct Stream<'a> {
     next_id: i64,
     generation: u64,
     /// The keyspace's revision at the time of the client's pending progress request, if there is one.
-    progress_wanted: Option<i64>,
+    progress_request: Option<i64>,
     /// The time of the next periodic progress notification for idle watchers.
     next_progress: Instant,
     /// Whether the last round served the watchers that are furthest behind.
@@ -57,31 +57,31 @@ pub(crate) struct Stream<'a> {
 
 /// When a watch stream should run its next round.
 #[derive(Clone, Copy)]
-pub(crate) enum Next {
+pub(crate) enum NextRound {
     Now,
     /// After a delay, because a read has failed or there is no memory for events.
-    AfterPause,
+    AfterDelay,
     WhenWoken,
 }
 
-impl Drop for Stream<'_> {
+impl Drop for WatchStream<'_> {
     fn drop(&mut self) {
-        self.mirror.host().count_watches(-(self.watchers.len() as i64), 0);
+        self.mirror.host().record_watch_metrics(-(self.watchers.len() as i64), 0);
     }
 }
 
-impl<'a> Stream<'a> {
-    pub async fn open(mirror: &'a Mirror) -> Result<Stream<'a>, Error> {
+impl<'a> WatchStream<'a> {
+    pub async fn open(mirror: &'a KeyspaceMirror) -> Result<WatchStream<'a>, Error> {
         let generation = mirror.sync().await?.generation;
-        Ok(Stream {
+        Ok(WatchStream {
             mirror,
             listener: mirror.subscriptions().listen(),
             watchers: BTreeMap::new(),
             awake: BTreeSet::new(),
             next_id: 0,
             generation,
-            progress_wanted: None,
-            next_progress: mirror.host().now() + PROGRESS_EVERY,
+            progress_request: None,
+            next_progress: mirror.host().now() + PROGRESS_INTERVAL,
             serves_oldest: false,
             outbox: Vec::new(),
         })
@@ -102,13 +102,13 @@ impl<'a> Stream<'a> {
     }
 
     /// Queues the responses for the next events that the watchers need, and any progress notifications that are due.
-    pub async fn round(&mut self) -> Result<Next, Error> {
-        let head = self.mirror.known().expect("there was a sync").if_open()?;
+    pub async fn run_round(&mut self) -> Result<NextRound, Error> {
+        let head = self.mirror.known().expect("there was a sync").ensure_open()?;
         // Collect the woken watchers after reading the head, so that they include every watcher with an event up to
         // that head.
         for (id, next) in self.listener.take_woken() {
             if let Some(watcher) = self.watchers.get_mut(&id) {
-                watcher.next = watcher.next.max(next);
+                watcher.next_revision = watcher.next_revision.max(next);
                 self.awake.insert(id);
             }
         }
@@ -116,18 +116,18 @@ impl<'a> Stream<'a> {
         // starve.
         self.serves_oldest = !self.serves_oldest;
         buggify!(AnyEnv, Etcd, "etcd-watch-late");
-        let has_all = self.advance(&head).await;
+        let has_all = self.deliver_events(&head).await;
         self.report_progress(&head);
         let now = self.mirror.host().now();
         if now >= self.next_progress {
-            self.next_progress = now + PROGRESS_EVERY;
-            self.notify_quiet(&head);
+            self.next_progress = now + PROGRESS_INTERVAL;
+            self.notify_idle_watchers(&head);
         }
-        self.awake.retain(|id| !self.watchers[id].subscription.rest(self.watchers[id].next));
+        self.awake.retain(|id| !self.watchers[id].subscription.try_park(self.watchers[id].next_revision));
         Ok(match (has_all, self.awake.is_empty()) {
-            (false, _) => Next::AfterPause,
-            (true, false) => Next::Now,
-            (true, true) => Next::WhenWoken,
+            (false, _) => NextRound::AfterDelay,
+            (true, false) => NextRound::Now,
+            (true, true) => NextRound::WhenWoken,
         })
     }
 
@@ -138,7 +138,7 @@ impl<'a> Stream<'a> {
     /// Creates a watcher, or queues a response with the reason for rejecting it. A watcher without a start revision
     /// starts after `head`.
     pub fn create(&mut self, request: WatchCreateRequest, head: &Head) {
-        self.drop_other_generation(head);
+        self.cancel_if_replaced(head);
         if let Err(cancel_reason) = self.add(request, head) {
             self.refuse(cancel_reason, head);
         }
@@ -157,8 +157,8 @@ impl<'a> Stream<'a> {
     }
 
     /// Requests a progress notification, which is sent once all watchers have received the events up to `revision`.
-    pub fn ask_for_progress(&mut self, revision: i64) {
-        self.progress_wanted = Some(revision);
+    pub fn request_progress(&mut self, revision: i64) {
+        self.progress_request = Some(revision);
     }
 
     /// Validates `request` and adds the watcher. An error is the cancel reason to send to the client.
@@ -178,8 +178,8 @@ impl<'a> Stream<'a> {
         if request.watch_id != 0 && self.watchers.contains_key(&request.watch_id) {
             return Err("mvcc: duplicate watch ID provided on the WatchStream".into());
         }
-        let _place =
-            mirror.shared.watcher_place().ok_or("matrixkv: this node has too many watchers (limits.watchers-max)")?;
+        let _permit =
+            mirror.shared.watcher_permit().ok_or("matrixkv: this node has too many watchers (limits.watchers-max)")?;
         let mut id = request.watch_id;
         if id == 0 {
             id = (self.next_id..).find(|id| !self.watchers.contains_key(id)).expect("watchers are few");
@@ -191,9 +191,10 @@ impl<'a> Stream<'a> {
         request.filters = [PUT, DELETE].into_iter().filter(|kind| request.filters.contains(kind)).collect();
         // Revision 1 has no events, so a watcher starts at revision 2 at the earliest.
         let subscription = self.listener.subscribe(range, id);
-        self.watchers.insert(id, Watcher { id, request, subscription, next: next.max(2), is_quiet: true, _place });
+        self.watchers
+            .insert(id, Watcher { id, request, subscription, next_revision: next.max(2), is_idle: true, _permit });
         self.awake.insert(id);
-        mirror.host().count_watches(1, 0);
+        mirror.host().record_watch_metrics(1, 0);
         self.respond(id, head.revision, WatchResponse { created: true, ..WatchResponse::default() });
         if next < head.compacted {
             self.cancel_as_compacted(id, head, head.compacted, String::new());
@@ -204,7 +205,7 @@ impl<'a> Stream<'a> {
     fn cancel(&mut self, id: i64, revision: i64, response: WatchResponse) {
         self.awake.remove(&id);
         if self.watchers.remove(&id).is_some() {
-            self.mirror.host().count_watches(-1, 0);
+            self.mirror.host().record_watch_metrics(-1, 0);
             self.respond(id, revision, WatchResponse { canceled: true, ..response });
         }
     }
@@ -217,7 +218,7 @@ impl<'a> Stream<'a> {
     }
 
     /// Cancels all watchers if an admin tool has replaced the contents of the keyspace.
-    fn drop_other_generation(&mut self, head: &Head) {
+    fn cancel_if_replaced(&mut self, head: &Head) {
         if self.generation != head.generation {
             self.generation = head.generation;
             // A deleted keyspace has no compacted revision, but clients only read the keys again if the revision is not
@@ -231,9 +232,9 @@ impl<'a> Stream<'a> {
 
     /// Reads a stretch of the log and delivers its events to the watchers positioned within it. Returns false if the
     /// stream must pause before the next round.
-    async fn advance(&mut self, head: &Head) -> bool {
-        self.drop_other_generation(head);
-        let behind = self.awake.iter().map(|id| self.watchers[id].next).filter(|next| *next <= head.revision);
+    async fn deliver_events(&mut self, head: &Head) -> bool {
+        self.cancel_if_replaced(head);
+        let behind = self.awake.iter().map(|id| self.watchers[id].next_revision).filter(|next| *next <= head.revision);
         let Some(first) = (if self.serves_oldest { behind.min() } else { behind.max() }) else { return true };
         let mirror = self.mirror;
         let (mut ended, mut has_all) = (Vec::new(), true);
@@ -242,7 +243,7 @@ impl<'a> Stream<'a> {
             None => {
                 // Rows read from the cluster are valid only if the keyspace was not replaced in the meantime, so check
                 // the generation afterwards.
-                let batches = mirror.log(first - 1, head).await;
+                let batches = mirror.read_log(first - 1, head).await;
                 if !mirror.sync().await.is_ok_and(|after| after.generation == head.generation) {
                     return false;
                 }
@@ -258,28 +259,29 @@ impl<'a> Stream<'a> {
                 let (header, mut bytes) = (mirror.shared.header(0).unwrap_or_default(), 0);
                 for id in &self.awake {
                     let watcher = self.watchers.get_mut(id).expect("a canceled watcher is not awake");
-                    if !(first..=last).contains(&watcher.next) {
+                    if !(first..=last).contains(&watcher.next_revision) {
                         continue;
                     }
                     // The size of the rows is bounded, but that of their staged parts is not, so reserve memory before
                     // reading the parts.
                     let staged = watcher.staged_bytes(mirror, &batches);
-                    let granted = (staged > 0).then(|| mirror.shared.memory(Pool::Events, staged));
+                    let granted = (staged > 0).then(|| mirror.shared.reserve_memory(Pool::Events, staged));
                     if matches!(granted, Some(None)) {
                         has_all = false;
                         break;
                     }
                     let responses = match watcher.responses(mirror, &batches, &header).await {
                         Ok(responses) => responses,
-                        Err(Gap { resume_at, why }) => {
-                            ended.push((watcher.id, resume_at, why));
+                        Err(DeliveryError { resume_at, error }) => {
+                            ended.push((watcher.id, resume_at, error));
                             continue;
                         }
                     };
                     if responses.events > 0 {
                         let enough =
                             granted.flatten().filter(|_| responses.bytes <= staged && staged <= 2 * responses.bytes);
-                        let Some(permit) = enough.or_else(|| mirror.shared.memory(Pool::Events, responses.bytes))
+                        let Some(permit) =
+                            enough.or_else(|| mirror.shared.reserve_memory(Pool::Events, responses.bytes))
                         else {
                             probe!(Etcd, "an etcd watcher finds no memory for its events");
 
@@ -287,12 +289,12 @@ impl<'a> Stream<'a> {
                             break;
                         };
                         let mut frames = responses.frames;
-                        let last_frame = frames.pop().map(|frame| holding(frame, permit));
+                        let last_frame = frames.pop().map(|frame| attach_permit(frame, permit));
                         self.outbox.extend(frames.into_iter().chain(last_frame));
-                        mirror.host().count_watches(0, responses.events);
-                        (watcher.is_quiet, bytes) = (false, bytes + responses.bytes);
+                        mirror.host().record_watch_metrics(0, responses.events);
+                        (watcher.is_idle, bytes) = (false, bytes + responses.bytes);
                     }
-                    watcher.next = last + 1;
+                    watcher.next_revision = last + 1;
                     if bytes >= ROUND_BYTES {
                         break;
                     }
@@ -300,7 +302,8 @@ impl<'a> Stream<'a> {
             }
             Err(why) => {
                 probe!(Etcd, why.is(Cause::Compacted), "a slow etcd watcher meets a log that is trimmed");
-                let waiting = self.awake.iter().map(|id| &self.watchers[id]).filter(|watcher| watcher.next == first);
+                let waiting =
+                    self.awake.iter().map(|id| &self.watchers[id]).filter(|watcher| watcher.next_revision == first);
                 ended.extend(waiting.map(|watcher| (watcher.id, first + 1, why.clone())));
             }
         }
@@ -318,18 +321,19 @@ impl<'a> Stream<'a> {
 
     /// Returns whether `watcher` has received all events up to `head`. Returns false if it starts beyond the next
     /// revision, because a client resumes after the reported revision and would then get events from before its start.
-    fn is_at(&self, watcher: &Watcher, head: &Head) -> bool {
-        watcher.next == head.revision + 1 || watcher.next <= head.revision && !self.awake.contains(&watcher.id)
+    fn is_caught_up(&self, watcher: &Watcher, head: &Head) -> bool {
+        watcher.next_revision == head.revision + 1
+            || watcher.next_revision <= head.revision && !self.awake.contains(&watcher.id)
     }
 
     /// Responds to a pending progress request, once all watchers have received the events up to `head`.
     fn report_progress(&mut self, head: &Head) {
-        if self.progress_wanted.is_none_or(|wanted| wanted > head.revision) {
+        if self.progress_request.is_none_or(|wanted| wanted > head.revision) {
             return;
         }
-        let has_all = self.watchers.values().all(|watcher| self.is_at(watcher, head));
+        let has_all = self.watchers.values().all(|watcher| self.is_caught_up(watcher, head));
         planted!(EtcdProgressEarly, let has_all = true);
-        if self.progress_wanted.take_if(|_| has_all).is_some() && !self.watchers.is_empty() {
+        if self.progress_request.take_if(|_| has_all).is_some() && !self.watchers.is_empty() {
             probe!(Etcd, "an etcd watch stream reports its progress");
             self.respond(NO_WATCHER, head.revision, WatchResponse::default());
         }
@@ -337,13 +341,13 @@ impl<'a> Stream<'a> {
 
     /// Sends a progress notification to each watcher that wants them, is up to date, and had no event in the last
     /// interval.
-    fn notify_quiet(&mut self, head: &Head) {
+    fn notify_idle_watchers(&mut self, head: &Head) {
         let is_due =
-            |watcher: &&Watcher| watcher.request.progress_notify && watcher.is_quiet && self.is_at(watcher, head);
+            |watcher: &&Watcher| watcher.request.progress_notify && watcher.is_idle && self.is_caught_up(watcher, head);
         for id in Vec::from_iter(self.watchers.values().filter(is_due).map(|watcher| watcher.id)) {
             probe!(Etcd, "a quiet etcd watcher is told the revision");
             self.respond(id, head.revision, WatchResponse::default());
         }
-        self.watchers.values_mut().for_each(|watcher| watcher.is_quiet = true);
+        self.watchers.values_mut().for_each(|watcher| watcher.is_idle = true);
     }
 }

@@ -13,7 +13,7 @@ use crate::{
         grpc::{PREFIX_BYTES, frame_in_place},
         proto::{Event, KeyValue, PUT, ResponseHeader, WatchCreateRequest, WatchResponse},
     },
-    mvcc::{Batch, Mirror, Subscription},
+    mvcc::{KeyspaceMirror, LogBatch, Subscription},
 };
 
 /// The protobuf field number of [`WatchResponse::events`].
@@ -27,102 +27,109 @@ pub(crate) struct Watcher {
     pub subscription: Subscription,
     /// The first revision that the watcher has not been sent yet. While its subscription is parked, later revisions
     /// have no events for it either.
-    pub next: i64,
+    pub next_revision: i64,
     /// Whether the watcher has had no event since the last periodic progress notification was due.
-    pub is_quiet: bool,
-    pub _place: OwnedSemaphorePermit,
+    pub is_idle: bool,
+    pub _permit: OwnedSemaphorePermit,
 }
 
 /// Builds the gRPC frames that deliver the events of some log rows to one watcher.
 #[derive(Default)]
-pub(crate) struct Responses {
+pub(crate) struct ResponseBuilder {
     pub frames: Vec<Bytes>,
     pub events: u64,
     pub bytes: usize,
     /// The response under construction. It starts with space for its gRPC length prefix.
-    open: Vec<u8>,
+    current: Vec<u8>,
     /// The revision of the last event that was added.
     revision: i64,
     revision_bytes: usize,
     /// The previous contents of the keys that were put in earlier staged parts, by revision and key. A later part of
     /// the same revision may delete such a key, and that event needs them as its `prev_kv`.
-    before_parts: BTreeMap<(i64, Bytes), Option<KeyValue>>,
+    prev_kvs_in_parts: BTreeMap<(i64, Bytes), Option<KeyValue>>,
 }
 
 /// The error for a log row whose events could not be delivered to a watcher.
-pub(crate) struct Gap {
+pub(crate) struct DeliveryError {
     /// The first revision after the undeliverable row.
     pub resume_at: i64,
-    pub why: Error,
+    pub error: Error,
 }
 
 impl Watcher {
     /// Returns an upper bound for the bytes that the staged parts of `batches` add to this watcher's responses.
-    pub fn staged_bytes(&self, mirror: &Mirror, batches: &[Arc<Batch>]) -> usize {
-        let unseen = batches.iter().filter(|batch| batch.row.last >= self.next);
+    pub fn staged_bytes(&self, mirror: &KeyspaceMirror, batches: &[Arc<LogBatch>]) -> usize {
+        let unseen = batches.iter().filter(|batch| batch.row.last >= self.next_revision);
         let limits = mirror.limits();
         unseen
-            .map(|batch| (batch.parts_in(&self.subscription.range).len() * limits.part_bytes).min(limits.answer_bytes))
+            .map(|batch| {
+                (batch.parts_in(&self.subscription.range).len() * limits.part_bytes).min(limits.response_bytes)
+            })
             .sum()
     }
 
     /// Builds the responses for the events in `batches` that this watcher has not received yet.
     pub async fn responses(
         &self,
-        mirror: &Mirror,
-        batches: &[Arc<Batch>],
+        mirror: &KeyspaceMirror,
+        batches: &[Arc<LogBatch>],
         header: &ResponseHeader,
-    ) -> Result<Responses, Gap> {
-        let mut responses = Responses::default();
-        for batch in batches.iter().filter(|batch| batch.row.last >= self.next) {
-            let gap = |why| Gap { resume_at: batch.row.last + 1, why };
+    ) -> Result<ResponseBuilder, DeliveryError> {
+        let mut responses = ResponseBuilder::default();
+        for batch in batches.iter().filter(|batch| batch.row.last >= self.next_revision) {
+            let gap = |error| DeliveryError { resume_at: batch.row.last + 1, error };
             for number in batch.parts_in(&self.subscription.range) {
-                let part = mirror.part(batch, number).await.map_err(gap)?;
-                self.add(&mut responses, &part, mirror, header).map_err(gap)?;
+                let part = mirror.read_part(batch, number).await.map_err(gap)?;
+                self.add_events(&mut responses, &part, mirror, header).map_err(gap)?;
                 for put in part.events_in(&self.subscription.range).filter(|it| self.request.prev_kv && it.kind == PUT)
                 {
-                    let KeyValue { key, mod_revision, .. } = put.subject();
-                    responses.before_parts.entry((*mod_revision, key.clone())).or_insert_with(|| put.prev_kv.clone());
+                    let KeyValue { key, mod_revision, .. } = put.key_value();
+                    responses
+                        .prev_kvs_in_parts
+                        .entry((*mod_revision, key.clone()))
+                        .or_insert_with(|| put.prev_kv.clone());
                 }
             }
-            self.add(&mut responses, batch, mirror, header).map_err(gap)?;
+            self.add_events(&mut responses, batch, mirror, header).map_err(gap)?;
         }
-        self.end(&mut responses, header, false);
+        self.finish_response(&mut responses, header, false);
         Ok(responses)
     }
 
-    fn add(
+    fn add_events(
         &self,
-        responses: &mut Responses,
-        batch: &Batch,
-        mirror: &Mirror,
+        responses: &mut ResponseBuilder,
+        batch: &LogBatch,
+        mirror: &KeyspaceMirror,
         header: &ResponseHeader,
     ) -> Result<(), Error> {
-        let is_wanted =
-            |event: &&Event| event.subject().mod_revision >= self.next && !self.request.filters.contains(&event.kind);
+        let is_wanted = |event: &&Event| {
+            event.key_value().mod_revision >= self.next_revision && !self.request.filters.contains(&event.kind)
+        };
         for event in batch.events_in(&self.subscription.range).filter(is_wanted) {
-            let prev_kv = match responses.before_parts.get(&(event.subject().mod_revision, event.subject().key.clone()))
-            {
-                Some(before) => before.clone(),
-                None => batch.before_revision(event).filter(|_| self.request.prev_kv).cloned(),
-            };
+            let prev_kv =
+                match responses.prev_kvs_in_parts.get(&(event.key_value().mod_revision, event.key_value().key.clone()))
+                {
+                    Some(before) => before.clone(),
+                    None => batch.prev_contents(event).filter(|_| self.request.prev_kv).cloned(),
+                };
             let event = &Event { kind: event.kind, kv: event.kv.clone(), prev_kv };
-            let (revision, bytes) = (event.subject().mod_revision, message::encoded_len(EVENTS_FIELD, event));
+            let (revision, bytes) = (event.key_value().mod_revision, message::encoded_len(EVENTS_FIELD, event));
             let is_same = revision == responses.revision;
-            if !is_same && responses.open.len() + bytes > RESPONSE_BYTES {
-                self.end(responses, header, false);
-            } else if self.request.fragment && responses.open.len() + bytes > mirror.limits().request_bytes {
+            if !is_same && responses.current.len() + bytes > RESPONSE_BYTES {
+                self.finish_response(responses, header, false);
+            } else if self.request.fragment && responses.current.len() + bytes > mirror.limits().request_bytes {
                 probe!(Etcd, "the events of an etcd revision come in fragments");
-                self.end(responses, header, true);
+                self.finish_response(responses, header, true);
             }
             responses.revision_bytes = if is_same { responses.revision_bytes + bytes } else { bytes };
-            if responses.revision_bytes > mirror.limits().answer_bytes {
+            if responses.revision_bytes > mirror.limits().response_bytes {
                 return Err(Error::exhausted(format_args!(
                     "the events of revision {revision} are too many for one watcher (limits.memory-max); read the keys again"
                 )));
             }
-            responses.open.resize(responses.open.len().max(PREFIX_BYTES), 0);
-            message::encode(EVENTS_FIELD, event, &mut responses.open);
+            responses.current.resize(responses.current.len().max(PREFIX_BYTES), 0);
+            message::encode(EVENTS_FIELD, event, &mut responses.current);
             (responses.revision, responses.events) = (revision, responses.events + 1);
         }
         Ok(())
@@ -130,8 +137,8 @@ impl Watcher {
 
     /// Finishes the response under construction, if it has any events. Protobuf allows any field order, so the
     /// remaining fields are appended after the events.
-    fn end(&self, responses: &mut Responses, header: &ResponseHeader, fragment: bool) {
-        let mut open = std::mem::take(&mut responses.open);
+    fn finish_response(&self, responses: &mut ResponseBuilder, header: &ResponseHeader, fragment: bool) {
+        let mut open = std::mem::take(&mut responses.current);
         if !open.is_empty() {
             // Some clients resume after the revision in the header, so it must not be ahead of the events.
             let header = Some(ResponseHeader { revision: responses.revision, ..header.clone() });

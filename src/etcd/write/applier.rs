@@ -1,7 +1,7 @@
 //! Applies the log of a keyspace to its current rows and lease attachments, in the background.
 //!
 //! Invariants:
-//! - each write goes through a [`Fence`]. The applied revision alone would not keep a predecessor's delayed write from
+//! - each write goes through a [`FencedWriter`]. The applied revision alone would not keep a predecessor's delayed write from
 //!   overwriting a newer row (test `a_late_write_of_an_applier_changes_no_row`);
 //! - the applied revision advances only after all rows up to it are written, and a successor resumes at the applied
 //!   revision of the head. The successor may then write older contents to a row, which readers correct from the log
@@ -17,8 +17,8 @@ use matrixkv_base::{
 };
 
 use super::{
-    fence::{Fence, Pass},
-    progress::Progress,
+    fence::{FencedWriter, PendingWrites},
+    progress::ApplyProgress,
     writer::Writer,
 };
 use crate::{
@@ -27,32 +27,32 @@ use crate::{
         proto::Event,
         rows::{Head, current_value},
     },
-    host::Space,
-    mvcc::Mirror,
+    host::SpacePolicy,
+    mvcc::KeyspaceMirror,
 };
 
 /// How long the applier lets commits accumulate, so that each transaction has many rows and a hot key is written only
 /// once.
-const GATHER: Duration = Duration::from_millis(100);
+const BATCH_DELAY: Duration = Duration::from_millis(100);
 /// The delay before a failed pass over the log is retried.
-const PAUSE: Duration = Duration::from_millis(200);
+const RETRY_DELAY: Duration = Duration::from_millis(200);
 
 pub(crate) struct Applier<'a> {
     writer: &'a Writer,
-    mirror: &'a Mirror,
-    progress: &'a Progress,
-    fence: Fence<'a>,
+    mirror: &'a KeyspaceMirror,
+    progress: &'a ApplyProgress,
+    fence: FencedWriter<'a>,
     /// The disk space that the current pass over the log may use.
-    space: Space,
+    space: SpacePolicy,
     /// Whether the last pass failed because the disk is full.
     lacks_space: bool,
 }
 
 impl<'a> Applier<'a> {
-    pub fn new(writer: &'a Writer, head: &Head, progress: &'a Progress) -> Applier<'a> {
+    pub fn new(writer: &'a Writer, head: &Head, progress: &'a ApplyProgress) -> Applier<'a> {
         let mirror = &*writer.mirror;
-        let fence = Fence::new(mirror, head.sequencer);
-        Applier { writer, mirror, progress, fence, space: Space::Free, lacks_space: false }
+        let fence = FencedWriter::new(mirror, head.sequencer);
+        Applier { writer, mirror, progress, fence, space: SpacePolicy::Free, lacks_space: false }
     }
 
     /// Applies the log until the sequencer exits and drops this future.
@@ -60,25 +60,25 @@ impl<'a> Applier<'a> {
         let host = self.mirror.host();
         loop {
             buggify!(AnyEnv, Etcd, "etcd-applier-late");
-            match self.work().await {
+            match self.apply_next().await {
                 Ok(true) => {}
-                Ok(false) if self.lacks_space => host.sleep(PAUSE).await,
+                Ok(false) if self.lacks_space => host.sleep(RETRY_DELAY).await,
                 Ok(false) => {
                     self.progress.next_commit().await;
-                    host.within(GATHER, self.progress.hurry()).await;
+                    host.with_timeout(BATCH_DELAY, self.progress.backlog_ready()).await;
                 }
                 Err(why) => {
                     if !why.is(Cause::Deposed) {
                         log::warn!(keyspace = self.mirror.name, %why, "the log of an etcd keyspace is not applied yet");
                     }
-                    host.sleep(PAUSE).await;
+                    host.sleep(RETRY_DELAY).await;
                 }
             }
         }
     }
 
     /// Applies the next stretch of the log. Returns whether more remains to be applied right away.
-    async fn work(&mut self) -> Result<bool, Error> {
+    async fn apply_next(&mut self) -> Result<bool, Error> {
         let head = self.progress.head();
         let mut has_more = false;
         if self.progress.applied() < head.revision {
@@ -87,10 +87,10 @@ impl<'a> Applier<'a> {
             // history trimmable.
             let applied = self.progress.applied();
             let frees_space = head.compacted > applied && self.progress.trimmed() >= applied;
-            self.space = if frees_space { Space::Reserve } else { Space::Free };
-            let applied = self.apply(&head).await;
+            self.space = if frees_space { SpacePolicy::Reserve } else { SpacePolicy::Free };
+            let applied = self.apply_pass(&head).await;
             self.lacks_space = applied.as_ref().is_err_and(|why| why.is(Cause::NoSpace));
-            self.writer.life().note_applier(self.lacks_space);
+            self.writer.state().set_applier_lacks_space(self.lacks_space);
             match applied {
                 Ok(revision) => {
                     self.progress.advance(revision);
@@ -106,15 +106,15 @@ impl<'a> Applier<'a> {
 
     /// Runs one pass over the log and returns the last applied revision. A pass covers at most half of the allowed lag,
     /// so that writes can continue meanwhile.
-    async fn apply(&mut self, head: &Head) -> Result<i64, Error> {
-        let mut writes = Pass::default();
+    async fn apply_pass(&mut self, head: &Head) -> Result<i64, Error> {
+        let mut writes = PendingWrites::default();
         let mut done = self.progress.applied();
         let last = self.progress.end_of_pass().min(head.revision);
         while done < last {
-            let batches = self.mirror.log(done, head).await?;
+            let batches = self.mirror.read_log(done, head).await?;
             for batch in batches.iter().take_while(|batch| batch.row.after < last) {
                 for number in 0..batch.row.parts.len() {
-                    let part = self.mirror.part(batch, number).await?;
+                    let part = self.mirror.read_part(batch, number).await?;
                     self.add(&mut writes, &part.row.events).await?;
                 }
                 self.add(&mut writes, &batch.row.events).await?;
@@ -125,13 +125,13 @@ impl<'a> Applier<'a> {
         Ok(done)
     }
 
-    async fn add(&mut self, writes: &mut Pass, events: &[Event]) -> Result<(), Error> {
+    async fn add(&mut self, writes: &mut PendingWrites, events: &[Event]) -> Result<(), Error> {
         let rows = &self.mirror.rows;
         let bytes_max = self.progress.pass_bytes().max(self.mirror.limits().part_bytes);
         for event in events {
-            let key = &event.subject().key;
+            let key = &event.key_value().key;
             let old_lease = event.prev_kv.as_ref().map_or(0, |kv| kv.lease);
-            let lease = event.after().map_or(0, |kv| kv.lease);
+            let lease = event.new_contents().map_or(0, |kv| kv.lease);
             // A predecessor may have written the attachment of any of these events, so even a short-lived attachment
             // must be removed explicitly.
             if old_lease != lease && old_lease != 0 {
@@ -140,7 +140,7 @@ impl<'a> Applier<'a> {
             if old_lease != lease && lease != 0 {
                 writes.insert(rows.attachment(lease, key), Edit::Put(Bytes::new()), 0);
             }
-            let edit = event.after().map_or(Edit::Remove, |kv| Edit::Put(current_value(kv)));
+            let edit = event.new_contents().map_or(Edit::Remove, |kv| Edit::Put(current_value(kv)));
             writes.insert(rows.current(key), edit, event.prev_kv.as_ref().map_or(0, |kv| kv.value.len()));
             if writes.bytes() >= bytes_max {
                 self.fence.write(mem::take(writes), self.space).await?;

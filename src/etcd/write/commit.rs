@@ -17,34 +17,34 @@ use matrixkv_base::{
 };
 use prost::Message;
 
-use super::{lessor, progress::Progress, writer::Writer};
+use super::{lessor, progress::ApplyProgress, writer::Writer};
 use crate::{
     format::{
         Cause, Error,
-        rows::{Head, default_owner, number_value},
+        rows::{Head, default_owner_key, number_value},
     },
-    host::Space,
-    mvcc::{Batch, Mirror},
+    host::SpacePolicy,
+    mvcc::{KeyspaceMirror, LogBatch},
 };
 
 /// The maximum number of attempts for a commit whose outcome is unknown. The condition on the head ensures that it is
 /// applied at most once.
-const COMMIT_TRIES: usize = 3;
+const COMMIT_ATTEMPTS: usize = 3;
 /// The interval at which an idle sequencer persists the lease clock. A failover extends a checkpointed lease by at most
 /// this much.
-const CLOCK_MILLIS: u64 = 1500;
+const LEASE_CLOCK_INTERVAL_MS: u64 = 1500;
 
 /// Holds the head that a sequencer wrote last, and replaces it by compare-and-swap.
 pub(super) struct Committer<'a> {
     writer: &'a Writer,
-    mirror: &'a Mirror,
+    mirror: &'a KeyspaceMirror,
     head: Head,
     /// The encoded value of the head row, or `None` if the row does not exist yet.
     head_row: Option<Bytes>,
-    /// The time up to which [`Head::checkpoint_age`] has been accumulated.
+    /// The time up to which [`Head::next_compaction_age_ms`] has been accumulated.
     committed_at: Instant,
     retention: Duration,
-    progress: Arc<Progress>,
+    progress: Arc<ApplyProgress>,
 }
 
 impl<'a> Committer<'a> {
@@ -54,7 +54,7 @@ impl<'a> Committer<'a> {
         let mirror = &*writer.mirror;
         let host = mirror.host();
         let head_row = mirror.storage().get(mirror.rows.head()).await?;
-        let head = Head::read(head_row.as_ref())?.if_open()?;
+        let head = Head::decode_row(head_row.as_ref())?.ensure_open()?;
         // A third sequencer has taken over in the meantime. It may have acknowledged keep-alives that the predecessor's
         // timers do not reflect.
         if head.sequencer != predecessor {
@@ -62,13 +62,13 @@ impl<'a> Committer<'a> {
         }
         probe!(Etcd, head.applied < head.revision, "a new etcd sequencer finds revisions that are not applied");
         let name = host.random();
-        let progress = Arc::new(Progress::inherit(mirror, &head).await);
+        let progress = Arc::new(ApplyProgress::from_head(mirror, &head).await);
         let retention = mirror.shared.retention();
         let mut committer = Committer { writer, mirror, head, head_row, committed_at: host.now(), retention, progress };
-        let (lease_clock, lease_time) = lessor::clock_after(mirror, &committer.head);
+        let (lease_clock, lease_time) = lessor::initial_lease_clock(mirror, &committer.head);
         let next = Head { sequencer: name, node: host.identity().1, lease_clock, lease_time, ..committer.next_head() };
         let applier = (mirror.rows.applier(), Edit::Put(number_value(name)));
-        committer.commit(next, None, vec![applier], Space::Reserve).await?;
+        committer.commit(next, None, vec![applier], SpacePolicy::Reserve).await?;
         committer.progress.abandon_parts(&committer.head);
         Ok(committer)
     }
@@ -77,40 +77,40 @@ impl<'a> Committer<'a> {
         &self.head
     }
 
-    pub fn progress(&self) -> &Arc<Progress> {
+    pub fn progress(&self) -> &Arc<ApplyProgress> {
         &self.progress
     }
 
     /// Reads the head, and fails with [`Cause::Deposed`] if another writer has changed it.
-    pub async fn confirm(&self) -> Result<(), Error> {
+    pub async fn confirm_head(&self) -> Result<(), Error> {
         if self.mirror.sync().await? == self.head { Ok(()) } else { Err(Cause::Deposed.into()) }
     }
 
     /// Does the periodic work of an idle sequencer: publishes the applied revision, runs automatic compaction, and
-    /// detects a takeover. `in_office` is the time since this sequencer took over.
-    pub async fn tick(&mut self, in_office: Duration) -> Result<(), Error> {
+    /// detects a takeover. `active_sequencer` is the time since this sequencer took over.
+    pub async fn tick(&mut self, active_for: Duration) -> Result<(), Error> {
         self.retention = self.mirror.shared.retention();
         let next = self.next_head();
-        let essence = |head: &Head| (head.applied, head.compacted, head.checkpoint);
+        let published_fields = |head: &Head| (head.applied, head.compacted, head.next_compaction);
         // A new sequencer persists the lease clock sooner. Otherwise, frequent failovers would keep the clock from
         // advancing.
-        let interval = CLOCK_MILLIS.min(in_office.as_millis() as u64 / 3);
+        let interval = LEASE_CLOCK_INTERVAL_MS.min(active_for.as_millis() as u64 / 3);
         let is_clock_due =
-            next.lease_time >= self.head.lease_time + interval && self.writer.life().leases.has_checkpoints();
-        if essence(&next) == essence(&self.head) && !is_clock_due {
-            self.confirm().await
+            next.lease_time >= self.head.lease_time + interval && self.writer.state().leases.has_checkpoints();
+        if published_fields(&next) == published_fields(&self.head) && !is_clock_due {
+            self.confirm_head().await
         } else {
-            self.commit(next, None, Vec::new(), Space::Reserve).await
+            self.commit(next, None, Vec::new(), SpacePolicy::Reserve).await
         }
     }
 
     /// Discards a draft. If it has staged parts, an empty commit advances the commit count, so that the next attempt
     /// does not reuse their keys.
-    pub async fn abandon(&mut self, has_parts: bool) -> Result<(), Error> {
+    pub async fn abandon_draft(&mut self, has_parts: bool) -> Result<(), Error> {
         if !has_parts {
-            return self.confirm().await;
+            return self.confirm_head().await;
         }
-        self.commit(self.next_head(), None, Vec::new(), Space::Reserve).await?;
+        self.commit(self.next_head(), None, Vec::new(), SpacePolicy::Reserve).await?;
         self.progress.abandon_parts(&self.head);
         Ok(())
     }
@@ -119,16 +119,17 @@ impl<'a> Committer<'a> {
     pub fn next_head(&self) -> Head {
         let passed = self.mirror.host().now().since(self.committed_at).as_millis() as u64;
         let commits = self.head.commits + 1;
-        let checkpoint_age = self.head.checkpoint_age + passed;
-        let mut next = Head { applied: self.progress.applied(), commits, checkpoint_age, ..self.head.clone() };
+        let next_compaction_age_ms = self.head.next_compaction_age_ms + passed;
+        let mut next = Head { applied: self.progress.applied(), commits, next_compaction_age_ms, ..self.head.clone() };
         let now = self.mirror.host().now();
-        next.lease_time = self.writer.life().lease_time(self.head.sequencer, now).unwrap_or(next.lease_time);
-        let is_due = |retention: Duration| !retention.is_zero() && Duration::from_millis(checkpoint_age) >= retention;
+        next.lease_time = self.writer.state().lease_time(self.head.sequencer, now).unwrap_or(next.lease_time);
+        let is_due =
+            |retention: Duration| !retention.is_zero() && Duration::from_millis(next_compaction_age_ms) >= retention;
         // Check the current retention too. The cached one is refreshed by ticks, which a busy sequencer skips.
         if is_due(self.retention) && is_due(self.mirror.shared.retention()) {
-            probe!(Etcd, next.checkpoint > next.compacted, "an etcd keyspace is compacted by its retention");
-            next.compacted = next.compacted.max(next.checkpoint);
-            (next.checkpoint, next.checkpoint_age) = (next.revision, 0);
+            probe!(Etcd, next.next_compaction > next.compacted, "an etcd keyspace is compacted by its retention");
+            next.compacted = next.compacted.max(next.next_compaction);
+            (next.next_compaction, next.next_compaction_age_ms) = (next.revision, 0);
         }
         next
     }
@@ -139,7 +140,7 @@ impl<'a> Committer<'a> {
         next: Head,
         row: Option<Bytes>,
         mut writes: Vec<(Bytes, Edit)>,
-        space: Space,
+        space: SpacePolicy,
     ) -> Result<(), Error> {
         assert!(next.commits > self.head.commits, "a commit is counted");
         assert!(next.revision >= self.head.revision, "the revision never falls");
@@ -157,8 +158,8 @@ impl<'a> Committer<'a> {
             // The first write to a keyspace and `ctl etcd give` must exclude each other, or the user would have two
             // keyspaces.
             match self.mirror.shared.read_default_owner().await? {
-                None => conditions.push((default_owner(), Test::When(When::Absent))),
-                Some(owner) if *owner == self.mirror.name => return Err(Mirror::replaced()),
+                None => conditions.push((default_owner_key(), Test::When(When::Absent))),
+                Some(owner) if *owner == self.mirror.name => return Err(KeyspaceMirror::replaced_error()),
                 Some(_) => {}
             }
         }
@@ -170,10 +171,10 @@ impl<'a> Committer<'a> {
         probe!(Etcd, row.is_some(), "an etcd sequencer sends a commit with revisions");
         self.swap_head(program, &next_row, space).await?;
         let now = self.mirror.host().now();
-        self.writer.life().note_commit(now.since(began), now);
+        self.writer.state().record_commit(now.since(began), now);
         // Decode the encoded row for the tail, so that the cache does not keep any request's buffer alive.
-        let batch = row.map(|row| Batch::decode(row).expect("it was just encoded"));
-        self.mirror.learn(Some(&self.head), &next, Vec::from_iter(batch.clone()));
+        let batch = row.map(|row| LogBatch::decode(row).expect("it was just encoded"));
+        self.mirror.update(Some(&self.head), &next, Vec::from_iter(batch.clone()));
         self.progress.committed(&next, batch.as_deref());
         // Advance by whole milliseconds only. Otherwise, frequent commits would lose the fractions.
         self.committed_at = self.committed_at + Duration::from_millis(passed.as_millis() as u64);
@@ -184,11 +185,11 @@ impl<'a> Committer<'a> {
 
     /// Runs the commit's transaction, and retries while its outcome is unknown. If a retry finds `next_row` already in
     /// place, an earlier attempt has succeeded.
-    async fn swap_head(&self, program: Program, next_row: &Bytes, space: Space) -> Result<(), Error> {
+    async fn swap_head(&self, program: Program, next_row: &Bytes, space: SpacePolicy) -> Result<(), Error> {
         let mut attempts = Attempts::default();
-        for _ in 0..COMMIT_TRIES {
+        for _ in 0..COMMIT_ATTEMPTS {
             match self.mirror.storage().transact(program.clone(), space).await {
-                Ok(ran) if ran.is_then => return Ok(()),
+                Ok(ran) if ran.conditions_held => return Ok(()),
                 Ok(_) if !attempts.may_have_happened() => {
                     probe!(Etcd, "an etcd sequencer finds that another one has taken over");
                     return Err(Cause::Deposed.into());
@@ -198,7 +199,7 @@ impl<'a> Committer<'a> {
                     probe!(Etcd, is_own, "an etcd sequencer finds its commit whose answer was lost");
                     return if is_own { Ok(()) } else { Err(Error::UNKNOWN) };
                 }
-                Err(why) if why.may_have_happened() => attempts.note(true),
+                Err(why) if why.may_have_happened() => attempts.record(true),
                 Err(why) if !attempts.may_have_happened() => return Err(why),
                 Err(_) => break,
             }

@@ -22,25 +22,25 @@ use matrixkv_base::{
 
 use crate::{
     format::{Cause, Error, rows::number_value},
-    host::Space,
-    mvcc::Mirror,
+    host::SpacePolicy,
+    mvcc::KeyspaceMirror,
 };
 
 /// The maximum number of rows that the applier or the trimmer writes in one transaction. A transaction is limited to
 /// 1,024 keys.
-pub(super) const KEYS: Threshold<usize> = threshold!("etcd-apply-keys", 1000);
-/// The memory of a row in a [`Pass`], in addition to its key and value.
+pub(super) const TXN_KEYS_MAX: Threshold<usize> = threshold!("etcd-apply-keys", 1000);
+/// The memory of a row in a [`PendingWrites`], in addition to its key and value.
 const ROW_OVERHEAD: usize = 128;
 
 /// The row changes collected in one pass over the log. Only the last change of each row is kept.
 #[derive(Default)]
-pub(super) struct Pass {
+pub(super) struct PendingWrites {
     /// The edit for each row key, and the size of the row's old value, which a shard reads in order to lock the row.
     rows: BTreeMap<Bytes, (Edit, usize)>,
     bytes: usize,
 }
 
-impl Pass {
+impl PendingWrites {
     pub fn bytes(&self) -> usize {
         self.bytes
     }
@@ -57,28 +57,28 @@ impl Pass {
 }
 
 /// Writes the applier's rows under a fencing token, which invalidates earlier transactions that may still be in flight.
-pub(super) struct Fence<'a> {
-    mirror: &'a Mirror,
+pub(super) struct FencedWriter<'a> {
+    mirror: &'a KeyspaceMirror,
     /// The id of the sequencer that this applier belongs to.
-    name: u64,
+    sequencer_id: u64,
     /// The current fencing token. `None` if a new one is needed, because a transaction with the old one may still be in
     /// flight.
     token: Option<u64>,
 }
 
-impl<'a> Fence<'a> {
-    pub fn new(mirror: &'a Mirror, name: u64) -> Fence<'a> {
-        Fence { mirror, name, token: None }
+impl<'a> FencedWriter<'a> {
+    pub fn new(mirror: &'a KeyspaceMirror, sequencer_id: u64) -> FencedWriter<'a> {
+        FencedWriter { mirror, sequencer_id, token: None }
     }
 
     /// Writes all rows of `writes`, to several shards concurrently. After an error, some of the rows may have been
     /// written.
-    pub async fn write(&mut self, writes: Pass, space: Space) -> Result<(), Error> {
+    pub async fn write(&mut self, writes: PendingWrites, space: SpacePolicy) -> Result<(), Error> {
         if writes.rows.is_empty() {
             return Ok(());
         }
         let token = self.token().await?;
-        let fences = self.mirror.rows.lanes();
+        let fences = self.mirror.rows.lane_fences();
         let shards = self.by_shard(writes);
         probe!(Etcd, shards.len() > 1, "an etcd applier writes several shards at once");
         let shards = Mutex::new(shards);
@@ -108,18 +108,23 @@ impl<'a> Fence<'a> {
         }
         let token = self.mirror.host().random();
         let rows = &self.mirror.rows;
-        let writes = rows.lanes().chain([rows.step()]).map(|fence| (fence, Edit::Put(number_value(token))));
+        let writes =
+            rows.lane_fences().chain([rows.legacy_fence()]).map(|fence| (fence, Edit::Put(number_value(token))));
         // A delayed copy of this write is safe, because its token was never used. It only makes the then current token
         // fail and be replaced.
-        let ran = self.mirror.storage().transact(self.mirror.fenced(self.name, writes), Space::Reserve).await?;
-        if ran.is_then { Ok(*self.token.insert(token)) } else { Err(Cause::Deposed.into()) }
+        let ran = self
+            .mirror
+            .storage()
+            .transact(self.mirror.fenced_program(self.sequencer_id, writes), SpacePolicy::Reserve)
+            .await?;
+        if ran.conditions_held { Ok(*self.token.insert(token)) } else { Err(Cause::Deposed.into()) }
     }
 
     /// Groups `writes` by shard, and splits each group into transactions.
-    fn by_shard(&self, writes: Pass) -> Vec<Vec<Vec<(Bytes, Edit)>>> {
+    fn by_shard(&self, writes: PendingWrites) -> Vec<Vec<Vec<(Bytes, Edit)>>> {
         let (rows, old_bytes): (Vec<_>, Vec<_>) =
             writes.rows.into_iter().map(|(key, (edit, old))| ((key, edit), old)).unzip();
-        let places = self.mirror.storage().by_shard(&rows);
+        let places = self.mirror.storage().group_by_shard(&rows);
         let mut rows = rows.into_iter().zip(old_bytes);
         places.into_iter().map(|places| self.transactions(rows.by_ref().take(places.len()))).collect()
     }
@@ -128,7 +133,10 @@ impl<'a> Fence<'a> {
         let mut all: Vec<Vec<_>> = Vec::new();
         let mut bytes = 0;
         for ((key, edit), old_bytes) in rows {
-            if all.last().is_none_or(|last| last.len() >= KEYS.get() || bytes >= self.mirror.limits().part_bytes) {
+            if all
+                .last()
+                .is_none_or(|last| last.len() >= TXN_KEYS_MAX.get() || bytes >= self.mirror.limits().part_bytes)
+            {
                 all.push(Vec::new());
                 bytes = 0;
             }
@@ -138,12 +146,18 @@ impl<'a> Fence<'a> {
         all
     }
 
-    async fn transact(&self, rows: Vec<(Bytes, Edit)>, fence: &Bytes, token: u64, space: Space) -> Result<(), Error> {
-        let mut program = self.mirror.fenced(self.name, rows);
+    async fn transact(
+        &self,
+        rows: Vec<(Bytes, Edit)>,
+        fence: &Bytes,
+        token: u64,
+        space: SpacePolicy,
+    ) -> Result<(), Error> {
+        let mut program = self.mirror.fenced_program(self.sequencer_id, rows);
         // Check the token instead of the applier row, because all lanes would contend for the lock on that row.
         program.conditions = vec![(fence.clone(), Test::Value(number_value(token)))];
         probe!(Etcd, "an etcd applier sends a transaction");
         let ran = self.mirror.storage().transact(program, space).await?;
-        if ran.is_then { Ok(()) } else { Err(Cause::Deposed.into()) }
+        if ran.conditions_held { Ok(()) } else { Err(Cause::Deposed.into()) }
     }
 }

@@ -4,23 +4,23 @@
 use std::{sync::Arc, time::Duration};
 
 use super::{
-    forward::LOOK_EVERY,
-    routing::{FOLLOW, Search},
+    forward::MOVE_CHECK_INTERVAL,
+    routing::{FOLLOW_TIMEOUT, SequencerLocator},
     writer::Writer,
 };
 use crate::format::call::Command;
 
 /// The delay after a failed request, and between polls while the sequencer is moving.
-const PAUSE: Duration = Duration::from_millis(160);
+const RETRY_DELAY: Duration = Duration::from_millis(160);
 
 /// Keeps a sequencer running on the leader of the head's shard, so that leases expire even if no client writes. Also
 /// keeps this node's cached applied revision fresh and, while there are watch streams, the log tail as well.
 pub(crate) async fn follow(writer: Arc<Writer>) {
     let mirror = &writer.mirror;
     let host = mirror.host();
-    let mut search = Search::default();
+    let mut search = SequencerLocator::default();
     loop {
-        mirror.forget_history();
+        mirror.evict_unused_history();
         if mirror.may_be_replaced() {
             // Streams on a replaced keyspace end once the owner is cached. After an error, the next iteration retries.
             let _ = mirror.shared.read_default_owner().await;
@@ -29,24 +29,25 @@ pub(crate) async fn follow(writer: Arc<Writer>) {
         let is_watched = mirror.subscriptions().has_listeners();
         let revision = before.as_ref().map_or(0, |head| head.revision);
         let target = search.target(&writer);
-        let usual_target = Search::default().target(&writer);
+        let usual_target = SequencerLocator::default().target(&writer);
         // Poll faster while the sequencer moves: calls to a frozen sequencer end only when this node learns of its
         // successor.
         let is_moving = before.as_ref().is_some_and(|head| head.node != 0 && Some(head.node) != usual_target);
-        let pause = if is_moving { Some(PAUSE) } else { (!is_watched && !search.has_failed()).then_some(FOLLOW) };
-        let ask = async {
+        let pause =
+            if is_moving { Some(RETRY_DELAY) } else { (!is_watched && !search.has_failed()).then_some(FOLLOW_TIMEOUT) };
+        let request = async {
             if let Some(pause) = pause {
                 host.sleep(pause).await;
             }
             let command = Command::Follow(if is_watched && !is_moving { revision } else { 0 });
-            search.send(&writer, target, &command, FOLLOW * 2).await
+            search.send(&writer, target, &command, FOLLOW_TIMEOUT * 2).await
         };
         let reply = tokio::select! {
             biased;
-            reply = ask => reply,
+            reply = request => reply,
             () = mirror.subscriptions().first_listener() => continue,
             () = until_moved(&writer, usual_target) => {
-                search = Search::default();
+                search = SequencerLocator::default();
                 continue;
             }
         };
@@ -56,16 +57,16 @@ pub(crate) async fn follow(writer: Arc<Writer>) {
             (Some(head), _, Some(known)) if known == *head && head.revision > revision => true,
             (Some(head), Some(before), _) if !is_watched && head.generation == before.generation => {
                 if head.commits > before.commits {
-                    mirror.learn(Some(&before), &head, Vec::new());
+                    mirror.update(Some(&before), &head, Vec::new());
                 }
                 true
             }
             _ => false,
         };
         // A node that could not read the head keeps rejecting requests until a sync succeeds, so force one.
-        let must_sync = !is_current || mirror.unanswered_for() > FOLLOW;
+        let must_sync = !is_current || mirror.unreachable_for() > FOLLOW_TIMEOUT;
         if must_sync && mirror.sync().await.is_err() || has_failed {
-            host.sleep(PAUSE).await;
+            host.sleep(RETRY_DELAY).await;
         }
     }
 }
@@ -73,8 +74,8 @@ pub(crate) async fn follow(writer: Arc<Writer>) {
 /// Resolves when commands would be routed to a node other than `target`.
 async fn until_moved(writer: &Writer, target: Option<u64>) {
     loop {
-        writer.host().sleep(LOOK_EVERY).await;
-        if Search::default().target(writer) != target {
+        writer.host().sleep(MOVE_CHECK_INTERVAL).await;
+        if SequencerLocator::default().target(writer) != target {
             return;
         }
     }

@@ -14,7 +14,7 @@ use matrixkv_base::{
 use prost::Message;
 use tokio::sync::oneshot;
 
-use super::{jobs::Job, outbox::Parcel, sequencer, writer::Writer};
+use super::{jobs::Job, outbox::ForwardBatch, sequencer, writer::Writer};
 use crate::{
     format::{
         Cause, Error,
@@ -22,18 +22,18 @@ use crate::{
         grpc::decode,
         proto::{Op, RequestOp, TxnRequest},
     },
-    mvcc::Mirror,
+    mvcc::KeyspaceMirror,
 };
 
 /// The maximum size of a write that is batched. A larger write gains nothing from batching, and is sent alone.
 const WRITE_BYTES_MAX: usize = 16 << 10;
 
 /// The interval at which a pending call checks whether the sequencer has moved to another node.
-pub(super) const LOOK_EVERY: Duration = Duration::from_millis(200);
+pub(super) const MOVE_CHECK_INTERVAL: Duration = Duration::from_millis(200);
 
 /// The wire format of one write in a forwarded batch.
 #[derive(Clone, PartialEq, Message)]
-struct Write {
+struct ForwardedWrite {
     #[prost(message, required, tag = 1)]
     txn: TxnRequest,
     /// Whether the write is a [`Command::Put`] rather than a [`Command::Txn`].
@@ -43,7 +43,7 @@ struct Write {
 
 /// Returns whether `branch` either only reads, or only writes without returning previous values. A large response then
 /// implies that nothing was written, so it can safely be dropped.
-fn is_short_or_harmless(branch: &[RequestOp]) -> bool {
+fn is_batchable_branch(branch: &[RequestOp]) -> bool {
     let ops = || branch.iter().filter_map(RequestOp::op);
     ops().all(|op| matches!(op, Op::Range(_)))
         || ops().all(|op| match op {
@@ -54,12 +54,12 @@ fn is_short_or_harmless(branch: &[RequestOp]) -> bool {
 }
 
 /// Encodes `command` for a forwarded batch, or returns `None` if it must be sent alone.
-fn shareable(command: &Command) -> Option<Bytes> {
+fn encode_if_batchable(command: &Command) -> Option<Bytes> {
     let (Command::Put(txn) | Command::Txn(txn)) = command else { return None };
-    let may_share = is_short_or_harmless(&txn.success)
-        && is_short_or_harmless(&txn.failure)
-        && txn.encoded_len() <= WRITE_BYTES_MAX;
-    may_share.then(|| Write { txn: txn.clone(), is_put: matches!(command, Command::Put(_)) }.encode_to_vec().into())
+    let may_share =
+        is_batchable_branch(&txn.success) && is_batchable_branch(&txn.failure) && txn.encoded_len() <= WRITE_BYTES_MAX;
+    may_share
+        .then(|| ForwardedWrite { txn: txn.clone(), is_put: matches!(command, Command::Put(_)) }.encode_to_vec().into())
 }
 
 /// Sends `command` to another node, batched with other writes if possible. Does not retry.
@@ -71,27 +71,28 @@ pub(crate) async fn send(
 ) -> Result<Reply, Error> {
     let mirror = &writer.mirror;
     // Do not batch a late retry: it has little time left, and the batch uses the shortest timeout of its writes.
-    let Some(write) = shareable(command).filter(|_| timeout > mirror.limits().deadline * 9 / 10) else {
+    let Some(write) = encode_if_batchable(command).filter(|_| timeout > mirror.limits().request_timeout * 9 / 10)
+    else {
         return Box::pin(call(mirror, node, command.clone(), timeout)).await;
     };
     let (reply, replied) = oneshot::channel();
     if writer.outbox.push(node, timeout, write, reply, mirror.limits().part_bytes) {
-        mirror.host().spawn("forward etcd writes", Box::pin(post(writer.clone())));
+        mirror.host().spawn("forward etcd writes", Box::pin(send_oldest_batch(writer.clone())));
     }
     replied.await.unwrap_or(Err(Error::UNKNOWN))
 }
 
 /// Sends `command` to `node`, and gives up soon after another node has taken over the sequencer. A frozen node neither
 /// responds nor closes its connections, so the call would otherwise hang until its timeout.
-async fn call(mirror: &Mirror, node: u64, command: Command, timeout: Duration) -> Result<Reply, Error> {
+async fn call(mirror: &KeyspaceMirror, node: u64, command: Command, timeout: Duration) -> Result<Reply, Error> {
     let host = mirror.host();
     let sequencer = mirror.known().map(|head| head.sequencer);
     let replaced = async {
         loop {
-            host.sleep(LOOK_EVERY).await;
+            host.sleep(MOVE_CHECK_INTERVAL).await;
             if mirror.known().is_some_and(|head| Some(head.sequencer) != sequencer && head.node != node) {
                 // Wait a little longer: after an orderly handover, the old sequencer's response is still on its way.
-                return host.sleep(host.patience(LOOK_EVERY)).await;
+                return host.sleep(host.scale_timeout(MOVE_CHECK_INTERVAL)).await;
             }
         }
     };
@@ -102,13 +103,13 @@ async fn call(mirror: &Mirror, node: u64, command: Command, timeout: Duration) -
 }
 
 /// Sends the oldest batch in the outbox, and passes each result to its caller.
-async fn post(writer: Arc<Writer>) {
+async fn send_oldest_batch(writer: Arc<Writer>) {
     let mirror = &writer.mirror;
-    mirror.host().let_others_run().await;
+    mirror.host().yield_now().await;
     buggify!(AnyEnv, Etcd, "etcd-forwarding-late");
-    let Parcel { node, timeout, writes, replies, .. } = writer.outbox.take_oldest();
-    probe!(Etcd, writes.len() > 1, "several etcd writes go to the sequencer in one call");
-    let mut outcomes = call(mirror, node, Command::Writes(Writes { writes }), timeout).await;
+    let ForwardBatch { node, timeout, writes: encoded, replies, .. } = writer.outbox.take_oldest();
+    probe!(Etcd, encoded.len() > 1, "several etcd writes go to the sequencer in one call");
+    let mut outcomes = call(mirror, node, Command::Writes(Writes { encoded }), timeout).await;
     for (place, reply) in replies.into_iter().enumerate() {
         let outcome = match &mut outcomes {
             Ok(all) => all.outcomes.get_mut(place).map(mem::take).map_or(Err(Error::UNKNOWN), Reply::decode_outcome),
@@ -121,10 +122,10 @@ async fn post(writer: Arc<Writer>) {
 
 /// Submits a forwarded batch of writes to the sequencer on this node, and collects their results.
 pub(crate) async fn execute(writer: &Arc<Writer>, writes: Vec<Bytes>, timeout: Duration) -> Result<Reply, Error> {
-    let writes = writes.into_iter().map(decode).collect::<Result<Vec<Write>, _>>()?;
+    let writes = writes.into_iter().map(decode).collect::<Result<Vec<ForwardedWrite>, _>>()?;
     let mirror = &writer.mirror;
     let deadline = mirror.host().now() + timeout;
-    let submit = |Write { txn, is_put }| {
+    let submit = |ForwardedWrite { txn, is_put }| {
         let (command, (reply, replied)) =
             (if is_put { Command::Put(txn) } else { Command::Txn(txn) }, oneshot::channel());
         sequencer::submit(writer, Some(Job { command, deadline, reply }));
@@ -135,7 +136,7 @@ pub(crate) async fn execute(writer: &Arc<Writer>, writes: Vec<Bytes>, timeout: D
         let mut bytes = 0;
         for replied in replies {
             let outcome = replied.await.unwrap_or(Err(Error::UNKNOWN));
-            let is_read = outcome.as_ref().is_ok_and(is_of_reads);
+            let is_read = outcome.as_ref().is_ok_and(is_read_only_reply);
             let mut outcome = Reply::encode_outcome(outcome);
             if is_read && bytes > 0 && bytes + outcome.len() > mirror.limits().part_bytes {
                 probe!(Etcd, "the answer to a forwarded etcd transaction finds no room, so it is sent again");
@@ -146,11 +147,11 @@ pub(crate) async fn execute(writer: &Arc<Writer>, writes: Vec<Bytes>, timeout: D
         }
     };
     // Writes that have no result by the timeout may still be applied. Their callers get an unknown outcome.
-    mirror.host().within(timeout, gather).await;
+    mirror.host().with_timeout(timeout, gather).await;
     Ok(Reply { outcomes, ..Reply::default() })
 }
 
 /// Returns whether `reply` comes from a batched transaction that ran a read-only branch.
-fn is_of_reads(reply: &Reply) -> bool {
+fn is_read_only_reply(reply: &Reply) -> bool {
     reply.txn.as_ref().and_then(|txn| txn.responses.first()).is_some_and(|first| first.response_range.is_some())
 }

@@ -22,25 +22,29 @@ use crate::{
         call::{Command, Reply},
         rows::Head,
     },
-    mvcc::Mirror,
+    mvcc::KeyspaceMirror,
 };
 
 /// The timeout for a response from the predecessor's node. A failover from an unresponsive node is delayed by this
 /// much.
-const ANSWER_WITHIN: Duration = Duration::from_secs(1);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a node that is asked to resign waits for its sequencer to finish the current round.
-pub(super) const ROUND_WAIT: Duration = Duration::from_millis(300);
+pub(super) const ROUND_TIMEOUT: Duration = Duration::from_millis(300);
 /// The minimum time without progress after which a sequencer counts as stalled, assuming low network latency.
-const STALLED_AFTER: Duration = Duration::from_millis(800);
+const STALL_TIMEOUT: Duration = Duration::from_millis(800);
 /// How long a stopping node tries to hand over a sequencer. It keeps trying beyond that only while a round is in
 /// progress.
-const LEAVE_WITHIN: Duration = Duration::from_secs(2);
+const HANDOVER_TIMEOUT: Duration = Duration::from_secs(2);
 /// The delay between two handover attempts of a stopping node.
-const LEAVE_POLL: Duration = Duration::from_millis(20);
+const HANDOVER_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Asks the sequencer of `head` to resign, and returns the remaining time of each lease. The map is empty in a
 /// failover. `head` must have been read after `began`.
-pub(super) async fn depose(writer: &Writer, head: &Head, began: Instant) -> Result<BTreeMap<i64, Duration>, Error> {
+pub(super) async fn request_resignation(
+    writer: &Writer,
+    head: &Head,
+    began: Instant,
+) -> Result<BTreeMap<i64, Duration>, Error> {
     let mirror = &writer.mirror;
     let host = mirror.host();
     if head.node == host.identity().1 {
@@ -55,10 +59,10 @@ pub(super) async fn depose(writer: &Writer, head: &Head, began: Instant) -> Resu
         return Err(Cause::NoLeader.into());
     }
     buggify!(AnyEnv, Etcd, "etcd-resignation-lost", return Ok(BTreeMap::new()));
-    match mirror.call(head.node, Command::Resign(head.sequencer), host.patience(ANSWER_WITHIN)).await {
-        Ok(Reply { leases, millis_left, .. }) => {
+    match mirror.call(head.node, Command::Resign(head.sequencer), host.scale_timeout(RESPONSE_TIMEOUT)).await {
+        Ok(Reply { leases, remaining_millis, .. }) => {
             probe!(Etcd, !leases.is_empty(), "an etcd sequencer hands the timers of its leases over");
-            Ok(leases.into_iter().zip(millis_left.into_iter().map(Duration::from_millis)).collect())
+            Ok(leases.into_iter().zip(remaining_millis.into_iter().map(Duration::from_millis)).collect())
         }
         Err(why) if why.is(Cause::Busy) => {
             probe!(Etcd, "an etcd sequencer is too busy to resign");
@@ -74,53 +78,53 @@ pub(super) async fn depose(writer: &Writer, head: &Head, began: Instant) -> Resu
 /// Stops acknowledging keep-alives on this node, and returns the reply to [`Command::Resign`].
 pub(super) fn resign(writer: &Writer, name: u64) -> Reply {
     let remaining = writer.resign(name);
-    let (leases, millis_left) = remaining.into_iter().map(|(id, left)| (id, left.as_millis() as u64 + 1)).unzip();
-    Reply { leases, millis_left, ..Reply::default() }
+    let (leases, remaining_millis) = remaining.into_iter().map(|(id, left)| (id, left.as_millis() as u64 + 1)).unzip();
+    Reply { leases, remaining_millis, ..Reply::default() }
 }
 
-/// Replies to a [`Command::Resign`] that the sequencer has not handled within [`ROUND_WAIT`]. Fails with
+/// Replies to a [`Command::Resign`] that the sequencer has not handled within [`ROUND_TIMEOUT`]. Fails with
 /// [`Cause::Busy`] if the sequencer is still making progress, and otherwise makes it resign.
 pub(super) fn resign_if_stalled(writer: &Writer, name: u64) -> Result<Reply, Error> {
     let host = writer.host();
-    let patience = host.patience(STALLED_AFTER);
+    let timeout = host.scale_timeout(STALL_TIMEOUT);
     let now = host.now();
-    let life = writer.life();
-    if life.is_in_office(name) && !life.is_stalled(patience, now) {
+    let state = writer.state();
+    if state.is_active(name) && !state.is_stalled(timeout, now) {
         return Err(Cause::Busy.into());
     }
-    probe!(Etcd, life.is_in_office(name), "a stalled etcd sequencer gives its round up for a successor");
-    drop(life);
+    probe!(Etcd, state.is_active(name), "a stalled etcd sequencer gives its round up for a successor");
+    drop(state);
     Ok(resign(writer, name))
 }
 
 /// Returns the node that should run the sequencer, unless that is this node.
-fn successor(mirror: &Mirror) -> Option<u64> {
+fn successor(mirror: &KeyspaceMirror) -> Option<u64> {
     let host = mirror.host();
     host.leader_of(&mirror.rows.head(), 0).filter(|leader| *leader != host.identity().1)
 }
 
 /// Asks `node` to start a sequencer, which it does if it leads the shard of the head.
-async fn invite(mirror: &Mirror, node: u64) {
+async fn request_takeover(mirror: &KeyspaceMirror, node: u64) {
     // Ignore the result: the caller reads the head to see whether the sequencer has moved.
-    let _ = mirror.call(node, Command::Follow(0), mirror.host().patience(ANSWER_WITHIN)).await;
+    let _ = mirror.call(node, Command::Follow(0), mirror.host().scale_timeout(RESPONSE_TIMEOUT)).await;
 }
 
 /// Hands over the sequencer of a stopping node, and waits until the head specifies another node. Waiting is necessary
 /// because this node may not know the new leader yet, and because it must still send its reply to the successor.
-pub(crate) async fn leave(writer: &Writer) {
+pub(crate) async fn hand_over(writer: &Writer) {
     let mirror = &writer.mirror;
     let (host, began) = (mirror.host(), mirror.host().now());
     let is_alone = host.nodes().len() < 2;
-    while !is_alone && (writer.life().is_in_round() || host.now().since(began) < LEAVE_WITHIN) {
+    while !is_alone && (writer.state().is_in_round() || host.now().since(began) < HANDOVER_TIMEOUT) {
         if let Some(node) = successor(mirror) {
             probe!(Etcd, "a stopping node hands an etcd sequencer over");
-            invite(mirror, node).await;
+            request_takeover(mirror, node).await;
         }
-        if let Some(Ok(head)) = host.within(LEAVE_WITHIN, mirror.sync()).await
+        if let Some(Ok(head)) = host.with_timeout(HANDOVER_TIMEOUT, mirror.sync()).await
             && head.node != host.identity().1
         {
             return;
         }
-        host.sleep(LEAVE_POLL).await;
+        host.sleep(HANDOVER_POLL_INTERVAL).await;
     }
 }

@@ -5,7 +5,7 @@ use std::collections::VecDeque;
 use matrixkv_base::{probe::probe, types::Instant};
 use tokio::sync::oneshot;
 
-use super::life::Room;
+use super::lifecycle::WriteCapacity;
 use crate::format::{
     Cause, Error,
     call::{Command, Reply},
@@ -24,7 +24,7 @@ pub(crate) struct Job {
 }
 
 impl Job {
-    pub fn answer(self, outcome: Result<Reply, Error>) {
+    pub fn respond(self, outcome: Result<Reply, Error>) {
         // Ignore the error: the caller may have stopped waiting.
         let _ = self.reply.send(outcome);
     }
@@ -39,12 +39,12 @@ pub(super) struct Jobs {
     /// The jobs of the current round.
     pub batch: VecDeque<Job>,
     /// Whether the commit of the current round has been sent, so that it may take effect.
-    pub is_sent: bool,
+    pub is_commit_sent: bool,
 }
 
 impl Jobs {
     /// Moves the jobs of the batch, starting at index `first`, back to the front of the queue.
-    pub fn put_back(&mut self, first: usize) {
+    pub fn requeue_from(&mut self, first: usize) {
         self.batch.drain(first..).rev().for_each(|job| self.queue.push_front(job));
     }
 
@@ -52,37 +52,37 @@ impl Jobs {
     pub fn fail(self, why: Error) {
         // A job that was not part of a commit certainly had no effect, so its caller may retry.
         let not_done = if why.may_have_happened() { Cause::Deposed.into() } else { why };
-        let of_batch = if self.is_sent { Error::UNKNOWN } else { not_done.clone() };
-        self.batch.into_iter().for_each(|job| job.answer(Err(of_batch.clone())));
-        self.queue.into_iter().for_each(|job| job.answer(Err(not_done.clone())));
+        let of_batch = if self.is_commit_sent { Error::UNKNOWN } else { not_done.clone() };
+        self.batch.into_iter().for_each(|job| job.respond(Err(of_batch.clone())));
+        self.queue.into_iter().for_each(|job| job.respond(Err(not_done.clone())));
     }
 }
 
 /// Removes and returns a request for the sequencer `name` to resign, if its sender is still waiting. Other such
 /// requests that it passes are rejected.
-pub(crate) fn take_successor(jobs: &mut VecDeque<Job>, name: u64) -> Option<Job> {
+pub(crate) fn take_resign_request(jobs: &mut VecDeque<Job>, name: u64) -> Option<Job> {
     while let Some(place) = jobs.iter().position(|job| matches!(job.command, Command::Resign(_))) {
         let job = jobs.remove(place).expect("it was found");
         if job.command == Command::Resign(name) && !job.reply.is_closed() {
             return Some(job);
         }
-        job.answer(Err(Cause::Busy.into()));
+        job.respond(Err(Cause::Busy.into()));
     }
     None
 }
 
 /// Removes the next batch of runnable jobs from `jobs`. Writes stay queued while the applier lags, and jobs that are
 /// past their deadline are failed.
-pub(crate) fn take_batch(jobs: &mut VecDeque<Job>, room: Room, now: Instant) -> VecDeque<Job> {
+pub(crate) fn take_batch(jobs: &mut VecDeque<Job>, room: WriteCapacity, now: Instant) -> VecDeque<Job> {
     let (mut batch, mut held) = (VecDeque::new(), Vec::new());
     while batch.len() < COMMANDS_MAX
         && let Some(job) = jobs.pop_front()
     {
         if job.deadline <= now || job.reply.is_closed() {
-            job.answer(Err(Error::unavailable("the writes of this keyspace are too far behind")));
-        } else if room == Room::DiskFull && job.command.needs_space() {
-            job.answer(Err(Cause::NoSpace.into()));
-        } else if room == Room::DiskFull && job.command.only_deletes() {
+            job.respond(Err(Error::unavailable("the writes of this keyspace are too far behind")));
+        } else if room == WriteCapacity::DiskFull && job.command.needs_space() {
+            job.respond(Err(Cause::NoSpace.into()));
+        } else if room == WriteCapacity::DiskFull && job.command.only_deletes() {
             // Run a deletion alone, so that its rejection cannot also fail a compaction in the same batch.
             if batch.is_empty() {
                 batch.push_back(job)
@@ -90,7 +90,7 @@ pub(crate) fn take_batch(jobs: &mut VecDeque<Job>, room: Room, now: Instant) -> 
                 held.push(job)
             }
             break;
-        } else if room == Room::Behind && job.command.may_log() {
+        } else if room == WriteCapacity::ApplierBehind && job.command.may_append_events() {
             probe!(Etcd, "an etcd write waits for the applier");
             held.push(job);
         } else {

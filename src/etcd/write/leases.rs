@@ -24,7 +24,7 @@ use matrixkv_base::{
     types::Instant,
 };
 
-use crate::format::rows::{Checkpoint, LeaseRow};
+use crate::format::rows::{LeaseCheckpoint, LeaseRow};
 
 /// The minimum TTL of a lease in seconds, as with etcd's default settings.
 pub(crate) const TTL_MIN: i64 = 2;
@@ -33,11 +33,11 @@ pub(crate) const TTL_MAX: i64 = 9_000_000_000;
 
 /// The time without a successful read of the head after which the cluster or this node counts as having had an outage.
 /// It is less than two thirds of the minimum TTL, the margin that clients leave when they send keep-alives.
-const OUTAGE: Duration = Duration::from_millis(1200);
+const OUTAGE_THRESHOLD: Duration = Duration::from_millis(1200);
 
 /// The TTL in seconds above which a lease counts as long. A long lease gets a checkpoint once it has not been renewed
 /// for this time or for half its TTL, whichever is shorter.
-const LONG_SECONDS: Threshold<i64> = threshold!("etcd-long-lease-seconds", 10);
+const LONG_LEASE_SECONDS: Threshold<i64> = threshold!("etcd-long-lease-seconds", 10);
 
 #[derive(Clone, Copy)]
 pub(crate) struct Lease {
@@ -45,26 +45,26 @@ pub(crate) struct Lease {
     pub ttl: i64,
     pub deadline: Instant,
     /// Whether an outage has extended the lease since its last keep-alive.
-    was_spared: bool,
-    stored: Stored,
+    was_extended: bool,
+    checkpoint_state: CheckpointState,
 }
 
 /// Whether the row of a lease has a checkpoint, or when it will get one.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Stored {
+enum CheckpointState {
     /// The lease needs no checkpoint.
-    Never,
+    NotNeeded,
     /// A checkpoint must be written at the given time.
     Due(Instant),
     /// The given checkpoint has been written, or may have been.
-    Checkpoint(Checkpoint),
+    Written(LeaseCheckpoint),
 }
 
 /// The clock that lease checkpoints refer to. It pauses during outages.
 #[derive(Clone, Copy)]
 pub(super) struct LeaseClock {
     /// The clock's id, see [`crate::format::rows::Head::lease_clock`].
-    pub name: u64,
+    pub id: u64,
     /// The clock's reading at `since`, in milliseconds. Each outage moves `since` forward by the lost time.
     pub time: u64,
     pub since: Instant,
@@ -72,11 +72,11 @@ pub(super) struct LeaseClock {
 
 /// The result of trying to restart the timer of a lease, which is the first step of a keep-alive.
 #[derive(Clone, Copy)]
-pub(super) enum Restart {
+pub(super) enum TimerRestart {
     /// The timer was restarted with the given TTL. The TTL is zero if the lease does not exist.
     Done(i64),
     /// The keep-alive must wait, because the current round may grant, revoke or checkpoint the lease.
-    Unsettled,
+    Changing,
     /// The checkpoint in the given lease row must be cleared first.
     Blocked(LeaseRow),
 }
@@ -86,7 +86,7 @@ pub(super) enum Restart {
 pub(crate) struct Leases {
     by_id: BTreeMap<i64, Lease>,
     by_deadline: BTreeSet<(Instant, i64)>,
-    /// The leases in the state [`Stored::Due`], ordered by the time at which their checkpoint is due.
+    /// The leases in the state [`CheckpointState::Due`], ordered by the time at which their checkpoint is due.
     by_due: BTreeSet<(Instant, i64)>,
     /// The number of leases that have a checkpoint.
     checkpoints: usize,
@@ -94,7 +94,7 @@ pub(crate) struct Leases {
     /// outcome.
     changing: BTreeSet<i64>,
     /// The last time at which a keep-alive could have been acknowledged.
-    confirmed: Instant,
+    last_available: Instant,
     /// The clock for lease checkpoints, or `None` if checkpoints are disabled.
     clock: Option<LeaseClock>,
 }
@@ -105,26 +105,26 @@ pub(crate) fn seconds(ttl: i64) -> Duration {
 }
 
 /// Returns the minimum time that a long lease has left after a failover or an outage, so that its holder can reconnect.
-fn grace() -> Duration {
-    seconds(LONG_SECONDS.get()) / 2
+fn grace_period() -> Duration {
+    seconds(LONG_LEASE_SECONDS.get()) / 2
 }
 
 impl LeaseClock {
-    fn at(self, moment: Instant) -> u64 {
+    fn millis_at(self, moment: Instant) -> u64 {
         self.time + moment.since(self.since).as_millis() as u64
     }
 
     /// Returns the remaining time of a lease with this `checkpoint` after a failover or an outage. The lease gets the
-    /// [`grace`] period only once, because otherwise frequent failovers would keep it alive forever.
-    fn left(self, checkpoint: Checkpoint, now: Instant) -> Duration {
-        let (deadline, time) = (Duration::from_millis(checkpoint.deadline), Duration::from_millis(self.at(now)));
-        (time + grace()).clamp(deadline, deadline + grace()).saturating_sub(time)
+    /// [`grace_period`] period only once, because otherwise frequent failovers would keep it alive forever.
+    fn remaining(self, checkpoint: LeaseCheckpoint, now: Instant) -> Duration {
+        let (deadline, time) = (Duration::from_millis(checkpoint.deadline), Duration::from_millis(self.millis_at(now)));
+        (time + grace_period()).clamp(deadline, deadline + grace_period()).saturating_sub(time)
     }
 }
 
 impl Leases {
     pub(super) fn new(clock: Option<LeaseClock>, now: Instant) -> Leases {
-        Leases { confirmed: now, clock, ..Leases::default() }
+        Leases { last_available: now, clock, ..Leases::default() }
     }
 
     pub fn get(&self, id: i64) -> Option<Lease> {
@@ -138,38 +138,44 @@ impl Leases {
 
     /// Starts the timer of a newly granted lease.
     pub fn grant(&mut self, id: i64, ttl: i64, now: Instant) {
-        let stored = self.due_at(ttl, now);
-        self.insert(id, Lease { ttl, deadline: now + seconds(ttl), was_spared: false, stored });
+        let checkpoint_state = self.checkpoint_state_for(ttl, now);
+        self.insert(id, Lease { ttl, deadline: now + seconds(ttl), was_extended: false, checkpoint_state });
     }
 
-    /// Starts the timer of a lease that a new sequencer has loaded. Any checkpoint in `row` must be valid. `left` is
+    /// Starts the timer of a lease that a new sequencer has loaded. Any checkpoint in `row` must be valid. `remaining` is
     /// the remaining time that the predecessor handed over, or `None` after a failover.
     pub fn start(&mut self, row: LeaseRow, left: Option<Duration>, now: Instant) {
-        let by_checkpoint =
-            row.checkpoint.zip(self.clock).map(|(checkpoint, clock)| clock.left(checkpoint, now).min(seconds(row.ttl)));
+        let by_checkpoint = row
+            .checkpoint
+            .zip(self.clock)
+            .map(|(checkpoint, clock)| clock.remaining(checkpoint, now).min(seconds(row.ttl)));
         let deadline = now + left.or(by_checkpoint).unwrap_or(seconds(row.ttl));
         // After a failover, write a checkpoint immediately. Otherwise frequent failovers would keep the lease alive
         // forever.
-        let stored = match row.checkpoint {
-            Some(checkpoint) => Stored::Checkpoint(checkpoint),
-            None if left.is_none() && self.clock.is_some() => Stored::Due(now),
-            None => self.due_at(row.ttl, now),
+        let checkpoint_state = match row.checkpoint {
+            Some(checkpoint) => CheckpointState::Written(checkpoint),
+            None if left.is_none() && self.clock.is_some() => CheckpointState::Due(now),
+            None => self.checkpoint_state_for(row.ttl, now),
         };
-        self.insert(row.id, Lease { ttl: row.ttl, deadline, was_spared: false, stored });
+        self.insert(row.id, Lease { ttl: row.ttl, deadline, was_extended: false, checkpoint_state });
     }
 
-    fn due_at(&self, ttl: i64, time: Instant) -> Stored {
-        if self.clock.is_some() && ttl > LONG_SECONDS.get() { Stored::Due(time) } else { Stored::Never }
+    fn checkpoint_state_for(&self, ttl: i64, time: Instant) -> CheckpointState {
+        if self.clock.is_some() && ttl > LONG_LEASE_SECONDS.get() {
+            CheckpointState::Due(time)
+        } else {
+            CheckpointState::NotNeeded
+        }
     }
 
     fn insert(&mut self, id: i64, lease: Lease) {
         self.remove(id);
         self.by_id.insert(id, lease);
         self.by_deadline.insert((lease.deadline, id));
-        match lease.stored {
-            Stored::Never => {}
-            Stored::Due(time) => drop(self.by_due.insert((time, id))),
-            Stored::Checkpoint(_) => self.checkpoints += 1,
+        match lease.checkpoint_state {
+            CheckpointState::NotNeeded => {}
+            CheckpointState::Due(time) => drop(self.by_due.insert((time, id))),
+            CheckpointState::Written(_) => self.checkpoints += 1,
         }
         invariant!(self.by_deadline.len() == self.by_id.len(), "a lease has two timers");
     }
@@ -177,35 +183,36 @@ impl Leases {
     pub fn remove(&mut self, id: i64) {
         let Some(lease) = self.by_id.remove(&id) else { return };
         self.by_deadline.remove(&(lease.deadline, id));
-        match lease.stored {
-            Stored::Never => {}
-            Stored::Due(time) => drop(self.by_due.remove(&(time, id))),
-            Stored::Checkpoint(_) => self.checkpoints -= 1,
+        match lease.checkpoint_state {
+            CheckpointState::NotNeeded => {}
+            CheckpointState::Due(time) => drop(self.by_due.remove(&(time, id))),
+            CheckpointState::Written(_) => self.checkpoints -= 1,
         }
     }
 
     /// Restarts the timer of a lease, unless it has a checkpoint.
-    pub(super) fn renew(&mut self, id: i64, now: Instant) -> Restart {
+    pub(super) fn renew(&mut self, id: i64, now: Instant) -> TimerRestart {
         let restart = match self.get(id) {
-            None => Restart::Done(0),
-            Some(Lease { ttl, stored: Stored::Checkpoint(checkpoint), .. }) => {
-                Restart::Blocked(LeaseRow { id, ttl, checkpoint: Some(checkpoint) })
+            None => TimerRestart::Done(0),
+            Some(Lease { ttl, checkpoint_state: CheckpointState::Written(checkpoint), .. }) => {
+                TimerRestart::Blocked(LeaseRow { id, ttl, checkpoint: Some(checkpoint) })
             }
             Some(Lease { ttl, .. }) => {
-                let stored = self.due_at(ttl, now + (seconds(ttl) / 2).min(seconds(LONG_SECONDS.get())));
-                self.insert(id, Lease { ttl, deadline: now + seconds(ttl), was_spared: false, stored });
-                Restart::Done(ttl)
+                let checkpoint_state =
+                    self.checkpoint_state_for(ttl, now + (seconds(ttl) / 2).min(seconds(LONG_LEASE_SECONDS.get())));
+                self.insert(id, Lease { ttl, deadline: now + seconds(ttl), was_extended: false, checkpoint_state });
+                TimerRestart::Done(ttl)
             }
         };
-        if self.changing.contains(&id) { Restart::Unsettled } else { restart }
+        if self.changing.contains(&id) { TimerRestart::Changing } else { restart }
     }
 
     /// Records that a keep-alive could have been acknowledged at `now`, and extends the leases if this ends an outage.
     /// A short lease gets its full TTL back. Until its next keep-alive, further outages add only their own duration,
     /// because otherwise no lease would ever expire in a permanently slow cluster.
-    pub fn confirm(&mut self, now: Instant) {
-        let lost = now.since(self.confirmed).saturating_sub(OUTAGE);
-        self.confirmed = now;
+    pub fn record_available(&mut self, now: Instant) {
+        let lost = now.since(self.last_available).saturating_sub(OUTAGE_THRESHOLD);
+        self.last_available = now;
         if lost.is_zero() {
             return;
         }
@@ -214,25 +221,27 @@ impl Leases {
             clock.since = clock.since + lost;
         }
         for lease in self.by_id.values_mut() {
-            let least = match (lease.stored, self.clock) {
-                _ if lease.was_spared => None,
-                (Stored::Never, _) => Some(seconds(lease.ttl)),
-                (Stored::Checkpoint(checkpoint), Some(clock)) => Some(clock.left(checkpoint, now).min(grace())),
-                _ => Some(grace()),
+            let least = match (lease.checkpoint_state, self.clock) {
+                _ if lease.was_extended => None,
+                (CheckpointState::NotNeeded, _) => Some(seconds(lease.ttl)),
+                (CheckpointState::Written(checkpoint), Some(clock)) => {
+                    Some(clock.remaining(checkpoint, now).min(grace_period()))
+                }
+                _ => Some(grace_period()),
             };
             lease.deadline = lease.deadline + lost;
             if let Some(least) = least {
                 // Cap the remaining time at the TTL, because the lease may have been renewed during the outage.
                 lease.deadline = lease.deadline.clamp(now + least.min(seconds(lease.ttl)), now + seconds(lease.ttl));
             }
-            lease.was_spared = true;
+            lease.was_extended = true;
         }
         self.by_deadline = self.by_id.iter().map(|(id, lease)| (lease.deadline, *id)).collect();
     }
 
     /// Returns the next value of [`crate::format::rows::Head::lease_time`], excluding the time of an ongoing outage.
-    pub fn time(&self, now: Instant) -> Option<u64> {
-        self.clock.map(|clock| clock.at(now.min(self.confirmed + OUTAGE)))
+    pub fn clock_millis(&self, now: Instant) -> Option<u64> {
+        self.clock.map(|clock| clock.millis_at(now.min(self.last_available + OUTAGE_THRESHOLD)))
     }
 
     /// Returns whether any lease has a checkpoint, in which case a successor needs an up-to-date lease clock.
@@ -242,7 +251,7 @@ impl Leases {
 
     /// Returns the next lease to expire, if it has a checkpoint that a keep-alive would have to clear.
     pub fn next_with_checkpoint(&self) -> Option<i64> {
-        self.ids().next().filter(|id| matches!(self.by_id[id].stored, Stored::Checkpoint(_)))
+        self.ids().next().filter(|id| matches!(self.by_id[id].checkpoint_state, CheckpointState::Written(_)))
     }
 
     pub fn is_checkpoint_due(&self, now: Instant) -> bool {
@@ -263,9 +272,12 @@ impl Leases {
         for id in Vec::from_iter(due.map(|(_, id)| *id)) {
             let lease = self.by_id[&id];
             // Add a millisecond, because the clock rounds down and a lease must not expire early.
-            let checkpoint =
-                Checkpoint { clock: clock.name, deadline: clock.at(lease.deadline) + 1, rollbacks: rollbacks(id) };
-            self.insert(id, Lease { stored: Stored::Checkpoint(checkpoint), ..lease });
+            let checkpoint = LeaseCheckpoint {
+                clock: clock.id,
+                deadline: clock.millis_at(lease.deadline) + 1,
+                rollbacks: rollbacks(id),
+            };
+            self.insert(id, Lease { checkpoint_state: CheckpointState::Written(checkpoint), ..lease });
             self.changing.insert(id);
             rows.push(LeaseRow { id, ttl: lease.ttl, checkpoint: Some(checkpoint) });
         }
@@ -275,17 +287,21 @@ impl Leases {
     /// Forgets the checkpoint in `row`, and schedules the next one for `time`. The caller must be certain that `row` is
     /// not stored and never will be.
     pub fn forget_checkpoint(&mut self, row: LeaseRow, time: Instant) {
-        if let Some(lease) =
-            self.get(row.id).filter(|lease| Some(lease.stored) == row.checkpoint.map(Stored::Checkpoint))
+        if let Some(lease) = self
+            .get(row.id)
+            .filter(|lease| Some(lease.checkpoint_state) == row.checkpoint.map(CheckpointState::Written))
         {
-            self.insert(row.id, Lease { stored: Stored::Due(time), ..lease });
+            self.insert(row.id, Lease { checkpoint_state: CheckpointState::Due(time), ..lease });
         }
     }
 
-    /// Returns the earliest lease deadline. Returns `None` during an outage, because [`Self::confirm`] will then extend
+    /// Returns the earliest lease deadline. Returns `None` during an outage, because [`Self::record_available`] will then extend
     /// all deadlines.
     pub fn next_expiry(&self, now: Instant) -> Option<Instant> {
-        self.by_deadline.first().map(|(deadline, _)| *deadline).filter(|_| now.since(self.confirmed) <= OUTAGE)
+        self.by_deadline
+            .first()
+            .map(|(deadline, _)| *deadline)
+            .filter(|_| now.since(self.last_available) <= OUTAGE_THRESHOLD)
     }
 
     /// Returns up to `count_max` expired leases, oldest first, and marks them as [changing](Self::changing).
@@ -300,12 +316,12 @@ impl Leases {
     }
 
     /// Marks leases that the current round may grant or revoke, so that their keep-alives wait.
-    pub fn unsettle(&mut self, ids: impl IntoIterator<Item = i64>) {
+    pub fn mark_changing(&mut self, ids: impl IntoIterator<Item = i64>) {
         self.changing.extend(ids);
     }
 
     /// Clears the set of changing leases at the end of a round. Returns whether there were any.
-    pub fn settle(&mut self) -> bool {
+    pub fn clear_changing(&mut self) -> bool {
         !mem::take(&mut self.changing).is_empty()
     }
 
@@ -313,7 +329,7 @@ impl Leases {
     /// omitted, because the round may have replaced them.
     pub fn hand_over(&mut self, now: Instant) -> BTreeMap<i64, Duration> {
         // Account for an ongoing outage first, so that it does not count against the leases.
-        self.confirm(now);
+        self.record_available(now);
         let settled = self.by_id.iter().filter(|(id, _)| !self.changing.contains(id));
         settled.map(|(id, lease)| (*id, lease.deadline.since(now))).collect()
     }
@@ -327,42 +343,42 @@ mod tests {
         Instant::default() + Duration::from_millis(millis)
     }
 
-    fn short(id: i64) -> LeaseRow {
+    fn short_lease(id: i64) -> LeaseRow {
         LeaseRow { id, ttl: 2, checkpoint: None }
     }
 
     #[test]
     fn no_lease_expires_in_an_outage_and_only_the_first_outage_renews() {
         let mut leases = Leases::new(None, at(0));
-        leases.start(short(7), None, at(0));
+        leases.start(short_lease(7), None, at(0));
         assert!(leases.take_expired(at(5000), 9).is_empty());
-        leases.confirm(at(5000));
+        leases.record_available(at(5000));
         assert_eq!(leases.next_expiry(at(5000)), Some(at(7000)));
-        leases.confirm(at(6500));
+        leases.record_available(at(6500));
         assert_eq!(leases.next_expiry(at(6500)), Some(at(7300)));
         assert_eq!(leases.take_expired(at(7300), 9), [7]);
     }
 
     #[test]
     fn a_lease_that_is_renewed_in_an_outage_gains_no_more_than_its_ttl() {
-        let clock = |time, since| Some(LeaseClock { name: 1, time, since: at(since) });
+        let clock = |time, since| Some(LeaseClock { id: 1, time, since: at(since) });
         let mut leases = Leases::new(clock(0, 0), at(0));
-        leases.start(LeaseRow { ttl: 20, ..short(7) }, None, at(9000));
+        leases.start(LeaseRow { ttl: 20, ..short_lease(7) }, None, at(9000));
         let row = leases.take_checkpoints(at(9000), 9, |_| 0)[0];
-        leases.confirm(at(10_000));
+        leases.record_available(at(10_000));
         assert_eq!(leases.next_expiry(at(10_000)), Some(at(30_000)));
-        let mut successor = Leases::new(clock(leases.time(at(10_000)).unwrap(), 10_000), at(10_000));
+        let mut successor = Leases::new(clock(leases.clock_millis(at(10_000)).unwrap(), 10_000), at(10_000));
         successor.start(row, None, at(10_000));
         assert_eq!(successor.next_expiry(at(10_000)), Some(at(30_000)));
     }
 
     #[test]
-    fn a_keep_alive_gets_no_answer_while_its_lease_may_end() {
+    fn keep_alive_waits_while_its_lease_is_expiring() {
         let mut leases = Leases::new(None, at(0));
-        leases.start(short(7), Some(Duration::from_millis(100)), at(0));
-        leases.start(short(8), None, at(0));
+        leases.start(short_lease(7), Some(Duration::from_millis(100)), at(0));
+        leases.start(short_lease(8), None, at(0));
         assert_eq!(leases.take_expired(at(100), 9), [7]);
         let restarts = [7, 8, 9].map(|id| leases.renew(id, at(200)));
-        assert!(matches!(restarts, [Restart::Unsettled, Restart::Done(2), Restart::Done(0)]));
+        assert!(matches!(restarts, [TimerRestart::Changing, TimerRestart::Done(2), TimerRestart::Done(0)]));
     }
 }

@@ -16,7 +16,7 @@ use prost::Message;
 
 use super::{
     leases::{LeaseClock, Leases},
-    life::Renewal,
+    lifecycle::Renewal,
     writer::Writer,
 };
 use crate::{
@@ -25,46 +25,50 @@ use crate::{
         call::Reply,
         rows::{Head, LeaseRow, lease_value},
     },
-    host::{PAGE_ROWS, Scan, Space},
-    mvcc::Mirror,
+    host::{PAGE_ROWS, Scan, SpacePolicy},
+    mvcc::KeyspaceMirror,
 };
 
 /// The interval at which the sequencer reads the head in order to detect outages.
-const PULSE: Duration = Duration::from_millis(300);
+const OUTAGE_CHECK_INTERVAL: Duration = Duration::from_millis(300);
 
 /// Returns the id and the time of the lease clock with which a new sequencer continues after `head`. Both are zero if
 /// lease checkpoints are disabled.
-pub(super) fn clock_after(mirror: &Mirror, head: &Head) -> (u64, u64) {
-    if !mirror.limits().has_checkpoints {
+pub(super) fn initial_lease_clock(mirror: &KeyspaceMirror, head: &Head) -> (u64, u64) {
+    if !mirror.limits().lease_checkpoints {
         return (0, 0);
     }
     if head.lease_clock == 0 { (mirror.host().random(), 0) } else { (head.lease_clock, head.lease_time) }
 }
 
-/// Returns the current value of [`crate::format::rows::Checkpoint::rollbacks`] for the lease `id`, or `None` if a
+/// Returns the current value of [`crate::format::rows::LeaseCheckpoint::rollbacks`] for the lease `id`, or `None` if a
 /// shard's route is unknown.
-pub(super) fn rollbacks(mirror: &Mirror, id: i64) -> Option<u64> {
+pub(super) fn rollback_count(mirror: &KeyspaceMirror, id: i64) -> Option<u64> {
     let host = mirror.host();
-    let recoveries = host.recoveries(&mirror.rows.head())? + host.recoveries(&mirror.rows.lease(id))?;
-    Some(host.restored().wrapping_add(recoveries))
+    let recoveries = host.recovery_count(&mirror.rows.head())? + host.recovery_count(&mirror.rows.lease(id))?;
+    Some(host.restore_number().wrapping_add(recoveries))
 }
 
 /// Loads the leases for the new sequencer of `head`. Each lease gets its full TTL, unless it has a valid checkpoint or
 /// the predecessor has handed over its time in `remaining`.
-pub(super) async fn load(mirror: &Mirror, head: &Head, remaining: BTreeMap<i64, Duration>) -> Result<Leases, Error> {
+pub(super) async fn load_leases(
+    mirror: &KeyspaceMirror,
+    head: &Head,
+    remaining: BTreeMap<i64, Duration>,
+) -> Result<Leases, Error> {
     let (mut range, mut granted) = (mirror.rows.leases(), Vec::new());
     loop {
         let page = mirror.storage().scan(Scan::values(range.clone(), PAGE_ROWS.get(), mirror.limits().part_bytes));
         let (rows, next) = page.await?;
         for (_, row) in rows {
-            granted.push(LeaseRow::decode(row).map_err(|_| Error::torn("the row of a lease is malformed"))?);
+            granted.push(LeaseRow::decode(row).map_err(|_| Error::corrupt("the row of a lease is malformed"))?);
         }
         let Some(next) = next else { break };
         range.start = next.into();
     }
     let now = mirror.host().now();
     let clock =
-        (head.lease_clock != 0).then_some(LeaseClock { name: head.lease_clock, time: head.lease_time, since: now });
+        (head.lease_clock != 0).then_some(LeaseClock { id: head.lease_clock, time: head.lease_time, since: now });
     let mut leases = Leases::new(clock, now);
     for mut row in granted {
         let id = row.id;
@@ -73,7 +77,7 @@ pub(super) async fn load(mirror: &Mirror, head: &Head, remaining: BTreeMap<i64, 
             // Fail rather than guess. Keep-alives do not clear a checkpoint that is considered void, so a successor
             // must never find it valid again.
             let rollbacks =
-                rollbacks(mirror, id).ok_or_else(|| Error::unavailable("the shard of a lease is not known"))?;
+                rollback_count(mirror, id).ok_or_else(|| Error::unavailable("the shard of a lease is not known"))?;
             row.checkpoint.take_if(|stored| stored.rollbacks != rollbacks);
         }
         let left = remaining.get(&id).copied();
@@ -89,13 +93,13 @@ pub(super) async fn keep_alive(writer: &Writer, id: i64) -> Result<Reply, Error>
     loop {
         let changed = writer.changed();
         let now = writer.host().now();
-        let renewal = writer.life().renew(id, now);
+        let renewal = writer.state().renew(id, now);
         match renewal {
             Renewal::NoSequencer => return Err(Cause::NoLeader.into()),
             Renewal::Undecided => {
                 probe!(
                     Etcd,
-                    writer.life().is_in_round(),
+                    writer.state().is_in_round(),
                     "an etcd keep-alive waits for the commit that grants or ends its lease"
                 );
                 changed.await;
@@ -123,13 +127,13 @@ async fn clear_checkpoint(writer: &Writer, row: LeaseRow) -> Result<(), Error> {
         then: vec![Step::Write(key, Edit::Put(lease_value(row.id, row.ttl)), Ttl::Forever)],
         otherwise: Vec::new(),
     };
-    writer.mirror.storage().transact(program, Space::Reserve).await?;
+    writer.mirror.storage().transact(program, SpacePolicy::Reserve).await?;
     let now = writer.host().now();
-    let mut life = writer.life();
-    life.leases.forget_checkpoint(row, now);
+    let mut state = writer.state();
+    state.leases.forget_checkpoint(row, now);
     // Renew under the same lock. Otherwise a round could store the same checkpoint again, and a concurrent keep-alive
     // would consider it cleared.
-    life.renew(row.id, now);
+    state.renew(row.id, now);
     Ok(())
 }
 
@@ -138,20 +142,20 @@ async fn clear_checkpoint(writer: &Writer, row: LeaseRow) -> Result<(), Error> {
 pub(super) async fn watch_for_outages(writer: &Writer, sequencer: u64) -> Infallible {
     let host = writer.host();
     loop {
-        host.sleep(PULSE).await;
-        if writer.life().leases.ids().len() == 0 {
-            writer.life().leases.confirm(host.now());
-        } else if could_confirm(writer, sequencer).await {
-            writer.life().leases.confirm(host.now());
+        host.sleep(OUTAGE_CHECK_INTERVAL).await;
+        if writer.state().leases.ids().len() == 0 {
+            writer.state().leases.record_available(host.now());
+        } else if can_ack_keep_alive(writer, sequencer).await {
+            writer.state().leases.record_available(host.now());
             writer.wake_sequencer();
         }
     }
 }
 
 /// Returns whether the holder of the next lease to expire could renew it right now.
-async fn could_confirm(writer: &Writer, sequencer: u64) -> bool {
+async fn can_ack_keep_alive(writer: &Writer, sequencer: u64) -> bool {
     let mirror = &writer.mirror;
-    let blocked = writer.life().leases.next_with_checkpoint();
+    let blocked = writer.state().leases.next_with_checkpoint();
     // If that lease has a checkpoint, its keep-alive must write the lease row, which may be in a different shard than
     // the head.
     let read_row = async {

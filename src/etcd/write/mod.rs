@@ -1,5 +1,5 @@
 //! The write path of a keyspace. One node runs the keyspace's *sequencer*, which evaluates and commits writes, applies
-//! the log, and keeps the lease timers. Every node has a [`Writer`], whose [`life`] tracks whether the sequencer runs
+//! the log, and keeps the lease timers. Every node has a [`Writer`], whose [`lifecycle`] tracks whether the sequencer runs
 //! there.
 
 mod applier;
@@ -11,7 +11,7 @@ pub mod handover;
 mod jobs;
 mod leases;
 mod lessor;
-mod life;
+mod lifecycle;
 mod outbox;
 mod progress;
 mod proposal;

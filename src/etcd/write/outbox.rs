@@ -11,7 +11,7 @@ use crate::format::{Error, call::Reply};
 const WRITES_MAX: usize = 64;
 
 /// A batch of encoded writes for one call to the sequencer's node, with the channels for their results.
-pub(super) struct Parcel {
+pub(super) struct ForwardBatch {
     pub node: u64,
     pub timeout: Duration,
     pub writes: Vec<Bytes>,
@@ -21,7 +21,7 @@ pub(super) struct Parcel {
 
 /// The batches that have not been sent yet. The limit on in-flight requests bounds their number.
 #[derive(Default)]
-pub(super) struct Outbox(Mutex<Vec<Parcel>>);
+pub(super) struct Outbox(Mutex<Vec<ForwardBatch>>);
 
 impl Outbox {
     /// Adds a write to the outbox. Returns whether it started a new batch, for which the caller must spawn a sending
@@ -35,10 +35,11 @@ impl Outbox {
         bytes_max: usize,
     ) -> bool {
         let mut parcels = self.0.lock().expect("no holder panics");
-        let is_open = |last: &Parcel| last.node == node && last.writes.len() < WRITES_MAX && last.bytes < bytes_max;
+        let is_open =
+            |last: &ForwardBatch| last.node == node && last.writes.len() < WRITES_MAX && last.bytes < bytes_max;
         let is_new = !parcels.last().is_some_and(is_open);
         if is_new {
-            parcels.push(Parcel { node, timeout, writes: Vec::new(), bytes: 0, replies: Vec::new() });
+            parcels.push(ForwardBatch { node, timeout, writes: Vec::new(), bytes: 0, replies: Vec::new() });
         }
         let parcel = parcels.last_mut().expect("there is one now");
         (parcel.timeout, parcel.bytes) = (parcel.timeout.min(timeout), parcel.bytes + write.len());
@@ -47,7 +48,7 @@ impl Outbox {
         is_new
     }
 
-    pub fn take_oldest(&self) -> Parcel {
+    pub fn take_oldest(&self) -> ForwardBatch {
         self.0.lock().expect("no holder panics").remove(0)
     }
 }

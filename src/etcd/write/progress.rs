@@ -9,16 +9,16 @@ use tokio::sync::Notify;
 
 use crate::{
     format::rows::Head,
-    mvcc::{Batch, Mirror},
+    mvcc::{KeyspaceMirror, LogBatch},
 };
 
 /// The state through which a sequencer, its applier and its trimmer coordinate.
-pub(crate) struct Progress {
+pub(crate) struct ApplyProgress {
     state: Mutex<State>,
     /// Notified after each commit.
     committed: Notify,
     /// Notified when the backlog is large enough that the applier should start immediately.
-    hurry: Notify,
+    backlog_ready: Notify,
     /// Notified when the trimmer has rows to remove.
     has_garbage: Notify,
     /// The size of the unapplied log, in bytes, at which writes must wait. The cached tail has room for twice as much.
@@ -36,7 +36,7 @@ struct State {
     /// The revision before which the log has been removed.
     trimmed: i64,
     /// The failed commit attempts whose staged parts must be removed, because no log row can refer to them anymore.
-    abandoned: Vec<Abandoned>,
+    abandoned: Vec<AbandonedAttempts>,
 }
 
 impl State {
@@ -53,15 +53,15 @@ impl State {
 
 /// Identifies failed commit attempts: those based on a head with this `revision` and a commit count below `commits`.
 #[derive(Clone, Copy)]
-pub(super) struct Abandoned {
+pub(super) struct AbandonedAttempts {
     pub revision: i64,
     pub commits: u64,
 }
 
-impl Progress {
+impl ApplyProgress {
     /// Returns the initial progress of a new sequencer. Reads the log after the applied revision of `head` to measure
     /// the backlog.
-    pub async fn inherit(mirror: &Mirror, head: &Head) -> Progress {
+    pub async fn from_head(mirror: &KeyspaceMirror, head: &Head) -> ApplyProgress {
         let state = State {
             head: head.clone(),
             applied: head.applied,
@@ -70,10 +70,10 @@ impl Progress {
             trimmed: 1,
             abandoned: Vec::new(),
         };
-        let progress = Progress {
+        let progress = ApplyProgress {
             state: Mutex::new(state),
             committed: Notify::new(),
-            hurry: Notify::new(),
+            backlog_ready: Notify::new(),
             has_garbage: Notify::new(),
             lag_max: mirror.tail_bytes().div_ceil(2).max(1),
             part_bytes: mirror.limits().part_bytes,
@@ -81,7 +81,7 @@ impl Progress {
         let mut done = head.applied;
         while done < head.revision
             && !progress.is_behind()
-            && let Ok(batches) = mirror.log(done, head).await
+            && let Ok(batches) = mirror.read_log(done, head).await
         {
             for batch in batches.iter().take_while(|batch| batch.row.after < head.revision) {
                 done = batch.row.last;
@@ -97,7 +97,7 @@ impl Progress {
 
     /// Returns how many bytes `batch` adds to the lag. Staged parts take no room in the cached tail, so their share is
     /// capped: one revision of any size does not block writes, but two such revisions do.
-    fn lag_of(&self, batch: &Batch) -> usize {
+    fn lag_of(&self, batch: &LogBatch) -> usize {
         batch.bytes + (batch.row.parts.len() * self.part_bytes).min(self.lag_max / 2)
     }
 
@@ -131,14 +131,14 @@ impl Progress {
     }
 
     /// Records a commit, and wakes the applier and the trimmer as needed.
-    pub fn committed(&self, head: &Head, batch: Option<&Batch>) {
+    pub fn committed(&self, head: &Head, batch: Option<&LogBatch>) {
         let mut state = self.lock();
         state.head = head.clone();
         if let Some(batch) = batch {
             state.add(head.revision, self.lag_of(batch));
         }
         if state.lag >= self.lag_max / 4 {
-            self.hurry.notify_one();
+            self.backlog_ready.notify_one();
         }
         if state.next_trim().is_some() {
             self.has_garbage.notify_one();
@@ -149,16 +149,16 @@ impl Progress {
     /// Schedules the removal of the staged parts of all earlier commit attempts at the revision of `head`. Those
     /// attempts have failed, because `head` succeeded a head with the same revision.
     pub fn abandon_parts(&self, head: &Head) {
-        self.lock().abandoned.push(Abandoned { revision: head.revision, commits: head.commits });
+        self.lock().abandoned.push(AbandonedAttempts { revision: head.revision, commits: head.commits });
         self.has_garbage.notify_one();
     }
 
     /// Returns the oldest failed commit attempts whose staged parts still have to be removed.
-    pub fn abandoned(&self) -> Option<Abandoned> {
+    pub fn abandoned(&self) -> Option<AbandonedAttempts> {
         self.lock().abandoned.first().copied()
     }
 
-    pub fn forget_abandoned(&self) {
+    pub fn pop_abandoned(&self) {
         self.lock().abandoned.remove(0);
     }
 
@@ -172,12 +172,12 @@ impl Progress {
         self.lock().next_trim()
     }
 
-    pub fn note_trimmed(&self, bound: i64) {
+    pub fn record_trimmed(&self, bound: i64) {
         self.lock().trimmed = bound;
     }
 
     /// Resolves when more of the log may be trimmed, or when staged parts were abandoned.
-    pub async fn until_garbage(&self) {
+    pub async fn wait_for_garbage(&self) {
         self.has_garbage.notified().await;
     }
 
@@ -192,8 +192,8 @@ impl Progress {
     }
 
     /// Resolves when the backlog is so large that the applier should not wait for more commits.
-    pub async fn hurry(&self) {
-        self.hurry.notified().await;
+    pub async fn backlog_ready(&self) {
+        self.backlog_ready.notified().await;
     }
 
     /// Records that all events up to the revision `applied` have been written to the current rows.

@@ -43,13 +43,13 @@ pub(super) struct Proposal<'a> {
 
 /// Returns the TTL of the lease `id`, or `None` if the lease does not exist once `changes` are applied.
 fn ttl_of(id: i64, writer: &Writer, changes: &BTreeMap<i64, Option<i64>>) -> Option<i64> {
-    changes.get(&id).copied().unwrap_or_else(|| writer.life().leases.get(id).map(|lease| lease.ttl))
+    changes.get(&id).copied().unwrap_or_else(|| writer.state().leases.get(id).map(|lease| lease.ttl))
 }
 
 impl<'a> Proposal<'a> {
     /// Returns an empty proposal for the commit that follows `head`.
     pub fn new(writer: &'a Writer, head: &Head) -> Proposal<'a> {
-        let draft = Draft::new(View::of_sequencer(&writer.mirror, head.clone(), writer));
+        let draft = Draft::new(View::for_sequencer(&writer.mirror, head.clone(), writer));
         Proposal { writer, draft, lease_changes: BTreeMap::new(), compacted: head.compacted }
     }
 
@@ -60,14 +60,14 @@ impl<'a> Proposal<'a> {
         let mut done = Vec::new();
         for job in batch {
             if let Command::Txn(txn) | Command::Put(txn) = &job.command {
-                txn.add_keys(&mut keys);
+                txn.collect_keys(&mut keys);
             }
         }
         // Ignore prefetch errors: a job that needs an unreadable key will fail on its own.
-        let _ = self.draft.read_ahead(keys).await;
+        let _ = self.draft.prefetch(keys).await;
         for job in batch {
             // A read at an explicit revision sees only committed data, so it must be the first job of its commit.
-            let must_be_first = matches!(&job.command, Command::Txn(txn) if txn.names_revision());
+            let must_be_first = matches!(&job.command, Command::Txn(txn) if txn.has_explicit_revision());
             if self.draft.is_full() || must_be_first && (!done.is_empty() || self.draft.has_revisions()) {
                 break;
             }
@@ -84,19 +84,19 @@ impl<'a> Proposal<'a> {
     }
 
     /// Revokes the leases that had expired by `time`.
-    pub async fn expire(&mut self, time: Instant) -> Result<(), Error> {
-        let expired = self.writer.life().leases.take_expired(time, EXPIRIES_MAX);
+    pub async fn expire_leases(&mut self, time: Instant) -> Result<(), Error> {
+        let expired = self.writer.state().leases.take_expired(time, EXPIRIES_MAX);
         if expired.is_empty() {
             return Ok(());
         }
         probe!(Etcd, expired.len() > 1, "several etcd leases expire in one round");
         buggify!(AnyEnv, Etcd, "etcd-lease-expiry-late");
-        for keys in Box::pin(LeasedKeys::read_ahead(&mut self.draft, &expired)).await? {
+        for keys in Box::pin(LeasedKeys::prefetch(&mut self.draft, &expired)).await? {
             if self.draft.is_full() {
                 break;
             }
             probe!(Etcd, "an etcd lease expires");
-            Box::pin(self.end_lease(keys)).await?;
+            Box::pin(self.delete_lease(keys)).await?;
         }
         Ok(())
     }
@@ -106,7 +106,9 @@ impl<'a> Proposal<'a> {
     async fn execute(&mut self, command: &Command) -> Result<Reply, Error> {
         let mut reply = Reply::default();
         match command {
-            Command::Put(request) if request.ops().any(|op| matches!(op, Op::Put(put) if self.lacks(put.lease))) => {
+            Command::Put(request)
+                if request.ops().any(|op| matches!(op, Op::Put(put) if self.is_missing_lease(put.lease))) =>
+            {
                 return Err(Cause::LeaseNotFound.into());
             }
             Command::Txn(request) | Command::Put(request) => {
@@ -120,11 +122,11 @@ impl<'a> Proposal<'a> {
             Command::Compact(revision) => self.compacted = *revision,
             Command::Grant(request) => reply = self.grant(request)?,
             Command::Revoke(id) => Box::pin(self.revoke(*id)).await?,
-            Command::LimitedRevoke(request) => Box::pin(self.revoke_within(request)).await?,
+            Command::LimitedRevoke(request) => Box::pin(self.revoke_limited(request)).await?,
             Command::TimeToLive(request) => reply = Box::pin(self.time_to_live(request)).await?,
             Command::Leases(_) => {
                 reply.leases =
-                    self.writer.life().leases.ids().filter(|id| !self.lease_changes.contains_key(id)).collect();
+                    self.writer.state().leases.ids().filter(|id| !self.lease_changes.contains_key(id)).collect();
                 reply.leases.extend(self.lease_changes.iter().filter(|(_, ttl)| ttl.is_some()).map(|(id, _)| id));
             }
             Command::KeepAlive(_)
@@ -145,7 +147,7 @@ impl<'a> Proposal<'a> {
     }
 
     /// Returns whether a put refers to a lease that does not exist. Zero means that the put has no lease.
-    fn lacks(&self, lease: i64) -> bool {
+    fn is_missing_lease(&self, lease: i64) -> bool {
         lease != 0 && self.ttl_of(lease).is_none()
     }
 
@@ -161,8 +163,8 @@ impl<'a> Proposal<'a> {
         if self.ttl_of(id).is_some() {
             return Err(Cause::LeaseExists.into());
         }
-        let leases_max = mirror.limits().leases;
-        if self.writer.life().leases.ids().len() >= leases_max {
+        let leases_max = mirror.limits().leases_max;
+        if self.writer.state().leases.ids().len() >= leases_max {
             return Err(Error::exhausted(format_args!("the keyspace has {leases_max} leases (limits.memory-max)")));
         }
         let ttl = request.ttl.max(TTL_MIN);
@@ -173,19 +175,19 @@ impl<'a> Proposal<'a> {
     /// Revokes a lease, and deletes all of its keys in one revision.
     async fn revoke(&mut self, id: i64) -> Result<(), Error> {
         self.ttl_of(id).ok_or(Cause::LeaseNotFound)?;
-        self.end_lease(LeasedKeys::of(&self.draft, id).await?).await
+        self.delete_lease(LeasedKeys::for_lease(&self.draft, id).await?).await
     }
 
-    async fn revoke_within(&mut self, LimitedRevoke { id, prefixes }: &LimitedRevoke) -> Result<(), Error> {
+    async fn revoke_limited(&mut self, LimitedRevoke { id, prefixes }: &LimitedRevoke) -> Result<(), Error> {
         self.ttl_of(*id).ok_or(Cause::LeaseNotFound)?;
-        if !LeasedKeys::are_within(&mut self.draft, *id, prefixes).await? {
+        if !LeasedKeys::all_have_prefix(&mut self.draft, *id, prefixes).await? {
             return Err(Cause::PermissionDenied.into());
         }
         self.revoke(*id).await
     }
 
     /// Deletes the keys that `keys` lists in one revision, and removes their lease.
-    async fn end_lease(&mut self, mut keys: LeasedKeys) -> Result<(), Error> {
+    async fn delete_lease(&mut self, mut keys: LeasedKeys) -> Result<(), Error> {
         while let Some(kvs) = keys.next(&mut self.draft).await? {
             for kv in kvs {
                 self.draft.delete_leased(kv).await?;
@@ -199,17 +201,17 @@ impl<'a> Proposal<'a> {
     async fn time_to_live(&mut self, request: &LeaseTimeToLiveRequest) -> Result<Reply, Error> {
         let Some(granted_ttl) = self.ttl_of(request.id) else { return Ok(Reply { ttl: -1, ..Reply::default() }) };
         let mirror = self.draft.view.mirror;
-        let lease = self.writer.life().leases.get(request.id);
+        let lease = self.writer.state().leases.get(request.id);
         let left = match lease {
             Some(lease) if !self.lease_changes.contains_key(&request.id) => lease.deadline.since(mirror.host().now()),
             _ => Duration::from_secs(granted_ttl as u64),
         };
         let mut reply = Reply { ttl: left.as_secs() as i64, granted_ttl, ..Reply::default() };
         if request.keys {
-            let mut budget = Budget::new(mirror.host(), Pool::Answers, mirror.limits().write_answer_bytes);
-            let mut keys = LeasedKeys::of(&self.draft, request.id).await?;
+            let mut budget = Budget::new(mirror.host(), Pool::Responses, mirror.limits().write_response_bytes);
+            let mut keys = LeasedKeys::for_lease(&self.draft, request.id).await?;
             while let Some(kvs) = keys.next(&mut self.draft).await? {
-                budget.take(kvs.iter().map(|kv| size_of::<Bytes>() + kv.key.len()).sum())?;
+                budget.charge(kvs.iter().map(|kv| size_of::<Bytes>() + kv.key.len()).sum())?;
                 reply.keys.extend(kvs.into_iter().map(|kv| kv.key));
             }
         }

@@ -14,35 +14,38 @@ use crate::{
         Cause, Error,
         call::{Command, Reply},
     },
-    mvcc::Mirror,
+    mvcc::KeyspaceMirror,
 };
 
-/// The initial delay before a command is retried. It doubles up to `PAUSE_MAX`.
-const PAUSE_MIN: Duration = Duration::from_millis(5);
-const PAUSE_MAX: Duration = Duration::from_millis(160);
+/// The initial delay before a command is retried. It doubles up to `BACKOFF_MAX`.
+const BACKOFF_MIN: Duration = Duration::from_millis(5);
+const BACKOFF_MAX: Duration = Duration::from_millis(160);
 /// How long [`Command::Follow`] waits for a new revision.
-pub(super) const FOLLOW: Duration = Duration::from_secs(1);
+pub(super) const FOLLOW_TIMEOUT: Duration = Duration::from_secs(1);
 /// The minimum number of attempts that an idempotent command gets. One attempt may take at most the request timeout
 /// divided by this number.
-const TRIES_MIN: u32 = 3;
+const ATTEMPTS_MIN: u32 = 3;
 /// No retry starts once the remaining time is less than the request timeout divided by this number.
-const LAST_TRY_PART: u32 = 10;
+const RETRY_CUTOFF_DIVISOR: u32 = 10;
 
 /// Tracks one caller's failed attempts to reach the sequencer, in order to choose the next node to try.
 #[derive(Default)]
-pub(super) struct Search {
+pub(super) struct SequencerLocator {
     failures: usize,
     /// The id of the sequencer for which the last attempt failed, if any.
-    failed: Option<u64>,
+    failed_sequencer: Option<u64>,
     /// Whether the leader of the head's shard declined to take over, so that the next attempt goes to the known
     /// sequencer.
     skips_leader: bool,
 }
 
-impl Search {
+impl SequencerLocator {
     /// Returns the node of the last known sequencer, unless an attempt to reach that sequencer has failed.
-    fn known_node(&self, mirror: &Mirror) -> Option<u64> {
-        mirror.known().filter(|head| head.node != 0 && Some(head.sequencer) != self.failed).map(|head| head.node)
+    fn known_node(&self, mirror: &KeyspaceMirror) -> Option<u64> {
+        mirror
+            .known()
+            .filter(|head| head.node != 0 && Some(head.sequencer) != self.failed_sequencer)
+            .map(|head| head.node)
     }
 
     /// Returns the node to try next. Prefers the leader of the head's shard, because a sequencer on a former leader may
@@ -58,7 +61,7 @@ impl Search {
     }
 
     pub fn has_failed(&self) -> bool {
-        self.failed.is_some()
+        self.failed_sequencer.is_some()
     }
 
     /// Sends `command` to `target` once, and updates the search with the result.
@@ -76,7 +79,7 @@ impl Search {
             None => Err(Cause::NoLeader.into()),
             Some(node) if node == writer.host().identity().1 => execute(writer, command.clone(), timeout).await,
             Some(node) => {
-                probe!(Etcd, !command.may_repeat(), "an etcd write goes to the sequencer on another node");
+                probe!(Etcd, !command.is_idempotent(), "an etcd write goes to the sequencer on another node");
                 forward::send(writer, node, command, timeout).await
             }
         };
@@ -84,13 +87,13 @@ impl Search {
             // The known sequencer is alive but busy, or its would-be successor cannot replace it. Try the sequencer
             // next.
             Err(why) if why.is(Cause::Busy) || why.is_transient() && is_successor => {
-                Search { skips_leader: true, ..Search::default() }
+                SequencerLocator { skips_leader: true, ..SequencerLocator::default() }
             }
             Err(why) if why.is_transient() => {
-                let failures = if self.failed == sequencer { self.failures + 1 } else { 0 };
-                Search { failures, failed: sequencer, skips_leader: false }
+                let failures = if self.failed_sequencer == sequencer { self.failures + 1 } else { 0 };
+                SequencerLocator { failures, failed_sequencer: sequencer, skips_leader: false }
             }
-            _ => Search::default(),
+            _ => SequencerLocator::default(),
         };
         outcome
     }
@@ -100,25 +103,25 @@ impl Search {
 /// idempotent.
 pub(crate) async fn send(writer: &Arc<Writer>, command: Command) -> Result<Reply, Error> {
     let mirror = &writer.mirror;
-    let (host, timeout) = (mirror.host(), mirror.limits().deadline);
-    let (deadline, mut pause, mut search) = (host.now() + timeout, PAUSE_MIN, Search::default());
+    let (host, timeout) = (mirror.host(), mirror.limits().request_timeout);
+    let (deadline, mut pause, mut search) = (host.now() + timeout, BACKOFF_MIN, SequencerLocator::default());
     if mirror.known().is_none() {
         mirror.sync().await?;
     }
     loop {
         let left = deadline.since(host.now());
-        let patience = if command.may_repeat() { left.min(timeout / TRIES_MIN) } else { left };
-        let why = match search.send(writer, search.target(writer), &command, patience).await {
-            Err(why) if why.may_have_happened() && command.may_repeat() => why,
+        let attempt_timeout = if command.is_idempotent() { left.min(timeout / ATTEMPTS_MIN) } else { left };
+        let why = match search.send(writer, search.target(writer), &command, attempt_timeout).await {
+            Err(why) if why.may_have_happened() && command.is_idempotent() => why,
             Err(why) if !why.may_have_happened() && why.is_transient() => why,
             outcome => return outcome,
         };
         host.sleep(pause.min(deadline.since(host.now()))).await;
-        pause = PAUSE_MAX.min(pause * 2);
+        pause = BACKOFF_MAX.min(pause * 2);
         // Refresh the head before retrying: a successor may already be running, and must not be replaced in turn.
-        host.within(deadline.since(host.now()), mirror.sync()).await;
+        host.with_timeout(deadline.since(host.now()), mirror.sync()).await;
         // Do not retry with almost no time left, because a write would then time out with an unknown outcome.
-        if deadline.since(host.now()) <= timeout / LAST_TRY_PART {
+        if deadline.since(host.now()) <= timeout / RETRY_CUTOFF_DIVISOR {
             return Err(why);
         }
     }
@@ -129,8 +132,12 @@ pub(crate) async fn execute(writer: &Arc<Writer>, command: Command, timeout: Dur
     let mirror = &writer.mirror;
     let host = mirror.host();
     if let Command::Resign(name) = command {
-        let is_in_office = writer.life().is_in_office(name);
-        let answer = if is_in_office { sequencer::ask(writer, command, handover::ROUND_WAIT).await } else { None };
+        let is_in_office = writer.state().is_active(name);
+        let answer = if is_in_office {
+            sequencer::submit_and_wait(writer, command, handover::ROUND_TIMEOUT).await
+        } else {
+            None
+        };
         // If the sequencer has exited in the meantime, its lease timers are still there to be handed over.
         return answer.filter(Result::is_ok).unwrap_or_else(|| handover::resign_if_stalled(writer, name));
     }
@@ -138,16 +145,16 @@ pub(crate) async fn execute(writer: &Arc<Writer>, command: Command, timeout: Dur
         return Err(Cause::NoLeader.into());
     }
     if let Command::Writes(all) = command {
-        return Box::pin(forward::execute(writer, all.writes, timeout)).await;
+        return Box::pin(forward::execute(writer, all.encoded, timeout)).await;
     }
     if let Command::KeepAlive(id) = command {
         sequencer::submit(writer, None);
-        return host.within(timeout, lessor::keep_alive(writer, id)).await.unwrap_or(Err(Error::UNKNOWN));
+        return host.with_timeout(timeout, lessor::keep_alive(writer, id)).await.unwrap_or(Err(Error::UNKNOWN));
     }
     if let Command::Follow(revision) = command {
         sequencer::submit(writer, None);
-        mirror.wait_beyond(revision, FOLLOW).await;
+        mirror.wait_for_revision_after(revision, FOLLOW_TIMEOUT).await;
         return Ok(Reply { head: mirror.known().map(Box::new), ..Reply::default() });
     }
-    sequencer::ask(writer, command, timeout).await.unwrap_or(Err(Error::UNKNOWN))
+    sequencer::submit_and_wait(writer, command, timeout).await.unwrap_or(Err(Error::UNKNOWN))
 }

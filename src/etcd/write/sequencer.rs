@@ -26,9 +26,9 @@ use super::{
     applier::Applier,
     commit::Committer,
     handover,
-    jobs::{Job, Jobs, take_batch, take_successor},
+    jobs::{Job, Jobs, take_batch, take_resign_request},
     lessor,
-    life::Room,
+    lifecycle::WriteCapacity,
     proposal::Proposal,
     trimmer::Trimmer,
     writer::Writer,
@@ -39,14 +39,14 @@ use crate::{
         call::{Command, Reply},
         rows::{LogRow, lease_value},
     },
-    host::Space,
+    host::SpacePolicy,
 };
 
 /// The interval at which an idle sequencer checks or updates the head.
-const TICK: Duration = Duration::from_secs(1);
-/// The initial tick interval in a keyspace with leases. It doubles up to [`TICK`], so that even a short-lived sequencer
+const TICK_INTERVAL: Duration = Duration::from_secs(1);
+/// The initial tick interval in a keyspace with leases. It doubles up to [`TICK_INTERVAL`], so that even a short-lived sequencer
 /// advances the stored lease clock.
-const FIRST_TICK: Duration = Duration::from_millis(250);
+const FIRST_TICK_INTERVAL: Duration = Duration::from_millis(250);
 /// The maximum number of lease checkpoints in one commit. A transaction is limited to 1,024 keys.
 const CHECKPOINTS_MAX: usize = 1000;
 
@@ -58,10 +58,14 @@ pub(super) fn submit(writer: &Arc<Writer>, job: Option<Job>) {
 }
 
 /// Submits `command` to the local sequencer and waits for the result. Returns `None` if there is none within `timeout`.
-pub(super) async fn ask(writer: &Arc<Writer>, command: Command, timeout: Duration) -> Option<Result<Reply, Error>> {
+pub(super) async fn submit_and_wait(
+    writer: &Arc<Writer>,
+    command: Command,
+    timeout: Duration,
+) -> Option<Result<Reply, Error>> {
     let (reply, replied) = oneshot::channel();
     submit(writer, Some(Job { command, deadline: writer.host().now() + timeout, reply }));
-    writer.host().within(timeout, replied).await?.ok()
+    writer.host().with_timeout(timeout, replied).await?.ok()
 }
 
 async fn run(writer: Arc<Writer>) {
@@ -86,7 +90,7 @@ async fn run(writer: Arc<Writer>) {
         Err(why) => why,
     };
     log::debug!(keyspace, %why, "this node no longer sequences an etcd keyspace");
-    writer.vacate(&mut jobs.queue, why.is(Cause::Deposed));
+    writer.on_exit(&mut jobs.queue, why.is(Cause::Deposed));
     jobs.fail(why);
 }
 
@@ -103,13 +107,13 @@ impl<'a> Sequencer<'a> {
         let mirror = &*writer.mirror;
         let began = writer.host().now();
         let before = mirror.sync().await?;
-        let remaining = handover::depose(writer, &before, began).await?;
+        let remaining = handover::request_resignation(writer, &before, began).await?;
         buggify!(AnyEnv, Etcd, "etcd-takeover-late");
         let committer = Committer::take_over(writer, before.sequencer).await?;
         // Start the lease timers only after writing the new sequencer id. Until then, the predecessor could still
         // acknowledge keep-alives.
-        let leases = lessor::load(mirror, committer.head(), remaining).await?;
-        writer.take_office(committer.head().sequencer, leases);
+        let leases = lessor::load_leases(mirror, committer.head(), remaining).await?;
+        writer.activate(committer.head().sequencer, leases);
         Ok(Sequencer { writer, committer, were_jobs_crowded_out: false })
     }
 
@@ -117,23 +121,26 @@ impl<'a> Sequencer<'a> {
     async fn serve(&mut self, jobs: &mut Jobs) -> Error {
         let host = self.writer.host();
         let began = host.now();
-        let has_leases = self.writer.life().leases.ids().len() > 0;
-        let mut next_tick = began + if has_leases { FIRST_TICK } else { TICK };
+        let has_leases = self.writer.state().leases.ids().len() > 0;
+        let mut next_tick = began + if has_leases { FIRST_TICK_INTERVAL } else { TICK_INTERVAL };
         let mut next_checkpoints = host.now();
         loop {
-            host.let_others_run().await;
+            host.yield_now().await;
             buggify!(AnyEnv, Etcd, "etcd-sequencer-late");
             self.writer.take_jobs(&mut jobs.queue);
             let name = self.committer.head().sequencer;
-            if let Some(successor) = take_successor(&mut jobs.queue, name) {
+            if let Some(successor) = take_resign_request(&mut jobs.queue, name) {
                 probe!(Etcd, "an etcd sequencer follows the leader of its shard");
-                successor.answer(Ok(handover::resign(self.writer, name)));
+                successor.respond(Ok(handover::resign(self.writer, name)));
                 return Cause::Deposed.into();
             }
             let now = host.now();
-            self.writer.life().note_progress(now);
-            let room = self.writer.life().room(self.committer.progress().is_behind(), now);
-            if room != Room::DiskFull && now >= next_checkpoints && self.writer.life().leases.is_checkpoint_due(now) {
+            self.writer.state().record_progress(now);
+            let room = self.writer.state().write_capacity(self.committer.progress().is_behind(), now);
+            if room != WriteCapacity::DiskFull
+                && now >= next_checkpoints
+                && self.writer.state().leases.is_checkpoint_due(now)
+            {
                 if let Err(why) = self.store_checkpoints(now).await {
                     return why;
                 }
@@ -142,40 +149,40 @@ impl<'a> Sequencer<'a> {
                 continue;
             }
             jobs.batch = take_batch(&mut jobs.queue, room, now);
-            let expiry = self.writer.life().leases.next_expiry(now).filter(|_| room == Room::Enough);
+            let expiry = self.writer.state().leases.next_expiry(now).filter(|_| room == WriteCapacity::Available);
             let compacted = self.committer.head().compacted;
             let outcome = if !jobs.batch.is_empty() || expiry.is_some_and(|expiry| expiry <= now) {
-                self.writer.life().begin_round();
+                self.writer.state().begin_round();
                 // Do not end a failed round: its commit may still take effect, so keep-alives must wait until this
                 // sequencer has exited.
-                self.round(jobs, room, now).await.map(|()| self.writer.end_round())
+                self.run_round(jobs, room, now).await.map(|()| self.writer.end_round())
             } else if now >= next_tick {
-                next_tick = now + now.since(began).min(TICK);
+                next_tick = now + now.since(began).min(TICK_INTERVAL);
                 self.committer.tick(now.since(began)).await
             } else {
                 let wake = expiry.map_or(next_tick, |expiry| expiry.min(next_tick));
-                host.within(wake.since(now), self.writer.work()).await;
+                host.with_timeout(wake.since(now), self.writer.work_available()).await;
                 Ok(())
             };
             if let Err(why) = outcome {
                 return why;
             }
             if self.committer.head().compacted > compacted {
-                self.writer.life().release_reserve();
+                self.writer.state().release_reserve();
             }
         }
     }
 
     /// Evaluates and commits the current batch of `jobs`, and the lease expiries up to `now`. Jobs that do not fit are
     /// returned to the queue.
-    async fn round(&mut self, jobs: &mut Jobs, room: Room, now: Instant) -> Result<(), Error> {
-        let is_full = room == Room::DiskFull;
+    async fn run_round(&mut self, jobs: &mut Jobs, room: WriteCapacity, now: Instant) -> Result<(), Error> {
+        let is_full = room == WriteCapacity::DiskFull;
         let mut proposal = Proposal::new(self.writer, self.committer.head());
-        let may_expire = room == Room::Enough && (jobs.batch.is_empty() || !self.were_jobs_crowded_out);
-        let expired = if may_expire { proposal.expire(now).await } else { Ok(()) };
+        let may_expire = room == WriteCapacity::Available && (jobs.batch.is_empty() || !self.were_jobs_crowded_out);
+        let expired = if may_expire { proposal.expire_leases(now).await } else { Ok(()) };
         let mut done = if expired.is_ok() { proposal.evaluate(&jobs.batch).await } else { Vec::new() };
         self.were_jobs_crowded_out = may_expire && done.is_empty() && !jobs.batch.is_empty();
-        jobs.put_back(done.len());
+        jobs.requeue_from(done.len());
         let Proposal { draft, lease_changes, compacted, .. } = proposal;
         probe!(
             Etcd,
@@ -183,45 +190,45 @@ impl<'a> Sequencer<'a> {
             "an etcd commit changes a lease beside other commands"
         );
         let has_parts = draft.has_parts();
-        if lacks_space(&expired) {
+        if is_no_space(&expired) {
             drop(draft);
-            return self.abandon_for_space(has_parts).await;
+            return self.abandon_on_full_disk(has_parts).await;
         }
         expired?;
         if draft.is_revision_open() {
             drop(draft);
-            self.committer.abandon(has_parts).await?;
+            self.committer.abandon_draft(has_parts).await?;
             let (job, failure) = jobs.batch.pop_back().zip(done.pop()).expect("it has opened the revision");
-            job.answer(failure);
-            jobs.put_back(0);
+            job.respond(failure);
+            jobs.requeue_from(0);
             return Ok(());
         }
         let adds_rows = draft.has_revisions() || lease_changes.values().any(Option::is_some);
         let outcome = match draft.into_row().await? {
             None if lease_changes.is_empty() && compacted == self.committer.head().compacted => {
-                self.committer.confirm().await
+                self.committer.confirm_head().await
             }
             Some(row) if is_full && !self.take_reserve(&row) => Err(Cause::NoSpace.into()),
             row => {
-                let space = if adds_rows && !is_full { Space::Free } else { Space::Reserve };
-                jobs.is_sent = true;
+                let space = if adds_rows && !is_full { SpacePolicy::Free } else { SpacePolicy::Reserve };
+                jobs.is_commit_sent = true;
                 self.commit(row, lease_changes, compacted, space).await
             }
         };
-        jobs.is_sent = false;
-        if is_full && adds_rows && lacks_space(&outcome) {
+        jobs.is_commit_sent = false;
+        if is_full && adds_rows && is_no_space(&outcome) {
             // On a full disk, a deletion runs alone in its batch, so no other job is rejected here.
-            jobs.batch.drain(..).for_each(|job| job.answer(Err(Cause::NoSpace.into())));
-            return self.committer.abandon(has_parts).await;
+            jobs.batch.drain(..).for_each(|job| job.respond(Err(Cause::NoSpace.into())));
+            return self.committer.abandon_draft(has_parts).await;
         }
-        if adds_rows && lacks_space(&outcome) {
+        if adds_rows && is_no_space(&outcome) {
             // Requeue all jobs, because their results come from a discarded draft. The next round rejects the writes
             // and reruns the other jobs.
-            jobs.put_back(0);
-            return self.abandon_for_space(has_parts).await;
+            jobs.requeue_from(0);
+            return self.abandon_on_full_disk(has_parts).await;
         }
         for (job, result) in jobs.batch.drain(..).zip(done) {
-            job.answer(outcome.clone().and(result));
+            job.respond(outcome.clone().and(result));
         }
         outcome
     }
@@ -229,16 +236,17 @@ impl<'a> Sequencer<'a> {
     /// Commits the lease checkpoints that are due, in a separate round.
     async fn store_checkpoints(&mut self, now: Instant) -> Result<(), Error> {
         let mirror = &self.writer.mirror;
-        self.writer.life().begin_round();
+        self.writer.state().begin_round();
         // If the route is unknown, store a rollback count that no successor will accept, which voids the checkpoint.
-        let rollbacks = |id| lessor::rollbacks(mirror, id).unwrap_or(u64::MAX);
-        let rows = self.writer.life().leases.take_checkpoints(now, CHECKPOINTS_MAX, rollbacks);
+        let rollbacks = |id| lessor::rollback_count(mirror, id).unwrap_or(u64::MAX);
+        let rows = self.writer.state().leases.take_checkpoints(now, CHECKPOINTS_MAX, rollbacks);
         let writes = rows.iter().map(|row| (mirror.rows.lease(row.id), Edit::Put(row.encode_to_vec().into())));
-        let outcome = self.committer.commit(self.committer.next_head(), None, writes.collect(), Space::Free).await;
-        if lacks_space(&outcome) {
-            let mut life = self.writer.life();
-            life.note_full_disk(now);
-            rows.into_iter().for_each(|row| life.leases.forget_checkpoint(row, now + TICK));
+        let outcome =
+            self.committer.commit(self.committer.next_head(), None, writes.collect(), SpacePolicy::Free).await;
+        if is_no_space(&outcome) {
+            let mut state = self.writer.state();
+            state.record_full_disk(now);
+            rows.into_iter().for_each(|row| state.leases.forget_checkpoint(row, now + TICK_INTERVAL));
         } else {
             outcome?;
         }
@@ -249,17 +257,17 @@ impl<'a> Sequencer<'a> {
     /// Charges the log row of a deletion to the reserve of a full disk. Returns false if the row does not fit.
     fn take_reserve(&self, row: &LogRow) -> bool {
         let shared = &self.writer.mirror.shared;
-        let bytes_max = shared.share_of(shared.limits.reserve_bytes);
-        let fits = row.parts.is_empty() && self.writer.life().take_reserve(row.encoded_len(), bytes_max);
+        let bytes_max = shared.keyspace_share(shared.limits.reserve_bytes);
+        let fits = row.parts.is_empty() && self.writer.state().take_reserve(row.encoded_len(), bytes_max);
         probe!(Etcd, fits, "an etcd deletion uses the reserve of a full disk");
         fits
     }
 
     /// Discards a draft that was rejected because the disk is full, and records that the disk is full.
-    async fn abandon_for_space(&mut self, has_parts: bool) -> Result<(), Error> {
+    async fn abandon_on_full_disk(&mut self, has_parts: bool) -> Result<(), Error> {
         probe!(Etcd, "a full disk refuses the commit of an etcd sequencer");
-        self.committer.abandon(has_parts).await?;
-        self.writer.life().note_full_disk(self.writer.host().now());
+        self.committer.abandon_draft(has_parts).await?;
+        self.writer.state().record_full_disk(self.writer.host().now());
         Ok(())
     }
 
@@ -268,7 +276,7 @@ impl<'a> Sequencer<'a> {
         row: Option<LogRow>,
         leases: BTreeMap<i64, Option<i64>>,
         compacted: i64,
-        space: Space,
+        space: SpacePolicy,
     ) -> Result<(), Error> {
         let mut next = self.committer.next_head();
         next.revision = row.as_ref().map_or(next.revision, |row| row.last);
@@ -277,23 +285,23 @@ impl<'a> Sequencer<'a> {
             (self.writer.mirror.rows.lease(*id), ttl.map_or(Edit::Remove, |ttl| Edit::Put(lease_value(*id, ttl))))
         };
         let writes = leases.iter().map(write).collect();
-        self.writer.life().leases.unsettle(leases.keys().copied());
+        self.writer.state().leases.mark_changing(leases.keys().copied());
         self.committer.commit(next, row.map(|row| row.encode_to_vec().into()), writes, space).await?;
         let now = self.writer.host().now();
-        let mut life = self.writer.life();
-        if space == Space::Free {
-            life.release_reserve();
+        let mut state = self.writer.state();
+        if space == SpacePolicy::Free {
+            state.release_reserve();
         }
         for (id, ttl) in leases {
             match ttl {
-                Some(ttl) => life.leases.grant(id, ttl, now),
-                None => life.leases.remove(id),
+                Some(ttl) => state.leases.grant(id, ttl, now),
+                None => state.leases.remove(id),
             }
         }
         Ok(())
     }
 }
 
-fn lacks_space(outcome: &Result<(), Error>) -> bool {
+fn is_no_space(outcome: &Result<(), Error>) -> bool {
     outcome.as_ref().is_err_and(|why| why.is(Cause::NoSpace))
 }

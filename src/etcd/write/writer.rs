@@ -1,4 +1,4 @@
-//! A node's handle to the write path of a keyspace. It guards the sequencer's [`Life`] with a mutex, and wakes the
+//! A node's handle to the write path of a keyspace. It guards the sequencer's [`SequencerState`] with a mutex, and wakes the
 //! tasks that wait for that state to change.
 
 use std::{
@@ -9,33 +9,33 @@ use std::{
 
 use tokio::sync::Notify;
 
-use super::{jobs::Job, leases::Leases, life::Life, outbox::Outbox};
+use super::{jobs::Job, leases::Leases, lifecycle::SequencerState, outbox::Outbox};
 use crate::{
     host::Host,
-    mvcc::{Mirror, Observer},
+    mvcc::{KeyspaceMirror, ProgressObserver},
 };
 
 /// A node's handle to the write path of one keyspace, whether or not the sequencer runs on this node.
 pub(crate) struct Writer {
-    pub mirror: Arc<Mirror>,
-    life: Mutex<Life>,
+    pub mirror: Arc<KeyspaceMirror>,
+    state: Mutex<SequencerState>,
     /// The jobs that the sequencer has not picked up yet, bounded by the limit on in-flight requests. Pushes hold the
     /// lock on `life`, so that no job is stranded when a sequencer exits.
     inbox: Mutex<VecDeque<Job>>,
     /// Notified when a job arrives, and when the applier has made progress.
-    work: Notify,
+    work_available: Notify,
     /// Notified when a sequencer takes over, resigns or exits, and after a round that has changed leases.
     changed: Notify,
     pub(super) outbox: Outbox,
 }
 
 impl Writer {
-    pub fn new(mirror: Arc<Mirror>) -> Writer {
+    pub fn new(mirror: Arc<KeyspaceMirror>) -> Writer {
         Writer {
             mirror,
-            life: Mutex::default(),
+            state: Mutex::default(),
             inbox: Mutex::default(),
-            work: Notify::new(),
+            work_available: Notify::new(),
             changed: Notify::new(),
             outbox: Outbox::default(),
         }
@@ -46,11 +46,11 @@ impl Writer {
     }
 
     pub fn has_sequencer(&self) -> bool {
-        self.life().has_sequencer()
+        self.state().has_sequencer()
     }
 
-    pub(super) fn life(&self) -> MutexGuard<'_, Life> {
-        self.life.lock().expect("no holder panics")
+    pub(super) fn state(&self) -> MutexGuard<'_, SequencerState> {
+        self.state.lock().expect("no holder panics")
     }
 
     fn inbox(&self) -> MutexGuard<'_, VecDeque<Job>> {
@@ -59,12 +59,12 @@ impl Writer {
 
     /// Queues `job`, if any. Returns whether the caller must start a sequencer.
     pub(super) fn push(&self, job: Option<Job>) -> bool {
-        let mut life = self.life();
+        let mut state = self.state();
         if let Some(job) = job {
             self.inbox().push_back(job);
             self.wake_sequencer();
         }
-        life.start()
+        state.try_start()
     }
 
     pub(super) fn take_jobs(&self, jobs: &mut VecDeque<Job>) {
@@ -72,31 +72,31 @@ impl Writer {
     }
 
     pub(super) fn wake_sequencer(&self) {
-        self.work.notify_one();
+        self.work_available.notify_one();
     }
 
     /// Resolves after the next call of [`Self::wake_sequencer`].
-    pub(super) async fn work(&self) {
-        self.work.notified().await;
+    pub(super) async fn work_available(&self) {
+        self.work_available.notified().await;
     }
 
-    pub(super) fn take_office(&self, name: u64, leases: Leases) {
+    pub(super) fn activate(&self, name: u64, leases: Leases) {
         let now = self.host().now();
-        self.life().take_office(name, leases, now);
+        self.state().activate(name, leases, now);
         self.changed.notify_waiters();
     }
 
     pub(super) fn end_round(&self) {
-        if self.life().end_round() {
+        if self.state().end_round() {
             self.changed.notify_waiters();
         }
     }
 
     /// Makes the sequencer `name` resign, wakes the waiting tasks, and returns the remaining lease times. See
-    /// [`Life::resign`].
+    /// [`SequencerState::resign`].
     pub(super) fn resign(&self, name: u64) -> BTreeMap<i64, Duration> {
         let now = self.host().now();
-        let remaining = self.life().resign(name, now);
+        let remaining = self.state().resign(name, now);
         self.changed.notify_waiters();
         remaining
     }
@@ -105,7 +105,7 @@ impl Writer {
     pub(super) async fn resigned(&self) {
         loop {
             let changed = self.changed();
-            if self.life().has_resigned() {
+            if self.state().has_resigned() {
                 return;
             }
             changed.await;
@@ -113,11 +113,11 @@ impl Writer {
     }
 
     /// Records that the sequencer has exited, and moves the jobs that it has not picked up to `jobs`.
-    pub(super) fn vacate(&self, jobs: &mut VecDeque<Job>, is_replaced: bool) {
-        let mut life = self.life();
-        life.end(is_replaced);
+    pub(super) fn on_exit(&self, jobs: &mut VecDeque<Job>, is_replaced: bool) {
+        let mut state = self.state();
+        state.on_exit(is_replaced);
         self.take_jobs(jobs);
-        drop(life);
+        drop(state);
         self.changed.notify_waiters();
     }
 
@@ -128,9 +128,9 @@ impl Writer {
     }
 }
 
-impl Observer for Writer {
-    fn note_progress(&self) {
+impl ProgressObserver for Writer {
+    fn record_progress(&self) {
         let now = self.host().now();
-        self.life().note_progress(now);
+        self.state().record_progress(now);
     }
 }

@@ -63,7 +63,7 @@ pub enum PartKind {
 /// One line of a batch response. Lines arrive in the order in which their parts complete.
 #[derive(Clone, Debug, Deserialize)]
 #[serde(rename_all = "kebab-case", bound = "'de: 'a")]
-pub struct PartAnswer<'a> {
+pub struct PartResponse<'a> {
     /// The index of the part in its batch, from 0.
     pub part: usize,
     /// The HTTP status that `/kv/KEY` would have returned.
@@ -105,28 +105,30 @@ impl<'de: 'a, 'a> Deserialize<'de> for Text<'a> {
 }
 
 /// The maximum overhead of a JSON field, in bytes, on top of its name and content.
-const FIELD_BYTES: usize = r#","-base64":"""#.len();
+const FIELD_OVERHEAD_BYTES: usize = r#","-base64":"""#.len();
 
 /// Counts the bytes that JSON must escape. The loop has no early exit, so that the compiler can vectorize it.
-fn escapes(bytes: &[u8]) -> usize {
+fn count_escapes(bytes: &[u8]) -> usize {
     let is_escaped = |byte: u8| (byte < b' ') | (byte == b'"') | (byte == b'\\');
     let count = |piece: &[u8]| piece.iter().fold(0u8, |count, byte| count.wrapping_add(is_escaped(*byte).into()));
     bytes.chunks(128).map(|piece| usize::from(count(piece))).sum()
 }
 
-/// Returns an upper bound on the bytes that [`put_bytes`] appends for this field.
+/// Returns an upper bound on the bytes that [`append_field`] appends for this field.
 pub fn field_bytes_max(name: &str, bytes: &[u8]) -> usize {
-    let as_text = bytes.len() + escapes(bytes) * r"u0000".len();
+    let as_text = bytes.len() + count_escapes(bytes) * r"u0000".len();
     let content = if str::from_utf8(bytes).is_ok() { as_text } else { bytes.len().div_ceil(3) * 4 };
-    FIELD_BYTES + name.len() + content
+    FIELD_OVERHEAD_BYTES + name.len() + content
 }
 
 /// Appends a comma and a field to an unclosed JSON object: as text, or as `NAME-base64` if the bytes are not UTF-8.
-pub fn put_bytes(json: &mut Vec<u8>, name: &str, bytes: &[u8]) {
+pub fn append_field(json: &mut Vec<u8>, name: &str, bytes: &[u8]) {
     json.extend_from_slice(b",\"");
     json.extend_from_slice(name.as_bytes());
     match str::from_utf8(bytes) {
-        Ok(_) if escapes(bytes) == 0 => [b"\":\"", bytes, b"\""].iter().for_each(|piece| json.extend_from_slice(piece)),
+        Ok(_) if count_escapes(bytes) == 0 => {
+            [b"\":\"", bytes, b"\""].iter().for_each(|piece| json.extend_from_slice(piece))
+        }
         Ok(text) => {
             json.extend_from_slice(b"\":");
             serde_json::to_writer(json, text).expect("a vector takes all bytes");
@@ -149,11 +151,11 @@ mod tests {
         #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(1), ..ProptestConfig::default() })]
 
         #[test]
-        fn a_field_is_one_line_within_its_bound(bytes: Vec<u8>, text in "[\"\\\\\n\u{1}\u{7f}xé]{0,300}") {
+        fn fields_round_trip_on_one_line_within_their_size_bound(bytes: Vec<u8>, text in "[\"\\\\\n\u{1}\u{7f}xé]{0,300}") {
             for bytes in [bytes, text.into_bytes()] {
                 let mut json = Vec::from(r#"{"op":"set""#);
                 let before = json.len();
-                put_bytes(&mut json, "value", &bytes);
+                append_field(&mut json, "value", &bytes);
                 prop_assert!(json.len() - before <= field_bytes_max("value", &bytes) && !json.contains(&b'\n'));
                 json.push(b'}');
                 let part: Part = serde_json::from_slice(&json).unwrap();

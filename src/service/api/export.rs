@@ -8,7 +8,7 @@ use super::users::Role;
 
 /// The header that gives `/export`, and an administrator's `/scan` and `/txn`, access to the rows of the etcd layer. A
 /// write with this header first reserves the key range of those rows.
-pub const ETCD_ROWS: (&str, &str) = ("etcd-rows", "true");
+pub const ETCD_ROWS_HEADER: (&str, &str) = ("etcd-rows", "true");
 
 /// A page of the rows of one shard. Its keys and values are escaped as in the files of a backup.
 #[derive(Clone, Debug, Serialize, Deserialize)]

@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use super::ErrorCode;
 
 /// The header that makes `/scan` include the TTL of each row. It is ignored before cluster version 18.
-pub const WANT_TTLS: (&str, &str) = ("want-ttls", "1");
+pub const WANT_TTLS_HEADER: (&str, &str) = ("want-ttls", "1");
 
 /// A key with its new value.
 #[derive(Clone, Debug, Serialize)]

@@ -27,17 +27,17 @@ use crate::{
     },
     client::{
         Client,
-        denials::Denials,
+        denials::DenialTracker,
         http::{Answer, RequestError, host_of, reason},
         key_path,
         tool::parse,
     },
-    env::{Env, Raise, within},
+    env::{Env, SignalSender, within},
     etcd_layer::rows::RESERVED,
     http::export,
     probe::probe,
     types::{ClusterId, Instant},
-    wire::CutId,
+    wire::ConsistentSnapshotId,
 };
 
 /// Pauses between two tries, and the number of tries for one shard.
@@ -60,7 +60,7 @@ pub enum Moments {
     /// One for all shards, if the cluster has cuts.
     One,
     /// That of this cut. The backup fails if the cut ends first.
-    Of(CutId),
+    Of(ConsistentSnapshotId),
     /// One for each shard.
     PerShard,
 }
@@ -157,7 +157,7 @@ pub async fn back_up_since<E: Env>(
     }
     if let Some(cut) = copier.source.cut() {
         // The cut also ends by itself.
-        let path = format!("/cuts?{}", export::cut_parameter(cut));
+        let path = format!("/cuts?{}", export::snapshot_parameter(cut));
         let _ = copier.ask("DELETE", &path).await;
     }
     let bytes = meter.lock().expect("no holder panics").bytes;
@@ -186,7 +186,7 @@ struct Copier<'a, E: Env, P> {
     /// Whether the caller has named the cut, so that no other one will do.
     is_cut_given: bool,
     /// See [`Self::keep_cut_alive`].
-    keep_alive: Option<Raise>,
+    keep_alive: Option<SignalSender>,
     on_progress: P,
 }
 
@@ -209,7 +209,7 @@ impl Source {
 #[derive(Default)]
 struct Tries {
     count: u32,
-    denials: Denials,
+    denials: DenialTracker,
     /// The last error of each node, by its place in the list. A node that is down must not hide why the others refuse.
     errors: BTreeMap<usize, String>,
 }
@@ -279,7 +279,7 @@ impl<'a, E: Env, P: FnMut(Progress<'_>)> Copier<'a, E, P> {
             return Ok(());
         }
         let is_denied = matches!(trouble, Trouble::Denied(_));
-        let is_final = tries.denials.are_final(self.env, &self.nodes[self.turn..=self.turn], is_denied).await;
+        let is_final = tries.denials.is_permanent(self.env, &self.nodes[self.turn..=self.turn], is_denied).await;
         let why = match trouble {
             Trouble::Nodes(why) => why,
             Trouble::Denied(why) if !is_final => why,

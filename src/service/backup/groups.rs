@@ -8,10 +8,10 @@ use super::{
     pairs::{Entry, Pairs},
 };
 use crate::{
-    api::batch::put_bytes,
+    api::batch::append_field,
     client::{
         Failure,
-        tool::{Request, Tool},
+        tool::{Request, ToolClient},
     },
     env::Env,
     probe::probe,
@@ -48,7 +48,7 @@ impl Group {
 
     /// Whether all keys are written. After `Ok(false)` none is, and each needs a write of its own: that gives the
     /// others no part in the refusal of one.
-    pub async fn write<E: Env>(&self, tool: &Tool<E>) -> Result<bool, Failure> {
+    pub async fn write<E: Env>(&self, tool: &ToolClient<E>) -> Result<bool, Failure> {
         if self.0.len() <= 1 {
             return Ok(false);
         }
@@ -63,10 +63,10 @@ impl Group {
         let mut json = Vec::from(r#"{"then":["#);
         for (place, (key, entry)) in self.0.iter().enumerate() {
             json.extend_from_slice(if place == 0 { br#"{"op":"set""# } else { br#",{"op":"set""# });
-            put_bytes(&mut json, "key", key);
-            put_bytes(&mut json, "value", &entry.value);
+            append_field(&mut json, "key", key);
+            append_field(&mut json, "value", &entry.value);
             if let Some(ttl) = entry.ttl() {
-                put_bytes(&mut json, "ttl", ttl.as_bytes());
+                append_field(&mut json, "ttl", ttl.as_bytes());
             }
             json.push(b'}');
         }

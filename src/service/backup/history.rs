@@ -7,7 +7,7 @@
 
 use crate::{
     api::export::{Next, Page},
-    etcd_layer::rows::{Head, RESERVED, Rows},
+    etcd_layer::rows::{Head, RESERVED, RowKeys},
     http::rows::{escape, unescape},
     types::KeyRange,
 };
@@ -21,15 +21,15 @@ pub(super) struct DeadRows {
 
 impl DeadRows {
     /// The applied log of the keyspace with this `head`, its parts, and the rows that count the applier's transactions.
-    pub fn of(rows: &Rows, head: &Head) -> DeadRows {
+    pub fn of(rows: &RowKeys, head: &Head) -> DeadRows {
         // A log row has its last revision in its key, and a part has the revision before its log row.
         let log = KeyRange { start: rows.log(0).into(), end: rows.log(head.applied.saturating_add(1)).into() };
         let parts = KeyRange { start: rows.part(0, 0, 0).into(), end: rows.part(head.applied, 0, 0).into() };
-        DeadRows { keyspace: rows.all(), ranges: [log, parts, KeyRange::of_prefix(&rows.step())] }
+        DeadRows { keyspace: rows.all(), ranges: [log, parts, KeyRange::of_prefix(&rows.legacy_fence())] }
     }
 
     /// Leaves out nothing, for rows that only look like a keyspace, or whose mark is not known.
-    pub fn none(rows: &Rows) -> DeadRows {
+    pub fn none(rows: &RowKeys) -> DeadRows {
         let empty = || KeyRange { start: rows.head().into(), end: rows.head().into() };
         DeadRows { keyspace: rows.all(), ranges: [empty(), empty(), empty()] }
     }
@@ -98,7 +98,7 @@ mod tests {
 
     #[test]
     fn the_next_page_begins_behind_dead_rows_and_within_its_shard() {
-        let rows = Rows::of("shop");
+        let rows = RowKeys::for_keyspace("shop");
         let dead = DeadRows::of(&rows, &Head { revision: 9, applied: 7, ..Head::default() });
         let next = |from: &[u8], end: &[u8]| {
             let mut page = page(Some(from), end);

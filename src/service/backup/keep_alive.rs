@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use crate::{
     client::Client,
-    env::{Env, Raise},
+    env::{Env, SignalSender},
     http::export,
 };
 
@@ -14,11 +14,11 @@ const INTERVAL: Duration = Duration::from_secs(2);
 const FROM: &str = "\\x00";
 
 /// Reads one row of `cut` again and again, in a task of its own, until the result is dropped.
-pub(super) fn keep_alive<E: Env>(env: &E, nodes: &[String], cut: &str) -> Raise {
-    let stop = Raise::new();
+pub(super) fn keep_alive<E: Env>(env: &E, nodes: &[String], cut: &str) -> SignalSender {
+    let stop = SignalSender::new();
     let stopped = stop.signal();
     let client = Client::with_env(env.clone(), nodes);
-    let path = format!("{}&{}", export::path(FROM, None, 1), export::cut_parameter(cut));
+    let path = format!("{}&{}", export::path(FROM, None, 1), export::snapshot_parameter(cut));
     let clock = env.clone();
     env.spawn("keep-alive of a cut", async move {
         loop {

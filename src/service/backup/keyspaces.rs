@@ -12,20 +12,19 @@ use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 
 use super::{history::DeadRows, pairs::Pairs};
 use crate::{
-    api::{self, export::ETCD_ROWS},
+    api::{self, export::ETCD_ROWS_HEADER},
     client::{
-        Failure, Page, Step, Txn, When, failure,
+        Failure, Page, Step, Txn, When, failure_from_response,
         http::Answer,
-        page,
-        tool::{Request, Tool},
-        txn_result,
+        parse_page, parse_txn_result,
+        tool::{Request, ToolClient},
     },
     env::Env,
     etcd_layer::{
         Message,
-        rows::{self, Head, RESERVATION, RESERVED, Rows},
+        rows::{self, Head, RESERVATION_VALUE, RESERVED, RowKeys},
     },
-    types::brief,
+    types::abbreviate_key,
 };
 
 /// Rows in one transaction, beside the head.
@@ -63,7 +62,7 @@ impl Keyspace {
 
     /// `None` if the head row is malformed.
     pub fn head(&self) -> Option<Head> {
-        Head::read(self.row.as_ref()).ok()
+        Head::decode_row(self.row.as_ref()).ok()
     }
 
     /// Whether no key was ever written, and no tool has closed it.
@@ -78,7 +77,7 @@ impl Keyspace {
 
     /// A transaction on the condition that the head is still the same.
     fn unchanged(&self) -> Txn {
-        let head = Rows::of(&self.name).head();
+        let head = RowKeys::for_keyspace(&self.name).head();
         match &self.row {
             Some(row) => Txn::new().when_value(head, row),
             None => Txn::new().when(head, When::Absent),
@@ -95,7 +94,7 @@ pub(super) enum InUse {
 
 /// The keyspaces of a cluster.
 pub struct Keyspaces<'a, E: Env> {
-    tool: &'a Tool<E>,
+    tool: &'a ToolClient<E>,
 }
 
 impl<E: Env> Clone for Keyspaces<'_, E> {
@@ -106,23 +105,23 @@ impl<E: Env> Clone for Keyspaces<'_, E> {
 
 impl<'a, E: Env> Keyspaces<'a, E> {
     /// The keyspaces of the cluster that `tool` calls.
-    pub fn of(tool: &'a Tool<E>) -> Self {
+    pub fn of(tool: &'a ToolClient<E>) -> Self {
         Keyspaces { tool }
     }
 
     /// All keyspaces that have a row, ascending by name.
     pub async fn list(&self) -> Result<Vec<Keyspace>, Failure> {
         let mut found = Vec::new();
-        if self.get(RESERVED).await?.is_none_or(|value| value != RESERVATION) {
+        if self.get(RESERVED).await?.is_none_or(|value| value != RESERVATION_VALUE) {
             return Ok(found);
         }
-        let mut start = Some(Bytes::from(rows::keyspaces().start));
+        let mut start = Some(Bytes::from(rows::keyspaces_range().start));
         while let Some(from) = start {
             let Page { rows, next } = self.scan(&from, "keys-only=true&limit=1").await?;
             start = next;
-            if let Some(name) = rows.first().and_then(|(key, _)| Rows::name_in(key)) {
+            if let Some(name) = rows.first().and_then(|(key, _)| RowKeys::keyspace_of(key)) {
                 found.push(self.read(name).await?);
-                start = Some(Rows::of(name).all().end.into());
+                start = Some(RowKeys::for_keyspace(name).all().end.into());
             }
         }
         Ok(found)
@@ -130,19 +129,19 @@ impl<'a, E: Env> Keyspaces<'a, E> {
 
     /// The keyspace `name`, which need not have a row.
     pub async fn read(&self, name: &str) -> Result<Keyspace, Failure> {
-        Ok(Keyspace { name: name.into(), row: self.get(&Rows::of(name).head()).await? })
+        Ok(Keyspace { name: name.into(), row: self.get(&RowKeys::for_keyspace(name).head()).await? })
     }
 
     /// The user who has inherited the keyspace of the time without users.
     pub async fn default_owner(&self) -> Result<Option<String>, Failure> {
-        Ok(self.get(&rows::default_owner()).await?.map(|name| String::from_utf8_lossy(&name).into_owned()))
+        Ok(self.get(&rows::default_owner_key()).await?.map(|name| String::from_utf8_lossy(&name).into_owned()))
     }
 
     /// Lets `user` inherit the keyspace of the time without users. Repeating that changes nothing.
     pub async fn give(&self, user: &str) -> Result<(), Failure> {
         let own = self.read(user).await?;
-        let txn = own.unchanged().when(rows::default_owner(), When::Absent);
-        if own.is_unused() && self.commit(&txn.then(Step::set(rows::default_owner(), user))).await? {
+        let txn = own.unchanged().when(rows::default_owner_key(), When::Absent);
+        if own.is_unused() && self.commit(&txn.then(Step::set(rows::default_owner_key(), user))).await? {
             return Ok(());
         }
         match self.default_owner().await? {
@@ -175,7 +174,7 @@ impl<'a, E: Env> Keyspaces<'a, E> {
             let mut txn = keyspace.unchanged();
             if keyspace.is_unused() && !name.is_empty() {
                 match self.default_owner().await? {
-                    None => txn = txn.when(rows::default_owner(), When::Absent),
+                    None => txn = txn.when(rows::default_owner_key(), When::Absent),
                     Some(owner) if owner == name => {
                         let why = format!("{name} has got the keyspace {DEFAULT} for good, and a user has only one");
                         return Err(Failure::Invalid(why));
@@ -198,12 +197,12 @@ impl<'a, E: Env> Keyspaces<'a, E> {
 
     /// Fails if clients could not write `key`, since one of its rows would have too long a key.
     pub async fn check_length(&self, name: &str, key: &[u8]) -> Result<(), Failure> {
-        let rows = Rows::of(name);
+        let rows = RowKeys::for_keyspace(name);
         self.get(&rows.attachment(0, key)).await.map(drop).map_err(|failure| match failure {
             Failure::Invalid(why) => Failure::Invalid(format!(
                 "the key {} needs a limits.key-bytes-max of {} ({why})",
-                brief(key),
-                key.len() + rows.overhead()
+                abbreviate_key(key),
+                key.len() + rows.key_overhead()
             )),
             other => other,
         })
@@ -211,7 +210,7 @@ impl<'a, E: Env> Keyspaces<'a, E> {
 
     /// `None` if a condition of `txn` does not hold.
     async fn close_if(&self, name: &str, txn: Txn) -> Result<Option<Closed<'a, E>>, Failure> {
-        let rows = Rows::of(name);
+        let rows = RowKeys::for_keyspace(name);
         // Clients may still add a few revisions, which are nothing beside the raise of a restore.
         let former_revision = self.read(name).await?.head().map_or(0, |head| head.highest_revision());
         let head = Head { is_closed: true, generation: self.generation(), former_revision, ..Head::empty() };
@@ -234,7 +233,7 @@ impl<'a, E: Env> Keyspaces<'a, E> {
     async fn get(&self, key: &[u8]) -> Result<Option<Bytes>, Failure> {
         let body = Txn::new().then(Step::get(key)).body();
         let body = accepted(self.tool.read(transaction(&body)).await?)?;
-        let result = txn_result(&body).and_then(|result| result.results?.pop());
+        let result = parse_txn_result(&body).and_then(|result| result.results?.pop());
         Ok(result.ok_or_else(not_understood)?.value)
     }
 
@@ -243,14 +242,14 @@ impl<'a, E: Env> Keyspaces<'a, E> {
         let start = BASE64_STANDARD.encode(start);
         let start = utf8_percent_encode(&start, NON_ALPHANUMERIC);
         let path = format!("/scan?{options}&consistent=false&start-base64={start}");
-        let answer = self.tool.read(Request { headers: &[ETCD_ROWS], ..Request::get(&path) }).await?;
-        page(&accepted(answer)?).ok_or_else(not_understood)
+        let answer = self.tool.read(Request { headers: &[ETCD_ROWS_HEADER], ..Request::get(&path) }).await?;
+        parse_page(&accepted(answer)?).ok_or_else(not_understood)
     }
 
     /// Whether the conditions have held.
     async fn commit(&self, txn: &Txn) -> Result<bool, Failure> {
         let body = accepted(self.tool.write(transaction(&txn.body())).await?)?;
-        Ok(txn_result(&body).ok_or_else(not_understood)?.is_then)
+        Ok(parse_txn_result(&body).ok_or_else(not_understood)?.is_then)
     }
 }
 
@@ -259,7 +258,7 @@ pub struct Closed<'a, E: Env> {
     keyspaces: Keyspaces<'a, E>,
     keyspace: Keyspace,
     /// The keys of its rows.
-    pub rows: Rows,
+    pub rows: RowKeys,
     /// The highest revision that it had before.
     pub former_revision: i64,
     batch_bytes: usize,
@@ -284,7 +283,10 @@ impl<E: Env> Closed<'_, E> {
                 Err(Failure::Invalid(why)) => {
                     let row = key.strip_prefix(&self.rows.current(&[])[..]).unwrap_or(key);
                     let limits = "limits.key-bytes-max, limits.value-bytes-max";
-                    return Err(Failure::Invalid(format!("the row of {} is refused: {why} ({limits})", brief(row))));
+                    return Err(Failure::Invalid(format!(
+                        "the row of {} is refused: {why} ({limits})",
+                        abbreviate_key(row)
+                    )));
                 }
                 Err(failure) => return Err(failure),
             }
@@ -304,7 +306,7 @@ impl<E: Env> Closed<'_, E> {
 
     /// Lets the copy of the keyspace with `head` serve, at a revision that no client has seen. Gives that revision.
     pub(super) async fn open_raised(self, head: &Head) -> Result<i64, Failure> {
-        let (head, log) = head.raised(self.former_revision);
+        let (head, log) = head.with_bumped_revision(self.former_revision);
         let (revision, log) = (head.revision, Step::set(self.rows.log(head.revision), log.encode_to_vec()));
         self.open(head, vec![log]).await.map(|()| revision)
     }
@@ -368,11 +370,11 @@ fn batch(changes: &[Change], Position { change: first, offset }: Position, bytes
 }
 
 fn transaction(body: &[u8]) -> Request<'_> {
-    Request { method: "POST", headers: &[ETCD_ROWS], body, ..Request::get("/txn") }
+    Request { method: "POST", headers: &[ETCD_ROWS_HEADER], body, ..Request::get("/txn") }
 }
 
 fn accepted(answer: Answer) -> Result<Bytes, Failure> {
-    if answer.status == 200 { Ok(answer.body) } else { Err(failure(&answer)) }
+    if answer.status == 200 { Ok(answer.body) } else { Err(failure_from_response(&answer)) }
 }
 
 fn not_understood() -> Failure {

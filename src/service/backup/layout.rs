@@ -17,7 +17,7 @@ use crate::{
         operators::Operators,
         settings::Settings,
     },
-    client::tool::{Request, Tool, parse},
+    client::tool::{Request, ToolClient, parse},
     config::{ClusterSettings, Config},
     env::Env,
     probe::probe,
@@ -45,13 +45,13 @@ pub(super) struct Layout {
 
 impl Layout {
     /// `None` if the user may not see the shards.
-    pub async fn read<E: Env>(tool: &Tool<E>) -> Option<Layout> {
+    pub async fn read<E: Env>(tool: &ToolClient<E>) -> Option<Layout> {
         let mut layout = Layout { boundaries: Vec::new(), made: Vec::new() };
         layout.refresh(tool).await.map(|()| layout)
     }
 
     /// Asks for the boundaries again, since shards split while they are loaded.
-    pub async fn refresh<E: Env>(&mut self, tool: &Tool<E>) -> Option<()> {
+    pub async fn refresh<E: Env>(&mut self, tool: &ToolClient<E>) -> Option<()> {
         let shards: Shards = ask(tool, "/shards").await?;
         let starts = shards.shards.into_iter().flatten().map(|shard| shard.range.start_key());
         // Prophet hears of a split a little late.
@@ -68,7 +68,7 @@ impl Layout {
 
     /// Splits the shards that these rows would overfill, and waits while Prophet spreads the parts. `pieces` has the
     /// first key and the bytes of each run of rows, ascending.
-    pub async fn prepare<E: Env>(&mut self, tool: &Tool<E>, pieces: &[(&[u8], u64)]) {
+    pub async fn prepare<E: Env>(&mut self, tool: &ToolClient<E>, pieces: &[(&[u8], u64)]) {
         let Some(settings) = settings(tool).await else { return };
         let keys = self.split_keys(pieces, settings.shard_capacity);
         self.made = split(tool, &keys, PARALLEL_LEVELS).await;
@@ -105,7 +105,7 @@ impl Layout {
 
 /// Splits at the middle key first, so that both halves can go on at once for some `levels`. Gives the keys at which it
 /// has split, and makes no further request in a half after a failure.
-fn split<'a, E: Env>(tool: &'a Tool<E>, keys: &'a [&'a [u8]], levels: u32) -> BoxFuture<'a, Vec<Vec<u8>>> {
+fn split<'a, E: Env>(tool: &'a ToolClient<E>, keys: &'a [&'a [u8]], levels: u32) -> BoxFuture<'a, Vec<Vec<u8>>> {
     async move {
         let (left, rest) = keys.split_at(keys.len() / 2);
         let Some((key, right)) = rest.split_first() else { return Vec::new() };
@@ -125,7 +125,7 @@ fn split<'a, E: Env>(tool: &'a Tool<E>, keys: &'a [&'a [u8]], levels: u32) -> Bo
 }
 
 /// Waits until two looks in a row find no operator, or for `timeout`.
-async fn await_moves<E: Env>(tool: &Tool<E>, timeout: Duration) {
+async fn await_moves<E: Env>(tool: &ToolClient<E>, timeout: Duration) {
     let deadline = tool.env().now() + timeout;
     let mut calm_looks = 0;
     while calm_looks < 2 && tool.env().now() < deadline {
@@ -135,7 +135,7 @@ async fn await_moves<E: Env>(tool: &Tool<E>, timeout: Duration) {
     }
 }
 
-async fn settings<E: Env>(tool: &Tool<E>) -> Option<ClusterSettings> {
+async fn settings<E: Env>(tool: &ToolClient<E>) -> Option<ClusterSettings> {
     let mut settings = Config::default().cluster;
     for setting in ask::<_, Settings>(tool, "/config").await?.settings {
         // A later release may have settings that this one does not know.
@@ -144,7 +144,7 @@ async fn settings<E: Env>(tool: &Tool<E>) -> Option<ClusterSettings> {
     Some(settings)
 }
 
-async fn ask<E: Env, T: DeserializeOwned>(tool: &Tool<E>, path: &str) -> Option<T> {
+async fn ask<E: Env, T: DeserializeOwned>(tool: &ToolClient<E>, path: &str) -> Option<T> {
     parse(&tool.try_once(Request::get(path)).await.ok()?).ok()
 }
 

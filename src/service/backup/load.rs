@@ -21,7 +21,7 @@ use crate::{
     client::{
         Failure,
         http::{Answer, reason},
-        tool::{Request, Tool},
+        tool::{Request, ToolClient},
     },
     env::Env,
     http::kv,
@@ -70,7 +70,7 @@ pub async fn load<E: Env>(
     sums: Sums,
     on_key: impl Fn() + Clone + Send + 'static,
 ) -> Sums {
-    let tool = Arc::new(Tool::new(env, nodes, tries.give_up));
+    let tool = Arc::new(ToolClient::new(env, nodes, tries.give_up));
     let mut layout = Layout::read(&tool).await;
     if let Some(layout) = &mut layout {
         let pieces: Vec<_> =
@@ -89,7 +89,7 @@ pub(super) enum Present {
 
 /// As [`load`]. All batches of a restore share one `tool`, and so its sessions and its knowledge of silent nodes.
 pub(super) async fn write_pairs<E: Env>(
-    tool: &Arc<Tool<E>>,
+    tool: &Arc<ToolClient<E>>,
     pairs: Pairs,
     present: Present,
     layout: Option<&mut Layout>,
@@ -130,7 +130,7 @@ pub(super) async fn write_pairs<E: Env>(
     };
     for_each(tool.env(), singles, in_flight, write_one).await;
     let mut sums = std::mem::take(&mut *lock(&progress.sums));
-    let retried = tool.take_retried();
+    let retried = tool.take_retry_counts();
     sums.tried_again += retried.after_refusal;
     sums.repeated += retried.after_unknown;
     sums
@@ -193,7 +193,7 @@ async fn for_each<E: Env, T: Send + 'static, F: Future<Output = ()> + Send>(
     let _ = finished.recv().await;
 }
 
-async fn write_group<E: Env>(tool: Arc<Tool<E>>, mut group: Group, progress: Arc<Progress<impl Fn()>>) {
+async fn write_group<E: Env>(tool: Arc<ToolClient<E>>, mut group: Group, progress: Arc<Progress<impl Fn()>>) {
     group.0.retain_mut(|(_, entry)| progress.shorten_ttl(tool.env(), entry));
     let outcome = match group.write(&tool).await {
         Ok(false) => return lock(&progress.singles).extend(group.0),
@@ -204,7 +204,7 @@ async fn write_group<E: Env>(tool: Arc<Tool<E>>, mut group: Group, progress: Arc
 }
 
 /// The value goes as it is: the escapes of JSON would make a valid value longer than a body may be.
-async fn write<E: Env>(tool: &Tool<E>, key: &[u8], entry: &Entry, present: Present) -> Result<Answer, Failure> {
+async fn write<E: Env>(tool: &ToolClient<E>, key: &[u8], entry: &Entry, present: Present) -> Result<Answer, Failure> {
     let duration = entry.ttl();
     let ttl = |separator| duration.as_ref().map_or_else(String::new, |duration| format!("{separator}ttl={duration}"));
     let path = format!("{}{}", kv::path(key), ttl('?'));

@@ -20,16 +20,16 @@ use crate::{
     client::{
         Failure,
         http::{Answer, host_of},
-        tool::{Request, Tool, parse},
+        tool::{Request, ToolClient, parse},
     },
     env::Env,
-    front::hash_digits,
+    gateway::token_hash_hex,
     types::ClusterVersion,
 };
 
 /// The user with whose token a restore writes into a cluster that it has protected. The backup has only hashes of the
 /// tokens of its own users.
-pub(super) const RESTORER: &str = crate::types::User::RESTORER;
+pub(super) const RESTORER: &str = crate::types::User::RESTORE_ADMIN;
 
 /// A node that reaches Prophet knows of a new user within this time.
 const USERS_SPREAD_WITHIN: Duration = Duration::from_secs(7);
@@ -39,7 +39,7 @@ const POLL: Duration = Duration::from_millis(200);
 
 /// An administrator of the cluster into which a backup is restored.
 pub(super) struct Administrator<E: Env> {
-    pub tool: Arc<Tool<E>>,
+    pub tool: Arc<ToolClient<E>>,
     /// The time for which a request is repeated, or its effect awaited.
     pub timeout: Duration,
     /// Sentences about the changes, and about users and settings that stay as they are.
@@ -115,8 +115,8 @@ impl<E: Env> Administrator<E> {
     /// Makes this administrator the first user of the cluster of `nodes`, which takes any token until then.
     pub async fn protect(&mut self, nodes: &[String], token: &str) -> Result<(), String> {
         let nodes: Vec<_> = nodes.iter().map(|node| format!("{token}@{}", host_of(node))).collect();
-        self.tool = Arc::new(Tool::new(self.tool.env(), &nodes, self.timeout));
-        let token_hash = hash_digits(token.as_bytes());
+        self.tool = Arc::new(ToolClient::new(self.tool.env(), &nodes, self.timeout));
+        let token_hash = token_hash_hex(token.as_bytes());
         let user = ExportedUser {
             name: RESTORER.into(),
             token_hash,

@@ -25,9 +25,9 @@ use super::{
 use crate::{
     api::export::Metadata,
     env::Lock,
-    etcd_layer::rows::{RESERVATION, RESERVED},
+    etcd_layer::rows::{RESERVATION_VALUE, RESERVED},
     http::rows::{FIRST_LINE, escape},
-    wire::CutId,
+    wire::ConsistentSnapshotId,
 };
 
 /// The last line begins with this.
@@ -257,7 +257,7 @@ impl Backup {
     }
 
     /// The cut that all files show.
-    pub fn cut(&self) -> Option<CutId> {
+    pub fn cut(&self) -> Option<ConsistentSnapshotId> {
         self.cut.as_ref()?.parse().ok()
     }
 
@@ -473,7 +473,7 @@ impl Writer {
 
     /// Counts the rows of the etcd layer among the `lines` of an exported page.
     pub fn count_etcd_rows(&mut self, lines: &str) {
-        let first = format!("{}\t{}", escape(RESERVED), escape(RESERVATION));
+        let first = format!("{}\t{}", escape(RESERVED), escape(RESERVATION_VALUE));
         for line in lines.split_terminator('\n') {
             self.is_in_etcd_rows |= line == first;
             self.etcd_rows += usize::from(self.is_in_etcd_rows);

@@ -13,16 +13,16 @@ use super::{
 };
 use crate::{
     api::ErrorCode,
-    api::export::{ETCD_ROWS, Next, Page},
+    api::export::{ETCD_ROWS_HEADER, Next, Page},
     buggify::buggify,
-    client::http::Refused,
+    client::http::ErrorFields,
     client::{
         Client,
         http::{Answer, RequestError, reason},
         tool::parse,
     },
     env::Env,
-    etcd_layer::rows::{Head, RESERVATION, RESERVED, Rows},
+    etcd_layer::rows::{Head, RESERVATION_VALUE, RESERVED, RowKeys},
     http::{
         export,
         rows::{escape, unescape},
@@ -79,7 +79,7 @@ impl From<RequestError> for Trouble {
 /// The JSON of `answer`, if it has succeeded.
 pub(super) fn accepted<T: DeserializeOwned>(answer: &Answer) -> Result<T, Trouble> {
     let is_lost =
-        || Refused::of(answer).and_then(|refused| refused.code).as_deref() == Some(ErrorCode::ValueLost.into());
+        || ErrorFields::parse(answer).and_then(|refused| refused.code).as_deref() == Some(ErrorCode::ValueLost.into());
     parse(answer).map_err(|why| match answer.status {
         401 | 403 => Trouble::Denied(why),
         _ if is_lost() => Trouble::Lost(why),
@@ -167,9 +167,9 @@ impl<'a, E: Env> Reader<'a, E> {
     async fn drop_dead_rows(&self, page: &mut Page, known: &mut Option<DeadRows>) -> Result<(), Trouble> {
         let mut places = Vec::new();
         for (place, key) in reserved_rows(page) {
-            let Some(name) = Rows::name_in(&key) else { continue };
+            let Some(name) = RowKeys::keyspace_of(&key) else { continue };
             if !known.as_ref().is_some_and(|dead| dead.judges(&key)) {
-                *known = Some(self.dead_rows(&Rows::of(name)).await?);
+                *known = Some(self.dead_rows(&RowKeys::for_keyspace(name)).await?);
             }
             if known.as_ref().is_some_and(|dead| dead.contains(&key)) {
                 places.push(place);
@@ -183,12 +183,12 @@ impl<'a, E: Env> Reader<'a, E> {
     }
 
     /// The head lies behind the log, so it is read out of turn.
-    async fn dead_rows(&self, rows: &Rows) -> Result<DeadRows, Trouble> {
+    async fn dead_rows(&self, rows: &RowKeys) -> Result<DeadRows, Trouble> {
         // Without the reservation these are the keys of a client.
-        if self.value(RESERVED).await?.is_none_or(|value| value != RESERVATION) {
+        if self.value(RESERVED).await?.is_none_or(|value| value != RESERVATION_VALUE) {
             return Ok(DeadRows::none(rows));
         }
-        let head = Head::read(self.value(&rows.head()).await?.map(Into::into).as_ref());
+        let head = Head::decode_row(self.value(&rows.head()).await?.map(Into::into).as_ref());
         Ok(head.map_or_else(|_| DeadRows::none(rows), |head| DeadRows::of(rows, &head)))
     }
 
@@ -204,7 +204,7 @@ impl<'a, E: Env> Reader<'a, E> {
     async fn export(&self, from: &str, view: Option<&str>, cut: &str) -> Result<Answer, RequestError> {
         let bytes_max = self.pace.page_bytes;
         // The rows of a keyspace fit together only if they are of one moment.
-        let header = (!cut.is_empty()).then_some(ETCD_ROWS);
+        let header = (!cut.is_empty()).then_some(ETCD_ROWS_HEADER);
         let path = export::path(from, view, bytes_max) + cut;
         if path.len() > PATH_BYTES_MAX {
             let path = export::path_without_key(view, bytes_max) + cut;
@@ -215,7 +215,7 @@ impl<'a, E: Env> Reader<'a, E> {
 
     /// Reads a page, and waits as long as the rate demands.
     pub async fn page(&self, from: &str, view: Option<&str>) -> Result<Page, Trouble> {
-        let cut = self.cut.as_deref().map_or_else(String::new, |cut| format!("&{}", export::cut_parameter(cut)));
+        let cut = self.cut.as_deref().map_or_else(String::new, |cut| format!("&{}", export::snapshot_parameter(cut)));
         let view = view.filter(|_| cut.is_empty());
         let answer = self.export(from, view, &cut).await?;
         if answer.status == 400 && !cut.is_empty() {

@@ -10,12 +10,12 @@ use super::{
     restore_keyspaces::{Contents, Outcome, Restoring},
 };
 use crate::{
-    client::tool::Tool,
+    client::tool::ToolClient,
     env::Env,
     etcd_layer::{
         Message,
         proto::KeyValue,
-        rows::{self, Head, LogRow, RESERVATION, RESERVED, Rows},
+        rows::{self, Head, LogRow, RESERVATION_VALUE, RESERVED, RowKeys},
     },
     types::KeyRange,
 };
@@ -32,22 +32,22 @@ impl Rescued {
     /// Removes the rows of the etcd layer from `pairs`, if their cluster had reserved the range. As plain keys they would
     /// reserve the range halfway through the load, or be shown to clients.
     pub fn take(pairs: &mut Pairs) -> Rescued {
-        let first = pairs.range(rows::keyspaces().start..).next();
-        let is_reserved = pairs.get(RESERVED).is_some_and(|entry| entry.value == RESERVATION)
-            || first.is_some_and(|(key, entry)| rows::is_of_keyspace(key, &entry.value));
+        let first = pairs.range(rows::keyspaces_range().start..).next();
+        let is_reserved = pairs.get(RESERVED).is_some_and(|entry| entry.value == RESERVATION_VALUE)
+            || first.is_some_and(|(key, entry)| rows::is_keyspace_row(key, &entry.value));
         if !is_reserved {
             return Rescued::default();
         }
         let (mut rescued, mut by_name) = (Rescued::default(), BTreeMap::<String, Pairs>::new());
         for (key, entry) in pairs.split_off(RESERVED) {
-            if key == rows::default_owner() {
+            if key == rows::default_owner_key() {
                 rescued.default_owner = String::from_utf8(entry.value).ok().filter(|name| !name.contains('\0'));
-            } else if let Some(name) = Rows::name_in(&key) {
+            } else if let Some(name) = RowKeys::keyspace_of(&key) {
                 by_name.entry(name.to_owned()).or_default().insert(key, entry);
             }
         }
         for (name, pairs) in by_name {
-            let head = fit_head(&Rows::of(&name), &pairs);
+            let head = fit_head(&RowKeys::for_keyspace(&name), &pairs);
             if !head.is_unused() {
                 rescued.keyspaces.push((name, head, pairs));
             }
@@ -73,7 +73,7 @@ impl Rescued {
             return (first.await, Vec::new());
         }
         let (tool, mut contents, mut rows) =
-            (Tool::new(env, nodes, tries.give_up), Contents::default(), BTreeMap::new());
+            (ToolClient::new(env, nodes, tries.give_up), Contents::default(), BTreeMap::new());
         contents.default_owner = self.default_owner;
         for (name, head, pairs) in self.keyspaces {
             contents.heads.push((name.clone(), Some(head)));
@@ -86,9 +86,9 @@ impl Rescued {
 
 /// A head at the highest revision in `pairs`, whose log is whole from its mark on. Shards that were behind or missing
 /// may have left a gap, and then the current rows count as they are.
-fn fit_head(rows: &Rows, pairs: &Pairs) -> Head {
+fn fit_head(rows: &RowKeys, pairs: &Pairs) -> Head {
     let within = |range: KeyRange| pairs.range(range.start..range.end).map(|(_, entry)| &entry.value[..]);
-    let stored = pairs.get(&rows.head()[..]).and_then(|row| Head::read(Some(&row.value.clone().into())).ok());
+    let stored = pairs.get(&rows.head()[..]).and_then(|row| Head::decode_row(Some(&row.value.clone().into())).ok());
     let stored = stored.unwrap_or_else(Head::empty);
     let current = within(KeyRange::of_prefix(&rows.current(&[]))).filter_map(|row| KeyValue::decode(row).ok());
     let last_row = within(KeyRange { start: rows.log(0).into(), end: rows.head().into() }).next_back();
@@ -112,7 +112,7 @@ mod tests {
 
     #[test]
     fn the_mark_stands_behind_a_gap_in_the_log_and_a_lost_head_is_made_anew() {
-        let rows = Rows::of("");
+        let rows = RowKeys::for_keyspace("");
         let row = |key: bytes::Bytes, value: Vec<u8>| (key.to_vec(), Entry::permanent(value));
         let log = |after, last| row(rows.log(last), LogRow { after, last, ..LogRow::default() }.encode_to_vec());
         let head = |revision, applied| row(rows.head(), Head { revision, applied, ..Head::default() }.encode_to_vec());

@@ -19,17 +19,17 @@ use super::{
 use crate::{
     api::{
         cluster::Prophet,
-        export::ETCD_ROWS,
+        export::ETCD_ROWS_HEADER,
         keys::Scanned,
         users::{User, Users},
     },
     client::{
-        Failure, page,
-        tool::{Request, Tool, parse},
+        Failure, parse_page,
+        tool::{Request, ToolClient, parse},
     },
     env::Env,
-    etcd_layer::rows::{RESERVATION, RESERVED},
-    front::hash_digits,
+    etcd_layer::rows::{RESERVATION_VALUE, RESERVED},
+    gateway::token_hash_hex,
     http::rows::unescape,
 };
 
@@ -67,7 +67,7 @@ struct Target {
 }
 
 impl Target {
-    async fn of<E: Env>(tool: &Tool<E>, backup: &Backup) -> Result<Target, String> {
+    async fn of<E: Env>(tool: &ToolClient<E>, backup: &Backup) -> Result<Target, String> {
         let Prophet { cluster_id, .. } = tool.get("/prophet").await?;
         let is_new = backup.cluster != Some(cluster_id);
         let has_users =
@@ -84,13 +84,13 @@ pub async fn locks_out<E: Env>(env: &E, nodes: &[String], backup: &Backup, tries
     let Some((token, metadata)) = token.filter(|token| !token.is_empty()).zip(backup.metadata.as_ref()) else {
         return false;
     };
-    let hash = hash_digits(token.as_bytes());
+    let hash = token_hash_hex(token.as_bytes());
     if metadata.users.iter().any(|user| user.token_hash == hash) {
         return false;
     }
     // The restore itself reports a cluster that does not answer.
-    let tool = Tool::new(env, nodes, tries.give_up);
-    tool.reach().await.is_ok() && Target::of(&tool, backup).await.is_ok_and(|target| target.must_protect)
+    let tool = ToolClient::new(env, nodes, tries.give_up);
+    tool.check_reachable().await.is_ok() && Target::of(&tool, backup).await.is_ok_and(|target| target.must_protect)
 }
 
 /// Writes `backup` through all `nodes`. `on_key` is called for each key.
@@ -101,8 +101,8 @@ pub async fn restore<E: Env>(
     RestoreOptions { overwrite, tries, token }: RestoreOptions,
     on_key: impl Fn() + Clone + Send + 'static,
 ) -> Result<Restored, String> {
-    let tool = Arc::new(Tool::new(env, nodes, tries.give_up));
-    tool.reach().await.map_err(|error| error.to_string())?;
+    let tool = Arc::new(ToolClient::new(env, nodes, tries.give_up));
+    tool.check_reachable().await.map_err(|error| error.to_string())?;
     let mut admin = Administrator { tool, timeout: tries.give_up, notes: Vec::new(), refused: Vec::new() };
     let has_keys = has_keys(&admin.tool).await.map_err(|failure| failure.to_string())?;
     if has_keys && !overwrite {
@@ -170,11 +170,12 @@ pub async fn restore<E: Env>(
 }
 
 /// Whether clients of any protocol have keys in the cluster.
-async fn has_keys<E: Env>(tool: &Tool<E>) -> Result<bool, Failure> {
-    let answer = tool.read(Request { headers: &[ETCD_ROWS], ..Request::get("/scan?limit=1&consistent=false") }).await?;
+async fn has_keys<E: Env>(tool: &ToolClient<E>) -> Result<bool, Failure> {
+    let answer =
+        tool.read(Request { headers: &[ETCD_ROWS_HEADER], ..Request::get("/scan?limit=1&consistent=false") }).await?;
     let is_empty = parse::<Scanned>(&answer).map_err(Failure::Invalid)?.rows.is_empty();
-    let first = page(&answer.body).and_then(|page| page.rows.into_iter().next());
-    if first.is_some_and(|(key, value)| key == RESERVED && value == RESERVATION) {
+    let first = parse_page(&answer.body).and_then(|page| page.rows.into_iter().next());
+    if first.is_some_and(|(key, value)| key == RESERVED && value == RESERVATION_VALUE) {
         return Ok(!Keyspaces::of(tool).list().await?.iter().all(Keyspace::is_free));
     }
     Ok(!is_empty)
@@ -182,7 +183,7 @@ async fn has_keys<E: Env>(tool: &Tool<E>) -> Result<bool, Failure> {
 
 /// A key that is refused for good costs no other key. If the cluster does not serve, the later batches are not tried.
 async fn write_keys<E: Env>(
-    tool: &Arc<Tool<E>>,
+    tool: &Arc<ToolClient<E>>,
     backup: &Backup,
     in_flight: usize,
     on_key: impl Fn() + Clone + Send + 'static,

@@ -11,7 +11,7 @@ use super::{
     undo::Selection,
 };
 use crate::{
-    client::{Failure, tool::Tool},
+    client::{Failure, tool::ToolClient},
     env::Env,
     etcd_layer::rows::{self, Head, RESERVED},
 };
@@ -34,10 +34,12 @@ impl Contents {
         }
         let (mut contents, mut rows) = (Contents::default(), Rows::new(backup, RESERVED));
         while let Some((key, entry)) = rows.next_if(|_| true)? {
-            if key == rows::default_owner() {
+            if key == rows::default_owner_key() {
                 contents.default_owner = String::from_utf8(entry.value).ok().filter(|name| !name.contains('\0'));
-            } else if let Some(name) = rows::Rows::name_in(&key).filter(|name| key == rows::Rows::of(name).head()) {
-                contents.heads.push((name.into(), Head::read(Some(&entry.value.into())).ok()));
+            } else if let Some(name) =
+                rows::RowKeys::keyspace_of(&key).filter(|name| key == rows::RowKeys::for_keyspace(name).head())
+            {
+                contents.heads.push((name.into(), Head::decode_row(Some(&entry.value.into())).ok()));
             }
         }
         // An unused keyspace must stay so, or it would hide the one that its user has inherited.
@@ -70,7 +72,7 @@ pub async fn restore_keyspaces<E: Env>(
     contents.heads.retain(|(name, _)| titles.contains(&Keyspace::title_of(name)));
     contents.default_owner.take_if(|_| contents.heads.iter().all(|(name, _)| !name.is_empty()));
     Selection::check_cluster(env, nodes, backup, tries).await?;
-    let tool = Tool::new(env, nodes, tries.give_up);
+    let tool = ToolClient::new(env, nodes, tries.give_up);
     let in_use = if overwrite { InUse::Replace } else { InUse::Refuse };
     Ok(Restoring::close(&tool, contents, in_use).await.fill(backup).await)
 }
@@ -100,12 +102,12 @@ pub(super) struct Restoring<'a, E: Env> {
 
 impl<'a, E: Env> Restoring<'a, E> {
     /// Closes each keyspace of `backup` that is free in the cluster.
-    pub async fn begin(tool: &'a Tool<E>, backup: &Backup) -> Result<Self, String> {
+    pub async fn begin(tool: &'a ToolClient<E>, backup: &Backup) -> Result<Self, String> {
         Ok(Restoring::close(tool, Contents::read(backup)?, InUse::Refuse).await)
     }
 
     /// A refused keyspace costs no other.
-    pub async fn close(tool: &'a Tool<E>, Contents { heads, default_owner }: Contents, in_use: InUse) -> Self {
+    pub async fn close(tool: &'a ToolClient<E>, Contents { heads, default_owner }: Contents, in_use: InUse) -> Self {
         let mut restoring = Restoring { closed: Vec::new(), outcomes: Vec::new() };
         if heads.is_empty() && default_owner.is_none() {
             return restoring;

@@ -7,7 +7,7 @@ use super::{
     records::{Put, Record, Records},
 };
 use crate::{
-    etcd_layer::rows::{RESERVATION, RESERVED},
+    etcd_layer::rows::{RESERVATION_VALUE, RESERVED},
     http::rows::unescape,
     types::KeyRange,
 };
@@ -159,7 +159,7 @@ impl Backup {
         let mut etcd_rows = 0;
         self.for_each_row(|key, entry| {
             count += 1;
-            if etcd_rows > 0 || key == RESERVED && entry.value == RESERVATION {
+            if etcd_rows > 0 || key == RESERVED && entry.value == RESERVATION_VALUE {
                 etcd_rows += 1;
             }
         })?;

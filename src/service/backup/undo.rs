@@ -18,11 +18,11 @@ use crate::{
     api::{cluster::Prophet, users::Users},
     client::{
         http::reason,
-        tool::{Request, Tool, parse},
+        tool::{Request, ToolClient, parse},
     },
     env::Env,
     http::kv,
-    types::{KeyRange, brief},
+    types::{KeyRange, abbreviate_key},
 };
 
 /// The keys of a backup that are restored, and their new names.
@@ -92,7 +92,7 @@ impl Selection {
 
     /// Fails if [`Self::restore`] would refuse this cluster.
     pub async fn check_cluster<E: Env>(env: &E, nodes: &[String], backup: &Backup, tries: Tries) -> Result<(), String> {
-        demand_protection(&Tool::new(env, nodes, tries.give_up), backup).await
+        demand_protection(&ToolClient::new(env, nodes, tries.give_up), backup).await
     }
 
     /// Writes the keys with their TTLs. A key that the cluster has stays as it is, unless `overwrite`.
@@ -105,7 +105,7 @@ impl Selection {
         tries: Tries,
         on_key: impl Fn() + Clone + Send + 'static,
     ) -> Result<Sums, String> {
-        let tool = Arc::new(Tool::new(env, nodes, tries.give_up));
+        let tool = Arc::new(ToolClient::new(env, nodes, tries.give_up));
         demand_protection(&tool, backup).await?;
         let present = if overwrite { Present::Replace } else { Present::Keep };
         let (mut sums, mut rows) = (Sums::default(), Rows::new(backup, &self.range.start));
@@ -127,8 +127,8 @@ impl Selection {
         tries: Tries,
         on_key: impl Fn(),
     ) -> Result<Preview, String> {
-        let tool = Tool::new(env, nodes, tries.give_up);
-        tool.reach().await.map_err(|error| error.to_string())?;
+        let tool = ToolClient::new(env, nodes, tries.give_up);
+        tool.check_reachable().await.map_err(|error| error.to_string())?;
         let (preview, mut rows) = (Mutex::new(Preview::default()), Rows::new(backup, &self.range.start));
         while let Some(mut pairs) = self.batch(backup, &mut rows)? {
             let clock = TargetClock::for_pairs(&tool, &pairs).await?;
@@ -140,7 +140,7 @@ impl Selection {
             let take = || work.lock().expect("no holder panics").next();
             let worker = async |_| {
                 while let Some((key, entry)) = take() {
-                    let failed = |why| format!("{} cannot be read: {why}", brief(&key));
+                    let failed = |why| format!("{} cannot be read: {why}", abbreviate_key(&key));
                     let answer = tool.read(Request { key: Some(&key), ..Request::get(&kv::path(&key)) }).await;
                     let answer = answer.map_err(|failure| failed(failure.to_string()))?;
                     let mut preview = preview.lock().expect("no holder panics");
@@ -161,9 +161,9 @@ impl Selection {
 }
 
 /// Refuses to write the keys of a protected cluster into another one that has no users.
-async fn demand_protection<E: Env>(tool: &Tool<E>, backup: &Backup) -> Result<(), String> {
+async fn demand_protection<E: Env>(tool: &ToolClient<E>, backup: &Backup) -> Result<(), String> {
     // A cluster that cannot be reached is reported once, and not for each key.
-    tool.reach().await.map_err(|error| error.to_string())?;
+    tool.check_reachable().await.map_err(|error| error.to_string())?;
     let had_users = backup.lacks_users || backup.metadata.as_ref().is_some_and(|metadata| !metadata.users.is_empty());
     if !had_users {
         return Ok(());

@@ -50,7 +50,7 @@ impl<E: Env> Client<E> {
 
     /// Returns the value published by the current leader of the election in `key`, or `None` if there is no leader.
     pub async fn leader(&self, key: impl AsRef<[u8]>) -> Result<Option<Bytes>, Failure> {
-        Ok(self.get(key).await?.map(|holder| value_of(&holder.value)))
+        Ok(self.get(key).await?.map(|holder| published_value(&holder.value)))
     }
 
     /// Starts following the leader changes of the election in `key`. Fails in the same cases as [`Self::watch`].
@@ -78,13 +78,13 @@ impl Leaders {
             }
             if self.reported.as_ref() != Some(&self.holder) {
                 self.reported = Some(self.holder.clone());
-                return Ok(self.holder.as_ref().map(value_of));
+                return Ok(self.holder.as_ref().map(published_value));
             }
         }
     }
 }
 
 /// Extracts the leader's published value from the lock's value, in which it follows the holder's name and a space.
-fn value_of(holder: &Bytes) -> Bytes {
+fn published_value(holder: &Bytes) -> Bytes {
     holder.iter().position(|byte| *byte == b' ').map_or_else(Bytes::new, |space| holder.slice(space + 1..))
 }

@@ -2,7 +2,7 @@
 //! contain none of this code.
 
 use super::{
-    http::{Connection, PATIENCE, RequestError},
+    http::{Connection, DEFAULT_TIMEOUT, RequestError},
     request::Request,
 };
 use crate::{
@@ -10,11 +10,11 @@ use crate::{
     env::{Env, within},
 };
 
-pub(super) fn not_sent() -> RequestError {
+pub(super) fn injected_not_sent() -> RequestError {
     RequestError::NotSent("the simulator has refused the request".into())
 }
 
-pub(super) fn lost() -> RequestError {
+pub(super) fn injected_lost_response() -> RequestError {
     RequestError::Lost("the simulator has dropped the answer".into())
 }
 
@@ -29,7 +29,7 @@ pub(super) fn postpone<E: Env>(env: &E, pause: Pause, mut connection: Connection
     env.spawn("postponed request", async move {
         pause.await;
         let headers = Vec::from_iter(headers.iter().map(|(name, value)| (name.as_str(), value.as_str())));
-        within(&own_env, PATIENCE, connection.exchange(&method, &path, &headers, &body)).await;
+        within(&own_env, DEFAULT_TIMEOUT, connection.exchange(&method, &path, &headers, &body)).await;
     });
-    lost()
+    injected_lost_response()
 }

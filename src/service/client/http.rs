@@ -21,10 +21,10 @@ use crate::{
 };
 
 /// Maximum size of a response body, in bytes.
-pub(super) const ANSWER_BYTES_MAX: usize = 256 << 20;
+pub(super) const RESPONSE_BYTES_MAX: usize = 256 << 20;
 
 /// Default timeout for a response. Slightly longer than a node's default request deadline.
-pub(super) const PATIENCE: Duration = Duration::from_secs(8);
+pub(super) const DEFAULT_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// The error when a request gets no HTTP response.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -40,14 +40,14 @@ pub enum RequestError {
 /// The fields of an error response that a client acts on.
 #[derive(Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub(crate) struct Refused {
+pub(crate) struct ErrorFields {
     pub code: Option<String>,
     pub next_number: Option<u64>,
 }
 
-impl Refused {
-    pub fn of(answer: &Answer) -> Option<Refused> {
-        serde_json::from_slice(&answer.body).ok()
+impl ErrorFields {
+    pub fn parse(response: &Answer) -> Option<ErrorFields> {
+        serde_json::from_slice(&response.body).ok()
     }
 }
 
@@ -70,9 +70,9 @@ impl Answer {
 }
 
 impl From<Response<Bytes>> for Answer {
-    fn from(answer: Response<Bytes>) -> Answer {
-        let tag = answer.headers().get(ETAG).and_then(|tag| tag.to_str().ok()).map(String::from);
-        Answer { status: answer.status().as_u16(), tag, body: answer.into_body() }
+    fn from(response: Response<Bytes>) -> Answer {
+        let tag = response.headers().get(ETAG).and_then(|tag| tag.to_str().ok()).map(String::from);
+        Answer { status: response.status().as_u16(), tag, body: response.into_body() }
     }
 }
 
@@ -84,7 +84,7 @@ pub struct Connection {
     sender: SendRequest<Full<Bytes>>,
     /// Whether the last response had `Connection: close`, as a proxy's may. hyper reports the closure only a little
     /// later.
-    is_ending: bool,
+    is_closing: bool,
 }
 
 impl Connection {
@@ -104,11 +104,11 @@ impl Connection {
         if env.has_tls() {
             return Ok(connection);
         }
-        let answer = connection.request("GET", probe_path, b"").await.map_err(|error| match error {
+        let response = connection.request("GET", probe_path, b"").await.map_err(|error| match error {
             RequestError::NotSent(why) | RequestError::Lost(why) => RequestError::NotSent(why),
         })?;
         // nginx, Apache and Go's server all send a plain-text 400 when they get a plain request on a TLS port.
-        if answer.status == 400 {
+        if response.status == 400 {
             let why = "answers a plain request with status 400, so it probably expects TLS";
             return Err(RequestError::NotSent(format!("{address}: {why}")));
         }
@@ -118,7 +118,7 @@ impl Connection {
     async fn connect<E: Env>(env: &E, address: &str) -> Result<Connection, RequestError> {
         let not_sent = |error: String| RequestError::NotSent(format!("{address}: {error}"));
         let stream = env.connect(address).await.map_err(|error| {
-            // Strip the address from the inner error, because `not_sent` already adds it.
+            // Strip the address from the inner error, because `injected_not_sent` already adds it.
             not_sent(error.to_string().replace(&format!("cannot connect to {address}"), "cannot connect"))
         })?;
         let (sender, connection) =
@@ -127,7 +127,7 @@ impl Connection {
             // Ignore the result: callers see a connection error through their own requests.
             let _ = connection.await;
         });
-        Ok(Connection { host: address.to_owned(), authorization: None, sender, is_ending: false })
+        Ok(Connection { host: address.to_owned(), authorization: None, sender, is_closing: false })
     }
 
     /// Overrides the `Host` header, which defaults to the address.
@@ -138,7 +138,7 @@ impl Connection {
 
     /// Returns whether the server has closed the connection, or has announced that it will.
     pub fn is_closed(&self) -> bool {
-        self.is_ending || self.sender.is_closed()
+        self.is_closing || self.sender.is_closed()
     }
 
     /// Sends a request, and waits for the complete response.
@@ -165,7 +165,7 @@ impl Connection {
         headers: &[(&str, &str)],
         body: &[u8],
     ) -> Result<Response<Bytes>, RequestError> {
-        complete(self.send(method, path, headers, body).await?).await
+        read_full_response(self.send(method, path, headers, body).await?).await
     }
 
     /// Sends a request, and returns as soon as the response headers arrive.
@@ -196,23 +196,23 @@ impl Connection {
         let headers = headers.iter().copied().chain(authorization);
         let request = headers.fold(request, |request, (name, value)| request.header(name, value));
         let request = request.body(Full::new(body)).map_err(|error| RequestError::NotSent(error.to_string()))?;
-        let answer = self.sender.send_request(request).await.map_err(|error| without_answer(&error))?;
-        self.is_ending =
-            answer.headers().get(CONNECTION).is_some_and(|how| how.as_bytes().eq_ignore_ascii_case(b"close"));
-        Ok(answer)
+        let response = self.sender.send_request(request).await.map_err(|error| classify_send_error(&error))?;
+        self.is_closing =
+            response.headers().get(CONNECTION).is_some_and(|how| how.as_bytes().eq_ignore_ascii_case(b"close"));
+        Ok(response)
     }
 }
 
-/// Reads the whole body of a response, up to [`ANSWER_BYTES_MAX`].
-pub(super) async fn complete(answer: Response<Incoming>) -> Result<Response<Bytes>, RequestError> {
-    let (head, body) = answer.into_parts();
-    let body = Limited::new(body, ANSWER_BYTES_MAX).collect().await;
+/// Reads the whole body of a response, up to [`RESPONSE_BYTES_MAX`].
+pub(super) async fn read_full_response(response: Response<Incoming>) -> Result<Response<Bytes>, RequestError> {
+    let (head, body) = response.into_parts();
+    let body = Limited::new(body, RESPONSE_BYTES_MAX).collect().await;
     Ok(Response::from_parts(head, body.map_err(|error| RequestError::Lost(error.to_string()))?.to_bytes()))
 }
 
 /// Classifies a hyper error as not sent or lost, and adds the chain of causes that hyper's own message omits.
 /// `PermissionDenied` counts as not sent: it means that the server rejected the handshake, and so read no request.
-fn without_answer(error: &hyper::Error) -> RequestError {
+fn classify_send_error(error: &hyper::Error) -> RequestError {
     let causes = || successors(Some(error as &(dyn Error + 'static)), |error| (*error).source());
     let why = causes().map(ToString::to_string).collect::<Vec<_>>().join(": ");
     let mut kinds = causes().filter_map(|cause| cause.downcast_ref().map(io::Error::kind));
@@ -250,15 +250,15 @@ pub async fn ask_one<E: Env>(
             Some(open) => open,
             None => Connection::open(env, node).await?,
         };
-        let answer = open.request_with(method, path, header, body).await?;
-        Ok((open, answer))
+        let response = open.request_with(method, path, header, body).await?;
+        Ok((open, response))
     };
-    match within(env, PATIENCE, asking).await {
-        Some(Ok((open, answer))) => {
+    match within(env, DEFAULT_TIMEOUT, asking).await {
+        Some(Ok((open, response))) => {
             *connection = Some(open);
-            Ok(answer)
+            Ok(response)
         }
         Some(Err(error)) => Err(error),
-        None => Err(RequestError::Lost(format!("{}: no answer within {PATIENCE:?}", host_of(node)))),
+        None => Err(RequestError::Lost(format!("{}: no answer within {DEFAULT_TIMEOUT:?}", host_of(node)))),
     }
 }

@@ -44,7 +44,7 @@ impl Keys {
 
     /// Returns the body of a `POST /delete-range` request that deletes this range.
     #[doc(hidden)]
-    pub fn deletion(&self) -> Vec<u8> {
+    pub fn delete_range_body(&self) -> Vec<u8> {
         let [start_base64, end_base64] = [&self.start, &self.end].map(|key| Some(BASE64_STANDARD.encode(key)));
         let deletion = match *self == Keys::all() {
             true => DeleteRange { all: Some(true), ..DeleteRange::default() },

@@ -13,11 +13,11 @@ const RANGES_MAX: usize = 65_536;
 
 /// A cache of key ranges and their leader nodes, keyed by each range's start.
 #[derive(Default)]
-pub(super) struct Leaders(BTreeMap<Vec<u8>, (KeyRange, NodeName)>);
+pub(super) struct LeaderCache(BTreeMap<Vec<u8>, (KeyRange, NodeName)>);
 
-impl Leaders {
+impl LeaderCache {
     /// Returns the last known leader of `key`.
-    pub fn of(&self, key: &[u8]) -> Option<NodeName> {
+    pub fn leader_of(&self, key: &[u8]) -> Option<NodeName> {
         self.entry(key).map(|(_, leader)| *leader)
     }
 
@@ -27,9 +27,9 @@ impl Leaders {
     }
 
     /// Updates the cache from the route hint in the response to a request for `key`.
-    pub fn take_hint(&mut self, key: &[u8], hint: RouteHint) {
-        if let Some((range, leader)) = hint.elsewhere {
-            return self.learn(range, leader);
+    pub fn apply_hint(&mut self, key: &[u8], hint: RouteHint) {
+        if let Some((range, leader)) = hint.remote_leader {
+            return self.insert(range, leader);
         }
         // The responding node leads the key itself, or knows no leader. Drop any entry that points to another node.
         if let Some((range, _)) = self.entry(key).filter(|(_, leader)| *leader != hint.node) {
@@ -39,7 +39,7 @@ impl Leaders {
     }
 
     /// Caches `leader` for `range`, and evicts all entries that overlap it.
-    fn learn(&mut self, range: KeyRange, leader: NodeName) {
+    fn insert(&mut self, range: KeyRange, leader: NodeName) {
         let end = if range.end.is_empty() { Bound::Unbounded } else { Bound::Excluded(&range.end[..]) };
         let before_end = self.0.range::<[u8], _>((Bound::Unbounded, end)).rev();
         let outdated: Vec<_> =
@@ -61,16 +61,16 @@ mod tests {
     use crate::types::{ClusterId, StoreId};
 
     #[test]
-    fn a_hint_replaces_all_that_it_overlaps() {
+    fn a_hint_evicts_all_overlapping_entries() {
         let name = |store| NodeName::new(ClusterId(1), StoreId(store));
-        let mut leaders = Leaders::default();
+        let mut leaders = LeaderCache::default();
         for (start, end, store) in [("", "c", 1), ("c", "f", 2), ("f", "m", 3), ("m", "", 4), ("d", "g", 5)] {
-            leaders.learn(KeyRange { start: start.into(), end: end.into() }, name(store));
+            leaders.insert(KeyRange { start: start.into(), end: end.into() }, name(store));
         }
-        let found = ["", "c", "d", "f", "g", "z"].map(|key| leaders.of(key.as_bytes()));
+        let found = ["", "c", "d", "f", "g", "z"].map(|key| leaders.leader_of(key.as_bytes()));
         assert_eq!(found, [Some(1), None, Some(5), Some(5), None, Some(4)].map(|store| store.map(name)));
-        leaders.take_hint(b"d", RouteHint { node: name(5), elsewhere: None });
-        leaders.take_hint(b"z", RouteHint { node: name(5), elsewhere: None });
-        assert_eq!([b"d", b"z"].map(|key| leaders.of(key)), [Some(name(5)), None]);
+        leaders.apply_hint(b"d", RouteHint { node: name(5), remote_leader: None });
+        leaders.apply_hint(b"z", RouteHint { node: name(5), remote_leader: None });
+        assert_eq!([b"d", b"z"].map(|key| leaders.leader_of(key)), [Some(name(5)), None]);
     }
 }

@@ -21,25 +21,25 @@ use tokio::sync::oneshot;
 use super::{Client, Event, Failure, Keys, Start, Step, Txn, When, retries::random_name};
 use crate::{
     buggify::buggify,
-    env::{Env, Raise, Signal, within},
+    env::{Env, Signal, SignalSender, within},
     planted,
     probe::probe,
     types::Instant,
 };
 
 /// A lock is renewed after its TTL divided by this number.
-const RENEWAL_PART: u32 = 3;
+const RENEWAL_TTL_DIVISOR: u32 = 3;
 /// A holder considers its lock lost early by the TTL divided by this number, because a node's clock may run faster than
 /// its own.
-const MARGIN_PART: u32 = 10;
+const MARGIN_TTL_DIVISOR: u32 = 10;
 /// The per-node timeout of lock requests is the TTL divided by this number, which leaves time to fail over to another
 /// node.
-const TIMEOUT_PART: u32 = 5;
+const TIMEOUT_TTL_DIVISOR: u32 = 5;
 const TIMEOUT_MIN: Duration = Duration::from_secs(1);
 /// Retry period for lock requests, if the client has no retries configured.
-const RETRIES: Duration = Duration::from_secs(30);
+const DEFAULT_RETRY_PERIOD: Duration = Duration::from_secs(30);
 /// Delay before the next attempt, when a waiter could not open a watch or a renewal returned an error.
-const PAUSE: Duration = Duration::from_millis(500);
+const RETRY_DELAY: Duration = Duration::from_millis(500);
 
 /// A distributed lock that this program holds. It is renewed automatically until it is lost, unlocked or dropped.
 /// Dropping it releases it in the background. If the program exits first, the lock expires with its TTL.
@@ -68,12 +68,12 @@ pub struct Lock {
     lost: Signal,
     /// Checks the lock's deadline against the clock. `lost` alone is not enough, because the renewal task may not have
     /// run for a long time.
-    is_in_time: Box<dyn Fn() -> bool + Send + Sync>,
-    release: oneshot::Sender<Released>,
+    is_before_deadline: Box<dyn Fn() -> bool + Send + Sync>,
+    release: oneshot::Sender<ReleaseResultSender>,
 }
 
 /// The channel on which the renewal task reports the result of releasing a lock.
-type Released = oneshot::Sender<Result<bool, Failure>>;
+type ReleaseResultSender = oneshot::Sender<Result<bool, Failure>>;
 
 impl Lock {
     /// Returns the fencing token, which is higher than the token of every earlier holder of this lock.
@@ -88,7 +88,7 @@ impl Lock {
 
     /// Returns whether the lock is still held, as far as this program knows.
     pub fn is_held(&self) -> bool {
-        !self.lost.is_raised() && (self.is_in_time)()
+        !self.lost.is_raised() && (self.is_before_deadline)()
     }
 
     /// Resolves when the lock is lost: either nine tenths of the TTL have passed since the last successful renewal was
@@ -104,7 +104,7 @@ impl Lock {
         // Sending fails only if the renewal task's runtime has shut down. `result` then fails too, and reports the
         // error.
         let _ = self.release.send(released);
-        result.await.unwrap_or_else(|_| Err(runtime_is_gone()))
+        result.await.unwrap_or_else(|_| Err(runtime_shut_down_error()))
     }
 }
 
@@ -135,12 +135,12 @@ impl<E: Env> Client<E> {
     /// Tries to acquire the lock like [`Self::lock`], but returns `None` instead of waiting if another program holds
     /// it.
     pub async fn try_lock(&self, key: impl AsRef<[u8]>, ttl: Duration) -> Result<Option<Lock>, Failure> {
-        self.for_lock(ttl).attempt_lock(key.as_ref(), None, ttl).await
+        self.lock_client(ttl).attempt_lock(key.as_ref(), None, ttl).await
     }
 
     /// Waits until the lock is acquired. A `label` is stored in the key's value, after the holder's name and a space.
     pub(super) async fn wait_for_lock(&self, key: &[u8], label: Option<&[u8]>, ttl: Duration) -> Result<Lock, Failure> {
-        let (client, mut watch) = (self.for_lock(ttl), None);
+        let (client, mut watch) = (self.lock_client(ttl), None);
         loop {
             if let Some(lock) = client.attempt_lock(key, label, ttl).await? {
                 return Ok(lock);
@@ -150,7 +150,7 @@ impl<E: Env> Client<E> {
                 // missed.
                 watch = Client { retries: None, ..self.clone() }.watch(Keys::one(key), Start::Now).await.ok();
                 if watch.is_none() {
-                    self.nodes.env.sleep(PAUSE).await;
+                    self.nodes.env.sleep(RETRY_DELAY).await;
                 }
                 continue;
             };
@@ -160,9 +160,9 @@ impl<E: Env> Client<E> {
     }
 
     /// Returns a clone of this client with the timeout and retries that suit a lock with this `ttl`.
-    fn for_lock(&self, ttl: Duration) -> Client<E> {
-        let client = self.clone().with_timeout(self.nodes.timeout.min(TIMEOUT_MIN.max(ttl / TIMEOUT_PART)));
-        if self.retries.is_some() { client } else { client.with_retries(RETRIES) }
+    fn lock_client(&self, ttl: Duration) -> Client<E> {
+        let client = self.clone().with_timeout(self.nodes.timeout.min(TIMEOUT_MIN.max(ttl / TIMEOUT_TTL_DIVISOR)));
+        if self.retries.is_some() { client } else { client.with_retries(DEFAULT_RETRY_PERIOD) }
     }
 
     /// Makes one attempt to acquire the lock. The attempt runs in its own task, which releases the lock if this future
@@ -172,11 +172,17 @@ impl<E: Env> Client<E> {
         if let Some(label) = label {
             holder.extend([b" ", label].concat());
         }
-        let until = Arc::new(Mutex::new(Instant::default()));
-        let claim = Claim { client: self.clone(), key: Bytes::copy_from_slice(key), holder: holder.into(), ttl, until };
+        let valid_until = Arc::new(Mutex::new(Instant::default()));
+        let claim = LockTask {
+            client: self.clone(),
+            key: Bytes::copy_from_slice(key),
+            holder: holder.into(),
+            ttl,
+            valid_until,
+        };
         let (grant, granted) = oneshot::channel();
         self.nodes.env.spawn("lock", claim.run(grant));
-        match granted.await.unwrap_or_else(|_| Err(runtime_is_gone()))? {
+        match granted.await.unwrap_or_else(|_| Err(runtime_shut_down_error()))? {
             Some(lock) if !lock.is_held() => {
                 Err(Failure::NotNow("the answers take longer than the TTL of the lock".into()))
             }
@@ -185,33 +191,33 @@ impl<E: Env> Client<E> {
     }
 }
 
-fn runtime_is_gone() -> Failure {
+fn runtime_shut_down_error() -> Failure {
     Failure::Unknown("the runtime of the lock has ended".into())
 }
 
 /// The background task that makes one attempt to acquire a lock, and then renews and releases it.
-struct Claim<E: Env> {
+struct LockTask<E: Env> {
     client: Client<E>,
     key: Bytes,
     holder: Bytes,
     ttl: Duration,
     /// The time until which the lock is certain not to expire. Another client can still overwrite or delete the key.
-    until: Arc<Mutex<Instant>>,
+    valid_until: Arc<Mutex<Instant>>,
 }
 
-impl<E: Env> Claim<E> {
+impl<E: Env> LockTask<E> {
     async fn run(self, grant: oneshot::Sender<Result<Option<Lock>, Failure>>) {
-        let token = match self.take().await {
+        let token = match self.acquire().await {
             Ok(Some(token)) => token,
             other => return drop(grant.send(other.map(|_| None))),
         };
-        let (lost, (release, mut is_released)) = (Raise::new(), oneshot::channel());
-        let (env, until) = (self.client.nodes.env.clone(), self.until.clone());
-        let is_in_time = Box::new(move || env.now() < *until.lock().expect("no holder panics"));
+        let (lost, (release, mut is_released)) = (SignalSender::new(), oneshot::channel());
+        let (env, until) = (self.client.nodes.env.clone(), self.valid_until.clone());
+        let is_before_deadline = Box::new(move || env.now() < *until.lock().expect("no holder panics"));
         let (key, holder) = (self.key.clone(), self.holder.clone());
         // If the caller has stopped waiting, this drops the lock, which triggers the release below.
-        drop(grant.send(Ok(Some(Lock { key, holder, token, lost: lost.signal(), is_in_time, release }))));
-        let released = match select(&mut is_released, pin!(self.keep())).await {
+        drop(grant.send(Ok(Some(Lock { key, holder, token, lost: lost.signal(), is_before_deadline, release }))));
+        let released = match select(&mut is_released, pin!(self.keep_alive())).await {
             Either::Left((released, _)) => released,
             // Signal the loss, but do not delete the key until the program unlocks. It may need the rest of the TTL to
             // finish its work.
@@ -228,7 +234,7 @@ impl<E: Env> Claim<E> {
     }
 
     /// Acquires the lock if it is free, and returns the fencing token.
-    async fn take(&self) -> Result<Option<u64>, Failure> {
+    async fn acquire(&self) -> Result<Option<u64>, Failure> {
         let (sent, set) = (self.now(), Step::set(&self.key, &self.holder).with_lifetime(self.ttl));
         let take = Txn::new().when(&self.key, When::Absent).then(set).otherwise(Step::get(&self.key));
         let taken = self.client.txn(&take).await?;
@@ -244,8 +250,8 @@ impl<E: Env> Claim<E> {
             }
             (false, _) => None,
         };
-        self.count_from(sent);
-        if token.is_some() && self.now().since(sent) > self.ttl / RENEWAL_PART {
+        self.extend_deadline(sent);
+        if token.is_some() && self.now().since(sent) > self.ttl / RENEWAL_TTL_DIVISOR {
             probe!(Client, "a lock is granted so late that it is renewed first");
             return Ok(if self.renew().await? { token } else { None });
         }
@@ -253,17 +259,17 @@ impl<E: Env> Claim<E> {
     }
 
     /// Renews the lock until it is lost.
-    async fn keep(&self) {
+    async fn keep_alive(&self) {
         let env = &self.client.nodes.env;
-        let left_at_renewal = self.ttl - self.ttl / MARGIN_PART - self.ttl / RENEWAL_PART;
+        let left_at_renewal = self.ttl - self.ttl / MARGIN_TTL_DIVISOR - self.ttl / RENEWAL_TTL_DIVISOR;
         loop {
-            env.sleep(self.left().saturating_sub(left_at_renewal)).await;
-            let left = self.left();
+            env.sleep(self.time_left().saturating_sub(left_at_renewal)).await;
+            let left = self.time_left();
             let renewed = if left.is_zero() { None } else { within(env, left, self.renew()).await };
             match renewed {
                 Some(Ok(true)) => {}
                 Some(Ok(false)) | None => return,
-                Some(Err(_)) => env.sleep(PAUSE.min(self.left())).await,
+                Some(Err(_)) => env.sleep(RETRY_DELAY.min(self.time_left())).await,
             }
         }
     }
@@ -274,21 +280,21 @@ impl<E: Env> Claim<E> {
         buggify!(E, Client, "client-lock-renewal-late");
         let is_held = self.client.txn(&self.when_held().then(Step::expire(&self.key, Some(self.ttl)))).await?.is_then;
         if is_held {
-            self.count_from(sent);
+            self.extend_deadline(sent);
         }
         Ok(is_held)
     }
 
     /// Sets the lock's local deadline to the TTL, less a safety margin, after the request was `sent`.
-    fn count_from(&self, sent: Instant) {
+    fn extend_deadline(&self, sent: Instant) {
         planted!(LockFromAnswer, let sent = self.now());
-        let until = sent + (self.ttl - self.ttl / MARGIN_PART);
+        let until = sent + (self.ttl - self.ttl / MARGIN_TTL_DIVISOR);
         planted!(OverstayLock, let until = until + self.ttl);
-        *self.until.lock().expect("no holder panics") = until;
+        *self.valid_until.lock().expect("no holder panics") = until;
     }
 
-    fn left(&self) -> Duration {
-        self.until.lock().expect("no holder panics").since(self.now())
+    fn time_left(&self) -> Duration {
+        self.valid_until.lock().expect("no holder panics").since(self.now())
     }
 
     fn when_held(&self) -> Txn {

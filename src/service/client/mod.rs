@@ -8,11 +8,11 @@ mod failure;
 mod faults;
 pub mod http;
 mod keys;
+mod kv;
 mod leaders;
 mod lock;
 mod node;
 mod nodes;
-mod program;
 mod request;
 mod retries;
 pub(crate) mod route_hint;
@@ -27,18 +27,18 @@ mod watch;
 pub use election::Leaders;
 pub use failure::Failure;
 pub use keys::Keys;
-pub use lock::Lock;
-pub(crate) use program::failure;
+pub(crate) use kv::failure_from_response;
 #[doc(hidden)]
-pub use program::page;
-pub use program::{Client, Page};
+pub use kv::parse_page;
+pub use kv::{Client, Page};
+pub use lock::Lock;
 pub use request::{KEY_PATH, key_path};
 pub use rows::Rows;
 #[doc(hidden)]
-pub use sessions::version_in;
+pub use sessions::parse_cluster_version;
 pub use transact::Transaction;
 #[doc(hidden)]
-pub use txn::txn_result;
+pub use txn::parse_txn_result;
 pub use txn::{Step, StepResult, Txn, TxnResult};
 pub use watch::{Event, Start, Watch};
 

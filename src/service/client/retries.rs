@@ -5,8 +5,8 @@
 //! - once an attempt may have taken effect, a write either succeeds or fails with [`Failure::Unknown`] (test
 //!   `the_outcome_of_a_retried_write_covers_all_its_tries`);
 //! - a write gets a new sequence number only while none of its attempts may have taken effect (asserted);
-//! - no retry is sent later than [`PERIOD_MAX`] after the first attempt, unless a [tool](super::tool) sets a longer
-//!   period (test `no_period_comes_near_the_time_for_which_a_key_remembers`).
+//! - no retry is sent later than [`RETRY_PERIOD_MAX`] after the first attempt, unless a [tool](super::tool) sets a longer
+//!   period (test `the_retry_period_is_capped_well_below_the_deduplication_window`).
 
 use std::{
     ops::RangeInclusive,
@@ -16,10 +16,10 @@ use std::{
 
 use super::{
     Failure,
-    http::{Answer, Refused, RequestError},
-    nodes::Nodes,
+    http::{Answer, ErrorFields, RequestError},
+    nodes::NodePool,
     request::Request,
-    sessions::{Lease, Sessions},
+    sessions::{SessionLease, SessionPool},
 };
 use crate::{
     env::{Backoff, Env, within},
@@ -31,11 +31,11 @@ use crate::{
 
 /// Maximum retry period: half of the ten minutes for which a shard remembers a write. The other half allows for the
 /// last attempt being delayed in transit.
-const PERIOD_MAX: Duration = Duration::from_secs(5 * 60);
+const RETRY_PERIOD_MAX: Duration = Duration::from_secs(5 * 60);
 
-/// Initial delay between attempts. The delay doubles after each attempt, up to [`PAUSE_MAX`].
-pub(super) const PAUSE_MIN: Duration = Duration::from_millis(20);
-pub(super) const PAUSE_MAX: Duration = Duration::from_secs(1);
+/// Initial delay between attempts. The delay doubles after each attempt, up to [`BACKOFF_MAX`].
+pub(super) const BACKOFF_MIN: Duration = Duration::from_millis(20);
+pub(super) const BACKOFF_MAX: Duration = Duration::from_secs(1);
 
 /// How many times a write with a stale sequence number is resent immediately with a new number, before it backs off.
 const RENUMBERINGS_MAX: u32 = 2;
@@ -45,15 +45,15 @@ pub(super) struct Retries {
     /// How long after the first attempt a retry may still start.
     pub period: Duration,
     /// The minimum and maximum backoff between attempts.
-    pub pauses: RangeInclusive<Duration>,
-    pub sessions: Sessions,
+    pub backoff_range: RangeInclusive<Duration>,
+    pub sessions: SessionPool,
     rng: Mutex<Rng>,
-    retried: Mutex<Retried>,
+    counts: Mutex<RetryCounts>,
 }
 
 /// Counters of retried requests, by the outcome of the preceding attempt.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Retried {
+pub struct RetryCounts {
     /// Retries after an attempt that had no effect.
     pub after_refusal: u64,
     /// Retries after an attempt with an unknown outcome.
@@ -62,60 +62,60 @@ pub struct Retried {
 
 /// The state shared by all attempts of one write.
 #[derive(Default)]
-struct OpenWrite<'a> {
-    lease: Option<Lease<'a>>,
+struct InFlightWrite<'a> {
+    lease: Option<SessionLease<'a>>,
     attempts: Attempts,
 }
 
-impl OpenWrite<'_> {
-    async fn send<E: Env>(&self, nodes: &Nodes<E>, request: Request<'_>, key: &str) -> Result<Answer, RequestError> {
+impl InFlightWrite<'_> {
+    async fn send<E: Env>(&self, nodes: &NodePool<E>, request: Request<'_>, key: &str) -> Result<Answer, RequestError> {
         let mut headers = request.headers.to_vec();
         // Send an idempotency key as well as the session, in case a proxy drops the unfamiliar `Client-Session` header.
         headers.push(("idempotency-key", key));
         if let Some(lease) = &self.lease {
             headers.push(("client-session", &lease.header));
         }
-        nodes.ask(Request { headers: &headers, ..request }).await
+        nodes.send(Request { headers: &headers, ..request }).await
     }
 }
 
 impl Retries {
     pub fn new(period: Duration, mut rng: Rng) -> Retries {
-        let sessions = Sessions::new(random_name(&mut rng));
+        let sessions = SessionPool::new(random_name(&mut rng));
         Retries {
-            period: period.min(PERIOD_MAX),
-            pauses: PAUSE_MIN..=PAUSE_MAX,
+            period: period.min(RETRY_PERIOD_MAX),
+            backoff_range: BACKOFF_MIN..=BACKOFF_MAX,
             rng: Mutex::new(rng),
             sessions,
-            retried: Mutex::default(),
+            counts: Mutex::default(),
         }
     }
 
     /// Returns the retry counters, and resets them to zero.
-    pub fn take_retried(&self) -> Retried {
-        std::mem::take(&mut self.retried())
+    pub fn take_retry_counts(&self) -> RetryCounts {
+        std::mem::take(&mut self.counts())
     }
 
     /// Sends a write in a session, and retries it until its outcome is known or the period expires. `judge` converts
     /// the response of each attempt into a result.
     pub async fn write<E: Env, T>(
         &self,
-        nodes: &Nodes<E>,
+        nodes: &NodePool<E>,
         request: Request<'_>,
-        judge: impl Fn(Result<Answer, RequestError>) -> Result<T, Failure>,
+        classify: impl Fn(Result<Answer, RequestError>) -> Result<T, Failure>,
     ) -> Result<T, Failure> {
         let key = random_name(&mut self.rng());
-        let open = tokio::sync::Mutex::new(OpenWrite::default());
+        let open = tokio::sync::Mutex::new(InFlightWrite::default());
         let try_once = || async {
             let mut open = open.lock().await;
             if open.lease.is_none() {
                 self.sessions.cluster_version(nodes).await?;
                 open.lease = Some(self.sessions.lease(nodes.env.unix_time(), 0));
             }
-            let mut answer = open.send(nodes, request, &key).await;
+            let mut response = open.send(nodes, request, &key).await;
             let mut renumbered = 0;
             while let Some(stale) =
-                answer.as_ref().ok().and_then(stale_number).filter(|_| !open.attempts.may_have_happened())
+                response.as_ref().ok().and_then(stale_number).filter(|_| !open.attempts.may_have_happened())
             {
                 if renumbered == RENUMBERINGS_MAX {
                     return Err(Failure::NotNow(stale.to_string()));
@@ -125,10 +125,10 @@ impl Retries {
                 // Drop the old lease first, so that the new one reuses the same session.
                 open.lease = None;
                 open.lease = Some(self.sessions.lease(nodes.env.unix_time(), stale.next));
-                answer = open.send(nodes, request, &key).await;
+                response = open.send(nodes, request, &key).await;
             }
-            let result = judge(answer);
-            open.attempts.note(matches!(result, Err(Failure::Unknown(_))));
+            let result = classify(response);
+            open.attempts.record(matches!(result, Err(Failure::Unknown(_))));
             result
         };
         self.run(&nodes.env, try_once).await
@@ -145,7 +145,7 @@ impl Retries {
         // of the write still expires.
         let elapsed = || env.now().since(began).max(env.unix_time().saturating_sub(began_by_wall));
         let mut attempts = Attempts::default();
-        let mut backoff = Backoff::new(*self.pauses.start(), *self.pauses.end());
+        let mut backoff = Backoff::new(*self.backoff_range.start(), *self.backoff_range.end());
         let mut result = try_once().await;
         loop {
             probe!(
@@ -156,8 +156,8 @@ impl Retries {
             let Err(failure) = result else { return result };
             let is_unknown = matches!(failure, Failure::Unknown(_));
             let may_pass = is_unknown || matches!(failure, Failure::NotNow(_));
-            let failure = if attempts.may_have_happened() { unknown(failure) } else { failure };
-            attempts.note(is_unknown);
+            let failure = if attempts.may_have_happened() { into_unknown(failure) } else { failure };
+            attempts.record(is_unknown);
             if !may_pass {
                 return Err(failure);
             }
@@ -168,21 +168,23 @@ impl Retries {
                 return Err(failure);
             }
             if is_unknown {
-                self.retried().after_unknown += 1;
+                self.counts().after_unknown += 1;
             } else {
-                self.retried().after_refusal += 1;
+                self.counts().after_refusal += 1;
             }
             // Bound the retry of a write that may have happened. With a long timeout, it could otherwise wait for a
             // connection until the shard has forgotten the first attempt.
             result = match attempts.may_have_happened() {
-                true => within(env, PERIOD_MAX.max(self.period) - spent, try_once()).await.unwrap_or(Err(failure)),
+                true => {
+                    within(env, RETRY_PERIOD_MAX.max(self.period) - spent, try_once()).await.unwrap_or(Err(failure))
+                }
                 false => try_once().await,
             };
         }
     }
 
-    fn retried(&self) -> MutexGuard<'_, Retried> {
-        self.retried.lock().expect("no holder panics")
+    fn counts(&self) -> MutexGuard<'_, RetryCounts> {
+        self.counts.lock().expect("no holder panics")
     }
 
     fn rng(&self) -> MutexGuard<'_, Rng> {
@@ -195,15 +197,15 @@ pub(super) fn random_name(rng: &mut Rng) -> String {
     format!("{:016x}{:016x}", rng.id(), rng.id())
 }
 
-fn stale_number(answer: &Answer) -> Option<StaleNumber> {
-    if answer.status != 409 {
+fn stale_number(response: &Answer) -> Option<StaleNumber> {
+    if response.status != 409 {
         return None;
     }
-    Some(StaleNumber { next: Refused::of(answer)?.next_number? })
+    Some(StaleNumber { next: ErrorFields::parse(response)?.next_number? })
 }
 
 /// Converts `failure` to [`Failure::Unknown`]. A rejected retry does not prove that the earlier attempts had no effect.
-fn unknown(failure: Failure) -> Failure {
+fn into_unknown(failure: Failure) -> Failure {
     match failure {
         Failure::Unknown(_) => failure,
         refusal => {
@@ -217,7 +219,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn no_period_comes_near_the_time_for_which_a_key_remembers() {
+    fn the_retry_period_is_capped_well_below_the_deduplication_window() {
         assert_eq!(Retries::new(Duration::MAX, Rng::new(1)).period, Duration::from_secs(300));
     }
 }

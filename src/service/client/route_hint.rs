@@ -36,7 +36,7 @@ pub(crate) struct RouteHint {
     /// The node that sent the response.
     pub node: NodeName,
     /// A range that contains the request's key, and its leader. `None` unless another node is known to lead it.
-    pub elsewhere: Option<(KeyRange, NodeName)>,
+    pub remote_leader: Option<(KeyRange, NodeName)>,
 }
 
 impl RouteHint {
@@ -46,18 +46,18 @@ impl RouteHint {
         let field = |name: &str| value.split(';').find_map(|field| field.trim().strip_prefix(name)?.strip_prefix('='));
         let node = |name| Some(NodeName(u64::from_str_radix(field(name)?, 16).ok()?));
         let key = |name| BASE64.decode(field(name)?).ok().filter(|key| key.len() <= BOUNDARY_BYTES_MAX);
-        let elsewhere = match field("leader") {
+        let remote_leader = match field("leader") {
             Some(_) => Some((KeyRange { start: key("start")?, end: key("end")? }, node("leader")?)),
             None => None,
         };
-        Some(RouteHint { node: node("node")?, elsewhere })
+        Some(RouteHint { node: node("node")?, remote_leader })
     }
 }
 
 impl fmt::Display for RouteHint {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "node={:x}", self.node.0)?;
-        let Some((KeyRange { start, end }, leader)) = &self.elsewhere else { return Ok(()) };
+        let Some((KeyRange { start, end }, leader)) = &self.remote_leader else { return Ok(()) };
         write!(f, "; leader={:x}; start={}; end={}", leader.0, BASE64.encode(start), BASE64.encode(end))
     }
 }
@@ -67,11 +67,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_hint_is_read_as_it_was_written() {
+    fn a_hint_round_trips_through_its_header_format() {
         let [node, leader] = [1, 2].map(|cluster| NodeName::new(ClusterId(cluster), StoreId(7)));
         assert_ne!(node, leader);
-        for elsewhere in [None, Some((KeyRange::all(), leader)), Some((KeyRange::of_prefix(b"a;\xff=\r\n"), leader))] {
-            let hint = RouteHint { node, elsewhere };
+        for remote_leader in
+            [None, Some((KeyRange::all(), leader)), Some((KeyRange::of_prefix(b"a;\xff=\r\n"), leader))]
+        {
+            let hint = RouteHint { node, remote_leader };
             assert_eq!(RouteHint::parse(&format!("{hint}; later=1")), Some(hint));
         }
         for malformed in ["", "node=", "node=x", "node=1; leader=2", "node=1; leader=2; start=*; end="] {

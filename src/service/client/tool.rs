@@ -14,8 +14,8 @@ use serde::de::DeserializeOwned;
 use super::{
     Client, Failure,
     http::{Answer, RequestError, reason},
-    nodes::Nodes,
-    program::failure,
+    kv::failure_from_response,
+    nodes::NodePool,
     retries::Retries,
 };
 use crate::{
@@ -26,20 +26,20 @@ use crate::{
     types::{Attempts, ClusterVersion},
 };
 
-pub use super::{request::Request, retries::Retried};
+pub use super::{request::Request, retries::RetryCounts};
 
 /// Fixed delay between a benchmark's attempts. An exponential backoff would inflate the failover times that it
 /// measures.
-const BENCH_PAUSE: Duration = Duration::from_millis(2);
+const BENCH_RETRY_DELAY: Duration = Duration::from_millis(2);
 
 /// A cluster client for command-line tools, with failover and retries on any route. Any number of tasks may use it
 /// concurrently.
-pub struct Tool<E: Env> {
-    nodes: Nodes<E>,
+pub struct ToolClient<E: Env> {
+    nodes: NodePool<E>,
     retries: Retries,
 }
 
-impl<E: Env> Tool<E> {
+impl<E: Env> ToolClient<E> {
     /// Creates a client that retries each request for up to `timeout`.
     pub fn new(env: &E, addresses: &[String], timeout: Duration) -> Self {
         let mut retries = Retries::new(timeout, env.rng());
@@ -48,13 +48,13 @@ impl<E: Env> Tool<E> {
         retries.period = timeout;
         // Use round-robin instead of route hints. A bulk load has sorted keys, so hints would send all its requests to
         // one leader at a time.
-        Tool { nodes: Client::with_env(env.clone(), addresses).nodes.round_robin(), retries }
+        ToolClient { nodes: Client::with_env(env.clone(), addresses).nodes.round_robin(), retries }
     }
 
     /// Creates a client for benchmarks, which retries after a short fixed delay instead of backing off.
     pub fn for_bench(env: &E, addresses: &[String], timeout: Duration) -> Self {
-        let mut tool = Tool::new(env, addresses, timeout);
-        tool.retries.pauses = BENCH_PAUSE..=BENCH_PAUSE;
+        let mut tool = ToolClient::new(env, addresses, timeout);
+        tool.retries.backoff_range = BENCH_RETRY_DELAY..=BENCH_RETRY_DELAY;
         tool
     }
 
@@ -64,15 +64,15 @@ impl<E: Env> Tool<E> {
     }
 
     /// Checks that at least one node responds. Does not retry, because the addresses may simply be wrong.
-    pub async fn reach(&self) -> Result<(), RequestError> {
-        self.nodes.ask(Request::get("/health")).await.map(drop)
+    pub async fn check_reachable(&self) -> Result<(), RequestError> {
+        self.nodes.send(Request::get("/health")).await.map(drop)
     }
 
     /// Sends a read-only request, and retries it until it succeeds or fails permanently.
     pub async fn read(&self, request: Request<'_>) -> Result<Answer, Failure> {
         buggify!(E, Backups, "tool-read-late");
         let try_once = || async {
-            final_answer(self.nodes.ask(request).await).map_err(|failure| Failure::NotNow(failure.to_string()))
+            final_response(self.nodes.send(request).await).map_err(|failure| Failure::NotNow(failure.to_string()))
         };
         self.retries.run(self.env(), try_once).await
     }
@@ -84,7 +84,7 @@ impl<E: Env> Tool<E> {
 
     /// Sends a best-effort request, without retries.
     pub async fn try_once(&self, request: Request<'_>) -> Result<Answer, RequestError> {
-        self.nodes.ask(request).await
+        self.nodes.send(request).await
     }
 
     /// Sends a `GET` with retries, and parses the JSON response. Any status other than 200 is an error.
@@ -97,21 +97,21 @@ impl<E: Env> Tool<E> {
     pub async fn write(&self, request: Request<'_>) -> Result<Answer, Failure> {
         buggify!(E, Backups, "tool-write-late");
         let attempts = Mutex::new(Attempts::default());
-        let judge = |answer| match final_answer(answer) {
+        let classify = |response| match final_response(response) {
             // The session records only results that a shard decided (200 or 412). After any other status, the earlier
             // attempt may still take effect.
             Ok(refusal) if lock(&attempts).may_have_happened() && !matches!(refusal.status, 200 | 412) => {
-                Err(failure(&refusal))
+                Err(failure_from_response(&refusal))
             }
             result => {
-                lock(&attempts).note(matches!(result, Err(Failure::Unknown(_))));
+                lock(&attempts).record(matches!(result, Err(Failure::Unknown(_))));
                 result
             }
         };
         planted!(RestoreWithoutSession, {
-            return self.retries.run(self.env(), || async { judge(self.nodes.ask(request).await) }).await;
+            return self.retries.run(self.env(), || async { classify(self.nodes.send(request).await) }).await;
         });
-        self.retries.write(&self.nodes, request, judge).await
+        self.retries.write(&self.nodes, request, classify).await
     }
 
     /// Sends a `POST` that cannot use a session. It is retried only after attempts that certainly had no effect.
@@ -119,7 +119,7 @@ impl<E: Env> Tool<E> {
         let request = Request { method: "POST", body, ..Request::get(path) };
         planted!(RestoreWithoutSession, return self.read(request).await);
         let try_once = || async {
-            match final_answer(self.nodes.ask(request).await) {
+            match final_response(self.nodes.send(request).await) {
                 Err(refusal @ Failure::NotNow(_)) => Err(refusal),
                 last => Ok(last),
             }
@@ -128,17 +128,17 @@ impl<E: Env> Tool<E> {
     }
 
     /// Returns the retry counters, and resets them to zero.
-    pub fn take_retried(&self) -> Retried {
-        self.retries.take_retried()
+    pub fn take_retry_counts(&self) -> RetryCounts {
+        self.retries.take_retry_counts()
     }
 }
 
 /// Returns the response if it is final, or a [`Failure`] if a retry may do better.
-fn final_answer(answer: Result<Answer, RequestError>) -> Result<Answer, Failure> {
-    match answer {
+fn final_response(response: Result<Answer, RequestError>) -> Result<Answer, Failure> {
+    match response {
         // 408 is retryable: a large value may have arrived too slowly only because of the other requests in flight.
-        Ok(answer @ Answer { status: 408 | 502..=504, .. }) => Err(failure(&answer)),
-        Ok(answer) => Ok(answer),
+        Ok(response @ Answer { status: 408 | 502..=504, .. }) => Err(failure_from_response(&response)),
+        Ok(response) => Ok(response),
         Err(error @ RequestError::NotSent(_)) => Err(Failure::NotNow(error.to_string())),
         Err(error @ RequestError::Lost(_)) => Err(Failure::Unknown(error.to_string())),
     }

@@ -14,7 +14,7 @@ use bytes::Bytes;
 
 use super::{
     Failure,
-    program::Client,
+    kv::Client,
     txn::{Step, Txn},
 };
 use crate::{
@@ -23,22 +23,22 @@ use crate::{
 };
 
 /// Initial upper bound of the random backoff after a conflict. The bound doubles with each conflict, up to
-/// [`PAUSE_MAX`].
-const PAUSE_MIN: Duration = Duration::from_millis(2);
-const PAUSE_MAX: Duration = Duration::from_secs(4);
+/// [`CONFLICT_BACKOFF_MAX`].
+const CONFLICT_BACKOFF_MIN: Duration = Duration::from_millis(2);
+const CONFLICT_BACKOFF_MAX: Duration = Duration::from_secs(4);
 
 /// How long after its first run a transaction's closure is still rerun on conflicts.
-const CONFLICTS_PERIOD: Duration = Duration::from_secs(60);
+const CONFLICT_RETRY_PERIOD: Duration = Duration::from_secs(60);
 
 /// The handle through which the closure of [`Client::transact`] reads and writes keys during one run.
 pub struct Transaction<'a, E: Env = RealEnv> {
     client: &'a Client<E>,
-    notes: Arc<Mutex<Notes>>,
+    read_write_set: Arc<Mutex<ReadWriteSet>>,
 }
 
 /// The read set and the buffered writes of one run of a transaction's closure.
 #[derive(Default)]
-struct Notes {
+struct ReadWriteSet {
     reads: BTreeMap<Vec<u8>, Option<Versioned>>,
     /// For each written key, its new value (`None` for a delete) and the step that performs the write.
     writes: BTreeMap<Vec<u8>, (Option<Bytes>, Step)>,
@@ -48,15 +48,15 @@ impl<E: Env> Transaction<'_, E> {
     /// Returns the value of `key`, including this transaction's own writes, or `None` if the key does not exist.
     pub async fn get(&self, key: impl AsRef<[u8]>) -> Result<Option<Bytes>, Failure> {
         let key = key.as_ref();
-        if let Some(known) = lock(&self.notes).known(key) {
+        if let Some(known) = lock(&self.read_write_set).cached_value(key) {
             return Ok(known);
         }
         let found = self.client.get(key).await?;
-        let mut notes = lock(&self.notes);
+        let mut notes = lock(&self.read_write_set);
         // If two gets of a key race, the commit validates only the first recorded version, so both must return that
         // value.
         notes.reads.entry(key.to_vec()).or_insert(found);
-        Ok(notes.known(key).flatten())
+        Ok(notes.cached_value(key).flatten())
     }
 
     /// Sets `key` to `value` at commit, and clears any TTL that the key had.
@@ -75,14 +75,14 @@ impl<E: Env> Transaction<'_, E> {
     }
 
     fn write(&self, key: &[u8], value: Option<&[u8]>, step: Step) {
-        lock(&self.notes).writes.insert(key.to_vec(), (value.map(Bytes::copy_from_slice), step));
+        lock(&self.read_write_set).writes.insert(key.to_vec(), (value.map(Bytes::copy_from_slice), step));
     }
 }
 
-impl Notes {
+impl ReadWriteSet {
     /// Returns the value of a key that this run has already written or read. `Some(None)` means that the key does not
     /// exist.
-    fn known(&self, key: &[u8]) -> Option<Option<Bytes>> {
+    fn cached_value(&self, key: &[u8]) -> Option<Option<Bytes>> {
         let read = || self.reads.get(key).map(|found| found.as_ref().map(|found| found.value.clone()));
         self.writes.get(key).map(|(value, _)| value.clone()).or_else(read)
     }
@@ -99,7 +99,7 @@ impl Notes {
     }
 }
 
-fn lock(notes: &Mutex<Notes>) -> MutexGuard<'_, Notes> {
+fn lock(notes: &Mutex<ReadWriteSet>) -> MutexGuard<'_, ReadWriteSet> {
     notes.lock().expect("no holder panics")
 }
 
@@ -129,12 +129,12 @@ impl<E: Env> Client<E> {
         F: Future<Output = Result<T, X>>,
     {
         let env = &self.nodes.env;
-        let deadline = env.now() + CONFLICTS_PERIOD;
+        let deadline = env.now() + CONFLICT_RETRY_PERIOD;
         let mut rng = env.rng();
-        let mut backoff = Backoff::new(PAUSE_MIN, PAUSE_MAX);
+        let mut backoff = Backoff::new(CONFLICT_BACKOFF_MIN, CONFLICT_BACKOFF_MAX);
         loop {
-            let shared = Arc::<Mutex<Notes>>::default();
-            let result = body(Transaction { client: self, notes: shared.clone() }).await;
+            let shared = Arc::<Mutex<ReadWriteSet>>::default();
+            let result = body(Transaction { client: self, read_write_set: shared.clone() }).await;
             let mut notes = std::mem::take(&mut *lock(&shared));
             if result.is_err() {
                 notes.writes.clear();
@@ -145,7 +145,7 @@ impl<E: Env> Client<E> {
                 return result;
             }
             if env.now() >= deadline {
-                let why = format!("other clients have written the keys of each try for {CONFLICTS_PERIOD:?}");
+                let why = format!("other clients have written the keys of each try for {CONFLICT_RETRY_PERIOD:?}");
                 return Err(Failure::NotNow(why).into());
             }
             // Back off for longer than the commit took. Commits on the same keys queue behind each other, so after a

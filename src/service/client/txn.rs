@@ -8,7 +8,7 @@ use bytes::Bytes;
 use super::{
     Failure,
     http::{Answer, RequestError},
-    program::{Client, exact, failure},
+    kv::{Client, decode_field, failure_from_response},
     request::Request,
 };
 use crate::{
@@ -85,7 +85,7 @@ impl Txn {
 
     /// Adds the condition that `key` has exactly `value`.
     pub fn when_value(self, key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) -> Txn {
-        let (value, value_base64) = forms(value.as_ref());
+        let (value, value_base64) = text_or_base64(value.as_ref());
         self.with_condition(key.as_ref(), Condition { value, value_base64, ..Condition::default() })
     }
 
@@ -102,7 +102,7 @@ impl Txn {
     }
 
     fn with_condition(mut self, key: &[u8], condition: Condition) -> Txn {
-        let (key, key_base64) = forms(key);
+        let (key, key_base64) = text_or_base64(key);
         self.0.conditions.push(Condition { key, key_base64, ..condition });
         self
     }
@@ -150,7 +150,7 @@ impl Step {
 
     /// Copies the value and TTL of `from` to `to`, if `from` exists.
     pub fn copy(from: impl AsRef<[u8]>, to: impl AsRef<[u8]>) -> Step {
-        let (from, from_base64) = forms(from.as_ref());
+        let (from, from_base64) = text_or_base64(from.as_ref());
         Step(txn::Step { from, from_base64, ..Step::new(StepKind::Copy, to.as_ref()).0 })
     }
 
@@ -161,12 +161,12 @@ impl Step {
     }
 
     fn new(op: StepKind, key: &[u8]) -> Step {
-        let (key, key_base64) = forms(key);
+        let (key, key_base64) = text_or_base64(key);
         Step(txn::Step { key, key_base64, ..txn::Step::new(op) })
     }
 
     fn with_value(self, value: &[u8]) -> Step {
-        let (value, value_base64) = forms(value);
+        let (value, value_base64) = text_or_base64(value);
         Step(txn::Step { value, value_base64, ..self.0 })
     }
 
@@ -183,10 +183,10 @@ impl<E: Env> Client<E> {
         let body = txn.body();
         let request = Request { method: "POST", path: "/txn", headers: &[], body: &body, key: None };
         if txn.may_write() {
-            return self.send_write(request, transacted).await;
+            return self.send_write(request, parse_txn_response).await;
         }
         let try_once = || async {
-            match transacted(self.nodes.ask(request).await) {
+            match parse_txn_response(self.nodes.send(request).await) {
                 Err(Failure::Unknown(why)) => Err(Failure::NotNow(why)),
                 result => result,
             }
@@ -195,11 +195,11 @@ impl<E: Env> Client<E> {
     }
 }
 
-fn transacted(answer: Result<Answer, RequestError>) -> Result<TxnResult, Failure> {
+fn parse_txn_response(response: Result<Answer, RequestError>) -> Result<TxnResult, Failure> {
     let unexpected = || Failure::Unknown("a transaction got a reply of an unexpected type".into());
-    match answer {
-        Ok(Answer { status: 200, body, .. }) => txn_result(&body).ok_or_else(unexpected),
-        Ok(answer) => Err(failure(&answer)),
+    match response {
+        Ok(Answer { status: 200, body, .. }) => parse_txn_result(&body).ok_or_else(unexpected),
+        Ok(response) => Err(failure_from_response(&response)),
         Err(error @ RequestError::NotSent(_)) => Err(Failure::NotNow(error.to_string())),
         Err(error @ RequestError::Lost(_)) => Err(Failure::Unknown(error.to_string())),
     }
@@ -207,7 +207,7 @@ fn transacted(answer: Result<Answer, RequestError>) -> Result<TxnResult, Failure
 
 /// Encodes `bytes` for either a text field or a base64 field. Text with control characters also uses base64, because
 /// each JSON escape would take six bytes.
-fn forms(bytes: &[u8]) -> (Option<String>, Option<String>) {
+fn text_or_base64(bytes: &[u8]) -> (Option<String>, Option<String>) {
     match str::from_utf8(bytes) {
         Ok(text) if !text.contains(char::is_control) => (Some(text.to_owned()), None),
         _ => (None, Some(BASE64_STANDARD.encode(bytes))),
@@ -216,7 +216,7 @@ fn forms(bytes: &[u8]) -> (Option<String>, Option<String>) {
 
 /// Parses the body of a `POST /txn` response. Returns `None` if it is malformed.
 #[doc(hidden)]
-pub fn txn_result(body: &[u8]) -> Option<TxnResult> {
+pub fn parse_txn_result(body: &[u8]) -> Option<TxnResult> {
     let Transacted { branch, results, .. } = serde_json::from_slice(body).ok()?;
     let results = match results {
         Some(results) => Some(results.into_iter().map(step_result).collect::<Option<_>>()?),
@@ -232,7 +232,7 @@ fn step_result(
     let millis = ttl.map(|ttl| ttl.trim_end_matches("ms").parse()).transpose().ok()?;
     let value = match (value, value_base64) {
         (None, None) => None,
-        (text, base64) => Some(exact(text.unwrap_or_default(), base64)?),
+        (text, base64) => Some(decode_field(text.unwrap_or_default(), base64)?),
     };
     Some(StepResult { found, version, value, lifetime: millis.map(Duration::from_millis), number })
 }

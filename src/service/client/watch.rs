@@ -21,13 +21,13 @@ use hyper::body::Incoming;
 
 use super::{
     Failure,
-    http::{Answer, RequestError, complete, reason},
+    http::{Answer, RequestError, read_full_response, reason},
     keys::Keys,
-    node::Node,
-    nodes::Nodes,
-    program::{Client, failure},
+    kv::{Client, failure_from_response},
+    node::NodeClient,
+    nodes::NodePool,
     request::Request,
-    retries::{PAUSE_MAX, PAUSE_MIN},
+    retries::{BACKOFF_MAX, BACKOFF_MIN},
 };
 use crate::{
     api::watch::{self as api, Code, Message, Parser, Position},
@@ -38,7 +38,7 @@ use crate::{
 
 /// The longest interval between two events from a healthy node. A stream counts as broken after this interval plus half
 /// of the client's timeout.
-const KEEP_ALIVE: Duration = Duration::from_secs(5);
+const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Where a watch starts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -143,14 +143,14 @@ impl<E: Env> Client<E> {
     }
 
     async fn begin_watch(&self, request: api::Watch) -> Result<Watch, Failure> {
-        let (source, position) = self.retrying(|| Source::open(&self.nodes, &request)).await?;
+        let (source, position) = self.retrying(|| NodeEventStream::open(&self.nodes, &request)).await?;
         let position = Arc::new(Mutex::new(position));
-        let follower = Follower {
+        let follower = WatchReader {
             rng: self.nodes.env.rng(),
             nodes: self.nodes.clone(),
             position: position.clone(),
             source: Some(source),
-            backoff: Backoff::new(PAUSE_MIN, PAUSE_MAX),
+            backoff: Backoff::new(BACKOFF_MIN, BACKOFF_MAX),
         };
         let events = stream::unfold(Some(follower), |follower| async move {
             let mut follower = follower?;
@@ -194,16 +194,16 @@ fn lock(position: &Mutex<Position>) -> MutexGuard<'_, Position> {
 }
 
 /// Reads a watch's events from one node at a time, and fails over when the stream breaks.
-struct Follower<E: Env> {
-    nodes: Nodes<E>,
+struct WatchReader<E: Env> {
+    nodes: NodePool<E>,
     position: Arc<Mutex<Position>>,
-    source: Option<Source>,
+    source: Option<NodeEventStream>,
     /// The backoff between attempts to reconnect.
     backoff: Backoff,
     rng: Rng,
 }
 
-impl<E: Env> Follower<E> {
+impl<E: Env> WatchReader<E> {
     async fn next_event(&mut self) -> Result<Event, Failure> {
         // If the previous call left no open stream, it has already reported the interruption to the application.
         let mut is_reported = self.source.is_none();
@@ -224,17 +224,17 @@ impl<E: Env> Follower<E> {
     async fn read(&mut self) -> Result<Option<Event>, Failure> {
         let Some(mut source) = self.source.take() else { return Ok(None) };
         let env = &self.nodes.env;
-        let message = source.message(env, KEEP_ALIVE + self.nodes.timeout / 2).await;
+        let message = source.next_message(env, KEEP_ALIVE_INTERVAL + self.nodes.timeout / 2).await;
         // Reset the backoff only once a stream has lasted a while, so that streams which break immediately are not
         // reopened in a tight loop.
-        if env.now().since(source.opened) > PAUSE_MAX {
+        if env.now().since(source.opened_at) > BACKOFF_MAX {
             self.backoff.reset();
         }
         let Some(message) = message.ok().filter(|message| lock(&self.position).apply(message).is_ok()) else {
-            source.node.note_failure(env.now());
+            source.node.record_failure(env.now());
             return Ok(None);
         };
-        match Event::of(message.event) {
+        match Event::from_api(message.event) {
             Ok(event) => {
                 self.source = Some(source);
                 Ok(Some(event))
@@ -242,7 +242,7 @@ impl<E: Env> Follower<E> {
             Err((Code::Forbidden, why)) => Err(Failure::Denied(why)),
             Err((Code::Slow, _)) => Ok(None),
             Err((code, why)) => {
-                source.node.note_refusal(env.now());
+                source.node.record_unavailable(env.now());
                 Ok((code == Code::Unavailable).then_some(Event::Interrupted(why)))
             }
         }
@@ -251,7 +251,7 @@ impl<E: Env> Follower<E> {
     async fn resume(&mut self) -> Result<(), Failure> {
         self.nodes.env.sleep(self.rng.jitter(self.backoff.next_delay())).await;
         let request = api::Watch { token: lock(&self.position).token(), ..api::Watch::default() };
-        let (source, position) = Source::open(&self.nodes, &request).await?;
+        let (source, position) = NodeEventStream::open(&self.nodes, &request).await?;
         *lock(&self.position) = position;
         self.source = Some(source);
         Ok(())
@@ -259,33 +259,33 @@ impl<E: Env> Follower<E> {
 }
 
 /// An open stream of watch events from one node.
-struct Source {
-    node: Arc<Node>,
+struct NodeEventStream {
+    node: Arc<NodeClient>,
     body: Incoming,
     parser: Parser,
-    opened: Instant,
+    opened_at: Instant,
 }
 
-impl Source {
+impl NodeEventStream {
     /// Opens a watch stream, trying each node at most once. Stops at the first node that sends a starting position or
     /// rejects the watch permanently.
-    async fn open<E: Env>(nodes: &Nodes<E>, request: &api::Watch) -> Result<(Source, Position), Failure> {
-        let Nodes { env, timeout, .. } = nodes;
+    async fn open<E: Env>(nodes: &NodePool<E>, request: &api::Watch) -> Result<(NodeEventStream, Position), Failure> {
+        let NodePool { env, timeout, .. } = nodes;
         let body = serde_json::to_vec(request).expect("the types of the API are JSON");
         let mut last = Failure::NotNow("no node is given".into());
         let mut has_answered = false;
-        for node in nodes.in_order() {
-            let opened = within(env, *timeout, Source::open_at(env, node, &body, *timeout)).await;
+        for node in nodes.by_rank() {
+            let opened = within(env, *timeout, NodeEventStream::open_at(env, node, &body, *timeout)).await;
             let silence = || RequestError::Lost(format!("{}: no answer within {timeout:?}", node.host()));
             match opened.unwrap_or_else(|| Err(silence())) {
                 Ok(Ok(opened)) => return Ok(opened),
                 Ok(Err(refusal @ Failure::NotNow(_))) => {
-                    node.note_refusal(env.now());
+                    node.record_unavailable(env.now());
                     (last, has_answered) = (refusal, true);
                 }
                 Ok(Err(refusal)) => return Err(refusal),
                 Err(error) => {
-                    node.note_failure(env.now());
+                    node.record_failure(env.now());
                     if !has_answered {
                         last = Failure::NotNow(error.to_string());
                     }
@@ -299,20 +299,24 @@ impl Source {
     /// node.
     async fn open_at<E: Env>(
         env: &E,
-        node: &Arc<Node>,
+        node: &Arc<NodeClient>,
         body: &[u8],
         timeout: Duration,
-    ) -> Result<Result<(Source, Position), Failure>, RequestError> {
-        let answer =
+    ) -> Result<Result<(NodeEventStream, Position), Failure>, RequestError> {
+        let response =
             node.open_stream(env, Request { method: "POST", path: "/watch", headers: &[], body, key: None }).await?;
-        if answer.status() != 200 {
-            return Ok(Err(refusal(&complete(answer).await?.into())));
+        if response.status() != 200 {
+            return Ok(Err(watch_failure(&read_full_response(response).await?.into())));
         }
-        let mut source =
-            Source { node: node.clone(), body: answer.into_body(), parser: Parser::default(), opened: env.now() };
-        let first = source.message(env, timeout).await.map_err(RequestError::Lost)?;
+        let mut source = NodeEventStream {
+            node: node.clone(),
+            body: response.into_body(),
+            parser: Parser::default(),
+            opened_at: env.now(),
+        };
+        let first = source.next_message(env, timeout).await.map_err(RequestError::Lost)?;
         let position = first.id.as_deref().and_then(|token| Position::from_token(token).ok());
-        Ok(match (Event::of(first.event), position) {
+        Ok(match (Event::from_api(first.event), position) {
             (Ok(Event::Position), Some(position)) => Ok((source, position)),
             (Err((Code::Forbidden, why)), _) => Err(Failure::Denied(why)),
             (Err((_, why)), _) => Err(Failure::NotNow(why)),
@@ -321,12 +325,12 @@ impl Source {
     }
 
     /// Returns the next message. Fails if the stream breaks, or if no data arrives for `patience`.
-    async fn message<E: Env>(&mut self, env: &E, patience: Duration) -> Result<Message, String> {
+    async fn next_message<E: Env>(&mut self, env: &E, timeout: Duration) -> Result<Message, String> {
         loop {
             if let Some(message) = self.parser.next_message()? {
                 return Ok(message);
             }
-            let frame = within(env, patience, self.body.frame()).await.ok_or("the node is silent")?;
+            let frame = within(env, timeout, self.body.frame()).await.ok_or("the node is silent")?;
             let frame = frame.ok_or("the stream has ended")?.map_err(|error| error.to_string())?;
             self.parser.push(&frame.into_data().unwrap_or_default());
         }
@@ -335,17 +339,17 @@ impl Source {
 
 /// Converts the error response to a watch request. 429 and 5xx are retryable: a watch changes nothing, so its outcome
 /// is never unknown, and another node may have capacity.
-fn refusal(answer: &Answer) -> Failure {
-    match answer.status {
-        429 | 500.. => Failure::NotNow(reason(answer.status, &answer.body)),
-        _ => failure(answer),
+fn watch_failure(response: &Answer) -> Failure {
+    match response.status {
+        429 | 500.. => Failure::NotNow(reason(response.status, &response.body)),
+        _ => failure_from_response(response),
     }
 }
 
 impl Event {
     /// Converts an event of the HTTP API. An `error` event, with which the node ends the stream, becomes `Err` with its
     /// code and message.
-    fn of(event: api::Event) -> Result<Event, (Code, String)> {
+    fn from_api(event: api::Event) -> Result<Event, (Code, String)> {
         Ok(match event {
             api::Event::Put { key, value, version, ttl_ms, listed } => {
                 Event::Put { key, value, version, lifetime: ttl_ms.map(Duration::from_millis), is_listed: listed }

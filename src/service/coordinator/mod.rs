@@ -4,7 +4,7 @@
 //! These protocols run rarely. Their entry points return boxed futures, so that their state does not enlarge the
 //! futures of all callers.
 
-pub mod cut;
+pub mod consistent_snapshot;
 pub mod health;
 pub mod recovery;
 pub mod verify;

@@ -13,25 +13,25 @@ use crate::{
     env::{Channel, Env},
     router::Router,
     types::{Shard, ShardId, StoreId},
-    wire::{DiskReply, DiskReport, DiskRequest, Leaderless, ReplicaHashes, Request, Response, StoreInfo},
+    wire::{DiskReply, DiskReport, DiskRequest, LeaderlessReplica, ReplicaHashes, Request, Response, StoreInfo},
 };
 
 /// Timeout for another node's response.
 const PEER_TIMEOUT: Duration = Duration::from_secs(1);
 /// Interval at which the stores are polled for the progress of a verification.
-const POLL_EVERY: Duration = Duration::from_millis(500);
+const PROGRESS_POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Number of extra polls after the last scrub has finished, which give the stores time to repair the corruption they
 /// found.
 const REPAIR_POLLS: u32 = 10;
 /// How long a comparison keeps polling for hashes. Under load, a replica may lag so far that it shares no log index
 /// with the others, until it reaches an index that they reported earlier.
-const COMPARISON_TIME: Duration = Duration::from_secs(3);
+const COMPARISON_TIMEOUT: Duration = Duration::from_secs(3);
 /// Delay between two polls for replica hashes.
-const COMPARISON_PAUSE: Duration = Duration::from_millis(100);
+const COMPARISON_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The result of comparing the state hashes of each shard's replicas.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub(crate) struct Comparison {
+pub(crate) struct ReplicaComparison {
     /// Shards whose voters have all reported hashes, and whose replicas have the same state.
     pub equal: BTreeSet<ShardId>,
     /// Shards with two replicas that differ at the same index.
@@ -41,10 +41,10 @@ pub(crate) struct Comparison {
 }
 
 /// For each shard, the stores that hold its voters.
-type Voters = BTreeMap<ShardId, BTreeSet<StoreId>>;
+type VotersByShard = BTreeMap<ShardId, BTreeSet<StoreId>>;
 
 /// The hashes collected so far for the undecided shards, by shard, log index and store.
-type Hashes = BTreeMap<ShardId, BTreeMap<u64, BTreeMap<StoreId, u64>>>;
+type HashHistory = BTreeMap<ShardId, BTreeMap<u64, BTreeMap<StoreId, u64>>>;
 
 /// Queries the stores for disk reports, and coordinates data verification and replica comparison.
 pub(crate) struct Verifier<E: Env> {
@@ -57,17 +57,17 @@ impl<E: Env> Verifier<E> {
     }
 
     /// Returns the orphaned ranges of each responding store: the rows that it has kept from former replicas.
-    pub async fn remnants(&self) -> Vec<(StoreInfo, Vec<Leaderless>)> {
-        let answers = self.ask(DiskRequest::Remnants).await.into_iter();
-        let kept = answers.filter_map(|(store, reply)| match reply? {
-            DiskReply::Remnants(remnants) => Some((store, remnants)),
+    pub async fn orphaned_ranges(&self) -> Vec<(StoreInfo, Vec<LeaderlessReplica>)> {
+        let responses = self.broadcast_disk_request(DiskRequest::OrphanedRanges).await.into_iter();
+        let kept = responses.filter_map(|(store, reply)| match reply? {
+            DiskReply::OrphanedRanges(orphaned_ranges) => Some((store, orphaned_ranges)),
             _ => None,
         });
         kept.collect()
     }
 
     /// Sends a disk `request` to each active store, and returns its reply, or `None` if it does not respond.
-    async fn ask(&self, request: DiskRequest) -> Vec<(StoreInfo, Option<DiskReply>)> {
+    async fn broadcast_disk_request(&self, request: DiskRequest) -> Vec<(StoreInfo, Option<DiskReply>)> {
         let reply = |(info, response)| match response {
             Some(Response::Disk(reply)) => (info, Some(reply)),
             _ => (info, None),
@@ -81,24 +81,27 @@ impl<E: Env> Verifier<E> {
         // Keep only the newest store per address: a node that restarted with an empty data directory is a new store at
         // the old address.
         let last: BTreeMap<_, _> = stores.into_iter().map(|info| (info.client_address.clone(), info)).collect();
-        let answers = last.into_values().map(async |info| {
+        let responses = last.into_values().map(async |info| {
             let rpc = self.router.rpc();
-            let call = rpc.call(Channel::Client, &info.client_address, request.clone(), rpc.patience(PEER_TIMEOUT));
+            let call =
+                rpc.call(Channel::Client, &info.client_address, request.clone(), rpc.extend_timeout(PEER_TIMEOUT));
             let response = call.await.ok();
             (info, response)
         });
-        join_all(answers).await
+        join_all(responses).await
     }
 
     /// Returns each shard's voters on active stores, as reported by the replicas themselves. This node's cached routes
     /// may be stale.
-    async fn voters(&self) -> Voters {
+    async fn voters(&self) -> VotersByShard {
         let mut shards: Vec<Shard> = Vec::new();
-        for (_, response) in self.call_stores(Request::Checkup).await {
-            if let Some(Response::Checkup(checkup)) = response
-                && let Some(store) = checkup.store
+        for (_, response) in self.call_stores(Request::HealthReport).await {
+            if let Some(Response::HealthReport(health_report)) = response
+                && let Some(store) = health_report.store
             {
-                shards.extend(store.led.into_iter().map(|heartbeat| heartbeat.route.shard).chain(store.leaderless));
+                shards.extend(
+                    store.led_shards.into_iter().map(|heartbeat| heartbeat.route.shard).chain(store.leaderless),
+                );
             }
         }
         // The newest descriptor of a shard comes last, and so replaces the others in the map.
@@ -110,39 +113,39 @@ impl<E: Env> Verifier<E> {
     }
 
     /// Sends `request` to each active store, and returns its disk report, or `None` if it does not respond.
-    pub fn reports(&self, request: DiskRequest) -> BoxFuture<'_, Vec<(StoreInfo, Option<DiskReport>)>> {
+    pub fn disk_reports(&self, request: DiskRequest) -> BoxFuture<'_, Vec<(StoreInfo, Option<DiskReport>)>> {
         Box::pin(async move {
             let report = |(info, reply)| match reply {
                 Some(DiskReply::Report(report)) => (info, Some(*report)),
                 _ => (info, None),
             };
-            self.ask(request).await.into_iter().map(report).collect()
+            self.broadcast_disk_request(request).await.into_iter().map(report).collect()
         })
     }
 
     /// Starts a verification on all responding stores, waits for it to finish, and returns the verified stores. Stores
     /// with a corrupt file are skipped. Fails if a store stops responding, or finds corruption that it cannot repair.
     pub async fn verify_all(&self) -> Result<BTreeSet<StoreId>, String> {
-        let begun = self.reports(DiskRequest::Verify).await.into_iter().filter_map(|(_, report)| report);
+        let begun = self.disk_reports(DiskRequest::Verify).await.into_iter().filter_map(|(_, report)| report);
         let awaited: BTreeSet<_> =
-            begun.filter(|report| report.damaged_file.is_none()).map(|report| report.store).collect();
+            begun.filter(|report| report.corrupt_file.is_none()).map(|report| report.store).collect();
         let mut polls_left = REPAIR_POLLS;
         loop {
-            self.router.env().sleep(POLL_EVERY).await;
+            self.router.env().sleep(PROGRESS_POLL_INTERVAL).await;
             buggify!(E, Refills, "verification-poll-late");
-            let reports = self.reports(DiskRequest::Report).await.into_iter().filter_map(|(_, report)| report);
+            let reports = self.disk_reports(DiskRequest::Report).await.into_iter().filter_map(|(_, report)| report);
             let reports: BTreeMap<_, _> = reports.map(|report| (report.store, report)).collect();
-            let (mut is_done, mut damaged) = (true, None);
+            let (mut is_done, mut corrupt_store) = (true, None);
             for store in &awaited {
-                let report = reports.get(store).filter(|report| report.damaged_file.is_none());
-                let found = report.and_then(|report| Some((report.damaged, report.verification.as_ref()?)));
+                let report = reports.get(store).filter(|report| report.corrupt_file.is_none());
+                let found = report.and_then(|report| Some((report.corrupt_values, report.verification.as_ref()?)));
                 let (values, progress) = found.ok_or_else(|| format!("{store} has not read all its data"))?;
                 is_done &= progress.is_done;
-                if values > 0 || !progress.miscounted.is_empty() {
-                    damaged = Some(*store);
+                if values > 0 || !progress.mismatched_shards.is_empty() {
+                    corrupt_store = Some(*store);
                 }
             }
-            match damaged {
+            match corrupt_store {
                 _ if !is_done => {}
                 None => return Ok(awaited),
                 Some(store) if polls_left == 0 => return Err(format!("{store} has damage that it cannot repair")),
@@ -152,37 +155,37 @@ impl<E: Env> Verifier<E> {
     }
 
     /// Compares the replicas of every shard that at least one store reports.
-    pub fn compare(&self) -> BoxFuture<'_, Comparison> {
+    pub fn compare(&self) -> BoxFuture<'_, ReplicaComparison> {
         Box::pin(async move {
-            let mut comparison = Comparison::default();
-            let mut earlier = Hashes::new();
-            let until = self.router.env().now() + COMPARISON_TIME;
+            let mut comparison = ReplicaComparison::default();
+            let mut earlier = HashHistory::new();
+            let until = self.router.env().now() + COMPARISON_TIMEOUT;
             loop {
-                let mut look = Vec::new();
-                let (replies, voters) = join(self.ask(DiskRequest::Hashes), self.voters()).await;
+                let mut poll = Vec::new();
+                let (replies, voters) = join(self.broadcast_disk_request(DiskRequest::Hashes), self.voters()).await;
                 // Stop if a store did not respond. Polling again only helps lagging replicas, and would wait for the
                 // same timeout again.
                 let is_last = replies.iter().any(|(_, reply)| reply.is_none());
                 for (store, reply) in replies {
                     if let Some(DiskReply::Hashes(replicas)) = reply {
-                        look.extend(replicas.into_iter().map(|replica| (store.id, replica)));
+                        poll.extend(replicas.into_iter().map(|replica| (store.id, replica)));
                     }
                 }
-                comparison.add(look, &voters, &mut earlier);
+                comparison.add(poll, &voters, &mut earlier);
                 if comparison.undecided.is_empty() || is_last || self.router.env().now() >= until {
                     return comparison;
                 }
-                self.router.env().sleep(COMPARISON_PAUSE).await;
+                self.router.env().sleep(COMPARISON_POLL_INTERVAL).await;
             }
         })
     }
 }
 
-impl Comparison {
+impl ReplicaComparison {
     /// Adds one poll of all replicas' hashes, and compares them with each other and with those from `earlier` polls.
-    fn add(&mut self, look: Vec<(StoreId, ReplicaHashes)>, voters: &Voters, earlier: &mut Hashes) {
+    fn add(&mut self, poll: Vec<(StoreId, ReplicaHashes)>, voters: &VotersByShard, earlier: &mut HashHistory) {
         let mut stores_by_shard: BTreeMap<ShardId, BTreeSet<StoreId>> = BTreeMap::new();
-        for (store, ReplicaHashes { shard, hashes }) in look {
+        for (store, ReplicaHashes { shard, hashes }) in poll {
             if !hashes.is_empty() {
                 stores_by_shard.entry(shard).or_default().insert(store);
             }
@@ -228,14 +231,14 @@ mod tests {
     use super::*;
 
     /// One poll's results. Each replica is given as its shard, its store, and its pairs of log index and hash.
-    type Look<'a> = &'a [(u64, u64, &'a [(u64, u64)])];
+    type HashPoll<'a> = &'a [(u64, u64, &'a [(u64, u64)])];
 
     /// Runs a comparison over `looks`, with stores 1 and 2 as the voters of every shard.
-    fn compare(looks: &[Look]) -> Comparison {
-        let voters = Voters::from([1, 2, 3].map(|shard| (ShardId(shard), [StoreId(1), StoreId(2)].into())));
-        let (mut found, mut earlier) = (Comparison::default(), Hashes::new());
-        for look in looks {
-            let replicas = look.iter().map(|(shard, store, hashes)| {
+    fn compare(polls: &[HashPoll]) -> ReplicaComparison {
+        let voters = VotersByShard::from([1, 2, 3].map(|shard| (ShardId(shard), [StoreId(1), StoreId(2)].into())));
+        let (mut found, mut earlier) = (ReplicaComparison::default(), HashHistory::new());
+        for poll in polls {
+            let replicas = poll.iter().map(|(shard, store, hashes)| {
                 (StoreId(*store), ReplicaHashes { shard: ShardId(*shard), hashes: hashes.to_vec() })
             });
             found.add(replicas.collect(), &voters, &mut earlier);
@@ -244,14 +247,14 @@ mod tests {
     }
 
     /// Returns a result in which shard 1 is equal, shard 2 differs and shard 3 is undecided.
-    fn one_of_each() -> Comparison {
+    fn one_of_each() -> ReplicaComparison {
         let [equal, different, undecided] = [1, 2, 3].map(|id| BTreeSet::from([ShardId(id)]));
-        Comparison { equal, different, undecided }
+        ReplicaComparison { equal, different, undecided }
     }
 
     #[test]
     fn replicas_are_compared_at_the_indexes_that_they_share() {
-        let look: Look = &[
+        let poll: HashPoll = &[
             (1, 1, &[(33, 5), (32, 4)]),
             (1, 2, &[(35, 6), (32, 4)]),
             (2, 1, &[(33, 5), (32, 4)]),
@@ -260,22 +263,25 @@ mod tests {
             (3, 2, &[(33, 5)]),
             (3, 3, &[(7, 1)]),
         ];
-        assert_eq!(compare(&[look]), one_of_each());
+        assert_eq!(compare(&[poll]), one_of_each());
     }
 
     #[test]
     fn replicas_that_were_not_compared_are_not_equal() {
-        let silent_voter: Look = &[(1, 1, &[(33, 5)])];
-        let voter_without_data: Look = &[(1, 1, &[(33, 5)]), (1, 2, &[])];
-        let two_pairs: Look = &[(1, 1, &[(33, 5)]), (1, 2, &[(33, 5)]), (1, 3, &[(7, 1)]), (1, 4, &[(7, 1)])];
-        for look in [silent_voter, voter_without_data, two_pairs] {
-            assert_eq!(compare(&[look]), Comparison { undecided: [ShardId(1)].into(), ..Comparison::default() });
+        let silent_voter: HashPoll = &[(1, 1, &[(33, 5)])];
+        let voter_without_data: HashPoll = &[(1, 1, &[(33, 5)]), (1, 2, &[])];
+        let two_pairs: HashPoll = &[(1, 1, &[(33, 5)]), (1, 2, &[(33, 5)]), (1, 3, &[(7, 1)]), (1, 4, &[(7, 1)])];
+        for poll in [silent_voter, voter_without_data, two_pairs] {
+            assert_eq!(
+                compare(&[poll]),
+                ReplicaComparison { undecided: [ShardId(1)].into(), ..ReplicaComparison::default() }
+            );
         }
     }
 
     #[test]
-    fn a_replica_that_always_lags_is_compared_with_an_earlier_look_but_not_with_itself() {
-        let first: Look = &[
+    fn a_lagging_replica_is_compared_with_an_earlier_poll_but_not_with_itself() {
+        let first: HashPoll = &[
             (1, 1, &[(64, 2)]),
             (1, 2, &[(32, 1)]),
             (2, 1, &[(64, 2)]),
@@ -283,7 +289,7 @@ mod tests {
             (3, 1, &[(64, 2)]),
             (3, 2, &[(32, 1)]),
         ];
-        let second: Look = &[
+        let second: HashPoll = &[
             (1, 1, &[(96, 3)]),
             (1, 2, &[(64, 2)]),
             (2, 1, &[(96, 3)]),

@@ -1,4 +1,4 @@
-//! Restricts the addresses that a node may dial. `node::join::moves` decides when a restriction is needed, and fills
+//! Restricts the addresses that a node may dial. `node::join::address_change` decides when a restriction is needed, and fills
 //! the list.
 
 use std::{
@@ -6,7 +6,7 @@ use std::{
     sync::{Arc, Mutex, MutexGuard},
 };
 
-use super::{Channel, LinkFailure, Network, PeerVerdict, Via};
+use super::{Channel, LinkFailure, Network, PeerVerdict, ReplyPath};
 use crate::{
     types::{CallId, ClusterId, NodeToken},
     wire::{Body, JoinReply, ProphetReply, Response},
@@ -56,12 +56,12 @@ impl AllowList {
 /// A network that dials only the addresses in an [`AllowList`]. Envelopes to other addresses are dropped silently, so a
 /// caller that expects a response must check the list first.
 #[derive(Clone)]
-pub struct Restricted<N> {
+pub struct RestrictedNetwork<N> {
     network: N,
     allowed: AllowList,
 }
 
-impl<N> Restricted<N> {
+impl<N> RestrictedNetwork<N> {
     /// Wraps `network`. All addresses are allowed initially.
     pub fn new(network: N) -> Self {
         Self { network, allowed: AllowList::default() }
@@ -73,7 +73,7 @@ impl<N> Restricted<N> {
     }
 }
 
-impl<N: Network> Network for Restricted<N> {
+impl<N: Network> Network for RestrictedNetwork<N> {
     fn send(&self, channel: Channel, address: &str, body: Body) {
         if self.allowed.allows(address) {
             self.network.send(channel, address, body);
@@ -84,7 +84,7 @@ impl<N: Network> Network for Restricted<N> {
         self.network.withdraw(channel, address, call)
     }
 
-    fn reply(&self, via: &Via, mut body: Body) {
+    fn reply(&self, via: &ReplyPath, mut body: Body) {
         // Remove a leader hint that is not on the list. The receiver would follow the redirect, and Prophet's metadata
         // may still contain the leader's old address.
         if let Body::Response { response, .. } = &mut body

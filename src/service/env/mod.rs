@@ -10,9 +10,9 @@
 //! - written data are durable after `sync`, and directory entries after `sync_dir` (check D).
 
 mod allow_list;
+mod dns_cache;
 pub mod failures;
 pub mod link;
-mod names;
 mod network;
 pub mod real;
 mod signal;
@@ -26,22 +26,22 @@ use tokio::{
     sync::mpsc,
 };
 
-pub use allow_list::{AllowList, Restricted};
+pub use allow_list::{AllowList, RestrictedNetwork};
+pub use dns_cache::DnsCache;
 #[doc(hidden)]
 pub use matrixkv_base::backoff::Backoff;
 #[doc(hidden)]
-pub use matrixkv_base::disk::{DAMAGED, ReadFault};
+pub use matrixkv_base::disk::{CORRUPTION_SUFFIX, ReadFault};
 pub use matrixkv_base::disk::{Disk, File, Lock, SharedLock, Space};
-pub use names::Names;
 pub use network::{
-    Channel, Identity, LinkFailure, Listen, Network, NetworkEvent, NetworkLimits, NetworkSetup, PeerVerdict, Sender,
-    SentWrites, SharedIdentity, Via,
+    Channel, EnvelopeSender, Identity, LinkFailure, ListenAddress, Network, NetworkEvent, NetworkLimits, NetworkSetup,
+    PeerVerdict, ReplyPath, SentWrites, SharedIdentity,
 };
 
-pub use signal::{Raise, Signal};
+pub use signal::{Signal, SignalSender};
 pub use within::within;
 
-use crate::types::{Fact, Instant, Rng};
+use crate::types::{Instant, Rng, TraceEvent};
 
 /// A node's access to the clock, tasks, disk, network and random numbers. The node is generic over this trait, so that
 /// the same code runs in the server and in the deterministic simulator.
@@ -68,7 +68,7 @@ pub trait Env: Clone + Send + Sync + 'static {
     }
 
     /// Simulates the CPU time that `work` takes. Returns immediately on a real node, which has already spent that time.
-    fn compute(&self, _work: Work) -> impl Future<Output = ()> + Send {
+    fn compute(&self, _work: CpuWork) -> impl Future<Output = ()> + Send {
         std::future::ready(())
     }
 
@@ -196,12 +196,12 @@ pub trait Env: Clone + Send + Sync + 'static {
     }
 
     /// Receives a trace event from a state machine. Only the simulator uses these events.
-    fn observe(&self, _fact: &Fact) {}
+    fn observe(&self, _fact: &TraceEvent) {}
 }
 
 /// The amount of work done in one turn of a state machine, from which the simulator derives CPU time.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Work {
+pub struct CpuWork {
     /// The number of requests and messages processed.
     pub inputs: u64,
     /// The total size in bytes of the inputs and of the rows written.

@@ -38,7 +38,7 @@ impl Channel {
     pub const ALL: &[Channel] = <Self as strum::VariantArray>::VARIANTS;
 
     /// Returns whether this channel carries client writes or admin commands.
-    pub(crate) fn has_writes(self) -> bool {
+    pub(crate) fn carries_writes(self) -> bool {
         matches!(self, Channel::Client | Channel::Prophet)
     }
 }
@@ -65,20 +65,20 @@ pub struct SharedIdentity {
     durable: Vec<Arc<AtomicU64>>,
     /// The trailing batches that envelopes do not announce. While the batch count equals `end`, envelopes announce
     /// `start`.
-    hidden: Arc<Mutex<std::ops::Range<u64>>>,
+    hidden_batches: Arc<Mutex<std::ops::Range<u64>>>,
     /// Whether this node sends a hello that builds below [`crate::types::ClusterVersion::OLDEST`] reject.
-    shuts_out_old_builds: Arc<AtomicBool>,
+    locks_out_old_builds: Arc<AtomicBool>,
 }
 
 impl SharedIdentity {
     /// Creates a shared identity that tracks no durable batches.
     pub fn new(identity: Identity) -> Self {
-        Self::with_durable(identity, Vec::new())
+        Self::with_durable_batches(identity, Vec::new())
     }
 
     /// Creates a shared identity. `durable` holds the number of the last durable batch for each engine file in the data
     /// directory.
-    pub fn with_durable(identity: Identity, durable: Vec<Arc<AtomicU64>>) -> Self {
+    pub fn with_durable_batches(identity: Identity, durable: Vec<Arc<AtomicU64>>) -> Self {
         Self { identity: Arc::new(Mutex::new(identity)), durable, ..Self::default() }
     }
 
@@ -88,15 +88,15 @@ impl SharedIdentity {
     }
 
     /// Returns the total number of durable batches in the data directory.
-    pub(crate) fn batches(&self) -> u64 {
+    pub(crate) fn durable_batch_count(&self) -> u64 {
         self.durable.iter().map(|durable| durable.load(Ordering::Acquire)).sum()
     }
 
     /// Returns the batch count to announce in envelopes: all durable batches, except trailing ones that were hidden
     /// with [`Self::hide_batch_after`].
     pub fn durable(&self) -> u64 {
-        let batches = self.batches();
-        let hidden = self.hidden.lock().expect("no holder panics");
+        let batches = self.durable_batch_count();
+        let hidden = self.hidden_batches.lock().expect("no holder panics");
         if batches == hidden.end { hidden.start } else { batches }
     }
 
@@ -106,20 +106,20 @@ impl SharedIdentity {
     /// `before` is the count before that commit, and no peer may depend on the batch being durable. As soon as any
     /// other batch is committed, all batches are announced.
     pub fn hide_batch_after(&self, before: u64) {
-        let mut hidden = self.hidden.lock().expect("no holder panics");
+        let mut hidden = self.hidden_batches.lock().expect("no holder panics");
         let start = if before == hidden.end { hidden.start } else { before };
         *hidden = start..before + 1;
     }
 
     /// Returns whether a node of the cluster may still run a pre-migration build, which must not receive messages from
     /// this one.
-    pub(crate) fn shuts_out_old_builds(&self) -> bool {
-        self.shuts_out_old_builds.load(Ordering::Relaxed)
+    pub(crate) fn locks_out_old_builds(&self) -> bool {
+        self.locks_out_old_builds.load(Ordering::Relaxed)
     }
 
     /// Sets whether this node sends a hello that pre-migration builds reject.
-    pub fn shut_out_old_builds(&self, shuts_out: bool) {
-        self.shuts_out_old_builds.store(shuts_out, Ordering::Relaxed);
+    pub fn set_lock_out_old_builds(&self, shuts_out: bool) {
+        self.locks_out_old_builds.store(shuts_out, Ordering::Relaxed);
     }
 
     /// Sets the cluster id. Panics if a different one is already set.
@@ -139,16 +139,16 @@ impl SharedIdentity {
 
 /// An address at which the network listens, and the channels that it serves there.
 #[derive(Clone, Debug)]
-pub struct Listen {
+pub struct ListenAddress {
     /// The address to bind, as `host:port`.
     pub address: String,
     /// The channels accepted at this address.
     pub channels: Vec<Channel>,
 }
 
-impl Listen {
-    pub(crate) fn has_writes(&self) -> bool {
-        self.channels.iter().any(|channel| channel.has_writes())
+impl ListenAddress {
+    pub(crate) fn carries_writes(&self) -> bool {
+        self.channels.iter().any(|channel| channel.carries_writes())
     }
 }
 
@@ -185,25 +185,25 @@ pub struct NetworkSetup {
     /// The identity of this node.
     pub identity: SharedIdentity,
     /// The addresses to listen at.
-    pub listen: Vec<Listen>,
+    pub listen: Vec<ListenAddress>,
     /// The queue, frame and connection limits.
     pub limits: NetworkLimits,
 }
 
 /// The sender of an envelope.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Sender {
+pub struct EnvelopeSender {
     /// The identity from the sender's hello.
     pub identity: Identity,
     /// The envelope's sequence number, which is unique within the sender's incarnation.
     pub seq: u64,
     /// The number of durable batches in the sender's data directory.
-    pub durable: u64,
+    pub durable_batch: u64,
 }
 
 /// The connection on which an envelope arrived, and on which the reply is sent.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub enum Via {
+pub enum ReplyPath {
     /// An outbound connection, which this node dialled.
     Dialled {
         /// The connection's channel.
@@ -229,7 +229,7 @@ pub trait Network: Clone + Send + Sync + 'static {
     fn withdraw(&self, channel: Channel, address: &str, call: CallId) -> bool;
 
     /// Sends `body` back to the sender of an envelope. The message is lost if that connection has closed.
-    fn reply(&self, via: &Via, body: Body);
+    fn reply(&self, via: &ReplyPath, body: Body);
 
     /// Stops accepting requests, and resolves once their senders have been told which ones were accepted. Raft messages
     /// are still delivered, so that the last writes can commit.
@@ -243,7 +243,7 @@ pub trait Network: Clone + Send + Sync + 'static {
     }
 
     /// Inspects the next [`Channel::Member`] connection from the foreign cluster `cluster` before rejecting it. If the
-    /// peer sends a raft message, [`NetworkEvent::CalledAsMember`] is reported.
+    /// peer sends a raft message, [`NetworkEvent::ForeignRaftMessage`] is reported.
     #[doc(hidden)]
     fn overhear(&self, _cluster: ClusterId) {}
 
@@ -263,9 +263,9 @@ pub enum PeerVerdict {
     /// The address is registered to a different node than the connected one. This counts as a [`LinkFailure`].
     Wrong {
         /// A human-readable description of the mismatch.
-        why: String,
+        reason: String,
         /// Whether the connected node has a new data directory and has not registered as a store yet.
-        has_new_folder: bool,
+        has_new_data_dir: bool,
     },
 }
 
@@ -277,17 +277,17 @@ pub struct LinkFailure {
     /// The unreachable address, as `host:port`.
     pub address: String,
     /// The cause of the last failed attempt, as a message for administrators.
-    pub why: String,
+    pub reason: String,
     /// The time since the first of the consecutive failed attempts.
-    pub lasted: Duration,
+    pub duration: Duration,
     /// Whether the node at this address has a new data directory and has not registered as a store yet.
-    pub has_new_folder: bool,
+    pub has_new_data_dir: bool,
 }
 
 impl LinkFailure {
     /// Returns the addresses in `failures` at which a node with a new data directory is running.
-    pub(crate) fn new_folders(failures: &[LinkFailure]) -> Vec<String> {
-        failures.iter().filter(|link| link.has_new_folder).map(|link| link.address.clone()).collect()
+    pub(crate) fn new_data_dir_addresses(failures: &[LinkFailure]) -> Vec<String> {
+        failures.iter().filter(|link| link.has_new_data_dir).map(|link| link.address.clone()).collect()
     }
 }
 
@@ -295,15 +295,15 @@ impl LinkFailure {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SentWrites {
     /// The call ids of the most recent writes.
-    pub last: BTreeSet<CallId>,
+    pub recent: BTreeSet<CallId>,
     /// The highest call id among the older writes, which are not tracked individually.
-    pub earlier_max: CallId,
+    pub evicted_max: CallId,
 }
 
 impl SentWrites {
     /// Returns whether the write `call` may have been sent on the connection.
-    pub fn may_have(&self, call: CallId) -> bool {
-        call <= self.earlier_max || self.last.contains(&call)
+    pub fn may_contain(&self, call: CallId) -> bool {
+        call <= self.evicted_max || self.recent.contains(&call)
     }
 }
 
@@ -315,9 +315,9 @@ pub enum NetworkEvent {
         /// The channel on which the envelope arrived.
         channel: Channel,
         /// The node that sent the envelope.
-        sender: Sender,
+        sender: EnvelopeSender,
         /// The connection on which to reply.
-        via: Via,
+        via: ReplyPath,
         /// The message.
         body: Body,
     },
@@ -360,20 +360,20 @@ pub enum NetworkEvent {
         body: Body,
     },
     /// A peer that is shutting down did not accept these requests, so they had no effect.
-    NotTaken {
+    NotAccepted {
         /// The call ids of the requests.
         calls: Vec<CallId>,
     },
     /// A node of an existing cluster connected while this node has no cluster. This node may have to join that cluster
     /// instead of bootstrapping a new one.
-    Contact {
+    ContactedByCluster {
         /// The identity of the node that connected.
         peer: Identity,
     },
     /// A node of another cluster sent a Prophet raft message, which proves that its cluster has a member at this node's
     /// address.
     #[doc(hidden)]
-    CalledAsMember {
+    ForeignRaftMessage {
         /// The identity of the foreign node.
         peer: Identity,
     },
@@ -386,6 +386,6 @@ pub enum NetworkEvent {
         /// The channels served by the listening socket. Empty for an outbound connection.
         channels: Vec<Channel>,
         /// The reason, such as a different cluster, an incompatible version, or a stale copy of a data directory.
-        why: String,
+        reason: String,
     },
 }

@@ -17,23 +17,23 @@ use std::{
 use tokio::sync::Notify;
 
 #[derive(Debug, Default)]
-struct Shared {
+struct SignalState {
     raised: AtomicBool,
     notify: Notify,
 }
 
 /// The sending side of a [`Signal`]. Dropping it also raises the signal.
 #[derive(Debug, Default)]
-pub struct Raise(Arc<Shared>);
+pub struct SignalSender(Arc<SignalState>);
 
 /// The receiving side of a one-shot event. Cheap to clone.
 #[derive(Clone, Debug)]
-pub struct Signal(Arc<Shared>);
+pub struct Signal(Arc<SignalState>);
 
-impl Raise {
+impl SignalSender {
     /// Creates a signal that has not been raised.
-    pub fn new() -> Raise {
-        Raise::default()
+    pub fn new() -> SignalSender {
+        SignalSender::default()
     }
 
     /// Returns a handle for waiting on the signal.
@@ -48,7 +48,7 @@ impl Raise {
     }
 }
 
-impl Drop for Raise {
+impl Drop for SignalSender {
     fn drop(&mut self) {
         self.raise();
     }
@@ -98,8 +98,8 @@ mod tests {
     }
 
     #[test]
-    fn the_task_that_has_polled_last_is_woken() {
-        let (raise, tasks) = (Raise::new(), <[Arc<Task>; 2]>::default());
+    fn wakes_the_task_that_polled_last() {
+        let (raise, tasks) = (SignalSender::new(), <[Arc<Task>; 2]>::default());
         let signal = raise.signal();
         let mut raised = pin!(signal.raised());
         let mut poll = |task: usize| raised.as_mut().poll(&mut Context::from_waker(&tasks[task].clone().into()));

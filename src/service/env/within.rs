@@ -14,7 +14,7 @@ pub fn within<E: Env, T>(
     duration: Duration,
     task: impl Future<Output = T>,
 ) -> impl Future<Output = Option<T>> {
-    Within { task: Some(task), begin_sleep: move || env.sleep(duration), sleep: None }
+    Within { task: Some(task), start_timer: move || env.sleep(duration), sleep: None }
 }
 
 pin_project_lite::pin_project! {
@@ -23,7 +23,7 @@ pin_project_lite::pin_project! {
     struct Within<F, B, S> {
         #[pin]
         task: Option<F>,
-        begin_sleep: B,
+        start_timer: B,
         #[pin]
         sleep: Option<S>,
     }
@@ -38,7 +38,7 @@ impl<F: Future, B: Fn() -> S, S: Future> Future for Within<F, B, S> {
             Poll::Ready(value) => Some(value),
             Poll::Pending => {
                 if this.sleep.is_none() {
-                    this.sleep.set(Some((this.begin_sleep)()));
+                    this.sleep.set(Some((this.start_timer)()));
                 }
                 ready!(this.sleep.as_mut().as_pin_mut().expect("it has begun").poll(context));
                 None

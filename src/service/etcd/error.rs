@@ -4,25 +4,27 @@ use matrixkv_etcd::{self as layer, Code, Status};
 
 use crate::error::{Cause, Error, Outcome};
 
-pub(super) fn layer_error(error: Error) -> layer::Error {
+pub(super) fn to_layer_error(error: Error) -> layer::Error {
     if error.outcome() == Outcome::Unknown {
         return layer::Error::UNKNOWN;
     }
     match error.cause() {
         // The layer builds its own requests, so these errors are not the client's fault. A retry would still fail
         // again.
-        Cause::Invalid | Cause::StaleNumber { .. } | Cause::ReusedName | Cause::Unauthenticated | Cause::Denied => {
-            layer::Error::refused(Code::FAILED_PRECONDITION, error)
-        }
+        Cause::Invalid
+        | Cause::StaleSequenceNumber { .. }
+        | Cause::IdempotencyKeyReused
+        | Cause::Unauthenticated
+        | Cause::Denied => layer::Error::refused(Code::FAILED_PRECONDITION, error),
         Cause::DiskFull { .. } => layer::Cause::NoSpace.into(),
         Cause::Starting
         | Cause::Stopping
         | Cause::NeedsVersion { .. }
         | Cause::NoMajority
         | Cause::Unavailable
-        | Cause::NoProphet
+        | Cause::ProphetUnavailable
         | Cause::Contended
-        | Cause::KeyIsBusy { .. }
+        | Cause::IdempotencyLimitReached { .. }
         | Cause::Overloaded
         | Cause::NoMemory
         | Cause::ValueLost
@@ -31,7 +33,7 @@ pub(super) fn layer_error(error: Error) -> layer::Error {
 }
 
 /// Maps `status` to the node error under which the metrics count the failed request.
-pub(super) fn error_of(status: &Status) -> Error {
+pub(super) fn metrics_error(status: &Status) -> Error {
     match status.code {
         _ if *status == Status::TIMED_OUT => Error::unknown(Cause::Unavailable, ""),
         Code::UNAVAILABLE | Code::DEADLINE_EXCEEDED | Code::RESOURCE_EXHAUSTED | Code::DATA_LOSS => {

@@ -8,43 +8,43 @@ use futures_util::FutureExt;
 use matrixkv_etcd::{Error, Host, Pending};
 
 use crate::{
-    buggify::{Pause, buggify, hold},
+    buggify::{Pause, buggify, yield_after},
     env::Env,
-    wire::Ran,
+    wire::ProgramResult,
 };
 
 /// Injects faults into a read of rows.
-pub(super) fn read<'a, E: Env, T: Send + 'a>(call: Pending<'a, T>) -> Pending<'a, T> {
+pub(super) fn inject_read_faults<'a, E: Env, T: Send + 'a>(call: Pending<'a, T>) -> Pending<'a, T> {
     buggify!(E, Etcd, "etcd-read-refused", return refused());
-    buggify!(E, Etcd, "etcd-read-late", |pause| return begin_late(pause, call));
-    buggify!(E, Etcd, "etcd-read-answer-late", |pause| return answer_late(pause, call));
+    buggify!(E, Etcd, "etcd-read-late", |pause| return delay_start(pause, call));
+    buggify!(E, Etcd, "etcd-read-answer-late", |pause| return delay_response(pause, call));
     call
 }
 
-/// Injects faults into the transaction that `call` starts.
-pub(super) fn write<E: Env, H: Host + Clone>(
+/// Injects faults into the transaction that `inject_call_faults` starts.
+pub(super) fn inject_write_faults<E: Env, H: Host + Clone>(
     host: &H,
-    call: impl FnOnce(&H) -> Pending<'_, Ran> + Send + 'static,
-) -> Pending<'_, Ran> {
+    call: impl FnOnce(&H) -> Pending<'_, ProgramResult> + Send + 'static,
+) -> Pending<'_, ProgramResult> {
     buggify!(E, Etcd, "etcd-write-refused", return refused());
     buggify!(E, Etcd, "etcd-write-postponed", |pause| return postpone(pause, host, call));
-    buggify!(E, Etcd, "etcd-write-answer-lost", return lose_answer(call(host)));
-    buggify!(E, Etcd, "etcd-write-timed-out", |pause| return answer_late(pause, lose_answer(call(host))));
-    buggify!(E, Etcd, "etcd-write-late", |pause| return begin_late(pause, call(host)));
-    buggify!(E, Etcd, "etcd-write-answer-late", |pause| return answer_late(pause, call(host)));
+    buggify!(E, Etcd, "etcd-write-answer-lost", return lose_response(call(host)));
+    buggify!(E, Etcd, "etcd-write-timed-out", |pause| return delay_response(pause, lose_response(call(host))));
+    buggify!(E, Etcd, "etcd-write-late", |pause| return delay_start(pause, call(host)));
+    buggify!(E, Etcd, "etcd-write-answer-late", |pause| return delay_response(pause, call(host)));
     call(host)
 }
 
-/// Injects faults into the request to another node that `call` starts.
-pub(super) fn call<E: Env, H: Host + Clone>(
+/// Injects faults into the request to another node that `inject_call_faults` starts.
+pub(super) fn inject_call_faults<E: Env, H: Host + Clone>(
     host: &H,
     call: impl FnOnce(&H) -> Pending<'_, Bytes> + Send + 'static,
 ) -> Pending<'_, Bytes> {
     buggify!(E, Etcd, "etcd-call-refused", return refused());
     buggify!(E, Etcd, "etcd-call-postponed", |pause| return postpone(pause, host, call));
-    buggify!(E, Etcd, "etcd-call-answer-lost", return lose_answer(call(host)));
-    buggify!(E, Etcd, "etcd-call-late", |pause| return begin_late(pause, call(host)));
-    buggify!(E, Etcd, "etcd-call-answer-late", |pause| return answer_late(pause, call(host)));
+    buggify!(E, Etcd, "etcd-call-answer-lost", return lose_response(call(host)));
+    buggify!(E, Etcd, "etcd-call-late", |pause| return delay_start(pause, call(host)));
+    buggify!(E, Etcd, "etcd-call-answer-late", |pause| return delay_response(pause, call(host)));
     call(host)
 }
 
@@ -52,19 +52,19 @@ fn refused<'a, T: Send + 'a>() -> Pending<'a, T> {
     ready(Err(Error::unavailable("the simulator has refused the call"))).boxed()
 }
 
-fn begin_late<'a, T: 'a>(pause: Pause, call: Pending<'a, T>) -> Pending<'a, T> {
+fn delay_start<'a, T: 'a>(pause: Pause, call: Pending<'a, T>) -> Pending<'a, T> {
     pause.then(|()| call).boxed()
 }
 
-fn answer_late<'a, T: Send + 'a>(pause: Pause, call: Pending<'a, T>) -> Pending<'a, T> {
-    call.then(|answer| hold(pause, answer)).boxed()
+fn delay_response<'a, T: Send + 'a>(pause: Pause, call: Pending<'a, T>) -> Pending<'a, T> {
+    call.then(|answer| yield_after(pause, answer)).boxed()
 }
 
-fn lose_answer<'a, T: 'a>(call: Pending<'a, T>) -> Pending<'a, T> {
+fn lose_response<'a, T: 'a>(call: Pending<'a, T>) -> Pending<'a, T> {
     call.map(|_| Err(Error::UNKNOWN)).boxed()
 }
 
-/// Fails immediately with an unknown outcome, and starts `call` in the background after `pause`.
+/// Fails immediately with an unknown outcome, and starts `inject_call_faults` in the background after `pause`.
 fn postpone<H: Host + Clone, T: Send + 'static>(
     pause: Pause,
     host: &H,

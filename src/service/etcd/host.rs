@@ -6,25 +6,25 @@ use bytes::Bytes;
 use futures_util::{FutureExt, future::BoxFuture};
 use matrixkv_etcd::{Error, Host, Node, Pending, Permit, Pool, rows::RESERVED};
 
-use super::{error::layer_error, faults};
+use super::{error::to_layer_error, faults};
 use crate::{
     env::Env,
-    front::Front,
+    gateway::Gateway,
     router::{CallError, Router},
-    status::Check,
+    status::ReadinessCheck,
     types::{Instant, KeyRange, StoreId},
     wire::{EtcdMessage, EtcdPort, Forwarded, Response, StoreInfo},
 };
 
 #[derive(Clone)]
 pub(super) struct NodeHost<E: Env> {
-    pub front: Front<E>,
+    pub front: Gateway<E>,
     pub router: Router<E>,
 }
 
 impl<E: Env> NodeHost<E> {
-    pub fn new(front: Front<E>, router: Router<E>) -> Self {
-        NodeHost { front, router }
+    pub fn new(gateway: Gateway<E>, router: Router<E>) -> Self {
+        NodeHost { front: gateway, router }
     }
 }
 
@@ -41,7 +41,7 @@ impl<E: Env> Host for NodeHost<E> {
         self.front.env.spawn(name, task);
     }
 
-    fn let_others_run(&self) -> BoxFuture<'_, ()> {
+    fn yield_now(&self) -> BoxFuture<'_, ()> {
         self.front.env.let_others_run().boxed()
     }
 
@@ -53,12 +53,12 @@ impl<E: Env> Host for NodeHost<E> {
         self.front.stop.raised().boxed()
     }
 
-    fn is_cut_off(&self) -> bool {
-        self.front.status.is_cut_off()
+    fn is_isolated(&self) -> bool {
+        self.front.status.is_isolated()
     }
 
-    fn has_waited_for_disks(&self, key: &[u8], period: Duration) -> bool {
-        self.router.has_waited_for_disks(key, period)
+    fn is_quorum_stalled(&self, key: &[u8], period: Duration) -> bool {
+        self.router.is_quorum_stalled(key, period)
     }
 
     fn is_stopping(&self) -> bool {
@@ -66,47 +66,51 @@ impl<E: Env> Host for NodeHost<E> {
     }
 
     fn readiness(&self) -> Pending<'_, ()> {
-        let judge = |checks: Vec<Check>| match checks.into_iter().find(Check::fails).and_then(|check| check.trouble) {
+        let to_result = |checks: Vec<ReadinessCheck>| match checks
+            .into_iter()
+            .find(ReadinessCheck::fails)
+            .and_then(|check| check.problem)
+        {
             Some(trouble) => Err(Error::unavailable(trouble)),
             None => Ok(()),
         };
-        self.front.readiness(false).map(judge).boxed()
+        self.front.readiness(false).map(to_result).boxed()
     }
 
-    fn memory(&self, pool: Pool, bytes: usize) -> Option<Permit<'static>> {
+    fn reserve_memory(&self, pool: Pool, bytes: usize) -> Option<Permit<'static>> {
         let pool = match pool {
             Pool::Requests => &self.front.budget.requests,
-            Pool::Lists if !self.front.budget.answers.leaves_a_quarter(bytes) => return None,
-            Pool::Answers | Pool::Lists => &self.front.budget.answers,
+            Pool::Lists if !self.front.budget.responses.leaves_quarter_free(bytes) => return None,
+            Pool::Responses | Pool::Lists => &self.front.budget.responses,
             Pool::Events => &self.front.budget.pipelines,
         };
-        Some(Box::new(pool.take_or_all(bytes).ok()?))
+        Some(Box::new(pool.try_reserve_capped(bytes).ok()?))
     }
 
-    fn count_watches(&self, watchers: i64, events: u64) {
-        self.front.count_watches(watchers, events);
+    fn record_watch_metrics(&self, watchers: i64, events: u64) {
+        self.front.record_watch_metrics(watchers, events);
     }
 
-    fn demand_registered(&self) -> Result<(), Error> {
-        self.router.demand_registered().map(drop).map_err(layer_error)
+    fn require_registered(&self) -> Result<(), Error> {
+        self.router.require_registered().map(drop).map_err(to_layer_error)
     }
 
-    fn restored(&self) -> u64 {
-        self.router.address_book().restored().unwrap_or(0)
+    fn restore_number(&self) -> u64 {
+        self.router.address_book().last_restore_first_id().unwrap_or(0)
     }
 
-    fn recoveries(&self, key: &[u8]) -> Option<u64> {
-        self.router.routes().find(key).map(|route| route.shard.epoch.losses_of_keys())
+    fn recovery_count(&self, key: &[u8]) -> Option<u64> {
+        self.router.routes().find(key).map(|route| route.shard.epoch.quorum_losses_with_merges())
     }
 
     fn is_reserved(&self) -> Pending<'_, bool> {
-        self.router.is_reserved().map(|is_reserved| is_reserved.map_err(layer_error)).boxed()
+        self.router.is_reserved().map(|is_reserved| is_reserved.map_err(to_layer_error)).boxed()
     }
 
-    fn reserve(&self) -> Pending<'_, ()> {
+    fn reserve_range(&self) -> Pending<'_, ()> {
         // The reservation precedes the client's write, so that write has certainly not happened, whatever the
         // reservation's outcome.
-        async move { self.front.reserve_range().await.map_err(|error| layer_error(error.without_effect())) }.boxed()
+        async move { self.front.reserve_range().await.map_err(|error| to_layer_error(error.mark_not_done())) }.boxed()
     }
 
     fn full_nodes(&self) -> Vec<u64> {
@@ -156,12 +160,12 @@ impl<E: Env> Host for NodeHost<E> {
         self.router.has_led_since(key, time)
     }
 
-    fn leaderships(&self) -> u64 {
-        self.router.etcd_leaderships()
+    fn leadership_version(&self) -> u64 {
+        self.router.etcd_leadership_fingerprint()
     }
 
-    fn patience(&self, usual: Duration) -> Duration {
-        self.router.rpc().patience(usual)
+    fn scale_timeout(&self, usual: Duration) -> Duration {
+        self.router.rpc().extend_timeout(usual)
     }
 
     fn call(&self, node: u64, message: Bytes, timeout: Duration) -> Pending<'_, Bytes> {
@@ -172,7 +176,7 @@ impl<E: Env> Host for NodeHost<E> {
             }
             _ => Err(Error::UNKNOWN),
         };
-        faults::call::<E, _>(self, move |host| {
+        faults::inject_call_faults::<E, _>(self, move |host| {
             host.router.call_store(StoreId(node), Forwarded::Etcd(EtcdMessage(message)), timeout).map(reply).boxed()
         })
     }

@@ -18,22 +18,22 @@ use crate::{
     config::Config,
     env::Env,
     error::Error,
-    front::Front,
-    port::{AnyHandler, Port, PortOwner},
+    gateway::Gateway,
+    port::{DynHandler, Port, PortContext},
     router::Router,
     wire::{EtcdPort, StoreInfo},
 };
 
-use self::{error::layer_error, host::NodeHost, peer::Client};
+use self::{error::to_layer_error, host::NodeHost, peer::Client};
 
 /// The delay before retrying to resume the leases at startup.
-const PAUSE: Duration = Duration::from_secs(1);
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// Creates the node's etcd layer, and registers it with `front`.
-pub(crate) fn layer<E: Env>(front: &Front<E>, router: &Router<E>, config: &Config) -> Arc<Layer> {
-    let host = Box::new(NodeHost::new(front.clone(), router.clone()));
+/// Creates the node's etcd layer, and registers it with `gateway`.
+pub(crate) fn new_layer<E: Env>(gateway: &Gateway<E>, router: &Router<E>, config: &Config) -> Arc<Layer> {
+    let host = Box::new(NodeHost::new(gateway.clone(), router.clone()));
     let layer = Arc::new(Layer::new(host.clone(), host, config, client_url(config)));
-    front.set_layer(&layer);
+    gateway.set_etcd_layer(&layer);
     layer
 }
 
@@ -61,12 +61,12 @@ fn client_url(config: &Config) -> Option<String> {
 
 /// Keeps the lease timers running until the node stops. Starts once any node of the cluster serves etcd clients,
 /// because this node may then become the leader of a keyspace's shard.
-pub(crate) async fn supervise<E: Env>(front: &Front<E>, layer: &Layer) {
+pub(crate) async fn supervise<E: Env>(gateway: &Gateway<E>, layer: &Layer) {
     let supervise = async {
-        front.status.until_etcd_is_served().await;
+        gateway.status.until_etcd_is_served().await;
         layer.supervise().await
     };
-    select(Box::pin(supervise), pin!(front.stop.raised())).await;
+    select(Box::pin(supervise), pin!(gateway.stop.raised())).await;
 }
 
 /// Returns whether `store` has announced a port for etcd clients.
@@ -75,38 +75,39 @@ pub(crate) fn is_served_by(store: &StoreInfo) -> bool {
 }
 
 /// Serves etcd clients until the node stops.
-pub(crate) async fn serve<E: Env>(front: Front<E>, port: Port<E>, owner: &PortOwner, layer: Arc<Layer>) {
-    front.env.spawn("prepare the etcd layer", prepare(front.clone(), layer.clone()));
+pub(crate) async fn serve<E: Env>(gateway: Gateway<E>, port: Port<E>, owner: &PortContext, layer: Arc<Layer>) {
+    gateway.env.spawn("prepare the etcd layer", resume_leases(gateway.clone(), layer.clone()));
     port.serve_grpc(owner, move |client| {
-        let peer = Client::new(front.for_client(client.address), client.certified_name);
+        let peer = Client::new(gateway.for_client(client.address), client.common_name);
         Arc::new(Connection::new(layer.clone(), Box::new(peer)))
     })
     .await;
 }
 
-impl AnyHandler for Connection {
-    fn answer(self: Arc<Self>, request: Request) -> BoxFuture<'static, Response> {
+impl DynHandler for Connection {
+    fn handle(self: Arc<Self>, request: Request) -> BoxFuture<'static, Response> {
         Box::pin(self.respond(request))
     }
 
     fn refuse_unless_probe(&self, request: &Request, error: Error) -> Option<Response> {
         // API calls always use POST. All other requests are treated as health probes.
-        (request.method() == Method::POST).then(|| Connection::refusal(request.headers(), &layer_error(error).into()))
+        (request.method() == Method::POST)
+            .then(|| Connection::error_response(request.headers(), &to_layer_error(error).into()))
     }
 
-    fn needs_listener(&self, request: &Request) -> bool {
-        Connection::is_candidacy(request.uri().path())
+    fn cancels_on_close(&self, request: &Request) -> bool {
+        Connection::is_lock_or_campaign(request.uri().path())
     }
 
-    fn given_up(&self) -> BoxFuture<'_, ()> {
-        Box::pin(self.overdue())
+    fn close_requested(&self) -> BoxFuture<'_, ()> {
+        Box::pin(self.until_overdue())
     }
 }
 
 /// Resumes the lease timers as soon as the cluster is available. Opening the port does not by itself reserve the
 /// layer's key range.
-async fn prepare<E: Env>(front: Front<E>, layer: Arc<Layer>) {
+async fn resume_leases<E: Env>(gateway: Gateway<E>, layer: Arc<Layer>) {
     while layer.follow_leases().await.is_err() {
-        front.env.sleep(PAUSE).await;
+        gateway.env.sleep(RETRY_DELAY).await;
     }
 }

@@ -12,14 +12,14 @@ use axum::{
 
 use super::{
     ApiError, admission,
-    answers::{add_hint, get_error, json, json_body, plain_error, refused, wants_hint},
     authorized::{Authorized, authorize, unauthorized},
-    batch, console, cuts,
+    batch, consistent_snapshots, console,
     event_source::{self, EventSource},
     export, export_changes, json_keys, kv, monitor, operate, parse, ranges, recovery,
-    request::unknown,
+    request::ignored_params,
+    responses::{add_hint, error_response, failure_response, json, json_body, key_read_error, wants_hint},
     restored,
-    routing::{as_get, is_served, routes, unknown_path, wrong_method},
+    routing::{head_as_get, is_served, routes, unknown_path, wrong_method},
     scan, settings, timeline, top, txn, upgrade, users, verify,
 };
 use crate::{
@@ -31,43 +31,46 @@ use crate::{
     },
     env::Env,
     error::{Cause, Error},
-    front::{Front, Viewer},
-    metrics::Audience,
-    port::{Handler, Port, PortOwner},
+    gateway::{Gateway, Viewer},
+    metrics::MetricsAudience,
+    port::{Handler, Port, PortContext},
     probe::probe_each,
     types::Instant,
 };
 
 /// The HTTP API's request handler for one connection.
-struct Api<E: Env> {
-    front: Front<E>,
+struct ApiHandler<E: Env> {
+    gateway: Gateway<E>,
     /// The axum router for all routes other than the key routes, which [`Self::route`] dispatches directly.
-    other_paths: App,
+    fallback_router: App,
 }
 
 /// Serves the API until the node stops.
-pub(crate) async fn serve<E: Env>(front: Front<E>, port: Port<E>, owner: &PortOwner) {
-    let other_paths = other_paths(front.clone());
-    port.serve_http(owner, |client| Api { front: front.for_client(client.address), other_paths: other_paths.clone() })
-        .await;
+pub(crate) async fn serve<E: Env>(gateway: Gateway<E>, port: Port<E>, owner: &PortContext) {
+    let other_paths = build_router(gateway.clone());
+    port.serve_http(owner, |client| ApiHandler {
+        gateway: gateway.for_client(client.address),
+        fallback_router: other_paths.clone(),
+    })
+    .await;
 }
 
 /// Health and monitoring paths, which are served even when the port is over its connection limit.
-const PROBES: [&str; 5] = ["/health", "/ready", "/metrics", "/status", "/version"];
+const PROBE_PATHS: [&str; 5] = ["/health", "/ready", "/metrics", "/status", "/version"];
 
 /// How long after its start a new node delays key requests while it waits for replicas, instead of rejecting them. A
 /// cluster whose nodes start together needs a few seconds to create its replicas, and a user's first `curl` does not
 /// retry.
-const HOLD_MAX: Duration = Duration::from_secs(15);
-const HOLD_POLL: Duration = Duration::from_millis(50);
+const STARTUP_WAIT_MAX: Duration = Duration::from_secs(15);
+const STARTUP_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-impl<E: Env> Api<E> {
+impl<E: Env> ApiHandler<E> {
     /// Waits until the node serves keys or begins to shut down, or until the deadline `until` has passed.
-    async fn hold(&self, until: Instant) {
-        let env = &self.front.env;
-        let status = &self.front.status;
-        while status.serves_no_key_since().is_some() && !status.is_stopping() && env.now() < until {
-            env.sleep(HOLD_POLL).await;
+    async fn wait_until_serving(&self, until: Instant) {
+        let env = &self.gateway.env;
+        let status = &self.gateway.status;
+        while status.refusing_reads_since().is_some() && !status.is_stopping() && env.now() < until {
+            env.sleep(STARTUP_POLL_INTERVAL).await;
         }
     }
 
@@ -75,76 +78,85 @@ impl<E: Env> Api<E> {
     /// copies.
     async fn route(&self, request: Request) -> Response {
         let path = request.uri().path();
-        let route = ON_KEY.iter().find(|route| route.path == path);
+        let route = KEY_ROUTES.iter().find(|route| route.path == path);
         match route {
-            Some(OnKey { method, .. }) if *method != as_get(request.method()) => {
+            Some(KeyRoute { method, .. }) if *method != head_as_get(request.method()) => {
                 return wrong_method(&request, std::slice::from_ref(method));
             }
             None if path.strip_prefix(kv::PATH).is_none_or(str::is_empty) => {
-                return Box::pin(admission::answer(&self.front, &self.other_paths, request)).await;
+                return Box::pin(admission::call_with_limits(&self.gateway, &self.fallback_router, request)).await;
             }
             _ => {}
         }
-        if let Some(start) = self.front.status.serves_no_key_since() {
-            Box::pin(self.hold(start + HOLD_MAX)).await;
+        if let Some(start) = self.gateway.status.refusing_reads_since() {
+            Box::pin(self.wait_until_serving(start + STARTUP_WAIT_MAX)).await;
         }
         let (head, body) = request.into_parts();
-        let front = match authorize(&head, &self.front) {
-            Ok(front) => front,
+        let gateway = match authorize(&head, &self.gateway) {
+            Ok(gateway) => gateway,
             Err(error) => return unauthorized(&error),
         };
-        let Some(route) = route else { return Box::pin(kv::kv(front, head, body)).await };
-        let answer = match route.verb {
-            Verb::Set => json_keys::set(&front, &head, body).await.unwrap_or_else(|error| plain_error(&error)),
-            Verb::Get => json_keys::get(&front, &head).await.unwrap_or_else(|error| get_error(&error)),
-            Verb::Delete => json_keys::delete(&front, &head, body).await.unwrap_or_else(|error| plain_error(&error)),
-            Verb::Txn => txn::txn(&front, &head, body).await.unwrap_or_else(|error| plain_error(&error)),
-            Verb::Batch => batch::batch(front, &head, body).await.unwrap_or_else(|error| plain_error(&error)),
+        let Some(route) = route else { return Box::pin(kv::kv(gateway, head, body)).await };
+        let response = match route.kind {
+            KeyRouteKind::Set => {
+                json_keys::set(&gateway, &head, body).await.unwrap_or_else(|error| error_response(&error))
+            }
+            KeyRouteKind::Get => json_keys::get(&gateway, &head).await.unwrap_or_else(|error| key_read_error(&error)),
+            KeyRouteKind::Delete => {
+                json_keys::delete(&gateway, &head, body).await.unwrap_or_else(|error| error_response(&error))
+            }
+            KeyRouteKind::Txn => txn::txn(&gateway, &head, body).await.unwrap_or_else(|error| error_response(&error)),
+            KeyRouteKind::Batch => {
+                batch::batch(gateway, &head, body).await.unwrap_or_else(|error| error_response(&error))
+            }
         };
-        probe_each!(is_served(&answer), "HTTP serves", route.name(), ON_KEY.iter().map(OnKey::name));
-        answer
+        probe_each!(is_served(&response), "HTTP serves", route.name(), KEY_ROUTES.iter().map(KeyRoute::name));
+        response
     }
 }
 
-impl<E: Env> Handler for Api<E> {
+impl<E: Env> Handler for ApiHandler<E> {
     fn refuse_unless_probe(&self, request: &Request, error: Error) -> Option<Response> {
-        if PROBES.contains(&request.uri().path()) {
+        if PROBE_PATHS.contains(&request.uri().path()) {
             return None;
         }
-        Some(EventSource::of(request).map_or_else(|| refused(&error), |source| source.stream_of(error.to_string())))
+        Some(
+            EventSource::from_request(request)
+                .map_or_else(|| failure_response(&error), |source| source.error_stream(error.to_string())),
+        )
     }
 
     fn prefers_close(head: &[u8]) -> bool {
-        event_source::may_have_sent(head)
+        event_source::may_be_event_source(head)
     }
 
-    async fn answer(&self, mut request: Request) -> Response {
+    async fn handle(&self, mut request: Request) -> Response {
         let has_token = request.headers().contains_key(header::AUTHORIZATION);
-        let warning = unknown::remove(&mut request);
-        let event_source = EventSource::of(&request);
-        let mut answer = self.route(request).await;
+        let warning = ignored_params::strip(&mut request);
+        let event_source = EventSource::from_request(&request);
+        let mut response = self.route(request).await;
         if let Some(event_source) = event_source {
-            answer = Box::pin(event_source.keep_trying(answer)).await;
+            response = Box::pin(event_source.wrap_transient_error(response)).await;
         }
         if let Some(warning) = warning {
-            answer.headers_mut().append(header::WARNING, warning);
+            response.headers_mut().append(header::WARNING, warning);
         }
-        if has_token && answer.status() == StatusCode::UNAUTHORIZED {
-            self.front.fail_login().await;
+        if has_token && response.status() == StatusCode::UNAUTHORIZED {
+            self.gateway.on_failed_login().await;
         }
-        answer
+        response
     }
 }
 
 /// A key route with a fixed path, such as `POST /set`. Paths under [`kv::PATH`] are matched separately.
-struct OnKey {
+struct KeyRoute {
     method: Method,
     path: &'static str,
-    verb: Verb,
+    kind: KeyRouteKind,
 }
 
 /// Identifies the handler of a key route.
-enum Verb {
+enum KeyRouteKind {
     Set,
     Get,
     Delete,
@@ -152,33 +164,33 @@ enum Verb {
     Batch,
 }
 
-static ON_KEY: [OnKey; 5] = [
-    OnKey { method: Method::POST, path: "/set", verb: Verb::Set },
-    OnKey { method: Method::GET, path: "/get", verb: Verb::Get },
-    OnKey { method: Method::POST, path: "/delete", verb: Verb::Delete },
-    OnKey { method: Method::POST, path: "/txn", verb: Verb::Txn },
-    OnKey { method: Method::POST, path: "/batch", verb: Verb::Batch },
+static KEY_ROUTES: [KeyRoute; 5] = [
+    KeyRoute { method: Method::POST, path: "/set", kind: KeyRouteKind::Set },
+    KeyRoute { method: Method::GET, path: "/get", kind: KeyRouteKind::Get },
+    KeyRoute { method: Method::POST, path: "/delete", kind: KeyRouteKind::Delete },
+    KeyRoute { method: Method::POST, path: "/txn", kind: KeyRouteKind::Txn },
+    KeyRoute { method: Method::POST, path: "/batch", kind: KeyRouteKind::Batch },
 ];
 
-impl OnKey {
+impl KeyRoute {
     fn name(&self) -> String {
         format!("{} {}", self.method, self.path)
     }
 }
 
 /// Builds the axum router for all routes other than the key routes.
-fn other_paths<E: Env>(front: Front<E>) -> App {
+fn build_router<E: Env>(gateway: Gateway<E>) -> App {
     let plain = routes! {
-        "HTTP serves", Front<E>,
+        "HTTP serves", Gateway<E>,
         "/scan": GET scan::scan::<E>;
-        "/cuts": POST cuts::begin::<E>, DELETE cuts::end::<E>;
+        "/cuts": POST consistent_snapshots::create::<E>, DELETE consistent_snapshots::release::<E>;
         "/export": GET export::export::<E>, POST export::export_from_body::<E>;
         "/export/metadata": GET export::metadata::<E>;
         "/export/revisions": POST export_changes::revisions::<E>;
         "/export/changes": POST export_changes::changes::<E>;
         "/export/rows": POST export_changes::rows::<E>;
         "/time": GET export::time::<E>;
-        "/backups": POST export::note_backup::<E>;
+        "/backups": POST export::backup_command::<E>;
         "/import": POST kv::import::<E>;
         "/split": POST operate::split::<E>;
         "/presplit": POST ranges::presplit::<E>;
@@ -204,73 +216,73 @@ fn other_paths<E: Env>(front: Front<E>) -> App {
         "/": GET async || Redirect::temporary("/ui/");
     };
     let with_commands = routes! {
-        "HTTP serves", Front<E>,
-        "/operators": GET operate::operators::<E>, POST operate::admin::<E>;
+        "HTTP serves", Gateway<E>,
+        "/operators": GET operate::operators::<E>, POST operate::submit_command::<E>;
         "/config": GET settings::show::<E>, POST settings::set::<E>;
         "/users": GET users::show::<E>, POST users::change::<E>;
         "/prophet": GET prophet::<E>, POST operate::recover_prophet::<E>;
     };
     // These paths check the caller's role before the method, so an unauthorized caller gets 401 or 403 instead of 405.
-    let with_commands = with_commands.route_layer(from_extractor_with_state::<Authorized<E>, _>(front.clone()));
-    plain.merge(with_commands).merge(console::routes()).fallback(unknown_path).with_state(front)
+    let with_commands = with_commands.route_layer(from_extractor_with_state::<Authorized<E>, _>(gateway.clone()));
+    plain.merge(with_commands).merge(console::routes()).fallback(unknown_path).with_state(gateway)
 }
 
-async fn shards<E: Env>(front: Viewer<E>, uri: Uri) -> Response {
+async fn shards<E: Env>(gateway: Viewer<E>, uri: Uri) -> Response {
     match parse::is_local(&uri) {
-        Err(error) => plain_error(&error),
+        Err(error) => error_response(&error),
         Ok(true) => {
-            let store = front.store();
-            let (routes, quarantined) = front.local_shards().await;
+            let store = gateway.store();
+            let (routes, quarantined) = gateway.local_shards().await;
             json(StatusCode::OK, &Shards::new(store, routes, &quarantined))
         }
         Ok(false) => {
-            let status = front.cluster_status().await;
-            let diagnosis = front.checker().diagnose_shards(&status).await;
+            let status = gateway.cluster_status().await;
+            let diagnosis = gateway.health_checker().diagnose_shards(&status).await;
             json(StatusCode::OK, &Shards::of_cluster(status, &diagnosis))
         }
     }
 }
 
-async fn status<E: Env>(front: Viewer<E>, uri: Uri) -> Response {
+async fn status<E: Env>(gateway: Viewer<E>, uri: Uri) -> Response {
     let to_stop = match parse::node_to_stop(&uri) {
         Ok(node) => node,
-        Err(error) => return plain_error(&error),
+        Err(error) => return error_response(&error),
     };
-    match Status::new(&front.checker().diagnose().await, to_stop) {
+    match Status::new(&gateway.health_checker().diagnose().await, to_stop) {
         Ok(status) => json(StatusCode::OK, &status),
-        Err(_) if front.store().is_none() => refused(&Error::new(
+        Err(_) if gateway.store().is_none() => failure_response(&Error::new(
             Cause::Starting,
             "this node has not joined its cluster yet, so it may not know that node",
         )),
-        Err(error) => plain_error(&error),
+        Err(error) => error_response(&error),
     }
 }
 
-async fn stores<E: Env>(front: Viewer<E>) -> Response {
-    json(StatusCode::OK, &Stores::new(&front.cluster_status().await))
+async fn stores<E: Env>(gateway: Viewer<E>) -> Response {
+    json(StatusCode::OK, &Stores::new(&gateway.cluster_status().await))
 }
 
-async fn keyspaces<E: Env>(front: Viewer<E>) -> Result<Response, ApiError> {
-    Ok(json(StatusCode::OK, &Keyspaces { keyspaces: front.keyspaces().await?, error: String::new() }))
+async fn keyspaces<E: Env>(gateway: Viewer<E>) -> Result<Response, ApiError> {
+    Ok(json(StatusCode::OK, &Keyspaces { keyspaces: gateway.keyspaces().await?, error: String::new() }))
 }
 
-async fn prophet<E: Env>(front: Viewer<E>) -> Response {
-    json(StatusCode::OK, &Prophet::new(&front.cluster_status().await))
+async fn prophet<E: Env>(gateway: Viewer<E>) -> Response {
+    json(StatusCode::OK, &Prophet::new(&gateway.cluster_status().await))
 }
 
-async fn ready<E: Env>(Authorized(front): Authorized<E>, uri: Uri, headers: HeaderMap) -> Response {
-    let mut answer = monitor::readiness(&front, &uri, Audience::Clients).await;
+async fn ready<E: Env>(Authorized(gateway): Authorized<E>, uri: Uri, headers: HeaderMap) -> Response {
+    let mut response = monitor::readiness(&gateway, &uri, MetricsAudience::Clients).await;
     if wants_hint(&headers) {
-        add_hint(&mut answer, front.route_hint(None));
+        add_hint(&mut response, gateway.route_hint(None));
     }
-    answer
+    response
 }
 
-async fn metrics_text<E: Env>(Authorized(front): Authorized<E>) -> Response {
-    monitor::metrics_text(&front, Audience::Clients)
+async fn metrics_text<E: Env>(Authorized(gateway): Authorized<E>) -> Response {
+    monitor::metrics_text(&gateway, MetricsAudience::Clients)
 }
 
-async fn version<E: Env>(Authorized(front): Authorized<E>) -> Response {
-    let cluster_version = front.cluster_version().map_or(0, |version| version.0);
-    json(StatusCode::OK, &Version::here(cluster_version))
+async fn version<E: Env>(Authorized(gateway): Authorized<E>) -> Response {
+    let cluster_version = gateway.cluster_version().map_or(0, |version| version.0);
+    json(StatusCode::OK, &Version::of_this_build(cluster_version))
 }

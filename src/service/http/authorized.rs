@@ -8,85 +8,85 @@ use axum::{
 use base64::{Engine as _, prelude::BASE64_STANDARD};
 
 use super::{
-    answers::plain_error,
     error::ApiError,
     request::head::{self, is_read},
+    responses::error_response,
 };
 use crate::{
     access::{Caller, Token},
-    api::export::ETCD_ROWS,
+    api::export::ETCD_ROWS_HEADER,
     client::KEY_PATH,
     env::Env,
     error::Error,
-    front::{Admin, Exporter, Front, Viewer},
+    gateway::{Admin, Exporter, Gateway, Viewer},
     types::Role,
 };
 
 /// An axum extractor that authorizes the request and yields a gateway acting as its sender. Handlers have no other way
 /// to get a gateway, so they cannot forget the check.
-pub(super) struct Authorized<E: Env>(pub Front<E>);
+pub(super) struct Authorized<E: Env>(pub Gateway<E>);
 
-impl<E: Env> FromRequestParts<Front<E>> for Authorized<E> {
+impl<E: Env> FromRequestParts<Gateway<E>> for Authorized<E> {
     type Rejection = Response;
 
-    async fn from_request_parts(request: &mut Parts, front: &Front<E>) -> Result<Self, Response> {
-        let front = request.extensions.get().unwrap_or(front);
-        authorize(request, front).map(Authorized).map_err(|error| unauthorized(&error))
+    async fn from_request_parts(request: &mut Parts, gateway: &Gateway<E>) -> Result<Self, Response> {
+        let gateway = request.extensions.get().unwrap_or(gateway);
+        authorize(request, gateway).map(Authorized).map_err(|error| unauthorized(&error))
     }
 }
 
-impl<E: Env> FromRequestParts<Front<E>> for Viewer<E> {
+impl<E: Env> FromRequestParts<Gateway<E>> for Viewer<E> {
     type Rejection = Response;
 
-    async fn from_request_parts(request: &mut Parts, front: &Front<E>) -> Result<Self, Response> {
-        let Authorized(front) = Authorized::from_request_parts(request, front).await?;
-        Viewer::new(front).map_err(|failure| unauthorized(&failure.into()))
+    async fn from_request_parts(request: &mut Parts, gateway: &Gateway<E>) -> Result<Self, Response> {
+        let Authorized(gateway) = Authorized::from_request_parts(request, gateway).await?;
+        Viewer::new(gateway).map_err(|failure| unauthorized(&failure.into()))
     }
 }
 
-impl<E: Env> FromRequestParts<Front<E>> for Exporter<E> {
+impl<E: Env> FromRequestParts<Gateway<E>> for Exporter<E> {
     type Rejection = Response;
 
-    async fn from_request_parts(request: &mut Parts, front: &Front<E>) -> Result<Self, Response> {
-        let Authorized(front) = Authorized::from_request_parts(request, front).await?;
-        Exporter::new(front).map_err(|failure| unauthorized(&failure.into()))
+    async fn from_request_parts(request: &mut Parts, gateway: &Gateway<E>) -> Result<Self, Response> {
+        let Authorized(gateway) = Authorized::from_request_parts(request, gateway).await?;
+        Exporter::new(gateway).map_err(|failure| unauthorized(&failure.into()))
     }
 }
 
-impl<E: Env> FromRequestParts<Front<E>> for Admin<E> {
+impl<E: Env> FromRequestParts<Gateway<E>> for Admin<E> {
     type Rejection = Response;
 
-    async fn from_request_parts(request: &mut Parts, front: &Front<E>) -> Result<Self, Response> {
-        let Authorized(front) = Authorized::from_request_parts(request, front).await?;
-        Admin::new(front).map_err(|failure| unauthorized(&failure.into()))
+    async fn from_request_parts(request: &mut Parts, gateway: &Gateway<E>) -> Result<Self, Response> {
+        let Authorized(gateway) = Authorized::from_request_parts(request, gateway).await?;
+        Admin::new(gateway).map_err(|failure| unauthorized(&failure.into()))
     }
 }
 
 /// Returns a gateway that acts as the sender of `request`. Fails if the sender lacks the required role, or if the
 /// request has a header that its route cannot honour.
-pub(super) fn authorize<E: Env>(request: &Parts, front: &Front<E>) -> Result<Front<E>, ApiError> {
+pub(super) fn authorize<E: Env>(request: &Parts, gateway: &Gateway<E>) -> Result<Gateway<E>, ApiError> {
     let path = request.uri.path();
-    let Some(need) = need(&request.method, path) else { return Ok(front.clone()) };
-    let front = front.for_token(token(&request.headers).as_ref());
+    let Some(need) = required_permission(&request.method, path) else { return Ok(gateway.clone()) };
+    let gateway = gateway.for_token(extract_token(&request.headers).as_ref());
     match need {
-        Need::Role(role) => front.caller().demand(role)?,
-        Need::Backups => front.caller().demand_backups()?,
+        RequiredPermission::Role(role) => gateway.caller().require_role(role)?,
+        RequiredPermission::Backups => gateway.caller().require_backup_access()?,
     }
-    head::check(request, &front.limits)?;
+    head::check(request, &gateway.limits)?;
     if !matches!(path, "/export" | "/scan" | "/txn") {
-        return Ok(front);
+        return Ok(gateway);
     }
-    let (name, valid) = ETCD_ROWS;
+    let (name, valid) = ETCD_ROWS_HEADER;
     match request.headers.get(name) {
-        None => Ok(front),
-        Some(value) if value == valid => Ok(front.for_etcd_rows(path == "/export")?),
-        Some(_) => Err(ApiError::bad("", format!("{name}: {valid} is valid"))),
+        None => Ok(gateway),
+        Some(value) if value == valid => Ok(gateway.with_etcd_access(path == "/export")?),
+        Some(_) => Err(ApiError::bad_request("", format!("{name}: {valid} is valid"))),
     }
 }
 
 /// Rejects a user without write access to any key. Routes whose key is in the body call this to reject such a user
 /// before reading the body.
-pub(super) fn demand_writer(caller: &Caller) -> Result<(), Error> {
+pub(super) fn require_any_write_access(caller: &Caller) -> Result<(), Error> {
     match caller {
         Caller::User(user) if caller.is_read_only() => {
             Err(Error::denied(format!("this key may not be written, by the user {:?}", user.name)))
@@ -103,35 +103,35 @@ pub(super) fn unauthorized(error: &ApiError) -> Response {
         StatusCode::UNSUPPORTED_MEDIA_TYPE => Some([(header::ACCEPT_ENCODING, "identity")]),
         _ => None,
     };
-    (hint, plain_error(error)).into_response()
+    (hint, error_response(error)).into_response()
 }
 
 /// The permission that a route requires.
-enum Need {
+enum RequiredPermission {
     Role(Role),
     Backups,
 }
 
 /// Returns the permission that a route requires, or `None` if it is open to everyone. Access to individual keys is
 /// checked later.
-fn need(method: &Method, path: &str) -> Option<Need> {
+fn required_permission(method: &Method, path: &str) -> Option<RequiredPermission> {
     let role = match path {
         // Load balancers have no token, and any client must be able to check that it supports the cluster version.
         "/health" | "/ready" | "/version" => return None,
         "/set" | "/get" | "/delete" | "/scan" | "/import" | "/txn" | "/cuts" => Role::Client,
         "/watch" | "/delete-range" | "/batch" | "/time" => Role::Client,
         path if path.starts_with(KEY_PATH) => Role::Client,
-        "/export" | "/export/metadata" | "/backups" => return Some(Need::Backups),
-        "/export/revisions" | "/export/changes" | "/export/rows" => return Some(Need::Backups),
+        "/export" | "/export/metadata" | "/backups" => return Some(RequiredPermission::Backups),
+        "/export/revisions" | "/export/changes" | "/export/rows" => return Some(RequiredPermission::Backups),
         "/split" | "/presplit" | "/merge" | "/users" | "/top" => Role::Admin,
         _ if is_read(method) => Role::Viewer,
         _ => Role::Admin,
     };
-    Some(Need::Role(role))
+    Some(RequiredPermission::Role(role))
 }
 
 /// Extracts the token from `Authorization: Bearer TOKEN`, or from `Basic` credentials whose password is the token.
-fn token(headers: &HeaderMap) -> Option<Token> {
+fn extract_token(headers: &HeaderMap) -> Option<Token> {
     let (scheme, text) = headers.get(header::AUTHORIZATION)?.to_str().ok()?.split_once(' ')?;
     if scheme.eq_ignore_ascii_case("bearer") {
         return Some(Token::new(text.trim().as_bytes(), None));

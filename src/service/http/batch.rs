@@ -2,7 +2,7 @@
 //! concurrently, like the commands of a Redis pipeline, so they share turns, raft entries and disk syncs.
 //!
 //! Invariants:
-//! - each part goes through [`Front::execute`] separately, with its own permission check, in-flight permit, deadline
+//! - each part goes through [`Gateway::execute`] separately, with its own permission check, in-flight permit, deadline
 //!   and metrics (test `each_part_has_its_own_condition_limits_and_outcome`);
 //! - a part's response line is sent as soon as that part completes, regardless of the others (test
 //!   `a_dead_shard_delays_no_other_part`);
@@ -25,28 +25,28 @@ use futures_util::{
 use tokio::sync::mpsc;
 
 use super::{
-    answers::{add_hint, unmet, wants_hint},
-    bodies::{Received, held, read_body},
+    bodies::{RequestBody, attach_reservation, read_body},
     error::ApiError,
-    request::batch::Reader,
+    request::batch::BatchParser,
+    responses::{add_hint, condition_failed_message, wants_hint},
 };
 use crate::{
-    api::batch::{MEDIA_TYPE, field_bytes_max, put_bytes},
-    budget::{Full, Share},
+    api::batch::{MEDIA_TYPE, append_field, field_bytes_max},
+    budget::{PoolExhausted, Reservation},
     env::Env,
     error::{Cause, Error},
-    front::Front,
+    gateway::Gateway,
     planted,
     probe::probe,
-    wire::{Answer, Found, Judged, Op, ReadDetail},
+    wire::{ConditionResult, Found, Op, OpResult, ReadDetail},
 };
 
 /// Bytes of each batch response that are not charged to the budget, so that small batches still work while other
 /// clients have exhausted it.
-const FREE_BYTES: usize = 16 << 10;
+const UNCHARGED_BYTES: usize = 16 << 10;
 /// Bytes charged for each response line, excluding its value and route hint. They are reserved before any part starts,
 /// so that lack of memory cannot lose the outcome of a write.
-const LINE_BYTES: usize = 256;
+const LINE_OVERHEAD_BYTES: usize = 256;
 /// Target size of a response chunk, in bytes. A chunk ends with the first line that reaches this size.
 const CHUNK_BYTES: usize = 64 << 10;
 
@@ -58,25 +58,29 @@ const HEADERS: [(HeaderName, &str); 2] =
 type Chunk = (Bytes, bool);
 
 /// Handles `POST /batch`. The response is streamed unless all parts complete within the first chunk.
-pub(super) async fn batch<E: Env>(front: Front<E>, head: &Parts, body: Body) -> Result<Response, ApiError> {
-    let body = read_body(&front, body).await?;
+pub(super) async fn batch<E: Env>(gateway: Gateway<E>, head: &Parts, body: Body) -> Result<Response, ApiError> {
+    let body = read_body(&gateway, body).await?;
     let detail = ReadDetail::Ttl;
-    let (limits, caller, unix_time) = (&front.limits, front.caller(), front.env.unix_time());
-    let parts = Reader { body: &body.bytes, limits, caller, unix_time, detail }.parts()?;
-    let mut line_memory = Share::default();
-    let line_bytes = parts.len() * LINE_BYTES;
-    let counted = front.budget.answers.resize(&mut line_memory, line_bytes.saturating_sub(FREE_BYTES));
-    counted.map_err(|full| ApiError::of("", full))?;
+    let (limits, caller, unix_time) = (&gateway.limits, gateway.caller(), gateway.env.unix_time());
+    let parts = BatchParser { body: &body.bytes, limits, caller, unix_time, detail }.parse_parts()?;
+    let mut line_memory = Reservation::default();
+    let line_bytes = parts.len() * LINE_OVERHEAD_BYTES;
+    let counted = gateway.budget.responses.resize(&mut line_memory, line_bytes.saturating_sub(UNCHARGED_BYTES));
+    counted.map_err(|full| ApiError::for_key("", full))?;
     let wants_hints = wants_hint(&head.headers);
-    let lines = Lines { wants_hints, free_bytes: FREE_BYTES.saturating_sub(line_bytes), ..Lines::default() };
+    let lines = BatchResponseWriter {
+        wants_hints,
+        uncharged_bytes_left: UNCHARGED_BYTES.saturating_sub(line_bytes),
+        ..BatchResponseWriter::default()
+    };
     // The channel can be unbounded, because its chunks are charged to the memory budget.
     let (sender, mut chunks) = mpsc::unbounded_channel();
-    front.env.spawn("batch", run(front.clone(), parts, body, lines, sender));
+    gateway.env.spawn("batch", run_parts(gateway.clone(), parts, body, lines, sender));
     let lost = || Error::new(Cause::Stopping, "the node stops").may_have_happened();
     let (first, is_all) = chunks.recv().await.ok_or_else(lost)?;
     probe!(Protocols, !is_all, "a batch answers some parts before the others");
     let body = if is_all {
-        Body::from(held(first, line_memory))
+        Body::from(attach_reservation(first, line_memory))
     } else {
         let rest = stream::poll_fn(move |context| {
             let _counted_until_the_end = &line_memory;
@@ -84,49 +88,49 @@ pub(super) async fn batch<E: Env>(front: Front<E>, head: &Parts, body: Body) -> 
         });
         Body::from_stream(stream::iter([first]).chain(rest).map(Ok::<_, Infallible>))
     };
-    let mut answer = (HEADERS, body).into_response();
+    let mut response = (HEADERS, body).into_response();
     if wants_hints {
-        add_hint(&mut answer, front.route_hint(None));
+        add_hint(&mut response, gateway.route_hint(None));
     }
-    Ok(answer)
+    Ok(response)
 }
 
 /// Runs all parts concurrently and sends their response lines to `chunks`. Stops early if the client disconnects.
 /// `_body` is kept so that its reservation covers the parts' values.
-async fn run<E: Env>(
-    front: Front<E>,
+async fn run_parts<E: Env>(
+    gateway: Gateway<E>,
     parts: Vec<Result<Op, ApiError>>,
-    _body: Received,
-    mut lines: Lines,
+    _body: RequestBody,
+    mut lines: BatchResponseWriter,
     chunks: mpsc::UnboundedSender<Chunk>,
 ) {
     planted!(NumberPartsByEnd, keep count = parts.len());
-    let mut running: FuturesUnordered<_> = (0..).zip(parts).map(|(part, op)| execute(&front, part, op)).collect();
+    let mut running: FuturesUnordered<_> = (0..).zip(parts).map(|(part, op)| execute(&gateway, part, op)).collect();
     let mut client_gone = pin!(chunks.closed());
     while let Either::Left((Some(first), _)) = select(running.next(), client_gone.as_mut()).await {
         let mut next = Some(first);
         // Parts that complete together share a chunk, and thus a single socket write.
         while let Some(ended) = next.take() {
-            planted!(NumberPartsByEnd, let ended = Ended { part: count - running.len() - 1, ..ended });
-            lines.add(&front, ended);
+            planted!(NumberPartsByEnd, let ended = CompletedPart { part: count - running.len() - 1, ..ended });
+            lines.write_part(&gateway, ended);
             if lines.json.len() < CHUNK_BYTES {
                 next = running.next().now_or_never().flatten();
             }
         }
-        let _ = chunks.send((lines.take(), running.is_empty()));
+        let _ = chunks.send((lines.take_chunk(), running.is_empty()));
     }
 }
 
 /// The result of one part of a batch.
-struct Ended {
+struct CompletedPart {
     /// The part's index in the batch.
     part: usize,
     /// The part's key. Empty if the part is invalid.
     key: Bytes,
-    result: Result<Answer, ApiError>,
+    result: Result<OpResult, ApiError>,
 }
 
-async fn execute<E: Env>(front: &Front<E>, part: usize, op: Result<Op, ApiError>) -> Ended {
+async fn execute<E: Env>(gateway: &Gateway<E>, part: usize, op: Result<Op, ApiError>) -> CompletedPart {
     let key = match &op {
         Ok(Op::Read(read)) => read.key.clone(),
         Ok(Op::Write(write)) => write.key.clone(),
@@ -134,95 +138,102 @@ async fn execute<E: Env>(front: &Front<E>, part: usize, op: Result<Op, ApiError>
     };
     let result = async {
         let op = op?;
-        let _in_flight = front.admit(op.name()).map_err(|full| ApiError::of("", full))?;
-        Ok(front.execute(op).await?)
+        let _in_flight = gateway.admit(op.name()).map_err(|full| ApiError::for_key("", full))?;
+        Ok(gateway.execute(op).await?)
     };
-    Ended { part, result: result.await, key }
+    CompletedPart { part, result: result.await, key }
 }
 
-/// Builds the chunks of a batch response, with one [`crate::api::batch::PartAnswer`] per line.
+/// Builds the chunks of a batch response, with one [`crate::api::batch::PartResponse`] per line.
 #[derive(Default)]
-struct Lines {
+struct BatchResponseWriter {
     json: Vec<u8>,
     /// The memory reserved for the values and route hints in the current chunk.
-    memory: Share,
-    /// How much of the uncharged allowance, [`FREE_BYTES`], is left.
-    free_bytes: usize,
+    reservation: Reservation,
+    /// How much of the uncharged allowance, [`UNCHARGED_BYTES`], is left.
+    uncharged_bytes_left: usize,
     wants_hints: bool,
 }
 
-impl Lines {
+impl BatchResponseWriter {
     /// Appends the response line for a completed part.
-    fn add<E: Env>(&mut self, front: &Front<E>, Ended { part, key, result }: Ended) {
-        self.formatted(format_args!(r#"{{"part":{part}"#));
+    fn write_part<E: Env>(&mut self, gateway: &Gateway<E>, CompletedPart { part, key, result }: CompletedPart) {
+        self.write_formatted(format_args!(r#"{{"part":{part}"#));
         match result {
-            Ok(Answer::Found(Some(found), _)) => match self.count(front, field_bytes_max("value", &found.value)) {
-                Ok(()) => self.found(&found),
-                Err(full) => self.failed(&ApiError::of("", full)),
-            },
-            Ok(Answer::Found(None, _)) => self.failed(&ApiError::new(StatusCode::NOT_FOUND, "", "the key is missing")),
-            Ok(Answer::Written(written)) => self.written(written.judged),
-            Ok(_) => self.failed(&Error::unexpected_reply("a part").may_have_happened().into()),
-            Err(error) => self.failed(&error),
+            Ok(OpResult::Found(Some(found), _)) => {
+                match self.reserve(gateway, field_bytes_max("value", &found.value)) {
+                    Ok(()) => self.write_value(&found),
+                    Err(full) => self.write_error(&ApiError::for_key("", full)),
+                }
+            }
+            Ok(OpResult::Found(None, _)) => {
+                self.write_error(&ApiError::new(StatusCode::NOT_FOUND, "", "the key is missing"))
+            }
+            Ok(OpResult::Written(written)) => self.write_write_result(written.condition_result),
+            Ok(_) => self.write_error(&Error::unexpected_reply("a part").may_have_happened().into()),
+            Err(error) => self.write_error(&error),
         }
         // Look up the hint only after the part has run, because running it refreshes a stale entry in the route cache.
         if self.wants_hints
-            && let Some(hint) = front.route_hint(Some(&key)).filter(|hint| hint.elsewhere.is_some())
+            && let Some(hint) = gateway.route_hint(Some(&key)).filter(|hint| hint.remote_leader.is_some())
             && let hint = hint.to_string()
-            && self.count(front, hint.len()).is_ok()
+            && self.reserve(gateway, hint.len()).is_ok()
         {
-            put_bytes(&mut self.json, "route-hint", hint.as_bytes());
+            append_field(&mut self.json, "route-hint", hint.as_bytes());
         }
         self.json.extend_from_slice(b"}\n");
     }
 
-    fn found(&mut self, Found { value, version, millis_left }: &Found) {
-        self.json.reserve(value.len() + LINE_BYTES);
-        self.formatted(format_args!(r#","status":200,"version":"{version}""#));
+    fn write_value(&mut self, Found { value, version, millis_left }: &Found) {
+        self.json.reserve(value.len() + LINE_OVERHEAD_BYTES);
+        self.write_formatted(format_args!(r#","status":200,"version":"{version}""#));
         if let Some(millis) = millis_left {
-            self.formatted(format_args!(r#","ttl":"{millis}ms""#));
+            self.write_formatted(format_args!(r#","ttl":"{millis}ms""#));
         }
-        put_bytes(&mut self.json, "value", value);
+        append_field(&mut self.json, "value", value);
     }
 
-    fn written(&mut self, Judged { is_done, version }: Judged) {
+    fn write_write_result(&mut self, ConditionResult { is_done, version }: ConditionResult) {
         if is_done {
             self.json.extend_from_slice(br#","status":200"#);
         } else {
-            let why = format!("nothing was changed, since {}", unmet(version));
-            self.failed(&ApiError::new(StatusCode::PRECONDITION_FAILED, "", why));
+            let why = format!("nothing was changed, since {}", condition_failed_message(version));
+            self.write_error(&ApiError::new(StatusCode::PRECONDITION_FAILED, "", why));
         }
         if let Some(version) = version {
-            self.formatted(format_args!(r#","version":"{version}""#));
+            self.write_formatted(format_args!(r#","version":"{version}""#));
         }
     }
 
-    fn failed(&mut self, ApiError { status, code, error, next_number, .. }: &ApiError) {
-        self.formatted(format_args!(r#","status":{}"#, status.as_u16()));
-        put_bytes(&mut self.json, "error", error.as_bytes());
-        put_bytes(&mut self.json, "code", <&str>::from(code).as_bytes());
+    fn write_error(&mut self, ApiError { status, code, error, next_number, .. }: &ApiError) {
+        self.write_formatted(format_args!(r#","status":{}"#, status.as_u16()));
+        append_field(&mut self.json, "error", error.as_bytes());
+        append_field(&mut self.json, "code", <&str>::from(code).as_bytes());
         if let Some(next) = next_number {
-            self.formatted(format_args!(r#","next-number":{next}"#));
+            self.write_formatted(format_args!(r#","next-number":{next}"#));
         }
     }
 
-    fn formatted(&mut self, json: std::fmt::Arguments<'_>) {
+    fn write_formatted(&mut self, json: std::fmt::Arguments<'_>) {
         self.json.write_fmt(json).expect("a vector takes all bytes");
     }
 
     /// Reserves memory for `bytes` more bytes of the response, from the uncharged allowance if they fit into it.
-    fn count<E: Env>(&mut self, front: &Front<E>, bytes: usize) -> Result<(), Full> {
-        if let Some(rest) = self.free_bytes.checked_sub(bytes) {
-            self.free_bytes = rest;
+    fn reserve<E: Env>(&mut self, gateway: &Gateway<E>, bytes: usize) -> Result<(), PoolExhausted> {
+        if let Some(rest) = self.uncharged_bytes_left.checked_sub(bytes) {
+            self.uncharged_bytes_left = rest;
             return Ok(());
         }
-        let total = self.memory.size() + bytes;
-        front.budget.answers.resize(&mut self.memory, total)
+        let total = self.reservation.size() + bytes;
+        gateway.budget.responses.resize(&mut self.reservation, total)
     }
 
     /// Takes the current chunk, with its memory reservation attached.
-    fn take(&mut self) -> Bytes {
+    fn take_chunk(&mut self) -> Bytes {
         // Shrink the buffer to fit, because its spare capacity is not charged to the budget.
-        held(std::mem::take(&mut self.json).into_boxed_slice().into(), std::mem::take(&mut self.memory))
+        attach_reservation(
+            std::mem::take(&mut self.json).into_boxed_slice().into(),
+            std::mem::take(&mut self.reservation),
+        )
     }
 }

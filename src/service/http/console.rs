@@ -17,7 +17,7 @@ use futures_util::{
 use serde::Serialize;
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::{authorized::Authorized, event_source, operate, routing, samples::Samples, timeline, top};
+use super::{authorized::Authorized, event_source, operate, routing, samples::SamplesEvent, timeline, top};
 use crate::{
     api::{
         cluster::{Shards, Stores},
@@ -25,18 +25,18 @@ use crate::{
         timeline::TimelineEvent,
     },
     env::{Env, within},
-    front::{Admin, Front, Viewer},
+    gateway::{Admin, Gateway, Viewer},
     types::{Role, ShardId, StoreId},
     wire::{TelemetryCursor, Traffic},
 };
 
 /// How often the cluster state is polled for each open console.
-const PERIOD: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// How many of the latest timeline events of each kind the page receives. They are all resent whenever there is a new
 /// one.
-const EVENTS_OF_KIND_SENT: usize = 50;
+const EVENTS_PER_KIND_MAX: usize = 50;
 /// The `Content-Security-Policy` of the console: the page may run only its own script and contact only its own node.
-const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; \
+const CONTENT_SECURITY_POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; \
                       base-uri 'none'; form-action 'none'; frame-ancestors 'none'";
 /// The console's JavaScript. The order matters: each file uses only the files before it.
 const SCRIPT: &str = concat!(
@@ -61,9 +61,9 @@ const SCRIPT: &str = concat!(
 );
 
 /// Returns the routes of the web console.
-pub(super) fn routes<E: Env>() -> App<Front<E>> {
+pub(super) fn routes<E: Env>() -> App<Gateway<E>> {
     routing::routes! {
-        "HTTP serves", Front<E>,
+        "HTTP serves", Gateway<E>,
         "/ui": GET async || Redirect::permanent("/ui/");
         "/ui/": GET page::<E>;
         "/ui/app.js": GET async || (headers("text/javascript; charset=utf-8"), SCRIPT);
@@ -80,34 +80,36 @@ async fn page<E: Env>(_: Authorized<E>) -> Response {
 }
 
 fn headers(kind: &'static str) -> [(HeaderName, &'static str); 2] {
-    [(header::CONTENT_TYPE, kind), (header::CONTENT_SECURITY_POLICY, POLICY)]
+    [(header::CONTENT_TYPE, kind), (header::CONTENT_SECURITY_POLICY, CONTENT_SECURITY_POLICY)]
 }
 
 /// The hash of the last server-sent event of each name, used to skip events that have not changed.
-type Sent = BTreeMap<&'static str, u64>;
+type SentEventHashes = BTreeMap<&'static str, u64>;
 
 /// Handles `GET /ui/events` by merging two streams: cluster state, and request counts with telemetry.
 ///
 /// The streams are separate because polling an unhealthy cluster takes seconds. The counts arrive every second or two
 /// regardless, which also shows the page that this node has not hung.
-async fn events<E: Env>(front: Viewer<E>) -> Response {
-    let state = stream::unfold((front.clone(), Sent::new()), async |(front, mut sent)| {
-        next_look(&front, sent.is_empty()).await?;
-        Some((changes(&front, &mut sent).await, (front, sent)))
+async fn events<E: Env>(gateway: Viewer<E>) -> Response {
+    let state = stream::unfold((gateway.clone(), SentEventHashes::new()), async |(gateway, mut sent)| {
+        wait_for_next_poll(&gateway, sent.is_empty()).await?;
+        Some((cluster_state_events(&gateway, &mut sent).await, (gateway, sent)))
     });
-    let traffic =
-        stream::unfold((front, Sent::new(), TelemetryCursor::new()), async |(front, mut sent, mut cursor)| {
-            next_look(&front, sent.is_empty()).await?;
-            Some((load(&front, &mut sent, &mut cursor).await, (front, sent, cursor)))
-        });
+    let traffic = stream::unfold(
+        (gateway, SentEventHashes::new(), TelemetryCursor::new()),
+        async |(gateway, mut sent, mut cursor)| {
+            wait_for_next_poll(&gateway, sent.is_empty()).await?;
+            Some((traffic_events(&gateway, &mut sent, &mut cursor).await, (gateway, sent, cursor)))
+        },
+    );
     (event_source::HEADERS, Body::from_stream(stream::select(state, traffic).map(Ok::<_, Infallible>))).into_response()
 }
 
 /// Waits until the next poll is due. Returns `None` if the user has lost access or the node is shutting down, so that
 /// an open console never delays a shutdown.
-async fn next_look<E: Env>(front: &Viewer<E>, is_first: bool) -> Option<()> {
-    front.again().caller().demand(Role::Viewer).ok()?;
-    (is_first || within(&front.env, PERIOD, front.stop.raised()).await.is_none()).then_some(())
+async fn wait_for_next_poll<E: Env>(gateway: &Viewer<E>, is_first: bool) -> Option<()> {
+    gateway.reauthenticate().caller().require_role(Role::Viewer).ok()?;
+    (is_first || within(&gateway.env, POLL_INTERVAL, gateway.stop.raised()).await.is_none()).then_some(())
 }
 
 /// One node's entry in the console's `traffic` event.
@@ -116,12 +118,12 @@ async fn next_look<E: Env>(front: &Viewer<E>, is_first: bool) -> Option<()> {
 struct NodeTraffic {
     store_id: u64,
     /// The node's request counters, or `null` if the node did not respond.
-    counts: Option<Counts>,
+    counts: Option<RequestCountsJson>,
 }
 
 /// The JSON form of a node's request counters ([`Traffic`]), with times in milliseconds.
 #[derive(Serialize)]
-struct Counts {
+struct RequestCountsJson {
     incarnation: u64,
     clock: f64,
     requests: u64,
@@ -132,11 +134,11 @@ struct Counts {
 impl NodeTraffic {
     fn new((store, traffic): (StoreId, Option<Traffic>)) -> NodeTraffic {
         let millis = |time: Duration| time.as_micros() as f64 / 1000.0;
-        let counts = traffic.map(|Traffic { incarnation, clock, requests, within, .. }| Counts {
+        let counts = traffic.map(|Traffic { incarnation, clock, requests, latency_buckets, .. }| RequestCountsJson {
             incarnation: incarnation.0,
             clock: millis(clock),
             requests,
-            within: within.into_iter().map(|(limit, count)| (millis(limit), count)).collect(),
+            within: latency_buckets.into_iter().map(|(limit, count)| (millis(limit), count)).collect(),
         });
         NodeTraffic { store_id: store.0, counts }
     }
@@ -144,13 +146,17 @@ impl NodeTraffic {
 
 /// Returns server-sent events with the current request counts, the samples after `cursor`, and the timeline if it has
 /// changed.
-async fn load<E: Env>(front: &Viewer<E>, sent: &mut Sent, cursor: &mut TelemetryCursor) -> String {
-    let (nodes, mut timeline) = join(front.checker().traffic(), timeline::collect(front)).await;
+async fn traffic_events<E: Env>(
+    gateway: &Viewer<E>,
+    sent: &mut SentEventHashes,
+    cursor: &mut TelemetryCursor,
+) -> String {
+    let (nodes, mut timeline) = join(gateway.health_checker().traffic(), timeline::collect(gateway)).await;
     let mut text = event("traffic", &nodes.into_iter().map(NodeTraffic::new).collect::<Vec<_>>());
     // `timeline::collect` above has also copied the latest samples from the other nodes.
-    text += &event("samples", &Samples::take(&front.metrics.telemetry, front.env.now(), cursor));
+    text += &event("samples", &SamplesEvent::collect_after(&gateway.metrics.telemetry, gateway.env.now(), cursor));
     keep_latest_of_each_kind(&mut timeline.events);
-    add(&mut text, sent, "timeline", &timeline);
+    append_if_changed(&mut text, sent, "timeline", &timeline);
     text
 }
 
@@ -164,42 +170,42 @@ fn keep_latest_of_each_kind(events: &mut Vec<TimelineEvent>) {
     events.retain(|event| {
         let later = later.get_mut(&event.kind).expect("each kind is counted");
         *later -= 1;
-        *later < EVENTS_OF_KIND_SENT
+        *later < EVENTS_PER_KIND_MAX
     });
 }
 
 /// Returns server-sent events for each part of the cluster state that has changed. The text starts with an SSE comment,
 /// so that it is never empty.
-async fn changes<E: Env>(front: &Viewer<E>, sent: &mut Sent) -> String {
+async fn cluster_state_events<E: Env>(gateway: &Viewer<E>, sent: &mut SentEventHashes) -> String {
     let mut text = ":\n\n".to_owned();
     // Only administrators get the `top` report, because it contains keys that a viewer may not read.
-    let admin = Admin::new(front.again()).ok();
+    let admin = Admin::new(gateway.reauthenticate()).ok();
     let top = OptionFuture::from(admin.as_ref().map(top::collect));
     let (cluster, diagnosis, operators, top, loads) = join5(
-        front.cluster_status(),
-        front.checker().diagnose(),
-        operate::known_operators(front),
+        gateway.cluster_status(),
+        gateway.health_checker().diagnose(),
+        operate::fetch_operators(gateway),
         top,
-        front.checker().shard_loads(),
+        gateway.health_checker().shard_loads(),
     )
     .await;
-    add(&mut text, sent, "stores", &Stores::new(&cluster));
-    add(&mut text, sent, "consoles", &diagnosis.other_consoles(cluster.store));
-    add(&mut text, sent, "shards", &Shards::of_cluster(cluster, &diagnosis));
-    let sizes: BTreeMap<_, _> = diagnosis.sizes().map(|(shard, size)| (shard.0, size)).collect();
-    add(&mut text, sent, "sizes", &sizes);
+    append_if_changed(&mut text, sent, "stores", &Stores::new(&cluster));
+    append_if_changed(&mut text, sent, "consoles", &diagnosis.other_consoles(cluster.store));
+    append_if_changed(&mut text, sent, "shards", &Shards::of_cluster(cluster, &diagnosis));
+    let sizes: BTreeMap<_, _> = diagnosis.shard_sizes().map(|(shard, size)| (shard.0, size)).collect();
+    append_if_changed(&mut text, sent, "sizes", &sizes);
     let rounded = |(shard, rate): (ShardId, f64)| (shard.0, (rate * 10.0).round() / 10.0);
-    add(&mut text, sent, "loads", &loads.into_iter().map(rounded).collect::<BTreeMap<_, _>>());
-    add(&mut text, sent, "status", &Status::new(&diagnosis, None).expect("no node is named"));
+    append_if_changed(&mut text, sent, "loads", &loads.into_iter().map(rounded).collect::<BTreeMap<_, _>>());
+    append_if_changed(&mut text, sent, "status", &Status::new(&diagnosis, None).expect("no node is named"));
     if let Ok(operators) = operators {
-        add(&mut text, sent, "operators", &operators);
+        append_if_changed(&mut text, sent, "operators", &operators);
     }
-    add(&mut text, sent, "top", &top);
+    append_if_changed(&mut text, sent, "top", &top);
     text
 }
 
 /// Appends a server-sent event to `text`, unless it equals the last one sent under `name`.
-fn add(text: &mut String, sent: &mut Sent, name: &'static str, content: &impl Serialize) {
+fn append_if_changed(text: &mut String, sent: &mut SentEventHashes, name: &'static str, content: &impl Serialize) {
     let event = event(name, content);
     let hash = xxh3_64(event.as_bytes());
     if sent.insert(name, hash) != Some(hash) {
@@ -223,7 +229,7 @@ mod tests {
         events.extend((1..=1000).map(|at_ms| event(at_ms, "move")));
         keep_latest_of_each_kind(&mut events);
         let mut kept = vec![0];
-        kept.extend(1001 - EVENTS_OF_KIND_SENT as u64..=1000);
+        kept.extend(1001 - EVENTS_PER_KIND_MAX as u64..=1000);
         assert_eq!(Vec::from_iter(events.iter().map(|event| event.at_ms)), kept);
     }
 }

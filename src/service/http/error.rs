@@ -42,7 +42,7 @@ impl ApiError {
     }
 
     /// Creates a 400 Bad Request error.
-    pub(super) fn bad(key: &str, error: impl Into<String>) -> ApiError {
+    pub(super) fn bad_request(key: &str, error: impl Into<String>) -> ApiError {
         Self::new(StatusCode::BAD_REQUEST, key, error)
     }
 
@@ -54,42 +54,43 @@ impl ApiError {
 
     /// Converts the internal `error` of a request for `key`. The status is 504 whenever the request may have taken
     /// effect.
-    pub(super) fn of(key: &str, error: impl Into<Error>) -> ApiError {
-        const LATER: StatusCode = StatusCode::SERVICE_UNAVAILABLE;
+    pub(super) fn for_key(key: &str, error: impl Into<Error>) -> ApiError {
+        const UNAVAILABLE: StatusCode = StatusCode::SERVICE_UNAVAILABLE;
         let error = error.into();
         let (status, code) = match error.cause() {
             Cause::Invalid => (StatusCode::BAD_REQUEST, ErrorCode::Invalid),
-            Cause::StaleNumber { .. } => (StatusCode::CONFLICT, ErrorCode::StaleNumber),
-            Cause::ReusedName => (StatusCode::UNPROCESSABLE_ENTITY, ErrorCode::IdempotencyKeyReused),
+            Cause::StaleSequenceNumber { .. } => (StatusCode::CONFLICT, ErrorCode::StaleNumber),
+            Cause::IdempotencyKeyReused => (StatusCode::UNPROCESSABLE_ENTITY, ErrorCode::IdempotencyKeyReused),
             Cause::Unauthenticated => (StatusCode::UNAUTHORIZED, ErrorCode::Unauthenticated),
             Cause::Denied => (StatusCode::FORBIDDEN, ErrorCode::Denied),
-            Cause::Starting => (LATER, ErrorCode::Starting),
-            Cause::Stopping => (LATER, ErrorCode::Stopping),
-            Cause::NeedsVersion { .. } => (LATER, ErrorCode::NeedsVersion),
-            Cause::NoMajority => (LATER, ErrorCode::NoMajority),
-            Cause::Unavailable => (LATER, ErrorCode::Unavailable),
-            Cause::NoProphet => (LATER, ErrorCode::NoProphet),
-            Cause::Contended | Cause::KeyIsBusy { .. } => (LATER, ErrorCode::Contended),
-            Cause::Overloaded => (LATER, ErrorCode::Overloaded),
-            Cause::NoMemory => (LATER, ErrorCode::NoMemory),
-            Cause::DiskFull { .. } => (LATER, ErrorCode::DiskFull),
-            Cause::ValueLost => (LATER, ErrorCode::ValueLost),
-            Cause::Internal => (LATER, ErrorCode::Internal),
+            Cause::Starting => (UNAVAILABLE, ErrorCode::Starting),
+            Cause::Stopping => (UNAVAILABLE, ErrorCode::Stopping),
+            Cause::NeedsVersion { .. } => (UNAVAILABLE, ErrorCode::NeedsVersion),
+            Cause::NoMajority => (UNAVAILABLE, ErrorCode::NoMajority),
+            Cause::Unavailable => (UNAVAILABLE, ErrorCode::Unavailable),
+            Cause::ProphetUnavailable => (UNAVAILABLE, ErrorCode::NoProphet),
+            Cause::Contended | Cause::IdempotencyLimitReached { .. } => (UNAVAILABLE, ErrorCode::Contended),
+            Cause::Overloaded => (UNAVAILABLE, ErrorCode::Overloaded),
+            Cause::NoMemory => (UNAVAILABLE, ErrorCode::NoMemory),
+            Cause::DiskFull { .. } => (UNAVAILABLE, ErrorCode::DiskFull),
+            Cause::ValueLost => (UNAVAILABLE, ErrorCode::ValueLost),
+            Cause::Internal => (UNAVAILABLE, ErrorCode::Internal),
         };
         let (status, next_number) = match (error.outcome(), error.cause()) {
             // Omit the next sequence number: the client would resend the write as a new one, and might apply it twice.
             (Outcome::Unknown, _) => (StatusCode::GATEWAY_TIMEOUT, None),
-            (Outcome::NotDone, Cause::StaleNumber { next }) => (status, Some(next)),
+            (Outcome::NotDone, Cause::StaleSequenceNumber { next }) => (status, Some(next)),
             (Outcome::NotDone, _) => (status, None),
         };
-        let retry_after = if let Cause::KeyIsBusy { seconds } = error.cause() { Some(seconds) } else { None };
+        let retry_after =
+            if let Cause::IdempotencyLimitReached { seconds } = error.cause() { Some(seconds) } else { None };
         ApiError { status, code, key: key.to_owned(), error: error.to_string(), next_number, retry_after }
     }
 }
 
 impl From<Error> for ApiError {
     fn from(error: Error) -> ApiError {
-        ApiError::of("", error)
+        ApiError::for_key("", error)
     }
 }
 
@@ -102,7 +103,7 @@ mod tests {
     };
 
     #[test]
-    fn a_stale_number_is_a_conflict_unless_an_earlier_try_may_have_happened() {
+    fn a_stale_number_is_a_conflict_unless_an_earlier_attempt_may_have_happened() {
         let stale = Error::refused(StoreId(1), &RefusalCause::StaleNumber(StaleNumber { next: 7 }).into());
         let parts = |ApiError { status, code, next_number, .. }| (status.as_u16(), code, next_number);
         assert_eq!(parts(stale.clone().into()), (409, ErrorCode::StaleNumber, Some(7)));

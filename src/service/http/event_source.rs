@@ -32,7 +32,7 @@ pub(super) const HEADERS: [(HeaderName, &str); 3] = [
 const RETRY_MILLIS: u32 = 1000;
 
 /// Maximum size of an error response from which the message is extracted, in bytes.
-const REFUSAL_BYTES_MAX: usize = 64 << 10;
+const ERROR_BODY_BYTES_MAX: usize = 64 << 10;
 
 /// A client that accepts only `text/event-stream`, such as a browser's `EventSource`.
 pub(super) struct EventSource {
@@ -42,7 +42,7 @@ pub(super) struct EventSource {
 impl EventSource {
     /// Detects an `EventSource` from its request. Returns `None` for other clients, which get the real error status and
     /// can use it to fail over.
-    pub fn of(request: &Request) -> Option<EventSource> {
+    pub fn from_request(request: &Request) -> Option<EventSource> {
         if request.method() != Method::GET || !PATHS.contains(&request.uri().path()) {
             return None;
         }
@@ -53,19 +53,19 @@ impl EventSource {
 
     /// Converts a transient error response into a stream with a single `error` event, so that the browser reconnects.
     /// Other responses are returned unchanged.
-    pub async fn keep_trying(self, answer: Response) -> Response {
+    pub async fn wrap_transient_error(self, response: Response) -> Response {
         let transient = [StatusCode::SERVICE_UNAVAILABLE, StatusCode::GATEWAY_TIMEOUT];
-        let status = answer.status();
+        let status = response.status();
         if !transient.contains(&status) {
-            return answer;
+            return response;
         }
-        let body = to_bytes(answer.into_body(), REFUSAL_BYTES_MAX).await.unwrap_or_default();
+        let body = to_bytes(response.into_body(), ERROR_BODY_BYTES_MAX).await.unwrap_or_default();
         let error = serde_json::from_slice(&body).map_or_else(|_| status.to_string(), |Outcome { error }| error);
-        self.stream_of(error)
+        self.error_stream(error)
     }
 
     /// Builds a stream with a single `error` event, after which the browser reconnects.
-    pub fn stream_of(self, error: String) -> Response {
+    pub fn error_stream(self, error: String) -> Response {
         let mut stream = format!("retry: {RETRY_MILLIS}\n").into_bytes();
         stream.extend(Event::Error { code: Code::Unavailable, error }.lines());
         // Repeat the last event id. Otherwise a client that resets its id for each stream would lose its position here.
@@ -79,6 +79,6 @@ impl EventSource {
 }
 
 /// Returns whether a request that begins with the bytes `head` may come from an `EventSource`.
-pub(super) fn may_have_sent(head: &[u8]) -> bool {
+pub(super) fn may_be_event_source(head: &[u8]) -> bool {
     head.strip_prefix(b"GET ").is_some_and(|target| PATHS.iter().any(|path| target.starts_with(path.as_bytes())))
 }

@@ -11,12 +11,12 @@ use bytes::Bytes;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 
 use super::{
-    answers::{done, json, plain_error, refused},
     authorized::Authorized,
     bodies::{read_body, read_json},
     error::ApiError,
-    escaped::{Escaped, Form},
+    json_builder::{JsonBuilder, StringEncoding},
     parse,
+    responses::{error_response, failure_response, json, ok_response},
     rows::{escape, unescape},
 };
 use crate::{
@@ -24,11 +24,11 @@ use crate::{
         export::{BackupCommand, ClusterTime, EscapedRange, ExportedMetadata},
         users,
     },
-    budget::Full,
+    budget::PoolExhausted,
     env::Env,
-    front::{Exporter, Front},
+    gateway::{Exporter, Gateway},
     types::{ClusterVersion, Incarnation, KeyRange, StoreId, User},
-    wire::{CutId, Exported, HeldView},
+    wire::{ConsistentSnapshotId, Exported, HeldView},
 };
 
 pub use crate::api::export::{ExportedUser, Metadata, Next, Page};
@@ -72,7 +72,7 @@ pub fn path_without_key(view: Option<&str>, bytes_max: u32) -> String {
 }
 
 /// Returns the URL-encoded query parameter that selects the consistent snapshot `cut`.
-pub fn cut_parameter(cut: &str) -> String {
+pub fn snapshot_parameter(cut: &str) -> String {
     format!("cut={}", utf8_percent_encode(cut, NON_ALPHANUMERIC))
 }
 
@@ -96,68 +96,72 @@ impl From<Exported> for Page {
 }
 
 /// The parsed parameters of a request for an export page.
-struct Asked {
+struct ExportParams {
     from: Bytes,
     view: Option<HeldView>,
-    cut: Option<CutId>,
+    snapshot: Option<ConsistentSnapshotId>,
     bytes_max: u32,
 }
 
 /// Handles `GET /export?from=&view=&cut=&bytes=`: returns one page of rows.
-pub(super) async fn export<E: Env>(front: Exporter<E>, uri: Uri) -> Response {
-    page(&front, asked(&uri, Bytes::new(), &front)).await
+pub(super) async fn export<E: Env>(gateway: Exporter<E>, uri: Uri) -> Response {
+    export_page(&gateway, parse_export_params(&uri, Bytes::new(), &gateway)).await
 }
 
 /// Handles `POST /export?view=&cut=&bytes=`. The body is the page's first key, for keys that are too long for a URL.
-pub(super) async fn export_from_body<E: Env>(front: Exporter<E>, uri: Uri, body: Body) -> Response {
-    match read_body(&front, body).await {
-        Ok(from) => page(&front, asked(&uri, from.bytes.clone(), &front)).await,
-        Err(error) => plain_error(&error),
+pub(super) async fn export_from_body<E: Env>(gateway: Exporter<E>, uri: Uri, body: Body) -> Response {
+    match read_body(&gateway, body).await {
+        Ok(from) => export_page(&gateway, parse_export_params(&uri, from.bytes.clone(), &gateway)).await,
+        Err(error) => error_response(&error),
     }
 }
 
-async fn page<E: Env>(front: &Exporter<E>, asked: Result<Asked, ApiError>) -> Response {
-    let Asked { from, view, cut, bytes_max } = match asked {
+async fn export_page<E: Env>(gateway: &Exporter<E>, asked: Result<ExportParams, ApiError>) -> Response {
+    let ExportParams { from, view, snapshot, bytes_max } = match asked {
         Ok(asked) => asked,
-        Err(error) => return plain_error(&error),
+        Err(error) => return error_response(&error),
     };
-    let answer = front.export_page(from, view, cut, bytes_max).await;
-    let page = match answer {
+    let response = gateway.export_page(from, view, snapshot, bytes_max).await;
+    let page = match response {
         Ok(page) => page,
-        Err(failure) => return refused(&failure),
+        Err(failure) => return failure_response(&failure),
     };
-    write_page(front, page, cut.is_some()).unwrap_or_else(|full| plain_error(&ApiError::of("", full)))
+    write_page(gateway, page, snapshot.is_some()).unwrap_or_else(|full| error_response(&ApiError::for_key("", full)))
 }
 
 /// Encodes an export page as a JSON response. Pages of a consistent snapshot omit the view, since the snapshot
 /// identifies it.
-pub(super) fn write_page<E: Env>(front: &Front<E>, mut page: Exported, is_of_cut: bool) -> Result<Response, Full> {
+pub(super) fn write_page<E: Env>(
+    gateway: &Gateway<E>,
+    mut page: Exported,
+    is_from_snapshot: bool,
+) -> Result<Response, PoolExhausted> {
     const START: &str = r#"{"rows":""#;
-    let mut json = Escaped::new(front);
-    json.expect(page.rows.iter().map(|(key, value)| key.len() + value.len() + r"\t\n".len()).sum());
-    json.raw(START);
+    let mut json = JsonBuilder::new(gateway);
+    json.set_expected_len(page.rows.iter().map(|(key, value)| key.len() + value.len() + r"\t\n".len()).sum());
+    json.push_raw(START);
     for (key, value) in std::mem::take(&mut page.rows) {
-        json.add(Form::Row, &key)?;
-        json.raw(r"\t");
-        json.add(Form::Row, &value)?;
-        json.raw(r"\n");
+        json.push_escaped(StringEncoding::Row, &key)?;
+        json.push_raw(r"\t");
+        json.push_escaped(StringEncoding::Row, &value)?;
+        json.push_raw(r"\n");
     }
-    let mut rest = Page { ttls: page.ttls.take().unwrap_or_default(), cluster_id: front.cluster().0, ..page.into() };
-    if let Some(next) = rest.next.as_mut().filter(|_| is_of_cut) {
+    let mut rest = Page { ttls: page.ttls.take().unwrap_or_default(), cluster_id: gateway.cluster().0, ..page.into() };
+    if let Some(next) = rest.next.as_mut().filter(|_| is_from_snapshot) {
         next.view.clear();
     }
-    json.rest_of(START, &rest);
+    json.push_remaining_fields(START, &rest);
     json.finish()
 }
 
 /// Handles `GET /export/metadata`: returns the cluster's users and settings.
-pub(super) async fn metadata<E: Env>(front: Exporter<E>) -> Result<Response, ApiError> {
-    let known = front.metadata().await?;
+pub(super) async fn metadata<E: Env>(gateway: Exporter<E>) -> Result<Response, ApiError> {
+    let known = gateway.metadata().await?;
     let users = known.users.iter().map(ExportedUser::from).collect();
     let settings =
         known.settings.describe().into_iter().map(|setting| (setting.key.to_owned(), setting.value)).collect();
     let metadata = Metadata {
-        cluster_id: front.cluster().0,
+        cluster_id: gateway.cluster().0,
         fresh: known.is_fresh,
         users,
         settings,
@@ -168,66 +172,66 @@ pub(super) async fn metadata<E: Env>(front: Exporter<E>) -> Result<Response, Api
 }
 
 /// Handles `GET /time`: returns the cluster's current time.
-pub(super) async fn time<E: Env>(Authorized(front): Authorized<E>) -> Result<Response, ApiError> {
-    if front.lacks(ClusterVersion::SAFE_DEFAULTS) {
+pub(super) async fn time<E: Env>(Authorized(gateway): Authorized<E>) -> Result<Response, ApiError> {
+    if gateway.is_below_version(ClusterVersion::SAFE_DEFAULTS) {
         return Err(ApiError::needs_version("some nodes run a build without /time, or hold the upgrade open"));
     }
-    Ok(json(StatusCode::OK, &ClusterTime { unix_ms: front.cluster_time().await?, error: String::new() }))
+    Ok(json(StatusCode::OK, &ClusterTime { unix_ms: gateway.cluster_time().await?, error: String::new() }))
 }
 
 /// Handles `POST /backups`: records a completed backup or a restore point, or prepares the cluster for a restore.
-pub(super) async fn note_backup<E: Env>(front: Exporter<E>, body: Body) -> Result<Response, ApiError> {
-    let command = read_json(&front, body, "the body is not a command").await?;
+pub(super) async fn backup_command<E: Env>(gateway: Exporter<E>, body: Body) -> Result<Response, ApiError> {
+    let command = read_json(&gateway, body, "the body is not a command").await?;
     match command {
-        BackupCommand::Done {} => front.note_backup().await?,
-        BackupCommand::Point { age_ms } => front.note_point(Duration::from_millis(age_ms)).await?,
-        BackupCommand::Restore { .. } if front.lacks(ClusterVersion::SAFE_DEFAULTS) => {
+        BackupCommand::Done {} => gateway.record_backup().await?,
+        BackupCommand::Point { age_ms } => gateway.record_restore_point(Duration::from_millis(age_ms)).await?,
+        BackupCommand::Restore { .. } if gateway.is_below_version(ClusterVersion::SAFE_DEFAULTS) => {
             return Err(ApiError::needs_version(
                 "some nodes run a build without this command, or hold the upgrade open",
             ));
         }
-        BackupCommand::Restore { generation } => front.skip_versions(generation).await?,
+        BackupCommand::Restore { generation } => gateway.skip_generations(generation).await?,
     }
-    Ok(done())
+    Ok(ok_response())
 }
 
-fn asked<E: Env>(uri: &Uri, mut from: Bytes, front: &Front<E>) -> Result<Asked, ApiError> {
+fn parse_export_params<E: Env>(uri: &Uri, mut from: Bytes, gateway: &Gateway<E>) -> Result<ExportParams, ApiError> {
     let (mut view, mut bytes_max) = (None, BYTES_MAX);
     let mut parameters = parse::parameters(uri)?;
-    let cut = parameters.remove("cut").map(|cut| parse::cut(&cut)).transpose()?;
+    let snapshot = parameters.remove("cut").map(|cut| parse::snapshot_id(&cut)).transpose()?;
     for (name, value) in parameters {
-        let wrong = |valid: &str| ApiError::bad("", format!("{name}={value}: {valid} is valid"));
+        let wrong = |valid: &str| ApiError::bad_request("", format!("{name}={value}: {valid} is valid"));
         match name.as_str() {
             "from" => {
-                let key = unescape(&value).filter(|key| key.len() <= front.limits.key_bytes_max);
+                let key = unescape(&value).filter(|key| key.len() <= gateway.limits.key_bytes_max);
                 let key = key.ok_or_else(|| wrong("a key, escaped as in the answers,"))?;
                 if from.is_empty() {
                     from = key.into();
                 } else if !key.is_empty() && key != from {
-                    return Err(ApiError::bad("", "from and the body name different keys"));
+                    return Err(ApiError::bad_request("", "from and the body name different keys"));
                 }
             }
-            "view" if cut.is_some() && value.is_empty() => {}
-            "view" if cut.is_some() => return Err(ApiError::bad("", "view and cut exclude each other")),
-            "view" => view = Some(held_view(&value).ok_or_else(|| wrong("the view of the page before"))?),
+            "view" if snapshot.is_some() && value.is_empty() => {}
+            "view" if snapshot.is_some() => return Err(ApiError::bad_request("", "view and cut exclude each other")),
+            "view" => view = Some(parse_view(&value).ok_or_else(|| wrong("the view of the page before"))?),
             "bytes" => {
                 let bytes = value.parse().ok().filter(|bytes| (1..=BYTES_MAX).contains(bytes));
                 bytes_max = bytes.ok_or_else(|| wrong(&format!("1 to {BYTES_MAX}")))?;
             }
             _ => {
                 let why = format!("unknown parameter {name:?}; /export takes from, view, cut and bytes");
-                return Err(ApiError::bad("", why));
+                return Err(ApiError::bad_request("", why));
             }
         }
     }
     if !from.is_empty() {
-        parse::check_key_bytes("", from.len(), &front.limits)?;
+        parse::check_key_bytes("", from.len(), &gateway.limits)?;
     }
-    Ok(Asked { from, view, cut, bytes_max })
+    Ok(ExportParams { from, view, snapshot, bytes_max })
 }
 
 /// Parses the `view` parameter, which has the form `STORE.INCARNATION.NUMBER`.
-fn held_view(text: &str) -> Option<HeldView> {
+fn parse_view(text: &str) -> Option<HeldView> {
     let numbers: Result<Vec<u64>, _> = text.split('.').map(str::parse).collect();
     let [store, incarnation, number] = numbers.ok()?[..] else { return None };
     Some(HeldView { store: StoreId(store), incarnation: Incarnation(incarnation), number })

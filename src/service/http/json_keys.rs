@@ -8,81 +8,81 @@ use axum::{
 use bytes::Bytes;
 
 use super::{
-    answers::{answer_data, tag_of, withheld},
-    authorized::demand_writer,
+    authorized::require_any_write_access,
     bodies::read_body,
     error::ApiError,
-    escaped::{Escaped, Form},
+    json_builder::{JsonBuilder, StringEncoding},
     parse,
     request::conditions::Conditions,
-    write::Write,
+    responses::{conditional_read_response, format_etag, key_response},
+    write::WriteOptions,
 };
 use crate::{
-    budget::Full,
+    budget::PoolExhausted,
     config::Limits,
     env::Env,
-    front::Front,
+    gateway::Gateway,
     wire::{self, Edit, Op, Read, ReadDetail, Ttl},
 };
 
-pub(super) async fn set<E: Env>(front: &Front<E>, head: &Parts, body: Body) -> Result<Response, ApiError> {
+pub(super) async fn set<E: Env>(gateway: &Gateway<E>, head: &Parts, body: Body) -> Result<Response, ApiError> {
     let ttl = parse::query_ttl(&head.uri, true, "/set takes ttl=DURATION; key and value are in its body")?;
-    write(front, head, ttl, body, parse::set).await
+    write(gateway, head, ttl, body, parse::set).await
 }
 
-pub(super) async fn delete<E: Env>(front: &Front<E>, head: &Parts, body: Body) -> Result<Response, ApiError> {
+pub(super) async fn delete<E: Env>(gateway: &Gateway<E>, head: &Parts, body: Body) -> Result<Response, ApiError> {
     let ttl = parse::query_ttl(&head.uri, false, "/delete takes no parameters; the key is in its body")?;
-    write(front, head, ttl, body, parse::delete).await
+    write(gateway, head, ttl, body, parse::delete).await
 }
 
 /// Handles `/set` and `/delete`. `parse` extracts the key and the change from the body.
 async fn write<E: Env>(
-    front: &Front<E>,
+    gateway: &Gateway<E>,
     head: &Parts,
     ttl: Ttl,
     body: Body,
     parse: impl Fn(&[u8], &Limits) -> Result<(String, Edit), ApiError>,
 ) -> Result<Response, ApiError> {
-    demand_writer(front.caller())?;
-    let write = Write::new(&head.headers, ttl)?;
-    let mut body = read_body(front, body).await?;
+    require_any_write_access(gateway.caller())?;
+    let write = WriteOptions::new(&head.headers, ttl)?;
+    let mut body = read_body(gateway, body).await?;
     // Free the body's bytes but keep its reservation, which from here on covers the parsed value.
-    let (name, edit) = parse(&std::mem::take(&mut body.bytes), &front.limits)?;
+    let (name, edit) = parse(&std::mem::take(&mut body.bytes), &gateway.limits)?;
     let key = Bytes::from(name.clone());
     if !write.is_plain() {
-        return Box::pin(write.run(front, &name, key, edit)).await;
+        return Box::pin(write.run(gateway, &name, key, edit)).await;
     }
     // Fast path for a write without conditions, TTL or retry id.
     let op = Op::Write(wire::Write::plain(key, edit));
-    let _in_flight = front.admit(op.name()).map_err(|full| ApiError::of(&name, full))?;
-    Ok(answer_data(&name, front.execute(op).await, false))
+    let _in_flight = gateway.admit(op.name()).map_err(|full| ApiError::for_key(&name, full))?;
+    Ok(key_response(&name, gateway.execute(op).await, false))
 }
 
-pub(super) async fn get<E: Env>(front: &Front<E>, head: &Parts) -> Result<Response, ApiError> {
-    let conditions = Conditions::of_read(&head.headers)?;
-    let name = parse::get(&head.uri, &front.limits)?;
-    let _in_flight = front.admit("get").map_err(|full| ApiError::of(&name, full))?;
-    let (version, value) = match front.read(Read { key: name.clone().into(), detail: ReadDetail::Version }).await {
+pub(super) async fn get<E: Env>(gateway: &Gateway<E>, head: &Parts) -> Result<Response, ApiError> {
+    let conditions = Conditions::for_read(&head.headers)?;
+    let name = parse::get(&head.uri, &gateway.limits)?;
+    let _in_flight = gateway.admit("get").map_err(|full| ApiError::for_key(&name, full))?;
+    let (version, value) = match gateway.read(Read { key: name.clone().into(), detail: ReadDetail::Version }).await {
         Ok(found) => found.map(|found| (found.version, found.value)).unzip(),
-        failed => return Ok(answer_data(&name, failed, true)),
+        failed => return Ok(key_response(&name, failed, true)),
     };
-    let mut answer = match conditions.instead(version) {
-        Some(status) => withheld(&name, status, version),
-        None => found(front, &name, value).map_err(|full| ApiError::of(&name, full))?,
+    let mut response = match conditions.failure_status(version) {
+        Some(status) => conditional_read_response(&name, status, version),
+        None => value_response(gateway, &name, value).map_err(|full| ApiError::for_key(&name, full))?,
     };
     if let Some(version) = version {
-        answer.headers_mut().insert(header::ETAG, tag_of(version).try_into().expect("it has digits and quotes"));
+        response.headers_mut().insert(header::ETAG, format_etag(version).try_into().expect("it has digits and quotes"));
     }
-    Ok(answer)
+    Ok(response)
 }
 
-fn found<E: Env>(front: &Front<E>, name: &str, value: Option<Bytes>) -> Result<Response, Full> {
-    let mut json = Escaped::new(front);
+fn value_response<E: Env>(gateway: &Gateway<E>, name: &str, value: Option<Bytes>) -> Result<Response, PoolExhausted> {
+    let mut json = JsonBuilder::new(gateway);
     let outcome = if value.is_some() { r#","error":"","found":true"# } else { r#","error":"","found":false"# };
     let value = value.unwrap_or_default();
-    json.field(r#"{"key""#, Form::Text, &Bytes::copy_from_slice(name.as_bytes()))?;
+    json.field(r#"{"key""#, StringEncoding::Text, &Bytes::copy_from_slice(name.as_bytes()))?;
     json.value(&value)?;
-    json.raw(outcome);
-    json.raw("}");
+    json.push_raw(outcome);
+    json.push_raw("}");
     json.finish()
 }

@@ -10,19 +10,18 @@
 //!   all other responses (test `long_heads_and_open_consoles_are_bounded`).
 
 mod admission;
-mod answers;
 mod api;
 mod authorized;
 mod batch;
 mod bodies;
+mod consistent_snapshots;
 mod console;
-mod cuts;
 mod discovery;
 mod error;
-mod escaped;
 mod event_source;
 pub mod export;
 mod export_changes;
+mod json_builder;
 mod json_keys;
 pub mod kv;
 mod monitor;
@@ -31,6 +30,7 @@ mod parse;
 mod ranges;
 mod recovery;
 mod request;
+mod responses;
 mod restored;
 mod routing;
 pub mod rows;

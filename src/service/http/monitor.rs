@@ -9,62 +9,62 @@ use axum::{
 };
 
 use super::{
-    answers::{json, plain_error},
     parse,
+    responses::{error_response, json},
     routing::{routes, unknown_path},
 };
 use crate::{
     api::status::{Alive, Ready},
     env::Env,
-    front::Front,
-    metrics::Audience,
+    gateway::Gateway,
+    metrics::MetricsAudience,
 };
 
 /// Replaces the reason for a failed readiness check on the monitoring port. The real reason is free text, and may
 /// reveal a key or a user name.
-const REASON_ELSEWHERE: &str = "the reason is at /ready of the node's HTTP address";
+const REDACTED_REASON: &str = "the reason is at /ready of the node's HTTP address";
 
 /// Returns the router of the monitoring port.
-pub(crate) fn monitor<E: Env>(front: Front<E>) -> App {
+pub(crate) fn monitor<E: Env>(gateway: Gateway<E>) -> App {
     let app = routes! {
-        "the port for monitoring serves", Front<E>,
+        "the port for monitoring serves", Gateway<E>,
         "/health": GET health;
         "/ready": GET ready::<E>;
         "/metrics": GET metrics::<E>;
     };
-    app.fallback(unknown_path).with_state(front)
+    app.fallback(unknown_path).with_state(gateway)
 }
 
 pub(super) async fn health() -> Response {
     json(StatusCode::OK, &Alive { status: "ok", error: "" })
 }
 
-async fn ready<E: Env>(State(front): State<Front<E>>, uri: Uri) -> Response {
-    readiness(&front, &uri, Audience::Anyone).await
+async fn ready<E: Env>(State(gateway): State<Gateway<E>>, uri: Uri) -> Response {
+    readiness(&gateway, &uri, MetricsAudience::Anyone).await
 }
 
-async fn metrics<E: Env>(State(front): State<Front<E>>) -> Response {
-    metrics_text(&front, Audience::Anyone)
+async fn metrics<E: Env>(State(gateway): State<Gateway<E>>) -> Response {
+    metrics_text(&gateway, MetricsAudience::Anyone)
 }
 
 /// Builds the response to `GET /ready`. Unauthenticated callers do not get the reasons for failed checks.
-pub(super) async fn readiness<E: Env>(front: &Front<E>, uri: &Uri, audience: Audience) -> Response {
-    let parse::Readiness { is_verbose, is_strict } = match parse::readiness(uri) {
+pub(super) async fn readiness<E: Env>(gateway: &Gateway<E>, uri: &Uri, audience: MetricsAudience) -> Response {
+    let parse::ReadinessParams { is_verbose, is_strict } = match parse::readiness(uri) {
         Ok(asked) => asked,
-        Err(error) => return plain_error(&error),
+        Err(error) => return error_response(&error),
     };
-    let mut checks = front.readiness(is_strict).await;
-    if audience == Audience::Anyone {
-        for trouble in checks.iter_mut().filter_map(|check| check.trouble.as_mut()) {
-            *trouble = REASON_ELSEWHERE.into();
+    let mut checks = gateway.readiness(is_strict).await;
+    if audience == MetricsAudience::Anyone {
+        for trouble in checks.iter_mut().filter_map(|check| check.problem.as_mut()) {
+            *trouble = REDACTED_REASON.into();
         }
     }
-    let (status, ready) = Ready::new(&checks, &front.status.state(), is_verbose);
+    let (status, ready) = Ready::new(&checks, &gateway.status.state(), is_verbose);
     json(status, &ready)
 }
 
 /// Builds the response to `GET /metrics`, in OpenMetrics text format.
-pub(super) fn metrics_text<E: Env>(front: &Front<E>, audience: Audience) -> Response {
+pub(super) fn metrics_text<E: Env>(gateway: &Gateway<E>, audience: MetricsAudience) -> Response {
     const OPEN_METRICS: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
-    ([(header::CONTENT_TYPE, OPEN_METRICS)], front.metrics_text(audience)).into_response()
+    ([(header::CONTENT_TYPE, OPEN_METRICS)], gateway.metrics_text(audience)).into_response()
 }

@@ -8,10 +8,10 @@ use axum::{
 use strum::VariantNames;
 
 use super::{
-    answers::{answer_data, done, json},
     bodies::{read_body, read_json},
     error::ApiError,
     parse,
+    responses::{json, key_response, ok_response},
 };
 use crate::{
     api::{
@@ -20,16 +20,16 @@ use crate::{
     },
     env::Env,
     error::Error,
-    front::{Admin, Viewer},
+    gateway::{Admin, Viewer},
     probe::probe_each,
     types::{ReplicaId, ShardId, StoreId},
     wire::{self, AdminRequest, OperatorInfo},
 };
 
 /// Handles `POST /split {"key": ...}`: splits a shard so that the key becomes the first key of a new shard.
-pub(super) async fn split<E: Env>(front: Admin<E>, body: Body) -> Result<Response, ApiError> {
-    let key = parse::split(&read_body(&front, body).await?, &front.limits)?;
-    Ok(answer_data(&key, front.split(key.clone().into(), true).await, false))
+pub(super) async fn split<E: Env>(gateway: Admin<E>, body: Body) -> Result<Response, ApiError> {
+    let key = parse::split(&read_body(&gateway, body).await?, &gateway.limits)?;
+    Ok(key_response(&key, gateway.split(key.clone().into(), true).await, false))
 }
 
 impl From<Command> for AdminRequest {
@@ -49,30 +49,30 @@ impl From<Command> for AdminRequest {
 
 /// Handles `POST /operators`: submits an admin command. A 200 means that the command was accepted and is starting, not
 /// that it has finished.
-pub(super) async fn admin<E: Env>(front: Admin<E>, body: Body) -> Result<Response, ApiError> {
-    let command: Command = read_json(&front, body, "the body is not a command").await?;
-    front.operate(command.into()).await?;
+pub(super) async fn submit_command<E: Env>(gateway: Admin<E>, body: Body) -> Result<Response, ApiError> {
+    let command: Command = read_json(&gateway, body, "the body is not a command").await?;
+    gateway.submit_command(command.into()).await?;
     probe_each!(true, "POST /operators accepts", command, Command::VARIANTS);
-    Ok(done())
+    Ok(ok_response())
 }
 
 /// Handles `POST /prophet {"lost": [...]}`. If losing the listed nodes has cost Prophet its quorum, a surviving member
 /// continues as the only member. A 200 means that Prophet has a leader.
-pub(super) async fn recover_prophet<E: Env>(front: Admin<E>, body: Body) -> Result<Response, ApiError> {
-    let Lost { lost, stores } = read_json(&front, body, "the body names no nodes").await?;
+pub(super) async fn recover_prophet<E: Env>(gateway: Admin<E>, body: Body) -> Result<Response, ApiError> {
+    let Lost { lost, stores } = read_json(&gateway, body, "the body names no nodes").await?;
     let stores = stores.map(|stores| Vec::from_iter(stores.into_iter().map(StoreId)));
-    front.recover_prophet(&lost, stores.as_deref()).await?;
-    Ok(done())
+    gateway.recover_prophet(&lost, stores.as_deref()).await?;
+    Ok(ok_response())
 }
 
 /// Handles `GET /operators`: lists running and recent operators, and Prophet's decisions about stores.
-pub(super) async fn operators<E: Env>(front: Viewer<E>) -> Result<Response, ApiError> {
-    Ok(json(StatusCode::OK, &known_operators(&front).await?))
+pub(super) async fn operators<E: Env>(gateway: Viewer<E>) -> Result<Response, ApiError> {
+    Ok(json(StatusCode::OK, &fetch_operators(&gateway).await?))
 }
 
 /// Fetches the running and recent operators from Prophet's leader.
-pub(super) async fn known_operators<E: Env>(front: &Viewer<E>) -> Result<Operators, Error> {
-    let known = front.operators().await?;
+pub(super) async fn fetch_operators<E: Env>(gateway: &Viewer<E>) -> Result<Operators, Error> {
+    let known = gateway.operators().await?;
     let decision = |wire::Decision { what, age_ms }| Decision { what, age_ms };
     Ok(Operators {
         running: known.running.into_iter().map(operator).collect(),
@@ -88,7 +88,7 @@ fn operator(OperatorInfo { shard, kind, steps, done, reason, outcome, age_ms, en
 }
 
 /// Handles `GET /explain?shard=ID`: returns the reasons for the shard's current state.
-pub(super) async fn explain<E: Env>(front: Viewer<E>, uri: Uri) -> Result<Response, ApiError> {
-    let explanation = front.explain(parse::shard_id(&uri)?).await?;
+pub(super) async fn explain<E: Env>(gateway: Viewer<E>, uri: Uri) -> Result<Response, ApiError> {
+    let explanation = gateway.explain(parse::shard_id(&uri)?).await?;
     Ok(json(StatusCode::OK, &Explained { explanation, error: String::new() }))
 }

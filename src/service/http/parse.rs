@@ -7,9 +7,9 @@ use serde_json::{Map, Value};
 
 use super::{error::ApiError, request::json};
 use crate::{
-    config::{Limits, read_duration},
+    config::{Limits, parse_user_duration},
     types::ShardId,
-    wire::{CutId, Edit, Ttl},
+    wire::{ConsistentSnapshotId, Edit, Ttl},
 };
 
 /// The response header that reports a key's remaining TTL.
@@ -19,13 +19,13 @@ pub(super) const TTL: HeaderName = HeaderName::from_static("ttl");
 pub(super) const IDEMPOTENCY_KEY: HeaderName = HeaderName::from_static("idempotency-key");
 
 /// Maximum length of an `Idempotency-Key`, in bytes.
-pub(super) const ID_BYTES_MAX: usize = 255;
+pub(super) const IDEMPOTENCY_KEY_BYTES_MAX: usize = 255;
 
 /// Parses the body of `POST /set` into the key and the change.
 pub(super) fn set(body: &[u8], limits: &Limits) -> Result<(String, Edit), ApiError> {
     let mut fields = fields(body, &["key", "value"])?;
     let key = key_field(&mut fields, limits)?;
-    let value = string(&mut fields, "value", &key)?;
+    let value = take_string_field(&mut fields, "value", &key)?;
     check_value_bytes(&key, value.len(), limits)?;
     Ok((key, Edit::Put(value.into())))
 }
@@ -41,7 +41,7 @@ pub(super) fn query_ttl(uri: &Uri, takes_ttl: bool, hint: &str) -> Result<Ttl, A
     let mut parsed = Ttl::Forever;
     for (name, value) in parameters(uri)? {
         if name != "ttl" || !takes_ttl {
-            return Err(ApiError::bad("", format!("?{name}: {hint}")));
+            return Err(ApiError::bad_request("", format!("?{name}: {hint}")));
         }
         parsed = ttl(&value)?;
     }
@@ -50,27 +50,30 @@ pub(super) fn query_ttl(uri: &Uri, takes_ttl: bool, hint: &str) -> Result<Ttl, A
 
 pub(super) fn ttl(value: &str) -> Result<Ttl, ApiError> {
     let valid = || format!("ttl={value}: a duration from 1ms to 1000 years is valid, such as 30s or 1h30m");
-    let ttl = read_duration(value).map_err(|why| ApiError::bad("", format!("{}; {why}", valid())))?;
+    let ttl = parse_user_duration(value).map_err(|why| ApiError::bad_request("", format!("{}; {why}", valid())))?;
     let millis = u64::try_from(ttl.as_millis()).ok().filter(|millis| (1..=Ttl::MILLIS_MAX).contains(millis));
-    Ok(Ttl::Millis(millis.ok_or_else(|| ApiError::bad("", valid()))?))
+    Ok(Ttl::Millis(millis.ok_or_else(|| ApiError::bad_request("", valid()))?))
 }
 
 /// Returns the request's `Idempotency-Key` header, if any. Fails if it is empty, too long, or repeated with different
 /// values.
 pub(super) fn idempotency_key(headers: &HeaderMap) -> Result<Option<HeaderValue>, ApiError> {
     let name = headers.get(IDEMPOTENCY_KEY);
-    if let Some(bytes) = name.map(HeaderValue::len).filter(|bytes| !(1..=ID_BYTES_MAX).contains(bytes)) {
-        return Err(ApiError::bad("", format!("{IDEMPOTENCY_KEY}: {bytes} bytes; 1 to {ID_BYTES_MAX} are valid")));
+    if let Some(bytes) = name.map(HeaderValue::len).filter(|bytes| !(1..=IDEMPOTENCY_KEY_BYTES_MAX).contains(bytes)) {
+        return Err(ApiError::bad_request(
+            "",
+            format!("{IDEMPOTENCY_KEY}: {bytes} bytes; 1 to {IDEMPOTENCY_KEY_BYTES_MAX} are valid"),
+        ));
     }
     if headers.get_all(IDEMPOTENCY_KEY).iter().any(|other| Some(other) != name) {
-        return Err(ApiError::bad("", format!("{IDEMPOTENCY_KEY} is given twice")));
+        return Err(ApiError::bad_request("", format!("{IDEMPOTENCY_KEY} is given twice")));
     }
     Ok(name.cloned())
 }
 
-/// Parses the value of the `cut` parameter, the id of a consistent snapshot.
-pub(super) fn cut(value: &str) -> Result<CutId, ApiError> {
-    value.parse().map_err(|_| ApiError::bad("", format!("cut={value}: the cut of an earlier answer is valid")))
+/// Parses the value of the `snapshot_id` parameter, the id of a consistent snapshot.
+pub(super) fn snapshot_id(value: &str) -> Result<ConsistentSnapshotId, ApiError> {
+    value.parse().map_err(|_| ApiError::bad_request("", format!("cut={value}: the cut of an earlier answer is valid")))
 }
 
 /// Parses the body of `POST /split`, and returns the split key.
@@ -84,13 +87,15 @@ pub(super) fn shard_id(uri: &Uri) -> Result<ShardId, ApiError> {
     for (name, value) in parameters(uri)? {
         match name.as_str() {
             "shard" => {
-                let why = || ApiError::bad("", format!("shard={value}: a shard's number is valid"));
+                let why = || ApiError::bad_request("", format!("shard={value}: a shard's number is valid"));
                 shard = Some(ShardId(value.parse().map_err(|_| why())?));
             }
-            other => return Err(ApiError::bad("", format!("unknown parameter {other:?}; /explain takes shard"))),
+            other => {
+                return Err(ApiError::bad_request("", format!("unknown parameter {other:?}; /explain takes shard")));
+            }
         }
     }
-    shard.ok_or_else(|| ApiError::bad("", "the parameter shard is missing: /explain?shard=..."))
+    shard.ok_or_else(|| ApiError::bad_request("", "the parameter shard is missing: /explain?shard=..."))
 }
 
 /// Parses the key from `GET /get?key=...`.
@@ -98,12 +103,12 @@ pub(super) fn get(uri: &Uri, limits: &Limits) -> Result<String, ApiError> {
     let mut key = None;
     for (name, value) in query(uri)? {
         match name.as_str() {
-            "key" if key.is_some() => return Err(ApiError::bad("", "the parameter key is given twice")),
+            "key" if key.is_some() => return Err(ApiError::bad_request("", "the parameter key is given twice")),
             "key" => key = Some(value),
-            other => return Err(ApiError::bad("", format!("unknown parameter {other:?}; /get takes key"))),
+            other => return Err(ApiError::bad_request("", format!("unknown parameter {other:?}; /get takes key"))),
         }
     }
-    let key = key.ok_or_else(|| ApiError::bad("", "the parameter key is missing: /get?key=..."))?;
+    let key = key.ok_or_else(|| ApiError::bad_request("", "the parameter key is missing: /get?key=..."))?;
     check_key(&key, limits)?;
     Ok(key)
 }
@@ -115,8 +120,12 @@ pub(super) fn is_local(uri: &Uri) -> Result<bool, ApiError> {
         local = match (name.as_str(), value.as_str()) {
             ("local", "true") => true,
             ("local", "false") => false,
-            ("local", other) => return Err(ApiError::bad("", format!("local={other}: true or false are valid"))),
-            (other, _) => return Err(ApiError::bad("", format!("unknown parameter {other:?}; /shards takes local"))),
+            ("local", other) => {
+                return Err(ApiError::bad_request("", format!("local={other}: true or false are valid")));
+            }
+            (other, _) => {
+                return Err(ApiError::bad_request("", format!("unknown parameter {other:?}; /shards takes local")));
+            }
         };
     }
     Ok(local)
@@ -124,20 +133,20 @@ pub(super) fn is_local(uri: &Uri) -> Result<bool, ApiError> {
 
 /// The parameters of `GET /ready`.
 #[derive(Default)]
-pub(super) struct Readiness {
+pub(super) struct ReadinessParams {
     pub is_verbose: bool,
     pub is_strict: bool,
 }
 
-pub(super) fn readiness(uri: &Uri) -> Result<Readiness, ApiError> {
-    let mut asked = Readiness::default();
+pub(super) fn readiness(uri: &Uri) -> Result<ReadinessParams, ApiError> {
+    let mut asked = ReadinessParams::default();
     for (name, value) in query(uri)? {
         match (name.as_str(), value.as_str()) {
             ("verbose", "") => asked.is_verbose = true,
             ("strict", "true" | "false") => asked.is_strict = value == "true",
             _ => {
                 let why = format!("{name}={value}: /ready takes verbose, without a value, and strict=true");
-                return Err(ApiError::bad("", why));
+                return Err(ApiError::bad_request("", why));
             }
         }
     }
@@ -150,10 +159,12 @@ pub(super) fn node_to_stop(uri: &Uri) -> Result<Option<String>, ApiError> {
     for (name, value) in query(uri)? {
         match name.as_str() {
             "can-stop" if node.is_some() => {
-                return Err(ApiError::bad("", "can-stop takes one node: stop one after the other"));
+                return Err(ApiError::bad_request("", "can-stop takes one node: stop one after the other"));
             }
             "can-stop" => node = Some(value),
-            other => return Err(ApiError::bad("", format!("unknown parameter {other:?}; /status takes can-stop"))),
+            other => {
+                return Err(ApiError::bad_request("", format!("unknown parameter {other:?}; /status takes can-stop")));
+            }
         }
     }
     Ok(node)
@@ -165,7 +176,10 @@ pub(super) fn parameters(uri: &Uri) -> Result<BTreeMap<String, String>, ApiError
     let mut parameters = BTreeMap::new();
     for (name, value) in query(uri)? {
         if parameters.get(&name).is_some_and(|first| *first != value) {
-            return Err(ApiError::bad("", format!("the parameter {name:?} is given twice, with different values")));
+            return Err(ApiError::bad_request(
+                "",
+                format!("the parameter {name:?} is given twice, with different values"),
+            ));
         }
         parameters.insert(name, value);
     }
@@ -194,29 +208,35 @@ fn decode(text: &str) -> Result<String, ApiError> {
                 let digits = [rest.next(), rest.next()].map(|digit| (digit? as char).to_digit(16));
                 match digits {
                     [Some(high), Some(low)] => (high * 16 + low) as u8,
-                    _ => return Err(ApiError::bad("", "a percent sign must be followed by two hexadecimal digits")),
+                    _ => {
+                        return Err(ApiError::bad_request(
+                            "",
+                            "a percent sign must be followed by two hexadecimal digits",
+                        ));
+                    }
                 }
             }
             other => other,
         });
     }
-    String::from_utf8(bytes).map_err(|_| ApiError::bad("", "a parameter is not UTF-8 once it is percent-decoded"))
+    String::from_utf8(bytes)
+        .map_err(|_| ApiError::bad_request("", "a parameter is not UTF-8 once it is percent-decoded"))
 }
 
 fn fields(body: &[u8], known: &[&str]) -> Result<Map<String, Value>, ApiError> {
-    json::fields(body, known).map_err(|why| ApiError::bad("", why))
+    json::fields(body, known).map_err(|why| ApiError::bad_request("", why))
 }
 
-fn string(fields: &mut Map<String, Value>, name: &str, key: &str) -> Result<String, ApiError> {
+fn take_string_field(fields: &mut Map<String, Value>, name: &str, key: &str) -> Result<String, ApiError> {
     match fields.remove(name) {
         Some(Value::String(text)) => Ok(text),
-        Some(_) => Err(ApiError::bad(key, format!("{name}: must be a JSON string"))),
-        None => Err(ApiError::bad(key, format!("the field {name} is missing"))),
+        Some(_) => Err(ApiError::bad_request(key, format!("{name}: must be a JSON string"))),
+        None => Err(ApiError::bad_request(key, format!("the field {name} is missing"))),
     }
 }
 
 fn key_field(fields: &mut Map<String, Value>, limits: &Limits) -> Result<String, ApiError> {
-    let key = string(fields, "key", "")?;
+    let key = take_string_field(fields, "key", "")?;
     check_key(&key, limits)?;
     Ok(key)
 }
@@ -231,7 +251,7 @@ pub(super) fn check_key_bytes(name: &str, bytes: usize, limits: &Limits) -> Resu
     if bytes == 0 || bytes > max {
         // Do not echo an oversized key in the response.
         let echo = if bytes > max { "" } else { name };
-        return Err(ApiError::bad(echo, format!("key: {bytes} bytes; 1 to {max} are valid")));
+        return Err(ApiError::bad_request(echo, format!("key: {bytes} bytes; 1 to {max} are valid")));
     }
     Ok(())
 }
@@ -262,14 +282,14 @@ mod tests {
     }
 
     #[test]
-    fn a_sound_set_is_taken_as_it_is() {
+    fn a_valid_set_body_is_parsed_unchanged() {
         for body in [r#"{"key":"kä","value":""}"#, "\u{feff}{\"value\":\"\",\"key\":\"kä\",\"key\":\"kä\"}\r\n"] {
             assert_eq!(set(body.as_bytes(), &limits()), Ok(("kä".into(), Edit::Put(bytes::Bytes::new()))));
         }
     }
 
     #[test]
-    fn each_mistake_in_a_body_has_its_sentence() {
+    fn each_invalid_body_gets_a_specific_error() {
         for (body, key, part) in [
             (&b"{"[..], "", "EOF"),
             (b"", "", "empty"),

@@ -6,9 +6,9 @@ use axum::{
 };
 
 use super::{
-    answers::{json, plain_error, refused},
     error::ApiError,
     parse,
+    responses::{error_response, failure_response, json},
     rows::escape,
 };
 use crate::{
@@ -16,57 +16,67 @@ use crate::{
         cluster::Range,
         recovery::{NamedStore, Outlook, Recovery},
     },
-    coordinator::recovery::Preview,
+    coordinator::recovery::RecoveryPreview,
     env::Env,
-    front::Viewer,
+    gateway::Viewer,
     types::KeyRange,
     wire::StoreInfo,
 };
 
-impl From<Preview> for Recovery {
+impl From<RecoveryPreview> for Recovery {
     fn from(
-        Preview { left, silent, running, files_aside, shards, unsettled, locked, keeps_prophet, users }: Preview,
+        RecoveryPreview {
+            survivors,
+            unresponsive,
+            still_running,
+            with_quarantined_files,
+            shards,
+            provisional_ranges,
+            at_risk_keys,
+            prophet_keeps_quorum,
+            user_count,
+        }: RecoveryPreview,
     ) -> Recovery {
         let stores = |all: Vec<StoreInfo>| {
             all.into_iter().map(|store| NamedStore { store_id: store.id.0, name: store.name }).collect()
         };
         let shards = shards.into_iter().map(|(KeyRange { start, end }, id, fate)| Outlook {
             shard_id: id.map(|id| id.0),
-            is_final: unsettled.binary_search_by(|range| range.start.cmp(&start)).is_err(),
+            is_final: provisional_ranges.binary_search_by(|range| range.start.cmp(&start)).is_err(),
             range: Range::new(&start, &end),
             fate,
         });
         Recovery {
-            left: stores(left),
-            silent: stores(silent),
-            running: stores(running),
-            files_aside: stores(files_aside),
+            left: stores(survivors),
+            silent: stores(unresponsive),
+            running: stores(still_running),
+            files_aside: stores(with_quarantined_files),
             shards: shards.collect(),
-            locked_keys: locked.keys.iter().map(|key| escape(key)).collect(),
-            locked_keys_complete: locked.is_complete,
-            prophet_keeps_majority: keeps_prophet,
-            users,
+            locked_keys: at_risk_keys.keys.iter().map(|key| escape(key)).collect(),
+            locked_keys_complete: at_risk_keys.is_complete,
+            prophet_keeps_majority: prophet_keeps_quorum,
+            users: user_count,
             error: String::new(),
         }
     }
 }
 
-pub(super) async fn preview<E: Env>(front: Viewer<E>, uri: Uri) -> Response {
-    let lost = match lost(&uri) {
+pub(super) async fn preview<E: Env>(gateway: Viewer<E>, uri: Uri) -> Response {
+    let lost = match parse_lost_nodes(&uri) {
         Ok(lost) => lost,
-        Err(error) => return plain_error(&error),
+        Err(error) => return error_response(&error),
     };
-    match front.preview_recovery(&lost).await {
+    match gateway.preview_recovery(&lost).await {
         Ok(preview) => json(StatusCode::OK, &Recovery::from(preview)),
-        Err(failure) => refused(&failure),
+        Err(failure) => failure_response(&failure),
     }
 }
 
-/// Returns the node names in the repeated query parameter `lost`.
-fn lost(uri: &Uri) -> Result<Vec<String>, ApiError> {
+/// Returns the node names in the repeated query parameter `parse_lost_nodes`.
+fn parse_lost_nodes(uri: &Uri) -> Result<Vec<String>, ApiError> {
     let value = |(name, value): (String, String)| match name.as_str() {
         "lost" => Ok(value),
-        other => Err(ApiError::bad("", format!("unknown parameter {other:?}; /recovery takes lost"))),
+        other => Err(ApiError::bad_request("", format!("unknown parameter {other:?}; /recovery takes lost"))),
     };
     parse::query(uri)?.into_iter().map(value).collect()
 }

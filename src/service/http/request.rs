@@ -4,9 +4,9 @@
 pub(super) mod batch;
 pub(super) mod conditions;
 pub(super) mod head;
+pub(super) mod ignored_params;
 pub(super) mod json;
 pub(super) mod keys;
 pub(super) mod program;
 pub(super) mod ranges;
 pub(super) mod session;
-pub(super) mod unknown;

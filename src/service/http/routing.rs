@@ -13,13 +13,13 @@ use axum::{
 use futures_util::future::BoxFuture;
 
 use super::{
-    answers::plain_error,
     error::ApiError,
     request::{conditions::Conditions, head::is_read},
+    responses::error_response,
 };
 
 /// The paths whose GET handlers validate their own query parameters. On other paths, a query is ignored with a warning.
-const WITH_PARAMETERS: [&str; 8] =
+const PATHS_WITH_PARAMETERS: [&str; 8] =
     ["/scan", "/watch", "/export", "/explain", "/recovery", "/shards", "/status", "/ready"];
 
 /// Maximum length of a placeholder body such as `{}` or `null`, which is treated as no body.
@@ -64,18 +64,18 @@ pub(super) fn router<S: Clone + Send + Sync + 'static>(paths: &[(&str, &[Endpoin
 }
 
 async fn dispatch<S>(endpoints: Arc<[Endpoint<S>]>, state: S, request: Request) -> Response {
-    let method = as_get(request.method());
+    let method = head_as_get(request.method());
     let Some(endpoint) = endpoints.iter().find(|endpoint| endpoint.method == method) else {
         let methods: Vec<_> = endpoints.iter().map(|endpoint| endpoint.method.clone()).collect();
         return wrong_method(&request, &methods);
     };
-    let answer = call(request, |request| (endpoint.handler)(request, state)).await;
-    (endpoint.probe)(&answer);
-    answer
+    let response = call(request, |request| (endpoint.handler)(request, state)).await;
+    (endpoint.probe)(&response);
+    response
 }
 
 /// Maps HEAD to GET, and returns any other method unchanged.
-pub(super) fn as_get(method: &Method) -> Method {
+pub(super) fn head_as_get(method: &Method) -> Method {
     if is_read(method) { Method::GET } else { method.clone() }
 }
 
@@ -87,46 +87,50 @@ async fn call<F: Future<Output = Response>>(request: Request, handler: impl FnOn
     }
     let (path, has_body) = (request.uri().path(), request.body().size_hint().lower() > EMPTY_BODY_BYTES_MAX);
     let has_query = request.uri().query().is_some_and(|query| !query.is_empty());
-    let has_surplus = has_body || has_query && !WITH_PARAMETERS.contains(&path);
+    let has_surplus = has_body || has_query && !PATHS_WITH_PARAMETERS.contains(&path);
     // Reject the body, which probably holds the parameters. These routes would otherwise run with their defaults and
     // return something other than what the client wanted.
     if has_body && matches!(path, "/scan" | "/watch" | "/export" | "/status" | "/recovery") {
-        return plain_error(&ApiError::bad("", format!("GET {path} takes no body; its parameters are in the URL")));
+        return error_response(&ApiError::bad_request(
+            "",
+            format!("GET {path} takes no body; its parameters are in the URL"),
+        ));
     }
-    let instead = match Conditions::of_read(request.headers()) {
-        Ok(conditions) => conditions.instead_of_untagged(),
-        Err(error) => return plain_error(&error),
+    let instead = match Conditions::for_read(request.headers()) {
+        Ok(conditions) => conditions.failure_status_without_etag(),
+        Err(error) => return error_response(&error),
     };
-    let mut answer = handler(request).await;
-    match instead.filter(|_| answer.status().is_success()) {
+    let mut response = handler(request).await;
+    match instead.filter(|_| response.status().is_success()) {
         Some(StatusCode::NOT_MODIFIED) => return StatusCode::NOT_MODIFIED.into_response(),
-        Some(status) => return plain_error(&ApiError::new(status, "", "if-match: this path has no ETag")),
+        Some(status) => return error_response(&ApiError::new(status, "", "if-match: this path has no ETag")),
         None => {}
     }
-    if has_surplus && answer.status().is_success() {
+    if has_surplus && response.status().is_success() {
         let warning = "299 - \"a body or a parameter had no effect: this is the full answer of the path\"";
-        answer.headers_mut().insert(header::WARNING, HeaderValue::from_static(warning));
+        response.headers_mut().insert(header::WARNING, HeaderValue::from_static(warning));
     }
-    answer
+    response
 }
 
 /// Returns whether the request was carried out, that is, whether the status is 2xx or 3xx.
-pub(super) fn is_served(answer: &Response) -> bool {
-    answer.status().is_success() || answer.status().is_redirection()
+pub(super) fn is_served(response: &Response) -> bool {
+    response.status().is_success() || response.status().is_redirection()
 }
 
 /// Builds the 405 response for a path that allows only `methods`.
 pub(super) fn wrong_method(request: &Request, methods: &[Method]) -> Response {
-    let why = format!("{} {}: this path takes {}", request.method(), request.uri().path(), list(methods, " and "));
-    let answer = plain_error(&ApiError::new(StatusCode::METHOD_NOT_ALLOWED, "", why));
-    let allowed = list(methods, ", ").replace("GET", "GET, HEAD");
-    ([(header::ALLOW, allowed)], answer).into_response()
+    let why =
+        format!("{} {}: this path takes {}", request.method(), request.uri().path(), join_methods(methods, " and "));
+    let response = error_response(&ApiError::new(StatusCode::METHOD_NOT_ALLOWED, "", why));
+    let allowed = join_methods(methods, ", ").replace("GET", "GET, HEAD");
+    ([(header::ALLOW, allowed)], response).into_response()
 }
 
-pub(super) fn list(methods: &[Method], separator: &str) -> String {
+pub(super) fn join_methods(methods: &[Method], separator: &str) -> String {
     methods.iter().map(Method::as_str).collect::<Vec<_>>().join(separator)
 }
 
 pub(super) async fn unknown_path(uri: Uri) -> Response {
-    plain_error(&ApiError::new(StatusCode::NOT_FOUND, "", format!("there is no path {}", uri.path())))
+    error_response(&ApiError::new(StatusCode::NOT_FOUND, "", format!("there is no path {}", uri.path())))
 }

@@ -70,7 +70,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn all_bytes_come_back(bytes in proptest::collection::vec(any::<u8>(), 0..50), text in "[#\\\\\t\n\rxé]{0,9}") {
+        fn escape_round_trips_any_bytes(bytes in proptest::collection::vec(any::<u8>(), 0..50), text in "[#\\\\\t\n\rxé]{0,9}") {
             for bytes in [bytes, text.into_bytes()] {
                 let line = escape(&bytes);
                 prop_assert!(!line.contains(['\t', '\n', '\r']) && !line.starts_with('#'));

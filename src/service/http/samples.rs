@@ -4,8 +4,8 @@ use serde::Serialize;
 
 use crate::{
     metrics::{
+        latency_buckets,
         telemetry::{self, Telemetry},
-        time_limits,
     },
     types::Instant,
     wire::{LoadSample, Recorded, TelemetryCursor},
@@ -19,19 +19,19 @@ const RECORDS_MAX: usize = 8000;
 /// console.
 #[derive(Serialize)]
 #[serde(rename_all = "kebab-case")]
-pub(super) struct Samples {
+pub(super) struct SamplesEvent {
     now: i64,
     /// Whether this is the stream's first event, so that the page must discard samples from an earlier stream.
     is_first: bool,
     /// Upper bounds of the latency buckets in a sample's `requests`, in milliseconds. The last bucket is unbounded.
     limits: Vec<f64>,
-    runs: Vec<Run>,
+    runs: Vec<IncarnationSamples>,
 }
 
 /// The new load samples from one incarnation of a node.
 #[derive(Serialize)]
 #[serde(rename_all = "kebab-case")]
-struct Run {
+struct IncarnationSamples {
     store_id: u64,
     version: String,
     started: i64,
@@ -50,9 +50,9 @@ struct Sample {
     available: Option<u64>,
 }
 
-impl Samples {
+impl SamplesEvent {
     /// Collects the samples after `cursor`, and advances the cursor past them.
-    pub fn take(telemetry: &Telemetry, now: Instant, cursor: &mut TelemetryCursor) -> Samples {
+    pub fn collect_after(telemetry: &Telemetry, now: Instant, cursor: &mut TelemetryCursor) -> SamplesEvent {
         let is_first = cursor.is_empty();
         let epoch = telemetry.epoch_ms();
         // Drop incarnations that the telemetry no longer has. A console may stay open for months, and the cursor would
@@ -60,7 +60,7 @@ impl Samples {
         let known = telemetry.cursor();
         cursor.retain(|run, _| known.contains_key(run));
         let mut runs = Vec::new();
-        for (info, records) in telemetry.behind(cursor, RECORDS_MAX) {
+        for (info, records) in telemetry.records_after(cursor, RECORDS_MAX) {
             // The page identifies nodes by store id, so hold these samples back until the node has registered.
             if info.store.is_none() {
                 continue;
@@ -75,9 +75,9 @@ impl Samples {
                 }
             }
             let started = info.started.saturating_add(epoch);
-            runs.push(Run { store_id: info.store.0, version: info.version, started, samples });
+            runs.push(IncarnationSamples { store_id: info.store.0, version: info.version, started, samples });
         }
-        let limits = time_limits().map(|seconds| seconds * 1000.0).collect();
-        Samples { now: telemetry::millis(now) + epoch, is_first, limits, runs }
+        let limits = latency_buckets().map(|seconds| seconds * 1000.0).collect();
+        SamplesEvent { now: telemetry::millis(now) + epoch, is_first, limits, runs }
     }
 }

@@ -8,26 +8,26 @@ use base64::{Engine as _, prelude::BASE64_STANDARD};
 use bytes::Bytes;
 
 use super::{
-    answers::{exact, json, plain_error, refused},
     authorized::Authorized,
     error::ApiError,
-    escaped::{Escaped, Form},
+    json_builder::{JsonBuilder, StringEncoding},
     parse,
     request::keys::field_bytes,
+    responses::{base64_if_binary, error_response, failure_response, json},
 };
 use crate::{
-    api::keys::{Scanned, WANT_TTLS},
+    api::keys::{Scanned, WANT_TTLS_HEADER},
     config::Limits,
     env::Env,
     error::Error,
-    front::Front,
+    gateway::Gateway,
     threshold::{Threshold, threshold},
     types::{ClusterVersion, KeyRange, Order},
-    wire::{CutId, ScanDetail, TimedValue, decode},
+    wire::{ConsistentSnapshotId, ScanDetail, TimedValue, decode},
 };
 
 /// Default number of rows per scan page.
-const SCAN_ROWS: usize = 100;
+const SCAN_ROWS_DEFAULT: usize = 100;
 /// Maximum number of rows per scan page.
 const SCAN_ROWS_MAX: usize = 10_000;
 /// Approximate maximum size of the keys and values in a scan page, in bytes.
@@ -37,130 +37,136 @@ const COUNT_KEYS_MAX: usize = 1_000_000;
 
 /// Returns the start key of the next page as text. If `next` is not UTF-8, falls back to the smallest key after `last`,
 /// which resumes the scan at the same row.
-fn next_text(next: Vec<u8>, last: Option<&[u8]>) -> Option<String> {
+fn next_key_as_text(next: Vec<u8>, last: Option<&[u8]>) -> Option<String> {
     let after_last = || String::from_utf8([last?, &[0]].concat()).ok();
     String::from_utf8(next).ok().or_else(after_last)
 }
 
 /// Encodes a page of a scan as a JSON response.
-fn page<E: Env>(
-    front: &Front<E>,
+fn encode_page<E: Env>(
+    gateway: &Gateway<E>,
     rows: &[(Bytes, Bytes)],
     next: Option<Bytes>,
-    cut: Option<CutId>,
+    cut: Option<ConsistentSnapshotId>,
     detail: ScanDetail,
     order: Order,
 ) -> Result<Response, Error> {
     const START: &str = r#"{"rows":["#;
-    let mut json = Escaped::new(front);
-    json.expect(rows.iter().map(|(key, value)| r#",{"key":"","value":""}"#.len() + key.len() + value.len()).sum());
-    json.raw(START);
+    let mut json = JsonBuilder::new(gateway);
+    json.set_expected_len(
+        rows.iter().map(|(key, value)| r#",{"key":"","value":""}"#.len() + key.len() + value.len()).sum(),
+    );
+    json.push_raw(START);
     for (place, (key, value)) in rows.iter().enumerate() {
-        json.field(if place == 0 { r#"{"key""# } else { r#",{"key""# }, Form::Text, key)?;
+        json.field(if place == 0 { r#"{"key""# } else { r#",{"key""# }, StringEncoding::Text, key)?;
         if detail == ScanDetail::Values {
             json.value(value)?;
         } else if detail == ScanDetail::Timed {
             write_timed(&mut json, value)?;
         }
-        json.exact_field(r#","key-base64""#, key)?;
-        json.raw("}");
+        json.base64_field_if_binary(r#","key-base64""#, key)?;
+        json.push_raw("}");
     }
-    // The fallback in `next_text` works only for ascending scans. In a descending page, the keys after the last one
+    // The fallback in `next_key_as_text` works only for ascending scans. In a descending page, the keys after the last one
     // have already been returned.
     let last = rows.last().filter(|_| order == Order::Ascending).map(|(key, _)| &key[..]);
-    json.rest_of(START, &without_rows(next, last, cut));
+    json.push_remaining_fields(START, &continuation_fields(next, last, cut));
     Ok(json.finish()?)
 }
 
 /// Decodes a [`TimedValue`], and appends its value, remaining TTL and stamp to `json`.
-fn write_timed(json: &mut Escaped<'_>, row: &Bytes) -> Result<(), Error> {
+fn write_timed(json: &mut JsonBuilder<'_>, row: &Bytes) -> Result<(), Error> {
     let TimedValue { value, millis_left, stamp } = decode(row).map_err(|_| Error::unexpected_reply("a scan"))?;
     json.value(&value)?;
     if let Some(millis) = millis_left {
-        json.formatted(format_args!(r#","ttl":"{millis}ms""#));
+        json.push_formatted(format_args!(r#","ttl":"{millis}ms""#));
     }
     if let Some(stamp) = stamp {
-        json.formatted(format_args!(r#","stamp":{stamp}"#));
+        json.push_formatted(format_args!(r#","stamp":{stamp}"#));
     }
     Ok(())
 }
 
 /// Returns a page without rows, with only the fields that a client needs to continue the scan. `last` is the page's
 /// last key.
-fn without_rows(next: Option<Bytes>, last: Option<&[u8]>, cut: Option<CutId>) -> Scanned {
+fn continuation_fields(next: Option<Bytes>, last: Option<&[u8]>, cut: Option<ConsistentSnapshotId>) -> Scanned {
     let cut = cut.filter(|_| next.is_some()).map(|cut| cut.to_string());
-    let next_base64 = next.as_deref().and_then(exact);
-    let next = next.and_then(|next| next_text(next.into(), last));
+    let next_base64 = next.as_deref().and_then(base64_if_binary);
+    let next = next.and_then(|next| next_key_as_text(next.into(), last));
     Scanned { rows: Vec::new(), next, next_base64, cut, count: None, error: String::new() }
 }
 
 /// The parsed parameters of `GET /scan`.
-struct Scan {
+struct ScanParams {
     range: KeyRange,
     order: Order,
     rows_max: usize,
-    moment: Moment,
+    consistency: ScanConsistency,
     detail: ScanDetail,
 }
 
 /// The consistency level of a scan.
 #[derive(Clone, Copy)]
-enum Moment {
+enum ScanConsistency {
     /// `consistent=false`: each key may be read at a different point in time.
     PerKey,
     /// The default: all keys of the page are read at one point in time during the request.
-    OfResponse,
+    PerPage,
     /// `consistent=true`: the page is read at one point in time, and a new consistent snapshot preserves it for later
     /// pages.
-    New,
+    NewSnapshot,
     /// `cut=ID`: the page is read from an existing consistent snapshot.
-    Of(CutId),
+    ExistingSnapshot(ConsistentSnapshotId),
 }
 
 /// Handles `GET /scan?prefix=&start=&end=&limit=&reverse=&consistent=&cut=&keys-only=&count-only=`. The key parameters
 /// also have `-base64` forms.
-pub(super) async fn scan<E: Env>(Authorized(front): Authorized<E>, uri: Uri, headers: HeaderMap) -> Response {
-    let Scan { range, order, rows_max, moment, detail } = match parameters(&uri, &front.limits) {
+pub(super) async fn scan<E: Env>(Authorized(gateway): Authorized<E>, uri: Uri, headers: HeaderMap) -> Response {
+    let ScanParams { range, order, rows_max, consistency, detail } = match parameters(&uri, &gateway.limits) {
         Ok(asked) => asked,
-        Err(error) => return plain_error(&error),
+        Err(error) => return error_response(&error),
     };
-    let is_timed = headers.contains_key(WANT_TTLS.0) && !front.lacks(ClusterVersion::SAFE_DEFAULTS);
+    let is_timed = headers.contains_key(WANT_TTLS_HEADER.0) && !gateway.is_below_version(ClusterVersion::SAFE_DEFAULTS);
     let detail = if is_timed && detail == ScanDetail::Values { ScanDetail::Timed } else { detail };
     let bytes_max = SCAN_BYTES_MAX.get();
     // A consistent snapshot cannot count keys without returning them. Fetch the keys instead, and cap their number,
     // since they are held in memory.
     let cut_detail = if detail == ScanDetail::Count { ScanDetail::Keys } else { detail };
     let cut_rows_max = rows_max.min(SCAN_ROWS_MAX);
-    let scanned = match moment {
-        Moment::PerKey => front.scan(detail, range, order, rows_max, bytes_max).await.map(|rows| (rows, None)),
-        Moment::OfResponse => {
-            front.scan_one_moment(detail, range, order, rows_max, bytes_max).await.map(|rows| (rows, None))
+    let scanned = match consistency {
+        ScanConsistency::PerKey => {
+            gateway.scan(detail, range, order, rows_max, bytes_max).await.map(|rows| (rows, None))
         }
-        Moment::New => front.scan_consistent(cut_detail, range, order, cut_rows_max, bytes_max).await,
-        Moment::Of(cut) => {
-            front.scan_in(cut, cut_detail, range, order, cut_rows_max, bytes_max).await.map(|rows| (rows, Some(cut)))
+        ScanConsistency::PerPage => {
+            gateway.scan_atomic(detail, range, order, rows_max, bytes_max).await.map(|rows| (rows, None))
         }
+        ScanConsistency::NewSnapshot => {
+            gateway.scan_consistent(cut_detail, range, order, cut_rows_max, bytes_max).await
+        }
+        ScanConsistency::ExistingSnapshot(cut) => gateway
+            .scan_snapshot(cut, cut_detail, range, order, cut_rows_max, bytes_max)
+            .await
+            .map(|rows| (rows, Some(cut))),
     };
     match scanned {
         Ok((found, cut)) if detail == ScanDetail::Count => {
-            json(StatusCode::OK, &Scanned { count: Some(found.count), ..without_rows(found.next, None, cut) })
+            json(StatusCode::OK, &Scanned { count: Some(found.count), ..continuation_fields(found.next, None, cut) })
         }
-        Ok((found, cut)) => {
-            page(&front, &found.rows, found.next, cut, detail, order).unwrap_or_else(|error| plain_error(&error.into()))
-        }
-        Err(failure) => refused(&failure),
+        Ok((found, cut)) => encode_page(&gateway, &found.rows, found.next, cut, detail, order)
+            .unwrap_or_else(|error| error_response(&error.into())),
+        Err(failure) => failure_response(&failure),
     }
 }
 
-fn flag(name: &str, value: &str) -> Result<bool, ApiError> {
-    value.parse().map_err(|_| ApiError::bad("", format!("{name}={value}: true or false are valid")))
+fn parse_bool(name: &str, value: &str) -> Result<bool, ApiError> {
+    value.parse().map_err(|_| ApiError::bad_request("", format!("{name}={value}: true or false are valid")))
 }
 
 fn base64(name: &str, value: &str) -> Result<Vec<u8>, ApiError> {
-    BASE64_STANDARD.decode(value).map_err(|error| ApiError::bad("", format!("{name}={value}: {error}")))
+    BASE64_STANDARD.decode(value).map_err(|error| ApiError::bad_request("", format!("{name}={value}: {error}")))
 }
 
-fn parameters(uri: &Uri, limits: &Limits) -> Result<Scan, ApiError> {
+fn parameters(uri: &Uri, limits: &Limits) -> Result<ScanParams, ApiError> {
     let key_bytes_max = limits.key_bytes_max;
     let mut range = KeyRange::all();
     let (mut prefix, mut prefix_base64) = (None, None);
@@ -175,10 +181,10 @@ fn parameters(uri: &Uri, limits: &Limits) -> Result<Scan, ApiError> {
             "start-base64" => {
                 let start = base64(&name, &value)?;
                 // The map is sorted, so `start` is already parsed. A client may send both forms of the previous page's
-                // `next`, and they can differ, see `next_text`.
+                // `next`, and they can differ, see `next_key_as_text`.
                 let is_next = range.start.ends_with(&[0]) && range.start < start;
                 if !(range.start.is_empty() || start.is_empty() || range.start == start || is_next) {
-                    return Err(ApiError::bad("", "start and start-base64 name different keys"));
+                    return Err(ApiError::bad_request("", "start and start-base64 name different keys"));
                 }
                 range.start = range.start.max(start);
             }
@@ -189,62 +195,62 @@ fn parameters(uri: &Uri, limits: &Limits) -> Result<Scan, ApiError> {
                 let end = base64(&name, &value)?;
                 // The map is sorted, so `end` is already parsed.
                 if !(range.end.is_empty() || end.is_empty() || range.end == end) {
-                    return Err(ApiError::bad("", "end and end-base64 name different keys"));
+                    return Err(ApiError::bad_request("", "end and end-base64 name different keys"));
                 }
                 range.end = range.end.max(end);
             }
-            "reverse" => order = Order::reversed_if(flag(&name, &value)?),
-            "consistent" => is_consistent = Some(flag(&name, &value)?),
-            "cut" => cut = Some(parse::cut(&value)?),
+            "reverse" => order = Order::reversed_if(parse_bool(&name, &value)?),
+            "consistent" => is_consistent = Some(parse_bool(&name, &value)?),
+            "cut" => cut = Some(parse::snapshot_id(&value)?),
             "limit" => limit = Some(value),
-            "keys-only" => is_keys_only = flag(&name, &value)?,
-            "count-only" => is_count_only = flag(&name, &value)?,
+            "keys-only" => is_keys_only = parse_bool(&name, &value)?,
+            "count-only" => is_count_only = parse_bool(&name, &value)?,
             other => {
                 let known = "prefix or prefix-base64, start or start-base64, end or end-base64, limit, reverse, consistent, cut, keys-only and count-only";
-                return Err(ApiError::bad("", format!("unknown parameter {other:?}; /scan takes {known}")));
+                return Err(ApiError::bad_request("", format!("unknown parameter {other:?}; /scan takes {known}")));
             }
         }
     }
     let (detail, by_default, rows_most) = match (is_keys_only, is_count_only) {
-        (false, false) => (ScanDetail::Values, SCAN_ROWS, SCAN_ROWS_MAX),
-        (true, false) => (ScanDetail::Keys, SCAN_ROWS, SCAN_ROWS_MAX),
+        (false, false) => (ScanDetail::Values, SCAN_ROWS_DEFAULT, SCAN_ROWS_MAX),
+        (true, false) => (ScanDetail::Keys, SCAN_ROWS_DEFAULT, SCAN_ROWS_MAX),
         (false, true) if order == Order::Descending => {
-            return Err(ApiError::bad("", "count-only and reverse exclude each other"));
+            return Err(ApiError::bad_request("", "count-only and reverse exclude each other"));
         }
         (false, true) => (ScanDetail::Count, COUNT_KEYS_MAX, COUNT_KEYS_MAX),
-        (true, true) => return Err(ApiError::bad("", "keys-only and count-only exclude each other")),
+        (true, true) => return Err(ApiError::bad_request("", "keys-only and count-only exclude each other")),
     };
     let rows_max = limit.map_or(Ok(by_default), |value| {
         let limit = value.parse().ok().filter(|limit| (1..=rows_most).contains(limit));
-        limit.ok_or_else(|| ApiError::bad("", format!("limit={value}: 1 to {rows_most} are valid")))
+        limit.ok_or_else(|| ApiError::bad_request("", format!("limit={value}: 1 to {rows_most} are valid")))
     })?;
     // Allow one extra zero byte: the previous page's `next` may be the successor of a maximum-length key, see
-    // `next_text`.
+    // `next_key_as_text`.
     let is_too_long = |bound: &[u8]| bound.strip_suffix(&[0]).unwrap_or(bound).len() > key_bytes_max;
     if is_too_long(&range.start) || is_too_long(&range.end) {
-        return Err(ApiError::bad("", format!("start and end: 0 to {key_bytes_max} bytes are valid")));
+        return Err(ApiError::bad_request("", format!("start and end: 0 to {key_bytes_max} bytes are valid")));
     }
     if !range.end.is_empty() && range.end <= range.start {
-        return Err(ApiError::bad("", "end: must come after start; an empty end is the end of all keys"));
+        return Err(ApiError::bad_request("", "end: must come after start; an empty end is the end of all keys"));
     }
     if let Some(prefix) = field_bytes("prefix", prefix, prefix_base64, limits)? {
         if !range.end.is_empty() && order == Order::Ascending {
-            return Err(ApiError::bad("", "prefix and end exclude each other"));
+            return Err(ApiError::bad_request("", "prefix and end exclude each other"));
         }
         if !range.end.is_empty() && *range.end <= *prefix {
-            return Err(ApiError::bad("", "end: comes before all keys with the prefix"));
+            return Err(ApiError::bad_request("", "end: comes before all keys with the prefix"));
         }
         // Together with a prefix, `start` (or `end` in a reverse scan) is the previous page's `next`, so scan the
         // intersection.
-        let rest = range.shared_with(&KeyRange::of_prefix(&prefix));
-        range = rest.ok_or_else(|| ApiError::bad("", "start: comes after all keys with the prefix"))?;
+        let rest = range.intersection(&KeyRange::of_prefix(&prefix));
+        range = rest.ok_or_else(|| ApiError::bad_request("", "start: comes after all keys with the prefix"))?;
     }
-    let moment = match (is_consistent, cut) {
-        (Some(false), Some(_)) => return Err(ApiError::bad("", "consistent=false and cut exclude each other")),
-        (_, Some(cut)) => Moment::Of(cut),
-        (Some(true), None) => Moment::New,
-        (None, None) if detail != ScanDetail::Count => Moment::OfResponse,
-        (_, None) => Moment::PerKey,
+    let consistency = match (is_consistent, cut) {
+        (Some(false), Some(_)) => return Err(ApiError::bad_request("", "consistent=false and cut exclude each other")),
+        (_, Some(cut)) => ScanConsistency::ExistingSnapshot(cut),
+        (Some(true), None) => ScanConsistency::NewSnapshot,
+        (None, None) if detail != ScanDetail::Count => ScanConsistency::PerPage,
+        (_, None) => ScanConsistency::PerKey,
     };
-    Ok(Scan { range, order, rows_max, moment, detail })
+    Ok(ScanParams { range, order, rows_max, consistency, detail })
 }

@@ -3,21 +3,21 @@
 use axum::{body::Body, http::StatusCode, response::Response};
 
 use super::{
-    answers::{done, json},
     bodies::read_json,
     error::ApiError,
+    responses::{json, ok_response},
 };
 use crate::{
     api::settings::{Change, Setting, Settings},
     config::{Config, SettingInfo},
     env::Env,
-    front::{Admin, Viewer},
+    gateway::{Admin, Viewer},
     probe::probe_each,
 };
 
 /// Handles `GET /config`: lists all cluster settings with their current values.
-pub(super) async fn show<E: Env>(front: Viewer<E>) -> Result<Response, ApiError> {
-    let settings = front.settings().await?.describe().into_iter().map(setting).collect();
+pub(super) async fn show<E: Env>(gateway: Viewer<E>) -> Result<Response, ApiError> {
+    let settings = gateway.settings().await?.describe().into_iter().map(setting).collect();
     Ok(json(StatusCode::OK, &Settings { settings, error: String::new() }))
 }
 
@@ -27,14 +27,14 @@ fn setting(SettingInfo { key, value, valid, meaning }: SettingInfo) -> Setting {
 
 /// Handles `POST /config {"key": ..., "value": ...}`: changes one setting. A 200 means that the cluster has stored the
 /// new value.
-pub(super) async fn set<E: Env>(front: Admin<E>, body: Body) -> Result<Response, ApiError> {
-    let Change { key, value } = read_json(&front, body, "the body is not a key with its value").await?;
-    front.set(key.clone(), value).await?;
-    probe_each!(true, "POST /config sets", key.rsplit('.').next().unwrap_or_default(), names());
-    Ok(done())
+pub(super) async fn set<E: Env>(gateway: Admin<E>, body: Body) -> Result<Response, ApiError> {
+    let Change { key, value } = read_json(&gateway, body, "the body is not a key with its value").await?;
+    gateway.set_cluster_setting(key.clone(), value).await?;
+    probe_each!(true, "POST /config sets", key.rsplit('.').next().unwrap_or_default(), setting_names());
+    Ok(ok_response())
 }
 
 /// Returns the names of all cluster settings, without their section prefixes.
-fn names() -> Vec<&'static str> {
+fn setting_names() -> Vec<&'static str> {
     Config::default().cluster.describe().iter().map(|setting| setting.key).collect()
 }

@@ -18,29 +18,31 @@ use crate::{
 
 /// How long a write may make no progress before the connection is closed, if the node is short of memory for watchers.
 /// Without memory pressure, only the underlying stream's own timeout applies.
-const STALL: Duration = Duration::from_secs(2);
+const WRITE_STALL_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Returns a response extension that takes over the connection, and streams the events of `watcher` as the body.
 pub(super) fn events<E: Env>(env: E, watcher: Watcher<E>) -> Takeover<E> {
     let watcher = Box::new(watcher);
-    Takeover::new(move |stream, head, is_chunked| Box::pin(Streamed { head, is_chunked, watcher }.run(env, stream)))
+    Takeover::new(move |stream, head, is_chunked| {
+        Box::pin(WatchResponseWriter { head, is_chunked, watcher }.run(env, stream))
+    })
 }
 
 /// A watch response that is written directly to the connection, bypassing hyper.
-struct Streamed<E: Env> {
+struct WatchResponseWriter<E: Env> {
     /// The encoded status line and headers.
     head: Vec<u8>,
     is_chunked: bool,
     watcher: Box<Watcher<E>>,
 }
 
-impl<E: Env> Streamed<E> {
+impl<E: Env> WatchResponseWriter<E> {
     /// Writes the response until the watch ends or the client disconnects.
     async fn run(mut self, env: E, mut stream: E::Stream) {
         if let Err(error) = self.write_all(&env, &mut stream).await {
             log::debug!(%error, "a watch ended early");
             if error.kind() == io::ErrorKind::TimedOut {
-                self.watcher.count_stall();
+                self.watcher.record_stall();
             }
         }
     }
@@ -53,12 +55,12 @@ impl<E: Env> Streamed<E> {
             let pieces = tokio::select! {
                 biased;
                 pieces = self.watcher.next() => pieces,
-                () = closed(stream) => return Ok(()),
+                () = wait_for_close(stream) => return Ok(()),
             };
             // When the watch has ended, this writes an empty chunk, which terminates a chunked body.
             self.write_chunk(env, stream, pieces.as_deref().unwrap_or_default()).await?;
             if pieces.is_none() {
-                return within(env, STALL, stream.shutdown()).await.unwrap_or(Ok(()));
+                return within(env, WRITE_STALL_TIMEOUT, stream.shutdown()).await.unwrap_or(Ok(()));
             }
         }
     }
@@ -78,11 +80,11 @@ impl<E: Env> Streamed<E> {
     async fn write(&self, env: &E, stream: &mut E::Stream, mut rest: &mut [IoSlice<'_>]) -> io::Result<()> {
         IoSlice::advance_slices(&mut rest, 0);
         loop {
-            match within(env, STALL, write_some(stream, rest)).await.transpose()? {
+            match within(env, WRITE_STALL_TIMEOUT, write_some(stream, rest)).await.transpose()? {
                 Some(None) => return Ok(()),
                 Some(Some(0)) => return Err(io::ErrorKind::WriteZero.into()),
                 Some(Some(written)) => IoSlice::advance_slices(&mut rest, written),
-                None if self.watcher.is_in_the_way() => return Err(io::ErrorKind::TimedOut.into()),
+                None if self.watcher.is_under_memory_pressure() => return Err(io::ErrorKind::TimedOut.into()),
                 None => {}
             }
         }
@@ -96,6 +98,6 @@ async fn write_some(stream: &mut (impl AsyncWrite + Unpin), rest: &[IoSlice<'_>]
 }
 
 /// Resolves when the client has closed its side of the connection. Any data that it sends is discarded.
-async fn closed(stream: &mut (impl AsyncRead + Unpin)) {
+async fn wait_for_close(stream: &mut (impl AsyncRead + Unpin)) {
     while stream.read(&mut [0; 64]).await.is_ok_and(|bytes| bytes > 0) {}
 }

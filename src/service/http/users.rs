@@ -5,12 +5,12 @@ use std::time::Duration;
 use axum::{body::Body, http::StatusCode, response::Response};
 use strum::VariantNames;
 
-use super::{answers::json, bodies::read_json, error::ApiError};
+use super::{bodies::read_json, error::ApiError, responses::json};
 use crate::{
     api::users::{self, Change, UserChanged, Users},
-    config::read_duration,
+    config::parse_user_duration,
     env::Env,
-    front::Admin,
+    gateway::Admin,
     probe::probe_each,
     types::{Grant, Rights, Role, User, UserEdit},
 };
@@ -34,43 +34,43 @@ impl From<&User> for users::User {
             keyspace: user.keyspace.clone(),
             prefixes_apply: user.prefixes_apply,
             backup: user.may_back_up,
-            old_tokens_end: user.old_tokens.iter().map(|old| old.end.as_secs()).max(),
+            old_tokens_end: user.old_tokens.iter().map(|old| old.expires_at.as_secs()).max(),
         }
     }
 }
 
-pub(super) async fn show<E: Env>(front: Admin<E>) -> Result<Response, ApiError> {
-    let users = front.users().await?.iter().map(users::User::from).collect();
+pub(super) async fn show<E: Env>(gateway: Admin<E>) -> Result<Response, ApiError> {
+    let users = gateway.users().await?.iter().map(users::User::from).collect();
     Ok(json(StatusCode::OK, &Users { users, error: String::new() }))
 }
 
 /// Handles `POST /users`. A 200 means that the change is committed, and the response lists the nodes that have received
 /// it.
-pub(super) async fn change<E: Env>(front: Admin<E>, body: Body) -> Result<Response, ApiError> {
-    let change: Change = read_json(&front, body, "the body is not a command").await?;
+pub(super) async fn change<E: Env>(gateway: Admin<E>, body: Body) -> Result<Response, ApiError> {
+    let change: Change = read_json(&gateway, body, "the body is not a command").await?;
     let command = <&str>::from(&change);
-    let nodes = match asked(change, front.env.unix_time()).map_err(|why| ApiError::bad("", why))? {
-        Asked::Whole(name, user) => front.change_user(name, user).await?,
-        Asked::Part(name, edit) => front.edit_user(name, edit).await?,
+    let nodes = match parse_change(change, gateway.env.unix_time()).map_err(|why| ApiError::bad_request("", why))? {
+        ParsedUserChange::PutOrRemove(name, user) => gateway.change_user(name, user).await?,
+        ParsedUserChange::Edit(name, edit) => gateway.edit_user(name, edit).await?,
     };
     probe_each!(true, "POST /users accepts", command, Change::VARIANTS);
     Ok(json(StatusCode::OK, &UserChanged { error: String::new(), nodes }))
 }
 
 /// A validated change to a user. Each variant starts with the user's name.
-enum Asked {
+enum ParsedUserChange {
     /// Creates or replaces the user, or removes it if `None`.
-    Whole(String, Option<User>),
+    PutOrRemove(String, Option<User>),
     /// Modifies the token or the permissions of an existing user.
-    Part(String, UserEdit),
+    Edit(String, UserEdit),
 }
 
-fn asked(change: Change, now: Duration) -> Result<Asked, String> {
-    let token = |digits: String| hash(&digits).ok_or("token-sha256: 64 hexadecimal digits are valid");
+fn parse_change(change: Change, now: Duration) -> Result<ParsedUserChange, String> {
+    let token = |digits: String| parse_sha256_hex(&digits).ok_or("token-sha256: 64 hexadecimal digits are valid");
     Ok(match change {
-        Change::Remove { name } => Asked::Whole(name, None),
+        Change::Remove { name } => ParsedUserChange::PutOrRemove(name, None),
         Change::Put { name, token_hash, role, read, write, keyspace, prefixes_apply, backup } => {
-            if let Some(wrong) = keyspace.as_ref().filter(|keyspace| !User::is_name(keyspace)) {
+            if let Some(wrong) = keyspace.as_ref().filter(|keyspace| !User::is_valid_name(keyspace)) {
                 return Err(format!("the keyspace {wrong:.100?}: {}", User::VALID_NAMES));
             }
             let is_shared = users::is_shared_keyspace(&name, keyspace.as_deref());
@@ -78,28 +78,28 @@ fn asked(change: Change, now: Duration) -> Result<Asked, String> {
             if prefixes_apply && !is_shared {
                 return Err("prefixes-apply: the keyspace of another user is needed".into());
             }
-            let user = User::new(name.clone(), token(token_hash)?, stored(role), grants(read, write));
-            Asked::Whole(name, Some(User { may_back_up: backup, keyspace, prefixes_apply, ..user }))
+            let user = User::new(name.clone(), token(token_hash)?, to_stored_role(role), grants(read, write));
+            ParsedUserChange::PutOrRemove(name, Some(User { may_back_up: backup, keyspace, prefixes_apply, ..user }))
         }
         Change::Rotate { name, token_hash, keep_old } => {
-            let keep_old = read_duration(&keep_old).map_err(|why| format!("keep-old: {why}"))?;
-            Asked::Part(name, UserEdit::Rotate { token_hash: token(token_hash)?, now, keep_old })
+            let keep_old = parse_user_duration(&keep_old).map_err(|why| format!("keep-old: {why}"))?;
+            ParsedUserChange::Edit(name, UserEdit::Rotate { token_hash: token(token_hash)?, now, keep_old })
         }
-        Change::Grant { name, rights } => Asked::Part(name, UserEdit::Grant(some_rights(rights)?)),
-        Change::Revoke { name, rights } => Asked::Part(name, UserEdit::Revoke(some_rights(rights)?)),
+        Change::Grant { name, rights } => ParsedUserChange::Edit(name, UserEdit::Grant(non_empty_rights(rights)?)),
+        Change::Revoke { name, rights } => ParsedUserChange::Edit(name, UserEdit::Revoke(non_empty_rights(rights)?)),
     })
 }
 
 /// Converts the rights of a grant or revoke command. Fails if they are empty.
-fn some_rights(users::Rights { role, read, write, backup }: users::Rights) -> Result<Rights, &'static str> {
-    let rights = Rights { role: role.map(stored), grants: grants(read, write), may_back_up: backup };
+fn non_empty_rights(users::Rights { role, read, write, backup }: users::Rights) -> Result<Rights, &'static str> {
+    let rights = Rights { role: role.map(to_stored_role), grants: grants(read, write), may_back_up: backup };
     if rights.role.is_none() && rights.grants.is_empty() && !backup {
         return Err("rights: a role, a prefix to read or write, or backup is needed");
     }
     Ok(rights)
 }
 
-fn stored(role: users::Role) -> Role {
+fn to_stored_role(role: users::Role) -> Role {
     match role {
         users::Role::Client => Role::Client,
         users::Role::Viewer => Role::Viewer,
@@ -113,7 +113,7 @@ fn grants(read: Vec<String>, write: Vec<String>) -> Vec<Grant> {
 }
 
 /// Parses a SHA-256 hash from 64 hexadecimal digits.
-fn hash(digits: &str) -> Option<[u8; 32]> {
+fn parse_sha256_hex(digits: &str) -> Option<[u8; 32]> {
     let (pairs, rest) = digits.as_bytes().as_chunks::<2>();
     // Parse digit by digit, because `from_str_radix` would accept a leading plus sign.
     let digit = |digit: u8| char::from(digit).to_digit(16);

@@ -2,61 +2,61 @@
 
 use axum::{body::Body, http::StatusCode, response::Response};
 
-use super::{answers::json, error::ApiError, ranges::read};
+use super::{error::ApiError, ranges::read_json_object, responses::json};
 use crate::{
     api::verify::{Compared, ScrubState, Verified, VerifiedStore, Verify},
     env::Env,
     error::{Cause, Error},
-    front::{Admin, Front, Viewer},
+    gateway::{Admin, Gateway, Viewer},
     types::ShardId,
-    wire::{DiskReport, Fate, StoreInfo},
+    wire::{DiskReport, RepairState, StoreInfo},
 };
 
-pub(super) async fn progress<E: Env>(front: Viewer<E>) -> Result<Response, ApiError> {
-    demand_registered(&front)?;
-    Ok(answer(&front, front.disk_reports().await).await)
+pub(super) async fn progress<E: Env>(gateway: Viewer<E>) -> Result<Response, ApiError> {
+    require_registered(&gateway)?;
+    Ok(progress_response(&gateway, gateway.disk_reports().await).await)
 }
 
-pub(super) async fn begin<E: Env>(front: Admin<E>, body: Body) -> Result<Response, ApiError> {
-    let Verify { delete_lost } = read(&front, body).await?;
-    demand_registered(&front)?;
-    Ok(answer(&front, front.verify(delete_lost).await).await)
+pub(super) async fn begin<E: Env>(gateway: Admin<E>, body: Body) -> Result<Response, ApiError> {
+    let Verify { delete_lost } = read_json_object(&gateway, body).await?;
+    require_registered(&gateway)?;
+    Ok(progress_response(&gateway, gateway.verify(delete_lost).await).await)
 }
 
-fn demand_registered<E: Env>(front: &Front<E>) -> Result<(), ApiError> {
-    if front.cluster_version().is_none() {
+fn require_registered<E: Env>(gateway: &Gateway<E>) -> Result<(), ApiError> {
+    if gateway.cluster_version().is_none() {
         return Err(Error::new(Cause::Starting, "this node has not heard of Prophet yet").into());
     }
     Ok(())
 }
 
 /// Builds the progress response. Once no store is still reading, it also compares the replicas of each shard.
-async fn answer<E: Env>(front: &Viewer<E>, reports: Vec<(StoreInfo, Option<DiskReport>)>) -> Response {
-    let mut stores: Vec<_> = reports.into_iter().map(of_store).collect();
+async fn progress_response<E: Env>(gateway: &Viewer<E>, reports: Vec<(StoreInfo, Option<DiskReport>)>) -> Response {
+    let mut stores: Vec<_> = reports.into_iter().map(store_progress).collect();
     stores.sort_by_key(|store| store.store_id);
     let mut replicas = None;
     if stores.iter().all(|store| store.state != ScrubState::Reading) {
-        let found = front.compare_replicas().await;
-        let [different, undecided] = [found.different, found.undecided].map(numbers);
+        let found = gateway.compare_replicas().await;
+        let [different, undecided] = [found.different, found.undecided].map(shard_ids);
         replicas = Some(Compared { equal: found.equal.len(), different, undecided });
     }
     json(StatusCode::OK, &Verified { stores, replicas, error: String::new() })
 }
 
-fn numbers(shards: impl IntoIterator<Item = ShardId>) -> Vec<u64> {
+fn shard_ids(shards: impl IntoIterator<Item = ShardId>) -> Vec<u64> {
     shards.into_iter().map(|shard| shard.0).collect()
 }
 
-fn of_store((info, report): (StoreInfo, Option<DiskReport>)) -> VerifiedStore {
-    let state = match report.as_ref().map(|report| (&report.verification, &report.damaged_file)) {
+fn store_progress((info, report): (StoreInfo, Option<DiskReport>)) -> VerifiedStore {
+    let state = match report.as_ref().map(|report| (&report.verification, &report.corrupt_file)) {
         None => ScrubState::Silent,
         Some((None, _) | (_, Some(_))) => ScrubState::Idle,
         Some((Some(progress), None)) if progress.is_done => ScrubState::Done,
         Some(_) => ScrubState::Reading,
     };
-    let DiskReport { damaged, keys, repaired, damaged_file, verification, .. } = report.unwrap_or_default();
+    let DiskReport { corrupt_values, keys, repaired, corrupt_file, verification, .. } = report.unwrap_or_default();
     let progress = verification.unwrap_or_default();
-    let lost = keys.into_iter().filter(|(_, fate)| *fate >= Fate::Lost);
+    let lost = keys.into_iter().filter(|(_, fate)| *fate >= RepairState::Lost);
     VerifiedStore {
         store_id: info.id.0,
         name: info.name,
@@ -64,9 +64,9 @@ fn of_store((info, report): (StoreInfo, Option<DiskReport>)) -> VerifiedStore {
         bytes_read: progress.bytes_read,
         bytes_total: progress.bytes_total,
         repaired,
-        damaged,
+        damaged: corrupt_values,
         lost_keys: lost.map(|(key, _)| key.escape_ascii().to_string()).collect(),
-        damaged_file,
-        miscounted: numbers(progress.miscounted),
+        damaged_file: corrupt_file,
+        miscounted: shard_ids(progress.mismatched_shards),
     }
 }

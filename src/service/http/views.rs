@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use axum::http::StatusCode;
 
-use super::{answers::exact, error::ApiError};
+use super::{error::ApiError, responses::base64_if_binary};
 use crate::{
     api::{
         ErrorCode,
@@ -15,24 +15,28 @@ use crate::{
     },
     health::{self, Diagnosis},
     router::{self, ClusterStatus},
-    status::State,
+    status::NodeState,
     types::{Peer, PeerRole, ReplicaId, ShardId, ShardRoute, StoreId},
     wire::{self, MemberInfo, StoreInfo},
 };
 
 impl<'a> Ready<'a> {
     /// Builds the status code and body for `GET /ready`. The body lists the individual checks only if `verbose` is set.
-    pub(super) fn new(checks: &'a [router::Check], state: &State, verbose: bool) -> (StatusCode, Ready<'a>) {
+    pub(super) fn new(
+        checks: &'a [router::ReadinessCheck],
+        state: &NodeState,
+        verbose: bool,
+    ) -> (StatusCode, Ready<'a>) {
         let views = verbose.then(|| checks.iter().map(check).collect());
-        let missing = checks.iter().filter(|check| check.is_needed).find_map(|check| check.trouble.as_deref());
+        let missing = checks.iter().filter(|check| check.is_required).find_map(|check| check.problem.as_deref());
         match missing {
             None => (StatusCode::OK, Ready { status: "ready", error: "", code: None, checks: views }),
             Some(error) => {
                 let code = match state {
-                    State::Stopping => ErrorCode::Stopping,
-                    State::Starting(_) => ErrorCode::Starting,
+                    NodeState::Stopping => ErrorCode::Stopping,
+                    NodeState::Starting(_) => ErrorCode::Starting,
                     _ if checks.iter().any(|check| check.name == "store" && check.fails()) => ErrorCode::Starting,
-                    State::CutOff | State::DiskFull | State::Serving => ErrorCode::Unavailable,
+                    NodeState::Isolated | NodeState::DiskFull | NodeState::Serving => ErrorCode::Unavailable,
                 };
                 (StatusCode::SERVICE_UNAVAILABLE, Ready { status: "not ready", error, code: Some(code), checks: views })
             }
@@ -40,13 +44,13 @@ impl<'a> Ready<'a> {
     }
 }
 
-fn check(router::Check { name, is_needed, trouble }: &router::Check) -> Check<'_> {
-    Check { name, ok: trouble.is_none(), needed: *is_needed, error: trouble.as_deref().unwrap_or_default() }
+fn check(router::ReadinessCheck { name, is_required, problem }: &router::ReadinessCheck) -> Check<'_> {
+    Check { name, ok: problem.is_none(), needed: *is_required, error: problem.as_deref().unwrap_or_default() }
 }
 
 impl Version<'_> {
     /// Returns the versions of this build, together with `cluster_version`.
-    pub(super) fn here(cluster_version: u16) -> Version<'static> {
+    pub(super) fn of_this_build(cluster_version: u16) -> Version<'static> {
         Version {
             version: env!("CARGO_PKG_VERSION"),
             wire: wire::VERSION,
@@ -67,9 +71,9 @@ impl Shards {
         cluster.routes.iter_mut().for_each(|route| diagnosis.correct_leader(route));
         let mut shown = Shards::new(cluster.store, cluster.routes, &cluster.quarantined);
         for shard in shown.shards.iter_mut().flatten() {
-            shard.unserved = diagnosis.why_unserved(ShardId(shard.shard_id)).map(|why| match why {
-                health::Unserved::NoMajority => Unserved::NoMajority,
-                health::Unserved::NoLeader => Unserved::NoLeader,
+            shard.unserved = diagnosis.unavailable_reason(ShardId(shard.shard_id)).map(|why| match why {
+                health::UnavailableReason::NoMajority => Unserved::NoMajority,
+                health::UnavailableReason::NoLeader => Unserved::NoLeader,
             });
         }
         shown
@@ -98,7 +102,7 @@ fn shard(ShardRoute { shard, leader, term }: &ShardRoute, quarantined: &BTreeSet
 impl Status {
     /// Builds the body of `GET /status`. Fails with 404 if `to_stop` is not a node of the cluster.
     pub(super) fn new(diagnosis: &Diagnosis, to_stop: Option<String>) -> Result<Status, ApiError> {
-        let can_stop = to_stop.map(|node| match diagnosis.obstacles(&node) {
+        let can_stop = to_stop.map(|node| match diagnosis.stop_blockers(&node) {
             Some(obstacles) => Ok(CanStop { node, yes: obstacles.is_empty(), obstacles }),
             None => Err(ApiError::new(StatusCode::NOT_FOUND, "", format!("no node {node:?} is known"))),
         });
@@ -113,10 +117,10 @@ impl Status {
             shards_short: health.shards_short,
             replicas: health.replicas,
             problems: health.problems.into_iter().map(problem).collect(),
-            silent_store_ids: diagnosis.silent_stores().map(|store| store.0).collect(),
+            silent_store_ids: diagnosis.unresponsive_stores().map(|store| store.0).collect(),
             hot_keys: diagnosis.hot_keys.iter().map(hot_key).collect(),
             last_backup: diagnosis.last_backup,
-            last_point: diagnosis.last_point,
+            last_point: diagnosis.last_restore_point,
             can_stop: can_stop.transpose()?,
         })
     }
@@ -124,7 +128,7 @@ impl Status {
 
 fn hot_key(wire::HotKey { key, shard, per_second }: &wire::HotKey) -> HotKey {
     let text = String::from_utf8_lossy(key).into_owned();
-    HotKey { key: text, key_base64: exact(key), shard: shard.0, per_second: *per_second }
+    HotKey { key: text, key_base64: base64_if_binary(key), shard: shard.0, per_second: *per_second }
 }
 
 fn problem(wire::Problem { code, severity, what, since_ms, under_way, remedy }: wire::Problem) -> Problem {
@@ -138,7 +142,7 @@ fn problem(wire::Problem { code, severity, what, since_ms, under_way, remedy }: 
 
 impl Stores {
     pub(super) fn new(status: &ClusterStatus) -> Stores {
-        Stores { fresh: status.fresh, stores: status.stores.iter().map(store).collect() }
+        Stores { fresh: status.is_fresh, stores: status.stores.iter().map(store).collect() }
     }
 }
 
@@ -161,7 +165,7 @@ fn store(store: &StoreInfo) -> Store {
         shard_count: store.shard_count,
         leader_count: store.leader_count,
         state,
-        last_heartbeat_ms_ago: store.heard_ms_ago,
+        last_heartbeat_ms_ago: store.heartbeat_age_ms,
         silent: store.is_silent(),
     }
 }
@@ -177,6 +181,6 @@ impl Prophet {
             voter: member.voter,
         };
         let members = status.members.iter().map(member).collect();
-        Prophet { fresh: status.fresh, cluster_id: status.cluster.0, leader: status.leader.0, members }
+        Prophet { fresh: status.is_fresh, cluster_id: status.cluster.0, leader: status.leader.0, members }
     }
 }

@@ -8,93 +8,97 @@ use axum::{
 use bytes::Bytes;
 
 use super::{
-    answers::{answer_data, plain_error, tag_of, unmet},
     error::ApiError,
     parse::{check_key_bytes, idempotency_key},
     request::{conditions::Conditions, session::ClientSession},
+    responses::{condition_failed_message, error_response, format_etag, key_response},
 };
 use crate::{
     env::{Env, within},
     error::{Cause, Error},
-    front::Front,
+    gateway::Gateway,
     planted,
     probe::probe,
-    wire::{self, Edit, Judged, Ttl, When, WriteDetail},
+    wire::{self, ConditionResult, Edit, Ttl, When, WriteDetail},
 };
 
 /// Maximum attempts for a write whose condition lists several ETags. Two suffice, unless the list contains versions
 /// that the key has not reached yet.
-const TRIES_MAX: u8 = 8;
+const ATTEMPTS_MAX: u8 = 8;
 
 /// The options of a single-key write, parsed from the request's headers and query.
-pub(super) struct Write {
+pub(super) struct WriteOptions {
     conditions: Conditions,
     ttl: Ttl,
     /// The `Idempotency-Key` header. `None` if the write has a session, which takes precedence.
-    name: Option<HeaderValue>,
+    idempotency_key: Option<HeaderValue>,
     session: Option<ClientSession>,
 }
 
-impl Write {
-    pub fn new(headers: &HeaderMap, ttl: Ttl) -> Result<Write, ApiError> {
+impl WriteOptions {
+    pub fn new(headers: &HeaderMap, ttl: Ttl) -> Result<WriteOptions, ApiError> {
         let name = idempotency_key(headers)?;
-        let conditions = Conditions::of_write(headers)?;
-        let session = ClientSession::of(headers)?;
+        let conditions = Conditions::for_write(headers)?;
+        let session = ClientSession::from_headers(headers)?;
         // A session stores one result per write, but a condition with several ETags may need several attempts.
-        if session.is_some() && !conditions.need_one_try() {
+        if session.is_some() && !conditions.need_only_one_attempt() {
             let why = "client-session: if-match with one ETag or *, and if-none-match: * are valid in a session";
-            return Err(ApiError::bad("", why));
+            return Err(ApiError::bad_request("", why));
         }
-        Ok(Write { conditions, ttl, name: name.filter(|_| session.is_none()), session })
+        Ok(WriteOptions { conditions, ttl, idempotency_key: name.filter(|_| session.is_none()), session })
     }
 
     /// Returns whether the write has no conditions, TTL, idempotency key or session.
     pub fn is_plain(&self) -> bool {
-        self.conditions.are_none() && self.ttl == Ttl::Forever && self.name.is_none() && self.session.is_none()
+        self.conditions.is_empty()
+            && self.ttl == Ttl::Forever
+            && self.idempotency_key.is_none()
+            && self.session.is_none()
     }
 
     /// Applies `edit` to `key` and builds the response. `name` is the key as the response shows it.
     pub async fn run<E: Env>(
         &self,
-        front: &Front<E>,
+        gateway: &Gateway<E>,
         name: &str,
         key: Bytes,
         edit: Edit,
     ) -> Result<Response, ApiError> {
-        check_key_bytes(name, key.len(), &front.limits)?;
-        let write = self.of_try(&key, &edit, self.conditions.first_try(), 0);
+        check_key_bytes(name, key.len(), &gateway.limits)?;
+        let write = self.build_attempt(&key, &edit, self.conditions.first_attempt(), 0);
         let write = match &self.session {
-            Some(session) => write.in_session(session.sequence(front.caller(), front.env.unix_time())?),
+            Some(session) => write.in_session(session.sequence(gateway.caller(), gateway.env.unix_time())?),
             None => write,
         };
-        let _in_flight = front.admit(write.name()).map_err(|full| ApiError::of(name, full))?;
+        let _in_flight = gateway.admit(write.name()).map_err(|full| ApiError::for_key(name, full))?;
         planted!(JudgeTooSoon, let write = {
             let read = wire::Read { key: write.key.clone(), detail: wire::ReadDetail::Version };
-            let found = if write.needs_time() { None } else { front.read(read).await.ok() };
+            let found = if write.needs_time() { None } else { gateway.read(read).await.ok() };
             let holds = found.is_some_and(|found| write.when.holds(found.map(|found| found.version)));
             wire::Write { when: if holds { When::Always } else { write.when }, ..write }
         });
-        let deadline = front.env.now() + front.limits.request_deadline;
-        let mut result = front.write(write).await;
+        let deadline = gateway.env.now() + gateway.limits.request_deadline;
+        let mut result = gateway.write(write).await;
         for tries in 1.. {
-            let Judged { is_done, version } = match result {
-                Ok(written) => written.judged,
-                failed => return Ok(answer_data(name, failed, false)),
+            let ConditionResult { is_done, version } = match result {
+                Ok(written) => written.condition_result,
+                failed => return Ok(key_response(name, failed, false)),
             };
-            let Some(when) = self.conditions.next_try(version).filter(|_| !is_done) else {
-                let answer = if is_done { answer_data(name, Ok(()), false) } else { refusal(name, version) };
-                return Ok((version.map(|version| [(header::ETAG, tag_of(version))]), answer).into_response());
+            let Some(when) = self.conditions.next_attempt(version).filter(|_| !is_done) else {
+                let response =
+                    if is_done { key_response(name, Ok(()), false) } else { precondition_failed(name, version) };
+                return Ok((version.map(|version| [(header::ETAG, format_etag(version))]), response).into_response());
             };
             assert!(self.session.is_none(), "a further try would leave its session");
-            if tries == TRIES_MAX || front.env.now() >= deadline {
+            if tries == ATTEMPTS_MAX || gateway.env.now() >= deadline {
                 break;
             }
             probe!(Protocols, "a write with a list of tags is tried again with the version that it has found");
-            let again = Box::pin(front.write(self.of_try(&key, &edit, when, tries)));
+            let again = Box::pin(gateway.write(self.build_attempt(&key, &edit, when, tries)));
             let late = || Err(Error::unknown(Cause::Unavailable, "the outcome is unknown (limits.request-deadline)"));
-            result = within(&front.env, deadline.since(front.env.now()), again).await.unwrap_or_else(late);
+            result = within(&gateway.env, deadline.since(gateway.env.now()), again).await.unwrap_or_else(late);
         }
-        Err(ApiError::of(
+        Err(ApiError::for_key(
             name,
             Error::new(Cause::Contended, "the key was not changed in time; If-Match with one ETag is faster"),
         ))
@@ -102,10 +106,10 @@ impl Write {
 
     /// Builds the write for one attempt. Each attempt gets its own id, under which the shard stores its result, so a
     /// retried request replays the same sequence of attempts.
-    fn of_try(&self, key: &Bytes, edit: &Edit, when: When, tries: u8) -> wire::Write {
+    fn build_attempt(&self, key: &Bytes, edit: &Edit, when: When, tries: u8) -> wire::Write {
         let plain = wire::Write::plain(key.clone(), edit.clone());
         let write = wire::Write { when, ttl: self.ttl, detail: WriteDetail::Version, ..plain };
-        match &self.name {
+        match &self.idempotency_key {
             // Append one zero byte per attempt. Header values cannot contain zero bytes, so the result cannot collide
             // with another request's idempotency key.
             Some(name) => write.with_idempotency_key(&[name.as_bytes(), &vec![0; tries.into()]].concat()),
@@ -115,7 +119,7 @@ impl Write {
 }
 
 /// Builds the 412 response to a write whose condition did not hold.
-fn refusal(name: &str, version: Option<u64>) -> Response {
-    let why = format!("nothing was changed, since {}", unmet(version));
-    plain_error(&ApiError::new(StatusCode::PRECONDITION_FAILED, name, why))
+fn precondition_failed(name: &str, version: Option<u64>) -> Response {
+    let why = format!("nothing was changed, since {}", condition_failed_message(version));
+    error_response(&ApiError::new(StatusCode::PRECONDITION_FAILED, name, why))
 }

@@ -9,14 +9,14 @@ use prometheus_client::{
 use crate::api::keyspaces::Keyspace;
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
-struct Label {
+struct KeyspaceLabel {
     keyspace: String,
 }
 
 /// A gauge's name, its help text, and a function that returns its value if this node knows it.
-type Figure = (&'static str, &'static str, fn(&Keyspace) -> Option<i64>);
+type GaugeSpec = (&'static str, &'static str, fn(&Keyspace) -> Option<i64>);
 
-const FIGURES: [Figure; 7] = [
+const GAUGES: [GaugeSpec; 7] = [
     ("etcd_revision", "The last revision of a keyspace that this node has seen", |it| Some(it.revision)),
     ("etcd_watchers", "Watchers of a keyspace on this node", |it| Some(it.watchers as i64)),
     ("etcd_sequencer", "1 while this node orders the writes of a keyspace", |it| Some(it.sequencer.is_some().into())),
@@ -29,22 +29,22 @@ const FIGURES: [Figure; 7] = [
 ];
 
 #[derive(Default)]
-pub(crate) struct KeyspaceGauges([Family<Label, Gauge>; FIGURES.len()]);
+pub(crate) struct KeyspaceGauges([Family<KeyspaceLabel, Gauge>; GAUGES.len()]);
 
 impl KeyspaceGauges {
     pub(super) fn register(&self, registry: &mut Registry) {
-        for ((name, help, _), family) in FIGURES.iter().zip(&self.0) {
+        for ((name, help, _), family) in GAUGES.iter().zip(&self.0) {
             registry.register(*name, *help, family.clone());
         }
     }
 
     /// Replaces the values of all gauges with those of `keyspaces`.
     pub fn set(&self, keyspaces: &[Keyspace]) {
-        for ((.., value_of), family) in FIGURES.iter().zip(&self.0) {
+        for ((.., value_of), family) in GAUGES.iter().zip(&self.0) {
             family.clear();
             for keyspace in keyspaces {
                 if let Some(value) = value_of(keyspace) {
-                    family.get_or_create(&Label { keyspace: keyspace.name.clone() }).set(value);
+                    family.get_or_create(&KeyspaceLabel { keyspace: keyspace.name.clone() }).set(value);
                 }
             }
         }

@@ -17,7 +17,7 @@ use prometheus_client::{
 use crate::{text::printable, types::ClusterVersion};
 
 /// The values that are sampled when Prometheus scrapes the node.
-pub(crate) struct Scrape {
+pub(crate) struct ScrapeValues {
     /// Number of client requests in flight.
     pub in_flight: usize,
     /// Resident memory of the process, in bytes.
@@ -25,11 +25,11 @@ pub(crate) struct Scrape {
     /// CPU time of all threads of the process.
     pub cpu_time: Duration,
     /// Earliest expiry of any certificate in this node's chain, as time since the Unix epoch.
-    pub certificate_end: Option<Duration>,
+    pub certificate_expiry: Option<Duration>,
     /// The configured `limits.memory-max`, in bytes.
     pub memory_limit: u64,
     /// Time since Prophet last responded to this node.
-    pub prophet_silence: Duration,
+    pub time_since_prophet_contact: Duration,
     /// Name and round-trip time of each reachable peer.
     pub round_trips: Vec<(String, Duration)>,
 }
@@ -44,13 +44,13 @@ pub(super) struct ProcessGauges {
     in_flight: Gauge,
     memory: Gauge,
     cpu_time: Counter<f64, AtomicU64>,
-    certificate_end: Gauge,
+    certificate_expiry: Gauge,
     memory_limit: Gauge,
-    prophet_silence: Gauge<f64, AtomicU64>,
+    time_since_prophet_contact: Gauge<f64, AtomicU64>,
     round_trips: Family<PeerLabel, Gauge<f64, AtomicU64>>,
     /// Held from [`Self::set`] until the metrics are encoded. Otherwise a scrape could miss peers while a concurrent
     /// one replaces them.
-    pub scraping: Mutex<()>,
+    pub scrape_lock: Mutex<()>,
 }
 
 impl ProcessGauges {
@@ -71,22 +71,22 @@ impl ProcessGauges {
         own.register("requests_in_flight", "Requests of clients under way", self.in_flight.clone());
         own.register_with_unit("memory_limit", "limits.memory-max", Unit::Bytes, self.memory_limit.clone());
         let expiry = "When the first certificate of this node's chain expires; zero without TLS";
-        own.register_with_unit("certificate_expiry_timestamp", expiry, Unit::Seconds, self.certificate_end.clone());
+        own.register_with_unit("certificate_expiry_timestamp", expiry, Unit::Seconds, self.certificate_expiry.clone());
         let silence = "Time since Prophet answered this node";
-        own.register_with_unit("prophet_silence", silence, Unit::Seconds, self.prophet_silence.clone());
+        own.register_with_unit("prophet_silence", silence, Unit::Seconds, self.time_since_prophet_contact.clone());
         let round_trip = "Round trip to each other node that answers";
         own.register_with_unit("peer_round_trip", round_trip, Unit::Seconds, self.round_trips.clone());
     }
 
-    pub fn set(&self, now: &Scrape) {
+    pub fn set(&self, now: &ScrapeValues) {
         self.in_flight.set(now.in_flight as i64);
         self.memory.set(now.memory as i64);
         // The counter stores the bits of a float. `fetch_max` works on them, because positive floats are ordered like
         // their bits.
         self.cpu_time.inner().fetch_max(now.cpu_time.as_secs_f64().to_bits(), Ordering::Relaxed);
-        self.certificate_end.set(now.certificate_end.unwrap_or_default().as_secs() as i64);
+        self.certificate_expiry.set(now.certificate_expiry.unwrap_or_default().as_secs() as i64);
         self.memory_limit.set(now.memory_limit as i64);
-        self.prophet_silence.set(now.prophet_silence.as_secs_f64());
+        self.time_since_prophet_contact.set(now.time_since_prophet_contact.as_secs_f64());
         self.round_trips.clear();
         for (name, time) in &now.round_trips {
             // The library does not escape label values.

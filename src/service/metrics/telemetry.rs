@@ -18,12 +18,12 @@ use std::{
 };
 
 use crate::{
-    types::{DecisionKind, Fact, Instant, ShardId, StoreId},
+    types::{DecisionKind, Instant, ShardId, StoreId, TraceEvent},
     wire::{EventKind, LoadSample, Record, Recorded, RunId, RunInfo, TelemetryCursor, TelemetryPage},
 };
 
 /// Interval between two load samples of a node.
-pub(crate) const SAMPLE_EVERY: Duration = Duration::from_secs(5);
+pub(crate) const SAMPLE_INTERVAL: Duration = Duration::from_secs(5);
 /// How long load samples are kept. Events have no age limit, so an otherwise idle cluster still shows what happened
 /// last night.
 const SAMPLE_AGE_MAX_MS: i64 = 3_600_000;
@@ -38,7 +38,7 @@ const PAGE_RECORDS_MAX: usize = 4000;
 const CLOCK_STEP_MS: u64 = 1000;
 /// A command with the same text as an open command counts as its retry if it arrives within this time of the previous
 /// attempt.
-const REPEAT_WITHIN_MS: i64 = 60_000;
+const COMMAND_RETRY_WINDOW_MS: i64 = 60_000;
 const OPEN_COMMANDS_MAX: usize = 64;
 
 /// Returns how many events of `kind` a node records between two samples. Further ones are only counted.
@@ -60,22 +60,22 @@ enum Tally {
 }
 
 /// The records of one incarnation of a node.
-struct Run {
+struct RunRecords {
     info: RunInfo,
     /// Sequence number of the last record that was added. That record may have been dropped since.
-    last: u64,
+    last_number: u64,
     records: VecDeque<Record>,
 }
 
 #[derive(Default)]
-struct State {
+struct TelemetryState {
     /// The id of this node's current run. `None` until the node has started.
-    own: Option<RunId>,
-    runs: BTreeMap<RunId, Run>,
+    own_run_id: Option<RunId>,
+    runs: BTreeMap<RunId, RunRecords>,
     /// For each tally, the time of its latest event and its count since the last sample.
     tallies: BTreeMap<Tally, (i64, u64)>,
     /// Shards that splits created on this node since the last sample. Their first election is not reported separately.
-    split_off: BTreeSet<ShardId>,
+    new_split_shards: BTreeSet<ShardId>,
     /// Commands that a tool may still retry, each with the time of its latest attempt, oldest first.
     open_commands: VecDeque<(String, i64)>,
     /// The Unix time in milliseconds at which the monotonic clock was zero.
@@ -83,7 +83,7 @@ struct State {
 }
 
 /// A timeline event, with the name of the node that recorded it.
-pub(crate) struct Event {
+pub(crate) struct NodeEvent {
     /// Milliseconds since the Unix epoch, by this node's clock.
     pub unix_ms: i64,
     pub kind: EventKind,
@@ -93,7 +93,7 @@ pub(crate) struct Event {
 
 /// This node's copy of the load samples and timeline events of all nodes.
 #[derive(Default)]
-pub(crate) struct Telemetry(Mutex<State>);
+pub(crate) struct Telemetry(Mutex<TelemetryState>);
 
 /// Converts `time` to milliseconds on the monotonic clock, the unit that records use.
 pub(crate) fn millis(time: Instant) -> i64 {
@@ -101,7 +101,7 @@ pub(crate) fn millis(time: Instant) -> i64 {
 }
 
 impl Telemetry {
-    fn lock(&self) -> MutexGuard<'_, State> {
+    fn lock(&self) -> MutexGuard<'_, TelemetryState> {
         self.0.lock().expect("no holder panics")
     }
 
@@ -111,13 +111,13 @@ impl Telemetry {
         let started = info.started;
         let text = format!("{} has started, with version {}", info.name, info.version);
         state.epoch_ms = unix_time.as_millis() as i64 - started;
-        state.own = Some(info.id);
-        state.runs.insert(info.id, Run { info, last: 0, records: VecDeque::new() });
+        state.own_run_id = Some(info.id);
+        state.runs.insert(info.id, RunRecords { info, last_number: 0, records: VecDeque::new() });
         state.record_event(started, EventKind::Node, text);
     }
 
     /// Records a timeline event of this node, or only counts it if its kind has exceeded the burst limit.
-    pub fn event(&self, at: Instant, kind: EventKind, text: String) {
+    pub fn record_event(&self, at: Instant, kind: EventKind, text: String) {
         let mut state = self.lock();
         if state.count(millis(at), Tally::Burst(kind)) <= burst_max(kind) {
             state.record_event(millis(at), kind, text);
@@ -129,7 +129,7 @@ impl Telemetry {
     pub fn open_command(&self, at: Instant, text: &str) {
         let mut state = self.lock();
         let open = &mut state.open_commands;
-        open.retain(|(_, last)| millis(at) - last <= REPEAT_WITHIN_MS);
+        open.retain(|(_, last)| millis(at) - last <= COMMAND_RETRY_WINDOW_MS);
         let earlier = open.iter().position(|(other, _)| other == text).and_then(|place| open.remove(place));
         if open.len() == OPEN_COMMANDS_MAX {
             open.pop_front();
@@ -137,7 +137,7 @@ impl Telemetry {
         open.push_back((text.to_owned(), millis(at)));
         drop(state);
         if earlier.is_none() {
-            self.event(at, EventKind::Command, text.to_owned());
+            self.record_event(at, EventKind::Command, text.to_owned());
         }
     }
 
@@ -149,51 +149,51 @@ impl Telemetry {
     /// Records a trace event if it belongs on the timeline. Other events, such as those of requests, take no lock and
     /// do not read the clock.
     #[inline]
-    pub fn fact(&self, fact: &Fact, now: impl FnOnce() -> Instant) {
+    pub fn record_trace_event(&self, fact: &TraceEvent, now: impl FnOnce() -> Instant) {
         if matches!(
             fact,
-            Fact::BecameLeader { .. }
-                | Fact::Quarantined { .. }
-                | Fact::OperatorEnded { .. }
-                | Fact::Decision(..)
-                | Fact::Split { leads: true, .. }
-                | Fact::Merged { leads: true, .. }
+            TraceEvent::BecameLeader { .. }
+                | TraceEvent::Quarantined { .. }
+                | TraceEvent::OperatorEnded { .. }
+                | TraceEvent::Decision(..)
+                | TraceEvent::Split { is_leader: true, .. }
+                | TraceEvent::Merged { is_leader: true, .. }
         ) {
-            self.rare_fact(fact, now());
+            self.record_timeline_trace_event(fact, now());
         }
     }
 
-    fn rare_fact(&self, fact: &Fact, now: Instant) {
+    fn record_timeline_trace_event(&self, fact: &TraceEvent, now: Instant) {
         let name = self.lock().own_name();
         match fact {
-            Fact::BecameLeader { shard: ShardId::METADATA, term, .. } => {
-                self.event(now, EventKind::Election, format!("{name} leads Prophet, in term {term}"));
+            TraceEvent::BecameLeader { shard: ShardId::METADATA, term, .. } => {
+                self.record_event(now, EventKind::Election, format!("{name} leads Prophet, in term {term}"));
             }
-            Fact::BecameLeader { shard, .. } => {
+            TraceEvent::BecameLeader { shard, .. } => {
                 let mut state = self.lock();
-                if !state.split_off.remove(shard) {
+                if !state.new_split_shards.remove(shard) {
                     state.count(millis(now), Tally::Elections);
                 }
             }
             // Split and merge events omit the boundary key, which a viewer may not be allowed to read.
-            Fact::Split { left, right, .. } => {
-                self.lock().split_off.insert(right.id);
-                self.event(now, EventKind::Split, format!("{name} has split {} off {}", right.id, left.id));
+            TraceEvent::Split { left, right, .. } => {
+                self.lock().new_split_shards.insert(right.id);
+                self.record_event(now, EventKind::Split, format!("{name} has split {} off {}", right.id, left.id));
             }
-            Fact::Merged { left, right, .. } => {
-                self.event(now, EventKind::Merge, format!("{name} has merged {} into {}", right.id, left.id));
+            TraceEvent::Merged { left, right, .. } => {
+                self.record_event(now, EventKind::Merge, format!("{name} has merged {} into {}", right.id, left.id));
             }
-            &Fact::OperatorEnded { kind, is_done } => {
+            &TraceEvent::OperatorEnded { kind, is_done } => {
                 self.lock().count(millis(now), Tally::OperatorsEnded { kind, is_done });
             }
             // Omit the reason: it may contain a key, which a viewer may not be allowed to read.
-            Fact::Quarantined { shard, .. } => {
-                self.event(now, EventKind::Repair, format!("{name} has quarantined its replica of {shard}"));
+            TraceEvent::Quarantined { shard, .. } => {
+                self.record_event(now, EventKind::Repair, format!("{name} has quarantined its replica of {shard}"));
             }
-            Fact::Decision(kind, text) => match kind {
-                DecisionKind::Repair => self.event(now, EventKind::Repair, text.clone()),
-                DecisionKind::Move => self.event(now, EventKind::Move, text.clone()),
-                DecisionKind::Other => self.event(now, EventKind::Decision, text.clone()),
+            TraceEvent::Decision(kind, text) => match kind {
+                DecisionKind::Repair => self.record_event(now, EventKind::Repair, text.clone()),
+                DecisionKind::Move => self.record_event(now, EventKind::Move, text.clone()),
+                DecisionKind::Other => self.record_event(now, EventKind::Decision, text.clone()),
                 // Finished operators are counted by `Tally::OperatorsEnded` instead.
                 DecisionKind::OperatorEnd => {}
             },
@@ -203,7 +203,7 @@ impl Telemetry {
 
     /// Records a load sample of this node and summaries of the events counted since the previous one, and then drops
     /// old records.
-    pub fn sample(&self, now: Instant, unix_time: Duration, store: StoreId, sample: LoadSample) {
+    pub fn record_sample(&self, now: Instant, unix_time: Duration, store: StoreId, sample: LoadSample) {
         let mut state = self.lock();
         let now = millis(now);
         let epoch_ms = unix_time.as_millis() as i64 - now;
@@ -215,10 +215,10 @@ impl Telemetry {
         if let Some(run) = state.own_run() {
             run.info.store = store;
         }
-        state.split_off.clear();
+        state.new_split_shards.clear();
         let name = state.own_name();
         for (tally, (at, count)) in std::mem::take(&mut state.tallies) {
-            if let Some((kind, text)) = describe(tally, count, &name) {
+            if let Some((kind, text)) = summarize_tally(tally, count, &name) {
                 state.record_event(at, kind, text);
             }
         }
@@ -228,16 +228,16 @@ impl Telemetry {
 
     /// Returns the sequence number of the last record that this node has of each run.
     pub fn cursor(&self) -> TelemetryCursor {
-        self.lock().runs.iter().map(|(id, run)| (*id, run.last)).collect()
+        self.lock().runs.iter().map(|(id, run)| (*id, run.last_number)).collect()
     }
 
     /// Returns the first page of records after `cursor`, to be sent to a peer.
     pub fn page(&self, now: Instant, store: StoreId, cursor: &TelemetryCursor) -> TelemetryPage {
-        TelemetryPage { store, now: millis(now), runs: self.behind(cursor, PAGE_RECORDS_MAX) }
+        TelemetryPage { store, now: millis(now), runs: self.records_after(cursor, PAGE_RECORDS_MAX) }
     }
 
     /// Returns at most `limit` records after `cursor`, grouped by run.
-    pub fn behind(&self, cursor: &TelemetryCursor, mut limit: usize) -> Vec<(RunInfo, Vec<Record>)> {
+    pub fn records_after(&self, cursor: &TelemetryCursor, mut limit: usize) -> Vec<(RunInfo, Vec<Record>)> {
         let mut runs = Vec::new();
         for (id, run) in &self.lock().runs {
             let known = cursor.get(id).copied().unwrap_or_default();
@@ -256,16 +256,17 @@ impl Telemetry {
         let mut state = self.lock();
         let shift = millis(now).saturating_sub(page.now);
         for (info, records) in page.runs {
-            if state.own == Some(info.id) {
+            if state.own_run_id == Some(info.id) {
                 continue;
             }
             let store = info.store;
             let info = RunInfo { started: info.started.saturating_add(shift), ..info };
-            let run = state.runs.entry(info.id).or_insert(Run { info, last: 0, records: VecDeque::new() });
+            let run =
+                state.runs.entry(info.id).or_insert(RunRecords { info, last_number: 0, records: VecDeque::new() });
             run.info.store = run.info.store.max(store);
             for record in records {
-                if record.number > run.last {
-                    run.last = record.number;
+                if record.number > run.last_number {
+                    run.last_number = record.number;
                     run.records.push_back(Record { at: record.at.saturating_add(shift), ..record });
                 }
             }
@@ -278,14 +279,14 @@ impl Telemetry {
     }
 
     /// Returns the events of all nodes, oldest first.
-    pub fn events(&self) -> Vec<Event> {
+    pub fn events(&self) -> Vec<NodeEvent> {
         let state = self.lock();
         let mut events = Vec::new();
         for run in state.runs.values() {
             for record in &run.records {
                 if let Recorded::Event(kind, text) = &record.content {
                     let unix_ms = record.at.saturating_add(state.epoch_ms);
-                    events.push(Event { unix_ms, kind: *kind, text: text.clone(), node: run.info.name.clone() });
+                    events.push(NodeEvent { unix_ms, kind: *kind, text: text.clone(), node: run.info.name.clone() });
                 }
             }
         }
@@ -294,9 +295,9 @@ impl Telemetry {
     }
 }
 
-impl State {
-    fn own_run(&mut self) -> Option<&mut Run> {
-        self.runs.get_mut(&self.own?)
+impl TelemetryState {
+    fn own_run(&mut self) -> Option<&mut RunRecords> {
+        self.runs.get_mut(&self.own_run_id?)
     }
 
     fn own_name(&mut self) -> String {
@@ -320,8 +321,8 @@ impl State {
 
     fn record(&mut self, at: i64, content: Recorded) {
         if let Some(run) = self.own_run() {
-            run.last += 1;
-            run.records.push_back(Record { number: run.last, at, content });
+            run.last_number += 1;
+            run.records.push_back(Record { number: run.last_number, at, content });
         }
     }
 
@@ -344,7 +345,7 @@ impl State {
                 *until = (*until).max(*times.select_nth_unstable(place).1);
             }
         }
-        let own = self.own;
+        let own = self.own_run_id;
         self.runs.retain(|id, run| {
             run.records.retain(|record| dropped.get(&kind_of(record)).is_none_or(|until| record.at > *until));
             // Release spare capacity, since the run of a dead node may be kept for a single event.
@@ -356,7 +357,7 @@ impl State {
 
 /// Returns the event that summarizes `count` events of a tally on the node `name`, or `None` if all were recorded
 /// individually.
-fn describe(tally: Tally, count: u64, name: &str) -> Option<(EventKind, String)> {
+fn summarize_tally(tally: Tally, count: u64, name: &str) -> Option<(EventKind, String)> {
     let counted = |count: u64, noun: &str| format!("{count} {noun}{}", if count == 1 { "" } else { "s" });
     match tally {
         Tally::Elections => {
@@ -398,27 +399,27 @@ mod tests {
     }
 
     fn sample(telemetry: &Telemetry, seconds: u64) {
-        telemetry.sample(at(seconds), Duration::from_secs(seconds), StoreId(1), LoadSample::default());
+        telemetry.record_sample(at(seconds), Duration::from_secs(seconds), StoreId(1), LoadSample::default());
     }
 
     #[test]
     fn a_flood_of_one_kind_is_bounded_and_displaces_no_other() {
         let telemetry = node(1, at(0));
         for round in 1..=1000 {
-            (0..10).for_each(|_| telemetry.event(at(round * 5), EventKind::Move, "é".repeat(400)));
+            (0..10).for_each(|_| telemetry.record_event(at(round * 5), EventKind::Move, "é".repeat(400)));
             sample(&telemetry, round * 5);
         }
         let events = telemetry.events();
         assert_eq!((events.len(), events[0].kind), (EVENTS_MAX + 1, EventKind::Node));
         assert_eq!(events.last().unwrap().text, "node1 had 7 more move events, not listed here");
         assert!(events.iter().all(|event| event.text.len() <= TEXT_BYTES_MAX + "…".len()));
-        assert_eq!(telemetry.behind(&TelemetryCursor::new(), usize::MAX)[0].1.len(), events.len() + 720);
+        assert_eq!(telemetry.records_after(&TelemetryCursor::new(), usize::MAX)[0].1.len(), events.len() + 720);
     }
 
     #[test]
     fn records_pass_through_a_third_node_once_and_keep_their_age() {
         let (first, second, third) = (node(1, at(9000)), node(2, at(0)), node(3, at(0)));
-        first.event(at(9010), EventKind::Command, "drain".into());
+        first.record_event(at(9010), EventKind::Command, "drain".into());
         for _ in 0..2 {
             second.merge(at(50), first.page(at(9020), StoreId(1), &TelemetryCursor::new()));
             third.merge(at(7), second.page(at(60), StoreId(2), &third.cursor()));

@@ -2,7 +2,7 @@
 //!
 //! Invariants:
 //! - memory is bounded: a table keeps only its busiest names, and truncates long names (test
-//!   `the_busiest_are_found_among_many_and_forgotten_later`);
+//!   `busiest_names_are_found_among_many_and_expire`);
 //! - under load, most requests cost a single atomic addition, because only a sample of them is counted (by
 //!   construction).
 
@@ -20,7 +20,7 @@ use bytes::Bytes;
 
 use crate::{
     types::{Instant, ShardId},
-    wire::{Busy, ShardLoad, SlowRequest, Top},
+    wire::{ShardLoad, SlowRequest, Top, TopEntry},
 };
 
 /// Length of one counting period. A request is reported during the period in which it finishes, and during the next
@@ -29,9 +29,9 @@ const PERIOD: Duration = Duration::from_secs(10);
 /// Number of requests per period that are counted exactly. Later ones are sampled at a decreasing rate.
 const EXACT_REQUESTS: u64 = 1024;
 /// Lowest sampling rate: on average, at least one in this many requests is counted.
-const STRIDE_MAX: u64 = 128;
+const SAMPLING_STRIDE_MAX: u64 = 128;
 /// Requests of at least this many bytes are always counted, never sampled.
-const LONG_BYTES: u64 = 64 << 10;
+const LARGE_REQUEST_BYTES: u64 = 64 << 10;
 /// When a table reaches this many names, it is pruned to its busiest ones.
 const NAMES_MAX: usize = 1024;
 /// A pruned table keeps this many of the busiest names by request count, and as many by bytes.
@@ -43,11 +43,11 @@ const SLOW_REQUESTS_MAX: usize = 128;
 
 /// Request count and byte count for each name (a user, a client address or a key).
 #[derive(Clone, Default)]
-struct Table(BTreeMap<Bytes, (u64, u64)>);
+struct UsageTable(BTreeMap<Bytes, (u64, u64)>);
 
-impl Table {
+impl UsageTable {
     fn add(&mut self, name: &[u8], (requests, bytes): (u64, u64)) {
-        let name = shortened(name);
+        let name = truncate_name(name);
         if let Some(counts) = self.0.get_mut(name) {
             *counts = (counts.0 + requests, counts.1 + bytes);
             return;
@@ -58,65 +58,66 @@ impl Table {
         self.0.insert(Bytes::copy_from_slice(name), (requests, bytes));
     }
 
-    fn busiest(&self, count: usize) -> Table {
+    fn busiest(&self, count: usize) -> UsageTable {
         let mut all: Vec<_> = self.0.iter().map(|(name, counts)| (name.clone(), *counts)).collect();
         all.sort_by_key(|(_, (requests, _))| Reverse(*requests));
         let mut kept: BTreeMap<_, _> = all.iter().take(count).cloned().collect();
         all.sort_by_key(|(_, (_, bytes))| Reverse(*bytes));
         kept.extend(all.into_iter().take(count));
-        Table(kept)
+        UsageTable(kept)
     }
 }
 
-fn shortened(name: &[u8]) -> &[u8] {
+fn truncate_name(name: &[u8]) -> &[u8] {
     &name[..name.len().min(NAME_BYTES_MAX)]
 }
 
 #[derive(Default)]
-struct Period {
-    began: Instant,
+struct UsagePeriod {
+    started_at: Instant,
     /// The counts by user, by client address and by key, in this order.
-    tables: [Table; 3],
+    tables: [UsageTable; 3],
     /// Request count for each shard.
     shards: BTreeMap<ShardId, u64>,
 }
 
 #[derive(Default)]
-struct Counts {
-    current: Period,
-    before: Option<Period>,
-    slow: VecDeque<SlowRequest>,
-    slow_so_far: u64,
+struct UsageCounts {
+    current: UsagePeriod,
+    previous: Option<UsagePeriod>,
+    slow_requests: VecDeque<SlowRequest>,
+    next_slow_request_id: u64,
 }
 
-impl Counts {
+impl UsageCounts {
     /// Returns the time span that the current and the previous period cover.
     fn window(&self, now: Instant) -> Duration {
-        now.since(self.before.as_ref().unwrap_or(&self.current).began)
+        now.since(self.previous.as_ref().unwrap_or(&self.current).started_at)
     }
 }
 
 /// Tracks the busiest users, client addresses, keys and shards of a node, and its slow requests.
 #[derive(Default)]
-pub(crate) struct Usage {
+pub(crate) struct UsageTracker {
     /// Number of requests in the current period, including those that were not sampled.
-    seen: AtomicU64,
-    counts: Mutex<Counts>,
+    period_requests: AtomicU64,
+    counts: Mutex<UsageCounts>,
 }
 
-impl Usage {
-    fn lock(&self) -> MutexGuard<'_, Counts> {
+impl UsageTracker {
+    fn lock(&self) -> MutexGuard<'_, UsageCounts> {
         self.counts.lock().expect("no holder panics")
     }
 
     /// Locks the counts, and first starts a new period if the current one has expired.
-    fn lock_at(&self, now: Instant) -> MutexGuard<'_, Counts> {
+    fn lock_at(&self, now: Instant) -> MutexGuard<'_, UsageCounts> {
         let mut counts = self.lock();
-        let age = now.since(counts.current.began);
+        let age = now.since(counts.current.started_at);
         if age >= PERIOD {
-            let ended = std::mem::replace(&mut counts.current, Period { began: now, ..Period::default() });
-            counts.before = (age < 2 * PERIOD).then_some(ended);
-            self.seen.store(0, Relaxed);
+            let ended =
+                std::mem::replace(&mut counts.current, UsagePeriod { started_at: now, ..UsagePeriod::default() });
+            counts.previous = (age < 2 * PERIOD).then_some(ended);
+            self.period_requests.store(0, Relaxed);
         }
         counts
     }
@@ -125,8 +126,9 @@ impl Usage {
     /// request is sampled.
     #[inline]
     pub fn count(&self, now: Instant, names: [&[u8]; 3], bytes: u64, shard: impl FnOnce() -> Option<ShardId>) {
-        let number = self.seen.fetch_add(1, Relaxed);
-        let stride = if bytes >= LONG_BYTES { 1 } else { (number / EXACT_REQUESTS + 1).min(STRIDE_MAX) };
+        let number = self.period_requests.fetch_add(1, Relaxed);
+        let stride =
+            if bytes >= LARGE_REQUEST_BYTES { 1 } else { (number / EXACT_REQUESTS + 1).min(SAMPLING_STRIDE_MAX) };
         // Sample by a hash of the number. Taking every n-th request would always miss some of the clients that strictly
         // alternate.
         if (number.wrapping_mul(0x9E37_79B9_7F4A_7C15) >> 32).is_multiple_of(stride) {
@@ -143,39 +145,43 @@ impl Usage {
     }
 
     /// Adds a request to the slow log, and assigns it the next id.
-    pub fn add_slow(&self, request: SlowRequest) {
-        let (key, mut counts) = (Bytes::copy_from_slice(shortened(&request.key)), self.lock());
-        let id = counts.slow_so_far;
-        counts.slow_so_far += 1;
-        counts.slow.truncate(SLOW_REQUESTS_MAX - 1);
-        counts.slow.push_front(SlowRequest { id, key, ..request });
+    pub fn record_slow_request(&self, request: SlowRequest) {
+        let (key, mut counts) = (Bytes::copy_from_slice(truncate_name(&request.key)), self.lock());
+        let id = counts.next_slow_request_id;
+        counts.next_slow_request_id += 1;
+        counts.slow_requests.truncate(SLOW_REQUESTS_MAX - 1);
+        counts.slow_requests.push_front(SlowRequest { id, key, ..request });
     }
 
     /// Returns the logged slow requests, newest first.
-    pub fn slow(&self) -> Vec<SlowRequest> {
-        self.lock().slow.iter().cloned().collect()
+    pub fn slow_requests(&self) -> Vec<SlowRequest> {
+        self.lock().slow_requests.iter().cloned().collect()
     }
 
-    pub fn forget_slow(&self) {
-        self.lock().slow.clear();
+    pub fn clear_slow_requests(&self) {
+        self.lock().slow_requests.clear();
     }
 
     pub fn top(&self, now: Instant) -> Top {
         let counts = self.lock_at(now);
         let busiest = std::array::from_fn(|nth| {
             let mut table = counts.current.tables[nth].busiest(NAMES_KEPT);
-            let before = counts.before.iter().flat_map(|before| before.tables[nth].busiest(NAMES_KEPT).0);
+            let before = counts.previous.iter().flat_map(|before| before.tables[nth].busiest(NAMES_KEPT).0);
             before.for_each(|(name, counts)| table.add(&name, counts));
-            let busy = |(name, (requests, bytes))| Busy { name, requests, bytes };
+            let busy = |(name, (requests, bytes))| TopEntry { name, requests, bytes };
             table.busiest(NAMES_REPORTED).0.into_iter().map(busy).collect()
         });
-        Top { window: counts.window(now), busiest, slow: counts.slow.iter().take(NAMES_REPORTED).cloned().collect() }
+        Top {
+            window: counts.window(now),
+            busiest,
+            slow: counts.slow_requests.iter().take(NAMES_REPORTED).cloned().collect(),
+        }
     }
 
     pub fn shard_load(&self, now: Instant) -> ShardLoad {
         let counts = self.lock_at(now);
         let mut requests = counts.current.shards.clone();
-        for (shard, more) in counts.before.iter().flat_map(|before| &before.shards) {
+        for (shard, more) in counts.previous.iter().flat_map(|before| &before.shards) {
             *requests.entry(*shard).or_default() += more;
         }
         ShardLoad { window: counts.window(now), requests: requests.into_iter().collect() }
@@ -187,8 +193,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_busiest_are_found_among_many_and_forgotten_later() {
-        let (usage, now) = (Usage::default(), Instant::default());
+    fn busiest_names_are_found_among_many_and_expire() {
+        let (usage, now) = (UsageTracker::default(), Instant::default());
         for number in 0..400_000_u32 {
             let key = if number % 4 == 0 { b"hot".to_vec() } else { number.to_be_bytes().repeat(50) };
             usage.count(now, [b"", [b"a", b"b"][number as usize % 2], &key], 10, || Some(ShardId(1)));
@@ -196,7 +202,7 @@ mod tests {
         usage.count(now, [b"", b"c", b"long"], 1 << 30, || None);
         assert!(usage.lock().current.tables[2].0.len() <= NAMES_MAX);
         let [users, addresses, keys] = usage.top(now + PERIOD).busiest;
-        let requests = |all: &[Busy], name: &[u8]| all.iter().find(|busy| busy.name == name).unwrap().requests;
+        let requests = |all: &[TopEntry], name: &[u8]| all.iter().find(|busy| busy.name == name).unwrap().requests;
         assert!(users.is_empty() && keys.iter().all(|key| key.name.len() <= NAME_BYTES_MAX));
         assert!(requests(&addresses, b"a").abs_diff(200_000) < 20_000);
         assert!(requests(&keys, b"hot").abs_diff(100_000) < 15_000 && requests(&keys, b"long") == 1);

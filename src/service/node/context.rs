@@ -8,12 +8,12 @@ use std::{
 
 use tokio::sync::mpsc;
 
-use super::{NodeError, data::address_book::Saved, driver::watchdog::Watch};
+use super::{NodeError, data::address_book::SavedAddressBook, driver::watchdog::Watchdog};
 use crate::{
-    admission::Admission,
     config::Config,
     engine::{Engine, EngineError},
-    env::{Env, Restricted, SharedIdentity},
+    env::{Env, RestrictedNetwork, SharedIdentity},
+    fencing::Fencing,
     metrics::Metrics,
     migrate,
     mutex::lock,
@@ -30,9 +30,9 @@ pub(super) struct Context<E: Env> {
     pub identity: SharedIdentity,
     /// The store's engine, which also holds the node's own metadata rows.
     pub engine: Engine,
-    pub saved: Saved,
-    pub admission: Mutex<Admission>,
-    pub network: Restricted<E::Network>,
+    pub saved_address_book: SavedAddressBook,
+    pub fencing: Mutex<Fencing>,
+    pub network: RestrictedNetwork<E::Network>,
     pub router: Router<E>,
     pub metrics: Arc<Metrics>,
     /// The channel for fatal errors. Sending an error makes the node exit.
@@ -41,33 +41,33 @@ pub(super) struct Context<E: Env> {
 
 impl<E: Env> Context<E> {
     pub fn status(&self) -> &Arc<NodeStatus> {
-        self.router.node()
+        self.router.node_status()
     }
 
     pub fn address_book(&self) -> MutexGuard<'_, AddressBook> {
         self.router.address_book()
     }
 
-    pub fn admission(&self) -> MutexGuard<'_, Admission> {
-        lock(&self.admission)
+    pub fn fencing(&self) -> MutexGuard<'_, Fencing> {
+        lock(&self.fencing)
     }
 
     /// Updates whether the connection hello locks out unsupported builds. It does so while the address book lists a
     /// store in use whose last known build is older than [`ClusterVersion::OLDEST`].
-    pub fn update_hello(&self) {
-        self.identity.shut_out_old_builds(migrate::must_shut_out_old_builds(self.address_book().stores.values()));
+    pub fn update_old_build_lockout(&self) {
+        self.identity.set_lock_out_old_builds(migrate::must_lock_out_old_builds(self.address_book().stores.values()));
     }
 
     /// Persists the address book together with the current fencing state, if either has changed.
-    pub async fn save_memory(&self) -> Result<(), EngineError> {
-        let versions = self.admission().to_save();
+    pub async fn save_fencing_state(&self) -> Result<(), EngineError> {
+        let versions = self.fencing().to_saved();
         self.address_book().versions = versions.clone();
-        let book = self.address_book().essence();
-        let saved = self.saved.address_book().clone();
+        let book = self.address_book().persistent_part();
+        let saved = self.saved_address_book.address_book().clone();
         if book == saved {
             return Ok(());
         }
-        let before = self.identity.batches();
+        let before = self.identity.durable_batch_count();
         self.save_address_book().await?;
         // Do not announce a batch that only recorded the peers' versions. Peers persist each batch number that this
         // node announces, so idle nodes would keep each other writing.
@@ -79,18 +79,21 @@ impl<E: Env> Context<E> {
 
     /// Persists the address book.
     pub async fn save_address_book(&self) -> Result<(), EngineError> {
-        self.saved
-            .write(&self.env, &self.engine, Vec::new(), || (self.address_book().essence(), self.identity.get()))
+        self.saved_address_book
+            .write(&self.env, &self.engine, Vec::new(), || (self.address_book().persistent_part(), self.identity.get()))
             .await
     }
 
     /// Spawns `task`. If the task fails, the node exits with its error.
     pub fn spawn(&self, name: &'static str, task: impl Future<Output = Result<(), NodeError>> + Send + 'static) {
-        self.env.spawn(name, self.or_end(task));
+        self.env.spawn(name, self.exit_on_error(task));
     }
 
     /// Wraps `task` so that the node exits with its error if it fails.
-    fn or_end<F: Future<Output = Result<(), NodeError>>>(&self, task: F) -> impl Future<Output = ()> + use<E, F> {
+    fn exit_on_error<F: Future<Output = Result<(), NodeError>>>(
+        &self,
+        task: F,
+    ) -> impl Future<Output = ()> + use<E, F> {
         let fatal = self.fatal.clone();
         async move {
             if let Err(error) = task.await {
@@ -101,10 +104,10 @@ impl<E: Env> Context<E> {
     }
 
     /// Starts a watchdog that exits the node if a disk operation hangs. Returns the handle for registering operations.
-    pub fn watched(&self, name: &'static str) -> Watch {
-        let watch = Watch::default();
-        let task = watch.clone().watch(self.env.clone(), self.config.limits.disk_stall_max);
-        self.env.spawn_apart(name, self.or_end(task));
+    pub fn start_watchdog(&self, name: &'static str) -> Watchdog {
+        let watch = Watchdog::default();
+        let task = watch.clone().run(self.env.clone(), self.config.limits.disk_stall_max);
+        self.env.spawn_apart(name, self.exit_on_error(task));
         watch
     }
 }

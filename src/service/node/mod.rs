@@ -3,17 +3,17 @@
 //!
 //! Invariants:
 //! - the new incarnation is durable before the node sends the first byte (by construction);
-//! - a message from another node reaches the store, Prophet or a pending call only through [`inbound::admission`] (test
+//! - a message from another node reaches the store, Prophet or a pending call only through [`inbound::fencing`] (test
 //!   `strangers_are_refused_and_nothing_changes`);
 //! - a node that a running cluster has contacted never founds another cluster (check R);
-//! - the node exits if its disk fails or hangs, whereas corruption is handled by [`damage`] (test
+//! - the node exits if its disk fails or hangs, whereas corruption is handled by [`corruption`] (test
 //!   `a_read_that_hangs_is_noticed`, check `stopped`).
 
+mod accept_delay;
 mod context;
-mod damage;
+mod corruption;
 mod data;
 mod driver;
-mod first_clients;
 mod inbound;
 mod join;
 mod monitor;
@@ -21,17 +21,17 @@ mod start;
 mod store_tasks;
 
 #[doc(hidden)]
-pub use damage::take_back::{TakenBack, take_back};
+pub use corruption::take_back::{TakenBack, take_back};
 #[doc(hidden)]
-pub use data::folder::doubt_of_folder;
-pub use data::folder::{check_folder, is_own_file};
+pub use data::data_dir::data_dir_warning;
+pub use data::data_dir::{check_data_dir, is_own_file};
 pub use start::run;
 
 use crate::{
     config::Config,
-    engine::{BadRead, EngineError},
+    engine::{EngineError, FailedRead},
     env::ReadFault,
-    types::{ClusterVersion, OldCluster},
+    types::{ClusterVersion, UnsupportedVersion},
     wire::ProphetRefusal,
 };
 
@@ -59,7 +59,7 @@ pub enum NodeError {
     /// [`Self::Disk`].
     #[doc(hidden)]
     #[error("disk: {1}")]
-    BadFile(ReadFault, BadRead),
+    BadFile(ReadFault, FailedRead),
     /// The disk hangs: a driver turn has not finished within the given time (`limits.disk-stall-max`).
     #[error("disk: a turn has not ended for {0:?} (limits.disk-stall-max)")]
     DiskStalled(std::time::Duration),
@@ -68,27 +68,31 @@ pub enum NodeError {
     Identity(String),
     /// The store in this data directory was permanently removed from its cluster.
     #[error("{0}")]
-    Dismissed(String),
+    StoreRemoved(String),
     /// A file is corrupt, and other nodes have its data. The caller should restart the node immediately.
     #[error("disk: {why}")]
-    Damaged {
+    Corrupt {
         /// The message of the error that revealed the corruption.
         why: String,
         /// Whether the files were abandoned, so that the next start quarantines them and rejoins as a new store.
-        is_given_up: bool,
+        is_abandoned: bool,
     },
 }
 
 impl NodeError {
     /// Returns whether the store in this data directory was permanently removed from its cluster.
-    pub fn is_dismissal(&self) -> bool {
-        matches!(self, NodeError::Dismissed(_))
+    pub fn is_store_removed(&self) -> bool {
+        matches!(self, NodeError::StoreRemoved(_))
     }
 
     /// Creates the error for a store whose registration or heartbeat Prophet has rejected.
-    fn refused(cause: Option<ProphetRefusal>, why: &str) -> NodeError {
+    fn rejected_by_prophet(cause: Option<ProphetRefusal>, why: &str) -> NodeError {
         let text = format!("Prophet refuses: {why}");
-        if cause == Some(ProphetRefusal::StoreRemoved) { NodeError::Dismissed(text) } else { NodeError::Identity(text) }
+        if cause == Some(ProphetRefusal::StoreRemoved) {
+            NodeError::StoreRemoved(text)
+        } else {
+            NodeError::Identity(text)
+        }
     }
 
     fn disk(error: std::io::Error) -> NodeError {
@@ -99,23 +103,25 @@ impl NodeError {
 impl From<EngineError> for NodeError {
     fn from(error: EngineError) -> Self {
         match error {
-            EngineError::Format { .. } => NodeError::Start(error.to_string()),
-            EngineError::BadFile(fault, why) => NodeError::BadFile(fault, why),
+            EngineError::UnsupportedFormat { .. } => NodeError::Start(error.to_string()),
+            EngineError::CorruptFile(fault, why) => NodeError::BadFile(fault, why),
             // A mere read error also marks a value as corrupt, so this error does not prove that its bytes are wrong.
-            EngineError::DamagedValue(_) => NodeError::BadFile(
+            EngineError::CorruptValue(_) => NodeError::BadFile(
                 ReadFault::Unreadable,
-                BadRead { why: error.to_string(), is_zeroed: false, shard: None },
+                FailedRead { message: error.to_string(), is_zeroed: false, shard: None },
             ),
-            EngineError::Disk(_) | EngineError::Damaged(_) | EngineError::Cold(_) => NodeError::Disk(error.to_string()),
+            EngineError::Disk(_) | EngineError::CorruptRow(_) | EngineError::NotCached(_) => {
+                NodeError::Disk(error.to_string())
+            }
         }
     }
 }
 
-impl From<OldCluster> for NodeError {
-    fn from(old: OldCluster) -> Self {
+impl From<UnsupportedVersion> for NodeError {
+    fn from(old: UnsupportedVersion) -> Self {
         NodeError::Start(old.to_string())
     }
 }
 
 /// A signal that shuts a node down gracefully when it is raised.
-pub type Stop = crate::env::Signal;
+pub type StopSignal = crate::env::Signal;

@@ -10,75 +10,80 @@ use matrixkv_etcd::Layer;
 use tokio::sync::{Mutex as AsyncMutex, mpsc, oneshot, watch};
 
 use super::{
-    NodeError, NodeOptions, Stop,
+    NodeError, NodeOptions, StopSignal, accept_delay,
     context::Context,
-    damage::{
-        disk_requests::DiskRequests,
+    corruption::{
+        disk_requests::DiskRequestHandler,
         disk_state::DiskState,
-        keeper::{self, FolderKeeper},
+        keeper::{self, DataDirKeeper},
     },
     data::{
-        address_book::Saved,
-        damaged_files::DamagedFiles,
-        folder::{Folder, Membership, SharedFolder},
-        refusal,
+        address_book::SavedAddressBook,
+        corruption_files::CorruptionFiles,
+        data_dir::{DataDir, Membership, SharedDataDir},
+        fencing_errors,
     },
     driver::mailbox::{Mailbox, ProphetMailbox, StoreMailbox},
-    first_clients,
-    inbound::{admission::Gate, dedup::Dedup, dispatch::Dispatcher, forward::Forwarder, seal::Seal},
-    join::{copies, forming, mistakes, moves, peer_list, peers::Peers, prophet::ProphetTask, restore},
+    inbound::{dedup::Dedup, dispatch::Dispatcher, fencing::FencingGate, forward::Forwarder, seal::Seal},
+    join::{
+        address_change, forming, peer_list, peers::DialledPeers, prophet::ProphetTask, restore, setup_checks,
+        stale_copy,
+    },
     monitor::{
-        checkup::{self, Checkups},
+        health_report::{self, HealthReporter},
         isolation, rejoin, sampler,
     },
     store_tasks::{
         heartbeat::HeartbeatClient,
         store::{StoreTask, run_store},
-        users::Users,
+        users::PolicySync,
     },
 };
 use crate::{
-    access::Access,
+    access::AccessControl,
     config::Config,
-    env::{Channel, Env, Listen, Network, NetworkLimits, NetworkSetup, Raise, Restricted, SharedIdentity, within},
+    env::{
+        Channel, Env, ListenAddress, Network, NetworkLimits, NetworkSetup, RestrictedNetwork, SharedIdentity,
+        SignalSender, within,
+    },
     etcd,
-    front::{Front, Services},
+    gateway::{ClientServices, Gateway},
     http, log,
     metrics::Metrics,
     planted,
-    port::{self, Port, PortOwner, Protocol},
+    port::{self, Port, PortContext, Protocol},
     probe::probe,
     prophet, redis,
-    router::{Discovery, ProphetClient, Router, Rpc},
+    router::{DiscoveredMembers, ProphetClient, Router, Rpc},
     store,
-    types::{Fact, User},
-    watch::Issuer,
+    types::{TraceEvent, User},
+    watch::TokenIssuer,
 };
 
 /// The capacity of the queue for requests that this node sends to itself.
-const LOCAL_CALLS: usize = 16_384;
+const LOCAL_CALL_QUEUE_LEN: usize = 16_384;
 /// The timeout for transferring leaderships during shutdown.
-const HAND_OVER: Duration = Duration::from_secs(2);
+const LEADER_TRANSFER_TIMEOUT: Duration = Duration::from_secs(2);
 /// The timeout for finishing in-flight client requests during shutdown.
-const DRAIN: Duration = port::GRACE.saturating_add(Duration::from_secs(1));
+const DRAIN_TIMEOUT: Duration = port::SHUTDOWN_GRACE.saturating_add(Duration::from_secs(1));
 /// The shutdown timeout for sending the last responses to other nodes, and for those nodes to close their connections.
-const GOODBYE: Duration = Duration::from_secs(6);
+const DISCONNECT_TIMEOUT: Duration = Duration::from_secs(6);
 /// The interval at which a starting node is checked for readiness.
-const LOOK_WHETHER_READY: Duration = Duration::from_millis(100);
+const READY_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The interval at which a stopping node retries and checks its leadership transfers.
-const POLL: Duration = Duration::from_millis(20);
+const SHUTDOWN_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Runs a node until `stop` is raised or a fatal error occurs.
-pub async fn run<E: Env>(env: E, options: NodeOptions, stop: Stop) -> Result<(), NodeError> {
+pub async fn run<E: Env>(env: E, options: NodeOptions, stop: StopSignal) -> Result<(), NodeError> {
     let config = options.config.clone();
-    run_to_end(env, options, stop).await.map_err(|error| refusal::warn_of_founding(&config, error))
+    run_until_exit(env, options, stop).await.map_err(|error| fencing_errors::add_founding_warning(&config, error))
 }
 
-async fn run_to_end<E: Env>(env: E, options: NodeOptions, stop: Stop) -> Result<(), NodeError> {
+async fn run_until_exit<E: Env>(env: E, options: NodeOptions, stop: StopSignal) -> Result<(), NodeError> {
     let (fatal, mut failed) = mpsc::channel(16);
-    let (delay, delayed) = (options.config.shutdown_delay, Raise::new());
+    let (delay, delayed) = (options.config.shutdown_delay, SignalSender::new());
     let closing = if delay.is_zero() { stop.clone() } else { delayed.signal() };
-    let mut keeper = FolderKeeper::new(&env, &options.config);
+    let mut keeper = DataDirKeeper::new(&env, &options.config);
     let Some(folder) = keeper.open(options.build, &stop).await? else { return Ok(()) };
     let mut node = Node::start(env, options, folder, &keeper, closing, fatal).await?;
     let (context, disk_state) = (node.context.clone(), node.disk_state.clone());
@@ -91,9 +96,9 @@ async fn run_to_end<E: Env>(env: E, options: NodeOptions, stop: Stop) -> Result<
     tokio::select! {
         biased;
         Some(error) = failed.recv() => {
-            copies::save_refusal(&context, &error).await;
+            stale_copy::save_fence_reason(&context, &error).await;
             // Deciding what to do about corruption takes a while. The node keeps forwarding requests in the meantime.
-            let _ = report_failure.send(keeper::failure(&context, &disk_state, error)?);
+            let _ = report_failure.send(keeper::corruption_event(&context, &disk_state, error)?);
             tokio::select! {
                 biased;
                 Some(error) = ended.recv() => Err(error),
@@ -109,8 +114,8 @@ async fn run_to_end<E: Env>(env: E, options: NodeOptions, stop: Stop) -> Result<
                 within(&node.context.env, delay, failed.recv()).await;
                 delayed.raise();
             }
-            node.wind_down().await;
-            copies::save_last_versions(&context).await;
+            node.shut_down().await;
+            stale_copy::save_last_versions(&context).await;
             Ok(())
         }
     }
@@ -123,37 +128,37 @@ struct Node<E: Env> {
     prophet: ProphetMailbox<E>,
     disk_state: Arc<DiskState>,
     /// Receives a message once the client APIs have responded to their last request.
-    served: mpsc::Receiver<()>,
+    clients_drained: mpsc::Receiver<()>,
     /// Prophet's members and leader, if this node is a member.
-    discovered: watch::Receiver<Discovery>,
-    layer: Arc<Layer>,
+    discovered: watch::Receiver<DiscoveredMembers>,
+    etcd_layer: Arc<Layer>,
 }
 
 impl<E: Env> Node<E> {
     async fn start(
         env: E,
         options: NodeOptions,
-        mut folder: Folder,
-        keeper: &FolderKeeper<E>,
-        stop: Stop,
+        mut folder: DataDir,
+        keeper: &DataDirKeeper<E>,
+        stop: StopSignal,
         fatal: mpsc::Sender<NodeError>,
     ) -> Result<Node<E>, NodeError> {
         let NodeOptions { mut config, http_address, build } = options;
         // A member stays a member until it is explicitly removed. Otherwise shortening `peers` could cost Prophet its
         // quorum.
         config.prophet.prophet_node |= matches!(folder.record.membership, Membership::Member(_));
-        copies::skip_disowned(&env, &config, &mut folder).await?;
+        stale_copy::skip_disowned_incarnations(&env, &config, &mut folder).await?;
         let identity = folder.identity();
         log::info!(name = config.prophet.name, identity = ?identity.get(), "starting");
-        let api_port = open(&env, Protocol::Http, &http_address).await?;
+        let api_port = open_port(&env, Protocol::Http, &http_address).await?;
         config.http_address = Some(http_address.clone());
-        let redis_port = open_if_set(&env, Protocol::Redis, config.redis_addr.as_deref()).await?;
-        let etcd_port = open_if_set(&env, Protocol::Etcd, config.etcd_addr.as_deref()).await?;
-        let monitor_port = open_if_set(&env, Protocol::Monitor, config.monitor_addr.as_deref()).await?;
+        let redis_port = open_optional_port(&env, Protocol::Redis, config.redis_addr.as_deref()).await?;
+        let etcd_port = open_optional_port(&env, Protocol::Etcd, config.etcd_addr.as_deref()).await?;
+        let monitor_port = open_optional_port(&env, Protocol::Monitor, config.monitor_addr.as_deref()).await?;
         let (network, events) =
             env.network(network_setup(&config, &identity)).await.map_err(|e| NodeError::Start(e.to_string()))?;
-        let network = Restricted::new(network);
-        let (local, local_calls) = mpsc::channel(LOCAL_CALLS);
+        let network = RestrictedNetwork::new(network);
+        let (local, local_calls) = mpsc::channel(LOCAL_CALL_QUEUE_LEN);
         let rpc = Rpc::new(env.clone(), network.clone(), config.addr_advertise_client.clone(), local);
         let address_book = Arc::new(Mutex::new(folder.address_book.clone()));
         let prophet = ProphetClient::new(
@@ -164,26 +169,27 @@ impl<E: Env> Node<E> {
             discovery_urls(&config),
         );
         let router = Router::new(env.clone(), rpc.clone(), prophet.clone(), address_book.clone(), &config);
-        router.node().upgrade.begin(build, config.hold_upgrade);
+        router.node_status().upgrade.begin(build, config.hold_upgrade);
         let is_forming = folder.is_forming;
         if is_forming {
             if config.waits_for_replicas {
-                router.node().refuse_reads_too(env.now());
+                router.node_status().refuse_reads_too(env.now());
             }
-            router.node().refuse_writes(forming::NOT_JOINED);
+            router.node_status().refuse_writes(forming::NOT_JOINED_REASON);
         }
-        let (own_versions, asked) = (folder.record.versions.clone(), Raise::new());
+        let (own_versions, asked) = (folder.record.versions.clone(), SignalSender::new());
         let clock = env.clone();
-        let access = Access::new(&config.security, folder.known_users());
-        let access = Arc::new(access.of(router.node().clone(), move || clock.unix_time()));
+        let access = AccessControl::new(&config.security, folder.known_users());
+        let access = Arc::new(access.with_node(router.node_status().clone(), move || clock.unix_time()));
         let metrics = Arc::<Metrics>::default();
         let browsers = port::BrowserGuard::new(&config, Some(access.clone()));
-        let services = Services::new(router.clone(), &config.limits, access.clone(), metrics.clone(), stop.clone());
+        let services =
+            ClientServices::new(router.clone(), &config.limits, access.clone(), metrics.clone(), stop.clone());
         let issuers = services.watches.issuers.clone();
-        issuers.set_own(own_versions.iter().map(|own| Issuer::of(folder.record.node, own.incarnation)).collect());
+        issuers.set_own(own_versions.iter().map(|own| TokenIssuer::new(folder.record.node, own.incarnation)).collect());
         let disk_state = Arc::new(DiskState::new(folder.prophet.clone()));
-        let admission = Mutex::new(folder.admission(&config));
-        let saved = Saved::new(folder.address_book.clone());
+        let fencing = Mutex::new(folder.new_fencing(&config));
+        let saved_address_book = SavedAddressBook::new(folder.address_book.clone());
         let (engine, policy) = (folder.engine.clone(), folder.policy.clone());
         let folder = Arc::new(AsyncMutex::new(folder));
         let (store, prophet): (StoreMailbox<E>, ProphetMailbox<E>) =
@@ -194,8 +200,8 @@ impl<E: Env> Node<E> {
             build,
             identity,
             engine,
-            saved,
-            admission,
+            saved_address_book,
+            fencing,
             network,
             router,
             metrics,
@@ -204,16 +210,16 @@ impl<E: Env> Node<E> {
         // Publish before any task runs, so that no scrub reads the corrupt page that the marker refers to.
         keeper.publish(&context, &disk_state);
         if let Some(users) = access.users() {
-            context.env.observe(&Fact::UsersKnown { hash: User::hash_all(&users) });
+            context.env.observe(&TraceEvent::UsersApplied { hash: User::hash_all(&users) });
         }
-        let users = Users::new(context.clone(), access.clone(), policy);
-        let moved = moves::begin(&context, &folder).await?;
+        let users = PolicySync::new(context.clone(), access.clone(), policy);
+        let moved = address_change::restrict_if_moved(&context, &folder).await?;
         sampler::start(&context);
-        let (contact, contacted) = watch::channel(None);
+        let (cluster_contact, contacted) = watch::channel(None);
         let client = HeartbeatClient {
             context: context.clone(),
             store: store.clone(),
-            folder: folder.clone(),
+            data_dir: folder.clone(),
             users: users.clone(),
         };
         let (discovery, discovered) = {
@@ -221,7 +227,7 @@ impl<E: Env> Node<E> {
             watch::channel(restore::begin(
                 &context,
                 &folder,
-                client.first_info(folder.record.store, folder.record.version),
+                client.initial_store_info(folder.record.store, folder.record.version),
             )?)
         };
         let seal = Seal {
@@ -232,40 +238,42 @@ impl<E: Env> Node<E> {
             discovered: discovered.clone(),
         };
         let seal_of_calls = seal.clone();
-        rpc.call_prophet_locally_while(move || seal_of_calls.is_on());
+        rpc.call_prophet_locally_while(move || seal_of_calls.is_sealed());
         let (env, limits) = (context.env.clone(), context.config.limits.clone());
         let (transactions, watches) = (services.transactions.clone(), services.watches.clone());
-        let cuts = services.cuts.clone();
-        let front = Front::over(env, services, &limits);
-        let layer = etcd::layer(&front, &context.router, &context.config);
-        let (peers, cursors, may_start) = (Peers::default(), Arc::<redis::Cursors>::default(), asked.signal());
+        let consistent_snapshots = services.snapshots.clone();
+        let gateway = Gateway::from_services(env, services, &limits);
+        let etcd_layer = etcd::new_layer(&gateway, &context.router, &context.config);
+        let (peers, cursors, may_start) =
+            (DialledPeers::default(), Arc::<redis::ScanCursors>::default(), asked.signal());
         let disk_requests =
-            DiskRequests { context: context.clone(), disk_state: disk_state.clone(), store: store.clone() };
-        let checkups = Checkups { context: context.clone(), store: store.clone(), prophet: prophet.clone() };
+            DiskRequestHandler { context: context.clone(), disk_state: disk_state.clone(), store: store.clone() };
+        let health_reporter =
+            HealthReporter { context: context.clone(), store: store.clone(), prophet: prophet.clone() };
         let dispatcher = Dispatcher {
             context: context.clone(),
             store: store.clone(),
             prophet: prophet.clone(),
             peers: peers.clone(),
             disk_requests: disk_requests.clone(),
-            checkups: checkups.clone(),
+            health_reporter: health_reporter.clone(),
             users,
             transactions: transactions.clone(),
             watches,
-            cuts,
+            consistent_snapshots,
             cursors: cursors.clone(),
-            contact,
-            gate: Gate::new(context.clone(), issuers),
+            cluster_contact,
+            fencing_gate: FencingGate::new(context.clone(), issuers),
             seal,
             dedup: Dedup::default(),
             forwarder: Forwarder::new(context.clone()),
-            layer: layer.clone(),
+            etcd_layer: etcd_layer.clone(),
             discovered: discovered.clone(),
         };
         context.env.spawn("dispatch", dispatcher.run(events, local_calls));
         let watch = peers.clone().watch(context.env.clone(), context.network.clone(), address_book);
         context.env.spawn("judge peers", watch);
-        let ask = clear_start(context.clone(), folder.clone(), peers, moved, discovered.clone(), asked);
+        let ask = run_startup_checks(context.clone(), folder.clone(), peers, moved, discovered.clone(), asked);
         context.spawn("ask whether this is an old copy", ask);
         if context.config.prophet.prophet_node {
             serve_discovery(&context, &discovered, stop.clone()).await?;
@@ -273,34 +281,36 @@ impl<E: Env> Node<E> {
             let task = ProphetTask {
                 context: context.clone(),
                 prophet: prophet.clone(),
-                folder: folder.clone(),
+                data_dir: folder.clone(),
                 may_start: may_start.clone(),
-                contact: contacted,
+                cluster_contact: contacted,
                 discovery,
-                watch: context.watched("Prophet's disk"),
+                watchdog: context.start_watchdog("Prophet's disk"),
             };
             context.spawn("prophet", task.run(inbox));
         }
         let task = StoreTask {
             client,
             disk_requests,
-            checkups,
+            health_reporter,
             transactions,
             disk_state: disk_state.clone(),
-            mark: keeper.mark().cloned(),
+            corruption_marker: keeper.marker().cloned(),
             may_start: may_start.clone(),
         };
         context.spawn("store", run_store(task));
         if is_forming {
-            context.spawn("wait for replicas", forming::wait(context.clone()));
+            context.spawn("wait for replicas", forming::wait_until_formed(context.clone()));
         }
-        mistakes::doubt(&context, "addresses", context.config.address_doubt.as_deref());
+        setup_checks::set_warning(&context, "addresses", context.config.address_doubt.as_deref());
         if !context.config.peers.is_empty() {
-            context.env.spawn("watch the peers", mistakes::watch_peers(context.clone(), prophet.clone(), may_start));
+            context
+                .env
+                .spawn("watch the peers", setup_checks::watch_peers(context.clone(), prophet.clone(), may_start));
         }
         context.env.spawn("rejoin", rejoin::watch(context.clone()));
         context.env.spawn("isolation", isolation::watch(context.router.clone()));
-        let owner = PortOwner {
+        let owner = PortContext {
             limits,
             status: context.status().clone(),
             metrics: context.metrics.clone(),
@@ -308,64 +318,64 @@ impl<E: Env> Node<E> {
             stop: stop.clone(),
         };
         if let Some(port) = monitor_port {
-            let (owner, routes) = (owner.clone(), http::monitor(front.clone()));
+            let (owner, routes) = (owner.clone(), http::monitor(gateway.clone()));
             context.env.spawn("monitoring", async move { port.serve_routes(&owner, routes).await });
         }
-        let (done, served) = mpsc::channel(1);
+        let (done, clients_drained) = mpsc::channel(1);
         let config = context.config.clone();
-        let served_layer = layer.clone();
-        let started = first_clients::wait(context.clone(), stop.clone());
+        let served_layer = etcd_layer.clone();
+        let started = accept_delay::wait_until_accepting(context.clone(), stop.clone());
         context.env.spawn("clients", async move {
             started.await;
             let redis = async {
                 if let Some(port) = redis_port {
-                    redis::serve(front.clone(), port, &owner, &config, cursors).await;
+                    redis::serve(gateway.clone(), port, &owner, &config, cursors).await;
                 }
             };
             let etcd = async {
                 if let Some(port) = etcd_port {
-                    etcd::serve(front.clone(), port, &owner, served_layer.clone()).await;
+                    etcd::serve(gateway.clone(), port, &owner, served_layer.clone()).await;
                 }
             };
-            let leases = etcd::supervise(&front, &served_layer);
-            join4(http::serve(front.clone(), api_port, &owner), redis, etcd, leases).await;
+            let leases = etcd::supervise(&gateway, &served_layer);
+            join4(http::serve(gateway.clone(), api_port, &owner), redis, etcd, leases).await;
             // The receiver is gone if the shutdown has timed out.
             let _ = done.send(()).await;
         });
         let scheme = if context.config.security.has_tls() { "https" } else { "http" };
         let console = format!("{scheme}://{}/ui/", context.config.console_address().unwrap_or(http_address));
         context.env.spawn("first ready", log_when_ready(context.env.clone(), context.router.clone(), console));
-        Ok(Node { context, store, prophet, disk_state, served, discovered, layer })
+        Ok(Node { context, store, prophet, disk_state, clients_drained, discovered, etcd_layer })
     }
 
     /// Transfers leaderships and finishes in-flight requests. No flush is needed, because every acknowledged write is
     /// already durable.
-    async fn wind_down(&mut self) {
+    async fn shut_down(&mut self) {
         log::info!("stopping");
-        probe!(Upgrades, self.store.waiting() > 0, "a node shuts down gracefully while requests wait");
+        probe!(Upgrades, self.store.pending_count() > 0, "a node shuts down gracefully while requests wait");
         let handed_over = async {
             // Send the order even if this node leads nothing, so that it accepts no new leadership. Repeat it, because
             // a leader may find no recently responsive follower, and a transfer may fail.
             loop {
-                self.prophet.send(prophet::Input::KeepHandingOver);
-                self.store.send(store::Input::KeepHandingOver);
-                if !self.leads_prophet_with_others() && !self.context.router.leads_with_others().await {
+                self.prophet.send(prophet::Input::RetryLeaderTransfer);
+                self.store.send(store::Input::RetryLeaderTransfers);
+                if !self.can_transfer_prophet_leader() && !self.context.router.has_transferable_leadership().await {
                     break;
                 }
-                self.context.env.sleep(POLL).await;
+                self.context.env.sleep(SHUTDOWN_POLL_INTERVAL).await;
             }
         };
-        within(&self.context.env, HAND_OVER, handed_over).await;
+        within(&self.context.env, LEADER_TRANSFER_TIMEOUT, handed_over).await;
         // The sequencers of the etcd keyspaces follow shard leadership, so hand them over only after the leaderships
         // have moved.
-        within(&self.context.env, DRAIN, join(self.served.recv(), self.layer.hand_over())).await;
+        within(&self.context.env, DRAIN_TIMEOUT, join(self.clients_drained.recv(), self.etcd_layer.hand_over())).await;
         planted!(LeaveWithoutGoodbye, return);
         // Other nodes may not know yet that the leaderships have moved.
-        within(&self.context.env, GOODBYE, self.context.network.leave()).await;
+        within(&self.context.env, DISCONNECT_TIMEOUT, self.context.network.leave()).await;
     }
 
     /// Returns whether this node leads Prophet and another voter could take over.
-    fn leads_prophet_with_others(&self) -> bool {
+    fn can_transfer_prophet_leader(&self) -> bool {
         let known = self.discovered.borrow();
         let has_successor = known.members.iter().any(|member| member.voter && member.id != known.leader);
         has_successor && known.is_led_by(self.context.identity.get().node)
@@ -374,20 +384,20 @@ impl<E: Env> Node<E> {
 
 /// Runs the startup checks, and raises `may_start` once they pass: the node has decided which addresses it may dial, no
 /// restore is pending, and no peer has reported that the data directory is a stale copy.
-async fn clear_start<E: Env>(
+async fn run_startup_checks<E: Env>(
     context: Arc<Context<E>>,
-    folder: SharedFolder,
-    peers: Peers,
-    moved: Option<moves::Move>,
-    discovered: watch::Receiver<Discovery>,
-    may_start: Raise,
+    folder: SharedDataDir,
+    peers: DialledPeers,
+    moved: Option<address_change::PendingMove>,
+    discovered: watch::Receiver<DiscoveredMembers>,
+    may_start: SignalSender,
 ) -> Result<(), NodeError> {
     let prepared = async {
         if let Some(moved) = moved {
             moved.decide(&context, &folder).await?;
         }
         if context.network.allowed().is_set() {
-            context.spawn("keep the allow-list", moves::keep(context.clone(), discovered));
+            context.spawn("keep the allow-list", address_change::maintain_allow_list(context.clone(), discovered));
         }
         restore::wait(&context).await
     };
@@ -396,22 +406,23 @@ async fn clear_start<E: Env>(
         std::mem::forget(may_start);
         return Err(error);
     }
-    copies::ask(context, peers, may_start).await;
+    stale_copy::check_with_peers(context, peers, may_start).await;
     Ok(())
 }
 
 /// Starts the HTTP server at Prophet's client URL, and the health survey that runs while this node leads Prophet.
 async fn serve_discovery<E: Env>(
     context: &Arc<Context<E>>,
-    discovered: &watch::Receiver<Discovery>,
-    stop: Stop,
+    discovered: &watch::Receiver<DiscoveredMembers>,
+    stop: StopSignal,
 ) -> Result<(), NodeError> {
     let discovered = discovered.clone();
-    context.env.spawn("survey", checkup::survey(context.clone(), discovered.clone()));
-    let (own, had_cluster) = (context.clone(), DamagedFiles::new(&context.env, &context.config).has_files_aside()?);
+    context.env.spawn("survey", health_report::export_cluster_health(context.clone(), discovered.clone()));
+    let (own, had_cluster) =
+        (context.clone(), CorruptionFiles::new(&context.env, &context.config).has_quarantined_files()?);
     let node = context.clone();
-    let members = move || moves::without_old_addresses(&node, discovered.borrow().clone());
-    let app = http::discovery(members, move || peer_list::standing(&own, had_cluster));
+    let members = move || address_change::without_old_addresses(&node, discovered.borrow().clone());
+    let app = http::discovery(members, move || peer_list::own_bootstrap_status(&own, had_cluster));
     let address = context.config.client_url_bind_address();
     let served = port::serve_tool(&context.env, &address, app, &context.config, stop).await;
     context.env.spawn("discovery", served.map_err(|error| NodeError::Start(error.to_string()))?);
@@ -421,20 +432,24 @@ async fn serve_discovery<E: Env>(
 /// Waits until the node is ready, then logs the startup time and the URL of the web console.
 async fn log_when_ready<E: Env>(env: E, router: Router<E>, console: String) {
     let began = env.now();
-    let is_stray = || router.node().check_peers().is_some_and(|check| check.is_needed);
-    while router.ready().is_err() || router.node().why_no_writes().is_some() || is_stray() {
-        env.sleep(LOOK_WHETHER_READY).await;
+    let is_stray = || router.node_status().check_peers().is_some_and(|check| check.is_required);
+    while router.ready().is_err() || router.node_status().why_writes_refused().is_some() || is_stray() {
+        env.sleep(READY_POLL_INTERVAL).await;
     }
     log::info!(console, "ready after {:.1?}", env.now().since(began));
 }
 
-async fn open<E: Env>(env: &E, protocol: Protocol, address: &str) -> Result<Port<E>, NodeError> {
+async fn open_port<E: Env>(env: &E, protocol: Protocol, address: &str) -> Result<Port<E>, NodeError> {
     Port::open(env, protocol, address).await.map_err(|error| NodeError::Start(error.to_string()))
 }
 
-async fn open_if_set<E: Env>(env: &E, protocol: Protocol, address: Option<&str>) -> Result<Option<Port<E>>, NodeError> {
+async fn open_optional_port<E: Env>(
+    env: &E,
+    protocol: Protocol,
+    address: Option<&str>,
+) -> Result<Option<Port<E>>, NodeError> {
     let Some(address) = address else { return Ok(None) };
-    open(env, protocol, address).await.map(Some)
+    open_port(env, protocol, address).await.map(Some)
 }
 
 /// Returns the client URLs at which to discover Prophet's members. A member uses only its own URL.
@@ -448,12 +463,12 @@ fn discovery_urls(config: &Config) -> Vec<String> {
 
 fn network_setup(config: &Config, identity: &SharedIdentity) -> NetworkSetup {
     let mut listen = vec![
-        Listen { address: config.addr_raft.clone(), channels: vec![Channel::Raft, Channel::Bulk] },
-        Listen { address: config.addr_client.clone(), channels: vec![Channel::Client] },
+        ListenAddress { address: config.addr_raft.clone(), channels: vec![Channel::Raft, Channel::Bulk] },
+        ListenAddress { address: config.addr_client.clone(), channels: vec![Channel::Client] },
     ];
     if config.prophet.prophet_node {
-        listen.push(Listen { address: config.prophet.rpc_addr.clone(), channels: vec![Channel::Prophet] });
-        listen.push(Listen { address: config.peer_bind_address(), channels: vec![Channel::Member] });
+        listen.push(ListenAddress { address: config.prophet.rpc_addr.clone(), channels: vec![Channel::Prophet] });
+        listen.push(ListenAddress { address: config.peer_bind_address(), channels: vec![Channel::Member] });
     }
     NetworkSetup { identity: identity.clone(), listen, limits: NetworkLimits::from(&config.limits) }
 }

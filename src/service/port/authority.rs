@@ -6,27 +6,27 @@
 //! therefore stay valid.
 
 /// Index of `:authority` in HPACK's static table.
-const AUTHORITY: u64 = 1;
+const AUTHORITY_INDEX: u64 = 1;
 /// The header name `:authority`, as plain text and Huffman-encoded.
-const NAMES: [&[u8]; 2] = [b":authority", &[0xb8, 0x3b, 0x53, 0x39, 0xec, 0x32, 0x7d, 0x7f]];
+const AUTHORITY_NAMES: [&[u8]; 2] = [b":authority", &[0xb8, 0x3b, 0x53, 0x39, 0xec, 0x32, 0x7d, 0x7f]];
 /// The byte that overwrites the value: the letter X as plain text, and its Huffman code, which is exactly eight bits
 /// long.
-const FILLERS: [u8; 2] = [b'X', 0xfc];
+const FILLER_BYTES: [u8; 2] = [b'X', 0xfc];
 
 /// What an HPACK integer encodes.
 #[derive(Clone, Copy)]
 enum Integer {
     /// An integer with no string after it: the table index of a complete field, or a size update of the dynamic table.
-    Alone,
+    Standalone,
     /// The table index of a header name, or zero if the name follows as a literal.
     NameIndex,
     /// The length of a string literal.
-    Length(Text),
+    Length(StringLiteral),
 }
 
 /// Properties of the HPACK string literal that is being parsed.
 #[derive(Clone, Copy)]
-struct Text {
+struct StringLiteral {
     is_name: bool,
     is_huffman: bool,
     /// For a name, whether it matches `:authority` so far. For a value, whether its name was `:authority`.
@@ -36,7 +36,7 @@ struct Text {
 /// The state of the HPACK parser (RFC 7541, section 6). It validates nothing, because `h2` rejects malformed header
 /// blocks.
 #[derive(Clone, Copy, Default)]
-enum Position {
+enum HpackState {
     #[default]
     Field,
     /// Expecting the length of a string literal.
@@ -44,39 +44,41 @@ enum Position {
     /// Reading the continuation bytes of an integer.
     Integer { kind: Integer, value: u64, shift: u32 },
     /// Reading a string literal, with the number of bytes that remain.
-    Text(Text, u64),
+    StringLiteral(StringLiteral, u64),
 }
 
 #[derive(Default)]
-pub(super) struct Authority(Position);
+pub(super) struct AuthorityRewriter(HpackState);
 
-impl Authority {
+impl AuthorityRewriter {
     /// Consumes the next bytes of a header block, and overwrites any `:authority` value in them.
     pub fn overwrite(&mut self, block: &mut [u8]) {
         for byte in block {
             self.0 = match self.0 {
-                Position::Field => match *byte {
-                    0x80.. => integer(Integer::Alone, *byte, 7),
-                    0x40.. => integer(Integer::NameIndex, *byte, 6),
-                    0x20.. => integer(Integer::Alone, *byte, 5),
-                    _ => integer(Integer::NameIndex, *byte, 4),
+                HpackState::Field => match *byte {
+                    0x80.. => start_integer(Integer::Standalone, *byte, 7),
+                    0x40.. => start_integer(Integer::NameIndex, *byte, 6),
+                    0x20.. => start_integer(Integer::Standalone, *byte, 5),
+                    _ => start_integer(Integer::NameIndex, *byte, 4),
                 },
-                Position::String { is_name, is_authority } => {
-                    integer(Integer::Length(Text { is_name, is_huffman: *byte >= 0x80, is_authority }), *byte, 7)
-                }
-                Position::Integer { kind, value, shift } => {
+                HpackState::String { is_name, is_authority } => start_integer(
+                    Integer::Length(StringLiteral { is_name, is_huffman: *byte >= 0x80, is_authority }),
+                    *byte,
+                    7,
+                ),
+                HpackState::Integer { kind, value, shift } => {
                     let value = value.saturating_add(u64::from(*byte & 0x7f) << shift);
-                    let more = Position::Integer { kind, value, shift: (shift + 7).min(56) };
+                    let more = HpackState::Integer { kind, value, shift: (shift + 7).min(56) };
                     if *byte >= 0x80 { more } else { after_integer(kind, value) }
                 }
-                Position::Text(mut text, left) => {
+                HpackState::StringLiteral(mut text, left) => {
                     if text.is_authority && text.is_name {
-                        let name = NAMES[usize::from(text.is_huffman)];
+                        let name = AUTHORITY_NAMES[usize::from(text.is_huffman)];
                         text.is_authority = name[name.len() - left as usize] == *byte;
                     } else if text.is_authority {
-                        *byte = FILLERS[usize::from(text.is_huffman)];
+                        *byte = FILLER_BYTES[usize::from(text.is_huffman)];
                     }
-                    in_text(text, left - 1)
+                    continue_literal(text, left - 1)
                 }
             };
         }
@@ -84,28 +86,28 @@ impl Authority {
 }
 
 /// Returns the parser state after `first`, the first byte of an integer with a prefix of `bits` bits.
-fn integer(kind: Integer, first: u8, bits: u32) -> Position {
+fn start_integer(kind: Integer, first: u8, bits: u32) -> HpackState {
     let all = (1 << bits) - 1;
     let value = u64::from(first) & all;
-    if value == all { Position::Integer { kind, value, shift: 0 } } else { after_integer(kind, value) }
+    if value == all { HpackState::Integer { kind, value, shift: 0 } } else { after_integer(kind, value) }
 }
 
-fn after_integer(kind: Integer, value: u64) -> Position {
+fn after_integer(kind: Integer, value: u64) -> HpackState {
     match kind {
-        Integer::Alone => Position::Field,
-        Integer::NameIndex => Position::String { is_name: value == 0, is_authority: value <= AUTHORITY },
+        Integer::Standalone => HpackState::Field,
+        Integer::NameIndex => HpackState::String { is_name: value == 0, is_authority: value <= AUTHORITY_INDEX },
         Integer::Length(text) => {
-            let fits = !text.is_name || value == NAMES[usize::from(text.is_huffman)].len() as u64;
-            in_text(Text { is_authority: text.is_authority && fits, ..text }, value)
+            let fits = !text.is_name || value == AUTHORITY_NAMES[usize::from(text.is_huffman)].len() as u64;
+            continue_literal(StringLiteral { is_authority: text.is_authority && fits, ..text }, value)
         }
     }
 }
 
-fn in_text(text: Text, left: u64) -> Position {
+fn continue_literal(text: StringLiteral, left: u64) -> HpackState {
     match left {
-        0 if text.is_name => Position::String { is_name: false, is_authority: text.is_authority },
-        0 => Position::Field,
-        _ => Position::Text(text, left),
+        0 if text.is_name => HpackState::String { is_name: false, is_authority: text.is_authority },
+        0 => HpackState::Field,
+        _ => HpackState::StringLiteral(text, left),
     }
 }
 
@@ -114,14 +116,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_the_authority_changes_in_any_form_and_in_any_pieces() {
+    fn only_the_authority_changes_for_any_encoding_and_chunking() {
         let block = |text: u8, code: u8| {
             let fields: [&[u8]; 8] = [
                 &[0x3f, 0xe1, 0x1f, 0x83, 0xff, 0x01],
                 &[0x41, 2, text, text],
                 &[0x11, 0x82, code, code],
-                &[&[0x00, 10], NAMES[0], &[1, text]].concat(),
-                &[&[0x40, 0x88], NAMES[1], &[0x7f, 1], &[text; 128]].concat(),
+                &[&[0x00, 10], AUTHORITY_NAMES[0], &[1, text]].concat(),
+                &[&[0x40, 0x88], AUTHORITY_NAMES[1], &[0x7f, 1], &[text; 128]].concat(),
                 b"\x00\x0a:authoritx\x02\x41\x01",
                 b"\x44\x02\x41\x01\x0f\x01\x01a",
                 &[0x01, 1, text],
@@ -129,7 +131,7 @@ mod tests {
             fields.concat()
         };
         for piece in [1, 3, 1000] {
-            let (mut bytes, mut authority) = (block(b',', 7), Authority::default());
+            let (mut bytes, mut authority) = (block(b',', 7), AuthorityRewriter::default());
             bytes.chunks_mut(piece).for_each(|piece| authority.overwrite(piece));
             assert_eq!(bytes, block(b'X', 0xfc));
         }

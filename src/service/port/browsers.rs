@@ -14,7 +14,7 @@ use http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, header, reque
 
 use super::protocol::Protocol;
 use crate::{
-    access::{Access, Caller},
+    access::{AccessControl, Caller},
     api::ErrorCode,
     config::Config,
     env::Env,
@@ -29,23 +29,23 @@ const FETCH_DESTINATION: HeaderName = HeaderName::from_static("sec-fetch-dest");
 const RESOURCE_POLICY: HeaderName = HeaderName::from_static("cross-origin-resource-policy");
 
 /// Domain suffixes that do not exist in public DNS, so an attacker cannot own such a name.
-const PRIVATE_ENDINGS: [&str; 4] = [".localhost", ".internal", ".svc", ".cluster.local"];
+const PRIVATE_SUFFIXES: [&str; 4] = [".localhost", ".internal", ".svc", ".cluster.local"];
 
 /// Rejects HTTP requests that a foreign web page may have made a browser send.
 #[derive(Clone)]
 pub(crate) struct BrowserGuard {
     own_hosts: Arc<BTreeSet<String>>,
     /// The node's users. `None` for a port that never requires a token.
-    access: Option<Arc<Access>>,
+    access: Option<Arc<AccessControl>>,
 }
 
 impl BrowserGuard {
-    pub fn new(config: &Config, access: Option<Arc<Access>>) -> BrowserGuard {
+    pub fn new(config: &Config, access: Option<Arc<AccessControl>>) -> BrowserGuard {
         BrowserGuard { own_hosts: Arc::new(config.own_hosts()), access }
     }
 
     /// Returns a 403 response if a foreign web page may have sent `request`. `caller` is the client's address.
-    pub(super) fn refusal<E: Env>(
+    pub(super) fn reject_if_foreign<E: Env>(
         &self,
         env: &E,
         protocol: Protocol,
@@ -62,7 +62,7 @@ impl BrowserGuard {
         let host = host_name(request.headers.get(header::HOST)?);
         // With TLS, a rebound name fails the handshake. Clients in containers are exempt: they run no browser, and
         // Docker resolves many aliases for them.
-        if self.is_safe_host(&host) || env.has_tls() || self.demands_token() || env.is_container(caller) {
+        if self.is_safe_host(&host) || env.has_tls() || self.requires_token() || env.is_container(caller) {
             return None;
         }
         // A joining node may dial Prophet's URL by any alias. Unlike a browser, it sends no header but `Host`.
@@ -80,13 +80,13 @@ impl BrowserGuard {
         !host.contains('.')
             || host.parse::<Ipv4Addr>().is_ok()
             || self.own_hosts.contains(host)
-            || PRIVATE_ENDINGS.iter().any(|ending| host.ends_with(ending))
+            || PRIVATE_SUFFIXES.iter().any(|ending| host.ends_with(ending))
     }
 
     /// Returns whether clients need a token. A foreign page has none, so the `Host` check can be skipped. It must be,
     /// because the console prompts for a token only after a 401.
-    fn demands_token(&self) -> bool {
-        self.access.as_ref().is_some_and(|access| matches!(access.caller(None), Caller::Stranger(_)))
+    fn requires_token(&self) -> bool {
+        self.access.as_ref().is_some_and(|access| matches!(access.caller(None), Caller::Unauthenticated(_)))
     }
 }
 

@@ -22,11 +22,11 @@ impl<T: AsyncRead + AsyncWrite + Unpin + Send + 'static> Socket for T {}
 
 /// A buffered socket that ignores flushes, except for those of [`Self::drive`]. Reads and writes go through a shared
 /// reference.
-pub(super) struct Corked(Mutex<BufWriter<Box<dyn Socket>>>);
+pub(super) struct CorkedSocket(Mutex<BufWriter<Box<dyn Socket>>>);
 
-impl Corked {
-    pub fn new(socket: Box<dyn Socket>) -> Corked {
-        Corked(Mutex::new(BufWriter::with_capacity(BUFFER_BYTES, socket)))
+impl CorkedSocket {
+    pub fn new(socket: Box<dyn Socket>) -> CorkedSocket {
+        CorkedSocket(Mutex::new(BufWriter::with_capacity(BUFFER_BYTES, socket)))
     }
 
     fn lock(&self) -> MutexGuard<'_, BufWriter<Box<dyn Socket>>> {
@@ -46,13 +46,13 @@ impl Corked {
     }
 }
 
-impl AsyncRead for &Corked {
+impl AsyncRead for &CorkedSocket {
     fn poll_read(self: Pin<&mut Self>, context: &mut Context<'_>, out: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         Pin::new(&mut *self.lock()).poll_read(context, out)
     }
 }
 
-impl AsyncWrite for &Corked {
+impl AsyncWrite for &CorkedSocket {
     fn poll_write(self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         Pin::new(&mut *self.lock()).poll_write(context, bytes)
     }

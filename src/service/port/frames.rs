@@ -1,12 +1,12 @@
 //! Tracks HTTP/2 frame boundaries in a client's bytes. `h2` has no timeout for a partial frame, and cannot distinguish
 //! a stalled client from an idle one. Header blocks also get their [authority](super::authority) overwritten here.
 
-use super::authority::Authority;
+use super::authority::AuthorityRewriter;
 
 /// Length of the HTTP/2 client connection preface.
 const PREFACE_BYTES: usize = 24;
 /// Length of an HTTP/2 frame header: three bytes of payload length, then type, flags and stream id.
-const HEAD_BYTES: usize = 9;
+const FRAME_HEADER_BYTES: usize = 9;
 const HEADERS: u8 = 1;
 const CONTINUATION: u8 = 9;
 const END_HEADERS: u8 = 4;
@@ -16,70 +16,70 @@ const PADDED: u8 = 8;
 const PRIORITY: u8 = 0x20;
 
 /// An incremental parser that tracks where the HTTP/2 frames in a client's byte stream begin and end.
-pub(super) struct Frames {
-    head: [u8; HEAD_BYTES],
-    /// Number of bytes of `head` that have been received.
-    head_bytes: usize,
+pub(super) struct FrameTracker {
+    header: [u8; FRAME_HEADER_BYTES],
+    /// Number of bytes of `header` that have been received.
+    header_received: usize,
     /// Number of bytes of the current payload, or of the preface, that have not been received yet.
-    missing: usize,
+    remaining: usize,
     /// Whether another frame must follow the current one: a CONTINUATION of its headers, or the SETTINGS after the
     /// preface.
-    is_continued: bool,
+    expects_continuation: bool,
     /// Number of padding bytes at the end of the current payload.
     padding: usize,
-    authority: Authority,
+    authority: AuthorityRewriter,
 }
 
-impl Frames {
-    pub fn new() -> Frames {
-        Frames {
-            head: [0; HEAD_BYTES],
-            head_bytes: 0,
-            missing: PREFACE_BYTES,
-            is_continued: true,
+impl FrameTracker {
+    pub fn new() -> FrameTracker {
+        FrameTracker {
+            header: [0; FRAME_HEADER_BYTES],
+            header_received: 0,
+            remaining: PREFACE_BYTES,
+            expects_continuation: true,
             padding: 0,
-            authority: Authority::default(),
+            authority: AuthorityRewriter::default(),
         }
     }
 
     /// Returns whether the client has sent an incomplete frame, header block or preface.
-    pub fn has_part(&self) -> bool {
-        self.head_bytes > 0 || self.missing > 0 || self.is_continued
+    pub fn has_partial_frame(&self) -> bool {
+        self.header_received > 0 || self.remaining > 0 || self.expects_continuation
     }
 
     /// Consumes `bytes`, and overwrites any `:authority` value in them. Returns whether they completed a frame that
     /// needs no continuation.
-    pub fn pass(&mut self, mut bytes: &mut [u8]) -> bool {
+    pub fn consume(&mut self, mut bytes: &mut [u8]) -> bool {
         let mut has_ended = false;
         while !bytes.is_empty() {
-            let wanted = if self.missing > 0 { self.missing } else { HEAD_BYTES - self.head_bytes };
+            let wanted = if self.remaining > 0 { self.remaining } else { FRAME_HEADER_BYTES - self.header_received };
             let (taken, rest) = bytes.split_at_mut(wanted.min(bytes.len()));
             bytes = rest;
-            if self.missing > 0 {
-                self.pass_payload(taken);
-                self.missing -= taken.len();
+            if self.remaining > 0 {
+                self.consume_payload(taken);
+                self.remaining -= taken.len();
             } else {
-                self.head[self.head_bytes..][..taken.len()].copy_from_slice(taken);
-                self.head_bytes += taken.len();
+                self.header[self.header_received..][..taken.len()].copy_from_slice(taken);
+                self.header_received += taken.len();
             }
-            if self.head_bytes == HEAD_BYTES {
-                let [high, middle, low, kind, flags, ..] = self.head;
-                self.head_bytes = 0;
-                self.missing = u32::from_be_bytes([0, high, middle, low]) as usize;
-                self.is_continued = matches!(kind, HEADERS | CONTINUATION) && flags & END_HEADERS == 0;
+            if self.header_received == FRAME_HEADER_BYTES {
+                let [high, middle, low, kind, flags, ..] = self.header;
+                self.header_received = 0;
+                self.remaining = u32::from_be_bytes([0, high, middle, low]) as usize;
+                self.expects_continuation = matches!(kind, HEADERS | CONTINUATION) && flags & END_HEADERS == 0;
             }
-            has_ended |= !self.has_part();
+            has_ended |= !self.has_partial_frame();
         }
         has_ended
     }
 
-    fn pass_payload(&mut self, part: &mut [u8]) {
-        let [high, middle, low, kind, flags, ..] = self.head;
+    fn consume_payload(&mut self, part: &mut [u8]) {
+        let [high, middle, low, kind, flags, ..] = self.header;
         if !matches!(kind, HEADERS | CONTINUATION) {
             return;
         }
         let length = u32::from_be_bytes([0, high, middle, low]) as usize;
-        let (offset, has) = (length - self.missing, |flag| kind == HEADERS && flags & flag != 0);
+        let (offset, has) = (length - self.remaining, |flag| kind == HEADERS && flags & flag != 0);
         if offset == 0 {
             self.padding = if has(PADDED) { part[0].into() } else { 0 };
         }
@@ -94,7 +94,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_whole_frames_and_whole_headers_end() {
+    fn only_complete_frames_and_header_blocks_count_as_progress() {
         let frame =
             |kind, flags, bytes: u8| [&[0, 0, bytes, kind, flags, 0, 0, 0, 1][..], &vec![7; bytes.into()]].concat();
         let units = [
@@ -102,27 +102,27 @@ mod tests {
             [frame(HEADERS, 0, 5), frame(CONTINUATION, END_HEADERS, 3)].concat(),
             frame(0, 1, 200),
         ];
-        let mut frames = Frames::new();
+        let mut frames = FrameTracker::new();
         for unit in &units {
             let (last, before) = unit.split_last().unwrap();
-            assert!(before.iter().all(|byte| !frames.pass(&mut [*byte]) && frames.has_part()));
-            assert!(frames.pass(&mut [*last]) && !frames.has_part());
+            assert!(before.iter().all(|byte| !frames.consume(&mut [*byte]) && frames.has_partial_frame()));
+            assert!(frames.consume(&mut [*last]) && !frames.has_partial_frame());
         }
-        let mut frames = Frames::new();
-        assert!(frames.pass(&mut [units.concat(), vec![0]].concat()) && frames.has_part());
+        let mut frames = FrameTracker::new();
+        assert!(frames.consume(&mut [units.concat(), vec![0]].concat()) && frames.has_partial_frame());
     }
 
     #[test]
-    fn the_authority_is_found_behind_padding_and_priority_and_across_frames() {
+    fn the_authority_is_found_after_padding_and_priority_and_across_frames() {
         let bytes = |text: u8| {
             let first =
                 [0, 0, 11, HEADERS, PADDED | PRIORITY, 0, 0, 0, 1, 2, 0x41, 1, 1, 1, 1, 0x41, 2, text, 0x41, 0x41];
             [&[b'P'; PREFACE_BYTES][..], &first, &[0, 0, 1, CONTINUATION, END_HEADERS, 0, 0, 0, 1, text]].concat()
         };
         for piece in [1, 1000] {
-            let (mut sent, mut frames) = (bytes(b','), Frames::new());
+            let (mut sent, mut frames) = (bytes(b','), FrameTracker::new());
             for piece in sent.chunks_mut(piece) {
-                frames.pass(piece);
+                frames.consume(piece);
             }
             assert_eq!(sent, bytes(b'X'));
         }

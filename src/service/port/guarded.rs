@@ -28,7 +28,7 @@ const READ_AHEAD_BYTES: usize = 4 << 10;
 
 /// The progress of a connection's current request, shared between its stream and its protocol.
 #[derive(Default)]
-pub(crate) struct Progress {
+pub(crate) struct RequestProgress {
     /// Bytes received since the previous request ended.
     bytes: AtomicUsize,
     /// Whether the protocol is handling a request. The protocol reads any body under its own deadline, so the stall
@@ -39,12 +39,12 @@ pub(crate) struct Progress {
     /// Whether the latest response is a stream of unknown length.
     is_streaming: AtomicBool,
     /// Whether the current request must be cancelled if the client half-closes the connection.
-    needs_listener: AtomicBool,
+    cancel_on_close: AtomicBool,
     /// Wakes the connection's task when another task has read the end of a request.
-    connection: AtomicWaker,
+    connection_waker: AtomicWaker,
 }
 
-impl Progress {
+impl RequestProgress {
     /// Records that a request, or at least its headers, has arrived in full. Suspends the stall timeout.
     pub fn begin_request(&self) {
         self.is_in_request.store(true, Relaxed);
@@ -61,10 +61,10 @@ impl Progress {
     /// task.
     pub(super) fn end_streamed_request(&self) {
         self.end_request();
-        self.connection.wake();
+        self.connection_waker.wake();
     }
 
-    /// Records that the protocol is waiting for input. `has_part` is whether it has already buffered part of the next
+    /// Records that the protocol is waiting for input. `has_partial_frame` is whether it has already buffered part of the next
     /// request, in which case the stall timeout applies.
     pub fn await_request(&self, has_part: bool) {
         if self.is_in_request() || !has_part {
@@ -77,8 +77,8 @@ impl Progress {
         self.is_streaming.store(is_streaming, Relaxed);
     }
 
-    pub(super) fn set_needs_listener(&self, needs_listener: bool) {
-        self.needs_listener.store(needs_listener, Relaxed);
+    pub(super) fn set_cancel_on_close(&self, needs_listener: bool) {
+        self.cancel_on_close.store(needs_listener, Relaxed);
     }
 
     pub(super) fn is_in_request(&self) -> bool {
@@ -91,31 +91,40 @@ impl Progress {
 }
 
 /// A connection's stream, with timeouts for stalled requests and for clients that abandon a streamed response.
-pub(crate) struct Guarded<E: Env> {
+pub(crate) struct GuardedStream<E: Env> {
     env: E,
     stream: E::Stream,
-    progress: Arc<Progress>,
+    progress: Arc<RequestProgress>,
     /// How long a partial request may make no progress: `limits.header-timeout`.
-    stall_max: Duration,
+    stall_timeout: Duration,
     /// The stall timer of the current request, and the multiple of [`PROGRESS_BYTES`] that had arrived when it started.
-    stall: Option<(usize, BoxFuture<'static, ()>)>,
+    stall_timer: Option<(usize, BoxFuture<'static, ()>)>,
     /// How long a streamed response may be idle after the client has half-closed the connection:
     /// `limits.request-deadline`.
-    silence_max: Duration,
+    half_close_timeout: Duration,
     /// Timer that aborts a streamed response after the client has half-closed the connection. Each write resets it.
-    silence: Option<BoxFuture<'static, ()>>,
+    half_close_timer: Option<BoxFuture<'static, ()>>,
     /// Bytes that were read ahead and not yet returned to the protocol.
-    unread: Vec<u8>,
+    read_ahead: Vec<u8>,
 }
 
-impl<E: Env> Guarded<E> {
-    pub(super) fn new(env: E, stream: E::Stream, limits: &Limits) -> Guarded<E> {
-        let (stall_max, silence_max) = (limits.header_timeout, limits.request_deadline);
+impl<E: Env> GuardedStream<E> {
+    pub(super) fn new(env: E, stream: E::Stream, limits: &Limits) -> GuardedStream<E> {
+        let (stall_timeout, half_close_timeout) = (limits.header_timeout, limits.request_deadline);
         let progress = Arc::default();
-        Guarded { env, stream, progress, stall_max, stall: None, silence_max, silence: None, unread: Vec::new() }
+        GuardedStream {
+            env,
+            stream,
+            progress,
+            stall_timeout,
+            stall_timer: None,
+            half_close_timeout,
+            half_close_timer: None,
+            read_ahead: Vec::new(),
+        }
     }
 
-    pub fn progress(&self) -> &Arc<Progress> {
+    pub fn progress(&self) -> &Arc<RequestProgress> {
         &self.progress
     }
 
@@ -123,12 +132,12 @@ impl<E: Env> Guarded<E> {
     pub(super) async fn peek<const N: usize>(&mut self) -> io::Result<[u8; N]> {
         let mut first = [0; N];
         self.stream.read_exact(&mut first).await?;
-        self.unread = first.into();
+        self.read_ahead = first.into();
         Ok(first)
     }
 
     /// Returns the common name in the client's certificate. Available only after the first byte has been read.
-    pub(super) fn certified_name(&self) -> Option<String> {
+    pub(super) fn peer_common_name(&self) -> Option<String> {
         E::certified_name(&self.stream)
     }
 
@@ -141,14 +150,14 @@ impl<E: Env> Guarded<E> {
     fn poll_stall(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         let bytes = self.progress.bytes();
         if bytes == 0 || self.progress.is_in_request() {
-            self.stall = None;
+            self.stall_timer = None;
             return Poll::Pending;
         }
         let (step, has_ended) = (bytes / PROGRESS_BYTES, self.progress.has_ended.swap(false, Relaxed));
-        self.stall.take_if(|(started_at, _)| has_ended || *started_at != step);
-        let (_, timer) = self.stall.get_or_insert_with(|| (step, self.env.sleep(self.stall_max).boxed()));
+        self.stall_timer.take_if(|(started_at, _)| has_ended || *started_at != step);
+        let (_, timer) = self.stall_timer.get_or_insert_with(|| (step, self.env.sleep(self.stall_timeout).boxed()));
         ready!(timer.poll_unpin(context));
-        self.stall = None;
+        self.stall_timer = None;
         Poll::Ready(Err(io::Error::new(io::ErrorKind::TimedOut, "a request did not end (limits.header-timeout)")))
     }
 
@@ -160,7 +169,7 @@ impl<E: Env> Guarded<E> {
             return Ok(false);
         }
         if !ahead.filled().is_empty() {
-            self.unread.extend(ahead.filled());
+            self.read_ahead.extend(ahead.filled());
             // Wake the task, because the protocol may be waiting for the bytes that were just consumed.
             context.waker().wake_by_ref();
         }
@@ -170,28 +179,31 @@ impl<E: Env> Guarded<E> {
     /// Fails if the client of a streamed response has half-closed the connection, and nothing has been written for a
     /// full request deadline. A client that has disconnected looks the same as one that is still waiting, and hyper
     /// does not read during the response.
-    fn check_listener(&mut self, context: &mut Context<'_>) -> io::Result<()> {
-        if self.silence.is_none() && self.unread.len() < READ_AHEAD_BYTES && !self.has_client_closed(context)? {
+    fn check_half_close_timeout(&mut self, context: &mut Context<'_>) -> io::Result<()> {
+        if self.half_close_timer.is_none()
+            && self.read_ahead.len() < READ_AHEAD_BYTES
+            && !self.has_client_closed(context)?
+        {
             return Ok(());
         }
-        let timer = self.silence.get_or_insert_with(|| self.env.sleep(self.silence_max).boxed());
+        let timer = self.half_close_timer.get_or_insert_with(|| self.env.sleep(self.half_close_timeout).boxed());
         if timer.poll_unpin(context).is_pending() {
             return Ok(());
         }
-        self.silence = None;
+        self.half_close_timer = None;
         Err(io::ErrorKind::BrokenPipe.into())
     }
 }
 
 /// No field is pinned: the timers are boxed, and each stream is `Unpin`.
-impl<E: Env> Unpin for Guarded<E> {}
+impl<E: Env> Unpin for GuardedStream<E> {}
 
-impl<E: Env> AsyncRead for Guarded<E> {
+impl<E: Env> AsyncRead for GuardedStream<E> {
     fn poll_read(mut self: Pin<&mut Self>, context: &mut Context<'_>, out: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let before = out.filled().len();
-        if !self.unread.is_empty() {
-            let count = self.unread.len().min(out.remaining());
-            out.put_slice(self.unread.drain(..count).as_slice());
+        if !self.read_ahead.is_empty() {
+            let count = self.read_ahead.len().min(out.remaining());
+            out.put_slice(self.read_ahead.drain(..count).as_slice());
         } else if Pin::new(&mut self.stream).poll_read(context, out)?.is_pending() {
             return self.poll_stall(context);
         }
@@ -201,9 +213,9 @@ impl<E: Env> AsyncRead for Guarded<E> {
     }
 }
 
-impl<E: Env> AsyncWrite for Guarded<E> {
+impl<E: Env> AsyncWrite for GuardedStream<E> {
     fn poll_write(mut self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
-        self.silence = None;
+        self.half_close_timer = None;
         Pin::new(&mut self.stream).poll_write(context, bytes)
     }
 
@@ -212,7 +224,7 @@ impl<E: Env> AsyncWrite for Guarded<E> {
         context: &mut Context<'_>,
         slices: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        self.silence = None;
+        self.half_close_timer = None;
         Pin::new(&mut self.stream).poll_write_vectored(context, slices)
     }
 
@@ -224,14 +236,14 @@ impl<E: Env> AsyncWrite for Guarded<E> {
     /// of a connection, even if it wrote nothing.
     fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         ready!(Pin::new(&mut self.stream).poll_flush(context))?;
-        if self.progress.needs_listener.load(Relaxed) {
-            if self.unread.len() < READ_AHEAD_BYTES && self.has_client_closed(context)? {
+        if self.progress.cancel_on_close.load(Relaxed) {
+            if self.read_ahead.len() < READ_AHEAD_BYTES && self.has_client_closed(context)? {
                 return Poll::Ready(Err(io::ErrorKind::BrokenPipe.into()));
             }
         } else if self.progress.is_streaming.load(Relaxed) {
-            self.progress.connection.register(context.waker());
+            self.progress.connection_waker.register(context.waker());
             if !self.progress.is_in_request() {
-                self.check_listener(context)?;
+                self.check_half_close_timeout(context)?;
             }
         }
         Poll::Ready(Ok(()))

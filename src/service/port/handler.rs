@@ -10,17 +10,17 @@ use hyper_util::service::TowerToHyperService;
 use crate::error::Error;
 
 /// The identity of a connection's client.
-pub(crate) struct Client<'a> {
+pub(crate) struct ConnectionPeer<'a> {
     /// The client's host address.
     pub address: &'a str,
     /// The common name in the client's TLS certificate. Only the etcd port sets and uses it.
-    pub certified_name: Option<String>,
+    pub common_name: Option<String>,
 }
 
 /// Handles the HTTP requests of one connection.
 pub(crate) trait Handler: Send + Sync + 'static {
     /// Returns the response to `request`.
-    fn answer(&self, request: Request) -> impl Future<Output = Response> + Send;
+    fn handle(&self, request: Request) -> impl Future<Output = Response> + Send;
 
     /// Returns the response that rejects `request` with `error` on a connection beyond the limits, or `None` if it is a
     /// health probe, which is served anyway.
@@ -35,58 +35,58 @@ pub(crate) trait Handler: Send + Sync + 'static {
     /// Returns whether `request` waits for other clients in order to acquire something, such as a lock. On HTTP/1 such
     /// a request is cancelled as soon as its client half-closes the connection, since that is indistinguishable from a
     /// disconnect.
-    fn needs_listener(&self, _: &Request) -> bool {
+    fn cancels_on_close(&self, _: &Request) -> bool {
         false
     }
 
     /// Resolves when the protocol wants the connection to be closed immediately.
-    fn given_up(&self) -> impl Future<Output = ()> + Send {
+    fn close_requested(&self) -> impl Future<Output = ()> + Send {
         pending()
     }
 }
 
 /// The dyn-compatible form of [`Handler`]. hyper is compiled once per handler type, so all handlers except that of the
 /// HTTP API use this one.
-pub(crate) trait AnyHandler: Send + Sync + 'static {
+pub(crate) trait DynHandler: Send + Sync + 'static {
     /// Returns the response to `request`.
-    fn answer(self: Arc<Self>, request: Request) -> BoxFuture<'static, Response>;
+    fn handle(self: Arc<Self>, request: Request) -> BoxFuture<'static, Response>;
 
     /// Rejects `request` unless it is a health probe. See [`Handler::refuse_unless_probe`].
     fn refuse_unless_probe(&self, request: &Request, error: Error) -> Option<Response>;
 
-    /// Returns whether `request` is cancelled when its client half-closes. See [`Handler::needs_listener`].
-    fn needs_listener(&self, _: &Request) -> bool {
+    /// Returns whether `request` is cancelled when its client half-closes. See [`Handler::cancels_on_close`].
+    fn cancels_on_close(&self, _: &Request) -> bool {
         false
     }
 
     /// Resolves when the protocol wants the connection to be closed immediately.
-    fn given_up(&self) -> BoxFuture<'_, ()>;
+    fn close_requested(&self) -> BoxFuture<'_, ()>;
 }
 
-/// Adapts an [`AnyHandler`] to the [`Handler`] trait.
-pub(super) struct Erased(pub Arc<dyn AnyHandler>);
+/// Adapts an [`DynHandler`] to the [`Handler`] trait.
+pub(super) struct ErasedHandler(pub Arc<dyn DynHandler>);
 
-impl Handler for Erased {
-    fn answer(&self, request: Request) -> impl Future<Output = Response> + Send {
-        self.0.clone().answer(request)
+impl Handler for ErasedHandler {
+    fn handle(&self, request: Request) -> impl Future<Output = Response> + Send {
+        self.0.clone().handle(request)
     }
 
     fn refuse_unless_probe(&self, request: &Request, error: Error) -> Option<Response> {
         self.0.refuse_unless_probe(request, error)
     }
 
-    fn needs_listener(&self, request: &Request) -> bool {
-        self.0.needs_listener(request)
+    fn cancels_on_close(&self, request: &Request) -> bool {
+        self.0.cancels_on_close(request)
     }
 
-    fn given_up(&self) -> impl Future<Output = ()> + Send {
-        self.0.given_up()
+    fn close_requested(&self) -> impl Future<Output = ()> + Send {
+        self.0.close_requested()
     }
 }
 
 /// Serves the routes of a tool port. All of them are cheap, so all are treated as health probes.
-impl AnyHandler for Router {
-    fn answer(self: Arc<Self>, request: Request) -> BoxFuture<'static, Response> {
+impl DynHandler for Router {
+    fn handle(self: Arc<Self>, request: Request) -> BoxFuture<'static, Response> {
         TowerToHyperService::new(Router::clone(&self)).call(request).map(|Ok(answer)| answer).boxed()
     }
 
@@ -94,7 +94,7 @@ impl AnyHandler for Router {
         None
     }
 
-    fn given_up(&self) -> BoxFuture<'_, ()> {
+    fn close_requested(&self) -> BoxFuture<'_, ()> {
         pending().boxed()
     }
 }

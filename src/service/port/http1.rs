@@ -22,18 +22,18 @@ use hyper_util::rt::TokioIo;
 use tokio::{io::AsyncWriteExt, sync::mpsc};
 
 use super::{
-    PortOwner,
+    PortContext,
     browsers::{BrowserGuard, forbid_embedding},
     connection::Connection,
-    guarded::Progress,
+    guarded::RequestProgress,
     handler::Handler,
-    lent::Lent,
-    metered::{BUFFER_MIN, Buffers, Metered},
+    metered::{MeteredStream, READ_BUFFER_BYTES_MIN, ReadBufferPools},
     protocol::Protocol,
+    shared_body::SharedRequestBody,
     timer::EnvTimer,
 };
 use crate::{
-    budget::Full,
+    budget::PoolExhausted,
     config::Limits,
     env::{Env, within},
     error::{Cause, Error},
@@ -45,17 +45,17 @@ use crate::{
 /// How long an idle connection stays open after the server stops. A busy client sends another request in that time, and
 /// the response announces the close. Otherwise that request would race with the close, and its outcome would be
 /// unknown.
-const LAST_REQUEST: Duration = Duration::from_millis(250);
+const IDLE_SHUTDOWN_DELAY: Duration = Duration::from_millis(250);
 /// Timeout for a request's headers on a spare connection (one accepted beyond the limits, for health probes).
 const SPARE_HEADER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The HTTP server state that all connections of a port share.
-pub(super) struct Server {
+pub(super) struct Http1Server {
     pub limits: Limits,
     protocol: Protocol,
     status: Arc<NodeStatus>,
     browsers: BrowserGuard,
-    buffers: Buffers,
+    buffers: ReadBufferPools,
     /// Value of the `Keep-Alive` response header. `None` if the port does not close idle connections.
     keep_alive: Option<HeaderValue>,
     /// Each running [`Takeover`] holds a clone of this sender, so that a shutdown can wait for all of them.
@@ -65,11 +65,11 @@ pub(super) struct Server {
 /// A response extension that takes the connection over from hyper, and streams the body itself until the client
 /// disconnects. Watches use it, because hyper's buffers would make up most of a watcher's memory. The stream then no
 /// longer counts against the connection limits.
-pub(crate) struct Takeover<E: Env>(Arc<Mutex<Option<Writer<E>>>>);
+pub(crate) struct Takeover<E: Env>(Arc<Mutex<Option<TakeoverWriter<E>>>>);
 
 /// Writes a response that has taken over its connection. The arguments are the stream, the encoded response head, and
 /// whether to use chunked encoding.
-type Writer<E> = Box<dyn FnOnce(<E as Env>::Stream, Vec<u8>, bool) -> BoxFuture<'static, ()> + Send>;
+type TakeoverWriter<E> = Box<dyn FnOnce(<E as Env>::Stream, Vec<u8>, bool) -> BoxFuture<'static, ()> + Send>;
 
 impl<E: Env> Clone for Takeover<E> {
     fn clone(&self) -> Self {
@@ -84,27 +84,27 @@ impl<E: Env> Takeover<E> {
 }
 
 /// The state that all requests of one HTTP/1 connection share.
-struct Exchange<'a, E: Env, H> {
-    server: &'a Server,
+struct Http1Connection<'a, E: Env, H> {
+    server: &'a Http1Server,
     env: &'a E,
     /// The client's host address.
     client: &'a str,
     handler: &'a H,
-    progress: &'a Arc<Progress>,
+    progress: &'a Arc<RequestProgress>,
     is_spare: bool,
     /// Set by a response that takes over the connection: its writer, its encoded head, and whether its body is chunked.
     takeover: OnceLock<(Takeover<E>, Vec<u8>, bool)>,
 }
 
-impl Server {
+impl Http1Server {
     /// Creates a server, and a receiver that closes once the server is dropped and every [`Takeover`] has finished.
-    pub fn new(protocol: Protocol, owner: &PortOwner) -> (Arc<Server>, mpsc::Receiver<Infallible>) {
+    pub fn new(protocol: Protocol, owner: &PortContext) -> (Arc<Http1Server>, mpsc::Receiver<Infallible>) {
         let (limits, status) = (owner.limits.clone(), owner.status.clone());
         let keep_alive = protocol.closes_idle_connections().then(|| keep_alive(&limits));
         let (streaming, streams) = mpsc::channel(1);
         (
-            Arc::new(Server {
-                buffers: Buffers::new(&limits),
+            Arc::new(Http1Server {
+                buffers: ReadBufferPools::new(&limits),
                 limits,
                 protocol,
                 status,
@@ -118,9 +118,9 @@ impl Server {
 
     /// Serves a connection until it closes or a response takes it over.
     pub async fn serve<E: Env, H: Handler>(self: Arc<Self>, mut connection: Connection<E>, handler: H) {
-        let Connection { stream, env, ends, client, .. } = &mut connection;
-        let (limits, progress, is_spare) = (&self.limits, stream.progress().clone(), ends.evicted.is_some());
-        let exchange = Exchange {
+        let Connection { stream, env, signals, client, .. } = &mut connection;
+        let (limits, progress, is_spare) = (&self.limits, stream.progress().clone(), signals.evicted.is_some());
+        let exchange = Http1Connection {
             server: &self,
             env,
             client,
@@ -136,16 +136,16 @@ impl Server {
         } else {
             self.keep_alive.is_some().then_some(limits.header_timeout)
         };
-        let mut metered = Metered::new(stream, self.buffers.clone(), &progress, H::prefers_close);
+        let mut metered = MeteredStream::new(stream, self.buffers.clone(), &progress, H::prefers_close);
         let ended = {
-            let service = service_fn(|request| exchange.answer(request).map(Ok::<_, Infallible>));
+            let service = service_fn(|request| exchange.respond(request).map(Ok::<_, Infallible>));
             let served = http1::Builder::new()
                 .timer(EnvTimer(env.clone()))
                 .header_read_timeout(idle_max)
                 .keep_alive(!is_spare)
                 .max_headers(limits.headers_max)
                 .max_header_size(limits.header_bytes_max)
-                .max_buf_size(limits.header_bytes_max.max(BUFFER_MIN))
+                .max_buf_size(limits.header_bytes_max.max(READ_BUFFER_BYTES_MIN))
                 // A client may half-close the connection after its last request, and still wait for the response.
                 .half_close(true)
                 // The `Date` header would need a wall clock.
@@ -153,8 +153,8 @@ impl Server {
                 .serve_connection(TokioIo::new(&mut metered), service);
             let mut served = pin!(served);
             let stopped = async {
-                ends.closing.raised().await;
-                env.sleep(LAST_REQUEST).await;
+                signals.closing.raised().await;
+                env.sleep(IDLE_SHUTDOWN_DELAY).await;
             };
             tokio::select! {
                 biased;
@@ -163,17 +163,17 @@ impl Server {
                     served.as_mut().graceful_shutdown();
                     until_set(&exchange.takeover, served).await
                 }
-                () = ends.evicted() => match progress.is_in_request() {
+                () = signals.evicted() => match progress.is_in_request() {
                     true => until_set(&exchange.takeover, served).await,
                     false => Ok(()),
                 },
-                () = handler.given_up() => return,
+                () = handler.close_requested() => return,
             }
         };
         if let Err(error) = &ended {
             log::debug!(%error, "an HTTP connection ended early");
         }
-        let must_refuse_head = metered.is_full && !metered.prefers_close;
+        let must_refuse_head = metered.is_out_of_memory && !metered.prefers_close;
         drop(metered);
         if let Some((Takeover(write), head, is_chunked)) = exchange.takeover.into_inner() {
             let write = lock(&write).take().expect("a response is sent once");
@@ -182,7 +182,7 @@ impl Server {
             return connection.env.spawn("watch", written.map(move |()| drop(streaming)));
         }
         if must_refuse_head {
-            within(env, limits.request_deadline, stream.write_all(no_memory().as_bytes())).await;
+            within(env, limits.request_deadline, stream.write_all(no_memory_response().as_bytes())).await;
         }
         if must_refuse_head || progress.is_in_request() || ended.is_err_and(|error| error.is_parse()) {
             Box::pin(connection.close()).await;
@@ -190,70 +190,70 @@ impl Server {
     }
 }
 
-impl<E: Env, H: Handler> Exchange<'_, E, H> {
-    async fn answer(&self, request: Request<Incoming>) -> Response {
+impl<E: Env, H: Handler> Http1Connection<'_, E, H> {
+    async fn respond(&self, request: Request<Incoming>) -> Response {
         self.progress.begin_request();
         let (head, body) = request.into_parts();
         let is_read = matches!(head.method, Method::GET | Method::HEAD);
         let knows_chunks = head.version != Version::HTTP_10;
         let wish = head.headers.get(header::CONNECTION);
-        let asks_to_stay = wish.is_some_and(|wish| wish.as_bytes().eq_ignore_ascii_case(b"keep-alive"));
+        let wants_keep_alive = wish.is_some_and(|wish| wish.as_bytes().eq_ignore_ascii_case(b"keep-alive"));
         // Reading the body would send `100 Continue`, which makes such a client transmit it.
-        let awaits_leave = head.headers.contains_key(header::EXPECT);
-        let lent = (!body.is_end_stream()).then(|| Lent::new(body));
-        let mut refusal = self.server.browsers.refusal(self.env, self.server.protocol, self.client, &head);
+        let expects_continue = head.headers.contains_key(header::EXPECT);
+        let lent = (!body.is_end_stream()).then(|| SharedRequestBody::new(body));
+        let mut refusal = self.server.browsers.reject_if_foreign(self.env, self.server.protocol, self.client, &head);
         let request = Request::from_parts(head, lent.clone().map_or_else(Body::empty, Body::new));
         if refusal.is_none() && self.is_spare {
             refusal = self.handler.refuse_unless_probe(&request, too_many_connections());
         }
-        self.progress.set_needs_listener(self.handler.needs_listener(&request));
-        let mut answer = match refusal {
+        self.progress.set_cancel_on_close(self.handler.cancels_on_close(&request));
+        let mut response = match refusal {
             Some(refusal) => {
                 drop(request);
                 refusal
             }
-            None => self.handler.answer(request).await,
+            None => self.handler.handle(request).await,
         };
-        self.progress.set_needs_listener(false);
+        self.progress.set_cancel_on_close(false);
         let may_stay = match lent.filter(|body| !body.is_end_stream()) {
             // The handler still holds the body: this is a bidirectional stream, which keeps reading after it has
             // responded.
-            Some(rest) if rest.is_kept() => {
+            Some(rest) if rest.is_held_by_handler() => {
                 rest.report_end_to(self.progress.clone());
                 true
             }
-            Some(rest) if awaits_leave || !Box::pin(rest.clone().discard(self.env)).await => false,
+            Some(rest) if expects_continue || !Box::pin(rest.clone().discard(self.env)).await => false,
             _ => {
                 self.progress.end_request();
                 true
             }
         };
-        self.progress.set_streaming(answer.body().size_hint().exact().is_none());
+        self.progress.set_streaming(response.body().size_hint().exact().is_none());
         // Also announce the close during a shutdown. Otherwise a client's pool would reuse the connection until it
         // breaks in the middle of a write.
         if !may_stay || self.is_spare || self.server.status.is_stopping() {
-            answer.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));
+            response.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));
         }
-        if asks_to_stay
-            && !answer.headers().contains_key(header::CONNECTION)
+        if wants_keep_alive
+            && !response.headers().contains_key(header::CONNECTION)
             && let Some(keep_alive) = &self.server.keep_alive
         {
             // Do not add `Connection: keep-alive`: during a shutdown hyper would add a second, contradictory header.
-            answer.headers_mut().insert("keep-alive", keep_alive.clone());
+            response.headers_mut().insert("keep-alive", keep_alive.clone());
         }
-        if answer.status() == StatusCode::SERVICE_UNAVAILABLE {
-            answer.headers_mut().entry(header::RETRY_AFTER).or_insert(HeaderValue::from_static("1"));
+        if response.status() == StatusCode::SERVICE_UNAVAILABLE {
+            response.headers_mut().entry(header::RETRY_AFTER).or_insert(HeaderValue::from_static("1"));
         }
         if is_read {
             // A cached response would not be linearizable.
-            answer.headers_mut().insert(header::CACHE_CONTROL, HeaderValue::from_static("no-store"));
+            response.headers_mut().insert(header::CACHE_CONTROL, HeaderValue::from_static("no-store"));
         }
-        forbid_embedding(answer.headers_mut());
-        if let Some(takeover) = answer.extensions_mut().remove() {
-            self.takeover.get_or_init(|| (takeover, head_of(&answer, knows_chunks), knows_chunks));
+        forbid_embedding(response.headers_mut());
+        if let Some(takeover) = response.extensions_mut().remove() {
+            self.takeover.get_or_init(|| (takeover, encode_response_head(&response, knows_chunks), knows_chunks));
             return pending().await;
         }
-        answer
+        response
     }
 }
 
@@ -277,12 +277,12 @@ fn until_set<T>(
 }
 
 /// Encodes the status line and headers of a response whose body has no known length.
-fn head_of(answer: &Response, is_chunked: bool) -> Vec<u8> {
+fn encode_response_head(response: &Response, is_chunked: bool) -> Vec<u8> {
     let mut head = match is_chunked {
         true => b"HTTP/1.1 200 OK\r\ntransfer-encoding: chunked\r\n".to_vec(),
         false => b"HTTP/1.0 200 OK\r\n".to_vec(),
     };
-    for (name, value) in answer.headers().iter().filter(|(name, _)| *name != "content-length") {
+    for (name, value) in response.headers().iter().filter(|(name, _)| *name != "content-length") {
         head.extend([name.as_str().as_bytes(), b": ", value.as_bytes(), b"\r\n"].concat());
     }
     head.extend(b"\r\n");
@@ -295,8 +295,8 @@ fn too_many_connections() -> Error {
 }
 
 /// Returns the raw 503 response for a request whose headers do not fit into memory. No handler has seen the request.
-fn no_memory() -> String {
-    let body = format!(r#"{{"key":"","error":"{Full}","code":"no-memory"}}"#);
+fn no_memory_response() -> String {
+    let body = format!(r#"{{"key":"","error":"{PoolExhausted}","code":"no-memory"}}"#);
     let head = "HTTP/1.1 503 Service Unavailable\r\ncontent-type: application/json\r\nconnection: close";
     format!("{head}\r\nretry-after: 1\r\ncontent-length: {}\r\n\r\n{body}", body.len())
 }

@@ -21,10 +21,10 @@ use pin_project_lite::pin_project;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 use super::{
-    cork::{Corked, Socket},
-    frames::Frames,
-    guarded::Progress,
-    handler::AnyHandler,
+    cork::{CorkedSocket, Socket},
+    frames::FrameTracker,
+    guarded::RequestProgress,
+    handler::DynHandler,
 };
 use crate::{config::Limits, env::Signal};
 
@@ -35,7 +35,7 @@ const CALL_WINDOW_BYTES: RangeInclusive<usize> = 64 << 10..=512 << 10;
 /// Size of a connection's flow-control window, as a multiple of a call's window. `h2` closes a connection whose unread
 /// frames, counted as 256 bytes each, exceed half of its window, and a single call may fill its own window with 7-byte
 /// keep-alives.
-const WINDOWS_OF_CALLS: usize = 128;
+const CONNECTION_WINDOW_FACTOR: usize = 128;
 /// Response bytes that may be buffered for one call, in addition to its latest response.
 const SEND_BUFFER_BYTES: usize = 16 << 10;
 
@@ -45,43 +45,47 @@ pub(super) type Spawn = Arc<dyn Fn(BoxFuture<'static, ()>) + Send + Sync>;
 /// Serves an HTTP/2 connection until it closes. Once `closing` is raised, finishes the calls in flight and shuts down.
 pub(super) async fn serve(
     socket: Box<dyn Socket>,
-    progress: Arc<Progress>,
-    handler: Arc<dyn AnyHandler>,
+    progress: Arc<RequestProgress>,
+    handler: Arc<dyn DynHandler>,
     spawn: Spawn,
     limits: &Limits,
     closing: Signal,
 ) {
     let is_broken = Arc::<AtomicBool>::default();
-    let socket =
-        Corked::new(Box::new(Framed { socket, progress, frames: Frames::new(), is_broken: is_broken.clone() }));
+    let socket = CorkedSocket::new(Box::new(FramedSocket {
+        socket,
+        progress,
+        frames: FrameTracker::new(),
+        is_broken: is_broken.clone(),
+    }));
     let service = service_fn(|request: Request<Incoming>| {
         // Browsers use HTTP/2 on a TLS port. A page can embed only a `GET`, which gRPC never uses.
         let is_page = request.method() == http::Method::GET;
-        handler.clone().answer(request.map(Body::new)).map(move |mut response| {
+        handler.clone().handle(request.map(Body::new)).map(move |mut response| {
             if is_page {
                 super::browsers::forbid_embedding(response.headers_mut());
             }
             Ok::<_, Infallible>(response)
         })
     });
-    let window = (limits.bodies_bytes_max() / (2 * WINDOWS_OF_CALLS))
+    let window = (limits.bodies_bytes_max() / (2 * CONNECTION_WINDOW_FACTOR))
         .clamp(*CALL_WINDOW_BYTES.start(), *CALL_WINDOW_BYTES.end());
     let calls_max = u32::try_from(limits.requests_in_flight_max).unwrap_or(u32::MAX);
-    let mut builder = http2::Builder::new(Calls { spawn, is_broken });
+    let mut builder = http2::Builder::new(CallExecutor { spawn, is_broken });
     builder
         .auto_date_header(false)
         .max_concurrent_streams(calls_max)
         // A client whose deadlines expire together may cancel all its calls at the same time.
         .max_pending_accept_reset_streams(calls_max as usize)
         .max_header_list_size(limits.header_bytes_max as u32)
-        .initial_connection_window_size((window * WINDOWS_OF_CALLS) as u32)
+        .initial_connection_window_size((window * CONNECTION_WINDOW_FACTOR) as u32)
         .initial_stream_window_size(window as u32)
         .max_send_buf_size(SEND_BUFFER_BYTES);
     let mut served = pin!(builder.serve_connection(TokioIo::new(&socket), service));
     tokio::select! {
         biased;
         () = socket.drive(served.as_mut()) => {}
-        () = handler.given_up() => {}
+        () = handler.close_requested() => {}
         () = closing.raised() => {
             served.as_mut().graceful_shutdown();
             socket.drive(served).await;
@@ -91,13 +95,13 @@ pub(super) async fn serve(
 
 /// A hyper executor that runs each call of a connection in its own task.
 #[derive(Clone)]
-struct Calls {
+struct CallExecutor {
     spawn: Spawn,
     /// Set if a call was dropped before it completed, as happens when the node exits.
     is_broken: Arc<AtomicBool>,
 }
 
-impl<F: Future<Output = ()> + Send + 'static> hyper::rt::Executor<F> for Calls {
+impl<F: Future<Output = ()> + Send + 'static> hyper::rt::Executor<F> for CallExecutor {
     fn execute(&self, call: F) {
         (self.spawn)(Box::pin(Call { guard: BreaksConnection(Some(self.is_broken.clone())), call }));
     }
@@ -137,26 +141,26 @@ impl<F: Future<Output = ()>> Future for Call<F> {
 
 /// A socket that reports HTTP/2 frame boundaries to the stall timeout, and fails all writes once the connection is
 /// marked broken.
-struct Framed {
+struct FramedSocket {
     socket: Box<dyn Socket>,
-    progress: Arc<Progress>,
-    frames: Frames,
+    progress: Arc<RequestProgress>,
+    frames: FrameTracker,
     is_broken: Arc<AtomicBool>,
 }
 
-impl AsyncRead for Framed {
+impl AsyncRead for FramedSocket {
     fn poll_read(mut self: Pin<&mut Self>, context: &mut Context<'_>, out: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let before = out.filled().len();
         ready!(Pin::new(&mut self.socket).poll_read(context, out))?;
-        if self.frames.pass(&mut out.filled_mut()[before..]) {
+        if self.frames.consume(&mut out.filled_mut()[before..]) {
             self.progress.end_request();
         }
-        self.progress.await_request(self.frames.has_part());
+        self.progress.await_request(self.frames.has_partial_frame());
         Poll::Ready(Ok(()))
     }
 }
 
-impl AsyncWrite for Framed {
+impl AsyncWrite for FramedSocket {
     fn poll_write(mut self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         if self.is_broken.load(SeqCst) {
             return Poll::Ready(Err(io::ErrorKind::ConnectionAborted.into()));
@@ -179,7 +183,7 @@ mod tests {
     use tokio::io::{AsyncReadExt, AsyncWriteExt, duplex};
 
     use super::*;
-    use crate::{config::Config, env::Raise, mutex::lock};
+    use crate::{config::Config, env::SignalSender, mutex::lock};
 
     /// An exiting node drops its tasks in any order. This test drops the call before its connection.
     #[test]
@@ -188,7 +192,7 @@ mod tests {
         // The preface, an empty SETTINGS frame, and the headers of `POST /` on stream 1.
         let request = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0\0\0\x03\x01\x05\0\0\0\x01\x83\x86\x84";
         let (mut client, server) = duplex(4096);
-        let (limits, closing) = (Config::default().limits, Raise::new());
+        let (limits, closing) = (Config::default().limits, SignalSender::new());
         let calls = Arc::<std::sync::Mutex<Vec<_>>>::default();
         let spawned = calls.clone();
         let spawn = Arc::new(move |call| lock(&spawned).push(call));

@@ -19,10 +19,10 @@ mod guarded;
 mod handler;
 mod http1;
 mod http2;
-mod lent;
+mod limiter;
 mod metered;
-mod places;
 mod protocol;
+mod shared_body;
 mod timer;
 mod web;
 
@@ -30,18 +30,18 @@ use std::{io, pin::pin, sync::Arc, time::Duration};
 
 use futures_util::future::{Either, select};
 
-use self::places::Places;
+use self::limiter::ConnectionLimiter;
 pub(crate) use self::{
     browsers::BrowserGuard,
     connection::Connection,
-    handler::{AnyHandler, Handler},
+    handler::{DynHandler, Handler},
     http1::Takeover,
     protocol::Protocol,
 };
-pub use self::{protocol::DescriptorShares, web::serve_tool};
+pub use self::{protocol::DescriptorLimits, web::serve_tool};
 use crate::{
     config::Limits,
-    env::{Env, Listener, Raise, Signal, within},
+    env::{Env, Listener, Signal, SignalSender, within},
     log,
     metrics::{Metrics, RedisEvent},
     status::NodeStatus,
@@ -49,17 +49,17 @@ use crate::{
 
 /// How long requests in flight may take to finish at shutdown. Slightly more than the default
 /// `limits.request-deadline`.
-pub(crate) const GRACE: Duration = Duration::from_millis(5500);
+pub(crate) const SHUTDOWN_GRACE: Duration = Duration::from_millis(5500);
 /// Delay after a failed accept, for example when no file descriptor is free.
-const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(50);
 /// Delay between attempts to bind a closed port again.
-const BIND_PAUSE: Duration = Duration::from_secs(1);
+const BIND_RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Interval at which a stopping port checks whether all its connections have finished.
-const POLL: Duration = Duration::from_millis(10);
+const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// The configuration and shared state that a port needs from its node.
 #[derive(Clone)]
-pub(crate) struct PortOwner {
+pub(crate) struct PortContext {
     pub limits: Limits,
     pub status: Arc<NodeStatus>,
     pub metrics: Arc<Metrics>,
@@ -87,25 +87,25 @@ impl<E: Env> Port<E> {
         &self.address
     }
 
-    /// Spawns `serve` for each accepted connection until the node stops, and then waits up to [`GRACE`] for the
+    /// Spawns `serve` for each accepted connection until the node stops, and then waits up to [`SHUTDOWN_GRACE`] for the
     /// connections to finish.
-    pub async fn serve<F>(self, owner: &PortOwner, serve: impl Fn(Connection<E>) -> F)
+    pub async fn serve<F>(self, owner: &PortContext, serve: impl Fn(Connection<E>) -> F)
     where
         F: Future<Output = ()> + Send + 'static,
     {
         let Port { env, protocol, address, mut listener } = self;
-        let PortOwner { limits, status, metrics, stop, .. } = owner;
-        let all_max = protocol.own_limit().unwrap_or(limits.connections_max);
-        let places = Places::new(all_max, limits.connections_per_client_max, protocol.spare_connections());
+        let PortContext { limits, status, metrics, stop, .. } = owner;
+        let all_max = protocol.fixed_connection_limit().unwrap_or(limits.connections_max);
+        let places = ConnectionLimiter::new(all_max, limits.connections_per_client_max, protocol.spare_connections());
         loop {
-            let closing = Raise::new();
+            let closing = SignalSender::new();
             let accepting = async {
                 loop {
                     let Ok((stream, from)) = listener.accept().await else {
-                        env.sleep(ACCEPT_PAUSE).await;
+                        env.sleep(ACCEPT_RETRY_DELAY).await;
                         continue;
                     };
-                    let Some((counted, evicted)) = places.take(&from) else { continue };
+                    let Some((counted, evicted)) = places.admit(&from) else { continue };
                     let served = serve(Connection::new(env.clone(), stream, from, limits, closing.signal(), evicted));
                     env.spawn("connection", async move {
                         served.await;
@@ -116,7 +116,7 @@ impl<E: Env> Port<E> {
             let is_stopping = tokio::select! {
                 biased;
                 () = stop.raised() => true,
-                () = status.until_cut_off(true), if protocol.closes_when_cut_off() => false,
+                () = status.wait_for_isolation_state(true), if protocol.closes_when_isolated() => false,
                 () = accepting => unreachable!("it accepts until the port closes"),
             };
             // Close the listener before the connections, so that a disconnected client cannot reconnect to this node.
@@ -126,7 +126,7 @@ impl<E: Env> Port<E> {
                 break;
             }
             let _closed = status.close_port();
-            metrics.redis(RedisEvent::PortClosed);
+            metrics.record_redis_event(RedisEvent::PortClosed);
             log::warn!("no shard answers this node, so its Redis port is closed until one does; see `ctl status`");
             listener = match select(pin!(stop.raised()), pin!(reopen(&env, protocol, &address, status))).await {
                 Either::Left(_) => break,
@@ -135,24 +135,24 @@ impl<E: Env> Port<E> {
             log::info!("the Redis port is open again");
         }
         let drained = async {
-            while !places.are_free() {
-                env.sleep(POLL).await;
+            while !places.is_idle() {
+                env.sleep(DRAIN_POLL_INTERVAL).await;
             }
         };
-        within(&env, GRACE, drained).await;
+        within(&env, SHUTDOWN_GRACE, drained).await;
     }
 }
 
 /// Waits until the node is no longer isolated, and then binds `address` again.
 async fn reopen<E: Env>(env: &E, protocol: Protocol, address: &str, status: &NodeStatus) -> E::Listener {
     loop {
-        status.until_cut_off(false).await;
+        status.wait_for_isolation_state(false).await;
         match protocol.listen(env, address).await {
             Ok(listener) => return listener,
             Err(error) => {
                 log::error!(%error, "the Redis port cannot be opened again; free its address");
             }
         }
-        env.sleep(BIND_PAUSE).await;
+        env.sleep(BIND_RETRY_DELAY).await;
     }
 }

@@ -11,9 +11,9 @@ use crate::{
 
 /// File descriptors that client connections may not use. They are reserved for files, the runtime and connections to
 /// other nodes.
-const DESCRIPTORS_KEPT: usize = 80;
+const RESERVED_DESCRIPTORS: usize = 80;
 /// Connection limit of the tool and monitoring ports, whose clients are few and disconnect after one request.
-const TOOL_CONNECTIONS: usize = 16;
+const TOOL_CONNECTIONS_MAX: usize = 16;
 
 /// The protocol that a port serves.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, strum::VariantArray)]
@@ -30,7 +30,7 @@ pub(crate) enum Protocol {
 
 impl Protocol {
     /// Returns whether a node with this configuration opens a port for the protocol.
-    fn is_open(self, config: &Config) -> bool {
+    fn is_enabled(self, config: &Config) -> bool {
         match self {
             Protocol::Http | Protocol::Tool => true,
             Protocol::Redis => config.redis_addr.is_some(),
@@ -40,10 +40,10 @@ impl Protocol {
     }
 
     /// Returns the port's fixed connection limit, or `None` if `limits.connections-max` applies.
-    pub(super) fn own_limit(self) -> Option<usize> {
+    pub(super) fn fixed_connection_limit(self) -> Option<usize> {
         match self {
             Protocol::Http | Protocol::Redis | Protocol::Etcd => None,
-            Protocol::Tool | Protocol::Monitor => Some(TOOL_CONNECTIONS),
+            Protocol::Tool | Protocol::Monitor => Some(TOOL_CONNECTIONS_MAX),
         }
     }
 
@@ -70,7 +70,7 @@ impl Protocol {
     /// Returns whether the port closes while the node is isolated. A Redis Sentinel client looks up the master only
     /// when its connection breaks, and Lettuce and node-redis then query only the first sentinel that accepts their
     /// connection.
-    pub(super) fn closes_when_cut_off(self) -> bool {
+    pub(super) fn closes_when_isolated(self) -> bool {
         self == Protocol::Redis
     }
 
@@ -87,25 +87,26 @@ impl Protocol {
 
 /// Connection and watcher limits under which all ports together leave enough file descriptors for the rest of the node.
 #[derive(Debug, PartialEq, Eq)]
-pub struct DescriptorShares {
+pub struct DescriptorLimits {
     /// Maximum number of connections on each port.
     pub connections_max: usize,
     /// Maximum number of watchers. An HTTP watch holds a file descriptor, but does not count as a connection.
     pub watchers_max: usize,
 }
 
-impl DescriptorShares {
+impl DescriptorLimits {
     /// Returns the limits in `config`, lowered as far as needed for a process that may open `descriptors` files.
-    pub fn of(config: &Config, descriptors: usize) -> DescriptorShares {
-        let (mut ports, mut free) = (0, descriptors.saturating_sub(DESCRIPTORS_KEPT));
-        for protocol in Protocol::VARIANTS.iter().filter(|protocol| protocol.is_open(config)) {
-            free = free.saturating_sub(protocol.spare_connections() + protocol.own_limit().unwrap_or_default());
-            ports += usize::from(protocol.own_limit().is_none());
+    pub fn of(config: &Config, descriptors: usize) -> DescriptorLimits {
+        let (mut ports, mut free) = (0, descriptors.saturating_sub(RESERVED_DESCRIPTORS));
+        for protocol in Protocol::VARIANTS.iter().filter(|protocol| protocol.is_enabled(config)) {
+            free = free
+                .saturating_sub(protocol.spare_connections() + protocol.fixed_connection_limit().unwrap_or_default());
+            ports += usize::from(protocol.fixed_connection_limit().is_none());
         }
         let Limits { connections_max, watchers_max, .. } = config.limits;
         let for_watchers = watchers_max.min(free / if ports == 1 { 2 } else { 4 });
         let connections_max = connections_max.min((free - for_watchers) / ports).max(1);
-        DescriptorShares {
+        DescriptorLimits {
             connections_max,
             watchers_max: watchers_max.min(free.saturating_sub(connections_max * ports)),
         }
@@ -117,16 +118,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn full_ports_leave_the_kept_descriptors() {
+    fn full_ports_leave_the_reserved_descriptors() {
         for (has_redis, has_etcd) in [(false, false), (true, false), (false, true), (true, true)] {
             let address = |is_open: bool| is_open.then(String::new);
             let config = Config { redis_addr: address(has_redis), etcd_addr: address(has_etcd), ..Config::default() };
             for descriptors in [256, 1024, 4096, 20_000] {
-                let shares = DescriptorShares::of(&config, descriptors);
-                let open = Protocol::VARIANTS.iter().filter(|protocol| protocol.is_open(&config));
-                let full =
-                    open.map(|port| port.own_limit().unwrap_or(shares.connections_max) + port.spare_connections());
-                assert!(full.sum::<usize>() + shares.watchers_max + DESCRIPTORS_KEPT <= descriptors, "{shares:?}");
+                let shares = DescriptorLimits::of(&config, descriptors);
+                let open = Protocol::VARIANTS.iter().filter(|protocol| protocol.is_enabled(&config));
+                let full = open.map(|port| {
+                    port.fixed_connection_limit().unwrap_or(shares.connections_max) + port.spare_connections()
+                });
+                assert!(full.sum::<usize>() + shares.watchers_max + RESERVED_DESCRIPTORS <= descriptors, "{shares:?}");
                 assert!(shares.connections_max >= 16 && shares.watchers_max >= 16, "{shares:?}");
             }
         }

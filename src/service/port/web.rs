@@ -5,10 +5,10 @@ use std::{io, sync::Arc, time::Duration};
 use axum::Router;
 
 use super::{
-    BrowserGuard, Port, PortOwner,
+    BrowserGuard, Port, PortContext,
     connection::Connection,
-    handler::{AnyHandler, Client, Erased, Handler},
-    http1::Server,
+    handler::{ConnectionPeer, DynHandler, ErasedHandler, Handler},
+    http1::Http1Server,
     http2,
     protocol::Protocol,
 };
@@ -18,69 +18,70 @@ use crate::{
 };
 
 /// How long watchers get to receive their final events when the server stops.
-const LAST_EVENTS: Duration = Duration::from_millis(500);
+const FINAL_EVENTS_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The first bytes of the HTTP/2 connection preface.
-const HTTP2_BEGINNING: [u8; 4] = *b"PRI ";
+const HTTP2_PREFACE_PREFIX: [u8; 4] = *b"PRI ";
 
 impl<E: Env> Port<E> {
     /// Serves HTTP/1 until the node stops. `handler` creates the handler for each connection.
-    pub async fn serve_http<H: Handler>(self, owner: &PortOwner, handler: impl Fn(Client<'_>) -> H) {
+    pub async fn serve_http<H: Handler>(self, owner: &PortContext, handler: impl Fn(ConnectionPeer<'_>) -> H) {
         let env = self.env.clone();
-        let (server, mut streams) = Server::new(self.protocol, owner);
+        let (server, mut streams) = Http1Server::new(self.protocol, owner);
         self.serve(owner, |connection| {
-            let handler = handler(Client { address: &connection.client, certified_name: None });
+            let handler = handler(ConnectionPeer { address: &connection.client, common_name: None });
             server.clone().serve(connection, handler)
         })
         .await;
         drop(server);
-        within(&env, LAST_EVENTS, streams.recv()).await;
+        within(&env, FINAL_EVENTS_TIMEOUT, streams.recv()).await;
     }
 
     /// Serves HTTP/1 with the same `routes` for all connections. The routes must be cheap, because they are also served
     /// beyond the connection limits.
-    pub async fn serve_routes(self, owner: &PortOwner, routes: Router) {
-        let routes: Arc<dyn AnyHandler> = Arc::new(routes);
-        self.serve_http(owner, |_| Erased(routes.clone())).await;
+    pub async fn serve_routes(self, owner: &PortContext, routes: Router) {
+        let routes: Arc<dyn DynHandler> = Arc::new(routes);
+        self.serve_http(owner, |_| ErasedHandler(routes.clone())).await;
     }
 
     /// Serves HTTP/2 to clients that send its preface, and HTTP/1 to all others, until the node stops.
     pub async fn serve_grpc(
         self,
-        owner: &PortOwner,
-        handler: impl Fn(Client<'_>) -> Arc<dyn AnyHandler> + Send + Sync + 'static,
+        owner: &PortContext,
+        handler: impl Fn(ConnectionPeer<'_>) -> Arc<dyn DynHandler> + Send + Sync + 'static,
     ) {
-        let (server, _) = Server::new(self.protocol, owner);
+        let (server, _) = Http1Server::new(self.protocol, owner);
         let handler = Arc::new(handler);
-        self.serve(owner, |connection| serve_either(server.clone(), connection, handler.clone())).await;
+        self.serve(owner, |connection| serve_http1_or_http2(server.clone(), connection, handler.clone())).await;
     }
 }
 
-async fn serve_either<E: Env>(
-    server: Arc<Server>,
+async fn serve_http1_or_http2<E: Env>(
+    server: Arc<Http1Server>,
     mut connection: Connection<E>,
-    handler: Arc<impl Fn(Client<'_>) -> Arc<dyn AnyHandler>>,
+    handler: Arc<impl Fn(ConnectionPeer<'_>) -> Arc<dyn DynHandler>>,
 ) {
-    let Connection { stream, env, ends, .. } = &mut connection;
+    let Connection { stream, env, signals, .. } = &mut connection;
     // Reading the first bytes also completes the TLS handshake, which makes the client's certificate available.
     let first = tokio::select! {
         biased;
         first = within(env, server.limits.header_timeout, stream.peek()) => first,
-        () = ends.closing.raised() => None,
-        () = ends.evicted() => None,
+        () = signals.closing.raised() => None,
+        () = signals.evicted() => None,
     };
     let Some(Ok(first)) = first else { return };
-    let handler = handler(Client { address: &connection.client, certified_name: connection.stream.certified_name() });
-    if first != HTTP2_BEGINNING {
-        return server.serve(connection, Erased(handler)).await;
+    let handler =
+        handler(ConnectionPeer { address: &connection.client, common_name: connection.stream.peer_common_name() });
+    if first != HTTP2_PREFACE_PREFIX {
+        return server.serve(connection, ErasedHandler(handler)).await;
     }
     // Close a spare connection instead of serving HTTP/2 on it. A gRPC client would keep using it although it serves no
     // calls, whereas after a close it tries another node.
-    if connection.ends.evicted.is_none() {
-        let Connection { stream, env, ends, .. } = connection;
+    if connection.signals.evicted.is_none() {
+        let Connection { stream, env, signals, .. } = connection;
         let progress = stream.progress().clone();
         let spawn = Arc::new(move |call| env.spawn("etcd call", call));
-        http2::serve(Box::new(stream), progress, handler, spawn, &server.limits, ends.closing).await;
+        http2::serve(Box::new(stream), progress, handler, spawn, &server.limits, signals.closing).await;
     }
 }
 
@@ -94,7 +95,7 @@ pub async fn serve_tool<E: Env>(
     stop: Signal,
 ) -> io::Result<impl Future<Output = ()> + Send + use<E>> {
     let port = Port::open(env, Protocol::Tool, address).await?;
-    let owner = PortOwner {
+    let owner = PortContext {
         limits: config.limits.clone(),
         status: Arc::default(),
         metrics: Arc::default(),

@@ -7,82 +7,91 @@ use std::{
 };
 
 use super::{
-    batch::{ANSWER_MAX, Batch, FREE_BYTES},
-    cursors::Cursors,
+    batch::{COMMAND_TIMEOUT, CommandBatch, UNCHARGED_BYTES},
+    cursors::ScanCursors,
     draft::KeyCommand,
-    info::Stats,
-    pace::{Order, Pace},
+    group_limits::{PipelineLimits, PipelineOrder},
+    info::PortStats,
     parse::{Command, parse},
     pipeline::Pipeline,
-    resp::{Allowed, Malformed, Reader, Reply, Request, Skip},
-    sentinel::Addresses,
-    session::{Session, Shared},
-    socket::{SILENCE_MAX, Socket},
+    resp::{ProtocolError, Reply, Request, RequestLimits, RequestParser, SkipReason},
+    sentinel::SentinelAddresses,
+    session::{ServerState, Session},
+    socket::{IDLE_TIMEOUT, Socket},
 };
 use crate::{
     access::Caller,
-    budget::{Full, Share},
+    budget::{PoolExhausted, Reservation},
     config::Config,
     env::{Env, within},
     error::Error,
-    front::Front,
+    gateway::Gateway,
     gauge::gauge,
     log,
-    port::{Connection, Port, PortOwner},
+    port::{Connection, Port, PortContext},
     probe::probe,
     threshold::{Threshold, threshold},
     types::Role,
 };
 
 /// The maximum number of requests processed as one batch.
-const PIPELINE_MAX: Threshold<usize> = threshold!("pipeline-requests", 1024);
+const BATCH_REQUESTS_MAX: Threshold<usize> = threshold!("pipeline-requests", 1024);
 /// The memory in bytes of pending requests at which a batch stops reading more from the socket.
-const PIPELINE_BYTES: Threshold<usize> = threshold!("pipeline-bytes", 1 << 20);
+const BATCH_BYTES_MAX: Threshold<usize> = threshold!("pipeline-bytes", 1 << 20);
 /// The maximum number of arguments in one request.
 const ARGS_MAX: usize = 65_536;
 /// The request limits for unauthenticated clients, which must not be able to exhaust the node's memory.
-const STRANGER: Allowed = Allowed { bytes: 16 << 10, args: 64 };
+const UNAUTHENTICATED_LIMITS: RequestLimits = RequestLimits { bytes: 16 << 10, args: 64 };
 /// How long a node that is shutting down continues to execute the commands of a pipeline.
-const SHUTDOWN_SERVICE: Duration = Duration::from_secs(2);
+const SHUTDOWN_GRACE_PERIOD: Duration = Duration::from_secs(2);
 /// How long a connection may continue to read requests after its port has closed.
-const CLOSING_MAX: Duration = Duration::from_millis(2500);
+const DRAIN_TIMEOUT: Duration = Duration::from_millis(2500);
 
 /// The reason why a connection is closed abnormally.
 #[derive(Debug, thiserror::Error)]
-enum Ended {
+enum DisconnectReason {
     #[error(transparent)]
-    Malformed(#[from] Malformed),
-    #[error("a long request or transaction was not continued for {SILENCE_MAX:?}")]
-    Silent,
+    Malformed(#[from] ProtocolError),
+    #[error("a long request or transaction was not continued for {IDLE_TIMEOUT:?}")]
+    IdleTimeout,
     #[error("{0}")]
-    Stream(#[from] io::Error),
+    Io(#[from] io::Error),
 }
 
 /// Serves the Redis protocol until the node stops.
 pub(crate) async fn serve<E: Env>(
-    front: Front<E>,
+    gateway: Gateway<E>,
     port: Port<E>,
-    owner: &PortOwner,
+    owner: &PortContext,
     config: &Config,
-    cursors: Arc<Cursors>,
+    cursors: Arc<ScanCursors>,
 ) {
     let addresses =
-        Addresses::new(port.address(), &config.addr_advertise_client, config.redis_advertise_addr.as_deref());
-    let stats = Stats { began: front.env.now(), port: addresses.direct.port, ..Stats::default() };
+        SentinelAddresses::new(port.address(), &config.addr_advertise_client, config.redis_advertise_addr.as_deref());
+    let stats = PortStats { started_at: gateway.env.now(), port: addresses.direct.port, ..PortStats::default() };
     let (scripts, connections) = Default::default();
-    let shared = Arc::new(Shared { cursors, scripts, addresses, stats, connections, order: Order::of(config) });
+    let shared = Arc::new(ServerState {
+        cursors,
+        scripts,
+        addresses,
+        stats,
+        connections,
+        order: PipelineOrder::from_config(config),
+    });
     gauge("listed Redis sessions", &shared, |shared| shared.connections.count());
-    gauge("Redis sessions", &shared, |shared| shared.stats.open.load(std::sync::atomic::Ordering::Relaxed) as usize);
-    port.serve(owner, |connection| run(shared.clone(), front.for_client(&connection.client), connection)).await;
+    gauge("Redis sessions", &shared, |shared| {
+        shared.stats.open_connections.load(std::sync::atomic::Ordering::Relaxed) as usize
+    });
+    port.serve(owner, |connection| run(shared.clone(), gateway.for_client(&connection.client), connection)).await;
 }
 
 /// Serves a connection until the client disconnects or the port closes.
-async fn run<E: Env>(shared: Arc<Shared>, front: Front<E>, connection: Connection<E>) {
-    let mut session = Session::new(shared, front.clone());
-    let mut socket = Socket::new(front, connection);
+async fn run<E: Env>(shared: Arc<ServerState>, gateway: Gateway<E>, connection: Connection<E>) {
+    let mut session = Session::new(shared, gateway.clone());
+    let mut socket = Socket::new(gateway, connection);
     if let Err(why) = serve_requests(&mut session, &mut socket).await {
-        if !matches!(why, Ended::Stream(_)) {
-            socket.put(Reply::Error(format!("ERR {why}")).into(), 2);
+        if !matches!(why, DisconnectReason::Io(_)) {
+            socket.push_reply(Reply::Error(format!("ERR {why}")).into(), 2);
             let _ = socket.flush().await;
         }
         log::debug!(%why, "a Redis connection ended early");
@@ -94,47 +103,53 @@ async fn run<E: Env>(shared: Arc<Shared>, front: Front<E>, connection: Connectio
 
 /// The requests that have been received and have no reply yet.
 #[derive(Default)]
-struct Arrived {
-    reader: Reader,
+struct PendingRequests {
+    reader: RequestParser,
     requests: Vec<Request>,
     /// The memory in bytes used by `requests`, and by the commands and watched keys waiting for `EXEC`.
     bytes: usize,
     /// The reservation that covers `bytes` and the reader's partial request, apart from the free allowance.
-    memory: Share,
+    memory: Reservation,
 }
 
-impl Arrived {
+impl PendingRequests {
     /// Resizes the reservation to cover all pending requests, and returns whether enough memory was available.
-    fn count<E: Env>(&mut self, front: &Front<E>) -> bool {
-        let bytes = (self.bytes + self.reader.memory()).saturating_sub(FREE_BYTES);
-        front.budget.requests.resize(&mut self.memory, bytes.next_multiple_of(FREE_BYTES)).is_ok()
+    fn reserve_memory<E: Env>(&mut self, gateway: &Gateway<E>) -> bool {
+        let bytes = (self.bytes + self.reader.memory()).saturating_sub(UNCHARGED_BYTES);
+        gateway.budget.requests.resize(&mut self.memory, bytes.next_multiple_of(UNCHARGED_BYTES)).is_ok()
     }
 
     /// Parses the requests that have already arrived, up to the limits of one batch.
-    fn take<E: Env>(&mut self, front: &Front<E>, socket: &mut Socket<E>) -> Result<(), Malformed> {
-        let is_known = front.caller().demand(Role::Client).is_ok();
-        let allowed = if is_known { Allowed { bytes: front.limits.body_bytes_max, args: ARGS_MAX } } else { STRANGER };
+    fn read_batch<E: Env>(&mut self, gateway: &Gateway<E>, socket: &mut Socket<E>) -> Result<(), ProtocolError> {
+        let is_known = gateway.caller().require_role(Role::Client).is_ok();
+        let allowed = if is_known {
+            RequestLimits { bytes: gateway.limits.body_bytes_max, args: ARGS_MAX }
+        } else {
+            UNAUTHENTICATED_LIMITS
+        };
         // Parse one request at a time until the client is authenticated, so that the request after `AUTH` gets the
         // user's limits.
-        let requests_max = if is_known { PIPELINE_MAX.get() } else { 1 };
+        let requests_max = if is_known { BATCH_REQUESTS_MAX.get() } else { 1 };
         while self.requests.len() < requests_max {
             let request = self.reader.next(&mut socket.input, allowed)?;
             let bytes = request.as_ref().map_or(0, Request::memory);
             self.bytes += bytes;
-            let fits = self.count(front);
+            let fits = self.reserve_memory(gateway);
             match request {
-                Some(request) if !fits && bytes > FREE_BYTES => self.requests.push(request.skip(Skip::NoMemory)),
+                Some(request) if !fits && bytes > UNCHARGED_BYTES => {
+                    self.requests.push(request.skip(SkipReason::NoMemory))
+                }
                 Some(request) => self.requests.push(request),
                 None if self.requests.is_empty() => {
-                    if !fits && self.reader.memory() > FREE_BYTES {
-                        self.reader.skip(Skip::NoMemory);
-                        self.count(front);
+                    if !fits && self.reader.memory() > UNCHARGED_BYTES {
+                        self.reader.skip(SkipReason::NoMemory);
+                        self.reserve_memory(gateway);
                     }
                     break;
                 }
                 None => {
-                    let is_short = self.bytes + self.reader.memory() < PIPELINE_BYTES.get();
-                    if !(fits && is_short && front.budget.requests.can_spare(0) && socket.read_now()) {
+                    let is_short = self.bytes + self.reader.memory() < BATCH_BYTES_MAX.get();
+                    if !(fits && is_short && gateway.budget.requests.leaves_half_free(0) && socket.try_read()) {
                         break;
                     }
                 }
@@ -147,91 +162,92 @@ impl Arrived {
     }
 }
 
-async fn serve_requests<E: Env>(session: &mut Session<E>, socket: &mut Socket<E>) -> Result<(), Ended> {
-    let mut arrived = Arrived::default();
+async fn serve_requests<E: Env>(session: &mut Session<E>, socket: &mut Socket<E>) -> Result<(), DisconnectReason> {
+    let mut arrived = PendingRequests::default();
     let mut is_pipeline = false;
     let mut closing_since = None;
-    let mut pace = Pace::new(session.order());
+    let mut pace = PipelineLimits::new(session.order());
     let mut write_failed_at = None;
-    while !session.is_over() {
-        let front = session.front();
+    while !session.should_close() {
+        let gateway = session.gateway();
         let closing_for = socket.is_closing().then(|| {
-            let now = front.env.now();
+            let now = gateway.env.now();
             now.since(*closing_since.get_or_insert(now))
         });
         // Enforce a time limit: a client that pipelines continuously always has a request in progress.
-        if closing_for > Some(CLOSING_MAX) {
+        if closing_for > Some(DRAIN_TIMEOUT) {
             break;
         }
         probe!(
             Protocols,
-            session.has_token() && matches!(front.caller(), Caller::Stranger(_)),
+            session.has_token() && matches!(gateway.caller(), Caller::Unauthenticated(_)),
             "the user of an open Redis connection is removed"
         );
         arrived.bytes = session.queued_memory();
-        let taken = arrived.take(&front, socket);
+        let taken = arrived.read_batch(&gateway, socket);
         let requests = std::mem::take(&mut arrived.requests);
         if requests.is_empty() && taken.is_ok() {
-            probe!(Protocols, arrived.reader.is_waiting(), "a Redis request arrives in parts");
-            socket.await_request(arrived.reader.is_waiting());
+            probe!(Protocols, arrived.reader.has_partial_request(), "a Redis request arrives in parts");
+            socket.await_request(arrived.reader.has_partial_request());
             let is_open = match arrived.memory.size() {
                 0 => socket.read().await?,
-                _ => within(&front.env, SILENCE_MAX, socket.read()).await.ok_or(Ended::Silent)??,
+                _ => within(&gateway.env, IDLE_TIMEOUT, socket.read()).await.ok_or(DisconnectReason::IdleTimeout)??,
             };
             // After a script with an unknown outcome, keep the connection open briefly: the fallback of django-redis
             // can only be rejected if it arrives here.
             let expects_more = is_pipeline || session.is_script_in_doubt();
-            if !(is_open || expects_more && socket.read_soon().await) {
+            if !(is_open || expects_more && socket.read_with_short_timeout().await) {
                 return Ok(());
             }
             continue;
         }
         socket.begin_request();
-        let is_last = !socket.has_input() && !arrived.reader.is_waiting();
-        let mut batch = Batch::new(front, requests.len() == 1 && is_last && !is_pipeline, pace);
+        let is_last = !socket.has_input() && !arrived.reader.has_partial_request();
+        let mut batch = CommandBatch::new(gateway, requests.len() == 1 && is_last && !is_pipeline, pace);
         // Reject writes after a failed one only for a limited time. A client shared by many callers may pipeline
         // without ever pausing, and would be rejected forever.
         batch.write_failed_at =
-            write_failed_at.filter(|at| is_pipeline && batch.front.env.now().since(*at) < ANSWER_MAX);
-        batch.is_uncounted = !arrived.count(&batch.front);
+            write_failed_at.filter(|at| is_pipeline && batch.gateway.env.now().since(*at) < COMMAND_TIMEOUT);
+        batch.lacks_reservation = !arrived.reserve_memory(&batch.gateway);
         // While closing, reply to the rest of a pipeline with errors. Without replies, the client would resend the
         // whole pipeline, including the commands already executed.
-        batch.is_refused = closing_for.is_some_and(|time| !batch.front.stop.is_raised() || time > SHUTDOWN_SERVICE);
+        batch.is_port_closing =
+            closing_for.is_some_and(|time| !batch.gateway.stop.is_raised() || time > SHUTDOWN_GRACE_PERIOD);
         let count = requests.len() as u64;
         session.stats().commands.fetch_add(count, Ordering::Relaxed);
-        answer(session, requests, &mut batch, socket).await?;
-        pace = batch.pace;
+        execute_batch(session, requests, &mut batch, socket).await?;
+        pace = batch.pipeline_limits;
         write_failed_at = batch.write_failed_at;
-        session.publish(&batch.front, count);
+        session.update_client_entry(&batch.gateway, count);
         session.stats().hits.fetch_add(batch.hits, Ordering::Relaxed);
         session.stats().misses.fetch_add(batch.misses, Ordering::Relaxed);
         socket.flush().await?;
         taken?;
         // Further input means that the client did not wait for the reply, so it is pipelining.
-        is_pipeline = socket.has_input() || arrived.reader.is_waiting();
+        is_pipeline = socket.has_input() || arrived.reader.has_partial_request();
     }
     Ok(())
 }
 
 /// Executes a batch of requests and buffers their replies. Consecutive commands on keys are combined into shared
 /// requests to the shards.
-async fn answer<E: Env>(
+async fn execute_batch<E: Env>(
     session: &mut Session<E>,
     requests: Vec<Request>,
-    batch: &mut Batch<E>,
+    batch: &mut CommandBatch<E>,
     socket: &mut Socket<E>,
 ) -> io::Result<()> {
     let mut pipeline = Pipeline::default();
     for request in requests {
-        if matches!(request, Request::Skipped(_, Skip::NoMemory)) {
+        if matches!(request, Request::Skipped(_, SkipReason::NoMemory)) {
             // The skipped request may have been a write. Run the earlier commands first, so that its failure rejects
             // only later writes.
             std::mem::take(&mut pipeline).run(batch, session.protocol(), socket).await?;
-            batch.note_failed_write(&Error::from(Full));
+            batch.record_failed_write(&Error::from(PoolExhausted));
         }
-        let command = command_of(request, session, batch).inspect(|command| session.note_command(command));
-        match command.and_then(|command| session.stop_fallback(command)) {
-            Ok(Command::OnKeys(name, KeyCommand::Each(on_keys))) if !session.is_queueing() => {
+        let command = parse_request(request, session, batch).inspect(|command| session.record_command(command));
+        match command.and_then(|command| session.reject_script_fallback(command)) {
+            Ok(Command::OnKeys(name, KeyCommand::PerKey(on_keys))) if !session.is_queueing() => {
                 pipeline.add(name, on_keys);
             }
             other => {
@@ -240,11 +256,11 @@ async fn answer<E: Env>(
                     Ok(command) => session.run(command, batch).await,
                     Err(error) => session.refuse(error).into(),
                 };
-                socket.put(held, session.protocol());
-                if session.is_over() {
+                socket.push_reply(held, session.protocol());
+                if session.should_close() {
                     return Ok(());
                 }
-                socket.go_on(batch).await?;
+                socket.flush_if_due(batch).await?;
             }
         }
     }
@@ -252,22 +268,26 @@ async fn answer<E: Env>(
 }
 
 /// Parses a request into a command, or returns its error reply.
-fn command_of<E: Env>(request: Request, session: &mut Session<E>, batch: &Batch<E>) -> Result<Command, Reply> {
-    let max = batch.front.limits.body_bytes_max;
+fn parse_request<E: Env>(
+    request: Request,
+    session: &mut Session<E>,
+    batch: &CommandBatch<E>,
+) -> Result<Command, Reply> {
+    let max = batch.gateway.limits.body_bytes_max;
     let (name, why) = match request {
         Request::Args(args) => {
-            let command = parse(&args, batch.front.env.unix_time().as_millis() as u64).map_err(Reply::Error)?;
+            let command = parse(&args, batch.gateway.env.unix_time().as_millis() as u64).map_err(Reply::Error)?;
             session.check_database(&command, batch)?;
             return Ok(command);
         }
         Request::Skipped(name, why) => (name, why),
     };
     let failure = match why {
-        Skip::TooLong => Error::invalid(format!(
+        SkipReason::TooLong => Error::invalid(format!(
             "the request has more than {max} bytes (limits.body-bytes-max) or {ARGS_MAX} arguments"
         )),
-        Skip::NoMemory => Error::from(Full),
+        SkipReason::NoMemory => Error::from(PoolExhausted),
     };
-    session.note_failure(name, &failure);
-    Err(batch.error(&batch.front.caller().demand(Role::Client).err().unwrap_or(failure)))
+    session.record_failure(name, &failure);
+    Err(batch.error_reply(&batch.gateway.caller().require_role(Role::Client).err().unwrap_or(failure)))
 }

@@ -11,7 +11,7 @@ use std::{
 
 use bytes::Bytes;
 
-use crate::{env::Env, front::Front, mutex::lock, types::StoreId};
+use crate::{env::Env, gateway::Gateway, mutex::lock, types::StoreId};
 
 /// The maximum number of cursors in the table. A new cursor evicts a stale one if possible, and otherwise the oldest.
 const CURSORS_MAX: usize = 16_384;
@@ -24,15 +24,15 @@ const BYTES_MAX: usize = 4 << 20;
 /// cannot reach each other would never finish.
 const RESTARTS_MAX: u64 = 3;
 
-const SERIALS: u64 = 1 << 38;
-const ISSUERS: u64 = 1 << 12;
+const SERIAL_MODULUS: u64 = 1 << 38;
+const ISSUER_MODULUS: u64 = 1 << 12;
 /// The lowest cursor number. All cursors are below twice this value, 2^53, so clients that use floating-point numbers
 /// represent them exactly.
-const NUMBER_MIN: u64 = 1 << 52;
+const CURSOR_NUMBER_MIN: u64 = 1 << 52;
 
 /// The fields packed into a cursor number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Cursor {
+struct CursorParts {
     restarts: u64,
     /// The low bits of the issuing store's id.
     issuer: u64,
@@ -40,18 +40,22 @@ struct Cursor {
     serial: u64,
 }
 
-impl Cursor {
-    fn parse(number: u64) -> Option<Cursor> {
-        let rest = number.checked_sub(NUMBER_MIN).filter(|rest| *rest < NUMBER_MIN)?;
-        Some(Cursor { restarts: rest / SERIALS / ISSUERS, issuer: rest / SERIALS % ISSUERS, serial: rest % SERIALS })
+impl CursorParts {
+    fn parse(number: u64) -> Option<CursorParts> {
+        let rest = number.checked_sub(CURSOR_NUMBER_MIN).filter(|rest| *rest < CURSOR_NUMBER_MIN)?;
+        Some(CursorParts {
+            restarts: rest / SERIAL_MODULUS / ISSUER_MODULUS,
+            issuer: rest / SERIAL_MODULUS % ISSUER_MODULUS,
+            serial: rest % SERIAL_MODULUS,
+        })
     }
 
     fn number(self) -> u64 {
-        NUMBER_MIN + (self.restarts * ISSUERS + self.issuer) * SERIALS + self.serial
+        CURSOR_NUMBER_MIN + (self.restarts * ISSUER_MODULUS + self.issuer) * SERIAL_MODULUS + self.serial
     }
 
     fn may_be_from(self, store: StoreId) -> bool {
-        self.issuer == store.0 % ISSUERS
+        self.issuer == store.0 % ISSUER_MODULUS
     }
 }
 
@@ -66,7 +70,7 @@ pub(super) struct ScanPosition {
 
 /// Maps the serial of each issued cursor to the key at which its scan resumes.
 #[derive(Default)]
-struct Table {
+struct CursorTable {
     by_serial: BTreeMap<u64, Bytes>,
     stale: BTreeSet<u64>,
     bytes: usize,
@@ -74,16 +78,16 @@ struct Table {
 
 /// The serials of the cursors most recently issued to one connection, oldest first.
 #[derive(Default)]
-pub(super) struct Recent(Mutex<VecDeque<u64>>);
+pub(super) struct RecentCursors(Mutex<VecDeque<u64>>);
 
-impl Table {
+impl CursorTable {
     /// Stores `key`, evicting other cursors if necessary, and returns its serial. An empty table starts at the serial
     /// `first`.
-    fn add(&mut self, key: Bytes, first: u64, recent: &Recent) -> u64 {
-        let serial = self.by_serial.last_key_value().map_or(first, |(last, _)| last + 1) % SERIALS;
+    fn add(&mut self, key: Bytes, first: u64, recent: &RecentCursors) -> u64 {
+        let serial = self.by_serial.last_key_value().map_or(first, |(last, _)| last + 1) % SERIAL_MODULUS;
         if serial == 0 {
             // Clear the table when the serial wraps around, since eviction relies on ascending serials.
-            *self = Table::default();
+            *self = CursorTable::default();
         }
         let mut recent = lock(&recent.0);
         if recent.len() == RECENT_MAX {
@@ -103,36 +107,36 @@ impl Table {
 
 /// The cursors that this node has issued.
 #[derive(Default)]
-pub(crate) struct Cursors(Mutex<Table>);
+pub(crate) struct ScanCursors(Mutex<CursorTable>);
 
-impl Cursors {
+impl ScanCursors {
     /// Issues a cursor for a scan that resumes at the given position.
     pub(super) fn issue<E: Env>(
         &self,
-        front: &Front<E>,
+        gateway: &Gateway<E>,
         ScanPosition { key, restarts }: ScanPosition,
-        recent: &Recent,
+        recent: &RecentCursors,
     ) -> u64 {
         // Start at a random serial, so that cursors issued before a restart are not mistaken for new ones.
-        let serial = lock(&self.0).add(key, front.random_below(SERIALS), recent);
-        Cursor { restarts, issuer: front.store().0 % ISSUERS, serial }.number()
+        let serial = lock(&self.0).add(key, gateway.random_below(SERIAL_MODULUS), recent);
+        CursorParts { restarts, issuer: gateway.store().0 % ISSUER_MODULUS, serial }.number()
     }
 
     /// Returns the resume key of a cursor that this node has issued as `store`. The cursor stays valid, since the reply
     /// may be lost and the request retried.
-    pub fn own(&self, store: StoreId, number: u64) -> Option<Bytes> {
-        let cursor = Cursor::parse(number).filter(|cursor| cursor.may_be_from(store))?;
+    pub fn lookup_local(&self, store: StoreId, number: u64) -> Option<Bytes> {
+        let cursor = CursorParts::parse(number).filter(|cursor| cursor.may_be_from(store))?;
         lock(&self.0).by_serial.get(&cursor.serial).cloned()
     }
 
     /// Returns the position for a cursor issued by any node, or `None` if its scan cannot be continued.
-    pub(super) async fn resolve<E: Env>(&self, front: &Front<E>, number: u64) -> Option<ScanPosition> {
+    pub(super) async fn resolve<E: Env>(&self, gateway: &Gateway<E>, number: u64) -> Option<ScanPosition> {
         if number == 0 {
             return Some(ScanPosition::default());
         }
-        let cursor = Cursor::parse(number)?;
-        let key = match self.own(front.store(), number) {
-            None => front.ask_for_cursor(number, |store| cursor.may_be_from(store)).await,
+        let cursor = CursorParts::parse(number)?;
+        let key = match self.lookup_local(gateway.store(), number) {
+            None => gateway.resolve_scan_cursor(number, |store| cursor.may_be_from(store)).await,
             own => own,
         };
         let restarts = cursor.restarts + u64::from(key.is_none());
@@ -145,24 +149,24 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_oldest_cursor_makes_place() {
-        let mut cursors = Table::default();
-        let first = cursors.add("a".into(), 7, &Recent::default());
+    fn oldest_cursor_is_evicted() {
+        let mut cursors = CursorTable::default();
+        let first = cursors.add("a".into(), 7, &RecentCursors::default());
         assert_eq!(cursors.by_serial[&first], "a");
         for _ in 0..CURSORS_MAX {
-            cursors.add("b".into(), 7, &Recent::default());
+            cursors.add("b".into(), 7, &RecentCursors::default());
         }
         assert_eq!((cursors.by_serial.get(&first), cursors.by_serial.len()), (None, CURSORS_MAX));
         for _ in 0..5 {
-            cursors.add(vec![0; BYTES_MAX / 4].into(), 7, &Recent::default());
+            cursors.add(vec![0; BYTES_MAX / 4].into(), 7, &RecentCursors::default());
         }
         assert_eq!((cursors.bytes, cursors.by_serial.len()), (BYTES_MAX, 4));
     }
 
     #[test]
     fn a_long_scan_evicts_no_cursor_of_another_connection() {
-        let (mut cursors, busy) = (Table::default(), Recent::default());
-        let slow = cursors.add("a".into(), 7, &Recent::default());
+        let (mut cursors, busy) = (CursorTable::default(), RecentCursors::default());
+        let slow = cursors.add("a".into(), 7, &RecentCursors::default());
         for _ in 0..2 * CURSORS_MAX {
             cursors.add("b".into(), 7, &busy);
         }
@@ -171,8 +175,8 @@ mod tests {
 
     #[test]
     fn the_highest_cursor_is_exact_as_a_floating_point_number() {
-        let highest = Cursor { restarts: RESTARTS_MAX, issuer: ISSUERS - 1, serial: SERIALS - 1 };
-        assert_eq!(Cursor::parse(highest.number() as f64 as u64), Some(highest));
-        assert_eq!(Cursor::parse(highest.number() + 1), None);
+        let highest = CursorParts { restarts: RESTARTS_MAX, issuer: ISSUER_MODULUS - 1, serial: SERIAL_MODULUS - 1 };
+        assert_eq!(CursorParts::parse(highest.number() as f64 as u64), Some(highest));
+        assert_eq!(CursorParts::parse(highest.number() + 1), None);
     }
 }

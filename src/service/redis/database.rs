@@ -3,49 +3,49 @@
 
 use bytes::Bytes;
 
-use super::{name::Name, parse::Command};
-use crate::{env::Env, error::Error, front::Front, log, metrics::RedisEvent, wire::number};
+use super::{name::CommandName, parse::Command};
+use crate::{env::Env, error::Error, gateway::Gateway, log, metrics::RedisEvent, wire::parse_integer};
 
 /// The database selection that results from a connection's `SELECT` commands.
 #[derive(Default)]
-pub(super) struct Database {
+pub(super) struct DatabaseSelection {
     /// Whether the client may believe that it is using a database other than 0.
-    pub is_other: bool,
+    pub is_nonzero: bool,
     /// Whether this connection's rejected `SELECT` has already been logged and counted in the metrics.
     is_reported: bool,
 }
 
-impl Database {
+impl DatabaseSelection {
     /// Records a `SELECT` that is being executed.
-    pub fn select<E: Env>(&mut self, index: &Bytes, front: &Front<E>) {
-        self.is_other = false;
-        self.note_request(index, front);
+    pub fn select<E: Env>(&mut self, index: &Bytes, gateway: &Gateway<E>) {
+        self.is_nonzero = false;
+        self.record_select_request(index, gateway);
     }
 
     /// Records a `SELECT` as soon as it is received, since it may be rejected without being executed, for example while
     /// the node is starting.
-    pub fn note_request<E: Env>(&mut self, index: &Bytes, front: &Front<E>) {
-        if number(index) == Some(0) {
+    pub fn record_select_request<E: Env>(&mut self, index: &Bytes, gateway: &Gateway<E>) {
+        if parse_integer(index) == Some(0) {
             return;
         }
-        self.is_other = true;
+        self.is_nonzero = true;
         if !std::mem::replace(&mut self.is_reported, true) {
-            front.count_redis(RedisEvent::SelectRefused);
+            gateway.record_redis_event(RedisEvent::SelectRefused);
             log::warn!(
-                from = front.client_address(),
-                user = front.caller().name(),
+                from = gateway.client_address(),
+                user = gateway.caller().name(),
                 "a Redis client selects a database other than 0, so its commands are refused; set its database to 0"
             );
         }
     }
 
     /// Rejects a command that accesses the selected database, unless that is database 0.
-    pub fn check<E: Env>(&self, command: &Command, front: &Front<E>) -> Result<(), Error> {
-        if !self.is_other || !uses_selected_database(command) {
+    pub fn check<E: Env>(&self, command: &Command, gateway: &Gateway<E>) -> Result<(), Error> {
+        if !self.is_nonzero || !uses_selected_database(command) {
             return Ok(());
         }
-        if matches!(command, Command::Other(Name::FlushDb, _)) {
-            front.count_redis(RedisEvent::FlushRefused);
+        if matches!(command, Command::Other(CommandName::FlushDb, _)) {
+            gateway.record_redis_event(RedisEvent::FlushRefused);
         }
         // Use `NOPERM`, for which phpredis raises an exception. For `ERR` it only returns false, which hides the
         // message.
@@ -61,7 +61,7 @@ fn uses_selected_database(command: &Command) -> bool {
     match command {
         Command::OnKeys(..) => true,
         // `FLUSHALL` applies to all databases, regardless of which one is selected.
-        Command::Invalid(_) | Command::Other(Name::FlushAll, _) => false,
-        Command::Other(name, _) => name.is_on_all_keys() || name.runs_script() || *name == Name::Watch,
+        Command::Invalid(_) | Command::Other(CommandName::FlushAll, _) => false,
+        Command::Other(name, _) => name.is_on_all_keys() || name.runs_script() || *name == CommandName::Watch,
     }
 }

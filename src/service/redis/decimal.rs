@@ -4,45 +4,45 @@
 use bigdecimal::{BigDecimal, RoundingMode, Zero};
 
 /// The number of decimal places to which a sum is rounded.
-const DECIMALS: i64 = 17;
+const DECIMAL_PLACES: i64 = 17;
 /// The limit on the length of a number's text in bytes, as in Redis.
 const BYTES_MAX: usize = 5 << 10;
 /// The largest decimal exponent of a number, positive or negative. This roughly matches Redis.
-const POWER_MAX: i128 = 4932;
-const NO_NUMBER: &str = "value is not a valid float";
-const NO_SUM: &str = "increment would produce NaN or Infinity";
+const EXPONENT_MAX: i128 = 4932;
+const NOT_FLOAT_ERROR: &str = "value is not a valid float";
+const NOT_FINITE_ERROR: &str = "increment would produce NaN or Infinity";
 
 /// Adds two decimal numbers given as text. Fails with an error message if an operand is not a number, or if the sum
 /// would not be finite.
 pub(super) fn add(left: &[u8], right: &[u8]) -> Result<String, &'static str> {
-    let (Some(left), Some(right)) = (number(left)?, number(right)?) else { return Err(NO_SUM) };
-    let sum = (left + right).with_scale_round(DECIMALS, RoundingMode::HalfEven);
-    if power(&sum) > POWER_MAX {
-        return Err(NO_SUM);
+    let (Some(left), Some(right)) = (parse_decimal(left)?, parse_decimal(right)?) else { return Err(NOT_FINITE_ERROR) };
+    let sum = (left + right).with_scale_round(DECIMAL_PLACES, RoundingMode::HalfEven);
+    if magnitude(&sum) > EXPONENT_MAX {
+        return Err(NOT_FINITE_ERROR);
     }
     let text = sum.to_plain_string();
     Ok(if sum.is_zero() { "0" } else { text.trim_end_matches('0').trim_end_matches('.') }.to_owned())
 }
 
 /// Parses a decimal number. Returns `None` for an infinity.
-fn number(text: &[u8]) -> Result<Option<BigDecimal>, &'static str> {
+fn parse_decimal(text: &[u8]) -> Result<Option<BigDecimal>, &'static str> {
     let text = Some(text).filter(|text| text.len() < BYTES_MAX).and_then(|text| str::from_utf8(text).ok());
     // Validate with Rust's `f64` parser, whose syntax is closer to that of Redis than `BigDecimal`'s is.
-    let text = text.filter(|text| text.parse::<f64>().is_ok_and(|number| !number.is_nan())).ok_or(NO_NUMBER)?;
+    let text = text.filter(|text| text.parse::<f64>().is_ok_and(|number| !number.is_nan())).ok_or(NOT_FLOAT_ERROR)?;
     if text.contains(['i', 'I']) {
         return Ok(None);
     }
     match text.parse::<BigDecimal>() {
         // Accept zero with any exponent, however large.
         Ok(number) if number.is_zero() => Ok(Some(BigDecimal::zero())),
-        Ok(number) if power(&number).abs() <= POWER_MAX => Ok(Some(number)),
-        _ => Err(NO_NUMBER),
+        Ok(number) if magnitude(&number).abs() <= EXPONENT_MAX => Ok(Some(number)),
+        _ => Err(NOT_FLOAT_ERROR),
     }
 }
 
 /// Returns the order of magnitude: the number of digits before the decimal point, or the negated number of zeros after
 /// it.
-fn power(number: &BigDecimal) -> i128 {
+fn magnitude(number: &BigDecimal) -> i128 {
     i128::from(number.digits()) - i128::from(number.fractional_digit_count())
 }
 
@@ -51,7 +51,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn sums_are_those_of_redis() {
+    fn sums_match_redis() {
         for (left, right, sum) in [
             ("0.1", "0.2", "0.3"),
             ("0.1", "2e-1", "0.3"),
@@ -69,8 +69,8 @@ mod tests {
             assert_eq!(add(left.as_bytes(), right.as_bytes()).as_deref(), Ok(sum));
         }
         for wrong in ["", "abc", "1 ", "nan", "1_0", "1e5000", "1e-9223372036854775807", &"0".repeat(6000)] {
-            assert_eq!(add(wrong.as_bytes(), b"1"), Err(NO_NUMBER), "{wrong}");
+            assert_eq!(add(wrong.as_bytes(), b"1"), Err(NOT_FLOAT_ERROR), "{wrong}");
         }
-        assert_eq!([add(b"inf", b"1"), add(b"9e4931", b"9e4931")], [Err(NO_SUM), Err(NO_SUM)]);
+        assert_eq!([add(b"inf", b"1"), add(b"9e4931", b"9e4931")], [Err(NOT_FINITE_ERROR), Err(NOT_FINITE_ERROR)]);
     }
 }

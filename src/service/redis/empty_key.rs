@@ -5,14 +5,14 @@ use bytes::Bytes;
 
 /// The stored key that represents the empty key. Valid UTF-8 never starts with `0xff`, so no permission on a text
 /// prefix covers it.
-const STAND_IN: Bytes = Bytes::from_static(b"\xff(empty)");
+const EMPTY_KEY_PLACEHOLDER: Bytes = Bytes::from_static(b"\xff(empty)");
 
 /// Converts a client's key to the key used in the store.
-pub(super) fn stored(key: &Bytes) -> Bytes {
-    if key.is_empty() { STAND_IN } else { key.clone() }
+pub(super) fn to_stored_key(key: &Bytes) -> Bytes {
+    if key.is_empty() { EMPTY_KEY_PLACEHOLDER } else { key.clone() }
 }
 
 /// Converts a stored key to the key that Redis clients see.
-pub(super) fn named(key: Bytes) -> Bytes {
-    if key == STAND_IN { Bytes::new() } else { key }
+pub(super) fn to_client_key(key: Bytes) -> Bytes {
+    if key == EMPTY_KEY_PLACEHOLDER { Bytes::new() } else { key }
 }

@@ -10,7 +10,7 @@ pub(super) fn reply(error: &Error, is_alone: bool) -> Reply {
         return Reply::Error(format!("UNKNOWN the command may have happened: {error}"));
     }
     Reply::Error(match error.cause() {
-        Cause::Invalid | Cause::StaleNumber { .. } | Cause::ReusedName => format!("ERR {error}"),
+        Cause::Invalid | Cause::StaleSequenceNumber { .. } | Cause::IdempotencyKeyReused => format!("ERR {error}"),
         Cause::Unauthenticated => format!("NOAUTH Authentication required: {error}"),
         Cause::Denied => format!("NOPERM {error}"),
         Cause::Starting
@@ -18,9 +18,9 @@ pub(super) fn reply(error: &Error, is_alone: bool) -> Reply {
         | Cause::NeedsVersion { .. }
         | Cause::NoMajority
         | Cause::Unavailable
-        | Cause::NoProphet
+        | Cause::ProphetUnavailable
         | Cause::Contended
-        | Cause::KeyIsBusy { .. }
+        | Cause::IdempotencyLimitReached { .. }
         | Cause::Overloaded
         | Cause::NoMemory
         | Cause::DiskFull { .. }

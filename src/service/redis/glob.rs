@@ -9,36 +9,36 @@ use crate::{error::Error, types::KeyRange};
 
 /// The maximum length of a pattern, in bytes.
 const BYTES_MAX: usize = 16 << 10;
-const LETTERS: usize = 256;
+const BYTE_VALUES: usize = 256;
 
 /// A compiled glob pattern. In state `n`, the first `n` elements have matched. Each element matches exactly one byte,
 /// so `*` is not an element.
-pub(super) struct Pattern {
+pub(super) struct GlobPattern {
     /// The literal prefix with which every matching key starts.
     prefix: Vec<u8>,
     elements: usize,
     /// For each byte value, the bitmap of the states whose next element matches that byte. Each bitmap has the length
-    /// of `stars`.
-    takes: Vec<u64>,
+    /// of `star_mask`.
+    byte_masks: Vec<u64>,
     /// The bitmap of the states followed by `*`, which stay active on any byte.
-    stars: Vec<u64>,
+    star_mask: Vec<u64>,
 }
 
-impl Pattern {
-    pub fn new(mut pattern: &[u8]) -> Result<Pattern, Error> {
+impl GlobPattern {
+    pub fn new(mut pattern: &[u8]) -> Result<GlobPattern, Error> {
         if pattern.len() > BYTES_MAX {
             return Err(Error::invalid(format!("pattern: {} bytes; 0 to {BYTES_MAX} are valid", pattern.len())));
         }
         let words = pattern.len() / 64 + 1;
-        let (mut elements, mut takes, mut stars) = (0, vec![0; LETTERS * words], vec![0; words]);
+        let (mut elements, mut byte_masks, mut star_mask) = (0, vec![0; BYTE_VALUES * words], vec![0; words]);
         let prefix = literal_prefix(pattern);
         loop {
             let (word, bit) = (elements / 64, 1 << (elements % 64));
-            let mut take = |letter: u8| takes[usize::from(letter) * words + word] |= bit;
+            let mut take = |letter: u8| byte_masks[usize::from(letter) * words + word] |= bit;
             pattern = match pattern {
-                [] => return Ok(Pattern { prefix, elements, takes, stars }),
+                [] => return Ok(GlobPattern { prefix, elements, byte_masks, star_mask }),
                 [b'*', rest @ ..] => {
-                    stars[word] |= bit;
+                    star_mask[word] |= bit;
                     pattern = rest;
                     continue;
                 }
@@ -47,7 +47,7 @@ impl Pattern {
                     rest
                 }
                 [b'[', rest @ ..] => {
-                    let (letters, rest) = class(rest);
+                    let (letters, rest) = parse_class(rest);
                     (0..=u8::MAX).filter(|letter| letters[usize::from(*letter)]).for_each(take);
                     rest
                 }
@@ -73,9 +73,9 @@ impl Pattern {
         let mut states = vec![0_u64; self.elements / 64 + 1];
         states[0] = 1;
         for letter in text {
-            let takes = &self.takes[usize::from(*letter) * self.stars.len()..];
+            let takes = &self.byte_masks[usize::from(*letter) * self.star_mask.len()..];
             let (mut carry, mut any) = (0, 0);
-            for ((state, takes), stars) in states.iter_mut().zip(takes).zip(&self.stars) {
+            for ((state, takes), stars) in states.iter_mut().zip(takes).zip(&self.star_mask) {
                 let moved = *state & takes;
                 *state = (moved << 1) | carry | (*state & stars);
                 carry = moved >> 63;
@@ -105,12 +105,12 @@ fn literal_prefix(mut pattern: &[u8]) -> Vec<u8> {
 
 /// Parses the character class at the start of `pattern`, after its `[`. Returns the bytes that it matches, and the rest
 /// of the pattern. An unterminated class extends to the end of the pattern.
-fn class(pattern: &[u8]) -> ([bool; LETTERS], &[u8]) {
+fn parse_class(pattern: &[u8]) -> ([bool; BYTE_VALUES], &[u8]) {
     let (is_negated, mut rest) = match pattern {
         [b'^', rest @ ..] => (true, rest),
         rest => (false, rest),
     };
-    let mut letters = [is_negated; LETTERS];
+    let mut letters = [is_negated; BYTE_VALUES];
     loop {
         let range: RangeInclusive<u8>;
         (range, rest) = match rest {
@@ -130,23 +130,25 @@ mod tests {
     use crate::types::Rng;
 
     fn matches(pattern: &[u8], text: &[u8]) -> bool {
-        let pattern = Pattern::new(pattern).unwrap();
+        let pattern = GlobPattern::new(pattern).unwrap();
         assert!(!pattern.matches(text) || pattern.range(200).contains(text), "a scan would miss the key");
         pattern.matches(text)
     }
 
     /// A naive reference matcher, for patterns without character classes.
-    fn is_match(pattern: &[u8], text: &[u8]) -> bool {
+    fn reference_match(pattern: &[u8], text: &[u8]) -> bool {
         match (pattern, text) {
             ([], _) => text.is_empty(),
-            ([b'*', rest @ ..], _) => (0..=text.len()).any(|skipped| is_match(rest, &text[skipped..])),
-            ([wanted, rest @ ..], [letter, later @ ..]) => [*letter, b'?'].contains(wanted) && is_match(rest, later),
+            ([b'*', rest @ ..], _) => (0..=text.len()).any(|skipped| reference_match(rest, &text[skipped..])),
+            ([wanted, rest @ ..], [letter, later @ ..]) => {
+                [*letter, b'?'].contains(wanted) && reference_match(rest, later)
+            }
             _ => false,
         }
     }
 
     #[test]
-    fn patterns_of_several_words_match_as_defined() {
+    fn long_patterns_agree_with_the_reference_matcher() {
         let (mut rng, mut matched) = (Rng::new(1), 0);
         for _ in 0..1000 {
             let text: Vec<u8> = (0..rng.below(200)).map(|_| b"ab"[rng.below(2) as usize]).collect();
@@ -156,14 +158,14 @@ mod tests {
                 let end = pattern.len().min(start + rng.below(3) as usize);
                 pattern.splice(start..end, [b"**?a"[rng.below(4) as usize]]);
             }
-            assert_eq!(matches(&pattern, &text), is_match(&pattern, &text), "{}", pattern.escape_ascii());
-            matched += usize::from(is_match(&pattern, &text));
+            assert_eq!(matches(&pattern, &text), reference_match(&pattern, &text), "{}", pattern.escape_ascii());
+            matched += usize::from(reference_match(&pattern, &text));
         }
         assert!((200..800).contains(&matched), "{matched}");
     }
 
     #[test]
-    fn patterns_are_those_of_redis() {
+    fn patterns_match_as_in_redis() {
         for (pattern, text) in [
             ("*", ""),
             ("h?llo", "hallo"),

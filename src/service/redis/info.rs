@@ -10,23 +10,23 @@ use bytes::Bytes;
 
 use super::{all_keys, resp::Reply, script::Scripts, server::REDIS_VERSION};
 use crate::{
-    budget::Share,
+    budget::Reservation,
     env::{Env, within},
-    front::Front,
+    gateway::Gateway,
     types::Instant,
 };
 
 /// The timeout for counting keys. The other sections must be returned even while shards are unavailable.
-const KEYSPACE_TIME_MAX: Duration = Duration::from_secs(1);
+const KEYSPACE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The statistics of the Redis port, as reported by `INFO`.
 #[derive(Default)]
-pub(super) struct Stats {
-    pub began: Instant,
+pub(super) struct PortStats {
+    pub started_at: Instant,
     pub port: u16,
     /// The total number of connections accepted.
     pub connections: AtomicU64,
-    pub open: AtomicU64,
+    pub open_connections: AtomicU64,
     pub commands: AtomicU64,
     /// The number of keys that `GET` and `MGET` have found, outside of transactions.
     pub hits: AtomicU64,
@@ -34,18 +34,23 @@ pub(super) struct Stats {
     pub misses: AtomicU64,
 }
 
-fn names(wanted: &[Bytes], names: &[&str]) -> bool {
+fn contains_any(wanted: &[Bytes], names: &[&str]) -> bool {
     wanted.iter().any(|word| names.iter().any(|name| word.eq_ignore_ascii_case(name.as_bytes())))
 }
 
 /// Returns the reply to `INFO` with the `wanted` sections. Keys are counted only on explicit request, since clients
 /// send `INFO` whenever they connect.
-pub(super) async fn info<E: Env>(wanted: &[Bytes], front: &Front<E>, stats: &Stats, scripts: &Scripts) -> Reply {
-    let is_wanted = |name| wanted.is_empty() || names(wanted, &["all", "default", "everything", name]);
-    let mut sections = Vec::from(sections(front, stats, scripts));
+pub(super) async fn info<E: Env>(
+    wanted: &[Bytes],
+    gateway: &Gateway<E>,
+    stats: &PortStats,
+    scripts: &Scripts,
+) -> Reply {
+    let is_wanted = |name| wanted.is_empty() || contains_any(wanted, &["all", "default", "everything", name]);
+    let mut sections = Vec::from(sections(gateway, stats, scripts));
     sections.retain(|(name, _)| is_wanted(name));
-    if names(wanted, &["all", "everything", "keyspace"]) {
-        sections.push(("Keyspace", keyspace(front).await.into_iter().collect()));
+    if contains_any(wanted, &["all", "everything", "keyspace"]) {
+        sections.push(("Keyspace", keyspace(gateway).await.into_iter().collect()));
     }
     let text = |(name, lines): (&str, Vec<String>)| {
         lines.iter().fold(format!("# {name}\r\n"), |text, line| text + line + "\r\n")
@@ -53,10 +58,10 @@ pub(super) async fn info<E: Env>(wanted: &[Bytes], front: &Front<E>, stats: &Sta
     Reply::text(sections.into_iter().map(text).collect::<Vec<_>>().join("\r\n"))
 }
 
-fn sections<E: Env>(front: &Front<E>, stats: &Stats, scripts: &Scripts) -> [(&'static str, Vec<String>); 7] {
+fn sections<E: Env>(gateway: &Gateway<E>, stats: &PortStats, scripts: &Scripts) -> [(&'static str, Vec<String>); 7] {
     let count = |name: &str, count: &AtomicU64| format!("{name}:{}", count.load(Ordering::Relaxed));
-    let uptime = front.env.now().since(stats.began).as_secs();
-    let memory = front.env.memory();
+    let uptime = gateway.env.now().since(stats.started_at).as_secs();
+    let memory = gateway.env.memory();
     let (script_count, script_bytes) = scripts.size();
     let server = vec![
         format!("redis_version:{REDIS_VERSION}"),
@@ -68,8 +73,8 @@ fn sections<E: Env>(front: &Front<E>, stats: &Stats, scripts: &Scripts) -> [(&'s
         format!("uptime_in_days:{}", uptime / (24 * 3600)),
     ];
     let clients = vec![
-        count("connected_clients", &stats.open),
-        format!("maxclients:{}", front.limits.connections_max),
+        count("connected_clients", &stats.open_connections),
+        format!("maxclients:{}", gateway.limits.connections_max),
         "blocked_clients:0".into(),
     ];
     let memory = vec![
@@ -77,7 +82,7 @@ fn sections<E: Env>(front: &Front<E>, stats: &Stats, scripts: &Scripts) -> [(&'s
         format!("used_memory_rss:{memory}"),
         format!("used_memory_scripts:{script_bytes}"),
         format!("number_of_cached_scripts:{script_count}"),
-        format!("maxmemory:{}", front.limits.memory_max.unwrap_or_default()),
+        format!("maxmemory:{}", gateway.limits.memory_max.unwrap_or_default()),
         "maxmemory_policy:noeviction".into(),
     ];
     let counts = vec![
@@ -99,10 +104,10 @@ fn sections<E: Env>(front: &Front<E>, stats: &Stats, scripts: &Scripts) -> [(&'s
 }
 
 /// Returns the `db0` line of the keyspace section, or `None` if there are no keys or they cannot be counted.
-async fn keyspace<E: Env>(front: &Front<E>) -> Option<String> {
-    let mut page = Share::default();
-    front.budget.requests.resize(&mut page, all_keys::PAGE_BYTES).ok()?;
-    let census = within(&front.env, KEYSPACE_TIME_MAX, all_keys::census(front)).await?.ok()??;
-    let all_keys::Census { keys, with_ttl, mean_millis } = census;
-    (keys > 0).then(|| format!("db0:keys={keys},expires={with_ttl},avg_ttl={mean_millis}"))
+async fn keyspace<E: Env>(gateway: &Gateway<E>) -> Option<String> {
+    let mut page = Reservation::default();
+    gateway.budget.requests.resize(&mut page, all_keys::PAGE_BYTES).ok()?;
+    let inventory = within(&gateway.env, KEYSPACE_TIMEOUT, all_keys::keyspace_stats(gateway)).await?.ok()??;
+    let all_keys::KeyspaceStats { keys, with_ttl, mean_ttl_millis } = inventory;
+    (keys > 0).then(|| format!("db0:keys={keys},expires={with_ttl},avg_ttl={mean_ttl_millis}"))
 }

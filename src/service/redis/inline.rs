@@ -4,14 +4,14 @@ use bytes::Bytes;
 
 /// Splits a line into arguments. Returns `None` if a quote is not closed, or if a closing quote is not followed by
 /// white space.
-pub(super) fn words(line: &[u8]) -> Option<Vec<Bytes>> {
+pub(super) fn split_args(line: &[u8]) -> Option<Vec<Bytes>> {
     let (mut words, mut rest) = (Vec::new(), line.trim_ascii_start());
     while !rest.is_empty() {
         let is_end = |letter: &u8| letter.is_ascii_whitespace() || matches!(letter, b'"' | b'\'');
         let (plain, after) = rest.split_at(rest.iter().position(is_end).unwrap_or(rest.len()));
         let mut word = plain.to_vec();
         rest = match after {
-            [quote @ (b'"' | b'\''), inside @ ..] => quoted(*quote, inside, &mut word)?,
+            [quote @ (b'"' | b'\''), inside @ ..] => parse_quoted(*quote, inside, &mut word)?,
             after => after,
         };
         if !rest.first().is_none_or(u8::is_ascii_whitespace) {
@@ -24,7 +24,7 @@ pub(super) fn words(line: &[u8]) -> Option<Vec<Bytes>> {
 }
 
 /// Appends the unescaped bytes up to the closing `quote` to `word`, and returns the input after that quote.
-fn quoted<'a>(quote: u8, mut rest: &'a [u8], word: &mut Vec<u8>) -> Option<&'a [u8]> {
+fn parse_quoted<'a>(quote: u8, mut rest: &'a [u8], word: &mut Vec<u8>) -> Option<&'a [u8]> {
     let digit = |letter: &u8| char::from(*letter).to_digit(16).unwrap_or_default() as u8;
     loop {
         let letter;
@@ -34,14 +34,14 @@ fn quoted<'a>(quote: u8, mut rest: &'a [u8], word: &mut Vec<u8>) -> Option<&'a [
             (b'"', [b'\\', b'x', high, low, rest @ ..]) if high.is_ascii_hexdigit() && low.is_ascii_hexdigit() => {
                 (16 * digit(high) + digit(low), rest)
             }
-            (b'"', [b'\\', letter, rest @ ..]) => (escaped(*letter), rest),
+            (b'"', [b'\\', letter, rest @ ..]) => (unescape(*letter), rest),
             (_, [b'\\', letter @ b'\'', rest @ ..] | [letter, rest @ ..]) => (*letter, rest),
         };
         word.push(letter);
     }
 }
 
-fn escaped(letter: u8) -> u8 {
+fn unescape(letter: u8) -> u8 {
     match letter {
         b'n' => b'\n',
         b'r' => b'\r',
@@ -58,10 +58,10 @@ mod tests {
 
     #[test]
     fn quotes_keep_a_word_together() {
-        let found = words(br#" a "b c\n\x41\"" '' d'e \'\n' "#).unwrap();
+        let found = split_args(br#" a "b c\n\x41\"" '' d'e \'\n' "#).unwrap();
         assert_eq!(found, ["a", "b c\nA\"", "", r"de '\n"]);
         for wrong in [r#""a"#, r#""a"b"#, r"'a\'", "it's"] {
-            assert_eq!(words(wrong.as_bytes()), None, "{wrong}");
+            assert_eq!(split_args(wrong.as_bytes()), None, "{wrong}");
         }
     }
 }

@@ -8,43 +8,52 @@ use std::{
 use bytes::Bytes;
 
 use super::{
-    name::Name,
-    parse::{SYNTAX, word_of},
+    name::CommandName,
+    parse::{SYNTAX_ERROR, to_keyword},
     resp::Reply,
 };
 use crate::{
     env::Env,
-    front::Front,
+    gateway::Gateway,
     mutex::lock,
     types::Instant,
-    wire::{SlowRequest, number},
+    wire::{SlowRequest, parse_integer},
 };
 
 /// The number of entries that `SLOWLOG GET` returns by default.
-const SLOWLOG_COUNT: usize = 10;
+const SLOWLOG_DEFAULT_COUNT: usize = 10;
 /// The maximum number of bytes of a client's name that `CLIENT LIST` shows.
 const NAME_BYTES_SHOWN: usize = 128;
 
 /// A connection's entry in `CLIENT LIST`, updated after each batch of requests.
-pub(super) struct Listed {
+pub(super) struct ClientEntry {
     pub address: String,
-    pub began: Instant,
-    pub active: Instant,
+    pub connected_at: Instant,
+    pub last_active_at: Instant,
     pub name: Bytes,
     pub user: String,
     pub protocol: u8,
-    pub command: Option<Name>,
-    pub commands: u64,
+    pub last_command: Option<CommandName>,
+    pub command_count: u64,
 }
 
 /// The open connections by id. Each entry has its own lock, so that connections do not contend when they update it.
 #[derive(Default)]
-pub(super) struct Connections(Mutex<BTreeMap<u64, Arc<Mutex<Listed>>>>);
+pub(super) struct ClientList(Mutex<BTreeMap<u64, Arc<Mutex<ClientEntry>>>>);
 
-impl Connections {
-    pub fn add(&self, id: u64, address: &str, now: Instant) -> Arc<Mutex<Listed>> {
+impl ClientList {
+    pub fn add(&self, id: u64, address: &str, now: Instant) -> Arc<Mutex<ClientEntry>> {
         let (address, name, user) = (address.into(), Bytes::new(), String::new());
-        let new = Listed { address, began: now, active: now, name, user, protocol: 2, command: None, commands: 0 };
+        let new = ClientEntry {
+            address,
+            connected_at: now,
+            last_active_at: now,
+            name,
+            user,
+            protocol: 2,
+            last_command: None,
+            command_count: 0,
+        };
         lock(&self.0).entry(id).or_insert(Arc::new(Mutex::new(new))).clone()
     }
 
@@ -60,18 +69,18 @@ impl Connections {
     pub fn list(&self, args: &[Bytes], now: Instant) -> Reply {
         let ids = match args {
             [] => None,
-            [option, kind] if word_of(option) == "TYPE" => match &word_of(kind)[..] {
+            [option, kind] if to_keyword(option) == "TYPE" => match &to_keyword(kind)[..] {
                 "NORMAL" => None,
                 "MASTER" | "REPLICA" | "SLAVE" | "PUBSUB" => Some(Vec::new()),
                 _ => return Reply::Error("ERR Unknown client type".into()),
             },
-            [option, ids @ ..] if word_of(option) == "ID" && !ids.is_empty() => {
-                let ids = ids.iter().map(|id| u64::try_from(number(id)?).ok()).collect::<Option<Vec<_>>>();
+            [option, ids @ ..] if to_keyword(option) == "ID" && !ids.is_empty() => {
+                let ids = ids.iter().map(|id| u64::try_from(parse_integer(id)?).ok()).collect::<Option<Vec<_>>>();
                 let Some(mut ids) = ids else { return Reply::Error("ERR Invalid client ID".into()) };
                 ids.sort_unstable();
                 Some(ids)
             }
-            _ => return Reply::Error(SYNTAX.into()),
+            _ => return Reply::Error(SYNTAX_ERROR.into()),
         };
         let all = lock(&self.0);
         let wanted = all.iter().filter(|(id, _)| ids.as_ref().is_none_or(|ids| ids.binary_search(id).is_ok()));
@@ -79,7 +88,7 @@ impl Connections {
     }
 }
 
-impl Listed {
+impl ClientEntry {
     /// Returns the reply to `CLIENT INFO`. The node does not track subscriptions or buffers, but reports placeholders
     /// for them, since redis-py 5 raises an error if those fields are missing.
     pub fn info(&self, id: u64, now: Instant) -> Reply {
@@ -88,22 +97,22 @@ impl Listed {
     }
 
     fn line(&self, id: u64, now: Instant) -> String {
-        let Listed { protocol, commands, .. } = self;
-        let (age, idle) = (now.since(self.began).as_secs(), now.since(self.active).as_secs());
-        let command = self.command.filter(|name| *name != Name::Unknown);
+        let ClientEntry { protocol, command_count, .. } = self;
+        let (age, idle) = (now.since(self.connected_at).as_secs(), now.since(self.last_active_at).as_secs());
+        let command = self.last_command.filter(|name| *name != CommandName::Unknown);
         let command = command.map_or("NULL".into(), |name| name.to_string().to_lowercase());
-        let name = word(&self.name[..self.name.len().min(NAME_BYTES_SHOWN)]);
-        let user = if self.user.is_empty() { "default".into() } else { word(self.user.as_bytes()) };
+        let name = escape_field(&self.name[..self.name.len().min(NAME_BYTES_SHOWN)]);
+        let user = if self.user.is_empty() { "default".into() } else { escape_field(self.user.as_bytes()) };
         format!(
             "id={id} addr={} name={name} age={age} idle={idle} flags=N db=0 cmd={command} user={user} resp={protocol} \
-             tot-cmds={commands}\n",
+             tot-cmds={command_count}\n",
             with_port(&self.address)
         )
     }
 }
 
 /// Escapes a field value for `CLIENT LIST`. Clients split each line at spaces, and each field at its equals sign.
-fn word(text: &[u8]) -> String {
+fn escape_field(text: &[u8]) -> String {
     text.escape_ascii().to_string().replace(' ', "\\x20").replace('=', "\\x3d")
 }
 
@@ -113,14 +122,14 @@ fn with_port(host: &str) -> String {
 }
 
 /// Handles `SLOWLOG GET [count]`, `SLOWLOG LEN` and `SLOWLOG RESET`.
-pub(super) fn slowlog<E: Env>(args: &[Bytes], front: &Front<E>) -> Reply {
-    let count = match (&word_of(&args[0])[..], args.get(1).map(|count| number(count))) {
-        ("LEN", _) => return Reply::Number(front.slow_requests().len() as i64),
+pub(super) fn slowlog<E: Env>(args: &[Bytes], gateway: &Gateway<E>) -> Reply {
+    let count = match (&to_keyword(&args[0])[..], args.get(1).map(|count| parse_integer(count))) {
+        ("LEN", _) => return Reply::Number(gateway.slow_requests().len() as i64),
         ("RESET", _) => {
-            front.forget_slow_requests();
+            gateway.clear_slow_requests();
             return Reply::OK;
         }
-        (_, None) => SLOWLOG_COUNT,
+        (_, None) => SLOWLOG_DEFAULT_COUNT,
         (_, Some(Some(count @ -1..))) => usize::try_from(count).unwrap_or(usize::MAX),
         _ => return Reply::Error("ERR count should be greater than or equal to -1".into()),
     };
@@ -129,5 +138,5 @@ pub(super) fn slowlog<E: Env>(args: &[Bytes], front: &Front<E>) -> Reply {
         let request = Reply::List(vec![Reply::text(kind), Reply::Text(key)]);
         Reply::List(numbers.into_iter().chain([request, Reply::text(with_port(&address)), Reply::text(user)]).collect())
     };
-    Reply::List(front.slow_requests().into_iter().take(count).map(entry).collect())
+    Reply::List(gateway.slow_requests().into_iter().take(count).map(entry).collect())
 }

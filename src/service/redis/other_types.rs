@@ -2,7 +2,7 @@
 //! why they are missing.
 
 /// Each unsupported data type, with its commands separated by spaces.
-const TYPES: [(&str, &str); 8] = [
+const UNSUPPORTED_TYPES: [(&str, &str); 8] = [
     (
         "hashes",
         "HDEL HEXISTS HEXPIRE HEXPIREAT HEXPIRETIME HGET HGETALL HGETDEL HGETEX HINCRBY HINCRBYFLOAT HKEYS HLEN HMGET \
@@ -35,8 +35,8 @@ const TYPES: [(&str, &str); 8] = [
 ];
 
 /// Returns an explanation for the error message if `command` belongs to an unsupported data type.
-pub(super) fn why_missing(command: &[u8]) -> Option<String> {
+pub(super) fn unsupported_type_hint(command: &[u8]) -> Option<String> {
     let is_command = |known: &str| known.as_bytes().eq_ignore_ascii_case(command);
-    let (name, _) = TYPES.iter().find(|(_, commands)| commands.split(' ').any(is_command))?;
+    let (name, _) = UNSUPPORTED_TYPES.iter().find(|(_, commands)| commands.split(' ').any(is_command))?;
     Some(format!("(MatrixKV has strings only, and no {name})"))
 }

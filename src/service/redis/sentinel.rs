@@ -6,11 +6,11 @@ use std::net::IpAddr;
 
 use bytes::Bytes;
 
-use super::{parse::word_of, resp::Reply};
-use crate::{env::Env, front::Front};
+use super::{parse::to_keyword, resp::Reply};
+use crate::{env::Env, gateway::Gateway};
 
 /// The master name under which Sentinel clients look up the cluster.
-const SERVICE: &str = "matrixkv";
+const MASTER_NAME: &str = "matrixkv";
 
 /// A host and a port at which clients reach the Redis port of this node.
 pub(super) struct Address {
@@ -30,30 +30,30 @@ impl Address {
 }
 
 /// The addresses that this node may report to Sentinel clients.
-pub(super) struct Addresses {
+pub(super) struct SentinelAddresses {
     /// The address on which the Redis port is listening.
     pub direct: Address,
     /// The address configured as `redis.advertise-addr`, if any.
     advertised: Option<Address>,
 }
 
-impl Addresses {
+impl SentinelAddresses {
     /// Determines the addresses to report. If the port is `bound` to all interfaces, the host is taken from
     /// `for_nodes`, the address that other nodes use.
-    pub fn new(bound: &str, for_nodes: &str, advertised: Option<&str>) -> Addresses {
+    pub fn new(bound: &str, for_nodes: &str, advertised: Option<&str>) -> SentinelAddresses {
         let mut direct = Address::parse(bound);
         if direct.host.is_empty() || direct.host.parse::<IpAddr>().is_ok_and(|host| host.is_unspecified()) {
             direct.host = Address::parse(for_nodes).host;
         }
-        Addresses { direct, advertised: advertised.map(Address::parse) }
+        SentinelAddresses { direct, advertised: advertised.map(Address::parse) }
     }
 
     /// Returns the address to report to this client. A client on the local subnet gets the direct address instead of an
     /// advertised loopback address, since other containers cannot reach a port that Docker publishes on the host's
     /// loopback interface.
-    fn for_client<E: Env>(&self, front: &Front<E>) -> &Address {
+    fn for_client<E: Env>(&self, gateway: &Gateway<E>) -> &Address {
         match &self.advertised {
-            Some(advertised) if advertised.is_loopback() && front.env.is_neighbour(front.client_address()) => {
+            Some(advertised) if advertised.is_loopback() && gateway.env.is_neighbour(gateway.client_address()) => {
                 &self.direct
             }
             Some(advertised) => advertised,
@@ -68,29 +68,29 @@ pub(super) fn role() -> Reply {
 }
 
 /// Handles the subcommands of `SENTINEL`.
-pub(super) async fn sentinel<E: Env>(args: &[Bytes], addresses: &Addresses, front: &Front<E>) -> Reply {
-    let address = addresses.for_client(front);
-    let is_known = args.get(1).is_none_or(|name| name == SERVICE);
-    match &word_of(&args[0])[..] {
-        "GET-MASTER-ADDR-BY-NAME" if is_known && serves(front).await => {
+pub(super) async fn sentinel<E: Env>(args: &[Bytes], addresses: &SentinelAddresses, gateway: &Gateway<E>) -> Reply {
+    let address = addresses.for_client(gateway);
+    let is_known = args.get(1).is_none_or(|name| name == MASTER_NAME);
+    match &to_keyword(&args[0])[..] {
+        "GET-MASTER-ADDR-BY-NAME" if is_known && can_serve(gateway).await => {
             Reply::List(vec![Reply::text(&*address.host), Reply::text(address.port.to_string())])
         }
         "GET-MASTER-ADDR-BY-NAME" => Reply::NilList,
         _ if !is_known => Reply::Error("ERR No such master with that name".into()),
-        "MASTERS" => Reply::List(vec![master(address, serves(front).await)]),
-        "MASTER" => master(address, serves(front).await),
+        "MASTERS" => Reply::List(vec![master_info(address, can_serve(gateway).await)]),
+        "MASTER" => master_info(address, can_serve(gateway).await),
         // List no replicas or sentinels, since a node does not know the Redis ports of other nodes.
         _ => Reply::List(Vec::new()),
     }
 }
 
-async fn serves<E: Env>(front: &Front<E>) -> bool {
-    !front.stop.is_raised() && front.serves().await
+async fn can_serve<E: Env>(gateway: &Gateway<E>) -> bool {
+    !gateway.stop.is_raised() && gateway.can_serve().await
 }
 
-fn master(address: &Address, serves: bool) -> Reply {
+fn master_info(address: &Address, serves: bool) -> Reply {
     let fields = [
-        ("name", SERVICE),
+        ("name", MASTER_NAME),
         ("ip", &address.host),
         ("port", &address.port.to_string()),
         ("flags", if serves { "master" } else { "master,s_down,o_down" }),
@@ -107,9 +107,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_port_on_all_interfaces_has_the_host_that_other_nodes_use() {
+    fn wildcard_bind_reports_the_host_that_other_nodes_use() {
         for (bound, host) in [("0.0.0.0:7", "node1"), ("[::]:7", "node1"), ("[::1]:7", "::1"), ("web:7", "web")] {
-            let address = Addresses::new(bound, "node1:20002", None).direct;
+            let address = SentinelAddresses::new(bound, "node1:20002", None).direct;
             assert_eq!((&address.host[..], address.port), (host, 7));
         }
     }

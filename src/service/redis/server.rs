@@ -5,8 +5,8 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use super::{
-    name::Name,
-    parse::{check_database, wrong_number},
+    name::CommandName,
+    parse::{check_database, wrong_arity_error},
     resp::Reply,
 };
 
@@ -16,13 +16,13 @@ pub(super) const REDIS_VERSION: &str = "7.0.0";
 pub(super) const REDIS_VERSION_NUMBER: u32 = 0x07_00_00;
 
 /// Executes a command that needs no state other than the Unix time. Returns `None` for any other command.
-pub(super) fn plain(name: Name, args: &[Bytes], now: Duration) -> Option<Reply> {
+pub(super) fn stateless_reply(name: CommandName, args: &[Bytes], now: Duration) -> Option<Reply> {
     Some(match (name, args) {
-        (Name::Ping, []) => Reply::status("PONG"),
-        (Name::Ping | Name::Echo, [text]) => Reply::Text(text.clone()),
-        (Name::Ping, _) => Reply::Error(wrong_number(name)),
-        (Name::Select, [number]) => check_database(number).map_or_else(Reply::Error, |()| Reply::OK),
-        (Name::Time, _) => {
+        (CommandName::Ping, []) => Reply::status("PONG"),
+        (CommandName::Ping | CommandName::Echo, [text]) => Reply::Text(text.clone()),
+        (CommandName::Ping, _) => Reply::Error(wrong_arity_error(name)),
+        (CommandName::Select, [number]) => check_database(number).map_or_else(Reply::Error, |()| Reply::OK),
+        (CommandName::Time, _) => {
             Reply::List(vec![Reply::text(now.as_secs().to_string()), Reply::text(now.subsec_micros().to_string())])
         }
         _ => return None,
@@ -45,7 +45,7 @@ pub(super) fn hello(protocol: u8, client: u64) -> Reply {
 
 /// Returns an empty reply to `COMMAND` and its subcommands. Clients use it to complete command names, and work without
 /// it.
-pub(super) fn commands(args: &[Bytes]) -> Reply {
+pub(super) fn command_reply(args: &[Bytes]) -> Reply {
     match args.first().map(|word| word.to_ascii_uppercase()).as_deref() {
         Some(b"COUNT") => Reply::Number(0),
         Some(b"DOCS") => Reply::Map(Vec::new()),

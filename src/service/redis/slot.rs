@@ -2,13 +2,13 @@
 
 use bytes::{Bytes, BytesMut};
 
-use crate::wire::{Change, Edit, Seen, Ttl};
+use crate::wire::{Change, Edit, ObservedKey, Ttl};
 
 /// A reading of the wall clock, against which expiry times are evaluated.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Clock {
+pub(super) struct CommandClock {
     /// The Unix time in milliseconds.
-    pub unix: u64,
+    pub unix_millis: u64,
 }
 
 /// The expiry that a command sets on a key.
@@ -20,28 +20,28 @@ pub(super) enum Expiry {
     /// The key expires at this Unix time, in milliseconds.
     At(u64),
     /// The expiry is already in the past, so the key is deleted.
-    Over,
+    Past,
 }
 
 impl Expiry {
     /// Converts the expiry into a TTL for the store. Returns `None` if it is in the past.
-    pub fn ttl(self, clock: Clock) -> Option<Ttl> {
+    pub fn ttl(self, clock: CommandClock) -> Option<Ttl> {
         match self {
             Expiry::Keep => Some(Ttl::Keep),
             Expiry::Forever => Some(Ttl::Forever),
             Expiry::Millis(millis) => Some(Ttl::Millis(millis)),
-            Expiry::At(unix_end) if unix_end > clock.unix => {
-                let millis = (unix_end - clock.unix).min(Ttl::MILLIS_MAX);
-                Some(Ttl::Until { millis, unix_end })
+            Expiry::At(expires_at_ms) if expires_at_ms > clock.unix_millis => {
+                let millis = (expires_at_ms - clock.unix_millis).min(Ttl::MILLIS_MAX);
+                Some(Ttl::Until { millis, expires_at_ms })
             }
-            Expiry::At(_) | Expiry::Over => None,
+            Expiry::At(_) | Expiry::Past => None,
         }
     }
 
     /// Returns the edit and TTL with which the store applies `edit` with this expiry. An expiry in the past becomes a
     /// delete. Returns `None` if `edit` also writes a value: a single edit cannot create and delete a key, which
     /// `WATCH` must notice.
-    pub fn of(self, edit: Edit, clock: Clock) -> Option<(Edit, Ttl)> {
+    pub fn with_edit(self, edit: Edit, clock: CommandClock) -> Option<(Edit, Ttl)> {
         match self.ttl(clock) {
             Some(ttl) => Some((edit, ttl)),
             None => (edit == Edit::Keep).then_some((Edit::Remove, Ttl::Forever)),
@@ -52,7 +52,7 @@ impl Expiry {
 /// The working copy of a key, which may be missing. Writing the same value again counts as a change, since `WATCH` must
 /// notice it.
 #[derive(Clone, Debug)]
-pub(super) struct Slot {
+pub(super) struct WorkingKey {
     value: Option<Bytes>,
     /// The key's TTL, which is never [`Ttl::Keep`].
     ttl: Ttl,
@@ -60,24 +60,25 @@ pub(super) struct Slot {
     has_new_ttl: bool,
 }
 
-impl Slot {
-    pub const MISSING: Slot = Slot { value: None, ttl: Ttl::Forever, has_new_value: false, has_new_ttl: false };
+impl WorkingKey {
+    pub const MISSING: WorkingKey =
+        WorkingKey { value: None, ttl: Ttl::Forever, has_new_value: false, has_new_ttl: false };
 
-    pub fn new(seen: &Seen) -> Slot {
-        let Some(found) = &seen.found else { return Slot::MISSING };
-        let ttl = match (found.millis_left, seen.unix_end) {
-            (Some(millis), Some(unix_end)) => Ttl::Until { millis, unix_end },
+    pub fn new(seen: &ObservedKey) -> WorkingKey {
+        let Some(found) = &seen.found else { return WorkingKey::MISSING };
+        let ttl = match (found.millis_left, seen.expires_at_ms) {
+            (Some(millis), Some(expires_at_ms)) => Ttl::Until { millis, expires_at_ms },
             (Some(millis), None) => Ttl::Millis(millis),
             (None, _) => Ttl::Forever,
         };
-        Slot { value: Some(found.value.clone()), ttl, ..Slot::MISSING }
+        WorkingKey { value: Some(found.value.clone()), ttl, ..WorkingKey::MISSING }
     }
 
     pub fn value(&self) -> Option<&Bytes> {
         self.value.as_ref()
     }
 
-    pub fn is_there(&self) -> bool {
+    pub fn exists(&self) -> bool {
         self.value.is_some()
     }
 
@@ -113,7 +114,7 @@ impl Slot {
     /// Deletes the key, and returns its previous value.
     pub fn remove(&mut self) -> Option<Bytes> {
         let old = self.value.take()?;
-        *self = Slot { has_new_value: true, has_new_ttl: true, ..Slot::MISSING };
+        *self = WorkingKey { has_new_value: true, has_new_ttl: true, ..WorkingKey::MISSING };
         Some(old)
     }
 
@@ -149,18 +150,20 @@ impl Slot {
 }
 
 /// Returns the remaining time of `ttl` in milliseconds, or `None` if it never expires.
-pub(super) fn millis_left(ttl: Ttl, clock: Clock) -> Option<u64> {
+pub(super) fn millis_left(ttl: Ttl, clock: CommandClock) -> Option<u64> {
     match ttl {
         // The store caps the remaining time at its maximum TTL, so compute it from the absolute expiry.
-        Ttl::Until { unix_end, .. } if unix_end > clock.unix + Ttl::MILLIS_MAX => Some(unix_end - clock.unix),
+        Ttl::Until { expires_at_ms, .. } if expires_at_ms > clock.unix_millis + Ttl::MILLIS_MAX => {
+            Some(expires_at_ms - clock.unix_millis)
+        }
         _ => ttl.millis(),
     }
 }
 
 /// Returns the expiry of `ttl` as Unix time in milliseconds, or `None` if it never expires.
-pub(super) fn unix_end(ttl: Ttl, clock: Clock) -> Option<u64> {
+pub(super) fn expires_at_ms(ttl: Ttl, clock: CommandClock) -> Option<u64> {
     match ttl {
-        Ttl::Until { unix_end, .. } => Some(unix_end),
-        _ => ttl.millis().map(|millis| clock.unix + millis),
+        Ttl::Until { expires_at_ms, .. } => Some(expires_at_ms),
+        _ => ttl.millis().map(|millis| clock.unix_millis + millis),
     }
 }

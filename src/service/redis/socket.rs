@@ -12,56 +12,56 @@ use futures_util::{
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
 
 use super::{
-    batch::{Batch, FREE_BYTES, Held},
-    output::Output,
+    batch::{CommandBatch, ReservedReply, UNCHARGED_BYTES},
+    output::ReplyBuffer,
 };
 use crate::{
-    budget::Share,
+    budget::Reservation,
     env::{Env, Signal, within},
-    front::Front,
+    gateway::Gateway,
     port::Connection,
 };
 
 /// The buffer size in bytes for one read from the socket.
 const READ_BYTES: usize = 16 << 10;
 /// How long a client that holds memory on the node may neither read nor send before it is disconnected.
-pub(super) const SILENCE_MAX: Duration = Duration::from_secs(60);
+pub(super) const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 /// The delay before retrying a failed memory reservation for reading ahead.
-const PAUSE: Duration = Duration::from_millis(50);
+const MEMORY_RETRY_DELAY: Duration = Duration::from_millis(50);
 /// The idle time after which a client is assumed not to be in the middle of a pipeline.
-const QUIET: Duration = Duration::from_millis(100);
+const PIPELINE_GAP_MAX: Duration = Duration::from_millis(100);
 /// The bytes received while a write was blocked, in chunks with their memory reservations.
-type Ahead = VecDeque<(BytesMut, Share)>;
+type ReadAheadChunks = VecDeque<(BytesMut, Reservation)>;
 
 pub(super) struct Socket<E: Env> {
-    front: Front<E>,
+    gateway: Gateway<E>,
     connection: Connection<E>,
     /// Raised when the port closes.
     closing: Signal,
     /// The received bytes that the parser reads next.
     pub input: BytesMut,
-    ahead: Ahead,
-    output: Output,
+    read_ahead_chunks: ReadAheadChunks,
+    output: ReplyBuffer,
     /// The memory reservations for the replies in `output`.
-    held: Vec<Share>,
+    reply_memory: Vec<Reservation>,
 }
 
 impl<E: Env> Socket<E> {
-    pub fn new(front: Front<E>, connection: Connection<E>) -> Self {
+    pub fn new(gateway: Gateway<E>, connection: Connection<E>) -> Self {
         Socket {
-            front,
+            gateway,
             closing: connection.closing(),
             connection,
             input: BytesMut::new(),
-            ahead: Ahead::new(),
-            output: Output::default(),
-            held: Vec::new(),
+            read_ahead_chunks: ReadAheadChunks::new(),
+            output: ReplyBuffer::default(),
+            reply_memory: Vec::new(),
         }
     }
 
     /// Returns whether any received bytes have not been parsed yet.
     pub fn has_input(&self) -> bool {
-        !self.input.is_empty() || !self.ahead.is_empty()
+        !self.input.is_empty() || !self.read_ahead_chunks.is_empty()
     }
 
     /// Tells the port that the connection is waiting for input, for its stall detection. A request is partly received
@@ -77,7 +77,7 @@ impl<E: Env> Socket<E> {
 
     /// Reads more bytes into `input`. Returns `false` if the client has closed the connection, or the port is closing.
     pub async fn read(&mut self) -> io::Result<bool> {
-        if let Some((bytes, _memory)) = self.ahead.pop_front() {
+        if let Some((bytes, _memory)) = self.read_ahead_chunks.pop_front() {
             self.input.extend_from_slice(&bytes);
             return Ok(true);
         }
@@ -94,15 +94,18 @@ impl<E: Env> Socket<E> {
 
     /// Reads into `input` without waiting, and returns whether any bytes were available. A closed connection is left
     /// for the next [`Self::read`] to report.
-    pub fn read_now(&mut self) -> bool {
+    pub fn try_read(&mut self) -> bool {
         matches!(self.read().now_or_never(), Some(Ok(true)))
     }
 
-    /// Reads into `input` even if the port is closing, and returns whether any bytes arrived within [`QUIET`].
-    pub async fn read_soon(&mut self) -> bool {
-        assert!(self.ahead.is_empty(), "earlier bytes are taken first");
+    /// Reads into `input` even if the port is closing, and returns whether any bytes arrived within [`PIPELINE_GAP_MAX`].
+    pub async fn read_with_short_timeout(&mut self) -> bool {
+        assert!(self.read_ahead_chunks.is_empty(), "earlier bytes are taken first");
         self.input.reserve(READ_BYTES);
-        matches!(within(&self.front.env, QUIET, self.connection.stream.read_buf(&mut self.input)).await, Some(Ok(1..)))
+        matches!(
+            within(&self.gateway.env, PIPELINE_GAP_MAX, self.connection.stream.read_buf(&mut self.input)).await,
+            Some(Ok(1..))
+        )
     }
 
     /// Returns whether the port is closing, because of a shutdown or an outage.
@@ -111,19 +114,19 @@ impl<E: Env> Socket<E> {
     }
 
     /// Encodes a reply in the given RESP version, and appends it to the output buffer.
-    pub fn put(&mut self, Held { reply, memory }: Held, protocol: u8) {
+    pub fn push_reply(&mut self, ReservedReply { reply, memory }: ReservedReply, protocol: u8) {
         reply.write(protocol, &mut self.output);
-        self.held.extend(Some(memory).filter(|memory| memory.size() > 0));
+        self.reply_memory.extend(Some(memory).filter(|memory| memory.size() > 0));
     }
 
     /// Prepares for the next commands of `batch`, and renews their deadline. Flushes the buffered replies first if they
     /// are large, to free their memory, or if the client has been waiting for long.
-    pub async fn go_on(&mut self, batch: &mut Batch<E>) -> io::Result<()> {
-        if self.output.bytes() >= FREE_BYTES || self.output.bytes() > 0 && batch.is_flush_due() {
+    pub async fn flush_if_due(&mut self, batch: &mut CommandBatch<E>) -> io::Result<()> {
+        if self.output.bytes() >= UNCHARGED_BYTES || self.output.bytes() > 0 && batch.is_flush_due() {
             self.flush().await?;
-            batch.note_flush();
+            batch.record_flush();
         }
-        batch.go_on();
+        batch.renew_deadline();
         Ok(())
     }
 
@@ -131,14 +134,14 @@ impl<E: Env> Socket<E> {
     pub async fn flush(&mut self) -> io::Result<()> {
         if !self.has_input() {
             // Check for input before sending the replies: any bytes received by now show that the client is pipelining.
-            self.read_now();
+            self.try_read();
         }
-        let Socket { front, connection, ahead, output, .. } = self;
+        let Socket { gateway, connection, read_ahead_chunks, output, .. } = self;
         let (mut from, mut to) = tokio::io::split(&mut connection.stream);
         let mut is_flushed = false;
         while !is_flushed {
             let write = async {
-                match output.next() {
+                match output.next_chunk() {
                     // Flush explicitly, or TLS would keep the end of a long reply buffered.
                     [] => is_flushed = to.flush().await.map(|()| true)?,
                     bytes => match to.write(bytes).await? {
@@ -148,12 +151,12 @@ impl<E: Env> Socket<E> {
                 }
                 Ok(())
             };
-            let (write, read) = (pin!(write), pin!(read_ahead(front, &mut from, ahead)));
+            let (write, read) = (pin!(write), pin!(read_ahead(gateway, &mut from, read_ahead_chunks)));
             let step = select(write, read).map(|either| either.factor_first().0);
-            within(&front.env, SILENCE_MAX, step).await.ok_or(io::ErrorKind::TimedOut)??;
+            within(&gateway.env, IDLE_TIMEOUT, step).await.ok_or(io::ErrorKind::TimedOut)??;
         }
-        self.ahead.pop_back_if(|(bytes, _)| bytes.is_empty());
-        (self.output, self.held) = (Output::default(), Vec::new());
+        self.read_ahead_chunks.pop_back_if(|(bytes, _)| bytes.is_empty());
+        (self.output, self.reply_memory) = (ReplyBuffer::default(), Vec::new());
         Ok(())
     }
 
@@ -163,17 +166,17 @@ impl<E: Env> Socket<E> {
     }
 }
 
-/// Reads some bytes into `ahead`, after reserving memory for them. Never completes once the client has closed its side
+/// Reads some bytes into `read_ahead_chunks`, after reserving memory for them. Never completes once the client has closed its side
 /// of the connection.
 async fn read_ahead<E: Env>(
-    front: &Front<E>,
+    gateway: &Gateway<E>,
     from: &mut (impl AsyncRead + Unpin),
-    ahead: &mut Ahead,
+    ahead: &mut ReadAheadChunks,
 ) -> io::Result<()> {
     if ahead.back().is_none_or(|(bytes, _)| bytes.len() >= READ_BYTES) {
-        let mut memory = Share::default();
-        while front.budget.pipelines.resize(&mut memory, READ_BYTES).is_err() {
-            front.env.sleep(PAUSE).await;
+        let mut memory = Reservation::default();
+        while gateway.budget.pipelines.resize(&mut memory, READ_BYTES).is_err() {
+            gateway.env.sleep(MEMORY_RETRY_DELAY).await;
         }
         ahead.push_back((BytesMut::with_capacity(READ_BYTES), memory));
     }

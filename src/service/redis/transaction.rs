@@ -9,124 +9,128 @@ use std::{collections::BTreeMap, rc::Rc};
 use bytes::Bytes;
 
 use super::{
-    batch::{Batch, FREE_BYTES, Halt, Held},
-    draft::{Draft, KeyCommand, is_storable},
+    batch::{CommandBatch, CommandError, ReservedReply, UNCHARGED_BYTES},
+    draft::{KeyCommand, TxnDraft, is_storable},
     resp::Reply,
-    script::{self, Call},
+    script::{self, ScriptCall},
 };
 use crate::{
-    budget::Share,
+    budget::Reservation,
     env::Env,
     error::{Cause, Error},
-    front::Front,
+    gateway::Gateway,
     planted,
     probe::probe,
-    wire::{Change, Edit, KEYS_MAX, KeyUse, Program, Read, ReadDetail, Seen, Test, Ttl, When, Write, WriteDetail},
+    wire::{
+        Change, Edit, KEYS_MAX, KeyUse, ObservedKey, Program, Read, ReadDetail, Test, Ttl, When, Write, WriteDetail,
+    },
 };
 
 /// The maximum number of attempts of a transaction that reads and then writes. It is retried after losing a race, or
 /// after waiting for memory.
-const TRIES: usize = 64;
+const ATTEMPTS_MAX: usize = 64;
 
 /// The state of a set of keys, as observed by a read.
-pub(super) type Sight = BTreeMap<Bytes, Seen>;
+pub(super) type ObservedKeys = BTreeMap<Bytes, ObservedKey>;
 
 /// A command of a transaction.
 #[derive(Clone)]
-pub(super) enum Job {
+pub(super) enum TxnCommand {
     OnKeys(KeyCommand),
-    Script(Call),
+    Script(ScriptCall),
     /// A command that depends on no key, and whose reply is already known.
-    Answered(Reply),
+    Replied(Reply),
 }
 
-impl Job {
+impl TxnCommand {
     fn command(&self) -> Option<&KeyCommand> {
-        if let Job::OnKeys(command) = self { Some(command) } else { None }
+        if let TxnCommand::OnKeys(command) = self { Some(command) } else { None }
     }
 }
 
 /// Commands that take effect atomically, provided that no watched key has been written since `WATCH`.
 pub(super) struct Transaction {
-    pub jobs: Vec<Job>,
-    pub watched: Sight,
+    pub jobs: Vec<TxnCommand>,
+    pub watched: ObservedKeys,
     /// The maximum total size of the replies, in bytes.
-    pub replies_max: usize,
+    pub reply_bytes_max: usize,
 }
 
 /// The replies and changes that result from evaluating a transaction.
-struct Outcome {
+struct Evaluation {
     /// The reply of each command, or `None` if a watched key was written.
     replies: Option<Vec<Reply>>,
     changes: BTreeMap<Bytes, Change>,
 }
 
-impl Outcome {
-    const ABORTED: Outcome = Outcome { replies: None, changes: BTreeMap::new() };
+impl Evaluation {
+    const ABORTED: Evaluation = Evaluation { replies: None, changes: BTreeMap::new() };
 }
 
 impl Transaction {
     fn commands(&self) -> impl Iterator<Item = &KeyCommand> {
-        self.jobs.iter().filter_map(Job::command)
+        self.jobs.iter().filter_map(TxnCommand::command)
     }
 
-    fn calls(&self) -> impl Iterator<Item = &Call> {
-        self.jobs.iter().filter_map(|job| if let Job::Script(call) = job { Some(call) } else { None })
+    fn script_calls(&self) -> impl Iterator<Item = &ScriptCall> {
+        self.jobs.iter().filter_map(|job| if let TxnCommand::Script(call) = job { Some(call) } else { None })
     }
 
     /// Returns the transaction's distinct keys, each with the combination of all its kinds of access.
     fn keys(&self) -> BTreeMap<Bytes, KeyUse> {
         let mut keys: BTreeMap<_, _> = self.watched.keys().map(|key| (key.clone(), KeyUse::default())).collect();
-        for (key, key_use) in self.commands().flat_map(KeyCommand::uses).chain(self.calls().flat_map(Call::uses)) {
+        for (key, key_use) in
+            self.commands().flat_map(KeyCommand::uses).chain(self.script_calls().flat_map(ScriptCall::uses))
+        {
             keys.entry(key.clone()).and_modify(|known| *known = known.and(key_use)).or_insert(key_use);
         }
         keys
     }
 
     /// Returns whether a plain read provides everything that the transaction needs to know about a key.
-    fn takes_plain_read(&self) -> bool {
-        let needs_unix_end = self.commands().flat_map(KeyCommand::parts).any(|(_, part)| part.needs_unix_end());
-        self.watched.is_empty() && self.calls().next().is_none() && !needs_unix_end
+    fn can_use_plain_read(&self) -> bool {
+        let needs_unix_end = self.commands().flat_map(KeyCommand::parts).any(|(_, part)| part.needs_absolute_expiry());
+        self.watched.is_empty() && self.script_calls().next().is_none() && !needs_unix_end
     }
 
-    fn is_disturbed(&self, seen: &Sight) -> bool {
+    fn has_watch_conflict(&self, seen: &ObservedKeys) -> bool {
         self.watched.iter().any(|(key, earlier)| !seen[key].is_unchanged_since(earlier))
     }
 }
 
-impl<E: Env> Batch<E> {
+impl<E: Env> CommandBatch<E> {
     /// Runs one command as a transaction.
-    pub async fn transact_one(&self, job: Job) -> Result<Held, Halt> {
-        let replies_max = self.front.budget.answers.size();
-        let transaction = Transaction { jobs: vec![job], watched: Sight::new(), replies_max };
-        let Held { reply, memory } = self.transact(&transaction).await?;
+    pub async fn transact_one(&self, job: TxnCommand) -> Result<ReservedReply, CommandError> {
+        let reply_bytes_max = self.gateway.budget.responses.size();
+        let transaction = Transaction { jobs: vec![job], watched: ObservedKeys::new(), reply_bytes_max };
+        let ReservedReply { reply, memory } = self.transact(&transaction).await?;
         let reply = if let Reply::List(mut replies) = reply { replies.pop() } else { None };
-        Ok(Held { reply: reply.expect("a command without a watch has a reply"), memory })
+        Ok(ReservedReply { reply: reply.expect("a command without a watch has a reply"), memory })
     }
 
     /// Runs a transaction, and returns the list of its replies. If a watched key was written, returns nil and changes
     /// nothing.
-    pub async fn transact(&self, transaction: &Transaction) -> Result<Held, Halt> {
+    pub async fn transact(&self, transaction: &Transaction) -> Result<ReservedReply, CommandError> {
         let mut keys = transaction.keys();
-        keys.iter().try_for_each(|(key, key_use)| self.front.caller().demand_key(key, !key_use.may_write))?;
-        keys.retain(|key, _| is_storable(key, &self.front.limits));
+        keys.iter().try_for_each(|(key, key_use)| self.gateway.caller().require_key_access(key, !key_use.may_write))?;
+        keys.retain(|key, _| is_storable(key, &self.gateway.limits));
         self.check_key_count(keys.len())?;
         let is_read = keys.values().all(|key_use| !key_use.may_write);
         let _in_flight = self.admit(is_read).await?;
-        let mut memory = Share::default();
+        let mut memory = Reservation::default();
         let replies = if is_read {
-            let seen = self.see(transaction, &keys).await?;
+            let seen = self.read_keys(transaction, &keys).await?;
             self.evaluate(transaction, &seen, &mut memory).await?.replies
         } else {
-            self.change(transaction, keys, &mut memory).await?
+            self.run_write_transaction(transaction, keys, &mut memory).await?
         };
         probe!(Transactions, replies.is_none(), "EXEC finds that its watched key has changed");
-        Ok(Held { reply: replies.map_or(Reply::NilList, Reply::List), memory })
+        Ok(ReservedReply { reply: replies.map_or(Reply::NilList, Reply::List), memory })
     }
 
-    /// Rejects a transaction with `count` distinct keys if that is more than can be committed atomically.
+    /// Rejects a transaction with `try_reserve_reply` distinct keys if that is more than can be committed atomically.
     pub fn check_key_count(&self, count: usize) -> Result<(), Error> {
-        let max = self.front.large_transaction_keys_max();
+        let max = self.gateway.large_transaction_keys_max();
         if count <= max {
             return Ok(());
         }
@@ -135,34 +139,35 @@ impl<E: Env> Batch<E> {
     }
 
     /// Runs a transaction that may write. The replies are charged to `memory`.
-    async fn change(
+    async fn run_write_transaction(
         &self,
         transaction: &Transaction,
         keys: BTreeMap<Bytes, KeyUse>,
-        memory: &mut Share,
-    ) -> Result<Option<Vec<Reply>>, Halt> {
-        if let Some(program) = self.program(transaction) {
+        memory: &mut Reservation,
+    ) -> Result<Option<Vec<Reply>>, CommandError> {
+        if let Some(program) = self.compile_program(transaction) {
             match self.run_program(transaction, program, memory).await {
                 // Fall back to local evaluation: a failing step aborts the whole program, whereas in Redis the other
                 // commands still take effect.
-                Err(Halt::Failed(error)) if error.is(Cause::Invalid) => {}
+                Err(CommandError::Failed(error)) if error.is(Cause::Invalid) => {}
                 result => return result,
             }
         }
-        let mut values = Share::default();
+        let mut values = Reservation::default();
         // Watched keys need locks: a version check would miss a watched key that was created and deleted again.
         let mut may_race = keys.len() <= 1 && transaction.watched.is_empty();
-        for _ in 0..TRIES {
+        for _ in 0..ATTEMPTS_MAX {
             if may_race {
-                let mut seen = self.before_commit(Box::pin(self.see(transaction, &keys))).await?;
+                let mut seen = self.with_precommit_deadline(Box::pin(self.read_keys(transaction, &keys))).await?;
                 let outcome = self.evaluate(transaction, &seen, memory).await?;
-                if let Err(bytes) = self.count_values(transaction, &outcome, &mut values) {
+                if let Err(bytes) = self.reserve_generated_values(transaction, &outcome, &mut values) {
                     drop((seen, outcome));
-                    self.reserve(&self.front.budget.requests, &mut values, bytes).await?;
+                    self.reserve(&self.gateway.budget.requests, &mut values, bytes).await?;
                     continue;
                 }
                 let Some((key, change)) = outcome.changes.into_iter().next() else { return Ok(outcome.replies) };
-                let Seen { found, revision, .. } = seen.remove(&key).expect("only a key that was read is changed");
+                let ObservedKey { found, revision, .. } =
+                    seen.remove(&key).expect("only a key that was read is changed");
                 let version = found.map(|found| found.version);
                 // The commands created the key and deleted it again. Take the lock, since a plain delete of a missing
                 // key would leave no trace for `WATCH`.
@@ -172,11 +177,11 @@ impl<E: Env> Batch<E> {
                 }
                 let write = write_of(key, change);
                 // Use a swap for scripts, since its outcome can be recovered after a lost response. Clients handle an
-                // unknown outcome badly, see `Session::stop_fallback`.
-                let is_done = if transaction.calls().next().is_some() {
-                    self.in_time(false, Box::pin(self.front.swap(version, revision, write))).await?
+                // unknown outcome badly, see `Session::reject_script_fallback`.
+                let is_done = if transaction.script_calls().next().is_some() {
+                    self.with_deadline(false, Box::pin(self.gateway.compare_and_swap(version, revision, write))).await?
                 } else {
-                    self.in_time(false, self.write_if(version, write)).await?
+                    self.with_deadline(false, self.write_if_version(version, write)).await?
                 };
                 if is_done {
                     return Ok(outcome.replies);
@@ -184,15 +189,16 @@ impl<E: Env> Batch<E> {
                 probe!(Transactions, "a Redis command that reads and then writes loses a race and begins again");
                 may_race = false;
             } else {
-                let locked = Box::pin(self.in_time(true, self.front.lock(keys.clone())));
-                let locked = self.before_commit(locked).await.map_err(|halt| self.for_values(halt))?;
-                let outcome = self.evaluate(transaction, locked.seen(), memory).await?;
-                if let Err(bytes) = self.count_values(transaction, &outcome, &mut values) {
+                let locked = Box::pin(self.with_deadline(true, self.gateway.lock(keys.clone())));
+                let locked =
+                    self.with_precommit_deadline(locked).await.map_err(|halt| self.retry_on_no_memory(halt))?;
+                let outcome = self.evaluate(transaction, locked.observed(), memory).await?;
+                if let Err(bytes) = self.reserve_generated_values(transaction, &outcome, &mut values) {
                     drop((locked, outcome));
-                    self.reserve(&self.front.budget.requests, &mut values, bytes).await?;
+                    self.reserve(&self.gateway.budget.requests, &mut values, bytes).await?;
                     continue;
                 }
-                self.in_time(outcome.changes.is_empty(), locked.commit(outcome.changes)).await?;
+                self.with_deadline(outcome.changes.is_empty(), locked.commit(outcome.changes)).await?;
                 return Ok(outcome.replies);
             }
         }
@@ -200,7 +206,7 @@ impl<E: Env> Batch<E> {
     }
 
     /// Compiles all commands into one program for the shards to evaluate, if possible.
-    fn program(&self, transaction: &Transaction) -> Option<Program> {
+    fn compile_program(&self, transaction: &Transaction) -> Option<Program> {
         let clock = self.clock();
         let mut program = Program::default();
         for (key, seen) in &transaction.watched {
@@ -208,12 +214,12 @@ impl<E: Env> Batch<E> {
         }
         for job in &transaction.jobs {
             let parts = match job {
-                Job::OnKeys(KeyCommand::Each((parts, _))) => parts,
-                Job::Answered(_) => continue,
+                TxnCommand::OnKeys(KeyCommand::PerKey((parts, _))) => parts,
+                TxnCommand::Replied(_) => continue,
                 _ => return None,
             };
             for (key, command) in parts {
-                program.then.push(command.step(key, clock)?);
+                program.then.push(command.to_step(key, clock)?);
             }
         }
         Some(program)
@@ -223,58 +229,71 @@ impl<E: Env> Batch<E> {
         &self,
         transaction: &Transaction,
         program: Program,
-        memory: &mut Share,
-    ) -> Result<Option<Vec<Reply>>, Halt> {
-        let known = |job: &Job| if let Job::Answered(reply) = job { reply.bytes() } else { 0 };
-        self.count(memory, transaction.jobs.iter().map(known).sum())?;
-        let ran = self.in_time(false, self.front.transact_large(program)).await?;
+        memory: &mut Reservation,
+    ) -> Result<Option<Vec<Reply>>, CommandError> {
+        let known = |job: &TxnCommand| if let TxnCommand::Replied(reply) = job { reply.bytes() } else { 0 };
+        self.try_reserve_reply(memory, transaction.jobs.iter().map(known).sum())?;
+        let ran = self.with_deadline(false, self.gateway.transact_large(program)).await?;
         let mut results = ran.results.into_iter().flatten();
-        let reply = |job: &Job| match job {
-            Job::OnKeys(KeyCommand::Each((parts, combine))) => {
-                combine.replies(parts.iter().map(|(_, command)| command.step_reply(results.next())).collect())
+        let reply = |job: &TxnCommand| match job {
+            TxnCommand::OnKeys(KeyCommand::PerKey((parts, combine))) => {
+                combine.merge(parts.iter().map(|(_, command)| command.step_reply(results.next())).collect())
             }
-            Job::Answered(reply) => reply.clone(),
+            TxnCommand::Replied(reply) => reply.clone(),
             _ => unreachable!("no program has such a command"),
         };
-        Ok(ran.is_then.then(|| transaction.jobs.iter().map(reply).collect()))
+        Ok(ran.conditions_held.then(|| transaction.jobs.iter().map(reply).collect()))
     }
 
     /// Reads the keys atomically, without holding locks afterwards.
-    async fn see(&self, transaction: &Transaction, keys: &BTreeMap<Bytes, KeyUse>) -> Result<Sight, Halt> {
-        let Some((key, _)) = keys.first_key_value() else { return Ok(Sight::new()) };
+    async fn read_keys(
+        &self,
+        transaction: &Transaction,
+        keys: &BTreeMap<Bytes, KeyUse>,
+    ) -> Result<ObservedKeys, CommandError> {
+        let Some((key, _)) = keys.first_key_value() else { return Ok(ObservedKeys::new()) };
         // Prefer a plain read, which a follower can serve.
-        if keys.len() == 1 && transaction.takes_plain_read() {
-            let seen = self.in_time(true, fetch(&self.front, key)).await?;
+        if keys.len() == 1 && transaction.can_use_plain_read() {
+            let seen = self.with_deadline(true, plain_read(&self.gateway, key)).await?;
             // Read a very long TTL again with its absolute expiry, which may lie beyond the longest TTL that the store
             // supports.
             let is_far = seen.found.as_ref().and_then(|found| found.millis_left) > Some(Ttl::MILLIS_MAX / 2);
             if !is_far {
-                return Ok(Sight::from([(key.clone(), seen)]));
+                return Ok(ObservedKeys::from([(key.clone(), seen)]));
             }
         }
         let keys = keys.iter().map(|(key, key_use)| (key.clone(), key_use.needs_value));
-        let has_script = transaction.calls().next().is_some();
-        self.in_time(true, self.front.look(keys.collect(), has_script)).await.map_err(|halt| self.for_values(halt))
+        let has_script = transaction.script_calls().next().is_some();
+        self.with_deadline(true, self.gateway.read_atomic(keys.collect(), has_script))
+            .await
+            .map_err(|halt| self.retry_on_no_memory(halt))
     }
 
     /// Converts a lack of memory for the values read into a retry, which waits for as much memory as a transaction may
     /// read.
-    fn for_values(&self, halt: Halt) -> Halt {
+    fn retry_on_no_memory(&self, halt: CommandError) -> CommandError {
         match halt {
-            Halt::Failed(failure) if failure.is(Cause::NoMemory) => Halt::Lacks(self.front.budget.answers.size() / 2),
+            CommandError::Failed(failure) if failure.is(Cause::NoMemory) => {
+                CommandError::NeedsMemory(self.gateway.budget.responses.size() / 2)
+            }
             other => other,
         }
     }
 
-    /// Evaluates the commands on the keys in `seen`, without committing. The replies are charged to `memory` now, since
+    /// Evaluates the commands on the keys in `observed`, without committing. The replies are charged to `memory` now, since
     /// a write could not be undone if memory ran out later.
-    async fn evaluate(&self, transaction: &Transaction, seen: &Sight, memory: &mut Share) -> Result<Outcome, Halt> {
-        if transaction.is_disturbed(seen) {
-            return Ok(Outcome::ABORTED);
+    async fn evaluate(
+        &self,
+        transaction: &Transaction,
+        seen: &ObservedKeys,
+        memory: &mut Reservation,
+    ) -> Result<Evaluation, CommandError> {
+        if transaction.has_watch_conflict(seen) {
+            return Ok(Evaluation::ABORTED);
         }
-        let draft = Draft::new(seen, self.clock(), &self.front.limits);
-        let replies_max = transaction.replies_max;
-        let outcome = match transaction.calls().next() {
+        let draft = TxnDraft::new(seen, self.clock(), &self.gateway.limits);
+        let replies_max = transaction.reply_bytes_max;
+        let outcome = match transaction.script_calls().next() {
             None => run_jobs(&transaction.jobs, draft, replies_max, |_, _| unreachable!("there is no script"))?,
             Some(call) => {
                 let jobs = transaction.jobs.clone();
@@ -282,51 +301,56 @@ impl<E: Env> Batch<E> {
                 // the times of their calls.
                 let unix_time = seen.values().filter_map(|seen| seen.unix_time).max();
                 planted!(ScriptTimeOfNode, let unix_time = None::<u64>);
-                let unix_time = unix_time.unwrap_or(draft.clock.unix);
+                let unix_time = unix_time.unwrap_or(draft.clock.unix_millis);
                 let work = move |budget| {
                     let budget = Rc::new(budget);
                     run_jobs(&jobs, draft, replies_max, |call, draft| {
                         draft.at_time(unix_time, |draft| script::run(&call.script, draft, &budget))
                     })
                 };
-                call.turns.run(self, work).await??
+                call.threads.run(self, work).await??
             }
         };
-        self.count(memory, outcome.replies.iter().flatten().map(Reply::bytes).sum())?;
+        self.try_reserve_reply(memory, outcome.replies.iter().flatten().map(Reply::bytes).sum())?;
         Ok(outcome)
     }
 
     /// Charges the values that the commands have generated to the request pool, as if the client had sent them, since a
     /// small command can produce a large value. On failure, returns the number of bytes that `values` has to reserve.
-    fn count_values(&self, transaction: &Transaction, outcome: &Outcome, values: &mut Share) -> Result<(), usize> {
-        let sent = FREE_BYTES / self.running + transaction.commands().map(KeyCommand::bytes).sum::<usize>();
+    fn reserve_generated_values(
+        &self,
+        transaction: &Transaction,
+        outcome: &Evaluation,
+        values: &mut Reservation,
+    ) -> Result<(), usize> {
+        let sent = UNCHARGED_BYTES / self.running_lanes + transaction.commands().map(KeyCommand::bytes).sum::<usize>();
         let made = outcome.changes.values().map(Change::bytes).sum::<usize>().saturating_sub(sent);
-        self.front.budget.requests.resize(values, made).map_err(|_| {
-            *values = Share::default();
+        self.gateway.budget.requests.resize(values, made).map_err(|_| {
+            *values = Reservation::default();
             made
         })
     }
 
     /// Performs `write` only if the key still has `version`, or is still missing if that is `None`. Returns whether the
     /// key was written.
-    pub async fn write_if(&self, version: Option<u64>, write: Write) -> Result<bool, Error> {
+    pub async fn write_if_version(&self, version: Option<u64>, write: Write) -> Result<bool, Error> {
         let when = version.map_or(When::Absent, When::Version);
-        Ok(self.front.write(Write { when, detail: WriteDetail::Number, ..write }).await?.judged.is_done)
+        Ok(self.gateway.write(Write { when, detail: WriteDetail::Number, ..write }).await?.condition_result.is_done)
     }
 }
 
 fn run_jobs(
-    jobs: &[Job],
-    mut draft: Draft,
+    jobs: &[TxnCommand],
+    mut draft: TxnDraft,
     replies_max: usize,
-    run_script: impl Fn(&Call, &mut Draft) -> Result<Reply, Error>,
-) -> Result<Outcome, Error> {
+    run_script: impl Fn(&ScriptCall, &mut TxnDraft) -> Result<Reply, Error>,
+) -> Result<Evaluation, Error> {
     let (mut replies, mut bytes) = (Vec::with_capacity(jobs.len()), 0);
     for job in jobs {
         let reply = match job {
-            Job::OnKeys(command) => draft.run(command)?,
-            Job::Script(call) => run_script(call, &mut draft)?,
-            Job::Answered(reply) => reply.clone(),
+            TxnCommand::OnKeys(command) => draft.run(command)?,
+            TxnCommand::Script(call) => run_script(call, &mut draft)?,
+            TxnCommand::Replied(reply) => reply.clone(),
         };
         bytes += reply.bytes();
         if bytes > replies_max {
@@ -334,7 +358,7 @@ fn run_jobs(
         }
         replies.push(reply);
     }
-    Ok(Outcome { replies: Some(replies), changes: draft.changes() })
+    Ok(Evaluation { replies: Some(replies), changes: draft.changes() })
 }
 
 pub(super) fn replies_too_long(bytes_max: usize) -> Error {
@@ -357,7 +381,7 @@ fn write_of(key: Bytes, change: Change) -> Write {
 
 /// Reads `key` with a plain read. The result has the key's version and remaining TTL, but no information about its
 /// shard, such as the revision.
-pub(super) async fn fetch<E: Env>(front: &Front<E>, key: &Bytes) -> Result<Seen, Error> {
-    let found = front.read(Read { key: key.clone(), detail: ReadDetail::Ttl }).await?;
-    Ok(Seen { found, unix_end: None, revision: 0, removed: 0, is_in_doubt: false, unix_time: None })
+pub(super) async fn plain_read<E: Env>(gateway: &Gateway<E>, key: &Bytes) -> Result<ObservedKey, Error> {
+    let found = gateway.read(Read { key: key.clone(), detail: ReadDetail::Ttl }).await?;
+    Ok(ObservedKey { found, expires_at_ms: None, revision: 0, last_removal: 0, is_in_doubt: false, unix_time: None })
 }

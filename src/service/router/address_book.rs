@@ -38,18 +38,18 @@ pub struct AddressBook {
 
 impl AddressBook {
     /// Updates stores, members and settings from Prophet's response to a store heartbeat.
-    pub fn follow(&mut self, StoreOrders { stores, members, settings, .. }: &StoreOrders) {
-        self.learn(stores.clone(), members.clone());
+    pub fn apply_heartbeat_response(&mut self, StoreOrders { stores, members, settings, .. }: &StoreOrders) {
+        self.update_from_prophet(stores.clone(), members.clone());
         self.settings = Some(ClusterSettings::clone(settings));
     }
 
     /// Updates stores and members from Prophet, and marks those stores as confirmed. An empty member list is ignored.
-    pub fn learn(&mut self, stores: Vec<StoreInfo>, members: Vec<MemberInfo>) {
+    pub fn update_from_prophet(&mut self, stores: Vec<StoreInfo>, members: Vec<MemberInfo>) {
         for store in stores {
-            if self.unconfirmed.remove(&store.id) && self.has_other_folder(&store) {
+            if self.unconfirmed.remove(&store.id) && self.has_other_data_dir(&store) {
                 self.stores.remove(&store.id);
             }
-            self.update(store);
+            self.update_store(store);
         }
         if !members.is_empty() {
             self.members = members;
@@ -58,9 +58,9 @@ impl AddressBook {
 
     /// Updates stores from a peer, which is less trusted than Prophet: a store that is new to this node stays
     /// unconfirmed.
-    pub fn learn_from_peer(&mut self, stores: Vec<StoreInfo>) {
+    pub fn update_from_peer(&mut self, stores: Vec<StoreInfo>) {
         for store in stores {
-            if self.has_other_folder(&store) {
+            if self.has_other_data_dir(&store) {
                 continue;
             }
             if store.state.is_gone() {
@@ -68,15 +68,15 @@ impl AddressBook {
             } else if !self.stores.contains_key(&store.id) {
                 self.unconfirmed.insert(store.id);
             }
-            self.update(store);
+            self.update_store(store);
         }
     }
 
-    fn has_other_folder(&self, store: &StoreInfo) -> bool {
+    fn has_other_data_dir(&self, store: &StoreInfo) -> bool {
         self.stores.get(&store.id).is_some_and(|known| known.node != store.node)
     }
 
-    fn update(&mut self, store: StoreInfo) {
+    fn update_store(&mut self, store: StoreInfo) {
         let known = self.stores.get(&store.id);
         // Never revive a removed or lost store. The reporting node may not have learned of its removal yet.
         if known.is_some_and(|known| known.state.is_gone() && !store.state.is_gone()) {
@@ -114,8 +114,8 @@ impl AddressBook {
 
     /// Returns the first id allocated after the cluster's last restore from volume snapshots, or `None` if there was
     /// none. The value increases with each restore.
-    pub fn restored(&self) -> Option<u64> {
-        self.stores.values().filter_map(|store| store.restored).max()
+    pub fn last_restore_first_id(&self) -> Option<u64> {
+        self.stores.values().filter_map(|store| store.restore_first_id).max()
     }
 
     /// Formats `store` for log messages, with its node's name if that is known.
@@ -125,13 +125,13 @@ impl AddressBook {
 
     /// Returns the part of the address book that is worth persisting, without unconfirmed stores and heartbeat
     /// statistics.
-    pub fn essence(&self) -> AddressBook {
+    pub fn persistent_part(&self) -> AddressBook {
         let mut address_book = self.clone();
         for store in std::mem::take(&mut address_book.unconfirmed) {
             address_book.stores.remove(&store);
         }
         for store in address_book.stores.values_mut() {
-            store.heard_ms_ago = None;
+            store.heartbeat_age_ms = None;
             (store.available, store.shard_count, store.leader_count) = (0, 0, 0);
         }
         address_book

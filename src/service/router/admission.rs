@@ -26,75 +26,81 @@ use crate::{
 
 /// Maximum bytes of costly requests that a node has in flight to one nearby store. Reads and writes each have this
 /// budget.
-const ADMITTED_BYTES: Threshold<u64> = threshold!("admitted-bytes", 2 << 20);
-/// A request is costly if it exceeds [`ADMITTED_BYTES`] divided by this.
-const COSTLY_PART: u64 = 64;
-/// A distant store's budget grows by [`ADMITTED_BYTES`] for each multiple of this in its round-trip time.
+const IN_FLIGHT_BYTES_MAX: Threshold<u64> = threshold!("admitted-bytes", 2 << 20);
+/// A request is costly if it exceeds [`IN_FLIGHT_BYTES_MAX`] divided by this.
+const COSTLY_REQUEST_DIVISOR: u64 = 64;
+/// A distant store's budget grows by [`IN_FLIGHT_BYTES_MAX`] for each multiple of this in its round-trip time.
 const ROUND_TRIP_STEP: Duration = Duration::from_millis(5);
 /// Estimated bytes per row, used to derive the cost of a page from its row limit.
-const ROW_BYTES: u64 = 256;
+const ESTIMATED_ROW_BYTES: u64 = 256;
 /// Maximum time that a request waits for admission. It also waits no longer than half of its remaining time.
-const WAIT_MAX: Duration = Duration::from_secs(10);
+const ADMISSION_WAIT_MAX: Duration = Duration::from_secs(10);
 
 /// Identifies the sender of a request for fair queueing. The default value stands for the node itself.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Origin(pub u64);
+pub(crate) struct RequestOrigin(pub u64);
 
-impl Origin {
+impl RequestOrigin {
     /// The origin of requests that bypass the admission queue. The sender must limit such requests itself.
-    pub const URGENT: Origin = Origin(u64::MAX);
+    pub const URGENT: RequestOrigin = RequestOrigin(u64::MAX);
 }
 
 /// The key of an admission queue: the target store, and whether the queue is for reads.
-type Lane = (StoreId, bool);
+type AdmissionLane = (StoreId, bool);
 
 /// The admission queue for one store's reads or writes, with start-time fair queueing.
 #[derive(Default)]
-struct Queue {
-    under_way: u64,
+struct FairQueue {
+    in_flight_bytes: u64,
     budget: u64,
     /// Virtual time in bytes: the start tag of the most recently admitted request.
-    clock: u64,
+    virtual_time: u64,
     /// The finish tag of each origin's last request, in bytes of virtual time.
-    ends: BTreeMap<Origin, u64>,
+    finish_tags: BTreeMap<RequestOrigin, u64>,
     arrivals: u64,
     /// The waiting requests with their costs, ordered by start tag and then by arrival.
-    waiting: BTreeMap<(u64, u64), (u64, oneshot::Sender<Pass>)>,
+    waiting: BTreeMap<(u64, u64), (u64, oneshot::Sender<AdmissionPermit>)>,
 }
 
 /// The admission queues that have a request in flight.
 #[derive(Clone, Default)]
-pub(super) struct Admission(Arc<Mutex<BTreeMap<Lane, Queue>>>);
+pub(super) struct AdmissionControl(Arc<Mutex<BTreeMap<AdmissionLane, FairQueue>>>);
 
 /// An admitted request's share of its queue's byte budget, released on drop.
-pub(super) struct Pass {
-    admission: Admission,
-    lane: Lane,
+pub(super) struct AdmissionPermit {
+    admission: AdmissionControl,
+    lane: AdmissionLane,
     cost: u64,
 }
 
-impl Drop for Pass {
+impl Drop for AdmissionPermit {
     fn drop(&mut self) {
         self.admission.release(self.lane, self.cost);
     }
 }
 
-impl Admission {
-    pub fn new() -> Admission {
-        let admission = Admission::default();
+impl AdmissionControl {
+    pub fn new() -> AdmissionControl {
+        let admission = AdmissionControl::default();
         gauge("lanes with costly requests", &admission.0, |lanes| lock(lanes).len());
         admission
     }
 
     /// Queues a request, and returns a receiver for its permit. The permit is available immediately if the budget has
     /// room.
-    fn enter(&self, lane: Lane, origin: Origin, cost: u64, budget: u64) -> oneshot::Receiver<Pass> {
+    fn enqueue(
+        &self,
+        lane: AdmissionLane,
+        origin: RequestOrigin,
+        cost: u64,
+        budget: u64,
+    ) -> oneshot::Receiver<AdmissionPermit> {
         let (sender, receiver) = oneshot::channel();
         {
             let mut lanes = lock(&self.0);
             let queue = lanes.entry(lane).or_default();
-            let end = queue.ends.entry(origin).or_default();
-            let start = queue.clock.max(*end);
+            let end = queue.finish_tags.entry(origin).or_default();
+            let start = queue.virtual_time.max(*end);
             (*end, queue.arrivals, queue.budget) = (start + cost, queue.arrivals + 1, budget);
             queue.waiting.insert((start, queue.arrivals), (cost, sender));
         }
@@ -103,41 +109,41 @@ impl Admission {
     }
 
     /// Returns `cost` bytes to the lane's budget, and admits the waiting requests that fit.
-    fn release(&self, lane: Lane, cost: u64) {
+    fn release(&self, lane: AdmissionLane, cost: u64) {
         let mut admitted = Vec::new();
         {
             let mut lanes = lock(&self.0);
             let Some(queue) = lanes.get_mut(&lane) else { return };
-            queue.under_way -= cost;
+            queue.in_flight_bytes -= cost;
             while let Some(next) = queue.waiting.first_entry() {
                 let (cost, is_gone) = (next.get().0, next.get().1.is_closed());
-                if !is_gone && queue.under_way > 0 && queue.under_way + cost > queue.budget {
+                if !is_gone && queue.in_flight_bytes > 0 && queue.in_flight_bytes + cost > queue.budget {
                     break;
                 }
                 let ((start, _), (_, sender)) = next.remove_entry();
                 if !is_gone {
-                    (queue.under_way, queue.clock) = (queue.under_way + cost, start);
+                    (queue.in_flight_bytes, queue.virtual_time) = (queue.in_flight_bytes + cost, start);
                     admitted.push((sender, cost));
                 }
             }
             invariant!(
-                admitted.iter().all(|(_, cost)| queue.under_way <= queue.budget.max(*cost)),
+                admitted.iter().all(|(_, cost)| queue.in_flight_bytes <= queue.budget.max(*cost)),
                 "{} bytes are admitted of {}",
-                queue.under_way,
+                queue.in_flight_bytes,
                 queue.budget
             );
-            invariant!(queue.under_way > 0 || queue.waiting.is_empty(), "costly requests wait in an idle lane");
+            invariant!(queue.in_flight_bytes > 0 || queue.waiting.is_empty(), "costly requests wait in an idle lane");
             // Drop finish tags that the clock has passed, because such an origin is treated like a new one anyway.
-            if queue.ends.len() > 2 * queue.waiting.len() {
-                queue.ends.retain(|_, end| *end > queue.clock);
+            if queue.finish_tags.len() > 2 * queue.waiting.len() {
+                queue.finish_tags.retain(|_, end| *end > queue.virtual_time);
             }
-            if queue.under_way == 0 {
+            if queue.in_flight_bytes == 0 {
                 lanes.remove(&lane);
             }
         }
         // Send outside the lock: a permit whose receiver is gone is dropped here, and its release takes the lock.
         for (sender, cost) in admitted {
-            drop(sender.send(Pass { admission: self.clone(), lane, cost }));
+            drop(sender.send(AdmissionPermit { admission: self.clone(), lane, cost }));
         }
     }
 }
@@ -146,7 +152,7 @@ impl Admission {
 /// wait, because the transaction already holds locks.
 #[inline]
 pub(super) fn cost(op: &Op) -> Option<u64> {
-    let page = |rows: u32, bytes: u32| u64::from(bytes).min(u64::from(rows) * ROW_BYTES);
+    let page = |rows: u32, bytes: u32| u64::from(bytes).min(u64::from(rows) * ESTIMATED_ROW_BYTES);
     let cost = match op {
         Op::Write(_) => op.bytes() as u64,
         Op::Txn(step) if matches!(**step, TxnOp::Run(..) | TxnOp::RunSteps(_)) => op.bytes() as u64,
@@ -158,24 +164,30 @@ pub(super) fn cost(op: &Op) -> Option<u64> {
         },
         _ => 0,
     };
-    (cost > ADMITTED_BYTES.get() / COSTLY_PART).then_some(cost)
+    (cost > IN_FLIGHT_BYTES_MAX.get() / COSTLY_REQUEST_DIVISOR).then_some(cost)
 }
 
 impl<E: Env> Router<E> {
     /// Waits until a request of `cost` bytes is admitted to `lane`. `left` is the time until the request's deadline.
     /// Returns an overload message if the wait times out.
-    pub(super) async fn admit(&self, lane: Lane, origin: Origin, cost: u64, left: Duration) -> Result<Pass, String> {
+    pub(super) async fn admit(
+        &self,
+        lane: AdmissionLane,
+        origin: RequestOrigin,
+        cost: u64,
+        left: Duration,
+    ) -> Result<AdmissionPermit, String> {
         let steps = self.round_trip(lane.0).unwrap_or_default().div_duration_f64(ROUND_TRIP_STEP) as u64;
-        let budget = ADMITTED_BYTES.get() * (1 + steps);
+        let budget = IN_FLIGHT_BYTES_MAX.get() * (1 + steps);
         planted!(AdmitAll, let budget = u64::MAX);
-        let mut pass = self.admission.enter(lane, origin, cost, budget);
-        if let Ok(pass) = pass.try_recv() {
-            return Ok(pass);
+        let mut permit = self.admission.enqueue(lane, origin, cost, budget);
+        if let Ok(permit) = permit.try_recv() {
+            return Ok(permit);
         }
         probe!(Overload, "a costly request waits for its turn");
         let kinds = if lane.1 { "scans" } else { "long writes" };
         let refusal = || format!("overloaded: too many {kinds} wait for {}", lane.0);
-        within(&self.env, WAIT_MAX.min(left / 2), pass).await.and_then(Result::ok).ok_or_else(refusal)
+        within(&self.env, ADMISSION_WAIT_MAX.min(left / 2), permit).await.and_then(Result::ok).ok_or_else(refusal)
     }
 }
 
@@ -184,14 +196,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_modest_caller_passes_the_queue_of_a_greedy_one() {
-        let (admission, lane) = (Admission::default(), (StoreId(1), true));
-        let enter = |origin| admission.enter(lane, Origin(origin), 10, 10);
+    fn a_light_caller_overtakes_the_backlog_of_a_heavy_one() {
+        let (admission, lane) = (AdmissionControl::default(), (StoreId(1), true));
+        let enter = |origin| admission.enqueue(lane, RequestOrigin(origin), 10, 10);
         let mut greedy: Vec<_> = (0..50).map(|_| enter(1)).collect();
         let mut modest = enter(2);
         let first = greedy[0].try_recv().unwrap();
         assert!(modest.try_recv().is_err() && greedy[1].try_recv().is_err());
-        assert!(admission.enter((StoreId(2), true), Origin(1), 99, 10).try_recv().is_ok(), "another store has room");
+        assert!(
+            admission.enqueue((StoreId(2), true), RequestOrigin(1), 99, 10).try_recv().is_ok(),
+            "another store has room"
+        );
         drop(first);
         let second = modest.try_recv().unwrap();
         drop(greedy.drain(..49));

@@ -4,90 +4,104 @@
 use std::{collections::BTreeMap, sync::Arc};
 
 use matrixkv_etcd::{
-    Recency, Recent,
+    Freshness, StaleRead,
     rows::{self, is_reserved_key},
 };
 
-use super::{Next, Origin, Router, State, slow::Tries};
+use super::{AttemptOutcome, RequestOrigin, Router, RouterState, slow::RetryState};
 use crate::{
     env::Env,
     error::Error,
     mutex::lock,
     probe::probe,
     types::{Instant, KeyRange, Order, Peer, ShardId, ShardRoute, StoreId},
-    wire::{Answer, Op, ScanDetail},
+    wire::{Op, OpResult, ScanDetail},
 };
 
 /// The last linearizable etcd read that each local replica served, by shard. An entry is removed with its replica.
 #[derive(Default)]
-pub(super) struct Confirmations(BTreeMap<ShardId, Confirmation>);
+pub(super) struct ReadConfirmations(BTreeMap<ShardId, ReadConfirmation>);
 
-struct Confirmation {
+struct ReadConfirmation {
     /// Epoch version at the read. A merge adds keys that the read did not cover.
-    version: u64,
-    began: Instant,
+    epoch_version: u64,
+    read_started_at: Instant,
     /// When the confirmation was last renewed, or a background read to renew it was started.
-    refreshed: Instant,
+    refreshed_at: Instant,
 }
 
-impl Confirmations {
+impl ReadConfirmations {
     pub fn forget(&mut self, shard: ShardId) {
         self.0.remove(&shard);
     }
 
-    fn of(&self, route: &ShardRoute) -> Option<Instant> {
-        self.0.get(&route.shard.id).filter(|known| known.version == route.shard.epoch.version).map(|known| known.began)
+    fn confirmed_at(&self, route: &ShardRoute) -> Option<Instant> {
+        self.0
+            .get(&route.shard.id)
+            .filter(|known| known.epoch_version == route.shard.epoch.version)
+            .map(|known| known.read_started_at)
     }
 }
 
-impl State {
+impl RouterState {
     fn leads(&self, route: &ShardRoute) -> bool {
         route.leader.is_some_and(|leader| leader.store == self.store)
     }
 }
 
 impl<E: Env> Router<E> {
-    /// Records that the replica on `store` served `op`, which was sent after `began`. Only reads of the etcd layer's
+    /// Records that the replica on `store` served `op`, which was sent after `read_started_at`. Only reads of the etcd layer's
     /// keys on a local replica count.
     #[inline]
-    pub(super) fn note_answer(&self, op: &Op, route: &ShardRoute, store: StoreId, began: Instant) {
-        if !op.may_follower_answer() || !is_reserved_key(op.key()) {
+    pub(super) fn record_confirmed_read(&self, op: &Op, route: &ShardRoute, store: StoreId, read_started_at: Instant) {
+        if !op.allows_follower_read() || !is_reserved_key(op.key()) {
             return;
         }
         let mut state = lock(&self.state);
-        if store == state.store && state.confirmations.of(route) < Some(began) {
-            state
-                .confirmations
-                .0
-                .insert(route.shard.id, Confirmation { version: route.shard.epoch.version, began, refreshed: began });
+        if store == state.store && state.confirmations.confirmed_at(route) < Some(read_started_at) {
+            state.confirmations.0.insert(
+                route.shard.id,
+                ReadConfirmation {
+                    epoch_version: route.shard.epoch.version,
+                    read_started_at,
+                    refreshed_at: read_started_at,
+                },
+            );
         }
     }
 
     /// Sends a get or a scan to the local replica as a local read if that replica satisfies `recency`, and as a
     /// linearizable read otherwise.
-    pub(crate) async fn send_recent(&self, origin: Origin, op: Op, recency: Recency) -> Result<Recent<Answer>, Error> {
+    pub(crate) async fn send_recent(
+        &self,
+        origin: RequestOrigin,
+        op: Op,
+        recency: Freshness,
+    ) -> Result<StaleRead<OpResult>, Error> {
         if let Some((route, peer, address, as_of)) = self.recent_replica(&op, recency) {
-            let mut tries = Tries { is_local: true, ..Tries::new(origin, self.env.now()) };
+            let mut tries = RetryState { is_local: true, ..RetryState::new(origin, self.env.now()) };
             match self.try_peer(&op, &route, peer, &address, &mut tries, self.deadline).await {
-                Next::Done(rows) => return Ok(Recent { rows, as_of: Some(as_of) }),
-                Next::Beside(outcome) => return outcome.map(|rows| Recent { rows, as_of: None }),
-                Next::Failed(error) => return Err(error),
+                AttemptOutcome::Done(rows) => return Ok(StaleRead { rows, as_of: Some(as_of) }),
+                AttemptOutcome::Hedged(outcome) => return outcome.map(|rows| StaleRead { rows, as_of: None }),
+                AttemptOutcome::Failed(error) => return Err(error),
                 _ => probe!(Etcd, "a replica refuses a local read of the etcd layer"),
             }
         }
-        Ok(Recent { rows: Box::pin(self.send_for(origin, op)).await?, as_of: None })
+        Ok(StaleRead { rows: Box::pin(self.send_with_origin(origin, op)).await?, as_of: None })
     }
 
     /// Returns the local voter for `op` with its route, address and confirmation time, if it satisfies `recency`.
     /// Starts a background read to renew the confirmation when that is due.
-    fn recent_replica(&self, op: &Op, recency: Recency) -> Option<(Arc<ShardRoute>, Peer, String, Instant)> {
+    fn recent_replica(&self, op: &Op, recency: Freshness) -> Option<(Arc<ShardRoute>, Peer, String, Instant)> {
         let now = self.env.now();
         let mut state = lock(&self.state);
-        let route = state.cache.share_before(op.key())?.clone();
-        let as_of = state.confirmations.of(&route).filter(|began| *began > recency.required)?;
-        let peer = self.own_voter(&state, &route, op, now).filter(|own| state.late_store(now) != Some(own.store))?;
-        let refreshed = &mut state.confirmations.0.get_mut(&route.shard.id)?.refreshed;
-        let is_due = *refreshed <= recency.wanted && *refreshed < now;
+        let route = state.cache.find_before_arc(op.key())?.clone();
+        let as_of = state.confirmations.confirmed_at(&route).filter(|began| *began > recency.required)?;
+        let peer = self
+            .local_voter_for_read(&state, &route, op, now)
+            .filter(|own| state.slow_store(now) != Some(own.store))?;
+        let refreshed = &mut state.confirmations.0.get_mut(&route.shard.id)?.refreshed_at;
+        let is_due = *refreshed <= recency.preferred && *refreshed < now;
         if is_due {
             *refreshed = now;
         }
@@ -114,15 +128,16 @@ impl<E: Env> Router<E> {
     pub(crate) fn has_led_since(&self, key: &[u8], time: Instant) -> bool {
         let is_leader = self.guess_leader(key, 0) == Some(self.store());
         let state = lock(&self.state);
-        is_leader && state.cache.find(key).and_then(|route| state.confirmations.of(route)) >= Some(time)
+        is_leader && state.cache.find(key).and_then(|route| state.confirmations.confirmed_at(route)) >= Some(time)
     }
 
     /// Returns a fingerprint of the etcd layer's shards that this node leads. The value changes with the term of any of
     /// them.
-    pub(crate) fn etcd_leaderships(&self) -> u64 {
-        let keyspaces = rows::keyspaces();
+    pub(crate) fn etcd_leadership_fingerprint(&self) -> u64 {
+        let keyspaces = rows::keyspaces_range();
         let state = lock(&self.state);
-        let led = state.local.values().filter(|route| state.leads(route) && route.shard.range.overlaps(&keyspaces));
+        let led =
+            state.local_routes.values().filter(|route| state.leads(route) && route.shard.range.overlaps(&keyspaces));
         led.map(|route| route.shard.id.0.wrapping_mul(route.term)).fold(0, u64::wrapping_add)
     }
 }

@@ -15,7 +15,7 @@ use crate::{
 /// Prophet's membership, as returned by `GET /members`. Empty until the responding node belongs to a cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(into = "DiscoveryJson", from = "DiscoveryJson")]
-pub struct Discovery {
+pub struct DiscoveredMembers {
     /// The cluster's id.
     pub cluster: ClusterId,
     /// The member that leads Prophet, or `ReplicaId::NONE` if unknown.
@@ -24,7 +24,7 @@ pub struct Discovery {
     pub members: Vec<MemberInfo>,
 }
 
-impl Discovery {
+impl DiscoveredMembers {
     /// Returns whether Prophet's leader runs on `node`.
     pub(crate) fn is_led_by(&self, node: NodeToken) -> bool {
         self.members.iter().any(|member| member.id == self.leader && member.node == node)
@@ -51,11 +51,11 @@ struct MemberJson {
     voter: bool,
 }
 
-/// A Prophet member's bootstrap status, as returned by `GET /founding`. Unlike [`Discovery`], it is accurate as soon as
+/// A Prophet member's bootstrap status, as returned by `GET /founding`. Unlike [`DiscoveredMembers`], it is accurate as soon as
 /// the node starts.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub struct Standing {
+pub struct BootstrapStatus {
     /// The node's `host` configuration key, or empty if unset.
     pub host: String,
     /// The node's `peers` configuration key.
@@ -76,12 +76,16 @@ pub struct Standing {
 }
 
 /// Fetches Prophet's membership from the member at `url` (`http://host:port`).
-pub async fn fetch_members<E: Env>(env: &E, url: &str, timeout: Duration) -> Result<Discovery, String> {
+pub async fn fetch_members<E: Env>(env: &E, url: &str, timeout: Duration) -> Result<DiscoveredMembers, String> {
     parse(&get(env, url, "/members", timeout).await?)
 }
 
 /// Fetches the bootstrap status of the Prophet member at `url`.
-pub(crate) async fn fetch_standing<E: Env>(env: &E, url: &str, timeout: Duration) -> Result<Standing, String> {
+pub(crate) async fn fetch_bootstrap_status<E: Env>(
+    env: &E,
+    url: &str,
+    timeout: Duration,
+) -> Result<BootstrapStatus, String> {
     parse(&get(env, url, "/founding", timeout).await?)
 }
 
@@ -94,24 +98,24 @@ async fn get<E: Env>(env: &E, url: &str, path: &str, timeout: Duration) -> Resul
     within(env, timeout, asking).await.ok_or("no answer in time")?.map_err(|error| error.to_string())
 }
 
-fn parse<T: DeserializeOwned>(answer: &Answer) -> Result<T, String> {
-    if answer.status != 200 {
-        return Err(format!("{:.400}", reason(answer.status, &answer.body).escape_debug().to_string()));
+fn parse<T: DeserializeOwned>(response: &Answer) -> Result<T, String> {
+    if response.status != 200 {
+        return Err(format!("{:.400}", reason(response.status, &response.body).escape_debug().to_string()));
     }
-    serde_json::from_slice(&answer.body).map_err(|error| error.to_string())
+    serde_json::from_slice(&response.body).map_err(|error| error.to_string())
 }
 
-impl From<Discovery> for DiscoveryJson {
-    fn from(Discovery { cluster, leader, members }: Discovery) -> DiscoveryJson {
+impl From<DiscoveredMembers> for DiscoveryJson {
+    fn from(DiscoveredMembers { cluster, leader, members }: DiscoveredMembers) -> DiscoveryJson {
         let members = members.into_iter().map(MemberJson::from).collect();
         DiscoveryJson { cluster_id: cluster.0, leader: leader.0, members }
     }
 }
 
-impl From<DiscoveryJson> for Discovery {
-    fn from(DiscoveryJson { cluster_id, leader, members }: DiscoveryJson) -> Discovery {
+impl From<DiscoveryJson> for DiscoveredMembers {
+    fn from(DiscoveryJson { cluster_id, leader, members }: DiscoveryJson) -> DiscoveredMembers {
         let members = members.into_iter().map(MemberInfo::from).collect();
-        Discovery { cluster: ClusterId(cluster_id), leader: ReplicaId(leader), members }
+        DiscoveredMembers { cluster: ClusterId(cluster_id), leader: ReplicaId(leader), members }
     }
 }
 

@@ -5,16 +5,16 @@
 
 use std::time::Duration;
 
-use super::{CallError, Origin, Router, Rpc, unavailable};
+use super::{CallError, RequestOrigin, Router, Rpc, unavailable};
 use crate::{
     buggify::{Pause, buggify},
     env::{Channel, Env},
     error::Error,
-    wire::{Answer, Op, ProphetReply, Request, TxnAnswer, TxnOp},
+    wire::{Op, OpResult, ProphetReply, Request, TxnOp, TxnReply},
 };
 
-pub(super) const REFUSED: &str = "the simulator has refused the request";
-pub(super) const DROPPED: &str = "the simulator has dropped the answer";
+pub(super) const REFUSED_MESSAGE: &str = "the simulator has refused the request";
+pub(super) const DROPPED_MESSAGE: &str = "the simulator has dropped the answer";
 
 /// Timeout for a call that the simulator has postponed. The request must leave the node within this time.
 const POSTPONED_TIMEOUT: Duration = Duration::from_secs(1);
@@ -23,24 +23,24 @@ impl<E: Env> Router<E> {
     /// Injects a fault before `op` is sent, by refusing or postponing it.
     #[inline(always)]
     pub(super) fn buggify_request(&self, op: &Op) -> Result<(), Error> {
-        buggify!(E, Reads, "read-refused", op.is_read(), return Err(refused()));
-        buggify!(E, Writes, "write-refused", !op.is_read(), return Err(refused()));
+        buggify!(E, Reads, "read-refused", op.is_read(), return Err(refused_error()));
+        buggify!(E, Writes, "write-refused", !op.is_read(), return Err(refused_error()));
         buggify!(E, Writes, "write-postponed", !op.is_read(), |pause| return Err(self.postpone(pause, op)));
-        buggify!(E, Transactions, "txn-step-refused", is_step(op), return Err(refused()));
-        buggify!(E, Transactions, "txn-step-postponed", is_step(op), |pause| return Err(self.postpone(pause, op)));
-        buggify!(E, Transactions, "txn-commit-refused", is_commit(op), return Err(refused()));
+        buggify!(E, Transactions, "txn-step-refused", is_txn_write(op), return Err(refused_error()));
+        buggify!(E, Transactions, "txn-step-postponed", is_txn_write(op), |pause| return Err(self.postpone(pause, op)));
+        buggify!(E, Transactions, "txn-commit-refused", is_commit(op), return Err(refused_error()));
         buggify!(E, Transactions, "txn-commit-postponed", is_commit(op), |pause| return Err(self.postpone(pause, op)));
-        buggify!(E, RangeDeletions, "range-step-refused", changes_range(op), return Err(refused()));
+        buggify!(E, RangeDeletions, "range-step-refused", changes_range(op), return Err(refused_error()));
         Ok(())
     }
 
     /// Injects the loss of the response to `op`.
     #[inline(always)]
-    pub(super) fn buggify_answer(op: &Op) -> Result<(), Error> {
-        buggify!(E, Writes, "write-answer-lost", !op.is_read(), return Err(unknown()));
-        buggify!(E, Transactions, "txn-step-answer-lost", is_step(op), return Err(unknown()));
-        buggify!(E, Transactions, "txn-commit-answer-lost", is_commit(op), return Err(unknown()));
-        buggify!(E, SplitsAndMerges, "range-step-answer-lost", changes_range(op), return Err(unknown()));
+    pub(super) fn buggify_response(op: &Op) -> Result<(), Error> {
+        buggify!(E, Writes, "write-answer-lost", !op.is_read(), return Err(unknown_outcome_error()));
+        buggify!(E, Transactions, "txn-step-answer-lost", is_txn_write(op), return Err(unknown_outcome_error()));
+        buggify!(E, Transactions, "txn-commit-answer-lost", is_commit(op), return Err(unknown_outcome_error()));
+        buggify!(E, SplitsAndMerges, "range-step-answer-lost", changes_range(op), return Err(unknown_outcome_error()));
         Ok(())
     }
 
@@ -51,9 +51,9 @@ impl<E: Env> Router<E> {
         self.env.spawn("postponed request", async move {
             pause.await;
             // No retries, because this simulates a single request that was delayed in the network.
-            let _ = router.send_within(op, Origin::default(), None, Duration::ZERO).await;
+            let _ = router.send_within(op, RequestOrigin::default(), None, Duration::ZERO).await;
         });
-        unknown()
+        unknown_outcome_error()
     }
 }
 
@@ -70,7 +70,7 @@ impl<E: Env> Rpc<E> {
     }
 }
 
-fn is_step(op: &Op) -> bool {
+fn is_txn_write(op: &Op) -> bool {
     matches!(op, Op::Txn(_)) && !op.is_read()
 }
 
@@ -84,26 +84,26 @@ pub(super) fn is_inquiry(op: &Op) -> bool {
 
 /// Returns the response of a shard that has forgotten a transaction's outcome, as after a restart, a raft snapshot or a
 /// merge.
-pub(super) fn forgotten() -> Answer {
-    Answer::Txn(TxnAnswer::Outcome(None))
+pub(super) fn forgotten_txn_response() -> OpResult {
+    OpResult::Txn(TxnReply::Outcome(None))
 }
 
-pub(super) fn dropped() -> Error {
-    unavailable(DROPPED)
+pub(super) fn dropped_response_error() -> Error {
+    unavailable(DROPPED_MESSAGE)
 }
 
 fn changes_range(op: &Op) -> bool {
     matches!(op, Op::Range(_) | Op::Split { .. }) && !op.is_read()
 }
 
-fn refused() -> Error {
-    unavailable(REFUSED)
+fn refused_error() -> Error {
+    unavailable(REFUSED_MESSAGE)
 }
 
-fn unknown() -> Error {
-    dropped().may_have_happened()
+fn unknown_outcome_error() -> Error {
+    dropped_response_error().may_have_happened()
 }
 
-pub(super) fn undecided() -> ProphetReply {
-    ProphetReply::Unknown(DROPPED.into())
+pub(super) fn unknown_outcome_reply() -> ProphetReply {
+    ProphetReply::Unknown(DROPPED_MESSAGE.into())
 }

@@ -22,14 +22,16 @@ impl<E: Env> Router<E> {
             // Prefer the local replica's route: the cache clears its leader after any timeout, even if the leader is on
             // this node.
             let own = match cached {
-                Some(cached) => state.local.get(&cached.shard.id).filter(|own| has_key(own) && own.term >= cached.term),
-                None => state.local.values().find(has_key),
+                Some(cached) => {
+                    state.local_routes.get(&cached.shard.id).filter(|own| has_key(own) && own.term >= cached.term)
+                }
+                None => state.local_routes.values().find(has_key),
             };
             own.filter(|own| own.leader.is_some()).or(cached).cloned()
         };
         let leader = route.as_ref().and_then(|route| route.leader);
         if failures > 0 || leader.is_none() {
-            self.refresh();
+            self.refresh_routes();
         }
         if failures == 0 || failures.is_multiple_of(2) && leader.is_some() {
             return leader.map(|peer| peer.store);
@@ -48,14 +50,14 @@ impl<E: Env> Router<E> {
 
     /// Records that `store` does not lead the shard of `key`, and caches the `route` that it returned. Returns whether
     /// another leader is known.
-    pub(crate) fn redirect(&self, key: &[u8], store: StoreId, route: Option<&ShardRoute>) -> bool {
-        self.learn(route.map(std::slice::from_ref).unwrap_or_default());
-        self.doubt_leader(key, store);
+    pub(crate) fn record_redirect(&self, key: &[u8], store: StoreId, route: Option<&ShardRoute>) -> bool {
+        self.update_routes(route.map(std::slice::from_ref).unwrap_or_default());
+        self.invalidate_leader(key, store);
         lock(&self.state).cache.find(key).is_some_and(|route| route.leader.is_some())
     }
 
     /// Clears the cached leader of the shard of `key`, if that leader is on `store`.
-    pub(crate) fn doubt_leader(&self, key: &[u8], store: StoreId) {
+    pub(crate) fn invalidate_leader(&self, key: &[u8], store: StoreId) {
         let cache = &mut lock(&self.state).cache;
         let led = cache.find(key).filter(|route| route.leader.is_some_and(|leader| leader.store == store));
         if let Some(shard) = led.map(|route| route.shard.id) {
@@ -64,7 +66,7 @@ impl<E: Env> Router<E> {
     }
 
     /// Records that `store` did not respond, so that other replicas are preferred for a while.
-    pub(crate) fn avoid(&self, store: StoreId) {
+    pub(crate) fn avoid_store(&self, store: StoreId) {
         lock(&self.state).rotation.avoid(store, self.env.now());
     }
 
@@ -76,6 +78,6 @@ impl<E: Env> Router<E> {
         timeout: Duration,
     ) -> Result<Response, CallError> {
         let address = self.address_book().stores.get(&store).map(|store| store.client_address.clone());
-        self.detours.call(&address.ok_or(CallError::NotSent)?, request, timeout).await
+        self.relay.call(&address.ok_or(CallError::NotSent)?, request, timeout).await
     }
 }

@@ -13,12 +13,12 @@ mod admission;
 mod calls;
 mod cluster;
 mod confirmed;
-mod detours;
 mod discovery;
 mod faults;
 mod keys;
 mod late;
 mod leaders;
+mod liveness;
 mod parts;
 mod piggyback;
 mod pings;
@@ -26,12 +26,12 @@ mod prophet;
 mod prophet_calls;
 mod ranges;
 mod ready;
+mod relay;
 mod reserved;
 mod rotation;
 mod routes;
 mod rpc;
 mod scans;
-mod silence;
 mod slow;
 mod successor;
 
@@ -56,98 +56,98 @@ use crate::{
     types::{
         Attempts, ClusterId, ClusterVersion, Instant, Peer, PeerRole, ReplicaId, Rng, ShardId, ShardRoute, StoreId,
     },
-    wire::{DataReply, DataRequest, Forwarded, Op, RangeAnswer, Refusal, RefusalCause, Response},
+    wire::{DataReply, DataRequest, Forwarded, Op, RangeReply, Refusal, RefusalCause, Response},
 };
 
 pub use address_book::AddressBook;
-use admission::Admission;
-pub(crate) use admission::Origin;
-pub(crate) use calls::{exported, found, written};
+use admission::AdmissionControl;
+pub(crate) use admission::RequestOrigin;
+pub(crate) use calls::{expect_exported, expect_found, expect_written};
 pub use cluster::ClusterStatus;
-use confirmed::Confirmations;
-use detours::Detours;
-pub use discovery::{Discovery, Standing};
-pub(crate) use discovery::{fetch_members, fetch_standing};
-use late::Try;
-pub(crate) use parts::{PageRequest, Part, Proof};
+use confirmed::ReadConfirmations;
+pub use discovery::{BootstrapStatus, DiscoveredMembers};
+pub(crate) use discovery::{fetch_bootstrap_status, fetch_members};
+use late::LateAttempt;
+use liveness::{LastResponses, ResponseRecency};
+pub(crate) use parts::{PageRequest, RevisionNeed, ScanPart};
 use piggyback::Piggyback;
-use pings::Pings;
+use pings::PingTracker;
 pub use prophet::ProphetClient;
 pub(crate) use prophet_calls::KnownOperators;
 pub(crate) use ranges::PARTLY_DELETED;
-pub(crate) use reserved::{part_before, part_inside, reaches_reserved};
-use rotation::Rotation;
+use relay::RelayClient;
+pub(crate) use reserved::{overlaps_reserved, part_before_reserved, part_in_reserved};
+use rotation::ReplicaRotation;
 pub use routes::RouteCache;
 pub use rpc::{CallError, LocalCall, Rpc};
-pub use scans::Scanned;
-pub(crate) use scans::{LIST_BYTES, Listed, PageJoin, bytes_of, join_pages};
-use silence::{Answers, Heard};
-use slow::{Tries, Unlogged};
-use successor::{SEARCH_AFTER, Searches};
+pub use scans::ScanPage;
+pub(crate) use scans::{LIST_PAGE_BYTES, ListedPage, PageCollector, collect_pages, total_row_bytes};
+use slow::{RetryState, SlowRequestLog};
+use successor::{LEADER_SEARCH_DELAY, LeaderQueryLimiter};
 
-pub use crate::{status::Check, wire::Answer};
+pub use crate::{status::ReadinessCheck, wire::OpResult};
 
 /// Maximum time that a read waits for one store before it is also sent to another.
 const READ_TIMEOUT_MAX: Duration = Duration::from_millis(1000);
 /// Minimum number of read attempts that fit into the request deadline: each waits at most the deadline divided by this.
-const READ_TRIES_MIN: u32 = 4;
+const READ_ATTEMPTS_MIN: u32 = 4;
 /// How long a shard's reads go to its leader after the follower on this node failed to serve one.
-const FOLLOWER_PAUSE: Duration = Duration::from_secs(1);
+const FOLLOWER_BYPASS_TIME: Duration = Duration::from_secs(1);
 /// How long a write is retried while leadership moves away from a full disk. The Redis port times out soon afterwards,
 /// and could then no longer report that the write had no effect.
 const FULL_DISK_WAIT: Duration = Duration::from_millis(1500);
-/// Initial delay before a retry, doubled up to [`PAUSE_MAX`]. The delay starts short because a shard that was split or
+/// Initial delay before a retry, doubled up to [`RETRY_DELAY_MAX`]. The delay starts short because a shard that was split or
 /// moved soon has a leader.
-const PAUSE_MIN: Duration = Duration::from_millis(5);
-const PAUSE_MAX: Duration = Duration::from_millis(160);
+const RETRY_DELAY_MIN: Duration = Duration::from_millis(5);
+const RETRY_DELAY_MAX: Duration = Duration::from_millis(160);
 /// One in this many attempts is followed by a backoff even if it returned a new route. Otherwise two stores that each
 /// report the other as leader would cause a busy loop.
-const TRIES_PER_PAUSE: u32 = 4;
+const ATTEMPTS_PER_BACKOFF: u32 = 4;
 /// Number of attempts to read an export page from a store that holds the export's view but no longer has a replica.
 /// That store may be dead, so later attempts go to a replica, which reports that the export has expired.
-const FORMER_HOLDER_TRIES: u32 = 2;
+const FORMER_VIEW_HOLDER_ATTEMPTS: u32 = 2;
 
 const NOT_REGISTERED: &str = "this node is not registered with Prophet yet";
 
 /// The mutable state that all clones of a [`Router`] share.
 #[derive(Default)]
-struct State {
+struct RouterState {
     cache: RouteCache,
     /// The routes of this node's own replicas.
-    local: BTreeMap<ShardId, ShardRoute>,
+    local_routes: BTreeMap<ShardId, ShardRoute>,
     /// This node's quarantined replicas, each with the reason.
-    quarantined: BTreeMap<ShardId, String>,
+    local_quarantined: BTreeMap<ShardId, String>,
     /// The quarantined replicas of all stores, as of Prophet's last response.
-    out_of_service: BTreeSet<ReplicaId>,
+    cluster_quarantined: BTreeSet<ReplicaId>,
     store: StoreId,
     cluster: ClusterId,
     /// The member that leads Prophet, as last reported.
-    leader: ReplicaId,
+    prophet_leader: ReplicaId,
     /// Whether another node, or this node's own Prophet member, has responded since startup. A node that runs on a
     /// stale copy of its data directory gets no response.
-    has_company: bool,
+    has_cluster_contact: bool,
     /// When Prophet last responded to this node.
-    prophet_heard: Option<Instant>,
+    last_prophet_contact: Option<Instant>,
     /// Whether Prophet last reported that all other stores are missing their heartbeats.
-    are_others_silent: bool,
+    are_peers_unreachable: bool,
     /// Shards whose follower on this node failed to serve a read, each with the time until which reads go to the
     /// leader.
-    followers_behind: BTreeMap<ShardId, Instant>,
+    lagging_followers: BTreeMap<ShardId, Instant>,
     /// The last store whose pending read was served sooner by another store, and the time until which reads prefer
     /// other stores.
-    overtaken: Option<(StoreId, Instant)>,
-    rotation: Rotation,
-    answers: Answers,
-    confirmations: Confirmations,
-    searches: Searches,
-    pings: Pings,
+    slow_read_store: Option<(StoreId, Instant)>,
+    rotation: ReplicaRotation,
+    last_responses: LastResponses,
+    confirmations: ReadConfirmations,
+    leader_queries: LeaderQueryLimiter,
+    pings: PingTracker,
     /// When the last route refresh started.
-    refreshed: Option<Instant>,
+    last_refresh_at: Option<Instant>,
     /// Whether a route refresh is in flight.
-    refreshing: bool,
-    unlogged: Unlogged,
+    is_refreshing: bool,
+    slow_log: SlowRequestLog,
     /// Whether the etcd layer's key range is known to be reserved. Never reset, because the reservation is permanent.
-    is_reserved: bool,
+    is_etcd_range_reserved: bool,
 }
 
 /// Sends a node's requests to shard leaders and to Prophet, with retries. Cheap to clone.
@@ -155,43 +155,44 @@ struct State {
 pub struct Router<E: Env> {
     env: E,
     rpc: Rpc<E>,
-    detours: Detours<E>,
+    relay: RelayClient<E>,
     prophet: ProphetClient<E>,
     address_book: Arc<Mutex<AddressBook>>,
-    state: Arc<Mutex<State>>,
+    state: Arc<Mutex<RouterState>>,
     rng: Arc<Mutex<Rng>>,
     piggyback: Arc<Piggyback>,
-    admission: Admission,
-    node: Arc<NodeStatus>,
+    admission: AdmissionControl,
+    node_status: Arc<NodeStatus>,
     entry_bytes_max: u64,
     /// The tick interval of this node's store. A long poll can return up to this much late.
-    tick: Duration,
+    tick_interval: Duration,
     election_timeout: Duration,
     deadline: Duration,
-    slow_request: Duration,
+    slow_request_threshold: Duration,
     /// The configured interval between this node's store heartbeats. The down-time settings may require a shorter one.
-    store_heartbeat: Duration,
+    store_heartbeat_interval: Duration,
 }
 
 /// The outcome of one attempt at a request, which decides whether and when to retry.
-enum Next {
-    Done(Answer),
+enum AttemptOutcome {
+    Done(OpResult),
     Failed(Error),
     /// The attempt had no effect. Retry immediately, because the response carried a better route.
-    Again(Error),
+    RetryNow(Error),
     /// The attempt had no effect. Retry after a backoff.
-    Later(Error),
+    RetryAfterBackoff(Error),
     /// The hedged attempts that ran in parallel with this one finished first, with this result.
-    Beside(Result<Answer, Error>),
+    Hedged(Result<OpResult, Error>),
     /// The leader's disk is full, and another replica may take over soon.
-    Full(Error),
+    DiskFull(Error),
     /// The attempt may have taken effect, but the request is idempotent. Retry after a backoff.
-    Unsure(Error),
+    RetryUnknown(Error),
 }
 
-impl Next {
+impl AttemptOutcome {
     fn is_unknown(&self) -> bool {
-        matches!(self, Next::Unsure(_)) || matches!(self, Next::Failed(error) if error.is_unknown())
+        matches!(self, AttemptOutcome::RetryUnknown(_))
+            || matches!(self, AttemptOutcome::Failed(error) if error.is_unknown())
     }
 }
 
@@ -204,32 +205,32 @@ impl<E: Env> Router<E> {
         address_book: Arc<Mutex<AddressBook>>,
         config: &crate::config::Config,
     ) -> Router<E> {
-        let mut state = State::default();
+        let mut state = RouterState::default();
         for route in &lock(&address_book).routes {
-            state.cache.learn(route);
+            state.cache.insert_if_newer(route);
         }
         let rng = Arc::new(Mutex::new(env.rng()));
-        let store_heartbeat = config.replication.store_heartbeat_duration;
-        let (deadline, slow_request) = (config.limits.request_deadline, config.limits.slow_request);
+        let store_heartbeat_interval = config.replication.store_heartbeat_duration;
+        let (deadline, slow_request_threshold) = (config.limits.request_deadline, config.limits.slow_request);
         let state = Arc::new(Mutex::new(state));
-        let detours = Detours::new(env.clone(), rpc.clone(), Channel::Client, address_book.clone());
+        let relay = RelayClient::new(env.clone(), rpc.clone(), Channel::Client, address_book.clone());
         Router {
             env,
             rpc,
-            detours,
+            relay,
             prophet,
             address_book,
             state,
             rng,
             piggyback: Arc::default(),
-            admission: Admission::new(),
-            node: Arc::default(),
+            admission: AdmissionControl::new(),
+            node_status: Arc::default(),
             entry_bytes_max: config.raft.max_entry_bytes,
-            tick: config.raft.tick_interval,
+            tick_interval: config.raft.tick_interval,
             election_timeout: config.raft.tick_interval * config.raft.election_timeout_ticks as u32,
             deadline,
-            slow_request,
-            store_heartbeat,
+            slow_request_threshold,
+            store_heartbeat_interval,
         }
     }
 
@@ -250,8 +251,8 @@ impl<E: Env> Router<E> {
     }
 
     /// Returns this node's status, such as whether it is starting or serving.
-    pub(crate) fn node(&self) -> &Arc<NodeStatus> {
-        &self.node
+    pub(crate) fn node_status(&self) -> &Arc<NodeStatus> {
+        &self.node_status
     }
 
     /// Locks the address book. Most methods of the router lock it too, so drop the guard before calling one.
@@ -261,7 +262,7 @@ impl<E: Env> Router<E> {
 
     /// Locks the route cache. Drop the guard before calling another method of the router.
     pub(crate) fn routes(&self) -> impl Deref<Target = RouteCache> {
-        struct Routes<'a>(MutexGuard<'a, State>);
+        struct Routes<'a>(MutexGuard<'a, RouterState>);
 
         impl Deref for Routes<'_> {
             type Target = RouteCache;
@@ -275,8 +276,8 @@ impl<E: Env> Router<E> {
     }
 
     /// Returns the tick interval of this node's store.
-    pub(crate) fn tick(&self) -> Duration {
-        self.tick
+    pub(crate) fn tick_interval(&self) -> Duration {
+        self.tick_interval
     }
 
     /// Locks the random generator used for jitter and request ids.
@@ -290,7 +291,7 @@ impl<E: Env> Router<E> {
     }
 
     /// Returns whether the cluster version is at least `version`, so that all nodes support its features.
-    pub fn knows(&self, version: ClusterVersion) -> bool {
+    pub fn supports_version(&self, version: ClusterVersion) -> bool {
         planted!(UseVersionEarly, return true);
         lock(&self.address_book).version >= version
     }
@@ -302,19 +303,19 @@ impl<E: Env> Router<E> {
     }
 
     /// Returns whether the cluster version is known to be below `version`.
-    pub(crate) fn lacks(&self, version: ClusterVersion) -> bool {
+    pub(crate) fn is_below_version(&self, version: ClusterVersion) -> bool {
         self.known_version().is_some_and(|known| known < version)
     }
 
     /// Returns the cluster version, or fails if this node has not registered with Prophet yet.
-    pub(crate) fn demand_registered(&self) -> Result<ClusterVersion, Error> {
+    pub(crate) fn require_registered(&self) -> Result<ClusterVersion, Error> {
         self.known_version().ok_or_else(|| Error::new(Cause::Starting, NOT_REGISTERED))
     }
 
     /// Fails unless the cluster version is at least `version`.
-    pub(crate) fn demand_version(&self, version: ClusterVersion) -> Result<(), Error> {
-        let known = self.demand_registered()?;
-        if self.knows(version) {
+    pub(crate) fn require_version(&self, version: ClusterVersion) -> Result<(), Error> {
+        let known = self.require_registered()?;
+        if self.supports_version(version) {
             return Ok(());
         }
         let why = format!("this request needs {version}, and the cluster has {}", known.0);
@@ -324,19 +325,19 @@ impl<E: Env> Router<E> {
 
     /// Fails while the cluster refuses writes because it is new and not yet replicated.
     #[inline]
-    pub(crate) fn demand_writable(&self) -> Result<(), Error> {
-        self.node.why_no_writes().map_or(Ok(()), |why| Err(Error::new(Cause::Starting, why)))
+    pub(crate) fn require_writable(&self) -> Result<(), Error> {
+        self.node_status.why_writes_refused().map_or(Ok(()), |why| Err(Error::new(Cause::Starting, why)))
     }
 
     /// Fails while this node refuses all client requests for keys, including reads.
     #[inline]
-    pub(crate) fn demand_serving(&self) -> Result<(), Error> {
-        if self.node.serves_no_key_since().is_some() { self.demand_writable() } else { Ok(()) }
+    pub(crate) fn require_serving(&self) -> Result<(), Error> {
+        if self.node_status.refusing_reads_since().is_some() { self.require_writable() } else { Ok(()) }
     }
 
     /// Fails until this node has a registered store and serves keys.
-    pub(crate) fn demand_store(&self) -> Result<(), Error> {
-        self.demand_serving()?;
+    pub(crate) fn require_store(&self) -> Result<(), Error> {
+        self.require_serving()?;
         if self.store().is_none() { Err(Error::new(Cause::Starting, NOT_REGISTERED)) } else { Ok(()) }
     }
 
@@ -346,13 +347,17 @@ impl<E: Env> Router<E> {
     }
 
     /// Sends `op` to the shard that holds its key, and retries until `limits.request-deadline` expires.
-    pub(crate) fn send(&self, op: Op) -> impl Future<Output = Result<Answer, Error>> {
-        self.send_for(Origin::default(), op)
+    pub(crate) fn send(&self, op: Op) -> impl Future<Output = Result<OpResult, Error>> {
+        self.send_with_origin(RequestOrigin::default(), op)
     }
 
     /// Sends `op` like [`Self::send`], on behalf of `origin`. Costly requests are queued fairly among origins.
-    pub(crate) fn send_for(&self, origin: Origin, op: Op) -> impl Future<Output = Result<Answer, Error>> {
-        self.send_within(op, origin, None, Duration::MAX).map(|result| result.map(|(answer, _)| answer))
+    pub(crate) fn send_with_origin(
+        &self,
+        origin: RequestOrigin,
+        op: Op,
+    ) -> impl Future<Output = Result<OpResult, Error>> {
+        self.send_within(op, origin, None, Duration::MAX).map(|result| result.map(|(response, _)| response))
     }
 
     /// Sends `op` with retries until `deadline`, which defaults to the request deadline. No retry starts once
@@ -360,82 +365,93 @@ impl<E: Env> Router<E> {
     async fn send_within(
         &self,
         op: Op,
-        origin: Origin,
+        origin: RequestOrigin,
         deadline: Option<Instant>,
         retry_time: Duration,
-    ) -> Result<(Answer, Attempts), Error> {
+    ) -> Result<(OpResult, Attempts), Error> {
         if !op.is_read() {
-            self.demand_writable()?;
+            self.require_writable()?;
         }
-        self.demand_version(op.since())?;
+        self.require_version(op.min_version())?;
         self.buggify_request(&op)?;
         buggify!(E, Routing, "request-late");
-        if self.piggyback.hurry() {
+        if self.piggyback.on_request_start() {
             self.env.let_others_run().await;
         }
         let began = self.env.now();
-        let mut tries = Tries::new(origin, began);
-        let result = self.try_until_done(&op, deadline.unwrap_or(began + self.deadline), retry_time, &mut tries).await;
+        let mut tries = RetryState::new(origin, began);
+        let result = self.retry_loop(&op, deadline.unwrap_or(began + self.deadline), retry_time, &mut tries).await;
         buggify!(E, Routing, "request-answer-late", result);
-        Self::buggify_answer(&op)?;
+        Self::buggify_response(&op)?;
         self.log_if_slow(&op, &tries);
         if result.is_ok() {
-            self.node.note_success();
+            self.node_status.record_success();
         }
-        result.map(|answer| (answer, tries.attempts)).map_err(|error| error.after(tries.attempts))
+        result.map(|response| (response, tries.attempts)).map_err(|error| error.after_attempts(tries.attempts))
     }
 
-    async fn try_until_done(
+    async fn retry_loop(
         &self,
         op: &Op,
         deadline: Instant,
         retry_time: Duration,
-        tries: &mut Tries,
-    ) -> Result<Answer, Error> {
-        let mut backoff = Backoff::new(PAUSE_MIN, PAUSE_MAX);
+        tries: &mut RetryState,
+    ) -> Result<OpResult, Error> {
+        let mut backoff = Backoff::new(RETRY_DELAY_MIN, RETRY_DELAY_MAX);
         loop {
             let now = self.env.now();
-            if now >= deadline || tries.count > 0 && now.since(tries.began) >= retry_time {
-                return Err(self.too_late(op, tries.why.as_ref()));
+            if now >= deadline || tries.retry_count > 0 && now.since(tries.started_at) >= retry_time {
+                return Err(self.deadline_error(op, tries.last_error.as_ref()));
             }
-            invariant!(op.may_repeat() || !tries.attempts.may_have_happened(), "a write without an id is sent again");
-            tries.last_try = now;
+            invariant!(
+                op.is_idempotent() || !tries.attempts.may_have_happened(),
+                "a write without an id is sent again"
+            );
+            tries.last_attempt_at = now;
             let next = self.attempt(op, tries, now, deadline - now).await;
             probe!(
                 Routing,
-                matches!(next, Next::Unsure(_)),
+                matches!(next, AttemptOutcome::RetryUnknown(_)),
                 "a router repeats a write with an id whose outcome is unknown"
             );
             probe!(
                 Routing,
-                tries.attempts.may_have_happened() && matches!(next, Next::Again(_) | Next::Later(_)),
+                tries.attempts.may_have_happened()
+                    && matches!(next, AttemptOutcome::RetryNow(_) | AttemptOutcome::RetryAfterBackoff(_)),
                 "a retry is refused after a try that may have happened"
             );
             planted!(ForgetUnsureTry, tries.attempts = Attempts::default());
-            tries.attempts.note(matches!(next, Next::Unsure(_)));
+            tries.attempts.record(matches!(next, AttemptOutcome::RetryUnknown(_)));
             match next {
-                Next::Done(value) => return Ok(value),
-                Next::Failed(failure) => return Err(failure),
-                Next::Beside(result) => return result,
-                Next::Again(reason) if !(tries.count + 1).is_multiple_of(TRIES_PER_PAUSE) => tries.why = Some(reason),
-                Next::Full(reason) if now.since(tries.began) >= FULL_DISK_WAIT => return Err(reason),
-                Next::Again(reason) | Next::Later(reason) | Next::Unsure(reason) | Next::Full(reason) => {
-                    tries.why = Some(reason);
+                AttemptOutcome::Done(value) => return Ok(value),
+                AttemptOutcome::Failed(failure) => return Err(failure),
+                AttemptOutcome::Hedged(result) => return result,
+                AttemptOutcome::RetryNow(reason) if !(tries.retry_count + 1).is_multiple_of(ATTEMPTS_PER_BACKOFF) => {
+                    tries.last_error = Some(reason)
+                }
+                AttemptOutcome::DiskFull(reason) if now.since(tries.started_at) >= FULL_DISK_WAIT => {
+                    return Err(reason);
+                }
+                AttemptOutcome::RetryNow(reason)
+                | AttemptOutcome::RetryAfterBackoff(reason)
+                | AttemptOutcome::RetryUnknown(reason)
+                | AttemptOutcome::DiskFull(reason) => {
+                    tries.last_error = Some(reason);
                     let pause = lock(&self.rng).jitter(backoff.next_delay());
-                    planted!(LeakHashOrder | LeakCounter | LeakClock, let pause = pause + planted::leak());
+                    planted!(LeakHashOrder | LeakCounter | LeakClock, let pause = pause + planted::nondeterministic_delay());
                     self.env.sleep(pause.min(deadline - self.env.now())).await;
                 }
             }
-            tries.count += 1;
+            tries.retry_count += 1;
         }
     }
 
     /// Sends `op` to one replica. If all replicas of the shard have failed, this also refreshes the routes, because the
     /// cached route may list only replicas that have since moved.
-    async fn attempt(&self, op: &Op, tries: &mut Tries, now: Instant, left: Duration) -> Next {
-        let Some((route, peer, address, heard)) = self.guess(op, tries, now) else {
-            self.refresh();
-            return Next::Later(unavailable("no route to the key's shard is known"));
+    async fn attempt(&self, op: &Op, tries: &mut RetryState, now: Instant, left: Duration) -> AttemptOutcome {
+        let Some((route, peer, address, heard)) = self.choose_replica(op, tries, now) else {
+            self.refresh_routes();
+            return AttemptOutcome::RetryAfterBackoff(unavailable("no route to the key's shard is known"));
         };
         let left =
             if heard.needs_ping(op) { Box::pin(self.ping(op, peer.store, &address, left)).await } else { Some(left) };
@@ -443,54 +459,54 @@ impl<E: Env> Router<E> {
             Some(left) => self.try_peer(op, &route, peer, &address, tries, left).await,
             // Skip the backoff: a scan hits the unresponsive store in one shard after another, so the delays would add
             // up.
-            None if heard == Heard::Unresponsive && tries.count == 0 => {
-                return Next::Again(self.no_answer(&route, peer.store));
+            None if heard == ResponseRecency::Unresponsive && tries.retry_count == 0 => {
+                return AttemptOutcome::RetryNow(self.on_no_response(&route, peer.store));
             }
-            None => Next::Later(self.no_answer(&route, peer.store)),
+            None => AttemptOutcome::RetryAfterBackoff(self.on_no_response(&route, peer.store)),
         };
-        if heard != Heard::JustNow && matches!(next, Next::Done(_) | Next::Again(_)) {
-            lock(&self.state).answers.note(peer.store, now);
+        if heard != ResponseRecency::JustNow && matches!(next, AttemptOutcome::Done(_) | AttemptOutcome::RetryNow(_)) {
+            lock(&self.state).last_responses.record(peer.store, now);
         }
-        if matches!(next, Next::Done(_)) {
-            self.note_answer(op, &route, peer.store, now);
+        if matches!(next, AttemptOutcome::Done(_)) {
+            self.record_confirmed_read(op, &route, peer.store, now);
         }
-        let has_listed = matches!(next, Next::Done(Answer::Range(RangeAnswer::Listed { .. })));
+        let has_listed = matches!(next, AttemptOutcome::Done(OpResult::Range(RangeReply::Listed { .. })));
         planted!(ForgetListingLeader, let has_listed = false);
         if has_listed {
             // Only a leader serves a list, and watches rely on that to find the leader. If lists and polls both rotated
             // through the replicas, every list could reach the leader and every poll miss it.
-            lock(&self.state).cache.learn_leader(route.shard.id, peer.replica);
+            lock(&self.state).cache.record_leader(route.shard.id, peer.replica);
         }
-        let is_refused = matches!(next, Next::Again(_) | Next::Later(_));
+        let is_refused = matches!(next, AttemptOutcome::RetryNow(_) | AttemptOutcome::RetryAfterBackoff(_));
         probe!(
             Routing,
-            is_refused && op.may_follower_answer() && route.leader.is_some_and(|leader| leader != peer),
+            is_refused && op.allows_follower_read() && route.leader.is_some_and(|leader| leader != peer),
             "a read goes to the leader after a follower refused it"
         );
-        if is_refused && op.may_follower_answer() && route.leader != Some(peer) {
-            self.pass_over_follower(route.shard.id, peer);
+        if is_refused && op.allows_follower_read() && route.leader != Some(peer) {
+            self.bypass_local_follower(route.shard.id, peer);
         }
         probe!(
             Routing,
             !route.shard.range.contains(op.key()),
             "a router knows no shard for a key and asks the one before it"
         );
-        let all_tried = (tries.count as usize + 1).is_multiple_of(route.shard.peers.len());
+        let all_tried = (tries.retry_count as usize + 1).is_multiple_of(route.shard.peers.len());
         let is_outside_range = !route.shard.range.contains(op.key());
         let has_failed = match &next {
-            Next::Failed(error) => error.is_unknown(),
-            next => matches!(next, Next::Later(_) | Next::Unsure(_)),
+            AttemptOutcome::Failed(error) => error.is_unknown(),
+            next => matches!(next, AttemptOutcome::RetryAfterBackoff(_) | AttemptOutcome::RetryUnknown(_)),
         };
         planted!(KeepLoneRoute, let has_failed = has_failed && route.shard.peers.len() > 1);
         if has_failed && (all_tried || is_outside_range) {
-            self.refresh();
+            self.refresh_routes();
         }
         next
     }
 
     /// Returns the timeout for one read attempt, given the time `left` until the deadline.
     fn read_timeout(&self, left: Duration) -> Duration {
-        left.min(READ_TIMEOUT_MAX).min(self.deadline / READ_TRIES_MIN)
+        left.min(READ_TIMEOUT_MAX).min(self.deadline / READ_ATTEMPTS_MIN)
     }
 
     async fn try_peer(
@@ -499,59 +515,68 @@ impl<E: Env> Router<E> {
         route: &ShardRoute,
         peer: Peer,
         address: &str,
-        tries: &mut Tries,
+        tries: &mut RetryState,
         mut left: Duration,
-    ) -> Next {
-        let (mut now, mut pass) = (tries.last_try, None);
-        (tries.store, tries.queued) = (peer.store, Duration::ZERO);
-        if let Some(cost) = admission::cost(op).filter(|_| tries.origin != Origin::URGENT) {
+    ) -> AttemptOutcome {
+        let (mut now, mut pass) = (tries.last_attempt_at, None);
+        (tries.store, tries.queue_time) = (peer.store, Duration::ZERO);
+        if let Some(cost) = admission::cost(op).filter(|_| tries.origin != RequestOrigin::URGENT) {
             let began = self.env.now();
             let admitted = Box::pin(self.admit((peer.store, op.is_read()), tries.origin, cost, left)).await;
             now = self.env.now();
-            (tries.queued, left) = (now.since(began), left.saturating_sub(now.since(began)));
+            (tries.queue_time, left) = (now.since(began), left.saturating_sub(now.since(began)));
             match admitted {
                 Ok(admitted) => pass = Some(admitted),
-                Err(why) => return Next::Failed(Error::new(Cause::Overloaded, why)),
+                Err(why) => return AttemptOutcome::Failed(Error::new(Cause::Overloaded, why)),
             }
         }
         // A retried write would queue behind the original, so the attempt gets all remaining time as long as its store
         // is the leader.
-        let patience = self.read_timeout(left);
-        let timeout = if op.is_read() && !tries.may_run_beside(op) { patience } else { left };
+        let read_timeout = self.read_timeout(left);
+        let timeout = if op.is_read() && !tries.may_hedge(op) { read_timeout } else { left };
         let is_local = tries.is_local;
         let mut request =
             DataRequest { shard: route.shard.id, epoch: route.shard.epoch, timeout, op: op.clone(), is_local };
-        crate::shard::count_wait(&mut request.op, now.since(tries.began));
-        let (mut beside, tries) = (None, &*tries);
+        crate::shard::deduct_wait(&mut request.op, now.since(tries.started_at));
+        let (mut beside, retry_state) = (None, &*tries);
         let end = async {
-            let early = SEARCH_AFTER.min(patience);
+            let early = LEADER_SEARCH_DELAY.min(read_timeout);
             self.env.sleep(early).await;
             // Read the clock again, because a ping may have delayed the request.
             let (now, store) = (self.env.now(), peer.store);
-            let (overdue, until) = (now + (patience - early), now + (timeout - early));
-            beside = self.outlast(Try { op, route, store, address, tries, overdue, until }, pass).await;
+            let (hedge_at, deadline) = (now + (read_timeout - early), now + (timeout - early));
+            beside = self
+                .supervise_late_attempt(
+                    LateAttempt { op, route, store, address, retry_state, hedge_at, deadline },
+                    pass,
+                )
+                .await;
         };
-        let answer = self.detours.call_until(address, Forwarded::Data(request), timeout, end).await;
+        let response = self.relay.call_until(address, Forwarded::Data(request), timeout, end).await;
         if let Some(next) = beside {
             return next;
         }
-        let is_in_doubt = matches!(answer, Err(CallError::Lost) | Ok(Response::Data(DataReply::Unknown(_))));
-        let next = match answer {
-            Ok(Response::Data(reply)) => self.take_reply(op, route.shard.id, peer, reply),
-            Ok(_) => Next::Later(Error::unexpected_reply(op.name())),
+        let is_in_doubt = matches!(response, Err(CallError::Lost) | Ok(Response::Data(DataReply::Unknown(_))));
+        let next = match response {
+            Ok(Response::Data(reply)) => self.handle_reply(op, route.shard.id, peer, reply),
+            Ok(_) => AttemptOutcome::RetryAfterBackoff(Error::unexpected_reply(op.name())),
             Err(CallError::NotSent) => {
                 let mut state = lock(&self.state);
                 state.forget_leader_on(route, peer.store);
                 // The connection attempt hung without being accepted or refused. Avoid the store, or the next attempt
                 // would hang too.
-                if self.env.now() >= now + patience / 2 {
-                    state.distrust(peer.store, self.env.now());
+                if self.env.now() >= now + read_timeout / 2 {
+                    state.mark_suspect(peer.store, self.env.now());
                 }
-                Next::Later(unavailable(format!("{} cannot be reached", peer.store)))
+                AttemptOutcome::RetryAfterBackoff(unavailable(format!("{} cannot be reached", peer.store)))
             }
             Err(CallError::Lost) => {
-                let no_answer = self.no_answer(route, peer.store);
-                if op.is_read() { Next::Later(no_answer) } else { unsure(op, no_answer) }
+                let no_answer = self.on_no_response(route, peer.store);
+                if op.is_read() {
+                    AttemptOutcome::RetryAfterBackoff(no_answer)
+                } else {
+                    on_unknown_outcome(op, no_answer)
+                }
             }
         };
         invariant!(
@@ -561,30 +586,50 @@ impl<E: Env> Router<E> {
         next
     }
 
-    fn take_reply(&self, op: &Op, shard: ShardId, peer: Peer, reply: DataReply) -> Next {
-        buggify!(E, Retries, "try-answer-lost", !op.is_read(), return unsure(op, faults::dropped()));
-        buggify!(E, Transactions, "txn-try-answer-lost", faults::is_commit(op), return unsure(op, faults::dropped()));
-        buggify!(E, Transactions, "txn-forgotten", faults::is_inquiry(op), return Next::Done(faults::forgotten()));
+    fn handle_reply(&self, op: &Op, shard: ShardId, peer: Peer, reply: DataReply) -> AttemptOutcome {
+        buggify!(
+            E,
+            Retries,
+            "try-answer-lost",
+            !op.is_read(),
+            return on_unknown_outcome(op, faults::dropped_response_error())
+        );
+        buggify!(
+            E,
+            Transactions,
+            "txn-try-answer-lost",
+            faults::is_commit(op),
+            return on_unknown_outcome(op, faults::dropped_response_error())
+        );
+        buggify!(
+            E,
+            Transactions,
+            "txn-forgotten",
+            faults::is_inquiry(op),
+            return AttemptOutcome::Done(faults::forgotten_txn_response())
+        );
         match reply {
-            DataReply::Done(answer) => Next::Done(answer),
-            DataReply::Unknown(why) => unsure(op, unavailable(why)),
+            DataReply::Done(response) => AttemptOutcome::Done(response),
+            DataReply::Unknown(why) => on_unknown_outcome(op, unavailable(why)),
             DataReply::Refused(refusal) => {
                 let error = || Error::refused(peer.store, &refusal);
                 match refusal.cause {
-                    RefusalCause::DiskFull if self.may_move_to_space(op, peer) => Next::Full(error()),
+                    RefusalCause::DiskFull if self.has_voter_with_free_space(op, peer) => {
+                        AttemptOutcome::DiskFull(error())
+                    }
                     RefusalCause::DiskFull
                     | RefusalCause::Invalid
                     | RefusalCause::StaleNumber(_)
-                    | RefusalCause::ReusedName
+                    | RefusalCause::IdempotencyKeyReused
                     | RefusalCause::Panicked
                     | RefusalCause::KeyIsBusy(_)
-                    | RefusalCause::Lost => Next::Failed(error()),
+                    | RefusalCause::Lost => AttemptOutcome::Failed(error()),
                     RefusalCause::NotLeader(_)
                     | RefusalCause::StaleEpoch(_)
                     | RefusalCause::NoSuchShard(_)
                     | RefusalCause::Overloaded
                     | RefusalCause::Unavailable
-                    | RefusalCause::Locked => self.learn_refusal(op, shard, peer, &refusal),
+                    | RefusalCause::Locked => self.handle_refusal(op, shard, peer, &refusal),
                 }
             }
         }
@@ -592,8 +637,8 @@ impl<E: Env> Router<E> {
 
     /// Returns whether Prophet can move leadership away from the full disk of `leader`: another voter had free space in
     /// its last heartbeat.
-    fn may_move_to_space(&self, op: &Op, leader: Peer) -> bool {
-        let Some(route) = lock(&self.state).cache.share_before(op.key()).cloned() else { return false };
+    fn has_voter_with_free_space(&self, op: &Op, leader: Peer) -> bool {
+        let Some(route) = lock(&self.state).cache.find_before_arc(op.key()).cloned() else { return false };
         let book = lock(&self.address_book);
         let has_space = |peer: &Peer| book.stores.get(&peer.store).is_some_and(|store| store.available > 0);
         route.shard.voters().any(|peer| peer.store != leader.store && has_space(peer))
@@ -601,11 +646,11 @@ impl<E: Env> Router<E> {
 
     /// Updates the route cache from a refusal. Retries immediately if the cache then points to another leader, and
     /// otherwise after a backoff.
-    fn learn_refusal(&self, op: &Op, shard: ShardId, peer: Peer, refusal: &Refusal) -> Next {
+    fn handle_refusal(&self, op: &Op, shard: ShardId, peer: Peer, refusal: &Refusal) -> AttemptOutcome {
         let mut state = lock(&self.state);
         let mut learnt = false;
         for route in refusal.routes() {
-            learnt |= state.cache.learn(route);
+            learnt |= state.cache.insert_if_newer(route);
         }
         let why = Error::refused(peer.store, refusal);
         match &refusal.cause {
@@ -619,24 +664,24 @@ impl<E: Env> Router<E> {
         }
         let leader = state.cache.find(op.key()).and_then(|route| route.leader);
         let is_another = leader.is_some_and(|leader| learnt || leader != peer);
-        if is_another { Next::Again(why) } else { Next::Later(why) }
+        if is_another { AttemptOutcome::RetryNow(why) } else { AttemptOutcome::RetryAfterBackoff(why) }
     }
 
     /// Sends the shard's reads to its leader for a while if `peer`, which failed to serve a read, is on this node. That
     /// follower is lagging or has lost its leader.
-    fn pass_over_follower(&self, shard: ShardId, peer: Peer) {
+    fn bypass_local_follower(&self, shard: ShardId, peer: Peer) {
         let (now, mut state) = (self.env.now(), lock(&self.state));
         if peer.store == state.store {
-            state.followers_behind.retain(|_, until| *until > now);
-            state.followers_behind.insert(shard, now + FOLLOWER_PAUSE);
+            state.lagging_followers.retain(|_, until| *until > now);
+            state.lagging_followers.insert(shard, now + FOLLOWER_BYPASS_TIME);
         }
     }
 
     /// Returns the voter on this node if it can serve the read `op`, which saves a round trip to the leader.
-    fn own_voter(&self, state: &State, route: &ShardRoute, op: &Op, now: Instant) -> Option<Peer> {
+    fn local_voter_for_read(&self, state: &RouterState, route: &ShardRoute, op: &Op, now: Instant) -> Option<Peer> {
         let peer = route.shard.peer_on(state.store).filter(|peer| peer.role == PeerRole::Voter).copied();
-        let is_behind = || state.followers_behind.get(&route.shard.id).is_some_and(|until| *until > now);
-        peer.filter(|_| op.may_follower_answer() && !is_behind() && !self.is_stalled(now))
+        let is_behind = || state.lagging_followers.get(&route.shard.id).is_some_and(|until| *until > now);
+        peer.filter(|_| op.allows_follower_read() && !is_behind() && !self.is_stalled(now))
     }
 
     /// Chooses the route, replica and address for the next attempt, and reports how recently that store responded.
@@ -646,23 +691,32 @@ impl<E: Env> Router<E> {
     /// If no cached shard contains the key, the preceding shard is used: it may have held the key before a split, and
     /// its refusal then carries the new route. Later pages of an export go to the store that holds the export's view,
     /// even if its replica has moved away.
-    fn guess(&self, op: &Op, tries: &Tries, now: Instant) -> Option<(Arc<ShardRoute>, Peer, String, Heard)> {
+    fn choose_replica(
+        &self,
+        op: &Op,
+        tries: &RetryState,
+        now: Instant,
+    ) -> Option<(Arc<ShardRoute>, Peer, String, ResponseRecency)> {
         let is_in_use =
             |store: &StoreId| lock(&self.address_book).stores.get(store).is_some_and(|info| !info.state.is_gone());
-        let holder = op.holder().filter(is_in_use);
+        let holder = op.view_holder().filter(is_in_use);
         let mut state = lock(&self.state);
-        let route = state.cache.share_before(op.key())?.clone();
+        let route = state.cache.find_before_arc(op.key())?.clone();
         let holder = holder.and_then(|store| {
             let former = Peer { replica: ReplicaId::NONE, store, role: PeerRole::Learner };
-            route.shard.peer_on(store).copied().or((tries.count < FORMER_HOLDER_TRIES).then_some(former))
+            route.shard.peer_on(store).copied().or((tries.retry_count < FORMER_VIEW_HOLDER_ATTEMPTS).then_some(former))
         });
-        let usual = self.own_voter(&state, &route, op, now).or(route.leader);
-        let peer = match holder.or_else(|| state.other_reader(&route, usual, op, tries, now)).or(usual) {
+        let usual = self.local_voter_for_read(&state, &route, op, now).or(route.leader);
+        let peer = match holder.or_else(|| state.alternative_read_replica(&route, usual, op, tries, now)).or(usual) {
             Some(peer) => peer,
-            None => state.rotation.next(&route.shard.peers, tries.count, now)?,
+            None => state.rotation.next(&route.shard.peers, tries.retry_count, now)?,
         };
-        let heard = match state.answers.heard(peer.store, now) {
-            Heard::Lately | Heard::LongAgo if self.seems_unresponsive(&state, peer.store, now) => Heard::Unresponsive,
+        let heard = match state.last_responses.recency(peer.store, now) {
+            ResponseRecency::Recently | ResponseRecency::LongAgo
+                if self.seems_unresponsive(&state, peer.store, now) =>
+            {
+                ResponseRecency::Unresponsive
+            }
             heard => heard,
         };
         drop(state);
@@ -676,7 +730,7 @@ fn unavailable(why: impl Into<Box<str>>) -> Error {
 }
 
 /// Decides how to continue after a write with an unknown outcome: retry if it is idempotent, and fail otherwise.
-fn unsure(op: &Op, why: Error) -> Next {
-    planted!(RetryUnknown, return Next::Later(why));
-    if op.may_repeat() { Next::Unsure(why) } else { Next::Failed(why.may_have_happened()) }
+fn on_unknown_outcome(op: &Op, why: Error) -> AttemptOutcome {
+    planted!(RetryUnknown, return AttemptOutcome::RetryAfterBackoff(why));
+    if op.is_idempotent() { AttemptOutcome::RetryUnknown(why) } else { AttemptOutcome::Failed(why.may_have_happened()) }
 }

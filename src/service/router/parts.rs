@@ -6,13 +6,13 @@
 
 use bytes::Bytes;
 
-use super::{Answer, Origin, Router};
+use super::{OpResult, RequestOrigin, Router};
 use crate::{
     env::Env,
     error::Error,
     probe::probe,
     types::{ClusterVersion, KeyRange, Order},
-    wire::{Op, RangeAnswer, RangeOp, ScanDetail, Span},
+    wire::{Op, RangeOp, RangeReply, ScanDetail, Span},
 };
 
 /// A request for one page of a scan: the key range, the order and the size limits.
@@ -27,7 +27,7 @@ pub(crate) struct PageRequest {
 
 /// Whether a scan part must carry a revision, which is needed to check it for changes later.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Proof {
+pub(crate) enum RevisionNeed {
     None,
     /// Fetch the revision only if that needs no extra request.
     IfFree,
@@ -35,7 +35,7 @@ pub(crate) enum Proof {
 }
 
 /// One page of a scan, read from a single shard.
-pub(crate) struct Part {
+pub(crate) struct ScanPart {
     /// The keys and values, in scan order.
     pub rows: Vec<(Bytes, Bytes)>,
     /// The position of the next page; `None` at the end of the range.
@@ -43,7 +43,7 @@ pub(crate) struct Part {
     /// The revision to pass to [`Router::is_unchanged`]. A part without one cannot be checked and must be read again.
     pub revision: Option<u64>,
     /// Whether the rows were read atomically. False if the read may have continued past a lock.
-    pub is_one_moment: bool,
+    pub is_atomic: bool,
     /// Whether the page is known to end at a locked key.
     pub ends_at_lock: bool,
 }
@@ -54,33 +54,40 @@ impl<E: Env> Router<E> {
     /// Requests are routed by their start key, and there is no key "just before" a range's end to route by. A
     /// descending scan therefore starts at the last known shard boundary, and moves forward as long as a store reports
     /// a later one.
-    pub(crate) async fn read_part(&self, origin: Origin, request: PageRequest, proof: Proof) -> Result<Part, Error> {
+    pub(crate) async fn read_part(
+        &self,
+        origin: RequestOrigin,
+        request: PageRequest,
+        proof: RevisionNeed,
+    ) -> Result<ScanPart, Error> {
         let PageRequest { range, order, rows_max, bytes_max, detail } = request;
-        let is_part = proof != Proof::None && self.knows(ClusterVersion::SAFE_DEFAULTS);
+        let is_part = proof != RevisionNeed::None && self.supports_version(ClusterVersion::SAFE_DEFAULTS);
         let mut asked = range.clone();
         loop {
             if order == Order::Descending {
                 asked.start = self.routes().last_boundary(&asked);
             }
             let mut revision = None;
-            if proof == Proof::Needed && !is_part {
+            if proof == RevisionNeed::Needed && !is_part {
                 revision = Some(self.list(&asked, 0).await?.span.revision);
             }
             let op = Op::Scan { range: asked.clone(), rows_max, bytes_max, detail, order, is_part };
-            let answer = self.send_for(origin, op).await?;
+            let answer = self.send_with_origin(origin, op).await?;
             let mut part = match answer {
-                Answer::Range(RangeAnswer::Part { rows, next, revision, ends_at_lock }) => {
-                    Part { rows, next, revision, is_one_moment: revision.is_some(), ends_at_lock }
+                OpResult::Range(RangeReply::Part { rows, next, revision, ends_at_lock }) => {
+                    ScanPart { rows, next, revision, is_atomic: revision.is_some(), ends_at_lock }
                 }
-                Answer::Rows { rows, next } => {
+                OpResult::Rows { rows, next } => {
                     // A page that continued past a lock contains only that key, and always has a `next` position.
-                    let is_one_moment = next.is_none() || rows.len() > 1;
-                    Part { rows, next, revision, is_one_moment, ends_at_lock: false }
+                    let is_atomic = next.is_none() || rows.len() > 1;
+                    ScanPart { rows, next, revision, is_atomic, ends_at_lock: false }
                 }
-                Answer::Range(RangeAnswer::Next(boundary)) if *asked.start < *boundary && asked.contains(&boundary) => {
+                OpResult::Range(RangeReply::Next(boundary))
+                    if *asked.start < *boundary && asked.contains(&boundary) =>
+                {
                     probe!(Reads, "a reverse scan learns of a later shard");
                     // Refresh all routes: there may be many unknown shards, and each would cost another request.
-                    self.refresh();
+                    self.refresh_routes();
                     asked.start = boundary.into();
                     continue;
                 }
@@ -96,13 +103,13 @@ impl<E: Env> Router<E> {
 
     /// Returns whether the keys in `span` stayed unchanged from its revision until some moment during this call.
     pub(crate) async fn is_unchanged(&self, span: Span) -> Result<bool, Error> {
-        if !self.knows(ClusterVersion::SAFE_DEFAULTS) {
+        if !self.supports_version(ClusterVersion::SAFE_DEFAULTS) {
             // Every write and every lock raises the shard's revision. A list stops at the end of its shard, so the
             // comparison also detects a split.
             return Ok(self.list(&span.range, 0).await?.span == span);
         }
         match self.send(RangeOp::Check(span).into()).await? {
-            Answer::Range(RangeAnswer::Checked { is_unchanged }) => Ok(is_unchanged),
+            OpResult::Range(RangeReply::Checked { is_unchanged }) => Ok(is_unchanged),
             _ => Err(Error::unexpected_reply("the check of a scan")),
         }
     }

@@ -14,14 +14,14 @@ use crate::env::{Env, within};
 #[derive(Default)]
 pub(crate) struct Piggyback {
     awaits_request: AtomicBool,
-    request: Notify,
+    request_started: Notify,
 }
 
 impl Piggyback {
     /// Resolves when the next request begins, or after `timeout`.
     pub async fn wait<E: Env>(&self, env: &E, timeout: Duration) {
         // Create the listener before setting the flag, so that a request that sees the flag wakes this task.
-        let request = self.request.notified();
+        let request = self.request_started.notified();
         self.awaits_request.store(true, Ordering::Release);
         within(env, timeout, request).await;
         self.awaits_request.store(false, Ordering::Relaxed);
@@ -29,11 +29,11 @@ impl Piggyback {
 
     /// Signals that a request is starting, and returns whether background writes were waiting. If so, the caller should
     /// let them run first, because the request may need their keys.
-    pub(super) fn hurry(&self) -> bool {
+    pub(super) fn on_request_start(&self) -> bool {
         let is_awaited =
             self.awaits_request.load(Ordering::Relaxed) && self.awaits_request.swap(false, Ordering::AcqRel);
         if is_awaited {
-            self.request.notify_waiters();
+            self.request_started.notify_waiters();
         }
         is_awaited
     }

@@ -8,45 +8,45 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use super::{Router, State, silence::Heard};
+use super::{Router, RouterState, liveness::ResponseRecency};
 use crate::{
     env::{Channel, Env},
-    metrics::Samples,
+    metrics::DelaySamples,
     mutex::lock,
     types::{Instant, StoreId},
     wire::{Request, Response, StoreState},
 };
 
 /// Maximum number of peers that a node pings continuously. It picks the stores whose ids follow its own.
-const MEASURED_MAX: usize = 8;
+const PINGED_PEERS_MAX: usize = 8;
 /// Minimum interval between two pings to the same store.
-const PING_EVERY: Duration = Duration::from_millis(200);
+const PING_INTERVAL_MIN: Duration = Duration::from_millis(200);
 const PING_TIMEOUT: Duration = Duration::from_secs(3);
 
 #[derive(Default)]
-struct Pinged {
+struct PingState {
     /// When the last ping was sent, and whether it is still in flight.
-    last: Option<(Instant, bool)>,
+    last_ping: Option<(Instant, bool)>,
     /// When the first ping since the store's last response was sent.
-    unanswered: Option<Instant>,
-    answered: Instant,
+    no_response_since: Option<Instant>,
+    last_response_at: Instant,
     /// When the store last responded with [`Response::Stalled`].
-    stalled: Option<Instant>,
-    round_trips: Samples,
+    last_stalled_at: Option<Instant>,
+    round_trips: DelaySamples,
 }
 
 /// The ping results for each store.
 #[derive(Default)]
-pub(super) struct Pings(BTreeMap<StoreId, Pinged>);
+pub(super) struct PingTracker(BTreeMap<StoreId, PingState>);
 
-impl Pinged {
+impl PingState {
     fn is_stalled(&self) -> bool {
-        self.stalled == Some(self.answered)
+        self.last_stalled_at == Some(self.last_response_at)
     }
 
     fn is_silent(&self, election_timeout: Duration, now: Instant) -> bool {
-        let patience = || election_timeout + 2 * self.round_trips.median(now).unwrap_or_default();
-        self.unanswered.is_some_and(|since| now.since(since) >= patience())
+        let timeout = || election_timeout + 2 * self.round_trips.median(now).unwrap_or_default();
+        self.no_response_since.is_some_and(|since| now.since(since) >= timeout())
     }
 }
 
@@ -55,11 +55,11 @@ impl<E: Env> Router<E> {
     /// replaced.
     #[inline]
     pub(super) fn is_stalled(&self, now: Instant) -> bool {
-        self.node.store_tick.age(now) >= self.election_timeout + self.tick
+        self.node_status.store_tick.age(now) >= self.election_timeout + self.tick_interval
     }
 
     /// Returns this node's response to a ping, which reports whether its store is stalled.
-    pub(crate) fn answer_ping(&self) -> Response {
+    pub(crate) fn ping_response(&self) -> Response {
         let is_stalled = self.is_stalled(self.env.now()) && self.known_version().is_some();
         if is_stalled { Response::Stalled } else { Response::Pong }
     }
@@ -72,21 +72,24 @@ impl<E: Env> Router<E> {
         {
             let mut state = lock(&self.state);
             let pinged = state.pings.0.entry(store).or_default();
-            if pinged.last.is_some_and(|(last, is_under_way)| is_under_way || began.since(last) < PING_EVERY) {
+            if pinged
+                .last_ping
+                .is_some_and(|(last, is_in_flight)| is_in_flight || began.since(last) < PING_INTERVAL_MIN)
+            {
                 return;
             }
-            pinged.last = Some((began, true));
-            pinged.unanswered.get_or_insert(began);
+            pinged.last_ping = Some((began, true));
+            pinged.no_response_since.get_or_insert(began);
         }
         let (env, rpc, state) = (self.env.clone(), self.rpc.clone(), self.state.clone());
         self.env.spawn("ping", async move {
-            let answer = rpc.call(Channel::Client, &address, Request::Ping, PING_TIMEOUT).await;
+            let response = rpc.call(Channel::Client, &address, Request::Ping, PING_TIMEOUT).await;
             let (now, mut state) = (env.now(), lock(&state));
             let pinged = state.pings.0.entry(store).or_default();
-            pinged.last = Some((began, false));
-            if let Ok(answer) = answer {
-                pinged.stalled = if answer == Response::Stalled { Some(now) } else { pinged.stalled };
-                (pinged.unanswered, pinged.answered) = (None, now);
+            pinged.last_ping = Some((began, false));
+            if let Ok(response) = response {
+                pinged.last_stalled_at = if response == Response::Stalled { Some(now) } else { pinged.last_stalled_at };
+                (pinged.no_response_since, pinged.last_response_at) = (None, now);
                 pinged.round_trips.add(now, now.since(began));
             }
         });
@@ -125,10 +128,10 @@ impl<E: Env> Router<E> {
     }
 
     /// Returns whether `store` is unresponsive according to earlier pings, without starting a new one.
-    pub(super) fn seems_unresponsive(&self, state: &State, store: StoreId, now: Instant) -> bool {
+    pub(super) fn seems_unresponsive(&self, state: &RouterState, store: StoreId, now: Instant) -> bool {
         // A recent response overrides the pings: a store behind a broken link misses direct pings but still serves
         // relayed requests.
-        if state.answers.heard(store, now) == Heard::JustNow {
+        if state.last_responses.recency(store, now) == ResponseRecency::JustNow {
             return false;
         }
         if store == state.store {
@@ -143,19 +146,19 @@ impl<E: Env> Router<E> {
 
     /// Returns whether the shard of `key` lacks a quorum only because of stores that were stalled within the last
     /// `period`. Each call also starts any due pings to the shard's voters.
-    pub(crate) fn has_waited_for_disks(&self, key: &[u8], period: Duration) -> bool {
-        let Some(route) = lock(&self.state).cache.share_before(key).cloned() else { return false };
+    pub(crate) fn is_quorum_stalled(&self, key: &[u8], period: Duration) -> bool {
+        let Some(route) = lock(&self.state).cache.find_before_arc(key).cloned() else { return false };
         route.shard.voters().for_each(|peer| self.begin_ping(peer.store));
         let (now, state) = (self.env.now(), &mut *lock(&self.state));
         if self.is_stalled(now) {
-            state.pings.0.entry(state.store).or_default().stalled = Some(now);
+            state.pings.0.entry(state.store).or_default().last_stalled_at = Some(now);
         }
         let mut working = 0;
         let mut stalled = 0;
         for peer in route.shard.voters() {
             match state.pings.0.get(&peer.store) {
                 Some(pinged) if pinged.is_silent(self.election_timeout, now) => {}
-                Some(pinged) if pinged.stalled.is_some_and(|at| now.since(at) < period) => stalled += 1,
+                Some(pinged) if pinged.last_stalled_at.is_some_and(|at| now.since(at) < period) => stalled += 1,
                 _ => working += 1,
             }
         }
@@ -164,8 +167,8 @@ impl<E: Env> Router<E> {
     }
 
     /// Returns whether `store` has responded to a ping after `since`.
-    pub(super) fn has_answered(&self, store: StoreId, since: Instant) -> bool {
-        lock(&self.state).pings.0.get(&store).is_some_and(|pinged| pinged.answered > since)
+    pub(super) fn has_responded_since(&self, store: StoreId, since: Instant) -> bool {
+        lock(&self.state).pings.0.get(&store).is_some_and(|pinged| pinged.last_response_at > since)
     }
 
     /// Returns whether the newest store with this client address [is unresponsive](Self::is_unresponsive).
@@ -175,13 +178,13 @@ impl<E: Env> Router<E> {
         store.is_some_and(|store| self.is_unresponsive(store))
     }
 
-    /// Pings up to [`MEASURED_MAX`] peers, and returns the lower median of their typical round-trip times. A high value
+    /// Pings up to [`PINGED_PEERS_MAX`] peers, and returns the lower median of their typical round-trip times. A high value
     /// means that this node is the distant one.
     pub(crate) fn measure_peers(&self) -> Duration {
         let (own, book) = (self.store(), self.address_book());
         let ring = book.stores.range(own..).chain(book.stores.range(..own)).map(|(_, info)| info);
         let peers = ring.filter(|info| info.id != own && matches!(info.state, StoreState::Up | StoreState::Draining));
-        let peers: Vec<_> = peers.map(|info| info.id).take(MEASURED_MAX).collect();
+        let peers: Vec<_> = peers.map(|info| info.id).take(PINGED_PEERS_MAX).collect();
         drop(book);
         peers.iter().for_each(|store| self.begin_ping(*store));
         let mut times: Vec<_> = peers.into_iter().filter_map(|store| self.round_trip(store)).collect();

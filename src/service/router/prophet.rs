@@ -7,9 +7,9 @@ use std::{
 
 use super::{
     AddressBook, CallError, Rpc,
-    detours::Detours,
-    discovery::{Discovery, fetch_members},
-    faults::{DROPPED, REFUSED, undecided},
+    discovery::{DiscoveredMembers, fetch_members},
+    faults::{DROPPED_MESSAGE, REFUSED_MESSAGE, unknown_outcome_reply},
+    relay::RelayClient,
 };
 use crate::{
     buggify::buggify,
@@ -21,25 +21,25 @@ use crate::{
 };
 
 /// Timeout for one Prophet member's response.
-const PATIENCE: Duration = Duration::from_millis(800);
+const MEMBER_TIMEOUT: Duration = Duration::from_millis(800);
 /// Upper limit to which the timeout grows while a node's registration keeps timing out.
-const PATIENCE_MAX: Duration = Duration::from_millis(3200);
+const REGISTRATION_TIMEOUT_MAX: Duration = Duration::from_millis(3200);
 /// Maximum number of members that one request tries.
-const HOPS: usize = 6;
+const MEMBER_ATTEMPTS_MAX: usize = 6;
 
 /// A client of Prophet. Cheap to clone.
 #[derive(Clone)]
 pub struct ProphetClient<E: Env> {
     env: E,
     rpc: Rpc<E>,
-    detours: Detours<E>,
+    relay: RelayClient<E>,
     address_book: Arc<Mutex<AddressBook>>,
     identity: SharedIdentity,
     /// The configured client URLs of Prophet's members.
-    discovery: Arc<Vec<String>>,
+    discovery_urls: Arc<Vec<String>>,
     leader: Arc<Mutex<Option<String>>>,
     /// The adaptive timeout used until this node has a store. Before then, it has no round-trip measurements.
-    first_timeout: Arc<Mutex<Backoff>>,
+    registration_timeout: Arc<Mutex<Backoff>>,
 }
 
 impl<E: Env> ProphetClient<E> {
@@ -51,16 +51,16 @@ impl<E: Env> ProphetClient<E> {
         identity: SharedIdentity,
         discovery: Vec<String>,
     ) -> ProphetClient<E> {
-        let detours = Detours::new(env.clone(), rpc.clone(), Channel::Prophet, address_book.clone());
+        let relay = RelayClient::new(env.clone(), rpc.clone(), Channel::Prophet, address_book.clone());
         ProphetClient {
             env,
             rpc,
-            detours,
+            relay,
             address_book,
             identity,
-            discovery: Arc::new(discovery),
+            discovery_urls: Arc::new(discovery),
             leader: Arc::default(),
-            first_timeout: Arc::new(Mutex::new(Backoff::new(PATIENCE, PATIENCE_MAX))),
+            registration_timeout: Arc::new(Mutex::new(Backoff::new(MEMBER_TIMEOUT, REGISTRATION_TIMEOUT_MAX))),
         }
     }
 
@@ -68,17 +68,17 @@ impl<E: Env> ProphetClient<E> {
     /// zones it would never finish within a timeout meant for nearby nodes.
     fn timeout(&self) -> Duration {
         if self.identity.get().store.is_none() {
-            self.first_timeout.lock().expect("no holder panics").delay()
+            self.registration_timeout.lock().expect("no holder panics").delay()
         } else {
-            self.rpc.patience(PATIENCE)
+            self.rpc.extend_timeout(MEMBER_TIMEOUT)
         }
     }
 
     /// Increases the registration timeout if the call that started at `began` used up its whole `timeout`.
-    fn note_time(&self, began: Instant, timeout: Duration) {
+    fn adapt_timeout(&self, began: Instant, timeout: Duration) {
         planted!(FixedRegistrationTimeout, return);
         if self.env.now().since(began) >= timeout {
-            self.first_timeout.lock().expect("no holder panics").grow_past(timeout);
+            self.registration_timeout.lock().expect("no holder panics").grow_past(timeout);
         }
     }
 
@@ -86,8 +86,8 @@ impl<E: Env> ProphetClient<E> {
     ///
     /// A request with an unknown outcome is retried only if that is harmless. An administrator's command is not
     /// retried: it may have been committed, and another administrator may have overridden it since.
-    pub async fn ask(&self, request: ProphetRequest) -> Result<ProphetReply, String> {
-        buggify!(E, Prophet, "prophet-call-refused", return Err(REFUSED.into()));
+    pub async fn call(&self, request: ProphetRequest) -> Result<ProphetReply, String> {
+        buggify!(E, Prophet, "prophet-call-refused", return Err(REFUSED_MESSAGE.into()));
         buggify!(E, Prophet, "prophet-call-late");
         let mut why = "no Prophet member is known".to_owned();
         let mut candidates = self.candidates();
@@ -99,13 +99,13 @@ impl<E: Env> ProphetClient<E> {
         while let Some(address) = candidates.first().cloned() {
             candidates.remove(0);
             hops += 1;
-            if hops > HOPS {
+            if hops > MEMBER_ATTEMPTS_MAX {
                 break;
             }
             let (began, timeout) = (self.env.now(), self.timeout());
-            let answer = self.detours.call(&address, Forwarded::Prophet(request.clone()), timeout).await;
-            self.note_time(began, timeout);
-            match answer {
+            let response = self.relay.call(&address, Forwarded::Prophet(request.clone()), timeout).await;
+            self.adapt_timeout(began, timeout);
+            match response {
                 Ok(Response::Prophet(ProphetReply::NotLeader(leader))) => {
                     why = format!("{address} does not lead Prophet");
                     candidates.retain(|candidate| Some(candidate) != leader.as_ref());
@@ -114,9 +114,21 @@ impl<E: Env> ProphetClient<E> {
                     }
                 }
                 Ok(Response::Prophet(reply)) => {
-                    self.remember(Some(address));
-                    buggify!(E, Prophet, "prophet-answer-lost", !request.changes_cluster(), return Err(DROPPED.into()));
-                    buggify!(E, Users, "admin-answer-lost", request.changes_cluster(), return Ok(undecided()));
+                    self.set_leader(Some(address));
+                    buggify!(
+                        E,
+                        Prophet,
+                        "prophet-answer-lost",
+                        !request.changes_cluster(),
+                        return Err(DROPPED_MESSAGE.into())
+                    );
+                    buggify!(
+                        E,
+                        Users,
+                        "admin-answer-lost",
+                        request.changes_cluster(),
+                        return Ok(unknown_outcome_reply())
+                    );
                     buggify!(E, Prophet, "prophet-answer-late", reply);
                     return Ok(reply);
                 }
@@ -124,7 +136,7 @@ impl<E: Env> ProphetClient<E> {
                 Err(error) => {
                     // Forget this leader, so that the next request does not wait for the same timeout again.
                     if led.as_ref() == Some(&address) {
-                        self.remember(None);
+                        self.set_leader(None);
                     }
                     why = match error {
                         CallError::NotSent => format!("Prophet at {address} cannot be reached"),
@@ -140,15 +152,15 @@ impl<E: Env> ProphetClient<E> {
                 }
             }
         }
-        self.remember(None);
+        self.set_leader(None);
         // Members may have moved since the address book was written.
         let _ = self.discover().await;
-        Err(self.lost_majority().map_or(why.clone(), |cause| format!("{cause}: {why}")))
+        Err(self.quorum_loss_message().map_or(why.clone(), |cause| format!("{cause}: {why}")))
     }
 
     /// Returns an error message if a quorum of Prophet's members is unreachable. The error from the last member tried
     /// would not reveal that.
-    fn lost_majority(&self) -> Option<String> {
+    fn quorum_loss_message(&self) -> Option<String> {
         let mut voters = self.address_book.lock().expect("no holder panics").members.clone();
         voters.retain(|member| member.voter);
         let is_unreachable =
@@ -160,7 +172,7 @@ impl<E: Env> ProphetClient<E> {
         })
     }
 
-    fn remember(&self, leader: Option<String>) {
+    fn set_leader(&self, leader: Option<String>) {
         *self.leader.lock().expect("no holder panics") = leader;
     }
 
@@ -180,11 +192,11 @@ impl<E: Env> ProphetClient<E> {
         let mut cluster = self.identity.get().cluster;
         let is_ours = !cluster.is_none();
         let mut first = None;
-        for url in self.discovery.iter() {
+        for url in self.discovery_urls.iter() {
             let (began, timeout) = (self.env.now(), self.timeout());
-            let answer = fetch_members(&self.env, url, timeout).await;
-            self.note_time(began, timeout);
-            match answer {
+            let response = fetch_members(&self.env, url, timeout).await;
+            self.adapt_timeout(began, timeout);
+            match response {
                 Ok(found) if found.members.is_empty() => why = format!("{url} is not a member yet"),
                 Ok(found) if self.is_led_by_gone_store(&found) => why = format!("the leader of {url} was given up"),
                 Ok(found) if cluster.is_none() || found.cluster == cluster => {
@@ -204,19 +216,19 @@ impl<E: Env> ProphetClient<E> {
                 Err(error) => why = format!("{url}: {error}"),
             }
         }
-        first.map(|found| self.learn(found)).ok_or(why)
+        first.map(|found| self.save_members(found)).ok_or(why)
     }
 
     /// Returns whether the discovered leader is on a removed or lost store. Such members can elect a leader among
     /// themselves, which would hide the real members.
-    fn is_led_by_gone_store(&self, found: &Discovery) -> bool {
+    fn is_led_by_gone_store(&self, found: &DiscoveredMembers) -> bool {
         planted!(ListenToGivenUp, return false);
         let address_book = self.address_book.lock().expect("no holder panics");
         found.members.iter().any(|member| member.id == found.leader && address_book.is_gone(member.node))
     }
 
     /// Saves the discovered members in the address book. Returns their addresses, with the leader's first.
-    fn learn(&self, Discovery { leader, members, .. }: Discovery) -> Vec<String> {
+    fn save_members(&self, DiscoveredMembers { leader, members, .. }: DiscoveredMembers) -> Vec<String> {
         let (first, others): (Vec<_>, Vec<_>) = members.iter().cloned().partition(|member| member.id == leader);
         let known = &mut self.address_book.lock().expect("no holder panics").members;
         // A removed member reports an outdated list. Accept a list without a leader only if it is not older than the

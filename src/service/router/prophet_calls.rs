@@ -23,9 +23,9 @@ impl<E: Env> Router<E> {
         // Only user changes wait for the cluster to accept writes. A new cluster may need settings and operators to
         // become replicated.
         if request.changes_users() {
-            self.demand_writable()?;
+            self.require_writable()?;
         }
-        judge(self.prophet.ask(request).await)
+        check_reply(self.prophet.call(request).await)
     }
 
     /// Sends `request` to Prophet's leader and extracts the result with `pick`, which returns `None` for a reply of the
@@ -36,8 +36,8 @@ impl<E: Env> Router<E> {
     }
 
     /// Sends a command to Prophet's leader, and succeeds if it is accepted.
-    pub(crate) async fn command_prophet(&self, request: ProphetRequest) -> Result<(), Error> {
-        accepted(self.send_to_prophet(request).await?)
+    pub(crate) async fn send_prophet_command(&self, request: ProphetRequest) -> Result<(), Error> {
+        expect_accepted(self.send_to_prophet(request).await?)
     }
 
     /// Fetches the cluster's users from Prophet.
@@ -72,19 +72,19 @@ impl<E: Env> Router<E> {
 }
 
 /// Converts a failed call, a refusal or an unknown outcome into an [`Error`], and passes other replies through.
-pub(super) fn judge(reply: Result<ProphetReply, String>) -> Result<ProphetReply, Error> {
+pub(super) fn check_reply(reply: Result<ProphetReply, String>) -> Result<ProphetReply, Error> {
     match reply {
-        Ok(ProphetReply::Refused(why) | ProphetReply::RefusedFor(_, why)) => Err(Error::invalid(why)),
+        Ok(ProphetReply::Refused(why) | ProphetReply::RefusedWithCause(_, why)) => Err(Error::invalid(why)),
         Ok(ProphetReply::Unknown(why)) => {
-            Err(Error::unknown(Cause::NoProphet, format!("{why}: it may have been decided")))
+            Err(Error::unknown(Cause::ProphetUnavailable, format!("{why}: it may have been decided")))
         }
-        Ok(ProphetReply::Later(why)) | Err(why) => Err(Error::new(Cause::NoProphet, why)),
+        Ok(ProphetReply::RetryLater(why)) | Err(why) => Err(Error::new(Cause::ProphetUnavailable, why)),
         Ok(reply) => Ok(reply),
     }
 }
 
 /// Succeeds if Prophet accepted a command. Any other reply is an error with an unknown outcome.
-pub(super) fn accepted(reply: ProphetReply) -> Result<(), Error> {
+pub(super) fn expect_accepted(reply: ProphetReply) -> Result<(), Error> {
     if matches!(reply, ProphetReply::Accepted) {
         Ok(())
     } else {

@@ -9,51 +9,53 @@ use std::{
 
 use futures_util::future::select_ok;
 
-use super::{Router, State};
+use super::{Router, RouterState};
 use crate::{
     env::{Env, within},
     mutex::lock,
-    status::{Check, NO_SERVICE},
+    status::{NO_SERVICE, ReadinessCheck},
     types::ShardRoute,
     wire::{Op, StoreInfo},
 };
 
 /// Timeout for the reads that test whether this node can serve. Load balancers often time out after one second.
-const READ_PATIENCE: Duration = Duration::from_millis(800);
+const READINESS_READ_TIMEOUT: Duration = Duration::from_millis(800);
 /// Maximum number of shards that one readiness check reads.
-const READS_MAX: usize = 8;
+const READINESS_READS_MAX: usize = 8;
 
 impl<E: Env> Router<E> {
     /// Returns the readiness checks that use only local state, both required and informational.
-    pub fn checks(&self) -> Vec<Check> {
+    pub fn readiness_checks(&self) -> Vec<ReadinessCheck> {
         let is_blank = {
             let state = lock(&self.state);
-            state.cache.is_empty() || !state.has_company
+            state.cache.is_empty() || !state.has_cluster_contact
         };
         // An idle node learns no routes and contacts no other node, so it would never become ready without a refresh.
         if is_blank {
-            self.refresh();
+            self.refresh_routes();
         }
-        let patience = self.prophet_patience();
-        let no_store =
-            self.node.why_restore_waits().unwrap_or_else(|| "the store is not registered with Prophet yet".into());
+        let timeout = self.prophet_contact_timeout();
+        let no_store = self
+            .node_status
+            .why_waiting_for_restore()
+            .unwrap_or_else(|| "the store is not registered with Prophet yet".into());
         let state = lock(&self.state);
         let trouble = |is_bad: bool, why: &str| is_bad.then(|| why.to_owned());
-        let silence = state.prophet_heard.map(|heard| self.env.now().since(heard));
+        let silence = state.last_prophet_contact.map(|heard| self.env.now().since(heard));
         let prophet = match silence {
             None => Some("Prophet has not answered since this node started".to_owned()),
-            Some(silent) if silent > patience => Some(format!("Prophet has not answered for {silent:.0?}")),
+            Some(silent) if silent > timeout => Some(format!("Prophet has not answered for {silent:.0?}")),
             Some(_) => None,
         };
-        let quarantined = state.quarantined.first_key_value();
-        let leaderless = state.local.values().find(|route| route.leader.is_none());
-        let check = |name, is_needed, trouble| Check { name, is_needed, trouble };
+        let quarantined = state.local_quarantined.first_key_value();
+        let leaderless = state.local_routes.values().find(|route| route.leader.is_none());
+        let check = |name, is_required, problem| ReadinessCheck { name, is_required, problem };
         vec![
             check("store", true, trouble(state.store.is_none(), &no_store)),
             check(
                 "company",
                 true,
-                trouble(!state.has_company, "no node of the cluster has answered since this one started"),
+                trouble(!state.has_cluster_contact, "no node of the cluster has answered since this one started"),
             ),
             check("routes", true, trouble(state.cache.is_empty(), "no routes are known yet")),
             check("prophet", false, prophet),
@@ -68,26 +70,29 @@ impl<E: Env> Router<E> {
 
     /// Checks whether this node can serve at least one shard. A local voter that knows its leader is sufficient;
     /// otherwise this sends test reads.
-    pub async fn check_service(&self) -> Check {
-        if let Some(failed) = self.node.failed_check() {
+    pub async fn check_service(&self) -> ReadinessCheck {
+        if let Some(failed) = self.node_status.failed_check() {
             return failed;
         }
         let keys = {
             let state = lock(&self.state);
-            if state.hears_a_leader() == Some(true) {
-                return Check { name: "shards", is_needed: true, trouble: None };
+            if state.has_voter_with_leader() == Some(true) {
+                return ReadinessCheck { name: "shards", is_required: true, problem: None };
             }
             // Read one shard for each set of voter stores, because shards on the same stores fail together.
             let stores = |route: &ShardRoute| route.shard.voters().map(|peer| peer.store).collect::<BTreeSet<_>>();
             let keys = state.cache.all().into_iter().map(|route| (stores(&route), route.shard.range.start));
             keys.collect::<BTreeMap<_, _>>().into_values()
         };
-        let reads = keys.chain([Vec::new()]).take(READS_MAX).map(|start| Box::pin(self.send(first_read(start))));
-        let serves = within(&self.env, self.rpc.patience(READ_PATIENCE), select_ok(reads))
+        let reads = keys
+            .chain([Vec::new()])
+            .take(READINESS_READS_MAX)
+            .map(|start| Box::pin(self.send(read_of_first_key(start))));
+        let serves = within(&self.env, self.rpc.extend_timeout(READINESS_READ_TIMEOUT), select_ok(reads))
             .await
             .is_some_and(|read| read.is_ok());
-        let trouble = (!serves).then(|| NO_SERVICE.to_owned());
-        Check { name: "shards", is_needed: true, trouble }
+        let problem = (!serves).then(|| NO_SERVICE.to_owned());
+        ReadinessCheck { name: "shards", is_required: true, problem }
     }
 
     /// Returns whether a randomly chosen shard can be read. Unlike [`Self::check_service`], this detects a node that
@@ -98,36 +103,38 @@ impl<E: Env> Router<E> {
             let state = lock(&self.state);
             // Favor local shards that have a leader. In a wide outage, a uniform choice would rarely hit the few that
             // still work.
-            let mut routes: Vec<_> = state.local.values().filter(|route| route.leader.is_some()).cloned().collect();
+            let mut routes: Vec<_> =
+                state.local_routes.values().filter(|route| route.leader.is_some()).cloned().collect();
             if routes.is_empty() || rng.chance(0.5) {
                 routes = state.cache.all();
             }
             routes.get(rng.below(routes.len().max(1) as u64) as usize).map(|route| route.shard.range.start.clone())
         };
-        self.ready().is_ok() && self.send(first_read(start.unwrap_or_default())).await.is_ok()
+        self.ready().is_ok() && self.send(read_of_first_key(start.unwrap_or_default())).await.is_ok()
     }
 
     /// Returns whether this node has no evidence of contact with the rest of the cluster. Sends no message.
     pub(crate) fn seems_isolated(&self) -> bool {
-        let is_prophet_silent = self.prophet_heard().is_none() || self.prophet_silence() > self.prophet_patience();
+        let is_prophet_silent =
+            self.last_prophet_contact().is_none() || self.time_since_prophet_contact() > self.prophet_contact_timeout();
         let state = lock(&self.state);
         // A response from Prophet is not enough: its only voter may be on this node, and responds during any partition.
-        state.hears_a_leader().map_or(is_prophet_silent || state.are_others_silent, |hears| !hears)
+        state.has_voter_with_leader().map_or(is_prophet_silent || state.are_peers_unreachable, |hears| !hears)
     }
 
     /// Returns whether any voter on this node has no known leader. Sends no message.
     pub(crate) fn has_voter_without_leader(&self) -> bool {
         let state = lock(&self.state);
         let votes = |route: &ShardRoute| route.shard.voters().any(|peer| peer.store == state.store);
-        state.local.values().any(|route| route.leader.is_none() && votes(route))
+        state.local_routes.values().any(|route| route.leader.is_none() && votes(route))
     }
 
     /// Records whether all other stores are missing their heartbeats, given the `stores` in Prophet's heartbeat
     /// response.
-    pub(crate) fn hear_of_stores(&self, stores: &[StoreInfo]) {
+    pub(crate) fn record_peer_liveness(&self, stores: &[StoreInfo]) {
         let mut state = lock(&self.state);
         let mut others = stores.iter().filter(|store| store.id != state.store && !store.state.is_gone()).peekable();
-        state.are_others_silent = others.peek().is_some() && others.all(StoreInfo::is_silent);
+        state.are_peers_unreachable = others.peek().is_some() && others.all(StoreInfo::is_silent);
     }
 
     /// Returns the minimum time that a follower waits for its leader before it starts an election.
@@ -137,22 +144,23 @@ impl<E: Env> Router<E> {
 
     /// Succeeds if this node can route requests, and otherwise returns the first required check's problem.
     pub fn ready(&self) -> Result<(), String> {
-        let mut missing = self.checks().into_iter().filter(|check| check.is_needed);
-        missing.find_map(|check| check.trouble).map_or(Ok(()), Err)
+        let mut missing = self.readiness_checks().into_iter().filter(|check| check.is_required);
+        missing.find_map(|check| check.problem).map_or(Ok(()), Err)
     }
 }
 
-impl State {
+impl RouterState {
     /// Returns whether any voter on this node knows its leader, or `None` if the node has no voter. Learners are
     /// ignored: they never campaign, so they keep reporting a leader that is unreachable.
-    fn hears_a_leader(&self) -> Option<bool> {
-        let voting = self.local.values().filter(|route| route.shard.voters().any(|peer| peer.store == self.store));
+    fn has_voter_with_leader(&self) -> Option<bool> {
+        let voting =
+            self.local_routes.values().filter(|route| route.shard.voters().any(|peer| peer.store == self.store));
         voting.map(|route| route.leader.is_some()).max()
     }
 }
 
 /// Builds a read of the first possible key in the shard that begins at `start`.
-fn first_read(start: Vec<u8>) -> Op {
+fn read_of_first_key(start: Vec<u8>) -> Op {
     Op::get(if start.is_empty() { vec![0] } else { start }.into())
 }
 
@@ -162,14 +170,15 @@ mod tests {
     use crate::types::{Epoch, KeyRange, Peer, PeerRole, ReplicaId, Shard, ShardId, StoreId};
 
     #[test]
-    fn the_leader_that_a_learner_names_keeps_no_node_ready() {
+    fn a_leader_known_only_to_a_learner_does_not_count_for_readiness() {
         let peer = |id, role| Peer { replica: ReplicaId(id), store: StoreId(id), role };
-        let (other, mut state) = (peer(1, PeerRole::Voter), State { store: StoreId(2), ..State::default() });
+        let (other, mut state) =
+            (peer(1, PeerRole::Voter), RouterState { store: StoreId(2), ..RouterState::default() });
         let mut add = |id, role, leader| {
             let peers = vec![other, peer(2, role)];
             let shard = Shard { id: ShardId(id), range: KeyRange::all(), epoch: Epoch::FIRST, peers };
-            state.local.insert(shard.id, ShardRoute { shard, leader, term: 1 });
-            state.hears_a_leader()
+            state.local_routes.insert(shard.id, ShardRoute { shard, leader, term: 1 });
+            state.has_voter_with_leader()
         };
         assert_eq!(add(1, PeerRole::Learner, Some(other)), None);
         assert_eq!(add(2, PeerRole::Voter, None), Some(false));

@@ -1,7 +1,7 @@
 //! The key range reserved for the etcd layer. The range's first row marks the reservation, and only a recovery can lose
 //! that row.
 
-use matrixkv_etcd::rows::{self, RESERVATION, RESERVED};
+use matrixkv_etcd::rows::{self, RESERVATION_VALUE, RESERVED};
 
 use bytes::Bytes;
 
@@ -15,42 +15,42 @@ use crate::{
 };
 
 /// Number of keys to list per page when deleting clients' keys from the etcd layer's range.
-const DELETED_PAGE_ROWS: u32 = 256;
+const DELETE_PAGE_ROWS: u32 = 256;
 
 /// Returns the part of `range` that precedes the reserved range, if any.
-pub(crate) fn part_before(range: &KeyRange) -> Option<KeyRange> {
-    range.shared_with(&KeyRange { start: Vec::new(), end: RESERVED.to_vec() })
+pub(crate) fn part_before_reserved(range: &KeyRange) -> Option<KeyRange> {
+    range.intersection(&KeyRange { start: Vec::new(), end: RESERVED.to_vec() })
 }
 
 /// Returns the part of `range` that lies in the reserved range, if any.
-pub(crate) fn part_inside(range: &KeyRange) -> Option<KeyRange> {
+pub(crate) fn part_in_reserved(range: &KeyRange) -> Option<KeyRange> {
     let reaches = range.end.is_empty() || *range.end > *RESERVED;
-    if reaches { range.shared_with(&KeyRange::of_prefix(RESERVED)) } else { None }
+    if reaches { range.intersection(&KeyRange::of_prefix(RESERVED)) } else { None }
 }
 
 /// Returns whether `parts`, which must be in ascending order, overlap the reserved range.
-pub(crate) fn reaches_reserved(parts: &[KeyRange]) -> bool {
-    parts.last().and_then(part_inside).is_some()
+pub(crate) fn overlaps_reserved(parts: &[KeyRange]) -> bool {
+    parts.last().and_then(part_in_reserved).is_some()
 }
 
 impl<E: Env> Router<E> {
     /// Removes the etcd layer's range from the ascending `parts`, if that range is known to be reserved.
     pub(crate) fn without_reserved(&self, parts: Vec<KeyRange>) -> Vec<KeyRange> {
-        if reaches_reserved(&parts) && self.is_known_reserved() {
-            return parts.iter().filter_map(part_before).collect();
+        if overlaps_reserved(&parts) && self.is_known_reserved() {
+            return parts.iter().filter_map(part_before_reserved).collect();
         }
         parts
     }
 
     /// Fails if the etcd layer's range is reserved. Call this for client requests that use keys in that range.
-    pub(crate) async fn demand_unreserved(&self) -> Result<(), Error> {
+    pub(crate) async fn require_unreserved(&self) -> Result<(), Error> {
         let why = "the keys that begin with 17 bytes 0xff are reserved for the API of etcd";
         if self.is_reserved().await? { Err(Error::denied(why)) } else { Ok(()) }
     }
 
     /// Returns whether this node has already learned that the etcd layer's range is reserved.
     pub(crate) fn is_known_reserved(&self) -> bool {
-        lock(&self.state).is_reserved
+        lock(&self.state).is_etcd_range_reserved
     }
 
     /// Returns whether the etcd layer's range is reserved. Only a positive result is cached, so each call before then
@@ -66,17 +66,17 @@ impl<E: Env> Router<E> {
     /// reservation row if a recovery has lost it.
     pub(crate) async fn read_reservation(&self) -> Result<bool, Error> {
         // Use a scan, because a get is rejected if `limits.key-bytes-max` is shorter than this key.
-        let first = self.rows(KeyRange::of_key(RESERVED), 1, 1).await?.rows;
-        let mut is_reserved = first.first().is_some_and(|(_, value)| value == RESERVATION);
+        let first = self.scan_rows(KeyRange::of_key(RESERVED), 1, 1).await?.rows;
+        let mut is_reserved = first.first().is_some_and(|(_, value)| value == RESERVATION_VALUE);
         if first.is_empty() {
-            let next = self.rows(rows::keyspaces(), 1, 1).await?.rows;
-            is_reserved = next.first().is_some_and(|(key, value)| rows::is_of_keyspace(key, value));
+            let next = self.scan_rows(rows::keyspaces_range(), 1, 1).await?.rows;
+            is_reserved = next.first().is_some_and(|(key, value)| rows::is_keyspace_row(key, value));
             if is_reserved || self.is_known_reserved() {
                 // Ignore a failure: the next reader finds the same rows and repeats this repair.
-                let _ = self.send(Op::set(Bytes::from_static(RESERVED), Bytes::from_static(RESERVATION))).await;
+                let _ = self.send(Op::set(Bytes::from_static(RESERVED), Bytes::from_static(RESERVATION_VALUE))).await;
             }
         }
-        lock(&self.state).is_reserved |= is_reserved;
+        lock(&self.state).is_etcd_range_reserved |= is_reserved;
         Ok(is_reserved)
     }
 
@@ -85,7 +85,7 @@ impl<E: Env> Router<E> {
     /// it is applied late.
     pub(crate) async fn delete_unless_reserved(&self, mut rest: KeyRange) -> Result<(), Error> {
         while !self.is_known_reserved() {
-            let page = self.list(&rest, DELETED_PAGE_ROWS).await?;
+            let page = self.list(&rest, DELETE_PAGE_ROWS).await?;
             if !page.rows.is_empty() && self.is_reserved().await? {
                 break;
             }

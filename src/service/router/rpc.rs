@@ -15,7 +15,7 @@ use tokio::sync::{mpsc, oneshot};
 
 use crate::{
     buggify::buggify,
-    env::{Channel, Env, LinkFailure, Network, Restricted, SentWrites, Via},
+    env::{Channel, Env, LinkFailure, Network, ReplyPath, RestrictedNetwork, SentWrites},
     probe::probe,
     types::CallId,
     wire::{Body, Request, Response},
@@ -38,57 +38,57 @@ pub struct LocalCall {
     pub reply: oneshot::Sender<Response>,
 }
 
-type Answer = oneshot::Sender<Result<Response, CallError>>;
+type ResponseSender = oneshot::Sender<Result<Response, CallError>>;
 
-type Condition = Box<dyn Fn() -> bool + Send + Sync>;
+type LocalCallCondition = Box<dyn Fn() -> bool + Send + Sync>;
 
 /// A call that is waiting for its response.
-struct Open {
+struct PendingCall {
     channel: Channel,
     address: String,
     is_write: bool,
-    answer: Answer,
+    response_sender: ResponseSender,
 }
 
-impl Open {
+impl PendingCall {
     fn goes_to(&self, channel: Channel, address: &str) -> bool {
         self.channel == channel && self.address == address
     }
 }
 
 #[derive(Default)]
-struct Pending {
-    calls: BTreeMap<CallId, Open>,
+struct PendingCalls {
+    calls: BTreeMap<CallId, PendingCall>,
 }
 
 /// Sends requests to other nodes and matches the responses to them. Cheap to clone.
 #[derive(Clone)]
 pub struct Rpc<E: Env> {
     pub(super) env: E,
-    network: Restricted<E::Network>,
+    network: RestrictedNetwork<E::Network>,
     own_address: String,
     local: mpsc::Sender<LocalCall>,
     /// Decides whether calls to Prophet also go to `local` instead of the network.
-    is_prophet_local: Arc<OnceLock<Condition>>,
-    pending: Arc<Mutex<Pending>>,
-    next: Arc<AtomicU64>,
+    is_prophet_local: Arc<OnceLock<LocalCallCondition>>,
+    pending: Arc<Mutex<PendingCalls>>,
+    next_call_id: Arc<AtomicU64>,
     /// The typical round-trip time to the most distant peer, in microseconds.
     longest_round_trip: Arc<AtomicU64>,
 }
 
 /// Cancels a pending call on drop, and withdraws its request if that is still queued on this node. Otherwise a
 /// connection that recovers much later would deliver the request after newer ones from the same caller.
-struct Waiting<'a, E: Env> {
+struct PendingCallGuard<'a, E: Env> {
     rpc: &'a Rpc<E>,
     channel: Channel,
     address: &'a str,
     call: CallId,
 }
 
-impl<E: Env> Waiting<'_, E> {
+impl<E: Env> PendingCallGuard<'_, E> {
     /// Cancels the call if it is still pending. Returns `NotSent` if its request could be withdrawn, and `Lost`
     /// otherwise.
-    fn give_up(&self) -> CallError {
+    fn cancel(&self) -> CallError {
         let was_waiting = self.rpc.lock().calls.remove(&self.call).is_some();
         if was_waiting && self.rpc.network.withdraw(self.channel, self.address, self.call) {
             probe!(Routing, "a request is withdrawn before it has left its node");
@@ -98,18 +98,23 @@ impl<E: Env> Waiting<'_, E> {
     }
 }
 
-impl<E: Env> Drop for Waiting<'_, E> {
+impl<E: Env> Drop for PendingCallGuard<'_, E> {
     fn drop(&mut self) {
-        self.give_up();
+        self.cancel();
     }
 }
 
 impl<E: Env> Rpc<E> {
     /// Creates an RPC client. Calls to `own_address`, this node's client address, go to `local` instead of the network.
-    pub fn new(env: E, network: Restricted<E::Network>, own_address: String, local: mpsc::Sender<LocalCall>) -> Rpc<E> {
-        let (pending, next) = (Arc::default(), Arc::new(AtomicU64::new(1)));
+    pub fn new(
+        env: E,
+        network: RestrictedNetwork<E::Network>,
+        own_address: String,
+        local: mpsc::Sender<LocalCall>,
+    ) -> Rpc<E> {
+        let (pending, next_call_id) = (Arc::default(), Arc::new(AtomicU64::new(1)));
         let (is_prophet_local, longest_round_trip) = Default::default();
-        Rpc { env, network, own_address, local, is_prophet_local, pending, next, longest_round_trip }
+        Rpc { env, network, own_address, local, is_prophet_local, pending, next_call_id, longest_round_trip }
     }
 
     /// Routes calls for Prophet to this node's own member, bypassing the network, whenever `condition` returns true.
@@ -135,17 +140,17 @@ impl<E: Env> Rpc<E> {
         address == self.own_address
     }
 
-    /// Sends `request` to the node at `address`, and waits up to `patience` for the response.
+    /// Sends `request` to the node at `address`, and waits up to `extend_timeout` for the response.
     pub async fn call(
         &self,
         channel: Channel,
         address: &str,
         request: Request,
-        patience: Duration,
+        timeout: Duration,
     ) -> Result<Response, CallError> {
         buggify!(E, Routing, "call-refused", return Err(CallError::NotSent));
         buggify!(E, Routing, "call-postponed", |pause| return Err(self.postpone(pause, channel, address, request)));
-        let answer = self.call_until(channel, address, request, async { self.env.sleep(patience).await }).await;
+        let answer = self.call_until(channel, address, request, async { self.env.sleep(timeout).await }).await;
         buggify!(E, Routing, "call-answer-lost", return Err(CallError::Lost));
         buggify!(E, Routing, "call-answer-late", answer);
         answer
@@ -159,7 +164,7 @@ impl<E: Env> Rpc<E> {
         request: Request,
         end: impl Future<Output = ()>,
     ) -> Result<Response, CallError> {
-        buggify!(E, Detours, "rpc-refused", return Err(CallError::NotSent));
+        buggify!(E, Relay, "rpc-refused", return Err(CallError::NotSent));
         buggify!(E, Retries, "rpc-postponed", |pause| return Err(self.postpone(pause, channel, address, request)));
         let end = pin!(end);
         if self.is_local(channel, address) {
@@ -176,20 +181,20 @@ impl<E: Env> Rpc<E> {
         if !allowed.allows(address) || is_detour_barred {
             return Err(CallError::NotSent);
         }
-        let call = CallId(self.next.fetch_add(1, Ordering::Relaxed));
-        let (answer, answered) = oneshot::channel();
-        let open = Open { channel, address: address.to_owned(), is_write: request.is_write(), answer };
+        let call = CallId(self.next_call_id.fetch_add(1, Ordering::Relaxed));
+        let (response_sender, answered) = oneshot::channel();
+        let open = PendingCall { channel, address: address.to_owned(), is_write: request.is_write(), response_sender };
         self.lock().calls.insert(call, open);
-        let waiting = Waiting { rpc: self, channel, address, call };
+        let waiting = PendingCallGuard { rpc: self, channel, address, call };
         self.network.send(channel, address, Body::Request { call, request });
         match select(answered, end).await {
             Either::Left((Ok(result), _)) => result,
-            _ => Err(waiting.give_up()),
+            _ => Err(waiting.cancel()),
         }
     }
 
     /// Extends the timeout `usual`, which assumes nearby nodes, by two round trips to the most distant peer.
-    pub(crate) fn patience(&self, usual: Duration) -> Duration {
+    pub(crate) fn extend_timeout(&self, usual: Duration) -> Duration {
         usual + 2 * Duration::from_micros(self.longest_round_trip.load(Ordering::Relaxed))
     }
 
@@ -210,8 +215,8 @@ impl<E: Env> Rpc<E> {
 
     /// Completes `call` with `response`. The response is ignored unless it came over the request's connection, because
     /// other nodes could guess the call id.
-    pub fn answered(&self, via: &Via, call: CallId, response: Response) {
-        let Via::Dialled { channel, address } = via else { return };
+    pub fn on_response(&self, via: &ReplyPath, call: CallId, response: Response) {
+        let ReplyPath::Dialled { channel, address } = via else { return };
         let was_asked = self.lock().calls.get(&call).is_some_and(|open| open.goes_to(*channel, address));
         if was_asked {
             self.finish(call, Ok(response));
@@ -219,16 +224,16 @@ impl<E: Env> Rpc<E> {
     }
 
     /// Fails `call` with [`CallError::NotSent`], because the network could not send its request.
-    pub fn dropped(&self, call: CallId) {
+    pub fn on_send_failed(&self, call: CallId) {
         self.finish(call, Err(CallError::NotSent));
     }
 
     /// Fails the pending calls to `address` after their connection broke. A write that is not among the connection's
     /// sent `writes` stays pending: it was issued after the break, and must not get an unknown outcome.
-    pub fn lost(&self, channel: Channel, address: &str, writes: &SentWrites) {
+    pub fn on_connection_lost(&self, channel: Channel, address: &str, writes: &SentWrites) {
         for call in self.calls_to(channel, address) {
             let is_write = self.lock().calls.get(&call).is_some_and(|open| open.is_write);
-            if !is_write || writes.may_have(call) {
+            if !is_write || writes.may_contain(call) {
                 self.finish(call, Err(CallError::Lost));
             }
         }
@@ -236,15 +241,15 @@ impl<E: Env> Rpc<E> {
 
     /// Fails the calls that are still waiting for a connection to `address`, so that their callers can retry through a
     /// relay.
-    pub(super) fn recall(&self, channel: Channel, address: &str) {
+    pub(super) fn withdraw_unsent_calls(&self, channel: Channel, address: &str) {
         let calls = self.calls_to(channel, address).into_iter();
-        calls.filter(|call| self.network.withdraw(channel, address, *call)).for_each(|call| self.dropped(call));
+        calls.filter(|call| self.network.withdraw(channel, address, *call)).for_each(|call| self.on_send_failed(call));
     }
 
     /// Returns why no connection to `address` can be opened, if the network has recorded a failure.
     pub(super) fn why_unreachable(&self, channel: Channel, address: &str) -> Option<String> {
         let mut failures = self.network.failures().into_iter();
-        failures.find(|failure| failure.channel == channel && failure.address == address).map(|failure| failure.why)
+        failures.find(|failure| failure.channel == channel && failure.address == address).map(|failure| failure.reason)
     }
 
     fn calls_to(&self, channel: Channel, address: &str) -> Vec<CallId> {
@@ -254,13 +259,13 @@ impl<E: Env> Rpc<E> {
 
     fn finish(&self, call: CallId, result: Result<Response, CallError>) {
         let found = self.lock().calls.remove(&call);
-        if let Some(Open { answer, .. }) = found {
+        if let Some(PendingCall { response_sender, .. }) = found {
             // The caller may have stopped waiting.
-            let _ = answer.send(result);
+            let _ = response_sender.send(result);
         }
     }
 
-    fn lock(&self) -> std::sync::MutexGuard<'_, Pending> {
+    fn lock(&self) -> std::sync::MutexGuard<'_, PendingCalls> {
         self.pending.lock().expect("no holder panics")
     }
 }
@@ -272,7 +277,7 @@ mod tests {
     use super::*;
     use crate::{
         env::{Identity, NetworkLimits, NetworkSetup, SharedIdentity, real::RealEnv},
-        types::{Epoch, FolderVersion, Incarnation, NodeToken, ShardId},
+        types::{DataDirVersion, Epoch, Incarnation, NodeToken, ShardId},
         wire::{DataRequest, Op},
     };
 
@@ -288,7 +293,7 @@ mod tests {
         let env = RealEnv::new();
         let setup = NetworkSetup { identity: SharedIdentity::new(identity), listen: Vec::new(), limits };
         let (network, _) = env.network(setup).await.unwrap();
-        Rpc::new(env, Restricted::new(network), "own:1".into(), mpsc::channel(1).0)
+        Rpc::new(env, RestrictedNetwork::new(network), "own:1".into(), mpsc::channel(1).0)
     }
 
     /// The second write finds the send queue closed, which is reported only after the broken connection.
@@ -298,24 +303,29 @@ mod tests {
         let request = DataRequest::new(ShardId(1), Epoch::FIRST, timeout, Op::set("k".into(), "v".into()));
         let write = || rpc.call(channel, "127.0.0.1:1", Request::Data(request.clone()), timeout);
         let events = async {
-            rpc.lost(channel, "127.0.0.1:1", &SentWrites { last: [CallId(1)].into(), ..SentWrites::default() });
-            rpc.dropped(CallId(2));
+            rpc.on_connection_lost(
+                channel,
+                "127.0.0.1:1",
+                &SentWrites { recent: [CallId(1)].into(), ..SentWrites::default() },
+            );
+            rpc.on_send_failed(CallId(2));
         };
         assert_eq!(join3(write(), write(), events).await, (Err(CallError::Lost), Err(CallError::NotSent), ()));
     }
 
     /// Responses must not be forgeable, because a response from Prophet or another store can make a node exit.
     #[tokio::test]
-    async fn only_the_node_that_was_asked_answers() {
+    async fn responses_from_other_connections_are_ignored() {
         let (rpc, channel) = (rpc().await, Channel::Prophet);
-        let dialled = |address: &str| Via::Dialled { channel, address: address.into() };
-        let answer = |batch| Response::LastVersion(Some(FolderVersion { batch, ..FolderVersion::default() }));
+        let dialled = |address: &str| ReplyPath::Dialled { channel, address: address.into() };
+        let answer = |batch| Response::DataDirVersion(Some(DataDirVersion { batch, ..DataDirVersion::default() }));
         let answers = async {
-            for (batch, via) in [(1, Via::Accepted(1)), (2, dialled("127.0.0.1:2")), (3, dialled("127.0.0.1:1"))] {
-                rpc.answered(&via, CallId(1), answer(batch));
+            for (batch, via) in [(1, ReplyPath::Accepted(1)), (2, dialled("127.0.0.1:2")), (3, dialled("127.0.0.1:1"))]
+            {
+                rpc.on_response(&via, CallId(1), answer(batch));
             }
         };
-        let call = rpc.call(channel, "127.0.0.1:1", Request::LastVersion, Duration::from_secs(10));
+        let call = rpc.call(channel, "127.0.0.1:1", Request::GetDataDirVersion, Duration::from_secs(10));
         assert_eq!(join(call, answers).await.0, Ok(answer(3)));
     }
 }

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use futures_util::FutureExt;
 
-use super::{Answer, Origin, PageRequest, Proof, Router};
+use super::{OpResult, PageRequest, RequestOrigin, RevisionNeed, Router};
 use crate::{
     budget::PAGE_BYTES_MAX,
     env::Env,
@@ -12,18 +12,18 @@ use crate::{
     probe::probe,
     threshold::{Threshold, threshold},
     types::{KeyRange, Order},
-    wire::{Found, Op, RangeAnswer, RangeOp, ScanDetail, Span},
+    wire::{Found, Op, RangeOp, RangeReply, ScanDetail, Span},
 };
 
 /// Maximum number of keys that a store counts per request, so that a long count does not block other scans.
 const COUNT_PAGE_KEYS: u64 = 10_000;
 
 /// Approximate limit on the key and value bytes in a store's response to a list or a watch poll.
-pub(crate) const LIST_BYTES: Threshold<usize> = threshold!("watch-page-bytes", 128 << 10);
+pub(crate) const LIST_PAGE_BYTES: Threshold<usize> = threshold!("watch-page-bytes", 128 << 10);
 
 /// One page of scan results, possibly from several shards.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub struct Scanned {
+pub struct ScanPage {
     /// The keys and values, in scan order. A keys-only scan has empty values, and a count has no rows.
     pub rows: Vec<(Bytes, Bytes)>,
     /// The number of keys in the page.
@@ -33,19 +33,19 @@ pub struct Scanned {
     pub next: Option<Bytes>,
 }
 
-impl Scanned {
-    fn of_rows(rows: Vec<(Bytes, Bytes)>, next: Option<Bytes>) -> Scanned {
-        Scanned { count: rows.len() as u64, rows, next }
+impl ScanPage {
+    fn from_rows(rows: Vec<(Bytes, Bytes)>, next: Option<Bytes>) -> ScanPage {
+        ScanPage { count: rows.len() as u64, rows, next }
     }
 
     /// Returns the total size of the page's keys and values, in bytes.
     pub(crate) fn bytes(&self) -> usize {
-        bytes_of(&self.rows)
+        total_row_bytes(&self.rows)
     }
 }
 
 /// A page of rows with their versions.
-pub(crate) struct Listed {
+pub(crate) struct ListedPage {
     pub rows: Vec<(Bytes, Found)>,
     /// The key range that the page covers, and the revision at which it was read.
     pub span: Span,
@@ -53,58 +53,63 @@ pub(crate) struct Listed {
 
 impl<E: Env> Router<E> {
     /// Lists the first rows of `range` with their versions, from a single shard.
-    pub(crate) async fn list(&self, range: &KeyRange, rows_max: u32) -> Result<Listed, Error> {
-        let op = RangeOp::List { range: range.clone(), rows_max, bytes_max: LIST_BYTES.get() as u32 };
-        let Answer::Range(RangeAnswer::Listed { rows, next, revision }) = self.send(op.into()).await? else {
+    pub(crate) async fn list(&self, range: &KeyRange, rows_max: u32) -> Result<ListedPage, Error> {
+        let op = RangeOp::List { range: range.clone(), rows_max, bytes_max: LIST_PAGE_BYTES.get() as u32 };
+        let OpResult::Range(RangeReply::Listed { rows, next, revision }) = self.send(op.into()).await? else {
             return Err(Error::unexpected_reply("a list"));
         };
         let end = next.map_or_else(|| range.end.clone(), Into::into);
-        Ok(Listed { rows, span: Span { range: KeyRange { start: range.start.clone(), end }, revision } })
+        Ok(ListedPage { rows, span: Span { range: KeyRange { start: range.start.clone(), end }, revision } })
     }
 
     /// Scans `range` in ascending order across shards, returning at most `rows_max` rows and about `bytes_max` bytes.
-    pub(crate) async fn rows(&self, range: KeyRange, rows_max: usize, bytes_max: usize) -> Result<Scanned, Error> {
-        self.scan_for(Origin::default(), range, rows_max, bytes_max, ScanDetail::Values).await
+    pub(crate) async fn scan_rows(
+        &self,
+        range: KeyRange,
+        rows_max: usize,
+        bytes_max: usize,
+    ) -> Result<ScanPage, Error> {
+        self.scan_with_origin(RequestOrigin::default(), range, rows_max, bytes_max, ScanDetail::Values).await
     }
 
     /// Scans `range` in ascending order on behalf of `origin`, returning rows, keys or a count according to `detail`. A
     /// count stops after `rows_max` keys, and `bytes_max` then limits only the keys that a store examines per request.
-    pub(crate) async fn scan_for(
+    pub(crate) async fn scan_with_origin(
         &self,
-        origin: Origin,
+        origin: RequestOrigin,
         range: KeyRange,
         rows_max: usize,
         bytes_max: usize,
         detail: ScanDetail,
-    ) -> Result<Scanned, Error> {
+    ) -> Result<ScanPage, Error> {
         if detail == ScanDetail::Count {
             return self.count(origin, range, rows_max as u64, bytes_max as u32).await;
         }
         let page = |range, rows_max, bytes_max| {
             self.page(origin, range, rows_max, bytes_max, detail).map(|page| page.map(|page| (page.rows, page.next)))
         };
-        join_pages(vec![range], Order::Ascending, rows_max, bytes_max, page).await
+        collect_pages(vec![range], Order::Ascending, rows_max, bytes_max, page).await
     }
 
-    /// Scans rows or keys like [`Self::scan_for`], but in descending order from the end of `range`.
+    /// Scans rows or keys like [`Self::scan_with_origin`], but in descending order from the end of `range`.
     pub(crate) async fn scan_reverse(
         &self,
-        origin: Origin,
+        origin: RequestOrigin,
         range: KeyRange,
         rows_max: usize,
         bytes_max: usize,
         detail: ScanDetail,
-    ) -> Result<Scanned, Error> {
+    ) -> Result<ScanPage, Error> {
         let page = |range, rows_max, bytes_max| {
             self.last_page(origin, range, rows_max, bytes_max, detail)
                 .map(|page| page.map(|page| (page.rows, page.next)))
         };
-        join_pages(vec![range], Order::Descending, rows_max, bytes_max, page).await
+        collect_pages(vec![range], Order::Descending, rows_max, bytes_max, page).await
     }
 
     /// Returns the bytes stored in `range`, counting one replica per shard and reading no values. The range must have
     /// an end key.
-    pub(crate) async fn size(&self, KeyRange { start, end }: KeyRange) -> Result<u64, Error> {
+    pub(crate) async fn stored_bytes(&self, KeyRange { start, end }: KeyRange) -> Result<u64, Error> {
         let (mut bytes, mut next) = (0, Some(Bytes::from(start)));
         while let Some(start) = next.filter(|start| **start < *end) {
             let (range, rows_max) = (KeyRange { start: start.into(), end: end.clone() }, COUNT_PAGE_KEYS as u32);
@@ -116,7 +121,7 @@ impl<E: Env> Router<E> {
                 order: Order::Ascending,
                 is_part: false,
             };
-            let Answer::Counted { keys: page_bytes, next: after } = self.send(op).await? else {
+            let OpResult::Counted { keys: page_bytes, next: after } = self.send(op).await? else {
                 return Err(Error::unexpected_reply("a scan"));
             };
             (bytes, next) = (bytes + page_bytes, after);
@@ -124,7 +129,13 @@ impl<E: Env> Router<E> {
         Ok(bytes)
     }
 
-    async fn count(&self, origin: Origin, range: KeyRange, keys_max: u64, page_bytes: u32) -> Result<Scanned, Error> {
+    async fn count(
+        &self,
+        origin: RequestOrigin,
+        range: KeyRange,
+        keys_max: u64,
+        page_bytes: u32,
+    ) -> Result<ScanPage, Error> {
         let KeyRange { start, end } = range;
         let (mut keys, mut next) = (0, Some(Bytes::from(start)));
         while let Some(start) = next.take_if(|_| keys < keys_max) {
@@ -134,26 +145,26 @@ impl<E: Env> Router<E> {
             keys += page.count;
             next = page.next.filter(|after| end.is_empty() || **after < *end);
         }
-        Ok(Scanned { rows: Vec::new(), count: keys, next })
+        Ok(ScanPage { rows: Vec::new(), count: keys, next })
     }
 
     /// Reads one ascending page from the first shard of `range`.
     pub(crate) async fn page(
         &self,
-        origin: Origin,
+        origin: RequestOrigin,
         range: KeyRange,
         rows_max: u32,
         bytes_max: u32,
         detail: ScanDetail,
-    ) -> Result<Scanned, Error> {
+    ) -> Result<ScanPage, Error> {
         probe!(Reads, detail == ScanDetail::Keys, "a scan reads keys without their values");
         probe!(Reads, detail == ScanDetail::Count, "a scan counts keys without reading their values");
         let op = Op::Scan { range, rows_max, bytes_max, detail, order: Order::Ascending, is_part: false };
-        let answer = self.send_for(origin, op).await?;
+        let answer = self.send_with_origin(origin, op).await?;
         match answer {
-            Answer::Rows { rows, next } if detail != ScanDetail::Count => Ok(Scanned::of_rows(rows, next)),
-            Answer::Counted { keys, next } if detail == ScanDetail::Count => {
-                Ok(Scanned { rows: Vec::new(), count: keys, next })
+            OpResult::Rows { rows, next } if detail != ScanDetail::Count => Ok(ScanPage::from_rows(rows, next)),
+            OpResult::Counted { keys, next } if detail == ScanDetail::Count => {
+                Ok(ScanPage { rows: Vec::new(), count: keys, next })
             }
             _ => Err(Error::unexpected_reply("a scan")),
         }
@@ -162,24 +173,24 @@ impl<E: Env> Router<E> {
     /// Reads one descending page from the last shard of `range`.
     pub(crate) async fn last_page(
         &self,
-        origin: Origin,
+        origin: RequestOrigin,
         range: KeyRange,
         rows_max: u32,
         bytes_max: u32,
         detail: ScanDetail,
-    ) -> Result<Scanned, Error> {
+    ) -> Result<ScanPage, Error> {
         let request = PageRequest { range, order: Order::Descending, rows_max, bytes_max, detail };
-        let part = self.read_part(origin, request, Proof::None).await?;
-        Ok(Scanned::of_rows(part.rows, part.next))
+        let part = self.read_part(origin, request, RevisionNeed::None).await?;
+        Ok(ScanPage::from_rows(part.rows, part.next))
     }
 }
 
 /// Concatenates per-shard pages into one scan result of at most `rows_max` rows and about `bytes_max` bytes. The ranges
 /// are given in ascending order, and are read in the order of the scan.
-pub(crate) struct PageJoin {
+pub(crate) struct PageCollector {
     ranges: std::vec::IntoIter<KeyRange>,
     /// The unread part of the current range.
-    rest: Option<KeyRange>,
+    unread_range: Option<KeyRange>,
     order: Order,
     rows_max: usize,
     bytes_max: usize,
@@ -187,17 +198,18 @@ pub(crate) struct PageJoin {
     bytes: usize,
 }
 
-impl PageJoin {
-    pub fn new(ranges: Vec<KeyRange>, order: Order, rows_max: usize, bytes_max: usize) -> PageJoin {
+impl PageCollector {
+    pub fn new(ranges: Vec<KeyRange>, order: Order, rows_max: usize, bytes_max: usize) -> PageCollector {
         let mut ranges = ranges.into_iter();
-        let rest = order.next(&mut ranges);
-        PageJoin { ranges, rest, order, rows_max, bytes_max, rows: Vec::new(), bytes: 0 }
+        let unread_range = order.next(&mut ranges);
+        PageCollector { ranges, unread_range, order, rows_max, bytes_max, rows: Vec::new(), bytes: 0 }
     }
 
     /// Returns the range, row limit and byte limit for the next page, or `None` if the result is full or all ranges are
     /// read.
-    pub fn wanted(&self) -> Option<(KeyRange, u32, u32)> {
-        let asked = self.rest.clone().filter(|_| self.rows.len() < self.rows_max && self.bytes < self.bytes_max)?;
+    pub fn next_request(&self) -> Option<(KeyRange, u32, u32)> {
+        let asked =
+            self.unread_range.clone().filter(|_| self.rows.len() < self.rows_max && self.bytes < self.bytes_max)?;
         planted!(ScanPastEnd if !self.rows.is_empty() && self.order == Order::Ascending, let asked = KeyRange { end: Vec::new(), ..asked });
         // Keep a minimum byte limit. With only a few bytes, a page would barely get past the rows of deleted keys.
         let bytes_left = (self.bytes_max - self.bytes).max(self.bytes_max / 16);
@@ -205,14 +217,14 @@ impl PageJoin {
         Some((asked, limit(self.rows_max - self.rows.len()), limit(bytes_left)))
     }
 
-    /// Appends the page that [`Self::wanted`] described. `next` is the position of the following page.
+    /// Appends the page that [`Self::next_request`] described. `next` is the position of the following page.
     pub fn push(&mut self, rows: Vec<(Bytes, Bytes)>, next: Option<&[u8]>) {
-        self.bytes += bytes_of(&rows);
+        self.bytes += total_row_bytes(&rows);
         self.rows.extend(rows);
         // `next` may equal the end of the range: a store reports that for a page that continued past a lock and is
         // therefore not atomic.
-        let rest = self.rest.take().zip(next).and_then(|(range, next)| self.order.rest(range, next));
-        self.rest = rest.or_else(|| self.order.next(&mut self.ranges));
+        let rest = self.unread_range.take().zip(next).and_then(|(range, next)| self.order.remaining(range, next));
+        self.unread_range = rest.or_else(|| self.order.next(&mut self.ranges));
     }
 
     /// Returns the number of rows collected so far, and the total bytes of their keys and values.
@@ -220,33 +232,33 @@ impl PageJoin {
         (self.rows.len(), self.bytes)
     }
 
-    pub fn finish(self) -> Scanned {
-        let next = self.rest.map(|rest| match (self.order, self.rows.last()) {
+    pub fn finish(self) -> ScanPage {
+        let next = self.unread_range.map(|rest| match (self.order, self.rows.last()) {
             // An end key is exclusive, so the last returned key works as the position. Unlike a store's position, it is
             // easy for a user to type.
             (Order::Descending, Some((last, _))) => last.clone(),
-            _ => Bytes::copy_from_slice(self.order.beginning(&rest)),
+            _ => Bytes::copy_from_slice(self.order.start_position(&rest)),
         });
-        Scanned::of_rows(self.rows, next)
+        ScanPage::from_rows(self.rows, next)
     }
 }
 
 /// Returns the total size of the keys and values in `rows`, in bytes.
-pub(crate) fn bytes_of(rows: &[(Bytes, Bytes)]) -> usize {
+pub(crate) fn total_row_bytes(rows: &[(Bytes, Bytes)]) -> usize {
     rows.iter().map(|(key, value)| key.len() + value.len()).sum()
 }
 
-/// Reads pages until a [`PageJoin`] is full, and returns the result. `page` takes a range, a row limit and a byte
+/// Reads pages until a [`PageCollector`] is full, and returns the result. `page` takes a range, a row limit and a byte
 /// limit, and returns the rows and the position of the next page.
-pub(crate) async fn join_pages<F: Future<Output = Result<(Vec<(Bytes, Bytes)>, Option<Bytes>), Error>>>(
+pub(crate) async fn collect_pages<F: Future<Output = Result<(Vec<(Bytes, Bytes)>, Option<Bytes>), Error>>>(
     ranges: Vec<KeyRange>,
     order: Order,
     rows_max: usize,
     bytes_max: usize,
     page: impl Fn(KeyRange, u32, u32) -> F,
-) -> Result<Scanned, Error> {
-    let mut join = PageJoin::new(ranges, order, rows_max, bytes_max);
-    while let Some((range, rows_max, bytes_max)) = join.wanted() {
+) -> Result<ScanPage, Error> {
+    let mut join = PageCollector::new(ranges, order, rows_max, bytes_max);
+    while let Some((range, rows_max, bytes_max)) = join.next_request() {
         let (rows, next) = page(range, rows_max, bytes_max).await?;
         join.push(rows, next.as_deref());
     }
@@ -260,10 +272,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_full_page_does_not_go_on_at_the_end_of_its_range() {
+    fn a_full_page_at_the_end_of_its_range_has_no_next_page() {
         let page =
             |range: KeyRange, _, _| async { Ok((vec![(range.start.into(), Bytes::new())], Some(range.end.into()))) };
-        let joined = join_pages(vec![KeyRange::of_prefix(b"user/")], Order::Ascending, 1, 100, page).now_or_never();
-        assert_matches!(joined, Some(Ok(Scanned { next: None, .. })));
+        let joined = collect_pages(vec![KeyRange::of_prefix(b"user/")], Order::Ascending, 1, 100, page).now_or_never();
+        assert_matches!(joined, Some(Ok(ScanPage { next: None, .. })));
     }
 }

@@ -1,5 +1,5 @@
 //! The state of this node. Its tasks report their observations here. Ports, health probes and `ctl status` all read the
-//! single [`State`] that is derived from them, so they cannot disagree.
+//! single [`NodeState`] that is derived from them, so they cannot disagree.
 
 mod last_tick;
 mod rejoin;
@@ -15,27 +15,27 @@ use std::{
 
 use tokio::sync::Notify;
 
-pub(crate) use self::{last_tick::LastTick, rejoin::Rejoined};
-use self::{rejoin::Rejoin, upgrade::Upgrade};
+pub(crate) use self::{last_tick::LastTick, rejoin::RejoinStatus};
+use self::{rejoin::RejoinTracker, upgrade::UpgradeHold};
 use crate::{
-    health::JOIN_CLUSTERS,
+    health::MULTIPLE_CLUSTERS_HELP,
     mutex::lock,
-    restore::{Restore, Wait},
+    restore::{NodeRestoreState, RestoreWait},
     types::Instant,
 };
 
-/// The problem that is reported for a node in [`State::CutOff`].
+/// The problem that is reported for a node in [`NodeState::Isolated`].
 pub(crate) const NO_SERVICE: &str = "no shard can be read through this node";
 
 /// The overall state of a node. If several variants apply, the first one wins.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum State {
+pub(crate) enum NodeState {
     /// The node received SIGTERM. It keeps serving for `shutdown-delay`, so that load balancers can notice.
     Stopping,
     /// The cluster is new and not yet replicated, so the node rejects writes with the given reason.
     Starting(String),
     /// No shard has responded to the node for longer than an election takes.
-    CutOff,
+    Isolated,
     /// Only the disk's reserve is left. The node still serves reads, and forwards writes to leaders that have space.
     DiskFull,
     Serving,
@@ -43,19 +43,19 @@ pub(crate) enum State {
 
 /// The result of one readiness check.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Check {
+pub struct ReadinessCheck {
     /// The name of the check, such as `shards` or `replication`.
     pub name: &'static str,
     /// Whether the node is ready only if this check passes.
-    pub is_needed: bool,
+    pub is_required: bool,
     /// The problem that the check found, or `None` if it passed.
-    pub trouble: Option<String>,
+    pub problem: Option<String>,
 }
 
-impl Check {
+impl ReadinessCheck {
     /// Returns whether this check makes the node not ready.
     pub(crate) fn fails(&self) -> bool {
-        self.is_needed && self.trouble.is_some()
+        self.is_required && self.problem.is_some()
     }
 }
 
@@ -63,24 +63,24 @@ impl Check {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct OtherClusters {
     /// A message that lists those hosts.
-    pub what: String,
+    pub description: String,
     /// Whether those hosts are the majority of the list, in which case this node may be the one in the wrong cluster.
-    pub are_most: bool,
+    pub are_majority: bool,
 }
 
 /// Everything that a node knows about its own state.
 #[derive(Default)]
 pub(crate) struct NodeStatus {
     is_stopping: AtomicBool,
-    /// Whether `why_no_writes` is set. Every write checks this flag, which avoids taking the lock.
+    /// Whether `why_writes_refused` is set. Every write checks this flag, which avoids taking the lock.
     is_starting: AtomicBool,
-    why_no_writes: Mutex<Option<String>>,
+    why_writes_refused: Mutex<Option<String>>,
     /// The node's start time, set only if it has a role file and a new data directory. Such a node rejects reads for as
     /// long as it rejects writes.
-    start_with_role: OnceLock<Instant>,
-    is_cut_off: AtomicBool,
-    /// Wakes the ports when `is_cut_off` changes.
-    contact_changed: Notify,
+    role_file_start_time: OnceLock<Instant>,
+    is_isolated: AtomicBool,
+    /// Wakes the ports when `is_isolated` changes.
+    isolation_changed: Notify,
     /// Notified when this node learns that some node of the cluster serves the etcd API.
     etcd_is_served: Notify,
     /// Number of ports that closed during an outage and have not reopened yet.
@@ -94,53 +94,53 @@ pub(crate) struct NodeStatus {
     /// Why the node has not joined its cluster yet, if the reason is more specific than a new data directory.
     why_not_joined: Mutex<Option<Arc<str>>>,
     /// Warnings about likely mistakes in how the node was started, by topic.
-    doubts: Mutex<BTreeMap<&'static str, String>>,
-    restore: Mutex<Restore>,
-    pub rejoin: Rejoin,
-    pub upgrade: Upgrade,
+    startup_warnings: Mutex<BTreeMap<&'static str, String>>,
+    restore: Mutex<NodeRestoreState>,
+    pub rejoin: RejoinTracker,
+    pub upgrade: UpgradeHold,
     pub store_tick: LastTick,
 }
 
 impl NodeStatus {
-    pub fn state(&self) -> State {
+    pub fn state(&self) -> NodeState {
         if self.is_stopping() {
-            State::Stopping
-        } else if let Some(why) = self.why_no_writes() {
-            State::Starting(why)
-        } else if self.is_cut_off() || self.closed_ports.load(Relaxed) > 0 {
+            NodeState::Stopping
+        } else if let Some(why) = self.why_writes_refused() {
+            NodeState::Starting(why)
+        } else if self.is_isolated() || self.closed_ports.load(Relaxed) > 0 {
             // A client that waits for a ready node must find all its ports open.
-            State::CutOff
+            NodeState::Isolated
         } else if self.is_disk_full.load(Relaxed) {
-            State::DiskFull
+            NodeState::DiskFull
         } else {
-            State::Serving
+            NodeState::Serving
         }
     }
 
     /// Returns the `/ready` check that reports the node's state as a problem, or `None` if the state allows serving.
-    pub fn failed_check(&self) -> Option<Check> {
+    pub fn failed_check(&self) -> Option<ReadinessCheck> {
         let (name, trouble) = match self.state() {
-            State::Stopping => ("shutdown", "this node is shutting down".into()),
+            NodeState::Stopping => ("shutdown", "this node is shutting down".into()),
             // Do not fail readiness: the nodes that this one waits for may start only once it is ready, as with
             // `depends_on` in a Compose file.
-            State::Starting(why) if self.start_with_role.get().is_some() => {
-                return Some(Check { name: "replication", is_needed: false, trouble: Some(why) });
+            NodeState::Starting(why) if self.role_file_start_time.get().is_some() => {
+                return Some(ReadinessCheck { name: "replication", is_required: false, problem: Some(why) });
             }
-            State::Starting(why) => ("replication", why),
-            State::CutOff => ("shards", NO_SERVICE.into()),
-            State::DiskFull | State::Serving => return None,
+            NodeState::Starting(why) => ("replication", why),
+            NodeState::Isolated => ("shards", NO_SERVICE.into()),
+            NodeState::DiskFull | NodeState::Serving => return None,
         };
-        Some(Check { name, is_needed: true, trouble: Some(trouble) })
+        Some(ReadinessCheck { name, is_required: true, problem: Some(trouble) })
     }
 
     /// Locks and returns this node's state in a restore from volume snapshots.
-    pub fn restore(&self) -> MutexGuard<'_, Restore> {
+    pub fn restore(&self) -> MutexGuard<'_, NodeRestoreState> {
         lock(&self.restore)
     }
 
     /// Returns why the node is waiting for a restore, if it is. A waiting node runs neither its store nor Prophet.
-    pub fn why_restore_waits(&self) -> Option<String> {
-        self.restore().wait.as_ref().map(Wait::why)
+    pub fn why_waiting_for_restore(&self) -> Option<String> {
+        self.restore().wait.as_ref().map(RestoreWait::wait_reason)
     }
 
     pub fn begin_shutdown(&self) {
@@ -153,56 +153,56 @@ impl NodeStatus {
 
     /// Starts rejecting writes because the new cluster is not replicated yet. `lack` describes what is missing.
     pub fn refuse_writes(&self, lack: &str) {
-        *lock(&self.why_no_writes) = Some(format!("the cluster takes writes once it is replicated, and {lack}"));
+        *lock(&self.why_writes_refused) = Some(format!("the cluster takes writes once it is replicated, and {lack}"));
         self.is_starting.store(true, Relaxed);
     }
 
     /// Makes [`Self::refuse_writes`] apply to reads too. A node without a peer list may have bootstrapped a second
     /// cluster after losing its data directory, and would then report every key as missing.
     pub fn refuse_reads_too(&self, start: Instant) {
-        self.start_with_role.get_or_init(|| start);
+        self.role_file_start_time.get_or_init(|| start);
     }
 
     /// Returns the node's start time if it currently rejects reads as well as writes.
     #[inline]
-    pub fn serves_no_key_since(&self) -> Option<Instant> {
-        if self.is_starting.load(Relaxed) { self.start_with_role.get().copied() } else { None }
+    pub fn refusing_reads_since(&self) -> Option<Instant> {
+        if self.is_starting.load(Relaxed) { self.role_file_start_time.get().copied() } else { None }
     }
 
     /// Starts accepting writes.
-    pub fn take_writes(&self) {
-        *lock(&self.why_no_writes) = None;
+    pub fn accept_writes(&self) {
+        *lock(&self.why_writes_refused) = None;
         self.is_starting.store(false, Relaxed);
     }
 
     /// Returns why writes are rejected, or `None` if they are accepted.
     #[inline]
-    pub fn why_no_writes(&self) -> Option<String> {
-        if self.is_starting.load(Relaxed) { lock(&self.why_no_writes).clone() } else { None }
+    pub fn why_writes_refused(&self) -> Option<String> {
+        if self.is_starting.load(Relaxed) { lock(&self.why_writes_refused).clone() } else { None }
     }
 
-    pub fn set_cut_off(&self, is_cut_off: bool) {
-        self.is_cut_off.store(is_cut_off, Relaxed);
-        self.contact_changed.notify_waiters();
+    pub fn set_isolated(&self, is_cut_off: bool) {
+        self.is_isolated.store(is_cut_off, Relaxed);
+        self.isolation_changed.notify_waiters();
     }
 
     /// Waits until the node is isolated if `wanted` is true, or until it is no longer isolated otherwise.
-    pub async fn until_cut_off(&self, wanted: bool) {
+    pub async fn wait_for_isolation_state(&self, wanted: bool) {
         loop {
             // Register for the notification before checking the flag, so that no change is missed.
-            let changed = self.contact_changed.notified();
-            if self.is_cut_off() == wanted {
+            let changed = self.isolation_changed.notified();
+            if self.is_isolated() == wanted {
                 return;
             }
             changed.await;
         }
     }
 
-    pub fn note_etcd_is_served(&self) {
+    pub fn record_etcd_is_served(&self) {
         self.etcd_is_served.notify_one();
     }
 
-    /// Waits until [`Self::note_etcd_is_served`] has been called. Wakes only one waiter.
+    /// Waits until [`Self::record_etcd_is_served`] has been called. Wakes only one waiter.
     pub async fn until_etcd_is_served(&self) {
         self.etcd_is_served.notified().await;
     }
@@ -223,7 +223,7 @@ impl NodeStatus {
 
     /// Records that a shard has responded to a request.
     #[inline]
-    pub fn note_success(&self) {
+    pub fn record_success(&self) {
         // Load first: every request gets here, and unconditional stores would bounce the cache line between cores.
         if !self.has_served.load(Relaxed) {
             self.has_served.store(true, Relaxed);
@@ -231,7 +231,7 @@ impl NodeStatus {
     }
 
     /// Records that a valid request failed, or that its client gave up waiting.
-    pub fn note_failure(&self) {
+    pub fn record_failure(&self) {
         self.has_failed.store(true, Relaxed);
     }
 
@@ -249,8 +249,8 @@ impl NodeStatus {
         self.is_disk_full.store(is_full, Relaxed);
     }
 
-    pub fn is_cut_off(&self) -> bool {
-        self.is_cut_off.load(Relaxed)
+    pub fn is_isolated(&self) -> bool {
+        self.is_isolated.load(Relaxed)
     }
 
     pub fn set_other_clusters(&self, others: Option<OtherClusters>) {
@@ -263,13 +263,17 @@ impl NodeStatus {
 
     /// Returns the `/ready` check that reports peers from other clusters, if there are any. Clients of one service
     /// would get inconsistent responses from them.
-    pub fn check_peers(&self) -> Option<Check> {
-        let OtherClusters { what, are_most } = self.other_clusters()?;
-        Some(Check { name: "peers", is_needed: are_most, trouble: Some(format!("{what}; {JOIN_CLUSTERS}")) })
+    pub fn check_peers(&self) -> Option<ReadinessCheck> {
+        let OtherClusters { description, are_majority } = self.other_clusters()?;
+        Some(ReadinessCheck {
+            name: "peers",
+            is_required: are_majority,
+            problem: Some(format!("{description}; {MULTIPLE_CLUSTERS_HELP}")),
+        })
     }
 
     /// Sets the reason that clients are given while the node has not joined its cluster.
-    pub fn explain_wait(&self, why: &str) {
+    pub fn set_why_not_joined(&self, why: &str) {
         *lock(&self.why_not_joined) = Some(why.into());
     }
 
@@ -277,15 +281,15 @@ impl NodeStatus {
     pub fn why_not_joined(&self) -> Arc<str> {
         let why = lock(&self.why_not_joined).clone();
         let why = why.unwrap_or_else(|| "its folder is new, and it waits for a majority of Prophet".into());
-        match self.doubts() {
+        match self.startup_warnings() {
             Some(doubts) => format!("{why}; {doubts}").into(),
             None => why,
         }
     }
 
     /// Sets or clears the warning about a likely startup mistake for `topic`. Returns whether it changed.
-    pub fn doubt(&self, topic: &'static str, doubt: Option<&str>) -> bool {
-        let mut doubts = lock(&self.doubts);
+    pub fn set_startup_warning(&self, topic: &'static str, doubt: Option<&str>) -> bool {
+        let mut doubts = lock(&self.startup_warnings);
         let before = match doubt {
             Some(doubt) => doubts.insert(topic, doubt.to_owned()),
             None => doubts.remove(topic),
@@ -294,8 +298,8 @@ impl NodeStatus {
     }
 
     /// Returns all startup warnings in one message. Each includes its remedy.
-    pub fn doubts(&self) -> Option<String> {
-        let doubts: Vec<_> = lock(&self.doubts).values().cloned().collect();
+    pub fn startup_warnings(&self) -> Option<String> {
+        let doubts: Vec<_> = lock(&self.startup_warnings).values().cloned().collect();
         (!doubts.is_empty()).then(|| doubts.join("; "))
     }
 }

@@ -16,57 +16,57 @@ use std::{
 
 use tokio::sync::Notify;
 
-use super::Check;
+use super::ReadinessCheck;
 use crate::{
     env::{Env, within},
     mutex::lock,
 };
 
 /// How long a readiness request waits for the next evaluation. A kubelet's probe times out after one second by default.
-const LOOK_TIMEOUT: Duration = Duration::from_millis(700);
+const EVALUATION_TIMEOUT: Duration = Duration::from_millis(700);
 
 /// Whether the node has rejoined its cluster, according to the latest evaluation.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) enum Rejoined {
+pub(crate) enum RejoinStatus {
     #[default]
     Unknown,
     /// The node has not rejoined yet, for the given reason.
-    No(String),
+    NotYet(String),
     /// The node has not rejoined yet, for the given reason, but neither has any other. It reports ready, so that one
     /// node serves.
-    StandsIn(String),
-    Yes,
+    ReadyAsFallback(String),
+    HasRejoined,
 }
 
 /// Tracks whether the node has rejoined its cluster, and lets readiness requests trigger an evaluation.
 #[derive(Default)]
-pub(crate) struct Rejoin {
-    state: Mutex<Rejoined>,
-    looked: Notify,
-    wanted: Notify,
+pub(crate) struct RejoinTracker {
+    state: Mutex<RejoinStatus>,
+    evaluated: Notify,
+    evaluation_requested: Notify,
     is_out_of_service: AtomicBool,
 }
 
-impl Rejoin {
+impl RejoinTracker {
     /// Returns the check that `/ready?strict=true` adds, or `None` unless the node `is_ready` according to the other
     /// checks.
-    pub async fn check(&self, env: &impl Env, is_ready: bool) -> Option<Check> {
+    pub async fn check(&self, env: &impl Env, is_ready: bool) -> Option<ReadinessCheck> {
         self.is_out_of_service.store(!is_ready, Relaxed);
         if !is_ready {
             return None;
         }
-        let looked = self.looked.notified();
-        if *lock(&self.state) != Rejoined::Yes {
-            self.wanted.notify_one();
-            within(env, LOOK_TIMEOUT, looked).await;
+        let looked = self.evaluated.notified();
+        if *lock(&self.state) != RejoinStatus::HasRejoined {
+            self.evaluation_requested.notify_one();
+            within(env, EVALUATION_TIMEOUT, looked).await;
         }
-        let (is_needed, trouble) = match lock(&self.state).clone() {
-            Rejoined::Unknown => (true, Some("this node has not heard from its peers yet".into())),
-            Rejoined::No(why) => (true, Some(why)),
-            Rejoined::StandsIn(why) => (false, Some(why)),
-            Rejoined::Yes => (true, None),
+        let (is_required, problem) = match lock(&self.state).clone() {
+            RejoinStatus::Unknown => (true, Some("this node has not heard from its peers yet".into())),
+            RejoinStatus::NotYet(why) => (true, Some(why)),
+            RejoinStatus::ReadyAsFallback(why) => (false, Some(why)),
+            RejoinStatus::HasRejoined => (true, None),
         };
-        Some(Check { name: "rejoined", is_needed, trouble })
+        Some(ReadinessCheck { name: "rejoined", is_required, problem })
     }
 
     /// Returns whether the last strict readiness request found this node failing the basic checks. Another node may
@@ -76,20 +76,20 @@ impl Rejoin {
     }
 
     /// Waits until a readiness request needs another evaluation.
-    pub async fn wanted(&self) {
-        self.wanted.notified().await;
+    pub async fn evaluation_requested(&self) {
+        self.evaluation_requested.notified().await;
     }
 
-    pub fn set(&self, rejoined: Rejoined) {
+    pub fn set(&self, rejoined: RejoinStatus) {
         *lock(&self.state) = rejoined;
-        self.looked.notify_waiters();
+        self.evaluated.notify_waiters();
     }
 
     /// Returns why the node had not rejoined at the last evaluation.
-    pub fn lack(&self) -> Option<String> {
+    pub fn why_not_rejoined(&self) -> Option<String> {
         match &*lock(&self.state) {
-            Rejoined::No(why) | Rejoined::StandsIn(why) => Some(why.clone()),
-            Rejoined::Unknown | Rejoined::Yes => None,
+            RejoinStatus::NotYet(why) | RejoinStatus::ReadyAsFallback(why) => Some(why.clone()),
+            RejoinStatus::Unknown | RejoinStatus::HasRejoined => None,
         }
     }
 }

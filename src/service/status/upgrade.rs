@@ -11,30 +11,33 @@ use crate::{log, mutex::lock, planted, probe::probe, types::ClusterVersion, wire
 
 /// Whether this node holds an upgrade open or is finishing it. Not persisted: a restart reads the configuration again.
 #[derive(Default)]
-pub(crate) struct Upgrade(Mutex<State>);
+pub(crate) struct UpgradeHold(Mutex<UpgradeHoldState>);
 
 #[derive(Default)]
-struct State {
+struct UpgradeHoldState {
     build: ClusterVersion,
-    phase: Phase,
+    phase: UpgradeHoldPhase,
 }
 
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
-enum Phase {
+enum UpgradeHoldPhase {
     /// The node does not hold the upgrade, and reports its real build.
     #[default]
-    Open,
+    NotHolding,
     /// The node reports the current cluster version as its build, which keeps Prophet from raising the version.
     Holding,
     /// The node reports its real build, and asks the other nodes to release their holds.
     Finishing,
 }
 
-impl Upgrade {
+impl UpgradeHold {
     /// Initializes the state at startup, with the node's `build` and whether it `holds` the upgrade.
     pub fn begin(&self, build: ClusterVersion, holds: bool) {
         planted!(IgnoreHold, let holds = false);
-        *lock(&self.0) = State { build, phase: if holds { Phase::Holding } else { Phase::Open } };
+        *lock(&self.0) = UpgradeHoldState {
+            build,
+            phase: if holds { UpgradeHoldPhase::Holding } else { UpgradeHoldPhase::NotHolding },
+        };
     }
 
     /// Returns the newest cluster version that this node supports.
@@ -45,37 +48,39 @@ impl Upgrade {
     /// Finishes the upgrade at an administrator's request. The node's heartbeats then ask all others to release their
     /// holds.
     pub fn finish(&self) {
-        lock(&self.0).phase = Phase::Finishing;
+        lock(&self.0).phase = UpgradeHoldPhase::Finishing;
     }
 
     /// Returns whether an administrator has asked this node to finish the upgrade.
     pub fn is_finishing(&self) -> bool {
-        lock(&self.0).phase == Phase::Finishing
+        lock(&self.0).phase == UpgradeHoldPhase::Finishing
     }
 
     /// Adjusts this node's heartbeat `info` to hold or finish the upgrade. `version` is the current cluster version.
-    pub fn mark(&self, info: &mut StoreInfo, version: ClusterVersion) {
-        let State { build, phase } = *lock(&self.0);
+    pub fn adjust_heartbeat(&self, info: &mut StoreInfo, version: ClusterVersion) {
+        let UpgradeHoldState { build, phase } = *lock(&self.0);
         // A data directory that was already upgraded cannot be downgraded, so report at least its version.
-        let kept = version.max(info.folder);
+        let kept = version.max(info.data_dir_version);
         match phase {
-            Phase::Holding if kept < build => {
+            UpgradeHoldPhase::Holding if kept < build => {
                 info.build = kept;
                 info.held_build = Some(build);
             }
-            Phase::Finishing if version < build => info.finishes_upgrade = Some(build),
+            UpgradeHoldPhase::Finishing if version < build => info.upgrade_target = Some(build),
             _ => {}
         }
     }
 
     /// Releases this node's hold if one of `stores`, from Prophet's heartbeat response, is finishing the upgrade.
-    pub fn hear(&self, stores: &[StoreInfo]) {
+    pub fn on_heartbeat_response(&self, stores: &[StoreInfo]) {
         let mut state = lock(&self.0);
-        let finishes = |store: &StoreInfo| store.finishes_upgrade == Some(state.build);
-        if state.phase == Phase::Holding && stores.iter().any(|store| !store.state.is_gone() && finishes(store)) {
+        let finishes = |store: &StoreInfo| store.upgrade_target == Some(state.build);
+        if state.phase == UpgradeHoldPhase::Holding
+            && stores.iter().any(|store| !store.state.is_gone() && finishes(store))
+        {
             probe!(Upgrades, "a node ends its hold of an upgrade");
             log::info!("an administrator finishes the upgrade: this node holds it no longer");
-            state.phase = Phase::Open;
+            state.phase = UpgradeHoldPhase::NotHolding;
         }
     }
 }

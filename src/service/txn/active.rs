@@ -15,25 +15,25 @@ use crate::{
 
 /// The transaction attempts that this node is coordinating.
 #[derive(Default)]
-pub(super) struct ActiveTries {
+pub(super) struct ActiveAttempts {
     pub incarnation: Incarnation,
     last_number: u64,
     /// The numbers of the attempts in progress.
-    working: BTreeSet<u64>,
+    in_progress: BTreeSet<u64>,
 }
 
-impl ActiveTries {
+impl ActiveAttempts {
     /// Issues an id like [`Self::issue`], for an attempt that takes locks. The attempt stays active until
     /// [`Self::end`].
     pub fn begin<T>(
         &mut self,
         store: StoreId,
         keys: &[(Bytes, T)],
-        place: usize,
+        index: usize,
         primary_bytes_max: usize,
     ) -> LockOwner {
-        let owner = self.issue(store, keys, place, primary_bytes_max);
-        assert!(self.working.insert(owner.id.number), "the number of a try is issued once");
+        let owner = self.issue(store, keys, index, primary_bytes_max);
+        assert!(self.in_progress.insert(owner.id.number), "the number of a try is issued once");
         owner
     }
 
@@ -43,14 +43,14 @@ impl ActiveTries {
         &mut self,
         store: StoreId,
         keys: &[(Bytes, T)],
-        place: usize,
+        index: usize,
         primary_bytes_max: usize,
     ) -> LockOwner {
-        let (followed, _) = &keys[place];
+        let (followed, _) = &keys[index];
         loop {
             self.last_number += 1;
             let id = TxnId { number: self.last_number, store, incarnation: self.incarnation };
-            invariant!(self.working.last() < Some(&id.number), "the number of try {id} goes back");
+            invariant!(self.in_progress.last() < Some(&id.number), "the number of try {id} goes back");
             // The zero byte keeps the primary lock in the key's shard. Without it, a shard boundary at `count 2` would
             // separate the key `count` from its primary locks.
             let name = format!("\0!txn.{id}");
@@ -63,23 +63,23 @@ impl ActiveTries {
     }
 
     /// Ensures that later attempts get numbers above `fence`.
-    pub fn pass_fence(&mut self, fence: u64) {
+    pub fn advance_past_fence(&mut self, fence: u64) {
         self.last_number = self.last_number.max(fence);
     }
 
     /// Marks an attempt as finished, after which any node may resolve the locks that it has left behind.
     pub fn end(&mut self, number: u64) {
-        let was_active = self.working.remove(&number);
+        let was_active = self.in_progress.remove(&number);
         invariant!(was_active, "try {number} ends twice");
     }
 
     pub fn count(&self) -> usize {
-        self.working.len()
+        self.in_progress.len()
     }
 
     /// Returns whether the attempt `id` was started by this incarnation of `store` and is still in progress.
     pub fn contains(&self, store: StoreId, id: TxnId) -> bool {
-        (id.store, id.incarnation) == (store, self.incarnation) && self.working.contains(&id.number)
+        (id.store, id.incarnation) == (store, self.incarnation) && self.in_progress.contains(&id.number)
     }
 }
 
@@ -91,8 +91,8 @@ mod tests {
     const KEY: (Bytes, ()) = (Bytes::from_static(b"k"), ());
 
     #[test]
-    fn a_try_is_active_in_its_own_incarnation_until_it_ends() {
-        let mut active = ActiveTries::default();
+    fn attempt_is_active_in_its_incarnation_until_it_ends() {
+        let mut active = ActiveAttempts::default();
         let id = active.begin(STORE, &[KEY], 0, 100).id;
         assert!(active.contains(STORE, id));
         assert!(!active.contains(StoreId(2), id));
@@ -102,18 +102,18 @@ mod tests {
     }
 
     #[test]
-    fn no_text_lies_between_a_key_and_its_primary_lock() {
-        let primary = ActiveTries::default().begin(STORE, &[KEY], 0, 100).primary;
+    fn primary_key_sorts_directly_after_its_key() {
+        let primary = ActiveAttempts::default().begin(STORE, &[KEY], 0, 100).primary;
         assert!(primary > "k" && primary < "k\x01", "{primary:?}");
     }
 
     #[test]
-    fn numbers_pass_fences_and_primary_locks_that_are_keys() {
-        let first_primary = ActiveTries::default().begin(STORE, &[KEY], 0, 100).primary;
-        let mut active = ActiveTries::default();
+    fn numbers_skip_fences_and_colliding_primary_keys() {
+        let first_primary = ActiveAttempts::default().begin(STORE, &[KEY], 0, 100).primary;
+        let mut active = ActiveAttempts::default();
         assert_eq!(active.begin(STORE, &[KEY, (first_primary, ())], 0, 100).id.number, 2);
-        active.pass_fence(9);
-        active.pass_fence(4);
+        active.advance_past_fence(9);
+        active.advance_past_fence(4);
         assert_eq!(active.begin(STORE, &[KEY], 0, 100).id.number, 10);
     }
 }

@@ -18,10 +18,10 @@ const HALF_LIFE_USES: usize = 1024;
 /// How many times more accesses a key in a later shard needs before that shard commits instead of the first. Without
 /// this margin, nodes with slightly different counts would commit identical transactions in different shards, and those
 /// would all conflict.
-const FACTOR: Threshold<u32> = threshold!("hot-key-factor", 2);
+const HOT_KEY_FACTOR: Threshold<u32> = threshold!("hot-key-factor", 2);
 /// The number of accesses added to the count of the preferred shard, so that random variation at low counts does not
 /// make another key look hot.
-const HEAD_START: u32 = 2;
+const PREFERRED_SHARD_BIAS: u32 = 2;
 
 /// Approximate counts of recent key accesses by this node's multi-shard transactions.
 pub(super) struct HotKeys {
@@ -38,15 +38,15 @@ impl Default for HotKeys {
 impl HotKeys {
     /// Counts an access to each of `keys`, and returns the shard that should commit the transaction. Each of `shards`
     /// is an index range in `keys`.
-    pub fn choose<K: AsRef<[u8]>, T>(&mut self, keys: &[(K, T)], shards: &[Range<usize>]) -> Range<usize> {
+    pub fn choose_commit_shard<K: AsRef<[u8]>, T>(&mut self, keys: &[(K, T)], shards: &[Range<usize>]) -> Range<usize> {
         let mut heat = |shard: &Range<usize>| {
-            keys[shard.clone()].iter().map(|(key, _)| self.count(key.as_ref())).max().unwrap_or_default()
+            keys[shard.clone()].iter().map(|(key, _)| self.record_access(key.as_ref())).max().unwrap_or_default()
         };
         let (first, later) = shards.split_first().expect("a transaction has a key");
         let mut hottest = (first, heat(first));
         for shard in later {
             let uses = heat(shard);
-            if uses > FACTOR.get() * (hottest.1 + HEAD_START) {
+            if uses > HOT_KEY_FACTOR.get() * (hottest.1 + PREFERRED_SHARD_BIAS) {
                 hottest = (shard, uses);
             }
         }
@@ -54,7 +54,7 @@ impl HotKeys {
     }
 
     /// Counts an access to `key`, and returns its recent access count.
-    fn count(&mut self, key: &[u8]) -> u32 {
+    fn record_access(&mut self, key: &[u8]) -> u32 {
         self.uses += 1;
         if self.uses.is_multiple_of(HALF_LIFE_USES) {
             self.counters.iter_mut().for_each(|counter| *counter /= 2);
@@ -73,19 +73,20 @@ mod tests {
 
     /// Runs 5,000 transactions with three keys in three shards, and returns the shards chosen for the last 100, without
     /// consecutive duplicates.
-    fn chosen(hot_keys: &mut HotKeys, keys: impl Fn(usize) -> [String; 3]) -> Vec<usize> {
-        let choose = |number| hot_keys.choose(&keys(number).map(|key| (key, ())), &[0..1, 1..2, 2..3]).start;
+    fn chosen_shards(hot_keys: &mut HotKeys, keys: impl Fn(usize) -> [String; 3]) -> Vec<usize> {
+        let choose =
+            |number| hot_keys.choose_commit_shard(&keys(number).map(|key| (key, ())), &[0..1, 1..2, 2..3]).start;
         let mut last = Vec::from_iter((0..5000).map(choose)).split_off(4900);
         last.dedup();
         last
     }
 
     #[test]
-    fn the_hot_key_commits_wherever_it_sorts_and_the_first_of_equal_ones() {
+    fn hottest_shard_commits_and_ties_go_to_the_first() {
         let hot_keys = &mut HotKeys::default();
-        assert_eq!(chosen(hot_keys, |n| [format!("a{n}"), format!("m{n}"), format!("z{n}")]), [0]);
-        assert_eq!(chosen(hot_keys, |n| [format!("a{n}"), format!("m{n}"), "z".into()]), [2]);
-        assert_eq!(chosen(hot_keys, |n| [format!("a{}", n % 20), "m".into(), "z".into()]), [1]);
-        assert_eq!(chosen(hot_keys, |_| ["a", "m", "z"].map(String::from)), [0]);
+        assert_eq!(chosen_shards(hot_keys, |n| [format!("a{n}"), format!("m{n}"), format!("z{n}")]), [0]);
+        assert_eq!(chosen_shards(hot_keys, |n| [format!("a{n}"), format!("m{n}"), "z".into()]), [2]);
+        assert_eq!(chosen_shards(hot_keys, |n| [format!("a{}", n % 20), "m".into(), "z".into()]), [1]);
+        assert_eq!(chosen_shards(hot_keys, |_| ["a", "m", "z"].map(String::from)), [0]);
     }
 }

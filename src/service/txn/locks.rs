@@ -6,47 +6,50 @@ use bytes::Bytes;
 
 use super::{
     Transactions,
-    gather::{Taken, Wanted},
+    gather::{LockPlan, LockedAttempt},
 };
 use crate::{
     env::Env,
     error::Error,
     types::Instant,
-    wire::{Change, Effect, KeyUse, Seen},
+    wire::{Change, Effect, KeyUse, ObservedKey},
 };
 
 /// The locks that a transaction holds. Dropping this value releases them.
-pub(crate) struct Locks {
-    taken: Taken,
+pub(crate) struct HeldLocks {
+    locked: LockedAttempt,
     uses: Vec<(Bytes, KeyUse)>,
     /// The state of the keys when they were locked. It must not be revealed to a client until the commit has succeeded.
-    pub seen: BTreeMap<Bytes, Seen>,
+    pub seen: BTreeMap<Bytes, ObservedKey>,
     /// When the last key was locked.
-    since: Instant,
+    locked_at: Instant,
 }
 
 impl<E: Env> Transactions<E> {
     /// Locks and reads sorted keys, waiting for any that other transactions have locked.
-    pub async fn lock(&self, uses: Vec<(Bytes, KeyUse)>, deadline: Instant) -> Result<Locks, Error> {
+    pub async fn lock(&self, uses: Vec<(Bytes, KeyUse)>, deadline: Instant) -> Result<HeldLocks, Error> {
         let may_grow = uses.iter().any(|(_, key_use)| key_use.may_write);
-        let (taken, seen) = self.take_once(Wanted { uses: &uses, id: None, may_grow, waits: false, deadline }).await?;
+        let (locked, seen) = self
+            .lock_all_without_id(LockPlan { uses: &uses, id: None, may_grow, waits_for_locks: false, deadline })
+            .await?;
         let seen = uses.iter().map(|(key, _)| key.clone()).zip(seen).collect();
-        Ok(Locks { taken, uses, seen, since: self.router.env().now() })
+        Ok(HeldLocks { locked, uses, seen, locked_at: self.router.env().now() })
     }
 
     /// Commits `changes` and releases all locks. Success also proves that the locks were held until now. TTLs are
-    /// measured from when [`Locks::seen`] was read, so that a slow script does not extend a TTL that it copies.
-    pub async fn commit(&self, locks: Locks, mut changes: BTreeMap<Bytes, Change>) -> Result<(), Error> {
-        let Locks { taken, uses, seen, since } = locks;
-        let passed = self.router.env().now().since(since).as_millis() as u64;
+    /// measured from when [`HeldLocks::seen`] was read, so that a slow script does not extend a TTL that it copies.
+    pub async fn commit(&self, locks: HeldLocks, mut changes: BTreeMap<Bytes, Change>) -> Result<(), Error> {
+        let HeldLocks { locked, uses, seen, locked_at } = locks;
+        let passed = self.router.env().now().since(locked_at).as_millis() as u64;
         let settlements = uses.into_iter().zip(seen.into_values()).map(|((key, key_use), seen)| {
-            let change = key_use.may_write.then(|| changes.remove(&key)).flatten().map(|change| change.after(passed));
+            let change =
+                key_use.may_write.then(|| changes.remove(&key)).flatten().map(|change| change.after_elapsed(passed));
             (key, change.map(|change| Effect::of(seen.revision, change)))
         });
         let settlements = settlements.collect();
         if !changes.is_empty() {
             return Err(Error::invalid("a transaction writes a key that it has not locked for that"));
         }
-        self.end(taken, settlements).await
+        self.commit_or_fail(locked, settlements).await
     }
 }

@@ -38,54 +38,54 @@ use crate::{
 };
 
 use self::{
-    active::ActiveTries,
+    active::ActiveAttempts,
     hot_keys::HotKeys,
     overdue::OverdueLocks,
     settle::Settler,
-    stalls::Stalls,
-    strategy::{Situation, Strategy},
+    stalls::StallDetector,
+    strategy::{CommitStrategy, StrategyInputs},
 };
-pub(crate) use self::{gather::Looked, locks::Locks, strategy::Length};
+pub(crate) use self::{gather::UnlockedRead, locks::HeldLocks, strategy::CommitSizeLimit};
 
 /// A node's transaction coordinator. There must be exactly one per node, because it issues the transaction ids.
 pub(crate) struct Transactions<E: Env> {
     router: Router<E>,
     /// The attempts in progress. Shared with the settler, which removes each attempt after its cleanup.
-    active: Arc<Mutex<ActiveTries>>,
+    active: Arc<Mutex<ActiveAttempts>>,
     settler: Arc<Settler<E>>,
     overdue: Mutex<OverdueLocks>,
     hot_keys: Mutex<HotKeys>,
-    stalls: Stalls<E>,
+    stalls: StallDetector<E>,
     limits: Limits,
     /// The memory pool for responses, to which the values read by transactions are charged.
-    answers: Pool,
+    response_pool: Pool,
     metrics: Arc<Metrics>,
 }
 
 /// A validated program, together with the strategy chosen for committing it.
-pub(crate) struct Prepared {
+pub(crate) struct PreparedTxn {
     /// The program, wrapped in the command that runs it within a single shard.
     op: Arc<TxnOp>,
     id: Option<WriteId>,
-    strategy: Strategy,
-    /// The size limit for committing the program with one command in one of its shards. See [`Length`].
+    strategy: CommitStrategy,
+    /// The size limit for committing the program with one command in one of its shards. See [`CommitSizeLimit`].
     commit_bytes_max: u64,
     /// Whether the program is accepted on a disk that has only its reserved space left, as deletes are.
-    uses_reserve: bool,
+    uses_disk_reserve: bool,
     /// When the program was prepared. Time elapsed since then is deducted from TTLs with an absolute expiry.
     prepared_at: Instant,
 }
 
-impl Prepared {
+impl PreparedTxn {
     pub fn program(&self) -> &Program {
         self.op.program().expect("it was made of one")
     }
 
     /// Returns a copy that may use the reserved space of a full disk. The program must be small, or help to free space.
-    fn in_reserve(&self) -> Prepared {
+    fn using_disk_reserve(&self) -> PreparedTxn {
         // Force locking: a shard inspects a program's steps to see whether it needs space, but trusts the coordinator's
         // `may_grow` flag in a lock request.
-        Prepared { op: self.op.clone(), strategy: Strategy::LockAll, uses_reserve: true, ..*self }
+        PreparedTxn { op: self.op.clone(), strategy: CommitStrategy::LockAll, uses_disk_reserve: true, ..*self }
     }
 
     /// Returns the program's keys, possibly with duplicates.
@@ -95,17 +95,17 @@ impl Prepared {
 }
 
 impl<E: Env> Transactions<E> {
-    pub fn new(router: Router<E>, limits: &Limits, answers: Pool, metrics: Arc<Metrics>) -> Transactions<E> {
-        let active = Arc::<Mutex<ActiveTries>>::default();
+    pub fn new(router: Router<E>, limits: &Limits, response_pool: Pool, metrics: Arc<Metrics>) -> Transactions<E> {
+        let active = Arc::<Mutex<ActiveAttempts>>::default();
         Transactions {
             settler: Arc::new(Settler::new(router.clone(), active.clone())),
-            stalls: Stalls::new(router.clone()),
+            stalls: StallDetector::new(router.clone()),
             overdue: Mutex::default(),
             hot_keys: Mutex::default(),
             limits: limits.clone(),
             router,
             active,
-            answers,
+            response_pool,
             metrics,
         }
     }
@@ -120,45 +120,45 @@ impl<E: Env> Transactions<E> {
         &self,
         program: Program,
         id: Option<WriteId>,
-        length: Length,
+        length: CommitSizeLimit,
         check: impl FnOnce(&Program, &[(&Bytes, KeyUse)]) -> Result<(), Error>,
-    ) -> Result<Prepared, Error> {
+    ) -> Result<PreparedTxn, Error> {
         let commit_bytes_max = length.bytes_max(self.router.entry_bytes_max());
         let strategy = {
             let uses = program.sorted_uses();
             check(&program, &uses)?;
             let ends = uses.first().zip(uses.last());
             let committing_shard = || {
-                let shards = self.router.by_shard(&uses);
-                let may_be_any = !matches!(length, Length::Long);
+                let shards = self.router.group_by_shard(&uses);
+                let may_be_any = !matches!(length, CommitSizeLimit::Large);
                 match &shards[..] {
                     [] | [_] => None,
-                    _ if may_be_any => Some(lock(&self.hot_keys).choose(&uses, &shards)),
+                    _ if may_be_any => Some(lock(&self.hot_keys).choose_commit_shard(&uses, &shards)),
                     [first, ..] => Some(first.clone()),
                 }
             };
-            let situation = Situation {
+            let situation = StrategyInputs {
                 has_id: id.is_some(),
-                is_one_shard: ends.is_some_and(|((first, _), (last, _))| self.router.is_one_shard(first, last)),
+                is_one_shard: ends.is_some_and(|((first, _), (last, _))| self.router.are_in_same_shard(first, last)),
                 committing_shard,
                 commit_bytes_max,
             };
-            Strategy::choose(&program, &uses, situation)
+            CommitStrategy::choose(&program, &uses, situation)
         };
         let in_one_shard = id.map(|id| id.keeping_results(true));
-        Ok(Prepared {
+        Ok(PreparedTxn {
             op: Arc::new(TxnOp::Run(program, in_one_shard)),
             id,
             strategy,
             commit_bytes_max,
-            uses_reserve: false,
+            uses_disk_reserve: false,
             prepared_at: self.router.env().now(),
         })
     }
 
     /// Returns the number of attempts that this node is coordinating, settling or resolving.
-    pub fn unfinished(&self) -> usize {
-        lock(&self.active).count() + self.settler.queued() + lock(&self.overdue).claimed()
+    pub fn unfinished_count(&self) -> usize {
+        lock(&self.active).count() + self.settler.queued_count() + lock(&self.overdue).resolving_count()
     }
 
     /// Returns the deadline for a transaction that starts now.
@@ -167,12 +167,12 @@ impl<E: Env> Transactions<E> {
     }
 
     /// Returns an error if a value of `bytes` bytes exceeds the value size limit.
-    pub fn check_value(&self, bytes: usize) -> Result<(), Error> {
+    pub fn check_value_size(&self, bytes: usize) -> Result<(), Error> {
         Program::check_value(bytes, self.limits.value_bytes_max).map_err(Error::invalid)
     }
 
     /// Returns an error if `bytes` bytes of keys and values do not fit into one raft entry.
-    pub fn check_writes(&self, bytes: usize) -> Result<(), Error> {
+    pub fn check_write_size(&self, bytes: usize) -> Result<(), Error> {
         let max = self.router.entry_bytes_max();
         let why =
             || format!("a transaction has {bytes} bytes of keys and values; {max} are valid (raft.max-entry-bytes)");
@@ -181,6 +181,6 @@ impl<E: Env> Transactions<E> {
 }
 
 /// Returns the error for a response that does not match its request. The outcome is reported as unknown.
-fn unexpected() -> Error {
+fn unexpected_reply() -> Error {
     Error::unexpected_reply("a transaction").may_have_happened()
 }

@@ -6,17 +6,17 @@ use std::{sync::Arc, time::Duration};
 use bytes::Bytes;
 
 use super::{
-    Prepared, Transactions,
-    gather::{Looked, Wanted},
-    run::Short,
-    strategy::Strategy,
-    unexpected,
+    PreparedTxn, Transactions,
+    gather::{LockPlan, UnlockedRead},
+    run::FastPathOutcome,
+    strategy::CommitStrategy,
+    unexpected_reply,
 };
 use crate::{
     env::Env,
     error::Error,
     types::Instant,
-    wire::{StepResult, TxnAnswer, TxnOp},
+    wire::{StepResult, TxnOp, TxnReply},
 };
 
 /// The timeout for reading or locking the keys of a single attempt. It is short, so that the caller still has time for
@@ -25,41 +25,47 @@ const GATHER_TIMEOUT: Duration = Duration::from_millis(750);
 
 impl<E: Env> Transactions<E> {
     /// Reads sorted keys once, without locks. Fails if the values exceed `bytes_max` in total.
-    pub async fn look_once(&self, keys: &[(Bytes, bool)], bytes_max: usize) -> Result<Looked, Error> {
-        self.look(keys, false, bytes_max, self.gather_deadline()).await
+    pub async fn read_once(&self, keys: &[(Bytes, bool)], bytes_max: usize) -> Result<UnlockedRead, Error> {
+        self.read_unlocked(keys, false, bytes_max, self.gather_deadline()).await
     }
 
     /// Attempts a program once, and returns the results of the steps that were executed. The list is empty after a
     /// conflict or a failed condition. `is_stepwise` selects [`TxnOp::RunSteps`].
-    pub async fn run_once(&self, run: Prepared, is_stepwise: bool) -> Result<Vec<StepResult>, Error> {
+    pub async fn run_once(&self, run: PreparedTxn, is_stepwise: bool) -> Result<Vec<StepResult>, Error> {
         let ran = match &run.strategy {
-            Strategy::OneShard => {
+            CommitStrategy::OneShard => {
                 let op = match Arc::unwrap_or_clone(run.op) {
                     TxnOp::Run(program, _) if is_stepwise => TxnOp::RunSteps(program),
                     op => op,
                 };
-                match self.router.ask_shard(op, self.deadline()).await?.0 {
-                    TxnAnswer::Ran(ran) => ran,
-                    TxnAnswer::Conflict | TxnAnswer::Spans => return Ok(Vec::new()),
-                    _ => return Err(unexpected()),
+                match self.router.send_txn_op(op, self.deadline()).await?.0 {
+                    TxnReply::Evaluated(ran) => ran,
+                    TxnReply::Conflict | TxnReply::DoesNotFit => return Ok(Vec::new()),
+                    _ => return Err(unexpected_reply()),
                 }
             }
-            Strategy::ShardCommits(own) if !is_stepwise => {
+            CommitStrategy::FastPath(own) if !is_stepwise => {
                 let uses = run.program().keys();
                 let may_grow = !run.program().only_removes();
-                let wanted = Wanted { uses: &uses, id: None, may_grow, waits: false, deadline: self.gather_deadline() };
-                match Box::pin(self.commit_in_shard(&run, wanted, own, self.deadline())).await? {
-                    Short::Done(ran) => ran,
-                    Short::Conflict => {
-                        self.metrics.transaction("conflict");
+                let wanted = LockPlan {
+                    uses: &uses,
+                    id: None,
+                    may_grow,
+                    waits_for_locks: false,
+                    deadline: self.gather_deadline(),
+                };
+                match Box::pin(self.run_fast_path(&run, wanted, own, self.deadline())).await? {
+                    FastPathOutcome::Done(ran) => ran,
+                    FastPathOutcome::Conflict => {
+                        self.metrics.record_transaction_event("conflict");
                         return Ok(Vec::new());
                     }
-                    Short::TooLong => return Ok(Vec::new()),
+                    FastPathOutcome::TooLong => return Ok(Vec::new()),
                 }
             }
-            Strategy::ShardCommits(_) | Strategy::ReadOnly | Strategy::LockAll => return Ok(Vec::new()),
+            CommitStrategy::FastPath(_) | CommitStrategy::ReadOnly | CommitStrategy::LockAll => return Ok(Vec::new()),
         };
-        if ran.is_then { ran.results.ok_or_else(unexpected) } else { Ok(Vec::new()) }
+        if ran.conditions_held { ran.results.ok_or_else(unexpected_reply) } else { Ok(Vec::new()) }
     }
 
     fn gather_deadline(&self) -> Instant {

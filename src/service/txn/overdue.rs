@@ -18,19 +18,19 @@ use crate::{
 /// The maximum number of transactions that a node resolves concurrently. Further reports are dropped, and the store
 /// repeats them later.
 const RESOLVING_MAX: usize = 8192;
-/// The maximum number of concurrent lock resolution requests to one [`Target`].
-const AT_ONCE: Threshold<usize> = threshold!("overdue-questions", 256);
+/// The maximum number of concurrent lock resolution requests to one [`ResolverTarget`].
+const REQUESTS_PER_TARGET_MAX: Threshold<usize> = threshold!("overdue-questions", 256);
 /// The age at which a lock is reported to health checks. By then, requests waiting for its key would fail.
-const LONG_LOCK: Duration = Duration::from_secs(5);
+const LONG_LOCK_AGE: Duration = Duration::from_secs(5);
 /// How long a report stays valid. A lock that the store has not reported again by then is assumed to be released.
-const REPORT_LASTS: Duration = Duration::from_secs(1);
+const REPORT_TTL: Duration = Duration::from_secs(1);
 /// The maximum number of long-held locks that a node remembers.
 const LONG_LOCKS_MAX: usize = 256;
 
 /// The destination of a lock resolution request. Each destination has its own queue, so one that is down does not delay
 /// the others.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Target {
+pub(super) enum ResolverTarget {
     Coordinator(StoreId),
     /// The shard of the primary lock, if its route is known.
     PrimaryLock(Option<ShardId>),
@@ -41,9 +41,9 @@ pub(super) enum Target {
 pub(super) struct OverdueLocks {
     /// The transactions being resolved, each with its reported keys from all shards.
     resolving: BTreeMap<TxnId, BTreeSet<Bytes>>,
-    queues: BTreeMap<Target, Weak<Semaphore>>,
+    queues: BTreeMap<ResolverTarget, Weak<Semaphore>>,
     /// The coordinators whose latest status query got no response, each with the time at which that query failed.
-    unanswered: BTreeMap<StoreId, Instant>,
+    failed_queries: BTreeMap<StoreId, Instant>,
     /// The long-held locks to show in health checks, each with the time of its latest report.
     long_locks: BTreeMap<TxnId, (LongLock, Instant)>,
 }
@@ -51,8 +51,8 @@ pub(super) struct OverdueLocks {
 impl OverdueLocks {
     /// Records an overdue lock that the store has reported, and keeps it for health checks if it is old enough.
     pub fn report(&mut self, id: TxnId, lock: LongLock, now: Instant) {
-        self.long_locks.retain(|_, (_, reported)| now.since(*reported) < REPORT_LASTS);
-        if lock.age >= LONG_LOCK && self.long_locks.len() < LONG_LOCKS_MAX {
+        self.long_locks.retain(|_, (_, reported)| now.since(*reported) < REPORT_TTL);
+        if lock.age >= LONG_LOCK_AGE && self.long_locks.len() < LONG_LOCKS_MAX {
             self.long_locks.insert(id, (lock, now));
         }
     }
@@ -74,31 +74,31 @@ impl OverdueLocks {
     }
 
     /// Returns the semaphore that limits concurrent requests to `target`.
-    pub fn queue(&mut self, target: Target) -> Arc<Semaphore> {
+    pub fn queue(&mut self, target: ResolverTarget) -> Arc<Semaphore> {
         if let Some(queue) = self.queues.get(&target).and_then(Weak::upgrade) {
             return queue;
         }
         self.queues.retain(|_, queue| queue.strong_count() > 0);
-        let queue = Arc::new(Semaphore::new(AT_ONCE.get()));
+        let queue = Arc::new(Semaphore::new(REQUESTS_PER_TARGET_MAX.get()));
         self.queues.insert(target, Arc::downgrade(&queue));
         queue
     }
 
     /// Records whether a status query to `coordinator` got a response.
-    pub fn note_question(&mut self, coordinator: StoreId, is_answered: bool, now: Instant) {
+    pub fn record_query(&mut self, coordinator: StoreId, is_answered: bool, now: Instant) {
         match is_answered {
-            true => self.unanswered.remove(&coordinator),
-            false => self.unanswered.insert(coordinator, now),
+            true => self.failed_queries.remove(&coordinator),
+            false => self.failed_queries.insert(coordinator, now),
         };
     }
 
     /// Returns whether the latest status query to `coordinator` got no response, and failed after `time`.
-    pub fn is_silent_since(&self, coordinator: StoreId, time: Instant) -> bool {
-        self.unanswered.get(&coordinator).is_some_and(|ended| *ended > time)
+    pub fn is_unresponsive_since(&self, coordinator: StoreId, time: Instant) -> bool {
+        self.failed_queries.get(&coordinator).is_some_and(|ended| *ended > time)
     }
 
     /// Returns the number of transactions being resolved.
-    pub fn claimed(&self) -> usize {
+    pub fn resolving_count(&self) -> usize {
         self.resolving.len()
     }
 
@@ -108,7 +108,7 @@ impl OverdueLocks {
 
     /// Returns the long-held locks that the store is still reporting.
     pub fn long_locks(&self, now: Instant) -> Vec<LongLock> {
-        let lasting = self.long_locks.values().filter(|(_, reported)| now.since(*reported) < REPORT_LASTS);
+        let lasting = self.long_locks.values().filter(|(_, reported)| now.since(*reported) < REPORT_TTL);
         lasting.map(|(lock, _)| lock.clone()).collect()
     }
 }
@@ -119,7 +119,7 @@ mod tests {
     use crate::types::Incarnation;
 
     #[test]
-    fn one_task_gets_the_keys_of_all_shards() {
+    fn one_resolver_task_collects_the_keys_of_all_shards() {
         let id = TxnId { number: 1, store: StoreId(1), incarnation: Incarnation(1) };
         let mut overdue = OverdueLocks::default();
         assert_eq!(["z", "a", "z"].map(|key| overdue.begin_resolving(id, vec![key.into()])), [true, false, false]);
@@ -127,18 +127,21 @@ mod tests {
     }
 
     #[test]
-    fn one_timeout_ends_the_questions_that_were_queued_for_that_coordinator() {
+    fn one_timeout_fails_all_queries_queued_for_the_coordinator() {
         let (paused, other, at) = (StoreId(1), StoreId(2), |seconds| Instant::default() + Duration::from_secs(seconds));
         let mut overdue = OverdueLocks::default();
-        let queue = overdue.queue(Target::Coordinator(paused));
-        let _asking = queue.try_acquire_many(AT_ONCE.get() as u32).unwrap();
-        assert_eq!(overdue.queue(Target::Coordinator(paused)).available_permits(), 0);
-        assert_eq!(overdue.queue(Target::Coordinator(other)).available_permits(), AT_ONCE.get());
-        overdue.note_question(paused, false, at(2));
-        assert!(overdue.is_silent_since(paused, at(1)));
+        let queue = overdue.queue(ResolverTarget::Coordinator(paused));
+        let _asking = queue.try_acquire_many(REQUESTS_PER_TARGET_MAX.get() as u32).unwrap();
+        assert_eq!(overdue.queue(ResolverTarget::Coordinator(paused)).available_permits(), 0);
+        assert_eq!(
+            overdue.queue(ResolverTarget::Coordinator(other)).available_permits(),
+            REQUESTS_PER_TARGET_MAX.get()
+        );
+        overdue.record_query(paused, false, at(2));
+        assert!(overdue.is_unresponsive_since(paused, at(1)));
         // A query queued after the timeout is still sent, since the coordinator may have resumed.
-        assert!(!overdue.is_silent_since(paused, at(3)) && !overdue.is_silent_since(other, at(1)));
-        overdue.note_question(paused, true, at(4));
-        assert!(!overdue.is_silent_since(paused, at(1)));
+        assert!(!overdue.is_unresponsive_since(paused, at(3)) && !overdue.is_unresponsive_since(other, at(1)));
+        overdue.record_query(paused, true, at(4));
+        assert!(!overdue.is_unresponsive_since(paused, at(1)));
     }
 }

@@ -20,7 +20,7 @@ use bytes::Bytes;
 use futures_util::{FutureExt, StreamExt, stream};
 use tokio::sync::{mpsc, oneshot};
 
-use super::{active::ActiveTries, unexpected};
+use super::{active::ActiveAttempts, unexpected_reply};
 use crate::{
     buggify::buggify,
     env::Env,
@@ -31,22 +31,22 @@ use crate::{
     probe::probe,
     router::Router,
     threshold::{Threshold, threshold},
-    wire::{Change, KEYS_MAX, LockOwner, Settlements, TxnAnswer, TxnId, TxnOp, encoded_bytes},
+    wire::{Change, KEYS_MAX, LockOwner, Settlements, TxnId, TxnOp, TxnReply, encoded_bytes},
 };
 
 /// The maximum number of shards to which a transaction sends requests concurrently.
-pub(super) const SHARDS_AT_ONCE: Threshold<usize> = threshold!("transaction-shards", 64);
+pub(super) const CONCURRENT_SHARDS_MAX: Threshold<usize> = threshold!("transaction-shards", 64);
 /// How long the secondary writes of fast-path transactions wait for the node's next request, in order to share its disk
 /// sync. If they were sent immediately, that request would have to wait for their sync.
-const SETTLE_AFTER: Duration = Duration::from_millis(1);
+const SETTLE_BATCH_DELAY: Duration = Duration::from_millis(1);
 /// The maximum size in bytes of a command that settles several transactions.
-const SHARED_BYTES_MAX: Threshold<u64> = threshold!("shared-command-bytes", 64 << 10);
+const SETTLE_BATCH_BYTES_MAX: Threshold<u64> = threshold!("shared-command-bytes", 64 << 10);
 /// How long the primary locks of finished transactions are collected before one command removes them. No request waits
 /// for their removal.
-const FORGET_AFTER: Duration = Duration::from_millis(20);
+const PRIMARY_REMOVAL_DELAY: Duration = Duration::from_millis(20);
 
 /// The cleanup that remains after a transaction attempt.
-pub(super) enum End {
+pub(super) enum AttemptCleanup {
     /// The attempt has not committed and never will, so unlock these keys.
     Release(Vec<Bytes>),
     /// The outcome is unknown, so resolve these keys through the primary lock.
@@ -56,100 +56,109 @@ pub(super) enum End {
     Settle(Settlements, bool),
     /// The transaction has committed on the fast path, by [`TxnOp::Commit`]. Settling these keys may be batched with
     /// other transactions.
-    Short(Settlements),
+    SettleBatched(Settlements),
     /// The transaction has committed, its primary lock still exists, and the client is waiting for these writes. The
     /// sender is dropped when they have finished.
-    Awaited(Settlements, oneshot::Sender<()>),
+    SettleAndNotify(Settlements, oneshot::Sender<()>),
 }
 
 /// The channel through which finished attempts are handed over for cleanup. The receiving task runs as long as any
 /// sender exists.
-pub(super) type Ends = mpsc::UnboundedSender<(LockOwner, End)>;
+pub(super) type CleanupSender = mpsc::UnboundedSender<(LockOwner, AttemptCleanup)>;
 
 /// Performs the cleanup of this node's transaction attempts in the background.
 pub(super) struct Settler<E: Env> {
     router: Router<E>,
-    active: Arc<Mutex<ActiveTries>>,
-    ends: Mutex<Option<mpsc::WeakUnboundedSender<(LockOwner, End)>>>,
+    active: Arc<Mutex<ActiveAttempts>>,
+    cleanup_sender: Mutex<Option<mpsc::WeakUnboundedSender<(LockOwner, AttemptCleanup)>>>,
     /// The fast-path transactions waiting to be settled in a batch, each with its first unsettled key.
-    short: Mutex<Vec<(Bytes, (LockOwner, Settlements))>>,
+    pending_settlements: Mutex<Vec<(Bytes, (LockOwner, Settlements))>>,
     /// The primary locks waiting to be removed, whose transactions have been fully settled.
-    primaries: Mutex<Vec<(Bytes, TxnId)>>,
+    pending_primaries: Mutex<Vec<(Bytes, TxnId)>>,
 }
 
 impl<E: Env> Settler<E> {
-    pub fn new(router: Router<E>, active: Arc<Mutex<ActiveTries>>) -> Settler<E> {
-        Settler { router, active, ends: Mutex::default(), short: Mutex::default(), primaries: Mutex::default() }
+    pub fn new(router: Router<E>, active: Arc<Mutex<ActiveAttempts>>) -> Settler<E> {
+        Settler {
+            router,
+            active,
+            cleanup_sender: Mutex::default(),
+            pending_settlements: Mutex::default(),
+            pending_primaries: Mutex::default(),
+        }
     }
 
     /// Returns the number of transactions waiting for a batched command.
-    pub fn queued(&self) -> usize {
-        lock(&self.short).len() + lock(&self.primaries).len()
+    pub fn queued_count(&self) -> usize {
+        lock(&self.pending_settlements).len() + lock(&self.pending_primaries).len()
     }
 
     /// Returns the channel through which a new attempt submits its cleanup. Spawns the receiving task if none is
     /// running.
-    pub fn ends(self: &Arc<Self>) -> Ends {
-        let mut known = lock(&self.ends);
+    pub fn cleanup_sender(self: &Arc<Self>) -> CleanupSender {
+        let mut known = lock(&self.cleanup_sender);
         known.as_ref().and_then(|ends| ends.upgrade()).unwrap_or_else(|| {
             let ((ends, mut ended), settler) = (mpsc::unbounded_channel(), self.clone());
             *known = Some(ends.downgrade());
             self.router.env().spawn("ends of transactions", async move {
                 while let Some((owner, end)) = ended.recv().await {
-                    settler.begin_end(owner, end);
+                    settler.start_cleanup(owner, end);
                 }
             });
             ends
         })
     }
 
-    fn begin_end(self: &Arc<Self>, owner: LockOwner, end: End) {
+    fn start_cleanup(self: &Arc<Self>, owner: LockOwner, end: AttemptCleanup) {
         let is_shared = |keys: &Settlements| {
-            keys.first().zip(keys.last()).is_some_and(|((first, _), (last, _))| self.router.is_one_shard(first, last))
+            keys.first()
+                .zip(keys.last())
+                .is_some_and(|((first, _), (last, _))| self.router.are_in_same_shard(first, last))
         };
         match end {
-            End::Short(keys) if is_shared(&keys) => {
-                let mut short = lock(&self.short);
+            AttemptCleanup::SettleBatched(keys) if is_shared(&keys) => {
+                let mut short = lock(&self.pending_settlements);
                 short.push((keys[0].0.clone(), (owner, keys)));
                 if short.len() == 1 {
-                    self.router.env().spawn("end of a transaction", self.clone().end_short());
+                    self.router.env().spawn("end of a transaction", self.clone().settle_pending());
                 }
             }
-            end => self.router.env().spawn("end of a transaction", self.clone().end_alone(owner, end)),
+            end => self.router.env().spawn("end of a transaction", self.clone().clean_up(owner, end)),
         }
     }
 
-    async fn end_alone(self: Arc<Self>, owner: LockOwner, end: End) {
+    async fn clean_up(self: Arc<Self>, owner: LockOwner, end: AttemptCleanup) {
         // Ignore errors: the leaders of the locked keys will resolve the transaction.
         let _ = match end {
-            End::Release(keys) => self.settle(owner.id, released(keys)).await,
-            End::Resolve(keys) => self.resolve(&owner, keys).await.map(drop),
-            End::Settle(keys, has_primary) => self.finish(&owner, keys, has_primary).await,
-            End::Short(keys) => {
+            AttemptCleanup::Release(keys) => self.settle(owner.id, unlock_only(keys)).await,
+            AttemptCleanup::Resolve(keys) => self.resolve(&owner, keys).await.map(drop),
+            AttemptCleanup::Settle(keys, has_primary) => self.finish(&owner, keys, has_primary).await,
+            AttemptCleanup::SettleBatched(keys) => {
                 let has_primary = has_effects(&keys);
                 self.finish(&owner, keys, has_primary).await
             }
-            End::Awaited(keys, waiter) => {
+            AttemptCleanup::SettleAndNotify(keys, waiter) => {
                 let writes = self.settle(owner.id, keys).inspect(|_| drop(waiter));
-                self.forget_after(writes, vec![(owner.primary.clone(), owner.id)]).await
+                self.remove_primaries_after(writes, vec![(owner.primary.clone(), owner.id)]).await
             }
         };
         lock(&self.active).end(owner.id.number);
     }
 
     /// Waits briefly for the node's next request, then settles the queued fast-path transactions in batches per shard.
-    async fn end_short(self: Arc<Self>) {
-        self.router.piggyback().wait(self.router.env(), SETTLE_AFTER).await;
+    async fn settle_pending(self: Arc<Self>) {
+        self.router.piggyback().wait(self.router.env(), SETTLE_BATCH_DELAY).await;
         buggify!(E, Transactions, "txn-secondaries-late");
-        let mut all = std::mem::take(&mut *lock(&self.short));
+        let mut all = std::mem::take(&mut *lock(&self.pending_settlements));
         all.sort_by(|(a, _), (b, _)| a.cmp(b));
-        let (shards, mut all) = (self.router.by_shard(&all), all.into_iter().map(|(_, short)| short));
-        let bytes_max = SHARED_BYTES_MAX.get().min(self.router.entry_bytes_max() / 2) as usize;
-        let commands = shards.into_iter().flat_map(|shard| share(all.by_ref().take(shard.len()), bytes_max));
-        stream::iter(Vec::from_iter(commands)).for_each_concurrent(None, |shared| self.end_together(shared)).await;
+        let (shards, mut all) = (self.router.group_by_shard(&all), all.into_iter().map(|(_, short)| short));
+        let bytes_max = SETTLE_BATCH_BYTES_MAX.get().min(self.router.entry_bytes_max() / 2) as usize;
+        let commands =
+            shards.into_iter().flat_map(|shard| split_into_batches(all.by_ref().take(shard.len()), bytes_max));
+        stream::iter(Vec::from_iter(commands)).for_each_concurrent(None, |shared| self.settle_batch(shared)).await;
     }
 
-    async fn end_together(&self, shared: Vec<(LockOwner, Settlements)>) {
+    async fn settle_batch(&self, shared: Vec<(LockOwner, Settlements)>) {
         probe!(Transactions, shared.len() > 1, "several transactions are settled by one command");
         let numbers: Vec<_> = shared.iter().map(|(owner, _)| owner.id.number).collect();
         let (mut keys, mut primaries) = (Vec::with_capacity(shared.len()), Vec::with_capacity(shared.len()));
@@ -159,7 +168,7 @@ impl<E: Env> Settler<E> {
         }
         keys.sort_by(|(a, _), (b, _)| a.cmp(b));
         // Ignore errors: the leaders of the locked keys will resolve the transactions.
-        let _ = self.forget_after(self.release(&keys, TxnOp::SettleMany), primaries).await;
+        let _ = self.remove_primaries_after(self.release(&keys, TxnOp::SettleMany), primaries).await;
         let mut active = lock(&self.active);
         for number in numbers {
             active.end(number);
@@ -179,21 +188,21 @@ impl<E: Env> Settler<E> {
             while !part.is_empty() {
                 buggify!(E, Transactions, "txn-release-late");
                 let some = keys[part.clone()].iter().take(KEYS_MAX).cloned().collect();
-                match self.router.ask_shard(op(some), deadline).await? {
-                    (TxnAnswer::Settled(count), _) if (1..=part.len()).contains(&count) => part.start += count,
-                    _ => return Err(unexpected()),
+                match self.router.send_txn_op(op(some), deadline).await? {
+                    (TxnReply::Settled(count), _) if (1..=part.len()).contains(&count) => part.start += count,
+                    _ => return Err(unexpected_reply()),
                 }
             }
             Ok(())
         };
-        let parts = self.router.by_shard(keys);
+        let parts = self.router.group_by_shard(keys);
         if let [only] = &parts[..] {
             return release(only.clone()).await;
         }
         // Collect all results first, so that an error in one shard does not cancel the requests to the others.
         stream::iter(parts)
             .map(release)
-            .buffer_unordered(SHARDS_AT_ONCE.get())
+            .buffer_unordered(CONCURRENT_SHARDS_MAX.get())
             .collect::<Vec<_>>()
             .await
             .into_iter()
@@ -203,20 +212,20 @@ impl<E: Env> Settler<E> {
     /// Settles the keys of a committed transaction, and then removes its primary lock if it has one.
     async fn finish(&self, owner: &LockOwner, settlements: Settlements, has_primary: bool) -> Result<(), Error> {
         let primaries = Vec::from_iter(has_primary.then(|| (owner.primary.clone(), owner.id)));
-        self.forget_after(self.settle(owner.id, settlements), primaries).await
+        self.remove_primaries_after(self.settle(owner.id, settlements), primaries).await
     }
 
-    /// Awaits `writes` and, if they succeed, queues `primaries` for removal. The first caller to queue a primary lock
+    /// Awaits `writes` and, if they succeed, queues `pending_primaries` for removal. The first caller to queue a primary lock
     /// removes the whole batch.
-    async fn forget_after(
+    async fn remove_primaries_after(
         &self,
         writes: impl Future<Output = Result<(), Error>>,
         primaries: Vec<(Bytes, TxnId)>,
     ) -> Result<(), Error> {
-        planted!(AnchorFirst, self.forget(primaries.clone()).await?);
+        planted!(AnchorFirst, self.remove_primaries(primaries.clone()).await?);
         writes.await?;
         let is_first = !primaries.is_empty() && {
-            let mut waiting = lock(&self.primaries);
+            let mut waiting = lock(&self.pending_primaries);
             let is_first = waiting.is_empty();
             waiting.extend(primaries);
             is_first
@@ -224,13 +233,13 @@ impl<E: Env> Settler<E> {
         if !is_first {
             return Ok(());
         }
-        self.router.env().sleep(FORGET_AFTER).await;
+        self.router.env().sleep(PRIMARY_REMOVAL_DELAY).await;
         buggify!(E, Transactions, "txn-primary-removal-late");
-        let primaries = std::mem::take(&mut *lock(&self.primaries));
-        self.forget(primaries).await
+        let primaries = std::mem::take(&mut *lock(&self.pending_primaries));
+        self.remove_primaries(primaries).await
     }
 
-    async fn forget(&self, mut primaries: Vec<(Bytes, TxnId)>) -> Result<(), Error> {
+    async fn remove_primaries(&self, mut primaries: Vec<(Bytes, TxnId)>) -> Result<(), Error> {
         primaries.sort_unstable();
         primaries.dedup_by(|(a, _), (b, _)| a == b);
         self.release(&primaries, TxnOp::Forget).await
@@ -241,19 +250,22 @@ impl<E: Env> Settler<E> {
     pub async fn resolve(&self, owner: &LockOwner, mut keys: Vec<Bytes>) -> Result<bool, Error> {
         keys.retain(|key| *key != owner.primary);
         let deadline = self.router.env().now() + self.router.deadline();
-        match self.router.ask_shard(TxnOp::Resolve(owner.clone()), deadline).await?.0 {
-            TxnAnswer::NoPrimaryLock => self.settle(owner.id, released(keys)).await.map(|()| false),
-            TxnAnswer::Committed(effects) => {
-                let all: BTreeMap<_, _> = released(keys).into_iter().chain(effects).collect();
+        match self.router.send_txn_op(TxnOp::Resolve(owner.clone()), deadline).await?.0 {
+            TxnReply::NoPrimaryLock => self.settle(owner.id, unlock_only(keys)).await.map(|()| false),
+            TxnReply::Committed(effects) => {
+                let all: BTreeMap<_, _> = unlock_only(keys).into_iter().chain(effects).collect();
                 self.finish(owner, all.into_iter().collect(), true).await.map(|()| true)
             }
-            _ => Err(unexpected()),
+            _ => Err(unexpected_reply()),
         }
     }
 }
 
 /// Groups transactions into commands of at most `bytes_max` bytes. A larger transaction gets a command of its own.
-fn share(all: impl Iterator<Item = (LockOwner, Settlements)>, bytes_max: usize) -> Vec<Vec<(LockOwner, Settlements)>> {
+fn split_into_batches(
+    all: impl Iterator<Item = (LockOwner, Settlements)>,
+    bytes_max: usize,
+) -> Vec<Vec<(LockOwner, Settlements)>> {
     let (mut commands, mut sum) = (Vec::<Vec<_>>::new(), 0);
     for (owner, keys) in all {
         let bytes = encoded_bytes(&keys) + keys.len() * encoded_bytes(&owner.id);
@@ -281,7 +293,7 @@ pub(super) fn starts_ttl(settlements: &Settlements) -> bool {
     })
 }
 
-fn released(keys: impl IntoIterator<Item = Bytes>) -> Settlements {
+fn unlock_only(keys: impl IntoIterator<Item = Bytes>) -> Settlements {
     keys.into_iter().map(|key| (key, None)).collect()
 }
 
@@ -291,10 +303,10 @@ mod tests {
     use crate::types::{Incarnation, StoreId};
 
     #[test]
-    fn a_shared_command_has_whole_transactions_within_its_limit() {
+    fn batches_hold_whole_transactions_within_the_size_limit() {
         let id = TxnId { number: 1, store: StoreId(1), incarnation: Incarnation(1) };
-        let short = |bytes| (LockOwner { id, primary: Bytes::new() }, released([vec![0; bytes].into()]));
-        let commands = share([400, 400, 400, 2000, 10, 10].map(short).into_iter(), 1000);
+        let short = |bytes| (LockOwner { id, primary: Bytes::new() }, unlock_only([vec![0; bytes].into()]));
+        let commands = split_into_batches([400, 400, 400, 2000, 10, 10].map(short).into_iter(), 1000);
         assert_eq!(commands.iter().map(Vec::len).collect::<Vec<_>>(), [2, 1, 1, 2]);
     }
 }

@@ -16,7 +16,7 @@ use crate::{
 };
 
 /// The interval at which a pending lock request is checked for a stall.
-const CHECK_AFTER: Duration = Duration::from_millis(200);
+const STALL_CHECK_INTERVAL: Duration = Duration::from_millis(200);
 /// How long a shard may fail to respond before it is considered down.
 pub(super) const SHARD_TIMEOUT: Duration = Duration::from_millis(500);
 /// How long another transaction may hold a lock before it is considered stuck, which happens while the shard of its
@@ -24,26 +24,26 @@ pub(super) const SHARD_TIMEOUT: Duration = Duration::from_millis(500);
 const LOCK_TIMEOUT: Duration = Duration::from_millis(1200);
 /// How long a shard stays marked as down after a transaction last needed it. The mark must expire, since the shard may
 /// have been merged away.
-const REMEMBERED_FOR: Duration = Duration::from_secs(60);
+const DOWN_MARK_TTL: Duration = Duration::from_secs(60);
 /// The maximum number of shards marked as down.
-const SHARDS_MAX: usize = 4096;
+const DOWN_SHARDS_MAX: usize = 4096;
 
 /// Detects stalled lock requests, and tracks the shards that this node's transactions have found to be down.
-pub(super) struct Stalls<E: Env> {
+pub(super) struct StallDetector<E: Env> {
     router: Router<E>,
     /// The shards marked as down, each with the time at which a transaction last found it down.
-    down: Mutex<BTreeMap<ShardId, Instant>>,
+    down_shards: Mutex<BTreeMap<ShardId, Instant>>,
 }
 
-impl<E: Env> Stalls<E> {
-    pub(super) fn new(router: Router<E>) -> Stalls<E> {
-        Stalls { router, down: Mutex::default() }
+impl<E: Env> StallDetector<E> {
+    pub(super) fn new(router: Router<E>) -> StallDetector<E> {
+        StallDetector { router, down_shards: Mutex::default() }
     }
 
     /// Returns whether any shard is marked as down.
-    pub fn has_any(&self) -> bool {
-        let mut down = lock(&self.down);
-        while down.first_key_value().is_some_and(|(_, at)| self.router.env().now().since(*at) > REMEMBERED_FOR) {
+    pub fn has_down_shards(&self) -> bool {
+        let mut down = lock(&self.down_shards);
+        while down.first_key_value().is_some_and(|(_, at)| self.router.env().now().since(*at) > DOWN_MARK_TTL) {
             down.pop_first();
         }
         !down.is_empty()
@@ -51,31 +51,32 @@ impl<E: Env> Stalls<E> {
 
     /// Returns whether the shard of `key` is marked as down.
     pub fn is_down(&self, key: &[u8]) -> bool {
-        self.has_any() && self.router.shard_of(key).is_some_and(|shard| lock(&self.down).contains_key(&shard))
+        self.has_down_shards()
+            && self.router.shard_of(key).is_some_and(|shard| lock(&self.down_shards).contains_key(&shard))
     }
 
-    pub(super) fn note_down(&self, key: &[u8]) {
+    pub(super) fn mark_down(&self, key: &[u8]) {
         let Some(shard) = self.router.shard_of(key) else { return };
-        let mut down = lock(&self.down);
+        let mut down = lock(&self.down_shards);
         down.insert(shard, self.router.env().now());
-        if down.len() > SHARDS_MAX {
+        if down.len() > DOWN_SHARDS_MAX {
             down.pop_first();
         }
     }
 
     /// Monitors a lock request that starts at `key`, and returns only if that request has stalled. A simple timeout
     /// would not do: a request queued on a hot key is slow too, and must keep its position in the queue.
-    pub async fn detect(&self, key: &Bytes, deadline: Instant) {
+    pub async fn wait_until_stalled(&self, key: &Bytes, deadline: Instant) {
         let env = self.router.env();
         loop {
-            env.sleep(CHECK_AFTER).await;
-            if within(env, self.router.rpc().patience(SHARD_TIMEOUT), Box::pin(self.reach_leader(key, deadline)))
+            env.sleep(STALL_CHECK_INTERVAL).await;
+            if within(env, self.router.rpc().extend_timeout(SHARD_TIMEOUT), Box::pin(self.reach_leader(key, deadline)))
                 .await
                 .is_none()
             {
-                return self.note_down(key);
+                return self.mark_down(key);
             }
-            if within(env, self.router.rpc().patience(LOCK_TIMEOUT), Box::pin(self.wait_for_key(key, deadline)))
+            if within(env, self.router.rpc().extend_timeout(LOCK_TIMEOUT), Box::pin(self.wait_for_key(key, deadline)))
                 .await
                 .is_none()
             {
@@ -86,10 +87,10 @@ impl<E: Env> Stalls<E> {
 
     /// Waits until each shard of the sorted `keys` that is marked as down responds again.
     pub async fn wait_for_shards<T>(&self, keys: &[(Bytes, T)], deadline: Instant) -> Result<(), Error> {
-        for part in self.router.by_shard(keys) {
+        for part in self.router.group_by_shard(keys) {
             let key = &keys[part.start].0;
             if self.is_down(key) {
-                self.note_down(key);
+                self.mark_down(key);
                 self.reach_leader(key, deadline).await?;
             }
         }
@@ -104,9 +105,9 @@ impl<E: Env> Stalls<E> {
     }
 
     async fn reach_leader(&self, key: &Bytes, deadline: Instant) -> Result<(), Error> {
-        self.router.send_until(self.router.read_for_leader(key), deadline).await?;
+        self.router.send_until(self.router.leader_only_read(key), deadline).await?;
         if let Some(shard) = self.router.shard_of(key) {
-            lock(&self.down).remove(&shard);
+            lock(&self.down_shards).remove(&shard);
         }
         Ok(())
     }

@@ -4,7 +4,7 @@
 //! boundary with a fingerprint. If that is still too long, it groups adjacent spans and keeps one digest of their
 //! revisions. Such a group can resume only if its shards are still at those revisions.
 //!
-//! Invariant: expanding a token restores each key's exact position, or sets it to [`LOST`], for which the watcher
+//! Invariant: expanding a token restores each key's exact position, or sets it to [`LOST_REVISION`], for which the watcher
 //! receives `read-again` (test `hundreds_of_shards_resume_exactly_unless_they_were_merged`).
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -12,7 +12,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
-use super::revisions::{LOST, UNWATCHED};
+use super::revisions::{LOST_REVISION, UNWATCHED_REVISION};
 use crate::{
     api::watch::{BadToken, RangeMap, Token, seal, unseal},
     wire::Span,
@@ -21,24 +21,24 @@ use crate::{
 /// Maximum length of an event's `id`. nginx and Apache accept 8 KB per line, which must also hold the path and other
 /// parameters.
 pub(super) const ID_BYTES_MAX: usize = 7 << 10;
-/// Maximum total size of the boundary keys that are stored verbatim in [`Abridged::keys`].
+/// Maximum total size of the boundary keys that are stored verbatim in [`AbridgedToken::keys`].
 const KEYS_BYTES_MAX: usize = 2 << 10;
 /// The format byte that begins an abridged token.
 const FORMAT: u8 = 2;
 /// Sentinel revision for keys that still have to be listed.
-const UNLISTED: u64 = LOST - 1;
+const UNLISTED_REVISION: u64 = LOST_REVISION - 1;
 /// Sentinel revision for a group of spans whose revisions are summarized by the next entry of `digests`.
-const DIGESTED: u64 = LOST - 2;
+const DIGESTED_REVISION: u64 = LOST_REVISION - 2;
 
 type Spans = RangeMap<Option<u64>>;
 type Fingerprint = [u8; 4];
 
 /// A predicate that returns whether a shard begins at a key.
-pub(super) type IsBoundary = dyn Fn(&[u8]) -> bool + Send + Sync;
+pub(super) type ShardBoundaryFn = dyn Fn(&[u8]) -> bool + Send + Sync;
 
 /// A resume token in compressed form. Its range is divided into groups of one or more spans.
 #[derive(Serialize, Deserialize)]
-pub(crate) struct Abridged {
+pub(crate) struct AbridgedToken {
     cluster: u64,
     lists: bool,
     is_listing: bool,
@@ -60,14 +60,14 @@ pub(crate) struct Abridged {
 
 /// Encodes `token`, and abridges it if it is longer than [`ID_BYTES_MAX`]. Returns the full token if its range alone
 /// exceeds the limit.
-pub(super) fn fit(token: &Token, is_boundary: &IsBoundary) -> String {
+pub(super) fn encode_bounded(token: &Token, is_boundary: &ShardBoundaryFn) -> String {
     let whole = token.encode();
     if whole.len() <= ID_BYTES_MAX {
         return whole;
     }
     let mut group_spans = 1;
     loop {
-        let abridged = Abridged::new(token, group_spans, is_boundary);
+        let abridged = AbridgedToken::new(token, group_spans, is_boundary);
         let text = seal(FORMAT, &abridged);
         if text.len() <= ID_BYTES_MAX {
             return text;
@@ -79,12 +79,12 @@ pub(super) fn fit(token: &Token, is_boundary: &IsBoundary) -> String {
     }
 }
 
-impl Abridged {
-    fn new(token: &Token, group_spans: usize, is_boundary: &IsBoundary) -> Abridged {
+impl AbridgedToken {
+    fn new(token: &Token, group_spans: usize, is_boundary: &ShardBoundaryFn) -> AbridgedToken {
         let end_shared = token.start.iter().zip(&token.end).take_while(|(start, end)| start == end).count();
-        let mut abridged = Abridged {
+        let mut abridged = AbridgedToken {
             cluster: token.cluster,
-            lists: token.lists,
+            lists: token.has_initial_list,
             is_listing: token.is_listing,
             start: token.start.clone(),
             end_shared,
@@ -107,10 +107,10 @@ impl Abridged {
                     abridged.keys.push(start.to_vec());
                 }
             }
-            let mut revision = first.unwrap_or(UNLISTED);
+            let mut revision = first.unwrap_or(UNLISTED_REVISION);
             if group.len() > 1 {
                 abridged.digests.push(digest(group.iter().copied()).to_le_bytes());
-                revision = DIGESTED;
+                revision = DIGESTED_REVISION;
             }
             abridged.revisions.push(revision.wrapping_sub(before).cast_signed());
             before = revision;
@@ -119,44 +119,47 @@ impl Abridged {
     }
 
     /// Decodes a full or an abridged token. An abridged one has no spans until [`Self::expand`] reconstructs them.
-    pub fn decode(text: &str) -> Result<(Token, Option<Box<Abridged>>), BadToken> {
+    pub fn decode(text: &str) -> Result<(Token, Option<Box<AbridgedToken>>), BadToken> {
         match Token::decode(text) {
-            Err(BadToken::Newer) if text.len() <= ID_BYTES_MAX => {}
+            Err(BadToken::NewerFormat) if text.len() <= ID_BYTES_MAX => {}
             whole => return Ok((whole?, None)),
         }
-        let abridged: Abridged = postcard::from_bytes(&unseal(FORMAT, text)?).map_err(|_| BadToken::Damaged)?;
-        let Abridged { cluster, lists, is_listing, .. } = abridged;
+        let abridged: AbridgedToken = postcard::from_bytes(&unseal(FORMAT, text)?).map_err(|_| BadToken::Corrupt)?;
+        let AbridgedToken { cluster, lists: has_initial_list, is_listing, .. } = abridged;
         let start = abridged.start.clone();
-        let end = [start.get(..abridged.end_shared).ok_or(BadToken::Damaged)?, &abridged.end_rest].concat();
+        let end = [start.get(..abridged.end_shared).ok_or(BadToken::Corrupt)?, &abridged.end_rest].concat();
         let is_empty = !end.is_empty() && end <= start;
-        if is_empty || is_listing && !lists || abridged.revisions.len() != abridged.boundaries.len() + 1 {
-            return Err(BadToken::Damaged);
+        if is_empty || is_listing && !has_initial_list || abridged.revisions.len() != abridged.boundaries.len() + 1 {
+            return Err(BadToken::Corrupt);
         }
-        Ok((Token { cluster, start, end, lists, is_listing, spans: Spans::default() }, Some(Box::new(abridged))))
+        Ok((
+            Token { cluster, start, end, has_initial_list, is_listing, spans: Spans::default() },
+            Some(Box::new(abridged)),
+        ))
     }
 
     /// Reconstructs the spans of `token`. `now` holds the current revision of each shard, for the keys that the user
     /// may read.
     pub(super) fn expand(&self, token: &Token, now: &[Span]) -> Spans {
         let mut present = Spans::default();
-        present.set(&token.start, &token.end, Some(UNWATCHED));
+        present.set(&token.start, &token.end, Some(UNWATCHED_REVISION));
         for Span { range, revision } in now {
             present.set(&range.start, &range.end, Some(*revision));
         }
         let mut spans = Spans::default();
-        spans.set(&token.start, &token.end, Some(LOST));
+        spans.set(&token.start, &token.end, Some(LOST_REVISION));
         let mut digests = self.digests.iter().copied().map(u64::from_le_bytes);
         let mut revision = 0_u64;
         for (ends, difference) in self.find_boundaries(token, now).windows(2).zip(&self.revisions) {
             revision = revision.wrapping_add_signed(*difference);
-            let expected = if revision == DIGESTED { digests.next() } else { None };
+            let expected = if revision == DIGESTED_REVISION { digests.next() } else { None };
             let [Some(start), Some(end)] = *ends else { continue };
             match revision {
-                DIGESTED if expected == Some(digest(present.within(start, end))) => {
+                DIGESTED_REVISION if expected == Some(digest(present.within(start, end))) => {
                     present.within(start, end).for_each(|(start, end, own)| spans.set(start, end, own));
                 }
-                UNLISTED if token.is_listing => spans.set(start, end, None),
-                DIGESTED | UNLISTED => {}
+                UNLISTED_REVISION if token.is_listing => spans.set(start, end, None),
+                DIGESTED_REVISION | UNLISTED_REVISION => {}
                 _ => spans.set(start, end, Some(revision)),
             }
         }
@@ -194,7 +197,7 @@ fn fingerprint(key: &[u8]) -> Fingerprint {
 
 fn digest<'a>(spans: impl Iterator<Item = (&'a [u8], &'a [u8], Option<u64>)>) -> u64 {
     spans.fold(0, |digest, (start, end, revision)| {
-        let revision = revision.unwrap_or(UNLISTED).to_le_bytes();
+        let revision = revision.unwrap_or(UNLISTED_REVISION).to_le_bytes();
         [start, end, &revision].iter().fold(digest, |digest, bytes| xxh3_64_with_seed(bytes, digest))
     })
 }
@@ -204,7 +207,7 @@ fn unwatched<'a>(
     start: &'a [u8],
     end: &'a [u8],
 ) -> impl Iterator<Item = (&'a [u8], &'a [u8], Option<u64>)> {
-    spans.within(start, end).filter(|(.., own)| *own == Some(UNWATCHED))
+    spans.within(start, end).filter(|(.., own)| *own == Some(UNWATCHED_REVISION))
 }
 
 #[cfg(test)]
@@ -228,15 +231,15 @@ mod tests {
     fn token_at(now: &[Span]) -> Token {
         let (start, end) = (now[0].range.start.clone(), now[now.len() - 1].range.end.clone());
         let mut spans = Spans::default();
-        spans.set(&start, &end, Some(UNWATCHED));
+        spans.set(&start, &end, Some(UNWATCHED_REVISION));
         now.iter().for_each(|span| spans.set(&span.range.start, &span.range.end, Some(span.revision)));
-        Token { cluster: u64::MAX, start, end, lists: true, is_listing: true, spans }
+        Token { cluster: u64::MAX, start, end, has_initial_list: true, is_listing: true, spans }
     }
 
     fn resumed(token: &Token, now: &[Span]) -> Token {
-        let text = fit(token, &|key| key.len() == KEY_BYTES);
+        let text = encode_bounded(token, &|key| key.len() == KEY_BYTES);
         assert!(text.len() <= ID_BYTES_MAX, "{}", text.len());
-        let (head, abridged) = Abridged::decode(&text).unwrap();
+        let (head, abridged) = AbridgedToken::decode(&text).unwrap();
         Token { spans: abridged.unwrap().expand(&head, now), ..head }
     }
 
@@ -244,7 +247,7 @@ mod tests {
     fn lost(token: &Token, now: &[Span], count: u64) -> Vec<u64> {
         let spans = resumed(token, now).spans;
         let differs = |shard: &u64| spans.get(&key(*shard)) != token.spans.get(&key(*shard));
-        (0..count).filter(differs).inspect(|shard| assert_eq!(spans.get(&key(*shard)), Some(LOST))).collect()
+        (0..count).filter(differs).inspect(|shard| assert_eq!(spans.get(&key(*shard)), Some(LOST_REVISION))).collect()
     }
 
     #[test]
@@ -259,7 +262,7 @@ mod tests {
     }
 
     #[test]
-    fn of_thousands_of_shards_only_the_neighbours_of_a_changed_one_are_lost() {
+    fn a_changed_shard_loses_only_its_own_group() {
         for count in [1000, 20_000] {
             let mut now = shards(count);
             let token = token_at(&now);
@@ -276,9 +279,9 @@ mod tests {
         now.remove(500);
         let token = token_at(&now);
         now.iter_mut().for_each(|span| span.revision += 1);
-        assert_eq!(resumed(&token, &now).spans.get(&key(500)), Some(UNWATCHED));
+        assert_eq!(resumed(&token, &now).spans.get(&key(500)), Some(UNWATCHED_REVISION));
         now.remove(100);
-        assert_eq!(resumed(&token, &now).spans.get(&key(100)), Some(LOST));
+        assert_eq!(resumed(&token, &now).spans.get(&key(100)), Some(LOST_REVISION));
     }
 
     #[test]
@@ -291,14 +294,14 @@ mod tests {
         #[test]
         fn any_groups_expand_to_a_valid_token(groups in vec((0..7_u64, -5..5_i64), 1..6), is_listing in any::<bool>()) {
             let now = shards(4);
-            let abridged = Abridged {
+            let abridged = AbridgedToken {
                 is_listing,
                 boundaries: groups[1..].iter().map(|(shard, _)| fingerprint(&key(*shard))).collect(),
                 keys: vec![Vec::new(), key(5)],
                 revisions: groups.iter().map(|(_, difference)| *difference).collect(),
-                ..Abridged::new(&token_at(&now), 1, &|_| true)
+                ..AbridgedToken::new(&token_at(&now), 1, &|_| true)
             };
-            let (head, _) = Abridged::decode(&seal(FORMAT, &abridged)).unwrap();
+            let (head, _) = AbridgedToken::decode(&seal(FORMAT, &abridged)).unwrap();
             let token = Token { spans: abridged.expand(&head, &now), ..head };
             prop_assert_eq!(Token::decode(&token.encode()), Ok(token));
         }

@@ -7,11 +7,11 @@ use std::sync::{
 
 use super::{Subscriber, Watches};
 use crate::{
-    budget::{Pool, Share},
+    budget::{Pool, Reservation},
     config::Limits,
     env::Env,
     error::{Cause, Error},
-    router::LIST_BYTES,
+    router::LIST_PAGE_BYTES,
     types::KeyRange,
 };
 
@@ -20,55 +20,58 @@ const SPAN_BYTES: usize = 80;
 /// Number of copies of each span that a watcher holds in memory.
 const SPAN_COPIES: usize = 3;
 /// Bytes of spans that each watcher may use without being charged. `limits.watchers-max` already bounds this memory.
-const UNCOUNTED_BYTES: usize = 2 << 10;
+const UNCHARGED_SPAN_BYTES: usize = 2 << 10;
 
 /// Approximate factor by which a page of rows grows when it is encoded as events.
-const PAGE_GROWTH: usize = 4;
+const PAGE_EXPANSION_FACTOR: usize = 4;
 /// Number of copies of a value that exist while its page is fetched: the one that the store read, and its encoded text.
-const FETCH_COPIES: usize = 2;
+const VALUE_COPIES_PER_FETCH: usize = 2;
 
 /// The permit and memory pools that all watchers of a node share.
-pub(super) struct Pools {
+pub(super) struct WatchPools {
     watchers: Pool,
     /// Bytes of position spans, which matter for watchers that cover many shards.
     spans: Pool,
     /// One permit for each page that a watcher has fetched directly and not yet written to its connection.
     pub pages: Pool,
     /// Bytes of fetched values that on their own exceed the target size of a page.
-    pub long_values: Pool,
+    pub large_values: Pool,
     /// One permit for each page request in flight. Any response may contain a value of the maximum size, so few run
     /// concurrently.
     pub fetches: Pool,
 }
 
-impl Pools {
+impl WatchPools {
     /// Sizes the pools. `event_bytes` is the node's memory limit for queued events.
-    pub fn new(limits: &Limits, event_bytes: usize) -> Pools {
-        Pools {
+    pub fn new(limits: &Limits, event_bytes: usize) -> WatchPools {
+        WatchPools {
             watchers: Pool::new("places of watchers", limits.watchers_max),
             spans: Pool::new("bytes of positions", limits.bodies_bytes_max() / 2),
-            pages: Pool::new("pages of watchers", (event_bytes / 2 / (PAGE_GROWTH * LIST_BYTES.get())).max(4)),
-            long_values: Pool::new("bytes reserved for long values", event_bytes),
+            pages: Pool::new(
+                "pages of watchers",
+                (event_bytes / 2 / (PAGE_EXPANSION_FACTOR * LIST_PAGE_BYTES.get())).max(4),
+            ),
+            large_values: Pool::new("bytes reserved for long values", event_bytes),
             fetches: Pool::new(
                 "fetches of watchers",
-                (limits.bodies_bytes_max() / (FETCH_COPIES * limits.value_bytes_max).max(1)).max(1),
+                (limits.bodies_bytes_max() / (VALUE_COPIES_PER_FETCH * limits.value_bytes_max).max(1)).max(1),
             ),
         }
     }
 }
 
 /// Counts one watcher against the limits of its node and of its client address, until dropped.
-pub(super) struct Place<E: Env> {
+pub(super) struct WatcherPermit<E: Env> {
     watches: Arc<Watches<E>>,
-    of_client: Arc<AtomicUsize>,
-    _watcher: Share,
-    spans: Share,
+    client_watchers: Arc<AtomicUsize>,
+    _watcher: Reservation,
+    spans: Reservation,
 }
 
-impl<E: Env> Place<E> {
-    pub fn take(watches: &Arc<Watches<E>>, subscriber: &Subscriber) -> Result<Place<E>, Error> {
+impl<E: Env> WatcherPermit<E> {
+    pub fn acquire(watches: &Arc<Watches<E>>, subscriber: &Subscriber) -> Result<WatcherPermit<E>, Error> {
         let Limits { watchers_max, connections_per_client_max: per_client_max, connections_max, .. } = watches.limits;
-        let watcher = watches.pools.watchers.take(1).map_err(|_| {
+        let watcher = watches.pools.watchers.try_reserve(1).map_err(|_| {
             Error::new(
                 Cause::Overloaded,
                 format!("overloaded: this node has {watchers_max} watchers (limits.watchers-max)"),
@@ -76,11 +79,11 @@ impl<E: Env> Place<E> {
         })?;
         let others = subscriber.watchers.fetch_add(1, Relaxed);
         watches.metrics.watchers(1);
-        let place = Place {
+        let place = WatcherPermit {
             watches: watches.clone(),
-            of_client: subscriber.watchers.clone(),
+            client_watchers: subscriber.watchers.clone(),
             _watcher: watcher,
-            spans: Share::default(),
+            spans: Reservation::default(),
         };
         // The per-client limit defaults to `connections_max`, which means that no per-client limit applies.
         if others >= per_client_max && per_client_max < connections_max {
@@ -92,17 +95,17 @@ impl<E: Env> Place<E> {
 
     /// Resizes the watcher's memory reservation to hold `spans` spans. Their boundary keys are assumed to be about as
     /// long as those of `range`.
-    pub fn count_spans(&mut self, range: &KeyRange, spans: usize) -> Result<(), Error> {
+    pub fn reserve_spans(&mut self, range: &KeyRange, spans: usize) -> Result<(), Error> {
         let bytes = SPAN_COPIES * spans * (SPAN_BYTES + range.start.len() + range.end.len());
         let why = "overloaded: the node has no memory for the positions of more watchers (limits.memory-max)";
-        let counted = self.watches.pools.spans.resize(&mut self.spans, bytes.saturating_sub(UNCOUNTED_BYTES));
+        let counted = self.watches.pools.spans.resize(&mut self.spans, bytes.saturating_sub(UNCHARGED_SPAN_BYTES));
         counted.map_err(|_| Error::new(Cause::NoMemory, why))
     }
 }
 
-impl<E: Env> Drop for Place<E> {
+impl<E: Env> Drop for WatcherPermit<E> {
     fn drop(&mut self) {
-        self.of_client.fetch_sub(1, Relaxed);
+        self.client_watchers.fetch_sub(1, Relaxed);
         self.watches.metrics.watchers(-1);
     }
 }

@@ -14,9 +14,9 @@ use futures_util::{FutureExt, StreamExt, future::BoxFuture, stream::FuturesUnord
 use tokio::sync::{Notify, Semaphore};
 
 use super::{
-    hub::{Errand, Hub},
-    queue::{Memory, Queue},
-    stores::{POLL_SPANS, Stores},
+    feed_state::{AssignedTask, FeedState},
+    queue::{EventMemory, WatcherQueue},
+    stores::{POLL_SPANS_MAX, WatchStoreClient},
 };
 use crate::{
     buggify::buggify,
@@ -30,72 +30,72 @@ use crate::{
     router::Router,
     threshold::{Threshold, threshold},
     types::{Instant, KeyRange, StoreId},
-    wire::{News, Polled, Span},
+    wire::{PollOutcome, Span, SpanUpdate},
 };
 
 /// How long a store holds a poll open if it has no changes. An unresponsive store is detected after about twice this
 /// time.
-const WAIT: Duration = Duration::from_secs(1);
-/// Once this many partly filled polls are in flight, idle ranges are batched for one [`BEAT`] before they are polled
+const LONG_POLL_WAIT: Duration = Duration::from_secs(1);
+/// Once this many partly filled polls are in flight, idle ranges are batched for one [`POLL_BATCH_INTERVAL`] before they are polled
 /// again.
-const SHORT_POLLS_MAX: Threshold<usize> = threshold!("short-polls", 64);
+const PARTIAL_POLLS_MAX: Threshold<usize> = threshold!("short-polls", 64);
 /// How long idle ranges are collected into one batch of polls when many polls are in flight.
-const BEAT: Duration = Duration::from_millis(20);
+const POLL_BATCH_INTERVAL: Duration = Duration::from_millis(20);
 /// Maximum number of concurrent searches for a leader or for history. A failed store may have led thousands of shards.
 const SEARCHES_MAX: Threshold<usize> = threshold!("leader-searches", 64);
 /// Minimum duration of a leader search when no leader is known. It paces the retries.
-const PAUSE: Duration = Duration::from_millis(10);
+const NO_LEADER_BACKOFF: Duration = Duration::from_millis(10);
 /// Minimum duration of a leader search after a store has failed to respond.
-const LONG_PAUSE: Duration = Duration::from_millis(100);
+const NO_RESPONSE_BACKOFF: Duration = Duration::from_millis(100);
 
 /// A node's change feed: polls the stores on behalf of all its watchers.
-pub(crate) struct Feeds<E: Env> {
+pub(crate) struct ChangeFeed<E: Env> {
     router: Router<E>,
-    stores: Stores<E>,
-    hub: Mutex<Hub>,
-    pub memory: Arc<Memory>,
+    stores: WatchStoreClient<E>,
+    state: Mutex<FeedState>,
+    pub memory: Arc<EventMemory>,
     /// Whether the feed's background task is running. Modified only while `hub` is locked.
     is_running: AtomicBool,
     has_work: Notify,
     searches: Semaphore,
     /// Source of ids for subscriptions and polls.
-    numbers: AtomicU64,
+    next_id: AtomicU64,
 }
 
 /// A watcher's registration with the feed. Dropping it unsubscribes.
 pub(crate) struct Subscription<E: Env> {
-    feeds: Arc<Feeds<E>>,
-    number: u64,
+    feeds: Arc<ChangeFeed<E>>,
+    id: u64,
     pub ranges: Vec<KeyRange>,
-    pub queue: Arc<Queue>,
+    pub queue: Arc<WatcherQueue>,
 }
 
 impl<E: Env> Subscription<E> {
     /// Queues the feed's current position, after all changes up to that position.
-    pub fn ask_for_position(&self) {
-        lock(&self.feeds.hub).report_position(&self.ranges, &self.queue);
+    pub fn request_position(&self) {
+        lock(&self.feeds.state).queue_position(&self.ranges, &self.queue);
     }
 }
 
 impl<E: Env> Drop for Subscription<E> {
     fn drop(&mut self) {
-        lock(&self.feeds.hub).unsubscribe(&self.ranges, self.number);
+        lock(&self.feeds.state).unsubscribe(&self.ranges, self.id);
     }
 }
 
-impl<E: Env> Feeds<E> {
-    pub fn new(router: Router<E>, limits: &Limits) -> Arc<Feeds<E>> {
-        let memory = Arc::new(Memory::new(limits));
-        gauge("bytes of events", &memory, Memory::bytes);
-        let feeds = Arc::new(Feeds {
-            stores: Stores::new(router.clone()),
+impl<E: Env> ChangeFeed<E> {
+    pub fn new(router: Router<E>, limits: &Limits) -> Arc<ChangeFeed<E>> {
+        let memory = Arc::new(EventMemory::new(limits));
+        gauge("bytes of events", &memory, EventMemory::bytes);
+        let feeds = Arc::new(ChangeFeed {
+            stores: WatchStoreClient::new(router.clone()),
             router,
-            hub: Mutex::new(Hub::new(memory.clone())),
+            state: Mutex::new(FeedState::new(memory.clone())),
             memory,
             is_running: AtomicBool::new(false),
             has_work: Notify::new(),
             searches: Semaphore::new(SEARCHES_MAX.get()),
-            numbers: AtomicU64::new(0),
+            next_id: AtomicU64::new(0),
         });
         gauge("running feeds", &feeds, |feeds| feeds.is_running.load(Relaxed).into());
         gauge("searches of the feed", &feeds, |feeds| feeds.searches.available_permits().abs_diff(SEARCHES_MAX.get()));
@@ -110,87 +110,91 @@ impl<E: Env> Feeds<E> {
     ) -> Result<(Subscription<E>, Vec<Span>, Vec<Span>), Error> {
         let mut now = Vec::new();
         for range in &ranges {
-            now.extend(self.stores.present(&self.widened(range)).await?);
+            now.extend(self.stores.current_positions(&self.widen_to_shard(range)).await?);
         }
         buggify!(E, Watches, "watch-subscription-late");
-        let number = self.numbers.fetch_add(1, Relaxed);
-        let queue = Arc::new(Queue::new(self.memory.clone()));
-        let mut hub = lock(&self.hub);
-        hub.subscribe(&ranges, number, &queue, &now);
+        let id = self.next_id.fetch_add(1, Relaxed);
+        let queue = Arc::new(WatcherQueue::new(self.memory.clone()));
+        let mut hub = lock(&self.state);
+        hub.subscribe(&ranges, id, &queue, &now);
         let fed = ranges.iter().flat_map(|range| hub.spans(range)).collect();
         if !self.is_running.swap(true, Relaxed) {
-            self.router.env().spawn("watch feed", Task::new(self.clone()).run());
-        } else if !hub.due.is_empty() {
+            self.router.env().spawn("watch feed", FeedWorker::new(self.clone()).run());
+        } else if !hub.due_ranges.is_empty() {
             self.has_work.notify_one();
         }
-        Ok((Subscription { feeds: self.clone(), number, ranges, queue }, now, fed))
+        Ok((Subscription { feeds: self.clone(), id, ranges, queue }, now, fed))
     }
 
     /// Returns the range of the whole shard that contains `range` if many other ranges in it are watched, and otherwise
     /// `range`.
-    fn widened(&self, range: &KeyRange) -> KeyRange {
-        let shard = self.router.routes().around(&range.start);
-        if shard.covers(range) && lock(&self.hub).is_crowded(&shard) { shard } else { range.clone() }
+    fn widen_to_shard(&self, range: &KeyRange) -> KeyRange {
+        let shard = self.router.routes().range_around(&range.start);
+        if shard.covers(range) && lock(&self.state).has_many_spans(&shard) { shard } else { range.clone() }
     }
 
     /// Looks up the leaders of `span`, and takes at least `pause` to do so. If the lookup fails, ends the watches on
     /// those keys.
-    async fn find_leader(self: Arc<Self>, span: Span, pause: Duration) -> Done {
+    async fn find_leader(self: Arc<Self>, span: Span, pause: Duration) -> FeedTaskResult {
         let pause = self.router.env().sleep(pause);
         let _place = self.searches.acquire().await;
-        match self.stores.present(&span.range).await {
+        match self.stores.current_positions(&span.range).await {
             Ok(now) => {
                 // A revision decreases only after a recovery from quorum loss. Report that to the watchers as a gap.
-                let mut hub = lock(&self.hub);
-                now.iter().filter(|now| now.revision < span.revision).for_each(|now| hub.skip(span.revision, now));
+                let mut hub = lock(&self.state);
+                now.iter()
+                    .filter(|now| now.revision < span.revision)
+                    .for_each(|now| hub.skip_to_current(span.revision, now));
             }
-            Err(failure) => lock(&self.hub).give_up(&span.range, &failure.to_string()),
+            Err(failure) => lock(&self.state).fail_watchers(&span.range, &failure.to_string()),
         }
         pause.await;
-        Done::Search(span.range)
+        FeedTaskResult::Search(span.range)
     }
 
     /// Asks the other replicas for changes that the leader no longer has in its history. If none has them, skips them
     /// and reports a gap.
-    async fn find_changes(self: Arc<Self>, span: Span) -> Done {
+    async fn find_changes(self: Arc<Self>, span: Span) -> FeedTaskResult {
         let place = self.searches.acquire().await;
-        let parts = self.stores.ask_replicas(&span).await;
+        let parts = self.stores.poll_all_replicas(&span).await;
         if parts.is_empty() {
             drop(place);
-            return self.clone().find_leader(span, LONG_PAUSE).await;
+            return self.clone().find_leader(span, NO_RESPONSE_BACKOFF).await;
         }
-        for Polled { range, news, .. } in parts {
-            match news {
-                News::Changes(changes, to) => lock(&self.hub).take_changes(&range, span.revision, &changes, to),
-                _ => match self.stores.present(&range).await {
-                    Ok(now) => now.iter().for_each(|now| lock(&self.hub).skip(span.revision, now)),
-                    Err(failure) => lock(&self.hub).give_up(&range, &failure.to_string()),
+        for SpanUpdate { range, outcome, .. } in parts {
+            match outcome {
+                PollOutcome::Changes(changes, to) => {
+                    lock(&self.state).dispatch_changes(&range, span.revision, &changes, to)
+                }
+                _ => match self.stores.current_positions(&range).await {
+                    Ok(now) => now.iter().for_each(|now| lock(&self.state).skip_to_current(span.revision, now)),
+                    Err(failure) => lock(&self.state).fail_watchers(&range, &failure.to_string()),
                 },
             }
         }
-        Done::Search(span.range)
+        FeedTaskResult::Search(span.range)
     }
 }
 
 /// The result of a finished poll or search.
-enum Done {
-    Poll { number: u64, store: StoreId, spans: Vec<Span>, answer: Option<Vec<Polled>> },
+enum FeedTaskResult {
+    Poll { id: u64, store: StoreId, spans: Vec<Span>, response: Option<Vec<SpanUpdate>> },
     Search(KeyRange),
 }
 
 /// The feed's background task, which runs the polls and searches. It exits when no keys are watched.
-struct Task<E: Env> {
-    feeds: Arc<Feeds<E>>,
-    errands: FuturesUnordered<BoxFuture<'static, Done>>,
-    /// Number of polls in flight that carry fewer than [`POLL_SPANS`] spans.
-    short_polls: usize,
+struct FeedWorker<E: Env> {
+    feeds: Arc<ChangeFeed<E>>,
+    in_flight: FuturesUnordered<BoxFuture<'static, FeedTaskResult>>,
+    /// Number of polls in flight that carry fewer than [`POLL_SPANS_MAX`] spans.
+    partial_polls: usize,
     /// When the due ranges were last polled.
-    last_beat: Instant,
+    last_batch_at: Instant,
 }
 
-impl<E: Env> Task<E> {
-    fn new(feeds: Arc<Feeds<E>>) -> Task<E> {
-        Task { feeds, errands: FuturesUnordered::new(), short_polls: 0, last_beat: Instant::default() }
+impl<E: Env> FeedWorker<E> {
+    fn new(feeds: Arc<ChangeFeed<E>>) -> FeedWorker<E> {
+        FeedWorker { feeds, in_flight: FuturesUnordered::new(), partial_polls: 0, last_batch_at: Instant::default() }
     }
 
     async fn run(mut self) {
@@ -199,37 +203,40 @@ impl<E: Env> Task<E> {
         loop {
             buggify!(E, Watches, "watch-feed-late");
             let is_gathering = {
-                let hub = &mut *lock(&feeds.hub);
-                let busy = done.take().map(|done| self.take(hub, done)).unwrap_or_default();
+                let hub = &mut *lock(&feeds.state);
+                let busy = done.take().map(|done| self.handle_result(hub, done)).unwrap_or_default();
                 self.send_polls(hub, busy);
-                invariant!(hub.is_all_asked_for(), "watched keys are neither due nor asked for");
-                if self.errands.is_empty() {
+                invariant!(hub.is_fully_scheduled(), "watched keys are neither due nor asked for");
+                if self.in_flight.is_empty() {
                     invariant!(hub.spans(&KeyRange::all()).next().is_none(), "the feed ends while keys are watched");
-                    invariant!(self.short_polls == 0, "the feed ends and counts {} polls", self.short_polls);
+                    invariant!(self.partial_polls == 0, "the feed ends and counts {} polls", self.partial_polls);
                     return feeds.is_running.store(false, Relaxed);
                 }
-                !hub.due.is_empty()
+                !hub.due_ranges.is_empty()
             };
             tokio::select! {
                 biased;
-                next = self.errands.next() => done = next,
+                next = self.in_flight.next() => done = next,
                 () = feeds.has_work.notified() => {}
-                () = async { feeds.router.env().sleep(BEAT).await }, if is_gathering => {}
+                () = async { feeds.router.env().sleep(POLL_BATCH_INTERVAL).await }, if is_gathering => {}
             }
         }
     }
 
     /// Sends polls for the `busy` ranges. Also polls the due ranges, unless they are being held back for batching.
-    fn send_polls(&mut self, hub: &mut Hub, mut busy: Vec<KeyRange>) {
+    fn send_polls(&mut self, hub: &mut FeedState, mut busy: Vec<KeyRange>) {
         let router = self.feeds.router.clone();
         let now = router.env().now();
-        if self.short_polls < SHORT_POLLS_MAX.get() || now.since(self.last_beat) >= BEAT {
-            self.last_beat = now;
-            busy.append(&mut hub.due);
+        if self.partial_polls < PARTIAL_POLLS_MAX.get() || now.since(self.last_batch_at) >= POLL_BATCH_INTERVAL {
+            self.last_batch_at = now;
+            busy.append(&mut hub.due_ranges);
         }
         let shards: BTreeMap<_, _> = {
             let cache = router.routes();
-            let shards = busy.iter().flat_map(|range| cache.cut(range)).map(|piece| cache.around(&piece.start));
+            let shards = busy
+                .iter()
+                .flat_map(|range| cache.split_at_boundaries(range))
+                .map(|piece| cache.range_around(&piece.start));
             shards.map(|KeyRange { start, end }| (start, end)).collect()
         };
         let mut polls: BTreeMap<StoreId, Vec<Span>> = BTreeMap::new();
@@ -238,69 +245,75 @@ impl<E: Env> Task<E> {
             let spans = hub.spans_to_poll(&shard);
             match router.likely_leader(&shard.start) {
                 Some(store) => polls.entry(store).or_default().extend(spans),
-                None => spans.iter().for_each(|span| self.find_leaders(hub, &span.range, PAUSE)),
+                None => spans.iter().for_each(|span| self.start_leader_search(hub, &span.range, NO_LEADER_BACKOFF)),
             }
         }
         for (store, spans) in polls {
-            spans.chunks(POLL_SPANS.get()).for_each(|spans| self.send_poll(hub, store, spans.to_vec()));
+            spans.chunks(POLL_SPANS_MAX.get()).for_each(|spans| self.send_poll(hub, store, spans.to_vec()));
         }
     }
 
-    fn send_poll(&mut self, hub: &mut Hub, store: StoreId, spans: Vec<Span>) {
+    fn send_poll(&mut self, hub: &mut FeedState, store: StoreId, spans: Vec<Span>) {
         let feeds = self.feeds.clone();
-        let number = feeds.numbers.fetch_add(1, Relaxed);
-        spans.iter().for_each(|span| hub.assign(&span.range, Errand::Poll(number)));
-        self.short_polls += usize::from(spans.len() < POLL_SPANS.get());
+        let id = feeds.next_id.fetch_add(1, Relaxed);
+        spans.iter().for_each(|span| hub.assign(&span.range, AssignedTask::Poll(id)));
+        self.partial_polls += usize::from(spans.len() < POLL_SPANS_MAX.get());
         let poll = async move {
-            let answer = feeds.stores.poll(store, spans.clone(), WAIT, false).await;
-            buggify!(E, Watches, "watch-poll-answer-late", answer);
-            Done::Poll { number, store, spans, answer }
+            let response = feeds.stores.poll(store, spans.clone(), LONG_POLL_WAIT, false).await;
+            buggify!(E, Watches, "watch-poll-answer-late", response);
+            FeedTaskResult::Poll { id, store, spans, response }
         };
-        self.errands.push(poll.boxed());
+        self.in_flight.push(poll.boxed());
     }
 
     /// Handles the result of a poll or a search. Returns the ranges that must be polled again immediately.
-    fn take(&mut self, hub: &mut Hub, done: Done) -> Vec<KeyRange> {
+    fn handle_result(&mut self, hub: &mut FeedState, done: FeedTaskResult) -> Vec<KeyRange> {
         let (number, store, spans, answer) = match done {
-            Done::Poll { number, store, spans, answer } => (number, store, spans, answer),
-            Done::Search(range) => {
-                let released = hub.release(&range, Errand::Search);
-                hub.due.extend(released);
+            FeedTaskResult::Poll { id, store, spans, response } => (id, store, spans, response),
+            FeedTaskResult::Search(range) => {
+                let released = hub.release(&range, AssignedTask::Search);
+                hub.due_ranges.extend(released);
                 return Vec::new();
             }
         };
-        self.short_polls -= usize::from(spans.len() < POLL_SPANS.get());
-        let poll = Errand::Poll(number);
+        self.partial_polls -= usize::from(spans.len() < POLL_SPANS_MAX.get());
+        let poll = AssignedTask::Poll(number);
         let has_failed = answer.is_none();
         probe!(Watches, has_failed, "the poll of a watch gets no answer");
         let mut is_busy = false;
-        for Polled { span, range, news } in answer.into_iter().flatten() {
-            is_busy |= matches!(&news, News::Changes(changes, _) if !changes.is_empty());
-            match news {
-                News::Changes(changes, to) => hub.take_changes(&range, spans[span as usize].revision, &changes, to),
-                News::Forgotten => hub.release(&range, poll).iter().for_each(|own| self.find_changes(hub, own)),
-                News::Elsewhere(route) if self.feeds.router.redirect(&range.start, store, route.as_deref()) => {}
-                News::Elsewhere(_) => {
-                    hub.release(&range, poll).iter().for_each(|own| self.find_leaders(hub, own, PAUSE))
+        for SpanUpdate { span, range, outcome } in answer.into_iter().flatten() {
+            is_busy |= matches!(&outcome, PollOutcome::Changes(changes, _) if !changes.is_empty());
+            match outcome {
+                PollOutcome::Changes(changes, to) => {
+                    hub.dispatch_changes(&range, spans[span as usize].revision, &changes, to)
                 }
+                PollOutcome::Compacted => {
+                    hub.release(&range, poll).iter().for_each(|own| self.start_history_search(hub, own))
+                }
+                PollOutcome::Elsewhere(route)
+                    if self.feeds.router.record_redirect(&range.start, store, route.as_deref()) => {}
+                PollOutcome::Elsewhere(_) => hub
+                    .release(&range, poll)
+                    .iter()
+                    .for_each(|own| self.start_leader_search(hub, own, NO_LEADER_BACKOFF)),
             }
         }
         let mut rest: Vec<_> = spans.iter().flat_map(|span| hub.release(&span.range, poll)).collect();
         if has_failed {
-            rest.drain(..).for_each(|own| self.find_leaders(hub, &own, LONG_PAUSE));
+            rest.drain(..).for_each(|own| self.start_leader_search(hub, &own, NO_RESPONSE_BACKOFF));
         } else if !is_busy {
-            hub.due.append(&mut rest);
+            hub.due_ranges.append(&mut rest);
         }
         rest
     }
 
-    fn find_leaders(&mut self, hub: &mut Hub, range: &KeyRange, pause: Duration) {
-        hub.assign(range, Errand::Search);
-        self.errands.extend(hub.spans(range).map(|span| self.feeds.clone().find_leader(span, pause).boxed()));
+    fn start_leader_search(&mut self, hub: &mut FeedState, range: &KeyRange, pause: Duration) {
+        hub.assign(range, AssignedTask::Search);
+        self.in_flight.extend(hub.spans(range).map(|span| self.feeds.clone().find_leader(span, pause).boxed()));
     }
 
-    fn find_changes(&mut self, hub: &mut Hub, range: &KeyRange) {
-        hub.assign(range, Errand::Search);
-        self.errands.extend(hub.spans(range).map(|span| self.feeds.clone().find_changes(span).boxed()));
+    fn start_history_search(&mut self, hub: &mut FeedState, range: &KeyRange) {
+        hub.assign(range, AssignedTask::Search);
+        self.in_flight.extend(hub.spans(range).map(|span| self.feeds.clone().find_changes(span).boxed()));
     }
 }

@@ -31,24 +31,24 @@ const CLUSTER_BITS: u64 = (1 << 24) - 1;
 /// Flag bit that is set in every issuer and in no cluster id, to tell the two apart.
 const HAS_ISSUER: u64 = 1 << 63;
 /// Maximum number of other nodes' incarnations that a node remembers as token issuers.
-const HEARD_MAX: usize = 4096;
+const PEER_ISSUERS_MAX: usize = 4096;
 /// Maximum number of attempts to ask an unresponsive store whether it knows an issuer.
-const ROUNDS: usize = 2;
+const LOOKUP_ATTEMPTS: usize = 2;
 /// Timeout of one attempt to look up an issuer, and the minimum interval between attempts.
-const ROUND: Duration = Duration::from_millis(800);
+const LOOKUP_TIMEOUT: Duration = Duration::from_millis(800);
 
 /// Identifies the node incarnation that issued a resume token: a hash of the node and its incarnation number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Issuer(pub u64);
+pub(crate) struct TokenIssuer(pub u64);
 
-impl Issuer {
-    pub fn of(node: NodeToken, incarnation: Incarnation) -> Issuer {
-        Issuer((xxh3_64_with_seed(&incarnation.0.to_le_bytes(), node.0) | HAS_ISSUER) & !CLUSTER_BITS)
+impl TokenIssuer {
+    pub fn new(node: NodeToken, incarnation: Incarnation) -> TokenIssuer {
+        TokenIssuer((xxh3_64_with_seed(&incarnation.0.to_le_bytes(), node.0) | HAS_ISSUER) & !CLUSTER_BITS)
     }
 
     /// Extracts the issuer from a token's `cluster` field, or returns `None` if the field holds only the cluster id.
     /// Fails if the token belongs to a cluster other than `own`.
-    pub fn in_token(cluster: u64, own: ClusterId) -> Result<Option<Issuer>, String> {
+    pub fn from_cluster_field(cluster: u64, own: ClusterId) -> Result<Option<TokenIssuer>, String> {
         if cluster == own.0 {
             Ok(None)
         } else if cluster & HAS_ISSUER == 0 {
@@ -56,35 +56,35 @@ impl Issuer {
         } else if cluster & CLUSTER_BITS != own.0 & CLUSTER_BITS {
             Err(format!("the token is of another cluster, and this is cluster {}", own.0))
         } else {
-            Ok(Some(Issuer(cluster & !CLUSTER_BITS)))
+            Ok(Some(TokenIssuer(cluster & !CLUSTER_BITS)))
         }
     }
 }
 
 /// The token issuers (node incarnations) that this node knows. Cheap to clone.
 #[derive(Clone, Default)]
-pub(crate) struct Issuers(Arc<Mutex<Known>>);
+pub(crate) struct IssuerRegistry(Arc<Mutex<KnownIssuers>>);
 
 #[derive(Default)]
-struct Known {
+struct KnownIssuers {
     /// This node's incarnations, as recorded in its data directory. The current one is last.
-    own: Vec<Issuer>,
+    own: Vec<TokenIssuer>,
     /// Incarnations of other nodes, oldest first.
-    heard: VecDeque<Issuer>,
+    peers: VecDeque<TokenIssuer>,
 }
 
-impl Issuers {
-    pub fn set_own(&self, own: Vec<Issuer>) {
+impl IssuerRegistry {
+    pub fn set_own(&self, own: Vec<TokenIssuer>) {
         lock(&self.0).own = own;
     }
 
     /// Remembers an incarnation of another node, and evicts the oldest one if the list is full.
-    pub fn hear(&self, issuer: Issuer) {
-        let heard = &mut lock(&self.0).heard;
+    pub fn record_peer(&self, issuer: TokenIssuer) {
+        let heard = &mut lock(&self.0).peers;
         if heard.iter().rev().any(|known| *known == issuer) {
             return;
         }
-        if heard.len() == HEARD_MAX {
+        if heard.len() == PEER_ISSUERS_MAX {
             heard.pop_front();
         }
         heard.push_back(issuer);
@@ -100,16 +100,22 @@ impl<E: Env> Watches<E> {
     }
 
     /// Returns whether this node knows the incarnation `issuer`, without asking other nodes.
-    pub(crate) fn knows_issuer(&self, issuer: Issuer) -> bool {
-        if self.router.address_book().stores.values().any(|store| Issuer::of(store.node, store.incarnation) == issuer) {
+    pub(crate) fn knows_issuer(&self, issuer: TokenIssuer) -> bool {
+        if self
+            .router
+            .address_book()
+            .stores
+            .values()
+            .any(|store| TokenIssuer::new(store.node, store.incarnation) == issuer)
+        {
             return true;
         }
         let known = lock(&self.issuers.0);
-        known.own.contains(&issuer) || known.heard.contains(&issuer)
+        known.own.contains(&issuer) || known.peers.contains(&issuer)
     }
 
     /// Returns whether this node or any reachable store knows the incarnation `issuer`.
-    pub(super) async fn find_issuer(&self, issuer: Issuer) -> bool {
+    pub(super) async fn find_issuer(&self, issuer: TokenIssuer) -> bool {
         if self.knows_issuer(issuer) {
             return true;
         }
@@ -118,17 +124,17 @@ impl<E: Env> Watches<E> {
             let stores = address_book.stores.values().filter(|store| !store.state.is_gone());
             stores.map(|store| store.id).collect()
         };
-        for round in 1..=ROUNDS {
+        for round in 1..=LOOKUP_ATTEMPTS {
             let began = self.router.env().now();
             let ask = |store: StoreId| async move {
-                let answer = self.router.call_store(store, Forwarded::KnowsIssuer(issuer.0), ROUND).await;
-                (store, answer)
+                let response = self.router.call_store(store, Forwarded::KnowsIssuer(issuer.0), LOOKUP_TIMEOUT).await;
+                (store, response)
             };
-            let mut answers: FuturesUnordered<_> = std::mem::take(&mut silent).into_iter().map(ask).collect();
-            while let Some((store, answer)) = answers.next().await {
-                match answer {
+            let mut responses: FuturesUnordered<_> = std::mem::take(&mut silent).into_iter().map(ask).collect();
+            while let Some((store, response)) = responses.next().await {
+                match response {
                     Ok(Response::KnowsIssuer(true)) => {
-                        self.issuers.hear(issuer);
+                        self.issuers.record_peer(issuer);
                         return true;
                     }
                     Ok(Response::KnowsIssuer(false)) => {}
@@ -137,8 +143,8 @@ impl<E: Env> Watches<E> {
             }
             // Wait out the rest of the timeout before retrying: a call over a broken link fails immediately, but
             // finding a relay takes time.
-            if round < ROUNDS && !silent.is_empty() {
-                self.router.env().sleep(ROUND.saturating_sub(self.router.env().now().since(began))).await;
+            if round < LOOKUP_ATTEMPTS && !silent.is_empty() {
+                self.router.env().sleep(LOOKUP_TIMEOUT.saturating_sub(self.router.env().now().since(began))).await;
             }
         }
         false

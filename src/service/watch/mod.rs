@@ -17,10 +17,10 @@ mod abridged;
 mod admission;
 mod begin;
 mod cursor;
+mod feed_state;
 mod feeds;
-mod hub;
 mod issuers;
-mod long_values;
+mod large_values;
 mod queue;
 mod revisions;
 mod stores;
@@ -31,7 +31,7 @@ mod watcher;
 use std::sync::{Arc, atomic::AtomicUsize};
 
 use crate::{
-    access::{self, Access, Caller},
+    access::{self, AccessControl, Caller},
     api::watch::Token,
     config::Limits,
     env::{Env, Signal},
@@ -42,20 +42,20 @@ use crate::{
 };
 
 pub(crate) use self::{
-    abridged::Abridged,
-    issuers::{Issuer, Issuers},
+    abridged::AbridgedToken,
+    issuers::{IssuerRegistry, TokenIssuer},
     watcher::Watcher,
 };
-use self::{admission::Pools, feeds::Feeds, stores::Stores};
+use self::{admission::WatchPools, feeds::ChangeFeed, stores::WatchStoreClient};
 
 /// The watch service of a node: starts watches, and owns the feed and the resource pools that they share.
 pub(crate) struct Watches<E: Env> {
     router: Router<E>,
-    stores: Stores<E>,
-    feeds: Arc<Feeds<E>>,
-    pub issuers: Issuers,
-    pools: Pools,
-    access: Arc<Access>,
+    stores: WatchStoreClient<E>,
+    feeds: Arc<ChangeFeed<E>>,
+    pub issuers: IssuerRegistry,
+    pools: WatchPools,
+    access: Arc<AccessControl>,
     limits: Limits,
     metrics: Arc<Metrics>,
     stop: Signal,
@@ -71,41 +71,47 @@ pub(crate) struct Subscriber {
 }
 
 /// Where a watch starts.
-pub(crate) enum Start {
+pub(crate) enum WatchStart {
     /// Streams the changes to this range from now on.
     Now(KeyRange),
     /// Lists the existing keys in this range, and streams their changes.
     List(KeyRange),
     /// Resumes an earlier watch from its token. If the token was abridged, its spans must first be expanded from the
     /// second field.
-    Resume(Token, Option<Box<Abridged>>),
+    Resume(Token, Option<Box<AbridgedToken>>),
 }
 
-impl Start {
+impl WatchStart {
     fn range(&self) -> KeyRange {
         match self {
-            Start::Now(range) | Start::List(range) => range.clone(),
-            Start::Resume(token, _) => KeyRange { start: token.start.clone(), end: token.end.clone() },
+            WatchStart::Now(range) | WatchStart::List(range) => range.clone(),
+            WatchStart::Resume(token, _) => KeyRange { start: token.start.clone(), end: token.end.clone() },
         }
     }
 }
 
 /// The format of the resume token in the `id` field of events.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Ids {
+pub(crate) enum TokenFormat {
     /// The full token, however long. Released clients decode it in order to apply `step` deltas to it.
-    Whole,
+    Full,
     /// A token that is abridged if necessary, so that it fits into a URL or a header.
     Bounded,
 }
 
 impl<E: Env> Watches<E> {
-    pub fn new(router: Router<E>, limits: &Limits, access: Arc<Access>, metrics: Arc<Metrics>, stop: Signal) -> Self {
-        let feeds = Feeds::new(router.clone(), limits);
+    pub fn new(
+        router: Router<E>,
+        limits: &Limits,
+        access: Arc<AccessControl>,
+        metrics: Arc<Metrics>,
+        stop: Signal,
+    ) -> Self {
+        let feeds = ChangeFeed::new(router.clone(), limits);
         Watches {
-            stores: Stores::new(router.clone()),
-            issuers: Issuers::default(),
-            pools: Pools::new(limits, feeds.memory.bytes_max),
+            stores: WatchStoreClient::new(router.clone()),
+            issuers: IssuerRegistry::default(),
+            pools: WatchPools::new(limits, feeds.memory.bytes_max),
             limits: limits.clone(),
             router,
             feeds,
@@ -117,10 +123,10 @@ impl<E: Env> Watches<E> {
 }
 
 /// Returns an error unless `ranges` is non-empty and `caller` may read all of it.
-fn demand_readable(caller: &Caller, ranges: &[KeyRange]) -> Result<(), Error> {
+fn require_readable(caller: &Caller, ranges: &[KeyRange]) -> Result<(), Error> {
     let denied = |why| Error::denied(format!("{why}, by the user {:?}", caller.name()));
     for range in ranges {
-        if !range.without(caller.readable(range.clone())?).is_empty() {
+        if !range.subtract(caller.readable(range.clone())?).is_empty() {
             return Err(denied("not all keys of this watch may be read"));
         }
     }

@@ -11,32 +11,32 @@ use std::{
 use bytes::Bytes;
 use tokio::sync::Notify;
 
-use super::long_values::{LongValue, LongValues};
+use super::large_values::{LargeValue, LargeValueCache};
 use crate::{
     api::watch::{Code, Event},
     config::Limits,
     invariant::invariant,
     mutex::lock,
     types::KeyRange,
-    wire::{Changed, Found, Happened, Span},
+    wire::{ChangeEvent, ChangeKind, Found, Span},
 };
 
-/// Estimated memory of an [`Item`] in bytes, excluding its keys and its encoded text.
-const ITEM_BYTES: usize = 160;
+/// Estimated memory of an [`EncodedEvent`] in bytes, excluding its keys and its encoded text.
+const EVENT_OVERHEAD_BYTES: usize = 160;
 /// Bytes charged for one queue slot. Doubled, because the queue's buffer may be only half full.
-const PLACE_BYTES: usize = 2 * size_of::<Entry>();
+const SLOT_BYTES: usize = 2 * size_of::<QueueEntry>();
 /// Capacity to which a queue shrinks when it becomes empty.
-const PLACES_KEPT: usize = 8;
+const IDLE_QUEUE_CAPACITY: usize = 8;
 /// Lower bound for the byte limit of one watcher's queue.
 const QUEUE_BYTES_MIN: usize = 4 << 10;
 /// Lower bound for the byte limit of all queued events on a node.
-const ALL_BYTES_MIN: usize = 1 << 20;
+const TOTAL_BYTES_MIN: usize = 1 << 20;
 
 /// Accounts for the memory of all queued events on this node. An event is charged once, however many queues hold it.
-pub(crate) struct Memory {
-    /// Bytes in use, excluding those in `long_values`.
+pub(crate) struct EventMemory {
+    /// Bytes in use, excluding those in `large_values`.
     used: AtomicUsize,
-    pub long_values: LongValues,
+    pub large_values: LargeValueCache,
     /// Limit for all queued events. Above it, the watchers with the longest queues are evicted.
     pub bytes_max: usize,
     /// Limit for one watcher's backlog, above which the watcher is evicted. The stores keep more history than this, so
@@ -44,67 +44,78 @@ pub(crate) struct Memory {
     queue_bytes_max: usize,
 }
 
-impl Memory {
-    pub fn new(limits: &Limits) -> Memory {
+impl EventMemory {
+    pub fn new(limits: &Limits) -> EventMemory {
         let history = limits.history_bytes_max();
-        Memory {
+        EventMemory {
             used: AtomicUsize::new(0),
-            long_values: LongValues::default(),
-            bytes_max: history.max(ALL_BYTES_MIN),
+            large_values: LargeValueCache::default(),
+            bytes_max: history.max(TOTAL_BYTES_MIN),
             queue_bytes_max: (history / 4).max(QUEUE_BYTES_MIN),
         }
     }
 
     /// Returns whether the queued events exceed the node's memory limit.
-    pub fn is_over(&self) -> bool {
+    pub fn is_over_limit(&self) -> bool {
         self.bytes() > self.bytes_max
     }
 
     pub fn bytes(&self) -> usize {
-        self.used.load(Relaxed) + self.long_values.bytes()
+        self.used.load(Relaxed) + self.large_values.bytes()
     }
 }
 
 /// An event that is encoded once and shared by all watchers that receive it.
-pub(crate) struct Item {
+pub(crate) struct EncodedEvent {
     /// The affected key, or the deleted range.
     pub keys: KeyRange,
     /// Whether the event is a range deletion.
-    pub is_range: bool,
+    pub is_range_delete: bool,
     /// The key range that the store's response covered. All earlier events in this range have already been delivered.
-    pub part: Arc<KeyRange>,
+    pub response_range: Arc<KeyRange>,
     pub revision: u64,
-    /// Whether this is the last event of its revision within `part`.
-    pub is_last: bool,
+    /// Whether this is the last event of its revision within `response_range`.
+    pub is_last_of_revision: bool,
     /// The shared beginning of the encoded event, which precedes `lines`. Set only for a large value.
-    pub long: Option<Arc<LongValue>>,
-    /// The encoded event (see [`Event::lines`]), or only its remainder if `long` is set.
+    pub large_value: Option<Arc<LargeValue>>,
+    /// The encoded event (see [`Event::lines`]), or only its remainder if `large_value` is set.
     pub lines: Box<[u8]>,
-    memory: Arc<Memory>,
+    memory: Arc<EventMemory>,
 }
 
-impl Item {
+impl EncodedEvent {
     /// Encodes a change. `next` is the change that follows it in the store's response.
-    pub fn of_change(change: &Changed, next: Option<&Changed>, part: &Arc<KeyRange>, memory: &Arc<Memory>) -> Item {
+    pub fn from_change(
+        change: &ChangeEvent,
+        next: Option<&ChangeEvent>,
+        part: &Arc<KeyRange>,
+        memory: &Arc<EventMemory>,
+    ) -> EncodedEvent {
         let key = change.key.clone();
-        let event = match &change.happened {
-            Happened::Put { value, version, millis_left } => {
+        let event = match &change.kind {
+            ChangeKind::Put { value, version, millis_left } => {
                 Event::Put { key, value: value.clone(), version: *version, ttl_ms: *millis_left, listed: false }
             }
-            Happened::Delete => Event::Delete { key },
-            Happened::Expire => Event::Expire { key },
-            Happened::DeleteRange(end) => Event::DeleteRange { start: key, end: end.clone() },
+            ChangeKind::Delete => Event::Delete { key },
+            ChangeKind::Expire => Event::Expire { key },
+            ChangeKind::DeleteRange(end) => Event::DeleteRange { start: key, end: end.clone() },
         };
         let is_last = next.is_none_or(|next| next.revision > change.revision);
-        Item::new(&event, keys_of(change), part, change.revision, is_last, memory)
+        EncodedEvent::new(&event, affected_keys(change), part, change.revision, is_last, memory)
     }
 
     /// Encodes a row from a page of a watch's initial list.
-    pub fn of_row(key: Bytes, found: Found, page: &Arc<KeyRange>, revision: u64, memory: &Arc<Memory>) -> Item {
+    pub fn from_row(
+        key: Bytes,
+        found: Found,
+        page: &Arc<KeyRange>,
+        revision: u64,
+        memory: &Arc<EventMemory>,
+    ) -> EncodedEvent {
         let keys = KeyRange::of_key(&key);
         let Found { value, version, millis_left } = found;
         let event = Event::Put { key, value, version, ttl_ms: millis_left, listed: true };
-        Item::new(&event, keys, page, revision, false, memory)
+        EncodedEvent::new(&event, keys, page, revision, false, memory)
     }
 
     fn new(
@@ -112,33 +123,42 @@ impl Item {
         keys: KeyRange,
         part: &Arc<KeyRange>,
         revision: u64,
-        is_last: bool,
-        memory: &Arc<Memory>,
-    ) -> Item {
-        let is_range = matches!(event, Event::DeleteRange { .. });
-        let (long, lines) = memory.long_values.lines(event);
+        is_last_of_revision: bool,
+        memory: &Arc<EventMemory>,
+    ) -> EncodedEvent {
+        let is_range_delete = matches!(event, Event::DeleteRange { .. });
+        let (large_value, lines) = memory.large_values.encode_event(event);
         let lines = lines.into();
-        let item = Item { keys, is_range, part: part.clone(), revision, is_last, long, lines, memory: memory.clone() };
+        let item = EncodedEvent {
+            keys,
+            is_range_delete,
+            response_range: part.clone(),
+            revision,
+            is_last_of_revision,
+            large_value,
+            lines,
+            memory: memory.clone(),
+        };
         memory.used.fetch_add(item.bytes(), Relaxed);
         item
     }
 
     /// Returns the bytes charged for this event. Large values are charged separately.
     fn bytes(&self) -> usize {
-        ITEM_BYTES + self.keys.start.len() + self.keys.end.len() + self.lines.len()
+        EVENT_OVERHEAD_BYTES + self.keys.start.len() + self.keys.end.len() + self.lines.len()
     }
 }
 
-impl Drop for Item {
+impl Drop for EncodedEvent {
     fn drop(&mut self) {
         self.memory.used.fetch_sub(self.bytes(), Relaxed);
     }
 }
 
 /// Returns the keys that `change` affects.
-pub(super) fn keys_of(change: &Changed) -> KeyRange {
-    match &change.happened {
-        Happened::DeleteRange(end) => KeyRange { start: change.key.to_vec(), end: end.to_vec() },
+pub(super) fn affected_keys(change: &ChangeEvent) -> KeyRange {
+    match &change.kind {
+        ChangeKind::DeleteRange(end) => KeyRange { start: change.key.to_vec(), end: end.to_vec() },
         _ => KeyRange::of_key(&change.key),
     }
 }
@@ -154,84 +174,84 @@ pub(crate) struct Gap {
 
 /// An element of a watcher's queue: an event to send, or an update of its position.
 #[derive(Clone)]
-pub(crate) enum Entry {
-    Change(Arc<Item>),
+pub(crate) enum QueueEntry {
+    Change(Arc<EncodedEvent>),
     /// A row of the watcher's initial list.
-    Row(Arc<Item>),
+    Row(Arc<EncodedEvent>),
     /// Marks the end of a list page: all its rows have been delivered.
-    Page(Arc<Span>),
+    PageEnd(Arc<Span>),
     /// Marks progress: all changes up to these positions have been delivered.
-    Reached(Arc<[Span]>),
+    Progress(Arc<[Span]>),
     Gap(Arc<Gap>),
 }
 
-impl Entry {
+impl QueueEntry {
     fn bytes(&self) -> usize {
         match self {
-            Entry::Change(item) | Entry::Row(item) => {
-                item.bytes() + item.long.as_ref().map_or(0, |long| long.text().len())
+            QueueEntry::Change(item) | QueueEntry::Row(item) => {
+                item.bytes() + item.large_value.as_ref().map_or(0, |long| long.text().len())
             }
-            _ => ITEM_BYTES,
+            _ => EVENT_OVERHEAD_BYTES,
         }
     }
 }
 
 /// The pending entries of one watcher.
-pub(crate) struct Queue {
-    state: Mutex<State>,
-    has_news: Notify,
-    memory: Arc<Memory>,
+pub(crate) struct WatcherQueue {
+    state: Mutex<WatcherQueueState>,
+    changed: Notify,
+    memory: Arc<EventMemory>,
 }
 
 #[derive(Default)]
-struct State {
-    entries: VecDeque<Entry>,
+struct WatcherQueueState {
+    entries: VecDeque<QueueEntry>,
     bytes: usize,
     /// Sequence number of the store response that produced the last entry.
-    round: u64,
+    response_seq: u64,
     /// The error code and message with which the queue was closed. A closed queue accepts no more entries.
-    end: Option<(Code, Arc<str>)>,
+    close_reason: Option<(Code, Arc<str>)>,
 }
 
-impl Queue {
-    pub(super) fn new(memory: Arc<Memory>) -> Queue {
-        Queue { state: Mutex::default(), has_news: Notify::new(), memory }
+impl WatcherQueue {
+    pub(super) fn new(memory: Arc<EventMemory>) -> WatcherQueue {
+        WatcherQueue { state: Mutex::default(), changed: Notify::new(), memory }
     }
 
     /// Appends an entry, or evicts the watcher if its backlog from earlier rounds exceeds the limit. A round is one
     /// store response. The limit is not checked within a round, because even the fastest watcher receives a whole
     /// response at once.
-    pub(super) fn push(&self, entry: Entry, round: u64) {
+    pub(super) fn push(&self, entry: QueueEntry, round: u64) {
         let mut state = lock(&self.state);
-        let is_first = std::mem::replace(&mut state.round, round) != round;
+        let is_first = std::mem::replace(&mut state.response_seq, round) != round;
         if is_first && state.bytes > self.memory.queue_bytes_max {
             drop(state);
-            return self.cut_off();
+            return self.evict();
         }
-        if state.end.is_none() {
+        if state.close_reason.is_none() {
             state.bytes += entry.bytes();
             state.entries.push_back(entry);
-            self.memory.used.fetch_add(PLACE_BYTES, Relaxed);
+            self.memory.used.fetch_add(SLOT_BYTES, Relaxed);
             drop(state);
-            self.has_news.notify_one();
+            self.changed.notify_one();
         }
     }
 
     /// Evicts a watcher that reads too slowly: drops its entries and closes its queue.
-    pub(super) fn cut_off(&self) {
+    pub(super) fn evict(&self) {
         let dropped = {
             let mut state = lock(&self.state);
             state.bytes = 0;
             std::mem::take(&mut state.entries)
         };
-        self.memory.used.fetch_sub(dropped.len() * PLACE_BYTES, Relaxed);
-        self.end(Code::Slow, &"the watcher reads more slowly than its keys change".into());
+        self.memory.used.fetch_sub(dropped.len() * SLOT_BYTES, Relaxed);
+        self.close(Code::Slow, &"the watcher reads more slowly than its keys change".into());
     }
 
     /// Closes the queue to new entries. If it is already closed, the first reason is kept.
-    pub(super) fn end(&self, code: Code, why: &Arc<str>) {
-        lock(&self.state).end.get_or_insert_with(|| (code, why.clone()));
-        self.has_news.notify_one();
+    pub(super) fn close(&self, code: Code, why: &Arc<str>) {
+        lock(&self.state).close_reason.get_or_insert_with(|| (code, why.clone()));
+        self.changed.notify_one();
     }
 
     pub(super) fn bytes(&self) -> usize {
@@ -244,32 +264,32 @@ impl Queue {
     }
 
     /// Removes and returns the oldest entry.
-    pub fn pop(&self) -> Option<Entry> {
+    pub fn pop(&self) -> Option<QueueEntry> {
         let mut state = lock(&self.state);
         let entry = state.entries.pop_front()?;
         state.bytes -= entry.bytes();
         if state.entries.is_empty() {
             invariant!(state.bytes == 0, "the empty queue of a watcher counts {} bytes", state.bytes);
-            state.entries.shrink_to(PLACES_KEPT);
+            state.entries.shrink_to(IDLE_QUEUE_CAPACITY);
         }
-        self.memory.used.fetch_sub(PLACE_BYTES, Relaxed);
+        self.memory.used.fetch_sub(SLOT_BYTES, Relaxed);
         Some(entry)
     }
 
     /// Returns the reason why the queue was closed, but only after all its entries have been consumed.
-    pub fn ending(&self) -> Option<(Code, Arc<str>)> {
+    pub fn close_reason(&self) -> Option<(Code, Arc<str>)> {
         let state = lock(&self.state);
-        state.end.clone().filter(|_| state.entries.is_empty())
+        state.close_reason.clone().filter(|_| state.entries.is_empty())
     }
 
     /// Waits until an entry is pushed or the queue is closed. Returns immediately if that happened since the last call.
-    pub async fn news(&self) {
-        self.has_news.notified().await;
+    pub async fn wait_for_change(&self) {
+        self.changed.notified().await;
     }
 }
 
-impl Drop for Queue {
+impl Drop for WatcherQueue {
     fn drop(&mut self) {
-        self.memory.used.fetch_sub(self.count() * PLACE_BYTES, Relaxed);
+        self.memory.used.fetch_sub(self.count() * SLOT_BYTES, Relaxed);
     }
 }

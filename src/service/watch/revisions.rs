@@ -2,7 +2,7 @@
 
 /// Marks keys that the user could not read when the watch began. No change has a higher revision, so they produce no
 /// events.
-pub(super) const UNWATCHED: u64 = u64::MAX;
+pub(super) const UNWATCHED_REVISION: u64 = u64::MAX;
 /// Marks keys whose position is unknown. No shard ever reaches this revision, so a watcher that resumes from it
 /// receives `read-again`.
-pub(super) const LOST: u64 = UNWATCHED - 1;
+pub(super) const LOST_REVISION: u64 = UNWATCHED_REVISION - 1;

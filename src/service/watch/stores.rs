@@ -9,43 +9,47 @@ use crate::{
     env::Env,
     error::Error,
     probe::probe,
-    router::{LIST_BYTES, Listed, Router},
+    router::{LIST_PAGE_BYTES, ListedPage, Router},
     threshold::{Threshold, threshold},
     types::{KeyRange, StoreId},
-    wire::{Forwarded, News, Poll, Polled, Response, Span},
+    wire::{Forwarded, Poll, PollOutcome, Response, Span, SpanUpdate},
 };
 
 /// Approximate maximum number of spans in one poll. Kept small, because all of them are sent again after each response.
-pub(super) const POLL_SPANS: Threshold<usize> = threshold!("poll-spans", 64);
+pub(super) const POLL_SPANS_MAX: Threshold<usize> = threshold!("poll-spans", 64);
 /// Maximum number of shards whose current revisions one watch requests concurrently.
-const SHARDS_AT_ONCE: Threshold<usize> = threshold!("watch-shards", 16);
+const CONCURRENT_SHARDS_MAX: Threshold<usize> = threshold!("watch-shards", 16);
 /// Time allowed for a store's response to a poll, in addition to the poll's wait time and one tick.
-const PATIENCE: Duration = Duration::from_millis(900);
+const POLL_RESPONSE_TIMEOUT: Duration = Duration::from_millis(900);
 /// How long a follower may take to catch up when it is polled for changes that the leader no longer has.
 const FOLLOWER_WAIT: Duration = Duration::from_millis(300);
 
 /// A client for the watch requests to stores.
 #[derive(Clone)]
-pub(super) struct Stores<E: Env> {
+pub(super) struct WatchStoreClient<E: Env> {
     router: Router<E>,
 }
 
-impl<E: Env> Stores<E> {
-    pub fn new(router: Router<E>) -> Stores<E> {
-        Stores { router }
+impl<E: Env> WatchStoreClient<E> {
+    pub fn new(router: Router<E>) -> WatchStoreClient<E> {
+        WatchStoreClient { router }
     }
 
     /// Returns the current positions in `range`, in key order. They cover every write that was acknowledged before the
     /// call. As a side effect, this discovers the leaders and wakes up shards that have none.
-    pub async fn present(&self, range: &KeyRange) -> Result<Vec<Span>, Error> {
-        let pieces = self.router.routes().cut(range);
-        stream::iter(pieces).map(|piece| self.present_in_turn(piece)).buffered(SHARDS_AT_ONCE.get()).try_concat().await
+    pub async fn current_positions(&self, range: &KeyRange) -> Result<Vec<Span>, Error> {
+        let pieces = self.router.routes().split_at_boundaries(range);
+        stream::iter(pieces)
+            .map(|piece| self.read_positions_sequentially(piece))
+            .buffered(CONCURRENT_SHARDS_MAX.get())
+            .try_concat()
+            .await
     }
 
-    async fn present_in_turn(&self, mut rest: KeyRange) -> Result<Vec<Span>, Error> {
+    async fn read_positions_sequentially(&self, mut rest: KeyRange) -> Result<Vec<Span>, Error> {
         let mut spans = Vec::new();
         while rest.end.is_empty() || rest.start < rest.end {
-            let Listed { span, .. } = self.router.list(&rest, 0).await?;
+            let ListedPage { span, .. } = self.router.list(&rest, 0).await?;
             rest.start.clone_from(&span.range.end);
             spans.push(span);
             if rest.start.is_empty() {
@@ -62,18 +66,18 @@ impl<E: Env> Stores<E> {
         store: StoreId,
         spans: Vec<Span>,
         wait: Duration,
-        asks_followers: bool,
-    ) -> Option<Vec<Polled>> {
+        allows_followers: bool,
+    ) -> Option<Vec<SpanUpdate>> {
         if !self.router.address_book().stores.contains_key(&store) {
             return None;
         }
         buggify!(E, Watches, "watch-poll-refused", return None);
         buggify!(E, Watches, "watch-poll-late");
-        let poll = Poll { spans: spans.clone(), wait, bytes_max: LIST_BYTES.get() as u32, asks_followers };
-        let timeout = wait + self.router.tick() + self.router.rpc().patience(PATIENCE);
+        let poll = Poll { spans: spans.clone(), wait, bytes_max: LIST_PAGE_BYTES.get() as u32, allows_followers };
+        let timeout = wait + self.router.tick_interval() + self.router.rpc().extend_timeout(POLL_RESPONSE_TIMEOUT);
         match self.router.call_store(store, Forwarded::Poll(Box::new(poll)), timeout).await {
             Ok(Response::Polled(Ok(mut parts))) => {
-                let is_part = |part: &Polled| {
+                let is_part = |part: &SpanUpdate| {
                     let is_empty = !part.range.end.is_empty() && part.range.end <= part.range.start;
                     !is_empty && spans.get(part.span as usize).is_some_and(|span| span.range.covers(&part.range))
                 };
@@ -82,8 +86,8 @@ impl<E: Env> Stores<E> {
             }
             Ok(_) => None,
             Err(_) => {
-                spans.iter().for_each(|span| self.router.doubt_leader(&span.range.start, store));
-                self.router.avoid(store);
+                spans.iter().for_each(|span| self.router.invalidate_leader(&span.range.start, store));
+                self.router.avoid_store(store);
                 None
             }
         }
@@ -92,20 +96,21 @@ impl<E: Env> Stores<E> {
     /// Polls all replicas for changes that one of them has dropped from its history. Returns the first response that
     /// advances any part of `span`. If none does, returns the parts that a replica reported as dropped, whose changes
     /// are lost.
-    pub async fn ask_replicas(&self, span: &Span) -> Vec<Polled> {
+    pub async fn poll_all_replicas(&self, span: &Span) -> Vec<SpanUpdate> {
         let route = self.router.routes().find_before(&span.range.start).cloned();
         let peers = route.map(|route| route.shard.peers).unwrap_or_default();
         let polls = peers.iter().map(|peer| self.poll(peer.store, vec![span.clone()], FOLLOWER_WAIT, true));
-        let mut answers: stream::FuturesUnordered<_> = polls.collect();
-        let mut lost: Option<Vec<Polled>> = None;
-        while let Some(parts) = answers.next().await {
-            let advances = |part: &Polled| matches!(part.news, News::Changes(_, to) if to > span.revision);
+        let mut responses: stream::FuturesUnordered<_> = polls.collect();
+        let mut lost: Option<Vec<SpanUpdate>> = None;
+        while let Some(parts) = responses.next().await {
+            let advances =
+                |part: &SpanUpdate| matches!(part.outcome, PollOutcome::Changes(_, to) if to > span.revision);
             let (found, mut others): (Vec<_>, Vec<_>) = parts.into_iter().flatten().partition(advances);
             if !found.is_empty() {
                 probe!(Watches, "a watch gets changes from another replica than the one that has forgotten them");
                 return found;
             }
-            others.retain(|part| part.news == News::Forgotten);
+            others.retain(|part| part.outcome == PollOutcome::Compacted);
             lost = lost.or((!others.is_empty()).then_some(others));
         }
         lost.unwrap_or_default()
@@ -114,12 +119,12 @@ impl<E: Env> Stores<E> {
     /// Fetches the next changes for the first few `spans` without long-polling, for a watcher that is behind the feed.
     /// Each part is returned with the revision that it continues from. A part that is reported as forgotten is lost.
     /// The result is empty while leadership is changing.
-    pub async fn catch_up(&self, spans: impl Iterator<Item = Span>) -> Result<Vec<(u64, Polled)>, Error> {
+    pub async fn catch_up(&self, spans: impl Iterator<Item = Span>) -> Result<Vec<(u64, SpanUpdate)>, Error> {
         let pieces = spans.flat_map(|Span { range, revision }| {
-            let pieces = self.router.routes().cut(&range);
+            let pieces = self.router.routes().split_at_boundaries(&range);
             pieces.into_iter().map(move |range| Span { range, revision })
         });
-        let mut spans: Vec<_> = pieces.take(POLL_SPANS.get()).collect();
+        let mut spans: Vec<_> = pieces.take(POLL_SPANS_MAX.get()).collect();
         let first = spans.first().expect("the watcher is behind").range.clone();
         let mut news = Vec::new();
         if let Some(store) = self.router.likely_leader(&first.start) {
@@ -127,15 +132,19 @@ impl<E: Env> Stores<E> {
             let mut forgotten = None;
             for part in self.poll(store, spans.clone(), Duration::ZERO, false).await.into_iter().flatten() {
                 let from = spans[part.span as usize].revision;
-                match part.news {
-                    News::Changes(_, to) if to > from => news.push((from, part)),
-                    News::Changes(..) => {}
-                    News::Forgotten => forgotten = forgotten.or(Some(Span { range: part.range, revision: from })),
-                    News::Elsewhere(route) => _ = self.router.redirect(&part.range.start, store, route.as_deref()),
+                match part.outcome {
+                    PollOutcome::Changes(_, to) if to > from => news.push((from, part)),
+                    PollOutcome::Changes(..) => {}
+                    PollOutcome::Compacted => {
+                        forgotten = forgotten.or(Some(Span { range: part.range, revision: from }))
+                    }
+                    PollOutcome::Elsewhere(route) => {
+                        _ = self.router.record_redirect(&part.range.start, store, route.as_deref())
+                    }
                 }
             }
             if let Some(span) = forgotten.filter(|_| news.is_empty()) {
-                news.extend(self.ask_replicas(&span).await.into_iter().map(|part| (span.revision, part)));
+                news.extend(self.poll_all_replicas(&span).await.into_iter().map(|part| (span.revision, part)));
             }
         }
         if news.is_empty() {

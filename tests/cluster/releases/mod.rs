@@ -21,7 +21,7 @@ use matrixkv::{
         Channel, Identity,
         link::{Hello, put_hello},
     },
-    etcd_layer::rows::Rows,
+    etcd_layer::rows::RowKeys,
     http::rows::escape,
     types::{Incarnation, NodeToken},
 };
@@ -328,7 +328,7 @@ fn the_history_in_a_backup_of_version_15_is_not_written_back() {
     unpack("version15/backup.tar.gz", &folder);
     let node = single(&folder, "");
     done(&node, &["restore", folder.0.join("second").to_str().unwrap()]);
-    let rows = Rows::of("shop");
+    let rows = RowKeys::for_keyspace("shop");
     let history = history_in_cluster(&node, &bearer("token-of-root"), &rows);
     // The mark of that backup is at the revision 51.
     assert_eq!(history, [52, 53, 1_000_000_053].map(|revision| rows.log(revision)));
@@ -345,7 +345,7 @@ fn an_increment_builds_on_a_backup_of_version_15_with_all_its_history() {
     done(&old[0], &["--token", "token-of-root", "backup", &third, "--since", &second]);
     done(&old[0], &["backup", &third, "--verify"]);
     let changes = fs::read_dir(&third).unwrap().map(|file| fs::read_to_string(file.unwrap().path()).unwrap());
-    let deletion = format!("# deleted {}\n", escape(&Rows::of("shop").log(40)));
+    let deletion = format!("# deleted {}\n", escape(&RowKeys::for_keyspace("shop").log(40)));
     assert!(String::from_iter(changes).contains(&deletion));
 
     let new = with_etcd(&folder, "");

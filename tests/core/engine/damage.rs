@@ -5,12 +5,12 @@ use std::path::Path;
 use bytes::Bytes;
 use matrixkv::{
     config::Config,
-    engine::{Batch, Engine, EngineError, Live, Reclaimer, Table, log_key},
+    engine::{Batch, Engine, EngineError, LiveBytes, Reclaimer, Table, log_key},
     env::{Disk, File, MemoryDisk, ReadFault},
     planted::{Bug, CAN_PLANT, plant},
-    raft::{Group, GroupRow},
-    shard::{Command, KvMachine, Proposal},
-    store::{Rehearsed, Rescued, Store, StoreConfig, rehearse, rescue_with},
+    raft::{ApplyState, Group},
+    shard::{Command, KvMachine, ProposalContext},
+    store::{LogSearchResult, RescuedItem, Store, StoreConfig, find_row_in_log, rescue_reopening},
     types::{Epoch, Incarnation, KeyRange, Peer, PeerRole, ReplicaId, Rng, Shard, ShardId, StoreId},
     wire::{Edit, Write, encode},
 };
@@ -24,7 +24,7 @@ use crate::planted::fails_only_with;
 
 /// A row with a version and a value.
 fn row(bytes: usize) -> Vec<u8> {
-    let content = matrixkv::shard::Content { version: 1, expiry: None, value: vec![7; bytes].into() };
+    let content = matrixkv::shard::VersionedValue { version: 1, expiry: None, value: vec![7; bytes].into() };
     matrixkv::shard::Row { content: Some(content), ..Default::default() }.encode().unwrap().into()
 }
 
@@ -44,7 +44,7 @@ fn with_damaged_value(disk: &MemoryDisk) -> Engine {
 }
 
 fn is_damaged<T>(read: Result<T, EngineError>) -> bool {
-    matches!(read, Err(EngineError::DamagedValue(found)) if found == key(5))
+    matches!(read, Err(EngineError::CorruptValue(found)) if found == key(5))
 }
 
 #[test]
@@ -52,15 +52,15 @@ fn a_copy_repairs_a_value_for_old_views_too() {
     let (disk, peer) = (MemoryDisk::default(), raised(&MemoryDisk::default()));
     let engine = with_damaged_value(&disk);
     let view = engine.view();
-    assert!(is_damaged(view.get(Table::Data, &key(5))) && engine.take_has_new_damage());
-    let [damaged] = &engine.damaged_values()[..] else { panic!("one value is listed") };
+    assert!(is_damaged(view.get(Table::Data, &key(5))) && engine.take_has_new_corruption());
+    let [damaged] = &engine.corrupt_values()[..] else { panic!("one value is listed") };
     assert!(!engine.repair(damaged, None).unwrap() && !engine.repair(damaged, Some(row(3999).into())).unwrap());
     change(&peer, Table::Data, 0..400, Some(&row(4000)));
     change(&peer, Table::Data, 5..6, Some(&row(10)));
     let copy = peer.find_copy(&key(5), damaged.hash()).unwrap();
     assert!(engine.repair(damaged, copy).unwrap(), "the peer has the old value until its next flush");
     assert_eq!(view.get(Table::Data, &key(5)).unwrap(), Some(Bytes::from(row(4000))));
-    assert!(engine.damaged_values().is_empty() && engine.check().is_ok());
+    assert!(engine.corrupt_values().is_empty() && engine.check().is_ok());
 }
 
 /// A peer that heard a plain "no copy" from this replica would take its own damaged value for lost.
@@ -71,19 +71,19 @@ fn a_search_of_the_log_names_the_damage_that_it_could_not_pass() {
     let peer = Peer { replica: ReplicaId(8), store: StoreId(1), role: PeerRole::Voter };
     let machine = KvMachine::empty(Shard { id, range: KeyRange::all(), epoch: Epoch::FIRST, peers: vec![peer] });
     let mut batch = Batch::new(engine.view());
-    Group::write_first(id, peer.replica, &[peer], &machine, &mut batch).unwrap();
+    Group::write_initial_state(id, peer.replica, &[peer], &machine, &mut batch).unwrap();
     engine.commit(batch).unwrap();
-    let search = || rehearse(&engine.view(), id, &key(6), 0, &[]).unwrap();
-    assert_eq!(search(), Rehearsed::Missing { blocked_by: [].into() });
+    let search = || find_row_in_log(&engine.view(), id, &key(6), 0, &[]).unwrap();
+    assert_eq!(search(), LogSearchResult::Missing { blocked_by: [].into() });
 
     let append = Write::plain(key(5).into(), Edit::Append("more".into()));
-    let command = encode(&Command::Write(append, Proposal::plain(Epoch::FIRST.version)));
-    let index = GroupRow::read(&engine.view(), id).unwrap().unwrap().applied + 1;
+    let command = encode(&Command::Write(append, ProposalContext::plain(Epoch::FIRST.version)));
+    let index = ApplyState::read(&engine.view(), id).unwrap().unwrap().applied + 1;
     let entry = raft::eraftpb::Entry { index, data: encode(&vec![command]).into(), ..Default::default() };
     let mut batch = Batch::new(engine.view());
     batch.put(Table::Log, log_key(id, index), entry.write_to_bytes().unwrap().into());
     engine.commit(batch).unwrap();
-    assert_eq!(search(), Rehearsed::Missing { blocked_by: [key(5).into()].into() });
+    assert_eq!(search(), LogSearchResult::Missing { blocked_by: [key(5).into()].into() });
 }
 
 #[test]
@@ -91,7 +91,7 @@ fn a_collection_passes_a_damaged_value_and_a_newer_change_hides_it() {
     let disk = MemoryDisk::default();
     let engine = with_damaged_value(&disk);
     (0..8).for_each(|_| change(&engine, Table::Data, 6..400, Some(&row(4000))));
-    assert_eq!(engine.damaged_values().len(), 1, "the collection has found it");
+    assert_eq!(engine.corrupt_values().len(), 1, "the collection has found it");
     let rows: Vec<_> = engine.view().scan(Table::Data, &[], &[]).unwrap().collect();
     assert!(rows.len() == 400 && is_damaged(rows[5].clone()));
     let mut batch = Batch::new(engine.view());
@@ -110,7 +110,7 @@ fn a_scan_reads_the_neighbours_of_a_damaged_value_and_no_hidden_value() {
     let is_whole =
         |(number, found): (u32, Result<_, _>)| found.is_ok_and(|found| found == (key(number), row(4000).into()));
     assert!((0..).zip(engine.view().scan(Table::Data, &[], &[]).unwrap()).all(is_whole));
-    assert!(engine.damaged_values().is_empty(), "a value that a newer change hides was read");
+    assert!(engine.corrupt_values().is_empty(), "a value that a newer change hides was read");
     let rows = (0..400).zip(before.scan(Table::Data, &[], &[]).unwrap());
     assert_eq!(rows.filter(|row| !is_whole(row.clone())).map(|(number, _)| number).collect::<Vec<_>>(), [5]);
 }
@@ -122,7 +122,7 @@ fn a_damaged_value_of_a_locked_row_is_swept() {
         let disk = MemoryDisk::default();
         let engine = with_damaged_value(&disk);
         let mut batch = Batch::new(engine.view());
-        batch.put_head(&key(5), row(4000).into(), 4000);
+        batch.put_header(&key(5), row(4000).into(), 4000);
         // The rows of a destroyed replica, by its shard and its id.
         batch.put(Table::Garbage, vec![1; 16], encode(&KeyRange::all()).into());
         engine.commit(batch).unwrap();
@@ -143,7 +143,7 @@ fn a_rescue_goes_on_behind_damaged_pages_and_names_the_gaps() {
     let disk = MemoryDisk::default();
     let engine = Engine::open(&disk, Path::new(FILE)).unwrap();
     change(&engine, Table::Data, 0..3000, Some(&row(100)));
-    engine.end_segment().unwrap();
+    engine.close_segment().unwrap();
     while engine.flush().unwrap() {}
     drop(engine);
     // Branch pages have only some of the keys.
@@ -153,9 +153,9 @@ fn a_rescue_goes_on_behind_damaged_pages_and_names_the_gaps() {
         engine = None;
         Ok(engine.insert(Engine::open(&disk, Path::new(FILE))?).view())
     };
-    let rescued = rescue_with(open, |found| match found {
-        Rescued::Gap(start, end) => gaps.push(start..end),
-        Rescued::Row(key, ..) | Rescued::Doubtful(key, _) => keys.push(key),
+    let rescued = rescue_reopening(open, |found| match found {
+        RescuedItem::Gap(start, end) => gaps.push(start..end),
+        RescuedItem::Row(key, ..) | RescuedItem::MaybeStale(key, _) => keys.push(key),
         other => panic!("{other:?}"),
     });
     rescued.unwrap();
@@ -172,9 +172,9 @@ fn a_damaged_page_that_is_cached_is_found_and_written_anew() {
     let rows = |engine: &Engine| engine.view().scan(Table::Log, &[], &[])?.try_fold(0, |sum, row| row.map(|_| sum + 1));
     assert_eq!(rows(&engine).unwrap(), 3000);
     flip(&disk, FILE, &key(701), 0);
-    assert_eq!(engine.check_blocks(&disk, path, 0, u64::from(u32::MAX)).unwrap(), None);
+    assert_eq!(engine.scrub_blocks(&disk, path, 0, u64::from(u32::MAX)).unwrap(), None);
     assert!(engine.is_rewrite_due());
-    reclaim(&mut Reclaimer::new(u64::MAX, 0), &engine, &disk, Live::default(), 1);
+    reclaim(&mut Reclaimer::new(u64::MAX, 0), &engine, &disk, LiveBytes::default(), 1);
     assert!(!engine.is_rewrite_due());
     drop(engine);
     assert_eq!(rows(&raised(&disk)).unwrap(), 3000);
@@ -187,10 +187,10 @@ fn outlasts_a_lack_of_space() -> bool {
     change(&engine, Table::Log, 0..3000, Some(&row(200)));
     assert_eq!(engine.view().scan(Table::Log, &[], &[]).unwrap().count(), 3000);
     flip(&disk, FILE, &key(701), 0);
-    engine.check_blocks(&disk, path, 0, u64::from(u32::MAX)).unwrap();
+    engine.scrub_blocks(&disk, path, 0, u64::from(u32::MAX)).unwrap();
     // The disk has a gigabyte.
-    reclaim(&mut Reclaimer::new(u64::MAX, 0), &engine, &disk, Live { rows: 0, logs: 1 << 30 }, 3);
-    engine.space_for_rewrite().is_some() && !engine.is_renewing()
+    reclaim(&mut Reclaimer::new(u64::MAX, 0), &engine, &disk, LiveBytes { rows: 0, logs: 1 << 30 }, 3);
+    engine.space_needed_for_rewrite().is_some() && !engine.is_scrub_repair_pending()
 }
 
 #[test]
@@ -236,7 +236,7 @@ fn a_truncated_or_zeroed_file_has_all_its_rows_or_wrong_bytes() {
             }
             match read_all(&disk) {
                 Ok(rows) => assert_eq!(rows, (400, 12_000)),
-                Err(EngineError::BadFile(ReadFault::WrongBytes, _) | EngineError::DamagedValue(_)) => noticed += 1,
+                Err(EngineError::CorruptFile(ReadFault::WrongBytes, _) | EngineError::CorruptValue(_)) => noticed += 1,
                 Err(error) => panic!("{name} from byte {at} on, truncated: {is_truncated}: {error:?}"),
             }
         }

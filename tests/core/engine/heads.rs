@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, path::Path};
 
 use bytes::Bytes;
 use matrixkv::{
-    engine::{Batch, Engine, Sizes, Table},
+    engine::{Batch, Engine, EngineOptions, Table},
     env::MemoryDisk,
     types::Rng,
 };
@@ -18,7 +18,7 @@ fn row(head: &str, fill: u8) -> Bytes {
 }
 
 fn flush(engine: &Engine) {
-    engine.end_segment().unwrap();
+    engine.close_segment().unwrap();
     while engine.flush().unwrap() {}
 }
 
@@ -34,19 +34,19 @@ fn a_head_costs_no_value_in_the_full_layout() {
         flush(&engine);
         bytes >= VALUE_BYTES as u64
     };
-    let lock = |batch: &mut Batch| batch.put_head(b"k", row("locked", 1), VALUE_BYTES);
-    let unlock = |batch: &mut Batch| batch.put_back(b"k", row("free", 1));
+    let lock = |batch: &mut Batch| batch.put_header(b"k", row("locked", 1), VALUE_BYTES);
+    let unlock = |batch: &mut Batch| batch.put_or_restore(b"k", row("free", 1));
     assert_eq!([unlock, lock].map(writes_value), [true, true]);
-    engine.raise_format(&disk, path).unwrap();
+    engine.upgrade_format(&disk, path).unwrap();
     assert_eq!([unlock, lock, unlock].map(writes_value), [true, false, false]);
 }
 
 #[test]
 fn rows_read_as_they_were_written_over_flushes_and_starts() {
     let (mut disk, path) = (MemoryDisk::default(), Path::new(FILE));
-    let sizes = Sizes { segment_bytes: 32 << 10, ..Sizes::default() };
+    let sizes = EngineOptions { segment_bytes: 32 << 10, ..EngineOptions::default() };
     let mut engine = Engine::open_with(&disk, path, &sizes).unwrap();
-    engine.raise_format(&disk, path).unwrap();
+    engine.upgrade_format(&disk, path).unwrap();
     let (mut rows, mut rng) = (BTreeMap::<Vec<u8>, Bytes>::new(), Rng::new(1));
     for _ in 0..300 {
         let mut batch = Batch::new(engine.view());
@@ -60,8 +60,8 @@ fn rows_read_as_they_were_written_over_flushes_and_starts() {
             match (step, kept_fill) {
                 (0, _) => batch.delete(Table::Data, key.clone()),
                 (_, None) => batch.put(Table::Data, key.clone(), new.clone()),
-                (2 | 3, _) => batch.put_head(&key, new.clone(), VALUE_BYTES),
-                _ => batch.put_back(&key, new.clone()),
+                (2 | 3, _) => batch.put_header(&key, new.clone(), VALUE_BYTES),
+                _ => batch.put_or_restore(&key, new.clone()),
             }
             if step > 0 {
                 rows.insert(key.clone(), new);

@@ -10,7 +10,7 @@ use std::{assert_matches, collections::BTreeMap, path::Path};
 use bytes::Bytes;
 use matrixkv::env::MemoryDisk;
 use matrixkv::{
-    engine::{Batch, Engine, EngineError, FORMAT_VERSION, Sizes, Table},
+    engine::{Batch, Engine, EngineError, EngineOptions, FORMAT_VERSION, Table},
     env::{Disk, File},
 };
 use proptest::prelude::*;
@@ -41,7 +41,7 @@ fn staged_batches_are_shown_at_once_and_written_when_the_engine_is_closed() {
         batch.put(Table::Data, vec![key], Bytes::new());
         batch
     });
-    batch.absorb(other);
+    batch.merge(other);
     assert!(engine.stage(batch).is_ok_and(|number| number > engine.last_durable()));
     assert_eq!((keys(&engine), keys(&Engine::open(&killed(&disk), path).unwrap())), (vec![1, 2], vec![]));
     drop(engine);
@@ -161,7 +161,7 @@ fn another_format_is_refused() {
         engine.commit(batch).unwrap();
         drop(engine);
         let error = Engine::open(&disk, path).err().unwrap();
-        assert_matches!(error, EngineError::Format { found, .. } if found == format, "{error}");
+        assert_matches!(error, EngineError::UnsupportedFormat { found, .. } if found == format, "{error}");
         assert!(error.to_string().contains(remedy), "{error}");
     }
 }
@@ -212,11 +212,13 @@ fn a_start_leaves_the_rows_of_both_segments_to_the_flush() {
     let (disk, path) = (MemoryDisk::default(), Path::new(FILE));
     let engine = Engine::open(&disk, path).unwrap();
     commit(&engine, 0, 100, false);
-    engine.end_segment().unwrap();
+    engine.close_segment().unwrap();
     commit(&engine, 1, 100, false);
-    for must_checkpoint in [false, true] {
-        let engine = Engine::open_with(&killed(&disk), path, &Sizes { must_checkpoint, ..Sizes::default() }).unwrap();
-        assert_eq!(engine.must_flush(), !must_checkpoint);
+    for checkpoint_on_open in [false, true] {
+        let engine =
+            Engine::open_with(&killed(&disk), path, &EngineOptions { checkpoint_on_open, ..EngineOptions::default() })
+                .unwrap();
+        assert_eq!(engine.must_flush(), !checkpoint_on_open);
         assert_eq!(engine.view().scan(Table::Data, &[], &[]).unwrap().count(), 2);
     }
 }

@@ -7,8 +7,8 @@ use matrixkv::{
     config::Config,
     engine::{Batch, Engine, EngineError, Table},
     prophet::{MetaMachine, Prophet},
-    raft::{GroupRow, Machine},
-    shard::{Command, Event, KvMachine, Proposal, Row, Sums},
+    raft::{ApplyState, Machine},
+    shard::{Command, Event, KvMachine, ProposalContext, Row, ShardStats},
     types::{ClusterId, ClusterVersion, Epoch, KeyRange, NodeToken, ReplicaId, Shard, ShardId},
     wire::{Edit, MemberInfo, StoreState, Write, encode},
 };
@@ -26,7 +26,7 @@ fn an_old_split_counts_both_halves_and_old_writes_keep_the_first_version() {
     let (epoch, epoch_version, new) = (Epoch::FIRST, Epoch::FIRST.version, ShardId(2));
     let mut left = KvMachine::empty(Shard { id: ShardId(1), range: KeyRange::all(), epoch, peers: Vec::new() });
     let write = |key: &'static str| Write::plain(key.into(), Edit::Put("value".into()));
-    let set = |key| Command::Write(write(key), Proposal::plain(epoch_version));
+    let set = |key| Command::Write(write(key), ProposalContext::plain(epoch_version));
     let commands = [
         set("a"),
         set("z"),
@@ -36,7 +36,7 @@ fn an_old_split_counts_both_halves_and_old_writes_keep_the_first_version() {
             epoch,
             shard: new,
             replicas: Vec::new(),
-            left: Sums { bytes: 6, content: 12345 },
+            left: ShardStats { bytes: 6, checksum: 12345 },
             is_pinned: false,
         },
     ];
@@ -47,7 +47,7 @@ fn an_old_split_counts_both_halves_and_old_writes_keep_the_first_version() {
     engine.commit(batch).unwrap();
     let (view, events) = (engine.view(), left.take_events());
     let [Event::Split { right, .. }] = &events[..] else { panic!("{events:?}") };
-    assert!(left.is_counted_right(&view).unwrap() && right.is_counted_right(&view).unwrap());
+    assert!(left.verify_stats(&view).unwrap() && right.verify_stats(&view).unwrap());
     let version = |row: Result<(_, Bytes), EngineError>| Row::decode(&row.unwrap().1).unwrap().content.unwrap().version;
     assert_eq!(view.scan(Table::Data, &[], &[]).unwrap().map(version).collect::<Vec<_>>(), [1, 1, 1]);
 }
@@ -66,9 +66,9 @@ fn an_old_drain_takes_no_id() {
     };
     let mut batch = Batch::new(engine.view());
     let settings = Config::default().cluster;
-    Prophet::write_founding(ClusterId(1), &founder, ClusterVersion(7), settings, &mut batch).unwrap();
+    Prophet::write_bootstrap(ClusterId(1), &founder, ClusterVersion(7), settings, &mut batch).unwrap();
     engine.commit(batch).unwrap();
-    let row = GroupRow::read(&engine.view(), ShardId::METADATA).unwrap().unwrap();
+    let row = ApplyState::read(&engine.view(), ShardId::METADATA).unwrap().unwrap();
     let mut meta = MetaMachine::open(&row.machine, &engine.view()).unwrap();
     let mut batch = Batch::new(engine.view());
     // `Register` with a store that has no labels, then `SetStoreState` with `Draining`, then `TakeIds`.

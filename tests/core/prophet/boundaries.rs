@@ -6,7 +6,7 @@ use bytes::Bytes;
 use matrixkv::{
     planted::{CAN_PLANT, plant},
     types::{Epoch, KeyRange, ShardId},
-    wire::{Activity, BoundaryOrder, Leaderless, Recovery},
+    wire::{Activity, BoundaryOrder, LeaderlessReplica, Recovery},
 };
 use matrixkv_story::bugs::{Finder, finders};
 
@@ -29,7 +29,7 @@ impl Cluster {
         (0..5).for_each(|_| cluster.pass(1));
         cluster.set("merge-after", "20s");
         cluster.set("leader-schedule-limit", "0");
-        let ranges = KeyRange::all().cut(&["g".into(), "m".into(), "t".into()]);
+        let ranges = KeyRange::all().split_at_keys(&["g".into(), "m".into(), "t".into()]);
         let ids = [created[0].id, cluster.new_id(), created[1].id, cluster.new_id()];
         for (range, id) in ranges.into_iter().zip(ids) {
             let peer = |store: &StoreId| Peer {
@@ -75,7 +75,7 @@ impl Cluster {
             window: Duration::from_secs(2),
             requests: 8000,
             samples: keys.iter().map(|key| (shard_of(key), Bytes::from(key.to_string()))).collect(),
-            idle: idle.iter().map(|n| (self.shards[*n].id, self.shards[*n].epoch.version)).collect(),
+            idle_shards: idle.iter().map(|n| (self.shards[*n].id, self.shards[*n].epoch.version)).collect(),
         };
         match self.prophet.ask(10, ProphetRequest::Activity(Box::new(activity))) {
             ProphetReply::Boundaries(orders) => orders,
@@ -106,14 +106,17 @@ impl Cluster {
     }
 
     fn is_removed(&mut self, shard: &Shard) -> bool {
-        let ask = MembershipAsk { shard: shard.id, replica: shard.peers[2].replica, conf_ver: shard.epoch.conf_ver };
+        let ask = MembershipQuery { shard: shard.id, replica: shard.peers[2].replica, conf_ver: shard.epoch.conf_ver };
         self.prophet.ask(30, ProphetRequest::Membership(vec![ask])) != ProphetReply::Removed(vec![])
     }
 
     /// The first two stores are given up, and the third one has these replicas. Gives its first orders.
     fn recover(&mut self, replicas: &[&Shard]) -> Vec<Recovery> {
-        let replica =
-            |shard: &&Shard| Leaderless { replica: shard.peers[2].replica, shard: (*shard).clone(), log_end: (6, 9) };
+        let replica = |shard: &&Shard| LeaderlessReplica {
+            replica: shard.peers[2].replica,
+            shard: (*shard).clone(),
+            log_end: (6, 9),
+        };
         let (replicas, last): (Vec<_>, _) = (replicas.iter().map(replica).collect(), self.stores[2]);
         let mut orders = Vec::new();
         for round in 0..20 {
@@ -222,7 +225,7 @@ fn a_merge_that_only_the_last_replica_shows_is_not_undone() {
     let gone = cluster.absorb(2);
     let left = cluster.shards.clone();
     let orders = cluster.recover(&left.iter().collect::<Vec<_>>());
-    let mut targets: Vec<_> = orders.iter().flat_map(|order| &order.into).map(|target| &target.range).collect();
+    let mut targets: Vec<_> = orders.iter().flat_map(|order| &order.new_shards).map(|target| &target.range).collect();
     targets.sort_by_key(|range| &range.start);
     assert_eq!(targets, left.iter().map(|shard| &shard.range).collect::<Vec<_>>());
     assert!(!cluster.known().contains(&gone.id));
@@ -237,20 +240,20 @@ fn a_replica_that_has_missed_a_merge_goes_on_beside_the_shard_that_was_merged() 
     let orders = cluster.recover(&before.iter().collect::<Vec<_>>());
     assert!(!cluster.is_removed(&gone), "it has the only copy of its rows");
     // The store goes on with the keys that it has.
-    let mut recovered: Vec<_> = orders.iter().flat_map(|order| order.into.clone()).collect();
+    let mut recovered: Vec<_> = orders.iter().flat_map(|order| order.new_shards.clone()).collect();
     recovered.iter_mut().filter(|target| target.id == before[2].id).for_each(|target| {
         (target.range, target.epoch.version) = (before[2].range.clone(), target.epoch.version + 1);
     });
-    let left_over = [Leaderless { replica: gone.peers[2].replica, shard: gone.clone(), log_end: (6, 9) }];
+    let left_over = [LeaderlessReplica { replica: gone.peers[2].replica, shard: gone.clone(), log_end: (6, 9) }];
     let mut orders = Vec::new();
     for _ in 0..12 {
         recovered.iter().for_each(|shard| drop(cluster.report(shard)));
         cluster.prophet.wait(10);
         orders = cluster.prophet.report(cluster.stores[2], 30, &left_over);
     }
-    let [Recovery { shard, replica, into }] = &orders[..] else { panic!("{orders:?}") };
-    assert_eq!((*shard, *replica, &into[0].range), (gone.id, gone.peers[2].replica, &gone.range));
-    assert!(into[0].id > gone.id, "a dropped id does not come back");
+    let [Recovery { shard, replica, new_shards }] = &orders[..] else { panic!("{orders:?}") };
+    assert_eq!((*shard, *replica, &new_shards[0].range), (gone.id, gone.peers[2].replica, &gone.range));
+    assert!(new_shards[0].id > gone.id, "a dropped id does not come back");
 }
 
 #[test]
@@ -288,7 +291,7 @@ fn a_command_about_a_shard_that_has_not_reported_yet_may_be_repeated() {
     let mut requests = commands.map(|command| ProphetRequest::Admin(command(shard, store))).to_vec();
     requests.push(ProphetRequest::Explain(shard));
     for request in &requests {
-        assert_matches!(cluster.prophet.ask(1, request.clone()), ProphetReply::Later(_), "{request:?}");
+        assert_matches!(cluster.prophet.ask(1, request.clone()), ProphetReply::RetryLater(_), "{request:?}");
     }
     // The split has failed.
     (0..20).for_each(|_| cluster.pass(2));
@@ -311,10 +314,10 @@ fn a_command_that_follows_an_unfinished_one_may_be_repeated() {
     ] {
         assert_matches!(ask(second), ProphetReply::Refused(_), "{second:?}");
         assert_eq!(ask(first), ProphetReply::Accepted);
-        assert_matches!(ask(second), ProphetReply::Later(_), "{second:?}");
+        assert_matches!(ask(second), ProphetReply::RetryLater(_), "{second:?}");
     }
     // The new store misses some heartbeats.
     (0..20).for_each(|_| cluster.pass(2));
     let reply = cluster.prophet.ask(1, ProphetRequest::Admin(AdminRequest::AddReplica(cluster.shards[1].id, new)));
-    assert_matches!(&reply, ProphetReply::Later(why) if why.contains("silent"));
+    assert_matches!(&reply, ProphetReply::RetryLater(why) if why.contains("silent"));
 }

@@ -2,7 +2,7 @@
 
 use matrixkv::{
     types::{Epoch, KeyRange, ShardId},
-    wire::{Leaderless, Recovery, ServedKeys},
+    wire::{LeaderlessReplica, Recovery, ServedKeys},
 };
 
 use super::*;
@@ -18,7 +18,7 @@ struct Cluster {
     stores: Vec<StoreId>,
     left: Shard,
     right: Shard,
-    old: Leaderless,
+    old: LeaderlessReplica,
 }
 
 impl Cluster {
@@ -34,8 +34,11 @@ impl Cluster {
             let peer = Peer { replica: ReplicaId(900 + n as u64), store: stores[n], role: PeerRole::Voter };
             Shard { id, range, epoch: Epoch { conf_ver: 2 * version, version }, peers: vec![peer] }
         };
-        let old =
-            Leaderless { replica: ReplicaId(902), shard: shard(second.id, range("m", ""), 1, 2), log_end: (7, 9) };
+        let old = LeaderlessReplica {
+            replica: ReplicaId(902),
+            shard: shard(second.id, range("m", ""), 1, 2),
+            log_end: (7, 9),
+        };
         let left = match is_merged {
             true => shard(first.id, range("", "t"), 3, 0),
             false => shard(second.id, range("m", "t"), 2, 0),
@@ -51,13 +54,13 @@ impl Cluster {
     fn beat(
         &mut self,
         n: usize,
-        leaderless: &[Leaderless],
-        remnants: &[Leaderless],
+        leaderless: &[LeaderlessReplica],
+        remnants: &[LeaderlessReplica],
     ) -> (Vec<Recovery>, Vec<ServedKeys>) {
         let node = 10 * (n as u64 + 1);
         let info = store(self.stores[n].0, node, 1);
-        let without = vec![self.left.id, self.right.id];
-        let heartbeat = StoreHeartbeat { info, quarantined: vec![], leaderless: leaderless.to_vec(), without };
+        let missing_shards = vec![self.left.id, self.right.id];
+        let heartbeat = StoreHeartbeat { info, quarantined: vec![], leaderless: leaderless.to_vec(), missing_shards };
         match self.prophet.ask(node, ProphetRequest::store_heartbeat(heartbeat, remnants.to_vec())) {
             ProphetReply::Store(orders) => (orders.recover, Vec::new()),
             ProphetReply::StoreWithServedKeys(orders, served) => (orders.recover, served),
@@ -83,16 +86,20 @@ impl Cluster {
     fn is_old_removed(&mut self) -> bool {
         let old = [self.old.clone()];
         self.beat(2, &old, &[]);
-        let ask = MembershipAsk { shard: self.old.shard.id, replica: self.old.replica, conf_ver: 2 };
+        let ask = MembershipQuery { shard: self.old.shard.id, replica: self.old.replica, conf_ver: 2 };
         self.prophet.ask(30, ProphetRequest::Membership(vec![ask])) != ProphetReply::Removed(vec![])
     }
 
-    fn remnant(&self, range: KeyRange) -> Leaderless {
-        Leaderless { shard: Shard { range, ..self.old.shard.clone() }, ..self.old.clone() }
+    fn remnant(&self, range: KeyRange) -> LeaderlessReplica {
+        LeaderlessReplica { shard: Shard { range, ..self.old.shard.clone() }, ..self.old.clone() }
     }
 
     /// The second store is given up. Gives the source and the keys of each order that the others get in the end.
-    fn recover(&mut self, leaderless: &[Leaderless], remnants: &[Leaderless]) -> Vec<(ReplicaId, KeyRange)> {
+    fn recover(
+        &mut self,
+        leaderless: &[LeaderlessReplica],
+        remnants: &[LeaderlessReplica],
+    ) -> Vec<(ReplicaId, KeyRange)> {
         self.pass(&[0]);
         assert_eq!(self.prophet.give_up(self.stores[1]), ProphetReply::Accepted);
         let mut orders = Vec::new();
@@ -102,7 +109,7 @@ impl Cluster {
             orders = [self.beat(0, &[], &[]).0, self.beat(2, leaderless, remnants).0].concat();
         }
         let targets =
-            orders.iter().flat_map(|order| order.into.iter().map(|shard| (order.replica, shard.range.clone())));
+            orders.iter().flat_map(|order| order.new_shards.iter().map(|shard| (order.replica, shard.range.clone())));
         let mut targets: Vec<_> = targets.collect();
         targets.sort_by_key(|(replica, _)| *replica);
         targets

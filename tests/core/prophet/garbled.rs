@@ -44,12 +44,12 @@ fn healthy() -> (Member, Vec<Body>) {
             info,
             quarantined: vec![(left.id, ReplicaId(5))],
             leaderless: vec![],
-            without: vec![],
+            missing_shards: vec![],
         })),
         ProphetRequest::Register(Box::new(store(0, 30, 1))),
         ProphetRequest::Cluster,
         ProphetRequest::SplitIds { shard: left.id, replicas: 3 },
-        ProphetRequest::Membership(vec![MembershipAsk { shard: left.id, replica: ReplicaId(5), conf_ver: 1 }]),
+        ProphetRequest::Membership(vec![MembershipQuery { shard: left.id, replica: ReplicaId(5), conf_ver: 1 }]),
         ProphetRequest::Settings,
         ProphetRequest::Operators,
         ProphetRequest::Explain(left.id),
@@ -73,7 +73,7 @@ fn healthy() -> (Member, Vec<Body>) {
             call: CallId(1),
             request: Request::Join(JoinRequest { member: member(5, "second"), build: ClusterVersion::BUILD }),
         },
-        Body::MemberCalls { from: Box::new(member(5, "second")), is_passed_on: false },
+        Body::MemberAnnouncement { from: Box::new(member(5, "second")), is_forwarded: false },
         Body::MemberRemoved(ReplicaId(1)),
     ];
     let requests = requests.into_iter().chain(commands.map(ProphetRequest::Admin)).map(request);
@@ -95,7 +95,7 @@ fn take(member: &mut Member, body: Body) {
             Input::Request { ticket, node, request }
         }
         Body::Request { request: Request::Join(request), .. } => Input::Join { ticket, request },
-        Body::MemberCalls { from, is_passed_on } => Input::Called { from, is_passed_on },
+        Body::MemberAnnouncement { from, is_forwarded } => Input::Announcement { from, is_forwarded },
         Body::MemberRemoved(id) => Input::Removed(id),
         // It was garbled into a message for a store.
         _ => return,
@@ -113,10 +113,10 @@ pub(super) fn take_raft(member: &mut Member, inner: &Message) {
         to: peer(inner.to),
         epoch: Epoch::NONE,
         range: None,
-        quiet: None,
+        quiesce_index: None,
         message: inner.write_to_bytes().unwrap().into(),
     };
-    if (Body::Member { from: None, message: message.clone() }).is_sound() {
+    if (Body::MemberRaft { from: None, message: message.clone() }).is_valid() {
         member.prophet.step(member.now, Input::Raft { cluster: CLUSTER, from: None, message });
         member.turn();
     }
@@ -124,7 +124,7 @@ pub(super) fn take_raft(member: &mut Member, inner: &Message) {
 
 /// A new store registers and is heard of.
 fn assert_serves(prophet: &mut Member) {
-    assert_eq!(prophet.prophet.ended(), None);
+    assert_eq!(prophet.prophet.exit_reason(), None);
     let id = prophet.register(999);
     prophet.heartbeat(id, 999, 1).unwrap();
 }
@@ -202,7 +202,7 @@ fn one_message_does_not_end_prophet() {
         set_setting("max-peer-down-time", "18446744073709551615s 1000ms"),
         Body::MemberRemoved(ReplicaId(1)),
     ] {
-        assert!(body.is_sound(), "{body:?}");
+        assert!(body.is_valid(), "{body:?}");
         take(&mut prophet, body);
         prophet.wait(1);
         assert_serves(&mut prophet);
@@ -214,9 +214,9 @@ fn one_message_does_not_end_prophet() {
 #[test]
 fn names_members_and_stores_are_limited() {
     let long = StoreInfo { name: "x".repeat(1 << 20), ..store(0, 30, 1) };
-    assert!(!request(ProphetRequest::Register(Box::new(long))).is_sound());
+    assert!(!request(ProphetRequest::Register(Box::new(long))).is_valid());
     let unnamed = MemberInfo { id: ReplicaId::NONE, ..member(5, "second") };
-    assert!(!Body::MemberCalls { from: Box::new(unnamed), is_passed_on: false }.is_sound());
+    assert!(!Body::MemberAnnouncement { from: Box::new(unnamed), is_forwarded: false }.is_valid());
 
     let mut prophet = Member::found();
     let refused = (2..).find_map(|node| match prophet.join(member(node, &format!("node{node}"))) {

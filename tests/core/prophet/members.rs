@@ -45,7 +45,7 @@ impl Group {
     fn run(&mut self, ticks: u32) {
         for _ in 0..ticks {
             let mut sent = VecDeque::new();
-            for member in self.members.values_mut().filter(|member| member.prophet.ended().is_none()) {
+            for member in self.members.values_mut().filter(|member| member.prophet.exit_reason().is_none()) {
                 member.now = member.now + TICK;
                 member.prophet.step(member.now, Input::Tick);
                 sent.extend(member.turn());
@@ -58,7 +58,7 @@ impl Group {
         while let Some(send) = sent.pop_front() {
             let (address, input) = match send {
                 Send::Raft { address, from, message } => (address, Input::Raft { cluster: CLUSTER, from, message }),
-                Send::Call { address, from, is_passed_on } => (address, Input::Called { from, is_passed_on }),
+                Send::Announce { address, from, is_forwarded } => (address, Input::Announcement { from, is_forwarded }),
                 Send::Removed { address, id } => (address, Input::Removed(id)),
                 Send::Replaced { address, id } => (address, Input::Replaced(id)),
                 answer => {
@@ -67,7 +67,7 @@ impl Group {
                 }
             };
             let Some(member) = self.members.get_mut(&address) else { continue };
-            if member.prophet.ended().is_none() {
+            if member.prophet.exit_reason().is_none() {
                 member.prophet.step(member.now, input);
                 sent.extend(member.turn());
             }
@@ -126,7 +126,7 @@ impl Group {
                     self.members.insert(format!("{name}:1"), joined);
                     return id;
                 }
-                JoinReply::Later(_) => self.run(1),
+                JoinReply::RetryLater(_) => self.run(1),
                 other => panic!("{other:?}"),
             }
         }
@@ -150,7 +150,8 @@ impl Group {
 fn moved(mut member: Member, address: &str, join: &[&str]) -> (String, Member) {
     member.incarnation += 1;
     let addresses = Some([address, "url", "rpc"].map(String::from));
-    let config = ProphetConfig { addresses, join: join.iter().map(|join| (*join).to_owned()).collect(), ..config() };
+    let config =
+        ProphetConfig { addresses, join_addresses: join.iter().map(|join| (*join).to_owned()).collect(), ..config() };
     let view = member.engine.view();
     let rng = Rng::new(member.prophet.replica().0 << 8 | member.incarnation);
     member.prophet = Prophet::open(member.now, Incarnation(member.incarnation), config, rng, &view).unwrap();
@@ -174,7 +175,7 @@ fn a_lost_member_is_removed_before_its_successor_votes() {
     let mut group = Group::of_three();
     let (first, second, third) = (group.id("first"), group.id("second"), group.id("third"));
     for _ in 0..10 {
-        let JoinReply::Later(why) = group.ask_to_join(33, "third") else { panic!("a living member is replaced") };
+        let JoinReply::RetryLater(why) = group.ask_to_join(33, "third") else { panic!("a living member is replaced") };
         assert!(why.contains("answered lately"), "{why}");
         group.run(10);
     }
@@ -203,13 +204,13 @@ fn a_replaced_member_joins_again_unless_an_administrator_removes_its_node() {
         }
         group.members.insert("third:1".into(), original);
         group.run(40);
-        let ended = group.members["third:1"].prophet.ended();
+        let ended = group.members["third:1"].prophet.exit_reason();
         if is_removed {
-            assert_eq!(ended, Some(Ended::Removed));
+            assert_eq!(ended, Some(MemberExit::Removed));
             assert_eq!(group.ask_to_join(3, "third"), JoinReply::removed());
             continue;
         }
-        assert_eq!(ended, Some(Ended::Replaced));
+        assert_eq!(ended, Some(MemberExit::Replaced));
         let id = group.join(3, "third");
         group.run(30);
         assert!(id > successor && group.voters()[2..] == [id]);
@@ -230,7 +231,7 @@ pub(super) fn a_member_is_removed_only_where_the_others_are_a_quorum() {
     assert!(why.contains("has no member"), "{why}");
     assert_eq!(group.remove(third), ProphetReply::Accepted);
     group.run(1);
-    assert_eq!(group.members["third:1"].prophet.ended(), Some(Ended::Removed), "a live member is notified");
+    assert_eq!(group.members["third:1"].prophet.exit_reason(), Some(MemberExit::Removed), "a live member is notified");
     let ProphetReply::Refused(_) = group.remove(first) else { panic!("the last member was removed") };
 }
 
@@ -261,7 +262,7 @@ pub(super) fn a_store_stays_while_prophet_needs_the_member_on_its_node() {
 fn a_leader_hands_over_before_it_is_removed() {
     let mut group = Group::of_three();
     let leader = group.leader().prophet.replica();
-    let ProphetReply::Later(why) = group.remove(leader) else { panic!("a leader does not remove itself") };
+    let ProphetReply::RetryLater(why) = group.remove(leader) else { panic!("a leader does not remove itself") };
     assert!(why.contains("hands its leadership over first"), "{why}");
     group.run(5);
     assert_ne!(group.leader().prophet.replica(), leader);
@@ -278,7 +279,7 @@ pub(super) fn an_avoided_leader_does_not_hand_back_before_a_removal() {
     for node in 1..=3 {
         group.request(node, ProphetRequest::Register(Box::new(store(0, node, 1))));
     }
-    assert_matches!(group.remove(first), ProphetReply::Later(_), "it hands over first");
+    assert_matches!(group.remove(first), ProphetReply::RetryLater(_), "it hands over first");
     group.run(30);
     assert_eq!(group.remove(first), ProphetReply::Accepted);
 }
@@ -293,7 +294,7 @@ pub(super) fn a_deposed_leader_refuses_no_store() {
     let ProphetReply::Registered { store: id, .. } = reply else { panic!("{reply:?}") };
 
     let heartbeat =
-        StoreHeartbeat { info: store(id.0, 10, 1), quarantined: vec![], leaderless: vec![], without: vec![] };
+        StoreHeartbeat { info: store(id.0, 10, 1), quarantined: vec![], leaderless: vec![], missing_shards: vec![] };
     let request = ProphetRequest::StoreHeartbeat(Box::new(heartbeat));
     paused.prophet.step(paused.now, Input::Request { ticket: Ticket(0), node: NodeToken(10), request });
     let sent = paused.turn().into();
@@ -314,7 +315,7 @@ pub(super) fn a_member_without_data_answers_a_leader_that_joined_after_it() {
     let third = group.join(3, "third");
     group.run(40);
     let first = group.id("first");
-    assert_matches!(group.remove(first), ProphetReply::Later(_), "it hands over first");
+    assert_matches!(group.remove(first), ProphetReply::RetryLater(_), "it hands over first");
     group.run(5);
     assert_eq!(group.leader().prophet.replica(), third);
     group.members.insert("second:1".into(), away);
@@ -333,9 +334,9 @@ fn a_removed_member_that_returns_is_notified() {
     assert_eq!(group.remove(third), ProphetReply::Accepted);
     group.members.insert("third:1".into(), away);
     group.run(1);
-    assert_eq!(group.members["third:1"].prophet.ended(), None, "it has not been notified yet");
+    assert_eq!(group.members["third:1"].prophet.exit_reason(), None, "it has not been notified yet");
     group.run(40);
-    assert_eq!(group.members["third:1"].prophet.ended(), Some(Ended::Removed));
+    assert_eq!(group.members["third:1"].prophet.exit_reason(), Some(MemberExit::Removed));
 }
 
 /// Seen to fail when a founder never ends, and when it ends although its cluster is established.
@@ -345,16 +346,16 @@ fn a_founder_that_another_cluster_calls_ends_unless_it_has_three_stores() {
     let mut founder = Member::found();
     founder.register(own);
     for cluster in [ClusterId::NONE, CLUSTER] {
-        founder.prophet.step(founder.now, Input::CalledFrom(cluster));
-        assert_eq!(founder.prophet.ended(), None, "{cluster} is no other one");
+        founder.prophet.step(founder.now, Input::ForeignCluster(cluster));
+        assert_eq!(founder.prophet.exit_reason(), None, "{cluster} is no other one");
     }
-    founder.prophet.step(founder.now, Input::CalledFrom(ClusterId(5)));
-    assert_eq!(founder.prophet.ended(), Some(Ended::SecondCluster(ClusterId(5))));
+    founder.prophet.step(founder.now, Input::ForeignCluster(ClusterId(5)));
+    assert_eq!(founder.prophet.exit_reason(), Some(MemberExit::SecondCluster(ClusterId(5))));
     for (nodes, ends) in [(&[own, other][..], true), (&[own, other, other + 1], false)] {
         let mut founder = Member::found();
         nodes.iter().for_each(|node| _ = founder.register(*node));
-        founder.prophet.step(founder.now, Input::CalledFrom(ClusterId(5)));
-        assert_eq!(founder.prophet.ended().is_some(), ends, "{nodes:?}");
+        founder.prophet.step(founder.now, Input::ForeignCluster(ClusterId(5)));
+        assert_eq!(founder.prophet.exit_reason().is_some(), ends, "{nodes:?}");
     }
 }
 
@@ -425,7 +426,7 @@ fn a_new_member_of_an_old_cluster_ends_before_it_acknowledges_anything() {
         &view,
     )
     .unwrap();
-    log.campaign_alone();
+    log.campaign_if_sole_voter();
     for command in [None, Some(Command::PutMember(learner.clone()))] {
         command.inspect(|command| log.propose(1, command).unwrap());
         while log.has_work() {
@@ -443,7 +444,7 @@ fn a_new_member_of_an_old_cluster_ends_before_it_acknowledges_anything() {
     for _ in 0..2 {
         group.run(60);
         let second = group.members.get_mut("second:1").unwrap();
-        assert_eq!(second.prophet.ended(), Some(Ended::OldCluster));
+        assert_eq!(second.prophet.exit_reason(), Some(MemberExit::OldCluster));
         second.restart();
         assert_eq!(second.prophet.status().members, [], "it has kept no metadata");
     }

@@ -16,14 +16,14 @@ use matrixkv::env::MemoryDisk;
 use matrixkv::{
     config::{ClusterSettings, Config},
     engine::{Batch, Engine, Table},
-    prophet::{Ended, Input, Prophet, ProphetConfig, Send, Ticket},
+    prophet::{Input, MemberExit, Prophet, ProphetConfig, Send, Ticket},
     types::{
         ClusterId, ClusterVersion, Incarnation, Instant, NodeToken, Peer, PeerRole, ReplicaId, Rng, Shard, ShardRoute,
         StoreId,
     },
     wire::{
-        AdminRequest, JoinReply, JoinRequest, MemberInfo, MembershipAsk, ProphetReply, ProphetRequest, ShardHeartbeat,
-        ShardOrder, ShardStep, StoreHeartbeat, StoreInfo, StoreOrders, StoreState,
+        AdminRequest, JoinReply, JoinRequest, MemberInfo, MembershipQuery, ProphetReply, ProphetRequest,
+        ShardHeartbeat, ShardOrder, ShardStep, StoreHeartbeat, StoreInfo, StoreOrders, StoreState,
     },
 };
 
@@ -74,7 +74,7 @@ pub fn store(id: u64, node: u64, incarnation: u64) -> StoreInfo {
         raft_address: format!("host{node}:1"),
         client_address: format!("host{node}:2"),
         build: ClusterVersion::OLDEST,
-        folder: ClusterVersion::OLDEST,
+        data_dir_version: ClusterVersion::OLDEST,
         labels: vec![],
         capacity: 0,
         available: 0,
@@ -82,7 +82,7 @@ pub fn store(id: u64, node: u64, incarnation: u64) -> StoreInfo {
         leader_count: 0,
         heartbeat_ms: HEARTBEAT.as_millis() as u64,
         state: StoreState::Up,
-        heard_ms_ago: None,
+        heartbeat_age_ms: None,
         ..StoreInfo::default()
     }
 }
@@ -99,7 +99,7 @@ impl Member {
     fn found_in(version: ClusterVersion, settings: ClusterSettings) -> Member {
         let engine = Engine::open(&MemoryDisk::default(), Path::new("/prophet/prophet.redb")).unwrap();
         let mut batch = Batch::new(engine.view());
-        Prophet::write_founding(CLUSTER, &member(1, "first"), version, settings, &mut batch).unwrap();
+        Prophet::write_bootstrap(CLUSTER, &member(1, "first"), version, settings, &mut batch).unwrap();
         engine.commit(batch).unwrap();
         let prophet = open(Instant(1), 1, &engine);
         let mut member = Member { engine, prophet, incarnation: 1, now: Instant(1), tickets: 0 };
@@ -115,7 +115,7 @@ impl Member {
 
     fn turn(&mut self) -> Vec<Send> {
         let mut sends = Vec::new();
-        while self.prophet.has_work() && self.prophet.ended() != Some(Ended::OldCluster) {
+        while self.prophet.has_work() && self.prophet.exit_reason() != Some(MemberExit::OldCluster) {
             let mut batch = Batch::new(self.engine.view());
             let ready = self.prophet.ready(&mut batch).unwrap();
             self.engine.commit(batch).unwrap();
@@ -162,11 +162,11 @@ impl Member {
                 info: store(id.0, node, incarnation),
                 quarantined: vec![],
                 leaderless: vec![],
-                without: vec![],
+                missing_shards: vec![],
             })),
         ) {
             ProphetReply::Store(orders) => Ok(orders),
-            ProphetReply::Refused(why) | ProphetReply::RefusedFor(_, why) => Err(why),
+            ProphetReply::Refused(why) | ProphetReply::RefusedWithCause(_, why) => Err(why),
             other => panic!("{other:?}"),
         }
     }
@@ -304,7 +304,7 @@ fn a_new_leader_orders_nothing_before_it_heard_of_the_cluster() {
     prophet.heartbeat(first, 10, 1).unwrap();
     assert!(prophet.shard_heartbeat(&shard, &[own]).is_empty());
     let drain = ProphetRequest::Admin(AdminRequest::Drain(first));
-    let ProphetReply::Later(why) = prophet.ask(10, drain.clone()) else { panic!() };
+    let ProphetReply::RetryLater(why) = prophet.ask(10, drain.clone()) else { panic!() };
     assert!(why.contains("new and waits for heartbeats"), "missing heartbeats only postpone a command: {why}");
     let missing = matrixkv::types::ShardId(1 << 40);
     for mistake in [AdminRequest::Undrain(StoreId(1 << 40)), AdminRequest::AddReplica(missing, first)] {
@@ -417,7 +417,7 @@ fn a_replica_is_reported_removed_only_if_a_newer_membership_lacks_it() {
     shard.epoch.conf_ver = 4;
     prophet.shard_heartbeat(&shard, &[own]);
     let mut ask = |shard, replica, conf_ver| {
-        let asks = vec![MembershipAsk { shard, replica, conf_ver }];
+        let asks = vec![MembershipQuery { shard, replica, conf_ver }];
         match prophet.ask(10, ProphetRequest::Membership(asks)) {
             ProphetReply::Removed(removals) => removals.len(),
             other => panic!("{other:?}"),
@@ -440,7 +440,7 @@ fn members_join_as_learners_and_names_are_unique() {
     // Its answer was lost: nothing has reached it, so it may ask again and gets the same id.
     let Some(JoinReply::Joined { id: again, .. }) = prophet.join(joiner) else { panic!() };
     assert_eq!(again, id);
-    let Some(JoinReply::Later(why)) = prophet.join(member(6, "second")) else { panic!() };
+    let Some(JoinReply::RetryLater(why)) = prophet.join(member(6, "second")) else { panic!() };
     assert!(why.contains("names are unique"), "{why}");
     let neighbour = MemberInfo { peer_address: "second:1".into(), ..member(6, "third") };
     let Some(JoinReply::Refused(why)) = prophet.join(neighbour) else { panic!() };
@@ -627,7 +627,7 @@ fn a_replica_reported_as_quarantined_is_replaced_by_the_next_order() {
         info: store(second.0, 20, 1),
         quarantined: vec![(left.id, bad)],
         leaderless: vec![],
-        without: vec![],
+        missing_shards: vec![],
     };
     prophet.ask(20, ProphetRequest::StoreHeartbeat(Box::new(heartbeat)));
     let ProphetReply::Cluster { quarantined, .. } = prophet.ask(10, ProphetRequest::Cluster) else { panic!() };
@@ -645,7 +645,7 @@ fn an_unreadable_replica_is_reported_removed_if_its_store_has_no_member() {
     let ([_, _, third], left, _) = three_stores(&mut prophet);
     prophet.shard_heartbeat(&left, &[]);
     let mut ask = |node| {
-        let asks = vec![MembershipAsk { shard: left.id, replica: ReplicaId::NONE, conf_ver: 0 }];
+        let asks = vec![MembershipQuery { shard: left.id, replica: ReplicaId::NONE, conf_ver: 0 }];
         match prophet.ask(node, ProphetRequest::Membership(asks)) {
             ProphetReply::Removed(removals) => removals,
             other => panic!("{other:?}"),
@@ -693,7 +693,7 @@ fn a_new_leader_makes_no_down_time_shorter_before_it_heard_of_every_store() {
     let (first, second, ..) = two_stores(&mut prophet);
     prophet.restart();
     prophet.heartbeat(first, 10, 1).unwrap();
-    let ProphetReply::Later(why) = set(&mut prophet, "max-container-down-time", "1s") else { panic!() };
+    let ProphetReply::RetryLater(why) = set(&mut prophet, "max-container-down-time", "1s") else { panic!() };
     assert!(why.contains(&format!("a heartbeat of {second}")), "{why}");
     assert_eq!(set(&mut prophet, "max-container-down-time", "1h"), ProphetReply::Accepted);
     prophet.heartbeat(second, 20, 1).unwrap();
@@ -710,7 +710,7 @@ fn a_shorter_down_time_counts_once_a_store_reports_often_enough() {
     prophet.wait(9);
     assert_eq!([first, second].map(|id| state(&mut prophet, id)), [StoreState::Up; 2]);
     // The first store learns of the change, and promises more frequent heartbeats.
-    let soon = prophet.heartbeat(first, 10, 1).unwrap().settings.heartbeat(HEARTBEAT);
+    let soon = prophet.heartbeat(first, 10, 1).unwrap().settings.heartbeat_interval(HEARTBEAT);
     assert_eq!(soon, Duration::from_millis(400));
     let info = StoreInfo { heartbeat_ms: soon.as_millis() as u64, ..store(first.0, 10, 1) };
     prophet.ask(
@@ -719,7 +719,7 @@ fn a_shorter_down_time_counts_once_a_store_reports_often_enough() {
             info,
             quarantined: vec![],
             leaderless: vec![],
-            without: vec![],
+            missing_shards: vec![],
         })),
     );
     prophet.wait(3);
@@ -747,7 +747,7 @@ fn a_drain_waits_for_stores_that_are_silent_for_a_moment() {
     let drain = ProphetRequest::Admin(AdminRequest::Drain(stores[0].0));
     prophet.wait(4 * HEARTBEAT.as_secs());
     hear(&mut prophet, &stores[..wanted as usize]);
-    assert_matches!(prophet.ask(1, drain.clone()), ProphetReply::Later(why) if why.contains("do not answer"));
+    assert_matches!(prophet.ask(1, drain.clone()), ProphetReply::RetryLater(why) if why.contains("do not answer"));
     hear(&mut prophet, &stores);
     assert_eq!(prophet.ask(1, drain), ProphetReply::Accepted);
 }
@@ -760,7 +760,7 @@ fn a_second_founding_leaves_the_rows_of_a_single_one() {
         for _ in 0..foundings {
             let mut batch = Batch::new(engine.view());
             let founder = member(1, "first");
-            Prophet::write_founding(CLUSTER, &founder, ClusterVersion::BUILD, settings(), &mut batch).unwrap();
+            Prophet::write_bootstrap(CLUSTER, &founder, ClusterVersion::BUILD, settings(), &mut batch).unwrap();
             engine.commit(batch).unwrap();
         }
         let view = engine.view();

@@ -4,7 +4,7 @@ use std::assert_matches;
 
 use matrixkv::{
     types::{Epoch, KeyRange, ShardId},
-    wire::{Leaderless, Recovery},
+    wire::{LeaderlessReplica, Recovery},
 };
 
 use super::*;
@@ -12,7 +12,7 @@ use super::*;
 impl Member {
     /// A store's heartbeat with its replicas that know no leader; then a second one, which says that it has no others.
     /// Returns the recoveries that Prophet orders.
-    pub(super) fn report(&mut self, id: StoreId, node: u64, leaderless: &[Leaderless]) -> Vec<Recovery> {
+    pub(super) fn report(&mut self, id: StoreId, node: u64, leaderless: &[LeaderlessReplica]) -> Vec<Recovery> {
         self.report_receiving(id, node, leaderless, None)
     }
 
@@ -21,19 +21,20 @@ impl Member {
         &mut self,
         id: StoreId,
         node: u64,
-        leaderless: &[Leaderless],
+        leaderless: &[LeaderlessReplica],
         receiving: Option<ShardId>,
     ) -> Vec<Recovery> {
-        let mut send = |without| {
+        let mut send = |missing_shards| {
             let newest = ClusterVersion::BUILD;
-            let info = StoreInfo { build: newest, folder: newest, ..store(id.0, node, 1) };
-            let heartbeat = StoreHeartbeat { info, quarantined: vec![], leaderless: leaderless.to_vec(), without };
+            let info = StoreInfo { build: newest, data_dir_version: newest, ..store(id.0, node, 1) };
+            let heartbeat =
+                StoreHeartbeat { info, quarantined: vec![], leaderless: leaderless.to_vec(), missing_shards };
             match self.ask(node, ProphetRequest::StoreHeartbeat(Box::new(heartbeat))) {
                 ProphetReply::Store(orders) => orders,
                 other => panic!("{other:?}"),
             }
         };
-        let mut sought = send(vec![]).seek;
+        let mut sought = send(vec![]).sought_shards;
         sought.retain(|shard| Some(*shard) != receiving && leaderless.iter().all(|replica| replica.shard.id != *shard));
         send(sought).recover
     }
@@ -68,7 +69,7 @@ fn a_shard_goes_on_with_the_longest_log() {
     }
     assert!(prophet.heartbeat(stores[0], 10, 1).unwrap_err().contains("was given up"));
 
-    let replica = |n: usize, log_end| Leaderless { replica: peer(n).replica, shard: shard.clone(), log_end };
+    let replica = |n: usize, log_end| LeaderlessReplica { replica: peer(n).replica, shard: shard.clone(), log_end };
     for _ in 0..9 {
         prophet.wait(10);
         let ordered = prophet.report(stores[3], 40, &[replica(3, (7, 100))]);
@@ -82,15 +83,15 @@ fn a_shard_goes_on_with_the_longest_log() {
         ordered.extend(prophet.report(stores[4], 50, &[replica(4, (8, 90))]));
     }
     let (empty, ordered): (Vec<_>, Vec<_>) = ordered.into_iter().partition(|recovery| recovery.shard == alone.id);
-    assert_eq!((empty[0].replica, &empty[0].into[0].range), (ReplicaId::NONE, &alone.range), "no data are left");
-    let [Recovery { shard: source, replica, into }] = &ordered[..] else { panic!("{ordered:?}") };
+    assert_eq!((empty[0].replica, &empty[0].new_shards[0].range), (ReplicaId::NONE, &alone.range), "no data are left");
+    let [Recovery { shard: source, replica, new_shards }] = &ordered[..] else { panic!("{ordered:?}") };
     assert_eq!((*source, *replica), (shard.id, peer(4).replica));
-    let [recovered] = &into[..] else { panic!("{into:?}") };
-    assert_eq!((&recovered.range, recovered.epoch.losses(), recovered.peers.len()), (&shard.range, 1, 1));
+    let [recovered] = &new_shards[..] else { panic!("{new_shards:?}") };
+    assert_eq!((&recovered.range, recovered.epoch.quorum_losses(), recovered.peers.len()), (&shard.range, 1, 1));
     assert_eq!(recovered.peers[0].store, stores[4]);
 
     // Until the recovered shard is there, its data are in a replica that its membership lacks.
-    let ask = MembershipAsk { shard: shard.id, replica: peer(4).replica, conf_ver: shard.epoch.conf_ver };
+    let ask = MembershipQuery { shard: shard.id, replica: peer(4).replica, conf_ver: shard.epoch.conf_ver };
     assert_eq!(prophet.ask(50, ProphetRequest::Membership(vec![ask])), ProphetReply::Removed(vec![]));
     prophet.shard_heartbeat(recovered, &[]);
     assert!(prophet.report(stores[4], 50, &[]).iter().all(|recovery| recovery.shard != shard.id));
@@ -114,7 +115,7 @@ fn both_halves_go_on_with_the_rows_of_a_replica_that_has_not_split() {
     (1..3).for_each(|n| assert!(prophet.report(stores[n], 10 * (n as u64 + 1), &[]).is_empty()));
 
     let unsplit = Shard { range: KeyRange::all(), epoch: Epoch { conf_ver: 5, version: 1 }, ..left.clone() };
-    let last = Leaderless { replica: left.peers[2].replica, shard: unsplit, log_end: (7, 100) };
+    let last = LeaderlessReplica { replica: left.peers[2].replica, shard: unsplit, log_end: (7, 100) };
     let mut ordered = Vec::new();
     for second in 0..20 {
         prophet.wait(10);
@@ -123,8 +124,8 @@ fn both_halves_go_on_with_the_rows_of_a_replica_that_has_not_split() {
         }
         ordered = prophet.report(stores[2], 30, std::slice::from_ref(&last));
     }
-    let [Recovery { shard, into, .. }] = &ordered[..] else { panic!("{ordered:?}") };
-    let ranges: Vec<_> = into.iter().map(|shard| &shard.range).collect();
+    let [Recovery { shard, new_shards, .. }] = &ordered[..] else { panic!("{ordered:?}") };
+    let ranges: Vec<_> = new_shards.iter().map(|shard| &shard.range).collect();
     assert_eq!((*shard, ranges), (left.id, vec![&left.range, &right.range]));
 }
 
@@ -144,11 +145,11 @@ fn four_stores(prophet: &mut Member) -> (Vec<StoreId>, Shard, ShardId) {
 fn a_shard_goes_on_without_the_keys_that_were_split_off() {
     let mut prophet = Member::found();
     let (stores, unsplit, middle) = four_stores(&mut prophet);
-    let ranges = KeyRange::all().cut(&[b"m".to_vec(), b"p".to_vec()]);
+    let ranges = KeyRange::all().split_at_keys(&[b"m".to_vec(), b"p".to_vec()]);
     let peers = vec![Peer { replica: ReplicaId(910), store: stores[3], role: PeerRole::Voter }];
     let middle = Shard { id: middle, range: ranges[1].clone(), epoch: Epoch { conf_ver: 9, version: 4 }, peers };
     prophet.shard_heartbeat(&unsplit, &[]);
-    let last = Leaderless { replica: unsplit.peers[2].replica, shard: unsplit.clone(), log_end: (7, 100) };
+    let last = LeaderlessReplica { replica: unsplit.peers[2].replica, shard: unsplit.clone(), log_end: (7, 100) };
     let mut ordered = Vec::new();
     for round in 0..20 {
         prophet.wait(10);
@@ -159,9 +160,9 @@ fn a_shard_goes_on_without_the_keys_that_were_split_off() {
         assert_eq!(prophet.report(stores[3], 40, &[]), []);
         ordered = prophet.report(stores[2], 30, std::slice::from_ref(&last));
     }
-    let [Recovery { into, .. }] = &ordered[..] else { panic!("{ordered:?}") };
-    assert_eq!(into.iter().map(|shard| &shard.range).collect::<Vec<_>>(), [&ranges[0], &ranges[2]]);
-    assert!(into[0].id == unsplit.id && into[1].id > middle.id, "{into:?}");
+    let [Recovery { new_shards, .. }] = &ordered[..] else { panic!("{ordered:?}") };
+    assert_eq!(new_shards.iter().map(|shard| &shard.range).collect::<Vec<_>>(), [&ranges[0], &ranges[2]]);
+    assert!(new_shards[0].id == unsplit.id && new_shards[1].id > middle.id, "{new_shards:?}");
 }
 
 /// The longest log of the left half has the split. The only rows of the right half are in another replica.
@@ -169,15 +170,15 @@ fn a_shard_goes_on_without_the_keys_that_were_split_off() {
 fn a_half_goes_on_with_a_replica_that_the_other_half_does_not_choose() {
     let mut prophet = Member::found();
     let (stores, unsplit, right) = four_stores(&mut prophet);
-    let (ranges, epoch) = (KeyRange::all().cut(&[b"m".to_vec()]), Epoch { conf_ver: 7, version: 3 });
+    let (ranges, epoch) = (KeyRange::all().split_at_keys(&[b"m".to_vec()]), Epoch { conf_ver: 7, version: 3 });
     let mut left = Shard { range: ranges[0].clone(), epoch, ..unsplit.clone() };
     left.peers.push(Peer { replica: ReplicaId(903), store: stores[3], role: PeerRole::Voter });
     let peers = unsplit.peers.iter().map(|peer| Peer { replica: ReplicaId(peer.replica.0 + 10), ..*peer }).collect();
     let right = Shard { id: right, range: ranges[1].clone(), epoch, peers };
     (1..5).for_each(|n| assert_eq!(prophet.report(stores[n - 1], 10 * n as u64, &[]), []));
     [&left, &right].into_iter().for_each(|shard| drop(prophet.shard_heartbeat(shard, &[])));
-    let behind = Leaderless { replica: ReplicaId(902), shard: unsplit, log_end: (7, 100) };
-    let longest = Leaderless { replica: ReplicaId(903), shard: left, log_end: (7, 200) };
+    let behind = LeaderlessReplica { replica: ReplicaId(902), shard: unsplit, log_end: (7, 100) };
+    let longest = LeaderlessReplica { replica: ReplicaId(903), shard: left, log_end: (7, 200) };
     let mut ordered = Vec::new();
     for round in 0..20 {
         prophet.wait(10);
@@ -188,10 +189,10 @@ fn a_half_goes_on_with_a_replica_that_the_other_half_does_not_choose() {
         assert_eq!(other, [], "the left half would remove the replica that is behind");
         ordered = prophet.report(stores[2], 30, std::slice::from_ref(&behind));
     }
-    let [Recovery { replica, into, .. }] = &ordered[..] else { panic!("{ordered:?}") };
-    assert_eq!((*replica, into.len(), into[0].id), (behind.replica, 1, right.id));
+    let [Recovery { replica, new_shards, .. }] = &ordered[..] else { panic!("{ordered:?}") };
+    assert_eq!((*replica, new_shards.len(), new_shards[0].id), (behind.replica, 1, right.id));
 
-    prophet.shard_heartbeat(&into[0], &[]);
+    prophet.shard_heartbeat(&new_shards[0], &[]);
     for _ in 0..8 {
         prophet.wait(10);
         prophet.report(stores[2], 30, &[]);
@@ -205,14 +206,14 @@ fn a_half_goes_on_with_a_replica_that_the_other_half_does_not_choose() {
 fn a_half_waits_while_the_other_one_may_need_the_same_replica() {
     let mut prophet = Member::found();
     let (stores, unsplit, right) = four_stores(&mut prophet);
-    let (ranges, epoch) = (KeyRange::all().cut(&[b"m".to_vec()]), Epoch { conf_ver: 7, version: 3 });
+    let (ranges, epoch) = (KeyRange::all().split_at_keys(&[b"m".to_vec()]), Epoch { conf_ver: 7, version: 3 });
     let mut left = Shard { range: ranges[0].clone(), epoch, ..unsplit.clone() };
     left.peers.push(Peer { replica: ReplicaId(903), store: stores[3], role: PeerRole::Learner });
     let peers = unsplit.peers.iter().map(|peer| Peer { replica: ReplicaId(peer.replica.0 + 10), ..*peer }).collect();
     let right = Shard { id: right, range: ranges[1].clone(), epoch, peers };
     (1..5).for_each(|n| assert_eq!(prophet.report(stores[n - 1], 10 * n as u64, &[]), []));
     [&left, &right].into_iter().for_each(|shard| drop(prophet.shard_heartbeat(shard, &[])));
-    let last = Leaderless { replica: ReplicaId(902), shard: unsplit, log_end: (7, 100) };
+    let last = LeaderlessReplica { replica: ReplicaId(902), shard: unsplit, log_end: (7, 100) };
     let mut ordered = Vec::new();
     for round in 0..40 {
         prophet.wait(10);
@@ -223,12 +224,12 @@ fn a_half_waits_while_the_other_one_may_need_the_same_replica() {
         ordered = prophet.report(stores[2], 30, std::slice::from_ref(&last));
         assert!(round >= 25 || ordered.is_empty(), "{ordered:?}");
     }
-    let [Recovery { into, .. }] = &ordered[..] else { panic!("{ordered:?}") };
-    assert_eq!(into.iter().map(|shard| shard.id).collect::<Vec<_>>(), [left.id, right.id]);
+    let [Recovery { new_shards, .. }] = &ordered[..] else { panic!("{ordered:?}") };
+    assert_eq!(new_shards.iter().map(|shard| shard.id).collect::<Vec<_>>(), [left.id, right.id]);
 }
 
 /// Two of the four stores are given up, and the third has `last`. Returns the orders that it gets in the end.
-fn order_for_last(prophet: &mut Member, stores: &[StoreId], last: &Leaderless) -> Vec<Recovery> {
+fn order_for_last(prophet: &mut Member, stores: &[StoreId], last: &LeaderlessReplica) -> Vec<Recovery> {
     prophet.shard_heartbeat(&last.shard, &[]);
     for round in 0..20 {
         prophet.wait(10);
@@ -246,11 +247,11 @@ fn order_for_last(prophet: &mut Member, stores: &[StoreId], last: &Leaderless) -
 fn an_order_with_the_keys_of_a_living_shard_is_planned_again() {
     let mut prophet = Member::found();
     let (stores, unsplit, middle) = four_stores(&mut prophet);
-    let last = Leaderless { replica: unsplit.peers[2].replica, shard: unsplit, log_end: (7, 100) };
+    let last = LeaderlessReplica { replica: unsplit.peers[2].replica, shard: unsplit, log_end: (7, 100) };
     let first = order_for_last(&mut prophet, &stores, &last).remove(0);
-    assert_eq!(first.into[0].range, KeyRange::all());
+    assert_eq!(first.new_shards[0].range, KeyRange::all());
 
-    let ranges = KeyRange::all().cut(&[b"m".to_vec(), b"p".to_vec()]);
+    let ranges = KeyRange::all().split_at_keys(&[b"m".to_vec(), b"p".to_vec()]);
     let peers = vec![Peer { replica: ReplicaId(910), store: stores[3], role: PeerRole::Voter }];
     let middle = Shard { id: middle, range: ranges[1].clone(), epoch: Epoch { conf_ver: 9, version: 4 }, peers };
     let mut orders = Vec::new();
@@ -263,17 +264,17 @@ fn an_order_with_the_keys_of_a_living_shard_is_planned_again() {
     orders.dedup();
     let [.., pause, second] = &orders[..] else { panic!("the order stays: {orders:?}") };
     assert_eq!(*pause, [], "the first order must not be on its way any more");
-    let [Recovery { replica, into, .. }] = &second[..] else { panic!("{second:?}") };
-    assert_eq!(into.iter().map(|shard| &shard.range).collect::<Vec<_>>(), [&ranges[0], &ranges[2]]);
-    assert!(*replica == last.replica && first.into[0].epoch.is_older_than(into[0].epoch), "{second:?}");
+    let [Recovery { replica, new_shards, .. }] = &second[..] else { panic!("{second:?}") };
+    assert_eq!(new_shards.iter().map(|shard| &shard.range).collect::<Vec<_>>(), [&ranges[0], &ranges[2]]);
+    assert!(*replica == last.replica && first.new_shards[0].epoch.is_older_than(new_shards[0].epoch), "{second:?}");
 }
 
 #[test]
 fn an_order_that_is_not_carried_out_is_reported_once() {
     let mut prophet = Member::found();
     let (stores, unsplit, _) = four_stores(&mut prophet);
-    let last = Leaderless { replica: unsplit.peers[2].replica, shard: unsplit, log_end: (7, 100) };
-    let recovered = order_for_last(&mut prophet, &stores, &last).remove(0).into.remove(0);
+    let last = LeaderlessReplica { replica: unsplit.peers[2].replica, shard: unsplit, log_end: (7, 100) };
+    let recovered = order_for_last(&mut prophet, &stores, &last).remove(0).new_shards.remove(0);
     let is_named = |line: &String| line.contains("node30") && line.contains("has not carried out the recovery");
     let is_explained = |prophet: &mut Member| match prophet.ask(1, ProphetRequest::Explain(recovered.id)) {
         ProphetReply::Explained(lines) => lines.iter().any(is_named),
@@ -300,8 +301,8 @@ fn a_store_in_whose_place_another_one_runs_is_given_up_at_once() {
     assert_matches!(prophet.give_up(stores[2]), ProphetReply::Refused(why) if why.contains("drain it if it lives"));
     prophet.wait(1);
     let newest = ClusterVersion::BUILD;
-    let info = StoreInfo { id: new, node: NodeToken(50), build: newest, folder: newest, ..store(0, 30, 1) };
-    let heartbeat = StoreHeartbeat { info, quarantined: vec![], leaderless: vec![], without: vec![] };
+    let info = StoreInfo { id: new, node: NodeToken(50), build: newest, data_dir_version: newest, ..store(0, 30, 1) };
+    let heartbeat = StoreHeartbeat { info, quarantined: vec![], leaderless: vec![], missing_shards: vec![] };
     prophet.ask(50, ProphetRequest::StoreHeartbeat(Box::new(heartbeat)));
     assert_eq!(prophet.give_up(stores[2]), ProphetReply::Accepted);
 }

@@ -145,7 +145,7 @@ impl Cluster {
 
     fn hear_successor(&mut self, place: usize, folder: u64, id: StoreId) {
         let info = StoreInfo { node: NodeToken(folder), ..store(id.0, node(place), 1) };
-        let heartbeat = StoreHeartbeat { info, quarantined: vec![], leaderless: vec![], without: vec![] };
+        let heartbeat = StoreHeartbeat { info, quarantined: vec![], leaderless: vec![], missing_shards: vec![] };
         let reply = self.prophet.ask(folder, ProphetRequest::StoreHeartbeat(Box::new(heartbeat)));
         assert_matches!(reply, ProphetReply::Store(_));
     }
@@ -410,7 +410,7 @@ fn a_command_outlasts_a_change_that_prophet_had_not_heard_of() {
         (cluster.report(), cluster.stores[place])
     };
     assert_matches!(order_after(RemoveReplica, 1), (Some(ShardStep::Remove(peer)), store) if peer.store == store);
-    assert_matches!(order_after(TransferLeader, 1), (Some(ShardStep::Lead(peer)), store) if peer.store == store);
+    assert_matches!(order_after(TransferLeader, 1), (Some(ShardStep::TransferLeader(peer)), store) if peer.store == store);
     assert_matches!(order_after(AddReplica, 3), (Some(ShardStep::Put(peer)), store) if peer.store == store);
 }
 

@@ -2,9 +2,9 @@
 
 use matrixkv::{
     planted::Bug,
-    restore::{Outcome, Wait},
+    restore::{RestoreWait, WaitOutcome},
     types::{Epoch, KeyRange, ShardId},
-    wire::{Leaderless, Recovery, RestoreAnswer, RestoreReport},
+    wire::{LeaderlessReplica, Recovery, RestoreQueryReply, RestoreReport},
 };
 
 use super::*;
@@ -17,7 +17,7 @@ fn range(start: &str, end: &str) -> KeyRange {
 struct Folder {
     store: StoreId,
     node: u64,
-    replica: Leaderless,
+    replica: LeaderlessReplica,
 }
 
 /// Restores one folder for each of these shards, given by id, keys and version. No loss may be named.
@@ -30,14 +30,14 @@ fn restored(shards: &[(u64, KeyRange, u64)]) -> (Member, Vec<Folder>) {
         let shard = Shard { id: ShardId(id), range, epoch: Epoch { conf_ver: 5, version }, peers: vec![peer] };
         let replicas = vec![shard.clone()];
         reports.push(RestoreReport { store: store(peer.store.0, node, 1), replicas, ..RestoreReport::default() });
-        let replica = Leaderless { replica: peer.replica, shard, log_end: (7, 100) };
+        let replica = LeaderlessReplica { replica: peer.replica, shard, log_end: (7, 100) };
         folders.push(Folder { store: peer.store, node, replica });
     }
     let mut own = reports.remove(0);
     prophet.prophet.report_for_restore(member(1, "first"), &mut own);
-    let mut wait = Wait::new("monday".into(), own, vec![Incarnation(1)]);
-    let answers = reports.into_iter().map(|report| RestoreAnswer::Waiting(Box::new(report)));
-    let Some(Outcome::TakePart(plan)) = wait.step(answers.collect()) else { panic!("{}", wait.why()) };
+    let mut wait = RestoreWait::new("monday".into(), own, vec![Incarnation(1)]);
+    let answers = reports.into_iter().map(|report| RestoreQueryReply::Waiting(Box::new(report)));
+    let Some(WaitOutcome::Participate(plan)) = wait.step(answers.collect()) else { panic!("{}", wait.wait_reason()) };
     prophet.prophet =
         Prophet::open_idle(prophet.now, Incarnation(2), config(), Rng::new(1), &prophet.engine.view()).unwrap();
     prophet.prophet.resume(NodeToken(1), Some(&plan));
@@ -68,8 +68,10 @@ fn the_last_log_of_a_merged_shard_outlasts_the_shard_that_absorbed_it() {
 fn restore_after_split_and_merge() {
     let (mut prophet, folders) = restored(&[(800, range("", "p"), 4), (801, range("m", ""), 2)]);
     let ordered = orders(&mut prophet, &folders);
-    let [Recovery { shard: ShardId(800), into: left, .. }, Recovery { shard: ShardId(801), into: right, .. }] =
-        &ordered[..]
+    let [
+        Recovery { shard: ShardId(800), new_shards: left, .. },
+        Recovery { shard: ShardId(801), new_shards: right, .. },
+    ] = &ordered[..]
     else {
         panic!("{ordered:?}")
     };
@@ -84,8 +86,8 @@ fn restore_after_split_and_merge() {
         assert_eq!(prophet.report(folders[1].store, 2, std::slice::from_ref(&folders[1].replica)), []);
         first = prophet.report(folders[0].store, 1, std::slice::from_ref(&folders[0].replica));
     }
-    prophet.shard_heartbeat(&first[0].into[0], &[]);
-    let ask = MembershipAsk { shard: ShardId(801), replica: folders[1].replica.replica, conf_ver: 5 };
+    prophet.shard_heartbeat(&first[0].new_shards[0], &[]);
+    let ask = MembershipQuery { shard: ShardId(801), replica: folders[1].replica.replica, conf_ver: 5 };
     assert_eq!(prophet.ask(2, ProphetRequest::Membership(vec![ask])), ProphetReply::Removed(vec![]));
 }
 
@@ -97,7 +99,7 @@ fn restored_shards_regain_their_replicas_on_full_disks() {
 
 fn restore_on_full_disks() {
     let (mut prophet, folders) = restored(&[(800, range("", "m"), 2), (801, range("m", ""), 2)]);
-    let mut shards: Vec<_> = orders(&mut prophet, &folders).into_iter().flat_map(|order| order.into).collect();
+    let mut shards: Vec<_> = orders(&mut prophet, &folders).into_iter().flat_map(|order| order.new_shards).collect();
     // The orders for the first shard in two minutes, if it has this size.
     let mut orders_for = |shards: &[Shard], size| {
         let mut orders = Vec::new();
@@ -105,8 +107,9 @@ fn restore_on_full_disks() {
             prophet.wait(10);
             for Folder { store: id, node, .. } in &folders {
                 let (build, capacity, available) = (ClusterVersion::BUILD, 1000, 100);
-                let info = StoreInfo { build, folder: build, capacity, available, ..store(id.0, *node, 1) };
-                let heartbeat = StoreHeartbeat { info, quarantined: vec![], leaderless: vec![], without: vec![] };
+                let info = StoreInfo { build, data_dir_version: build, capacity, available, ..store(id.0, *node, 1) };
+                let heartbeat =
+                    StoreHeartbeat { info, quarantined: vec![], leaderless: vec![], missing_shards: vec![] };
                 prophet.ask(*node, ProphetRequest::store_heartbeat(heartbeat, Vec::new()));
             }
             for (shard, size) in shards.iter().zip([size, 500]) {
@@ -144,6 +147,6 @@ fn keys_without_a_shard_go_on_from_their_last_owner() {
     let (mut prophet, folders) =
         restored(&[(800, range("", "p"), 6), (801, range("g", ""), 4), (802, range("m", ""), 3)]);
     let ordered = orders(&mut prophet, &folders);
-    let order = ordered.iter().find(|order| order.into[0].range == range("p", ""));
+    let order = ordered.iter().find(|order| order.new_shards[0].range == range("p", ""));
     assert_eq!(order.map(|order| order.shard), Some(ShardId(801)), "{ordered:?}");
 }

@@ -145,11 +145,11 @@ fn several_untrusted_nodes_get_users_only_by_a_restore() {
         let mut prophet = Member::single(ClusterVersion::BUILD, default_settings());
         assert_eq!(prophet.accepts_together([newcomer]), [true]);
         assert_matches!(prophet.put("root"), ProphetReply::Refused(why) if names_remedies(&why));
-        let remove_restorer = ProphetRequest::RemoveUser(User::RESTORER.into());
-        assert_eq!(prophet.put(User::RESTORER), ProphetReply::Accepted);
+        let remove_restorer = ProphetRequest::RemoveUser(User::RESTORE_ADMIN.into());
+        assert_eq!(prophet.put(User::RESTORE_ADMIN), ProphetReply::Accepted);
         assert_eq!(prophet.ask(FOUNDER, remove_restorer.clone()), ProphetReply::Accepted, "the restore fails early");
         assert_eq!(
-            [prophet.put(User::RESTORER), prophet.put("root")],
+            [prophet.put(User::RESTORE_ADMIN), prophet.put("root")],
             [ProphetReply::Accepted, ProphetReply::Accepted]
         );
         assert_eq!(prophet.ask(FOUNDER, remove_restorer), ProphetReply::Accepted);
@@ -199,9 +199,12 @@ fn the_first_administrator_is_added_once_and_replaces_nobody() {
     assert_eq!(prophet.users(), [User { token_hash: [8; 32], ..admin.clone() }]);
 
     // Not even the user of a restore can empty the list, which would bring the rotated token back.
-    assert_eq!(prophet.put(User::RESTORER), ProphetReply::Accepted);
+    assert_eq!(prophet.put(User::RESTORE_ADMIN), ProphetReply::Accepted);
     assert_eq!(prophet.ask(FOUNDER, ProphetRequest::RemoveUser(admin.name)), ProphetReply::Accepted);
-    assert_matches!(prophet.ask(FOUNDER, ProphetRequest::RemoveUser(User::RESTORER.into())), ProphetReply::Refused(_));
+    assert_matches!(
+        prophet.ask(FOUNDER, ProphetRequest::RemoveUser(User::RESTORE_ADMIN.into())),
+        ProphetReply::Refused(_)
+    );
 
     // A user of the same name is proposed before the new leader has applied its log.
     let mut prophet = Member::single(ClusterVersion::BUILD, config());

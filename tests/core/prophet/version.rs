@@ -4,7 +4,7 @@ use std::assert_matches;
 
 use matrixkv::{
     types::{Role, User},
-    wire::Knowledge,
+    wire::ClusterKnowledge,
 };
 
 use super::*;
@@ -13,21 +13,21 @@ const OLD: ClusterVersion = ClusterVersion::OLDEST;
 const NEW: ClusterVersion = ClusterVersion::BUILD;
 
 impl Member {
-    /// The heartbeat of a store whose node runs `build`, with `folder` in its data folder. Returns the version of the
+    /// The heartbeat of a store whose node runs `build`, with `data_dir_version` in its data folder. Returns the version of the
     /// cluster, and the one that the folder must get.
     pub fn report_version(
         &mut self,
         (store_id, node): (StoreId, u64),
         build: ClusterVersion,
-        folder: ClusterVersion,
+        data_dir_version: ClusterVersion,
     ) -> Result<(ClusterVersion, ClusterVersion), String> {
-        let info = StoreInfo { build, folder, ..store(store_id.0, node, 1) };
-        let heartbeat = StoreHeartbeat { info, quarantined: vec![], leaderless: vec![], without: vec![] };
+        let info = StoreInfo { build, data_dir_version, ..store(store_id.0, node, 1) };
+        let heartbeat = StoreHeartbeat { info, quarantined: vec![], leaderless: vec![], missing_shards: vec![] };
         let reply = self.ask(node, ProphetRequest::StoreHeartbeat(Box::new(heartbeat)));
         // The schedulers look at the version.
         self.wait(1);
         match reply {
-            ProphetReply::Store(orders) => Ok((orders.version, orders.folder)),
+            ProphetReply::Store(orders) => Ok((orders.version, orders.data_dir_version)),
             ProphetReply::Refused(why) => Err(why),
             other => panic!("{other:?}"),
         }
@@ -88,7 +88,7 @@ fn only_stores_in_use_count() {
 /// The version of release 0.1.1, in which a change of the users takes no id.
 const UNSTAMPED: ClusterVersion = ClusterVersion(6);
 
-fn knowledge(prophet: &mut Member) -> Knowledge {
+fn knowledge(prophet: &mut Member) -> ClusterKnowledge {
     let ProphetReply::Knowledge(knowledge) = prophet.ask(10, ProphetRequest::Knowledge) else { panic!() };
     *knowledge
 }
@@ -98,7 +98,7 @@ fn knowledge(prophet: &mut Member) -> Knowledge {
 fn an_old_cluster_gets_the_oldest_version_without_its_stores() {
     let mut prophet = Member::found_in(UNSTAMPED, settings());
     for node in [10, 20] {
-        let info = StoreInfo { build: UNSTAMPED, folder: UNSTAMPED, ..store(0, node, 1) };
+        let info = StoreInfo { build: UNSTAMPED, data_dir_version: UNSTAMPED, ..store(0, node, 1) };
         let request = ProphetRequest::Register(Box::new(info));
         prophet.prophet.step(prophet.now, Input::Request { ticket: Ticket(0), node: NodeToken(node), request });
     }
@@ -107,12 +107,15 @@ fn an_old_cluster_gets_the_oldest_version_without_its_stores() {
     let put = ProphetRequest::PutUser(User::new("root".into(), [1; 32], Role::Admin, Vec::new()));
     assert_matches!(prophet.ask(10, put.clone()), ProphetReply::NotLeader(_));
     assert_matches!(prophet.register_with(30, NEW), ProphetReply::NotLeader(_));
-    assert_matches!(prophet.join(member(2, "second")), Some(JoinReply::Later(_)));
+    assert_matches!(prophet.join(member(2, "second")), Some(JoinReply::RetryLater(_)));
 
     prophet.wait(1);
     let migrated = knowledge(&mut prophet);
     assert_eq!(migrated.version, OLD);
-    assert_eq!(Vec::from_iter(migrated.stores.iter().map(|store| (store.build, store.folder))), [(UNSTAMPED, OLD); 2]);
+    assert_eq!(
+        Vec::from_iter(migrated.stores.iter().map(|store| (store.build, store.data_dir_version))),
+        [(UNSTAMPED, OLD); 2]
+    );
     assert_eq!(prophet.ask(10, put), ProphetReply::Accepted);
     assert!(knowledge(&mut prophet).stamp() > migrated.stamp());
 

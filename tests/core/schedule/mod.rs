@@ -9,10 +9,10 @@ use matrixkv::{
     config::{ClusterSettings, Config},
     prophet::{
         ClusterView,
-        checker::{OperatorDraft, Verdict, location, replicas},
+        checker::{CheckResult, OperatorDraft, location, replicas},
         cluster::Cluster,
-        operator::{Kind, Operator},
-        scheduler::{self, Search},
+        operator::{Operator, OperatorKind},
+        scheduler::{self, StoreScan},
     },
     types::{
         ClusterVersion, Epoch, Incarnation, Instant, KeyRange, NodeToken, Peer, PeerRole, ReplicaId, Shard, ShardId,
@@ -45,7 +45,7 @@ fn info(id: u64) -> StoreInfo {
         raft_address: format!("host{id}:1"),
         client_address: format!("host{id}:2"),
         build: ClusterVersion::BUILD,
-        folder: ClusterVersion::FIRST,
+        data_dir_version: ClusterVersion::FIRST,
         labels: vec![],
         capacity: 100 * GB,
         available: 100 * GB,
@@ -53,7 +53,7 @@ fn info(id: u64) -> StoreInfo {
         leader_count: 0,
         heartbeat_ms: 10_000,
         state: StoreState::Up,
-        heard_ms_ago: None,
+        heartbeat_age_ms: None,
         ..StoreInfo::default()
     }
 }
@@ -81,7 +81,10 @@ impl Made {
 
     fn hear(&mut self, info: StoreInfo, quarantined: Vec<(ShardId, ReplicaId)>) {
         self.stores.insert(info.id, info.clone());
-        self.view.hear_store(self.now, StoreHeartbeat { info, quarantined, leaderless: vec![], without: vec![] });
+        self.view.record_store_heartbeat(
+            self.now,
+            StoreHeartbeat { info, quarantined, leaderless: vec![], missing_shards: vec![] },
+        );
     }
 
     fn set_state(&mut self, store: u64, state: StoreState) {
@@ -102,7 +105,7 @@ impl Made {
         let caught_up = shard.peers.iter().map(|peer| peer.replica).collect();
         let leader = shard.peers.first().copied();
         let heartbeat = ShardHeartbeat { route: ShardRoute { shard, leader, term: 6 }, caught_up, down: vec![], size };
-        assert!(self.view.hear_shard(heartbeat.clone()));
+        assert!(self.view.record_shard_heartbeat(heartbeat.clone()));
         heartbeat
     }
 
@@ -113,7 +116,7 @@ impl Made {
         if has_caught_up {
             heartbeat.caught_up.push(id);
         }
-        assert!(self.view.hear_shard(heartbeat.clone()));
+        assert!(self.view.record_shard_heartbeat(heartbeat.clone()));
         heartbeat
     }
 
@@ -121,29 +124,37 @@ impl Made {
         Cluster {
             settings: &self.settings,
             stores: &self.stores,
-            places: &[],
-            restoring_from: None,
+            location_counts: &[],
+            restore_min_voters: None,
             view: &self.view,
             now: self.now,
         }
     }
 
     fn next_lead(&self) -> Option<(ShardId, OperatorDraft)> {
-        scheduler::leaders::schedule(&self.cluster(), &mut Search::default())
+        scheduler::leaders::schedule(&self.cluster(), &mut StoreScan::default())
     }
 
     fn next_place(&self) -> Option<(ShardId, OperatorDraft)> {
-        scheduler::shards::schedule(&self.cluster(), &mut Search::default())
+        scheduler::shards::schedule(&self.cluster(), &mut StoreScan::default())
     }
 
-    fn check(&self, heartbeat: &ShardHeartbeat) -> Verdict {
+    fn check(&self, heartbeat: &ShardHeartbeat) -> CheckResult {
         replicas::check(&self.cluster(), heartbeat)
     }
 
-    fn start(&mut self, shard: u64, kind: Kind, steps: Vec<ShardStep>) {
-        let since = self.now;
-        let operator = Operator { kind, steps, done: 0, reason: String::new(), since, step_since: since, conf_ver: 1 };
-        self.view.operators.start(ShardId(shard), operator, since);
+    fn start(&mut self, shard: u64, kind: OperatorKind, steps: Vec<ShardStep>) {
+        let created_at = self.now;
+        let operator = Operator {
+            kind,
+            steps,
+            steps_done: 0,
+            reason: String::new(),
+            created_at,
+            step_started_at: created_at,
+            conf_ver: 1,
+        };
+        self.view.operators.start(ShardId(shard), operator, created_at);
     }
 
     /// Applies the draft, as the shard's leader would have by its next heartbeat.
@@ -154,25 +165,25 @@ impl Made {
             peers.push(Peer { replica: replica(shard.0, store.0), store, role: PeerRole::Voter });
         }
         peers.retain(|peer| Some(peer.replica) != draft.remove);
-        let lead = draft.lead.and_then(|lead| peers.iter().find(|peer| peer.replica == lead)).copied();
+        let lead = draft.transfer_to.and_then(|lead| peers.iter().find(|peer| peer.replica == lead)).copied();
         let stays = heartbeat.route.leader.filter(|leader| peers.iter().any(|peer| peer.replica == leader.replica));
         heartbeat.route.leader = lead.or(stays).or(peers.first().copied());
         heartbeat.caught_up = peers.iter().map(|peer| peer.replica).collect();
         heartbeat.route.shard.epoch.conf_ver += 2;
-        assert!(self.view.hear_shard(heartbeat));
+        assert!(self.view.record_shard_heartbeat(heartbeat));
     }
 }
 
-fn draft(verdict: Verdict) -> OperatorDraft {
+fn draft(verdict: CheckResult) -> OperatorDraft {
     match verdict {
-        Verdict::Do(draft) => draft,
+        CheckResult::NeedsOperator(draft) => draft,
         other => panic!("{other:?}"),
     }
 }
 
-fn blocked(verdict: Verdict) -> String {
+fn blocked(verdict: CheckResult) -> String {
     match verdict {
-        Verdict::Blocked(why) => why,
+        CheckResult::Blocked(why) => why,
         other => panic!("{other:?}"),
     }
 }
@@ -182,9 +193,9 @@ fn a_missing_voter_is_added() {
     let mut made = Made::new(3);
     let heartbeat = made.shard(1, &[1, 2]);
     let draft = draft(made.check(&heartbeat));
-    assert_eq!((draft.kind, draft.add, draft.remove), (Kind::Repair, Some(StoreId(3)), None));
+    assert_eq!((draft.kind, draft.add, draft.remove), (OperatorKind::Repair, Some(StoreId(3)), None));
     let replicated = made.shard(2, &[1, 2, 3]);
-    assert_eq!(made.check(&replicated), Verdict::Fine);
+    assert_eq!(made.check(&replicated), CheckResult::Healthy);
 }
 
 #[test]
@@ -192,7 +203,7 @@ fn a_silent_replica_on_a_store_that_is_up_is_replaced() {
     let mut made = Made::new(4);
     let mut heartbeat = made.shard(1, &[1, 2, 3]);
     heartbeat.down = vec![(replica(1, 2), Duration::from_secs(599))];
-    assert_eq!(made.check(&heartbeat), Verdict::Fine, "max-peer-down-time is not over");
+    assert_eq!(made.check(&heartbeat), CheckResult::Healthy, "max-peer-down-time is not over");
     heartbeat.down = vec![(replica(1, 2), Duration::from_secs(600))];
     let draft = draft(made.check(&heartbeat));
     assert_eq!((draft.add, draft.remove), (Some(StoreId(4)), Some(replica(1, 2))));
@@ -313,7 +324,7 @@ fn a_store_takes_max_snapshots_at_once() {
     for id in 2..5 {
         made.sized(id, &[1, 2], 8 * MB);
         let learner = Peer { replica: replica(id, 3), store: StoreId(3), role: PeerRole::Learner };
-        made.start(id, Kind::Repair, vec![ShardStep::Put(learner)]);
+        made.start(id, OperatorKind::Repair, vec![ShardStep::Put(learner)]);
     }
     assert!(blocked(made.check(&heartbeat)).contains("is being sent 3 snapshots"));
     made.settings.max_snapshots = 4;
@@ -362,9 +373,9 @@ fn shards_even_out_by_count_and_size_without_flapping() {
             moves += 1;
             assert!(moves <= 3 * sizes.len(), "it moves for ever");
         }
-        let scores: Vec<_> = (1..=5).map(|id| made.cluster().score(StoreId(id))).collect();
+        let scores: Vec<_> = (1..=5).map(|id| made.cluster().load_score(StoreId(id))).collect();
         let least = scores.iter().copied().fold(f64::MAX, f64::min);
-        let heaviest = (0..sizes.len()).map(|n| made.cluster().weight(sizes[n])).fold(0.0, f64::max);
+        let heaviest = (0..sizes.len()).map(|n| made.cluster().replica_weight(sizes[n])).fold(0.0, f64::max);
         assert!(scores.iter().all(|score| score - least <= 2.0 * heaviest), "{scores:?} after {moves} moves");
     }
 }
@@ -389,7 +400,7 @@ fn a_cluster_that_grows_keeps_its_shards_on_few_sets_of_stores() {
     }
     assert!(moves <= 360 * 5 / 4 && rounds <= 25, "{moves} moves in {rounds} rounds, and balance needs 360");
     let share_a_shard = |(a, b): &(u64, u64)| {
-        made.view.held_by(StoreId(*a)).any(|heartbeat| heartbeat.route.shard.peer_on(StoreId(*b)).is_some())
+        made.view.shards_on(StoreId(*a)).any(|heartbeat| heartbeat.route.shard.peer_on(StoreId(*b)).is_some())
     };
     let pairs: Vec<_> = (1..=9).flat_map(|a| (a + 1..=9).map(move |b| (a, b))).filter(share_a_shard).collect();
     assert!(pairs.len() <= 15, "of 36 pairs of stores, at least 9 share a shard, and here {pairs:?}");
@@ -411,12 +422,12 @@ fn a_heartbeat_of_an_older_epoch_or_term_is_not_believed() {
     let heartbeat = made.shard(1, &[1, 2, 3]);
     let mut stale = heartbeat.clone();
     stale.route.term -= 1;
-    assert!(!made.view.hear_shard(stale), "an older term");
+    assert!(!made.view.record_shard_heartbeat(stale), "an older term");
     for change in [|epoch: &mut Epoch| epoch.conf_ver -= 1, |epoch: &mut Epoch| epoch.version -= 1] {
         let mut stale = heartbeat.clone();
         stale.route.term += 1;
         change(&mut stale.route.shard.epoch);
-        assert!(!made.view.hear_shard(stale), "an older epoch, whatever the term");
+        assert!(!made.view.record_shard_heartbeat(stale), "an older epoch, whatever the term");
     }
     assert_eq!(made.view.shards[&ShardId(1)], heartbeat);
 }
@@ -430,7 +441,7 @@ fn a_quarantined_replica_is_replaced_at_once() {
     assert_eq!((draft.add, draft.remove), (Some(StoreId(4)), Some(replica(1, 2))));
     assert!(draft.reason.contains("quarantined"), "{}", draft.reason);
     made.hear(info(2), vec![(ShardId(1), ReplicaId(777)), (ShardId(9), replica(9, 2))]);
-    assert_eq!(made.check(&heartbeat), Verdict::Fine, "another replica than that one");
+    assert_eq!(made.check(&heartbeat), CheckResult::Healthy, "another replica than that one");
     made.hear(info(2), vec![(ShardId(1), ReplicaId::NONE)]);
     assert_eq!(self::draft(made.check(&heartbeat)).remove, Some(replica(1, 2)), "whichever is there");
 }
@@ -484,16 +495,16 @@ fn a_quarantined_learner_is_removed() {
 fn a_replica_moves_to_where_its_shard_is_more_apart() {
     let mut made = Made::in_racks(&[("a", "1"), ("a", "2"), ("b", "1")]);
     let heartbeat = made.shard(1, &[1, 2, 3]);
-    assert_eq!(location::check(&made.cluster(), &heartbeat), Verdict::Fine, "there is no other store");
+    assert_eq!(location::check(&made.cluster(), &heartbeat), CheckResult::Healthy, "there is no other store");
     let labels = vec![("zone".into(), "c".to_string())];
     made.hear(StoreInfo { labels, ..info(4) }, vec![]);
     let draft = draft(location::check(&made.cluster(), &heartbeat));
-    assert_eq!((draft.kind, draft.add), (Kind::Location, Some(StoreId(4))));
+    assert_eq!((draft.kind, draft.add), (OperatorKind::Location, Some(StoreId(4))));
     let remove = draft.remove.unwrap();
     assert!([replica(1, 1), replica(1, 2)].contains(&remove), "one of those that share a zone");
     made.carry_out(ShardId(1), &draft);
     let heartbeat = made.view.shards[&ShardId(1)].clone();
-    assert_eq!(location::check(&made.cluster(), &heartbeat), Verdict::Fine, "and stays");
+    assert_eq!(location::check(&made.cluster(), &heartbeat), CheckResult::Healthy, "and stays");
 }
 
 #[test]
@@ -501,19 +512,19 @@ fn nothing_moves_where_it_would_not_be_more_apart_or_the_shard_is_not_calm() {
     let racks = [("a", "1"), ("b", "1"), ("c", "1"), ("a", "2"), ("b", "1"), ("d", "1")];
     let mut made = Made::in_racks(&racks);
     let apart = made.shard(1, &[1, 2, 3]);
-    assert_eq!(location::check(&made.cluster(), &apart), Verdict::Fine, "another zone is no further");
+    assert_eq!(location::check(&made.cluster(), &apart), CheckResult::Healthy, "another zone is no further");
     let crowded = made.shard(2, &[1, 4, 3]);
-    assert_matches!(location::check(&made.cluster(), &crowded), Verdict::Do(_));
+    assert_matches!(location::check(&made.cluster(), &crowded), CheckResult::NeedsOperator(_));
     let restless = ShardHeartbeat { down: vec![(replica(2, 3), Duration::from_secs(1))], ..crowded.clone() };
-    assert_eq!(location::check(&made.cluster(), &restless), Verdict::Fine, "a replica is silent");
+    assert_eq!(location::check(&made.cluster(), &restless), CheckResult::Healthy, "a replica is silent");
     made.hear(
         StoreInfo { labels: made.stores[&StoreId(3)].labels.clone(), ..info(3) },
         vec![(ShardId(2), replica(2, 3))],
     );
-    assert_eq!(location::check(&made.cluster(), &crowded), Verdict::Fine, "a replica is quarantined");
+    assert_eq!(location::check(&made.cluster(), &crowded), CheckResult::Healthy, "a replica is quarantined");
     made.settings.location_labels.clear();
     made.hear(StoreInfo { labels: vec![], ..info(3) }, vec![]);
-    assert_eq!(location::check(&made.cluster(), &crowded), Verdict::Fine, "no location labels are set");
+    assert_eq!(location::check(&made.cluster(), &crowded), CheckResult::Healthy, "no location labels are set");
 }
 
 /// With any labels of the stores, moves for the sake of location and of balance come to an end together.
@@ -541,7 +552,7 @@ fn location_and_balance_do_not_undo_each_other() {
 fn next_move(made: &Made) -> Option<(ShardId, OperatorDraft)> {
     let mut heartbeats = made.view.shards.values();
     let found = heartbeats.find_map(|heartbeat| match location::check(&made.cluster(), heartbeat) {
-        Verdict::Do(draft) => Some((heartbeat.route.shard.id, draft)),
+        CheckResult::NeedsOperator(draft) => Some((heartbeat.route.shard.id, draft)),
         _ => None,
     });
     found.or_else(|| made.next_place())

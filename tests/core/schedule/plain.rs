@@ -13,7 +13,7 @@ const SHARDS: u64 = 14;
 /// Leaderships of the stores in use, with those on their way.
 fn leaderships(cluster: &Cluster) -> BTreeMap<StoreId, f64> {
     let leads_there = |store: StoreId, (shard, operator): (&ShardId, &Operator)| {
-        let Some(ShardStep::Lead(to)) = operator.steps.get(operator.done) else { return 0.0 };
+        let Some(ShardStep::TransferLeader(to)) = operator.steps.get(operator.steps_done) else { return 0.0 };
         let from = cluster.view.shards[shard].route.leader.map(|from| from.store);
         f64::from(u8::from(to.store == store)) - f64::from(u8::from(from == Some(store)))
     };
@@ -25,7 +25,7 @@ fn leaderships(cluster: &Cluster) -> BTreeMap<StoreId, f64> {
         let moving: f64 = cluster.view.operators.running().map(|running| leads_there(store, running)).sum();
         led.count() as f64 + moving
     };
-    cluster.usable().map(|store| (store, count(store))).collect()
+    cluster.usable_stores().map(|store| (store, count(store))).collect()
 }
 
 fn gap(loads: &[(StoreId, f64)]) -> f64 {
@@ -37,12 +37,12 @@ fn gap(loads: &[(StoreId, f64)]) -> f64 {
 fn relieve(cluster: &Cluster) -> Option<(ShardId, Option<ReplicaId>)> {
     let counts = leaderships(cluster);
     for (shard, heartbeat) in &cluster.view.shards {
-        let is_full = heartbeat.route.leader.is_some_and(|leader| !cluster.takes_writes(leader.store));
+        let is_full = heartbeat.route.leader.is_some_and(|leader| !cluster.accepts_writes(leader.store));
         if !is_full || cluster.view.operators.get(*shard).is_some() {
             continue;
         }
         let fit = heartbeat.route.shard.voters().filter(|peer| heartbeat.caught_up.contains(&peer.replica));
-        let fit = fit.filter(|peer| cluster.takes_writes(peer.store) && counts.contains_key(&peer.store));
+        let fit = fit.filter(|peer| cluster.accepts_writes(peer.store) && counts.contains_key(&peer.store));
         let few = |peer: &Peer| counts[&peer.store];
         let successor = fit.min_by(|a, b| few(a).total_cmp(&few(b)).then(a.store.cmp(&b.store)));
         if let Some(successor) = successor {
@@ -60,12 +60,12 @@ fn lead(cluster: &Cluster) -> Option<(ShardId, Option<ReplicaId>)> {
     takers.sort_by(|a, b| a.1.total_cmp(&b.1).then(a.0.cmp(&b.0)));
     for (giver, many) in givers {
         let lower = takers.iter().filter(|(_, few)| many - few > gap);
-        for (taker, _) in lower.filter(|(taker, _)| cluster.takes_writes(*taker)) {
+        for (taker, _) in lower.filter(|(taker, _)| cluster.accepts_writes(*taker)) {
             for (shard, heartbeat) in &cluster.view.shards {
                 let is_led_there = heartbeat.route.leader.is_some_and(|leader| leader.store == giver);
                 let successor = heartbeat.route.shard.peer_on(*taker).map(|peer| peer.replica);
                 let is_fit = successor.is_some_and(|successor| heartbeat.caught_up.contains(&successor));
-                if is_led_there && is_fit && scheduler::unrest(cluster, heartbeat).is_none() {
+                if is_led_there && is_fit && scheduler::balance_blocker(cluster, heartbeat).is_none() {
                     return Some((*shard, successor));
                 }
             }
@@ -79,7 +79,7 @@ type Move = (ShardId, StoreId, StoreId);
 
 /// All allowed moves: those of the highest giver first, and of these those to the lowest taker.
 fn moves(cluster: &Cluster) -> Vec<Move> {
-    let mut stores: Vec<_> = cluster.usable().map(|store| (store, cluster.score(store))).collect();
+    let mut stores: Vec<_> = cluster.usable_stores().map(|store| (store, cluster.load_score(store))).collect();
     stores.sort_by(|a, b| b.1.total_cmp(&a.1).then(a.0.cmp(&b.0)));
     let (gap, mut moves) = (gap(&stores), Vec::new());
     for (giver, heavy) in &stores {
@@ -88,10 +88,10 @@ fn moves(cluster: &Cluster) -> Vec<Move> {
                 let route = &heartbeat.route.shard;
                 let others = || route.peers.iter().map(|peer| peer.store).filter(|store| store != giver);
                 let may_move = route.peer_on(*giver).is_some()
-                    && scheduler::unrest(cluster, heartbeat).is_none()
-                    && cluster.unfit(route, *taker).is_none()
+                    && scheduler::balance_blocker(cluster, heartbeat).is_none()
+                    && cluster.placement_blocker(route, *taker).is_none()
                     && cluster.isolation(*taker, others()) >= cluster.isolation(*giver, others())
-                    && 2.0 * cluster.weight(heartbeat.size) <= heavy - light;
+                    && 2.0 * cluster.replica_weight(heartbeat.size) <= heavy - light;
                 if may_move {
                     moves.push((*shard, *giver, *taker));
                 }
@@ -112,12 +112,13 @@ fn affinity_gain(cluster: &Cluster, (shard, giver, taker): Move) -> i64 {
 
 /// Whether two more moves for each one under way would even out enough stores for two sets.
 fn awaits_moves(cluster: &Cluster) -> bool {
-    let mut loads: Vec<_> = cluster.usable().map(|store| cluster.score(store)).collect();
+    let mut loads: Vec<_> = cluster.usable_stores().map(|store| cluster.load_score(store)).collect();
     // The order of a sum decides its rounding.
     loads.sort_by(|a, b| b.total_cmp(a));
     let average = loads.iter().sum::<f64>() / loads.len() as f64;
     let surplus: f64 = loads.iter().filter(|load| **load > average).map(|load| load - average).sum();
-    let running = cluster.view.operators.running().filter(|(_, operator)| operator.kind == Kind::BalanceShards).count();
+    let running =
+        cluster.view.operators.running().filter(|(_, operator)| operator.kind == OperatorKind::BalanceShards).count();
     loads.len() >= 6 && running > 0 && 2.0 * running as f64 >= surplus
 }
 
@@ -144,31 +145,34 @@ fn assert_indexes(made: &Made) {
     let mut total = 0;
     for store in made.stores.keys().copied() {
         let held = view.shards.values().filter(|heartbeat| heartbeat.route.shard.peer_on(store).is_some());
-        assert!(view.held_by(store).eq(held), "replicas on {store}");
+        assert!(view.shards_on(store).eq(held), "replicas on {store}");
         let led = view.shards.values().filter(|heartbeat| heartbeat.route.leader.is_some_and(|it| it.store == store));
         assert!(view.led_by(store).eq(led), "leaders on {store}");
         total += view.load(store).replicas;
         let left = |is_meant: &dyn Fn(&ShardStep) -> bool| {
             let running = view.operators.running().map(|(_, operator)| operator);
-            running.filter(|operator| operator.steps[operator.done..].iter().any(is_meant)).count() as u64
+            running.filter(|operator| operator.steps[operator.steps_done..].iter().any(is_meant)).count() as u64
         };
         let comes =
             |step: &ShardStep| matches!(step, ShardStep::Put(to) if to.store == store && to.role == PeerRole::Learner);
         let goes = |step: &ShardStep| matches!(step, ShardStep::Remove(from) if from.store == store);
-        let counted = (view.operators.coming(store).count() as u64, view.operators.going(store).count() as u64);
+        let counted = (
+            view.operators.incoming_shards(store).count() as u64,
+            view.operators.outgoing_shards(store).count() as u64,
+        );
         assert_eq!(counted, (left(&comes), left(&goes)), "{store}");
     }
     assert_eq!(view.total().replicas, total);
-    for kind in [Kind::BalanceLeaders, Kind::BalanceShards] {
+    for kind in [OperatorKind::BalanceLeaders, OperatorKind::BalanceShards] {
         let running = view.operators.running().filter(|(_, operator)| operator.kind == kind);
         assert_eq!(view.operators.count(kind), running.count() as u64);
     }
     // Counting places changes no decision.
-    let up = || cluster.usable().map(|store| cluster.place_of(store).collect::<Vec<_>>());
+    let up = || cluster.usable_stores().map(|store| cluster.location_of(store).collect::<Vec<_>>());
     let count = |labels: usize| up().map(|place| place[..labels].to_vec()).collect::<BTreeSet<_>>().len();
     let places: Vec<_> = (0..=cluster.settings.location_labels.len()).map(count).collect();
-    let counted = Cluster { places: &places, ..cluster };
-    for heartbeat in view.shards.values().filter(|heartbeat| made.check(heartbeat) == Verdict::Fine) {
+    let counted = Cluster { location_counts: &places, ..cluster };
+    for heartbeat in view.shards.values().filter(|heartbeat| made.check(heartbeat) == CheckResult::Healthy) {
         assert_eq!(location::check(&counted, heartbeat), location::check(&cluster, heartbeat));
     }
 }
@@ -206,7 +210,7 @@ pub fn steps(made: &Made, shard: ShardId, draft: &OperatorDraft) -> Vec<ShardSte
     let new = draft.add.map(|store| Peer { replica: replica(shard.0, store.0), store, role: PeerRole::Learner });
     let put = new.map(ShardStep::Put);
     put.into_iter()
-        .chain(peer(draft.lead).map(ShardStep::Lead))
+        .chain(peer(draft.transfer_to).map(ShardStep::TransferLeader))
         .chain(peer(draft.remove).map(ShardStep::Remove))
         .collect()
 }
@@ -220,7 +224,7 @@ fn the_schedulers_find_the_same_as_plain_loops() {
         for _ in 0..60 {
             assert_indexes(&made);
             let (next_lead, next_place) = (made.next_lead(), made.next_place());
-            let found = next_lead.as_ref().map(|(shard, draft)| (*shard, draft.lead));
+            let found = next_lead.as_ref().map(|(shard, draft)| (*shard, draft.transfer_to));
             assert_eq!(found, relieve(&made.cluster()).or_else(|| lead(&made.cluster())), "seed {seed}");
             assert_move(&made.cluster(), next_place.as_ref(), seed);
             (leads, places) = (leads + u32::from(next_lead.is_some()), places + u32::from(next_place.is_some()));

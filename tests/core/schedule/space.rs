@@ -13,7 +13,7 @@ impl Made {
     }
 
     fn next_shed(&self) -> Option<(ShardId, OperatorDraft)> {
-        scheduler::space::schedule(&self.cluster(), &mut Search::default())
+        scheduler::space::schedule(&self.cluster(), &mut StoreScan::default())
     }
 
     /// Makes all moves for space and balance, and gives their number.
@@ -81,8 +81,8 @@ fn a_repair_waits_for_a_busy_store_in_its_zone_but_not_for_one_that_is_stuck_or_
     for shard in 1..=3 {
         let learner = Peer { replica: replica(shard, 5), store: StoreId(5), role: PeerRole::Learner };
         let behind = ShardHeartbeat { caught_up: vec![], ..made.view.shards[&ShardId(shard)].clone() };
-        assert!(made.view.hear_shard(behind));
-        made.start(shard, Kind::Repair, vec![ShardStep::Put(learner)]);
+        assert!(made.view.record_shard_heartbeat(behind));
+        made.start(shard, OperatorKind::Repair, vec![ShardStep::Put(learner)]);
     }
     let next = made.view.shards[&ShardId(4)].clone();
     assert!(blocked(made.check(&next)).contains("it waits for store-5"));

@@ -5,27 +5,27 @@ use std::{collections::BTreeMap, time::Duration};
 use matrixkv::{
     config::{ClusterSettings, Config},
     stored::saved_versions::{SavedRefusal, SavedVersions},
-    types::{ClusterVersion, FolderVersion, Incarnation, NodeToken, ShardId, StoreId},
-    wire::{Checkup, EtcdPort, Note, OperatorInfo, StoreInfo, StoreState, decode, encode},
+    types::{ClusterVersion, DataDirVersion, Incarnation, NodeToken, ShardId, StoreId},
+    wire::{EtcdPort, HealthNote, HealthReport, OperatorInfo, StoreInfo, StoreState, decode, encode},
 };
 use proptest::{collection::vec, option, prelude::*, sample::subsequence};
 
 use super::assert_form;
 use crate::garble::cases;
 
-const NOTES: [(Note, &str); 12] = [
-    (Note::ProtectedMode, "public addresses"),
-    (Note::VolatileData, "a lasting folder"),
-    (Note::NoWritesYet, "a replicated cluster"),
-    (Note::ShuttingDown, "a shutdown"),
-    (Note::NotRejoined, "its place in the cluster"),
-    (Note::NotReady, "its readiness"),
-    (Note::OtherClusters, "peers of its own cluster"),
-    (Note::RestoreWaits, "a decided restore"),
-    (Note::Ignores, "folders of its own history"),
-    (Note::Doubt, "a sound configuration"),
-    (Note::Alone, "other machines"),
-    (Note::Console, "its console"),
+const NOTES: [(HealthNote, &str); 12] = [
+    (HealthNote::ProtectedMode, "public addresses"),
+    (HealthNote::VolatileData, "a lasting folder"),
+    (HealthNote::NoWritesYet, "a replicated cluster"),
+    (HealthNote::ShuttingDown, "a shutdown"),
+    (HealthNote::NotRejoined, "its place in the cluster"),
+    (HealthNote::NotReady, "its readiness"),
+    (HealthNote::OtherClusters, "peers of its own cluster"),
+    (HealthNote::RestorePending, "a decided restore"),
+    (HealthNote::IgnoresStores, "folders of its own history"),
+    (HealthNote::SuspectConfig, "a sound configuration"),
+    (HealthNote::Standalone, "other machines"),
+    (HealthNote::ConsoleAddress, "its console"),
 ];
 
 fn pairs() -> impl Strategy<Value = Vec<(String, String)>> {
@@ -46,7 +46,7 @@ proptest! {
     fn a_store_has_the_released_bytes(
         numbers in any::<[u64; 9]>(),
         labels in pairs(),
-        (held, finishes, retention, restored) in any::<(Option<u16>, Option<u16>, Option<u64>, Option<u64>)>(),
+        (held, finishes, retention, restore_first_id) in any::<(Option<u16>, Option<u16>, Option<u64>, Option<u64>)>(),
         url in option::of("(http://a:1)?"),
     ) {
         let [id, node, incarnation, capacity, available, shard_count, leader_count, heartbeat_ms, heard] = numbers;
@@ -56,15 +56,15 @@ proptest! {
         add("matrixkv-finishes-upgrade", finishes.map(|number| number.to_string()));
         add("matrixkv-etcd-url", url.clone());
         add("matrixkv-etcd-retention", retention.map(|number| number.to_string()));
-        add("matrixkv-restored", restored.map(|number| number.to_string()));
+        add("matrixkv-restored", restore_first_id.map(|number| number.to_string()));
         let mut store = StoreInfo {
             id: StoreId(id), node: NodeToken(node), incarnation: Incarnation(incarnation),
             name: "name".into(), raft_address: "raft".into(), client_address: "client".into(),
-            build: ClusterVersion(16), folder: ClusterVersion(15), labels,
+            build: ClusterVersion(16), data_dir_version: ClusterVersion(15), labels,
             capacity, available, shard_count, leader_count, heartbeat_ms,
-            state: StoreState::Draining, heard_ms_ago: Some(heard),
-            held_build: held.map(ClusterVersion), finishes_upgrade: finishes.map(ClusterVersion),
-            etcd_retention: retention.map(Duration::from_millis), restored,
+            state: StoreState::Draining, heartbeat_age_ms: Some(heard),
+            held_build: held.map(ClusterVersion), upgrade_target: finishes.map(ClusterVersion),
+            etcd_retention: retention.map(Duration::from_millis), restore_first_id,
             ..StoreInfo::default()
         };
         if let Some(url) = url {
@@ -114,9 +114,9 @@ proptest! {
         notes in subsequence(&NOTES[..], 0..=NOTES.len()),
     ) {
         let (mut entries, node) = (unreachable.clone(), NodeToken(node));
-        let mut checkup = Checkup { name: "a".into(), node, runs_prophet, unreachable, certificate_left, ..Checkup::default() };
+        let mut checkup = HealthReport { name: "a".into(), node, runs_prophet, unreachable, certificate_left, ..HealthReport::default() };
         for (note, topic) in notes {
-            let (own, theirs) = if note == Note::ProtectedMode { ("", "protected mode") } else { ("why", "why") };
+            let (own, theirs) = if note == HealthNote::ProtectedMode { ("", "protected mode") } else { ("why", "why") };
             checkup.notes.push(note.entry(own));
             entries.push((topic.into(), theirs.into()));
         }
@@ -133,15 +133,15 @@ proptest! {
     #[test]
     fn the_memory_of_admission_has_the_released_bytes(node in 1_u64.., run in 1_u64.., batch in any::<u64>()) {
         let run = Incarnation(run);
-        let folders = BTreeMap::from([(NodeToken(node), FolderVersion { incarnation: run, batch })]);
+        let folders = BTreeMap::from([(NodeToken(node), DataDirVersion { incarnation: run, batch })]);
         for (refusal, entry) in [
             (None, None),
-            (Some(SavedRefusal::OldCopy(run)), Some((run.0, 0))),
-            (Some(SavedRefusal::GivenUp(Some(run))), Some((0, run.0))),
-            (Some(SavedRefusal::GivenUp(None)), Some((0, 0))),
+            (Some(SavedRefusal::StaleCopy(run)), Some((run.0, 0))),
+            (Some(SavedRefusal::StoreRemoved(Some(run))), Some((0, run.0))),
+            (Some(SavedRefusal::StoreRemoved(None)), Some((0, 0))),
         ] {
             let released = entry.map(|entry| (0, entry)).into_iter().chain([(node, (run.0, batch))]);
-            assert_form(&SavedVersions { folders: folders.clone(), refusal }, &BTreeMap::from_iter(released));
+            assert_form(&SavedVersions { data_dirs: folders.clone(), refusal }, &BTreeMap::from_iter(released));
         }
     }
 }

@@ -2,9 +2,9 @@
 
 use matrixkv::{
     shard::KvMachine,
-    stored::garbage::{self, Origin},
+    stored::garbage::{self, GarbageOrigin},
     types::{Epoch, KeyRange, ReplicaId, Shard, ShardId},
-    wire::{Edit, Judged, RecentWrite, Sequence, Write, WriteId, encode},
+    wire::{ConditionResult, Edit, RecentWrite, Sequence, Write, WriteId, encode},
 };
 use proptest::prelude::*;
 
@@ -37,8 +37,8 @@ proptest! {
     #[test]
     fn each_kind_of_id_has_the_released_bytes(name in ".{1,9}", number in any::<u64>(), keeps in any::<bool>()) {
         let anyone = Write::plain("key".into(), Edit::Remove).once(name.as_bytes()).id.unwrap();
-        let (of_user, sequence) = (anyone.of_user(&name), Sequence::new(&name, b"session", number));
-        let (hash, user, in_session) = (anyone.bytes(), of_user.user_of_key(), WriteId::in_session(sequence, &name));
+        let (of_user, sequence) = (anyone.scoped_to_user(&name), Sequence::new(&name, b"session", number));
+        let (hash, user, in_session) = (anyone.bytes(), of_user.user_hash(), WriteId::in_session(sequence, &name));
         assert_form(&anyone, &hash);
         assert_form(&anyone.keeping_results(true), &([0xfe_u8; 16], hash, None::<u8>));
         assert_form(&in_session, &([0xff_u8; 16], in_session.bytes(), sequence));
@@ -46,7 +46,7 @@ proptest! {
         assert_form(&of_user.keeping_results(keeps), &([0xfd_u8; 16], hash, user.unwrap(), keeps));
         assert_form(&of_user.keeping_results(keeps).spilling(true), &([0xfc_u8; 16], hash, user, keeps));
         assert_form(&anyone.keeping_results(keeps).spilling(true), &([0xfc_u8; 16], hash, None::<u8>, keeps));
-        let judged = Judged { is_done: keeps, version: Some(number) };
+        let judged = ConditionResult { is_done: keeps, version: Some(number) };
         assert_form(&RecentWrite::Id(anyone, judged), &(hash, keeps, Some(number)));
         assert_form(&RecentWrite::Spill, &([0xfb_u8; 16], false, None::<u8>));
     }
@@ -70,7 +70,7 @@ proptest! {
 
     #[test]
     fn garbage_has_the_released_keys(shard in any::<u64>(), replica in 0..u64::MAX - 1) {
-        let origins = [Origin::Replica(ReplicaId(replica)), Origin::UnfinishedSnapshot, Origin::Spared];
+        let origins = [GarbageOrigin::Replica(ReplicaId(replica)), GarbageOrigin::UnfinishedSnapshot, GarbageOrigin::Spared];
         assert!(origins.is_sorted(), "a sweep goes by the order of the keys");
         for (origin, id) in origins.into_iter().zip([replica, u64::MAX - 1, u64::MAX]) {
             let key = [shard.to_be_bytes(), id.to_be_bytes()].concat();

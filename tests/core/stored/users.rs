@@ -115,7 +115,7 @@ proptest! {
         let mut user = User { may_back_up, keyspace, ..User::new("ann".into(), [0; 32], role, grants) };
         assert_form(&user, &released);
         for edit in edits {
-            let (own, theirs) = (user.clone().edited(edit.clone()).ok(), released.clone().edited(&edit));
+            let (own, theirs) = (user.clone().apply_edit(edit.clone()).ok(), released.clone().edited(&edit));
             assert_eq!(own.is_some(), theirs.is_some(), "{edit:?}");
             (user, released) = own.zip(theirs).unwrap_or((user, released));
             assert_form(&user, &released);

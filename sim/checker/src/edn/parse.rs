@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::{Edn, excerpt, token};
-use crate::text::MARK;
+use crate::text::BYTE_ORDER_MARK;
 
 /// Values inside each other, at most. Reading, comparing and dropping a value recurse, so this bounds the stack.
 pub const DEPTH_MAX: usize = 100;
@@ -38,7 +38,7 @@ pub fn skip_blanks(text: &str) -> Result<&str, Fault> {
 }
 
 fn is_blank(letter: char) -> bool {
-    letter.is_whitespace() || letter == ',' || letter == MARK
+    letter.is_whitespace() || letter == ',' || letter == BYTE_ORDER_MARK
 }
 
 struct Reader<'t> {

@@ -3,7 +3,7 @@
 use crate::{
     edn::{DEPTH_MAX, Fault},
     history::HistoryError,
-    text::MARK,
+    text::BYTE_ORDER_MARK,
 };
 
 /// The reason given for an event whose end is missing.
@@ -40,7 +40,7 @@ impl<'t> Cursor<'t> {
         let (line, end) = text.split_at(text.find(['\n', '\r']).unwrap_or(text.len()));
         self.rest = end.strip_prefix("\r\n").or(end.get(1..)).unwrap_or_default();
         self.line += 1;
-        Some((line.trim_start_matches(MARK), !end.is_empty()))
+        Some((line.trim_start_matches(BYTE_ORDER_MARK), !end.is_empty()))
     }
 
     /// Goes on to the first line that is no comment.

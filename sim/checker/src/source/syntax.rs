@@ -3,7 +3,7 @@
 use std::fmt;
 
 use super::{cursor::Cursor, log};
-use crate::{edn, text::MARK};
+use crate::{edn, text::BYTE_ORDER_MARK};
 
 /// The ways to write events down.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -26,7 +26,7 @@ impl Syntax {
     /// The syntax of a text that begins with no comment.
     pub(super) fn of(text: &str) -> Option<Self> {
         let mut lines = Cursor::new(text);
-        let start = text.trim_start_matches(MARK).trim_start();
+        let start = text.trim_start_matches(BYTE_ORDER_MARK).trim_start();
         let first = Cursor::new(start).next_line()?.0;
         let inner = start.strip_prefix(['[', '(']);
         let event = edn::skip_blanks(inner.unwrap_or(start)).unwrap_or_default();

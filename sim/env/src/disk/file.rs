@@ -40,7 +40,7 @@ impl File for SimFile {
         Ok(self.file.lock().expect("no holder panics").len() as u64)
     }
 
-    fn occupied(&self) -> io::Result<u64> {
+    fn allocated_bytes(&self) -> io::Result<u64> {
         drop(self.disk.admitted()?);
         Ok(self.file.lock().expect("no holder panics").occupied())
     }

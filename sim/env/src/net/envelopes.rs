@@ -9,7 +9,7 @@
 use std::time::Duration;
 
 use matrixkv::{
-    env::{NetworkEvent, SharedIdentity, Via},
+    env::{NetworkEvent, ReplyPath, SharedIdentity},
     wire::Body,
 };
 use tokio::sync::mpsc;
@@ -72,7 +72,7 @@ impl Fabric {
         let arrival = match event {
             NetworkEvent::Message { channel, sender, via, body } => Arrival { channel, sender, via, body },
             NetworkEvent::PeerLost { channel, ref address, .. } => {
-                inbox.lost_at.insert(Via::Dialled { channel, address: address.clone() }, now);
+                inbox.lost_at.insert(ReplyPath::Dialled { channel, address: address.clone() }, now);
                 return Some(event);
             }
             NetworkEvent::PeerUp { peer, .. } => {
@@ -96,7 +96,7 @@ impl Fabric {
         }
         self.counters.delivered += 1;
         self.counters.shard_messages += match &arrival.body {
-            Body::Rafts(all) => all.len() as u64,
+            Body::RaftBatch(all) => all.len() as u64,
             body => u64::from(matches!(body, Body::Raft(_))),
         };
         Some(arrival.into())

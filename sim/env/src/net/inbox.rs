@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use matrixkv::{
-    env::{NetworkEvent, SharedIdentity, Via},
+    env::{NetworkEvent, ReplyPath, SharedIdentity},
     types::{Incarnation, NodeToken},
 };
 use tokio::sync::mpsc;
@@ -18,6 +18,6 @@ pub(super) struct Inbox {
     /// The latest incarnation of each peer that has been heard.
     pub incarnations: BTreeMap<NodeToken, Incarnation>,
     /// When each dialled connection was last reported as lost.
-    pub lost_at: BTreeMap<Via, u64>,
+    pub lost_at: BTreeMap<ReplyPath, u64>,
     pub old: OldEnvelopes,
 }

@@ -10,7 +10,7 @@
 use std::collections::BTreeMap;
 
 use matrixkv::{
-    env::{Channel, NetworkEvent, Sender, Via, link},
+    env::{Channel, EnvelopeSender, NetworkEvent, ReplyPath, link},
     types::{Rng, ShardId},
     wire::{Body, ConfirmStep, RaftMessage, Request},
 };
@@ -31,8 +31,8 @@ const ENVELOPE_BYTES_MAX: u64 = 32 << 10;
 #[derive(Clone)]
 pub(super) struct Arrival {
     pub channel: Channel,
-    pub sender: Sender,
-    pub via: Via,
+    pub sender: EnvelopeSender,
+    pub via: ReplyPath,
     pub body: Body,
 }
 
@@ -128,10 +128,12 @@ fn topic(from: usize, Arrival { channel, body, .. }: &Arrival) -> Option<Topic> 
         _ if bytes > ENVELOPE_BYTES_MAX => return None,
         Body::Request { request: Request::Join(_), .. } => return None,
         Body::Request { request, .. } if changes_cluster(request) => return None,
-        Body::Raft(message) | Body::Member { message, .. } => (message.shard, raft_kind(message)),
-        Body::Rafts(messages) => (ShardId::METADATA, raft_kind(messages.first()?)),
-        Body::Confirm(all) => all.first().map(|first| (first.shard, Kind::Confirm(first.step == ConfirmStep::Ask)))?,
-        Body::Chunk(_) => (ShardId::METADATA, Kind::Chunk),
+        Body::Raft(message) | Body::MemberRaft { message, .. } => (message.shard, raft_kind(message)),
+        Body::RaftBatch(messages) => (ShardId::METADATA, raft_kind(messages.first()?)),
+        Body::Confirm(all) => {
+            all.first().map(|first| (first.shard, Kind::Confirm(first.step == ConfirmStep::Request)))?
+        }
+        Body::SnapshotChunk(_) => (ShardId::METADATA, Kind::Chunk),
         Body::ChunkAck(_) => (ShardId::METADATA, Kind::ChunkAck),
         Body::Removed(removal) => (removal.shard, Kind::Removal),
         Body::MemberRemoved(_) | Body::MemberReplaced(_) => (ShardId::METADATA, Kind::Removal),
@@ -139,7 +141,7 @@ fn topic(from: usize, Arrival { channel, body, .. }: &Arrival) -> Option<Topic> 
         Body::Request { request: Request::Data(request), .. } => {
             (request.shard, if request.op.is_read() { Kind::Read } else { Kind::Write })
         }
-        Body::Request { .. } | Body::MemberCalls { .. } | Body::AskAddresses => call(false),
+        Body::Request { .. } | Body::MemberAnnouncement { .. } | Body::RequestAddresses => call(false),
         Body::Response { .. } | Body::Addresses(_) => call(true),
     };
     Some((from, shard, kind))
@@ -147,7 +149,7 @@ fn topic(from: usize, Arrival { channel, body, .. }: &Arrival) -> Option<Topic> 
 
 fn changes_cluster(request: &Request) -> bool {
     match request {
-        Request::Prophet(request) | Request::ProphetFor { request, .. } => request.changes_cluster(),
+        Request::Prophet(request) | Request::RelayedProphet { request, .. } => request.changes_cluster(),
         Request::Forward(forward) => changes_cluster(&forward.request.clone().into()),
         _ => false,
     }

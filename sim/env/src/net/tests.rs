@@ -7,8 +7,8 @@ use madsim::{
 };
 use matrixkv::{
     env::{
-        Channel, Env, Identity, Listen, Listener, Network, NetworkEvent, NetworkLimits, NetworkSetup, PeerVerdict,
-        SharedIdentity, failures,
+        Channel, Env, Identity, ListenAddress, Listener, Network, NetworkEvent, NetworkLimits, NetworkSetup,
+        PeerVerdict, SharedIdentity, failures,
     },
     types::{CallId, ClusterId, Incarnation, NodeToken},
     wire::{Body, Request, Response},
@@ -68,7 +68,8 @@ impl World {
         let world = self.clone();
         let start = self.machine(node).spawn(async move {
             let env = world.env(node);
-            let listen = vec![Listen { address: "0.0.0.0:81".into(), channels: vec![Channel::Raft, Channel::Client] }];
+            let listen =
+                vec![ListenAddress { address: "0.0.0.0:81".into(), channels: vec![Channel::Raft, Channel::Client] }];
             let limits = NetworkLimits {
                 queue_messages_max: 10,
                 queue_bytes_max: 1 << 20,
@@ -127,13 +128,13 @@ impl TestNode {
             NetworkEvent::Message { .. } => "raft".into(),
             NetworkEvent::PeerUp { peer, .. } => format!("up {}", peer.incarnation),
             NetworkEvent::PeerLost { .. } => "lost".into(),
-            NetworkEvent::NotTaken { calls } => format!("not taken: {calls:?}"),
+            NetworkEvent::NotAccepted { calls } => format!("not taken: {calls:?}"),
             NetworkEvent::PeerGone { .. } => "gone".into(),
             NetworkEvent::Dropped { body: Body::Request { call, .. }, .. } => format!("dropped {}", call.0),
             NetworkEvent::Dropped { .. } => "dropped a message that expects no answer".into(),
-            NetworkEvent::Contact { peer } => format!("contact {}", peer.cluster),
-            NetworkEvent::CalledAsMember { peer } => format!("a member of {}", peer.cluster),
-            NetworkEvent::Refused { why, .. } => format!("refused: {why}"),
+            NetworkEvent::ContactedByCluster { peer } => format!("contact {}", peer.cluster),
+            NetworkEvent::ForeignRaftMessage { peer } => format!("a member of {}", peer.cluster),
+            NetworkEvent::Refused { reason, .. } => format!("refused: {reason}"),
         }
     }
 
@@ -177,7 +178,7 @@ fn a_failure_is_listed_with_its_cause_until_the_link_works() {
             a.ask(1, 1);
             a.expect(&["dropped 1"]).await;
             let failures = a.network.failures();
-            assert_matches!(&failures[..], [only] if only.address == "node1:81" && only.why == cause, "{failures:?}");
+            assert_matches!(&failures[..], [only] if only.address == "node1:81" && only.reason == cause, "{failures:?}");
             world.net.mend_all();
             sleep(Duration::from_secs(70)).await;
             assert_eq!(a.network.failures(), [], "nothing was sent since");
@@ -186,7 +187,7 @@ fn a_failure_is_listed_with_its_cause_until_the_link_works() {
         world.net.harm_names(0, NameTrouble::Fail, vec![0]);
         fails_with("the name does not resolve: no name server answers (its container may be stopped)").await;
         world.net.harm_names(0, NameTrouble::Slow, vec![0]);
-        fails_with(failures::SLOW_NAME).await;
+        fails_with(failures::DNS_TIMED_OUT).await;
         world.net.harm_names(0, NameTrouble::Lag, vec![1]);
         fails_with("timed out").await;
 
@@ -214,9 +215,9 @@ fn a_connection_to_the_wrong_node_is_closed_and_its_name_resolved_again() {
             Channel::Client,
             "node1:81",
             identity(2).node,
-            PeerVerdict::Wrong { why: "node2".into(), has_new_folder: false },
+            PeerVerdict::Wrong { reason: "node2".into(), has_new_data_dir: false },
         );
-        assert_eq!(a.network.failures()[0].why, "node2");
+        assert_eq!(a.network.failures()[0].reason, "node2");
         a.expect(&["lost", "nothing"]).await;
         a.ask(1, 2);
         b.expect(&["asked 2"]).await;

@@ -2,7 +2,7 @@
 
 use crate::support::*;
 
-const RAISE: i64 = rows::RESTORE_RAISE;
+const RAISE: i64 = rows::RESTORE_REVISION_BUMP;
 
 /// Gives the attachments, the current rows and the log with the head a shard each.
 fn split(cluster: &Cluster) {
@@ -69,8 +69,8 @@ fn the_revision_jumps_above_every_row_and_only_once() {
         // The first repair fails after it has raised the head.
         let mut claims = 0;
         cluster.decide(move |access| {
-            claims += usize::from(access.is(Kind::Write, &rows::restored()));
-            if claims == 2 && access.is(Kind::Write, &rows::restored()) { Fate::Refuse } else { Fate::Pass }
+            claims += usize::from(access.is(Kind::Write, &rows::restore_row_key()));
+            if claims == 2 && access.is(Kind::Write, &rows::restore_row_key()) { Fate::Refuse } else { Fate::Pass }
         });
         repaired(cluster).await;
         assert_eq!(cluster.head().revision, last + RAISE);

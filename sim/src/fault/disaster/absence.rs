@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use matrixkv::{front::hash_digits, types::ShardId};
+use matrixkv::{gateway::token_hash_hex, types::ShardId};
 use serde_json::json;
 
 use super::{AGAIN, BOUNDS, Disaster, GLANCE, PATIENCE};
@@ -48,7 +48,7 @@ impl Disaster {
         away.rotate_left(pick % count);
         let lost = away.split_off((count - 1) / 2);
         if world.knobs().has_users {
-            let hash = hash_digits(LEAVER.as_bytes());
+            let hash = token_hash_hex(LEAVER.as_bytes());
             let user = json!({ "command": "put", "name": LEAVER, "role": "viewer", "token-sha256": hash });
             Call::post("/users", user).to(world, other).await;
         }

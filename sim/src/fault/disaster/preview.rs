@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use matrixkv::types::{Epoch, Fact, Shard};
+use matrixkv::types::{Epoch, Shard, TraceEvent};
 use serde_json::Value;
 
 use crate::{cluster::call::elements, show, world::World};
@@ -101,10 +101,12 @@ impl Preview {
         let mut since = model.copies.sources.iter().filter(|(at, ..)| *at >= self.asked_at);
         since.any(|(at, node, fact)| match (fact, source) {
             (_, Some((used_at, used))) if *node != used || *at > used_at => false,
-            (Fact::Split { right, .. }, Some(_)) => right.range.covers(&shard.range),
-            (Fact::RemnantKept { range }, Some(_)) => range.overlaps(&shard.range),
-            (Fact::Split { right, .. }, None) => right.id == shard.id,
-            (Fact::Installed { shard: id, replica, .. }, _) => *id == shard.id && shard.peer(*replica).is_some(),
+            (TraceEvent::Split { right, .. }, Some(_)) => right.range.covers(&shard.range),
+            (TraceEvent::OrphanedRangeKept { range }, Some(_)) => range.overlaps(&shard.range),
+            (TraceEvent::Split { right, .. }, None) => right.id == shard.id,
+            (TraceEvent::SnapshotInstalled { shard: id, replica, .. }, _) => {
+                *id == shard.id && shard.peer(*replica).is_some()
+            }
             _ => false,
         })
     }
@@ -134,6 +136,7 @@ impl Preview {
 
 /// The time and the node of the last recovery from a replica with rows of the shard.
 fn source_of(world: &World, shard: &Shard) -> Option<(Duration, usize)> {
-    let has_rows = |fact: &Fact| matches!(fact, Fact::Recovers { range, .. } if range.overlaps(&shard.range));
+    let has_rows =
+        |fact: &TraceEvent| matches!(fact, TraceEvent::RecoveryForced { range, .. } if range.overlaps(&shard.range));
     world.model().copies.sources.iter().rfind(|(.., fact)| has_rows(fact)).map(|(at, node, _)| (*at, *node))
 }

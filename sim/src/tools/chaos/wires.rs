@@ -7,7 +7,7 @@ use matrixkv::{
     client::http::Connection,
     env::{
         real::RealEnv,
-        real::links::{Command, Cut},
+        real::link_faults::{Command, Cut},
         within,
     },
 };

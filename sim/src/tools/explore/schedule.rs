@@ -17,7 +17,7 @@ use crate::{
 
 /// Stories use engines again, so these probes depend on the schedules that other jobs have run.
 static OF_THE_ENGINE: LazyLock<BTreeSet<&str>> = LazyLock::new(|| {
-    let probes = probe::declared()
+    let probes = probe::all_probes()
         .into_iter()
         .filter(|probe| matches!(probe.area, probe::Area::Engine | probe::Area::DiskSpace));
     probes.map(|probe| probe.situation).collect()
@@ -73,7 +73,7 @@ pub(super) struct Schedule {
 impl Schedule {
     pub fn new() -> Schedule {
         probe::listen();
-        probe::take();
+        probe::take_counts();
         let (lines, ends, features, probes, last_probes) = Default::default();
         Schedule { cluster: Cluster::default(), lines, ends, features, probes, last_probes, last_probes_at: 0 }
     }
@@ -120,7 +120,7 @@ impl Schedule {
     }
 
     fn note_probes(&mut self) {
-        let mut reached = probe::take();
+        let mut reached = probe::take_counts();
         reached.retain(|probe, _| !OF_THE_ENGINE.contains(probe));
         if reached.is_empty() {
             return;

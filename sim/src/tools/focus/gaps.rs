@@ -22,8 +22,8 @@ pub struct Gaps {
 impl Gaps {
     /// The gaps of the runs whose counters add up to these.
     pub fn of(counters: &Counters) -> Gaps {
-        let probes = probe::declared().into_iter().map(|probe| probe.situation);
-        let sites = buggify::declared().into_iter().map(|site| site.name);
+        let probes = probe::all_probes().into_iter().map(|probe| probe.situation);
+        let sites = buggify::all_sites().into_iter().map(|site| site.name);
         let audits = SITUATIONS.iter().flat_map(|situation| situation.audits).copied();
         Gaps {
             probes: probes.filter(|probe| counters.reaches(probe).runs == 0).collect(),

@@ -71,12 +71,12 @@ impl Steering {
 /// probes that its `own` runs have reached.
 fn gaps_near(situation: &Situation, own: &Counters, all: &Counters) -> usize {
     let areas = situation.areas();
-    let probes = probe::declared().into_iter().filter(|probe| match all.reaches(probe.situation).runs {
+    let probes = probe::all_probes().into_iter().filter(|probe| match all.reaches(probe.situation).runs {
         0 => areas.contains(&probe.area),
         runs => runs < RARE_RUNS && own.reaches(probe.situation).runs > 0,
     });
     let sites =
-        buggify::declared().into_iter().filter(|site| areas.contains(&site.area) && all.strikes(site.name) == 0);
+        buggify::all_sites().into_iter().filter(|site| areas.contains(&site.area) && all.strikes(site.name) == 0);
     let faults = situation.families().flat_map(|family| family.faults).filter(|kind| all.faults(kind) == 0);
     let audits = situation.audits.iter().filter(|audit| all.get(audit) == 0);
     probes.count() + sites.count() + faults.count() + audits.count()
@@ -92,10 +92,10 @@ mod tests {
     fn a_hunt_turns_to_its_gaps_and_repeats_no_seed() {
         let mut all = Counters::default();
         let is_reached = |probe: &probe::Probe| probe.area != probe::Area::Users;
-        for probe in probe::declared().into_iter().filter(is_reached) {
+        for probe in probe::all_probes().into_iter().filter(is_reached) {
             all.probe(probe.situation, 1);
         }
-        buggify::declared().iter().for_each(|site| all.strike(site.name, 1));
+        buggify::all_sites().iter().for_each(|site| all.strike(site.name, 1));
         crate::fault::Fault::kinds().iter().for_each(|kind| all.fault(kind.name));
         SITUATIONS.iter().flat_map(|situation| situation.audits).for_each(|audit| all.add(*audit, 1));
         let mut steering = Steering::new(17);

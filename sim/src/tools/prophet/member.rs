@@ -44,7 +44,7 @@ impl Member {
             rpc_address: "prophet:2".into(),
             voter: true,
         };
-        Prophet::write_founding(ClusterId(1), &founder, ClusterVersion::BUILD, settings, &mut batch).map_err(text)?;
+        Prophet::write_bootstrap(ClusterId(1), &founder, ClusterVersion::BUILD, settings, &mut batch).map_err(text)?;
         engine.commit(batch).map_err(text)?;
         let (now, config) = (Instant(1), ProphetConfig { initial_split_keys: cuts, ..ProphetConfig::new(&config) });
         let prophet = Prophet::open(now, Incarnation(1), config, Rng::new(1), &engine.view()).map_err(text)?;

@@ -50,7 +50,7 @@ pub fn info(id: StoreId, node: NodeToken) -> StoreInfo {
         raft_address: format!("host{}:1", node.0),
         client_address: format!("host{}:2", node.0),
         build: ClusterVersion::BUILD,
-        folder: ClusterVersion::FIRST,
+        data_dir_version: ClusterVersion::FIRST,
         labels: vec![],
         capacity: 1 << 40,
         available: 1 << 39,
@@ -58,7 +58,7 @@ pub fn info(id: StoreId, node: NodeToken) -> StoreInfo {
         leader_count: 0,
         heartbeat_ms: STORE_HEARTBEAT_TICKS * super::TICK.as_millis() as u64,
         state: StoreState::Up,
-        heard_ms_ago: None,
+        heartbeat_age_ms: None,
         ..StoreInfo::default()
     }
 }
@@ -127,14 +127,15 @@ impl Stores {
     /// Carries out an order, if it is not late.
     pub fn obey(&mut self, ShardOrder { shard, conf_ver, step }: ShardOrder) {
         let route = &self.shards[&shard].route;
-        if route.shard.epoch.conf_ver != conf_ver || matches!(step, ShardStep::Lead(peer) if route.leader == Some(peer))
+        if route.shard.epoch.conf_ver != conf_ver
+            || matches!(step, ShardStep::TransferLeader(peer) if route.leader == Some(peer))
         {
             return;
         }
         self.change(shard, |route| {
             let Shard { peers, epoch, .. } = &mut route.shard;
             match step {
-                ShardStep::Lead(peer) => return route.leader = Some(peer),
+                ShardStep::TransferLeader(peer) => return route.leader = Some(peer),
                 ShardStep::Put(peer) => {
                     peers.retain(|known| known.replica != peer.replica);
                     peers.push(peer);
@@ -191,6 +192,6 @@ pub fn heartbeat(store: StoreId, node: NodeToken) -> ProphetRequest {
         info: info(store, node),
         quarantined: vec![],
         leaderless: vec![],
-        without: vec![],
+        missing_shards: vec![],
     }))
 }

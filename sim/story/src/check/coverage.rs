@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use matrixkv::types::{Fact, ShardId};
+use matrixkv::types::{ShardId, TraceEvent};
 
 /// One of the things that a run can reach, as a number.
 pub type Feature = u64;
@@ -22,7 +22,7 @@ pub(crate) struct Coverage {
 }
 
 impl Coverage {
-    pub(crate) fn fact(&mut self, node: usize, at: Duration, fact: &Fact) {
+    pub(crate) fn fact(&mut self, node: usize, at: Duration, fact: &TraceEvent) {
         let Some((shard, kind)) = kind(fact) else { return };
         let last = self.last.entry(shard).or_insert([(0, node); IN_A_ROW]);
         last.rotate_left(1);
@@ -40,27 +40,27 @@ impl Coverage {
 }
 
 /// The shard of a fact and its kind, from 1 on; `None` for facts that come all the time.
-fn kind(fact: &Fact) -> Option<(ShardId, u8)> {
+fn kind(fact: &TraceEvent) -> Option<(ShardId, u8)> {
     let (shard, kind) = match fact {
-        Fact::Opened { shard, index: 0, .. } => (shard, 1),
-        Fact::Opened { shard, .. } => (shard, 2),
-        Fact::Voting { shard, .. } => (shard, 3),
-        Fact::BecameLeader { shard, .. } => (shard, 4),
-        Fact::Transferring { shard, .. } => (shard, 5),
-        Fact::GaveUp { shard, .. } => (shard, 6),
-        Fact::Staged { shard, .. } => (shard, 7),
-        Fact::Installing { shard, .. } => (shard, 8),
-        Fact::Installed { shard, .. } => (shard, 9),
-        Fact::SplitProposed { shard } => (shard, 10),
-        Fact::Split { left, .. } => (&left.id, 11),
-        Fact::Destroyed { shard, .. } => (shard, 12),
-        Fact::Quarantined { shard, .. } => (shard, 13),
-        Fact::Stale { shard, what } => (shard, 14 + *what as u8),
-        Fact::Described { shard, .. } => (&shard.id, 32 + shard.peers.len().min(15) as u8),
-        Fact::OperatorEnded { is_done, .. } => (&ShardId::METADATA, 48 + u8::from(*is_done)),
-        Fact::Frozen { shard, .. } => (&shard.id, 50),
-        Fact::Absorbing { shard, .. } => (shard, 51),
-        Fact::Merged { left, .. } => (&left.id, 52),
+        TraceEvent::Opened { shard, index: 0, .. } => (shard, 1),
+        TraceEvent::Opened { shard, .. } => (shard, 2),
+        TraceEvent::Voting { shard, .. } => (shard, 3),
+        TraceEvent::BecameLeader { shard, .. } => (shard, 4),
+        TraceEvent::TransferringLeader { shard, .. } => (shard, 5),
+        TraceEvent::SteppedDown { shard, .. } => (shard, 6),
+        TraceEvent::ChunkStaged { shard, .. } => (shard, 7),
+        TraceEvent::InstallingSnapshot { shard, .. } => (shard, 8),
+        TraceEvent::SnapshotInstalled { shard, .. } => (shard, 9),
+        TraceEvent::SplitProposed { shard } => (shard, 10),
+        TraceEvent::Split { left, .. } => (&left.id, 11),
+        TraceEvent::Destroyed { shard, .. } => (shard, 12),
+        TraceEvent::Quarantined { shard, .. } => (shard, 13),
+        TraceEvent::StaleMessage { shard, kind: what } => (shard, 14 + *what as u8),
+        TraceEvent::DescriptorChanged { shard, .. } => (&shard.id, 32 + shard.peers.len().min(15) as u8),
+        TraceEvent::OperatorEnded { is_done, .. } => (&ShardId::METADATA, 48 + u8::from(*is_done)),
+        TraceEvent::Frozen { shard, .. } => (&shard.id, 50),
+        TraceEvent::Merging { shard, .. } => (shard, 51),
+        TraceEvent::Merged { left, .. } => (&left.id, 52),
         _ => return None,
     };
     Some((*shard, kind))
@@ -78,7 +78,14 @@ mod tests {
             let mut coverage = Coverage::default();
             for (node, index) in facts {
                 let (shard, replica) = (ShardId(3), ReplicaId(1 + *node as u64));
-                let fact = Fact::Opened { shard, replica, index: *index, rolling: 0, term: 0, vote: ReplicaId::NONE };
+                let fact = TraceEvent::Opened {
+                    shard,
+                    replica,
+                    index: *index,
+                    rolling_hash: 0,
+                    term: 0,
+                    vote: ReplicaId::NONE,
+                };
                 coverage.fact(*node, Duration::from_secs(1), &fact);
             }
             coverage.take()

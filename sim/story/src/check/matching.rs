@@ -24,7 +24,7 @@ impl Kept {
         for row in view.scan(Table::Log, &[], &[])? {
             let (key, row) = row?;
             let damaged =
-                |why: &str| EngineError::Damaged(format!("the row {} of the logs: {why}", key.escape_ascii()));
+                |why: &str| EngineError::CorruptRow(format!("the row {} of the logs: {why}", key.escape_ascii()));
             let shard = key.first_chunk().map(|shard| ShardId(u64::from_be_bytes(*shard)));
             let shard = shard.ok_or_else(|| damaged("no shard"))?;
             let entry = Entry::parse_from_bytes(&row).map_err(|error| damaged(&error.to_string()))?;

@@ -3,7 +3,7 @@
 use std::{cmp::Ordering, fmt, sync::Mutex};
 
 use futures_channel::oneshot;
-use matrixkv::types::{Cause, Fact, Shard, ShardId};
+use matrixkv::types::{ChangeCause, Shard, ShardId, TraceEvent};
 use serde::{Deserialize, Serialize};
 
 use super::{ClusterModel, lock};
@@ -21,10 +21,10 @@ impl Triggers {
     }
 
     /// Wakes those that wait for the moment of `fact`, which `model` does not have yet.
-    pub(super) fn fact(&self, node: usize, fact: &Fact, model: &ClusterModel) {
+    pub(super) fn fact(&self, node: usize, fact: &TraceEvent, model: &ClusterModel) {
         let Some(now) = Moment::of(fact, |shard| model.shards.newest(shard)) else { return };
         self.wake(now, node);
-        if let (Moment::ReceivingMore, Fact::Staged { shard, .. }) = (now, fact)
+        if let (Moment::ReceivingMore, TraceEvent::ChunkStaged { shard, .. }) = (now, fact)
             && !model.shards.is_absorbed(*shard)
             && let Some(sender) = model.terms.highest().get(shard)
         {
@@ -85,22 +85,26 @@ pub enum Moment {
 impl Moment {
     /// The moment that this fact shows, if it shows one. A change of a shard counts when its first replica applies it.
     /// `newest` gives the descriptor of a shard before this fact.
-    fn of<'a>(fact: &Fact, newest: impl Fn(ShardId) -> Option<&'a Shard>) -> Option<Moment> {
+    fn of<'a>(fact: &TraceEvent, newest: impl Fn(ShardId) -> Option<&'a Shard>) -> Option<Moment> {
         match fact {
-            Fact::SplitProposed { .. } => Some(Moment::Proposed),
-            Fact::Staged { chunk: 0, .. } => Some(Moment::Receiving),
-            Fact::Staged { .. } => Some(Moment::ReceivingMore),
-            Fact::Installing { .. } => Some(Moment::Installing),
-            Fact::Wrote { change, .. } if change.is_locked && change.cause != Cause::Merge => Some(Moment::Held),
-            Fact::Wrote { change, .. } if matches!(change.cause, Cause::Transaction { .. }) => Some(Moment::Settled),
-            Fact::Voting { .. } => Some(Moment::Voting),
-            Fact::Transferring { .. } => Some(Moment::Transferring),
-            Fact::Voted { vote, .. } if !vote.is_none() => Some(Moment::Voted),
-            Fact::Split { right, .. } if newest(right.id).is_none() => Some(Moment::Applied),
-            Fact::Frozen { .. } => Some(Moment::Frozen),
-            Fact::Absorbing { .. } => Some(Moment::Absorbing),
-            Fact::Merged { right, .. } if newest(right.id).is_some() => Some(Moment::Merged),
-            Fact::Described { shard, .. } => {
+            TraceEvent::SplitProposed { .. } => Some(Moment::Proposed),
+            TraceEvent::ChunkStaged { chunk: 0, .. } => Some(Moment::Receiving),
+            TraceEvent::ChunkStaged { .. } => Some(Moment::ReceivingMore),
+            TraceEvent::InstallingSnapshot { .. } => Some(Moment::Installing),
+            TraceEvent::RowChanged { change, .. } if change.is_locked && change.cause != ChangeCause::Merge => {
+                Some(Moment::Held)
+            }
+            TraceEvent::RowChanged { change, .. } if matches!(change.cause, ChangeCause::Transaction { .. }) => {
+                Some(Moment::Settled)
+            }
+            TraceEvent::Voting { .. } => Some(Moment::Voting),
+            TraceEvent::TransferringLeader { .. } => Some(Moment::Transferring),
+            TraceEvent::Voted { vote, .. } if !vote.is_none() => Some(Moment::Voted),
+            TraceEvent::Split { right, .. } if newest(right.id).is_none() => Some(Moment::Applied),
+            TraceEvent::Frozen { .. } => Some(Moment::Frozen),
+            TraceEvent::Merging { .. } => Some(Moment::Absorbing),
+            TraceEvent::Merged { right, .. } if newest(right.id).is_some() => Some(Moment::Merged),
+            TraceEvent::DescriptorChanged { shard, .. } => {
                 let before = newest(shard.id).filter(|before| before.epoch.is_older_than(shard.epoch))?;
                 match shard.voters().count().cmp(&before.voters().count()) {
                     Ordering::Greater => Some(Moment::Promoted),

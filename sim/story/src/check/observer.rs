@@ -6,8 +6,8 @@ use std::{
 };
 
 use matrixkv::{
-    claim::Claim,
-    types::{Fact, ShardId},
+    read_trace::ReadTrace,
+    types::{ShardId, TraceEvent},
 };
 
 use super::{
@@ -84,7 +84,7 @@ impl Observer {
     }
 
     /// `node` reports `fact` at `at`.
-    pub fn fact(&self, node: usize, at: Duration, fact: &Fact) {
+    pub fn fact(&self, node: usize, at: Duration, fact: &TraceEvent) {
         let mut checks = self.checks();
         let mut model = self.model_mut();
         if !self.0.is_copy {
@@ -101,12 +101,12 @@ impl Observer {
     }
 
     /// `node` makes `claim` at `at`.
-    pub fn claim(&self, node: usize, at: Duration, claim: &Claim) {
+    pub fn claim(&self, node: usize, at: Duration, claim: &ReadTrace) {
         let mut checks = self.checks();
         let mut model = self.model_mut();
         let past = model.intents.past;
         checks.judging(past, |check| self.report(past, at, check.claim(node, claim, &model)));
-        if let Claim::Served(range) = claim {
+        if let ReadTrace::OrphanDropped(range) = claim {
             model.drop_remnants(node, range);
         }
     }

@@ -236,7 +236,7 @@ fn explain(key: &[u8], changes: &[Applied], found: Option<u64>, asked: Duration)
 
 #[cfg(test)]
 mod tests {
-    use matrixkv::types::{Cause, Epoch, Fact, ReplicaId, RowChange, RowState, ShardId};
+    use matrixkv::types::{ChangeCause, Epoch, ReplicaId, RowChange, RowState, ShardId, TraceEvent};
 
     use super::*;
 
@@ -254,13 +254,14 @@ mod tests {
                 key: key.into(),
                 epoch: Epoch::FIRST,
                 time: 0,
-                cause: Cause::Write { id: None, is_done: true },
+                cause: ChangeCause::Write { id: None, is_done: true },
                 before: state(Some(0)),
                 after: state(value.map(|_| index)),
                 is_locked: false,
                 value_hash: value.map(|value| xxh3_64(value.as_bytes())),
             };
-            let fact = Fact::Wrote { shard: ShardId(3), replica: ReplicaId(1), index, command: 0, step: 0, change };
+            let fact =
+                TraceEvent::RowChanged { shard: ShardId(3), replica: ReplicaId(1), index, command: 0, step: 0, change };
             model.fact(0, secs(10 * index), &fact);
         }
         requests.judge(&model, &KeyRange::of_key(b"unknown")).pop().map(|violation| violation.message)

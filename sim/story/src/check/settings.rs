@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, time::Duration};
 
 use matrixkv::{
     config::{ClusterSettings, parse_duration},
-    types::Fact,
+    types::TraceEvent,
 };
 use serde::Deserialize;
 
@@ -94,8 +94,8 @@ impl Settings {
     }
 
     /// The fault of a decision of Prophet, which knew every change that was acknowledged by `at`.
-    pub fn judge_decision(&self, fact: &Fact, at: Duration) -> Option<String> {
-        if let Fact::Decision(_, decision) = fact {
+    pub fn judge_decision(&self, fact: &TraceEvent, at: Duration) -> Option<String> {
+        if let TraceEvent::Decision(_, decision) = fact {
             let (_, limit) = LIMITS.iter().find(|(kind, _)| decision.split(": ").nth(1) == Some(kind))?;
             let is_off = self.numbers(limit, at).max() == Some(0);
             return is_off.then(|| format!("{limit} is 0, and Prophet decides: {decision}"));

@@ -210,7 +210,7 @@ impl Follower<'_> {
 mod tests {
     use std::assert_matches;
 
-    use matrixkv::types::{Epoch, Fact};
+    use matrixkv::types::{Epoch, TraceEvent};
 
     use super::{Change::*, *};
 
@@ -223,7 +223,7 @@ mod tests {
     /// The same, where a replica loses its history in this second.
     fn judge_after_loss(second: u64, lists: bool, heard: &[Heard]) -> Result<(), Wrong> {
         let (at, mut histories, places) = (Duration::from_secs, Histories::default(), Vec::from_iter(0..heard.len()));
-        histories.fact(0, at(second), &Fact::Recovers { range: KeyRange::all(), epoch: Epoch::FIRST });
+        histories.fact(0, at(second), &TraceEvent::RecoveryForced { range: KeyRange::all(), epoch: Epoch::FIRST });
         let applied =
             |(second, change)| Applied { change, at: at(second), is_doubtful: false, content: Default::default() };
         let changes: Vec<_> = (1..).zip([Put(1), Put(2), Delete, Put(4)]).map(applied).collect();

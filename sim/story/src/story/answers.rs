@@ -14,8 +14,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use matrixkv::types::Order;
 use matrixkv::wire::{
-    Answer, Change, DataReply, Edit, Exported, Found, Op, RangeAnswer, RangeOp, ReadDetail, Step, StepResult, Ttl,
-    TxnAnswer, TxnId, TxnOp, When, Write, WriteDetail, Written,
+    Change, DataReply, Edit, Exported, Found, Op, OpResult, RangeOp, RangeReply, ReadDetail, Step, StepResult, Ttl,
+    TxnId, TxnOp, TxnReply, When, Write, WriteDetail, Written,
 };
 
 use crate::history::{Event, EventType, Function, Value};
@@ -44,14 +44,14 @@ struct Call<'a> {
     ticket: usize,
     request: &'a Request,
     /// The first answer that says what happened, with its time.
-    answer: Option<(u64, &'a Answer)>,
+    answer: Option<(u64, &'a OpResult)>,
 }
 
 /// The version of its key that an answer shows.
-pub(super) fn version(answer: &Answer) -> Option<u64> {
+pub(super) fn version(answer: &OpResult) -> Option<u64> {
     match answer {
-        Answer::Found(Some(found), ReadDetail::Version | ReadDetail::Ttl) => Some(found.version),
-        Answer::Written(written) => written.judged.version,
+        OpResult::Found(Some(found), ReadDetail::Version | ReadDetail::Ttl) => Some(found.version),
+        OpResult::Written(written) => written.condition_result.version,
         _ => None,
     }
 }
@@ -75,13 +75,13 @@ impl Call<'_> {
     }
 
     fn written(&self) -> Option<&Written> {
-        let Answer::Written(written) = self.answer?.1 else { return None };
+        let OpResult::Written(written) = self.answer?.1 else { return None };
         Some(written)
     }
 
     /// The write, unless it is known not to have happened.
     fn change(&self) -> Option<&Write> {
-        self.write().filter(|_| self.written().is_none_or(|written| written.judged.is_done))
+        self.write().filter(|_| self.written().is_none_or(|written| written.condition_result.is_done))
     }
 
     /// The value that it puts.
@@ -93,7 +93,7 @@ impl Call<'_> {
     /// The value that belongs to [`Self::version`], if the call shows it.
     fn value(&self) -> Option<&Bytes> {
         match self.answer?.1 {
-            Answer::Found(found, _) => found.as_ref().map(|found| &found.value),
+            OpResult::Found(found, _) => found.as_ref().map(|found| &found.value),
             _ => self.put(),
         }
     }
@@ -101,7 +101,8 @@ impl Call<'_> {
     /// The contents that it writes as a transaction, unless it is known not to have happened.
     fn committed(&self) -> Vec<(String, Content)> {
         let Op::Txn(op) = &self.request.op else { return Vec::new() };
-        let is_done = |answer: &Answer| self.shows_commit() || matches!(answer, Answer::Txn(TxnAnswer::Ran(_)));
+        let is_done =
+            |answer: &OpResult| self.shows_commit() || matches!(answer, OpResult::Txn(TxnReply::Evaluated(_)));
         match &**op {
             _ if self.answer.is_some_and(|(_, answer)| !is_done(answer)) => Vec::new(),
             TxnOp::Run(program, _) => {
@@ -130,19 +131,21 @@ impl Call<'_> {
     /// The content of `key`, if this call has locked it for the transaction of `decision`.
     fn locked_for(&self, decision: &Call, key: &str) -> Option<Content> {
         let (TxnOp::Lock(take), TxnOp::Decide(owner, _)) = (self.txn()?, decision.txn()?) else { return None };
-        let Answer::Txn(TxnAnswer::Seen(seen)) = self.answer.filter(|_| take.owner == *owner)?.1 else { return None };
+        let OpResult::Txn(TxnReply::ObservedKey(seen)) = self.answer.filter(|_| take.owner == *owner)?.1 else {
+            return None;
+        };
         let (_, seen) = take.keys.iter().zip(seen).find(|((locked, _), _)| locked == key)?;
         Some(seen.found.as_ref().map(|found| text(&found.value)))
     }
 
     /// The time of its answer, if that shows that transaction `id` has released `key`.
     fn released_at(&self, id: TxnId, key: &str) -> Option<u64> {
-        let (at, Answer::Txn(answer)) = self.answer? else { return None };
+        let (at, OpResult::Txn(answer)) = self.answer? else { return None };
         let released = match (self.txn()?, answer) {
-            (TxnOp::Decide(owner, keys), TxnAnswer::Decided { settled, .. }) if owner.id == id => {
+            (TxnOp::Decide(owner, keys), TxnReply::Decided { settled, .. }) if owner.id == id => {
                 keys.get(settled.clone())?
             }
-            (TxnOp::Settle(own, keys), TxnAnswer::Settled(count)) if *own == id => keys.get(..*count)?,
+            (TxnOp::Settle(own, keys), TxnReply::Settled(count)) if *own == id => keys.get(..*count)?,
             _ => return None,
         };
         released.iter().any(|(other, _)| other == key).then_some(at)
@@ -150,7 +153,7 @@ impl Call<'_> {
 
     /// Whether its answer shows that a transaction has committed.
     fn shows_commit(&self) -> bool {
-        matches!(self.answer, Some((_, Answer::Txn(TxnAnswer::Decided { .. } | TxnAnswer::Committed(_)))))
+        matches!(self.answer, Some((_, OpResult::Txn(TxnReply::Decided { .. } | TxnReply::Committed(_)))))
     }
 
     /// Takes in a copy of this decision. A missing primary lock may be the work of a copy without an answer.
@@ -304,29 +307,29 @@ impl History {
         let Some((_, reply)) = call.answer else { return };
         let key = text(call.key());
         match (&call.request.op, reply) {
-            (_, Answer::Found(..)) => {
+            (_, OpResult::Found(..)) => {
                 self.add_read(call, key, call.value().map(|value| text(value)));
                 self.judge_ttl(call, calls);
             }
-            (Op::Scan { range, order: Order::Descending, .. }, Answer::Rows { rows, next }) => {
+            (Op::Scan { range, order: Order::Descending, .. }, OpResult::Rows { rows, next }) => {
                 let rows = Vec::from_iter(rows.iter().rev().cloned());
                 let start = next.as_deref().unwrap_or(&range.start);
                 for (key, found) in self.contents(call, &rows, start.max(&range.start), &range.end) {
                     self.add_read(call, key, found);
                 }
             }
-            (Op::Scan { range, .. }, Answer::Rows { rows, next }) => {
+            (Op::Scan { range, .. }, OpResult::Rows { rows, next }) => {
                 self.read_rows(call, rows, next.as_deref().unwrap_or(&range.end));
             }
-            (Op::Range(op), Answer::Range(RangeAnswer::Listed { rows, next, .. })) => {
+            (Op::Range(op), OpResult::Range(RangeReply::Listed { rows, next, .. })) => {
                 let RangeOp::List { range, rows_max: 1.., .. } = &**op else { return };
                 let rows: Vec<_> = rows.iter().map(|(key, found)| (key.clone(), found.value.clone())).collect();
                 self.read_rows(call, &rows, next.as_deref().unwrap_or(&range.end));
             }
-            (Op::Txn(op), Answer::Txn(answer)) => self.read_in_transaction(call, op, answer),
-            (Op::Export { view, .. }, Answer::Exported(Exported { rows, end, next, .. })) => {
+            (Op::Txn(op), OpResult::Txn(answer)) => self.read_in_transaction(call, op, answer),
+            (Op::Export { view, .. }, OpResult::Exported(Exported { rows, end, next, .. })) => {
                 let holds_view = |other: &&Call| match other.answer {
-                    Some((_, Answer::Exported(Exported { next: Some((_, held)), .. }))) => Some(*held) == *view,
+                    Some((_, OpResult::Exported(Exported { next: Some((_, held)), .. }))) => Some(*held) == *view,
                     _ => false,
                 };
                 let first_page = calls.iter().find(holds_view).unwrap_or(call);
@@ -345,7 +348,7 @@ impl History {
         let Op::Range(op) = &call.request.op else { return };
         let RangeOp::Delete(range) = &**op else { return };
         let is_deleted = |key: &&String| match call.answer {
-            Some((_, Answer::Range(RangeAnswer::Next(stop) | RangeAnswer::Locked(stop)))) if key.as_bytes() >= stop => {
+            Some((_, OpResult::Range(RangeReply::Next(stop) | RangeReply::Locked(stop)))) if key.as_bytes() >= stop => {
                 false
             }
             _ => range.contains(key.as_bytes()),
@@ -356,19 +359,19 @@ impl History {
     }
 
     /// A key that is in doubt was not read. The programs of stories read no key that they write.
-    fn read_in_transaction(&mut self, call: &Call, op: &TxnOp, answer: &TxnAnswer) {
+    fn read_in_transaction(&mut self, call: &Call, op: &TxnOp, answer: &TxnReply) {
         let mut add = |key: &Bytes, found: &Option<Found>| {
             self.add_read(call, text(key), found.as_ref().map(|found| text(&found.value)));
         };
         match (op, answer) {
-            (TxnOp::Run(program, _), TxnAnswer::Ran(ran)) => {
+            (TxnOp::Run(program, _), TxnReply::Evaluated(ran)) => {
                 for (step, result) in program.then.iter().zip(ran.results.iter().flatten()) {
                     if let (Step::Get(key), StepResult::Found(found)) = (step, result) {
                         add(key, found);
                     }
                 }
             }
-            (_, TxnAnswer::Seen(seen)) => {
+            (_, TxnReply::ObservedKey(seen)) => {
                 op.keys().zip(seen).filter(|(_, seen)| !seen.is_in_doubt).for_each(|(key, seen)| add(key, &seen.found));
             }
             _ => {}
@@ -402,7 +405,7 @@ impl History {
 
     /// The TTL that is left fits a write of that value.
     fn judge_ttl(&mut self, call: &Call, calls: &[Call]) {
-        let Some((at, Answer::Found(Some(Found { millis_left, value, .. }), ReadDetail::Ttl))) = call.answer else {
+        let Some((at, OpResult::Found(Some(Found { millis_left, value, .. }), ReadDetail::Ttl))) = call.answer else {
             return;
         };
         let fits = |write: &Call| match (write.change().map(|change| change.ttl), millis_left) {

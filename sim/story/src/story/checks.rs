@@ -4,9 +4,9 @@
 use std::{cell::RefCell, time::Duration};
 
 use matrixkv::{
-    claim::{self, Claim},
+    read_trace::{self, ReadTrace},
     store::inspect,
-    types::Fact,
+    types::TraceEvent,
 };
 
 use super::{Cluster, Verdict, answers, turns::Node};
@@ -26,13 +26,13 @@ pub(super) struct Checks {
 
 thread_local! {
     /// The claims of the store that is being called.
-    static CLAIMS: RefCell<Vec<Claim>> = const { RefCell::new(Vec::new()) };
+    static CLAIMS: RefCell<Vec<ReadTrace>> = const { RefCell::new(Vec::new()) };
 }
 
 impl Cluster {
     /// Calls the store `id`, and judges the claims that it makes meanwhile.
     pub(super) fn call<T>(&mut self, id: u64, call: impl FnOnce(&mut Node) -> T) -> T {
-        claim::report_to(|claim| CLAIMS.with_borrow_mut(|claims| claims.push(claim)));
+        read_trace::set_listener(|claim| CLAIMS.with_borrow_mut(|claims| claims.push(claim)));
         CLAIMS.take();
         let result = call(self.node(id));
         for claim in CLAIMS.take() {
@@ -41,7 +41,7 @@ impl Cluster {
         result
     }
 
-    pub(super) fn observe(&self, id: u64, fact: &Fact) {
+    pub(super) fn observe(&self, id: u64, fact: &TraceEvent) {
         if let Some(Checks { observer, coverage }) = &self.checks {
             observer.fact(id as usize, self.now(), fact);
             coverage.borrow_mut().fact(id as usize, self.now(), fact);
@@ -58,7 +58,7 @@ impl Cluster {
     /// The sums of a store's replicas are those of their rows, in every story.
     pub(super) fn recount(&self, id: u64) {
         let node = &self.nodes[&id];
-        for shard in node.store.recount(&node.disk.view()).unwrap() {
+        for shard in node.store.find_stats_mismatches(&node.disk.view()).unwrap() {
             let message = format!("the sums of {shard} on store {id} are not those of its rows");
             assert!(self.checks.is_some(), "{message}");
             self.violation(Invariant::Applied, message);

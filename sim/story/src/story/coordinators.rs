@@ -5,7 +5,8 @@ use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
 use matrixkv::wire::{
-    Answer, Change, DataReply, Effect, KeyUse, LockOwner, Op, Seen, Settlements, Take, Ttl, TxnAnswer, TxnId, TxnOp,
+    Change, DataReply, Effect, KeyUse, LockOwner, LockRequest, ObservedKey, Op, OpResult, Settlements, Ttl, TxnId,
+    TxnOp, TxnReply,
 };
 use matrixkv::{store::Overdue, types::StoreId};
 
@@ -35,8 +36,9 @@ struct Coordinator {
 impl Coordinator {
     fn new(owner: LockOwner, values: BTreeMap<Bytes, Bytes>, waits: bool) -> Coordinator {
         let keys = values.keys().map(|key| (key.clone(), KeyUse::UPDATE));
-        let lock =
-            |key| TxnOp::Lock(Take { owner: owner.clone(), keys: vec![key], waits, write_id: None, may_grow: true });
+        let lock = |key| {
+            TxnOp::Lock(LockRequest { owner: owner.clone(), keys: vec![key], waits, write_id: None, may_grow: true })
+        };
         let requests = std::iter::once((owner.primary.clone(), KeyUse::default())).chain(keys).map(lock).collect();
         Coordinator { owner, values, effects: Vec::new(), requests, tickets: Vec::new() }
     }
@@ -48,27 +50,27 @@ impl Coordinator {
     }
 
     /// Goes on after the answer to the first request.
-    fn take_answer(&mut self, answer: &TxnAnswer) {
+    fn take_answer(&mut self, answer: &TxnReply) {
         self.tickets.clear();
         match (self.requests.pop_front().expect("it has sent this request"), answer) {
-            (TxnOp::Lock(take), TxnAnswer::Seen(seen)) => self.note_lock(&take.keys[0].0, &seen[0]),
+            (TxnOp::Lock(take), TxnReply::ObservedKey(seen)) => self.note_lock(&take.keys[0].0, &seen[0]),
             (TxnOp::Lock(_), _) => self.requests = [TxnOp::Resolve(self.owner.clone())].into(),
-            (_, TxnAnswer::Decided { settled, has_primary }) => {
+            (_, TxnReply::Decided { settled, has_primary }) => {
                 let mut rest = self.effects.clone();
                 rest.drain(settled.clone());
                 self.settle(rest, *has_primary);
             }
-            (_, TxnAnswer::Committed(effects)) => {
+            (_, TxnReply::Committed(effects)) => {
                 let all: BTreeMap<_, _> = self.released().into_iter().chain(effects.clone()).collect();
                 self.settle(all.into_iter().collect(), true);
             }
-            (_, TxnAnswer::NoPrimaryLock) => self.settle(self.released(), false),
-            (_, TxnAnswer::Settled(1)) => {}
+            (_, TxnReply::NoPrimaryLock) => self.settle(self.released(), false),
+            (_, TxnReply::Settled(1)) => {}
             (op, _) => panic!("{op:?} is answered with {answer:?}"),
         }
     }
 
-    fn note_lock(&mut self, key: &Bytes, seen: &Seen) {
+    fn note_lock(&mut self, key: &Bytes, seen: &ObservedKey) {
         let Some(value) = self.values.get(key) else { return };
         let change = match value.is_empty() {
             true => seen.found.as_ref().map(|_| Change::Remove),
@@ -100,7 +102,7 @@ pub(super) struct Coordinators(BTreeMap<(Bytes, Role), Coordinator>);
 
 impl Coordinators {
     pub fn take_answer(&mut self, ticket: u64, reply: &DataReply) {
-        let DataReply::Done(Answer::Txn(answer)) = reply else { return };
+        let DataReply::Done(OpResult::Txn(answer)) = reply else { return };
         if let Some(sender) = self.0.values_mut().find(|sender| sender.tickets.contains(&ticket)) {
             sender.take_answer(answer);
         }

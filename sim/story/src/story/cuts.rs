@@ -10,7 +10,10 @@ use bytes::Bytes;
 use matrixkv::{
     store::{Input, Ticket},
     types::KeyRange,
-    wire::{Answer, CutId, CutPage, CutReply, CutRow, CutStep, DataReply, Op},
+    wire::{
+        ConsistentSnapshotId, ConsistentSnapshotPage, ConsistentSnapshotReply, ConsistentSnapshotRow,
+        ConsistentSnapshotStep, DataReply, Op, OpResult,
+    },
 };
 
 use super::{Cluster, answers::Request, commands::Words, settings::SELDOM};
@@ -19,22 +22,27 @@ use super::{Cluster, answers::Request, commands::Words, settings::SELDOM};
 #[derive(Default)]
 pub(super) struct Cuts {
     /// The store, cut and step of each ticket.
-    steps: Vec<(u64, CutId, CutStep)>,
+    steps: Vec<(u64, ConsistentSnapshotId, ConsistentSnapshotStep)>,
     /// When a store has reported its pause, and when it was first asked to resume after that.
-    pauses: BTreeMap<(u64, CutId), (u64, Option<u64>)>,
+    pauses: BTreeMap<(u64, ConsistentSnapshotId), (u64, Option<u64>)>,
     /// The pages so far.
     pub scans: Vec<Request>,
 }
 
 impl Cuts {
     /// Gives the cut that the reply belongs to.
-    pub fn take_reply(&mut self, Ticket(ticket): Ticket, reply: &CutReply, now: u64) -> CutId {
+    pub fn take_reply(
+        &mut self,
+        Ticket(ticket): Ticket,
+        reply: &ConsistentSnapshotReply,
+        now: u64,
+    ) -> ConsistentSnapshotId {
         let (store, cut, step) = self.steps[ticket as usize].clone();
         match (step, reply, self.pauses.get(&(store, cut))) {
-            (_, CutReply::Paused, _) => drop(self.pauses.insert((store, cut), (now, None))),
+            (_, ConsistentSnapshotReply::Paused, _) => drop(self.pauses.insert((store, cut), (now, None))),
             (
-                CutStep::Page { range, .. },
-                CutReply::Page(page) | CutReply::StampedPage(page, _),
+                ConsistentSnapshotStep::Page { range, .. },
+                ConsistentSnapshotReply::Page(page) | ConsistentSnapshotReply::StampedPage(page, _),
                 Some((paused, Some(resumed))),
             ) => {
                 let (at, until) = (*paused, *resumed);
@@ -54,12 +62,12 @@ impl Cuts {
 }
 
 /// The parts of a page between the keys that transactions may write.
-fn scans(mut start: Vec<u8>, page: &CutPage) -> Vec<(Op, Answer)> {
+fn scans(mut start: Vec<u8>, page: &ConsistentSnapshotPage) -> Vec<(Op, OpResult)> {
     let (mut scans, mut rows) = (Vec::new(), Vec::new());
     let mut finish = |range: KeyRange, rows| {
-        scans.push((Op::scan(range, u32::MAX, u32::MAX), Answer::Rows { rows, next: None }));
+        scans.push((Op::scan(range, u32::MAX, u32::MAX), OpResult::Rows { rows, next: None }));
     };
-    for CutRow { key, content, writer } in &page.rows {
+    for ConsistentSnapshotRow { key, content, writer } in &page.rows {
         if writer.is_some() {
             let start = std::mem::replace(&mut start, KeyRange::of_key(key).end);
             finish(KeyRange { start, end: key.to_vec() }, std::mem::take(&mut rows));
@@ -74,39 +82,42 @@ fn scans(mut start: Vec<u8>, page: &CutPage) -> Vec<(Op, Answer)> {
 impl Cluster {
     /// `moment STORE STEP CUT [KEY|scan]`.
     pub(super) fn step_cut(&mut self, words: &Words) {
-        let (store, cut) = (words.number(1), CutId(words.number(3)));
+        let (store, snapshot) = (words.number(1), ConsistentSnapshotId(words.number(3)));
         match words.word(2) {
             "page" => words.allow(5, &[]),
             "pause" => words.allow(4, &["scan"]),
             _ => words.allow(4, &[]),
         }
         let step = match words.word(2) {
-            time @ ("hurry" | "lapse") => return self.input(store, Input::CutTime { cut, is_over: time == "lapse" }),
-            "pause" => CutStep::Pause(SELDOM, words.get(4) != Some("scan")),
-            "resume" => CutStep::Resume,
+            time @ ("hurry" | "lapse") => {
+                return self.input(store, Input::WritePauseTimer { snapshot, has_expired: time == "lapse" });
+            }
+            "pause" => ConsistentSnapshotStep::Pause(SELDOM, words.get(4) != Some("scan")),
+            "resume" => ConsistentSnapshotStep::Resume,
             "page" => {
                 let range = KeyRange { start: words.word(4).into(), end: Vec::new() };
-                CutStep::Page { range, rows_max: u32::MAX, bytes_max: u32::MAX }
+                ConsistentSnapshotStep::Page { range, rows_max: u32::MAX, bytes_max: u32::MAX }
             }
-            "end" => CutStep::End,
+            "end" => ConsistentSnapshotStep::Release,
             other => panic!("no such step of a cut: {other}"),
         };
-        self.send_cut_step(store, cut, step);
+        self.send_cut_step(store, snapshot, step);
     }
 
-    fn send_cut_step(&mut self, store: u64, cut: CutId, step: CutStep) {
+    fn send_cut_step(&mut self, store: u64, cut: ConsistentSnapshotId, step: ConsistentSnapshotStep) {
         let cuts = &mut self.requests.cuts;
-        if let (CutStep::Resume, Some((_, resumed))) = (&step, cuts.pauses.get_mut(&(store, cut))) {
+        if let (ConsistentSnapshotStep::Resume, Some((_, resumed))) = (&step, cuts.pauses.get_mut(&(store, cut))) {
             resumed.get_or_insert(self.now + 1);
         }
         let ticket = Ticket(cuts.steps.len() as u64);
         cuts.steps.push((store, cut, step.clone()));
-        self.input(store, Input::Cut(ticket, cut, Box::new(step)));
+        self.input(store, Input::ConsistentSnapshot(ticket, cut, Box::new(step)));
     }
 
     /// The time of every pause is over. The views stay, and the stores must give them up by themselves.
     pub(super) fn lapse_pauses(&mut self) {
         let cuts: BTreeSet<_> = self.requests.cuts.steps.iter().map(|(store, cut, _)| (*store, *cut)).collect();
-        cuts.into_iter().for_each(|(store, cut)| self.input(store, Input::CutTime { cut, is_over: true }));
+        cuts.into_iter()
+            .for_each(|(store, snapshot)| self.input(store, Input::WritePauseTimer { snapshot, has_expired: true }));
     }
 }

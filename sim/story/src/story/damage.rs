@@ -3,10 +3,13 @@
 use bytes::Bytes;
 use matrixkv::{
     engine::{Batch, Table, group_key, log_key, row_hash},
-    raft::GroupRow,
-    store::{Damaged, Input, Rehearsed, Rescued, StoredReplica, rehearse, rescue, stored_remnants},
+    raft::ApplyState,
+    store::{
+        CorruptionStatus, Input, LogSearchResult, RescuedItem, StoredReplica, find_row_in_log, rescue,
+        stored_orphaned_ranges,
+    },
     types::ShardId,
-    wire::{Fate, RaftMessage, SnapshotId, decode, encode},
+    wire::{RaftMessage, RepairState, SnapshotId, decode, encode},
 };
 use protobuf::Message as _;
 
@@ -16,19 +19,19 @@ impl Cluster {
     pub(super) fn damage(&mut self, id: u64, what: &str) {
         let node = self.node(id);
         let mut batch = Batch::new(node.disk.view());
-        let row = GroupRow::read(batch.view(), SHARD).unwrap().unwrap();
+        let row = ApplyState::read(batch.view(), SHARD).unwrap().unwrap();
         let last = batch.scan(Table::Log, &log_key(SHARD, 0), &log_key(RIGHT, 0)).unwrap().last();
         let rubbish = Bytes::from_static(b"rubbish");
         match what {
             "row" => batch.put(Table::Group, group_key(SHARD), rubbish),
             "entry" => batch.put(Table::Log, last.expect("there is an entry").unwrap().0, rubbish),
             "applied" => {
-                let row = GroupRow { applied: row.truncated - 1, ..row };
+                let row = ApplyState { applied: row.truncated - 1, ..row };
                 batch.put(Table::Group, group_key(SHARD), encode(&row).into());
             }
             "machine" => {
                 // The first byte of a number that has more.
-                let row = GroupRow { machine: [&row.machine[..], &[0x80]].concat().into(), ..row };
+                let row = ApplyState { machine: [&row.machine[..], &[0x80]].concat().into(), ..row };
                 batch.put(Table::Group, group_key(SHARD), encode(&row).into());
             }
             "value" => {
@@ -58,13 +61,18 @@ impl Cluster {
 
     /// Tells store `id` what its node has found out about its only damaged value.
     pub(super) fn tell_fate(&mut self, id: u64, key: &str, fate: &str) {
-        let fate = match fate {
-            "superseded" => Fate::Superseded,
-            "lost" => Fate::Lost,
-            "discarded" => Fate::Discarded,
+        let repair_state = match fate {
+            "superseded" => RepairState::Superseded,
+            "lost" => RepairState::Lost,
+            "discarded" => RepairState::Discarded,
             other => panic!("no such fate: {other}"),
         };
-        self.input(id, Input::Damage([(key.to_owned().into(), Damaged { fate, can_overwrite: true })].into()));
+        self.input(
+            id,
+            Input::CorruptValues(
+                [(key.to_owned().into(), CorruptionStatus { repair_state, can_overwrite: true })].into(),
+            ),
+        );
     }
 
     pub(super) fn show_disk(&mut self, id: u64) {
@@ -74,7 +82,7 @@ impl Cluster {
             [Table::Group, Table::Log, Table::Install, Table::Stage, Table::Data].map(count);
         self.write_line(|| format!("  {id} has {replicas} replicas, {log} entries, {installs} installations"));
         self.write_line(|| format!("  {id} has {data} rows, and {stages} put aside"));
-        for remnant in stored_remnants(&view).unwrap() {
+        for remnant in stored_orphaned_ranges(&view).unwrap() {
             self.write_line(|| format!("  {id} keeps the rows of {:?}", remnant.shard.range));
         }
     }
@@ -84,15 +92,15 @@ impl Cluster {
         let row =
             self.node(other).disk.view().get(Table::Data, key.as_bytes()).unwrap().expect("the store has the key");
         let hash = row_hash(key.as_bytes(), &row);
-        let copy = rehearse(&self.node(id).disk.view(), SHARD, key.as_bytes(), hash, &[]).unwrap();
-        let found = if copy == Rehearsed::Found(row) { "a" } else { "no" };
+        let copy = find_row_in_log(&self.node(id).disk.view(), SHARD, key.as_bytes(), hash, &[]).unwrap();
+        let found = if copy == LogSearchResult::Found(row) { "a" } else { "no" };
         self.write_line(|| format!("  {id} finds {found} copy of {key} in its log"));
     }
 
     /// Shows what store `id` would tell a replica of `shard` that asks it in vain for a copy of `key`.
     pub(super) fn show_progress(&mut self, id: u64, shard: u64, key: &str) {
         let view = self.node(id).disk.view();
-        let progress = match StoredReplica::progress(&view, ShardId(shard), key.as_bytes()).unwrap() {
+        let progress = match StoredReplica::applied_index(&view, ShardId(shard), key.as_bytes()).unwrap() {
             u64::MAX => "past its end".to_owned(),
             index => format!("up to {index}"),
         };
@@ -105,7 +113,7 @@ impl Cluster {
         }
         let view = self.node(id).disk.view();
         let write_row = |row| match row {
-            Rescued::Row(key, value, _) => {
+            RescuedItem::Row(key, value, _) => {
                 self.write_line(|| format!("  {id} has {}={}", key.escape_ascii(), value.escape_ascii()));
             }
             other => panic!("{other:?}"),

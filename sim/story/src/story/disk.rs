@@ -4,7 +4,7 @@ use std::{path::Path, sync::Mutex};
 
 use bytes::Bytes;
 use matrixkv::{
-    engine::{Batch, Engine, Sizes, Table, View},
+    engine::{Batch, Engine, EngineOptions, Table, View},
     env::{Disk as _, File, MemoryDisk},
 };
 
@@ -32,7 +32,7 @@ impl Disk {
     pub fn new(keeps_synced: bool) -> Disk {
         let spare = SPARE.lock().expect("no holder panics").pop();
         let engine = spare.unwrap_or_else(|| {
-            let sizes = Sizes { segment_rows: SEGMENT_ROWS, ..Sizes::default() };
+            let sizes = EngineOptions { segment_rows: SEGMENT_ROWS, ..EngineOptions::default() };
             Engine::open_with(&MemoryDisk::default(), Path::new(FILE), &sizes).unwrap()
         });
         let mut disk = Disk { engine, synced: None, keeps_synced, has_rotted: false };
@@ -70,13 +70,16 @@ impl Disk {
         let files = MemoryDisk::default();
         let path = Path::new(FILE);
         let values = Path::new("/store/store.values");
-        let open = || Engine::open_with(&files, path, &Sizes { must_checkpoint: true, ..Sizes::default() }).unwrap();
+        let open = || {
+            Engine::open_with(&files, path, &EngineOptions { checkpoint_on_open: true, ..EngineOptions::default() })
+                .unwrap()
+        };
         let rows = rows(&self.view());
         let row = self.view().get(Table::Data, key).unwrap().expect("no such key");
         // A spare engine has the plain layout, in which all values are in the tree.
         self.engine = open();
         self.has_rotted = true;
-        self.engine.raise_format(&files, path).unwrap();
+        self.engine.upgrade_format(&files, path).unwrap();
         self.replace_rows(rows);
         // The checkpoint of this start moves the values from the journal to their file.
         self.engine = open();

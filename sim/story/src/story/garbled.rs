@@ -15,9 +15,9 @@ const BYTES_MAX: u64 = 3;
 pub(super) fn copies(input: &Input, rng: &mut Rng) -> Vec<Input> {
     let body = match input {
         Input::Raft(message) => Body::Raft(message.clone()),
-        Input::Chunk(chunk) => Body::Chunk(chunk.clone()),
+        Input::Chunk(chunk) => Body::SnapshotChunk(chunk.clone()),
         Input::ChunkAck(ack) => Body::ChunkAck(*ack),
-        Input::Removed(removal) => Body::Removed(*removal),
+        Input::RemovedByPeer(removal) => Body::Removed(*removal),
         _ => return Vec::new(),
     };
     let bytes = encode(&body);
@@ -28,11 +28,11 @@ pub(super) fn copies(input: &Input, rng: &mut Rng) -> Vec<Input> {
             let at = rng.between(1, bytes.len() as u64 - 1) as usize;
             bytes[at] = rng.below(256) as u8;
         }
-        match decode(&bytes).ok().filter(Body::is_sound)? {
+        match decode(&bytes).ok().filter(Body::is_valid)? {
             Body::Raft(message) => Some(Input::Raft(message)),
-            Body::Chunk(chunk) => Some(Input::Chunk(chunk)),
+            Body::SnapshotChunk(chunk) => Some(Input::Chunk(chunk)),
             Body::ChunkAck(ack) => Some(Input::ChunkAck(ack)),
-            Body::Removed(removal) => Some(Input::Removed(removal)),
+            Body::Removed(removal) => Some(Input::RemovedByPeer(removal)),
             _ => None,
         }
     });

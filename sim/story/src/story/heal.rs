@@ -5,8 +5,8 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 use matrixkv::{
     store::Input,
-    types::{Fact, Part, StoreId},
-    wire::{Answer, DataReply, Found, Op, Read, ReadDetail},
+    types::{NodeComponent, StoreId, TraceEvent},
+    wire::{DataReply, Found, Op, OpResult, Read, ReadDetail},
 };
 
 use super::{
@@ -33,7 +33,9 @@ impl Cluster {
         self.end_faults();
         observer.ask_for_leaks(&self.stores().iter().map(|id| *id as usize).collect::<Vec<_>>());
         // Stores that are turned by hand make no calls.
-        self.stores().iter().for_each(|id| self.observe(*id, &Fact::Unfinished { part: Part::Calls, counts: vec![] }));
+        self.stores().iter().for_each(|id| {
+            self.observe(*id, &TraceEvent::PendingWork { component: NodeComponent::Calls, counts: vec![] })
+        });
         self.demand(|cluster| cluster.unfinished(&observer));
         let written = self.requests.all.iter().filter(|request| !request.op.is_read());
         let keys: BTreeSet<_> = written.map(|request| Bytes::copy_from_slice(request.op.key())).collect();
@@ -108,10 +110,10 @@ impl Cluster {
         let found = self.serve(&fetch);
         self.stores().into_iter().for_each(|id| self.ask(id, read(ReadDetail::Version)));
         self.deliver(WAVES_MAX, &[]);
-        let Some(Answer::Found(Some(Found { millis_left: Some(millis), .. }), _)) = found else { return };
+        let Some(OpResult::Found(Some(Found { millis_left: Some(millis), .. }), _)) = found else { return };
         self.now += millis * 1_000_000;
         let end = self.now + GRACE_MILLIS * 1_000_000;
-        while !self.is_violated() && self.serve(&fetch) != Some(Answer::Found(None, ReadDetail::Ttl)) {
+        while !self.is_violated() && self.serve(&fetch) != Some(OpResult::Found(None, ReadDetail::Ttl)) {
             if self.now > end {
                 let why = format!("key {} is still there {GRACE_MILLIS} ms after its lifetime", key.escape_ascii());
                 return self.violation(Invariant::Converged, why);
@@ -128,7 +130,7 @@ impl Cluster {
     }
 
     /// Sends `op` to the leader until it is done, and gives the answer.
-    fn serve(&mut self, op: &Op) -> Option<Answer> {
+    fn serve(&mut self, op: &Op) -> Option<OpResult> {
         let mut done = None;
         self.demand(|cluster| {
             // A merge that was only being prepared may freeze the shard now.

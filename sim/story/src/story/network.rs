@@ -50,9 +50,9 @@ impl Kind {
             Input::Raft(message) => Kind::of_raft(&message.message),
             Input::Chunk(_) => Kind::Chunk,
             Input::ChunkAck(_) => Kind::ChunkAck,
-            Input::Removed(_) | Input::NoMember(_) => Kind::Removed,
+            Input::RemovedByPeer(_) | Input::RemovedByProphet(_) => Kind::Removed,
             Input::Alive { .. } => Kind::Alive,
-            Input::Confirm { confirmations, .. } if confirmations[0].step == ConfirmStep::Ask => Kind::Confirm,
+            Input::Confirm { confirmations, .. } if confirmations[0].step == ConfirmStep::Request => Kind::Confirm,
             Input::Confirm { .. } => Kind::ConfirmAck,
             Input::ShardOrders(_) => Kind::Order,
             Input::SplitIds { .. } => Kind::SplitIds,
@@ -134,7 +134,7 @@ impl Message {
             Input::Raft(message) => Input::Raft(message.clone()),
             Input::Chunk(chunk) => Input::Chunk(chunk.clone()),
             Input::ChunkAck(ack) => Input::ChunkAck(*ack),
-            Input::Removed(removal) => Input::Removed(*removal),
+            Input::RemovedByPeer(removal) => Input::RemovedByPeer(*removal),
             Input::Confirm { store, confirmations } => {
                 Input::Confirm { store: *store, confirmations: confirmations.clone() }
             }
@@ -233,7 +233,7 @@ impl Network {
     pub fn loses(&mut self, input: &Input) -> Option<&'static str> {
         match input {
             Input::Chunk(chunk) => self.lost_chunk.take_if(|lost| *lost == chunk.number).map(|_| "chunk"),
-            Input::ChunkAck(SnapshotAck { state: SnapshotState::Has(number), .. }) => {
+            Input::ChunkAck(SnapshotAck { state: SnapshotState::Staged(number), .. }) => {
                 self.deaf_from.filter(|from| number >= from).map(|_| "acknowledgement")
             }
             _ => None,

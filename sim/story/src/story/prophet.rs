@@ -3,9 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use matrixkv::{
-    store::{Input, Send, stored_remnants},
+    store::{Input, Send, stored_orphaned_ranges},
     types::{ClusterVersion, Epoch, KeyRange, Peer, PeerRole, ReplicaId, Shard, ShardId, ShardRoute, StoreId},
-    wire::{Leaderless, MembershipAsk, Recovery, Removal, ServedKeys, ShardOrder, ShardStep, StoreOrders},
+    wire::{LeaderlessReplica, MembershipQuery, Recovery, Removal, ServedKeys, ShardOrder, ShardStep, StoreOrders},
 };
 
 use super::{
@@ -43,13 +43,13 @@ impl Prophet {
         }
     }
 
-    fn removal(&self, MembershipAsk { shard, replica, conf_ver }: MembershipAsk) -> Option<Removal> {
+    fn removal(&self, MembershipQuery { shard, replica, conf_ver }: MembershipQuery) -> Option<Removal> {
         let known = self.shards.get(&shard)?;
         // A shard keeps its first key for as long as it exists.
         let has_absorbed =
             |left: &Shard| left.epoch.version > known.epoch.version && left.range.contains(&known.range.start);
         if self.shards.values().any(has_absorbed) {
-            return Some(Removal { shard, replica, epoch: Epoch::ENDED });
+            return Some(Removal { shard, replica, epoch: Epoch::MERGED });
         }
         let is_removed = known.peer(replica).is_none() && known.epoch.conf_ver > conf_ver;
         is_removed.then_some(Removal { shard, replica, epoch: known.epoch })
@@ -69,9 +69,9 @@ impl Cluster {
             members: vec![],
             create: vec![],
             recover: vec![],
-            seek: vec![],
+            sought_shards: vec![],
             version: ClusterVersion::BUILD,
-            folder: ClusterVersion::BUILD,
+            data_dir_version: ClusterVersion::BUILD,
             settings: Box::new(self.settings.config.settings.clone()),
         }
     }
@@ -84,7 +84,7 @@ impl Cluster {
 
     pub(super) fn create_halves(&mut self, on: &[u64]) {
         self.requests.has_halves = true;
-        let halves = KeyRange::all().cut(&[b"m".to_vec()]);
+        let halves = KeyRange::all().split_at_keys(&[b"m".to_vec()]);
         let peers: Vec<_> = on.iter().map(|id| peer(*id, PeerRole::Voter)).collect();
         let right = peers.iter().map(|peer| Peer { replica: ReplicaId(peer.replica.0 + 1), ..*peer }).collect();
         self.create(Shard { id: SHARD, range: halves[0].clone(), epoch: Epoch::FIRST, peers }, on);
@@ -101,35 +101,35 @@ impl Cluster {
     }
 
     pub(super) fn recover(&mut self, id: u64, key: &str) {
-        let ranges = KeyRange::all().cut(&[key.into()]);
-        let epoch = Epoch::FIRST.after_loss();
+        let ranges = KeyRange::all().split_at_keys(&[key.into()]);
+        let epoch = Epoch::FIRST.after_quorum_loss();
         let into = ranges.into_iter().zip([SHARD, ShardId(9)]).map(|(range, shard)| {
             let replica = ReplicaId(100 + shard.0);
             Shard { id: shard, range, epoch, peers: vec![Peer { replica, ..peer(id, PeerRole::Voter) }] }
         });
-        let recovery = Recovery { shard: SHARD, replica: ReplicaId(id * 10), into: into.collect() };
+        let recovery = Recovery { shard: SHARD, replica: ReplicaId(id * 10), new_shards: into.collect() };
         let orders = StoreOrders { recover: vec![recovery], ..self.orders() };
         self.input(id, Input::StoreOrders(orders));
     }
 
     /// Each remnant of store `id` is to go on as a shard of its own.
     pub(super) fn recover_remnants(&mut self, id: u64) {
-        for Leaderless { replica, shard, .. } in stored_remnants(&self.nodes[&id].disk.view()).unwrap() {
+        for LeaderlessReplica { replica, shard, .. } in stored_orphaned_ranges(&self.nodes[&id].disk.view()).unwrap() {
             let peers = vec![Peer { replica: ReplicaId(self.prophet.new_id()), ..peer(id, PeerRole::Voter) }];
             let into = Shard {
                 id: ShardId(self.prophet.new_id()),
-                epoch: shard.epoch.after_loss(),
+                epoch: shard.epoch.after_quorum_loss(),
                 peers,
                 range: shard.range,
             };
-            let recovery = Recovery { shard: shard.id, replica, into: vec![into] };
+            let recovery = Recovery { shard: shard.id, replica, new_shards: vec![into] };
             self.input(id, Input::StoreOrders(StoreOrders { recover: vec![recovery], ..self.orders() }));
         }
     }
 
     /// Prophet tells store `id` that these keys of its first replica are served.
     pub(super) fn serve_keys(&mut self, id: u64, range: KeyRange) {
-        self.input(id, Input::Served(vec![ServedKeys { replica: ReplicaId(id * 10), range }]));
+        self.input(id, Input::OrphansServed(vec![ServedKeys { replica: ReplicaId(id * 10), range }]));
     }
 
     /// Each shard is to go on with the replica of store `id`. Prophet plans at the first call, and then repeats itself.
@@ -138,8 +138,8 @@ impl Cluster {
             for ShardRoute { shard, .. } in self.store(id).status().routes {
                 let replica = shard.peer_on(StoreId(id)).expect("the store is a member").replica;
                 let peers = vec![Peer { replica: ReplicaId(self.prophet.new_id()), ..peer(id, PeerRole::Voter) }];
-                let into = Shard { epoch: shard.epoch.after_loss(), peers, ..shard };
-                self.prophet.recoveries.push(Recovery { shard: into.id, replica, into: vec![into] });
+                let into = Shard { epoch: shard.epoch.after_quorum_loss(), peers, ..shard };
+                self.prophet.recoveries.push(Recovery { shard: into.id, replica, new_shards: vec![into] });
             }
         }
         let orders = StoreOrders { recover: self.prophet.recoveries.clone(), ..self.orders() };
@@ -148,15 +148,15 @@ impl Cluster {
 
     /// Prophet seeks data of the first shard on store `id`. From now on it only shows the heartbeats of stores.
     pub(super) fn seek(&mut self, id: u64) {
-        self.input(id, Input::StoreOrders(StoreOrders { seek: vec![SHARD], ..self.orders() }));
+        self.input(id, Input::StoreOrders(StoreOrders { sought_shards: vec![SHARD], ..self.orders() }));
         self.prophet.is_seeking = true;
     }
 
     /// Store `id` is to begin the first shard anew, since no replica with data is left.
     pub(super) fn recover_empty(&mut self, id: u64) {
         let peers = vec![Peer { replica: ReplicaId(100 + SHARD.0), ..peer(id, PeerRole::Voter) }];
-        let shard = Shard { id: SHARD, range: KeyRange::all(), epoch: Epoch::FIRST.after_loss(), peers };
-        let recovery = Recovery { shard: SHARD, replica: ReplicaId::NONE, into: vec![shard] };
+        let shard = Shard { id: SHARD, range: KeyRange::all(), epoch: Epoch::FIRST.after_quorum_loss(), peers };
+        let recovery = Recovery { shard: SHARD, replica: ReplicaId::NONE, new_shards: vec![shard] };
         let orders = StoreOrders { recover: vec![recovery], ..self.orders() };
         self.input(id, Input::StoreOrders(orders));
     }
@@ -170,7 +170,7 @@ impl Cluster {
             "remove" => ShardStep::Remove(peer(on, PeerRole::Voter)),
             "again" => ShardStep::Put(second),
             "drop" => ShardStep::Remove(second),
-            "lead" => ShardStep::Lead(peer(on, PeerRole::Voter)),
+            "lead" => ShardStep::TransferLeader(peer(on, PeerRole::Voter)),
             other => panic!("no such order: {other}"),
         };
         let shard = self.store(id).status().routes.remove(0).shard;
@@ -190,7 +190,7 @@ impl Cluster {
                 ShardStep::Put(Peer { role: PeerRole::Voter, ..peer })
             }
             ("remove", Some(peer)) => ShardStep::Remove(peer),
-            ("lead", Some(peer)) if peer.role == PeerRole::Voter => ShardStep::Lead(peer),
+            ("lead", Some(peer)) if peer.role == PeerRole::Voter => ShardStep::TransferLeader(peer),
             ("add" | "promote" | "remove" | "lead", _) => return,
             (other, _) => panic!("no such change: {other}"),
         };
@@ -201,11 +201,11 @@ impl Cluster {
     /// Without checks Prophet answers only the question for the ids of a split, and always with the same ones.
     pub(super) fn send_to_prophet(&mut self, id: u64, send: Send) {
         match send {
-            Send::AskSplitIds { shard, replicas } => {
+            Send::RequestSplitIds { shard, replicas } => {
                 let ids = Some(self.split_ids(replicas.into()));
                 self.network.send(PROPHET, id, Input::SplitIds { shard, ids });
             }
-            Send::Absorb { shard, right, only_asks, start } => {
+            Send::Absorb { shard, right, is_status_check, start } => {
                 if let Some(route) = self.route(id, &start).filter(|route| route.shard.id == shard) {
                     self.prophet.learn(route.shard);
                 }
@@ -215,7 +215,7 @@ impl Cluster {
                     store: id,
                     shard,
                     right,
-                    only_asks,
+                    only_asks: is_status_check,
                     tickets,
                     incarnation,
                     via,
@@ -223,7 +223,7 @@ impl Cluster {
                 });
             }
             Send::StoreHeartbeat(heartbeat) if self.prophet.is_seeking => {
-                for Leaderless { replica, log_end: (_, index), .. } in &heartbeat.leaderless {
+                for LeaderlessReplica { replica, log_end: (_, index), .. } in &heartbeat.leaderless {
                     self.write_line(|| format!("  {id} tells Prophet: {replica} has data up to {index}"));
                 }
             }
@@ -231,20 +231,20 @@ impl Cluster {
             Send::StoreHeartbeat(heartbeat) => {
                 // No story with checks loses a shard.
                 let served = heartbeat
-                    .remnants
+                    .orphaned_ranges
                     .into_iter()
                     .map(|kept| ServedKeys { replica: kept.replica, range: kept.shard.range });
                 if served.len() > 0 {
-                    self.network.send(PROPHET, id, Input::Served(served.collect()));
+                    self.network.send(PROPHET, id, Input::OrphansServed(served.collect()));
                 }
                 self.network.send(PROPHET, id, Input::StoreOrders(self.orders()));
             }
             Send::ShardHeartbeats(heartbeats) => {
                 heartbeats.into_iter().for_each(|heartbeat| self.prophet.learn(heartbeat.route.shard));
             }
-            Send::AskMembership(asks) => {
+            Send::CheckMembership(asks) => {
                 let removals = asks.into_iter().filter_map(|ask| self.prophet.removal(ask));
-                removals.for_each(|removal| self.network.send(PROPHET, id, Input::NoMember(removal)));
+                removals.for_each(|removal| self.network.send(PROPHET, id, Input::RemovedByProphet(removal)));
             }
             _ => {}
         }

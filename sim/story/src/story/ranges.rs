@@ -5,7 +5,7 @@ use bytes::Bytes;
 use matrixkv::{
     store::{Input, Ticket},
     types::{KeyRange, ShardId},
-    wire::{Answer, BoundaryOrder, DataReply, Frozen, Poll, RangeAnswer, RangeOp, Span},
+    wire::{BoundaryOrder, DataReply, FrozenShard, OpResult, Poll, RangeOp, RangeReply, Span},
 };
 
 use super::{Cluster, commands::Words, settings::SELDOM};
@@ -14,7 +14,7 @@ use super::{Cluster, commands::Words, settings::SELDOM};
 pub(super) struct Offer {
     pub store: u64,
     pub shard: ShardId,
-    pub right: Frozen,
+    pub right: FrozenShard,
     pub only_asks: bool,
     /// The requests that carry it.
     pub tickets: Vec<u64>,
@@ -50,7 +50,7 @@ impl Cluster {
                 let nth = words.optional(3).map_or(count, |nth| nth as usize);
                 let offer = self.requests.offers.get_mut(nth.wrapping_sub(1)).expect("the frozen shard is missing");
                 offer.tickets.push(ticket);
-                RangeOp::Absorb { via: key(), right: offer.right.clone(), only_asks: offer.only_asks }
+                RangeOp::Absorb { via: key(), right: offer.right.clone(), confirm_only: offer.only_asks }
             }
             "carry" => {
                 let (from, to) = (words.number(1), words.last_number(2));
@@ -64,13 +64,13 @@ impl Cluster {
             "idle" => {
                 let shard = self.route(words.number(1), &key()).expect("the shard is missing").shard;
                 let order = BoundaryOrder { shard: shard.id, version: shard.epoch.version, split_key: None };
-                self.input(words.number(1), Input::Boundaries(vec![order]));
+                self.input(words.number(1), Input::BoundaryOrders(vec![order]));
                 return true;
             }
             "poll" => {
                 let spans = vec![Span { range: range(words, 2), revision: words.number(4) }];
                 let wait = words.after("wait").map(|_| SELDOM).unwrap_or_default();
-                let poll = Poll { spans, wait, bytes_max: u32::MAX, asks_followers: words.after("any").is_some() };
+                let poll = Poll { spans, wait, bytes_max: u32::MAX, allows_followers: words.after("any").is_some() };
                 self.requests.polls += 1;
                 self.input(words.number(1), Input::Poll(Ticket(self.requests.polls), Box::new(poll)));
                 return true;
@@ -89,7 +89,7 @@ impl Cluster {
         let offer = &mut self.requests.offers[place];
         offer.tickets.push(ticket);
         offer.is_carried = true;
-        let op = RangeOp::Absorb { via, right: offer.right.clone(), only_asks: offer.only_asks };
+        let op = RangeOp::Absorb { via, right: offer.right.clone(), confirm_only: offer.only_asks };
         self.ask(store, op.into());
     }
 
@@ -111,16 +111,16 @@ impl Cluster {
     /// The answer to a frozen shard goes back to its store.
     pub(super) fn answer_offer(&mut self, from: u64, ticket: u64, reply: &DataReply) {
         let Some(offer) = self.requests.offers.iter_mut().find(|offer| offer.tickets.contains(&ticket)) else { return };
-        let answer = match reply {
-            DataReply::Done(Answer::Range(RangeAnswer::Next(further))) if offer.is_carried => {
+        let response = match reply {
+            DataReply::Done(OpResult::Range(RangeReply::Next(further))) if offer.is_carried => {
                 return offer.via.iter_mut().for_each(|via| *via = further.clone());
             }
-            DataReply::Done(Answer::Range(answer)) => Some(Box::new(answer.clone())),
+            DataReply::Done(OpResult::Range(answer)) => Some(Box::new(answer.clone())),
             DataReply::Unknown(_) if offer.is_carried => None,
             _ => return,
         };
         let (store, input, was_open) =
-            (offer.store, Input::Absorbed { shard: offer.shard, answer }, offer.via.take().is_some());
+            (offer.store, Input::AbsorbResponse { shard: offer.shard, response }, offer.via.take().is_some());
         if !offer.is_carried {
             self.network.send(from, store, input);
         } else if was_open && offer.incarnation == self.nodes[&store].incarnation {

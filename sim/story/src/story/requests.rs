@@ -5,7 +5,7 @@ use matrixkv::{
     store::{Input, Ticket},
     types::{Epoch, Incarnation, KeyRange, Order, ShardRoute, StoreId},
     wire::{
-        Answer, DataReply, DataRequest, Edit, HeldView, Op, Read, ReadDetail, Refusal, RefusalCause, ScanDetail,
+        DataReply, DataRequest, Edit, HeldView, Op, OpResult, Read, ReadDetail, Refusal, RefusalCause, ScanDetail,
         Sequence, Ttl, When, Write, WriteDetail,
     },
 };
@@ -101,7 +101,7 @@ impl Cluster {
             }
             "late" => {
                 let mut request = self.new_request(words.number(1), set(words.word(2), words.word(3)));
-                request.deduct_wait(self.clock(words.number(1)) + SELDOM);
+                request.deduct_queue_time(self.clock(words.number(1)) + SELDOM);
                 self.input(words.number(1), request);
             }
             "compact" => {
@@ -121,7 +121,8 @@ impl Cluster {
         let when = words.after("if").map_or(When::Always, |place| self.when(&key, words.word(place)));
         let ttl = words.after("for").map(|place| words.optional(place).map_or(Ttl::Forever, Ttl::Millis));
         // No store reads the named end, so any will do.
-        let ttl = ttl.or(words.after("until").map(|place| Ttl::Until { millis: words.number(place), unix_end: 1 }));
+        let ttl =
+            ttl.or(words.after("until").map(|place| Ttl::Until { millis: words.number(place), expires_at_ms: 1 }));
         let write = |edit, ttl, detail| Write { key: key.clone(), when, edit, ttl, id: None, detail };
         let put = || Edit::Put(bytes(words.word(3)));
         Some(match words.word(0) {
@@ -174,7 +175,7 @@ impl Cluster {
                 let view = words.optional(3).map(|number| HeldView { store, incarnation, number });
                 export(key, view)
             }
-            "split" => Op::Split { key, pins: true },
+            "split" => Op::Split { key, pins_boundary: true },
             _ => return None,
         })
     }
@@ -244,7 +245,7 @@ impl Cluster {
 
     pub(super) fn take_answer(&mut self, Ticket(ticket): Ticket, reply: DataReply) {
         match &reply {
-            DataReply::Done(Answer::Exported(page)) => self.requests.next_pages.extend(page.next.clone()),
+            DataReply::Done(OpResult::Exported(page)) => self.requests.next_pages.extend(page.next.clone()),
             DataReply::Refused(Refusal { cause: RefusalCause::Panicked, text: why, .. }) => {
                 self.violation(Invariant::Panic, why.clone())
             }

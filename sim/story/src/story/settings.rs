@@ -42,7 +42,7 @@ pub(super) struct Settings {
 impl Default for Settings {
     fn default() -> Settings {
         // Thresholds belong to the thread, on which another story may have run.
-        threshold::set([].into());
+        threshold::set_overrides([].into());
         let group = GroupConfig {
             heartbeat_ticks: 2,
             election_ticks: 10,
@@ -55,8 +55,8 @@ impl Default for Settings {
             compact_bytes: 1 << 20,
             proposals_max: 100,
             reads_max: 100,
-            quiet_after_ticks: 0,
-            sends_commits: false,
+            quiesce_after_ticks: 0,
+            broadcasts_commit: false,
             tick: TICK,
         };
         let settings = ClusterSettings {
@@ -66,7 +66,7 @@ impl Default for Settings {
             ..Config::default().cluster
         };
         let config = StoreConfig {
-            first_replica: Default::default(),
+            min_unfenced_replica: Default::default(),
             group,
             store_heartbeat: SELDOM,
             shard_heartbeat: SELDOM,
@@ -75,12 +75,12 @@ impl Default for Settings {
             value_bytes_max: 1024,
             requests_max: 100,
             requests_bytes_max: 1 << 30,
-            answers_bytes_max: 1 << 20,
+            response_bytes_max: 1 << 20,
             snapshot_chunk_bytes: 68,
             snapshots_max: 64,
             snapshot_chunks_max: 4,
             disk_reserve: RESERVE,
-            membership_check: SELDOM,
+            membership_check_interval: SELDOM,
             history_bytes_max: 1 << 20,
             backup_history_bytes_max: 1 << 20,
         };
@@ -96,8 +96,8 @@ impl Settings {
             "seed" => self.seed = value,
             "skew" => self.skew = value,
             "unsynced" => self.loses_unsynced = value > 0,
-            "slices" if value > 0 => threshold::set(SLICES.map(|(name, value)| (name.into(), value)).into()),
-            "quiet" => config.group.quiet_after_ticks = value,
+            "slices" if value > 0 => threshold::set_overrides(SLICES.map(|(name, value)| (name.into(), value)).into()),
+            "quiet" => config.group.quiesce_after_ticks = value,
             "election" => config.group.election_ticks = value as usize,
             "appends" => config.group.max_size_per_msg = value,
             "inflight" => config.group.max_inflight_msgs = value as usize,
@@ -108,7 +108,7 @@ impl Settings {
             "keep" => config.group.keep_replicated = value,
             "pending" => (config.group.proposals_max, config.group.reads_max) = (value as usize, value as usize),
             "requests" => config.requests_max = value as usize,
-            "answers" => config.answers_bytes_max = value,
+            "answers" => config.response_bytes_max = value,
             "chunk" => config.snapshot_chunk_bytes = value,
             "chunks" => config.snapshot_chunks_max = value as u32,
             "snapshots" => config.snapshots_max = value as usize,
@@ -118,10 +118,15 @@ impl Settings {
         }
     }
 
-    /// The configuration of a store. With `has_prophet` it reports to Prophet each second.
+    /// The configuration of a store. With `require_prophet` it reports to Prophet each second.
     pub fn config(&self, has_prophet: bool) -> StoreConfig {
         let interval = if has_prophet { Duration::from_secs(1) } else { SELDOM };
         let config = self.config.clone();
-        StoreConfig { store_heartbeat: interval, shard_heartbeat: interval, membership_check: interval, ..config }
+        StoreConfig {
+            store_heartbeat: interval,
+            shard_heartbeat: interval,
+            membership_check_interval: interval,
+            ..config
+        }
     }
 }

@@ -3,7 +3,7 @@
 use matrixkv::{
     engine::Batch,
     store::{Input, Send, Store},
-    types::{ClusterVersion, Fact, Incarnation, Instant, Rng, StoreId},
+    types::{ClusterVersion, Incarnation, Instant, Rng, StoreId, TraceEvent},
 };
 
 use super::{Cluster, Filter, Kind, disk::Disk, garbled, network::Message, settings::TICK, words};
@@ -82,7 +82,7 @@ impl Cluster {
         let config = self.settings.config(self.checks.is_some());
         let rng = Rng::new(id + 100 * self.settings.seed);
         let mut store = Store::open(StoreId(id), Incarnation(incarnation), config, rng, &disk.view()).unwrap();
-        store.learn_version(ClusterVersion::BUILD);
+        store.record_cluster_version(ClusterVersion::BUILD);
         store
     }
 
@@ -119,7 +119,7 @@ impl Cluster {
     fn begin_last_turn(&mut self, id: u64) {
         let node = self.node(id);
         let ready = node.store.ready(&mut Batch::new(node.disk.view())).unwrap();
-        ready.facts.iter().filter(|fact| fact.is_early()).for_each(|fact| self.observe(id, fact));
+        ready.trace_events.iter().filter(|fact| fact.precedes_commit()).for_each(|fact| self.observe(id, fact));
         ready.send_before_commit.into_iter().for_each(|send| self.dispatch(id, send));
     }
 
@@ -130,7 +130,7 @@ impl Cluster {
 
     pub(super) fn set_free_bytes(&mut self, id: u64, available: u64) {
         self.node(id).free_bytes = available;
-        self.input(id, Input::Space { capacity: DISK_BYTES, available });
+        self.input(id, Input::DiskSpace { capacity: DISK_BYTES, available });
     }
 
     /// Gives a store an input.
@@ -191,7 +191,11 @@ impl Cluster {
             self.recount(id);
         }
         // New entries count as durable only if their batch was synced, whatever the store believes.
-        for fact in ready.facts.iter().filter(|fact| is_synced || !matches!(fact, Fact::Logged { is_new: true, .. })) {
+        for fact in ready
+            .trace_events
+            .iter()
+            .filter(|fact| is_synced || !matches!(fact, TraceEvent::LogPersisted { is_new: true, .. }))
+        {
             self.output.iter_mut().for_each(|output| words::write_fact(id, fact, output));
             self.observe(id, fact);
         }
@@ -201,13 +205,13 @@ impl Cluster {
         if has_changes && self.checks.is_some() {
             // A real driver reports the free space after each commit. That gives a new store its first time.
             let available = self.node(id).free_bytes;
-            self.step(id, Input::Space { capacity: DISK_BYTES, available });
+            self.step(id, Input::DiskSpace { capacity: DISK_BYTES, available });
         }
         true
     }
 
     fn dispatch(&mut self, id: u64, mut send: Send) {
-        if let Send::Cut { ticket, reply } = &mut send {
+        if let Send::ConsistentSnapshot { ticket, reply } = &mut send {
             // The output names the cut.
             ticket.0 = self.requests.cuts.take_reply(*ticket, reply, self.now).0;
         }
@@ -222,7 +226,7 @@ impl Cluster {
             Send::Raft { to, message, .. } => (to, Input::Raft(message)),
             Send::Chunk { to, chunk } => (to, Input::Chunk(chunk)),
             Send::ChunkAck { to, ack } => (to, Input::ChunkAck(ack)),
-            Send::Removed { to, removal } => (to, Input::Removed(removal)),
+            Send::Removed { to, removal } => (to, Input::RemovedByPeer(removal)),
             // Other stories tick a few stores at a time, and show what quiet groups do without these messages.
             Send::Alive { to, without, wall_clock } if self.checks.is_some() => {
                 (to, Input::Alive { store: StoreId(id), without, wall_clock })
@@ -231,7 +235,7 @@ impl Cluster {
             Send::Confirm { to, confirmations } => (to, Input::Confirm { store: StoreId(id), confirmations }),
             Send::Reply { ticket, reply } => return self.take_answer(ticket, reply),
             Send::Overdue(overdue) => return self.requests.coordinators.take_overdue(*overdue),
-            Send::Polled { ticket, polled: Ok(polled) } => {
+            Send::PollResponse { ticket, polled: Ok(polled) } => {
                 let now = self.now();
                 return self.requests.watches.take_news(ticket, &polled, now);
             }

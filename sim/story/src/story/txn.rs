@@ -6,8 +6,8 @@ use bytes::Bytes;
 use matrixkv::{
     types::{Incarnation, StoreId},
     wire::{
-        Answer, Change, DataReply, Edit, Effect, KeyUse, LockOwner, Op, Program, Settlements, Step, Take, Ttl,
-        TxnAnswer, TxnId, TxnOp,
+        Change, DataReply, Edit, Effect, KeyUse, LockOwner, LockRequest, Op, OpResult, Program, Settlements, Step, Ttl,
+        TxnId, TxnOp, TxnReply,
     },
 };
 
@@ -30,10 +30,10 @@ pub(super) fn op(words: &Words, earlier: &[Request]) -> Op {
     let settlements = || settlements(&named(), from(4), earlier);
     let op = match words.word(2) {
         "run" => TxnOp::Run(Program { then: from(3).map(step).collect(), ..Program::default() }, None),
-        "look" => TxnOp::Look(from(3).map(|key| (bytes(key), true)).collect()),
+        "look" => TxnOp::Read(from(3).map(|key| (bytes(key), true)).collect()),
         kind @ ("hold" | "await") => {
             let keys = from(4).map(|word| key_use(word, words.word(3))).collect();
-            TxnOp::Lock(Take { owner: named(), keys, waits: kind == "await", write_id: None, may_grow: true })
+            TxnOp::Lock(LockRequest { owner: named(), keys, waits: kind == "await", write_id: None, may_grow: true })
         }
         "decide" => TxnOp::Decide(named(), settlements()),
         "settle" => TxnOp::Settle(named().id, settlements()),
@@ -77,7 +77,8 @@ fn settlements<'a>(owner: &LockOwner, words: impl Iterator<Item = &'a str>, earl
 
 /// The version that this request has reserved for the transaction's write of `key`.
 fn reserved(request: &Request, owner: &LockOwner, key: &str) -> Option<u64> {
-    let (Op::Txn(op), Some((_, DataReply::Done(Answer::Txn(TxnAnswer::Seen(seen)))))) = (&request.op, &request.answer)
+    let (Op::Txn(op), Some((_, DataReply::Done(OpResult::Txn(TxnReply::ObservedKey(seen)))))) =
+        (&request.op, &request.answer)
     else {
         return None;
     };

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use matrixkv::{
     store::{Input, Ticket},
     types::KeyRange,
-    wire::{Answer, Changed, DataReply, Happened, News, Poll, Polled, RangeAnswer, RangeOp, Span},
+    wire::{ChangeEvent, ChangeKind, DataReply, OpResult, Poll, PollOutcome, RangeOp, RangeReply, Span, SpanUpdate},
 };
 
 use super::{Cluster, commands::Words};
@@ -41,14 +41,14 @@ impl Watch {
         }
     }
 
-    fn heard(&self, Changed { key, happened, .. }: &Changed) -> Heard {
-        let change = match happened {
-            Happened::Put { version, .. } => Change::Put(*version),
-            Happened::Delete => Change::Delete,
-            Happened::Expire => Change::Expire,
-            Happened::DeleteRange(end) => {
+    fn heard(&self, ChangeEvent { key, kind, .. }: &ChangeEvent) -> Heard {
+        let change = match kind {
+            ChangeKind::Put { version, .. } => Change::Put(*version),
+            ChangeKind::Delete => Change::Delete,
+            ChangeKind::Expire => Change::Expire,
+            ChangeKind::DeleteRange(end) => {
                 let deleted = KeyRange { start: key.to_vec(), end: end.to_vec() };
-                return Heard::Range(deleted.shared_with(&self.watched.range).unwrap_or(deleted));
+                return Heard::Range(deleted.intersection(&self.watched.range).unwrap_or(deleted));
             }
         };
         Heard::Key(key.clone(), change)
@@ -60,22 +60,22 @@ impl Watch {
 pub(super) struct Watches(BTreeMap<Bytes, Watch>);
 
 impl Watches {
-    pub fn take_news(&mut self, Ticket(ticket): Ticket, polled: &[Polled], now: Duration) {
+    pub fn take_news(&mut self, Ticket(ticket): Ticket, polled: &[SpanUpdate], now: Duration) {
         let is_meant = |watch: &&mut Watch| watch.revision.is_some() && watch.tickets.contains(&ticket);
         let Some(watch) = self.0.values_mut().find(is_meant) else { return };
-        match polled.first().map(|polled| &polled.news) {
-            Some(News::Changes(changes, last)) => {
+        match polled.first().map(|polled| &polled.outcome) {
+            Some(PollOutcome::Changes(changes, last)) => {
                 let heard: Vec<_> = changes.iter().map(|changed| (now, watch.heard(changed))).collect();
                 watch.watched.heard.extend(heard);
                 watch.go_on_from(Some(*last));
             }
-            Some(News::Forgotten) => watch.go_on_from(None),
-            Some(News::Elsewhere(_)) | None => {}
+            Some(PollOutcome::Compacted) => watch.go_on_from(None),
+            Some(PollOutcome::Elsewhere(_)) | None => {}
         }
     }
 
     pub fn take_answer(&mut self, ticket: u64, reply: &DataReply, now: Duration) {
-        let DataReply::Done(Answer::Range(RangeAnswer::Listed { revision, .. })) = reply else { return };
+        let DataReply::Done(OpResult::Range(RangeReply::Listed { revision, .. })) = reply else { return };
         let is_meant = |watch: &&mut Watch| watch.revision.is_none() && watch.tickets.contains(&ticket);
         let Some(watch) = self.0.values_mut().find(is_meant) else { return };
         watch.watched.heard.push((now, Heard::ReadAgain(watch.watched.range.clone())));
@@ -96,7 +96,7 @@ impl Cluster {
         );
     }
 
-    fn poll_key(&mut self, store: u64, key: Bytes, wait: Duration, asks_followers: bool) {
+    fn poll_key(&mut self, store: u64, key: Bytes, wait: Duration, allows_followers: bool) {
         let (range, next_ticket) = (KeyRange::of_key(&key), self.requests.next_ticket());
         let watch = self.requests.watches.0.entry(key).or_insert_with_key(|key| Watch::new(key));
         let Some(revision) = watch.revision else {
@@ -105,7 +105,7 @@ impl Cluster {
         };
         self.requests.polls += 1;
         watch.tickets.push(self.requests.polls);
-        let poll = Poll { spans: vec![Span { range, revision }], wait, bytes_max: u32::MAX, asks_followers };
+        let poll = Poll { spans: vec![Span { range, revision }], wait, bytes_max: u32::MAX, allows_followers };
         self.input(store, Input::Poll(Ticket(self.requests.polls), Box::new(poll)));
     }
 

@@ -4,11 +4,11 @@ use std::fmt::Write;
 
 use matrixkv::{
     store::Send,
-    types::{Fact, Shard},
+    types::{Shard, TraceEvent},
     wire::{
-        Answer, Changed, Confirmation, CutReply, CutRow, DataReply, Exported, Found, Happened, Judged, News, Polled,
-        RaftMessage, Ran, RangeAnswer, ReadDetail, Refusal, RefusalCause, Seen, StepResult, TxnAnswer, WriteDetail,
-        Written,
+        ChangeEvent, ChangeKind, ConditionResult, Confirmation, ConsistentSnapshotReply, ConsistentSnapshotRow,
+        DataReply, Exported, Found, ObservedKey, OpResult, PollOutcome, ProgramResult, RaftMessage, RangeReply,
+        ReadDetail, Refusal, RefusalCause, SpanUpdate, StepResult, TxnReply, WriteDetail, Written,
     },
 };
 use protobuf::Message as _;
@@ -32,44 +32,46 @@ pub(super) fn write_send(id: u64, send: &Send, out: &mut String) {
         Send::Removed { to, removal } => {
             writeln!(out, "  {id} tells {}: {} is removed", to.0, removal.replica).unwrap()
         }
-        Send::AskSplitIds { shard, .. } => writeln!(out, "  {id} asks for ids to split {shard}").unwrap(),
+        Send::RequestSplitIds { shard, .. } => writeln!(out, "  {id} asks for ids to split {shard}").unwrap(),
         Send::ShardHeartbeats(heartbeats) => {
             for (replica, silent) in heartbeats.iter().flat_map(|heartbeat| &heartbeat.down) {
                 writeln!(out, "  {id} tells Prophet: {replica} has been silent for {silent:?}").unwrap();
             }
         }
-        Send::StoreHeartbeat(_) | Send::AskMembership(_) | Send::Status(_) => {}
+        Send::StoreHeartbeat(_) | Send::CheckMembership(_) | Send::Status(_) => {}
         Send::Alive { .. } | Send::Fullness { .. } => {}
         Send::Overdue(overdue) => writeln!(out, "  {id} reports holds of {}", overdue.owner.id).unwrap(),
-        Send::Cut { ticket, reply } => writeln!(out, "  {id}: cut {} {}", ticket.0, cut(reply)).unwrap(),
-        Send::Absorb { shard, only_asks: true, .. } => writeln!(out, "  {id} asks whether {shard} may go").unwrap(),
+        Send::ConsistentSnapshot { ticket, reply } => writeln!(out, "  {id}: cut {} {}", ticket.0, cut(reply)).unwrap(),
+        Send::Absorb { shard, is_status_check: true, .. } => {
+            writeln!(out, "  {id} asks whether {shard} may go").unwrap()
+        }
         Send::Absorb { shard, right, .. } => {
             writeln!(out, "  {id} offers {shard} with {} rows", right.rows.len()).unwrap()
         }
-        Send::Polled { ticket, polled } => {
+        Send::PollResponse { ticket, polled } => {
             let news = polled.as_ref().map_or_else(String::clone, |polled| show::list(polled.iter().map(news)));
             writeln!(out, "  {id}: poll {} has {news}", ticket.0).unwrap();
         }
-        Send::Checkup { checkup, .. } => {
-            for (store, is_heard) in &checkup.neighbours {
+        Send::HealthReport { report, .. } => {
+            for (store, is_heard) in &report.neighbours {
                 writeln!(out, "  {id} {} {}", if *is_heard { "hears" } else { "misses" }, store.0).unwrap();
             }
         }
-        Send::Read(_) | Send::Scan(_) | Send::Activity(_) | Send::Examined { .. } => {}
+        Send::Read(_) | Send::Scan(_) | Send::Activity(_) | Send::DiskResponse { .. } => {}
     }
 }
 
-fn news(Polled { range, news, .. }: &Polled) -> String {
-    let change = |Changed { revision, key, happened }: &Changed| match happened {
-        Happened::Put { value, .. } => format!("{}={}@{revision} ", key.escape_ascii(), value.escape_ascii()),
+fn news(SpanUpdate { range, outcome, .. }: &SpanUpdate) -> String {
+    let change = |ChangeEvent { revision, key, kind }: &ChangeEvent| match kind {
+        ChangeKind::Put { value, .. } => format!("{}={}@{revision} ", key.escape_ascii(), value.escape_ascii()),
         other => format!("{}:{other:?}@{revision} ", key.escape_ascii()),
     };
-    match news {
-        News::Changes(changes, last) => {
+    match outcome {
+        PollOutcome::Changes(changes, last) => {
             format!("{range:?} {}up to {last}", changes.iter().map(change).collect::<String>())
         }
-        News::Forgotten => format!("{range:?} forgotten"),
-        News::Elsewhere(_) => format!("{range:?} elsewhere"),
+        PollOutcome::Compacted => format!("{range:?} forgotten"),
+        PollOutcome::Elsewhere(_) => format!("{range:?} elsewhere"),
     }
 }
 
@@ -86,34 +88,36 @@ fn describe(message: &RaftMessage) -> String {
     text
 }
 
-pub(super) fn write_fact(id: u64, fact: &Fact, out: &mut String) {
+pub(super) fn write_fact(id: u64, fact: &TraceEvent, out: &mut String) {
     match fact {
-        Fact::Opened { index, .. } => writeln!(out, "  {id} opened at {index}").unwrap(),
-        Fact::BecameLeader { term, .. } => writeln!(out, "  {id} leads term {term}").unwrap(),
-        Fact::Applied { index, term, .. } => writeln!(out, "  {id} applied {index} of term {term}").unwrap(),
-        Fact::Installed { index, .. } => writeln!(out, "  {id} installed a snapshot at {index}").unwrap(),
-        Fact::Split { left, right, .. } => {
+        TraceEvent::Opened { index, .. } => writeln!(out, "  {id} opened at {index}").unwrap(),
+        TraceEvent::BecameLeader { term, .. } => writeln!(out, "  {id} leads term {term}").unwrap(),
+        TraceEvent::Applied { index, term, .. } => writeln!(out, "  {id} applied {index} of term {term}").unwrap(),
+        TraceEvent::SnapshotInstalled { index, .. } => writeln!(out, "  {id} installed a snapshot at {index}").unwrap(),
+        TraceEvent::Split { left, right, .. } => {
             writeln!(out, "  {id} splits {} {:?} from {} {:?}", right.id, right.range, left.id, left.range).unwrap()
         }
-        Fact::Frozen { shard, .. } => writeln!(out, "  {id} freezes {}", shard.id).unwrap(),
-        Fact::Merged { left: Shard { id: left, range, epoch, .. }, right, .. } => {
+        TraceEvent::Frozen { shard, .. } => writeln!(out, "  {id} freezes {}", shard.id).unwrap(),
+        TraceEvent::Merged { left: Shard { id: left, range, epoch, .. }, right, .. } => {
             writeln!(out, "  {id} merges {} into {left} {range:?} of epoch {epoch:?}", right.id).unwrap()
         }
-        Fact::Destroyed { replica, .. } => writeln!(out, "  {id} destroys {replica}").unwrap(),
-        Fact::Quarantined { replica, why, .. } => writeln!(out, "  {id} quarantines {replica}: {why}").unwrap(),
+        TraceEvent::Destroyed { replica, .. } => writeln!(out, "  {id} destroys {replica}").unwrap(),
+        TraceEvent::Quarantined { replica, reason, .. } => {
+            writeln!(out, "  {id} quarantines {replica}: {reason}").unwrap()
+        }
         _ => {}
     }
 }
 
 fn answer(reply: &DataReply) -> String {
     match reply {
-        DataReply::Done(Answer::Found(None, _)) => "found nothing".into(),
-        DataReply::Done(Answer::Found(Some(value), detail)) => found(value, *detail),
-        DataReply::Done(Answer::Written(result)) => written(result),
-        DataReply::Done(Answer::Rows { rows, next: Some(_) }) => format!("read {} rows, and has more", rows.len()),
-        DataReply::Done(Answer::Rows { rows, .. }) => format!("read {} rows", rows.len()),
-        DataReply::Done(Answer::Counted { keys, .. }) => format!("counted {keys} keys"),
-        DataReply::Done(Answer::Exported(Exported { rows, next, .. })) => {
+        DataReply::Done(OpResult::Found(None, _)) => "found nothing".into(),
+        DataReply::Done(OpResult::Found(Some(value), detail)) => found(value, *detail),
+        DataReply::Done(OpResult::Written(result)) => written(result),
+        DataReply::Done(OpResult::Rows { rows, next: Some(_) }) => format!("read {} rows, and has more", rows.len()),
+        DataReply::Done(OpResult::Rows { rows, .. }) => format!("read {} rows", rows.len()),
+        DataReply::Done(OpResult::Counted { keys, .. }) => format!("counted {keys} keys"),
+        DataReply::Done(OpResult::Exported(Exported { rows, next, .. })) => {
             let rows = rows.iter().map(|(key, value)| format!("{}={} ", key.escape_ascii(), value.escape_ascii()));
             format!(
                 "exported {}{}",
@@ -121,14 +125,14 @@ fn answer(reply: &DataReply) -> String {
                 if next.is_some() { "and has more" } else { "to the end" }
             )
         }
-        DataReply::Done(Answer::Txn(answer)) => transacted(answer),
-        DataReply::Done(Answer::Range(RangeAnswer::Listed { rows, next, revision })) => {
+        DataReply::Done(OpResult::Txn(answer)) => transacted(answer),
+        DataReply::Done(OpResult::Range(RangeReply::Listed { rows, next, revision })) => {
             let rows =
                 rows.iter().map(|(key, found)| format!("{}={} ", key.escape_ascii(), found.value.escape_ascii()));
             let more = next.as_ref().map_or(String::new(), |next| format!(", and goes on at {}", next.escape_ascii()));
             format!("listed {}at revision {revision}{more}", rows.collect::<String>())
         }
-        DataReply::Done(Answer::Range(answer)) => format!("{answer:?}"),
+        DataReply::Done(OpResult::Range(answer)) => format!("{answer:?}"),
         DataReply::Refused(Refusal { cause: RefusalCause::NotLeader(route), .. }) => {
             format!("refused: not the leader; {:?} is", route.leader)
         }
@@ -137,19 +141,20 @@ fn answer(reply: &DataReply) -> String {
     }
 }
 
-fn transacted(answer: &TxnAnswer) -> String {
+fn transacted(answer: &TxnReply) -> String {
     let value = |found: &Option<Found>| found.as_ref().map_or("nothing".into(), |found| show::bytes(&found.value));
     match answer {
-        TxnAnswer::Ran(Ran { results, .. }) => {
+        TxnReply::Evaluated(ProgramResult { results, .. }) => {
             let result = |result: &StepResult| match result {
                 StepResult::Found(found) => format!("read {}", value(found)),
                 StepResult::Written { .. } => "wrote".into(),
             };
             show::list(results.iter().flatten().map(result))
         }
-        TxnAnswer::Seen(seen) => {
-            let one = |Seen { found, revision, removed, is_in_doubt, .. }: &Seen| {
-                let removed = if found.is_none() { format!(" (not removed after {removed})") } else { String::new() };
+        TxnReply::ObservedKey(seen) => {
+            let one = |ObservedKey { found, revision, last_removal, is_in_doubt, .. }: &ObservedKey| {
+                let removed =
+                    if found.is_none() { format!(" (not removed after {last_removal})") } else { String::new() };
                 format!(
                     "{}{removed} at revision {revision}{}",
                     value(found),
@@ -158,17 +163,19 @@ fn transacted(answer: &TxnAnswer) -> String {
             };
             format!("saw {}", show::list(seen.iter().map(one)))
         }
-        TxnAnswer::Committed(effects) => format!("is committed, with {} effects", effects.len()),
+        TxnReply::Committed(effects) => format!("is committed, with {} effects", effects.len()),
         other => format!("{other:?}"),
     }
 }
 
-fn cut(reply: &CutReply) -> String {
+fn cut(reply: &ConsistentSnapshotReply) -> String {
     match reply {
-        CutReply::Pieces(ranges) if ranges.is_empty() => "has no pieces".into(),
-        CutReply::Pieces(ranges) => format!("has the pieces {}", show::list(ranges.iter().map(show::range))),
-        CutReply::Page(page) | CutReply::StampedPage(page, _) => {
-            let row = |CutRow { key, content, writer }: &CutRow| {
+        ConsistentSnapshotReply::ShardViews(ranges) if ranges.is_empty() => "has no pieces".into(),
+        ConsistentSnapshotReply::ShardViews(ranges) => {
+            format!("has the pieces {}", show::list(ranges.iter().map(show::range)))
+        }
+        ConsistentSnapshotReply::Page(page) | ConsistentSnapshotReply::StampedPage(page, _) => {
+            let row = |ConsistentSnapshotRow { key, content, writer }: &ConsistentSnapshotRow| {
                 let value = content.as_ref().map_or("nothing".into(), |(value, _)| show::bytes(value));
                 format!("{}={value}{}", key.escape_ascii(), if writer.is_some() { " (held)" } else { "" })
             };
@@ -190,7 +197,9 @@ fn found(Found { value, version, millis_left }: &Found, detail: ReadDetail) -> S
     }
 }
 
-fn written(Written { judged: Judged { is_done, version }, number, old, detail }: &Written) -> String {
+fn written(
+    Written { condition_result: ConditionResult { is_done, version }, number, old, detail }: &Written,
+) -> String {
     match detail {
         WriteDetail::Done => "is written".into(),
         WriteDetail::Version => {

@@ -9,7 +9,7 @@ use matrixkv::{
     config::Config,
     engine::{Engine, EngineError, Table},
     env::{Disk, File},
-    migrate::format6::{Content, DataFile, migrate},
+    migrate::format6::{DataFile, FileKind, migrate},
 };
 use matrixkv_sim::env::{SimDisk, Trace};
 
@@ -47,7 +47,7 @@ fn disk_with(files: &Files, seed: u64) -> SimDisk {
 }
 
 fn migrate_folder(disk: &SimDisk) -> Result<(), EngineError> {
-    let parts = [("prophet.redb", Content::Prophet(Config::default().cluster)), ("store.redb", Content::Store)];
+    let parts = [("prophet.redb", FileKind::Prophet(Config::default().cluster)), ("store.redb", FileKind::Store)];
     let parts = parts.map(|(name, content)| DataFile { name, content, segment_bytes: SEGMENT_BYTES });
     migrate(&disk.mount(), Path::new(FOLDER), &parts)
 }

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use matrixkv::{
-    engine::{Batch, Engine, EngineError, Sizes, Table},
+    engine::{Batch, Engine, EngineError, EngineOptions, Table},
     planted::{Bug, plant},
 };
 use matrixkv_sim::{
@@ -115,9 +115,9 @@ fn left_after_interrupted_flush(restarts: bool, bug: Option<Bug>) -> usize {
             engine.commit(batch).unwrap();
         };
         let engine = open();
-        engine.raise_format(&disk.mount(), &path()).unwrap();
+        engine.upgrade_format(&disk.mount(), &path()).unwrap();
         commit(&engine, |batch, key| batch.put_new(Table::Log, &key, vec![7; 1000].into()));
-        engine.end_segment().unwrap();
+        engine.close_segment().unwrap();
         assert!(engine.flush().unwrap(), "the flush has more parts");
         let engine = restart(engine);
         commit(&engine, |batch, key| batch.delete(Table::Log, key.into()));
@@ -184,7 +184,7 @@ fn mostly_free(disk: &SimDisk) -> Rows {
 /// Returns whether the compaction finished before the power went.
 fn cut_inside_a_compaction(disk: &SimDisk, operation: u64, before: &Rows) -> bool {
     disk.arm_crash(operation);
-    let opened = open_and_shrink(disk, &Sizes::default());
+    let opened = open_and_shrink(disk, &EngineOptions::default());
     if let Ok((engine, compaction)) = &opened {
         assert!(compaction.after < compaction.before / 2, "{compaction:?}");
         assert_eq!(rows(engine).expect("it can be read"), *before);
@@ -195,7 +195,7 @@ fn cut_inside_a_compaction(disk: &SimDisk, operation: u64, before: &Rows) -> boo
     disk.power_loss();
     disk.revive();
     // The file that the power cut left opens, holds every row, and can be compacted.
-    let (engine, _) = open_and_shrink(disk, &Sizes::default()).expect("it opens whatever is left");
+    let (engine, _) = open_and_shrink(disk, &EngineOptions::default()).expect("it opens whatever is left");
     assert_eq!(rows(&engine).expect("it can be read"), *before, "after a cut at operation {operation}");
     done
 }
@@ -241,7 +241,7 @@ fn a_power_cut_after_an_error_and_a_restart_loses_nothing() {
             let disk = powered(seed << 32 | operation, Trace::new());
             mostly_free(&disk);
             disk.arm_error(operation);
-            let engine = open_and_shrink(&disk, &Sizes::default());
+            let engine = open_and_shrink(&disk, &EngineOptions::default());
             // redb does not report errors that it meets while it closes its file.
             drop(engine.and_then(|(engine, _)| commit_much(&engine)));
             let erred = disk.failed();
@@ -338,9 +338,9 @@ fn starts_that_are_short_of_space_lose_nothing() {
     for seed in [2, 4] {
         let mut victim = Victim::new(seed, Trace::new());
         for nth in 0..KILLS / 2 {
-            let must_checkpoint = nth % 2 == 1;
-            let segment_rows = if must_checkpoint { 2 } else { Sizes::default().segment_rows };
-            victim.sizes = Sizes { must_checkpoint, segment_rows, ..victim.sizes };
+            let checkpoint_on_open = nth % 2 == 1;
+            let segment_rows = if checkpoint_on_open { 2 } else { EngineOptions::default().segment_rows };
+            victim.sizes = EngineOptions { checkpoint_on_open, segment_rows, ..victim.sizes };
             victim.run_incarnation();
         }
         assert!(victim.failed_opens > 0, "no start was interrupted");

@@ -16,16 +16,16 @@ use super::{path, powered};
 fn failed_repair(arm: impl FnOnce(&SimDisk)) -> EngineError {
     let (disk, value) = (powered(1, Trace::new()), Bytes::from("a long value".repeat(100)));
     let engine = Engine::open(&disk.mount(), &path()).unwrap();
-    engine.raise_format(&disk.mount(), &path()).unwrap();
+    engine.upgrade_format(&disk.mount(), &path()).unwrap();
     let mut batch = Batch::new(engine.view());
     batch.put(Table::Data, b"key".to_vec(), value.clone());
     engine.commit(batch).unwrap();
-    engine.end_segment().unwrap();
+    engine.close_segment().unwrap();
     while engine.flush().unwrap() {}
     assert!(disk.flip_bit(".values", Some(disk.find(".values", &value).unwrap())));
-    assert_matches!(engine.view().get(Table::Data, b"key"), Err(EngineError::DamagedValue(_)));
+    assert_matches!(engine.view().get(Table::Data, b"key"), Err(EngineError::CorruptValue(_)));
     arm(&disk);
-    engine.repair(&engine.damaged_values()[0], Some(value)).unwrap_err()
+    engine.repair(&engine.corrupt_values()[0], Some(value)).unwrap_err()
 }
 
 #[test]
@@ -45,6 +45,6 @@ fn a_repair_meets_a_bad_sector() {
                 disk.arm_error(1);
             }
         });
-        assert_matches!(error, EngineError::BadFile(ReadFault::Unreadable, _));
+        assert_matches!(error, EngineError::CorruptFile(ReadFault::Unreadable, _));
     }
 }

@@ -4,7 +4,7 @@ use std::path::Path;
 
 use bytes::Bytes;
 use matrixkv::{
-    engine::{Batch, Engine, Live, Shrinking, Sizes, Table},
+    engine::{Batch, Engine, EngineOptions, LiveBytes, ShrinkJob, Table},
     env::{Disk, File},
     planted::{Bug, plant},
     types::Rng,
@@ -17,9 +17,9 @@ const VALUES: &str = "/data/store.values";
 
 /// With the proportions of a node that has 512 MB, at a sixteenth of its size.
 fn raised(disk: &SimDisk) -> Engine {
-    let sizes = Sizes { cache_bytes: 8 << 20, segment_bytes: 1 << 20, ..Sizes::default() };
+    let sizes = EngineOptions { cache_bytes: 8 << 20, segment_bytes: 1 << 20, ..EngineOptions::default() };
     let engine = Engine::open_with(&disk.mount(), &path(), &sizes).unwrap();
-    engine.raise_format(&disk.mount(), &path()).unwrap();
+    engine.upgrade_format(&disk.mount(), &path()).unwrap();
     engine
 }
 
@@ -47,7 +47,7 @@ fn commit(engine: &Engine, keys: impl Iterator<Item = u64>, bytes: Option<usize>
 }
 
 fn occupied(disk: &SimDisk) -> u64 {
-    [&*path(), Path::new(VALUES)].map(|file| disk.mount().open(file).unwrap().occupied().unwrap()).iter().sum()
+    [&*path(), Path::new(VALUES)].map(|file| disk.mount().open(file).unwrap().allocated_bytes().unwrap()).iter().sum()
 }
 
 #[test]
@@ -78,7 +78,7 @@ fn kept_for_one_row(table: Table, bug: Option<Bug>) -> u64 {
             batch.put(table, key(0), Bytes::from(vec![nth; 900_000]));
             engine.commit(batch).unwrap();
             while engine.flush().unwrap() {}
-            engine.bytes_of_long_values() / 1_000_000
+            engine.value_log_bytes() / 1_000_000
         };
         (0..50).map(write).max().unwrap()
     })
@@ -133,12 +133,12 @@ fn the_space_of_deleted_rows_returns_while_the_engine_is_open() {
         change(&engine, 0..keys, Some(bytes));
         change(&engine, (0..keys).filter(|number| number % 20 != 0), None);
         let (full, expected) = (keys * bytes as u64, rows(&engine).unwrap());
-        let mut shrinking = Shrinking::new(Live { rows: keys / 20 * (15 + bytes as u64), logs: 0 }, 1, 0, 0.75);
+        let mut shrinking = ShrinkJob::new(LiveBytes { rows: keys / 20 * (15 + bytes as u64), logs: 0 }, 1, 0, 0.75);
         while !shrinking.is_done() {
             while engine.flush().unwrap() {}
             shrinking = engine.shrink(&disk.mount(), &path(), shrinking).unwrap();
         }
-        engine.release().unwrap();
+        engine.release_space().unwrap();
         assert!(occupied(&disk) < full / 4, "values of {bytes} bytes: {} of {full} bytes are left", occupied(&disk));
         assert!(rows(&engine).unwrap() == expected && expected.len() as u64 == keys / 20);
     }
@@ -170,15 +170,17 @@ fn a_start_that_is_short_of_space_changes_few_pages() {
     let (disk, mut rng) = (powered(1, Trace::new()), Rng::new(1));
     let engine = raised(&disk);
     change(&engine, 0..KEYS, Some(200));
-    engine.end_segment().unwrap();
+    engine.close_segment().unwrap();
     change(&engine, (0..4000).map(|_| rng.below(KEYS)), Some(199));
     let expected = rows(&engine).unwrap();
     drop(engine);
     let image = disk.image();
     let [few, all] = [50, 5000].map(|segment_rows| {
         disk.put_back(&image);
-        let (before, sizes) = (disk.counters().bytes_written, Sizes { segment_rows, ..Sizes::default() });
-        let engine = Engine::open_with(&disk.mount(), &path(), &Sizes { must_checkpoint: true, ..sizes }).unwrap();
+        let (before, sizes) =
+            (disk.counters().bytes_written, EngineOptions { segment_rows, ..EngineOptions::default() });
+        let engine =
+            Engine::open_with(&disk.mount(), &path(), &EngineOptions { checkpoint_on_open: true, ..sizes }).unwrap();
         let written = disk.counters().bytes_written - before;
         drop(engine);
         assert!(rows(&raised(&disk)).unwrap() == expected);

@@ -5,10 +5,10 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 use futures_util::{StreamExt, TryStreamExt, stream};
 
-use super::source::{EDGE, Endpoint, Source};
+use super::source::{Endpoint, Source, UNBOUNDED};
 use crate::{
     backup::{Closed, Keyspace, Keyspaces},
-    cli::{ctl::file, out::print_line},
+    cli::{ctl::progress, out::print_line},
     client::Failure,
     env::Env,
     etcd_layer::{
@@ -16,7 +16,7 @@ use crate::{
         proto::{DELETE, Event, RangeResponse},
         rows::{Head, current_value, lease_value},
     },
-    types::brief,
+    types::abbreviate_key,
 };
 
 /// The number of keys in the first page. etcd cannot limit a page by bytes, so each later limit is derived from the
@@ -26,7 +26,7 @@ const PAGE_KEYS_MAX: usize = 2000;
 /// The target size of a page.
 const PAGE_BYTES: usize = 8 << 20;
 /// The number of lease TTLs that are requested concurrently.
-const LEASES_AT_ONCE: usize = 32;
+const LEASE_CONCURRENCY: usize = 32;
 
 /// The TTL, in seconds, for a lease that expired at the source during the import. The copy then expires too, together
 /// with its keys.
@@ -34,50 +34,50 @@ const EXPIRED_TTL: i64 = 2;
 
 /// The revision and leases of the source at the start of the import. Leases are tracked separately, because granting
 /// one does not raise the revision.
-struct State {
+struct SourceState {
     revision: i64,
     leases: BTreeSet<i64>,
 }
 
-impl State {
-    async fn of(source: &Source) -> Result<State, Failure> {
+impl SourceState {
+    async fn read(source: &Source) -> Result<SourceState, Failure> {
         // Read the leases first, so that the list includes every lease that still has keys at the revision.
         let leases = source.leases().await?;
-        Ok(State { revision: source.revision().await?, leases })
+        Ok(SourceState { revision: source.revision().await?, leases })
     }
 
     /// Returns the leases that have expired or been revoked at the source since this state was read. Fails if the
     /// source has changed in any other way.
-    async fn ended_leases(&self, source: &Source) -> Result<Vec<i64>, Failure> {
+    async fn removed_leases(&self, source: &Source) -> Result<Vec<i64>, Failure> {
         // Read the revision first, so that every lease that was removed by then is absent from the list.
         let (revision, leases) = (source.revision().await?, source.leases().await?);
         let is_expiry = |event: &Event| {
             let lease = event.prev_kv.as_ref().map_or(0, |kv| kv.lease);
             event.kind == DELETE && self.leases.contains(&lease) && !leases.contains(&lease)
         };
-        if !leases.is_subset(&self.leases) || !source.all_events(self.revision, revision, is_expiry).await? {
-            return Err(changed());
+        if !leases.is_subset(&self.leases) || !source.all_events_match(self.revision, revision, is_expiry).await? {
+            return Err(source_changed_error());
         }
         Ok(self.leases.difference(&leases).copied().collect())
     }
 }
 
-fn changed() -> Failure {
+fn source_changed_error() -> Failure {
     Failure::NotNow("the source has changed during the import: stop its clients".into())
 }
 
 pub(super) async fn import<E: Env>(keyspaces: &Keyspaces<'_, E>, name: &str, from: Endpoint) -> Result<(), Failure> {
     let source = Source::open(from).await?;
-    let state = State::of(&source).await?;
+    let state = SourceState::read(&source).await?;
     // Read one key first, so that a user without access to all keys fails before the target keyspace is closed.
-    source.page(EDGE, 1, state.revision).await?;
+    source.page(UNBOUNDED, 1, state.revision).await?;
     let mut closed = keyspaces.close(name).await?;
     let (title, revision) = (Keyspace::title_of(name), state.revision);
     let copied = async {
         copy_leases(&source, &state, &mut closed).await?;
         let keys = copy_keys(&source, &state, keyspaces, name, &mut closed).await?;
         let expire = |id| (closed.rows.lease(id), Some(lease_value(id, EXPIRED_TTL)));
-        let expired = Vec::from_iter(state.ended_leases(&source).await?.into_iter().map(expire));
+        let expired = Vec::from_iter(state.removed_leases(&source).await?.into_iter().map(expire));
         closed.write(&expired).await?;
         closed.open(Head { revision, compacted: revision, applied: revision, ..Head::default() }, Vec::new()).await?;
         Ok(keys)
@@ -89,27 +89,27 @@ pub(super) async fn import<E: Env>(keyspaces: &Keyspaces<'_, E>, name: &str, fro
     Ok(())
 }
 
-async fn copy_leases<E: Env>(source: &Source, state: &State, closed: &mut Closed<'_, E>) -> Result<(), Failure> {
+async fn copy_leases<E: Env>(source: &Source, state: &SourceState, closed: &mut Closed<'_, E>) -> Result<(), Failure> {
     let rows = &closed.rows;
     let row = |id: i64| async move {
         let ttl = source.granted_ttl(id).await?.unwrap_or(EXPIRED_TTL);
         Ok::<_, Failure>((rows.lease(id), Some(lease_value(id, ttl))))
     };
     let changes: Vec<_> =
-        stream::iter(state.leases.iter().copied()).map(row).buffered(LEASES_AT_ONCE).try_collect().await?;
+        stream::iter(state.leases.iter().copied()).map(row).buffered(LEASE_CONCURRENCY).try_collect().await?;
     closed.write(&changes).await
 }
 
 /// Copies all keys and their lease attachments, page by page. Returns the number of keys.
 async fn copy_keys<E: Env>(
     source: &Source,
-    state: &State,
+    state: &SourceState,
     keyspaces: &Keyspaces<'_, E>,
     name: &str,
     closed: &mut Closed<'_, E>,
 ) -> Result<usize, Failure> {
-    let bar = file::spinner("importing");
-    let (mut start, mut limit, mut keys, mut longest) = (EDGE, FIRST_PAGE_KEYS, 0, 0);
+    let bar = progress::spinner("importing");
+    let (mut start, mut limit, mut keys, mut longest) = (UNBOUNDED, FIRST_PAGE_KEYS, 0, 0);
     loop {
         let RangeResponse { kvs, more, .. } = source.page(start, limit as i64, state.revision).await?;
         let (mut changes, mut bytes) = (Vec::new(), 1);
@@ -121,8 +121,10 @@ async fn copy_keys<E: Env>(
             let pair_bytes = kv.key.len() + kv.value.len();
             // The etcd layer rejects larger writes, so a client could never update such a key.
             if pair_bytes > REQUEST_BYTES {
-                let why =
-                    format!("{} has {pair_bytes} bytes with its value; {REQUEST_BYTES} are valid", brief(&kv.key));
+                let why = format!(
+                    "{} has {pair_bytes} bytes with its value; {REQUEST_BYTES} are valid",
+                    abbreviate_key(&kv.key)
+                );
                 return Err(Failure::Invalid(format!("the key {why}")));
             }
             bytes += pair_bytes;
@@ -130,7 +132,7 @@ async fn copy_keys<E: Env>(
         }
         for kv in kvs.iter().filter(|kv| kv.lease != 0) {
             if !state.leases.contains(&kv.lease) {
-                return Err(changed());
+                return Err(source_changed_error());
             }
             changes.push((closed.rows.attachment(kv.lease, &kv.key), Some(Bytes::new())));
         }

@@ -9,7 +9,7 @@ use clap::Subcommand;
 use serde_json::{Value, json};
 
 use self::source::SourceArgs;
-use super::{End, show, usage};
+use super::{CommandStatus, show, usage_error};
 use crate::{
     api::{
         self,
@@ -17,13 +17,13 @@ use crate::{
     },
     backup::{Keyspace, Keyspaces},
     cli::out::{self, print_line},
-    client::{Failure, tool::Tool},
+    client::{Failure, tool::ToolClient},
     env::Env,
     text::printable,
 };
 
 /// How long a request to the cluster is retried.
-const GIVE_UP: Duration = Duration::from_secs(60);
+const RETRY_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The commands about keyspaces.
 #[derive(Debug, Subcommand)]
@@ -55,49 +55,51 @@ pub enum EtcdCommand {
     },
 }
 
-pub(super) async fn run<E: Env>(env: &E, nodes: &[String], command: EtcdCommand) -> End {
-    let tool = Tool::new(env, nodes, GIVE_UP);
-    if let Err(error) = tool.reach().await {
-        return super::unanswered(&error);
+pub(super) async fn run<E: Env>(env: &E, nodes: &[String], command: EtcdCommand) -> CommandStatus {
+    let tool = ToolClient::new(env, nodes, RETRY_TIMEOUT);
+    if let Err(error) = tool.check_reachable().await {
+        return super::report_no_response(&error);
     }
     let running = async {
         let keyspaces = Keyspaces::of(&tool);
         match command {
             EtcdCommand::List => list(&tool, &keyspaces).await,
             EtcdCommand::Import { source, user } => {
-                let source = match source.checked() {
+                let source = match source.into_endpoint() {
                     Ok(source) => source,
-                    Err(why) => return Ok(usage(&why)),
+                    Err(why) => return Ok(usage_error(&why)),
                 };
                 let name = match user {
                     Some(name) => match find_user(&tool, &name).await? {
                         Some(user) => keyspace_of(&keyspaces, user.keyspace.unwrap_or(name)).await?,
-                        None => return Ok(End::Missing),
+                        None => return Ok(CommandStatus::NotFound),
                     },
                     None => String::new(),
                 };
-                import::import(&keyspaces, &name, source).await.map(|()| End::Done)
+                import::import(&keyspaces, &name, source).await.map(|()| CommandStatus::Done)
             }
             EtcdCommand::Give { user } => {
-                let Some(User { keyspace, .. }) = find_user(&tool, &user).await? else { return Ok(End::Missing) };
+                let Some(User { keyspace, .. }) = find_user(&tool, &user).await? else {
+                    return Ok(CommandStatus::NotFound);
+                };
                 if let Some(shared) = keyspace.filter(|shared| *shared != user) {
                     return Err(Failure::Invalid(format!("{user} has the keyspace {shared}, and a user has only one")));
                 }
                 keyspaces.give(&user).await?;
                 print_line!("the keyspace {} belongs to {user}", Keyspace::title_of(""));
-                Ok(End::Done)
+                Ok(CommandStatus::Done)
             }
             EtcdCommand::Delete { keyspace, yes } => delete(&keyspaces, &keyspace, yes).await,
         }
     };
     running.await.unwrap_or_else(|failure| {
         eprintln!("matrixkv: {}", printable(&failure.to_string()));
-        if matches!(failure, Failure::Unknown(_)) { End::Unknown } else { End::NotDone }
+        if matches!(failure, Failure::Unknown(_)) { CommandStatus::Unknown } else { CommandStatus::Failed }
     })
 }
 
 /// Looks up the user `name`, and prints an error if it does not exist.
-async fn find_user<E: Env>(tool: &Tool<E>, name: &str) -> Result<Option<User>, Failure> {
+async fn find_user<E: Env>(tool: &ToolClient<E>, name: &str) -> Result<Option<User>, Failure> {
     let Users { users, .. } = tool.get("/users").await.map_err(Failure::NotNow)?;
     let found = users.into_iter().find(|user| user.name == name);
     if found.is_none() {
@@ -112,7 +114,7 @@ async fn keyspace_of<E: Env>(keyspaces: &Keyspaces<'_, E>, user: String) -> Resu
     Ok(if inherits || user == Keyspace::title_of("") { String::new() } else { user })
 }
 
-fn state(keyspace: &Keyspace) -> &'static str {
+fn state_name(keyspace: &Keyspace) -> &'static str {
     match keyspace.head() {
         None => "damaged",
         Some(head) if head.is_closed => "closed",
@@ -122,22 +124,22 @@ fn state(keyspace: &Keyspace) -> &'static str {
 }
 
 /// The columns of `etcd list` whose values come from `GET /keyspaces`.
-const FIGURES: [&str; 6] = ["key-bytes", "history-bytes", "leases", "watchers", "lag", "sequencer"];
+const STATS_COLUMNS: [&str; 6] = ["key-bytes", "history-bytes", "leases", "watchers", "lag", "sequencer"];
 
-async fn list<E: Env>(tool: &Tool<E>, keyspaces: &Keyspaces<'_, E>) -> Result<End, Failure> {
+async fn list<E: Env>(tool: &ToolClient<E>, keyspaces: &Keyspaces<'_, E>) -> Result<CommandStatus, Failure> {
     let (all, default_owner) = (keyspaces.list().await?, keyspaces.default_owner().await?);
     // Ignore errors, since the list is useful without the statistics.
     let measured = tool.get::<api::keyspaces::Keyspaces>("/keyspaces").await.unwrap_or_default().keyspaces;
-    let columns = [&["keyspace", "user", "revision", "compacted", "state"][..], &FIGURES].concat();
+    let columns = [&["keyspace", "user", "revision", "compacted", "state"][..], &STATS_COLUMNS].concat();
     let (mut table, mut objects) = (show::table(&columns), Vec::new());
     for keyspace in &all {
         let user = if keyspace.name.is_empty() { default_owner.as_deref() } else { Some(keyspace.name.as_str()) };
         let (revision, compacted) = keyspace.head().map(|head| (head.revision, head.compacted)).unzip();
-        let (name, state) = (keyspace.title(), state(keyspace));
+        let (name, state) = (keyspace.title(), state_name(keyspace));
         let mut object =
             json!({ "name": name, "user": user, "revision": revision, "compacted": compacted, "state": state });
         let figures = json!(measured.iter().find(|measured| measured.name == name));
-        for figure in FIGURES {
+        for figure in STATS_COLUMNS {
             object[figure] = figures[figure].clone();
         }
         let cell = |column: &&str| match &object[if *column == "keyspace" { "name" } else { column }] {
@@ -155,16 +157,16 @@ async fn list<E: Env>(tool: &Tool<E>, keyspaces: &Keyspaces<'_, E>) -> Result<En
     } else {
         out::print(table);
     }
-    Ok(End::Done)
+    Ok(CommandStatus::Done)
 }
 
-async fn delete<E: Env>(keyspaces: &Keyspaces<'_, E>, title: &str, is_sure: bool) -> Result<End, Failure> {
+async fn delete<E: Env>(keyspaces: &Keyspaces<'_, E>, title: &str, is_sure: bool) -> Result<CommandStatus, Failure> {
     let Some(keyspace) = keyspaces.list().await?.into_iter().find(|keyspace| keyspace.title() == title) else {
         eprintln!("matrixkv: there is no keyspace {title:?}; `ctl etcd list` shows them");
-        return Ok(End::Missing);
+        return Ok(CommandStatus::NotFound);
     };
     let revision = keyspace.head().map_or_else(String::new, |head| format!(", at revision {}", head.revision));
-    print_line!("to be deleted: the keyspace {title} ({}{revision})", state(&keyspace));
+    print_line!("to be deleted: the keyspace {title} ({}{revision})", state_name(&keyspace));
     if !is_sure {
         let why = "nothing is changed yet; with --yes its keys and leases are gone for good. Stop its clients first, \
                    since its revisions begin again at 1";
@@ -174,5 +176,5 @@ async fn delete<E: Env>(keyspaces: &Keyspaces<'_, E>, title: &str, is_sure: bool
         eprintln!("matrixkv: the keyspace may be closed; the same command goes on with the deletion");
     })?;
     print_line!("the keyspace {title} is empty");
-    Ok(End::Done)
+    Ok(CommandStatus::Done)
 }

@@ -29,7 +29,7 @@ const PORT: u16 = 2379;
 /// The timeout of one call to the source.
 const TIMEOUT: Duration = Duration::from_secs(60);
 /// etcd's marker for an unbounded range. As `key` it selects from the first key, and as `range_end` up to the last.
-pub(super) const EDGE: Bytes = Bytes::from_static(b"\0");
+pub(super) const UNBOUNDED: Bytes = Bytes::from_static(b"\0");
 
 /// The options that name the source.
 #[derive(Debug, Args)]
@@ -63,7 +63,7 @@ pub(super) struct Endpoint {
 
 impl SourceArgs {
     /// Validates the options and loads the files that they specify. An error is a usage error.
-    pub(super) fn checked(self) -> Result<Endpoint, String> {
+    pub(super) fn into_endpoint(self) -> Result<Endpoint, String> {
         let (scheme, rest) = self.from.trim().split_once("://").unwrap_or(("", self.from.trim()));
         match (scheme.to_ascii_lowercase().as_str(), self.from_ca.is_some()) {
             ("", _) | ("http", false) | ("https", true) => {}
@@ -124,12 +124,12 @@ impl Source {
                 _ => Ok(()),
             }
         };
-        self.finish("the first call, without TLS (see --from-ca),", probe).await
+        self.with_timeout("the first call, without TLS (see --from-ca),", probe).await
     }
 
     /// Returns the source's current revision.
     pub async fn revision(&self) -> Result<i64, Failure> {
-        let request = RangeRequest { key: EDGE, count_only: true, ..RangeRequest::default() };
+        let request = RangeRequest { key: UNBOUNDED, count_only: true, ..RangeRequest::default() };
         let RangeResponse { header, .. } = self.call("KV/Range", &request).await?;
         let revision = header.map(|header| header.revision).filter(|revision| *revision > 0);
         revision.ok_or_else(|| Failure::NotNow(format!("{} names no revision", self.address)))
@@ -137,17 +137,23 @@ impl Source {
 
     /// Reads up to `limit` keys, starting at `key`, as of `revision`.
     pub async fn page(&self, key: Bytes, limit: i64, revision: i64) -> Result<RangeResponse, Failure> {
-        self.call("KV/Range", &RangeRequest { key, range_end: EDGE, limit, revision, ..RangeRequest::default() }).await
+        self.call("KV/Range", &RangeRequest { key, range_end: UNBOUNDED, limit, revision, ..RangeRequest::default() })
+            .await
     }
 
     /// Returns whether all events in the revisions `(after, last]` satisfy `test`. Returns false if some were
     /// compacted.
-    pub async fn all_events(&self, after: i64, last: i64, test: impl Fn(&Event) -> bool) -> Result<bool, Failure> {
+    pub async fn all_events_match(
+        &self,
+        after: i64,
+        last: i64,
+        test: impl Fn(&Event) -> bool,
+    ) -> Result<bool, Failure> {
         if last <= after {
             return Ok(last == after);
         }
         let watch = async {
-            let (key, range_end, start_revision) = (EDGE, EDGE, after + 1);
+            let (key, range_end, start_revision) = (UNBOUNDED, UNBOUNDED, after + 1);
             let create = WatchCreateRequest { key, range_end, start_revision, prev_kv: true, ..Default::default() };
             let request = WatchRequest { create_request: Some(create), ..WatchRequest::default() };
             let (_requests, mut responses) = self.connection.stream("Watch/Watch", &request).await?;
@@ -162,7 +168,7 @@ impl Source {
             }
             Ok(false)
         };
-        self.finish("Watch/Watch", watch).await
+        self.with_timeout("Watch/Watch", watch).await
     }
 
     /// Returns the IDs of all leases.
@@ -179,11 +185,11 @@ impl Source {
     }
 
     async fn call<R: Message + Default>(&self, method: &str, request: &impl Message) -> Result<R, Failure> {
-        self.finish(method, self.connection.call(method, request)).await
+        self.with_timeout(method, self.connection.call(method, request)).await
     }
 
     /// Awaits `call` for up to [`TIMEOUT`], and adds the method and address to any error.
-    async fn finish<R>(&self, method: &str, call: impl Future<Output = Result<R, Status>>) -> Result<R, Failure> {
+    async fn with_timeout<R>(&self, method: &str, call: impl Future<Output = Result<R, Status>>) -> Result<R, Failure> {
         let failed = |why: String| Failure::NotNow(format!("{method} at {}: {why}", self.address));
         let answer = within(&self.env, TIMEOUT, call).await;
         answer

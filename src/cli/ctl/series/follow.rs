@@ -25,17 +25,17 @@ use crate::{
     },
     cli::{
         ctl::{
-            End, ask,
+            CommandStatus,
             backup::{BackupArgs, shown},
-            file, interrupt,
-            notes::RUNNING,
+            interrupt, progress, send_request,
             show::json,
+            sidecars::RUNNING_FILE,
             storage::place,
-            usage,
+            usage_error,
         },
         out::print_line,
     },
-    client::denials::Denials,
+    client::denials::DenialTracker,
     env::{Backoff, Env, within},
     http::export::BYTES_MAX,
     types::Instant,
@@ -58,18 +58,18 @@ const REFUSAL_MAX: Duration = Duration::from_secs(10);
 const NOTE_TIMEOUT: Duration = Duration::from_secs(2);
 /// After a signal, a last point that fails is retried for this time.
 const LAST_POINT_RETRIES: Duration = Duration::from_secs(4);
-/// After a signal, the last point must be stored within this time, which ends before [`interrupt::GRACE_MAX`].
+/// After a signal, the last point must be stored within this time, which ends before [`interrupt::GRACE_PERIOD_MAX`].
 const LAST_POINT_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// Runs until a signal comes, unless its start fails or its token is refused. After the signal it makes a last point, so
 /// that the backup has every write that was acknowledged before.
-pub(in crate::cli::ctl) async fn follow<E: Env>(env: &E, nodes: &[String], args: &BackupArgs) -> End {
+pub(in crate::cli::ctl) async fn follow<E: Env>(env: &E, nodes: &[String], args: &BackupArgs) -> CommandStatus {
     let (root, storages) = match place(&args.dir).and_then(|root| Ok((root, args.storages(env)?))) {
         Ok(both) => both,
-        Err(why) => return usage(&why),
+        Err(why) => return usage_error(&why),
     };
     let following = Following { env: env.clone(), nodes: nodes.into(), storages, args: args.clone() };
-    let stopped = interrupt::catch(env, interrupt::GRACE_MAX);
+    let stopped = interrupt::catch(env, interrupt::GRACE_PERIOD_MAX);
     let outcome: Result<(), String> = async {
         // This refuses a place that has a single backup, before anything is written there.
         Run::next(env, &following.storages, &root).map_err(|error| error.to_string())?;
@@ -96,10 +96,10 @@ pub(in crate::cli::ctl) async fn follow<E: Env>(env: &E, nodes: &[String], args:
     }
     .await;
     if let Err(why) = outcome {
-        return file::failed(&why);
+        return progress::failed(&why);
     }
-    interrupt::end_if_caught();
-    End::Done
+    interrupt::exit_if_caught();
+    CommandStatus::Done
 }
 
 /// The folder that gets the points.
@@ -145,7 +145,7 @@ impl<'a, E: Env> Continuous<'a, E> {
             Restorable::read_latest(storages, root).map_err(|error| error.to_string())?;
         // In S3 the file of a killed command would keep the next full backup from pruning.
         for member in members.iter().filter(|member| member.follows.is_some() && member.heartbeat.is_some()) {
-            storages.remove_file(&root.join(&member.name).join(RUNNING)).map_err(|error| error.to_string())?;
+            storages.remove_file(&root.join(&member.name).join(RUNNING_FILE)).map_err(|error| error.to_string())?;
         }
         let mut continuous = Continuous {
             following,
@@ -197,7 +197,7 @@ impl<'a, E: Env> Continuous<'a, E> {
     async fn run_while_leading(&mut self, candidate: &Candidate) -> Result<(), String> {
         let env = &self.following.env;
         let mut has_recorded = false;
-        let mut denials = Denials::default();
+        let mut denials = DenialTracker::default();
         // The time of the first failure in a row, and of the last warning.
         let mut failing: Option<(Instant, Instant)> = None;
         // Two commands that start together may both have found no other, so the first looks come sooner.
@@ -214,7 +214,7 @@ impl<'a, E: Env> Continuous<'a, E> {
             let error = match self.record().await {
                 Ok(()) => {
                     has_recorded = true;
-                    denials = Denials::default();
+                    denials = DenialTracker::default();
                     if let Some((since, _)) = failing.take() {
                         eprintln!("matrixkv: points are made again, after {:.1?}", env.now().since(since));
                     }
@@ -225,7 +225,7 @@ impl<'a, E: Env> Continuous<'a, E> {
             };
             let since = failing.map_or(began, |(since, _)| since);
             let is_denied = matches!(error, PointError::Denied(_));
-            let is_denial_final = denials.are_final(env, &self.following.nodes, is_denied).await;
+            let is_denial_final = denials.is_permanent(env, &self.following.nodes, is_denied).await;
             let must_end = match &error {
                 PointError::Nodes(_) => false,
                 // Only a restart reads the file of a token again.
@@ -333,7 +333,7 @@ impl<'a, E: Env> Continuous<'a, E> {
             let command =
                 json(BackupCommand::Point { age_ms: env.unix_time().saturating_sub(time).as_millis() as u64 });
             // If this fails, the alert says so.
-            within(env, NOTE_TIMEOUT, ask(env, nodes, "POST", "/backups", command.as_bytes())).await;
+            within(env, NOTE_TIMEOUT, send_request(env, nodes, "POST", "/backups", command.as_bytes())).await;
         }
         Ok(())
     }

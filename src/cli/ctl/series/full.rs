@@ -18,7 +18,7 @@ use crate::{
         backup::{BackupArgs, copy},
         storage::Storages,
     },
-    env::{Env, Raise},
+    env::{Env, SignalSender},
 };
 
 /// The things that all parts of the command share.
@@ -76,7 +76,7 @@ impl<E: Env> Following<E> {
 /// A full backup under way. Dropping it interrupts the backup.
 pub(super) struct FullBackup {
     thread: Option<JoinHandle<(Run, Result<(), String>)>>,
-    stop: Raise,
+    stop: SignalSender,
     bytes: Arc<OnceLock<u64>>,
 }
 
@@ -84,7 +84,7 @@ impl FullBackup {
     /// Copies `snapshot` into the folder of `run`, which has the point of that snapshot.
     #[allow(clippy::disallowed_methods, reason = "only `ctl` has storages that block, and no simulation")]
     pub fn begin<E: Env>(following: Following<E>, mut run: Run, snapshot: Snapshot<E>) -> FullBackup {
-        let stop = Raise::new();
+        let stop = SignalSender::new();
         let stopped = stop.signal();
         let bytes = Arc::new(OnceLock::new());
         let completed = bytes.clone();

@@ -9,7 +9,7 @@ use std::{
 
 use crate::{
     backup::Storage,
-    cli::ctl::{notes::FOLLOWING, storage::Storages},
+    cli::ctl::{sidecars::FOLLOWING_DIR, storage::Storages},
     env::Env,
 };
 
@@ -32,7 +32,7 @@ fn number_in(name: &str) -> Option<u64> {
 
 impl Candidate {
     pub fn new(env: &impl Env, storages: &Storages, root: &Path) -> io::Result<Candidate> {
-        let folder = root.join(FOLLOWING);
+        let folder = root.join(FOLLOWING_DIR);
         let names = match storages.names(&folder) {
             Err(error) if error.kind() == ErrorKind::NotFound => Vec::new(),
             names => names?,

@@ -10,12 +10,12 @@ use crate::{
     backup::points::Period,
     cli::{
         ctl::{
-            End,
+            CommandStatus,
             backup::shown,
-            dated::date,
-            file, show,
+            dated::format_timestamp,
+            progress, show,
             storage::{Formats, Storages, place},
-            usage,
+            usage_error,
         },
         out::{self, print_line},
     },
@@ -35,20 +35,20 @@ fn state(member: &Member, members: &[Member]) -> &'static str {
     }
 }
 
-pub(in crate::cli::ctl) fn list(disk: &impl Disk, root: &Path) -> End {
+pub(in crate::cli::ctl) fn list(disk: &impl Disk, root: &Path) -> CommandStatus {
     let root = match place(root) {
         Ok(root) => root,
-        Err(why) => return usage(&why),
+        Err(why) => return usage_error(&why),
     };
     let Restorable { members, catalog, .. } = match Restorable::read(&Storages::new(disk, Formats::default()), &root) {
         Ok(restorable) => restorable,
-        Err(why) => return file::failed(&why),
+        Err(why) => return progress::failed(&why),
     };
     let periods = catalog.periods();
     let mut table = show::table(&["backup", "time", "state", "kind", "keys", "size", "cluster"]);
     let mut objects = Vec::new();
     for member in &members {
-        let time = date(member.time);
+        let time = format_timestamp(member.time);
         let state = state(member, &members);
         let kind = if member.is_increment { "increment" } else { "full" };
         let keys = member.verified.as_ref().map(|verified| verified.keys);
@@ -74,7 +74,7 @@ pub(in crate::cli::ctl) fn list(disk: &impl Disk, root: &Path) -> End {
     }
     if out::is_json() {
         let periods = periods.iter().map(|period| {
-            json!({ "from": date(period.from), "to": date(period.to), "points": period.points, "cluster-id": period.cluster })
+            json!({ "from": format_timestamp(period.from), "to": format_timestamp(period.to), "points": period.points, "cluster-id": period.cluster })
         });
         out::print(json!({ "backups": objects, "periods": Vec::from_iter(periods) }));
     } else if members.is_empty() {
@@ -83,7 +83,7 @@ pub(in crate::cli::ctl) fn list(disk: &impl Disk, root: &Path) -> End {
         out::print(table);
         print_periods(&periods);
     }
-    End::Done
+    CommandStatus::Done
 }
 
 fn print_periods(periods: &[Period]) {
@@ -93,8 +93,8 @@ fn print_periods(periods: &[Period]) {
     let mut table = show::table(&["restorable from", "to", "points", "cluster"]);
     for period in periods {
         table.add_row([
-            date(period.from),
-            date(period.to),
+            format_timestamp(period.from),
+            format_timestamp(period.to),
             period.points.to_string(),
             ClusterId(period.cluster).to_string(),
         ]);

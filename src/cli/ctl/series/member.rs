@@ -1,4 +1,4 @@
-//! The folders of a series, as their listings and their [small files](crate::cli::ctl::notes) show them.
+//! The folders of a series, as their listings and their [small files](crate::cli::ctl::sidecars) show them.
 
 use std::{
     io::{self, ErrorKind},
@@ -12,8 +12,8 @@ use super::origin::Origin;
 use crate::{
     backup::{Header, Storage, is_file_of_backup, points::POINTS},
     cli::ctl::{
-        dated::sequence_in,
-        notes::{BEGUN, HEADER, READING, RUNNING, VERIFIED},
+        dated::parse_sequence,
+        sidecars::{BEGUN_FILE, HEADER_FILE, READING_PREFIX, RUNNING_FILE, VERIFIED_FILE},
         storage::{Entry, NO_KEY, Storages},
     },
 };
@@ -21,7 +21,7 @@ use crate::{
 /// Bytes that are read of these files.
 const NOTE_BYTES_MAX: usize = 4096;
 
-/// The contents of [`BEGUN`].
+/// The contents of [`BEGUN_FILE`].
 #[derive(Serialize, Deserialize)]
 pub(super) struct Begun {
     pub name: String,
@@ -42,7 +42,7 @@ pub(super) struct Followed {
     pub recipient: Option<u64>,
 }
 
-/// The contents of [`VERIFIED`].
+/// The contents of [`VERIFIED_FILE`].
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Verified {
     pub cluster: u64,
@@ -88,7 +88,7 @@ pub(super) struct Member {
     pub has_points: bool,
     /// `None` unless a continuous backup has made it.
     pub follows: Option<Followed>,
-    /// The last change of its file [`RUNNING`], if it has that.
+    /// The last change of its file [`RUNNING_FILE`], if it has that.
     pub heartbeat: Option<Duration>,
     /// The files by which other commands may hold it, each with its last change.
     pub marks: Vec<(String, Duration)>,
@@ -119,27 +119,27 @@ impl Member {
             let is_foreign =
                 matches!(member.error, Some((ErrorKind::PermissionDenied | ErrorKind::InvalidFilename, _)))
                     || storages.is_link(&folder);
-            member.is_increment = !is_foreign || sequence_in(name).is_some();
+            member.is_increment = !is_foreign || parse_sequence(name).is_some();
             return Some(member);
         };
         let files = Vec::from_iter(entries.iter().filter(|entry| is_file_of_backup(&entry.name)));
-        let begun = member.or_note(read_note::<Begun>(storages, &folder.join(BEGUN), &entries));
+        let begun = member.or_note(read_note::<Begun>(storages, &folder.join(BEGUN_FILE), &entries));
         // A link leads to a backup that its owner has moved away to keep it.
         let begun = begun.filter(|begun| begun.name == name && !storages.is_link(&folder));
-        let heartbeat = entries.iter().find(|entry| entry.name == RUNNING).map(|entry| entry.modified);
+        let heartbeat = entries.iter().find(|entry| entry.name == RUNNING_FILE).map(|entry| entry.modified);
         if files.is_empty() && begun.is_none() && heartbeat.is_none() {
             return None;
         }
         let header = files.first().and_then(|first| member.read_header(storages, &folder.join(&first.name), &entries));
-        let verified = member.or_note(read_note(storages, &folder.join(VERIFIED), &entries));
-        let marks = entries.iter().filter(|entry| entry.name.starts_with(READING));
+        let verified = member.or_note(read_note(storages, &folder.join(VERIFIED_FILE), &entries));
+        let marks = entries.iter().filter(|entry| entry.name.starts_with(READING_PREFIX));
         let marks = marks.map(|entry| (entry.name.clone(), entry.modified)).collect();
         let last_change = files.iter().map(|file| file.modified).chain(heartbeat).max().unwrap_or_default();
         Some(Member {
-            sequence: begun.as_ref().and(sequence_in(name)),
+            sequence: begun.as_ref().and(parse_sequence(name)),
             has_points: entries.iter().any(|entry| entry.name == POINTS),
             follows: begun.as_ref().and_then(|begun| begun.follows),
-            is_encrypted: entries.iter().any(|entry| entry.name == HEADER),
+            is_encrypted: entries.iter().any(|entry| entry.name == HEADER_FILE),
             recipient: begun.as_ref().and_then(|begun| begun.recipient),
             time: begun.map_or(last_change, |begun| Duration::from_secs(begun.time)),
             files: files.len(),
@@ -158,7 +158,8 @@ impl Member {
         let read = match Header::read(storages, path) {
             Err(error) if error.kind() == NO_KEY => {
                 self.is_for_other_key = storages.has_identity();
-                read_note(storages, &path.with_file_name(HEADER), entries).and_then(|note| note.ok_or(error).map(Some))
+                read_note(storages, &path.with_file_name(HEADER_FILE), entries)
+                    .and_then(|note| note.ok_or(error).map(Some))
             }
             Err(error) if error.kind() == ErrorKind::InvalidData => Ok(None),
             read => read,
@@ -191,7 +192,7 @@ impl Member {
 
     /// Whether it is an increment whose base cannot be read now, and `base` is old enough to be that.
     fn may_need(&self, base: &Member) -> bool {
-        let is_older = match sequence_in(&self.name) {
+        let is_older = match parse_sequence(&self.name) {
             Some(sequence) => base.sequence < Some(sequence),
             None => self.files == 0 || base.time <= self.time,
         };

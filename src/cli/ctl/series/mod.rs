@@ -30,22 +30,22 @@ use self::{
     run::{Run, Seen, is_full, recipient_of, warn},
 };
 use super::{
-    End,
+    CommandStatus,
     backup::{BackupArgs, cluster_of, copy, open},
-    file,
+    progress,
     storage::{Storages, place},
-    usage,
+    usage_error,
 };
 use crate::env::Env;
 
 /// Adds a backup to the series that `args` name, and keeps the last `keep`.
-pub(super) async fn add<E: Env>(env: &E, nodes: &[String], args: &BackupArgs, keep: u32) -> End {
+pub(super) async fn add<E: Env>(env: &E, nodes: &[String], args: &BackupArgs, keep: u32) -> CommandStatus {
     let (root, storages) = match place(&args.dir).and_then(|root| Ok((root, args.storages(env)?))) {
         Ok(both) => both,
-        Err(why) => return usage(&why),
+        Err(why) => return usage_error(&why),
     };
     let done = copy_and_prune(env, nodes, &storages, &root, keep as usize, args).await;
-    done.map_or_else(|why| file::failed(&why), |()| End::Done)
+    done.map_or_else(|why| progress::failed(&why), |()| CommandStatus::Done)
 }
 
 /// Begins a run and takes it back, so that a job which waits for the night shows its mistakes at once.

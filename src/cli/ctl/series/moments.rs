@@ -18,13 +18,13 @@ use crate::{
         points::{Catalog, Chain, Fold, POINTS, Period, Point, Root},
     },
     cli::ctl::{
-        End,
+        CommandStatus,
         backup::{BackupArgs, open, report_soundness, shown},
-        dated::{Moment, date, sequence_in},
-        file,
-        marks::Marking,
+        dated::{RestoreTime, format_timestamp, parse_sequence},
+        markers::MarkingStorage,
+        progress,
         storage::{Scratch, Storages, place},
-        usage,
+        usage_error,
     },
     env::Env,
     types::ClusterId,
@@ -78,7 +78,7 @@ impl Restorable {
         let mut roots = BTreeMap::new();
         let mut last_bytes = 0;
         let is_known =
-            |name: &str| members.iter().any(|other| other.sequence == sequence_in(name) && other.sequence.is_some());
+            |name: &str| members.iter().any(|other| other.sequence == parse_sequence(name) && other.sequence.is_some());
         let unknown = members.iter().filter(|member| member.error.is_some() || member.has_points);
         let mut unlisted = Vec::from_iter(unknown.map(|member| member.name.clone()).filter(|name| !is_known(name)));
         // A copy of a folder under another name has the same points again.
@@ -96,7 +96,7 @@ impl Restorable {
     }
 
     /// The points that give `moment`. An error names the nearest periods. `target` is the cluster of a whole restore.
-    pub fn chain(&self, moment: Moment, target: Option<Target>) -> Result<Chain, String> {
+    pub fn chain(&self, moment: RestoreTime, target: Option<Target>) -> Result<Chain, String> {
         let root = shown(&self.root);
         let Some(latest) = self.catalog.latest(|_| true) else {
             return Err(match self.catalog.newest() {
@@ -108,8 +108,8 @@ impl Restorable {
             });
         };
         match moment {
-            Moment::At(time) => self.catalog.at(time).ok_or_else(|| self.refusal(time)),
-            Moment::Latest => {
+            RestoreTime::At(time) => self.catalog.at(time).ok_or_else(|| self.refusal(time)),
+            RestoreTime::Latest => {
                 let chain = self.wanted_by_latest(latest, target)?;
                 self.demand_newest(&chain, target)?;
                 Ok(chain)
@@ -123,8 +123,8 @@ impl Restorable {
         let passed_over = target.filter(|it| !it.may_have_keys && it.cluster != chain.cluster).map(|it| it.cluster);
         let own = self.members.iter().filter(|member| passed_over.is_some() && member.cluster() == passed_over);
         let own = BTreeSet::from_iter(own.map(|member| self.root.join(&member.name)));
-        let sequence = last.folder.file_name().and_then(|name| sequence_in(name.to_str()?));
-        let is_later = |name: &&String| sequence_in(name) >= sequence && !own.contains(&self.root.join(name));
+        let sequence = last.folder.file_name().and_then(|name| parse_sequence(name.to_str()?));
+        let is_later = |name: &&String| parse_sequence(name) >= sequence && !own.contains(&self.root.join(name));
         let is_newer_backup = |member: &&Member| {
             member.verified.is_some() && !member.has_points && member.time > last.time && is_later(&&member.name)
         };
@@ -163,8 +163,9 @@ impl Restorable {
         if ends.len() == 1 || !is_new {
             return Ok(latest);
         }
-        let ends =
-            Vec::from_iter(ends.iter().map(|(cluster, end)| format!("{} of {}", date(*end), ClusterId(*cluster))));
+        let ends = Vec::from_iter(
+            ends.iter().map(|(cluster, end)| format!("{} of {}", format_timestamp(*end), ClusterId(*cluster))),
+        );
         Err(format!(
             "the series has several clusters, and the latest one may be empty or half restored. Their last points are {}; name \
              one of these times with --at",
@@ -173,12 +174,13 @@ impl Restorable {
     }
 
     fn refusal(&self, time: Duration) -> String {
-        let describe = |period: &Period| format!("from {} to {}", date(period.from), date(period.to));
+        let describe =
+            |period: &Period| format!("from {} to {}", format_timestamp(period.from), format_timestamp(period.to));
         if let meanings @ [_, _, ..] = &self.catalog.periods_around(time)[..] {
             return format!(
                 "{} may mean several moments, since the clock of the backup was set back. The periods {} overlap; name a \
                  time that only one of them has",
-                date(time),
+                format_timestamp(time),
                 Vec::from_iter(meanings.iter().map(describe)).join(" and ")
             );
         }
@@ -188,7 +190,7 @@ impl Restorable {
         let nearest = Vec::from_iter(before.into_iter().chain(after).map(describe));
         let verb = if nearest.len() == 1 { "period is" } else { "periods are" };
         let hint = if after.is_none() { ". `--at latest` gives the last point" } else { "" };
-        format!("{} cannot be restored; the nearest {verb} {}{hint}", date(time), nearest.join(", and "))
+        format!("{} cannot be restored; the nearest {verb} {}{hint}", format_timestamp(time), nearest.join(", and "))
     }
 }
 
@@ -196,11 +198,11 @@ impl Restorable {
 pub(in crate::cli::ctl) fn open_chain(env: &impl Env, storages: &Storages, chain: &Chain) -> Result<Backup, String> {
     // Pruning knows nothing of the links between points, so each folder gets a mark. The first one keeps its own.
     let later = BTreeSet::from_iter(chain.points.iter().map(|point| &point.folder)).into_iter().skip(1);
-    let mark = |folder: &PathBuf| Some(Marking::new(storages)).filter(|marking| marking.names(folder).is_ok());
+    let mark = |folder: &PathBuf| Some(MarkingStorage::new(storages)).filter(|marking| marking.names(folder).is_ok());
     let _marks = Vec::from_iter(later.map(mark));
-    let full = open(&Marking::new(storages), [&chain.points[0].folder])?;
+    let full = open(&MarkingStorage::new(storages), [&chain.points[0].folder])?;
     let mut fold = Fold::new(full, chain, Place::new(&Scratch::new(env), Path::new("")))?;
-    let bar = file::bar(chain.points.len(), "reading points");
+    let bar = progress::bar(chain.points.len(), "reading points");
     let mut last_sound: Option<&Point> = None;
     for points in chain.points.chunks(DOWNLOADS) {
         for (point, piece) in points.iter().zip(first_pieces(storages, points)) {
@@ -230,12 +232,12 @@ fn first_pieces(storages: &Storages, points: &[Point]) -> Vec<Result<Vec<u8>, St
 }
 
 /// `ctl backup --verify --at`.
-pub(in crate::cli::ctl) fn verify_moment(env: &impl Env, args: &BackupArgs, moment: Moment) -> End {
+pub(in crate::cli::ctl) fn verify_moment(env: &impl Env, args: &BackupArgs, moment: RestoreTime) -> CommandStatus {
     let (root, storages) = match place(&args.dir).and_then(|root| Ok((root, args.storages(env)?))) {
         Ok(both) => both,
-        Err(why) => return usage(&why),
+        Err(why) => return usage_error(&why),
     };
     let chain = Restorable::read(&storages, &root).and_then(|restorable| restorable.chain(moment, None));
     let verified = chain.and_then(|chain| report_soundness(&open_chain(env, &storages, &chain)?));
-    verified.map_or_else(|why| file::failed(&why), |()| End::Done)
+    verified.map_or_else(|why| progress::failed(&why), |()| CommandStatus::Done)
 }

@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
 use crate::{
     api::{cluster::Prophet, status::Status},
-    cli::ctl::ask,
+    cli::ctl::send_request,
     client::{http::host_of, tool::parse},
     env::{Env, within},
 };
@@ -34,7 +34,7 @@ pub(super) struct Origin {
 }
 
 async fn get<T: DeserializeOwned, E: Env>(env: &E, nodes: &[String], path: &str) -> Option<T> {
-    parse(&ask(env, nodes, "GET", path, &[]).await.ok()?).ok()
+    parse(&send_request(env, nodes, "GET", path, &[]).await.ok()?).ok()
 }
 
 fn addresses(prophet: Prophet) -> Vec<String> {
@@ -77,7 +77,7 @@ impl Origin {
     /// The address comes from a file, so the request has no token. A cluster with users refuses it, and may be a copy.
     async fn has_copy_at<E: Env>(&self, env: &E, cluster: u64, node: &str) -> bool {
         let nodes = [host_of(node).to_owned()];
-        let Some(Ok(answer)) = within(env, TIMEOUT, ask(env, &nodes, "GET", "/prophet", &[])).await else {
+        let Some(Ok(answer)) = within(env, TIMEOUT, send_request(env, &nodes, "GET", "/prophet", &[])).await else {
             return false;
         };
         match parse::<Prophet>(&answer) {

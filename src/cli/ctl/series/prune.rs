@@ -12,7 +12,7 @@ use crate::{
         points::{POINTS, is_made_by_recorder},
     },
     cli::ctl::{
-        notes::{BEGUN, HEADER, READING, RUNNING, VERIFIED, unfinished},
+        sidecars::{BEGUN_FILE, HEADER_FILE, READING_PREFIX, RUNNING_FILE, VERIFIED_FILE, temp_path},
         storage::Storages,
     },
 };
@@ -100,12 +100,12 @@ pub(super) fn remove(storages: &Storages, folder: &Path) -> io::Result<()> {
         remove_files(storages, &folder.join(POINTS), is_made_by_recorder)?;
         storages.remove_empty_folder(&folder.join(POINTS));
     }
-    let marks = names.iter().filter(|name| name.starts_with(READING)).map(|name| folder.join(name));
-    // `BEGUN` goes last, so the next run removes the rest.
-    let notes = [VERIFIED, HEADER, RUNNING, BEGUN].map(|name| folder.join(name));
+    let marks = names.iter().filter(|name| name.starts_with(READING_PREFIX)).map(|name| folder.join(name));
+    // `BEGUN_FILE` goes last, so the next run removes the rest.
+    let notes = [VERIFIED_FILE, HEADER_FILE, RUNNING_FILE, BEGUN_FILE].map(|name| folder.join(name));
     let notes = notes
         .into_iter()
-        .flat_map(|path| [unfinished(&path), path])
+        .flat_map(|path| [temp_path(&path), path])
         .filter(|path| names.iter().any(|name| path.ends_with(name)));
     for path in marks.chain(notes) {
         storages.remove_file(&path)?;

@@ -19,8 +19,8 @@ use crate::{
     cli::{
         ctl::{
             backup::{BackupArgs, note_completion, open, shown},
-            dated::{name_for, sequence_in},
-            notes::{BEGUN, RUNNING, VERIFIED, write_note},
+            dated::{parse_sequence, run_dir_name},
+            sidecars::{BEGUN_FILE, RUNNING_FILE, VERIFIED_FILE, write_sidecar},
             storage::{NO_KEY, Storages},
         },
         out::print_line,
@@ -76,9 +76,9 @@ impl Run {
         if names.iter().any(|name| is_file_of_backup(name)) {
             return Err(io::Error::other(format!("{} has a single backup; a series needs another place", shown(root))));
         }
-        let last = names.iter().filter_map(|name| sequence_in(name)).max().unwrap_or_default();
+        let last = names.iter().filter_map(|name| parse_sequence(name)).max().unwrap_or_default();
         let time = env.unix_time();
-        let name = name_for(last.saturating_add(1), time, env.rng().id() as u16);
+        let name = run_dir_name(last.saturating_add(1), time, env.rng().id() as u16);
         Ok(Run::named(storages, root, name, time))
     }
 
@@ -99,14 +99,14 @@ impl Run {
     pub fn resume(storages: &Storages, root: &Path, member: &Member) -> io::Result<Run> {
         let mut run = Run::named(storages, root, member.name.clone(), member.time);
         run.follows = member.follows;
-        run.hold = Some(storages.hold(&run.folder().join(RUNNING))?);
+        run.hold = Some(storages.hold(&run.folder().join(RUNNING_FILE))?);
         Ok(run)
     }
 
     /// Makes its folder. The call can be repeated after a failure.
     pub fn begin(&mut self) -> io::Result<()> {
         if self.hold.is_none() {
-            self.hold = Some(self.storages.hold(&self.folder().join(RUNNING))?);
+            self.hold = Some(self.storages.hold(&self.folder().join(RUNNING_FILE))?);
         }
         let begun = Begun {
             name: self.name.clone(),
@@ -114,7 +114,7 @@ impl Run {
             follows: self.follows,
             recipient: self.recipient,
         };
-        write_note(&self.storages, &self.folder().join(BEGUN), &begun)
+        write_sidecar(&self.storages, &self.folder().join(BEGUN_FILE), &begun)
     }
 
     pub fn folder(&self) -> PathBuf {
@@ -132,12 +132,12 @@ impl Run {
         }
         // A run holds its file before it gets a sequence number, so the test of the lock cannot make that fail.
         let is_running = |member: &Member| {
-            let is_held = |heartbeat| self.is_held(member, RUNNING, now.saturating_sub(heartbeat));
+            let is_held = |heartbeat| self.is_held(member, RUNNING_FILE, now.saturating_sub(heartbeat));
             member.sequence.is_some() && member.name != self.name && member.heartbeat.is_some_and(is_held)
         };
         // A whole run may have passed before the first look of this one. A continuous backup has later folders of its own.
         let has_begun_since = |member: &Member| {
-            self.follows.is_none() && member.name != self.name && member.sequence >= sequence_in(&self.name)
+            self.follows.is_none() && member.name != self.name && member.sequence >= parse_sequence(&self.name)
         };
         let has_other_run =
             has_met_removal || members.iter().any(|member| is_running(member) || has_begun_since(member));
@@ -178,9 +178,10 @@ impl Run {
             let is_damaged = matches!(self.storages.observe(|| open(&self.storages, [&folder])), (Err(_), None));
             if let Some(verified) = member.verified.clone().filter(|_| is_damaged) {
                 // Without the note the backup counts no more either.
-                let path = folder.join(VERIFIED);
+                let path = folder.join(VERIFIED_FILE);
                 let damaged = Verified { is_damaged: true, ..verified };
-                let noted = self.storages.remove_file(&path).and_then(|()| write_note(&self.storages, &path, &damaged));
+                let noted =
+                    self.storages.remove_file(&path).and_then(|()| write_sidecar(&self.storages, &path, &damaged));
                 noted.unwrap_or_else(|error| warn(&error));
             }
         }
@@ -207,7 +208,7 @@ impl Run {
             let is_needed = members.iter().any(|other| other.needs(member));
             let has_sound_one = members.iter().any(|other| other.counts(members, cluster));
             let cleared = match self.storages.observe(|| self.verify(&folder)) {
-                (Ok(verified), _) => write_note(&self.storages, &folder.join(VERIFIED), &verified),
+                (Ok(verified), _) => write_sidecar(&self.storages, &folder.join(VERIFIED_FILE), &verified),
                 // Without the key nothing shows whether an encrypted backup is complete.
                 (Err(_), obstacle)
                     if !is_needed && (obstacle.is_none() || obstacle == Some(NO_KEY) && has_sound_one) =>
@@ -279,7 +280,8 @@ impl Run {
     pub async fn note_verified<E: Env>(&self, env: &E, nodes: &[String], verified: Verified) -> Result<(), String> {
         note_completion(env, nodes).await;
         let verified = Verified { origin: Origin::of(env, nodes).await, ..verified };
-        write_note(&self.storages, &self.folder().join(VERIFIED), &verified).map_err(|error| error.to_string())?;
+        write_sidecar(&self.storages, &self.folder().join(VERIFIED_FILE), &verified)
+            .map_err(|error| error.to_string())?;
         print_line!("the backup is sound");
         Ok(())
     }
@@ -297,7 +299,7 @@ impl Drop for Run {
     fn drop(&mut self) {
         // The hold ends first, or its heartbeat would write the file again. A file that stays soon counts as stale.
         if self.hold.take().is_some() {
-            let _ = self.storages.remove_file(&self.folder().join(RUNNING));
+            let _ = self.storages.remove_file(&self.folder().join(RUNNING_FILE));
             self.remove_if_empty().unwrap_or_else(|error| warn(&error));
         }
     }

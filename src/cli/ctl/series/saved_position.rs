@@ -15,7 +15,7 @@ use crate::{
         LOCK, Storage,
         points::{Point, Position},
     },
-    cli::ctl::{notes::write_note, storage::Storages},
+    cli::ctl::{sidecars::write_sidecar, storage::Storages},
     env::{Disk, Env},
 };
 
@@ -56,7 +56,7 @@ impl SavedPosition {
     pub fn write(&mut self, storages: &Storages, point: &Point, position: &Position) {
         let written = self.path.as_ref().ok_or_else(|| io::Error::other("HOME is not set")).and_then(|path| {
             let _lock = storages.lock_folder(&path.with_file_name(LOCK), &|_| true)?;
-            write_note(storages, path, &Saved { point: point.name(), position: position.clone() })
+            write_sidecar(storages, path, &Saved { point: point.name(), position: position.clone() })
         });
         if let Err(error) = written
             && !std::mem::replace(&mut self.has_warned, true)

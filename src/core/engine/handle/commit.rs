@@ -12,23 +12,23 @@ use crate::{
     engine::{
         Batch, EngineError,
         memtable::{Memtable, layers::Layer},
-        tree::Occasion,
-        wal::{Wal, journal::Journal, record},
+        tree::CheckpointReason,
+        wal::{WalState, file::WalFile, record},
     },
     planted,
     probe::probe,
     threshold::{Threshold, threshold},
 };
 
-/// Maximum size in bytes of a batch that can be written in a fraction of a millisecond, see [`Engine::is_brief`].
-const BRIEF_BYTES_MAX: Threshold<u64> = threshold!("brief-batch-bytes", 256 << 10);
+/// Maximum size in bytes of a batch that can be written in a fraction of a millisecond, see [`Engine::is_fast_commit`].
+const FAST_COMMIT_BYTES_MAX: Threshold<u64> = threshold!("brief-batch-bytes", 256 << 10);
 
 /// Writes any staged batches on shutdown, so that `matrixkv inspect` sees the rows that the node has applied.
 impl Drop for Inner {
     fn drop(&mut self) {
-        if let (Ok(Wal::Idle(journal)), None) = (self.wal.get_mut(), self.health.error()) {
+        if let (Ok(WalState::Idle(wal)), None) = (self.wal.get_mut(), self.health.error()) {
             // Ignore errors: nothing depends on unsynced batches.
-            let _ = journal.write(false);
+            let _ = wal.write(false);
         }
     }
 }
@@ -37,9 +37,9 @@ impl Engine {
     /// Commits `batch`, and makes it durable unless it skips its sync. After a failed commit, all later commits fail.
     /// This method blocks, so call it through [`Disk::offload`](crate::env::Disk::offload).
     pub fn commit(&self, batch: Batch) -> Result<(), EngineError> {
-        self.with_journal(|journal| {
-            if self.write(journal, batch)? {
-                self.set_durable(journal.mark().number);
+        self.with_wal_file(|wal| {
+            if self.write(wal, batch)? {
+                self.set_durable(wal.last_position().number);
             }
             Ok(())
         })
@@ -50,58 +50,60 @@ impl Engine {
     #[allow(clippy::result_large_err, reason = "the error is the argument itself")]
     pub fn stage(&self, batch: Batch) -> Result<u64, Batch> {
         let mut wal = self.wal();
-        let Some(journal) = wal.idle().filter(|journal| self.fits(journal, &batch)) else { return Err(batch) };
+        let Some(journal) = wal.idle_file().filter(|journal| self.fits_in_segment(journal, &batch)) else {
+            return Err(batch);
+        };
         // Drop the batch's view here, so that the newest memtable layer can be updated in place.
         let (changes, hints) = batch.into_changes();
         let references = self.memtable().references(hints, &changes);
         journal.append(&changes, &references);
         self.memtable().add(changes);
-        Ok(journal.mark().number.0)
+        Ok(journal.last_position().number.0)
     }
 
     /// Returns whether any staged batches have not yet been written to the WAL file.
     pub fn has_staged(&self) -> bool {
-        self.wal().idle().is_some_and(|journal| journal.has_unwritten())
+        self.wal().idle_file().is_some_and(|wal| wal.has_unwritten())
     }
 
     /// Writes the staged batches to the WAL file, so that they survive a process crash. With `must_sync` it also makes
     /// them durable, see [`Self::last_durable`]. Blocks like [`Self::commit`]. After an error, all commits fail.
     pub fn sync(&self, must_sync: bool) -> Result<(), EngineError> {
-        let _writing = lock(&self.0.writing);
+        let _writing = lock(&self.0.wal_write_lock);
         self.check()?;
-        let unwritten = self.wal().idle().expect("only a failed commit keeps it").take_unwritten();
+        let unwritten = self.wal().idle_file().expect("only a failed commit keeps it").take_unwritten();
         planted!(SkipSync, let must_sync = false);
-        unwritten.write(must_sync).map_err(EngineError::disk).inspect_err(|error| self.fail(error))?;
+        unwritten.write(must_sync).map_err(EngineError::disk).inspect_err(|error| self.record_fatal_error(error))?;
         if must_sync {
-            self.set_durable(unwritten.last);
+            self.set_durable(unwritten.last_batch);
         }
-        self.wal().idle().expect("no commit came between").reuse(unwritten);
+        self.wal().idle_file().expect("no commit came between").recycle_buffer(unwritten);
         Ok(())
     }
 
     /// Returns whether committing `batch` would only append a short record to the WAL, without a sync.
-    pub fn is_brief(&self, batch: &Batch) -> bool {
+    pub fn is_fast_commit(&self, batch: &Batch) -> bool {
         !batch.must_sync()
-            && batch.bytes() <= BRIEF_BYTES_MAX.get()
-            && self.0.writing.try_lock().is_ok()
-            && self.wal().idle().is_some_and(|journal| self.fits(journal, batch))
+            && batch.bytes() <= FAST_COMMIT_BYTES_MAX.get()
+            && self.0.wal_write_lock.try_lock().is_ok()
+            && self.wal().idle_file().is_some_and(|wal| self.fits_in_segment(wal, batch))
     }
 
     /// Returns whether `batch` fits in the active WAL segment, by both bytes and rows.
-    fn fits(&self, journal: &Journal, batch: &Batch) -> bool {
-        let (bytes, memory) = (record::length(batch.changes()), self.memtable());
-        journal.has_space(bytes)
-            && memory.bytes() + bytes <= journal.limit()
-            && memory.rows() + memory.rows_of(batch.changes()) <= self.0.sizes.segment_rows
+    fn fits_in_segment(&self, wal: &WalFile, batch: &Batch) -> bool {
+        let (bytes, memory) = (record::encoded_len(batch.changes()), self.memtable());
+        wal.has_space(bytes)
+            && memory.bytes() + bytes <= wal.segment_limit()
+            && memory.weighted_rows() + memory.weighted_rows_of(batch.changes()) <= self.0.sizes.segment_rows
     }
 
     /// Closes the active WAL segment before it is full, so that the next flush writes all rows in the memtable. Blocks
     /// like [`Self::commit`]. After an error, all commits fail.
-    pub fn end_segment(&self) -> Result<(), EngineError> {
-        self.with_journal(|journal| {
-            if !self.must_flush() && self.memtable().rows() > 0 {
-                journal.switch_segment().map_err(EngineError::disk)?;
-                self.memtable().freeze(journal.mark());
+    pub fn close_segment(&self) -> Result<(), EngineError> {
+        self.with_wal_file(|wal| {
+            if !self.must_flush() && self.memtable().weighted_rows() > 0 {
+                wal.switch_segment().map_err(EngineError::disk)?;
+                self.memtable().freeze(wal.last_position());
             }
             Ok(())
         })
@@ -109,46 +111,46 @@ impl Engine {
 
     /// Runs `work` with exclusive ownership of the WAL, so that no batch is staged meanwhile. If `work` fails, the WAL
     /// accepts no further batches.
-    fn with_journal(&self, work: impl FnOnce(&mut Journal) -> Result<(), EngineError>) -> Result<(), EngineError> {
-        let _writing = lock(&self.0.writing);
+    fn with_wal_file(&self, work: impl FnOnce(&mut WalFile) -> Result<(), EngineError>) -> Result<(), EngineError> {
+        let _writing = lock(&self.0.wal_write_lock);
         self.check()?;
-        let mut journal = self.wal().begin_commit()?;
-        let result = work(&mut journal).inspect_err(|error| self.fail(error));
-        self.wal().end_commit(result.is_ok().then_some(journal));
+        let mut wal = self.wal().begin_commit()?;
+        let result = work(&mut wal).inspect_err(|error| self.record_fatal_error(error));
+        self.wal().end_commit(result.is_ok().then_some(wal));
         result
     }
 
     /// Writes `batch` to the WAL, or checkpoints it if it does not fit. Returns whether it is durable, in which case
     /// all earlier batches are too.
-    fn write(&self, journal: &mut Journal, batch: Batch) -> Result<bool, EngineError> {
+    fn write(&self, wal: &mut WalFile, batch: Batch) -> Result<bool, EngineError> {
         let must_sync = batch.must_sync();
         planted!(SkipSync, let must_sync = false);
-        let fits = self.fits(journal, &batch);
+        let fits = self.fits_in_segment(wal, &batch);
         let (changes, hints) = batch.into_changes();
         planted!(ReuseSegment if !fits && self.must_flush(), let fits = {
-            let rows = self.memtable().rows_of(&changes);
-            let fits = record::length(&changes) <= journal.limit() && rows <= self.0.sizes.segment_rows;
+            let rows = self.memtable().weighted_rows_of(&changes);
+            let fits = record::encoded_len(&changes) <= wal.segment_limit() && rows <= self.0.sizes.segment_rows;
             if fits {
-                journal.switch_segment().map_err(EngineError::disk)?;
+                wal.switch_segment().map_err(EngineError::disk)?;
             }
             fits
         });
         if !fits {
             let is_other_free = !self.must_flush();
-            let is_too_long = record::length(&changes) > journal.limit();
-            if !is_other_free || is_too_long || self.memtable().rows_of(&changes) > self.0.sizes.segment_rows {
+            let is_too_long = record::encoded_len(&changes) > wal.segment_limit();
+            if !is_other_free || is_too_long || self.memtable().weighted_rows_of(&changes) > self.0.sizes.segment_rows {
                 probe!(Engine, !is_other_free, "a commit overtakes a flush, since both segments are full");
                 probe!(Engine, is_too_long, "a batch is longer than a segment of the journal");
-                self.checkpoint(journal, [&changes], Occasion::Commit)?;
-                self.0.writes_through.fetch_add(1, Ordering::Relaxed);
+                self.checkpoint(wal, [&changes], CheckpointReason::Commit)?;
+                self.0.forced_checkpoints.fetch_add(1, Ordering::Relaxed);
                 return Ok(true);
             }
-            journal.switch_segment().map_err(EngineError::disk)?;
-            self.memtable().freeze(journal.mark());
+            wal.switch_segment().map_err(EngineError::disk)?;
+            self.memtable().freeze(wal.last_position());
         }
         let references = self.memtable().references(hints, &changes);
-        journal.append(&changes, &references);
-        journal.write(must_sync).map_err(EngineError::disk)?;
+        wal.append(&changes, &references);
+        wal.write(must_sync).map_err(EngineError::disk)?;
         probe!(Engine, self.must_flush(), "a batch is committed beside a flush");
         self.memtable().add(changes);
         Ok(must_sync)
@@ -157,17 +159,17 @@ impl Engine {
     /// Durably writes the whole memtable and the `later` layers to the data files in one step, and resets the WAL.
     pub(super) fn checkpoint<'a>(
         &self,
-        journal: &mut Journal,
+        wal: &mut WalFile,
         later: impl IntoIterator<Item = &'a Layer>,
-        occasion: Occasion,
+        occasion: CheckpointReason,
     ) -> Result<(), EngineError> {
         let mut tree = self.tree();
-        let (layers, mark) = (self.memtable().layers(), journal.next_mark());
+        let (layers, mark) = (self.memtable().layers(), wal.checkpoint_position());
         let layers = layers.iter().map(|layer| &**layer).chain(later.into_iter().map(|layer| -> &Layer { layer }));
         // Record the error before unlocking the tree. Otherwise a flush could continue on a tree in a failed state.
-        tree.checkpoint(layers, mark, occasion).inspect_err(|error| self.fail(error))?;
-        journal.begin(mark).map_err(EngineError::disk).inspect_err(|error| self.fail(error))?;
+        tree.checkpoint(layers, mark, occasion).inspect_err(|error| self.record_fatal_error(error))?;
+        wal.reset(mark).map_err(EngineError::disk).inspect_err(|error| self.record_fatal_error(error))?;
         *self.memtable() = Memtable::new(tree.tables().clone());
-        tree.release().inspect_err(|error| self.fail(error))
+        tree.release().inspect_err(|error| self.record_fatal_error(error))
     }
 }

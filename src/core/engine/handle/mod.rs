@@ -25,22 +25,22 @@ use std::{
 use redb::ReadableDatabase as _;
 
 use super::{
-    EngineError, FORMAT_VERSION, PLAIN_FORMAT, Sizes, View,
-    health::Health,
+    EngineError, EngineOptions, FORMAT_VERSION, PLAIN_FORMAT, View,
+    health::DiskHealth,
     memtable::{Memtable, layers},
     numbers::BatchNumber,
     old_layout,
-    repair::scrub::Remedies,
+    repair::scrub::ScrubRepairs,
     tree::{
-        Occasion, Tree, backend,
-        files::{aside, beside, folder_of, make, reattach},
-        format::format_in,
-        mark::{initialise, mark},
+        CheckpointReason, Tree, backend,
+        files::{create_atomically, open_database, parent_dir, temp_path, wal_path},
+        format::read_format,
+        wal_position::{initialise, read_wal_position},
     },
     wal::{
-        Wal,
-        journal::{Found, Journal, Mark},
-        record::{self, first_batch},
+        WalState,
+        file::{RecoveredSegment, WalFile, WalPosition},
+        record::{self, start_marker},
     },
 };
 use crate::{
@@ -51,7 +51,7 @@ use crate::{
 
 /// Startup resumes an interrupted flush only if the active WAL segment is less full than this fraction. Otherwise
 /// commits would soon block on that flush, with the watchdog running.
-const SHARE_MAX: f64 = 0.75;
+const RESUME_FILL_MAX: f64 = 0.75;
 
 /// A handle to an open storage engine: a data file of ordered tables, and its WAL. Cheap to clone.
 #[derive(Clone)]
@@ -60,24 +60,24 @@ pub struct Engine(Arc<Inner>);
 /// The state shared by all clones of an [`Engine`]. Locks must be acquired in field order.
 struct Inner {
     /// Held while the WAL file is being written.
-    writing: Mutex<()>,
+    wal_write_lock: Mutex<()>,
     /// The flushed state. This lock is held across disk I/O, during a step of a flush or other work on the files.
     tree: Mutex<Tree>,
     /// The WAL. This lock and that of `memtable` are held only briefly, so a turn can take them without stalling.
-    wal: Mutex<Wal>,
+    wal: Mutex<WalState>,
     memtable: Mutex<Memtable>,
-    health: Arc<Health>,
-    remedies: Remedies,
+    health: Arc<DiskHealth>,
+    scrub_repairs: ScrubRepairs,
     /// The configured sizes, with `segment_bytes` capped at the actual segment size of the WAL file.
-    sizes: Sizes,
+    sizes: EngineOptions,
     /// The number of the last batch that existed when the engine was opened.
-    found: BatchNumber,
+    last_batch_at_open: BatchNumber,
     /// The number of the last batch that is durable.
-    durable: Arc<AtomicU64>,
+    durable_batch: Arc<AtomicU64>,
     /// The number of commits that bypassed the WAL and were written as checkpoints.
-    writes_through: AtomicU64,
+    forced_checkpoints: AtomicU64,
     /// The lock on the data directory. It must be the last field, because redb still writes when it is dropped.
-    lock: Option<SharedLock>,
+    data_dir_lock: Option<SharedLock>,
 }
 
 fn lock<T>(part: &Mutex<T>) -> MutexGuard<'_, T> {
@@ -87,89 +87,97 @@ fn lock<T>(part: &Mutex<T>) -> MutexGuard<'_, T> {
 impl Engine {
     /// Opens the data file at `path` with the default sizes, creating it if necessary.
     pub fn open<D: Disk>(disk: &D, path: &Path) -> Result<Engine, EngineError> {
-        Self::open_with(disk, path, &Sizes::default())
+        Self::open_with(disk, path, &EngineOptions::default())
     }
 
     /// Opens the data file at `path` with the given `sizes`, creating it if necessary.
-    pub fn open_with<D: Disk>(disk: &D, path: &Path, sizes: &Sizes) -> Result<Engine, EngineError> {
-        let health = Arc::<Health>::default();
+    pub fn open_with<D: Disk>(disk: &D, path: &Path, sizes: &EngineOptions) -> Result<Engine, EngineError> {
+        let health = Arc::<DiskHealth>::default();
         // Prefer the first recorded disk error: redb may swallow it and report only a consequence.
         Self::open_files(disk, path, sizes, health.clone()).map_err(|error| match (error, health.error()) {
-            (EngineError::Disk(_), Some(first @ EngineError::BadFile(..)))
-            | (_, Some(first @ EngineError::BadFile(ReadFault::Unreadable, _))) => {
-                first.clone().reworded(|why| format!("{} cannot be opened: {why}", path.display()))
+            (EngineError::Disk(_), Some(first @ EngineError::CorruptFile(..)))
+            | (_, Some(first @ EngineError::CorruptFile(ReadFault::Unreadable, _))) => {
+                first.clone().map_message(|why| format!("{} cannot be opened: {why}", path.display()))
             }
             (error, _) => error,
         })
     }
 
-    fn open_files<D: Disk>(disk: &D, path: &Path, sizes: &Sizes, health: Arc<Health>) -> Result<Engine, EngineError> {
+    fn open_files<D: Disk>(
+        disk: &D,
+        path: &Path,
+        sizes: &EngineOptions,
+        health: Arc<DiskHealth>,
+    ) -> Result<Engine, EngineError> {
         prepare_files(disk, path, sizes.segment_bytes)?;
         let file = disk.open(path).map_err(EngineError::disk)?;
         if backend::has_older_layout(&file).map_err(EngineError::disk)? {
-            return Err(EngineError::Format { path: path.to_owned(), found: old_layout::format_of(file, path)? });
+            return Err(EngineError::UnsupportedFormat {
+                path: path.to_owned(),
+                found: old_layout::format_of(file, path)?,
+            });
         }
         // Add the path to the message: disk errors include it, but redb's errors do not.
-        let database = reattach(file, sizes.file_cache_bytes(), health.clone())
-            .map_err(|error| error.reworded(|why| format!("{} cannot be opened: {why}", path.display())))?;
+        let database = open_database(file, sizes.file_cache_bytes(), health.clone())
+            .map_err(|error| error.map_message(|why| format!("{} cannot be opened: {why}", path.display())))?;
         let read = database.begin_read().map_err(EngineError::disk)?;
-        let format = format_in(&read)?;
+        let format = read_format(&read)?;
         if !(PLAIN_FORMAT..=FORMAT_VERSION).contains(&format) {
-            return Err(EngineError::Format { path: path.to_owned(), found: format });
+            return Err(EngineError::UnsupportedFormat { path: path.to_owned(), found: format });
         }
-        let (mut journal, batches) = Journal::open(disk, &beside(path), mark(&read)?)?;
+        let (mut wal, batches) = WalFile::open(disk, &wal_path(path), read_wal_position(&read)?)?;
         drop(read);
-        journal.limit_segments(sizes.segment_bytes);
-        let sizes = Sizes { segment_bytes: journal.limit(), ..*sizes };
-        let mut tree = Tree::plain(database, sizes, health.clone())?;
+        wal.limit_segments(sizes.segment_bytes);
+        let sizes = EngineOptions { segment_bytes: wal.segment_limit(), ..*sizes };
+        let mut tree = Tree::open_plain(database, sizes, health.clone())?;
         if format > PLAIN_FORMAT {
-            tree.open_values(disk, path)?;
+            tree.open_value_log(disk, path)?;
         }
         let engine = Engine(Arc::new(Inner {
-            writing: Mutex::default(),
+            wal_write_lock: Mutex::default(),
             memtable: Mutex::new(Memtable::new(tree.tables().clone())),
             tree: Mutex::new(tree),
-            wal: Mutex::new(Wal::Committing),
+            wal: Mutex::new(WalState::Committing),
             health,
-            remedies: Remedies::default(),
+            scrub_repairs: ScrubRepairs::default(),
             sizes,
-            found: journal.mark().number,
-            durable: Arc::default(),
-            writes_through: AtomicU64::new(0),
-            lock: None,
+            last_batch_at_open: wal.last_position().number,
+            durable_batch: Arc::default(),
+            forced_checkpoints: AtomicU64::new(0),
+            data_dir_lock: None,
         }));
-        engine.recover(&mut journal, batches)?;
-        engine.set_durable(journal.mark().number);
-        engine.wal().end_commit(Some(journal));
+        engine.recover(&mut wal, batches)?;
+        engine.set_durable(wal.last_position().number);
+        engine.wal().end_commit(Some(wal));
         Ok(engine)
     }
 
     /// Replays the batches `found` in the WAL, and makes them durable.
-    fn recover(&self, journal: &mut Journal, found: Vec<Found>) -> Result<(), EngineError> {
+    fn recover(&self, wal: &mut WalFile, found: Vec<RecoveredSegment>) -> Result<(), EngineError> {
         let sizes = &self.0.sizes;
-        if !may_resume(journal, &found, sizes, self.has_value_log()) {
-            let tree_rows_max = if sizes.must_checkpoint { sizes.segment_rows } else { usize::MAX };
-            self.checkpoint(journal, found.iter().map(|found| &found.rows), Occasion::Start { tree_rows_max })?;
+        if !may_resume(wal, &found, sizes, self.has_value_log()) {
+            let tree_rows_max = if sizes.checkpoint_on_open { sizes.segment_rows } else { usize::MAX };
+            self.checkpoint(wal, found.iter().map(|found| &found.rows), CheckpointReason::Startup { tree_rows_max })?;
             // The view from before the checkpoint kept the replaced pages in use. One more redb commit frees them.
-            return if sizes.must_checkpoint { self.count_start().map(drop) } else { Ok(()) };
+            return if sizes.checkpoint_on_open { self.increment_start_count().map(drop) } else { Ok(()) };
         }
-        journal.resume(&found, &first_batch(self.count_start()?)).map_err(EngineError::disk)?;
+        wal.resume(&found, &start_marker(self.increment_start_count()?)).map_err(EngineError::disk)?;
         let mut memtable = self.memtable();
         let mut segments = found.into_iter().peekable();
-        while let Some(Found { rows, mark, .. }) = segments.next() {
+        while let Some(RecoveredSegment { rows, wal_position, .. }) = segments.next() {
             memtable.add(rows);
             if segments.peek().is_some() {
                 probe!(Engine, "a start goes on with an interrupted flush");
-                planted!(ResumeWithLastMark, let mark = journal.mark());
-                memtable.freeze(mark);
+                planted!(ResumeWithLastMark, let wal_position = wal.last_position());
+                memtable.freeze(wal_position);
             }
         }
         Ok(())
     }
 
-    fn count_start(&self) -> Result<u64, EngineError> {
+    fn increment_start_count(&self) -> Result<u64, EngineError> {
         let mut tree = self.tree();
-        let start = tree.count_start()?;
+        let start = tree.increment_start_count()?;
         self.publish(&tree);
         Ok(start)
     }
@@ -177,27 +185,27 @@ impl Engine {
     /// Makes a newly opened engine hold `lock` until its files are closed. This is needed because a commit or flush on
     /// another thread may outlive the node that started it.
     pub fn with_lock(mut self, lock: SharedLock) -> Engine {
-        Arc::get_mut(&mut self.0).expect("it was opened just now").lock = Some(lock);
+        Arc::get_mut(&mut self.0).expect("it was opened just now").data_dir_lock = Some(lock);
         self
     }
 
     /// Returns the number of the last batch that existed when the engine was opened. Batch numbers are consecutive.
-    pub fn found(&self) -> u64 {
-        self.0.found.0
+    pub fn last_batch_at_open(&self) -> u64 {
+        self.0.last_batch_at_open.0
     }
 
     /// Returns a shared counter that holds the number of the last durable batch. It advances with each sync.
-    pub fn durable(&self) -> Arc<AtomicU64> {
-        self.0.durable.clone()
+    pub fn durable_batch_counter(&self) -> Arc<AtomicU64> {
+        self.0.durable_batch.clone()
     }
 
     /// Returns the number of the last durable batch.
     pub fn last_durable(&self) -> u64 {
-        self.0.durable.load(Ordering::Acquire)
+        self.0.durable_batch.load(Ordering::Acquire)
     }
 
     fn set_durable(&self, batch: BatchNumber) {
-        let before = self.0.durable.swap(batch.0, Ordering::Release);
+        let before = self.0.durable_batch.swap(batch.0, Ordering::Release);
         assert!(before <= batch.0, "batch {before} was durable, and now {batch:?} is the last");
     }
 
@@ -208,8 +216,8 @@ impl Engine {
 
     /// Returns how many commits since the engine was opened did not fit in the WAL, and so wrote the whole memtable to
     /// redb synchronously.
-    pub fn writes_through(&self) -> u64 {
-        self.0.writes_through.load(Ordering::Relaxed)
+    pub fn forced_checkpoints(&self) -> u64 {
+        self.0.forced_checkpoints.load(Ordering::Relaxed)
     }
 
     /// Returns a view of the latest committed state.
@@ -219,7 +227,7 @@ impl Engine {
 
     /// Returns whether the file keeps its long values in a value log. A file with the plain layout does not.
     pub fn has_value_log(&self) -> bool {
-        self.memtable().tables().values.is_some()
+        self.memtable().tables().value_log.is_some()
     }
 
     /// Fails with the first disk error, if there was one. After such an error, all commits fail.
@@ -228,15 +236,15 @@ impl Engine {
     }
 
     /// Records a fatal error. All later commits and flushes fail.
-    fn fail(&self, error: &EngineError) {
-        self.0.health.keep(error.clone());
+    fn record_fatal_error(&self, error: &EngineError) {
+        self.0.health.record_error(error.clone());
     }
 
     fn tree(&self) -> MutexGuard<'_, Tree> {
         lock(&self.0.tree)
     }
 
-    fn wal(&self) -> MutexGuard<'_, Wal> {
+    fn wal(&self) -> MutexGuard<'_, WalState> {
         lock(&self.0.wal)
     }
 
@@ -246,43 +254,48 @@ impl Engine {
 
     /// Makes new views use the current state of `tree`, which must contain the same rows as the previous state.
     fn publish(&self, tree: &Tree) {
-        self.memtable().flushed(tree.tables().clone(), false);
+        self.memtable().install_flushed(tree.tables().clone(), false);
     }
 }
 
 /// Creates the files of an engine at `path`, or cleans up after its previous run.
 fn prepare_files<D: Disk>(disk: &D, path: &Path, segment_bytes: usize) -> Result<(), EngineError> {
-    let names = disk.list(folder_of(path)).map_err(EngineError::disk)?;
+    let names = disk.list(parent_dir(path)).map_err(EngineError::disk)?;
     let is_there = |path: &Path| path.file_name().is_some_and(|name| names.iter().any(|other| *name == **other));
     if !is_there(path) {
-        if is_there(&beside(path)) && Journal::was_used(disk, &beside(path))? {
+        if is_there(&wal_path(path)) && WalFile::was_used(disk, &wal_path(path))? {
             let why = "it is missing; the journal beside it has the latest commits";
             return Err(EngineError::Disk(format!("{}: {why}", path.display())));
         }
         // Create the WAL first, so that a redb file never exists without one.
-        Journal::create(disk, &beside(path), segment_bytes)?;
-        return make(disk, path, |transaction| initialise(transaction, Mark::FIRST));
+        WalFile::create(disk, &wal_path(path), segment_bytes)?;
+        return create_atomically(disk, path, |transaction| initialise(transaction, WalPosition::FIRST));
     }
-    if is_there(&aside(path)) {
+    if is_there(&temp_path(path)) {
         // Remove the incomplete copy that a power failure or a kill left behind.
-        disk.remove(&aside(path)).map_err(EngineError::disk)?;
+        disk.remove(&temp_path(path)).map_err(EngineError::disk)?;
     }
     // A rewrite may have been interrupted between its rename and the directory sync. Without this sync, a power failure
     // could bring back the old data file next to the newer WAL.
-    disk.sync_dir(folder_of(path)).map_err(EngineError::disk)
+    disk.sync_dir(parent_dir(path)).map_err(EngineError::disk)
 }
 
 /// Returns whether the recovered batches may stay in the WAL and be flushed later. If not, a checkpoint writes them to
 /// redb immediately.
-fn may_resume(journal: &Journal, found: &[Found], sizes: &Sizes, has_value_log: bool) -> bool {
+fn may_resume(wal: &WalFile, found: &[RecoveredSegment], sizes: &EngineOptions, has_value_log: bool) -> bool {
     let keys_per_row = layers::keys_per_row(has_value_log);
-    let share = |found: &Found| layers::rows(&found.rows, keys_per_row) as f64 / sizes.segment_rows as f64;
+    let share =
+        |found: &RecoveredSegment| layers::weighted_rows(&found.rows, keys_per_row) as f64 / sizes.segment_rows as f64;
     // The segment limits may have been lowered since these batches were written.
-    let fits = |found: &Found| share(found) <= 1.0 && record::length(&found.rows) <= journal.limit();
+    let fits =
+        |found: &RecoveredSegment| share(found) <= 1.0 && record::encoded_len(&found.rows) <= wal.segment_limit();
     let has_time = match found {
         [] => return false,
         [_] => true,
-        [.., last] => share(last).max(journal.share_used()) < SHARE_MAX,
+        [.., last] => share(last).max(wal.segment_fill()) < RESUME_FILL_MAX,
     };
-    has_time && !sizes.must_checkpoint && found.iter().all(fits) && journal.has_space(record::length(&first_batch(0)))
+    has_time
+        && !sizes.checkpoint_on_open
+        && found.iter().all(fits)
+        && wal.has_space(record::encoded_len(&start_marker(0)))
 }

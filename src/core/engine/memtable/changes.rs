@@ -2,7 +2,7 @@
 //! incur a cache miss at each level. So rows are kept in a hash map, and are sorted only when a scan needs them.
 //!
 //! Invariant: the index of a row depends only on the sequence of calls, never on a hash, so simulations are
-//! deterministic (test `scans_between_changes_find_what_a_tree_has`).
+//! deterministic (test `interleaved_scans_and_changes_match_a_btree_map`).
 
 use std::{collections::BTreeSet, ops::Bound, sync::OnceLock};
 
@@ -13,19 +13,22 @@ use indexmap::{IndexMap, map::Entry};
 use crate::engine::key::Key;
 
 /// The initial capacity in rows. Most batches change fewer.
-const FIRST_ROWS: usize = 28;
+const INITIAL_CAPACITY: usize = 28;
 
 /// The last change to each row of one table. A change of `None` is a deletion.
 #[derive(Debug)]
 pub struct Changes {
     rows: IndexMap<Key, Option<Bytes>, RandomState>,
     /// All keys in sorted order. Built by the first scan, and kept up to date from then on.
-    order: OnceLock<BTreeSet<Key>>,
+    sorted_keys: OnceLock<BTreeSet<Key>>,
 }
 
 impl Default for Changes {
     fn default() -> Changes {
-        Changes { rows: IndexMap::with_capacity_and_hasher(FIRST_ROWS, RandomState::default()), order: OnceLock::new() }
+        Changes {
+            rows: IndexMap::with_capacity_and_hasher(INITIAL_CAPACITY, RandomState::default()),
+            sorted_keys: OnceLock::new(),
+        }
     }
 }
 
@@ -40,8 +43,8 @@ impl Changes {
     }
 
     /// Returns the row at this index in the order of [`Self::iter`].
-    pub fn at(&self, place: usize) -> Option<(&Key, &Option<Bytes>)> {
-        self.rows.get_index(place)
+    pub fn get_index(&self, index: usize) -> Option<(&Key, &Option<Bytes>)> {
+        self.rows.get_index(index)
     }
 
     /// Inserts a change, and returns the index of the row and the change that it replaces. An existing row keeps its
@@ -50,7 +53,7 @@ impl Changes {
         match self.rows.entry(key) {
             Entry::Occupied(mut known) => (known.index(), Some(known.insert(change))),
             Entry::Vacant(new) => {
-                if let Some(order) = self.order.get_mut() {
+                if let Some(order) = self.sorted_keys.get_mut() {
                     order.insert(new.key().clone());
                 }
                 (new.insert_entry(change).index(), None)
@@ -60,10 +63,10 @@ impl Changes {
 
     /// Restores the `earlier` change of the row at an index. If there is none, the row is removed and the last row
     /// moves to its index.
-    pub fn restore(&mut self, place: usize, earlier: Option<Option<Bytes>>) {
+    pub fn restore(&mut self, index: usize, earlier: Option<Option<Bytes>>) {
         if let Some(earlier) = earlier {
-            self.rows[place] = earlier;
-        } else if let Some(((key, _), order)) = self.rows.swap_remove_index(place).zip(self.order.get_mut()) {
+            self.rows[index] = earlier;
+        } else if let Some(((key, _), order)) = self.rows.swap_remove_index(index).zip(self.sorted_keys.get_mut()) {
             order.remove(&key);
         }
     }
@@ -78,7 +81,7 @@ impl Changes {
         &'a self,
         bounds: (Bound<&[u8]>, Bound<&[u8]>),
     ) -> impl DoubleEndedIterator<Item = (&'a Key, &'a Option<Bytes>)> + use<'a> {
-        let order = self.order.get_or_init(|| self.rows.keys().cloned().collect());
+        let order = self.sorted_keys.get_or_init(|| self.rows.keys().cloned().collect());
         order.range::<[u8], _>(bounds).map(|key| (key, &self.rows[key]))
     }
 }
@@ -91,7 +94,7 @@ impl PartialEq for Changes {
 
 impl FromIterator<(Key, Option<Bytes>)> for Changes {
     fn from_iter<I: IntoIterator<Item = (Key, Option<Bytes>)>>(rows: I) -> Changes {
-        Changes { rows: rows.into_iter().collect(), order: OnceLock::new() }
+        Changes { rows: rows.into_iter().collect(), sorted_keys: OnceLock::new() }
     }
 }
 
@@ -114,7 +117,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn scans_between_changes_find_what_a_tree_has(steps in vec((0..4u8, 0..30u8, any::<Option<u8>>()), 0..200)) {
+        fn interleaved_scans_and_changes_match_a_btree_map(steps in vec((0..4u8, 0..30u8, any::<Option<u8>>()), 0..200)) {
             let (mut changes, mut twin, mut tree) = (Changes::default(), Changes::default(), BTreeMap::new());
             for (step, number, change) in steps {
                 let (key, change) = (Key::new(&vec![number % 3; number.into()]), change.map(|byte| vec![byte].into()));
@@ -124,10 +127,10 @@ mod tests {
                 }
                 let earlier = tree.insert(key.clone(), change.clone());
                 for changes in [&mut changes, &mut twin] {
-                    let (place, replaced) = changes.insert(key.clone(), change.clone());
+                    let (index, replaced) = changes.insert(key.clone(), change.clone());
                     prop_assert_eq!(&replaced, &earlier);
                     if step == 1 {
-                        changes.restore(place, None);
+                        changes.restore(index, None);
                         tree.remove(&key);
                     }
                 }

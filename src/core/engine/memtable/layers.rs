@@ -8,20 +8,20 @@ use bytes::Bytes;
 use crate::{
     engine::{
         EngineError, Table,
-        key::{Key, end_of},
+        key::{Key, end_bound},
         memtable::changes::Changes,
-        tree::{flushed::Tables, rows::Row},
-        wal::record::{AllChanges, row_bytes},
+        tree::{flushed::FlushedTables, rows::Row},
+        wal::record::{BatchChanges, row_bytes},
     },
     planted,
     types::Order,
 };
 
 /// The merged changes of consecutive batches, with only the last change of each row.
-pub type Layer = AllChanges;
+pub type Layer = BatchChanges;
 
 /// Adds `changes` to `layer`, replacing earlier changes to the same rows.
-pub fn add(layer: &mut Layer, changes: AllChanges) {
+pub fn add(layer: &mut Layer, changes: BatchChanges) {
     for (table, changes) in changes {
         match layer.get_mut(&table) {
             Some(rows) => changes.into_iter().for_each(|(key, change)| drop(rows.insert(key, change))),
@@ -33,13 +33,13 @@ pub fn add(layer: &mut Layer, changes: AllChanges) {
 /// Merges `changes` into a layer that no flush has started to write, and returns the size in bytes of the changes that
 /// this eliminates. Unlike in [`add`], inserting a new row and then deleting it cancel out, so most raft entries cost a
 /// flush nothing.
-pub fn join(layer: &mut Layer, changes: AllChanges) -> usize {
+pub fn merge(layer: &mut Layer, changes: BatchChanges) -> usize {
     let mut gone = 0;
     for (table, changes) in changes {
         let rows = layer.entry(table).or_default();
         for (key, value) in changes {
             let (place, replaced) = rows.insert(key, value);
-            let (key, value) = rows.at(place).expect("inserted just now");
+            let (key, value) = rows.get_index(place).expect("inserted just now");
             gone += replaced.as_ref().map_or(0, |replaced| row_bytes(key, replaced));
             let cancels_out = value.is_none() && key.is_new;
             planted!(ForgetRemoval if replaced.is_some(), let cancels_out = value.is_none());
@@ -54,7 +54,7 @@ pub fn join(layer: &mut Layer, changes: AllChanges) -> usize {
 
 /// Clears the `is_new` flag of every key in a layer recovered from the WAL. An interrupted flush may already have
 /// written some of its rows, so later deletions must reach redb.
-pub fn aged(layer: Layer) -> Layer {
+pub fn clear_new_flags(layer: Layer) -> Layer {
     let age = |(mut key, value): (Key, _)| {
         planted!(NewAfterStart, return (key, value));
         key.is_new = false;
@@ -64,7 +64,7 @@ pub fn aged(layer: Layer) -> Layer {
 }
 
 /// Returns the last change of each row in `layers`, sorted by table and key. `layers` must be ordered oldest first.
-pub fn sorted<'a>(layers: impl IntoIterator<Item = &'a Layer>) -> Vec<Row> {
+pub fn sorted_rows<'a>(layers: impl IntoIterator<Item = &'a Layer>) -> Vec<Row> {
     let mut rows = Vec::new();
     for (table, changes) in layers.into_iter().flatten() {
         rows.extend(changes.iter().map(|(key, change)| (*table, key, change)));
@@ -90,7 +90,7 @@ pub fn keys_per_row(are_deferred: bool) -> usize {
 /// Returns a weighted count of the rows that a layer changes, as an estimate of the pages that its flush writes. The
 /// short rows of raft groups share pages, and so do appended and truncated log entries, so they weigh less. Every
 /// `keys_per_row` user keys count as one, because a flush that is short of space leaves the rest in its sorted run.
-pub fn rows(layer: &Layer, keys_per_row: usize) -> usize {
+pub fn weighted_rows(layer: &Layer, keys_per_row: usize) -> usize {
     let per_page = |table: &Table| match table {
         Table::Hard | Table::Group => 4,
         Table::Log => 2,
@@ -101,7 +101,7 @@ pub fn rows(layer: &Layer, keys_per_row: usize) -> usize {
 }
 
 /// Returns the number of deletions from `table` in these layers.
-pub fn removals(layers: &[Arc<Layer>], table: Table) -> usize {
+pub fn count_deletions(layers: &[Arc<Layer>], table: Table) -> usize {
     let changes = layers.iter().filter_map(|layer| layer.get(&table)).flat_map(Changes::iter);
     changes.filter(|(_, change)| change.is_none()).count()
 }
@@ -122,12 +122,12 @@ struct Cursor {
     /// Changes that were fetched but not yet returned. The range `from..to` already excludes them.
     fetched: VecDeque<(Vec<u8>, Option<Bytes>)>,
     /// The number of changes to fetch in the next range lookup.
-    next_rows: usize,
+    next_fetch_rows: usize,
 }
 
 /// Maximum number of changes that a cursor fetches per range lookup. A lookup costs as much as reading several rows, so
 /// each one fetches twice as many as the last, up to this limit.
-const FETCHED_MAX: usize = 32;
+const FETCH_ROWS_MAX: usize = 32;
 
 impl Iterator for Cursor {
     type Item = (Vec<u8>, Option<Bytes>);
@@ -136,14 +136,14 @@ impl Iterator for Cursor {
         if self.fetched.is_empty() {
             let rows: &Changes = self.layer.get(&self.table)?;
             let mut rows = rows.range((self.from.as_ref().map(|key| &key[..]), self.to.as_ref().map(|key| &key[..])));
-            let rows = std::iter::from_fn(|| self.order.next(&mut rows)).take(self.next_rows);
+            let rows = std::iter::from_fn(|| self.order.next(&mut rows)).take(self.next_fetch_rows);
             self.fetched.extend(rows.map(|(key, value)| (key.to_vec(), value.clone())));
             let last = self.fetched.back()?.0.clone();
             match self.order {
                 Order::Ascending => self.from = Bound::Excluded(last),
                 Order::Descending => self.to = Bound::Excluded(last),
             }
-            self.next_rows = FETCHED_MAX.min(2 * self.next_rows);
+            self.next_fetch_rows = FETCH_ROWS_MAX.min(2 * self.next_fetch_rows);
         }
         self.fetched.pop_front()
     }
@@ -153,23 +153,23 @@ impl Iterator for Cursor {
 pub fn key_of<T>(row: &Result<(Vec<u8>, T), EngineError>) -> Option<&[u8]> {
     match row {
         Ok((key, _)) => Some(key),
-        Err(EngineError::DamagedValue(key)) => Some(key),
+        Err(EngineError::CorruptValue(key)) => Some(key),
         Err(_) => None,
     }
 }
 
 /// An iterator that merges the memtable layers with the flushed rows below them.
-pub struct Merged<I: Iterator> {
+pub struct MergedScan<I: Iterator> {
     /// One cursor per layer, newest layer first.
     layers: Vec<Peekable<Cursor>>,
-    below: Peekable<I>,
+    flushed: Peekable<I>,
     order: Order,
-    tables: Arc<Tables>,
+    tables: Arc<FlushedTables>,
 }
 
-impl<T: From<Bytes>, I: Iterator<Item = Result<(Vec<u8>, T), EngineError>>> Merged<I> {
+impl<T: From<Bytes>, I: Iterator<Item = Result<(Vec<u8>, T), EngineError>>> MergedScan<I> {
     pub fn new(
-        tables: Arc<Tables>,
+        tables: Arc<FlushedTables>,
         layers: &[Arc<Layer>],
         table: Table,
         (start, end): (&[u8], &[u8]),
@@ -178,11 +178,12 @@ impl<T: From<Bytes>, I: Iterator<Item = Result<(Vec<u8>, T), EngineError>>> Merg
     ) -> Self {
         let cursor = |layer: &Arc<Layer>| {
             let from = Bound::Included(start.to_vec());
-            let to = end_of(end).map(<[u8]>::to_vec);
-            Cursor { layer: layer.clone(), table, from, to, order, fetched: VecDeque::new(), next_rows: 1 }.peekable()
+            let to = end_bound(end).map(<[u8]>::to_vec);
+            Cursor { layer: layer.clone(), table, from, to, order, fetched: VecDeque::new(), next_fetch_rows: 1 }
+                .peekable()
         };
         let with_rows = layers.iter().rev().filter(|layer| layer.contains_key(&table));
-        Merged { layers: with_rows.map(cursor).collect(), below: below.peekable(), order, tables }
+        MergedScan { layers: with_rows.map(cursor).collect(), flushed: below.peekable(), order, tables }
     }
 
     /// Returns the next change from the layers, and skips older changes to the same row.
@@ -199,27 +200,27 @@ impl<T: From<Bytes>, I: Iterator<Item = Result<(Vec<u8>, T), EngineError>>> Merg
 
     /// Returns whether the next flushed row precedes all remaining changes in the layers. A disk error always comes
     /// first.
-    fn is_below_next(&mut self) -> bool {
-        let Some(below) = self.below.peek() else { return false };
+    fn is_flushed_row_next(&mut self) -> bool {
+        let Some(below) = self.flushed.peek() else { return false };
         let Some(below) = key_of(below) else { return true };
         self.layers.iter_mut().all(|layer| layer.peek().is_none_or(|(key, _)| self.order.compare(below, key).is_lt()))
     }
 }
 
-impl<T: From<Bytes>, I: Iterator<Item = Result<(Vec<u8>, T), EngineError>>> Iterator for Merged<I> {
+impl<T: From<Bytes>, I: Iterator<Item = Result<(Vec<u8>, T), EngineError>>> Iterator for MergedScan<I> {
     type Item = Result<(Vec<u8>, T), EngineError>;
 
     fn next(&mut self) -> Option<Self::Item> {
         loop {
-            if self.is_below_next() {
-                return self.below.next();
+            if self.is_flushed_row_next() {
+                return self.flushed.next();
             }
             let (key, value) = self.next_change()?;
-            self.below.next_if(|row| key_of(row) == Some(&key));
+            self.flushed.next_if(|row| key_of(row) == Some(&key));
             if let Some(value) = value {
                 return Some(Ok((key, value.into())));
             }
-            self.tables.count_passed_removal();
+            self.tables.record_skipped_deletion();
         }
     }
 }

@@ -10,10 +10,10 @@ use crate::{
         Table, View,
         gaps::Gaps,
         memtable::layers::Layer,
-        tree::flushed::Tables,
+        tree::flushed::FlushedTables,
         wal::{
-            journal::Mark,
-            record::AllChanges,
+            file::WalPosition,
+            record::BatchChanges,
             references::{self, References},
         },
     },
@@ -22,28 +22,28 @@ use crate::{
 
 /// The flushed tables, and the layers of unflushed changes on top of them. A view captures both atomically.
 pub struct Memtable {
-    tables: Arc<Tables>,
+    tables: Arc<FlushedTables>,
     /// The unflushed changes, oldest layer first.
     layers: Vec<Arc<Layer>>,
     /// The layers that are waiting for a flush or being flushed, if any.
-    frozen: Option<Frozen>,
+    frozen: Option<FrozenLayers>,
     /// The size in bytes of the changes in the layers that are not frozen.
     bytes: usize,
     /// The multiplier on the number of user keys that a segment may hold, see
-    /// [`growth`](crate::engine::reclaim::growth).
-    growth: usize,
+    /// [`growth_factor`](crate::engine::reclaim::growth).
+    growth_factor: usize,
     gaps: Gaps,
 }
 
 /// Describes the memtable layers of a full WAL segment, which are immutable until they are flushed.
 #[derive(Clone, Copy)]
-struct Frozen {
+struct FrozenLayers {
     /// The number of frozen layers. They are always the oldest ones.
-    layers: usize,
+    layer_count: usize,
     /// The WAL position of the last frozen batch.
-    mark: Mark,
+    wal_position: WalPosition,
     /// The progress of the flush, from 0 to 1.
-    done: f64,
+    flush_progress: f64,
 }
 
 /// A summary of the rows that have not yet reached the B-tree.
@@ -59,17 +59,17 @@ pub struct Backlog {
 
 impl Memtable {
     /// Creates an empty memtable on top of `tables`, which must contain all committed batches.
-    pub fn new(tables: Arc<Tables>) -> Memtable {
-        Memtable { tables, layers: Vec::new(), frozen: None, bytes: 0, growth: 1, gaps: Gaps::default() }
+    pub fn new(tables: Arc<FlushedTables>) -> Memtable {
+        Memtable { tables, layers: Vec::new(), frozen: None, bytes: 0, growth_factor: 1, gaps: Gaps::default() }
     }
 
     pub fn view(&mut self) -> View {
-        self.gaps.adopt(&self.tables, &self.layers);
+        self.gaps.apply_reports(&self.tables, &self.layers);
         View::new(self.tables.clone(), self.layers.clone(), self.gaps.clone())
     }
 
     /// Returns the flushed tables and the layers as a consistent pair.
-    pub fn parts(&self) -> (Arc<Tables>, Vec<Arc<Layer>>) {
+    pub fn tables_and_layers(&self) -> (Arc<FlushedTables>, Vec<Arc<Layer>>) {
         (self.tables(), self.layers())
     }
 
@@ -79,53 +79,56 @@ impl Memtable {
     }
 
     /// Adds the changes of a committed batch.
-    pub fn add(&mut self, changes: AllChanges) {
-        let is_frozen = self.frozen.is_some_and(|frozen| frozen.layers == self.layers.len());
+    pub fn add(&mut self, changes: BatchChanges) {
+        let is_frozen = self.frozen.is_some_and(|frozen| frozen.layer_count == self.layers.len());
         self.bytes += layers::bytes(&changes);
-        self.gaps.follow(&changes);
+        self.gaps.on_commit(&changes);
         match self.layers.last_mut().filter(|_| !is_frozen).and_then(Arc::get_mut) {
-            Some(newest) => self.bytes -= layers::join(newest, changes),
+            Some(newest) => self.bytes -= layers::merge(newest, changes),
             None => self.layers.push(Arc::new(changes)),
         }
-        self.join_layers();
+        self.merge_layers();
     }
 
     /// Merges the newest layers that no view holds any longer, because a read has to search every layer.
-    fn join_layers(&mut self) {
-        let frozen = self.frozen.map_or(0, |frozen| frozen.layers);
+    fn merge_layers(&mut self) {
+        let frozen = self.frozen.map_or(0, |frozen| frozen.layer_count);
         while let [.., older, newer] = &mut self.layers[frozen..]
             && let Some((older, newer)) = Arc::get_mut(older).zip(Arc::get_mut(newer))
         {
-            self.bytes -= layers::join(older, std::mem::take(newer));
+            self.bytes -= layers::merge(older, std::mem::take(newer));
             self.layers.pop();
         }
     }
 
     /// Returns the layers that hold the batches of the active WAL segment.
     fn unfrozen(&self) -> &[Arc<Layer>] {
-        &self.layers[self.frozen.map_or(0, |frozen| frozen.layers)..]
+        &self.layers[self.frozen.map_or(0, |frozen| frozen.layer_count)..]
     }
 
     /// Returns the weighted number of rows in the active WAL segment, which estimates the pages that its flush will
     /// write.
-    pub fn rows(&self) -> usize {
-        self.unfrozen().iter().map(|layer| self.rows_of(layer)).sum()
+    pub fn weighted_rows(&self) -> usize {
+        self.unfrozen().iter().map(|layer| self.weighted_rows_of(layer)).sum()
     }
 
     /// Returns how much `changes` would add to [`Self::rows`].
-    pub fn rows_of(&self, changes: &AllChanges) -> usize {
-        layers::rows(changes, self.growth * layers::keys_per_row(self.tables.values.is_some()))
+    pub fn weighted_rows_of(&self, changes: &BatchChanges) -> usize {
+        layers::weighted_rows(changes, self.growth_factor * layers::keys_per_row(self.tables.value_log.is_some()))
     }
 
     /// Returns the weighted number of rows in the frozen layers, counted as in [`Self::rows`].
     pub fn frozen_rows(&self) -> usize {
-        self.layers[..self.frozen.map_or(0, |frozen| frozen.layers)].iter().map(|layer| self.rows_of(layer)).sum()
+        self.layers[..self.frozen.map_or(0, |frozen| frozen.layer_count)]
+            .iter()
+            .map(|layer| self.weighted_rows_of(layer))
+            .sum()
     }
 
     /// Sets the multiplier on the user keys per segment. It applies only with a value log, where a flush that is short
     /// of space can leave keys in its sorted run.
-    pub fn set_growth(&mut self, growth: usize) {
-        self.growth = if self.tables.values.is_some() { growth } else { 1 };
+    pub fn set_growth_factor(&mut self, growth: usize) {
+        self.growth_factor = if self.tables.value_log.is_some() { growth } else { 1 };
     }
 
     /// Returns the size in bytes of the rows in the active WAL segment. This may exceed their size in the WAL, which
@@ -136,22 +139,22 @@ impl Memtable {
 
     /// Resolves `hints` into WAL references for the next batch. Only raft entries in the active segment can be
     /// referenced.
-    pub fn references(&self, hints: References, changes: &AllChanges) -> References {
+    pub fn references(&self, hints: References, changes: &BatchChanges) -> References {
         let layers = self.unfrozen();
         planted!(QuoteOtherSegment, let layers = &self.layers);
-        references::find(hints, changes, |key| layers::find(layers, Table::Log, key))
+        references::resolve_hints(hints, changes, |key| layers::find(layers, Table::Log, key))
     }
 
-    /// Freezes all current layers for the next flush. `mark` is the WAL position of the last batch, and all batches
+    /// Freezes all current layers for the next flush. `wal_position` is the WAL position of the last batch, and all batches
     /// must be synced.
-    pub fn freeze(&mut self, mark: Mark) {
+    pub fn freeze(&mut self, wal_position: WalPosition) {
         assert!(self.frozen.is_none(), "the last flush is not done");
-        self.frozen = Some(Frozen { layers: self.layers.len(), mark, done: 0.0 });
+        self.frozen = Some(FrozenLayers { layer_count: self.layers.len(), wal_position, flush_progress: 0.0 });
         self.bytes = 0;
     }
 
     pub fn backlog(&self) -> Backlog {
-        let rows = (self.growth * self.rows() + self.tables.deferred.len()) as u64;
+        let rows = (self.growth_factor * self.weighted_rows() + self.tables.deferred.len()) as u64;
         Backlog { rows, bytes: self.bytes, has_frozen: self.is_frozen() }
     }
 
@@ -161,30 +164,31 @@ impl Memtable {
     }
 
     /// Returns the progress of flushing the frozen layers, from 0 to 1, or `None` if there are none.
-    pub fn share_flushed(&self) -> Option<f64> {
-        self.frozen.map(|frozen| frozen.done)
+    pub fn flush_progress(&self) -> Option<f64> {
+        self.frozen.map(|frozen| frozen.flush_progress)
     }
 
-    pub fn set_share_flushed(&mut self, done: f64) {
-        self.frozen.iter_mut().for_each(|frozen| frozen.done = done);
+    pub fn set_flush_progress(&mut self, done: f64) {
+        self.frozen.iter_mut().for_each(|frozen| frozen.flush_progress = done);
     }
 
     /// Returns the frozen layers and the WAL position of their last batch, if there are any.
-    pub fn frozen(&self) -> Option<(Vec<Arc<Layer>>, Mark)> {
-        self.frozen.map(|Frozen { layers, mark, .. }| (self.layers[..layers].to_vec(), mark))
+    pub fn frozen(&self) -> Option<(Vec<Arc<Layer>>, WalPosition)> {
+        self.frozen
+            .map(|FrozenLayers { layer_count, wal_position, .. }| (self.layers[..layer_count].to_vec(), wal_position))
     }
 
     /// Returns the flushed tables.
-    pub fn tables(&self) -> Arc<Tables> {
+    pub fn tables(&self) -> Arc<FlushedTables> {
         self.tables.clone()
     }
 
     /// Installs `tables` as the new flushed state. If `has_frozen` is set, they durably contain all frozen layers,
     /// which are then dropped.
-    pub fn flushed(&mut self, tables: Arc<Tables>, has_frozen: bool) {
+    pub fn install_flushed(&mut self, tables: Arc<FlushedTables>, has_frozen: bool) {
         if has_frozen {
             let frozen = self.frozen.take().expect("a flush has ended");
-            self.layers.drain(..frozen.layers);
+            self.layers.drain(..frozen.layer_count);
         }
         self.tables = tables;
     }
@@ -198,12 +202,12 @@ mod tests {
     use crate::engine::{key::Key, memtable::changes::Changes};
 
     #[test]
-    fn views_that_are_gone_leave_no_layers() {
+    fn layers_are_merged_after_views_are_dropped() {
         let database = redb::Builder::new().create_with_backend(redb::backends::InMemoryBackend::new()).unwrap();
         let tables = database.begin_write().unwrap();
         Table::ALL.iter().for_each(|table| drop(tables.open_table(table.definition()).unwrap()));
         tables.commit().unwrap();
-        let mut memory = Memtable::new(Tables::open(&database, Arc::default(), None).unwrap());
+        let mut memory = Memtable::new(FlushedTables::open(&database, Arc::default(), None).unwrap());
         let put =
             |value: u8| [(Table::Data, Changes::from_iter([(Key::new(b"k"), Some(Bytes::from(vec![value])))]))].into();
         let mut views = Vec::new();

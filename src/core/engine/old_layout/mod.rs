@@ -25,8 +25,8 @@ use super::{
     EngineError, Table, View,
     tree::{
         backend::has_older_layout,
-        files::{aside, make_aside, replace},
-        mark::initialise,
+        files::{create_temp, rename_temp, temp_path},
+        wal_position::initialise,
     },
 };
 use crate::env::Disk;
@@ -38,10 +38,10 @@ pub const FORMAT: u64 = 6;
 const TRANSACTION_BYTES: usize = 64 << 20;
 
 /// Upper bound on the ratio between the size of a file's pages and the size of its rows.
-const PAGE_FACTOR: u64 = 2;
+const FILE_TO_ROW_BYTES_RATIO: u64 = 2;
 
 /// The approximate size in bytes of a new, empty file.
-const EMPTY_BYTES: u64 = 1 << 20;
+const EMPTY_FILE_BYTES: u64 = 1 << 20;
 
 /// An iterator over the rows of a table, in ascending key order.
 pub type Rows<'a> = Box<dyn Iterator<Item = Result<(Vec<u8>, Vec<u8>), EngineError>> + 'a>;
@@ -53,7 +53,7 @@ pub trait Convert {
 }
 
 /// A file in the data directory that may need to be migrated.
-pub struct Part<'a> {
+pub struct FileToMigrate<'a> {
     /// The file's name within the data directory.
     pub name: &'static str,
     /// The converter for the file's rows.
@@ -64,67 +64,67 @@ pub struct Part<'a> {
 
 /// Migrates each file of `parts` that exists in the data directory and has format 6. The caller must hold the
 /// directory's lock. This function blocks, so call it through [`Disk::offload`].
-pub fn copy_files<D: Disk>(disk: &D, folder: &Path, parts: &[Part]) -> Result<(), EngineError> {
-    let names = disk.list(folder).map_err(EngineError::disk)?;
+pub fn copy_files<D: Disk>(disk: &D, data_dir: &Path, parts: &[FileToMigrate]) -> Result<(), EngineError> {
+    let names = disk.list(data_dir).map_err(EngineError::disk)?;
     let mut old = Vec::new();
     for part in parts.iter().filter(|part| names.iter().any(|name| name == part.name)) {
-        let path = folder.join(part.name);
+        let path = data_dir.join(part.name);
         if has_older_layout(&disk.open(&path).map_err(EngineError::disk)?).map_err(EngineError::disk)? {
             old.push((OldFile::open(disk, &path)?, part));
         }
     }
     // Free any space that an interrupted migration still occupies.
-    old.iter().for_each(|(file, _)| undo(disk, file));
+    old.iter().for_each(|(file, _)| discard_partial_copy(disk, file));
     let (least, most) = space_needed(&old)?;
-    let available = disk.space(folder).map_err(EngineError::disk)?.available;
+    let available = disk.space(data_dir).map_err(EngineError::disk)?.available;
     let copied = match available < least {
         true => Err(EngineError::Disk("there is not enough space on the disk".into())),
         false => old.iter().try_for_each(|(file, part)| copy(disk, file, part)),
     };
     if let Err(why) = copied {
-        old.iter().for_each(|(file, _)| undo(disk, file));
+        old.iter().for_each(|(file, _)| discard_partial_copy(disk, file));
         return Err(EngineError::Disk(format!(
             "{} cannot be migrated from data format {FORMAT}: {why}. Its data are unchanged. The migration needs up to \
              {} of free space, and the disk has {}; when that is free and the disk works, start the node again",
-            folder.display(),
+            data_dir.display(),
             BinaryBytes(most),
             BinaryBytes(available)
         )));
     }
     let paths: Vec<PathBuf> = old.into_iter().map(|(file, _)| file.path).collect();
-    paths.iter().try_for_each(|path| replace(disk, path))
+    paths.iter().try_for_each(|path| rename_temp(disk, path))
 }
 
 /// Returns lower and upper bounds on the free disk space in bytes that the copies need.
-fn space_needed(old: &[(OldFile, &Part)]) -> Result<(u64, u64), EngineError> {
+fn space_needed(old: &[(OldFile, &FileToMigrate)]) -> Result<(u64, u64), EngineError> {
     old.iter().try_fold((0, 0), |(least, most), (file, part)| {
-        let (rows, journal) = (file.bytes_of_rows()?, file::journal_growth(part.segment_bytes));
-        Ok((least + rows + journal, most + PAGE_FACTOR * rows + journal + EMPTY_BYTES))
+        let (rows, wal) = (file.bytes_of_rows()?, file::wal_growth(part.segment_bytes));
+        Ok((least + rows + wal, most + FILE_TO_ROW_BYTES_RATIO * rows + wal + EMPTY_FILE_BYTES))
     })
 }
 
 /// Frees the space used by an incomplete migration. Errors are ignored, because both the old and the new build can open
 /// the file without this cleanup.
-fn undo<D: Disk>(disk: &D, old: &OldFile) {
-    let _ = disk.remove(&aside(&old.path));
-    let _ = old.shrink_journal(disk);
+fn discard_partial_copy<D: Disk>(disk: &D, old: &OldFile) {
+    let _ = disk.remove(&temp_path(&old.path));
+    let _ = old.shrink_wal(disk);
 }
 
 /// Writes the converted copy of a file and extends its WAL, so that only the rename remains.
-fn copy<D: Disk>(disk: &D, old: &OldFile, part: &Part) -> Result<(), EngineError> {
-    old.grow_journal(disk, part.segment_bytes).map_err(EngineError::disk)?;
-    make_aside(disk, &old.path, |database| {
+fn copy<D: Disk>(disk: &D, old: &OldFile, part: &FileToMigrate) -> Result<(), EngineError> {
+    old.grow_wal(disk, part.segment_bytes).map_err(EngineError::disk)?;
+    create_temp(disk, &old.path, |database| {
         for &table in Table::ALL {
-            fill(database, table, part.converter.rows(&old.view, table)?)?;
+            copy_table(database, table, part.converter.rows(&old.view, table)?)?;
         }
         let mut transaction = database.begin_write().map_err(EngineError::disk)?;
         transaction.set_quick_repair(true);
-        initialise(&transaction, old.next_mark)?;
+        initialise(&transaction, old.next_wal_position)?;
         transaction.commit().map_err(EngineError::disk)
     })
 }
 
-fn fill(database: &Database, table: Table, rows: Rows) -> Result<(), EngineError> {
+fn copy_table(database: &Database, table: Table, rows: Rows) -> Result<(), EngineError> {
     let mut rows = rows.peekable();
     while rows.peek().is_some() {
         let transaction = database.begin_write().map_err(EngineError::disk)?;

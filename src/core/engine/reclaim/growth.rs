@@ -6,12 +6,12 @@
 //! checkpoint at startup does.
 
 use crate::{
-    engine::{Sizes, tree::backend::BLOCK_BYTES},
+    engine::{EngineOptions, tree::backend::BLOCK_BYTES},
     threshold::{Threshold, threshold},
 };
 
 /// The growth factor increases by one for every this many bytes of the data file.
-const FILE_BYTES: Threshold<u64> = threshold!("flush-growth-bytes", 2 << 30);
+const FILE_BYTES_PER_STEP: Threshold<u64> = threshold!("flush-growth-bytes", 2 << 30);
 /// The minimum number of segment bytes per key. This caps growth, so that the per-key memory overhead does not greatly
 /// exceed the size of a segment.
 const KEY_BYTES_MIN: usize = 64;
@@ -21,8 +21,8 @@ const PAGES_PER_ROW: u64 = 16;
 
 /// Returns the multiplier on the number of user keys that a segment may hold. `spare_bytes` is the free disk space
 /// beyond the reserve.
-pub fn factor(sizes: &Sizes, file_bytes: u64, spare_bytes: u64) -> usize {
-    let by_file = 1 + file_bytes / FILE_BYTES.get();
+pub fn factor(sizes: &EngineOptions, file_bytes: u64, spare_bytes: u64) -> usize {
+    let by_file = 1 + file_bytes / FILE_BYTES_PER_STEP.get();
     let by_space = spare_bytes / (sizes.segment_rows as u64).saturating_mul(PAGES_PER_ROW * BLOCK_BYTES as u64);
     let by_memory = sizes.segment_bytes / sizes.segment_rows.saturating_mul(2 * KEY_BYTES_MIN);
     (by_file.min(by_space) as usize).min(by_memory).max(1)

@@ -1,5 +1,5 @@
 //! Repairs corrupt values in the value log. A read of a value whose hash does not match fails with
-//! [`EngineError::DamagedValue`], but the engine keeps running. The value stays on a list until the engine's owner
+//! [`EngineError::CorruptValue`], but the engine keeps running. The value stays on a list until the engine's owner
 //! fetches the correct bytes from another replica, and they are written in place. A repair changes no row, so it also
 //! fixes older views.
 //!
@@ -16,39 +16,39 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use super::{
-    EngineError, Outline, Table,
-    heads::NewHead,
-    health::Health,
+    EngineError, Table, ValueSummary,
+    headers::HeaderUpdate,
+    health::DiskHealth,
     key::Key,
     memtable::layers::{self, Layer},
     row_hash,
-    tree::{Tree, flushed::Tables},
+    tree::{Tree, flushed::FlushedTables},
     value_log::pointer::ValuePointer,
 };
 use crate::{planted, probe::probe};
 
 /// A corrupt value of [`Table::Data`] in the value log.
 #[derive(Clone, Debug)]
-pub struct DamagedValue {
+pub struct CorruptValue {
     /// The key that the value belongs to.
     pub key: Bytes,
     pointer: ValuePointer,
     /// The summary of the row combined with its newer header, if it has one.
-    joined: Option<Outline>,
+    summary_with_header: Option<ValueSummary>,
 }
 
-impl DamagedValue {
+impl CorruptValue {
     /// Returns the hash of the correct value, to pass to [`Engine::find_copy`](super::Engine::find_copy) on another
     /// store.
     pub fn hash(&self) -> u64 {
-        self.outline().hash
+        self.summary().hash
     }
 
     /// Returns the first bytes of the correct value. They come from the pointer in the B-tree, so the corruption does
     /// not affect them.
-    pub fn start(&self) -> Bytes {
-        let Outline { start, bytes, .. } = self.outline();
-        Bytes::copy_from_slice(&start[..bytes.min(start.len())])
+    pub fn prefix(&self) -> Bytes {
+        let ValueSummary { prefix, bytes, .. } = self.summary();
+        Bytes::copy_from_slice(&prefix[..bytes.min(prefix.len())])
     }
 
     /// Returns the value's offset in the value log, which distinguishes it from other corrupt values of the same key.
@@ -56,55 +56,58 @@ impl DamagedValue {
         self.pointer.offset
     }
 
-    pub(crate) fn outline(&self) -> Outline {
-        self.pointer.outline()
+    pub(crate) fn summary(&self) -> ValueSummary {
+        self.pointer.summary()
     }
 
     /// Returns the summary of the row as a command sees it, that is, with its newer header if it has one.
-    pub(crate) fn visible_outline(&self) -> Outline {
-        self.joined.unwrap_or_else(|| self.outline())
+    pub(crate) fn visible_summary(&self) -> ValueSummary {
+        self.summary_with_header.unwrap_or_else(|| self.summary())
     }
 }
 
 /// Looks up corrupt values, and intact copies for other stores, in the state as of one commit.
-pub struct Repair<'a> {
-    health: &'a Health,
-    tables: Arc<Tables>,
+pub struct RepairView<'a> {
+    health: &'a DiskHealth,
+    tables: Arc<FlushedTables>,
     layers: Vec<Arc<Layer>>,
 }
 
-impl<'a> Repair<'a> {
-    pub fn new(health: &'a Health, (tables, layers): (Arc<Tables>, Vec<Arc<Layer>>)) -> Repair<'a> {
-        Repair { health, tables, layers }
+impl<'a> RepairView<'a> {
+    pub fn new(health: &'a DiskHealth, (tables, layers): (Arc<FlushedTables>, Vec<Arc<Layer>>)) -> RepairView<'a> {
+        RepairView { health, tables, layers }
     }
 
-    pub fn listed(&self) -> Vec<DamagedValue> {
-        let values = Vec::from_iter(self.health.damage.values().values().cloned());
+    pub fn corrupt_values(&self) -> Vec<CorruptValue> {
+        let values = Vec::from_iter(self.health.corrupt_values.values().values().cloned());
         values
             .into_iter()
-            .map(|(key, pointer)| DamagedValue { joined: self.joined_outline(&key), key, pointer })
+            .map(|(key, pointer)| CorruptValue { summary_with_header: self.summary_with_header(&key), key, pointer })
             .collect()
     }
 
-    fn joined_outline(&self, key: &[u8]) -> Option<Outline> {
-        let head = match layers::find(&self.layers, Table::Heads, key) {
+    fn summary_with_header(&self, key: &[u8]) -> Option<ValueSummary> {
+        let head = match layers::find(&self.layers, Table::Headers, key) {
             Some(change) => change.clone(),
             // A disk error can be ignored here, because the engine has already recorded it.
-            None if self.tables.heads > Some(0) => self.tables.get(Table::Heads, &Key::new(key)).ok()?,
+            None if self.tables.header_count > Some(0) => self.tables.get(Table::Headers, &Key::new(key)).ok()?,
             None => None,
         };
-        NewHead::parse(&head?)?.outline()
+        HeaderUpdate::parse(&head?)?.summary()
     }
 
-    pub fn is_current(&self, damaged: &DamagedValue) -> Result<bool, EngineError> {
-        let is_changed = layers::find(&self.layers, Table::Data, &damaged.key).is_some();
-        let pointer = self.tables.pointer(Table::Data, &Key::new(&damaged.key))?;
-        Ok(!is_changed && pointer.is_some_and(|pointer| pointer.offset == damaged.offset()))
+    pub fn is_current(&self, corrupt: &CorruptValue) -> Result<bool, EngineError> {
+        let is_changed = layers::find(&self.layers, Table::Data, &corrupt.key).is_some();
+        let pointer = self.tables.pointer(Table::Data, &Key::new(&corrupt.key))?;
+        Ok(!is_changed && pointer.is_some_and(|pointer| pointer.offset == corrupt.offset()))
     }
 
-    pub fn is_destroyed(&self, damaged: &DamagedValue) -> bool {
+    pub fn is_corruption_confirmed(&self, corrupt: &CorruptValue) -> bool {
         planted!(ReadErrorIsDamage, return true);
-        self.tables.values.as_ref().is_some_and(|values| values.has_wrong_bytes(&damaged.key, &damaged.pointer))
+        self.tables
+            .value_log
+            .as_ref()
+            .is_some_and(|values| values.is_corruption_confirmed(&corrupt.key, &corrupt.pointer))
     }
 
     pub fn find_copy(&self, key: &[u8], hash: u64) -> Result<Option<Bytes>, EngineError> {
@@ -118,19 +121,19 @@ impl<'a> Repair<'a> {
 
 /// Rewrites the value log record of a corrupt value, and returns whether the repair succeeded. The caller holds the
 /// lock on `tree`, so no extent can be released meanwhile.
-pub fn write_again(
+pub fn repair_value(
     tree: &Tree,
-    health: &Health,
-    damaged: &DamagedValue,
+    health: &DiskHealth,
+    corrupt: &CorruptValue,
     copy: Option<Bytes>,
 ) -> Result<bool, EngineError> {
-    let DamagedValue { key, pointer, .. } = damaged;
-    let is_listed = health.damage.values().get(&pointer.offset).is_some_and(|(_, own)| own == pointer);
-    let Some(values) = tree.tables().values.as_ref().filter(|_| is_listed) else { return Ok(false) };
+    let CorruptValue { key, pointer, .. } = corrupt;
+    let is_listed = health.corrupt_values.values().get(&pointer.offset).is_some_and(|(_, own)| own == pointer);
+    let Some(values) = tree.tables().value_log.as_ref().filter(|_| is_listed) else { return Ok(false) };
     let value = copy.or_else(|| values.read(Table::Data, key, pointer).ok());
-    let Some(value) = value.filter(|value| pointer.is_of(key, value)) else { return Ok(false) };
+    let Some(value) = value.filter(|value| pointer.matches_hash(key, value)) else { return Ok(false) };
     probe!(Engine, "a damaged value is repaired");
-    values.write_again(key, &value, pointer)?;
-    health.damage.forget(pointer.offset..pointer.offset + 1);
+    values.rewrite_record(key, &value, pointer)?;
+    health.corrupt_values.remove_range(pointer.offset..pointer.offset + 1);
     Ok(true)
 }

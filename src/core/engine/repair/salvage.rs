@@ -9,31 +9,31 @@ use redb::{Database, ReadableDatabase as _, ReadableTable as _};
 use crate::{
     engine::{
         EngineError, PLAIN_FORMAT, View,
-        health::Health,
+        health::DiskHealth,
         tree::{
-            deferred::{Row, Run},
-            files::{CACHE_BYTES, beside, reattach},
-            flushed::Tables,
-            format::format_in,
-            mark::mark,
-            runs::{self, LAST_PIECE, RUNS},
+            deferred::{DeferredRow, Run},
+            files::{CACHE_BYTES, open_database, wal_path},
+            flushed::FlushedTables,
+            format::read_format,
+            runs::{self, END_MARKER_CHUNK, RUNS},
+            wal_position::read_wal_position,
         },
         value_log::{self, ValueLog},
-        wal::journal::Journal,
+        wal::file::WalFile,
     },
     env::Disk,
     types::KeyRange,
 };
 
 /// The chunks of the stored runs, by flush number and chunk number.
-type Pieces = BTreeMap<(u64, u32), Vec<u8>>;
+type RunChunks = BTreeMap<(u64, u32), Vec<u8>>;
 
 /// The rows that can still be read from an engine's corrupt files.
 pub struct Salvage {
     view: View,
     /// The key range in which the latest writes may be missing, or `None` if nothing was lost.
-    pub outdated: Option<KeyRange>,
-    health: Arc<Health>,
+    pub stale_range: Option<KeyRange>,
+    health: Arc<DiskHealth>,
     /// Keeps the database open, because `view` reads from it.
     _database: Database,
 }
@@ -43,36 +43,36 @@ impl Salvage {
     /// time on a disk from `new_disk`. redb also writes its header on every open, so that disk should keep writes away
     /// from the real one.
     pub fn open<D: Disk>(new_disk: impl Fn() -> D, path: &Path) -> Result<Salvage, EngineError> {
-        let open = |health| reattach(new_disk().open(path).map_err(EngineError::disk)?, CACHE_BYTES, health);
-        let health = Arc::<Health>::default();
+        let open = |health| open_database(new_disk().open(path).map_err(EngineError::disk)?, CACHE_BYTES, health);
+        let health = Arc::<DiskHealth>::default();
         let database = open(health.clone())?;
         let read = database.begin_read().map_err(EngineError::disk)?;
-        let (_, found, is_whole) = Journal::read(&new_disk(), &beside(path), mark(&read)?)?;
+        let (_, found, is_whole) = WalFile::read(&new_disk(), &wal_path(path), read_wal_position(&read)?)?;
         let (mut deferred, mut long_values, mut outdated) = (Arc::default(), None, None);
-        if format_in(&read)? > PLAIN_FORMAT {
-            let (mut before, mut behind) = (Pieces::new(), Pieces::new());
-            let has_gap = read_pieces(&open(Arc::default())?, false, &mut before).is_err();
+        if read_format(&read)? > PLAIN_FORMAT {
+            let (mut before, mut behind) = (RunChunks::new(), RunChunks::new());
+            let has_gap = read_run_chunks(&open(Arc::default())?, false, &mut before).is_err();
             if has_gap {
                 // Read backwards from the end. This also fails at the corruption, so ignore the error.
-                let _ = read_pieces(&open(Arc::default())?, true, &mut behind);
+                let _ = read_run_chunks(&open(Arc::default())?, true, &mut behind);
             }
-            let sliced = before.keys().chain(behind.keys()).filter(|(_, nth)| *nth == LAST_PIECE);
+            let sliced = before.keys().chain(behind.keys()).filter(|(_, nth)| *nth == END_MARKER_CHUNK);
             let sliced = Vec::from_iter(sliced.map(|(flush, _)| *flush));
-            let (before, behind) = (join(before), join(behind));
-            let (first, second) = (rows_of(&before), rows_of(&behind));
-            outdated = has_gap.then(|| between(first.last(), second.first()));
+            let (before, behind) = (concat_chunks(before), concat_chunks(behind));
+            let (first, second) = (decode_partial_runs(&before), decode_partial_runs(&behind));
+            outdated = has_gap.then(|| lost_range_between(first.last(), second.first()));
             let rows = [first, second].concat();
-            let run = |rows: &[Row]| Run::new(rows[0].flush, rows.iter().map(|row| (row.key, row.value)));
+            let run = |rows: &[DeferredRow]| Run::new(rows[0].flush, rows.iter().map(|row| (row.key, row.value)));
             let runs = rows.chunk_by(|a, b| a.flush == b.flush).map(run).collect();
-            deferred = Arc::new(runs::waiting(&read, runs, &sliced).map_err(EngineError::disk)?);
-            let path = value_log::path_beside(path);
+            deferred = Arc::new(runs::still_deferred(&read, runs, &sliced).map_err(EngineError::disk)?);
+            let path = value_log::value_log_path(path);
             let file = new_disk().open(&path).map_err(EngineError::disk)?;
             long_values = Some(Arc::new(ValueLog::new(file, path, health.clone())));
         }
         let layers = found.into_iter().map(|found| Arc::new(found.rows)).collect();
-        let view = View::new(Tables::open(&database, deferred, long_values)?, layers, Default::default());
-        let outdated = if is_whole { outdated } else { Some(KeyRange::all()) };
-        Ok(Salvage { view, outdated, health, _database: database })
+        let view = View::new(FlushedTables::open(&database, deferred, long_values)?, layers, Default::default());
+        let stale_range = if is_whole { outdated } else { Some(KeyRange::all()) };
+        Ok(Salvage { view, stale_range, health, _database: database })
     }
 
     /// Returns a view of the salvaged rows, or `None` once a read has hit a corrupt page.
@@ -81,7 +81,7 @@ impl Salvage {
     }
 }
 
-fn read_pieces(database: &Database, is_backwards: bool, pieces: &mut Pieces) -> Result<(), redb::Error> {
+fn read_run_chunks(database: &Database, is_backwards: bool, pieces: &mut RunChunks) -> Result<(), redb::Error> {
     let table = database.begin_read()?.open_table(RUNS)?;
     let mut all = table.iter()?;
     while let Some((key, piece)) = if is_backwards { all.next_back() } else { all.next() }.transpose()? {
@@ -91,7 +91,7 @@ fn read_pieces(database: &Database, is_backwards: bool, pieces: &mut Pieces) -> 
 }
 
 /// Concatenates the chunks of each run. Returns, for each flush, whether its first chunk is present, and the bytes.
-fn join(pieces: Pieces) -> BTreeMap<u64, (bool, Vec<u8>)> {
+fn concat_chunks(pieces: RunChunks) -> BTreeMap<u64, (bool, Vec<u8>)> {
     let mut runs = BTreeMap::new();
     for ((flush, nth), piece) in pieces {
         runs.entry(flush).or_insert((nth == 0, Vec::new())).1.extend(piece);
@@ -100,15 +100,17 @@ fn join(pieces: Pieces) -> BTreeMap<u64, (bool, Vec<u8>)> {
 }
 
 /// Decodes the complete rows of these partial runs. A chunk may start or end in the middle of a row.
-fn rows_of(runs: &BTreeMap<u64, (bool, Vec<u8>)>) -> Vec<Row<'_>> {
+fn decode_partial_runs(runs: &BTreeMap<u64, (bool, Vec<u8>)>) -> Vec<DeferredRow<'_>> {
     let mut all = Vec::new();
     for (flush, (has_start, bytes)) in runs {
         let from = |start: usize| {
             let mut rest = &bytes[start..];
-            let rows = Vec::from_iter(std::iter::from_fn(|| Row::take(&mut rest).filter(|row| row.flush.0 == *flush)));
+            let rows = Vec::from_iter(std::iter::from_fn(|| {
+                DeferredRow::decode(&mut rest).filter(|row| row.flush.0 == *flush)
+            }));
             // If the start of the run is lost, its end is intact. So accept an offset only if the rows parsed from
             // there are sorted and end exactly at the end of the run.
-            let end = start + rows.iter().map(Row::bytes).sum::<usize>();
+            let end = start + rows.iter().map(DeferredRow::bytes).sum::<usize>();
             (*has_start || end == bytes.len() && rows.is_sorted_by_key(|row| row.key)).then_some(rows)
         };
         all.extend((0..bytes.len()).find_map(from).unwrap_or_default());
@@ -118,7 +120,7 @@ fn rows_of(runs: &BTreeMap<u64, (bool, Vec<u8>)>) -> Vec<Row<'_>> {
 
 /// Returns the key range of the rows that were lost between two recovered rows. Unless both are from the same flush,
 /// any key may be affected.
-fn between(before: Option<&Row>, behind: Option<&Row>) -> KeyRange {
+fn lost_range_between(before: Option<&DeferredRow>, behind: Option<&DeferredRow>) -> KeyRange {
     match before.zip(behind).filter(|(before, behind)| before.flush == behind.flush) {
         Some((before, behind)) => KeyRange { start: [before.key, &[0]].concat(), end: behind.key.to_vec() },
         None => KeyRange::all(),

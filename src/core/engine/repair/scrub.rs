@@ -16,7 +16,7 @@ use std::{
 use redb::StorageBackend as _;
 
 use crate::{
-    engine::tree::backend::{BLOCK_BYTES, Backend, Unwritten},
+    engine::tree::backend::{BLOCK_BYTES, Backend, UnwrittenBlocks},
     env::Disk,
     log,
     probe::probe,
@@ -25,30 +25,30 @@ use crate::{
 /// The result of verifying a range of blocks in the redb file. The read bypasses redb, so an error does not stop the
 /// engine.
 #[derive(Debug)]
-pub struct Blocks {
+pub struct BlockCheck {
     /// The offset at which to continue, or `None` at the end of the file.
-    pub next: Option<u64>,
+    pub next_offset: Option<u64>,
     /// The first error with a [`ReadFault`](crate::env::ReadFault), if any. The affected block may be a free one.
     pub fault: Option<io::Error>,
 }
 
-impl Blocks {
+impl BlockCheck {
     /// Reads and verifies about `bytes` of the file at `path`, starting at `offset`. Any read error is returned in
     /// `fault`, whether or not it indicates corruption.
-    pub(in crate::engine) fn read<D: Disk>(disk: &D, path: &Path, offset: u64, bytes: u64) -> io::Result<Blocks> {
+    pub(in crate::engine) fn read<D: Disk>(disk: &D, path: &Path, offset: u64, bytes: u64) -> io::Result<BlockCheck> {
         let file = Backend::new(disk.open(path)?, Arc::default());
         let left = file.len()?.saturating_sub(offset);
         let mut blocks = vec![0; left.min(bytes.next_multiple_of(BLOCK_BYTES as u64)) as usize];
-        let next = (left > blocks.len() as u64).then_some(offset + blocks.len() as u64);
-        let read = file.read_blocks(offset as usize / BLOCK_BYTES, &mut blocks, Unwritten::AreSound);
-        let fault = read.and_then(|()| if next.is_none() { file.check_length() } else { Ok(()) }).err();
-        Ok(Blocks { next, fault })
+        let next_offset = (left > blocks.len() as u64).then_some(offset + blocks.len() as u64);
+        let read = file.read_blocks(offset as usize / BLOCK_BYTES, &mut blocks, UnwrittenBlocks::Accept);
+        let fault = read.and_then(|()| if next_offset.is_none() { file.check_length() } else { Ok(()) }).err();
+        Ok(BlockCheck { next_offset, fault })
     }
 }
 
 /// The repair work that a scrub requests. Each variant includes the work of the previous one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Remedy {
+pub enum ScrubRepair {
     None,
     Flush,
     Rewrite,
@@ -56,53 +56,57 @@ pub enum Remedy {
 
 /// The pending repair work of an engine. A scrub requests it, and a shrink job performs it.
 #[derive(Default)]
-pub struct Remedies {
-    due: AtomicU8,
+pub struct ScrubRepairs {
+    pending: AtomicU8,
     /// The free disk space in bytes that the pending repair is waiting for, or zero if it is not short of space.
-    space_awaited: AtomicU64,
+    space_needed: AtomicU64,
 }
 
-impl Remedies {
-    pub fn due(&self) -> Remedy {
-        [Remedy::None, Remedy::Flush, Remedy::Rewrite][usize::from(self.due.load(Ordering::Acquire))]
+impl ScrubRepairs {
+    pub fn pending(&self) -> ScrubRepair {
+        [ScrubRepair::None, ScrubRepair::Flush, ScrubRepair::Rewrite][usize::from(self.pending.load(Ordering::Acquire))]
     }
 
     /// Handles the result of one scrub step on the file at `path`, and requests a repair if needed. Returns the next
     /// offset if there is more to check.
-    pub fn judge(&self, Blocks { next, fault }: Blocks, path: &Path) -> Option<u64> {
+    pub fn on_blocks_checked(&self, BlockCheck { next_offset, fault }: BlockCheck, path: &Path) -> Option<u64> {
         // A bad block does not prove data loss: a power failure during a flush also leaves torn free blocks.
         if let Some(error) = fault {
             probe!(Engine, "a scrub finds a wrong block, and has the file rewritten");
             let path = path.display();
             log::warn!(%path, %error, "a block is wrong: the file is rewritten");
-            self.ask_for(Remedy::Rewrite);
+            self.request(ScrubRepair::Rewrite);
             return None;
         }
-        if next.is_none() {
+        if next_offset.is_none() {
             // The whole file is intact, so any block that an earlier scrub could not read has recovered or been
             // overwritten.
-            self.end(Remedy::Rewrite);
-            self.ask_for(Remedy::Flush);
+            self.complete(ScrubRepair::Rewrite);
+            self.request(ScrubRepair::Flush);
         }
-        next
+        next_offset
     }
 
-    fn ask_for(&self, remedy: Remedy) {
-        self.due.fetch_max(remedy as u8, Ordering::AcqRel);
+    fn request(&self, remedy: ScrubRepair) {
+        self.pending.fetch_max(remedy as u8, Ordering::AcqRel);
     }
 
     /// Clears the pending repair if it equals `done`. A stronger repair stays pending.
-    pub fn end(&self, done: Remedy) {
-        if self.due.compare_exchange(done as u8, Remedy::None as u8, Ordering::AcqRel, Ordering::Acquire).is_ok() {
-            self.await_space(0);
+    pub fn complete(&self, done: ScrubRepair) {
+        if self
+            .pending
+            .compare_exchange(done as u8, ScrubRepair::None as u8, Ordering::AcqRel, Ordering::Acquire)
+            .is_ok()
+        {
+            self.set_space_needed(0);
         }
     }
 
-    pub fn space_awaited(&self) -> u64 {
-        self.space_awaited.load(Ordering::Acquire)
+    pub fn space_needed(&self) -> u64 {
+        self.space_needed.load(Ordering::Acquire)
     }
 
-    pub fn await_space(&self, bytes: u64) {
-        self.space_awaited.store(bytes, Ordering::Release);
+    pub fn set_space_needed(&self, bytes: u64) {
+        self.space_needed.store(bytes, Ordering::Release);
     }
 }

@@ -12,7 +12,7 @@ use bytes::Bytes;
 use crate::{
     engine::{
         Table,
-        value_log::{HEAD_BYTES, row_hash},
+        value_log::{RECORD_HEADER_BYTES, row_hash},
     },
     env::{File, ReadFault},
 };
@@ -29,47 +29,47 @@ pub struct ValueId {
     pub hash: u64,
     /// The row's header, or empty if it is unknown. The file may hold the same value under [a different
     /// header](crate::engine::heads).
-    pub head: Bytes,
+    pub header: Bytes,
 }
 
 /// A search for a set of values in a value log.
 pub struct ValueSearch {
     wanted: BTreeMap<Bytes, BTreeSet<ValueId>>,
     key_lengths: BTreeSet<usize>,
-    head_of: fn(&[u8]) -> &[u8],
+    header_of: fn(&[u8]) -> &[u8],
 }
 
 impl ValueSearch {
-    /// Creates a search for all `ids` in a single pass. `head_of` extracts the header of a row.
-    pub fn new(ids: impl IntoIterator<Item = ValueId>, head_of: fn(&[u8]) -> &[u8]) -> ValueSearch {
+    /// Creates a search for all `ids` in a single pass. `header_of` extracts the header of a row.
+    pub fn new(ids: impl IntoIterator<Item = ValueId>, header_of: fn(&[u8]) -> &[u8]) -> ValueSearch {
         let mut wanted = BTreeMap::<Bytes, BTreeSet<ValueId>>::new();
         for id in ids {
             wanted.entry(id.key.clone()).or_default().insert(id);
         }
-        ValueSearch { key_lengths: wanted.keys().map(Bytes::len).collect(), wanted, head_of }
+        ValueSearch { key_lengths: wanted.keys().map(Bytes::len).collect(), wanted, header_of }
     }
 
     /// Returns the wanted values whose records start within the byte range `piece`. Each comes with the file range of
     /// its bytes after the header.
     pub fn find(&self, file: &dyn File, piece: Range<u64>) -> io::Result<Vec<(ValueId, Range<u64>)>> {
         let (length, longest_key) = (file.len()?, self.key_lengths.last().copied().unwrap_or(0));
-        let bytes = read(file, piece.start..length.min(piece.end + (HEAD_BYTES + longest_key) as u64))?;
+        let bytes = read(file, piece.start..length.min(piece.end + (RECORD_HEADER_BYTES + longest_key) as u64))?;
         let mut found = Vec::new();
         // Try every offset as the start of a record: following the lengths would lose all records after a corrupt one.
-        for (at, head) in bytes.windows(HEAD_BYTES).take((piece.end - piece.start) as usize).enumerate() {
+        for (at, head) in bytes.windows(RECORD_HEADER_BYTES).take((piece.end - piece.start) as usize).enumerate() {
             let number =
                 |from: usize| u32::from_le_bytes(head[from..from + 4].try_into().expect("four bytes")) as usize;
             if head[0] != Table::Data as u8 || !self.key_lengths.contains(&number(1)) {
                 continue;
             }
-            let key_end = at + HEAD_BYTES + number(1);
-            let wanted = bytes.get(at + HEAD_BYTES..key_end).and_then(|key| self.wanted.get(key));
+            let key_end = at + RECORD_HEADER_BYTES + number(1);
+            let wanted = bytes.get(at + RECORD_HEADER_BYTES..key_end).and_then(|key| self.wanted.get(key));
             let value = piece.start + key_end as u64..piece.start + (key_end + number(5)) as u64;
             let Some(ids) = wanted.filter(|_| value.end <= length) else { continue };
             let row = read(file, value.clone())?;
             for id in ids {
-                let own_head = if id.head.is_empty() { 0 } else { (self.head_of)(&row).len() };
-                if row_hash(&id.key, &[&id.head[..], &row[own_head..]].concat()) == id.hash {
+                let own_head = if id.header.is_empty() { 0 } else { (self.header_of)(&row).len() };
+                if row_hash(&id.key, &[&id.header[..], &row[own_head..]].concat()) == id.hash {
                     found.push((id.clone(), value.start + own_head as u64..value.end));
                 }
             }
@@ -86,7 +86,7 @@ fn read(file: &dyn File, range: Range<u64>) -> io::Result<Vec<u8>> {
     }
     for (block, offset) in bytes.chunks_mut(BLOCK_BYTES).zip(range.step_by(BLOCK_BYTES)) {
         match file.read_at(offset, block) {
-            Err(error) if ReadFault::of(&error).is_some() => block.fill(0),
+            Err(error) if ReadFault::from_error(&error).is_some() => block.fill(0),
             result => result?,
         }
     }
@@ -102,13 +102,13 @@ mod tests {
     };
 
     #[test]
-    fn a_value_is_found_under_another_head() {
+    fn finds_a_value_stored_under_a_different_header() {
         let mut records = Vec::new();
         put_record(&mut records, 0, Table::Data, b"k", b"old:value");
         let file = MemoryDisk::default().create("/values".as_ref()).unwrap();
         file.write_at(0, &records).unwrap();
         let found = |head: &'static str, row: &[u8]| {
-            let id = ValueId { key: "k".into(), hash: row_hash(b"k", row), head: head.into() };
+            let id = ValueId { key: "k".into(), hash: row_hash(b"k", row), header: head.into() };
             let found = ValueSearch::new([id], |row| &row[..4]).find(&file, 0..100).unwrap();
             Some([head.as_bytes(), &read(&file, found.first()?.1.clone()).unwrap()].concat())
         };

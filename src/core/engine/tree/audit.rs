@@ -8,13 +8,13 @@ use super::Tree;
 use crate::engine::{
     EngineError, Table,
     tree::{index, runs, table::Cursor},
-    value_log::{Stored, extents::Extents},
+    value_log::{StoredValue, extents::Extents},
 };
 
 impl Tree {
     /// Panics if the extents, their live bytes, the deferred rows or the index do not match the files.
     pub fn audit(&self) -> Result<(), EngineError> {
-        if self.is_flushing() || self.tables.values.is_none() {
+        if self.is_flushing() || self.tables.value_log.is_none() {
             return Ok(());
         }
         let read = self.database.begin_read().map_err(EngineError::disk)?;
@@ -27,7 +27,7 @@ impl Tree {
             let rows = read.open_table(table.definition()).map_err(EngineError::disk)?;
             for row in rows.iter().map_err(EngineError::disk)? {
                 let (key, row) = row.map_err(EngineError::disk)?;
-                let Stored::Pointer(pointer) = Stored::parse(row.value())? else { continue };
+                let StoredValue::Pointer(pointer) = StoredValue::parse(row.value())? else { continue };
                 let extent = self.extents.containing(pointer.offset).expect("a row points into a free extent");
                 recounted.entry(extent).or_default().1 += pointer.record_bytes(key.value());
             }
@@ -37,12 +37,12 @@ impl Tree {
         let saved = runs::open(&read, usize::MAX).map_err(EngineError::disk)?.expect("there is no limit");
         assert!(saved.rows().eq(self.tables.deferred.rows()), "a start would find other deferred rows");
         for value in saved.rows().filter_map(|row| row.value) {
-            if let Stored::Pointer(pointer) = Stored::parse(value)? {
+            if let StoredValue::Pointer(pointer) = StoredValue::parse(value)? {
                 assert!(self.extents.containing(pointer.offset).is_some(), "a deferred row points into a free extent");
             }
         }
         let Some(index) = &self.tables.index else { return Ok(()) };
-        let flagged = keys(self.tables.in_tree(Table::Data).cursor(&[], &[]), index::is_stored_flagged)?;
+        let flagged = keys(self.tables.btree_table(Table::Data).cursor(&[], &[]), index::is_stored_flagged)?;
         let listed = keys(index.keys().cursor(&[], &[]), |_| true)?;
         assert!(listed.is_subset(&flagged), "the index has a row without a flag");
         assert!(listed == flagged || !index.is_complete(), "the index lacks a flagged row");

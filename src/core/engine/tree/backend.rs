@@ -11,17 +11,17 @@
 //!
 //! Invariants:
 //! - a checksum depends on the block's position, so a misplaced block is detected (test
-//!   `a_block_in_the_place_of_another_one_is_noticed`);
+//!   `a_misplaced_block_is_detected`);
 //! - a block that was never written is all zeros, and so is its checksum. redb never reads such a block, so if one of
 //!   its reads finds one, the block counts as zeroed by corruption (test
-//!   `a_file_has_any_length_and_a_block_that_comes_back_is_empty`);
+//!   `any_length_round_trips_and_regrown_blocks_are_zeroed`);
 //! - redb's header is the only block that is overwritten in place. It shares the file's first sector with its checksum,
 //!   so a power failure leaves either the old pair or the new one. All other blocks are synced before anything refers
 //!   to them (test `a_commit_is_atomic_and_durable`);
 //! - a page of checksums is overwritten in place too. This is safe because disks write a sector atomically, and the
 //!   checksums of blocks in use do not change (test `a_commit_is_atomic_and_durable`);
 //! - a buffered checksum is written to the file before its block is read, and before the next header write, sync or
-//!   resize (test `a_sync_and_a_header_each_bring_the_checksums_into_the_file`);
+//!   resize (test `sync_and_header_write_each_flush_buffered_checksums`);
 //! - all blocks but the header are aligned with the operating system's pages, so a write dirties only one page (by
 //!   construction).
 
@@ -38,7 +38,7 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 use crate::{
     engine::{
         EngineError,
-        health::Health,
+        health::DiskHealth,
         tree::{
             cold_pages::{self, OnMiss},
             wide_reads::WideReads,
@@ -52,111 +52,113 @@ use crate::{
 pub const BLOCK_BYTES: usize = 4096;
 
 /// The size of a block checksum in bytes.
-pub const SUM_BYTES: usize = 8;
+pub const CHECKSUM_BYTES: usize = 8;
 
 /// The number of blocks in a group, chosen so that their checksums fill exactly one block.
-const GROUP: usize = BLOCK_BYTES / SUM_BYTES;
+const BLOCKS_PER_GROUP: usize = BLOCK_BYTES / CHECKSUM_BYTES;
 
 /// The approximate limit on the number of checksums that are buffered in memory.
-const UNWRITTEN_MAX: Threshold<usize> = threshold!("unwritten-checksums", 8 * GROUP);
+const BUFFERED_CHECKSUMS_MAX: Threshold<usize> = threshold!("unwritten-checksums", 8 * BLOCKS_PER_GROUP);
 
 /// The size of the area at the start of the file that holds redb's header, its checksum and the magic number.
-const HEAD_BYTES: usize = 2 * BLOCK_BYTES;
+const HEADER_AREA_BYTES: usize = 2 * BLOCK_BYTES;
 
 /// The magic number that identifies this block layout. It is stored right after redb's header.
-const MARK: [u8; 8] = *b"MKV-0010";
-const MARK_AT: usize = SUM_BYTES + BLOCK_BYTES;
+const MAGIC: [u8; 8] = *b"MKV-0010";
+const MAGIC_OFFSET: usize = CHECKSUM_BYTES + BLOCK_BYTES;
 
 /// The offset in redb's header of four numbers: the header pages per region, the data pages per region, the number of
 /// full regions, and the data pages in the last region. Check this again when upgrading redb.
-const LAYOUT_AT: usize = 16;
+const REGION_LAYOUT_OFFSET: usize = 16;
 
 /// Adapts a [`File`] to redb's storage interface, adding a checksum to every block.
 #[derive(Debug)]
 pub struct Backend<F: File> {
     file: F,
-    health: Arc<Health>,
+    health: Arc<DiskHealth>,
     /// Checksums that are not yet written, by file offset. redb writes its pages one at a time and in no particular
     /// order, so buffering lets adjacent checksums share one write.
-    unwritten: Mutex<BTreeMap<usize, [u8; SUM_BYTES]>>,
+    buffered_checksums: Mutex<BTreeMap<usize, [u8; CHECKSUM_BYTES]>>,
     wide_reads: Mutex<WideReads>,
 }
 
 /// Returns whether a non-empty file lacks the magic number of this layout, as files from before format 10 do.
 pub fn has_older_layout<F: File>(file: &F) -> io::Result<bool> {
-    let (length, mut mark) = (file.len()?, [0; MARK.len()]);
-    if length >= HEAD_BYTES as u64 {
-        file.read_at(MARK_AT as u64, &mut mark)?;
+    let (length, mut mark) = (file.len()?, [0; MAGIC.len()]);
+    if length >= HEADER_AREA_BYTES as u64 {
+        file.read_at(MAGIC_OFFSET as u64, &mut mark)?;
     }
-    Ok(length > 0 && mark != MARK)
+    Ok(length > 0 && mark != MAGIC)
 }
 
 /// Returns the length in bytes of a file that holds this many blocks, including their checksums.
-fn length_of(blocks: usize) -> usize {
+fn file_length(blocks: usize) -> usize {
     match blocks {
         0 => 0,
-        1 => HEAD_BYTES,
-        _ => position(blocks - 1).block + BLOCK_BYTES,
+        1 => HEADER_AREA_BYTES,
+        _ => block_offsets(blocks - 1).block + BLOCK_BYTES,
     }
 }
 
 /// Converts a size as redb sees it to the size on disk, including checksums.
-pub fn on_disk(bytes: u64) -> u64 {
-    length_of(bytes as usize / BLOCK_BYTES) as u64
+pub fn size_on_disk(bytes: u64) -> u64 {
+    file_length(bytes as usize / BLOCK_BYTES) as u64
 }
 
 /// The file offsets of a block and of its checksum.
-struct Position {
-    sum: usize,
+struct BlockOffsets {
+    checksum: usize,
     block: usize,
 }
 
-fn position(block: usize) -> Position {
-    let Some(block) = block.checked_sub(1) else { return Position { sum: 0, block: SUM_BYTES } };
-    let (start, nth) = (HEAD_BYTES + block / GROUP * (GROUP + 1) * BLOCK_BYTES, block % GROUP);
-    Position { sum: start + nth * SUM_BYTES, block: start + (1 + nth) * BLOCK_BYTES }
+fn block_offsets(block: usize) -> BlockOffsets {
+    let Some(block) = block.checked_sub(1) else { return BlockOffsets { checksum: 0, block: CHECKSUM_BYTES } };
+    let (start, nth) =
+        (HEADER_AREA_BYTES + block / BLOCKS_PER_GROUP * (BLOCKS_PER_GROUP + 1) * BLOCK_BYTES, block % BLOCKS_PER_GROUP);
+    BlockOffsets { checksum: start + nth * CHECKSUM_BYTES, block: start + (1 + nth) * BLOCK_BYTES }
 }
 
-/// Splits `blocks` into ranges in which both the blocks and their checksums are contiguous on disk. The header block
+/// Splits `block_count` into ranges in which both the blocks and their checksums are contiguous on disk. The header block
 /// forms a range of its own.
-fn runs(blocks: Range<usize>) -> impl Iterator<Item = Range<usize>> {
+fn contiguous_ranges(blocks: Range<usize>) -> impl Iterator<Item = Range<usize>> {
     let mut next = blocks.start;
     std::iter::from_fn(move || {
         let start = next;
-        let end_of_group = start.checked_sub(1).map_or(1, |block| (block / GROUP + 1) * GROUP + 1);
+        let end_of_group =
+            start.checked_sub(1).map_or(1, |block| (block / BLOCKS_PER_GROUP + 1) * BLOCKS_PER_GROUP + 1);
         next = end_of_group.min(blocks.end);
         (start < blocks.end).then_some(start..next)
     })
 }
 
-fn sum(block: usize, bytes: &[u8]) -> u64 {
+fn checksum(block: usize, bytes: &[u8]) -> u64 {
     // Never return zero, which is reserved for blocks that were never written.
     xxh3_64_with_seed(bytes, block as u64).max(1)
 }
 
-/// Returns the concatenated checksums of `blocks`, the first of which has the block number `first`.
-fn sums(first: usize, blocks: &[u8]) -> Vec<u8> {
+/// Returns the concatenated checksums of `block_count`, the first of which has the block number `first`.
+fn checksums(first: usize, blocks: &[u8]) -> Vec<u8> {
     let blocks = blocks.as_chunks::<BLOCK_BYTES>().0.iter().enumerate();
-    blocks.flat_map(|(nth, bytes)| sum(first + nth, bytes).to_le_bytes()).collect()
+    blocks.flat_map(|(nth, bytes)| checksum(first + nth, bytes).to_le_bytes()).collect()
 }
 
 /// Whether a read accepts blocks that were never written, or reports them as corrupt.
 #[derive(Clone, Copy, PartialEq)]
-pub enum Unwritten {
-    AreSound,
-    AreDamage,
+pub enum UnwrittenBlocks {
+    Accept,
+    Reject,
 }
 
-/// Verifies `blocks` against their checksums. `first` is the number of the first block.
-pub fn check(first: usize, blocks: &[u8], sums: &[u8], unwritten: Unwritten) -> io::Result<()> {
-    let (sums, _) = sums.as_chunks::<SUM_BYTES>();
+/// Verifies `block_count` against their checksums. `first` is the number of the first block.
+pub fn verify_checksums(first: usize, blocks: &[u8], sums: &[u8], unwritten: UnwrittenBlocks) -> io::Result<()> {
+    let (sums, _) = sums.as_chunks::<CHECKSUM_BYTES>();
     for (nth, (bytes, found)) in blocks.as_chunks::<BLOCK_BYTES>().0.iter().zip(sums).enumerate() {
         let (block, found) = (first + nth, u64::from_le_bytes(*found));
         let is_fresh = found == 0 && bytes.iter().all(|byte| *byte == 0);
-        if is_fresh && unwritten == Unwritten::AreDamage {
-            return Err(crate::env::Zeroed(format!("block {block} of the file has only zeros")).into());
+        if is_fresh && unwritten == UnwrittenBlocks::Reject {
+            return Err(crate::env::ZeroedBlock(format!("block {block} of the file has only zeros")).into());
         }
-        if !is_fresh && found != sum(block, bytes) {
+        if !is_fresh && found != checksum(block, bytes) {
             return Err(ReadFault::WrongBytes.error(format!("block {block} of the file is not what was written there")));
         }
     }
@@ -164,45 +166,46 @@ pub fn check(first: usize, blocks: &[u8], sums: &[u8], unwritten: Unwritten) -> 
 }
 
 impl<F: File> Backend<F> {
-    pub fn new(file: F, health: Arc<Health>) -> Backend<F> {
-        file.expect_scattered_use();
-        Backend { file, health, unwritten: Mutex::default(), wide_reads: Mutex::default() }
+    pub fn new(file: F, health: Arc<DiskHealth>) -> Backend<F> {
+        file.advise_random_access();
+        Backend { file, health, buffered_checksums: Mutex::default(), wide_reads: Mutex::default() }
     }
 
-    fn unwritten(&self) -> MutexGuard<'_, BTreeMap<usize, [u8; SUM_BYTES]>> {
-        self.unwritten.lock().unwrap_or_else(PoisonError::into_inner)
+    fn buffered_checksums(&self) -> MutexGuard<'_, BTreeMap<usize, [u8; CHECKSUM_BYTES]>> {
+        self.buffered_checksums.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Writes all buffered checksums to the file.
-    fn write_sums(&self) -> io::Result<()> {
-        let mut unwritten = self.unwritten();
-        for run in Vec::from_iter(&*unwritten).chunk_by(|(a, _), (b, _)| **a + SUM_BYTES == **b) {
+    fn write_checksums(&self) -> io::Result<()> {
+        let mut unwritten = self.buffered_checksums();
+        for run in Vec::from_iter(&*unwritten).chunk_by(|(a, _), (b, _)| **a + CHECKSUM_BYTES == **b) {
             self.file.write_at(*run[0].0 as u64, &Vec::from_iter(run.iter().flat_map(|(_, sum)| **sum)))?;
         }
         unwritten.clear();
         Ok(())
     }
 
-    /// Records any error in [`Health`], because redb may swallow it, and converts the result for redb.
-    fn kept<T>(&self, result: io::Result<T>) -> Result<T, BackendError> {
-        result.inspect_err(|error| self.health.keep(EngineError::io(error))).map_err(BackendError::Io)
+    /// Records any error in [`DiskHealth`], because redb may swallow it, and converts the result for redb.
+    fn record_error<T>(&self, result: io::Result<T>) -> Result<T, BackendError> {
+        result.inspect_err(|error| self.health.record_error(EngineError::io(error))).map_err(BackendError::Io)
     }
 
-    fn blocks(&self) -> io::Result<usize> {
+    fn block_count(&self) -> io::Result<usize> {
         let length = self.file.len()? as usize;
-        let Some(behind) = length.checked_sub(HEAD_BYTES) else { return Ok(0) };
-        let (groups, rest) = (behind / BLOCK_BYTES / (GROUP + 1), behind / BLOCK_BYTES % (GROUP + 1));
-        Ok(1 + groups * GROUP + rest.saturating_sub(1))
+        let Some(behind) = length.checked_sub(HEADER_AREA_BYTES) else { return Ok(0) };
+        let (groups, rest) =
+            (behind / BLOCK_BYTES / (BLOCKS_PER_GROUP + 1), behind / BLOCK_BYTES % (BLOCKS_PER_GROUP + 1));
+        Ok(1 + groups * BLOCKS_PER_GROUP + rest.saturating_sub(1))
     }
 
     /// Fails if the file is shorter than redb's header says. Such a file is corrupt, because redb syncs a file
     /// extension before it writes the header, and syncs the header before it truncates the file.
     pub fn check_length(&self) -> io::Result<()> {
-        let (blocks, mut header) = (self.blocks()?, [0; BLOCK_BYTES]);
+        let (blocks, mut header) = (self.block_count()?, [0; BLOCK_BYTES]);
         if blocks > 0 {
-            self.read_blocks(0, &mut header, Unwritten::AreDamage)?;
+            self.read_blocks(0, &mut header, UnwrittenBlocks::Reject)?;
         }
-        let numbers = header[LAYOUT_AT..].as_chunks().0;
+        let numbers = header[REGION_LAYOUT_OFFSET..].as_chunks().0;
         let [head, data, full, last] = std::array::from_fn(|nth| u32::from_le_bytes(numbers[nth]) as usize);
         let needed = 1 + full * (head + data) + if last > 0 { head + last } else { 0 };
         if blocks < needed {
@@ -212,23 +215,24 @@ impl<F: File> Backend<F> {
     }
 
     /// Reads whole blocks starting at block number `first`, and verifies their checksums.
-    pub fn read_blocks(&self, first: usize, out: &mut [u8], unwritten: Unwritten) -> io::Result<()> {
-        for run in runs(first..first + out.len() / BLOCK_BYTES) {
+    pub fn read_blocks(&self, first: usize, out: &mut [u8], unwritten: UnwrittenBlocks) -> io::Result<()> {
+        for run in contiguous_ranges(first..first + out.len() / BLOCK_BYTES) {
             let part = &mut out[(run.start - first) * BLOCK_BYTES..(run.end - first) * BLOCK_BYTES];
-            let (Position { sum, block }, mut sums) = (position(run.start), vec![0; run.len() * SUM_BYTES]);
-            let (block, sum_at) = ((block as u64, part.len()), (sum as u64, sums.len()));
+            let (BlockOffsets { checksum, block }, mut sums) =
+                (block_offsets(run.start), vec![0; run.len() * CHECKSUM_BYTES]);
+            let (block, sum_at) = ((block as u64, part.len()), (checksum as u64, sums.len()));
             if !self.file.read_cached_at(block.0, part)? {
-                self.miss(&[self.widen(block), sum_at]);
+                self.on_cache_miss(&[self.widen(block), sum_at]);
                 self.file.read_at(block.0, part)?;
             }
-            if self.unwritten().range(sum..sum + sums.len()).next().is_some() {
-                self.write_sums()?;
+            if self.buffered_checksums().range(checksum..checksum + sums.len()).next().is_some() {
+                self.write_checksums()?;
             }
             if !self.file.read_cached_at(sum_at.0, &mut sums)? {
-                self.miss(&[sum_at]);
+                self.on_cache_miss(&[sum_at]);
                 self.file.read_at(sum_at.0, &mut sums)?;
             }
-            check(run.start, part, &sums, unwritten)?;
+            verify_checksums(run.start, part, &sums, unwritten)?;
         }
         Ok(())
     }
@@ -247,41 +251,42 @@ impl<F: File> Backend<F> {
     /// Handles a cache miss. `needed` lists the offsets and lengths that the read needs, of which the first is
     /// uncached. Returns only if the read may block; otherwise unwinds out of redb.
     #[cold]
-    fn miss(&self, needed: &[(u64, usize)]) {
-        self.health.note_miss();
+    fn on_cache_miss(&self, needed: &[(u64, usize)]) {
+        self.health.record_cache_miss();
         if OnMiss::current().reads_ahead() {
             needed.iter().for_each(|(offset, bytes)| self.file.read_ahead(*offset, *bytes as u64));
         }
         if OnMiss::current() != OnMiss::Wait {
-            cold_pages::leave_redb();
+            cold_pages::unwind_out_of_redb();
         }
     }
 
     /// Writes whole blocks starting at block number `first`. Checksums are buffered, except that of the header.
     fn write_blocks(&self, first: usize, data: &[u8]) -> io::Result<()> {
-        for run in runs(first..first + data.len() / BLOCK_BYTES) {
+        for run in contiguous_ranges(first..first + data.len() / BLOCK_BYTES) {
             let part = &data[(run.start - first) * BLOCK_BYTES..(run.end - first) * BLOCK_BYTES];
-            let (Position { sum, block }, sums) = (position(run.start), sums(run.start, part));
-            if run.start == 0 || self.unwritten().len() >= UNWRITTEN_MAX.get() {
-                self.write_sums()?;
+            let (BlockOffsets { checksum, block }, sums) = (block_offsets(run.start), checksums(run.start, part));
+            if run.start == 0 || self.buffered_checksums().len() >= BUFFERED_CHECKSUMS_MAX.get() {
+                self.write_checksums()?;
             }
             if run.start == 0 {
                 self.file.write_at(0, &[&sums, part].concat())?;
                 continue;
             }
             self.file.write_at(block as u64, part)?;
-            self.unwritten().extend((sum..).step_by(SUM_BYTES).zip(sums.as_chunks().0.iter().copied()));
+            self.buffered_checksums()
+                .extend((checksum..).step_by(CHECKSUM_BYTES).zip(sums.as_chunks().0.iter().copied()));
         }
         Ok(())
     }
 
     /// Reads the blocks that cover `length` bytes at `offset`. Calls `work` with the first block's number, the blocks,
     /// and the range of the requested bytes within them.
-    fn around(
+    fn with_covering_blocks(
         &self,
         offset: u64,
         length: usize,
-        unwritten: Unwritten,
+        unwritten: UnwrittenBlocks,
         work: impl FnOnce(usize, &mut [u8], Range<usize>) -> io::Result<()>,
     ) -> io::Result<()> {
         let (first, within) = (offset as usize / BLOCK_BYTES, offset as usize % BLOCK_BYTES);
@@ -291,17 +296,17 @@ impl<F: File> Backend<F> {
     }
 
     fn resize(&self, blocks: usize) -> io::Result<()> {
-        self.write_sums()?;
-        let before = self.blocks()?;
+        self.write_checksums()?;
+        let before = self.block_count()?;
         if blocks < before && blocks > 1 {
             // Zero the checksums of the truncated blocks. If the file grows again, those blocks come back as zeros, but
             // the page that holds their checksums may have survived.
-            let gone = runs(blocks..before).next().expect("some go");
-            self.file.write_at(position(gone.start).sum as u64, &vec![0; gone.len() * SUM_BYTES])?;
+            let gone = contiguous_ranges(blocks..before).next().expect("some go");
+            self.file.write_at(block_offsets(gone.start).checksum as u64, &vec![0; gone.len() * CHECKSUM_BYTES])?;
         }
-        self.file.set_len(length_of(blocks) as u64)?;
+        self.file.set_len(file_length(blocks) as u64)?;
         if before == 0 && blocks > 0 {
-            self.file.write_at(MARK_AT as u64, &MARK)?;
+            self.file.write_at(MAGIC_OFFSET as u64, &MAGIC)?;
         }
         Ok(())
     }
@@ -313,20 +318,23 @@ fn is_aligned(offset: u64, length: usize) -> bool {
 
 impl<F: File> StorageBackend for Backend<F> {
     fn len(&self) -> Result<u64, BackendError> {
-        Ok((self.kept(self.blocks())? * BLOCK_BYTES) as u64)
+        Ok((self.record_error(self.block_count())? * BLOCK_BYTES) as u64)
     }
 
     fn read(&self, offset: u64, out: &mut [u8]) -> Result<(), BackendError> {
         if is_aligned(offset, out.len()) {
-            let read = self.read_blocks(offset as usize / BLOCK_BYTES, out, Unwritten::AreDamage);
+            let read = self.read_blocks(offset as usize / BLOCK_BYTES, out, UnwrittenBlocks::Reject);
             // Do not report a fault during read-ahead: redb refuses all reads after an error, and this page may never
             // be needed.
-            if read.as_ref().is_err_and(|error| ReadFault::of(error).is_some() && OnMiss::current().reads_ahead()) {
-                cold_pages::leave_redb();
+            if read
+                .as_ref()
+                .is_err_and(|error| ReadFault::from_error(error).is_some() && OnMiss::current().reads_ahead())
+            {
+                cold_pages::unwind_out_of_redb();
             }
-            return self.kept(read);
+            return self.record_error(read);
         }
-        self.kept(self.around(offset, out.len(), Unwritten::AreDamage, |_, blocks, bytes| {
+        self.record_error(self.with_covering_blocks(offset, out.len(), UnwrittenBlocks::Reject, |_, blocks, bytes| {
             out.copy_from_slice(&blocks[bytes]);
             Ok(())
         }))
@@ -334,26 +342,26 @@ impl<F: File> StorageBackend for Backend<F> {
 
     fn set_len(&self, len: u64) -> Result<(), BackendError> {
         assert!(len.is_multiple_of(BLOCK_BYTES as u64), "redb's files are made of pages");
-        self.kept(self.resize(len as usize / BLOCK_BYTES))
+        self.record_error(self.resize(len as usize / BLOCK_BYTES))
     }
 
     fn sync_data(&self) -> Result<(), BackendError> {
-        self.kept(self.write_sums().and_then(|()| self.file.sync()))
+        self.record_error(self.write_checksums().and_then(|()| self.file.sync()))
     }
 
     fn write(&self, offset: u64, data: &[u8]) -> Result<(), BackendError> {
         if is_aligned(offset, data.len()) {
-            return self.kept(self.write_blocks(offset as usize / BLOCK_BYTES, data));
+            return self.record_error(self.write_blocks(offset as usize / BLOCK_BYTES, data));
         }
         // A partial block, such as the header, must be read before it is written. That read must block even on a
         // non-blocking thread: redb's readers also write out buffered pages, under a mutex that unwinding would poison.
         let write = || {
-            self.around(offset, data.len(), Unwritten::AreSound, |first, blocks, bytes| {
+            self.with_covering_blocks(offset, data.len(), UnwrittenBlocks::Accept, |first, blocks, bytes| {
                 blocks[bytes].copy_from_slice(data);
                 self.write_blocks(first, blocks)
             })
         };
-        self.kept(OnMiss::Wait.run(write).expect("a read that waits does not unwind"))
+        self.record_error(OnMiss::Wait.run(write).expect("a read that waits does not unwind"))
     }
 }
 
@@ -370,7 +378,7 @@ mod tests {
             Ok(self.0.lock().unwrap().len() as u64)
         }
 
-        fn occupied(&self) -> io::Result<u64> {
+        fn allocated_bytes(&self) -> io::Result<u64> {
             self.len()
         }
 
@@ -406,7 +414,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_written_is_read_and_a_flipped_bit_is_noticed() {
+    fn writes_round_trip_and_a_flipped_bit_is_detected() {
         let backend = backend(4);
         let data: Vec<u8> = (0..2 * BLOCK_BYTES).map(|byte| byte as u8).collect();
         backend.write(BLOCK_BYTES as u64, &data).unwrap();
@@ -415,17 +423,17 @@ mod tests {
         backend.read(BLOCK_BYTES as u64 - 4, &mut read).unwrap();
         assert_eq!(read, b"\0abcdef\x03");
         // Flip a bit in the third block, and then one in the checksum of a block that was never written.
-        for (at, block) in [(position(2).block + 100, 2), (position(3).sum + 1, 3)] {
+        for (at, block) in [(block_offsets(2).block + 100, 2), (block_offsets(3).checksum + 1, 3)] {
             backend.file.0.lock().unwrap()[at] ^= 4;
-            let error = backend.read_blocks(block, &mut [0; BLOCK_BYTES], Unwritten::AreSound).unwrap_err();
+            let error = backend.read_blocks(block, &mut [0; BLOCK_BYTES], UnwrittenBlocks::Accept).unwrap_err();
             assert!(error.to_string().contains(&format!("block {block} of the file")), "{error}");
         }
         backend.read(0, &mut vec![0; 2 * BLOCK_BYTES]).unwrap();
     }
 
     #[test]
-    fn a_write_waits_for_a_cold_block_within_a_read_that_does_not() {
-        for on_miss in [OnMiss::Leave, OnMiss::ReadAhead] {
+    fn partial_write_blocks_even_inside_a_non_blocking_read() {
+        for on_miss in [OnMiss::Unwind, OnMiss::ReadAhead] {
             let (backend, mut header) = (backend(2), [0; 320]);
             assert!(on_miss.run(|| backend.write(0, &[7; 320]).unwrap()).is_some(), "the write has unwound");
             assert!(on_miss.run(|| backend.read(0, &mut header)).is_none(), "the block is cold");
@@ -435,35 +443,35 @@ mod tests {
     }
 
     #[test]
-    fn a_block_in_the_place_of_another_one_is_noticed() {
+    fn a_misplaced_block_is_detected() {
         let backend = backend(3);
         backend.write(BLOCK_BYTES as u64, &[7; 2 * BLOCK_BYTES]).unwrap();
         backend.sync_data().unwrap();
         let mut file = backend.file.0.lock().unwrap();
-        file.copy_within(position(1).block..position(2).block, position(2).block);
-        file.copy_within(position(1).sum..position(2).sum, position(2).sum);
+        file.copy_within(block_offsets(1).block..block_offsets(2).block, block_offsets(2).block);
+        file.copy_within(block_offsets(1).checksum..block_offsets(2).checksum, block_offsets(2).checksum);
         drop(file);
         assert!(backend.read(BLOCK_BYTES as u64, &mut [0; 16]).is_ok());
         assert!(backend.read(2 * BLOCK_BYTES as u64, &mut [0; 16]).is_err());
     }
 
     #[test]
-    fn a_sync_and_a_header_each_bring_the_checksums_into_the_file() {
+    fn sync_and_header_write_each_flush_buffered_checksums() {
         for is_synced in [false, true] {
             let backend = backend(6);
             [4, 1, 2].into_iter().for_each(|block| backend.write_blocks(block, &[7; BLOCK_BYTES]).unwrap());
             if is_synced { backend.sync_data() } else { backend.write(0, &[1; BLOCK_BYTES]) }.unwrap();
             let mut read = vec![0; 5 * BLOCK_BYTES];
-            Backend::new(backend.file, Arc::default()).read_blocks(1, &mut read, Unwritten::AreSound).unwrap();
+            Backend::new(backend.file, Arc::default()).read_blocks(1, &mut read, UnwrittenBlocks::Accept).unwrap();
             assert_eq!(Vec::from_iter(read.into_iter().step_by(BLOCK_BYTES)), [7, 7, 0, 7, 0]);
         }
     }
 
     /// Covers writes that cross the boundary of a checksum group, and file lengths that end inside a group.
     #[test]
-    fn a_file_has_any_length_and_a_block_that_comes_back_is_empty() {
+    fn any_length_round_trips_and_regrown_blocks_are_zeroed() {
         let block = |n: usize| vec![n as u8 | 1; BLOCK_BYTES];
-        for count in [1, 2, GROUP, GROUP + 1, GROUP + 2, 2 * GROUP + 3] {
+        for count in [1, 2, BLOCKS_PER_GROUP, BLOCKS_PER_GROUP + 1, BLOCKS_PER_GROUP + 2, 2 * BLOCKS_PER_GROUP + 3] {
             let backend = backend(count as u64);
             let data: Vec<u8> = (0..count).flat_map(block).collect();
             backend.write(0, &data).unwrap();
@@ -473,7 +481,7 @@ mod tests {
             for left in [count - 1, count / 2].into_iter().filter(|left| *left > 0) {
                 backend.set_len((left * BLOCK_BYTES) as u64).unwrap();
                 backend.set_len((count * BLOCK_BYTES) as u64).unwrap();
-                backend.read_blocks(0, &mut read, Unwritten::AreSound).unwrap();
+                backend.read_blocks(0, &mut read, UnwrittenBlocks::Accept).unwrap();
                 let (kept, back) = read.split_at(left * BLOCK_BYTES);
                 assert!(kept == &data[..kept.len()] && back.iter().all(|byte| *byte == 0), "{left} of {count} blocks");
             }

@@ -27,9 +27,9 @@ use crate::{
     types::{KeyRange, Order},
 };
 
-/// Maximum number of page reads that [`Pages::prefetch`] has in flight. The page cache must retain these pages until
+/// Maximum number of page reads that [`PageLoader::prefetch`] has in flight. The page cache must retain these pages until
 /// the next round uses them.
-const PAGES_AT_ONCE: usize = 128;
+const CONCURRENT_PAGE_READS: usize = 128;
 /// Maximum number of times that a prefetch waits for one group of pages: once per level of the B-tree, plus a margin
 /// for reads that complete out of order.
 const ROUNDS_MAX: usize = 8;
@@ -42,11 +42,11 @@ const CACHED_LEAVES_MAX: usize = 2;
 
 thread_local! {
     static ON_MISS: Cell<OnMiss> = const { Cell::new(OnMiss::Wait) };
-    /// The direction in which a lookup through [`Pages`] records the neighbouring key in [`BOUND`].
-    static SIDE: Cell<Order> = const { Cell::new(Order::Ascending) };
-    /// The nearest stored key in the direction [`SIDE`] that the last lookup compared with. An equal key counts as
+    /// The direction in which a lookup through [`PageLoader`] records the neighbouring key in [`NEAREST_KEY`].
+    static BOUND_DIRECTION: Cell<Order> = const { Cell::new(Order::Ascending) };
+    /// The nearest stored key in the direction [`BOUND_DIRECTION`] that the last lookup compared with. An equal key counts as
     /// greater.
-    static BOUND: RefCell<Option<Vec<u8>>> = const { RefCell::new(None) };
+    static NEAREST_KEY: RefCell<Option<Vec<u8>>> = const { RefCell::new(None) };
 }
 
 /// What the redb backend does when a page is not cached.
@@ -55,7 +55,7 @@ pub enum OnMiss {
     /// Block until the page has been read.
     Wait,
     /// Abort the read by unwinding out of redb.
-    Leave,
+    Unwind,
     /// Start reading the page in the background, and unwind out of redb.
     ReadAhead,
     /// Start a background read that may include the page's [neighbours](super::wide_reads), and unwind out of redb.
@@ -90,15 +90,15 @@ impl OnMiss {
 }
 
 /// Unwinds out of redb to the enclosing [`OnMiss::run`]. Unlike a panic, this runs no hook and prints nothing.
-pub fn leave_redb() -> ! {
+pub fn unwind_out_of_redb() -> ! {
     resume_unwind(Box::new(ColdPage))
 }
 
-/// A key type that redb treats as `&[u8]`, but whose comparisons record the nearest stored key in [`BOUND`].
+/// A key type that redb treats as `&[u8]`, but whose comparisons record the nearest stored key in [`NEAREST_KEY`].
 #[derive(Debug)]
-struct NotingKey;
+struct RecordingKey;
 
-impl redb::Value for NotingKey {
+impl redb::Value for RecordingKey {
     type SelfType<'a> = &'a [u8];
     type AsBytes<'a> = &'a [u8];
 
@@ -125,19 +125,19 @@ impl redb::Value for NotingKey {
     }
 }
 
-impl redb::Key for NotingKey {
+impl redb::Key for RecordingKey {
     fn compare(wanted: &[u8], stored: &[u8]) -> Ordering {
         let order = wanted.cmp(stored);
         // A search only narrows its range, so the last key compared on this side is the nearest.
-        if order.is_le() == (SIDE.get() == Order::Ascending) {
-            BOUND.with_borrow_mut(|bound| stored.clone_into(bound.get_or_insert_default()));
+        if order.is_le() == (BOUND_DIRECTION.get() == Order::Ascending) {
+            NEAREST_KEY.with_borrow_mut(|bound| stored.clone_into(bound.get_or_insert_default()));
         }
         order
     }
 }
 
 /// A redb table opened only to load its pages into the caches.
-pub struct Pages(ReadOnlyTable<NotingKey, &'static [u8]>);
+pub struct PageLoader(ReadOnlyTable<RecordingKey, &'static [u8]>);
 
 /// The result of a non-blocking lookup.
 struct Lookup {
@@ -147,33 +147,33 @@ struct Lookup {
     bound: Option<Vec<u8>>,
 }
 
-impl Pages {
+impl PageLoader {
     pub fn open(
         transaction: &ReadTransaction,
         table: TableDefinition<&'static [u8], &'static [u8]>,
-    ) -> Result<Pages, EngineError> {
-        transaction.open_table(TableDefinition::new(table.name())).map(Pages).map_err(EngineError::disk)
+    ) -> Result<PageLoader, EngineError> {
+        transaction.open_table(TableDefinition::new(table.name())).map(PageLoader).map_err(EngineError::disk)
     }
 
     /// Looks up `key` without blocking, and starts a background read of the first uncached page on its path.
     fn look_up(&self, key: &[u8], order: Order, on_miss: OnMiss) -> Result<Lookup, EngineError> {
-        SIDE.set(order);
+        BOUND_DIRECTION.set(order);
         let found = on_miss.run(|| self.0.get(key).map(drop));
-        let bound = BOUND.take();
+        let bound = NEAREST_KEY.take();
         Ok(Lookup { is_cold: found.transpose().map_err(EngineError::disk)?.is_none(), bound })
     }
 
     /// Starts background reads of about the first `leaves` leaves that a scan of `range` needs.
     pub fn read_ahead(&self, range: &KeyRange, order: Order, leaves: usize) -> Result<(), EngineError> {
         let on_miss = if leaves >= WIDE_LEAVES_MIN { OnMiss::ReadWide } else { OnMiss::ReadAhead };
-        let mut key = order.beginning(range).to_vec();
+        let mut key = order.start_position(range).to_vec();
         let mut lookups_left = leaves * LOOKUPS_PER_LEAF;
         let mut cached = 0;
         // A descending scan from an unbounded end has no key to look up. It blocks on its first leaf, and reads ahead
         // from there.
         while lookups_left > 0 && (order == Order::Ascending || !key.is_empty()) {
             let Lookup { is_cold, bound: Some(bound) } = self.look_up(&key, order, on_miss)? else { break };
-            probe!(Engine, is_cold && key != order.beginning(range), "a scan has several leaves under way");
+            probe!(Engine, is_cold && key != order.start_position(range), "a scan has several leaves under way");
             lookups_left = lookups_left.saturating_sub(if is_cold { LOOKUPS_PER_LEAF } else { 1 });
             cached = if is_cold { 0 } else { cached + 1 };
             // Stop if a wide read has already loaded the next leaves, because each of their rows would cost a lookup.
@@ -193,10 +193,10 @@ impl Pages {
 
     /// Loads the leaves that hold `keys` concurrently. `keys` must be sorted.
     pub fn prefetch(&self, mut keys: Vec<&[u8]>) -> Result<(), EngineError> {
-        for _ in 0..ROUNDS_MAX * keys.len().div_ceil(PAGES_AT_ONCE) {
+        for _ in 0..ROUNDS_MAX * keys.len().div_ceil(CONCURRENT_PAGE_READS) {
             let (mut cold, mut pages, mut rest) = (Vec::new(), 0, &keys[..]);
             while let [key, others @ ..] = rest
-                && pages < PAGES_AT_ONCE
+                && pages < CONCURRENT_PAGE_READS
             {
                 let Lookup { is_cold, bound } = self.look_up(key, Order::Ascending, OnMiss::ReadAhead)?;
                 let same_page = 1 + others.partition_point(|key| bound.as_ref().is_none_or(|bound| **key <= **bound));
@@ -210,7 +210,7 @@ impl Pages {
             // the missing page may have been a branch rather than the leaf.
             let Some(last) = cold.pop() else { break };
             let waited = self.0.get(last).map(drop);
-            BOUND.take();
+            NEAREST_KEY.take();
             waited.map_err(EngineError::disk)?;
             cold.extend(rest);
             keys = cold;

@@ -29,14 +29,14 @@ use crate::{
 pub type Span = (Key, Key);
 
 /// The value length that marks a deletion.
-const REMOVED: u32 = u32::MAX;
+const DELETED_LENGTH: u32 = u32::MAX;
 /// The interval in rows between fence keys. A search starts with the fence keys, which are few enough to stay in the
 /// CPU cache.
 const FENCE_ROWS: Threshold<usize> = threshold!("fence-rows", 32);
 
 /// A row that has been flushed to a sorted run, but not yet merged into the B-tree.
 #[derive(Clone, Copy, PartialEq)]
-pub struct Row<'a> {
+pub struct DeferredRow<'a> {
     pub key: &'a [u8],
     /// The value in the form that redb will store, or `None` for a deletion.
     pub value: Option<&'a [u8]>,
@@ -44,14 +44,14 @@ pub struct Row<'a> {
     pub flush: FlushNumber,
 }
 
-impl<'a> Row<'a> {
+impl<'a> DeferredRow<'a> {
     /// Decodes the row at the start of `bytes`, and advances past it. Returns `None` if the row is incomplete.
-    pub fn take(bytes: &mut &'a [u8]) -> Option<Row<'a>> {
+    pub fn decode(bytes: &mut &'a [u8]) -> Option<DeferredRow<'a>> {
         let flush = FlushNumber(bytes.try_get_u64_le().ok()?);
         let (key, value) = (bytes.try_get_u32_le().ok()?, bytes.try_get_u32_le().ok()?);
         let key = bytes.split_off(..key as usize)?;
-        let value = if value == REMOVED { None } else { Some(bytes.split_off(..value as usize)?) };
-        Some(Row { key, value, flush })
+        let value = if value == DELETED_LENGTH { None } else { Some(bytes.split_off(..value as usize)?) };
+        Some(DeferredRow { key, value, flush })
     }
 
     /// Returns the encoded size of the row in bytes.
@@ -60,7 +60,7 @@ impl<'a> Row<'a> {
     }
 }
 
-/// A sorted run: the rows of one flush, encoded consecutively in ascending key order. [`Row::take`] decodes them.
+/// A sorted run: the rows of one flush, encoded consecutively in ascending key order. [`DeferredRow::decode`] decodes them.
 #[derive(Default)]
 pub struct Run {
     flush: FlushNumber,
@@ -75,14 +75,14 @@ impl Run {
         for (key, value) in rows {
             bytes.put_u64_le(flush.0);
             bytes.put_u32_le(key.len() as u32);
-            bytes.put_u32_le(value.map_or(REMOVED, |value| value.len() as u32));
+            bytes.put_u32_le(value.map_or(DELETED_LENGTH, |value| value.len() as u32));
             bytes.put_slice(key);
             bytes.put_slice(value.unwrap_or_default());
         }
-        Run::of_bytes(flush, bytes)
+        Run::from_bytes(flush, bytes)
     }
 
-    fn of_bytes(flush: FlushNumber, mut bytes: Vec<u8>) -> Run {
+    fn from_bytes(flush: FlushNumber, mut bytes: Vec<u8>) -> Run {
         bytes.shrink_to_fit();
         let run = Run { flush, bytes, fences: Vec::new() };
         Run { fences: run.rows().step_by(FENCE_ROWS.get()).map(|(offset, _)| offset).collect(), ..run }
@@ -90,7 +90,7 @@ impl Run {
 
     /// Decodes a run from the output of [`Self::encoded`]. Returns `None` if the bytes end in the middle of a row.
     pub fn decode(flush: FlushNumber, bytes: Vec<u8>) -> Option<Run> {
-        let run = Run::of_bytes(flush, bytes);
+        let run = Run::from_bytes(flush, bytes);
         (run.rows().map(|(_, row)| row.bytes()).sum::<usize>() == run.bytes.len()).then_some(run)
     }
 
@@ -99,13 +99,13 @@ impl Run {
     }
 
     /// Returns the rows of the run, each with its byte offset.
-    fn rows(&self) -> impl Iterator<Item = (u32, Row<'_>)> {
+    fn rows(&self) -> impl Iterator<Item = (u32, DeferredRow<'_>)> {
         self.rows_at(0)
     }
 
-    fn rows_at(&self, offset: u32) -> impl Iterator<Item = (u32, Row<'_>)> {
+    fn rows_at(&self, offset: u32) -> impl Iterator<Item = (u32, DeferredRow<'_>)> {
         let mut rest = &self.bytes[offset as usize..];
-        std::iter::from_fn(move || Some(((self.bytes.len() - rest.len()) as u32, Row::take(&mut rest)?)))
+        std::iter::from_fn(move || Some(((self.bytes.len() - rest.len()) as u32, DeferredRow::decode(&mut rest)?)))
     }
 
     /// Returns the keys of the run that are at least `first`, in ascending order.
@@ -120,7 +120,7 @@ impl Run {
 #[derive(Clone, Copy)]
 #[repr(C, packed)]
 struct Slot {
-    /// The number of the run that contains the row, see [`Deferred::first_run`].
+    /// The number of the run that contains the row, see [`DeferredRows::first_run`].
     run: u32,
     offset: u32,
     /// A one-byte hash of the key, which lets a lookup skip most other rows without reading them.
@@ -135,7 +135,7 @@ impl Slot {
 
 /// All rows that are flushed but not yet merged into the B-tree, sorted by key.
 #[derive(Default)]
-pub struct Deferred {
+pub struct DeferredRows {
     /// All runs, starting with the one that holds the oldest deferred row. They also contain rows that have since been
     /// merged or overwritten.
     runs: Vec<Arc<Run>>,
@@ -147,9 +147,9 @@ pub struct Deferred {
     /// The total encoded size in bytes of the rows in `slots`.
     bytes: usize,
     /// The flush that wrote the oldest deferred row, or `None` if no row is deferred.
-    pub oldest: Option<FlushNumber>,
+    pub oldest_flush: Option<FlushNumber>,
     /// The flush that started the current round, that is, the current sweep over the key space.
-    pub round: FlushNumber,
+    pub round_start: FlushNumber,
 }
 
 /// The adjacent deferred rows that one flush moves into the B-tree.
@@ -158,12 +158,13 @@ pub struct Slice {
     pub spans: Vec<Span>,
 }
 
-impl Deferred {
+impl DeferredRows {
     /// Rebuilds the deferred rows from `runs`, which must be ordered oldest first. Keeps the newest row of each key,
     /// unless one of the `slices` has already moved it into the B-tree. Each slice is given with the number of its
     /// flush.
-    pub fn of_runs(runs: Vec<Run>, slices: &[(FlushNumber, Span)], round: FlushNumber) -> Deferred {
-        let mut all = Deferred { runs: runs.into_iter().map(Arc::new).collect(), round, ..Deferred::default() };
+    pub fn from_runs(runs: Vec<Run>, slices: &[(FlushNumber, Span)], round_start: FlushNumber) -> DeferredRows {
+        let mut all =
+            DeferredRows { runs: runs.into_iter().map(Arc::new).collect(), round_start, ..DeferredRows::default() };
         let mut slots = Vec::new();
         for (number, run) in (0..).zip(&all.runs) {
             slots.extend(run.rows().map(|(offset, row)| Slot::new(number, offset, row.key)));
@@ -186,12 +187,12 @@ impl Deferred {
     }
 
     /// Installs `slots` as the deferred rows, and drops the runs that precede the oldest of them.
-    fn with_slots(mut self, mut slots: Vec<Slot>) -> Deferred {
+    fn with_slots(mut self, mut slots: Vec<Slot>) -> DeferredRows {
         slots.shrink_to_fit();
         self.fences = slots.iter().step_by(FENCE_ROWS.get()).map(|slot| Key::new(self.row_at(*slot).key)).collect();
         let first_run = slots.iter().map(|slot| slot.run).min().unwrap_or(self.first_run + self.runs.len() as u32);
         self.runs.drain(..(first_run - self.first_run) as usize);
-        Deferred { oldest: self.runs.first().map(|run| run.flush), first_run, slots, ..self }
+        DeferredRows { oldest_flush: self.runs.first().map(|run| run.flush), first_run, slots, ..self }
     }
 
     pub fn len(&self) -> usize {
@@ -226,12 +227,12 @@ impl Deferred {
         size_of_val(&self.slots[..]) + size_of_val(&self.fences[..])
     }
 
-    pub fn row(&self, nth: usize) -> Row<'_> {
+    pub fn row(&self, nth: usize) -> DeferredRow<'_> {
         self.row_at(self.slots[nth])
     }
 
     /// Returns all deferred rows in ascending key order.
-    pub fn rows(&self) -> impl Iterator<Item = Row<'_>> {
+    pub fn rows(&self) -> impl Iterator<Item = DeferredRow<'_>> {
         self.slots.iter().map(|slot| self.row_at(*slot))
     }
 
@@ -239,37 +240,42 @@ impl Deferred {
         &self.runs[(slot.run - self.first_run) as usize]
     }
 
-    fn row_at(&self, slot: Slot) -> Row<'_> {
-        Row::take(&mut &self.run_of(slot).bytes[slot.offset as usize..]).expect("it was written so")
+    fn row_at(&self, slot: Slot) -> DeferredRow<'_> {
+        DeferredRow::decode(&mut &self.run_of(slot).bytes[slot.offset as usize..]).expect("it was written so")
     }
 
     /// Returns the range of slots, between two fence keys, in which `key` would be found.
-    fn near(&self, key: &Key) -> Range<usize> {
+    fn fence_range(&self, key: &Key) -> Range<usize> {
         let from = self.fences.partition_point(|fence| fence <= key).saturating_sub(1) * FENCE_ROWS.get();
         from..self.len().min(from + FENCE_ROWS.get())
     }
 
     /// Returns the number of deferred rows whose keys are less than `key`.
     fn rank(&self, key: &[u8]) -> usize {
-        let near = self.near(&Key::new(key));
+        let near = self.fence_range(&Key::new(key));
         near.start + self.slots[near].partition_point(|slot| self.row_at(*slot).key < key)
     }
 
     /// Returns the indices of the rows with `start <= key < end`. An empty `end` means unbounded.
-    pub fn between(&self, start: &[u8], end: &[u8]) -> Range<usize> {
+    pub fn index_range(&self, start: &[u8], end: &[u8]) -> Range<usize> {
         self.rank(start)..if end.is_empty() { self.len() } else { self.rank(end) }
     }
 
-    pub fn find(&self, key: &Key) -> Option<Row<'_>> {
+    pub fn find(&self, key: &Key) -> Option<DeferredRow<'_>> {
         let hash = xxh3_64(key) as u8;
-        let alike = self.slots[self.near(key)].iter().filter(|slot| slot.hash == hash);
+        let alike = self.slots[self.fence_range(key)].iter().filter(|slot| slot.hash == hash);
         alike.map(|slot| self.row_at(*slot)).find(|row| row.key == &key[..])
     }
 
     /// Adds the rows of `run`, and removes the next slice. The slice has the fraction `share` of all rows, bounded by
     /// `least` and `most`. It starts at the next row of the current round, and wraps around the end of the key space.
     /// Returns the remaining rows and the slice.
-    pub fn exchange(&self, run: Arc<Run>, share: f64, (least, most): (usize, usize)) -> (Deferred, Slice) {
+    pub fn add_run_and_take_slice(
+        &self,
+        run: Arc<Run>,
+        share: f64,
+        (least, most): (usize, usize),
+    ) -> (DeferredRows, Slice) {
         let flush = run.flush;
         let number = self.first_run + self.runs.len() as u32;
         let (mut all, mut bytes, mut old) = (Vec::with_capacity(self.len() + run.rows().count()), self.bytes, 0);
@@ -282,15 +288,16 @@ impl Deferred {
             all.push(Slot::new(number, offset, row.key));
         }
         all.extend(&self.slots[old..]);
-        let mut left = Deferred { runs: self.runs.clone(), first_run: self.first_run, bytes, ..Deferred::default() };
+        let mut left =
+            DeferredRows { runs: self.runs.clone(), first_run: self.first_run, bytes, ..DeferredRows::default() };
         left.runs.push(run);
 
         let count = ((all.len() as f64 * share).ceil() as usize).max(least).min(most).min(all.len());
-        let first_later = left.first_run + left.runs.partition_point(|run| run.flush <= self.round) as u32;
+        let first_later = left.first_run + left.runs.partition_point(|run| run.flush <= self.round_start) as u32;
         let next = all.iter().position(|slot| slot.run < first_later);
         let first = next.unwrap_or(0);
         let (end, wrapped) = (all.len().min(first + count), (first + count).saturating_sub(all.len()));
-        left.round = if next.is_some() && end < all.len() { self.round } else { flush };
+        left.round_start = if next.is_some() && end < all.len() { self.round_start } else { flush };
 
         let mut slice = Slice { rows: Vec::with_capacity(count), spans: Vec::new() };
         for part in [&all[..wrapped], &all[first..end]] {
@@ -303,7 +310,7 @@ impl Deferred {
         }
         all.drain(first..end);
         all.drain(..wrapped);
-        (Deferred { bytes, ..left }.with_slots(all), slice)
+        (DeferredRows { bytes, ..left }.with_slots(all), slice)
     }
 
     /// Counts the rows from index `nth` onwards whose keys are less than `key`. Uses exponential search, so the cost is
@@ -328,27 +335,27 @@ mod tests {
 
     /// Simulates a series of flushes with keys from `draw`. Returns the mean number of rows that a slice writes to a
     /// page of 64 keys, and the maximum number of flushes for which a row stays deferred.
-    fn go_round(mut draw: impl FnMut(u64) -> u64) -> (usize, u64) {
-        let (mut waiting, mut rows, mut pages, mut longest) = (Deferred::default(), 0, 0, 0);
+    fn simulate_flushes(mut draw: impl FnMut(u64) -> u64) -> (usize, u64) {
+        let (mut waiting, mut rows, mut pages, mut longest) = (DeferredRows::default(), 0, 0, 0);
         for flush in 1..200 {
             let keys: BTreeSet<_> = (0..400).map(|nth| draw(flush * 400 + nth).to_be_bytes()).collect();
             let run = Run::new(FlushNumber(flush), keys.iter().map(|key| (&key[..], None)));
-            let (left, slice) = waiting.exchange(Arc::new(run), 0.12, (0, usize::MAX));
+            let (left, slice) = waiting.add_run_and_take_slice(Arc::new(run), 0.12, (0, usize::MAX));
             rows += slice.rows.len();
             pages += BTreeSet::from_iter(slice.rows.iter().map(|(key, _)| (&key[..]).get_u64() / 64)).len();
             assert!(left.rows().is_sorted_by(|a, b| a.key < b.key));
             assert_eq!(left.bytes(), left.rows().map(|row| row.bytes()).sum::<usize>());
-            longest = longest.max(flush - left.oldest.unwrap().0);
+            longest = longest.max(flush - left.oldest_flush.unwrap().0);
             waiting = left;
         }
         (rows / pages, longest)
     }
 
     #[test]
-    fn the_rows_of_a_slice_share_pages_and_none_waits_for_long() {
+    fn slices_share_pages_and_no_row_stays_deferred_for_long() {
         let mut rng = Rng::new(1);
-        let scattered = go_round(|_| rng.below(20_000));
-        let mostly_ascending = go_round(|nth| if nth % 100 == 0 { rng.below(20_000) } else { 20_000 + nth });
+        let scattered = simulate_flushes(|_| rng.below(20_000));
+        let mostly_ascending = simulate_flushes(|nth| if nth % 100 == 0 { rng.below(20_000) } else { 20_000 + nth });
         for (rows_per_page, flushes) in [scattered, mostly_ascending] {
             assert!(rows_per_page >= 13 && flushes < 36, "{rows_per_page} rows in a page, after {flushes} flushes");
         }

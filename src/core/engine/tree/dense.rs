@@ -8,7 +8,7 @@
 use crate::{
     engine::{
         EngineError, Table,
-        tree::{flushed::Tables, rows::Row},
+        tree::{flushed::FlushedTables, rows::Row},
     },
     probe::probe,
     threshold::{Threshold, threshold},
@@ -22,15 +22,15 @@ const STRETCH_ROWS: Threshold<usize> = threshold!("dense-rows", 256);
 const SAMPLE_ROWS: usize = 16;
 /// The number of unchanged B-tree rows that may lie within a dense stretch, in addition to one for each existing row
 /// that the stretch changes.
-const STRANGERS_MAX: usize = 4;
+const UNCHANGED_ROWS_MAX: usize = 4;
 
 /// Returns, for each of these sorted rows of [`Table::Data`], whether it is dense and should go directly into the
 /// B-tree. `before` is the state before the flush.
-pub fn find(rows: &[Row], before: &Tables) -> Result<Vec<bool>, EngineError> {
+pub fn find(rows: &[Row], before: &FlushedTables) -> Result<Vec<bool>, EngineError> {
     let length = STRETCH_ROWS.get();
     let mut are_dense = vec![false; rows.len()];
     // Prefetch only the first leaf of each stretch, which is enough to recognise scattered rows.
-    before.in_tree(Table::Data).prefetch(rows.chunks_exact(length).map(|stretch| &stretch[0].1[..]).collect())?;
+    before.btree_table(Table::Data).prefetch(rows.chunks_exact(length).map(|stretch| &stretch[0].1[..]).collect())?;
     let mut follows_dense = false;
     for (stretch, are_dense) in rows.chunks(length).zip(are_dense.chunks_mut(length)) {
         // A short final stretch can be dense if the previous one was. Deferring the last few rows of a bulk load would
@@ -52,11 +52,11 @@ pub fn find(rows: &[Row], before: &Tables) -> Result<Vec<bool>, EngineError> {
 }
 
 /// Returns whether `stretch` changes most of the B-tree's rows between its first and last key.
-fn is_dense(stretch: &[Row], before: &Tables) -> Result<bool, EngineError> {
+fn is_dense(stretch: &[Row], before: &FlushedTables) -> Result<bool, EngineError> {
     let end = KeyRange::of_key(&stretch[stretch.len() - 1].1).end;
-    let mut tree = before.in_tree(Table::Data).cursor(&stretch[0].1, &end);
+    let mut tree = before.btree_table(Table::Data).cursor(&stretch[0].1, &end);
     let mut own = stretch.iter().map(|(_, key, _)| &key[..]).peekable();
-    let mut allowed = STRANGERS_MAX;
+    let mut allowed = UNCHANGED_ROWS_MAX;
     while let Some((key, _)) = tree.peek()? {
         while own.next_if(|own| *own < key).is_some() {}
         if own.next_if_eq(&key).is_some() {

@@ -9,7 +9,7 @@ use std::{
 use redb::{Database, WriteTransaction};
 
 use crate::{
-    engine::{EngineError, health::Health, tree::backend::Backend},
+    engine::{EngineError, health::DiskHealth, tree::backend::Backend},
     env::{Disk, File},
 };
 
@@ -17,18 +17,18 @@ use crate::{
 pub const CACHE_BYTES: usize = 16 << 20;
 
 /// Returns the disk space in bytes that the file at `path` occupies.
-pub fn occupied<D: Disk>(disk: &D, path: &Path) -> Result<u64, EngineError> {
-    disk.open(path).and_then(|file| file.occupied()).map_err(EngineError::disk)
+pub fn occupied_bytes<D: Disk>(disk: &D, path: &Path) -> Result<u64, EngineError> {
+    disk.open(path).and_then(|file| file.allocated_bytes()).map_err(EngineError::disk)
 }
 
 /// Creates a redb database in the empty `file`. The first disk error is recorded in `health`.
-pub fn attach<F: File>(file: F, cache_bytes: usize, health: Arc<Health>) -> Result<Database, EngineError> {
+pub fn create_database<F: File>(file: F, cache_bytes: usize, health: Arc<DiskHealth>) -> Result<Database, EngineError> {
     open_redb(Backend::new(file, health), cache_bytes)
 }
 
 /// Opens the redb database in an existing `file`, after checking that it is not truncated. redb would initialise an
 /// empty file as a new database, and panics on most other truncated files.
-pub fn reattach<F: File>(file: F, cache_bytes: usize, health: Arc<Health>) -> Result<Database, EngineError> {
+pub fn open_database<F: File>(file: F, cache_bytes: usize, health: Arc<DiskHealth>) -> Result<Database, EngineError> {
     let backend = Backend::new(file, health);
     backend.check_length().map_err(EngineError::disk)?;
     open_redb(backend, cache_bytes)
@@ -40,57 +40,57 @@ fn open_redb<F: File>(backend: Backend<F>, cache_bytes: usize) -> Result<Databas
 
 /// Atomically creates a redb file at `path` with the content that `fill` writes. Any existing file stays in place until
 /// the new one is complete and durable.
-pub fn make<D: Disk>(
+pub fn create_atomically<D: Disk>(
     disk: &D,
     path: &Path,
     fill: impl FnOnce(&WriteTransaction) -> Result<(), EngineError>,
 ) -> Result<(), EngineError> {
-    make_aside(disk, path, |database| {
+    create_temp(disk, path, |database| {
         let mut transaction = database.begin_write().map_err(EngineError::disk)?;
         transaction.set_quick_repair(true);
         fill(&transaction)?;
         transaction.commit().map_err(EngineError::disk)
     })?;
-    replace(disk, path)
+    rename_temp(disk, path)
 }
 
-/// Durably creates a temporary redb file with the content that `fill` commits. [`replace`] then renames it to `path`.
-pub fn make_aside<D: Disk>(
+/// Durably creates a temporary redb file with the content that `fill` commits. [`rename_temp`] then renames it to `path`.
+pub fn create_temp<D: Disk>(
     disk: &D,
     path: &Path,
     fill: impl FnOnce(&Database) -> Result<(), EngineError>,
 ) -> Result<(), EngineError> {
-    let aside = aside(path);
-    let health = Arc::<Health>::default();
-    let database = attach(disk.create(&aside).map_err(EngineError::disk)?, CACHE_BYTES, health.clone())?;
+    let aside = temp_path(path);
+    let health = Arc::<DiskHealth>::default();
+    let database = create_database(disk.create(&aside).map_err(EngineError::disk)?, CACHE_BYTES, health.clone())?;
     fill(&database)?;
     close(disk, &aside, database, &health)
 }
 
 /// Closes `database` and syncs its file at `path`. redb writes when it is dropped and swallows any errors, so this also
 /// checks `health`.
-pub fn close<D: Disk>(disk: &D, path: &Path, database: Database, health: &Arc<Health>) -> Result<(), EngineError> {
+pub fn close<D: Disk>(disk: &D, path: &Path, database: Database, health: &Arc<DiskHealth>) -> Result<(), EngineError> {
     drop(database);
     health.check()?;
     disk.open(path).and_then(|file| file.sync()).map_err(EngineError::disk)
 }
 
-/// Durably renames the temporary file created by [`make_aside`] to `path`.
-pub fn replace<D: Disk>(disk: &D, path: &Path) -> Result<(), EngineError> {
-    disk.rename(&aside(path), path).map_err(EngineError::disk)?;
-    disk.sync_dir(folder_of(path)).map_err(EngineError::disk)
+/// Durably renames the temporary file created by [`create_temp`] to `path`.
+pub fn rename_temp<D: Disk>(disk: &D, path: &Path) -> Result<(), EngineError> {
+    disk.rename(&temp_path(path), path).map_err(EngineError::disk)?;
+    disk.sync_dir(parent_dir(path)).map_err(EngineError::disk)
 }
 
-pub fn folder_of(path: &Path) -> &Path {
+pub fn parent_dir(path: &Path) -> &Path {
     path.parent().expect("an engine lives in a folder")
 }
 
 /// Returns the temporary path at which a replacement for the file at `path` is written.
-pub fn aside(path: &Path) -> PathBuf {
+pub fn temp_path(path: &Path) -> PathBuf {
     path.with_extension("new")
 }
 
 /// Returns the path of the WAL that belongs to the redb file at `path`.
-pub fn beside(path: &Path) -> PathBuf {
+pub fn wal_path(path: &Path) -> PathBuf {
     path.with_extension("journal")
 }

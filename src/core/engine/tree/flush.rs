@@ -24,50 +24,50 @@ use crate::{
         memtable::layers::{self, Layer},
         numbers::FlushNumber,
         tree::{
-            deferred::{Deferred, Run, Span},
+            deferred::{DeferredRows, Run, Span},
             dense,
-            flushed::Tables,
-            mark::put_mark,
-            rows::{ROW_BYTES, Row, write_rows_prefetched},
+            flushed::FlushedTables,
+            rows::{ROW_OVERHEAD_BYTES, Row, write_rows_prefetched},
             runs,
+            wal_position::put_wal_position,
         },
         value_log::{self, ValueLog},
-        wal::journal::Mark,
+        wal::file::WalPosition,
     },
     planted,
     probe::probe,
 };
 
 /// The approximate number of steps in which a flush writes a segment.
-const PARTS: usize = 8;
+const STEPS_PER_SEGMENT: usize = 8;
 /// Maximum bytes of rows that one step writes to redb.
-const TREE_PART_BYTES_MAX: usize = 256 << 10;
+const TREE_STEP_BYTES_MAX: usize = 256 << 10;
 /// The approximate limit in bytes on a single read or write of the value log. A buffer this small stays in the CPU
 /// cache.
-const PIECE_BYTES_MAX: usize = 120 << 10;
+const CHUNK_BYTES_MAX: usize = 120 << 10;
 /// Values longer than this many bytes go to the value log. For small segments the threshold is lower: the segment size
-/// divided by [`LONG_PER_SEGMENT`].
-const LONG_BYTES: usize = 256;
-const LONG_PER_SEGMENT: usize = 1024;
+/// divided by [`INLINE_VALUE_DIVISOR`].
+const INLINE_VALUE_BYTES_MAX: usize = 256;
+const INLINE_VALUE_DIVISOR: usize = 1024;
 /// A flush garbage-collects the extents whose live fraction is at most this. A higher value saves space, but costs more
 /// writes.
-const LIVE_SHARE: f64 = 0.375;
+const GC_LIVE_RATIO: f64 = 0.375;
 /// The target ratio of keys in the B-tree to deferred keys. At this ratio, a slice writes more than ten rows to each
 /// page. Deferring more rows would save writes, but would delay the discovery that their old values are garbage.
 const KEYS_PER_DEFERRED: f64 = 6.0;
 /// The number of flushes whose rows may be deferred, however small the B-tree is.
-const RUNS_MIN: f64 = 3.0;
+const DEFERRED_FLUSHES_MIN: f64 = 3.0;
 /// Limit on the value log space that deferred rows may pin: this many segments, plus half of the live bytes. Beyond it,
 /// flushes take larger slices.
-const KEPT_SEGMENTS: u64 = 8;
+const PINNED_SEGMENTS_MAX: u64 = 8;
 /// The approximate ratio of the file size to the size of redb's allocator state, which every durable commit writes.
-const ALLOCATOR_PART: u64 = 8192;
+const ALLOCATOR_STATE_DIVISOR: u64 = 8192;
 
 /// A flush in progress.
 pub struct Flush {
     number: FlushNumber,
     /// The flushed tables as the previous flush left them.
-    before: Arc<Tables>,
+    base_tables: Arc<FlushedTables>,
     /// The rows to write, sorted by table and key. Writing the value log replaces each value with the form that redb
     /// stores.
     rows: Vec<Row>,
@@ -75,180 +75,193 @@ pub struct Flush {
     /// dense.
     are_dense: Vec<bool>,
     /// The index in `rows` at which the next step starts.
-    next: usize,
-    step: Step,
+    next_row: usize,
+    phase: FlushPhase,
     /// The WAL position of the last batch, or `None` if this flush writes no batches.
-    mark: Option<Mark>,
+    wal_position: Option<WalPosition>,
     /// The offset and length of each extent to garbage-collect.
-    sparse: Vec<(u64, u64)>,
+    gc_extents: Vec<(u64, u64)>,
     /// Minimum number of deferred rows to move into the B-tree.
-    pub(super) slice_min: usize,
+    pub(super) slice_rows_min: usize,
     /// Maximum number of rows to write to redb, each of which may need a new page. The slice of deferred rows is
     /// shortened to fit.
     pub(super) tree_rows_max: usize,
     /// A rough upper bound on the bytes of the pages that this flush has replaced so far.
     replaced_bytes: usize,
     /// The number of completed steps, and the estimated total.
-    parts: (usize, usize),
+    steps_done_and_total: (usize, usize),
     segment_bytes: usize,
 }
 
-enum Step {
+enum FlushPhase {
     /// Garbage-collecting extents. Holds the number of extents processed so far.
-    Collect(usize),
+    CollectGarbage(usize),
     /// Writing long values to a new extent. Holds the extent's offset, and the end of what has been written.
-    Values(u64, u64),
+    WriteValues(u64, u64),
     /// Writing rows to redb. Holds this flush's run, the key spans of its slice, and the rows that remain deferred
     /// afterwards.
-    Tree(Arc<Run>, Vec<Span>, Arc<Deferred>),
+    WriteTree(Arc<Run>, Vec<Span>, Arc<DeferredRows>),
 }
 
 /// Returns the size in bytes that a row counts for when a flush is divided into steps.
-fn cost((_, key, value): &Row) -> usize {
-    ROW_BYTES + key.len() + value.as_ref().map_or(0, Bytes::len)
+fn row_cost((_, key, value): &Row) -> usize {
+    ROW_OVERHEAD_BYTES + key.len() + value.as_ref().map_or(0, Bytes::len)
 }
 
 impl Flush {
     /// Prepares a flush of `layers`, which must be ordered oldest first.
-    pub fn begin<'a>(tree: &mut Tree, layers: impl IntoIterator<Item = &'a Layer>, mark: Option<Mark>) -> Flush {
-        let before = tree.tables.clone();
-        let step = if before.values.is_some() {
-            Step::Collect(0)
+    pub fn begin<'a>(
+        tree: &mut Tree,
+        layers: impl IntoIterator<Item = &'a Layer>,
+        wal_position: Option<WalPosition>,
+    ) -> Flush {
+        let base_tables = tree.tables.clone();
+        let phase = if base_tables.value_log.is_some() {
+            FlushPhase::CollectGarbage(0)
         } else {
-            Step::Tree(Arc::default(), Vec::new(), Arc::default())
+            FlushPhase::WriteTree(Arc::default(), Vec::new(), Arc::default())
         };
         tree.last_flush = tree.last_flush.next();
         let segment_bytes = tree.sizes.segment_bytes;
         // Force a larger slice if deferred rows pin too much of the value log. A flush with few keys would otherwise
         // take a short slice, however long its values are.
-        let kept_max = KEPT_SEGMENTS * segment_bytes as u64 + tree.extents.bytes().1 / 2;
-        let must_hurry = tree.bytes_kept_for_deferred() > kept_max;
+        let kept_max = PINNED_SEGMENTS_MAX * segment_bytes as u64 + tree.extents.bytes().1 / 2;
+        let must_hurry = tree.bytes_pinned_by_deferred() > kept_max;
         planted!(DeferForLong, let must_hurry = false);
         let mut flush = Flush {
             number: tree.last_flush,
-            before,
-            rows: layers::sorted(layers),
+            base_tables,
+            rows: layers::sorted_rows(layers),
             are_dense: Vec::new(),
-            next: 0,
-            step,
-            mark,
-            sparse: Vec::new(),
-            slice_min: if must_hurry { tree.sizes.segment_rows } else { 0 },
+            next_row: 0,
+            phase,
+            wal_position,
+            gc_extents: Vec::new(),
+            slice_rows_min: if must_hurry { tree.sizes.segment_rows } else { 0 },
             tree_rows_max: usize::MAX,
             replaced_bytes: 0,
-            parts: (0, 0),
+            steps_done_and_total: (0, 0),
             segment_bytes,
         };
         let (long, short): (Vec<_>, Vec<_>) = flush.rows.iter().partition(|row| flush.is_long(row));
-        let in_tree = short.into_iter().map(cost).sum::<usize>() + long.len() * 2 * ROW_BYTES;
-        let apart = long.into_iter().map(cost).sum::<usize>();
-        flush.parts.1 = apart.div_ceil(flush.part_bytes()) + in_tree.div_ceil(flush.tree_part_bytes());
+        let in_tree = short.into_iter().map(row_cost).sum::<usize>() + long.len() * 2 * ROW_OVERHEAD_BYTES;
+        let apart = long.into_iter().map(row_cost).sum::<usize>();
+        flush.steps_done_and_total.1 = apart.div_ceil(flush.step_bytes()) + in_tree.div_ceil(flush.tree_step_bytes());
         flush
     }
 
     /// Returns whether this flush writes a WAL segment, as opposed to only deferred rows and relocated values.
     pub fn has_batches(&self) -> bool {
-        self.mark.is_some()
+        self.wal_position.is_some()
     }
 
     /// Returns the estimated progress of the flush, which is at least 0 and less than 1.
-    pub fn share_done(&self) -> f64 {
-        let (done, all) = self.parts;
+    pub fn progress(&self) -> f64 {
+        let (done, all) = self.steps_done_and_total;
         done as f64 / all.max(done + 1) as f64
     }
 
-    fn part_bytes(&self) -> usize {
-        (self.segment_bytes / PARTS).max(1)
+    fn step_bytes(&self) -> usize {
+        (self.segment_bytes / STEPS_PER_SEGMENT).max(1)
     }
 
-    fn piece_bytes(&self) -> usize {
-        self.part_bytes().div_ceil(2).min(PIECE_BYTES_MAX)
+    fn chunk_bytes(&self) -> usize {
+        self.step_bytes().div_ceil(2).min(CHUNK_BYTES_MAX)
     }
 
-    fn tree_part_bytes(&self) -> usize {
-        self.part_bytes().min(TREE_PART_BYTES_MAX)
+    fn tree_step_bytes(&self) -> usize {
+        self.step_bytes().min(TREE_STEP_BYTES_MAX)
     }
 
     fn is_long(&self, (table, _, value): &Row) -> bool {
-        let least = LONG_BYTES.min(self.segment_bytes / LONG_PER_SEGMENT);
-        self.before.values.is_some()
+        let least = INLINE_VALUE_BYTES_MAX.min(self.segment_bytes / INLINE_VALUE_DIVISOR);
+        self.base_tables.value_log.is_some()
             && table.has_long_values()
             && value.as_ref().is_some_and(|value| value.len() > least)
     }
 
     /// Selects the extents that are mostly garbage for collection by this flush.
-    pub fn collect_garbage(&mut self, tree: &Tree) {
-        self.collect_sparse(tree, LIVE_SHARE, FlushNumber::MAX);
+    pub fn select_garbage(&mut self, tree: &Tree) {
+        self.select_sparse_extents(tree, GC_LIVE_RATIO, FlushNumber::MAX);
     }
 
-    /// Selects extents for collection by this flush: those that predate flush `before` and have a live fraction of at
+    /// Selects extents for collection by this flush: those that predate flush `base_tables` and have a live fraction of at
     /// most `share`. Returns whether any were selected.
-    pub fn collect_sparse(&mut self, tree: &Tree, share: f64, before: FlushNumber) -> bool {
-        let before = self.before.deferred.oldest.unwrap_or(self.number).min(before);
+    pub fn select_sparse_extents(&mut self, tree: &Tree, share: f64, before: FlushNumber) -> bool {
+        let before = self.base_tables.deferred.oldest_flush.unwrap_or(self.number).min(before);
         // Limit the selection so that the live values to relocate take at most one segment.
-        self.sparse = tree.extents.sparse(before, share, (self.segment_bytes as f64 / share / 2.0) as u64);
-        self.parts.1 += 2 * self.sparse.len();
-        !self.sparse.is_empty()
+        self.gc_extents = tree.extents.gc_candidates(before, share, (self.segment_bytes as f64 / share / 2.0) as u64);
+        self.steps_done_and_total.1 += 2 * self.gc_extents.len();
+        !self.gc_extents.is_empty()
     }
 
     /// Runs the whole flush, using a single redb transaction.
-    pub fn at_once(mut self, tree: &mut Tree) -> Result<(), EngineError> {
-        while !self.part(tree, false)? {}
+    pub fn run_to_completion(mut self, tree: &mut Tree) -> Result<(), EngineError> {
+        while !self.step(tree, false)? {}
         Ok(())
     }
 
     /// Performs one step. Returns true if it was the last, in which case `tree` has its new version. Unless
     /// `is_divided` is set, all rows are written to redb in one step.
-    pub fn part(&mut self, tree: &mut Tree, is_divided: bool) -> Result<bool, EngineError> {
-        self.parts.0 += 1;
-        if let Some(values) = self.before.values.clone() {
-            if let Step::Collect(done) = self.step {
-                if let Some(extent) = self.sparse.get(done) {
-                    self.step = Step::Collect(done + 1);
-                    return self.collect(*extent, &values, tree.health.take_has_missed()).map(|()| false);
+    pub fn step(&mut self, tree: &mut Tree, is_divided: bool) -> Result<bool, EngineError> {
+        self.steps_done_and_total.0 += 1;
+        if let Some(values) = self.base_tables.value_log.clone() {
+            if let FlushPhase::CollectGarbage(done) = self.phase {
+                if let Some(extent) = self.gc_extents.get(done) {
+                    self.phase = FlushPhase::CollectGarbage(done + 1);
+                    return self.collect_extent(*extent, &values, tree.health.take_recent_miss()).map(|()| false);
                 }
                 let long = self.rows.iter().filter(|row| self.is_long(row));
                 let bytes =
                     long.map(|(_, key, value)| value_log::record_bytes(key, value.as_ref().map_or(0, Bytes::len)));
                 let offset = tree.extents.find_gap(bytes.sum::<u64>().max(1));
-                self.step = Step::Values(offset, offset);
+                self.phase = FlushPhase::WriteValues(offset, offset);
             }
-            if let Step::Values(offset, at) = self.step {
+            if let FlushPhase::WriteValues(offset, at) = self.phase {
                 let end = self.write_values(at, &values).map_err(EngineError::disk)?;
-                self.step = Step::Values(offset, end);
-                if self.next < self.rows.len() {
+                self.phase = FlushPhase::WriteValues(offset, end);
+                if self.next_row < self.rows.len() {
                     return Ok(false);
                 }
                 if end > offset {
-                    tree.extents.add(offset..end, self.number, tree.retired.next_state());
+                    tree.extents.add(offset..end, self.number, tree.retired.next_version());
                 }
                 // Subtract the memory that old views pin: a backup may hold a view, and its runs, for hours.
-                let bytes_left =
-                    tree.sizes.deferred_bytes.saturating_sub(tree.retired.bytes_of_deferred(&self.before.deferred));
-                self.defer(bytes_left.max(tree.sizes.deferred_bytes.min(self.segment_bytes)))?;
+                let bytes_left = tree
+                    .sizes
+                    .deferred_bytes
+                    .saturating_sub(tree.retired.bytes_of_deferred(&self.base_tables.deferred));
+                self.defer_user_keys(bytes_left.max(tree.sizes.deferred_bytes.min(self.segment_bytes)))?;
             }
         }
-        self.write_tree(tree, if is_divided { self.tree_part_bytes() } else { usize::MAX })
+        self.write_tree(tree, if is_divided { self.tree_step_bytes() } else { usize::MAX })
     }
 
     /// Reads an extent, and adds its live values to the rows to flush, unless this flush overwrites them anyway.
-    fn collect(&mut self, (offset, bytes): (u64, u64), values: &ValueLog, is_cold: bool) -> Result<(), EngineError> {
+    fn collect_extent(
+        &mut self,
+        (offset, bytes): (u64, u64),
+        values: &ValueLog,
+        is_cold: bool,
+    ) -> Result<(), EngineError> {
         let mut live = Vec::new();
-        values.read_records(offset..offset + bytes, self.piece_bytes(), |records| {
+        values.read_records(offset..offset + bytes, self.chunk_bytes(), |records| {
             // Prefetch needs sorted keys. The records of an extent are sorted unless one is corrupt, so split them into
             // sorted chunks.
             for records in records.chunk_by(|a, b| a.table == b.table && a.key < b.key).filter(|_| is_cold) {
-                self.before.in_tree(records[0].table).prefetch(records.iter().map(|record| record.key).collect())?;
+                self.base_tables
+                    .btree_table(records[0].table)
+                    .prefetch(records.iter().map(|record| record.key).collect())?;
             }
             for record in records {
                 let table = record.table;
                 let key = Key::new(record.key);
-                let pointer = self.before.pointer(table, &key)?;
+                let pointer = self.base_tables.pointer(table, &key)?;
                 let Some(pointer) = pointer.filter(|pointer| pointer.offset == record.offset) else { continue };
-                if !pointer.is_of(&key, record.value) {
+                if !pointer.matches_hash(&key, record.value) {
                     probe!(Engine, "a collection passes over a damaged value");
                     // A corrupt value stays live, and so pins its extent until it is repaired or overwritten.
-                    values.damaged(table, &key, &pointer);
+                    values.report_corruption(table, &key, &pointer);
                     continue;
                 }
                 let is_replaced = self.rows.binary_search_by(|row| (row.0, &row.1).cmp(&(table, &key))).is_ok();
@@ -268,17 +281,17 @@ impl Flush {
     /// Writes and syncs the next portion of the long values at `offset`, and returns the offset after them.
     fn write_values(&mut self, offset: u64, values: &ValueLog) -> std::io::Result<u64> {
         // Reserve extra capacity, because the last value of a chunk extends past the chunk size.
-        let (mut records, mut end) = (Vec::with_capacity(2 * self.piece_bytes()), offset);
-        while self.next < self.rows.len() && end - offset < self.part_bytes() as u64 {
-            let is_long = self.is_long(&self.rows[self.next]);
-            let (table, key, value) = &mut self.rows[self.next];
+        let (mut records, mut end) = (Vec::with_capacity(2 * self.chunk_bytes()), offset);
+        while self.next_row < self.rows.len() && end - offset < self.step_bytes() as u64 {
+            let is_long = self.is_long(&self.rows[self.next_row]);
+            let (table, key, value) = &mut self.rows[self.next_row];
             *value = match value.take() {
                 Some(value) if is_long => Some(value_log::put_record(&mut records, end, *table, key, &value)),
                 short if table.has_long_values() => short.map(value_log::escape),
                 other => other,
             };
-            self.next += 1;
-            if records.len() >= self.piece_bytes() || self.next == self.rows.len() && !records.is_empty() {
+            self.next_row += 1;
+            if records.len() >= self.chunk_bytes() || self.next_row == self.rows.len() && !records.is_empty() {
                 values.write(end, &records)?;
                 end += records.len() as u64;
                 records.clear();
@@ -294,74 +307,79 @@ impl Flush {
     /// Moves the user keys of this flush into a new run, and takes a slice of deferred rows to write instead. The slice
     /// is sized so that the deferred rows converge on their limit: a fixed fraction of the B-tree, and at most
     /// `bytes_max` bytes of runs.
-    fn defer(&mut self, bytes_max: usize) -> Result<(), EngineError> {
+    fn defer_user_keys(&mut self, bytes_max: usize) -> Result<(), EngineError> {
         let keys =
             self.rows.partition_point(|row| row.0 < Table::Data)..self.rows.partition_point(|row| row.0 <= Table::Data);
         // A flush that is short of space treats no rows as dense, because it cannot afford a copy of every page that
         // they change.
         let are_dense = match self.tree_rows_max {
-            usize::MAX => dense::find(&self.rows[keys.clone()], &self.before)?,
+            usize::MAX => dense::find(&self.rows[keys.clone()], &self.base_tables)?,
             _ => vec![false; keys.len()],
         };
         let scattered = self.rows[keys.clone()].iter().zip(&are_dense).filter(|(_, is_dense)| !**is_dense);
         let rows = scattered.map(|((_, key, value), _)| (&key[..], value.as_deref()));
         let run = Arc::new(Run::new(self.number, rows));
-        let by_rows = keys.len() as f64 * KEYS_PER_DEFERRED / self.before.keys_in_tree()?.max(1) as f64;
+        let by_rows = keys.len() as f64 * KEYS_PER_DEFERRED / self.base_tables.keys_in_tree()?.max(1) as f64;
         // The factor is two because a run stays in memory for a whole round, while a row waits half a round on average.
         let mut by_bytes = 2.0 * run.encoded().len() as f64 / bytes_max as f64;
         // If most writes overwrite deferred rows, a round takes longer than estimated and the runs exceed their limit.
         // Double the slice to catch up.
-        if self.before.deferred.bytes_of_runs() > bytes_max {
+        if self.base_tables.deferred.bytes_of_runs() > bytes_max {
             by_bytes *= 2.0;
         }
-        let share = by_rows.min(1.0 / RUNS_MIN).max(by_bytes);
+        let share = by_rows.min(1.0 / DEFERRED_FLUSHES_MIN).max(by_bytes);
         let slice_max = self.tree_rows_max.saturating_sub(self.rows.len() - keys.len());
-        let (left, slice) = self.before.deferred.exchange(run.clone(), share, (self.slice_min, slice_max));
-        probe!(Engine, left.oldest.is_some_and(|oldest| oldest < self.number), "rows of several flushes are deferred");
+        let (left, slice) =
+            self.base_tables.deferred.add_run_and_take_slice(run.clone(), share, (self.slice_rows_min, slice_max));
+        probe!(
+            Engine,
+            left.oldest_flush.is_some_and(|oldest| oldest < self.number),
+            "rows of several flushes are deferred"
+        );
         let mut moved = Vec::from_iter(self.rows.drain(keys.clone()).zip(are_dense).filter(|(_, is_dense)| *is_dense));
         moved.extend(slice.rows.into_iter().map(|(key, value)| ((Table::Data, key, value), false)));
         moved.sort_by(|(a, _), (b, _)| a.1.cmp(&b.1));
         self.are_dense = vec![false; keys.start];
         self.are_dense.extend(moved.iter().map(|(_, is_dense)| is_dense));
         self.rows.splice(keys.start..keys.start, moved.into_iter().map(|(row, _)| row));
-        (self.next, self.step) = (0, Step::Tree(run, slice.spans, Arc::new(left)));
+        (self.next_row, self.phase) = (0, FlushPhase::WriteTree(run, slice.spans, Arc::new(left)));
         Ok(())
     }
 
     /// Writes about `bytes` of rows to redb in one transaction. Returns whether they were the last rows.
     fn write_tree(&mut self, tree: &mut Tree, mut bytes: usize) -> Result<bool, EngineError> {
-        let Step::Tree(run, spans, left) = &self.step else { unreachable!("the steps before are done") };
+        let FlushPhase::WriteTree(run, spans, left) = &self.phase else { unreachable!("the steps before are done") };
         let fits = |row: &&Row| {
             let fits = bytes > 0;
-            bytes = bytes.saturating_sub(cost(row));
+            bytes = bytes.saturating_sub(row_cost(row));
             fits
         };
-        let part = self.next..self.next + self.rows[self.next..].iter().take_while(fits).count();
+        let part = self.next_row..self.next_row + self.rows[self.next_row..].iter().take_while(fits).count();
         let (is_first, is_last) = (part.start == 0, part.end == self.rows.len());
-        self.next = part.end;
+        self.next_row = part.end;
         let mut transaction = tree.database.begin_write().map_err(EngineError::disk)?;
-        let has_pointers = self.before.values.is_some();
+        let has_pointers = self.base_tables.value_log.is_some();
         let rows = (&self.rows[part.clone()], self.are_dense.get(part.start..).unwrap_or_default());
         self.replaced_bytes +=
-            write_rows_prefetched(&transaction, rows, &self.before, &mut tree.extents, &tree.health)?;
-        planted!(MarkTooSoon if !is_last, self.mark.into_iter().try_for_each(|mark| put_mark(&transaction, mark))?);
-        if let Some(mark) = self.mark.filter(|_| is_last) {
-            put_mark(&transaction, mark)?;
+            write_rows_prefetched(&transaction, rows, &self.base_tables, &mut tree.extents, &tree.health)?;
+        planted!(MarkTooSoon if !is_last, self.wal_position.into_iter().try_for_each(|mark| put_wal_position(&transaction, mark))?);
+        if let Some(mark) = self.wal_position.filter(|_| is_last) {
+            put_wal_position(&transaction, mark)?;
         }
         let mut free = Vec::new();
         if has_pointers && is_last {
-            let oldest = left.oldest.unwrap_or(FlushNumber::MAX);
-            runs::save(self.number, run, (left.round, spans), &transaction).map_err(EngineError::disk)?;
+            let oldest = left.oldest_flush.unwrap_or(FlushNumber::MAX);
+            runs::save(self.number, run, (left.round_start, spans), &transaction).map_err(EngineError::disk)?;
             planted!(ForgetRuns, runs::remove_before(self.number, &transaction).map_err(EngineError::disk)?);
             runs::remove_before(oldest, &transaction).map_err(EngineError::disk)?;
             planted!(FreeDeferred, let oldest = FlushNumber::MAX);
             free = tree.extents.free_empty(oldest);
-            self.sparse.iter().for_each(|(offset, _)| tree.extents.set_collected(*offset, self.number));
+            self.gc_extents.iter().for_each(|(offset, _)| tree.extents.set_collected(*offset, self.number));
         }
         if has_pointers {
             tree.extents.save(&transaction).map_err(EngineError::disk)?;
         }
-        let frees_much = is_first && tree.replaced_bytes as u64 >= tree.file_bytes / ALLOCATOR_PART;
+        let frees_much = is_first && tree.replaced_bytes as u64 >= tree.file_bytes / ALLOCATOR_STATE_DIVISOR;
         planted!(MarkTooSoon, let frees_much = true);
         match frees_much || is_last {
             // Quick repair lets redb open the file immediately after a crash, however large it is.
@@ -375,10 +393,10 @@ impl Flush {
         tree.replaced_bytes = self.replaced_bytes;
         tree.rewrite.iter().try_for_each(|rewrite| {
             planted!(RewriteWithoutFlushes, return Ok(()));
-            rewrite.write(&self.rows, &self.before)
+            rewrite.write(&self.rows, &self.base_tables)
         })?;
-        let tables = Tables::open(&tree.database, left.clone(), self.before.values.clone())?;
-        tree.advance(tables, free);
+        let tables = FlushedTables::open(&tree.database, left.clone(), self.base_tables.value_log.clone())?;
+        tree.install_version(tables, free);
         Ok(true)
     }
 }

@@ -8,27 +8,27 @@ use redb::{Database, ReadTransaction, ReadableDatabase as _};
 
 use crate::{
     engine::{
-        EngineError, FORMAT_VERSION, Outline, Table,
+        EngineError, FORMAT_VERSION, Table, ValueSummary,
         key::Key,
         tree::{
-            deferred::Deferred,
-            format::format_in,
-            index::{self, Flagged, Index},
+            deferred::DeferredRows,
+            format::read_format,
+            index::{self, FlaggedKeys, Index},
             table::{Definition, TreeTable},
         },
-        value_log::{Glimpse, Stored, ValueLog, pointer::ValuePointer},
+        value_log::{RowPreview, StoredValue, ValueLog, pointer::ValuePointer},
     },
     types::Order,
 };
 
 /// An immutable version of the flushed rows of all tables.
-pub struct Tables {
+pub struct FlushedTables {
     rows: Vec<Arc<TreeTable>>,
-    pub deferred: Arc<Deferred>,
+    pub deferred: Arc<DeferredRows>,
     /// The value log, or `None` in the plain layout.
-    pub values: Option<Arc<ValueLog>>,
-    /// The number of rows in [`Table::Heads`], or `None` if the file does not have that table.
-    pub heads: Option<u64>,
+    pub value_log: Option<Arc<ValueLog>>,
+    /// The number of rows in [`Table::Headers`], or `None` if the file does not have that table.
+    pub header_count: Option<u64>,
     /// The index of rows with locks and TTLs, or `None` if the file does not have one.
     pub index: Option<Index>,
     /// Whether the file has the format [`FORMAT_VERSION`]. Only then are changed row headers stored separately.
@@ -36,79 +36,84 @@ pub struct Tables {
 }
 
 /// A type in which a read can return a value. The type determines whether the value log is read.
-pub trait Scanned: From<Bytes> {
-    fn read(tables: &Tables, table: Table, key: &[u8], row: Stored) -> Result<Self, EngineError>;
+pub trait FromStored: From<Bytes> {
+    fn read(tables: &FlushedTables, table: Table, key: &[u8], row: StoredValue) -> Result<Self, EngineError>;
 
     /// Builds the result from a value's summary alone, or returns `None` if this type needs the full value.
-    fn of_outline(_: Outline) -> Option<Self> {
+    fn from_summary(_: ValueSummary) -> Option<Self> {
         None
     }
 }
 
-impl Scanned for Bytes {
-    fn read(tables: &Tables, table: Table, key: &[u8], row: Stored) -> Result<Bytes, EngineError> {
+impl FromStored for Bytes {
+    fn read(tables: &FlushedTables, table: Table, key: &[u8], row: StoredValue) -> Result<Bytes, EngineError> {
         match row {
-            Stored::Value(value) => Ok(Bytes::copy_from_slice(value)),
-            Stored::Pointer(pointer) => tables.long_values().read(table, key, &pointer),
+            StoredValue::Value(value) => Ok(Bytes::copy_from_slice(value)),
+            StoredValue::Pointer(pointer) => tables.expect_value_log().read(table, key, &pointer),
         }
     }
 }
 
 /// A value that was verified together with its whole value log record, see [`ValueLog::read_record`].
-pub struct Scrubbed(pub Bytes);
+pub struct VerifiedValue(pub Bytes);
 
-impl From<Bytes> for Scrubbed {
-    fn from(value: Bytes) -> Scrubbed {
-        Scrubbed(value)
+impl From<Bytes> for VerifiedValue {
+    fn from(value: Bytes) -> VerifiedValue {
+        VerifiedValue(value)
     }
 }
 
-impl Scanned for Scrubbed {
-    fn read(tables: &Tables, table: Table, key: &[u8], row: Stored) -> Result<Scrubbed, EngineError> {
+impl FromStored for VerifiedValue {
+    fn read(tables: &FlushedTables, table: Table, key: &[u8], row: StoredValue) -> Result<VerifiedValue, EngineError> {
         match row {
-            Stored::Value(value) => Ok(Scrubbed(Bytes::copy_from_slice(value))),
-            Stored::Pointer(pointer) => tables.long_values().read_record(table, key, &pointer).map(Scrubbed),
+            StoredValue::Value(value) => Ok(VerifiedValue(Bytes::copy_from_slice(value))),
+            StoredValue::Pointer(pointer) => {
+                tables.expect_value_log().read_record(table, key, &pointer).map(VerifiedValue)
+            }
         }
     }
 }
 
-impl Scanned for Glimpse {
-    fn read(_: &Tables, _: Table, _: &[u8], row: Stored) -> Result<Glimpse, EngineError> {
+impl FromStored for RowPreview {
+    fn read(_: &FlushedTables, _: Table, _: &[u8], row: StoredValue) -> Result<RowPreview, EngineError> {
         Ok(match row {
-            Stored::Value(value) => Glimpse::Whole(Bytes::copy_from_slice(value)),
-            Stored::Pointer(pointer) => Glimpse::Long(pointer.outline()),
+            StoredValue::Value(value) => RowPreview::Whole(Bytes::copy_from_slice(value)),
+            StoredValue::Pointer(pointer) => RowPreview::Summary(pointer.summary()),
         })
     }
 
-    fn of_outline(outline: Outline) -> Option<Glimpse> {
-        Some(Glimpse::Long(outline))
+    fn from_summary(outline: ValueSummary) -> Option<RowPreview> {
+        Some(RowPreview::Summary(outline))
     }
 }
 
-impl Tables {
+impl FlushedTables {
     /// Opens the tables as of the last commit of `database`.
     pub fn open(
         database: &Database,
-        deferred: Arc<Deferred>,
-        values: Option<Arc<ValueLog>>,
-    ) -> Result<Arc<Tables>, EngineError> {
+        deferred: Arc<DeferredRows>,
+        value_log: Option<Arc<ValueLog>>,
+    ) -> Result<Arc<FlushedTables>, EngineError> {
         let transaction = Arc::new(database.begin_read().map_err(EngineError::disk)?);
         let mut rows = open_rows(&transaction, Table::definition)?;
-        rows.extend(TreeTable::open(&transaction, Table::Heads.definition(), Table::Heads)?);
-        let heads = rows.get(Table::Heads as usize).map(|heads| heads.len()).transpose()?;
+        rows.extend(TreeTable::open(&transaction, Table::Headers.definition(), Table::Headers)?);
+        let header_count = rows.get(Table::Headers as usize).map(|heads| heads.len()).transpose()?;
         let index = Index::open(&transaction)?;
-        let has_full_layout = format_in(&transaction)? == FORMAT_VERSION;
-        Ok(Arc::new(Tables { rows, deferred, values, heads, index, has_full_layout }))
+        let has_full_layout = read_format(&transaction)? == FORMAT_VERSION;
+        Ok(Arc::new(FlushedTables { rows, deferred, value_log, header_count, index, has_full_layout }))
     }
 
     /// Opens the tables of an older format, whose table names are given by `definition`.
-    pub fn open_as(database: &Database, definition: fn(Table) -> Definition) -> Result<Arc<Tables>, EngineError> {
+    pub fn open_old_format(
+        database: &Database,
+        definition: fn(Table) -> Definition,
+    ) -> Result<Arc<FlushedTables>, EngineError> {
         let rows = open_rows(&Arc::new(database.begin_read().map_err(EngineError::disk)?), definition)?;
-        Ok(Arc::new(Tables {
+        Ok(Arc::new(FlushedTables {
             rows,
             deferred: Arc::default(),
-            values: None,
-            heads: None,
+            value_log: None,
+            header_count: None,
             index: None,
             has_full_layout: false,
         }))
@@ -116,34 +121,36 @@ impl Tables {
 
     /// Returns the number of user keys in the B-tree, not counting deferred rows.
     pub fn keys_in_tree(&self) -> Result<u64, EngineError> {
-        self.in_tree(Table::Data).len()
+        self.btree_table(Table::Data).len()
     }
 
     /// Returns the raw B-tree table, which excludes deferred rows and does not resolve value pointers.
-    pub fn in_tree(&self, table: Table) -> &Arc<TreeTable> {
+    pub fn btree_table(&self, table: Table) -> &Arc<TreeTable> {
         &self.rows[table as usize]
     }
 
     /// Adds the keys of flagged rows (those with a lock, a TTL or a write id) to `found`, starting at `start`.
-    pub fn find_flagged(&self, start: &[u8], found: &mut Flagged) -> Result<(), EngineError> {
-        let deferred = self.deferred.between(start, found.end()).map(|nth| self.deferred.row(nth));
+    pub fn find_flagged(&self, start: &[u8], found: &mut FlaggedKeys) -> Result<(), EngineError> {
+        let deferred = self.deferred.index_range(start, found.end()).map(|nth| self.deferred.row(nth));
         found.add(deferred.map(|row| (row.key, row.value.is_some_and(index::is_stored_flagged))));
-        if self.heads > Some(0) {
-            found.add_stored(self.in_tree(Table::Heads).cursor(start, found.end()), |_| true)?;
+        if self.header_count > Some(0) {
+            found.add_stored(self.btree_table(Table::Headers).cursor(start, found.end()), |_| true)?;
         }
         match self.index.as_ref().filter(|index| index.is_complete()) {
             Some(index) => found.add_stored(index.keys().cursor(start, found.end()), |_| true),
-            None => found.add_stored(self.in_tree(Table::Data).cursor(start, found.end()), index::is_stored_flagged),
+            None => {
+                found.add_stored(self.btree_table(Table::Data).cursor(start, found.end()), index::is_stored_flagged)
+            }
         }
     }
 
-    pub fn get<T: Scanned>(&self, table: Table, key: &Key) -> Result<Option<T>, EngineError> {
+    pub fn get<T: FromStored>(&self, table: Table, key: &Key) -> Result<Option<T>, EngineError> {
         self.find(table, key, |row| T::read(self, table, key, row))
     }
 
     /// Returns the pointer to the value of `key`, if that value is in the value log.
     pub fn pointer(&self, table: Table, key: &Key) -> Result<Option<ValuePointer>, EngineError> {
-        let pointer = |row: Stored| Ok(if let Stored::Pointer(pointer) = row { Some(pointer) } else { None });
+        let pointer = |row: StoredValue| Ok(if let StoredValue::Pointer(pointer) = row { Some(pointer) } else { None });
         self.find(table, key, pointer).map(Option::flatten)
     }
 
@@ -151,33 +158,37 @@ impl Tables {
         &self,
         table: Table,
         key: &Key,
-        take: impl FnOnce(Stored) -> Result<T, EngineError>,
+        take: impl FnOnce(StoredValue) -> Result<T, EngineError>,
     ) -> Result<Option<T>, EngineError> {
         let take = |row: &[u8]| take(self.parse(table, row)?);
         match (table == Table::Data).then(|| self.deferred.find(key)).flatten() {
             Some(row) => row.value.map(take).transpose(),
-            None => self.in_tree(table).get(key)?.map(|row| take(row.value())).transpose(),
+            None => self.btree_table(table).get(key)?.map(|row| take(row.value())).transpose(),
         }
     }
 
-    fn parse<'a>(&self, table: Table, row: &'a [u8]) -> Result<Stored<'a>, EngineError> {
-        if self.values.is_some() && table.has_long_values() { Stored::parse(row) } else { Ok(Stored::Value(row)) }
+    fn parse<'a>(&self, table: Table, row: &'a [u8]) -> Result<StoredValue<'a>, EngineError> {
+        if self.value_log.is_some() && table.has_long_values() {
+            StoredValue::parse(row)
+        } else {
+            Ok(StoredValue::Value(row))
+        }
     }
 
-    pub fn long_values(&self) -> &ValueLog {
-        self.values.as_ref().expect("only format 12 has pointers")
+    pub fn expect_value_log(&self) -> &ValueLog {
+        self.value_log.as_ref().expect("only format 12 has pointers")
     }
 
     /// Returns the user row of `key` that has this [hash](crate::engine::row_hash). Checks both the deferred row and
     /// the older row that it shadows in the B-tree.
     pub fn find_by_hash(&self, key: &Key, hash: u64) -> Result<Option<Bytes>, EngineError> {
-        let in_tree = self.in_tree(Table::Data).get(key)?;
+        let in_tree = self.btree_table(Table::Data).get(key)?;
         let deferred = self.deferred.find(key).and_then(|row| row.value);
         for row in deferred.into_iter().chain(in_tree.as_ref().map(|row| row.value())) {
             let row = self.parse(Table::Data, row)?;
             let own_hash = match &row {
-                Stored::Value(value) => crate::engine::row_hash(key, value),
-                Stored::Pointer(pointer) => pointer.outline().hash,
+                StoredValue::Value(value) => crate::engine::row_hash(key, value),
+                StoredValue::Pointer(pointer) => pointer.summary().hash,
             };
             if own_hash == hash {
                 return Bytes::read(self, Table::Data, key, row).map(Some);
@@ -187,20 +198,20 @@ impl Tables {
     }
 
     /// Records that a scan has skipped a deleted row.
-    pub fn count_passed_removal(&self) {
-        self.values.iter().for_each(|values| values.count_passed_removal());
+    pub fn record_skipped_deletion(&self) {
+        self.value_log.iter().for_each(|values| values.record_skipped_deletion());
     }
 
     /// Returns the flushed rows with `start <= key < end` in `order`. An empty `end` means unbounded.
-    pub fn scan<T: Scanned>(
+    pub fn scan<T: FromStored>(
         self: Arc<Self>,
         table: Table,
         start: &[u8],
         end: &[u8],
         order: Order,
     ) -> Result<impl Iterator<Item = Result<(Vec<u8>, T), EngineError>> + use<T>, EngineError> {
-        let mut tree = self.in_tree(table).cursor_in(order, start, end);
-        let mut deferred = if table == Table::Data { self.deferred.between(start, end) } else { 0..0 };
+        let mut tree = self.btree_table(table).cursor_in(order, start, end);
+        let mut deferred = if table == Table::Data { self.deferred.index_range(start, end) } else { 0..0 };
         Ok(std::iter::from_fn(move || {
             let read =
                 |key: &[u8], row: &[u8]| Ok((key.to_vec(), T::read(&self, table, key, self.parse(table, row)?)?));
@@ -221,7 +232,7 @@ impl Tables {
                 if let Some(row) = newer.value {
                     return Some(read(newer.key, row));
                 }
-                self.count_passed_removal();
+                self.record_skipped_deletion();
             }
         }))
     }

@@ -12,7 +12,7 @@ pub fn put_format(transaction: &WriteTransaction, format: u64) -> Result<(), Eng
 }
 
 /// Returns the format version of a file, or zero if it has none.
-pub fn format_in(transaction: &ReadTransaction) -> Result<u64, EngineError> {
+pub fn read_format(transaction: &ReadTransaction) -> Result<u64, EngineError> {
     let meta = transaction.open_table(Table::Meta.definition()).map_err(EngineError::disk)?;
     let row = meta.get(FORMAT_KEY).map_err(EngineError::disk)?;
     Ok(row.and_then(|row| row.value().try_into().ok()).map_or(0, u64::from_be_bytes))

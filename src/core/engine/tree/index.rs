@@ -16,7 +16,7 @@ use redb::{ReadTransaction, TableDefinition, WriteTransaction};
 use crate::engine::{
     EngineError, Table,
     tree::table::{Cursor, Definition, TreeTable},
-    value_log::Stored,
+    value_log::StoredValue,
 };
 
 /// The redb table that holds the keys of the flagged rows, with empty values.
@@ -33,9 +33,9 @@ pub fn is_flagged(row: &[u8]) -> bool {
 /// Returns whether a row in redb's stored form, which may be a value pointer, belongs in the index. A row that cannot
 /// be parsed is indexed, so that its reader sees the error.
 pub fn is_stored_flagged(row: &[u8]) -> bool {
-    match Stored::parse(row) {
-        Ok(Stored::Value(value)) => is_flagged(value),
-        Ok(Stored::Pointer(pointer)) => is_flagged(&pointer.start),
+    match StoredValue::parse(row) {
+        Ok(StoredValue::Value(value)) => is_flagged(value),
+        Ok(StoredValue::Pointer(pointer)) => is_flagged(&pointer.prefix),
         Err(_) => true,
     }
 }
@@ -43,7 +43,7 @@ pub fn is_stored_flagged(row: &[u8]) -> bool {
 /// The index of rows with a lock, a TTL or a write id, as of one redb commit.
 pub struct Index {
     keys: Arc<TreeTable>,
-    unindexed: Option<Vec<u8>>,
+    first_unindexed_key: Option<Vec<u8>>,
 }
 
 impl Index {
@@ -52,7 +52,7 @@ impl Index {
         let Some(keys) = TreeTable::open(transaction, INDEX, Table::Data)? else { return Ok(None) };
         let next =
             transaction.open_table(UNINDEXED).map_err(EngineError::disk)?.get_owned(()).map_err(EngineError::disk)?;
-        Ok(Some(Index { keys, unindexed: next.map(|key| key.value().to_vec()) }))
+        Ok(Some(Index { keys, first_unindexed_key: next.map(|key| key.value().to_vec()) }))
     }
 
     /// Creates an empty index. If the B-tree already `has_rows`, the index is marked as incomplete.
@@ -66,7 +66,7 @@ impl Index {
     }
 
     pub fn is_complete(&self) -> bool {
-        self.unindexed.is_none()
+        self.first_unindexed_key.is_none()
     }
 
     pub fn keys(&self) -> &Arc<TreeTable> {
@@ -85,13 +85,13 @@ impl Index {
     }
 
     /// Continues the initial index build with about `bytes` of rows from `data`, the current data table.
-    pub fn add_part(
+    pub fn build_step(
         &self,
         data: &Arc<TreeTable>,
         mut bytes: usize,
         transaction: &WriteTransaction,
     ) -> Result<(), EngineError> {
-        let Some(start) = &self.unindexed else { return Ok(()) };
+        let Some(start) = &self.first_unindexed_key else { return Ok(()) };
         let mut rows = data.cursor(start, &[]);
         let mut index = transaction.open_table(INDEX).map_err(EngineError::disk)?;
         while let Some((key, row)) = rows.peek()?.filter(|_| bytes > 0) {
@@ -110,12 +110,12 @@ impl Index {
 }
 
 /// One page of a search for flagged rows (those with a lock, a TTL or a write id). It covers all such rows from the
-/// start of the range up to [`Self::next`].
-pub struct Flagged {
+/// start of the range up to [`Self::next_key`].
+pub struct FlaggedKeys {
     /// The candidate keys. Some of their rows may since have been deleted or lost their flag.
     pub keys: BTreeSet<Vec<u8>>,
     /// The key at which to resume the search, or `None` if it has reached the end of its range.
-    pub next: Option<Vec<u8>>,
+    pub next_key: Option<Vec<u8>>,
     /// The number of rows that the search has examined.
     pub rows_seen: usize,
     end: Vec<u8>,
@@ -123,21 +123,27 @@ pub struct Flagged {
     rows_max: usize,
 }
 
-impl Flagged {
-    pub(in crate::engine) fn new(end: &[u8], rows_max: usize) -> Flagged {
-        Flagged { keys: BTreeSet::new(), next: None, rows_seen: 0, end: end.to_vec(), rows_max: rows_max.max(1) }
+impl FlaggedKeys {
+    pub(in crate::engine) fn new(end: &[u8], rows_max: usize) -> FlaggedKeys {
+        FlaggedKeys {
+            keys: BTreeSet::new(),
+            next_key: None,
+            rows_seen: 0,
+            end: end.to_vec(),
+            rows_max: rows_max.max(1),
+        }
     }
 
     /// Returns the key at which the search of the next source must stop.
     pub(in crate::engine) fn end(&self) -> &[u8] {
-        self.next.as_deref().unwrap_or(&self.end)
+        self.next_key.as_deref().unwrap_or(&self.end)
     }
 
     /// Adds the flagged keys from one source, examining at most `rows_max` rows. `rows` must be sorted and end before
     /// [`Self::end`].
     pub(in crate::engine) fn add<'a>(&mut self, rows: impl Iterator<Item = (&'a [u8], bool)>) {
         for (nth, (key, is_flagged)) in rows.enumerate() {
-            if !self.take(nth, key, is_flagged) {
+            if !self.examine_row(nth, key, is_flagged) {
                 break;
             }
         }
@@ -150,7 +156,7 @@ impl Flagged {
         is_flagged: fn(&[u8]) -> bool,
     ) -> Result<(), EngineError> {
         let mut nth = 0;
-        while rows.peek()?.is_some_and(|(key, row)| self.take(nth, key, is_flagged(row))) {
+        while rows.peek()?.is_some_and(|(key, row)| self.examine_row(nth, key, is_flagged(row))) {
             rows.advance();
             nth += 1;
         }
@@ -159,10 +165,10 @@ impl Flagged {
 
     /// Examines the `nth` row of a source. Returns false if the source has reached its row limit, in which case the
     /// page ends before `key`.
-    fn take(&mut self, nth: usize, key: &[u8], is_flagged: bool) -> bool {
+    fn examine_row(&mut self, nth: usize, key: &[u8], is_flagged: bool) -> bool {
         if nth == self.rows_max {
             self.keys.split_off(key);
-            self.next = Some(key.to_vec());
+            self.next_key = Some(key.to_vec());
             return false;
         }
         self.rows_seen += 1;

@@ -12,13 +12,13 @@ mod flush;
 pub mod flushed;
 pub mod format;
 pub mod index;
-pub mod mark;
 pub mod read_ahead;
 mod retired;
 pub mod rewrite;
 pub mod rows;
 pub mod runs;
 mod table;
+pub mod wal_position;
 mod wide_reads;
 
 use std::{path::Path, sync::Arc};
@@ -26,27 +26,27 @@ use std::{path::Path, sync::Arc};
 use redb::{Database, ReadableDatabase as _, WriteTransaction};
 
 use self::{
-    backend::on_disk,
-    files::{aside, close, folder_of, reattach, replace},
+    backend::size_on_disk,
+    files::{close, open_database, parent_dir, rename_temp, temp_path},
     flush::Flush,
-    flushed::Tables,
+    flushed::FlushedTables,
     format::put_format,
     index::Index,
     retired::Retired,
     rewrite::Rewrite,
     rows::write_rows_prefetched,
-    runs::{Merge, RUNS},
+    runs::{RUNS, RunMerger},
 };
 use super::{
-    EngineError, FORMAT_VERSION, Sizes, Table,
-    health::Health,
+    EngineError, EngineOptions, FORMAT_VERSION, Table,
+    health::DiskHealth,
     memtable::layers::Layer,
-    numbers::{FlushNumber, StateNumber},
+    numbers::{FlushNumber, TreeVersion},
     value_log::{
         self, ValueLog,
         extents::{EXTENTS, Extents},
     },
-    wal::journal::Mark,
+    wal::file::WalPosition,
 };
 use crate::{
     env::{Disk, File},
@@ -56,25 +56,25 @@ use crate::{
 };
 
 /// The assumed ratio between the size of a new file and the size of its rows, given that pages may be half empty.
-pub const PAGES_PER_ROWS: u64 = 2;
+pub const FILE_TO_ROW_BYTES_RATIO: u64 = 2;
 
 /// Each step of a rewrite copies the segment size divided by this number.
-const REWRITE_PARTS: usize = 16;
+const REWRITE_STEPS_PER_SEGMENT: usize = 16;
 /// Each step of the initial index build reads the segment size divided by this number.
-const INDEX_PARTS: usize = 4;
+const INDEX_STEPS_PER_SEGMENT: usize = 4;
 
 // The intermediate formats between the plain and the full layout. A file from an older release may have any of them.
 const VALUES_FORMAT: u64 = 12;
-const HEADS_FORMAT: u64 = 13;
+const HEADERS_FORMAT: u64 = 13;
 const INDEX_FORMAT: u64 = 14;
-/// At startup, runs are loaded into memory up to this multiple of [`Sizes::deferred_bytes`], because flushes may
+/// At startup, runs are loaded into memory up to this multiple of [`EngineOptions::deferred_bytes`], because flushes may
 /// overshoot that limit.
-const RUNS_AT_START: Threshold<usize> = threshold!("runs-at-start", 2);
+const STARTUP_RUN_MEMORY_FACTOR: Threshold<usize> = threshold!("runs-at-start", 2);
 
 /// The engine's data files, and any flush or rewrite that is in progress on them.
 pub struct Tree {
     database: Database,
-    tables: Arc<Tables>,
+    tables: Arc<FlushedTables>,
     extents: Extents,
     /// The number of the last flush that was started.
     last_flush: FlushNumber,
@@ -82,46 +82,46 @@ pub struct Tree {
     rewrite: Option<Rewrite>,
     retired: Retired,
     /// The lowest observed ratio of redb file bytes to row bytes, that is, the ratio when the file was fullest.
-    density: f64,
+    size_ratio: f64,
     /// The size of the redb file in bytes when it was last measured.
     file_bytes: u64,
     /// A rough upper bound on the bytes of the pages that the last flush replaced.
     replaced_bytes: usize,
-    sizes: Sizes,
-    health: Arc<Health>,
+    sizes: EngineOptions,
+    health: Arc<DiskHealth>,
 }
 
 /// The reason for a checkpoint.
-pub enum Occasion {
+pub enum CheckpointReason {
     /// A checkpoint at startup. It writes at most `tree_rows_max` rows to the B-tree, because each may split a full
     /// page.
-    Start { tree_rows_max: usize },
+    Startup { tree_rows_max: usize },
     /// A batch does not fit in the WAL. This may happen repeatedly, with no regular flush in between, so the checkpoint
     /// also collects garbage.
     Commit,
 }
 
 /// The result of one step of a flush.
-pub struct FlushPart {
+pub struct FlushProgress {
     /// Whether the flush writes a WAL segment, as opposed to only deferred rows or relocated values.
     pub has_batches: bool,
     /// The progress of the flush from 0 to 1, or `None` if this was the last step.
-    pub share_done: Option<f64>,
+    pub fraction_done: Option<f64>,
 }
 
 impl Tree {
-    /// Opens the parts of the tree that the plain layout has. [`Self::open_values`] adds the value log and the deferred
+    /// Opens the parts of the tree that the plain layout has. [`Self::open_value_log`] adds the value log and the deferred
     /// rows.
-    pub fn plain(database: Database, sizes: Sizes, health: Arc<Health>) -> Result<Tree, EngineError> {
+    pub fn open_plain(database: Database, sizes: EngineOptions, health: Arc<DiskHealth>) -> Result<Tree, EngineError> {
         Ok(Tree {
-            tables: Tables::open(&database, Arc::default(), None)?,
+            tables: FlushedTables::open(&database, Arc::default(), None)?,
             database,
             extents: Extents::default(),
             last_flush: FlushNumber::default(),
             flush: None,
             rewrite: None,
             retired: Retired::default(),
-            density: PAGES_PER_ROWS as f64,
+            size_ratio: FILE_TO_ROW_BYTES_RATIO as f64,
             file_bytes: 0,
             replaced_bytes: 0,
             sizes,
@@ -130,8 +130,8 @@ impl Tree {
     }
 
     /// Opens the value log and loads the deferred rows of the redb file at `path`, which must have a value log.
-    pub fn open_values<D: Disk>(&mut self, disk: &D, path: &Path) -> Result<(), EngineError> {
-        let path = value_log::path_beside(path);
+    pub fn open_value_log<D: Disk>(&mut self, disk: &D, path: &Path) -> Result<(), EngineError> {
+        let path = value_log::value_log_path(path);
         let error = |why: &str| EngineError::Disk(format!("{}: {why}", path.display()));
         let file = disk.open(&path).map_err(|found| match found.kind() {
             std::io::ErrorKind::NotFound => error("it is missing, and the long values with it"),
@@ -141,37 +141,37 @@ impl Tree {
         let read = self.database.begin_read().map_err(EngineError::disk)?;
         let (extents, gaps) = Extents::open(&read, length).map_err(EngineError::disk)?;
         if length < extents.end() {
-            return Err(EngineError::wrong_bytes(format!("{}: it ends before its last value", path.display())));
+            return Err(EngineError::corruption(format!("{}: it ends before its last value", path.display())));
         }
-        let last_run = runs::last(&read).map_err(EngineError::disk)?;
+        let last_run = runs::last_flush(&read).map_err(EngineError::disk)?;
         self.last_flush = self.last_flush.max(last_run).max(extents.last_flush());
         self.extents = extents;
         self.retired.add_gaps(gaps);
         // If the disk is low on space, load all runs regardless of the memory limit: moving their rows into the B-tree
         // could fail permanently, and more memory is easier to come by.
-        let bytes_max = if self.sizes.must_checkpoint {
+        let bytes_max = if self.sizes.checkpoint_on_open {
             usize::MAX
         } else {
-            self.sizes.deferred_bytes.saturating_mul(RUNS_AT_START.get())
+            self.sizes.deferred_bytes.saturating_mul(STARTUP_RUN_MEMORY_FACTOR.get())
         };
         let deferred = runs::open(&read, bytes_max).map_err(EngineError::disk)?;
         drop(read);
         let must_move = deferred.is_none();
         let values = Arc::new(ValueLog::new(file, path, self.health.clone()));
-        let tables = Tables::open(&self.database, Arc::new(deferred.unwrap_or_default()), Some(values))?;
-        self.advance(tables, Vec::new());
-        if must_move { self.move_all_runs() } else { Ok(()) }
+        let tables = FlushedTables::open(&self.database, Arc::new(deferred.unwrap_or_default()), Some(values))?;
+        self.install_version(tables, Vec::new());
+        if must_move { self.merge_all_runs() } else { Ok(()) }
     }
 
     /// Merges all runs into the B-tree, because they exceed the current memory limit. This is crash-safe: the runs are
     /// removed only at the end, and until then they shadow the merged rows with identical values.
-    fn move_all_runs(&mut self) -> Result<(), EngineError> {
+    fn merge_all_runs(&mut self) -> Result<(), EngineError> {
         probe!(Engine, "a start moves the deferred rows into the tree, since it has less memory");
         log::info!(
             "limits.memory-max is lower than before: the rows that waited in memory are written to the data file"
         );
         let begin_read = |database: &Database| database.begin_read().map_err(EngineError::disk);
-        let mut merge = Merge::new(&begin_read(&self.database)?).map_err(EngineError::disk)?;
+        let mut merge = RunMerger::new(&begin_read(&self.database)?).map_err(EngineError::disk)?;
         loop {
             let rows = merge.take(&begin_read(&self.database)?, self.sizes.segment_rows).map_err(EngineError::disk)?;
             let mut transaction = self.database.begin_write().map_err(EngineError::disk)?;
@@ -191,26 +191,26 @@ impl Tree {
     }
 
     /// Returns the current version of the flushed tables.
-    pub fn tables(&self) -> &Arc<Tables> {
+    pub fn tables(&self) -> &Arc<FlushedTables> {
         &self.tables
     }
 
     /// Installs `tables` as the next version, and retires the `extents` that it no longer needs.
-    fn advance(&mut self, tables: Arc<Tables>, extents: Vec<(u64, StateNumber)>) {
-        self.retired.add_state(&std::mem::replace(&mut self.tables, tables), extents);
+    fn install_version(&mut self, tables: Arc<FlushedTables>, extents: Vec<(u64, TreeVersion)>) {
+        self.retired.retire_version(&std::mem::replace(&mut self.tables, tables), extents);
     }
 
     /// Installs a new version that reflects redb's last commit and has the same deferred rows.
     fn reopen_tables(&mut self) -> Result<(), EngineError> {
         assert!(!self.is_flushing(), "a state would show half of a flush");
-        let tables = Tables::open(&self.database, self.tables.deferred.clone(), self.tables.values.clone())?;
-        self.advance(tables, Vec::new());
+        let tables = FlushedTables::open(&self.database, self.tables.deferred.clone(), self.tables.value_log.clone())?;
+        self.install_version(tables, Vec::new());
         Ok(())
     }
 
-    /// Increments the startup counter with [`mark::count_start`], and installs a new version that pins no older pages.
-    pub fn count_start(&mut self) -> Result<u64, EngineError> {
-        let start = mark::count_start(&self.database).map_err(EngineError::disk)?;
+    /// Increments the startup counter with [`wal_position::increment_start_count`], and installs a new version that pins no older pages.
+    pub fn increment_start_count(&mut self) -> Result<u64, EngineError> {
+        let start = wal_position::increment_start_count(&self.database).map_err(EngineError::disk)?;
         self.reopen_tables().map(|()| start)
     }
 
@@ -220,8 +220,8 @@ impl Tree {
         self.rewrite = None;
         self.flush = None;
         let begin = |database: &Database| -> Result<_, redb::Error> {
-            disk.create(&value_log::path_beside(path))?.sync()?;
-            disk.sync_dir(folder_of(path))?;
+            disk.create(&value_log::value_log_path(path))?.sync()?;
+            disk.sync_dir(parent_dir(path))?;
             let mut transaction = database.begin_write()?;
             transaction.set_quick_repair(true);
             transaction.open_table(EXTENTS)?;
@@ -231,24 +231,24 @@ impl Tree {
         let transaction = begin(&self.database).map_err(EngineError::disk)?;
         put_format(&transaction, VALUES_FORMAT)?;
         transaction.commit().map_err(EngineError::disk)?;
-        self.open_values(disk, path)
+        self.open_value_log(disk, path)
     }
 
     /// Upgrades a file that already has a value log to the next format version.
-    pub fn raise_format(&mut self) -> Result<(), EngineError> {
-        if self.tables.heads.is_none() {
-            self.raise_to(HEADS_FORMAT, |transaction| {
-                Ok(transaction.open_table(Table::Heads.definition()).map(drop)?)
+    pub fn upgrade_format(&mut self) -> Result<(), EngineError> {
+        if self.tables.header_count.is_none() {
+            self.upgrade_to(HEADERS_FORMAT, |transaction| {
+                Ok(transaction.open_table(Table::Headers.definition()).map(drop)?)
             })
         } else if self.tables.index.is_none() {
             let has_rows = self.tables.keys_in_tree()? > 0;
-            self.raise_to(INDEX_FORMAT, |transaction| Index::create(transaction, has_rows))
+            self.upgrade_to(INDEX_FORMAT, |transaction| Index::create(transaction, has_rows))
         } else {
-            self.raise_to(FORMAT_VERSION, |_| Ok(()))
+            self.upgrade_to(FORMAT_VERSION, |_| Ok(()))
         }
     }
 
-    fn raise_to(
+    fn upgrade_to(
         &mut self,
         format: u64,
         add_tables: impl FnOnce(&WriteTransaction) -> Result<(), redb::Error>,
@@ -264,12 +264,16 @@ impl Tree {
     }
 
     /// Adds the next portion of rows to the index, if it is incomplete.
-    pub fn index_part(&mut self) -> Result<(), EngineError> {
+    pub fn build_index_step(&mut self) -> Result<(), EngineError> {
         let Some(index) = self.tables.index.as_ref().filter(|index| !index.is_complete()) else { return Ok(()) };
         probe!(Engine, "rows from before format 14 are added to the index");
         let mut transaction = self.database.begin_write().map_err(EngineError::disk)?;
         transaction.set_quick_repair(true);
-        index.add_part(self.tables.in_tree(Table::Data), self.sizes.segment_bytes / INDEX_PARTS + 1, &transaction)?;
+        index.build_step(
+            self.tables.btree_table(Table::Data),
+            self.sizes.segment_bytes / INDEX_STEPS_PER_SEGMENT + 1,
+            &transaction,
+        )?;
         transaction.commit().map_err(EngineError::disk)?;
         self.reopen_tables()
     }
@@ -286,17 +290,17 @@ impl Tree {
     }
 
     /// Returns the progress of the current flush from 0 to 1, or `None` if there is none.
-    pub fn share_flushed(&self) -> Option<f64> {
-        self.flush.as_ref().map(Flush::share_done)
+    pub fn flush_progress(&self) -> Option<f64> {
+        self.flush.as_ref().map(Flush::progress)
     }
 
-    /// Starts a flush of `layers`, which must be ordered oldest first. `mark` is the WAL position of their last batch.
+    /// Starts a flush of `layers`, which must be ordered oldest first. `wal_position` is the WAL position of their last batch.
     /// At most `tree_rows_max` rows are written to the B-tree.
-    pub fn begin_flush(&mut self, layers: &[Arc<Layer>], mark: Mark, tree_rows_max: usize) {
+    pub fn begin_flush(&mut self, layers: &[Arc<Layer>], mark: WalPosition, tree_rows_max: usize) {
         assert!(!self.is_flushing(), "two flushes are under way");
         let mut flush = Flush::begin(self, layers.iter().map(|layer| &**layer), Some(mark));
         flush.tree_rows_max = tree_rows_max;
-        flush.collect_garbage(self);
+        flush.select_garbage(self);
         self.flush = Some(flush);
     }
 
@@ -306,10 +310,10 @@ impl Tree {
     }
 
     /// Starts a flush that garbage-collects extents which predate flush `before` and have a live fraction of at most
-    /// `live_share`. Returns false, and starts nothing, if there are no such extents.
-    pub fn begin_collection(&mut self, live_share: Option<f64>, before: FlushNumber) -> bool {
+    /// `gc_live_ratio`. Returns false, and starts nothing, if there are no such extents.
+    pub fn begin_garbage_collection(&mut self, live_share: Option<f64>, before: FlushNumber) -> bool {
         let mut flush = self.flush_without_batches();
-        if live_share.is_some_and(|share| flush.collect_sparse(self, share, before)) {
+        if live_share.is_some_and(|share| flush.select_sparse_extents(self, share, before)) {
             self.flush = Some(flush);
         }
         self.is_flushing()
@@ -318,27 +322,27 @@ impl Tree {
     fn flush_without_batches(&mut self) -> Flush {
         assert!(!self.is_flushing(), "two flushes are under way");
         let mut flush = Flush::begin(self, [], None);
-        flush.slice_min = self.sizes.segment_rows;
+        flush.slice_rows_min = self.sizes.segment_rows;
         flush
     }
 
     /// Performs the next step of the flush in progress. Returns `None` if there is no flush.
-    pub fn flush_part(&mut self) -> Result<Option<FlushPart>, EngineError> {
+    pub fn flush_step(&mut self) -> Result<Option<FlushProgress>, EngineError> {
         let Some(mut flush) = self.flush.take() else { return Ok(None) };
         let has_batches = flush.has_batches();
-        if !flush.part(self, true)? {
+        if !flush.step(self, true)? {
             probe!(Engine, "a flush takes several parts");
             self.flush = Some(flush);
         }
-        Ok(Some(FlushPart { has_batches, share_done: self.share_flushed() }))
+        Ok(Some(FlushProgress { has_batches, fraction_done: self.flush_progress() }))
     }
 
-    /// Durably writes the rows of `layers` in a single transaction, and records `mark` as their WAL position.
+    /// Durably writes the rows of `layers` in a single transaction, and records `wal_position` as their WAL position.
     pub fn checkpoint<'a>(
         &mut self,
         layers: impl IntoIterator<Item = &'a Layer>,
-        mark: Mark,
-        occasion: Occasion,
+        mark: WalPosition,
+        occasion: CheckpointReason,
     ) -> Result<(), EngineError> {
         // Abandon the flush in progress, which would otherwise overwrite these rows with older ones. Abandon any
         // rewrite too, because its copy would lack the rows that the flush has already written.
@@ -346,21 +350,21 @@ impl Tree {
             self.rewrite = None;
         }
         let mut flush = Flush::begin(self, layers, Some(mark));
-        if let Occasion::Start { tree_rows_max } = occasion {
+        if let CheckpointReason::Startup { tree_rows_max } = occasion {
             flush.tree_rows_max = tree_rows_max;
         }
-        let must_collect = matches!(occasion, Occasion::Commit);
+        let must_collect = matches!(occasion, CheckpointReason::Commit);
         planted!(CheckpointKeepsGarbage, let must_collect = false);
         if must_collect {
-            flush.collect_garbage(self);
+            flush.select_garbage(self);
         }
-        flush.at_once(self)
+        flush.run_to_completion(self)
     }
 }
 
 /// Space reclamation.
 impl Tree {
-    pub fn sizes(&self) -> &Sizes {
+    pub fn sizes(&self) -> &EngineOptions {
         &self.sizes
     }
 
@@ -369,8 +373,8 @@ impl Tree {
     }
 
     /// Returns the total size in bytes of the extents that cannot be freed because deferred rows may point into them.
-    pub fn bytes_kept_for_deferred(&self) -> u64 {
-        self.tables.deferred.oldest.map_or(0, |oldest| self.extents.bytes_since(oldest))
+    pub fn bytes_pinned_by_deferred(&self) -> u64 {
+        self.tables.deferred.oldest_flush.map_or(0, |oldest| self.extents.bytes_since(oldest))
     }
 
     /// Returns the total size in bytes of the files that rewrites have replaced, but that views still keep open.
@@ -383,11 +387,11 @@ impl Tree {
         let transaction = self.database.begin_write().map_err(EngineError::disk)?;
         let stats = transaction.stats().map_err(EngineError::disk)?;
         transaction.abort().map_err(EngineError::disk)?;
-        Ok(on_disk(stats.allocated_pages() * stats.page_size() as u64))
+        Ok(size_on_disk(stats.allocated_pages() * stats.page_size() as u64))
     }
 
-    pub fn density(&self) -> f64 {
-        self.density
+    pub fn size_ratio(&self) -> f64 {
+        self.size_ratio
     }
 
     pub fn file_bytes(&self) -> u64 {
@@ -395,18 +399,18 @@ impl Tree {
     }
 
     /// Records the measured size of the redb file. Returns the previous measurement, or zero if there was none.
-    pub fn note_file_bytes(&mut self, bytes: u64) -> u64 {
+    pub fn record_file_bytes(&mut self, bytes: u64) -> u64 {
         std::mem::replace(&mut self.file_bytes, bytes)
     }
 
     /// Records an observed ratio of file bytes to row bytes, keeping the lowest.
-    pub fn note_density(&mut self, density: f64) {
-        self.density = self.density.min(density);
+    pub fn record_size_ratio(&mut self, density: f64) {
+        self.size_ratio = self.size_ratio.min(density);
     }
 
     /// Returns whether [`Self::release`] would free any space.
     pub fn can_release(&self) -> bool {
-        !self.is_flushing() && self.retired.has_unseen()
+        !self.is_flushing() && self.retired.has_unreferenced()
     }
 
     /// Frees the extents and replaced files that no view can read. Does nothing during a flush, whose new extent is not
@@ -416,8 +420,8 @@ impl Tree {
             return Ok(());
         }
         // Release from the end of the file backwards, so that each release can truncate the file.
-        for offset in self.retired.take_unseen().into_iter().rev() {
-            self.extents.release(offset, self.tables.long_values()).map_err(EngineError::disk)?;
+        for offset in self.retired.take_unreferenced().into_iter().rev() {
+            self.extents.release(offset, self.tables.expect_value_log()).map_err(EngineError::disk)?;
         }
         Ok(())
     }
@@ -439,23 +443,23 @@ impl Tree {
 
     /// Copies the next portion of the file, which occupies `bytes` on disk. Returns true if the copy is complete and
     /// has replaced the file.
-    pub fn rewrite_part<D: Disk>(&mut self, disk: &D, path: &Path, bytes: u64) -> Result<bool, EngineError> {
+    pub fn rewrite_step<D: Disk>(&mut self, disk: &D, path: &Path, bytes: u64) -> Result<bool, EngineError> {
         assert!(!self.is_flushing(), "a copy would get half of a flush");
         let mut rewrite = self.rewrite.take().expect("a rewrite has begun");
-        if rewrite.copy_part(&self.tables, (self.sizes.segment_bytes / REWRITE_PARTS).max(1))? {
+        if rewrite.copy_step(&self.tables, (self.sizes.segment_bytes / REWRITE_STEPS_PER_SEGMENT).max(1))? {
             self.rewrite = Some(rewrite);
             return Ok(false);
         }
         probe!(DiskSpace, "a running node rewrites a file that is mostly free");
-        close(disk, &aside(path), rewrite.finish(&self.database)?, &self.health)?;
-        replace(disk, path)?;
+        close(disk, &temp_path(path), rewrite.finish(&self.database)?, &self.health)?;
+        rename_temp(disk, path)?;
         // Reopen the copy with the full cache size, because redb cannot resize the cache of an open file.
         let file = disk.open(path).map_err(EngineError::disk)?;
-        let database = reattach(file, self.sizes.file_cache_bytes(), self.health.clone())?;
+        let database = open_database(file, self.sizes.file_cache_bytes(), self.health.clone())?;
         let old = std::mem::replace(&mut self.database, database);
         self.reopen_tables()?;
-        self.retired.add_file(old, bytes);
-        self.density = PAGES_PER_ROWS as f64;
+        self.retired.retire_file(old, bytes);
+        self.size_ratio = FILE_TO_ROW_BYTES_RATIO as f64;
         Ok(true)
     }
 }

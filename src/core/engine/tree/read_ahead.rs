@@ -12,9 +12,9 @@ use bytes::Bytes;
 
 use crate::{
     engine::{
-        EngineError, Patience, Table,
-        tree::flushed::{Scanned, Tables},
-        value_log::{Stored, pointer::ValuePointer},
+        BlockingMode, EngineError, Table,
+        tree::flushed::{FlushedTables, FromStored},
+        value_log::{StoredValue, pointer::ValuePointer},
     },
     probe::probe,
     threshold::{Threshold, threshold},
@@ -36,22 +36,22 @@ const GAP_BYTES_MAX: u64 = 4 << 10;
 const WINDOW_BYTES: u64 = 32 << 10;
 
 /// A value that is already in memory, or a pointer to one that has yet to be read from the value log.
-pub enum Located {
+pub enum ValueOrPointer {
     Value(Bytes),
     Pointer(ValuePointer),
 }
 
-impl From<Bytes> for Located {
-    fn from(value: Bytes) -> Located {
-        Located::Value(value)
+impl From<Bytes> for ValueOrPointer {
+    fn from(value: Bytes) -> ValueOrPointer {
+        ValueOrPointer::Value(value)
     }
 }
 
-impl Scanned for Located {
-    fn read(_: &Tables, _: Table, _: &[u8], row: Stored) -> Result<Located, EngineError> {
+impl FromStored for ValueOrPointer {
+    fn read(_: &FlushedTables, _: Table, _: &[u8], row: StoredValue) -> Result<ValueOrPointer, EngineError> {
         Ok(match row {
-            Stored::Value(value) => Located::Value(Bytes::copy_from_slice(value)),
-            Stored::Pointer(pointer) => Located::Pointer(pointer),
+            StoredValue::Value(value) => ValueOrPointer::Value(Bytes::copy_from_slice(value)),
+            StoredValue::Pointer(pointer) => ValueOrPointer::Pointer(pointer),
         })
     }
 }
@@ -61,40 +61,40 @@ type Row<T> = Result<(Vec<u8>, T), EngineError>;
 /// An iterator that resolves the value pointers of a scan, reading adjacent values together.
 pub struct ReadAhead<I> {
     rows: I,
-    tables: Arc<Tables>,
+    tables: Arc<FlushedTables>,
     table: Table,
     /// The look-ahead window: rows taken from `rows` but not yet returned.
-    ahead: VecDeque<Row<Located>>,
+    window: VecDeque<Row<ValueOrPointer>>,
     /// The size in rows of the next look-ahead window.
-    next_rows: usize,
+    next_window_rows: usize,
     buffer: Vec<u8>,
 }
 
-impl<I: Iterator<Item = Row<Located>>> ReadAhead<I> {
-    pub fn new(rows: I, tables: Arc<Tables>, table: Table) -> Self {
-        ReadAhead { rows, tables, table, ahead: VecDeque::new(), next_rows: 1, buffer: Vec::new() }
+impl<I: Iterator<Item = Row<ValueOrPointer>>> ReadAhead<I> {
+    pub fn new(rows: I, tables: Arc<FlushedTables>, table: Table) -> Self {
+        ReadAhead { rows, tables, table, window: VecDeque::new(), next_window_rows: 1, buffer: Vec::new() }
     }
 
     /// Fills the look-ahead window, starting with `first`. Returns the value pointers in it, each with the index of its
     /// row.
-    fn look_ahead(&mut self, first: Row<Located>) -> Vec<(ValuePointer, usize)> {
-        let (mut pointers, mut bytes) = (Vec::with_capacity(self.next_rows.min(ROWS_MAX)), 0);
-        for row in std::iter::once(first).chain(&mut self.rows).take(self.next_rows) {
+    fn look_ahead(&mut self, first: Row<ValueOrPointer>) -> Vec<(ValuePointer, usize)> {
+        let (mut pointers, mut bytes) = (Vec::with_capacity(self.next_window_rows.min(ROWS_MAX)), 0);
+        for row in std::iter::once(first).chain(&mut self.rows).take(self.next_window_rows) {
             let has_failed = row.is_err();
             match &row {
-                Ok((_, Located::Pointer(pointer))) => {
-                    pointers.push((*pointer, self.ahead.len()));
+                Ok((_, ValueOrPointer::Pointer(pointer))) => {
+                    pointers.push((*pointer, self.window.len()));
                     bytes += u64::from(pointer.bytes);
                 }
-                Ok((_, Located::Value(value))) => bytes += value.len() as u64,
+                Ok((_, ValueOrPointer::Value(value))) => bytes += value.len() as u64,
                 Err(_) => {}
             }
-            self.ahead.push_back(row);
+            self.window.push_back(row);
             if has_failed || bytes >= BYTES_MAX.get() {
                 break;
             }
         }
-        self.next_rows = self.next_rows.max(ROWS_MAX.min(2 * self.next_rows));
+        self.next_window_rows = self.next_window_rows.max(ROWS_MAX.min(2 * self.next_window_rows));
         pointers
     }
 
@@ -107,32 +107,32 @@ impl<I: Iterator<Item = Row<Located>>> ReadAhead<I> {
         let mut cold_runs = Vec::new();
         let runs = pointers.chunk_by(|(a, _), (b, _)| (end(a)..=end(a) + GAP_BYTES_MAX).contains(&b.offset));
         for run in runs {
-            if !self.read_run(run, false)? {
+            if !self.read_adjacent(run, false)? {
                 cold_runs.push(run);
             }
         }
-        if cold_runs.is_empty() || Patience::of(self.table) != Patience::Waits {
+        if cold_runs.is_empty() || BlockingMode::for_table(self.table) != BlockingMode::Blocking {
             return Ok(());
         }
-        self.next_rows = (2 * self.next_rows).clamp(ROWS_MAX, COLD_ROWS_MAX);
+        self.next_window_rows = (2 * self.next_window_rows).clamp(ROWS_MAX, COLD_ROWS_MAX);
         // A long scan reads ahead further, because the values of its later rows follow these in the same extents.
-        let bytes_min = if self.next_rows == COLD_ROWS_MAX { WINDOW_BYTES } else { 0 };
+        let bytes_min = if self.next_window_rows == COLD_ROWS_MAX { WINDOW_BYTES } else { 0 };
         for run in &cold_runs {
             let start = run[0].0.offset;
-            self.tables.long_values().read_ahead(start, bytes_min.max(end(&run[run.len() - 1].0) - start));
+            self.tables.expect_value_log().read_ahead(start, bytes_min.max(end(&run[run.len() - 1].0) - start));
         }
-        cold_runs.into_iter().try_for_each(|run| self.read_run(run, true).map(drop))
+        cold_runs.into_iter().try_for_each(|run| self.read_adjacent(run, true).map(drop))
     }
 
     /// Reads a group of adjacent values with one system call, and replaces the pointers of those that are intact.
     /// Returns false if the values are not cached and `may_wait` is false.
-    fn read_run(&mut self, run: &[(ValuePointer, usize)], may_wait: bool) -> Result<bool, EngineError> {
+    fn read_adjacent(&mut self, run: &[(ValuePointer, usize)], may_wait: bool) -> Result<bool, EngineError> {
         let first = &run[0].0;
         let last = &run[run.len() - 1].0;
         probe!(Engine, run.len() > 1, "a scan reads several long values at once");
         let length = (last.offset - first.offset) as usize + last.bytes as usize;
         self.buffer.resize(self.buffer.len().max(length), 0);
-        let (log, buffer) = (self.tables.long_values(), &mut self.buffer[..length]);
+        let (log, buffer) = (self.tables.expect_value_log(), &mut self.buffer[..length]);
         let read = match may_wait {
             true => Some(log.read_at(first.offset, buffer)?),
             false => log.read_cached_at(first.offset, buffer)?,
@@ -141,39 +141,39 @@ impl<I: Iterator<Item = Row<Located>>> ReadAhead<I> {
             return Ok(read.is_some());
         }
         for (pointer, index) in run {
-            let Ok((key, located)) = &mut self.ahead[*index] else { unreachable!("this row has a pointer") };
+            let Ok((key, located)) = &mut self.window[*index] else { unreachable!("this row has a pointer") };
             let value = &buffer[(pointer.offset - first.offset) as usize..][..pointer.bytes as usize];
-            if pointer.is_of(key, value) {
+            if pointer.matches_hash(key, value) {
                 // Copy the value: a slice would pin the whole buffer, while the memory budget for responses counts only
                 // the value.
-                *located = Located::Value(Bytes::copy_from_slice(value));
+                *located = ValueOrPointer::Value(Bytes::copy_from_slice(value));
             }
         }
         Ok(true)
     }
 
-    fn with_value(&self, (key, located): (Vec<u8>, Located)) -> Row<Bytes> {
+    fn with_value(&self, (key, located): (Vec<u8>, ValueOrPointer)) -> Row<Bytes> {
         let value = match located {
-            Located::Value(value) => value,
-            Located::Pointer(pointer) => self.tables.long_values().read(self.table, &key, &pointer)?,
+            ValueOrPointer::Value(value) => value,
+            ValueOrPointer::Pointer(pointer) => self.tables.expect_value_log().read(self.table, &key, &pointer)?,
         };
         Ok((key, value))
     }
 }
 
-impl<I: Iterator<Item = Row<Located>>> Iterator for ReadAhead<I> {
+impl<I: Iterator<Item = Row<ValueOrPointer>>> Iterator for ReadAhead<I> {
     type Item = Row<Bytes>;
 
     fn next(&mut self) -> Option<Row<Bytes>> {
-        if self.ahead.is_empty() {
+        if self.window.is_empty() {
             let pointers = match self.rows.next()? {
-                Ok((key, Located::Value(value))) => return Some(Ok((key, value))),
+                Ok((key, ValueOrPointer::Value(value))) => return Some(Ok((key, value))),
                 first => self.look_ahead(first),
             };
             if let Err(error) = self.read_neighbours(pointers) {
                 return Some(Err(error));
             }
         }
-        self.ahead.pop_front().map(|row| self.with_value(row?))
+        self.window.pop_front().map(|row| self.with_value(row?))
     }
 }

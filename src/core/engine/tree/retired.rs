@@ -11,8 +11,8 @@ use redb::Database;
 
 use crate::{
     engine::{
-        numbers::StateNumber,
-        tree::{deferred::Deferred, flushed::Tables},
+        numbers::TreeVersion,
+        tree::{deferred::DeferredRows, flushed::FlushedTables},
     },
     planted,
 };
@@ -21,84 +21,87 @@ use crate::{
 #[derive(Default)]
 pub struct Retired {
     /// The current version of the tree. Each flush creates a new one.
-    present: StateNumber,
-    states: BTreeMap<StateNumber, Weak<Tables>>,
+    current_version: TreeVersion,
+    versions: BTreeMap<TreeVersion, Weak<FlushedTables>>,
     /// The offset of each freed extent, with the range of versions that can read it.
-    extents: BTreeMap<u64, Range<StateNumber>>,
-    files: Vec<OldFile>,
+    extents: BTreeMap<u64, Range<TreeVersion>>,
+    files: Vec<ReplacedFile>,
     /// The first version that uses the current redb file.
-    file_since: StateNumber,
+    file_first_version: TreeVersion,
 }
 
 /// A redb file that a rewrite has replaced. It occupies disk space until it is closed.
-struct OldFile {
+struct ReplacedFile {
     _database: Database,
     bytes: u64,
-    states: Range<StateNumber>,
+    versions: Range<TreeVersion>,
 }
 
 impl Retired {
     /// Returns the version that the flush in progress will create.
-    pub fn next_state(&self) -> StateNumber {
-        self.present.next()
+    pub fn next_version(&self) -> TreeVersion {
+        self.current_version.next()
     }
 
     /// Retires the current version, `tables`, and advances the version number. `extents` lists the extents that the new
     /// version does not need, each with its offset and the first version that could read it.
-    pub fn add_state(&mut self, tables: &Arc<Tables>, extents: Vec<(u64, StateNumber)>) {
+    pub fn retire_version(&mut self, tables: &Arc<FlushedTables>, extents: Vec<(u64, TreeVersion)>) {
         let tables = Arc::downgrade(tables);
         planted!(ReleaseUnderView, let tables = Weak::new());
-        self.states.insert(self.present, tables);
-        self.present = self.present.next();
-        self.extents.extend(extents.into_iter().map(|(offset, first)| (offset, first..self.present)));
+        self.versions.insert(self.current_version, tables);
+        self.current_version = self.current_version.next();
+        self.extents.extend(extents.into_iter().map(|(offset, first)| (offset, first..self.current_version)));
     }
 
     /// Retires `database`, a replaced file that occupies `bytes` on disk. The current version is the first that does
     /// not use it.
-    pub fn add_file(&mut self, database: Database, bytes: u64) {
-        let states = std::mem::replace(&mut self.file_since, self.present)..self.present;
-        self.files.push(OldFile { _database: database, bytes, states });
+    pub fn retire_file(&mut self, database: Database, bytes: u64) {
+        let versions = std::mem::replace(&mut self.file_first_version, self.current_version)..self.current_version;
+        self.files.push(ReplacedFile { _database: database, bytes, versions });
     }
 
     /// Registers unused ranges of the value log at these offsets. No version can read them, so they can be released
     /// immediately.
     pub fn add_gaps(&mut self, offsets: Vec<u64>) {
-        self.extents.extend(offsets.into_iter().map(|offset| (offset, StateNumber(0)..StateNumber(0))));
+        self.extents.extend(offsets.into_iter().map(|offset| (offset, TreeVersion(0)..TreeVersion(0))));
     }
 
     pub fn bytes_of_files(&self) -> u64 {
         self.files.iter().map(|file| file.bytes).sum()
     }
 
-    /// Returns the memory in bytes that old views pin for deferred rows, in addition to what the `present` rows use.
-    pub fn bytes_of_deferred(&self, present: &Deferred) -> usize {
+    /// Returns the memory in bytes that old views pin for deferred rows, in addition to what the `current_version` rows use.
+    pub fn bytes_of_deferred(&self, present: &DeferredRows) -> usize {
         let (mut runs, mut slots) = (BTreeMap::new(), 0);
-        for tables in self.states.values().filter_map(Weak::upgrade) {
+        for tables in self.versions.values().filter_map(Weak::upgrade) {
             runs.extend(
-                tables.deferred.runs().filter(|(flush, _)| present.oldest.is_none_or(|oldest| *flush < oldest)),
+                tables.deferred.runs().filter(|(flush, _)| present.oldest_flush.is_none_or(|oldest| *flush < oldest)),
             );
             slots += tables.deferred.bytes_of_slots();
         }
         runs.values().sum::<usize>() + slots
     }
 
-    /// Returns whether any retired extent or file is no longer visible to a view, so that [`Self::take_unseen`] would
+    /// Returns whether any retired extent or file is no longer visible to a view, so that [`Self::take_unreferenced`] would
     /// release it.
-    pub fn has_unseen(&self) -> bool {
-        let mut states = self.extents.values().chain(self.files.iter().map(|file| &file.states));
-        states.any(|states| !is_viewed(&self.states, states))
+    pub fn has_unreferenced(&self) -> bool {
+        let mut states = self.extents.values().chain(self.files.iter().map(|file| &file.versions));
+        states.any(|states| !is_held_by_view(&self.versions, states))
     }
 
     /// Closes the retired files that no view can read, and returns the offsets of the extents that none can read, in
     /// ascending order.
-    pub fn take_unseen(&mut self) -> Vec<u64> {
-        self.states.retain(|_, tables| tables.strong_count() > 0);
-        self.files.retain(|file| is_viewed(&self.states, &file.states));
-        self.extents.extract_if(.., |_, states| !is_viewed(&self.states, states)).map(|(offset, _)| offset).collect()
+    pub fn take_unreferenced(&mut self) -> Vec<u64> {
+        self.versions.retain(|_, tables| tables.strong_count() > 0);
+        self.files.retain(|file| is_held_by_view(&self.versions, &file.versions));
+        self.extents
+            .extract_if(.., |_, states| !is_held_by_view(&self.versions, states))
+            .map(|(offset, _)| offset)
+            .collect()
     }
 }
 
 /// Returns whether any view still holds a version in the range `wanted`.
-fn is_viewed(states: &BTreeMap<StateNumber, Weak<Tables>>, wanted: &Range<StateNumber>) -> bool {
+fn is_held_by_view(states: &BTreeMap<TreeVersion, Weak<FlushedTables>>, wanted: &Range<TreeVersion>) -> bool {
     states.range(wanted.clone()).any(|(_, tables)| tables.strong_count() > 0)
 }

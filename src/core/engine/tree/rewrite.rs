@@ -19,15 +19,15 @@ use redb::{
 use crate::{
     engine::{
         EngineError, Table,
-        health::Health,
+        health::DiskHealth,
         key::Key,
         tree::{
-            files::{aside, attach},
-            flushed::Tables,
+            files::{create_database, temp_path},
+            flushed::FlushedTables,
             index::{INDEX, Index},
-            mark::{MARK, STARTS},
-            rows::{ROW_BYTES, Row, write_rows},
+            rows::{ROW_OVERHEAD_BYTES, Row, write_rows},
             runs::{RUNS, SLICES},
+            wal_position::{START_COUNT, WAL_POSITION},
         },
         value_log::extents::EXTENTS,
     },
@@ -37,7 +37,7 @@ use crate::{
 /// A rewrite in progress: the new file, and how far the copy has advanced.
 pub struct Rewrite {
     database: Database,
-    /// The next row to copy: the index of its table in [`Table::JOURNALED`], and its key.
+    /// The next row to copy: the index of its table in [`Table::ALL_IN_WAL`], and its key.
     next: (usize, Vec<u8>),
 }
 
@@ -47,28 +47,28 @@ impl Rewrite {
         disk: &D,
         path: &Path,
         cache_bytes: usize,
-        health: &Arc<Health>,
+        health: &Arc<DiskHealth>,
     ) -> Result<Rewrite, EngineError> {
-        let file = disk.create(&aside(path)).map_err(EngineError::disk)?;
-        Ok(Rewrite { database: attach(file, cache_bytes, health.clone())?, next: (0, Vec::new()) })
+        let file = disk.create(&temp_path(path)).map_err(EngineError::disk)?;
+        Ok(Rewrite { database: create_database(file, cache_bytes, health.clone())?, next: (0, Vec::new()) })
     }
 
     /// Writes `rows` to the new file. Every flush must pass its rows here too, because the copy may already be past
     /// their keys.
-    pub fn write(&self, rows: &[Row], old: &Tables) -> Result<(), EngineError> {
+    pub fn write(&self, rows: &[Row], old: &FlushedTables) -> Result<(), EngineError> {
         let transaction = self.database.begin_write().map_err(EngineError::disk)?;
         write_rows(&transaction, rows, old.index.as_ref(), |_, _, _, _| Ok(()))?;
         transaction.commit().map_err(EngineError::disk)
     }
 
     /// Copies about `bytes` more bytes of rows from `old`. Returns whether any rows remain.
-    pub fn copy_part(&mut self, old: &Tables, mut bytes: usize) -> Result<bool, EngineError> {
+    pub fn copy_step(&mut self, old: &FlushedTables, mut bytes: usize) -> Result<bool, EngineError> {
         let mut rows = Vec::new();
-        let tables = if old.heads.is_some() { Table::JOURNALED } else { Table::ALL };
+        let tables = if old.header_count.is_some() { Table::ALL_IN_WAL } else { Table::ALL };
         while let Some(&table) = tables.get(self.next.0).filter(|_| bytes > 0) {
-            let mut cursor = old.in_tree(table).cursor(&self.next.1, &[]);
+            let mut cursor = old.btree_table(table).cursor(&self.next.1, &[]);
             while let Some((key, value)) = cursor.peek()?.filter(|_| bytes > 0) {
-                bytes = bytes.saturating_sub(ROW_BYTES + key.len() + value.len());
+                bytes = bytes.saturating_sub(ROW_OVERHEAD_BYTES + key.len() + value.len());
                 rows.push((table, Key::new(key), Some(Bytes::copy_from_slice(value))));
                 cursor.advance();
             }
@@ -88,24 +88,24 @@ impl Rewrite {
             .iter()
             .try_for_each(|table| transaction.open_table(table.definition()).map(drop))
             .map_err(EngineError::disk)?;
-        copy_own_tables(&old.begin_read().map_err(EngineError::disk)?, &transaction)?;
+        copy_internal_tables(&old.begin_read().map_err(EngineError::disk)?, &transaction)?;
         transaction.commit().map_err(EngineError::disk)?;
         Ok(self.database)
     }
 }
 
 /// Copies the engine's internal tables: the WAL position, the startup count, the extents, the slices and the runs.
-fn copy_own_tables(from: &ReadTransaction, to: &WriteTransaction) -> Result<(), EngineError> {
+fn copy_internal_tables(from: &ReadTransaction, to: &WriteTransaction) -> Result<(), EngineError> {
     // The headers and the index were written along with the rows. Create their tables in case they are empty.
     let names = Vec::from_iter(from.list_tables().map_err(EngineError::disk)?.map(|table| table.name().to_owned()));
-    if names.iter().any(|name| name == Table::Heads.definition().name()) {
-        to.open_table(Table::Heads.definition()).map_err(EngineError::disk)?;
+    if names.iter().any(|name| name == Table::Headers.definition().name()) {
+        to.open_table(Table::Headers.definition()).map_err(EngineError::disk)?;
     }
     if names.iter().any(|name| name == INDEX.name()) {
         Index::create(to, false).map_err(EngineError::disk)?;
     }
-    copy(MARK, from, to)?;
-    copy(STARTS, from, to)?;
+    copy(WAL_POSITION, from, to)?;
+    copy(START_COUNT, from, to)?;
     copy(EXTENTS, from, to)?;
     copy(SLICES, from, to)?;
     copy(RUNS, from, to)

@@ -8,11 +8,11 @@ use redb::{ReadableTable as _, WriteTransaction};
 use crate::{
     engine::{
         EngineError, Table,
-        health::Health,
+        health::DiskHealth,
         key::Key,
         tree::{
             backend::BLOCK_BYTES,
-            flushed::Tables,
+            flushed::FlushedTables,
             index::{Index, is_stored_flagged},
         },
         value_log::extents::Extents,
@@ -29,7 +29,7 @@ const PREFETCHED_ROWS: Threshold<usize> = threshold!("flush-prefetch-rows", 256)
 const NEIGHBOURS_MIN: Threshold<usize> = threshold!("cursor-rows", 16);
 
 /// The approximate overhead of a row in redb, in bytes, in addition to its key and value.
-pub const ROW_BYTES: usize = 64;
+pub const ROW_OVERHEAD_BYTES: usize = 64;
 
 /// A change to one row: its table, its key and its new value. A value of `None` is a deletion.
 pub type Row = (Table, Key, Option<Bytes>);
@@ -68,12 +68,12 @@ pub fn write_rows(
     Ok(replaced_bytes)
 }
 
-type Open<'a> = redb::Table<'a, &'static [u8], &'static [u8]>;
+type WritableTable<'a> = redb::Table<'a, &'static [u8], &'static [u8]>;
 /// A callback for each written row. It receives the row's index among the rows of its table, and the old value.
-type Note<'a> = &'a mut dyn FnMut(usize, Option<&[u8]>) -> Result<(), EngineError>;
+type OnRowWritten<'a> = &'a mut dyn FnMut(usize, Option<&[u8]>) -> Result<(), EngineError>;
 
 /// Writes the rows of one table, and returns the number of B-tree lookups that this took.
-fn write_table(open: &mut Open, rows: &[Row], note: Note) -> Result<usize, EngineError> {
+fn write_table(open: &mut WritableTable, rows: &[Row], note: OnRowWritten) -> Result<usize, EngineError> {
     let neighbours_min = NEIGHBOURS_MIN.get();
     let mut next = 0;
     let mut next_try = 0;
@@ -81,7 +81,7 @@ fn write_table(open: &mut Open, rows: &[Row], note: Note) -> Result<usize, Engin
     while let Some((_, key, new)) = rows.get(next) {
         if next >= next_try && rows.len() - next >= neighbours_min {
             let first = next;
-            let note: Note = &mut |nth, old| note(first + nth, old);
+            let note: OnRowWritten = &mut |nth, old| note(first + nth, old);
             next += match new {
                 Some(_) => insert_into_gap(open, &rows[first..], note)?,
                 None => remove_neighbours(open, &rows[first..], note)?,
@@ -111,7 +111,7 @@ fn write_table(open: &mut Open, rows: &[Row], note: Note) -> Result<usize, Engin
 
 /// Bulk-inserts the leading rows, if enough of them are new and have no existing row between them. Returns how many
 /// were inserted. A cursor fills each leaf completely, whereas `insert` splits leaves in the middle.
-fn insert_into_gap(open: &mut Open, rows: &[Row], note: Note) -> Result<usize, EngineError> {
+fn insert_into_gap(open: &mut WritableTable, rows: &[Row], note: OnRowWritten) -> Result<usize, EngineError> {
     let mut gap = open.lower_bound_mut(Bound::Included(&rows[0].1[..])).map_err(EngineError::disk)?;
     let end = gap.peek_next().map_err(EngineError::disk)?.map(|(key, _)| Key::new(key.value()));
     let fits = |(_, key, new): &&Row| new.is_some() && end.as_ref().is_none_or(|end| key < end);
@@ -128,7 +128,7 @@ fn insert_into_gap(open: &mut Open, rows: &[Row], note: Note) -> Result<usize, E
 
 /// Applies the leading deletions in bulk, up to the first existing row that is not being deleted. Returns how many were
 /// applied. `retain_in` frees whole leaves, whereas `remove` and a cursor modify a leaf for each row.
-fn remove_neighbours(open: &mut Open, rows: &[Row], note: Note) -> Result<usize, EngineError> {
+fn remove_neighbours(open: &mut WritableTable, rows: &[Row], note: OnRowWritten) -> Result<usize, EngineError> {
     planted!(FlushNoRemovals, return Ok(0));
     let first = &rows[0].1[..];
     let mut tree = open.range(first..).map_err(EngineError::disk)?;
@@ -158,9 +158,9 @@ fn remove_neighbours(open: &mut Open, rows: &[Row], note: Note) -> Result<usize,
 pub fn write_rows_prefetched(
     transaction: &WriteTransaction,
     (rows, are_dense): (&[Row], &[bool]),
-    before: &Tables,
+    before: &FlushedTables,
     extents: &mut Extents,
-    health: &Health,
+    health: &DiskHealth,
 ) -> Result<usize, EngineError> {
     let mut replaced_bytes = 0;
     let mut are_dense = are_dense.iter();
@@ -168,14 +168,14 @@ pub fn write_rows_prefetched(
         let scattered = rows.iter().filter(|_| are_dense.next() != Some(&true));
         let scattered = Vec::from_iter(scattered.map(|(_, key, _)| &key[..]));
         // Prefetch only after a recent cache miss: it costs an extra lookup per key, which is wasted on cached data.
-        if !scattered.is_empty() && health.take_has_missed() {
+        if !scattered.is_empty() && health.take_recent_miss() {
             probe!(Engine, "a flush reads the leaves of many rows side by side");
-            before.in_tree(rows[0].0).prefetch(scattered)?;
+            before.btree_table(rows[0].0).prefetch(scattered)?;
         }
         replaced_bytes += write_rows(transaction, rows, before.index.as_ref(), |table, key, old, new| {
-            if before.values.is_some() && table.has_long_values() {
-                new.map_or(Ok(()), |row| extents.count(key, row, 1))?;
-                old.map_or(Ok(()), |row| extents.count(key, row, -1))?;
+            if before.value_log.is_some() && table.has_long_values() {
+                new.map_or(Ok(()), |row| extents.update_live_bytes(key, row, 1))?;
+                old.map_or(Ok(()), |row| extents.update_live_bytes(key, row, -1))?;
             }
             Ok(())
         })?;

@@ -21,7 +21,7 @@ use crate::{
         numbers::FlushNumber,
         tree::{
             cold_pages::OnMiss,
-            deferred::{Deferred, Row, Run, Span},
+            deferred::{DeferredRow, DeferredRows, Run, Span},
             rows,
         },
     },
@@ -39,30 +39,30 @@ type Keys = (&'static [u8], &'static [u8]);
 
 /// The size in bytes of a stored chunk of a run. It is slightly below a power of two, because redb rounds a page up to
 /// one.
-const PIECE_BYTES: Threshold<usize> = threshold!("run-piece-bytes", (64 << 10) - 64);
+const CHUNK_BYTES: Threshold<usize> = threshold!("run-piece-bytes", (64 << 10) - 64);
 /// The chunk number of an empty end marker, which records that the flush has also saved its slice.
-pub const LAST_PIECE: u32 = u32::MAX;
+pub const END_MARKER_CHUNK: u32 = u32::MAX;
 /// The number of chunks that are read ahead when a run is loaded.
-const PIECES_AHEAD: u32 = 32;
+const READ_AHEAD_CHUNKS: u32 = 32;
 
 /// Returns the number of the last flush that saved a run, or zero if there is none.
-pub fn last(transaction: &ReadTransaction) -> Result<FlushNumber, redb::Error> {
+pub fn last_flush(transaction: &ReadTransaction) -> Result<FlushNumber, redb::Error> {
     Ok(FlushNumber(transaction.open_table(RUNS)?.last()?.map_or(0, |(key, _)| key.value().0)))
 }
 
 /// Loads the deferred rows of a file. Returns `None` if its runs exceed `bytes_max` bytes.
-pub fn open(transaction: &ReadTransaction, mut bytes_max: usize) -> Result<Option<Deferred>, redb::Error> {
+pub fn open(transaction: &ReadTransaction, mut bytes_max: usize) -> Result<Option<DeferredRows>, redb::Error> {
     let (table, mut encoded, mut sliced) = (transaction.open_table(RUNS)?, BTreeMap::<_, Vec<u8>>::new(), Vec::new());
     for piece in table.iter()? {
         let (key, piece) = piece?;
         let (flush, nth) = key.value();
-        let is_sliced = nth == LAST_PIECE;
+        let is_sliced = nth == END_MARKER_CHUNK;
         planted!(ForgetSlices, let is_sliced = false);
         if is_sliced {
             sliced.push(flush);
         }
-        if nth.is_multiple_of(PIECES_AHEAD) && piece.value().len() == PIECE_BYTES.get() {
-            for next in nth + 1..=nth + PIECES_AHEAD {
+        if nth.is_multiple_of(READ_AHEAD_CHUNKS) && piece.value().len() == CHUNK_BYTES.get() {
+            for next in nth + 1..=nth + READ_AHEAD_CHUNKS {
                 OnMiss::ReadAhead.run(|| table.get((flush, next))).transpose()?;
             }
         }
@@ -72,19 +72,23 @@ pub fn open(transaction: &ReadTransaction, mut bytes_max: usize) -> Result<Optio
         // Trim the previous run's buffer, whose spare capacity could otherwise double the memory used.
         encoded.range_mut(..FlushNumber(flush)).next_back().into_iter().for_each(|(_, run)| run.shrink_to_fit());
     }
-    let runs = encoded.into_iter().map(|(flush, bytes)| Run::decode(flush, bytes).ok_or_else(ends_inside_row));
-    waiting(transaction, runs.collect::<Result<_, _>>()?, &sliced).map(Some)
+    let runs = encoded.into_iter().map(|(flush, bytes)| Run::decode(flush, bytes).ok_or_else(truncated_run_error));
+    still_deferred(transaction, runs.collect::<Result<_, _>>()?, &sliced).map(Some)
 }
 
-fn ends_inside_row() -> redb::Error {
+fn truncated_run_error() -> redb::Error {
     redb::Error::Corrupted("a run ends inside a row".into())
 }
 
 /// Returns the rows of `runs` that are still deferred: those not overwritten by a later run, and not moved into the
 /// B-tree by the slice of one of the `sliced` flushes.
-pub fn waiting(transaction: &ReadTransaction, runs: Vec<Run>, sliced: &[u64]) -> Result<Deferred, redb::Error> {
+pub fn still_deferred(
+    transaction: &ReadTransaction,
+    runs: Vec<Run>,
+    sliced: &[u64],
+) -> Result<DeferredRows, redb::Error> {
     let table = match transaction.open_table(SLICES) {
-        Err(TableError::TableDoesNotExist(_)) => return Ok(Deferred::of_runs(runs, &[], FlushNumber(0))),
+        Err(TableError::TableDoesNotExist(_)) => return Ok(DeferredRows::from_runs(runs, &[], FlushNumber(0))),
         table => table?,
     };
     let (mut slices, mut round) = (Vec::new(), 0);
@@ -94,29 +98,29 @@ pub fn waiting(transaction: &ReadTransaction, runs: Vec<Run>, sliced: &[u64]) ->
         round = after;
         slices.extend(spans.into_iter().map(|(first, last)| (FlushNumber(flush), (Key::new(first), Key::new(last)))));
     }
-    Ok(Deferred::of_runs(runs, &slices, FlushNumber(round)))
+    Ok(DeferredRows::from_runs(runs, &slices, FlushNumber(round)))
 }
 
 /// A k-way merge over the stored runs, which yields the newest row of each key in ascending order. It keeps about one
 /// chunk per run in memory.
-pub struct Merge {
+pub struct RunMerger {
     /// The next row of each run, ordered by key and then newest run first.
-    next: BTreeMap<(Key, Reverse<u64>), (Option<Bytes>, Reader)>,
+    next: BTreeMap<(Key, Reverse<u64>), (Option<Bytes>, RunReader)>,
 }
 
 /// The read position in a stored run: its buffered bytes, and the next chunk to load.
 #[derive(Default)]
-struct Reader {
+struct RunReader {
     bytes: BytesMut,
-    next_piece: u32,
+    next_chunk: u32,
 }
 
-impl Merge {
-    pub fn new(transaction: &ReadTransaction) -> Result<Merge, redb::Error> {
-        let (table, mut merge, mut first) = (transaction.open_table(RUNS)?, Merge { next: BTreeMap::new() }, 0);
+impl RunMerger {
+    pub fn new(transaction: &ReadTransaction) -> Result<RunMerger, redb::Error> {
+        let (table, mut merge, mut first) = (transaction.open_table(RUNS)?, RunMerger { next: BTreeMap::new() }, 0);
         while let Some((key, _)) = table.range((first, 0)..)?.next().transpose()? {
             let (flush, _) = key.value();
-            merge.advance(&table, flush, Reader::default())?;
+            merge.advance(&table, flush, RunReader::default())?;
             first = flush + 1;
         }
         Ok(merge)
@@ -145,20 +149,20 @@ impl Merge {
         &mut self,
         table: &ReadOnlyTable<(u64, u32), &[u8]>,
         flush: u64,
-        mut reader: Reader,
+        mut reader: RunReader,
     ) -> Result<(), redb::Error> {
         loop {
-            if let Some(row) = Row::take(&mut &reader.bytes[..]) {
+            if let Some(row) = DeferredRow::decode(&mut &reader.bytes[..]) {
                 let (key, value) = (Key::new(row.key), row.value.map(Bytes::copy_from_slice));
                 reader.bytes.advance(row.bytes());
                 self.next.insert((key, Reverse(flush)), (value, reader));
                 return Ok(());
             }
-            let Some(piece) = table.get((flush, reader.next_piece))? else {
-                return if reader.bytes.is_empty() { Ok(()) } else { Err(ends_inside_row()) };
+            let Some(piece) = table.get((flush, reader.next_chunk))? else {
+                return if reader.bytes.is_empty() { Ok(()) } else { Err(truncated_run_error()) };
             };
             reader.bytes.extend_from_slice(piece.value());
-            reader.next_piece += 1;
+            reader.next_chunk += 1;
         }
     }
 }
@@ -172,11 +176,11 @@ pub fn save(
     transaction: &WriteTransaction,
 ) -> Result<(), redb::Error> {
     let mut runs = transaction.open_table(RUNS)?;
-    for (nth, piece) in (0..).zip(run.encoded().chunks(PIECE_BYTES.get())) {
+    for (nth, piece) in (0..).zip(run.encoded().chunks(CHUNK_BYTES.get())) {
         runs.insert((flush, nth), piece)?;
     }
     if !slice.is_empty() {
-        runs.insert((flush, LAST_PIECE), &[][..])?;
+        runs.insert((flush, END_MARKER_CHUNK), &[][..])?;
         let spans = Vec::from_iter(slice.iter().map(|(first, last)| (&first[..], &last[..])));
         transaction.open_table(SLICES)?.insert(flush, (round, spans))?;
     }

@@ -1,4 +1,4 @@
-//! One redb table as of one commit. Reads follow the [`Patience`] of the current thread, and scans read ahead.
+//! One redb table as of one commit. Reads follow the [`BlockingMode`] of the current thread, and scans read ahead.
 
 use std::{
     ops::Bound,
@@ -12,11 +12,11 @@ use redb::{
 
 use crate::{
     engine::{
-        EngineError, Miss, Patience, Table,
-        key::end_of,
+        BlockingMode, CacheMiss, EngineError, Table,
+        key::end_bound,
         tree::{
             backend::BLOCK_BYTES,
-            cold_pages::{OnMiss, Pages},
+            cold_pages::{OnMiss, PageLoader},
         },
     },
     types::{KeyRange, Order},
@@ -36,11 +36,11 @@ pub struct TreeTable {
     /// a root can be large. An 8 MB raft entry would otherwise pin 16 MB in every version that a view holds.
     rows: Option<Rows>,
     /// The logical table that determines the blocking mode of reads, and that cache misses report.
-    counts_as: Table,
+    logical_table: Table,
     definition: Definition,
     transaction: Arc<ReadTransaction>,
     /// The handle for prefetching, opened at the first cache miss. It is not kept if `rows` is `None`.
-    pages: OnceLock<Pages>,
+    pages: OnceLock<PageLoader>,
 }
 
 fn is_one_long_row(rows: &Rows) -> Result<bool, StorageError> {
@@ -52,7 +52,7 @@ impl TreeTable {
     pub fn open(
         transaction: &Arc<ReadTransaction>,
         definition: Definition,
-        counts_as: Table,
+        logical_table: Table,
     ) -> Result<Option<Arc<TreeTable>>, EngineError> {
         let rows = match transaction.open_table(definition) {
             Err(TableError::TableDoesNotExist(_)) => return Ok(None),
@@ -60,7 +60,7 @@ impl TreeTable {
         };
         let rows = (!is_one_long_row(&rows).map_err(EngineError::disk)?).then_some(rows);
         let transaction = transaction.clone();
-        Ok(Some(Arc::new(TreeTable { rows, counts_as, definition, transaction, pages: OnceLock::new() })))
+        Ok(Some(Arc::new(TreeTable { rows, logical_table, definition, transaction, pages: OnceLock::new() })))
     }
 
     pub fn len(&self) -> Result<u64, EngineError> {
@@ -78,13 +78,22 @@ impl TreeTable {
 
     #[inline]
     pub fn get(&self, key: &[u8]) -> Result<Option<Guard>, EngineError> {
-        let on_miss = if Patience::of(self.counts_as) == Patience::Waits { OnMiss::Wait } else { OnMiss::Leave };
+        let on_miss = if BlockingMode::for_table(self.logical_table) == BlockingMode::Blocking {
+            OnMiss::Wait
+        } else {
+            OnMiss::Unwind
+        };
         on_miss.run(|| self.with_rows(|rows| rows.get_owned(key))).unwrap_or_else(|| self.get_cold(key))
     }
 
     #[cold]
     fn get_cold(&self, key: &[u8]) -> Result<Option<Guard>, EngineError> {
-        Patience::admit_wait(Miss { table: self.counts_as, key: key.to_vec(), is_value: false, scan_end: None })?;
+        BlockingMode::ensure_may_block(CacheMiss {
+            table: self.logical_table,
+            key: key.to_vec(),
+            is_in_value_log: false,
+            scan_end: None,
+        })?;
         self.with_rows(|rows| rows.get_owned(key))
     }
 
@@ -103,8 +112,8 @@ impl TreeTable {
             order,
             range: None,
             row: None,
-            is_taken: true,
-            leaves: LEAVES_AHEAD.0,
+            is_consumed: true,
+            read_ahead_leaves: LEAVES_AHEAD.0,
         }
     }
 
@@ -114,11 +123,11 @@ impl TreeTable {
         self.with_pages(|pages| pages.prefetch(keys))
     }
 
-    fn with_pages(&self, read: impl FnOnce(&Pages) -> Result<(), EngineError>) -> Result<(), EngineError> {
+    fn with_pages(&self, read: impl FnOnce(&PageLoader) -> Result<(), EngineError>) -> Result<(), EngineError> {
         if let Some(pages) = self.pages.get() {
             return read(pages);
         }
-        let pages = Pages::open(&self.transaction, self.definition)?;
+        let pages = PageLoader::open(&self.transaction, self.definition)?;
         if self.rows.is_some() { read(self.pages.get_or_init(|| pages)) } else { read(&pages) }
     }
 }
@@ -134,9 +143,9 @@ pub struct Cursor {
     /// The last row that was read, or `None` before the first row and at the end.
     row: Option<(Guard, Guard)>,
     /// Whether `row` has been consumed, so that [`Self::peek`] must read the next one.
-    is_taken: bool,
+    is_consumed: bool,
     /// The number of leaves to read ahead at the next cache miss.
-    leaves: usize,
+    read_ahead_leaves: usize,
 }
 
 /// A key and its value.
@@ -147,8 +156,8 @@ impl Cursor {
     /// called.
     #[inline]
     pub fn peek(&mut self) -> Result<Option<Pair<'_>>, EngineError> {
-        if self.is_taken {
-            match OnMiss::Leave.run(|| self.read_next()) {
+        if self.is_consumed {
+            match OnMiss::Unwind.run(|| self.read_next()) {
                 Some(read) => read?,
                 None => self.read_cold()?,
             }
@@ -158,14 +167,14 @@ impl Cursor {
 
     #[inline]
     pub fn advance(&mut self) {
-        self.is_taken = self.row.is_some();
+        self.is_consumed = self.row.is_some();
     }
 
     fn read_next(&mut self) -> Result<(), EngineError> {
         let range = match &mut self.range {
             Some(range) => range,
             None => {
-                let mut bounds = (Bound::Included(&self.start[..]), end_of(&self.end));
+                let mut bounds = (Bound::Included(&self.start[..]), end_bound(&self.end));
                 match (&self.row, self.order) {
                     (None, _) => {}
                     (Some((last, _)), Order::Ascending) => bounds.0 = Bound::Excluded(last.value()),
@@ -176,7 +185,7 @@ impl Cursor {
             }
         };
         self.row = self.order.next(range).transpose().map_err(EngineError::disk)?;
-        self.is_taken = false;
+        self.is_consumed = false;
         Ok(())
     }
 
@@ -189,11 +198,11 @@ impl Cursor {
             (Some((last, _)), Order::Ascending) => rest.start = KeyRange::of_key(last.value()).end,
             (Some((last, _)), Order::Descending) => rest.end = last.value().to_vec(),
         }
-        let table = self.table.counts_as;
+        let table = self.table.logical_table;
         let scan_end = Some(rest.end.clone());
-        Patience::admit_wait(Miss { table, key: rest.start.clone(), is_value: false, scan_end })?;
-        self.table.with_pages(|pages| pages.read_ahead(&rest, self.order, self.leaves))?;
-        self.leaves = LEAVES_AHEAD.1.min(2 * self.leaves);
+        BlockingMode::ensure_may_block(CacheMiss { table, key: rest.start.clone(), is_in_value_log: false, scan_end })?;
+        self.table.with_pages(|pages| pages.read_ahead(&rest, self.order, self.read_ahead_leaves))?;
+        self.read_ahead_leaves = LEAVES_AHEAD.1.min(2 * self.read_ahead_leaves);
         self.read_next()
     }
 }

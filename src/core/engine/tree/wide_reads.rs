@@ -55,7 +55,7 @@ mod tests {
     }
 
     #[test]
-    fn neighbours_share_reads_in_either_order_and_scattered_pages_waste_none() {
+    fn only_adjacent_pages_widen_reads_in_either_order() {
         assert_eq!(reads_for(0..320), (11, 321));
         assert_eq!(reads_for((0..320).rev()), (11, 321));
         assert_eq!(reads_for((0..320).map(|nth| nth % 4 * 8000 + nth / 4)), (16, 388));

@@ -3,7 +3,7 @@
 //!
 //! Invariants:
 //! - extents do not overlap (asserted);
-//! - `live` counts the records that redb points to, and is updated in the same transaction as the pointers (asserted in
+//! - `live_bytes` counts the records that redb points to, and is updated in the same transaction as the pointers (asserted in
 //!   `tree/audit.rs`);
 //! - [deferred](crate::engine::tree::deferred) rows are not counted, so an extent is kept while any rows of its flush
 //!   or of an earlier one are deferred (asserted in `tree/audit.rs`);
@@ -20,9 +20,9 @@ use redb::{ReadTransaction, ReadableTable as _, TableDefinition, WriteTransactio
 use crate::{
     engine::{
         EngineError,
-        numbers::{FlushNumber, StateNumber},
+        numbers::{FlushNumber, TreeVersion},
         tree::backend::BLOCK_BYTES,
-        value_log::{Stored, ValueLog},
+        value_log::{StoredValue, ValueLog},
     },
     probe::probe,
 };
@@ -33,11 +33,11 @@ pub const EXTENTS: TableDefinition<u64, (u64, u64, u64)> = TableDefinition::new(
 struct Extent {
     bytes: u64,
     /// The total size in bytes of the records that redb points to.
-    live: u64,
+    live_bytes: u64,
     /// The flush that wrote this extent, or the later flush that relocated its live values.
     flush: FlushNumber,
     /// The first version of the tree that can contain pointers into this extent.
-    first_state: StateNumber,
+    first_version: TreeVersion,
 }
 
 /// The extents of the value log: those in use, and those that are freed but not yet released.
@@ -47,11 +47,11 @@ pub struct Extents {
     /// The length of each freed extent that a view may still read, by offset.
     free: BTreeMap<u64, u64>,
     /// The offsets of the extents whose rows in [`EXTENTS`] are out of date.
-    changed: BTreeSet<u64>,
+    dirty: BTreeSet<u64>,
 }
 
 /// Rounds `bytes` up to a whole number of blocks.
-fn blocks(bytes: u64) -> u64 {
+fn round_up_to_blocks(bytes: u64) -> u64 {
     bytes.next_multiple_of(BLOCK_BYTES as u64)
 }
 
@@ -61,10 +61,12 @@ impl Extents {
     pub fn open(transaction: &ReadTransaction, length: u64) -> Result<(Extents, Vec<u64>), redb::Error> {
         let (mut extents, mut end) = (Extents::default(), 0);
         for row in transaction.open_table(EXTENTS)?.iter()? {
-            let (offset, (bytes, live, flush)) = row.map(|(offset, extent)| (offset.value(), extent.value()))?;
-            extents.used.insert(offset, Extent { bytes, live, flush: FlushNumber(flush), first_state: StateNumber(0) });
+            let (offset, (bytes, live_bytes, flush)) = row.map(|(offset, extent)| (offset.value(), extent.value()))?;
+            extents
+                .used
+                .insert(offset, Extent { bytes, live_bytes, flush: FlushNumber(flush), first_version: TreeVersion(0) });
             extents.free.extend((end < offset).then(|| (end, offset - end)));
-            end = offset + blocks(bytes);
+            end = offset + round_up_to_blocks(bytes);
         }
         extents.free.extend((end < length).then(|| (end, length - end)));
         let gaps = extents.free.keys().copied().collect();
@@ -83,7 +85,7 @@ impl Extents {
 
     /// Returns the total size of all extents, and the size of their live records, in bytes.
     pub fn bytes(&self) -> (u64, u64) {
-        self.used.values().fold((0, 0), |(all, live), extent| (all + extent.bytes, live + extent.live))
+        self.used.values().fold((0, 0), |(all, live), extent| (all + extent.bytes, live + extent.live_bytes))
     }
 
     /// Returns the total size in bytes of the extents that belong to `flush` or a later flush.
@@ -102,18 +104,18 @@ impl Extents {
                 probe!(DiskSpace, "long values are written where others were");
                 break;
             }
-            end = offset + blocks(length);
+            end = offset + round_up_to_blocks(length);
         }
         end
     }
 
     /// Registers the extent that `flush` has written to this byte range.
-    pub fn add(&mut self, Range { start, end }: Range<u64>, flush: FlushNumber, first_state: StateNumber) {
+    pub fn add(&mut self, Range { start, end }: Range<u64>, flush: FlushNumber, first_version: TreeVersion) {
         let used_end = self.used.range(..end).next_back().map(|(offset, extent)| offset + extent.bytes);
         let free_end = self.free.range(..end).next_back().map(|(offset, bytes)| offset + bytes);
         assert!(used_end.max(free_end) <= Some(start), "the extent {start}..{end} overlaps another one");
-        self.used.insert(start, Extent { bytes: end - start, live: 0, flush, first_state });
-        self.changed.insert(start);
+        self.used.insert(start, Extent { bytes: end - start, live_bytes: 0, flush, first_version });
+        self.dirty.insert(start);
     }
 
     /// Returns the offset of the extent in use that contains file offset `byte`.
@@ -124,27 +126,27 @@ impl Extents {
 
     /// Returns the length and the live bytes of each extent in use, by offset.
     pub fn sizes(&self) -> BTreeMap<u64, (u64, u64)> {
-        self.used.iter().map(|(offset, extent)| (*offset, (extent.bytes, extent.live))).collect()
+        self.used.iter().map(|(offset, extent)| (*offset, (extent.bytes, extent.live_bytes))).collect()
     }
 
     /// Updates the live bytes of the extent that `row` points into. `sign` is 1 if the row was inserted into redb, and
     /// -1 if it was removed.
-    pub fn count(&mut self, key: &[u8], row: &[u8], sign: i64) -> Result<(), EngineError> {
-        let Stored::Pointer(pointer) = Stored::parse(row)? else { return Ok(()) };
+    pub fn update_live_bytes(&mut self, key: &[u8], row: &[u8], sign: i64) -> Result<(), EngineError> {
+        let StoredValue::Pointer(pointer) = StoredValue::parse(row)? else { return Ok(()) };
         let unknown = || EngineError::Disk(format!("the long value at byte {} is not counted", pointer.offset));
         let (offset, extent) = self.used.range_mut(..pointer.offset).next_back().ok_or_else(unknown)?;
-        let live = extent.live.checked_add_signed(sign * pointer.record_bytes(key) as i64);
-        extent.live = live.filter(|_| pointer.offset <= offset + extent.bytes).ok_or_else(unknown)?;
-        self.changed.insert(*offset);
+        let live = extent.live_bytes.checked_add_signed(sign * pointer.record_bytes(key) as i64);
+        extent.live_bytes = live.filter(|_| pointer.offset <= offset + extent.bytes).ok_or_else(unknown)?;
+        self.dirty.insert(*offset);
         Ok(())
     }
 
     /// Selects extents for garbage collection, and returns their offsets and lengths, emptiest first. Candidates
     /// predate flush `before` and have a live fraction of at most `share`. Their lengths total about `bytes_max` at
     /// most.
-    pub fn sparse(&self, before: FlushNumber, share: f64, bytes_max: u64) -> Vec<(u64, u64)> {
-        let share_of = |extent: &Extent| extent.live as f64 / extent.bytes as f64;
-        let is_sparse = |extent: &Extent| extent.live > 0 && share_of(extent) <= share;
+    pub fn gc_candidates(&self, before: FlushNumber, share: f64, bytes_max: u64) -> Vec<(u64, u64)> {
+        let share_of = |extent: &Extent| extent.live_bytes as f64 / extent.bytes as f64;
+        let is_sparse = |extent: &Extent| extent.live_bytes > 0 && share_of(extent) <= share;
         let old = self.used.iter().filter(|(_, extent)| extent.flush < before);
         let mut sparse: Vec<_> = old.filter(|(_, extent)| is_sparse(extent)).collect();
         sparse.sort_by(|(_, a), (_, b)| share_of(a).total_cmp(&share_of(b)));
@@ -161,25 +163,26 @@ impl Extents {
     pub fn set_collected(&mut self, offset: u64, flush: FlushNumber) {
         if let Some(extent) = self.used.get_mut(&offset) {
             extent.flush = flush;
-            self.changed.insert(offset);
+            self.dirty.insert(offset);
         }
     }
 
     /// Frees the extents that predate flush `before` and have no live records. Returns the offset of each, and the
     /// first tree version that could point into it.
-    pub fn free_empty(&mut self, before: FlushNumber) -> Vec<(u64, StateNumber)> {
-        let empty: Vec<_> = self.used.extract_if(.., |_, extent| extent.live == 0 && extent.flush < before).collect();
+    pub fn free_empty(&mut self, before: FlushNumber) -> Vec<(u64, TreeVersion)> {
+        let empty: Vec<_> =
+            self.used.extract_if(.., |_, extent| extent.live_bytes == 0 && extent.flush < before).collect();
         self.free.extend(empty.iter().map(|(offset, extent)| (*offset, extent.bytes)));
-        self.changed.extend(empty.iter().map(|(offset, _)| offset));
-        empty.into_iter().map(|(offset, extent)| (offset, extent.first_state)).collect()
+        self.dirty.extend(empty.iter().map(|(offset, _)| offset));
+        empty.into_iter().map(|(offset, extent)| (offset, extent.first_version)).collect()
     }
 
     /// Writes the extents that have changed since the last call to redb.
     pub fn save(&mut self, transaction: &WriteTransaction) -> Result<(), redb::Error> {
         let mut table = transaction.open_table(EXTENTS)?;
-        for offset in std::mem::take(&mut self.changed) {
+        for offset in std::mem::take(&mut self.dirty) {
             match self.used.get(&offset) {
-                Some(extent) => table.insert(offset, (extent.bytes, extent.live, extent.flush.0))?,
+                Some(extent) => table.insert(offset, (extent.bytes, extent.live_bytes, extent.flush.0))?,
                 None => table.remove(offset)?,
             };
         }
@@ -191,6 +194,6 @@ impl Extents {
         probe!(DiskSpace, "the space of long values returns to the disk");
         let bytes = self.free.remove(&offset).expect("it is free");
         let last_free = self.free.last_key_value().map_or(0, |(offset, bytes)| offset + bytes);
-        values.release(offset..offset + blocks(bytes), self.end().max(last_free))
+        values.release(offset..offset + round_up_to_blocks(bytes), self.end().max(last_free))
     }
 }

@@ -28,9 +28,9 @@ use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 use self::pointer::ValuePointer;
 use crate::{
-    engine::{EngineError, Miss, Patience, Table, health::Health, value_log::pointer::START_BYTES},
+    engine::{BlockingMode, CacheMiss, EngineError, Table, health::DiskHealth, value_log::pointer::PREFIX_BYTES},
     env::{File, ReadFault},
-    types::brief,
+    types::abbreviate_key,
 };
 
 /// The prefix that marks a redb row as a value pointer or an escaped inline value.
@@ -39,10 +39,10 @@ const TAG: [u8; 2] = [0xff, 0];
 /// never starts with this byte.
 const ESCAPED: u8 = 0;
 /// The size of a record's header: table id, key length and value length.
-pub const HEAD_BYTES: usize = 1 + 4 + 4;
+pub const RECORD_HEADER_BYTES: usize = 1 + 4 + 4;
 
 /// The size of the buffer through which [`ValueLog::prefetch`] reads a value.
-const PREFETCH_PIECE_BYTES: usize = 128 << 10;
+const PREFETCH_CHUNK_BYTES: usize = 128 << 10;
 
 /// Returns the hash of a row and its key.
 pub fn row_hash(key: &[u8], row: &[u8]) -> u64 {
@@ -50,32 +50,32 @@ pub fn row_hash(key: &[u8], row: &[u8]) -> u64 {
 }
 
 /// What is known about a row without reading the value log: either the whole row, or a summary of it.
-pub(crate) enum Glimpse {
+pub(crate) enum RowPreview {
     Whole(Bytes),
-    Long(Outline),
+    Summary(ValueSummary),
 }
 
-impl Glimpse {
+impl RowPreview {
     /// Returns the length of the whole row in bytes.
     pub fn bytes(&self) -> usize {
         match self {
-            Glimpse::Whole(row) => row.len(),
-            Glimpse::Long(outline) => outline.bytes,
+            RowPreview::Whole(row) => row.len(),
+            RowPreview::Summary(outline) => outline.bytes,
         }
     }
 }
 
-impl From<Bytes> for Glimpse {
-    fn from(row: Bytes) -> Glimpse {
-        Glimpse::Whole(row)
+impl From<Bytes> for RowPreview {
+    fn from(row: Bytes) -> RowPreview {
+        RowPreview::Whole(row)
     }
 }
 
 /// The prefix, length and hash of a long value, which are available from its pointer without reading the value log.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Outline {
+pub(crate) struct ValueSummary {
     /// The first bytes of the value, padded with zeros if it is shorter.
-    pub start: [u8; START_BYTES],
+    pub prefix: [u8; PREFIX_BYTES],
     /// The length of the value in bytes.
     pub bytes: usize,
     /// The hash of the key and the value, see [`row_hash`].
@@ -89,7 +89,7 @@ impl ValuePointer {
     }
 
     /// Returns whether `key` and `value` match the hash in this pointer.
-    pub fn is_of(&self, key: &[u8], value: &[u8]) -> bool {
+    pub fn matches_hash(&self, key: &[u8], value: &[u8]) -> bool {
         row_hash(key, value).to_le_bytes() == self.hash
     }
 
@@ -98,25 +98,25 @@ impl ValuePointer {
         self.offset - record_bytes(key, 0)
     }
 
-    pub fn outline(&self) -> Outline {
-        Outline { start: self.start, bytes: self.bytes as usize, hash: u64::from_le_bytes(self.hash) }
+    pub fn summary(&self) -> ValueSummary {
+        ValueSummary { prefix: self.prefix, bytes: self.bytes as usize, hash: u64::from_le_bytes(self.hash) }
     }
 }
 
 /// A row as it is stored in redb: an inline value, or a pointer into the value log.
-pub enum Stored<'a> {
+pub enum StoredValue<'a> {
     Value(&'a [u8]),
     Pointer(ValuePointer),
 }
 
-impl Stored<'_> {
-    pub fn parse(row: &[u8]) -> Result<Stored<'_>, EngineError> {
+impl StoredValue<'_> {
+    pub fn parse(row: &[u8]) -> Result<StoredValue<'_>, EngineError> {
         match row.strip_prefix(&TAG) {
-            None => Ok(Stored::Value(row)),
-            Some([ESCAPED, value @ ..]) => Ok(Stored::Value(value)),
+            None => Ok(StoredValue::Value(row)),
+            Some([ESCAPED, value @ ..]) => Ok(StoredValue::Value(value)),
             Some(pointer) => postcard::from_bytes(pointer)
-                .map(Stored::Pointer)
-                .map_err(|error| EngineError::Damaged(format!("the place of a value: {error}"))),
+                .map(StoredValue::Pointer)
+                .map_err(|error| EngineError::CorruptRow(format!("the place of a value: {error}"))),
         }
     }
 }
@@ -127,7 +127,7 @@ pub fn escape(value: Bytes) -> Bytes {
 }
 
 pub fn record_bytes(key: &[u8], value_bytes: usize) -> u64 {
-    (HEAD_BYTES + key.len() + value_bytes) as u64
+    (RECORD_HEADER_BYTES + key.len() + value_bytes) as u64
 }
 
 /// Appends a record to the buffer `records`, which will be written at file offset `offset`. Returns the encoded pointer
@@ -139,8 +139,8 @@ pub fn put_record(records: &mut Vec<u8>, offset: u64, table: Table, key: &[u8], 
     records.put_slice(key);
     let (offset, hash) = (offset + records.len() as u64, row_hash(key, value).to_le_bytes());
     records.put_slice(value);
-    let start = std::array::from_fn(|at| value.get(at).copied().unwrap_or(0));
-    let row = (TAG, ValuePointer { offset, bytes: value.len() as u32, hash, start });
+    let prefix = std::array::from_fn(|at| value.get(at).copied().unwrap_or(0));
+    let row = (TAG, ValuePointer { offset, bytes: value.len() as u32, hash, prefix });
     Bytes::copy_from_slice(postcard::to_slice(&row, &mut [0; 2 * size_of::<ValuePointer>()]).expect("any pointer fits"))
 }
 
@@ -156,18 +156,18 @@ pub struct Record<'a> {
 impl Record<'_> {
     /// Parses the record at the start of `bytes`, which were read from `offset`. If the record is incomplete, the error
     /// is the number of bytes needed, as far as that is known.
-    fn first(bytes: &[u8], offset: u64) -> Result<Record<'_>, usize> {
-        let (mut head, rest) = bytes.split_at_checked(HEAD_BYTES).ok_or(HEAD_BYTES)?;
+    fn parse(bytes: &[u8], offset: u64) -> Result<Record<'_>, usize> {
+        let (mut head, rest) = bytes.split_at_checked(RECORD_HEADER_BYTES).ok_or(RECORD_HEADER_BYTES)?;
         let table = *Table::ALL.get(head.get_u8() as usize).ok_or(usize::MAX)?;
         let (key_bytes, value_bytes) = (head.get_u32_le() as usize, head.get_u32_le() as usize);
-        let both = rest.get(..key_bytes + value_bytes).ok_or(HEAD_BYTES + key_bytes + value_bytes)?;
+        let both = rest.get(..key_bytes + value_bytes).ok_or(RECORD_HEADER_BYTES + key_bytes + value_bytes)?;
         let (key, value) = both.split_at(key_bytes);
-        Ok(Record { table, key, value, offset: offset + (HEAD_BYTES + key_bytes) as u64 })
+        Ok(Record { table, key, value, offset: offset + (RECORD_HEADER_BYTES + key_bytes) as u64 })
     }
 }
 
 /// Returns the path of the value log that belongs to the redb file at `path`.
-pub fn path_beside(path: &Path) -> PathBuf {
+pub fn value_log_path(path: &Path) -> PathBuf {
     path.with_extension("values")
 }
 
@@ -175,11 +175,11 @@ pub fn path_beside(path: &Path) -> PathBuf {
 pub struct ValueLog {
     file: Box<dyn File>,
     path: PathBuf,
-    health: Arc<Health>,
+    health: Arc<DiskHealth>,
 }
 
 impl ValueLog {
-    pub fn new(file: impl File, path: PathBuf, health: Arc<Health>) -> ValueLog {
+    pub fn new(file: impl File, path: PathBuf, health: Arc<DiskHealth>) -> ValueLog {
         ValueLog { file: Box::new(file), path, health }
     }
 
@@ -197,7 +197,12 @@ impl ValueLog {
         let mut value = vec![0; pointer.bytes as usize];
         let read = match self.file.read_cached_at(pointer.offset, &mut value) {
             Ok(false) => {
-                Patience::admit_wait(Miss { table, key: key.to_vec(), is_value: true, scan_end: None })?;
+                BlockingMode::ensure_may_block(CacheMiss {
+                    table,
+                    key: key.to_vec(),
+                    is_in_value_log: true,
+                    scan_end: None,
+                })?;
                 self.file.read_at(pointer.offset, &mut value)
             }
             read => read.map(drop),
@@ -205,13 +210,13 @@ impl ValueLog {
         let is_readable = match read {
             // A staged value cannot be repaired, so reporting corruption would discard its replica. A read error that
             // may be transient is not enough evidence for that.
-            Err(error) if table != Table::Data && ReadFault::of(&error) != Some(ReadFault::WrongBytes) => {
-                return Err(self.fail(error));
+            Err(error) if table != Table::Data && ReadFault::from_error(&error) != Some(ReadFault::WrongBytes) => {
+                return Err(self.record_fatal_error(error));
             }
             read => self.is_readable(read)?,
         };
-        if !is_readable || !pointer.is_of(key, &value) {
-            return Err(self.damaged(table, key, pointer));
+        if !is_readable || !pointer.matches_hash(key, &value) {
+            return Err(self.report_corruption(table, key, pointer));
         }
         Ok(value.into())
     }
@@ -231,8 +236,8 @@ impl ValueLog {
         let mut piece = Vec::new();
         for pointer in pointers {
             let bytes = pointer.bytes as usize;
-            for start in (0..bytes).step_by(PREFETCH_PIECE_BYTES) {
-                piece.resize(PREFETCH_PIECE_BYTES.min(bytes - start), 0);
+            for start in (0..bytes).step_by(PREFETCH_CHUNK_BYTES) {
+                piece.resize(PREFETCH_CHUNK_BYTES.min(bytes - start), 0);
                 self.is_readable(self.file.read_at(pointer.offset + start as u64, &mut piece))?;
             }
         }
@@ -246,13 +251,13 @@ impl ValueLog {
         let is_readable = self.is_readable(self.file.read_at(offset, &mut bytes))?;
         let is_own =
             |record: Record| (record.table, record.key, record.value.len()) == (table, key, pointer.bytes as usize);
-        let has_head = Record::first(&bytes, offset).is_ok_and(is_own);
+        let has_head = Record::parse(&bytes, offset).is_ok_and(is_own);
         let value = Bytes::from(bytes).slice((pointer.offset - offset) as usize..);
-        if !is_readable || !pointer.is_of(key, &value) {
-            return Err(self.damaged(table, key, pointer));
+        if !is_readable || !pointer.matches_hash(key, &value) {
+            return Err(self.report_corruption(table, key, pointer));
         }
         if !has_head {
-            self.damaged(table, key, pointer);
+            self.report_corruption(table, key, pointer);
         }
         Ok(value)
     }
@@ -274,24 +279,28 @@ impl ValueLog {
     fn is_readable<T>(&self, read: io::Result<T>) -> Result<bool, EngineError> {
         match read {
             Ok(_) => Ok(true),
-            Err(error) if ReadFault::of(&error).is_some() => Ok(false),
-            Err(error) => Err(self.fail(error)),
+            Err(error) if ReadFault::from_error(&error).is_some() => Ok(false),
+            Err(error) => Err(self.record_fatal_error(error)),
         }
     }
 
     /// Lists the value at `pointer` as corrupt, and returns the error to report to the reader.
-    pub fn damaged(&self, table: Table, key: &[u8], pointer: &ValuePointer) -> EngineError {
+    pub fn report_corruption(&self, table: Table, key: &[u8], pointer: &ValuePointer) -> EngineError {
         if table != Table::Data {
             // A staged row cannot be repaired, because no other replica stores it under this key.
-            return EngineError::Damaged(format!("{}: the staged value of {}", self.path.display(), brief(key)));
+            return EngineError::CorruptRow(format!(
+                "{}: the staged value of {}",
+                self.path.display(),
+                abbreviate_key(key)
+            ));
         }
-        self.health.damage.add(key, pointer);
-        EngineError::DamagedValue(Bytes::copy_from_slice(key))
+        self.health.corrupt_values.add(key, pointer);
+        EngineError::CorruptValue(Bytes::copy_from_slice(key))
     }
 
     /// Durably rewrites the record at `pointer` in place. Neighbouring records in the same sector keep their bytes, so
     /// a power failure cannot corrupt them.
-    pub fn write_again(&self, key: &[u8], value: &[u8], pointer: &ValuePointer) -> Result<(), EngineError> {
+    pub fn rewrite_record(&self, key: &[u8], value: &[u8], pointer: &ValuePointer) -> Result<(), EngineError> {
         let (offset, mut record) = (pointer.record_offset(key), Vec::new());
         put_record(&mut record, offset, Table::Data, key, value);
         let written = self.file.write_at(offset, &record).and_then(|()| self.file.sync());
@@ -299,27 +308,28 @@ impl ValueLog {
         // read it. A bad sector may also fail the write, because the kernel reads a page before it changes part of it.
         // Only this read distinguishes that case from a full or failing disk.
         match self.file.read_at(offset, &mut record) {
-            Err(error) if ReadFault::of(&error) == Some(ReadFault::Unreadable) => {
-                Err(self.fail(ReadFault::Unreadable.error(format!("a value cannot be repaired: {error}"))))
+            Err(error) if ReadFault::from_error(&error) == Some(ReadFault::Unreadable) => {
+                Err(self
+                    .record_fatal_error(ReadFault::Unreadable.error(format!("a value cannot be repaired: {error}"))))
             }
-            read => written.and(read).map_err(|error| self.fail(error)),
+            read => written.and(read).map_err(|error| self.record_fatal_error(error)),
         }
     }
 
     /// Returns whether the bytes at `pointer` provably differ from the value of `key`. A read error proves nothing, and
     /// yields false.
-    pub fn has_wrong_bytes(&self, key: &[u8], pointer: &ValuePointer) -> bool {
+    pub fn is_corruption_confirmed(&self, key: &[u8], pointer: &ValuePointer) -> bool {
         let mut value = vec![0; pointer.bytes as usize];
         match self.file.read_at(pointer.offset, &mut value) {
-            Ok(()) => !pointer.is_of(key, &value),
-            Err(error) => ReadFault::of(&error) == Some(ReadFault::WrongBytes),
+            Ok(()) => !pointer.matches_hash(key, &value),
+            Err(error) => ReadFault::from_error(&error) == Some(ReadFault::WrongBytes),
         }
     }
 
     /// Returns the range `bytes` to the file system, by truncating the file or punching a hole. `end` is the end of the
     /// last extent that is still needed.
     pub fn release(&self, bytes: Range<u64>, end: u64) -> io::Result<()> {
-        self.health.damage.forget(bytes.clone());
+        self.health.corrupt_values.remove_range(bytes.clone());
         if end <= bytes.start {
             self.file.set_len(end)
         } else {
@@ -335,7 +345,7 @@ impl ValueLog {
         piece_bytes: usize,
         mut take: impl FnMut(Vec<Record<'_>>) -> Result<(), EngineError>,
     ) -> Result<(), EngineError> {
-        let (mut piece, mut needed) = (Vec::new(), HEAD_BYTES);
+        let (mut piece, mut needed) = (Vec::new(), RECORD_HEADER_BYTES);
         while needed as u64 <= extent.end - extent.start {
             let offset = extent.start;
             piece.resize(needed.max(piece_bytes).min((extent.end - offset) as usize), 0);
@@ -344,7 +354,7 @@ impl ValueLog {
             }
             let mut records = Vec::new();
             needed = loop {
-                match Record::first(&piece[(extent.start - offset) as usize..], extent.start) {
+                match Record::parse(&piece[(extent.start - offset) as usize..], extent.start) {
                     Ok(record) => {
                         extent.start = record.offset + record.value.len() as u64;
                         records.push(record);
@@ -358,12 +368,12 @@ impl ValueLog {
     }
 
     /// Records that a scan has skipped a deleted row.
-    pub fn count_passed_removal(&self) {
-        self.health.passed_removals.fetch_add(1, Ordering::Relaxed);
+    pub fn record_skipped_deletion(&self) {
+        self.health.skipped_deletions.fetch_add(1, Ordering::Relaxed);
     }
 
-    fn fail(&self, error: io::Error) -> EngineError {
-        self.health.keep(EngineError::io(&error));
+    fn record_fatal_error(&self, error: io::Error) -> EngineError {
+        self.health.record_error(EngineError::io(&error));
         EngineError::disk(error)
     }
 }

@@ -11,27 +11,27 @@ use bytes::Bytes;
 use crate::{
     engine::{
         Table,
-        wal::record::{AllChanges, LogKey, OWN_BYTES, Source},
+        wal::record::{BatchChanges, EntryPosition, INLINE_PREFIX_BYTES, LogKey},
     },
     probe::probe,
 };
 
 /// Minimum size in bytes of a row that is worth storing as a reference.
-pub const ROW_BYTES_MIN: usize = 4 * OWN_BYTES;
+pub const ROW_BYTES_MIN: usize = 4 * INLINE_PREFIX_BYTES;
 /// Maximum distance in bytes between the end of a value and its hinted position in the raft entry.
 const TRAILER_BYTES_MAX: usize = 256;
 /// The number of trailing bytes of a value that are searched for in order to locate it in the raft entry.
-const END_BYTES: usize = 8;
+const MATCH_SUFFIX_BYTES: usize = 8;
 
 /// Rows whose values also occur in raft entries. Each element is the row's index among the changes to [`Table::Data`],
 /// and the position in the entry at which the value ends.
-pub type References = Vec<(usize, Source)>;
+pub type References = Vec<(usize, EntryPosition)>;
 
 /// Resolves hints into exact references, sorted by row index. A hint points to the end of the command that wrote a row,
 /// and is dropped if the value is not found there.
-pub fn find<'a>(
+pub fn resolve_hints<'a>(
     mut hints: References,
-    changes: &'a AllChanges,
+    changes: &'a BatchChanges,
     earlier: impl Fn(&[u8]) -> Option<&'a Option<Bytes>>,
 ) -> References {
     let Some(rows) = changes.get(&Table::Data) else { return References::new() };
@@ -39,8 +39,9 @@ pub fn find<'a>(
     hints.retain_mut(|(place, source)| {
         last = last.filter(|(known, _)| *known == source.entry);
         let (_, entry) = *last.get_or_insert_with(|| (source.entry, source.entry(changes, &earlier)));
-        let value = rows.at(*place).and_then(|(_, row)| row.as_deref().filter(|row| row.len() >= ROW_BYTES_MIN));
-        let exact = entry.zip(value).and_then(|(entry, row)| place_of(&row[OWN_BYTES..], entry, *source));
+        let value = rows.get_index(*place).and_then(|(_, row)| row.as_deref().filter(|row| row.len() >= ROW_BYTES_MIN));
+        let exact =
+            entry.zip(value).and_then(|(entry, row)| locate_value_end(&row[INLINE_PREFIX_BYTES..], entry, *source));
         exact.map(|exact| *source = exact).is_some()
     });
     hints.sort_by_key(|(place, _)| *place);
@@ -50,9 +51,10 @@ pub fn find<'a>(
 }
 
 /// Returns the position in `entry` at which `tail` ends, searching a short distance back from the end of `command`.
-fn place_of(tail: &[u8], entry: &[u8], command: Source) -> Option<Source> {
-    let (before, end) = (&entry[..entry.len().checked_sub(command.behind as usize)?], tail.last_chunk::<END_BYTES>()?);
-    let more = before.windows(END_BYTES).rev().take(TRAILER_BYTES_MAX + 1).position(|bytes| bytes == end)?;
-    let place = Source { behind: command.behind + more as u32, ..command };
-    (place.referenced(entry, tail.len())? == tail).then_some(place)
+fn locate_value_end(tail: &[u8], entry: &[u8], command: EntryPosition) -> Option<EntryPosition> {
+    let (before, end) =
+        (&entry[..entry.len().checked_sub(command.bytes_after as usize)?], tail.last_chunk::<MATCH_SUFFIX_BYTES>()?);
+    let more = before.windows(MATCH_SUFFIX_BYTES).rev().take(TRAILER_BYTES_MAX + 1).position(|bytes| bytes == end)?;
+    let place = EntryPosition { bytes_after: command.bytes_after + more as u32, ..command };
+    (place.referenced_bytes(entry, tail.len())? == tail).then_some(place)
 }

@@ -5,41 +5,44 @@
 //! than that. The sorted distances therefore only grow, and this checker never undoes a move. The schedulers never move
 //! a replica nearer to its peers.
 
-use super::{OperatorDraft, Verdict};
+use super::{CheckResult, OperatorDraft};
 use crate::{
-    prophet::{cluster::Cluster, operator::Kind, scheduler::unrest},
+    prophet::{cluster::Cluster, operator::OperatorKind, scheduler::balance_blocker},
     types::{Peer, StoreId},
     wire::ShardHeartbeat,
 };
 
 /// Returns the replica move that improves the shard's isolation most, if there is one.
-pub fn check(cluster: &Cluster, heartbeat: &ShardHeartbeat) -> Verdict {
-    if cluster.location_labels().is_empty() || unrest(cluster, heartbeat).is_some() {
-        return Verdict::Fine;
+pub fn check(cluster: &Cluster, heartbeat: &ShardHeartbeat) -> CheckResult {
+    if cluster.location_labels().is_empty() || balance_blocker(cluster, heartbeat).is_some() {
+        return CheckResult::Healthy;
     }
-    let moves =
-        heartbeat.route.shard.voters().filter_map(|peer| better(cluster, heartbeat, peer).map(|found| (peer, found)));
+    let moves = heartbeat
+        .route
+        .shard
+        .voters()
+        .filter_map(|peer| better_store(cluster, heartbeat, peer).map(|found| (peer, found)));
     let best = moves.max_by_key(|(peer, (_, gain))| (*gain, std::cmp::Reverse(peer.replica)));
-    best.map_or(Verdict::Fine, |(peer, (store, gain))| {
+    best.map_or(CheckResult::Healthy, |(peer, (store, gain))| {
         let reason = format!("{store} is {gain} labels further apart from the others than {}", peer.store);
-        Verdict::Do(OperatorDraft {
+        CheckResult::NeedsOperator(OperatorDraft {
             add: Some(store),
             remove: Some(peer.replica),
-            ..OperatorDraft::new(Kind::Location, reason)
+            ..OperatorDraft::new(OperatorKind::Location, reason)
         })
     })
 }
 
 /// Returns the store on which `peer` would be furthest from the other replicas, and the gain in isolation. Returns
 /// `None` if there is no gain.
-fn better(cluster: &Cluster, heartbeat: &ShardHeartbeat, peer: &Peer) -> Option<(StoreId, usize)> {
+fn better_store(cluster: &Cluster, heartbeat: &ShardHeartbeat, peer: &Peer) -> Option<(StoreId, usize)> {
     let shard = &heartbeat.route.shard;
     let others = || shard.peers.iter().filter(|other| other.replica != peer.replica).map(|other| other.store);
     let current = cluster.isolation(peer.store, others());
-    if !cluster.may_be_further(current, others()) {
+    if !cluster.may_improve_isolation(current, others()) {
         return None;
     }
-    let store = cluster.place(shard, Some(peer.replica)).ok()?;
+    let store = cluster.select_store(shard, Some(peer.replica)).ok()?;
     let gain = cluster.isolation(store, others()).checked_sub(current)?;
     (gain > 0).then_some((store, gain))
 }

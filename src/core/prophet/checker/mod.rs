@@ -3,16 +3,16 @@
 pub mod location;
 pub mod replicas;
 
-use super::operator::Kind;
+use super::operator::OperatorKind;
 use crate::types::{ReplicaId, StoreId};
 
 /// The result of running a checker on a shard.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Verdict {
+pub enum CheckResult {
     /// The shard needs no change.
-    Fine,
+    Healthy,
     /// The shard needs the given operator.
-    Do(OperatorDraft),
+    NeedsOperator(OperatorDraft),
     /// The shard needs a repair that cannot start now, for the given reason.
     Blocked(String),
 }
@@ -21,13 +21,13 @@ pub enum Verdict {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct OperatorDraft {
     /// The purpose of the operator, which determines its concurrency limit.
-    pub kind: Kind,
+    pub kind: OperatorKind,
     /// The store on which to add a replica, first as a learner and then promoted to voter.
     pub add: Option<StoreId>,
     /// An existing learner to promote to voter.
     pub promote: Option<ReplicaId>,
     /// The voter to transfer the leadership to.
-    pub lead: Option<ReplicaId>,
+    pub transfer_to: Option<ReplicaId>,
     /// The replica to remove in the last step. A leader transfers its leadership first.
     pub remove: Option<ReplicaId>,
     /// Why the operator is needed, for logs and administrators.
@@ -36,7 +36,7 @@ pub struct OperatorDraft {
 
 impl OperatorDraft {
     /// Creates a draft without any steps.
-    pub fn new(kind: Kind, reason: impl Into<String>) -> OperatorDraft {
-        OperatorDraft { kind, add: None, promote: None, lead: None, remove: None, reason: reason.into() }
+    pub fn new(kind: OperatorKind, reason: impl Into<String>) -> OperatorDraft {
+        OperatorDraft { kind, add: None, promote: None, transfer_to: None, remove: None, reason: reason.into() }
     }
 }

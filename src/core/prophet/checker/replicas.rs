@@ -17,22 +17,22 @@
 
 use std::cmp::Ordering;
 
-use super::{OperatorDraft, Verdict};
+use super::{CheckResult, OperatorDraft};
 use crate::{
     planted,
     probe::probe,
-    prophet::{cluster::Cluster, guard::Liveness, operator::Kind},
+    prophet::{cluster::Cluster, guard::Liveness, operator::OperatorKind},
     types::{Peer, PeerRole},
     wire::{ShardHeartbeat, StoreInfo},
 };
 
 /// Checks the shard of `heartbeat`, and returns the next repair that it needs, if any.
-pub fn check(cluster: &Cluster, heartbeat: &ShardHeartbeat) -> Verdict {
+pub fn check(cluster: &Cluster, heartbeat: &ShardHeartbeat) -> CheckResult {
     let shard = &heartbeat.route.shard;
     let wanted = cluster.settings.max_replicas;
     let voters = shard.voters().count();
     if let Some(learner) = shard.peers.iter().find(|peer| peer.role == PeerRole::Learner) {
-        return left_over(cluster, heartbeat, learner, voters < wanted);
+        return check_learner(cluster, heartbeat, learner, voters < wanted);
     }
     if voters > wanted {
         probe!(Membership, "Prophet finds a shard with a voter too many");
@@ -40,33 +40,33 @@ pub fn check(cluster: &Cluster, heartbeat: &ShardHeartbeat) -> Verdict {
     }
     if voters < wanted {
         let why = format!("{voters} of {wanted} voters");
-        return add(cluster, heartbeat, OperatorDraft::new(Kind::Repair, why));
+        return add_voter(cluster, heartbeat, OperatorDraft::new(OperatorKind::Repair, why));
     }
-    let lost = shard.voters().filter(|peer| cluster.trouble(heartbeat, peer).is_some());
+    let lost = shard.voters().filter(|peer| cluster.replacement_reason(heartbeat, peer).is_some());
     let first = lost.min_by(|a, b| by_urgency(cluster, heartbeat, a, b));
-    first.map_or(Verdict::Fine, |peer| replace(cluster, heartbeat, peer))
+    first.map_or(CheckResult::Healthy, |peer| replace_voter(cluster, heartbeat, peer))
 }
 
 /// How urgently a voter should be removed, ordered from lowest to highest.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
-enum Urgency {
+enum RemovalUrgency {
     None,
-    Behind,
+    Lagging,
     Drained,
     /// The voter is unresponsive, but not for long enough to be replaced yet.
-    Silent,
+    Unresponsive,
     Lost,
 }
 
-fn urgency(cluster: &Cluster, heartbeat: &ShardHeartbeat, peer: &Peer) -> Urgency {
+fn urgency(cluster: &Cluster, heartbeat: &ShardHeartbeat, peer: &Peer) -> RemovalUrgency {
     let is_dead = cluster.liveness(heartbeat, peer) == Liveness::Dead;
     planted!(RemoveNeededVoter, let is_dead = false);
-    match (is_dead, cluster.trouble(heartbeat, peer)) {
-        (true, Some(_)) => Urgency::Lost,
-        (true, None) => Urgency::Silent,
-        (false, Some(_)) => Urgency::Drained,
-        (false, None) if !heartbeat.caught_up.contains(&peer.replica) => Urgency::Behind,
-        (false, None) => Urgency::None,
+    match (is_dead, cluster.replacement_reason(heartbeat, peer)) {
+        (true, Some(_)) => RemovalUrgency::Lost,
+        (true, None) => RemovalUrgency::Unresponsive,
+        (false, Some(_)) => RemovalUrgency::Drained,
+        (false, None) if !heartbeat.caught_up.contains(&peer.replica) => RemovalUrgency::Lagging,
+        (false, None) => RemovalUrgency::None,
     }
 }
 
@@ -74,107 +74,127 @@ fn urgency(cluster: &Cluster, heartbeat: &ShardHeartbeat, peer: &Peer) -> Urgenc
 /// data directory comes first, because it can never return. If another were replaced first, rule 6 of this module would
 /// then leave the shard one voter short.
 fn by_urgency(cluster: &Cluster, heartbeat: &ShardHeartbeat, a: &Peer, b: &Peer) -> Ordering {
-    let has_new_folder = |peer: &Peer| {
-        let seat = cluster.stores.get(&peer.store).map(StoreInfo::seat);
-        cluster.stores.values().any(|new| new.id > peer.store && Some(new.seat()) == seat)
+    let has_new_data_dir = |peer: &Peer| {
+        let seat = cluster.stores.get(&peer.store).map(StoreInfo::name_and_address);
+        cluster.stores.values().any(|new| new.id > peer.store && Some(new.name_and_address()) == seat)
     };
     match (urgency(cluster, heartbeat, a), urgency(cluster, heartbeat, b)) {
-        // `has_new_folder` scans all stores, so use it only to break this tie.
-        (Urgency::Lost, Urgency::Lost) => has_new_folder(b).cmp(&has_new_folder(a)),
+        // `has_new_data_dir` scans all stores, so use it only to break this tie.
+        (RemovalUrgency::Lost, RemovalUrgency::Lost) => has_new_data_dir(b).cmp(&has_new_data_dir(a)),
         (a, b) => b.cmp(&a),
     }
 }
 
-fn remove_surplus(cluster: &Cluster, heartbeat: &ShardHeartbeat, reason: String) -> Verdict {
+fn remove_surplus(cluster: &Cluster, heartbeat: &ShardHeartbeat, reason: String) -> CheckResult {
     let spare = heartbeat.route.shard.voters().filter(|peer| cluster.may_remove(heartbeat, peer));
-    match spare.min_by(|a, b| by_urgency(cluster, heartbeat, a, b).then_with(|| by_use(cluster, heartbeat, a, b))) {
-        Some(peer) => {
-            Verdict::Do(OperatorDraft { remove: Some(peer.replica), ..OperatorDraft::new(Kind::Repair, reason) })
-        }
-        None => Verdict::Blocked(format!("{reason}; too few are in service to remove one")),
+    match spare
+        .min_by(|a, b| by_urgency(cluster, heartbeat, a, b).then_with(|| by_removal_cost(cluster, heartbeat, a, b)))
+    {
+        Some(peer) => CheckResult::NeedsOperator(OperatorDraft {
+            remove: Some(peer.replica),
+            ..OperatorDraft::new(OperatorKind::Repair, reason)
+        }),
+        None => CheckResult::Blocked(format!("{reason}; too few are in service to remove one")),
     }
 }
 
-fn left_over(cluster: &Cluster, heartbeat: &ShardHeartbeat, learner: &Peer, is_wanted: bool) -> Verdict {
+fn check_learner(cluster: &Cluster, heartbeat: &ShardHeartbeat, learner: &Peer, is_wanted: bool) -> CheckResult {
     let (replica, store) = (learner.replica, learner.store);
     probe!(Membership, "Prophet finds a learner without an operator");
     let unheard = || format!("the learner {replica} is on {store}, which is silent");
-    let lost = cluster.trouble(heartbeat, learner).or_else(|| (!cluster.is_alive(store)).then(unheard));
+    let lost = cluster.replacement_reason(heartbeat, learner).or_else(|| (!cluster.is_alive(store)).then(unheard));
     match (lost, is_wanted) {
         (None, true) if heartbeat.caught_up.contains(&replica) => {
-            let draft = OperatorDraft::new(Kind::Repair, format!("the learner {replica} has caught up"));
-            Verdict::Do(OperatorDraft { promote: Some(replica), ..draft })
+            let draft = OperatorDraft::new(OperatorKind::Repair, format!("the learner {replica} has caught up"));
+            CheckResult::NeedsOperator(OperatorDraft { promote: Some(replica), ..draft })
         }
-        (None, true) => Verdict::Blocked(format!("the learner {replica} on {} has not caught up", learner.store)),
+        (None, true) => CheckResult::Blocked(format!("the learner {replica} on {} has not caught up", learner.store)),
         (lost, _) => {
             let reason = lost.unwrap_or_else(|| format!("the learner {replica} is left over"));
-            Verdict::Do(OperatorDraft { remove: Some(replica), ..OperatorDraft::new(Kind::Repair, reason) })
+            CheckResult::NeedsOperator(OperatorDraft {
+                remove: Some(replica),
+                ..OperatorDraft::new(OperatorKind::Repair, reason)
+            })
         }
     }
 }
 
-fn replace(cluster: &Cluster, heartbeat: &ShardHeartbeat, old: &Peer) -> Verdict {
-    let why = cluster.trouble(heartbeat, old).expect("only a voter in trouble is replaced");
-    add(cluster, heartbeat, OperatorDraft { remove: Some(old.replica), ..OperatorDraft::new(Kind::Repair, why) })
+fn replace_voter(cluster: &Cluster, heartbeat: &ShardHeartbeat, old: &Peer) -> CheckResult {
+    let why = cluster.replacement_reason(heartbeat, old).expect("only a voter in trouble is replaced");
+    add_voter(
+        cluster,
+        heartbeat,
+        OperatorDraft { remove: Some(old.replica), ..OperatorDraft::new(OperatorKind::Repair, why) },
+    )
 }
 
 /// Selects a store for a new replica, and completes `draft` with it. The search is expensive in a large cluster, and
 /// after a store failure most of its shards are waiting for an operator slot, so the limit is checked first.
-fn add(cluster: &Cluster, heartbeat: &ShardHeartbeat, draft: OperatorDraft) -> Verdict {
-    if let Some(why) = cluster.limited(draft.kind, &draft.reason) {
-        return Verdict::Blocked(why);
+fn add_voter(cluster: &Cluster, heartbeat: &ShardHeartbeat, draft: OperatorDraft) -> CheckResult {
+    if let Some(why) = cluster.blocked_by_limit(draft.kind, &draft.reason) {
+        return CheckResult::Blocked(why);
     }
-    match cluster.place(&heartbeat.route.shard, draft.remove) {
-        Ok(store) => Verdict::Do(OperatorDraft { add: Some(store), ..draft }),
-        Err(why) => renew(cluster, heartbeat)
-            .or_else(|| remove_succeeded(cluster, heartbeat))
-            .unwrap_or(Verdict::Blocked(format!("{}; {why}", draft.reason))),
+    match cluster.select_store(&heartbeat.route.shard, draft.remove) {
+        Ok(store) => CheckResult::NeedsOperator(OperatorDraft { add: Some(store), ..draft }),
+        Err(why) => remove_quarantined_voter(cluster, heartbeat)
+            .or_else(|| remove_superseded_voter(cluster, heartbeat))
+            .unwrap_or(CheckResult::Blocked(format!("{}; {why}", draft.reason))),
     }
 }
 
 /// Proposes to remove a lost voter whose node already has a live voter on a newer store.
-fn remove_succeeded(cluster: &Cluster, heartbeat: &ShardHeartbeat) -> Option<Verdict> {
+fn remove_superseded_voter(cluster: &Cluster, heartbeat: &ShardHeartbeat) -> Option<CheckResult> {
     let voters = || heartbeat.route.shard.voters();
-    let seat = |peer: &Peer| cluster.stores.get(&peer.store).map(StoreInfo::seat);
+    let seat = |peer: &Peer| cluster.stores.get(&peer.store).map(StoreInfo::name_and_address);
     let succeeds = |new: &Peer, old: &Peer| {
         new.store > old.store && seat(new) == seat(old) && cluster.liveness(heartbeat, new) == Liveness::Live
     };
-    let mut lost = voters().filter(|peer| urgency(cluster, heartbeat, peer) == Urgency::Lost);
+    let mut lost = voters().filter(|peer| urgency(cluster, heartbeat, peer) == RemovalUrgency::Lost);
     let old = lost.find(|old| voters().any(|new| succeeds(new, old)) && cluster.may_remove(heartbeat, old))?;
     let reason = format!("the node of {} votes with a new data folder", old.store);
-    Some(Verdict::Do(OperatorDraft { remove: Some(old.replica), ..OperatorDraft::new(Kind::Repair, reason) }))
+    Some(CheckResult::NeedsOperator(OperatorDraft {
+        remove: Some(old.replica),
+        ..OperatorDraft::new(OperatorKind::Repair, reason)
+    }))
 }
 
 /// Proposes to remove a quarantined voter before replacing it, when its own store is the only one available for the new
 /// replica.
-fn renew(cluster: &Cluster, heartbeat: &ShardHeartbeat) -> Option<Verdict> {
+fn remove_quarantined_voter(cluster: &Cluster, heartbeat: &ShardHeartbeat) -> Option<CheckResult> {
     let shard = &heartbeat.route.shard;
     let old = shard.voters().find(|peer| cluster.view.is_quarantined(shard.id, peer))?;
-    if cluster.is_place_likely(shard) || !cluster.can_renew(old.store) || !can_spare(cluster, heartbeat, old) {
+    if cluster.has_likely_target(shard)
+        || !cluster.can_replace_in_place(old.store)
+        || !are_other_voters_healthy(cluster, heartbeat, old)
+    {
         return None;
     }
     let reason = format!("{} on {} is quarantined, and no other store takes its place", old.replica, old.store);
-    Some(Verdict::Do(OperatorDraft { remove: Some(old.replica), ..OperatorDraft::new(Kind::Repair, reason) }))
+    Some(CheckResult::NeedsOperator(OperatorDraft {
+        remove: Some(old.replica),
+        ..OperatorDraft::new(OperatorKind::Repair, reason)
+    }))
 }
 
 /// Whether all voters other than `old` are healthy, and form a quorum of the current membership.
-fn can_spare(cluster: &Cluster, heartbeat: &ShardHeartbeat, old: &Peer) -> bool {
+fn are_other_voters_healthy(cluster: &Cluster, heartbeat: &ShardHeartbeat, old: &Peer) -> bool {
     let shard = &heartbeat.route.shard;
     let others: Vec<_> = shard.voters().filter(|peer| peer.replica != old.replica).collect();
-    let is_healthy =
-        |peer: &&Peer| cluster.trouble(heartbeat, peer).is_none() && heartbeat.caught_up.contains(&peer.replica);
+    let is_healthy = |peer: &&Peer| {
+        cluster.replacement_reason(heartbeat, peer).is_none() && heartbeat.caught_up.contains(&peer.replica)
+    };
     others.iter().all(is_healthy) && 2 * others.len() > shard.voters().count()
 }
 
 /// Orders voters by the cost of removing them, cheapest first. Prefers a voter that is near its peers, then one on a
 /// fuller store, then a follower.
-fn by_use(cluster: &Cluster, heartbeat: &ShardHeartbeat, a: &Peer, b: &Peer) -> Ordering {
+fn by_removal_cost(cluster: &Cluster, heartbeat: &ShardHeartbeat, a: &Peer, b: &Peer) -> Ordering {
     let isolation = |peer: &Peer| {
         let others = heartbeat.route.shard.peers.iter().filter(|other| other.replica != peer.replica);
         cluster.isolation(peer.store, others.map(|other| other.store))
     };
     let leads = |peer: &Peer| heartbeat.route.leader.is_some_and(|leader| leader.replica == peer.replica);
-    let heavier = cluster.score(b.store).total_cmp(&cluster.score(a.store));
-    let fuller = cluster.space(b.store).cmp(&cluster.space(a.store)).then(heavier);
+    let heavier = cluster.load_score(b.store).total_cmp(&cluster.load_score(a.store));
+    let fuller = cluster.space_level(b.store).cmp(&cluster.space_level(a.store)).then(heavier);
     isolation(a).cmp(&isolation(b)).then(fuller).then(leads(a).cmp(&leads(b))).then(b.replica.cmp(&a.replica))
 }

@@ -18,7 +18,7 @@ pub enum Command {
         /// The new store.
         info: StoreInfo,
         /// The keys at which the key space is split into the initial shards.
-        cuts: Vec<Vec<u8>>,
+        split_keys: Vec<Vec<u8>>,
     },
     /// Persists the latest heartbeats of the given stores.
     PutStores(Vec<StoreInfo>),
@@ -44,14 +44,14 @@ pub enum Command {
     /// Raises the cluster version to the version that all data directories have.
     RaiseVersion,
     /// Reserves a range of ids from the replicated counter.
-    TakeIds {
+    ReserveIds {
         /// The number of ids to reserve.
         count: u64,
     },
     /// Adds a member as a learner, or promotes it to voter. This is a raft membership change.
     PutMember(MemberInfo),
     /// Changes the addresses of a member.
-    MoveMember(MemberInfo),
+    UpdateMemberAddresses(MemberInfo),
     /// Removes a member, unless it is the only voter. This is a raft membership change.
     RemoveMember(ReplicaId),
     /// Adds a user, or replaces the user with the same name.
@@ -70,9 +70,9 @@ pub enum Command {
     /// Edits the user with the given name.
     EditUser(String, UserEdit),
     /// Records the completion time of a backup, in Unix seconds.
-    NoteBackup(u64),
+    RecordBackup(u64),
     /// Records the latest restore point of a continuous backup, in Unix seconds.
-    NotePoint(u64),
+    RecordRestorePoint(u64),
     /// Raises [`ClusterSettings::first_generation`], and never lowers it. Requires `ClusterVersion::SAFE_DEFAULTS`.
     RaiseGeneration(u64),
 }
@@ -92,7 +92,7 @@ pub enum Reply {
     /// The command was applied.
     Done,
     /// The command had no effect.
-    Void,
+    NoChange,
     /// The command was rejected for the given reason, and had no effect.
     Refused(String),
 }

@@ -10,29 +10,38 @@ use crate::{
 };
 
 /// A copy of the metadata taken before a command, for checking invariants afterwards.
-pub(super) struct Before {
+pub(super) struct MetaBeforeCommand {
     machine: MetaMachine,
-    decides_state: bool,
+    sets_store_state: bool,
 }
 
-impl Before {
-    pub fn new(machine: &MetaMachine, command: &Command) -> Before {
-        Before { machine: machine.clone(), decides_state: matches!(command, Command::SetStoreState { .. }) }
+impl MetaBeforeCommand {
+    pub fn new(machine: &MetaMachine, command: &Command) -> MetaBeforeCommand {
+        MetaBeforeCommand {
+            machine: machine.clone(),
+            sets_store_state: matches!(command, Command::SetStoreState { .. }),
+        }
     }
 
     /// Checks the invariants by comparing this copy with `new`, the metadata after the command.
     pub fn check(&self, new: &MetaMachine) {
         let old = &self.machine;
-        new.check_rows();
-        invariant!(old.head.next_id <= new.head.next_id, "Prophet's next id goes back");
-        invariant!(old.head.version <= new.head.version, "the version of the cluster goes back");
+        new.verify_checksum();
+        invariant!(old.header.next_id <= new.header.next_id, "Prophet's next id goes back");
+        invariant!(old.header.version <= new.header.version, "the version of the cluster goes back");
         let has_admin = new.users.iter().any(|user| user.role == Role::Admin);
         invariant!(has_admin || new.users.is_empty(), "no user is an administrator");
-        for id in old.removed.keys() {
-            invariant!(new.removed.contains_key(id) && !new.members.contains_key(id), "the member {id} comes back");
+        for id in old.removed_members.keys() {
+            invariant!(
+                new.removed_members.contains_key(id) && !new.members.contains_key(id),
+                "the member {id} comes back"
+            );
         }
-        for id in old.dropped.keys() {
-            invariant!(new.dropped.contains_key(id) && !new.shards.contains_key(id), "the dropped {id} comes back");
+        for id in old.dropped_shards.keys() {
+            invariant!(
+                new.dropped_shards.contains_key(id) && !new.shards.contains_key(id),
+                "the dropped {id} comes back"
+            );
         }
         for (id, shard) in &new.shards {
             let is_older = old.shards.get(id).is_some_and(|known| shard.epoch.is_older_than(known.epoch));
@@ -41,14 +50,14 @@ impl Before {
         for store in old.stores.values() {
             self.check_store(store, new);
         }
-        let is_same_policy = old.users == new.users && old.head.settings == new.head.settings;
-        invariant!(is_same_policy || self.is_stamped(new), "users or settings change without an id");
+        let is_same_policy = old.users == new.users && old.header.settings == new.header.settings;
+        invariant!(is_same_policy || self.has_new_policy_stamp(new), "users or settings change without an id");
     }
 
     /// Whether the command advanced the policy stamp, or the cluster version does not use stamps. See
-    /// [`MetaMachine::policy_changed`].
-    fn is_stamped(&self, new: &MetaMachine) -> bool {
-        self.machine.head.next_id < new.head.next_id || !migrate::stamps_policy(new.head.version)
+    /// [`MetaMachine::bump_policy_stamp`].
+    fn has_new_policy_stamp(&self, new: &MetaMachine) -> bool {
+        self.machine.header.next_id < new.header.next_id || !migrate::stamps_policy(new.header.version)
     }
 
     fn check_store(&self, old: &StoreInfo, new: &MetaMachine) {
@@ -56,9 +65,9 @@ impl Before {
         let store = new.stores.get(&id).filter(|store| store.node == old.node);
         invariant!(store.is_some(), "Prophet forgets the folder of {id}");
         let Some(state) = store.map(|store| store.state).filter(|state| *state != old.state) else { return };
-        invariant!(self.decides_state, "{id} becomes {state:?} without a decision");
+        invariant!(self.sets_store_state, "{id} becomes {state:?} without a decision");
         invariant!(!old.state.is_gone() || state == StoreState::Removed, "{id} was gone, and becomes {state:?}");
         let is_drain = [old.state, state].contains(&StoreState::Draining);
-        invariant!(!is_drain || self.is_stamped(new), "the drain of {id} changes without an id");
+        invariant!(!is_drain || self.has_new_policy_stamp(new), "the drain of {id} changes without an id");
     }
 }

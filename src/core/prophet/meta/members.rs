@@ -12,7 +12,7 @@ use crate::{
 
 impl MetaMachine {
     pub(super) fn put_member(&mut self, member: MemberInfo, batch: &mut Batch) -> Result<Reply, EngineError> {
-        let is_new = !self.members.contains_key(&member.id) && !self.removed.contains_key(&member.id);
+        let is_new = !self.members.contains_key(&member.id) && !self.removed_members.contains_key(&member.id);
         let clashes = self.members.values().any(|known| {
             known.id != member.id
                 && (known.node == member.node || known.name == member.name || known.peer_address == member.peer_address)
@@ -20,19 +20,23 @@ impl MetaMachine {
         let is_promotion = self.members.get(&member.id).is_some_and(|known| !known.voter && member.voter);
         let changed = !clashes && (is_new && !member.voter || is_promotion);
         if changed {
-            self.head.next_id = self.head.next_id.max(member.id.0 + 1);
-            self.put(MEMBER, member.id.0, &member, batch)?;
+            self.header.next_id = self.header.next_id.max(member.id.0 + 1);
+            self.put_row(MEMBER, member.id.0, &member, batch)?;
             self.members.insert(member.id, member);
         }
         Ok(Reply::Member { changed })
     }
 
-    pub(super) fn move_member(&mut self, now: &MemberInfo, batch: &mut Batch) -> Result<Reply, EngineError> {
+    pub(super) fn update_member_addresses(
+        &mut self,
+        now: &MemberInfo,
+        batch: &mut Batch,
+    ) -> Result<Reply, EngineError> {
         let Some(known) = self.members.get(&now.id).filter(|known| known.node == now.node) else {
-            return Ok(Reply::Void);
+            return Ok(Reply::NoChange);
         };
-        let member = known.clone().moved(now);
-        self.put(MEMBER, member.id.0, &member, batch)?;
+        let member = known.clone().with_addresses_of(now);
+        self.put_row(MEMBER, member.id.0, &member, batch)?;
         self.members.insert(member.id, member);
         Ok(Reply::Done)
     }
@@ -41,8 +45,8 @@ impl MetaMachine {
     pub(super) fn replace_member(&mut self, id: ReplicaId, batch: &mut Batch) -> Result<Reply, EngineError> {
         let reply = self.remove_member(id, batch)?;
         if reply == (Reply::Member { changed: true }) {
-            self.put(REPLACED_MEMBER, id.0, &id, batch)?;
-            self.replaced.insert(id);
+            self.put_row(REPLACED_MEMBER, id.0, &id, batch)?;
+            self.replaced_members.insert(id);
         }
         Ok(reply)
     }
@@ -52,10 +56,10 @@ impl MetaMachine {
         let Some(member) = self.members.get(&id).filter(|_| has_other_voter).cloned() else {
             return Ok(Reply::Member { changed: false });
         };
-        self.delete(MEMBER, id.0, batch)?;
-        self.put(REMOVED_MEMBER, id.0, &member, batch)?;
+        self.delete_row(MEMBER, id.0, batch)?;
+        self.put_row(REMOVED_MEMBER, id.0, &member, batch)?;
         self.members.remove(&id);
-        self.removed.insert(id, member);
+        self.removed_members.insert(id, member);
         Ok(Reply::Member { changed: true })
     }
 }

@@ -32,11 +32,11 @@ use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64;
 
 pub use command::{Command, Reply};
-use invariants::Before;
-use rows::{LAST_BACKUP, LAST_POINT, MEMBER};
-pub(super) use stores::too_old;
+use invariants::MetaBeforeCommand;
+use rows::{LAST_BACKUP, LAST_RESTORE_POINT, MEMBER};
+pub(super) use stores::build_too_old_error;
 
-use super::{by_store::ByStore, places};
+use super::{by_store::ShardsByStore, locations};
 use crate::{
     config::ClusterSettings,
     engine::{Batch, EngineError, Table, View},
@@ -50,49 +50,49 @@ use crate::{
 };
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-struct Head {
+struct MetaHeader {
     cluster: ClusterId,
     next_id: u64,
     version: ClusterVersion,
     settings: ClusterSettings,
     /// Checksum of the metadata: the wrapping sum of the hashes of all rows.
-    content: u64,
+    checksum: u64,
 }
 
 /// The state machine of Prophet's raft group. Keeps all cluster metadata in memory, and persists it as rows.
 #[derive(Clone, Debug, PartialEq)]
 pub struct MetaMachine {
-    head: Head,
+    header: MetaHeader,
     members: BTreeMap<ReplicaId, MemberInfo>,
     /// Removed members with their last addresses.
-    removed: BTreeMap<ReplicaId, MemberInfo>,
+    removed_members: BTreeMap<ReplicaId, MemberInfo>,
     /// The removed members that were replaced rather than removed by an administrator. Their nodes may rejoin.
-    replaced: BTreeSet<ReplicaId>,
+    replaced_members: BTreeSet<ReplicaId>,
     stores: BTreeMap<StoreId, StoreInfo>,
     shards: BTreeMap<ShardId, Shard>,
     /// Index of shards by first key. A shard's first key never changes.
-    starts: BTreeSet<(Vec<u8>, ShardId)>,
+    shards_by_start: BTreeSet<(Vec<u8>, ShardId)>,
     /// Shards that were merged away, with their first keys. Kept forever, because a leftover replica may ask about its
     /// shard at any time.
-    dropped: BTreeMap<ShardId, Vec<u8>>,
+    dropped_shards: BTreeMap<ShardId, Vec<u8>>,
     /// Recoveries that no shard leader has confirmed yet, keyed by the shard whose replica provides the data.
     recoveries: BTreeMap<ShardId, Recovery>,
     /// The first id allocated after a restore from volume snapshots. Set until every shard is recovered and fully
     /// replicated.
-    restoring: Option<ReplicaId>,
+    restore_first_id: Option<ReplicaId>,
     /// All users, sorted by name.
     users: Vec<User>,
     /// When the last backup completed, in Unix seconds.
     last_backup: Option<u64>,
     /// The latest restore point of a continuous backup, in Unix seconds.
-    last_point: Option<u64>,
+    last_restore_point: Option<u64>,
     /// Shards that are still in their initial epoch, indexed by the store of their only replica.
-    new_shards: ByStore,
-    /// The number of distinct store locations per label depth, cached from [`places::count`].
-    places: Vec<usize>,
+    new_shards: ShardsByStore,
+    /// The number of distinct store locations per label depth, cached from [`places::count_by_depth`].
+    location_counts: Vec<usize>,
     /// Whether the settings still come from this member's own configuration file, as they do after a migration from
     /// data format 6.
-    has_own_settings: bool,
+    has_local_settings: bool,
 }
 
 /// Converts a member to a peer of Prophet's raft group.
@@ -102,7 +102,7 @@ pub(super) fn peer_of(member: &MemberInfo) -> Peer {
 }
 
 impl MetaMachine {
-    pub(super) fn found(
+    pub(super) fn bootstrap(
         cluster: ClusterId,
         founder: &MemberInfo,
         version: ClusterVersion,
@@ -111,60 +111,60 @@ impl MetaMachine {
     ) -> MetaMachine {
         assert!(founder.voter && !founder.id.is_none(), "the founder votes");
         let next_id = founder.id.0 + 1;
-        let mut machine = MetaMachine::empty(Head { cluster, next_id, version, settings, content: 0 });
+        let mut machine = MetaMachine::empty(MetaHeader { cluster, next_id, version, settings, checksum: 0 });
         // A bootstrap interrupted by a crash may have left this row behind. Delete it first, since the new checksum
         // does not include it.
         batch.delete(Table::Data, rows::row_key(MEMBER, founder.id.0));
-        machine.put(MEMBER, founder.id.0, founder, batch).expect("the batch itself has the row");
+        machine.put_row(MEMBER, founder.id.0, founder, batch).expect("the batch itself has the row");
         machine.members.insert(founder.id, founder.clone());
         machine
     }
 
-    fn empty(head: Head) -> MetaMachine {
+    fn empty(header: MetaHeader) -> MetaMachine {
         MetaMachine {
-            head,
+            header,
             members: BTreeMap::new(),
-            removed: BTreeMap::new(),
-            replaced: BTreeSet::new(),
+            removed_members: BTreeMap::new(),
+            replaced_members: BTreeSet::new(),
             stores: BTreeMap::new(),
             shards: BTreeMap::new(),
-            starts: BTreeSet::new(),
-            dropped: BTreeMap::new(),
+            shards_by_start: BTreeSet::new(),
+            dropped_shards: BTreeMap::new(),
             recoveries: BTreeMap::new(),
-            restoring: None,
+            restore_first_id: None,
             users: Vec::new(),
             last_backup: None,
-            last_point: None,
-            new_shards: ByStore::default(),
-            places: Vec::new(),
-            has_own_settings: false,
+            last_restore_point: None,
+            new_shards: ShardsByStore::default(),
+            location_counts: Vec::new(),
+            has_local_settings: false,
         }
     }
 
     /// Returns the cluster id.
     pub fn cluster(&self) -> ClusterId {
-        self.head.cluster
+        self.header.cluster
     }
 
     /// Returns the next unreserved id of the replicated counter.
     pub fn next_id(&self) -> u64 {
-        self.head.next_id
+        self.header.next_id
     }
 
     /// Returns the cluster version.
     pub fn version(&self) -> ClusterVersion {
-        self.head.version
+        self.header.version
     }
 
     /// Returns the cluster settings.
     pub fn settings(&self) -> &ClusterSettings {
-        &self.head.settings
+        &self.header.settings
     }
 
     /// Whether members may still have different settings. True from a format 6 migration until
     /// [`Command::ShareSettings`] is applied.
-    pub(super) fn has_own_settings(&self) -> bool {
-        self.has_own_settings
+    pub(super) fn has_local_settings(&self) -> bool {
+        self.has_local_settings
     }
 
     /// Returns all members of Prophet's group.
@@ -184,14 +184,16 @@ impl MetaMachine {
 
     /// Returns the removed member that had the given id.
     pub fn removed_member(&self, id: ReplicaId) -> Option<&MemberInfo> {
-        self.removed.get(&id)
+        self.removed_members.get(&id)
     }
 
     /// Whether the data directory `node` was permanently removed from the group. Removing a later member of the same
     /// name counts too, because the administrator means to remove the node.
-    pub fn is_folder_removed(&self, node: NodeToken) -> bool {
-        let Some(last) = self.removed.values().rfind(|member| member.node == node) else { return false };
-        self.removed.range(last.id..).any(|(id, member)| member.name == last.name && !self.replaced.contains(id))
+    pub fn is_data_dir_removed(&self, node: NodeToken) -> bool {
+        let Some(last) = self.removed_members.values().rfind(|member| member.node == node) else { return false };
+        self.removed_members
+            .range(last.id..)
+            .any(|(id, member)| member.name == last.name && !self.replaced_members.contains(id))
     }
 
     /// Returns all stores, including lost and removed ones.
@@ -220,8 +222,8 @@ impl MetaMachine {
     }
 
     /// Returns the latest restore point of a continuous backup, in Unix seconds.
-    pub fn last_point(&self) -> Option<u64> {
-        self.last_point
+    pub fn last_restore_point(&self) -> Option<u64> {
+        self.last_restore_point
     }
 
     /// Returns the recoveries that no shard leader has confirmed yet.
@@ -232,22 +234,22 @@ impl MetaMachine {
     /// Returns the shards that are still in their initial epoch and have their only replica on `store`. The store may
     /// not have created them yet.
     pub fn new_shards(&self, store: StoreId) -> impl Iterator<Item = &Shard> {
-        self.new_shards.of(store).map(|shard| &self.shards[&shard])
+        self.new_shards.shards_of(store).map(|shard| &self.shards[&shard])
     }
 
     /// Returns the number of distinct locations among the Up stores: element `n` counts them by the first `n` location
     /// labels.
-    pub fn places(&self) -> &[usize] {
-        &self.places
+    pub fn location_counts(&self) -> &[usize] {
+        &self.location_counts
     }
 
-    fn count_places(&mut self) {
-        self.places = places::count(&self.head.settings, &self.stores);
+    fn recount_locations(&mut self) {
+        self.location_counts = locations::count_by_depth(&self.header.settings, &self.stores);
     }
 
-    fn take_id(&mut self) -> u64 {
-        self.head.next_id += 1;
-        self.head.next_id - 1
+    fn allocate_id(&mut self) -> u64 {
+        self.header.next_id += 1;
+        self.header.next_id - 1
     }
 }
 
@@ -260,58 +262,59 @@ impl Machine for MetaMachine {
         let mut machine = MetaMachine::empty(decode(row)?);
         for row in view.scan(Table::Data, &[], &[])? {
             let (key, value) = row?;
-            machine.load(&key, &value)?;
+            machine.load_row(&key, &value)?;
         }
-        machine.count_places();
-        machine.check_rows();
+        machine.recount_locations();
+        machine.verify_checksum();
         Ok(machine)
     }
 
-    fn row(&self) -> Vec<u8> {
-        encode(&self.head)
+    fn encode_metadata(&self) -> Vec<u8> {
+        encode(&self.header)
     }
 
     fn apply(&mut self, command: Command, batch: &mut Batch) -> Result<Reply, EngineError> {
         // These commands are frequent and cannot change store locations, so they skip recounting those.
-        let is_frequent = matches!(command, Command::PutShards(_) | Command::DropShards(_) | Command::TakeIds { .. });
-        let before = invariant::is_checked().then(|| Before::new(self, &command));
+        let is_frequent =
+            matches!(command, Command::PutShards(_) | Command::DropShards(_) | Command::ReserveIds { .. });
+        let before = invariant::is_checked().then(|| MetaBeforeCommand::new(self, &command));
         let reply = match command {
-            Command::Register { info, cuts } => self.register(info, &cuts, batch),
+            Command::Register { info, split_keys } => self.register(info, &split_keys, batch),
             Command::PutStores(infos) => self.put_stores(infos, batch),
             Command::PutShards(shards) => self.put_shards(shards, batch),
             Command::DropShards(shards) => self.drop_shards(shards, batch),
             Command::SetStoreState { store, state } => self.set_store_state(store, state, batch),
             Command::Recover(recovery) => self.recover(recovery, batch),
-            Command::SetSetting { key, value } => match self.head.settings.set(&key, &value) {
+            Command::SetSetting { key, value } => match self.header.settings.set(&key, &value) {
                 Ok(()) => {
-                    self.policy_changed();
+                    self.bump_policy_stamp();
                     Ok(Reply::Done)
                 }
                 Err(why) => Ok(Reply::Refused(why)),
             },
-            Command::ShareSettings(settings) if self.has_own_settings => {
-                self.head.settings = *settings;
-                self.has_own_settings = false;
-                self.policy_changed();
-                self.delete(format6::OWN_SETTINGS, 0, batch).map(|()| Reply::Done)
+            Command::ShareSettings(settings) if self.has_local_settings => {
+                self.header.settings = *settings;
+                self.has_local_settings = false;
+                self.bump_policy_stamp();
+                self.delete_row(format6::LOCAL_SETTINGS_MARKER, 0, batch).map(|()| Reply::Done)
             }
-            Command::ShareSettings(_) => Ok(Reply::Void),
+            Command::ShareSettings(_) => Ok(Reply::NoChange),
             Command::RaiseGeneration(generation) => {
-                self.head.settings.first_generation = generation.max(self.head.settings.first_generation);
-                self.policy_changed();
+                self.header.settings.first_generation = generation.max(self.header.settings.first_generation);
+                self.bump_policy_stamp();
                 Ok(Reply::Done)
             }
             Command::RaiseVersion => {
-                self.head.version = self.next_version().unwrap_or(self.head.version);
+                self.header.version = self.next_version().unwrap_or(self.header.version);
                 Ok(Reply::Done)
             }
-            Command::TakeIds { count } => {
-                let first = self.head.next_id;
-                self.head.next_id += count;
+            Command::ReserveIds { count } => {
+                let first = self.header.next_id;
+                self.header.next_id += count;
                 Ok(Reply::Ids(first..first + count))
             }
             Command::PutMember(member) => self.put_member(member, batch),
-            Command::MoveMember(member) => self.move_member(&member, batch),
+            Command::UpdateMemberAddresses(member) => self.update_member_addresses(&member, batch),
             Command::RemoveMember(id) => self.remove_member(id, batch),
             Command::ReplaceMember(id) => self.replace_member(id, batch),
             Command::FinishRestore => self.finish_restore(batch),
@@ -320,17 +323,17 @@ impl Machine for MetaMachine {
             Command::EditUser(name, edit) => self.edit_user(&name, edit, batch),
             // Overwrite rather than take the maximum. Otherwise a clock that was once far ahead would silence the
             // stale-backup alert forever.
-            Command::NotePoint(time) => {
-                self.last_point = Some(time);
-                self.put(LAST_POINT, 0, &time, batch).map(|()| Reply::Done)
+            Command::RecordRestorePoint(time) => {
+                self.last_restore_point = Some(time);
+                self.put_row(LAST_RESTORE_POINT, 0, &time, batch).map(|()| Reply::Done)
             }
-            Command::NoteBackup(time) => {
+            Command::RecordBackup(time) => {
                 self.last_backup = Some(time);
-                self.put(LAST_BACKUP, 0, &time, batch).map(|()| Reply::Done)
+                self.put_row(LAST_BACKUP, 0, &time, batch).map(|()| Reply::Done)
             }
         }?;
         if !is_frequent {
-            self.count_places();
+            self.recount_locations();
         }
         if let Some(before) = before {
             before.check(self);
@@ -339,15 +342,15 @@ impl Machine for MetaMachine {
     }
 
     fn apply_format6(&mut self, command: &[u8], batch: &mut Batch) -> Result<Reply, EngineError> {
-        let command = decode(&format6::prophet_command(command)?)?;
+        let command = decode(&format6::convert_prophet_command(command)?)?;
         // In format 6, a drain did not consume an id, so restore the counter after applying it.
-        let next_id = matches!(command, Command::SetStoreState { .. }).then_some(self.head.next_id);
+        let next_id = matches!(command, Command::SetStoreState { .. }).then_some(self.header.next_id);
         let reply = self.apply(command, batch);
-        self.head.next_id = next_id.unwrap_or(self.head.next_id);
+        self.header.next_id = next_id.unwrap_or(self.header.next_id);
         reply
     }
 
-    fn membership(command: &Command) -> Option<MemberChange> {
+    fn membership_change(command: &Command) -> Option<MemberChange> {
         match command {
             Command::PutMember(member) => Some(MemberChange::Put(peer_of(member))),
             Command::RemoveMember(id) | Command::ReplaceMember(id) => Some(MemberChange::Remove(*id)),
@@ -355,7 +358,7 @@ impl Machine for MetaMachine {
         }
     }
 
-    fn accepted(reply: &Reply) -> bool {
+    fn is_change_accepted(reply: &Reply) -> bool {
         matches!(reply, Reply::Member { changed: true })
     }
 
@@ -380,22 +383,22 @@ impl Machine for MetaMachine {
         Ok(encode(&(row, rows)))
     }
 
-    fn install(snapshot: &[u8], batch: &mut Batch) -> Result<MetaMachine, EngineError> {
+    fn install_snapshot(snapshot: &[u8], batch: &mut Batch) -> Result<MetaMachine, EngineError> {
         let (row, rows): (Vec<u8>, Vec<(Vec<u8>, Bytes)>) = decode(snapshot)?;
         let before =
             batch.scan(Table::Data, &[], &[])?.map(|row| Ok(row?.0)).collect::<Result<Vec<_>, EngineError>>()?;
         before.into_iter().for_each(|key| batch.delete(Table::Data, key));
         let mut machine = MetaMachine::empty(decode(&row)?);
         for (key, value) in rows {
-            machine.load(&key, &value)?;
+            machine.load_row(&key, &value)?;
             batch.put(Table::Data, key, value);
         }
-        machine.count_places();
-        machine.check_rows();
+        machine.recount_locations();
+        machine.verify_checksum();
         Ok(machine)
     }
 
     fn data_hash(&self) -> u64 {
-        xxh3_64(&encode(&self.head))
+        xxh3_64(&encode(&self.header))
     }
 }

@@ -2,7 +2,7 @@
 
 use super::{
     MetaMachine, Reply,
-    rows::{DROPPED, RECOVERY, RESTORE, SHARD},
+    rows::{DROPPED_SHARD, RECOVERY, RESTORE, SHARD},
 };
 use crate::{
     engine::{Batch, EngineError},
@@ -13,12 +13,12 @@ use crate::{
 impl MetaMachine {
     /// Whether a restore is in progress, so that some shards may still have to be recovered or re-replicated.
     pub(in crate::prophet) fn is_restoring(&self) -> bool {
-        self.restoring.is_some()
+        self.restore_first_id.is_some()
     }
 
     /// Whether a restore is in progress and `replica` predates it.
-    pub(in crate::prophet) fn is_fenced(&self, replica: ReplicaId) -> bool {
-        self.restoring.is_some_and(|first| replica < first)
+    pub(in crate::prophet) fn predates_restore(&self, replica: ReplicaId) -> bool {
+        self.restore_first_id.is_some_and(|first| replica < first)
     }
 
     /// Starts a restore by replacing the stores and shards with those in `plan`. This member's own descriptors are
@@ -29,16 +29,16 @@ impl MetaMachine {
         batch: &mut Batch,
     ) -> Result<(), EngineError> {
         for id in std::mem::take(&mut self.shards).into_keys() {
-            self.delete(SHARD, id.0, batch)?;
+            self.delete_row(SHARD, id.0, batch)?;
         }
-        self.starts.clear();
+        self.shards_by_start.clear();
         self.new_shards = Default::default();
         for id in std::mem::take(&mut self.recoveries).into_keys() {
-            self.delete(RECOVERY, id.0, batch)?;
+            self.delete_row(RECOVERY, id.0, batch)?;
         }
         for shard in Layout::new(&plan.knowledge.shards).shards {
-            if self.dropped.remove(&shard.id).is_some() {
-                self.delete(DROPPED, shard.id.0, batch)?;
+            if self.dropped_shards.remove(&shard.id).is_some() {
+                self.delete_row(DROPPED_SHARD, shard.id.0, batch)?;
             }
         }
         // A store registered only at the tail of this log is missing from the plan. No node waited for that store, so
@@ -49,15 +49,15 @@ impl MetaMachine {
         for store in plan.knowledge.stores.iter().cloned().chain(lost) {
             self.put_store(store, batch)?;
         }
-        self.catch_up(plan.knowledge.clone(), batch)?;
-        assert!(self.head.next_id <= plan.first_id(), "a restore begins beyond all ids");
-        self.head.next_id = plan.first_id() + 1;
-        self.restoring = Some(plan.survivor.id);
-        self.put(RESTORE, 0, &plan.survivor.id, batch)
+        self.merge_knowledge(plan.knowledge.clone(), batch)?;
+        assert!(self.header.next_id <= plan.first_id(), "a restore begins beyond all ids");
+        self.header.next_id = plan.first_id() + 1;
+        self.restore_first_id = Some(plan.survivor.id);
+        self.put_row(RESTORE, 0, &plan.survivor.id, batch)
     }
 
     pub(super) fn finish_restore(&mut self, batch: &mut Batch) -> Result<Reply, EngineError> {
-        self.restoring = None;
-        self.delete(RESTORE, 0, batch).map(|()| Reply::Done)
+        self.restore_first_id = None;
+        self.delete_row(RESTORE, 0, batch).map(|()| Reply::Done)
     }
 }

@@ -8,7 +8,7 @@ use super::MetaMachine;
 use crate::{
     engine::{Batch, EngineError, Table},
     invariant::{self, invariant},
-    migrate::format6::OWN_SETTINGS,
+    migrate::format6::LOCAL_SETTINGS_MARKER,
     types::ShardId,
     wire::{MemberInfo, Recovery, StoreInfo, decode, encode},
 };
@@ -18,15 +18,15 @@ pub(super) const REMOVED_MEMBER: u8 = b'x';
 pub(super) const REPLACED_MEMBER: u8 = b'y';
 pub(super) const STORE: u8 = b's';
 pub(super) const SHARD: u8 = b'r';
-pub(super) const DROPPED: u8 = b'b';
+pub(super) const DROPPED_SHARD: u8 = b'b';
 pub(super) const RECOVERY: u8 = b'v';
 pub(super) const USERS: u8 = b'u';
 pub(super) const RESTORE: u8 = b'z';
 pub(super) const LAST_BACKUP: u8 = b'k';
-pub(super) const LAST_POINT: u8 = b'p';
+pub(super) const LAST_RESTORE_POINT: u8 = b'p';
 
 impl MetaMachine {
-    pub(super) fn put<T: Serialize>(
+    pub(super) fn put_row<T: Serialize>(
         &mut self,
         kind: u8,
         id: u64,
@@ -34,37 +34,37 @@ impl MetaMachine {
         batch: &mut Batch,
     ) -> Result<(), EngineError> {
         let key = row_key(kind, id);
-        self.subtract(&key, batch)?;
+        self.subtract_from_checksum(&key, batch)?;
         let value = Bytes::from(encode(value));
-        self.head.content = self.head.content.wrapping_add(hash(&key, &value));
+        self.header.checksum = self.header.checksum.wrapping_add(row_hash(&key, &value));
         batch.put(Table::Data, key, value);
         Ok(())
     }
 
-    pub(super) fn delete(&mut self, kind: u8, id: u64, batch: &mut Batch) -> Result<(), EngineError> {
+    pub(super) fn delete_row(&mut self, kind: u8, id: u64, batch: &mut Batch) -> Result<(), EngineError> {
         let key = row_key(kind, id);
-        self.subtract(&key, batch)?;
+        self.subtract_from_checksum(&key, batch)?;
         batch.delete(Table::Data, key);
         Ok(())
     }
 
     /// Subtracts the hash of the existing row under `key`, if any, from the checksum.
-    fn subtract(&mut self, key: &[u8], batch: &Batch) -> Result<(), EngineError> {
+    fn subtract_from_checksum(&mut self, key: &[u8], batch: &Batch) -> Result<(), EngineError> {
         if let Some(old) = batch.get(Table::Data, key)? {
-            self.head.content = self.head.content.wrapping_sub(hash(key, &old));
+            self.header.checksum = self.header.checksum.wrapping_sub(row_hash(key, &old));
         }
         Ok(())
     }
 
     /// Checks that the in-memory metadata matches the checksum of the written rows. Runs only when invariant checks are
     /// enabled.
-    pub(super) fn check_rows(&self) {
+    pub(super) fn verify_checksum(&self) {
         if !invariant::is_checked() {
             return;
         }
         // If there are no users, the users row either holds an empty list or was never written.
-        let users = hash(&row_key(USERS, 0), &encode(&self.users));
-        let rest = self.head.content.wrapping_sub(self.hash_all_but_users());
+        let users = row_hash(&row_key(USERS, 0), &encode(&self.users));
+        let rest = self.header.checksum.wrapping_sub(self.hash_all_but_users());
         invariant!(
             rest == users || rest == 0 && self.users.is_empty(),
             "Prophet's metadata in memory differ from their rows"
@@ -75,22 +75,22 @@ impl MetaMachine {
     fn hash_all_but_users(&self) -> u64 {
         let mut rows = Vec::new();
         rows.extend(self.members.iter().map(|(id, member)| (MEMBER, id.0, encode(member))));
-        rows.extend(self.removed.iter().map(|(id, member)| (REMOVED_MEMBER, id.0, encode(member))));
-        rows.extend(self.replaced.iter().map(|id| (REPLACED_MEMBER, id.0, encode(id))));
+        rows.extend(self.removed_members.iter().map(|(id, member)| (REMOVED_MEMBER, id.0, encode(member))));
+        rows.extend(self.replaced_members.iter().map(|id| (REPLACED_MEMBER, id.0, encode(id))));
         rows.extend(self.stores.iter().map(|(id, store)| (STORE, id.0, encode(store))));
         rows.extend(self.shards.iter().map(|(id, shard)| (SHARD, id.0, encode(shard))));
-        rows.extend(self.dropped.iter().map(|(id, start)| (DROPPED, id.0, encode(&(id, start)))));
+        rows.extend(self.dropped_shards.iter().map(|(id, start)| (DROPPED_SHARD, id.0, encode(&(id, start)))));
         rows.extend(self.recoveries.iter().map(|(id, recovery)| (RECOVERY, id.0, encode(recovery))));
-        rows.extend(self.restoring.map(|id| (RESTORE, 0, encode(&id))));
+        rows.extend(self.restore_first_id.map(|id| (RESTORE, 0, encode(&id))));
         rows.extend(self.last_backup.map(|time| (LAST_BACKUP, 0, encode(&time))));
-        rows.extend(self.last_point.map(|time| (LAST_POINT, 0, encode(&time))));
-        if self.has_own_settings {
-            rows.push((OWN_SETTINGS, 0, encode(&())));
+        rows.extend(self.last_restore_point.map(|time| (LAST_RESTORE_POINT, 0, encode(&time))));
+        if self.has_local_settings {
+            rows.push((LOCAL_SETTINGS_MARKER, 0, encode(&())));
         }
-        rows.iter().map(|(kind, id, value)| hash(&row_key(*kind, *id), value)).fold(0, u64::wrapping_add)
+        rows.iter().map(|(kind, id, value)| row_hash(&row_key(*kind, *id), value)).fold(0, u64::wrapping_add)
     }
 
-    pub(super) fn load(&mut self, key: &[u8], value: &[u8]) -> Result<(), EngineError> {
+    pub(super) fn load_row(&mut self, key: &[u8], value: &[u8]) -> Result<(), EngineError> {
         fn read<T: DeserializeOwned>(value: &[u8]) -> Result<T, EngineError> {
             Ok(decode(value)?)
         }
@@ -101,9 +101,9 @@ impl MetaMachine {
             }
             Some(&REMOVED_MEMBER) => {
                 let member: MemberInfo = read(value)?;
-                self.removed.insert(member.id, member);
+                self.removed_members.insert(member.id, member);
             }
-            Some(&REPLACED_MEMBER) => _ = self.replaced.insert(read(value)?),
+            Some(&REPLACED_MEMBER) => _ = self.replaced_members.insert(read(value)?),
             Some(&STORE) => {
                 let store: StoreInfo = read(value)?;
                 self.stores.insert(store.id, store);
@@ -111,17 +111,17 @@ impl MetaMachine {
             Some(&SHARD) => {
                 self.insert_shard(read(value)?);
             }
-            Some(&DROPPED) => self.dropped.extend([read::<(ShardId, Vec<u8>)>(value)?]),
+            Some(&DROPPED_SHARD) => self.dropped_shards.extend([read::<(ShardId, Vec<u8>)>(value)?]),
             Some(&RECOVERY) => {
                 let recovery: Recovery = read(value)?;
                 self.recoveries.insert(recovery.shard, recovery);
             }
-            Some(&OWN_SETTINGS) => self.has_own_settings = true,
-            Some(&RESTORE) => self.restoring = Some(read(value)?),
+            Some(&LOCAL_SETTINGS_MARKER) => self.has_local_settings = true,
+            Some(&RESTORE) => self.restore_first_id = Some(read(value)?),
             Some(&LAST_BACKUP) => self.last_backup = Some(read(value)?),
-            Some(&LAST_POINT) => self.last_point = Some(read(value)?),
+            Some(&LAST_RESTORE_POINT) => self.last_restore_point = Some(read(value)?),
             Some(&USERS) => self.users = read(value)?,
-            _ => return Err(EngineError::Damaged(format!("metadata row {key:?}"))),
+            _ => return Err(EngineError::CorruptRow(format!("metadata row {key:?}"))),
         }
         Ok(())
     }
@@ -131,6 +131,6 @@ pub(super) fn row_key(kind: u8, id: u64) -> Vec<u8> {
     [&[kind][..], &id.to_be_bytes()].concat()
 }
 
-fn hash(key: &[u8], value: &[u8]) -> u64 {
+fn row_hash(key: &[u8], value: &[u8]) -> u64 {
     xxh3_64_with_seed(value, xxh3_64(key))
 }

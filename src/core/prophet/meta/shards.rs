@@ -2,7 +2,7 @@
 
 use super::{
     MetaMachine, Reply,
-    rows::{DROPPED, RECOVERY, SHARD},
+    rows::{DROPPED_SHARD, RECOVERY, SHARD},
 };
 use crate::{
     engine::{Batch, EngineError},
@@ -14,14 +14,14 @@ impl MetaMachine {
     pub(super) fn create_shards(
         &mut self,
         store: StoreId,
-        cuts: &[Vec<u8>],
+        split_keys: &[Vec<u8>],
         batch: &mut Batch,
     ) -> Result<(), EngineError> {
-        for range in KeyRange::all().cut(cuts) {
-            let id = ShardId(self.take_id());
-            let peer = Peer { replica: ReplicaId(self.take_id()), store, role: PeerRole::Voter };
+        for range in KeyRange::all().split_at_keys(split_keys) {
+            let id = ShardId(self.allocate_id());
+            let peer = Peer { replica: ReplicaId(self.allocate_id()), store, role: PeerRole::Voter };
             let shard = Shard { id, range, epoch: Epoch::FIRST, peers: vec![peer] };
-            self.put(SHARD, id.0, &shard, batch)?;
+            self.put_row(SHARD, id.0, &shard, batch)?;
             self.insert_shard(shard);
         }
         Ok(())
@@ -29,9 +29,9 @@ impl MetaMachine {
 
     /// Whether [`Self::create_shards`] created this shard at one of the split keys `cuts`, as opposed to a later split
     /// at the same key.
-    pub(in crate::prophet) fn is_initial(&self, shard: &Shard, cuts: &[Vec<u8>]) -> bool {
-        let has_early_id = |first: &Shard| shard.id.0 <= first.id.0 + 2 * cuts.len() as u64;
-        cuts.binary_search(&shard.range.start).is_ok() && self.shard_of(&[]).is_none_or(has_early_id)
+    pub(in crate::prophet) fn is_initial_shard(&self, shard: &Shard, split_keys: &[Vec<u8>]) -> bool {
+        let has_early_id = |first: &Shard| shard.id.0 <= first.id.0 + 2 * split_keys.len() as u64;
+        split_keys.binary_search(&shard.range.start).is_ok() && self.shard_of(&[]).is_none_or(has_early_id)
     }
 
     pub(super) fn insert_shard(&mut self, shard: Shard) {
@@ -41,34 +41,37 @@ impl MetaMachine {
         };
         self.new_shards.remove(shard.id, self.shards.get(&shard.id).and_then(new_on));
         self.new_shards.add(shard.id, new_on(&shard));
-        self.forget_start(shard.id);
-        self.starts.insert((shard.range.start.clone(), shard.id));
+        self.unindex_start_key(shard.id);
+        self.shards_by_start.insert((shard.range.start.clone(), shard.id));
         self.shards.insert(shard.id, shard);
     }
 
-    fn forget_start(&mut self, id: ShardId) {
-        self.shards.get(&id).into_iter().for_each(|known| _ = self.starts.remove(&(known.range.start.clone(), id)));
+    fn unindex_start_key(&mut self, id: ShardId) {
+        self.shards
+            .get(&id)
+            .into_iter()
+            .for_each(|known| _ = self.shards_by_start.remove(&(known.range.start.clone(), id)));
     }
 
     /// Returns the shards whose first key is in `range`, in key order.
-    pub(in crate::prophet) fn beginning_in(&self, range: &KeyRange) -> impl Iterator<Item = &Shard> {
-        let from = self.starts.range((range.start.clone(), ShardId(0))..);
+    pub(in crate::prophet) fn shards_starting_in(&self, range: &KeyRange) -> impl Iterator<Item = &Shard> {
+        let from = self.shards_by_start.range((range.start.clone(), ShardId(0))..);
         from.take_while(|(start, _)| range.contains(start)).map(|(_, id)| &self.shards[id])
     }
 
     /// Returns the last shard whose first key is less than `key`.
-    pub(in crate::prophet) fn before(&self, key: &[u8]) -> Option<&Shard> {
-        self.starts.range(..(key.to_vec(), ShardId(0))).next_back().map(|(_, id)| &self.shards[id])
+    pub(in crate::prophet) fn shard_before(&self, key: &[u8]) -> Option<&Shard> {
+        self.shards_by_start.range(..(key.to_vec(), ShardId(0))).next_back().map(|(_, id)| &self.shards[id])
     }
 
     /// Returns the shard that contains `key`.
     pub(in crate::prophet) fn shard_of(&self, key: &[u8]) -> Option<&Shard> {
-        self.before(&[key, &[0]].concat()).filter(|shard| shard.range.contains(key))
+        self.shard_before(&[key, &[0]].concat()).filter(|shard| shard.range.contains(key))
     }
 
     /// Returns the first key of `shard` if it was merged away, and `None` otherwise.
-    pub(in crate::prophet) fn dropped(&self, shard: ShardId) -> Option<&[u8]> {
-        self.dropped.get(&shard).map(Vec::as_slice)
+    pub(in crate::prophet) fn dropped_start_key(&self, shard: ShardId) -> Option<&[u8]> {
+        self.dropped_shards.get(&shard).map(Vec::as_slice)
     }
 
     pub(super) fn drop_shards(
@@ -77,14 +80,14 @@ impl MetaMachine {
         batch: &mut Batch,
     ) -> Result<Reply, EngineError> {
         for (id, start) in shards {
-            self.forget_start(id);
+            self.unindex_start_key(id);
             if let Some(shard) = self.shards.remove(&id) {
                 self.new_shards.remove(id, shard.peers.iter().map(|peer| peer.store));
-                self.end_recovery(&shard, batch)?;
-                self.delete(SHARD, id.0, batch)?;
+                self.confirm_recovery(&shard, batch)?;
+                self.delete_row(SHARD, id.0, batch)?;
             }
-            self.put(DROPPED, id.0, &(id, &start), batch)?;
-            self.dropped.insert(id, start);
+            self.put_row(DROPPED_SHARD, id.0, &(id, &start), batch)?;
+            self.dropped_shards.insert(id, start);
         }
         Ok(Reply::Done)
     }
@@ -94,9 +97,9 @@ impl MetaMachine {
             let known = self.shards.get(&shard.id);
             let is_news =
                 known.is_none_or(|known| known.epoch != shard.epoch && !shard.epoch.is_older_than(known.epoch));
-            if is_news && !self.dropped.contains_key(&shard.id) {
-                self.end_recovery(&shard, batch)?;
-                self.put(SHARD, shard.id.0, &shard, batch)?;
+            if is_news && !self.dropped_shards.contains_key(&shard.id) {
+                self.confirm_recovery(&shard, batch)?;
+                self.put_row(SHARD, shard.id.0, &shard, batch)?;
                 self.insert_shard(shard);
             }
         }
@@ -106,34 +109,35 @@ impl MetaMachine {
     pub(super) fn recover(&mut self, recovery: Recovery, batch: &mut Batch) -> Result<Reply, EngineError> {
         let is_decided = |shard: &Shard| {
             let known = self.shards.get(&shard.id);
-            known.is_some_and(|known| known.epoch.losses() >= shard.epoch.losses())
-                || self.dropped.contains_key(&shard.id)
+            known.is_some_and(|known| known.epoch.quorum_losses() >= shard.epoch.quorum_losses())
+                || self.dropped_shards.contains_key(&shard.id)
         };
-        if recovery.into.iter().any(is_decided) {
-            return Ok(Reply::Void);
+        if recovery.new_shards.iter().any(is_decided) {
+            return Ok(Reply::NoChange);
         }
-        for shard in &recovery.into {
-            self.put(SHARD, shard.id.0, shard, batch)?;
+        for shard in &recovery.new_shards {
+            self.put_row(SHARD, shard.id.0, shard, batch)?;
             self.insert_shard(shard.clone());
         }
-        self.put(RECOVERY, recovery.shard.0, &recovery, batch)?;
+        self.put_row(RECOVERY, recovery.shard.0, &recovery, batch)?;
         self.recoveries.insert(recovery.shard, recovery);
         Ok(Reply::Done)
     }
 
     /// Removes `shard` from its pending recovery, if the descriptor is from after that recovery. Deletes the recovery
     /// once none of its shards are left.
-    fn end_recovery(&mut self, shard: &Shard, batch: &mut Batch) -> Result<(), EngineError> {
-        let is_of = |target: &Shard| target.id == shard.id && target.epoch.losses() <= shard.epoch.losses();
-        let Some(ended) = self.recoveries.values_mut().find(|recovery| recovery.into.iter().any(is_of)) else {
+    fn confirm_recovery(&mut self, shard: &Shard, batch: &mut Batch) -> Result<(), EngineError> {
+        let is_of =
+            |target: &Shard| target.id == shard.id && target.epoch.quorum_losses() <= shard.epoch.quorum_losses();
+        let Some(ended) = self.recoveries.values_mut().find(|recovery| recovery.new_shards.iter().any(is_of)) else {
             return Ok(());
         };
-        ended.into.retain(|target| !is_of(target));
+        ended.new_shards.retain(|target| !is_of(target));
         let (id, left) = (ended.shard, ended.clone());
-        if left.into.is_empty() {
+        if left.new_shards.is_empty() {
             self.recoveries.remove(&id);
-            return self.delete(RECOVERY, id.0, batch);
+            return self.delete_row(RECOVERY, id.0, batch);
         }
-        self.put(RECOVERY, id.0, &left, batch)
+        self.put_row(RECOVERY, id.0, &left, batch)
     }
 }

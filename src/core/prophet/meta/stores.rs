@@ -16,14 +16,14 @@ impl MetaMachine {
 
     /// Returns the version that all data directories have reached, if it is newer than the cluster version.
     pub(in crate::prophet) fn next_version(&self) -> Option<ClusterVersion> {
-        let ready = self.lowest_version(|store| store.folder);
+        let ready = self.lowest_version(|store| store.data_dir_version);
         (ready > self.version()).then_some(ready)
     }
 
     pub(super) fn register(
         &mut self,
         info: StoreInfo,
-        cuts: &[Vec<u8>],
+        split_keys: &[Vec<u8>],
         batch: &mut Batch,
     ) -> Result<Reply, EngineError> {
         if let Some(known) = self.store_of(info.node) {
@@ -31,21 +31,21 @@ impl MetaMachine {
         }
         // Once any data directory has the next version, every node must support it, including this new one.
         let in_use = self.stores.values().filter(|store| !store.state.is_gone());
-        let newest = in_use.map(|store| store.folder).max().unwrap_or_default().max(self.head.version);
-        if let Some(why) = too_old(info.build, newest) {
+        let newest = in_use.map(|store| store.data_dir_version).max().unwrap_or_default().max(self.header.version);
+        if let Some(why) = build_too_old_error(info.build, newest) {
             return Ok(Reply::Refused(why));
         }
-        let id = StoreId(self.take_id());
+        let id = StoreId(self.allocate_id());
         self.put_store(StoreInfo { id, ..info }, batch)?;
         if self.shards.is_empty() {
-            self.create_shards(id, cuts, batch)?;
+            self.create_shards(id, split_keys, batch)?;
         }
         Ok(Reply::Store(id))
     }
 
     pub(super) fn put_store(&mut self, info: StoreInfo, batch: &mut Batch) -> Result<(), EngineError> {
-        let info = StoreInfo { heard_ms_ago: None, ..info };
-        self.put(STORE, info.id.0, &info, batch)?;
+        let info = StoreInfo { heartbeat_age_ms: None, ..info };
+        self.put_row(STORE, info.id.0, &info, batch)?;
         self.stores.insert(info.id, info);
         Ok(())
     }
@@ -72,7 +72,7 @@ impl MetaMachine {
         batch: &mut Batch,
     ) -> Result<Reply, EngineError> {
         let Some(info) = self.stores.get(&store).filter(|info| info.state != StoreState::Removed).cloned() else {
-            return Ok(Reply::Void);
+            return Ok(Reply::NoChange);
         };
         // Check again on apply: the store may have received a replica since the leader validated the command.
         let holds = || self.shards.values().any(|shard| shard.peer_on(store).is_some());
@@ -80,10 +80,10 @@ impl MetaMachine {
         let by_itself = info.state == StoreState::Draining && state == StoreState::Down;
         let returns = info.state == StoreState::Lost && state != StoreState::Removed;
         if state == StoreState::Removed && holds() || by_itself || returns {
-            return Ok(Reply::Void);
+            return Ok(Reply::NoChange);
         }
         if [info.state, state].contains(&StoreState::Draining) {
-            self.policy_changed();
+            self.bump_policy_stamp();
         }
         self.put_store(StoreInfo { state, ..info }, batch)?;
         Ok(Reply::Done)
@@ -91,7 +91,7 @@ impl MetaMachine {
 }
 
 /// Returns an error message if a node's `build` does not support the cluster's `version`.
-pub(in crate::prophet) fn too_old(build: ClusterVersion, version: ClusterVersion) -> Option<String> {
+pub(in crate::prophet) fn build_too_old_error(build: ClusterVersion, version: ClusterVersion) -> Option<String> {
     (build < version).then(|| {
         format!(
             "the cluster has {version}, and this build knows {} at most; start the node with a newer build",

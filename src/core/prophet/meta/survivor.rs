@@ -7,7 +7,7 @@ use crate::{
     migrate,
     probe::probe,
     types::Layout,
-    wire::{Knowledge, MemberInfo, Policy, StoreInfo, StoreState},
+    wire::{ClusterKnowledge, MemberInfo, Policy, StoreInfo, StoreState},
 };
 
 /// Number of ids to skip after a quorum loss. More than the lost members can have allocated while the survivor was
@@ -19,23 +19,23 @@ impl MetaMachine {
     pub(in crate::prophet) fn policy(&self) -> Policy {
         let draining = self.stores.values().filter(|store| store.state == StoreState::Draining);
         Policy {
-            stamp: self.head.next_id,
+            stamp: self.header.next_id,
             users: self.users.clone(),
-            settings: self.head.settings.clone(),
+            settings: self.header.settings.clone(),
             draining: draining.map(|store| store.id).collect(),
         }
     }
 
     /// Advances the policy stamp by consuming an id.
-    pub(super) fn policy_changed(&mut self) {
+    pub(super) fn bump_policy_stamp(&mut self) {
         if migrate::stamps_policy(self.version()) {
-            self.take_id();
+            self.allocate_id();
         }
     }
 
     /// Returns what this member's metadata says about the cluster.
-    pub(in crate::prophet) fn knowledge(&self) -> Knowledge {
-        Knowledge {
+    pub(in crate::prophet) fn knowledge(&self) -> ClusterKnowledge {
+        ClusterKnowledge {
             stores: self.stores.values().cloned().collect(),
             shards: self.shards.values().cloned().collect(),
             members: self.members(),
@@ -46,33 +46,41 @@ impl MetaMachine {
 
     /// Whether Prophet has ever recovered from a quorum loss. If so, a shard descriptor may have missed any number of
     /// replica moves.
-    pub(in crate::prophet) fn may_have_forgotten(&self) -> bool {
-        self.head.next_id >= IDS_SKIPPED
+    pub(in crate::prophet) fn had_quorum_loss(&self) -> bool {
+        self.header.next_id >= IDS_SKIPPED
     }
 
     /// Makes `own` the only member, because the others are permanently lost. Also skips the ids that they may have
     /// allocated without this member's knowledge.
-    pub(in crate::prophet) fn lose_all_but(&mut self, own: &MemberInfo, batch: &mut Batch) -> Result<(), EngineError> {
-        self.put(MEMBER, own.id.0, own, batch)?;
+    pub(in crate::prophet) fn become_sole_member(
+        &mut self,
+        own: &MemberInfo,
+        batch: &mut Batch,
+    ) -> Result<(), EngineError> {
+        self.put_row(MEMBER, own.id.0, own, batch)?;
         self.members.insert(own.id, own.clone());
         let others: Vec<_> = self.members.keys().copied().filter(|id| *id != own.id).collect();
         for id in others {
             self.replace_member(id, batch)?;
         }
-        self.head.next_id += IDS_SKIPPED;
+        self.header.next_id += IDS_SKIPPED;
         // Every recovery and restore ends here. Neither is a command, so the usual check after each command does not
         // cover them.
-        self.check_rows();
+        self.verify_checksum();
         Ok(())
     }
 
     /// Merges in everything that the other nodes know and this member has missed.
-    pub(in crate::prophet) fn catch_up(&mut self, heard: Knowledge, batch: &mut Batch) -> Result<(), EngineError> {
+    pub(in crate::prophet) fn merge_knowledge(
+        &mut self,
+        heard: ClusterKnowledge,
+        batch: &mut Batch,
+    ) -> Result<(), EngineError> {
         let mut known = self.knowledge();
         probe!(Recovery, heard.stamp() > known.stamp(), "a member of Prophet that goes on alone gets a newer policy");
         known.merge(heard);
-        let Knowledge { stores, mut shards, version, policy, .. } = known;
-        self.head.version = version;
+        let ClusterKnowledge { stores, mut shards, version, policy, .. } = known;
+        self.header.version = version;
         let is_draining = |store: &StoreInfo| match &policy {
             Some(policy) => policy.draining.contains(&store.id),
             None => store.state == StoreState::Draining,
@@ -100,10 +108,10 @@ impl MetaMachine {
         self.put_shards(shards, batch)?;
         if let Some(Policy { stamp, users, settings, .. }) = policy {
             self.set_users(users, batch)?;
-            self.head.settings = settings;
-            self.head.next_id = self.head.next_id.max(stamp);
+            self.header.settings = settings;
+            self.header.next_id = self.header.next_id.max(stamp);
         }
-        self.count_places();
+        self.recount_locations();
         Ok(())
     }
 }

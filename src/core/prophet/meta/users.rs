@@ -13,7 +13,7 @@ const PREFIX_BYTES_MAX: usize = 4096;
 
 impl MetaMachine {
     pub(super) fn put_user(&mut self, user: User, batch: &mut Batch) -> Result<Reply, EngineError> {
-        if let Some(why) = mistake(&user) {
+        if let Some(why) = validation_error(&user) {
             return Ok(Reply::Refused(why));
         }
         let mut users = self.users.clone();
@@ -27,8 +27,8 @@ impl MetaMachine {
     }
 
     pub(super) fn edit_user(&mut self, name: &str, edit: UserEdit, batch: &mut Batch) -> Result<Reply, EngineError> {
-        let Some(user) = self.users.iter().find(|known| known.name == name) else { return Ok(missing(name)) };
-        match user.clone().edited(edit) {
+        let Some(user) = self.users.iter().find(|known| known.name == name) else { return Ok(no_such_user(name)) };
+        match user.clone().apply_edit(edit) {
             Ok(edited) => self.put_user(edited, batch),
             Err(why) => Ok(Reply::Refused(why)),
         }
@@ -38,7 +38,7 @@ impl MetaMachine {
         let mut users = self.users.clone();
         users.retain(|known| known.name != name);
         if users.len() == self.users.len() {
-            return Ok(missing(name));
+            return Ok(no_such_user(name));
         }
         self.set_users(users, batch)
     }
@@ -50,19 +50,19 @@ impl MetaMachine {
         if !users.is_empty() && users.iter().all(|user| user.role != Role::Admin) {
             return Ok(Reply::Refused("no administrator would be left: add one with the role admin first".into()));
         }
-        self.put(USERS, 0, &users, batch)?;
+        self.put_row(USERS, 0, &users, batch)?;
         self.users = users;
-        self.policy_changed();
+        self.bump_policy_stamp();
         Ok(Reply::Done)
     }
 }
 
-fn missing(name: &str) -> Reply {
+fn no_such_user(name: &str) -> Reply {
     Reply::Refused(format!("there is no user {name:?}"))
 }
 
-fn mistake(user: &User) -> Option<String> {
-    let is_named = User::is_name(&user.name);
+fn validation_error(user: &User) -> Option<String> {
+    let is_named = User::is_valid_name(&user.name);
     if !is_named || user.name == "default" {
         let valid = format!("{}, but not \"default\"", User::VALID_NAMES);
         return Some(format!("the name {:?}: {valid}", user.name));

@@ -16,19 +16,19 @@
 //!   stale.
 
 mod plan;
-mod refused;
-mod search;
+mod round;
+mod stalled;
 
-use self::plan::Plan;
-pub(super) use self::search::Search;
-use super::{Command, Prophet, Waiting};
+use self::plan::RecoveryPlan;
+pub(super) use self::round::RecoveryRound;
+use super::{Command, PendingRequest, Prophet};
 use crate::{
     types::{Instant, Peer, Shard, ShardId, StoreId},
     wire::{Recovery, StoreInfo, StoreState},
 };
 
 /// Returns the error message for a store that was declared lost.
-pub(super) fn given_up(store: &StoreInfo) -> String {
+pub(super) fn lost_store_message(store: &StoreInfo) -> String {
     format!(
         "{} was given up: its shards went on without it. Move its folder away and keep it, since it may have \
          writes that they lack. With an empty data folder the node returns as a new store",
@@ -37,7 +37,7 @@ pub(super) fn given_up(store: &StoreInfo) -> String {
 }
 
 impl Prophet {
-    pub(super) fn is_gone(&self, store: StoreId) -> bool {
+    pub(super) fn is_store_gone(&self, store: StoreId) -> bool {
         self.meta().and_then(|meta| meta.stores().get(&store)).is_some_and(|store| store.state.is_gone())
     }
 
@@ -52,52 +52,58 @@ impl Prophet {
             self.finish_restore();
         }
         if lost.is_empty() && !is_restoring {
-            self.leader.get_mut().replace_search(None);
+            self.leader.get_mut().replace_recovery_round(None);
             return;
         }
         let leader = self.leader.get_mut();
-        let since = leader.search().map_or(self.now, |search| search.since);
-        if leader.search().is_none() {
-            leader.replace_search(Some(Search { since, ..Search::default() }));
+        let started_at = leader.recovery_round().map_or(self.now, |search| search.started_at);
+        if leader.recovery_round().is_none() {
+            leader.replace_recovery_round(Some(RecoveryRound { started_at, ..RecoveryRound::default() }));
         }
         // Wait long enough for every store to report which shards it leads, and which of its replicas have no leader.
         let promised = self.leader.view().stores.values().map(|heard| heard.info.silence_max()).max();
-        if self.now.since(since) < self.patience().max(promised.unwrap_or_default()) {
+        if self.now.since(started_at) < self.warmup_timeout().max(promised.unwrap_or_default()) {
             return;
         }
-        let is_confirmed = self.open_recoveries().next().is_none();
-        let last = self.leader.get_mut().replace_search(None).expect("it was made above");
+        let is_confirmed = self.pending_recoveries().next().is_none();
+        let last = self.leader.get_mut().replace_recovery_round(None).expect("it was made above");
         self.report_overdue(&last);
-        let Plan { recoveries, blocked, outvoted, gaps, is_done } = self.plan(&last);
+        let RecoveryPlan { recoveries, blocked, without_quorum, gaps, is_done } = self.plan_recoveries(&last);
         // Keep ordered shards in the sought list. A store that lacks a sought shard ignores vote requests for it, so no
         // leader is elected before the order arrives.
-        let orders = recoveries.iter().chain(self.open_recoveries());
-        let ordered: Vec<_> = orders.flat_map(|recovery| &recovery.into).cloned().collect();
+        let orders = recoveries.iter().chain(self.pending_recoveries());
+        let pending_targets: Vec<_> = orders.flat_map(|recovery| &recovery.new_shards).cloned().collect();
         // Two shards may wait for each other, so the stores must report on both in the same round.
-        let mut sought = outvoted;
-        sought.extend(blocked.iter().map(|(shard, _)| *shard).chain(ordered.iter().map(|shard| shard.id)));
-        let sought = sought.into_iter().collect();
-        let next = Search { since: self.now, sought, gaps, ordered, withheld: self.withheld() };
-        self.leader.get_mut().replace_search(Some(next));
+        let mut sought = without_quorum;
+        sought.extend(blocked.iter().map(|(shard, _)| *shard).chain(pending_targets.iter().map(|shard| shard.id)));
+        let queried_shards = sought.into_iter().collect();
+        let next = RecoveryRound {
+            started_at: self.now,
+            queried_shards,
+            gaps,
+            pending_targets,
+            withheld: self.withheld_orders(),
+        };
+        self.leader.get_mut().replace_recovery_round(Some(next));
         self.leader.view_mut().blocked.extend(blocked);
         for recovery in recoveries {
-            let (shard, store) = (recovery.into[0].id, recovery.into[0].peers[0].store);
+            let (shard, store) = (recovery.new_shards[0].id, recovery.new_shards[0].peers[0].store);
             let how = if recovery.replica.is_none() { "empty, since no replica is left," } else { "with the data" };
-            let reason = format!("{shard} goes on {how} on {}: its majority is lost", self.name_of(store));
-            if !self.propose(Waiting::NoRequest, &Command::Recover(recovery)) {
+            let reason = format!("{shard} goes on {how} on {}: its majority is lost", self.store_name(store));
+            if !self.propose(PendingRequest::Internal, &Command::Recover(recovery)) {
                 return;
             }
-            self.decide(reason);
+            self.record_decision(reason);
         }
         // Require `is_done` too: a log applied during a recovery may have split off a shard that Prophet did not know
         // of.
         if is_restoring && is_confirmed && is_done {
             self.leader.get_mut().has_restored_shards = true;
-            self.decide("every shard has gone on after the restore from snapshots".into());
+            self.record_decision("every shard has gone on after the restore from snapshots".into());
         }
         for store in lost.into_iter().filter(|_| is_confirmed && is_done) {
             if self.check_store_removal(store).is_ok() {
-                self.propose(Waiting::NoRequest, &Command::SetStoreState { store, state: StoreState::Removed });
+                self.propose(PendingRequest::Internal, &Command::SetStoreState { store, state: StoreState::Removed });
             }
         }
     }
@@ -108,20 +114,20 @@ impl Prophet {
     }
 
     /// Completes the restore once all shards are fully replicated. Until then, new replicas may [fill the
-    /// disks](super::cluster::Cluster::restoring_from) as far as they were filled before.
+    /// disks](super::cluster::Cluster::restore_min_voters) as far as they were filled before.
     fn finish_restore(&mut self) {
         let Some(meta) = self.meta() else { return };
         let stores = meta.stores().values().filter(|store| matches!(store.state, StoreState::Up | StoreState::Down));
         let wanted = meta.settings().max_replicas.min(stores.count());
         let fewest = meta.shards().values().map(|shard| shard.voters().count()).min().unwrap_or(wanted);
         self.leader.view_mut().fewest_voters = fewest;
-        if fewest >= wanted && self.propose(Waiting::NoRequest, &Command::FinishRestore) {
-            self.decide("the restore from snapshots is finished: every shard has its replicas".into());
+        if fewest >= wanted && self.propose(PendingRequest::Internal, &Command::FinishRestore) {
+            self.record_decision("the restore from snapshots is finished: every shard has its replicas".into());
         }
     }
 
-    pub(super) fn is_fenced(&self, peer: &Peer) -> bool {
-        self.meta().is_some_and(|meta| meta.is_fenced(peer.replica))
+    pub(super) fn predates_restore(&self, peer: &Peer) -> bool {
+        self.meta().is_some_and(|meta| meta.predates_restore(peer.replica))
     }
 
     fn holds_replicas(&self, store: StoreId) -> bool {
@@ -130,31 +136,36 @@ impl Prophet {
 
     /// Whether a majority of the shard's voters still exist. Excludes voters on lost or removed stores, those fenced by
     /// a restore, failed recovery targets, and replicas that have moved away.
-    pub(super) fn keeps_majority(&self, shard: &Shard) -> bool {
+    pub(super) fn has_surviving_quorum(&self, shard: &Shard) -> bool {
         let is_in_use =
-            |store| self.meta().is_some_and(|meta| meta.stores().contains_key(&store)) && !self.is_gone(store);
+            |store| self.meta().is_some_and(|meta| meta.stores().contains_key(&store)) && !self.is_store_gone(store);
         let is_left = |peer: &&Peer| {
-            !self.is_fenced(peer)
+            !self.predates_restore(peer)
                 && is_in_use(peer.store)
-                && !self.has_failed(shard.id, peer.store)
-                && !self.has_moved(shard.id, peer)
+                && !self.has_recovery_failed(shard.id, peer.store)
+                && !self.has_replica_moved(shard.id, peer)
         };
         2 * shard.voters().filter(is_left).count() > shard.voters().count()
     }
 
     /// Whether the shard's descriptor may have missed replica moves: Prophet has recovered from a quorum loss, and the
     /// shard has not reported to the current leader.
-    fn is_unconfirmed(&self, shard: ShardId) -> bool {
-        let may_have_forgotten = self.meta().is_some_and(|meta| meta.may_have_forgotten());
+    fn may_have_stale_peers(&self, shard: ShardId) -> bool {
+        let may_have_forgotten = self.meta().is_some_and(|meta| meta.had_quorum_loss());
         may_have_forgotten && !self.leader.view().shards.contains_key(&shard) && !self.is_being_recovered(shard)
     }
 
     /// Whether at least half of the shard's voters are on stores that are gone or report having no replica of it. A
     /// merge that no leader has reported leaves the absorbed shard in this state.
-    fn is_evicted(&self, shard: &Shard) -> bool {
+    fn lacks_replica_quorum(&self, shard: &Shard) -> bool {
         let lacks = |peer: &&Peer| {
-            self.is_gone(peer.store)
-                || self.leader.view().stores.get(&peer.store).is_some_and(|heard| heard.without.contains(&shard.id))
+            self.is_store_gone(peer.store)
+                || self
+                    .leader
+                    .view()
+                    .stores
+                    .get(&peer.store)
+                    .is_some_and(|heard| heard.shards_without_data.contains(&shard.id))
         };
         2 * shard.voters().filter(lacks).count() >= shard.voters().count()
     }
@@ -162,75 +173,77 @@ impl Prophet {
     /// Whether a store has yet to recreate `shard` from a replica in its restored snapshot. No second order may be
     /// issued meanwhile: it would supersede the first, which may consume those rows at any moment.
     fn awaits_restored_rows(&self, shard: &Shard) -> bool {
-        let Some(order) = self.open_recoveries().find(|order| order.into.iter().any(|target| target.id == shard.id))
+        let Some(order) =
+            self.pending_recoveries().find(|order| order.new_shards.iter().any(|target| target.id == shard.id))
         else {
             return false;
         };
-        let heard = self.leader.view().stores.get(&order.into[0].peers[0].store);
-        self.meta().is_some_and(|meta| meta.is_fenced(order.replica))
+        let heard = self.leader.view().stores.get(&order.new_shards[0].peers[0].store);
+        self.meta().is_some_and(|meta| meta.predates_restore(order.replica))
             && heard.is_some_and(|heard| heard.leaderless.iter().any(|own| own.replica == order.replica))
     }
 
     /// Whether the shard's descriptor may be stale, and the store of `peer` has reported that it does not have that
     /// replica.
-    fn has_moved(&self, shard: ShardId, peer: &Peer) -> bool {
-        self.is_unconfirmed(shard)
+    fn has_replica_moved(&self, shard: ShardId, peer: &Peer) -> bool {
+        self.may_have_stale_peers(shard)
             && self.leader.view().stores.get(&peer.store).is_some_and(|heard| {
                 let mut replicas = heard.leaderless.iter();
-                heard.without.contains(&shard)
+                heard.shards_without_data.contains(&shard)
                     || replicas.any(|own| own.shard.id == shard && own.replica != peer.replica)
             })
     }
 
     /// Whether `store` has quarantined the source replica of the shard's pending recovery.
-    fn has_failed(&self, shard: ShardId, store: StoreId) -> bool {
+    fn has_recovery_failed(&self, shard: ShardId, store: StoreId) -> bool {
         let Some(heard) = self.leader.view().stores.get(&store).filter(|heard| !heard.quarantined.is_empty()) else {
             return false;
         };
         let mut recoveries = self.meta().into_iter().flat_map(|meta| meta.recoveries());
         recoveries.any(|recovery| {
-            let is_open = recovery.into.iter().any(|target| target.id == shard && !self.is_recovered(target));
+            let is_open = recovery.new_shards.iter().any(|target| target.id == shard && !self.is_recovered(target));
             is_open && heard.quarantined.contains(&(recovery.shard, recovery.replica))
         })
     }
 
-    pub(super) fn had_leader(&self, shard: ShardId, since: Instant) -> bool {
-        self.leader.view().shards_heard.get(&shard).is_some_and(|heard| *heard >= since)
+    pub(super) fn had_leader_since(&self, shard: ShardId, since: Instant) -> bool {
+        self.leader.view().shard_heartbeat_times.get(&shard).is_some_and(|heard| *heard >= since)
     }
 
     /// Returns the recoveries with a target shard that no leader has reported yet.
-    fn open_recoveries(&self) -> impl Iterator<Item = &Recovery> {
+    fn pending_recoveries(&self) -> impl Iterator<Item = &Recovery> {
         let all = self.meta().into_iter().flat_map(|meta| meta.recoveries());
-        all.filter(|recovery| recovery.into.iter().any(|target| !self.is_recovered(target)))
+        all.filter(|recovery| recovery.new_shards.iter().any(|target| !self.is_recovered(target)))
     }
 
     /// Returns the shards for which the stores must report whether they have data.
-    pub(super) fn sought(&self) -> Vec<ShardId> {
-        self.leader.get().search().map_or_else(Vec::new, |search| {
-            let is_open = |shard: &ShardId| self.is_being_recovered(*shard) || !self.had_leader(*shard, search.since);
-            search.sought.iter().copied().filter(is_open).collect()
+    pub(super) fn queried_shards(&self) -> Vec<ShardId> {
+        self.leader.get().recovery_round().map_or_else(Vec::new, |search| {
+            let is_open =
+                |shard: &ShardId| self.is_being_recovered(*shard) || !self.had_leader_since(*shard, search.started_at);
+            search.queried_shards.iter().copied().filter(is_open).collect()
         })
     }
 
     /// Whether `shard` is the source or a target of a pending recovery.
     pub(super) fn is_being_recovered(&self, shard: ShardId) -> bool {
         let is_open = |target: &Shard| target.id == shard && !self.is_recovered(target);
-        self.open_recoveries().any(|recovery| recovery.shard == shard || recovery.into.iter().any(is_open))
+        self.pending_recoveries().any(|recovery| recovery.shard == shard || recovery.new_shards.iter().any(is_open))
     }
 
     /// Whether a leader has reported the shard with its post-recovery epoch.
     fn is_recovered(&self, target: &Shard) -> bool {
         let heard = self.leader.view().shards.get(&target.id);
-        heard.is_some_and(|heard| heard.route.shard.epoch.losses() >= target.epoch.losses())
+        heard.is_some_and(|heard| heard.route.shard.epoch.quorum_losses() >= target.epoch.quorum_losses())
     }
 
     /// Returns the recovery orders to send to `store`.
-    pub(super) fn to_recover(&self, store: StoreId) -> Vec<Recovery> {
+    pub(super) fn recovery_orders_for(&self, store: StoreId) -> Vec<Recovery> {
         let all = self.meta().into_iter().flat_map(|meta| meta.recoveries());
         let is_due =
             |shard: &Shard| shard.peer_on(store).is_some() && !self.is_recovered(shard) && !self.is_superseded(shard);
-        let withheld = || self.leader.get().search().into_iter().flat_map(|search| &search.withheld);
-        let due = all.filter(|recovery| recovery.into.iter().any(is_due));
+        let withheld = || self.leader.get().recovery_round().into_iter().flat_map(|search| &search.withheld);
+        let due = all.filter(|recovery| recovery.new_shards.iter().any(is_due));
         due.filter(|recovery| withheld().all(|withheld| withheld.order != **recovery)).cloned().collect()
     }
 }

@@ -6,22 +6,22 @@
 
 use std::collections::{BTreeSet, VecDeque};
 
-use super::search::Search;
+use super::round::RecoveryRound;
 use crate::{
     probe::probe,
-    prophet::{HeardStore, Prophet},
+    prophet::{Prophet, ReportedStore},
     types::{Epoch, KeyRange, Layout, Peer, PeerRole, ReplicaId, Shard, ShardId, StoreId},
-    wire::{Leaderless, Recovery, StoreInfo, StoreState},
+    wire::{LeaderlessReplica, Recovery, StoreInfo, StoreState},
 };
 
 /// The result of one planning round: the recoveries to propose, and what is still blocked.
 #[derive(Default)]
-pub(super) struct Plan {
+pub(super) struct RecoveryPlan {
     pub recoveries: Vec<Recovery>,
     /// Shards that must wait, with the reasons.
     pub blocked: Vec<(ShardId, String)>,
     /// All shards that have lost their quorum.
-    pub outvoted: BTreeSet<ShardId>,
+    pub without_quorum: BTreeSet<ShardId>,
     /// Key ranges without a known shard, although every store has reported.
     pub gaps: Vec<KeyRange>,
     /// Whether every key is in a shard that has a quorum.
@@ -30,30 +30,31 @@ pub(super) struct Plan {
 
 /// The state of a shard's left neighbour, which may have absorbed the shard in a merge that was never reported.
 #[derive(Clone, Copy, PartialEq)]
-enum Left {
+enum LeftNeighbour {
     /// The neighbour's leader has reported.
-    Led,
+    HasLeader,
     /// The neighbour has a quorum, but no leader has reported.
-    Silent,
+    NoLeader,
     /// The neighbour has lost its quorum, in this recovery or an earlier one.
-    Lost,
+    QuorumLost,
 }
 
 /// A recovery that is being planned.
-struct Draft {
+struct RecoveryDraft {
     store: StoreId,
     /// The replica or orphaned range that provides the data.
-    source: Leaderless,
+    source: LeaderlessReplica,
     shards: Vec<Shard>,
 }
 
 impl Prophet {
-    /// Plans recoveries for all shards that have lost their quorum and reported no leader during the round `search`.
-    pub(super) fn plan(&mut self, search: &Search) -> Plan {
-        let (Some(meta), Some(cluster)) = (self.meta(), self.look()) else { return Plan::default() };
-        let emptiest = cluster.usable().min_by(|a, b| cluster.score(*a).total_cmp(&cluster.score(*b)));
-        let has_reported =
-            |store: &StoreId| self.leader.view().stores.get(store).is_some_and(|heard| heard.at >= search.since);
+    /// Plans recoveries for all shards that have lost their quorum and reported no leader during the round `round`.
+    pub(super) fn plan_recoveries(&mut self, search: &RecoveryRound) -> RecoveryPlan {
+        let (Some(meta), Some(cluster)) = (self.meta(), self.scheduling_view()) else { return RecoveryPlan::default() };
+        let emptiest = cluster.usable_stores().min_by(|a, b| cluster.load_score(*a).total_cmp(&cluster.load_score(*b)));
+        let has_reported = |store: &StoreId| {
+            self.leader.view().stores.get(store).is_some_and(|heard| heard.received_at >= search.started_at)
+        };
         let in_use = || meta.stores().values().filter(|store| !store.state.is_gone());
         let silent: Vec<_> = in_use().filter(|store| !has_reported(&store.id)).collect();
         let heard: Vec<_> =
@@ -61,115 +62,125 @@ impl Prophet {
         let reports: Vec<_> =
             heard.iter().flat_map(|(store, heard)| heard.leaderless.iter().map(|replica| (*store, replica))).collect();
         let led = self.leader.view().shards.values().map(|heartbeat| &heartbeat.route.shard);
-        let refused = self.to_plan_again(search);
+        let refused = self.shards_to_replan(search);
         let is_refused = |shard: &Shard| refused.iter().any(|target| target.id == shard.id);
         let known = meta.shards().values().filter(|shard| !is_refused(shard)).chain(&refused);
         let Layout { shards, gaps } =
             Layout::new(known.chain(led).chain(reports.iter().map(|(_, replica)| &replica.shard)));
-        let (mut plan, mut drafts, mut without_data) = (Plan::default(), Vec::new(), VecDeque::new());
+        let (mut plan, mut drafts, mut without_data) = (RecoveryPlan::default(), Vec::new(), VecDeque::new());
         // Collect the key ranges that may still need the rows of a replica that missed a split, and the shards without
         // a quorum.
-        let (mut open, mut outvoted) = (Vec::new(), BTreeSet::new());
-        let mut left = Left::Led;
+        let (mut open, mut without_quorum) = (Vec::new(), BTreeSet::new());
+        let mut left = LeftNeighbour::HasLeader;
         for shard in &shards {
-            let own = if shard.epoch.losses() > 0 { Left::Lost } else { Left::Led };
+            let own =
+                if shard.epoch.quorum_losses() > 0 { LeftNeighbour::QuorumLost } else { LeftNeighbour::HasLeader };
             let before = left;
             left = own;
-            if self.had_leader(shard.id, search.since) {
+            if self.had_leader_since(shard.id, search.started_at) {
                 continue;
             }
             // A merged shard can reappear in the layout if the shard that absorbed it was recovered without its keys.
-            let is_absorbed = before == Left::Lost && self.is_evicted(shard) && !self.awaits_restored_rows(shard);
-            let is_merged = meta.dropped(shard.id).is_some() || is_absorbed;
-            if self.keeps_majority(shard) && !is_refused(shard) && !is_merged {
-                left = Left::Silent;
-                if self.is_unconfirmed(shard.id) {
+            let is_absorbed = before == LeftNeighbour::QuorumLost
+                && self.lacks_replica_quorum(shard)
+                && !self.awaits_restored_rows(shard);
+            let is_merged = meta.dropped_start_key(shard.id).is_some() || is_absorbed;
+            if self.has_surviving_quorum(shard) && !is_refused(shard) && !is_merged {
+                left = LeftNeighbour::NoLeader;
+                if self.may_have_stale_peers(shard.id) {
                     plan.blocked.push((shard.id, "no leader has reported it since Prophet's recovery".into()));
                     open.push(shard.range.clone());
-                } else if before == Left::Lost {
+                } else if before == LeftNeighbour::QuorumLost {
                     plan.blocked.push((shard.id, "no leader reports it, and a lost shard may have absorbed it".into()));
                 }
                 continue;
             }
-            left = Left::Lost;
-            outvoted.insert(shard.id);
-            if before == Left::Silent {
+            left = LeftNeighbour::QuorumLost;
+            without_quorum.insert(shard.id);
+            if before == LeftNeighbour::NoLeader {
                 let why =
                     "its majority is lost, and the shard before it, which may have absorbed it, has no leader yet";
                 plan.blocked.push((shard.id, why.into()));
                 continue;
             }
-            let best = longest(reports.iter().copied().filter(|(_, replica)| replica.shard.id == shard.id));
-            if let Some(why) = self.obstacle(shard, best.is_some(), &silent, &heard) {
+            let best = most_up_to_date(reports.iter().copied().filter(|(_, replica)| replica.shard.id == shard.id));
+            if let Some(why) = self.recovery_blocker(shard, best.is_some(), &silent, &heard) {
                 plan.blocked.push((shard.id, format!("its majority is lost, and {why}")));
                 open.extend(best.is_none().then(|| shard.range.clone()));
                 continue;
             }
             match best {
                 Some((store, source)) => {
-                    drafts.push(Draft { store, source: source.clone(), shards: vec![shard.clone()] })
+                    drafts.push(RecoveryDraft { store, source: source.clone(), shards: vec![shard.clone()] })
                 }
                 None => without_data.push_back(shard.clone()),
             }
         }
-        plan.is_done = outvoted.is_empty() && plan.blocked.is_empty() && gaps.is_empty();
-        plan.outvoted = outvoted.clone();
+        plan.is_done = without_quorum.is_empty() && plan.blocked.is_empty() && gaps.is_empty();
+        plan.without_quorum = without_quorum.clone();
         // Recovering one shard frees keys on the stores of other shards, so wait until the stores have been asked about
         // every blocked shard.
-        if plan.blocked.iter().any(|(shard, _)| !outvoted.contains(shard) && !search.sought.contains(shard)) {
-            let waiting = drafts.iter().flat_map(|draft: &Draft| &draft.shards).chain(&without_data);
+        if plan
+            .blocked
+            .iter()
+            .any(|(shard, _)| !without_quorum.contains(shard) && !search.queried_shards.contains(shard))
+        {
+            let waiting = drafts.iter().flat_map(|draft: &RecoveryDraft| &draft.shards).chain(&without_data);
             plan.blocked
                 .extend(waiting.map(|shard| (shard.id, "its majority is lost, and the stores are asked".into())));
             return plan;
         }
-        let has_told_all = |heard: &HeardStore| heard.leaderless.len().max(heard.remnants.len()) < Leaderless::MAX;
+        let has_told_all =
+            |heard: &ReportedStore| heard.leaderless.len().max(heard.orphaned_ranges.len()) < LeaderlessReplica::MAX;
         let is_complete = silent.is_empty() && heard.iter().all(|(_, heard)| has_told_all(heard));
         plan.gaps = if is_complete { gaps.clone() } else { Vec::new() };
         for range in gaps {
             // Treat a gap as lost only if the previous round had it too. A newly split shard reports within one round.
             match is_complete
                 && search.gaps.contains(&range)
-                && !self.leader.view().merges.is_offered(&range, search.since)
+                && !self.leader.view().merges.has_dropped_leader_in(&range, search.started_at)
             {
-                true => without_data.push_back(unnamed(range, &shards)),
+                true => without_data.push_back(placeholder_shard(range, &shards)),
                 false => open.push(range),
             }
         }
         // A member of a shard that still has its quorum cannot be a source. That replica will either apply the split or
         // leave an orphaned range.
-        let kept = shards.iter().filter(|shard| !outvoted.contains(&shard.id));
+        let kept = shards.iter().filter(|shard| !without_quorum.contains(&shard.id));
         let members: BTreeSet<_> = kept.flat_map(|shard| &shard.peers).map(|peer| peer.replica).collect();
         let (lagging, mut sources): (Vec<_>, Vec<_>) =
             reports.iter().copied().partition(|(_, replica)| members.contains(&replica.replica));
-        sources.extend(heard.iter().flat_map(|(store, heard)| heard.remnants.iter().map(|rows| (*store, rows))));
+        sources.extend(heard.iter().flat_map(|(store, heard)| heard.orphaned_ranges.iter().map(|rows| (*store, rows))));
         let mut empty = Vec::new();
         while let Some(mut shard) = without_data.pop_front() {
             if let Some((store, _)) = lagging.iter().find(|(_, replica)| replica.shard.range.overlaps(&shard.range)) {
                 // A range without a known shard has no id under which to list it as blocked.
                 if !shard.peers.is_empty() {
-                    let why = format!("{} has its rows in a replica that has yet to catch up", self.name_of(*store));
+                    let why = format!("{} has its rows in a replica that has yet to catch up", self.store_name(*store));
                     plan.blocked.push((shard.id, format!("its majority is lost, and {why}")));
                 }
                 open.push(shard.range);
                 continue;
             }
-            let (best, rest) = choose_rows(&sources, &shard.range);
+            let (best, rest) = choose_source(&sources, &shard.range);
             if let Some(rest) = rest {
                 shard.range.end.clone_from(&rest.start);
-                without_data.push_back(unnamed(rest, &shards));
+                without_data.push_back(placeholder_shard(rest, &shards));
             }
             match best {
-                Some((store, source)) => add_rows(&mut drafts, store, source, shard),
+                Some((store, source)) => add_to_draft(&mut drafts, store, source, shard),
                 None if is_complete => empty.push(shard),
                 None => {}
             }
         }
-        let has_open_rows = |replica: &&Leaderless| open.iter().any(|range| range.overlaps(&replica.shard.range));
+        let has_open_rows =
+            |replica: &&LeaderlessReplica| open.iter().any(|range| range.overlaps(&replica.shard.range));
         // Prophet keeps only one order per source shard. The order that recovers the source shard itself must come
         // last, because that shard's other replicas lose their logs once it is recovered.
-        let is_under_way = |recovery: &&Recovery| recovery.into.iter().all(|target| !outvoted.contains(&target.id));
+        let is_under_way =
+            |recovery: &&Recovery| recovery.new_shards.iter().all(|target| !without_quorum.contains(&target.id));
         let mut busy: BTreeSet<_> =
-            self.open_recoveries().filter(is_under_way).map(|recovery| recovery.shard).collect();
+            self.pending_recoveries().filter(is_under_way).map(|recovery| recovery.shard).collect();
         drafts.reverse();
         drafts.retain(|draft| busy.insert(draft.source.shard.id));
         empty.retain(|shard| !busy.contains(&shard.id));
@@ -181,17 +192,17 @@ impl Prophet {
         drafts.retain(|draft| !needed.contains(&draft.source.shard.id));
         let drafts = drafts.into_iter().rev().map(|draft| (draft.store, Some(draft.source), draft.shards));
         let planned = empty.into_iter().filter_map(|shard| Some((emptiest?, None, vec![shard]))).chain(drafts);
-        plan.recoveries = planned.map_while(|(store, source, into)| self.recovery(store, source, into)).collect();
+        plan.recoveries = planned.map_while(|(store, source, into)| self.build_recovery(store, source, into)).collect();
         plan
     }
 
     /// Returns the reason why a shard without a quorum cannot be recovered yet, if any.
-    fn obstacle(
+    fn recovery_blocker(
         &self,
         shard: &Shard,
         has_data: bool,
         silent: &[&StoreInfo],
-        heard: &[(StoreId, &HeardStore)],
+        heard: &[(StoreId, &ReportedStore)],
     ) -> Option<String> {
         // Do not wait for a Down store whose replicas have all been replaced, unless no data is known. In that case
         // even a stale copy is valuable.
@@ -201,77 +212,88 @@ impl Prophet {
             return Some(format!("{} was not given up, and does not answer", store.full_name()));
         }
         let (store, _) = heard.iter().find(|(store, heard)| may_have_data(shard, *store, heard, has_data))?;
-        Some(format!("{} may have data of it, and is asked", self.name_of(*store)))
+        Some(format!("{} may have data of it, and is asked", self.store_name(*store)))
     }
 
     /// Builds the order that recovers `shards` on `store` from `source`. Returns `None` if no ids are available now.
-    fn recovery(&mut self, store: StoreId, source: Option<Leaderless>, shards: Vec<Shard>) -> Option<Recovery> {
-        let into: Vec<_> = shards.into_iter().map(|old| self.renewed(old, store)).collect::<Option<_>>()?;
-        let (shard, replica) = source.map_or((into[0].id, ReplicaId::NONE), |source| (source.shard.id, source.replica));
-        Some(Recovery { shard, replica, into })
+    fn build_recovery(
+        &mut self,
+        store: StoreId,
+        source: Option<LeaderlessReplica>,
+        shards: Vec<Shard>,
+    ) -> Option<Recovery> {
+        let new_shards: Vec<_> =
+            shards.into_iter().map(|old| self.recovered_descriptor(old, store)).collect::<Option<_>>()?;
+        let (shard, replica) =
+            source.map_or((new_shards[0].id, ReplicaId::NONE), |source| (source.shard.id, source.replica));
+        Some(Recovery { shard, replica, new_shards })
     }
 
     /// Builds the descriptor of the recovered shard, with a new epoch and a single new replica on `store`.
-    fn renewed(&mut self, old: Shard, store: StoreId) -> Option<Shard> {
+    fn recovered_descriptor(&mut self, old: Shard, store: StoreId) -> Option<Shard> {
         let meta = self.meta()?;
         // The lost replicas may have absorbed the next shard and inherited its epoch counters, so start from the higher
         // epoch.
         let next = meta.shard_of(&old.range.end).filter(|_| !old.range.end.is_empty());
-        let next = next.filter(|next| next.epoch.losses() > old.epoch.losses());
+        let next = next.filter(|next| next.epoch.quorum_losses() > old.epoch.quorum_losses());
         let epoch = next.map_or(old.epoch, |next| next.epoch);
         // The epoch's loss count becomes the generation of the shard's versions. A restore may have raised the
         // generation without any loss.
-        let epoch = epoch.with_losses_at_least(meta.settings().first_generation).after_loss();
-        let is_new = old.peers.is_empty() || meta.dropped(old.id).is_some();
-        let id = if is_new { ShardId(self.leader.get_mut().take_ids(1)?) } else { old.id };
-        let peer = Peer { replica: ReplicaId(self.leader.get_mut().take_ids(1)?), store, role: PeerRole::Voter };
+        let epoch = epoch.with_min_quorum_losses(meta.settings().first_generation).after_quorum_loss();
+        let is_new = old.peers.is_empty() || meta.dropped_start_key(old.id).is_some();
+        let id = if is_new { ShardId(self.leader.get_mut().allocate_ids(1)?) } else { old.id };
+        let peer = Peer { replica: ReplicaId(self.leader.get_mut().allocate_ids(1)?), store, role: PeerRole::Voter };
         Some(Shard { id, epoch, peers: vec![peer], ..old })
     }
 }
 
 /// Returns a placeholder for the lost shards in `range`, whose descriptors no node has. The placeholder has no
 /// replicas, and gets a new id when it is recovered.
-fn unnamed(range: KeyRange, others: &[Shard]) -> Shard {
-    let epoch = others.iter().map(|shard| shard.epoch).max_by_key(|epoch| epoch.losses()).unwrap_or(Epoch::FIRST);
+fn placeholder_shard(range: KeyRange, others: &[Shard]) -> Shard {
+    let epoch =
+        others.iter().map(|shard| shard.epoch).max_by_key(|epoch| epoch.quorum_losses()).unwrap_or(Epoch::FIRST);
     Shard { id: ShardId::METADATA, range, epoch, peers: Vec::new() }
 }
 
 /// A replica or an orphaned range that can provide data for a recovery, with its store.
-type Source<'a> = (StoreId, &'a Leaderless);
+type RecoverySource<'a> = (StoreId, &'a LeaderlessReplica);
 
 /// Returns the most up-to-date of the given replicas, which must belong to one shard.
-fn longest<'a>(reports: impl Iterator<Item = Source<'a>>) -> Option<Source<'a>> {
-    reports.max_by_key(|(_, replica)| (replica.shard.epoch.losses(), replica.log_end, replica.replica))
+fn most_up_to_date<'a>(reports: impl Iterator<Item = RecoverySource<'a>>) -> Option<RecoverySource<'a>> {
+    reports.max_by_key(|(_, replica)| (replica.shard.epoch.quorum_losses(), replica.log_end, replica.replica))
 }
 
 /// Returns the source with the newest rows for the first key of `range`, if any. If a newer source begins inside
 /// `range`, also returns the rest of the range from there on, which needs its own source.
-fn choose_rows<'a>(sources: &[Source<'a>], range: &KeyRange) -> (Option<Source<'a>>, Option<KeyRange>) {
+fn choose_source<'a>(
+    sources: &[RecoverySource<'a>],
+    range: &KeyRange,
+) -> (Option<RecoverySource<'a>>, Option<KeyRange>) {
     let with_first_key = || sources.iter().copied().filter(|(_, source)| source.shard.range.contains(&range.start));
     // The epoch version increases with each split and merge, so the highest version identifies the key's last owner.
-    let version = |source: &Leaderless| source.shard.epoch.version;
+    let version = |source: &LeaderlessReplica| source.shard.epoch.version;
     let owner = with_first_key().map(|(_, source)| source).max_by_key(|source| version(source));
-    let best =
-        owner.and_then(|owner| longest(with_first_key().filter(|(_, source)| source.shard.id == owner.shard.id)));
+    let best = owner
+        .and_then(|owner| most_up_to_date(with_first_key().filter(|(_, source)| source.shard.id == owner.shard.id)));
     let later = sources.iter().filter(|(_, source)| owner.is_none_or(|owner| version(source) > version(owner)));
     let start = later.map(|(_, source)| &source.shard.range.start).filter(|start| range.contains(start)).min();
     (best, start.map(|start| KeyRange { start: start.clone(), end: range.end.clone() }))
 }
 
 /// Plans to recover `shard` from `source`, which owned its keys before a split or a merge.
-fn add_rows(drafts: &mut Vec<Draft>, store: StoreId, source: &Leaderless, shard: Shard) {
+fn add_to_draft(drafts: &mut Vec<RecoveryDraft>, store: StoreId, source: &LeaderlessReplica, shard: Shard) {
     probe!(Recovery, "a shard goes on with the rows of a replica that has missed its split");
     match drafts.iter_mut().find(|draft| draft.source == *source) {
         Some(draft) => draft.shards.push(shard),
-        None => drafts.push(Draft { store, source: source.clone(), shards: vec![shard] }),
+        None => drafts.push(RecoveryDraft { store, source: source.clone(), shards: vec![shard] }),
     }
 }
 
 /// Whether the store may have data for the shard that it has not reported yet. If another copy is already known
 /// (`is_known`), only a store with an unquarantined member of the shard counts.
-fn may_have_data(shard: &Shard, store: StoreId, heard: &HeardStore, is_known: bool) -> bool {
-    let has_reported =
-        heard.without.contains(&shard.id) || heard.leaderless.iter().any(|other| other.shard.id == shard.id);
+fn may_have_data(shard: &Shard, store: StoreId, heard: &ReportedStore, is_known: bool) -> bool {
+    let has_reported = heard.shards_without_data.contains(&shard.id)
+        || heard.leaderless.iter().any(|other| other.shard.id == shard.id);
     let is_quarantined = || heard.quarantined.iter().any(|(id, _)| *id == shard.id);
     !has_reported && (!is_known || shard.peer_on(store).is_some() && !is_quarantined())
 }

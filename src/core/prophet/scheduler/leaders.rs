@@ -1,138 +1,152 @@
 //! Balances leaders by moving them from the store with the most to the voter whose store has the fewest. A store that
-//! is [unfit to lead](Handicap) transfers all leaders that a fitter store can take.
+//! is [unfit to lead](LeaderPenalty) transfers all leaders that a fitter store can take.
 
 use std::{cmp::Reverse, collections::BTreeMap};
 
-use super::{Search, TOLERANCE, is_calm};
+use super::{BALANCE_TOLERANCE, StoreScan, is_movable};
 use crate::{
     prophet::{
         checker::OperatorDraft,
-        cluster::{Cluster, Handicap},
-        operator::Kind,
+        cluster::{Cluster, LeaderPenalty},
+        operator::OperatorKind,
     },
     types::{Peer, ShardId, StoreId},
     wire::{ShardHeartbeat, ShardStep},
 };
 
 /// Returns the next leader transfer, if one is needed.
-pub fn schedule(cluster: &Cluster, search: &mut Search) -> Option<(ShardId, OperatorDraft)> {
-    let counts = counts(cluster);
-    relieve(cluster, &counts).or_else(|| even_out(cluster, &counts, search))
+pub fn schedule(cluster: &Cluster, search: &mut StoreScan) -> Option<(ShardId, OperatorDraft)> {
+    let counts = leader_counts(cluster);
+    evict_leader(cluster, &counts).or_else(|| balance_leader_counts(cluster, &counts, search))
 }
 
 /// Returns a transfer that moves a leader from a store that is unfit to lead to a fitter one. Starts with the least fit
 /// stores.
-fn relieve(cluster: &Cluster, counts: &BTreeMap<StoreId, f64>) -> Option<(ShardId, OperatorDraft)> {
-    let least = counts.keys().map(|store| cluster.handicap(*store)).min()?;
-    let unfit = cluster.view.stores.keys().copied().filter(|store| cluster.handicap(*store) > least);
-    let moves = unfit.filter_map(|store| Some((cluster.handicap(store), relieve_store(cluster, counts, store)?)));
+fn evict_leader(cluster: &Cluster, counts: &BTreeMap<StoreId, f64>) -> Option<(ShardId, OperatorDraft)> {
+    let least = counts.keys().map(|store| cluster.leader_penalty(*store)).min()?;
+    let unfit = cluster.view.stores.keys().copied().filter(|store| cluster.leader_penalty(*store) > least);
+    let moves =
+        unfit.filter_map(|store| Some((cluster.leader_penalty(store), evict_leader_from(cluster, counts, store)?)));
     moves.min_by_key(|(handicap, (shard, _))| (Reverse(*handicap), *shard)).map(|(_, found)| found)
 }
 
-fn relieve_store(
+fn evict_leader_from(
     cluster: &Cluster,
     counts: &BTreeMap<StoreId, f64>,
-    giver: StoreId,
+    source: StoreId,
 ) -> Option<(ShardId, OperatorDraft)> {
-    let handicap = cluster.handicap(giver);
-    cluster.view.led_by(giver).find_map(|heartbeat| {
+    let handicap = cluster.leader_penalty(source);
+    cluster.view.led_by(source).find_map(|heartbeat| {
         let shard = &heartbeat.route.shard;
         if cluster.view.operators.get(shard.id).is_some() {
             return None;
         }
-        let rank = |peer: &Peer| match cluster.handicap(peer.store) {
+        let rank = |peer: &Peer| match cluster.leader_penalty(peer.store) {
             // Treat a suspect as slow, since it may be marked slow at any moment.
-            own if cluster.view.conditions.is_suspect(peer.store) => own.max(Handicap::Slow),
+            own if cluster.view.slow_detector.is_suspect(peer.store) => own.max(LeaderPenalty::Slow),
             own => own,
         };
         let may_lead = |peer: &&Peer| heartbeat.caught_up.contains(&peer.replica) && rank(peer) < handicap;
         let successors = shard.voters().filter(may_lead).filter_map(|peer| Some((counts.get(&peer.store)?, peer)));
         let (_, successor) = successors
             .min_by(|a, b| rank(a.1).cmp(&rank(b.1)).then(a.0.total_cmp(b.0)).then(a.1.store.cmp(&b.1.store)))?;
-        let better = if handicap == Handicap::Full { "has space" } else { "is fitter to lead" };
-        let reason = format!("{}, and {} {better}", handicap.of(giver), successor.store);
+        let better = if handicap == LeaderPenalty::Full { "has space" } else { "is fitter to lead" };
+        let reason = format!("{}, and {} {better}", handicap.describe(source), successor.store);
         Some((
             shard.id,
-            OperatorDraft { lead: Some(successor.replica), ..OperatorDraft::new(Kind::BalanceLeaders, reason) },
+            OperatorDraft {
+                transfer_to: Some(successor.replica),
+                ..OperatorDraft::new(OperatorKind::BalanceLeaders, reason)
+            },
         ))
     })
 }
 
-fn even_out(
+fn balance_leader_counts(
     cluster: &Cluster,
     counts: &BTreeMap<StoreId, f64>,
-    search: &mut Search,
+    search: &mut StoreScan,
 ) -> Option<(ShardId, OperatorDraft)> {
-    let gap = gap(counts);
+    let gap = tolerated_gap(counts);
     let least = counts.values().copied().min_by(f64::total_cmp)?;
-    let mut givers: Vec<_> = counts.iter().filter(|(_, many)| **many - least > gap).collect();
-    givers.sort_by(|a, b| b.1.total_cmp(a.1).then(a.0.cmp(b.0)));
-    let givers = givers.into_iter().map(|(store, _)| (*store, cluster.view.load(*store).replicas));
-    search.find(givers, |giver| give(cluster, counts, giver, gap))
+    let mut sources: Vec<_> = counts.iter().filter(|(_, many)| **many - least > gap).collect();
+    sources.sort_by(|a, b| b.1.total_cmp(a.1).then(a.0.cmp(b.0)));
+    let sources = sources.into_iter().map(|(store, _)| (*store, cluster.view.load(*store).replicas));
+    search.find(sources, |source| pick_transfer_from(cluster, counts, source, gap))
 }
 
 /// Returns the transfer of one leader from `giver` to the eligible store with the fewest leaders.
-fn give(
+fn pick_transfer_from(
     cluster: &Cluster,
     counts: &BTreeMap<StoreId, f64>,
-    giver: StoreId,
+    source: StoreId,
     gap: f64,
 ) -> Option<(ShardId, OperatorDraft)> {
-    let many = *counts.get(&giver)?;
+    let many = *counts.get(&source)?;
     // After the transfer, the source must still have at least as many leaders as the target.
-    let fewer = |taker| {
-        counts.get(&taker).copied().filter(|few| many - few > gap && cluster.bars_balance(giver, taker).is_none())
+    let fewer = |target| {
+        counts
+            .get(&target)
+            .copied()
+            .filter(|few| many - few > gap && cluster.leader_move_blocker(source, target).is_none())
     };
-    let successors = cluster.view.led_by(giver).flat_map(|heartbeat| {
+    let successors = cluster.view.led_by(source).flat_map(|heartbeat| {
         let fit = heartbeat.route.shard.peers.iter().filter(move |peer| heartbeat.caught_up.contains(&peer.replica));
         fit.filter_map(move |peer| Some((fewer(peer.store)?, peer, heartbeat)))
     });
-    let successors = successors.filter(|(.., heartbeat)| is_calm(cluster, heartbeat));
+    let successors = successors.filter(|(.., heartbeat)| is_movable(cluster, heartbeat));
     let successors = successors.filter(|(.., heartbeat)| !cluster.view.traffic.is_busy(heartbeat.route.shard.id));
     let (few, successor, heartbeat) = successors.min_by(|a, b| a.0.total_cmp(&b.0).then(a.1.store.cmp(&b.1.store)))?;
-    let reason = format!("{giver} leads {many} shards, {} leads {few}", successor.store);
-    let draft = OperatorDraft { lead: Some(successor.replica), ..OperatorDraft::new(Kind::BalanceLeaders, reason) };
+    let reason = format!("{source} leads {many} shards, {} leads {few}", successor.store);
+    let draft = OperatorDraft {
+        transfer_to: Some(successor.replica),
+        ..OperatorDraft::new(OperatorKind::BalanceLeaders, reason)
+    };
     Some((heartbeat.route.shard.id, draft))
 }
 
 /// Returns the tolerated difference in leader count between two stores.
-fn gap(counts: &BTreeMap<StoreId, f64>) -> f64 {
+fn tolerated_gap(counts: &BTreeMap<StoreId, f64>) -> f64 {
     let average = counts.values().sum::<f64>() / counts.len().max(1) as f64;
-    (average * TOLERANCE).max(1.0)
+    (average * BALANCE_TOLERANCE).max(1.0)
 }
 
 /// Explains why balancing does not move the shard's leader.
-pub fn why_still(cluster: &Cluster, heartbeat: &ShardHeartbeat) -> String {
-    let counts = counts(cluster);
-    let gap = gap(&counts);
+pub fn explain_no_move(cluster: &Cluster, heartbeat: &ShardHeartbeat) -> String {
+    let counts = leader_counts(cluster);
+    let gap = tolerated_gap(&counts);
     let Some(leader) = heartbeat.route.leader else { return "it has no leader".into() };
     let Some(many) = counts.get(&leader.store) else { return format!("{} is not in use", leader.store) };
     if cluster.view.traffic.is_busy(heartbeat.route.shard.id) {
         return "it is busy, so its leader is placed by the requests that each store leads".into();
     }
     let others = heartbeat.route.shard.voters().filter(|peer| peer.store != leader.store);
-    let reasons = others.map(|peer| match (counts.get(&peer.store), cluster.bars_balance(leader.store, peer.store)) {
-        (None, _) => format!("{} is not in use", peer.store),
-        (_, Some(handicap)) => handicap.of(peer.store),
-        (Some(few), _) if many - few <= gap => {
-            format!("{} leads {many} shards, {} leads {few}, and they may differ by {gap:.1}", leader.store, peer.store)
-        }
-        _ if !heartbeat.caught_up.contains(&peer.replica) => {
-            format!("the replica on {} has not caught up, or answers too late", peer.store)
-        }
-        (Some(few), _) => {
-            format!("{} leads {few} shards, and is next to lead this one unless another comes first", peer.store)
-        }
-    });
+    let reasons =
+        others.map(|peer| match (counts.get(&peer.store), cluster.leader_move_blocker(leader.store, peer.store)) {
+            (None, _) => format!("{} is not in use", peer.store),
+            (_, Some(handicap)) => handicap.describe(peer.store),
+            (Some(few), _) if many - few <= gap => {
+                format!(
+                    "{} leads {many} shards, {} leads {few}, and they may differ by {gap:.1}",
+                    leader.store, peer.store
+                )
+            }
+            _ if !heartbeat.caught_up.contains(&peer.replica) => {
+                format!("the replica on {} has not caught up, or answers too late", peer.store)
+            }
+            (Some(few), _) => {
+                format!("{} leads {few} shards, and is next to lead this one unless another comes first", peer.store)
+            }
+        });
     reasons.collect::<Vec<_>>().join("; ")
 }
 
 /// Counts the leaders on each usable store. A transfer in progress counts towards its target.
-fn counts(cluster: &Cluster) -> BTreeMap<StoreId, f64> {
+fn leader_counts(cluster: &Cluster) -> BTreeMap<StoreId, f64> {
     let mut counts: BTreeMap<_, _> =
-        cluster.usable().map(|store| (store, cluster.view.load(store).leaders as f64)).collect();
+        cluster.usable_stores().map(|store| (store, cluster.view.load(store).leaders as f64)).collect();
     for (shard, operator) in cluster.view.operators.running() {
-        let Some(ShardStep::Lead(to)) = operator.steps.get(operator.done) else { continue };
+        let Some(ShardStep::TransferLeader(to)) = operator.steps.get(operator.steps_done) else { continue };
         let from = cluster.view.shards.get(shard).and_then(|heartbeat| heartbeat.route.leader);
         if let Some(count) = counts.get_mut(&to.store) {
             *count += 1.0;

@@ -5,18 +5,18 @@
 //! - after a balancing move, the target has less load than the source had before;
 //! - no move brings a replica nearer to its peers, or fills a disk so much that it would have to shed a replica.
 
+mod candidates;
 pub mod leaders;
-mod search;
+mod scan;
 pub mod shards;
 pub mod space;
-mod takers;
 
-pub use search::Search;
+pub use scan::StoreScan;
 
 use super::{
     checker::OperatorDraft,
-    cluster::{Cluster, Space},
-    operator::Kind,
+    cluster::{Cluster, SpaceLevel},
+    operator::OperatorKind,
 };
 use crate::{
     types::{ShardId, StoreId},
@@ -24,28 +24,28 @@ use crate::{
 };
 
 /// A scheduler: returns the next operator to start, if any. Visiting all stores may take several rounds.
-pub type Scheduler = fn(&Cluster, &mut Search) -> Option<(ShardId, OperatorDraft)>;
+pub type Scheduler = fn(&Cluster, &mut StoreScan) -> Option<(ShardId, OperatorDraft)>;
 
 /// All schedulers, with the kind of operator that each creates. The space scheduler runs before the shard balancer, so
 /// that full stores can shed replicas before balancing occupies the target stores.
-pub const ALL: [(Kind, Scheduler); 3] = [
-    (Kind::BalanceLeaders, leaders::schedule),
-    (Kind::BalanceShards, space::schedule),
-    (Kind::BalanceShards, shards::schedule),
+pub const ALL: [(OperatorKind, Scheduler); 3] = [
+    (OperatorKind::BalanceLeaders, leaders::schedule),
+    (OperatorKind::BalanceShards, space::schedule),
+    (OperatorKind::BalanceShards, shards::schedule),
 ];
 
 /// Load differences below this fraction of the average are ignored.
-const TOLERANCE: f64 = 0.03;
+const BALANCE_TOLERANCE: f64 = 0.03;
 
 /// Returns the reason why balancing may not move the shard, if any. A movable shard is fully replicated, and has no
 /// unresponsive or quarantined replica and no operator.
-pub fn unrest(cluster: &Cluster, heartbeat: &ShardHeartbeat) -> Option<String> {
+pub fn balance_blocker(cluster: &Cluster, heartbeat: &ShardHeartbeat) -> Option<String> {
     let silent = || heartbeat.down.first().map(|(silent, _)| format!("{silent} is silent"));
-    change_under_way(cluster, heartbeat).or_else(silent)
+    pending_change(cluster, heartbeat).or_else(silent)
 }
 
 /// Returns the reason why the shard's membership is changing or about to change, if any.
-fn change_under_way(cluster: &Cluster, heartbeat: &ShardHeartbeat) -> Option<String> {
+fn pending_change(cluster: &Cluster, heartbeat: &ShardHeartbeat) -> Option<String> {
     let shard = &heartbeat.route.shard;
     let (voters, wanted) = (shard.voters().count(), cluster.settings.max_replicas);
     if shard.peers.len() != wanted || voters != wanted {
@@ -58,29 +58,32 @@ fn change_under_way(cluster: &Cluster, heartbeat: &ShardHeartbeat) -> Option<Str
     cluster.view.operators.get(shard.id).map(|operator| format!("a {} operator is under way", operator.kind))
 }
 
-fn is_calm(cluster: &Cluster, heartbeat: &ShardHeartbeat) -> bool {
-    unrest(cluster, heartbeat).is_none()
+fn is_movable(cluster: &Cluster, heartbeat: &ShardHeartbeat) -> bool {
+    balance_blocker(cluster, heartbeat).is_none()
 }
 
 /// Returns the stores of the shard's replicas, except `giver`.
-fn others(heartbeat: &ShardHeartbeat, giver: StoreId) -> impl Iterator<Item = StoreId> {
-    heartbeat.route.shard.peers.iter().map(|peer| peer.store).filter(move |store| *store != giver)
+fn other_stores(heartbeat: &ShardHeartbeat, source: StoreId) -> impl Iterator<Item = StoreId> {
+    heartbeat.route.shard.peers.iter().map(|peer| peer.store).filter(move |store| *store != source)
 }
 
 /// Returns the reason why the shard's replica may not move from `giver` to `taker`, if any. `limit` is the worst space
 /// level that the target may reach.
-fn misfit(
+fn move_blocker(
     cluster: &Cluster,
     heartbeat: &ShardHeartbeat,
-    giver: StoreId,
-    taker: StoreId,
-    limit: Space,
+    source: StoreId,
+    target: StoreId,
+    limit: SpaceLevel,
 ) -> Option<String> {
-    if let Some(why) = cluster.unfit(&heartbeat.route.shard, taker) {
+    if let Some(why) = cluster.placement_blocker(&heartbeat.route.shard, target) {
         return Some(why);
     }
-    if cluster.isolation(taker, others(heartbeat, giver)) < cluster.isolation(giver, others(heartbeat, giver)) {
-        return Some(format!("on {taker} its replicas would be less far apart than with {giver}"));
+    if cluster.isolation(target, other_stores(heartbeat, source))
+        < cluster.isolation(source, other_stores(heartbeat, source))
+    {
+        return Some(format!("on {target} its replicas would be less far apart than with {source}"));
     }
-    (cluster.space_with(taker, heartbeat.size) > limit).then(|| format!("{taker} would have too little free space"))
+    (cluster.space_level_after_add(target, heartbeat.size) > limit)
+        .then(|| format!("{target} would have too little free space"))
 }

@@ -4,44 +4,50 @@
 
 use std::cmp::Reverse;
 
-use super::{Search, change_under_way, misfit, takers::Takers};
+use super::{StoreScan, candidates::TargetCandidates, move_blocker, pending_change};
 use crate::{
     prophet::{
         checker::OperatorDraft,
-        cluster::{Cluster, Space},
-        operator::Kind,
+        cluster::{Cluster, SpaceLevel},
+        operator::OperatorKind,
     },
     types::{ShardId, StoreId},
 };
 
 /// Returns the next replica move off a full store. Stores that already reject writes come first.
-pub fn schedule(cluster: &Cluster, search: &mut Search) -> Option<(ShardId, OperatorDraft)> {
-    let mut givers: Vec<_> = cluster.usable().filter(|store| cluster.must_shed(*store)).collect();
-    if givers.is_empty() {
+pub fn schedule(cluster: &Cluster, search: &mut StoreScan) -> Option<(ShardId, OperatorDraft)> {
+    let mut sources: Vec<_> = cluster.usable_stores().filter(|store| cluster.must_shed_replicas(*store)).collect();
+    if sources.is_empty() {
         return None;
     }
-    givers.sort_by_key(|store| cluster.takes_writes(*store));
-    let open =
-        cluster.usable().filter(|store| cluster.space(*store) == Space::Ample && cluster.closed(*store).is_none());
-    let mut open: Vec<_> = open.map(|store| (store, cluster.score_with(store, 1.0))).collect();
+    sources.sort_by_key(|store| cluster.accepts_writes(*store));
+    let open = cluster
+        .usable_stores()
+        .filter(|store| cluster.space_level(*store) == SpaceLevel::Ample && cluster.target_blocker(*store).is_none());
+    let mut open: Vec<_> = open.map(|store| (store, cluster.load_score_after_add(store, 1.0))).collect();
     open.sort_by(|a, b| a.1.total_cmp(&b.1));
-    let takers = Takers::new(cluster, open.into_iter());
-    takers.least()?;
-    let givers = givers.into_iter().map(|store| (store, cluster.view.load(store).replicas));
-    search.find(givers, |giver| shed(cluster, giver, &takers))
+    let candidates = TargetCandidates::new(cluster, open.into_iter());
+    candidates.lowest_load()?;
+    let sources = sources.into_iter().map(|store| (store, cluster.view.load(store).replicas));
+    search.find(sources, |source| pick_largest_move(cluster, source, &candidates))
 }
 
 /// Returns a move for the largest replica on `giver` that has a target, so that few moves are needed. Shards with an
 /// unresponsive voter move too, because with another voter on a full store they have no quorum that accepts writes.
-fn shed(cluster: &Cluster, giver: StoreId, takers: &Takers) -> Option<(ShardId, OperatorDraft)> {
-    let mut shards: Vec<_> = cluster.view.held_by(giver).collect();
+fn pick_largest_move(
+    cluster: &Cluster,
+    source: StoreId,
+    candidates: &TargetCandidates,
+) -> Option<(ShardId, OperatorDraft)> {
+    let mut shards: Vec<_> = cluster.view.shards_on(source).collect();
     shards.sort_by_key(|heartbeat| Reverse(heartbeat.size));
-    shards.into_iter().filter(|heartbeat| change_under_way(cluster, heartbeat).is_none()).find_map(|heartbeat| {
-        let mut stores = takers.of(cluster, heartbeat, giver).iter().map(|taker| taker.store);
-        let taker = stores.find(|taker| misfit(cluster, heartbeat, giver, *taker, Space::Ample).is_none())?;
+    shards.into_iter().filter(|heartbeat| pending_change(cluster, heartbeat).is_none()).find_map(|heartbeat| {
+        let mut stores = candidates.for_shard(cluster, heartbeat, source).iter().map(|target| target.store);
+        let target =
+            stores.find(|target| move_blocker(cluster, heartbeat, source, *target, SpaceLevel::Ample).is_none())?;
         let shard = &heartbeat.route.shard;
-        let reason = format!("the disk of {giver} is above low-space-ratio, and {taker} has space");
-        let (add, remove) = (Some(taker), shard.peer_on(giver).map(|old| old.replica));
-        Some((shard.id, OperatorDraft { add, remove, ..OperatorDraft::new(Kind::BalanceShards, reason) }))
+        let reason = format!("the disk of {source} is above low-space-ratio, and {target} has space");
+        let (add, remove) = (Some(target), shard.peer_on(source).map(|old| old.replica));
+        Some((shard.id, OperatorDraft { add, remove, ..OperatorDraft::new(OperatorKind::BalanceShards, reason) }))
     })
 }

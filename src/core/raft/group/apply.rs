@@ -1,7 +1,7 @@
 //! Applies committed entries to the state machine. Each entry is applied atomically.
 
 use super::*;
-use crate::wire::Sharing;
+use crate::wire::ZeroCopyGuard;
 
 impl<M: Machine> Group<M> {
     /// Applies as many of `entries` as possible, and defers the rest. Returns whether the apply state must be written.
@@ -17,43 +17,43 @@ impl<M: Machine> Group<M> {
         }
         let mut entries = entries.into_iter();
         if self.unapplied.is_blocked() {
-            self.put_off(entries.collect());
+            self.defer_entries(entries.collect());
             return Ok(false);
         }
         let mut stall = self.unapplied.take_stall();
         while let Some(entry) = entries.next() {
-            assert_eq!(entry.index, self.row.applied + 1, "{}: applied out of order", self.shard);
-            let (savepoint, outcomes, facts) = (batch.savepoint(), out.outcomes.len(), out.facts.len());
+            assert_eq!(entry.index, self.apply_state.applied + 1, "{}: applied out of order", self.shard);
+            let (savepoint, outcomes, facts) = (batch.savepoint(), out.outcomes.len(), out.trace_events.len());
             // Block on the disk if the entry cannot be deferred: a granted claim and the retry of a stall are valid for
             // one attempt only, and a recovery applies its whole log in one turn.
             let is_only_try = is_granted || stall.is_some() || self.has_left;
-            let patience = if is_only_try { Patience::Waits } else { self.unapplied.patience() };
+            let patience = if is_only_try { BlockingMode::Blocking } else { self.unapplied.blocking_mode() };
             let applied = patience.run(|| {
                 self.discard_row(stall.as_deref(), batch)?;
                 self.apply_entry(&entry, std::mem::take(&mut is_granted), batch, out)
             });
             if let Err(error) = applied {
-                let is_cold = matches!(error, EngineError::Cold(_));
+                let is_cold = matches!(error, EngineError::NotCached(_));
                 match error {
-                    EngineError::Cold(miss) => self.unapplied.wait_for_row(miss),
-                    EngineError::DamagedValue(key) => self.unapplied.stall_at(key, stall.take()),
+                    EngineError::NotCached(miss) => self.unapplied.wait_for_row(miss),
+                    EngineError::CorruptValue(key) => self.unapplied.stall_at(key, stall.take()),
                     error => return Err(error),
                 }
                 // Entries are applied atomically, so roll back the commands of this entry that already ran.
                 batch.roll_back(savepoint);
                 out.outcomes.truncate(outcomes);
-                out.facts.truncate(facts);
-                self.machine.as_mut().expect("only a machine applies").roll_back(&self.row.machine, is_cold)?;
+                out.trace_events.truncate(facts);
+                self.machine.as_mut().expect("only a machine applies").roll_back(&self.apply_state.machine, is_cold)?;
             } else {
                 stall = None;
-                self.unapplied.note_applied();
+                self.unapplied.record_applied();
             }
-            if self.unapplied.has_refused_entry() {
-                self.put_off(std::iter::once(entry).chain(entries).collect());
+            if self.unapplied.has_deferred_entry() {
+                self.defer_entries(std::iter::once(entry).chain(entries).collect());
                 break;
             }
             if self.unapplied.is_blocked() {
-                self.put_off(entries.collect());
+                self.defer_entries(entries.collect());
                 break;
             }
         }
@@ -62,8 +62,8 @@ impl<M: Machine> Group<M> {
 
     /// Defers committed entries to the next turn.
     #[cold]
-    fn put_off(&mut self, entries: Vec<Entry>) {
-        self.unapplied.put_off(entries, self.config.compact_bytes.min(APPLY_BYTES_MAX.get()));
+    fn defer_entries(&mut self, entries: Vec<Entry>) {
+        self.unapplied.defer(entries, self.config.compact_bytes.min(APPLY_BYTES_MAX.get()));
     }
 
     /// Applies one entry, unless it claims a key range that has not been granted.
@@ -81,39 +81,46 @@ impl<M: Machine> Group<M> {
             bytes => format6::decode(bytes)?,
         };
         if let [command] = commands[..]
-            && let Some(claim) = machine.claim(command).filter(|_| !is_granted)
+            && let Some(claim) = machine.claimed_shard(command).filter(|_| !is_granted)
         {
-            self.unapplied.wait_for(claim);
+            self.unapplied.wait_for_claim(claim);
             return Ok(());
         }
         // Leave the proposals registered until the whole entry is applied, because it may still stall.
-        let mut tokens = self.proposals.of(entry.index, entry.term).iter().copied();
-        let (shard, replica, index) = (self.shard, self.row.replica, entry.index);
-        let _sharing = Sharing::of(&entry.data);
+        let mut tokens = self.proposals.tokens_at(entry.index, entry.term).iter().copied();
+        let (shard, replica, index) = (self.shard, self.apply_state.replica, entry.index);
+        let _sharing = ZeroCopyGuard::of(&entry.data);
         for (command, bytes) in (0..).zip(commands) {
             if !is_change {
-                batch.applies(
-                    entry_key(shard, index),
+                batch.set_source_command(
+                    log_key_array(shard, index),
                     entry.data.as_ptr_range().end.addr() - bytes.as_ptr_range().end.addr(),
                 );
             }
-            let is_format6 = format6::wrote(bytes);
+            let is_format6 = format6::is_format6(bytes);
             let reply = match is_format6 {
                 false => machine.apply(decode(bytes)?, batch)?,
                 true => machine.apply_format6(bytes, batch)?,
             };
             if let Some(range) = machine.take_deleted_range() {
-                out.facts.push(Fact::RangeDeleted { shard, replica, index, command, epoch: machine.epoch(), range });
+                out.trace_events.push(TraceEvent::RangeDeleted {
+                    shard,
+                    replica,
+                    index,
+                    command,
+                    epoch: machine.epoch(),
+                    range,
+                });
             }
             // Skip format 6: its values all have the same version, so the simulator's model cannot track their changes.
             let mut steps = BTreeMap::new();
             for change in machine.take_changes().filter(|_| self.has_observer && !is_format6) {
                 let step = *steps.entry(change.key.clone()).and_modify(|step| *step += 1).or_insert(0);
-                out.facts.push(Fact::Wrote { shard, replica, index, command, step, change });
+                out.trace_events.push(TraceEvent::RowChanged { shard, replica, index, command, step, change });
             }
-            if is_change && M::accepted(&reply) {
+            if is_change && M::is_change_accepted(&reply) {
                 let conf = change_membership(&mut self.raft, entry)?;
-                self.row.set_conf_state(&conf);
+                self.apply_state.set_conf_state(&conf);
                 if self.raft.state == StateRole::Leader {
                     // Send a heartbeat immediately, because the first one creates a new replica on its store.
                     self.raft.ping();
@@ -121,12 +128,12 @@ impl<M: Machine> Group<M> {
             }
             out.outcomes.extend(tokens.next().map(|token| (token, Outcome::Applied(reply))));
         }
-        self.proposals.end(entry.index, entry.term, &mut out.outcomes);
+        self.proposals.finish_entry(entry.index, entry.term, &mut out.outcomes);
         // Do not charge the entry's own size, so that a follower applies plain writes as fast as it receives them.
         let beyond = machine.take_bytes_read().saturating_sub(entry.data.len() as u64);
         self.unapplied.count_row_reads(beyond);
-        if machine.take_is_timed() {
-            out.timed = Some(Timed { index: entry.index, term: entry.term, is_snapshot: false });
+        if machine.take_has_timestamp() {
+            out.last_timestamped = Some(TimestampedEntry { index: entry.index, term: entry.term, is_snapshot: false });
         }
         let events = machine.take_events();
         if !events.is_empty() && self.raft.state == StateRole::Leader {
@@ -135,35 +142,35 @@ impl<M: Machine> Group<M> {
             self.raft.broadcast_commit();
         }
         out.events.extend(events);
-        self.row.applied = entry.index;
-        self.row.applied_term = entry.term;
-        self.row.rolling = roll(self.row.rolling, entry);
-        self.row.machine = machine.row().into();
-        self.hashes.note(entry.index, || machine.data_hash());
-        out.facts.push(Fact::Applied {
+        self.apply_state.applied = entry.index;
+        self.apply_state.applied_term = entry.term;
+        self.apply_state.rolling_hash = extend_rolling_hash(self.apply_state.rolling_hash, entry);
+        self.apply_state.machine = machine.encode_metadata().into();
+        self.hashes.record(entry.index, || machine.data_hash());
+        out.trace_events.push(TraceEvent::Applied {
             shard: self.shard,
-            replica: self.row.replica,
+            replica: self.apply_state.replica,
             index: entry.index,
             term: entry.term,
-            rolling: self.row.rolling,
-            data: if self.has_observer { machine.data_hash() } else { 0 },
+            rolling_hash: self.apply_state.rolling_hash,
+            data_hash: if self.has_observer { machine.data_hash() } else { 0 },
         });
         if is_change {
-            self.has_newcomer = true;
-            self.peers.change_members(&self.raft.prs().iter().map(|(id, _)| *id).collect(), self.ticks);
+            self.has_new_follower = true;
+            self.peers.on_membership_change(&self.raft.prs().iter().map(|(id, _)| *id).collect(), self.ticks);
         }
         Ok(())
     }
 }
 
 fn change_membership(raft: &mut Node, entry: &Entry) -> Result<ConfState, EngineError> {
-    let damaged = |error: String| EngineError::Damaged(format!("membership entry {}: {error}", entry.index));
+    let damaged = |error: String| EngineError::CorruptRow(format!("membership entry {}: {error}", entry.index));
     let change = ConfChange::parse_from_bytes(&entry.data).map_err(|error| damaged(error.to_string()))?;
     raft.apply_conf_change(&change).map_err(|error| damaged(error.to_string()))
 }
 
 /// Extends the rolling hash `before` with `entry`.
-fn roll(before: u64, entry: &Entry) -> u64 {
+fn extend_rolling_hash(before: u64, entry: &Entry) -> u64 {
     let stamp = [before, entry.index, entry.term].map(u64::to_be_bytes);
     xxh3_64_with_seed(&entry.data, xxh3_64_with_seed(&entry.context, xxhash_rust::xxh3::xxh3_64(stamp.as_flattened())))
 }

@@ -1,21 +1,21 @@
 //! The queue of committed entries that are not applied yet. Entries wait when the turn has used up its budget for
-//! reading rows, or when the next entry [claims](crate::raft::Machine::claim) a key range, needs an [uncached
-//! row](super::cold), or needs a [corrupt value](super::stall).
+//! reading rows, or when the next entry [claims](crate::raft::Machine::claimed_shard) a key range, needs an [uncached
+//! row](super::row_prefetch), or needs a [corrupt value](super::stall).
 
 use bytes::Bytes;
 use raft::eraftpb::{Entry, EntryType};
 
 use crate::{
-    engine::{Miss, Patience},
+    engine::{BlockingMode, CacheMiss},
     probe::probe,
     types::Shard,
 };
 
 /// The number of cache misses after which an entry blocks on the disk, because the caches may be too small for all its
 /// rows.
-const MISSES_MAX: u8 = 3;
+const CACHE_MISSES_MAX: u8 = 3;
 /// The maximum number of entries whose rows are prefetched together.
-const WINDOW_MAX: usize = 1024;
+const PREFETCH_WINDOW_MAX: usize = 1024;
 
 pub(super) struct ApplyQueue {
     /// The entries to apply: those deferred by the last turn, followed by those committed since.
@@ -27,33 +27,33 @@ pub(super) struct ApplyQueue {
     /// The shard whose key range the next entry claims, while the claim is not granted.
     claim: Option<Box<Shard>>,
     /// Whether the next entry's claim is granted for the next turn.
-    is_granted: bool,
+    is_claim_granted: bool,
     stall: Option<Box<Stall>>,
     /// Whether entries that need uncached rows are deferred while the store prefetches them. Otherwise applying blocks
     /// on the disk.
-    puts_off_cold: bool,
-    cold: Cold,
+    defers_cold_entries: bool,
+    row_prefetch: RowPrefetch,
     /// The number of cache misses that the next entry has had.
     misses: u8,
     /// The number of entries whose rows the next prefetch reads.
-    window: usize,
+    prefetch_window: usize,
 }
 
 /// The outcome of prefetching the rows that an entry needs.
 #[derive(Clone, Copy)]
-pub(crate) enum Prefetch {
+pub(crate) enum PrefetchOutcome {
     Done,
     /// The prefetch is taking too long, so the next attempt blocks on the disk.
-    Hangs,
+    TimedOut,
     /// The store postponed the prefetch, so the cache miss does not count.
-    NotBegun,
+    NotStarted,
 }
 
 /// The state of the prefetch of uncached rows for the next entry.
-enum Cold {
-    No,
+enum RowPrefetch {
+    Idle,
     /// The entry had this cache miss, which the store has not taken yet.
-    Missed(Box<Miss>),
+    Missed(Box<CacheMiss>),
     Reading,
 }
 
@@ -86,12 +86,12 @@ impl ApplyQueue {
             row_bytes_left: u64::MAX,
             has_backlog: false,
             claim: None,
-            is_granted: false,
+            is_claim_granted: false,
             stall: None,
-            puts_off_cold: false,
-            cold: Cold::No,
+            defers_cold_entries: false,
+            row_prefetch: RowPrefetch::Idle,
             misses: 0,
-            window: WINDOW_MAX,
+            prefetch_window: PREFETCH_WINDOW_MAX,
         }
     }
 
@@ -125,7 +125,7 @@ impl ApplyQueue {
 
     /// Returns whether the entry that was just attempted remains unapplied.
     #[inline]
-    pub fn has_refused_entry(&self) -> bool {
+    pub fn has_deferred_entry(&self) -> bool {
         self.claim.is_some() || self.is_cold() || self.stall.is_some()
     }
 
@@ -138,16 +138,16 @@ impl ApplyQueue {
     #[inline]
     pub fn begin_turn(&mut self) -> bool {
         self.has_backlog = false;
-        std::mem::take(&mut self.is_granted)
+        std::mem::take(&mut self.is_claim_granted)
     }
 
     /// Defers `entries` to the next turn. They count as a backlog if they exceed `backlog_bytes`.
     #[cold]
-    pub fn put_off(&mut self, entries: Vec<Entry>, backlog_bytes: u64) {
+    pub fn defer(&mut self, entries: Vec<Entry>, backlog_bytes: u64) {
         assert!(self.entries.is_empty(), "entries are applied in order");
         probe!(
             Raft,
-            !entries.is_empty() && !self.has_refused_entry(),
+            !entries.is_empty() && !self.has_deferred_entry(),
             "a turn has read its share of rows, and leaves committed entries to the next one"
         );
         let bytes: usize = entries.iter().map(|entry| size_of::<Entry>() + entry.data.len()).sum();
@@ -158,13 +158,13 @@ impl ApplyQueue {
     /// Drops the first `covered` entries, which a snapshot has replaced, and clears whatever they were waiting for.
     pub fn skip(&mut self, covered: usize) {
         self.entries.drain(..covered);
-        (self.claim, self.stall, self.cold) = (None, None, Cold::No);
+        (self.claim, self.stall, self.row_prefetch) = (None, None, RowPrefetch::Idle);
     }
 
     /// Returns whether a follower must drop incoming entries, which would otherwise pile up in memory. The leader
     /// resends them later.
     #[inline]
-    pub fn is_closed(&self) -> bool {
+    pub fn drops_new_entries(&self) -> bool {
         match &self.stall {
             Some(stall) => stall.needs_snapshot || self.has_backlog && !stall.awaits_deletion,
             None => self.has_backlog,
@@ -190,62 +190,72 @@ impl ApplyQueue {
 /// Prefetching of uncached rows.
 impl ApplyQueue {
     #[inline]
-    pub fn put_off_cold_entries(&mut self) {
-        self.puts_off_cold = true;
+    pub fn enable_cold_deferral(&mut self) {
+        self.defers_cold_entries = true;
     }
 
-    pub fn puts_off_cold(&self) -> bool {
-        self.puts_off_cold
+    pub fn defers_cold_entries(&self) -> bool {
+        self.defers_cold_entries
     }
 
     #[inline]
     fn is_cold(&self) -> bool {
-        !matches!(self.cold, Cold::No)
+        !matches!(self.row_prefetch, RowPrefetch::Idle)
     }
 
     /// Returns the entries whose rows the next prefetch should read.
-    pub fn ahead(&self) -> impl Iterator<Item = &Entry> {
-        self.entries.iter().filter(|entry| entry.get_entry_type() == EntryType::EntryNormal).take(self.window)
+    pub fn entries_to_prefetch(&self) -> impl Iterator<Item = &Entry> {
+        self.entries.iter().filter(|entry| entry.get_entry_type() == EntryType::EntryNormal).take(self.prefetch_window)
     }
 
     /// Returns the blocking mode for the reads that the next entry makes.
     #[inline]
-    pub fn patience(&self) -> Patience {
-        if self.puts_off_cold && self.misses < MISSES_MAX { Patience::Fails } else { Patience::Waits }
+    pub fn blocking_mode(&self) -> BlockingMode {
+        if self.defers_cold_entries && self.misses < CACHE_MISSES_MAX {
+            BlockingMode::NonBlocking
+        } else {
+            BlockingMode::Blocking
+        }
     }
 
     #[inline]
-    pub fn note_applied(&mut self) {
+    pub fn record_applied(&mut self) {
         self.misses = 0;
     }
 
     /// Defers the current entry after a cache miss, and adapts the size of the prefetch window.
     #[cold]
-    pub fn wait_for_row(&mut self, miss: Box<Miss>) {
+    pub fn wait_for_row(&mut self, miss: Box<CacheMiss>) {
         probe!(Raft, "an entry is put off until its cold rows are read");
-        self.cold = Cold::Missed(miss);
+        self.row_prefetch = RowPrefetch::Missed(miss);
         // Shrink the window on repeated misses. A prefetch larger than the caches evicts its own first rows, and every
         // entry of a backlog would repeat it.
-        self.window = if self.misses == 0 { WINDOW_MAX.min(2 * self.window) } else { self.window.div_ceil(4) };
+        self.prefetch_window = if self.misses == 0 {
+            PREFETCH_WINDOW_MAX.min(2 * self.prefetch_window)
+        } else {
+            self.prefetch_window.div_ceil(4)
+        };
         self.misses += 1;
     }
 
     #[inline]
-    pub fn take_miss(&mut self) -> Option<Box<Miss>> {
-        let Cold::Missed(_) = self.cold else { return None };
-        let Cold::Missed(miss) = std::mem::replace(&mut self.cold, Cold::Reading) else { return None };
+    pub fn take_cache_miss(&mut self) -> Option<Box<CacheMiss>> {
+        let RowPrefetch::Missed(_) = self.row_prefetch else { return None };
+        let RowPrefetch::Missed(miss) = std::mem::replace(&mut self.row_prefetch, RowPrefetch::Reading) else {
+            return None;
+        };
         Some(miss)
     }
 
-    pub fn retry_cold(&mut self, after: Prefetch) {
+    pub fn retry_after_prefetch(&mut self, after: PrefetchOutcome) {
         if self.is_cold() {
             self.misses = match after {
-                Prefetch::Done => self.misses,
-                Prefetch::Hangs => MISSES_MAX,
-                Prefetch::NotBegun => self.misses.saturating_sub(1),
+                PrefetchOutcome::Done => self.misses,
+                PrefetchOutcome::TimedOut => CACHE_MISSES_MAX,
+                PrefetchOutcome::NotStarted => self.misses.saturating_sub(1),
             };
         }
-        self.cold = Cold::No;
+        self.row_prefetch = RowPrefetch::Idle;
     }
 }
 
@@ -256,12 +266,12 @@ impl ApplyQueue {
         self.claim.as_deref()
     }
 
-    pub fn wait_for(&mut self, claim: Shard) {
+    pub fn wait_for_claim(&mut self, claim: Shard) {
         self.claim = Some(Box::new(claim));
     }
 
     pub fn grant_claim(&mut self) {
-        self.is_granted = self.claim.take().is_some();
+        self.is_claim_granted = self.claim.take().is_some();
     }
 }
 
@@ -271,7 +281,7 @@ impl ApplyQueue {
     /// this attempt was a retry.
     #[cold]
     pub fn stall_at(&mut self, key: Bytes, earlier: Option<Box<Stall>>) {
-        probe!(Damage, "a replica stalls at an entry that needs a damaged value");
+        probe!(Corruption, "a replica stalls at an entry that needs a damaged value");
         let needs_snapshot = earlier.is_some_and(|earlier| earlier.key == key && earlier.needs_snapshot);
         let stall = Stall { key, may_retry: false, needs_snapshot, awaits_deletion: false, must_discard: false };
         self.stall = Some(Box::new(stall));
@@ -284,7 +294,7 @@ impl ApplyQueue {
     }
 
     #[inline]
-    pub fn stalled_at(&self) -> Option<&Bytes> {
+    pub fn stalled_key(&self) -> Option<&Bytes> {
         self.stall.as_ref().map(|stall| &stall.key)
     }
 
@@ -324,21 +334,22 @@ mod tests {
     use crate::engine::Table;
 
     #[test]
-    fn prefetches_shrink_while_they_do_not_help_and_grow_again() {
-        let mut queue = ApplyQueue { entries: vec![Entry::default(); 2 * WINDOW_MAX], ..ApplyQueue::new() };
+    fn prefetch_window_shrinks_on_repeated_misses_and_recovers() {
+        let mut queue = ApplyQueue { entries: vec![Entry::default(); 2 * PREFETCH_WINDOW_MAX], ..ApplyQueue::new() };
         let mut window_after = |entries: usize, misses: u8| {
             for _ in 0..entries {
                 for _ in 0..misses {
-                    let miss = Miss { table: Table::Data, key: Vec::new(), is_value: false, scan_end: None };
+                    let miss =
+                        CacheMiss { table: Table::Data, key: Vec::new(), is_in_value_log: false, scan_end: None };
                     queue.wait_for_row(Box::new(miss));
-                    queue.retry_cold(Prefetch::Done);
+                    queue.retry_after_prefetch(PrefetchOutcome::Done);
                 }
-                queue.note_applied();
+                queue.record_applied();
             }
-            queue.ahead().count()
+            queue.entries_to_prefetch().count()
         };
-        assert_eq!(window_after(4, 1), WINDOW_MAX);
-        assert_eq!(window_after(4, MISSES_MAX), 1);
-        assert_eq!(window_after(10, 1), WINDOW_MAX);
+        assert_eq!(window_after(4, 1), PREFETCH_WINDOW_MAX);
+        assert_eq!(window_after(4, CACHE_MISSES_MAX), 1);
+        assert_eq!(window_after(10, 1), PREFETCH_WINDOW_MAX);
     }
 }

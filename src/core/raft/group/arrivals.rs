@@ -6,7 +6,7 @@ use super::*;
 
 /// The arrival of an append. It proves that the leader of `term` had its entries up to `index` by the time `at`.
 #[derive(Clone, Copy, Default)]
-pub(super) struct Arrival {
+pub(super) struct AppendArrival {
     term: u64,
     index: u64,
     at: Instant,
@@ -15,17 +15,17 @@ pub(super) struct Arrival {
 impl<M: Machine> Group<M> {
     /// Records that `message` arrived at `now`, if it is an append with entries. The last two appends are kept, because
     /// each append reports the commit of the previous one.
-    pub fn note_arrival(&mut self, message: &Message, now: Instant) {
+    pub fn record_arrival(&mut self, message: &Message, now: Instant) {
         if let Some(last) = message.entries.last().filter(|_| message.get_msg_type() == MessageType::MsgAppend) {
-            self.arrivals = [self.arrivals[1], Arrival { term: message.term, index: last.index, at: now }];
-            self.first_arrived = self.first_arrived.min(message.entries[0].index);
+            self.arrivals = [self.arrivals[1], AppendArrival { term: message.term, index: last.index, at: now }];
+            self.first_received_index = self.first_received_index.min(message.entries[0].index);
         }
     }
 
     /// Returns the earliest time known to be after the proposal of the given entry. Returns `None` if there is no such
     /// record, for example if the replica had the entry before it was opened.
-    pub fn arrival_of(&self, index: u64, term: u64) -> Option<Instant> {
-        if index < self.first_arrived {
+    pub fn arrival_time(&self, index: u64, term: u64) -> Option<Instant> {
+        if index < self.first_received_index {
             return None;
         }
         self.arrivals.iter().find(|arrival| arrival.term == term && arrival.index >= index).map(|arrival| arrival.at)

@@ -6,72 +6,72 @@ use super::*;
 use crate::probe::probe;
 
 /// The approximate maximum bytes of entries whose rows are prefetched together. The first entry is always included.
-const ENTRY_BYTES_MAX: usize = 256 << 10;
+const PREFETCH_ENTRY_BYTES_MAX: usize = 256 << 10;
 
 /// The state of the prefetch of uncached log entries for a lagging follower.
-pub(super) enum ColdLog {
-    No,
+pub(super) enum LogPrefetch {
+    Idle,
     /// A prefetch is pending for this request. The cache miss is held here until the store takes it.
-    Reading(Box<Wanted>, Option<Box<Miss>>),
+    Reading(Box<FetchRequest>, Option<Box<CacheMiss>>),
     /// The prefetch has finished. The next read of old entries blocks on the disk if they are still not cached.
-    Read,
+    Done,
 }
 
 impl<M: Machine> Group<M> {
-    /// Enables deferral of entries that need an uncached row. Such an entry then waits for [`Self::retry_cold`] instead
+    /// Enables deferral of entries that need an uncached row. Such an entry then waits for [`Self::retry_after_prefetch`] instead
     /// of blocking on the disk.
     #[inline]
-    pub(crate) fn put_off_cold_entries(&mut self) {
-        self.unapplied.put_off_cold_entries();
+    pub(crate) fn enable_cold_deferral(&mut self) {
+        self.unapplied.enable_cold_deferral();
     }
 
     /// Takes the cache miss that deferred the next entry in this turn. Also returns the payloads of the upcoming
     /// entries, so that their rows can be prefetched too.
     #[inline]
-    pub(crate) fn take_miss(&mut self) -> Option<(Box<Miss>, Vec<Bytes>)> {
-        let miss = self.unapplied.take_miss()?;
+    pub(crate) fn take_cache_miss(&mut self) -> Option<(Box<CacheMiss>, Vec<Bytes>)> {
+        let miss = self.unapplied.take_cache_miss()?;
         let mut bytes = 0;
         let fits = |entry: &&Entry| {
-            let fits = bytes < ENTRY_BYTES_MAX;
+            let fits = bytes < PREFETCH_ENTRY_BYTES_MAX;
             bytes += entry.data.len();
             fits
         };
-        Some((miss, self.unapplied.ahead().take_while(fits).map(|entry| entry.data.clone()).collect()))
+        Some((miss, self.unapplied.entries_to_prefetch().take_while(fits).map(|entry| entry.data.clone()).collect()))
     }
 
-    /// Makes the next turn retry the entry that [`Self::take_miss`] reported.
-    pub(crate) fn retry_cold(&mut self, after: Prefetch) {
-        self.unapplied.retry_cold(after);
+    /// Makes the next turn retry the entry that [`Self::take_cache_miss`] reported.
+    pub(crate) fn retry_after_prefetch(&mut self, after: PrefetchOutcome) {
+        self.unapplied.retry_after_prefetch(after);
     }
 
     /// Returns the blocking mode for the next read of old log entries. The first read after a prefetch always blocks.
-    pub(super) fn take_log_patience(&mut self) -> Patience {
-        if matches!(self.cold_log, ColdLog::Read) {
-            self.cold_log = ColdLog::No;
-            return Patience::Waits;
+    pub(super) fn take_log_blocking_mode(&mut self) -> BlockingMode {
+        if matches!(self.log_prefetch, LogPrefetch::Done) {
+            self.log_prefetch = LogPrefetch::Idle;
+            return BlockingMode::Blocking;
         }
-        if self.unapplied.puts_off_cold() { Patience::Fails } else { Patience::Waits }
+        if self.unapplied.defers_cold_entries() { BlockingMode::NonBlocking } else { BlockingMode::Blocking }
     }
 
     /// Defers a read of old log entries until they are prefetched. Only one prefetch runs at a time, and the next
     /// heartbeat repeats the request of any other follower.
-    pub(super) fn wait_for_log(&mut self, wanted: Wanted, miss: Box<Miss>) {
+    pub(super) fn wait_for_log_prefetch(&mut self, wanted: FetchRequest, miss: Box<CacheMiss>) {
         probe!(Raft, "a follower waits until the old entries of its leader are read");
-        if matches!(self.cold_log, ColdLog::No) {
-            self.cold_log = ColdLog::Reading(Box::new(wanted), Some(miss));
+        if matches!(self.log_prefetch, LogPrefetch::Idle) {
+            self.log_prefetch = LogPrefetch::Reading(Box::new(wanted), Some(miss));
         }
     }
 
     /// Takes the cache miss of this turn's read of old log entries, if there was one.
     #[inline]
-    pub(crate) fn take_log_miss(&mut self) -> Option<Box<Miss>> {
-        if let ColdLog::Reading(_, miss) = &mut self.cold_log { miss.take() } else { None }
+    pub(crate) fn take_log_miss(&mut self) -> Option<Box<CacheMiss>> {
+        if let LogPrefetch::Reading(_, miss) = &mut self.log_prefetch { miss.take() } else { None }
     }
 
     /// Retries the read of old log entries after the prefetch for [`Self::take_log_miss`] has finished.
-    pub(crate) fn retry_log(&mut self) {
-        if let ColdLog::Reading(wanted, _) = std::mem::replace(&mut self.cold_log, ColdLog::Read) {
-            self.raft.mut_store().want_again(*wanted);
+    pub(crate) fn retry_log_read(&mut self) {
+        if let LogPrefetch::Reading(wanted, _) = std::mem::replace(&mut self.log_prefetch, LogPrefetch::Done) {
+            self.raft.mut_store().requeue_fetch(*wanted);
         }
     }
 
@@ -90,7 +90,7 @@ impl<M: Machine> Group<M> {
     /// Makes a later turn return a parked read again. Its read index is already applied, so reading from any later view
     /// is still linearizable.
     pub(crate) fn resume_read(&mut self, token: Token) {
-        let index = self.row.applied;
+        let index = self.apply_state.applied;
         let now = self.now();
         self.reads.resume(token, index, now);
     }

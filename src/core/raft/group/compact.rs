@@ -3,9 +3,9 @@
 use super::*;
 
 /// A leader retains up to this multiple of the usual number of entries for lagging followers.
-const WINDOWS: u64 = 4;
+const LEADER_RETENTION_FACTOR: u64 = 4;
 /// The minimum number of applied entries to retain when the log is over its byte limit.
-const ENTRIES_MIN: u64 = 4;
+const RETAINED_ENTRIES_MIN: u64 = 4;
 /// The number of election timeouts that a follower has after a snapshot to fetch the entries written in the meantime.
 const CATCH_UP_TIMEOUTS: u64 = 10;
 
@@ -14,38 +14,42 @@ impl<M: Machine> Group<M> {
     /// a limit. Returns whether the apply state changed and must be written.
     pub(super) fn compact(&mut self, applied_in_view: u64, batch: &mut Batch) -> bool {
         let budget = std::mem::replace(&mut self.log_bytes_max, u64::MAX);
-        let held = self.held_for_snapshots();
+        let held = self.snapshot_retention_index();
         let log = self.raft.store();
-        if !self.row.is_initialised() || held.is_some_and(|held| held <= log.truncated()) {
+        if !self.apply_state.is_initialised() || held.is_some_and(|held| held <= log.truncated()) {
             return false;
         }
-        let applied = applied_in_view.min(self.row.applied);
-        let mut to = self.kept_behind(applied, 1);
-        if self.leads() {
+        let applied = applied_in_view.min(self.apply_state.applied);
+        let mut to = self.compaction_limit(applied, 1);
+        if self.is_leader() {
             // A follower that lags beyond this window gets a snapshot, unless it is catching up. A follower whose match
             // index is below the log may in fact need only retained entries, so assume that it does.
-            let window = self.kept_behind(applied, WINDOWS);
+            let window = self.compaction_limit(applied, LEADER_RETENTION_FACTOR);
             let is_waited_for = |(id, progress): &(&u64, &raft::Progress)| {
-                progress.matched.max(log.truncated()) >= window || self.is_gaining(**id, progress)
+                progress.matched.max(log.truncated()) >= window || self.is_catching_up(**id, progress)
             };
             let waited_for = self.raft.prs().iter().filter(is_waited_for).map(|(_, progress)| progress.matched);
             to = waited_for.chain(held).fold(to, u64::min);
         }
         if log.bytes() > budget {
             // The store's budget takes precedence: a follower that needs these entries gets a snapshot instead.
-            to = to.max(log.beyond(budget).min(applied).min(held.unwrap_or(u64::MAX)));
+            to = to.max(log.truncation_index_for(budget).min(applied).min(held.unwrap_or(u64::MAX)));
         }
         let keep = self.config.compact_threshold.max(1);
         let is_long = log.bytes() > self.config.compact_bytes.min(budget);
         let is_due = to >= log.truncated() + if is_long { 1 } else { keep };
         // A turn that applies entries writes the apply state anyway, so it is cheap to remove even a single entry that
         // no replica needs.
-        let needless = self.replicated().min(applied).min(self.row.applied.saturating_sub(self.config.keep_replicated));
-        let is_free = self.row.applied > applied_in_view && needless > log.truncated();
+        let needless = self
+            .fully_replicated_index()
+            .min(applied)
+            .min(self.apply_state.applied.saturating_sub(self.config.keep_replicated));
+        let is_free = self.apply_state.applied > applied_in_view && needless > log.truncated();
         let Some(to) = is_due.then_some(to).max(is_free.then_some(needless)) else { return false };
         self.raft.mut_store().truncate(to, batch);
-        self.row.truncated = to;
-        self.row.truncated_term = raft::Storage::term(self.raft.store(), to).expect("the truncation point has a term");
+        self.apply_state.truncated = to;
+        self.apply_state.truncated_term =
+            raft::Storage::term(self.raft.store(), to).expect("the truncation point has a term");
         true
     }
 
@@ -55,36 +59,39 @@ impl<M: Machine> Group<M> {
     }
 
     /// Makes the next turn remove applied entries until the log is at most `bytes` long.
-    pub(crate) fn cut_log_to(&mut self, bytes: u64) {
+    pub(crate) fn compact_log_to(&mut self, bytes: u64) {
         self.log_bytes_max = bytes;
     }
 
-    pub(super) fn must_cut_log(&self) -> bool {
+    pub(super) fn is_compaction_requested(&self) -> bool {
         self.log_bytes_max != u64::MAX
     }
 
     /// Returns the highest index that every replica has persisted. A follower learns it from the leader's last append.
-    pub(super) fn replicated(&self) -> u64 {
-        if !self.leads() {
-            return self.heard_replicated;
+    pub(super) fn fully_replicated_index(&self) -> u64 {
+        if !self.is_leader() {
+            return self.replicated_index_hint;
         }
         self.raft.prs().iter().map(|(_, progress)| progress.matched).min().unwrap_or(0)
     }
 
     /// Returns the highest index that may be compacted while retaining `windows` times the usual number of entries
     /// before `applied`.
-    pub(super) fn kept_behind(&self, applied: u64, windows: u64) -> u64 {
+    pub(super) fn compaction_limit(&self, applied: u64, windows: u64) -> u64 {
         let GroupConfig { compact_threshold, compact_bytes, .. } = self.config;
-        let by_bytes =
-            self.raft.store().beyond(windows * compact_bytes).min(applied.saturating_sub(windows * ENTRIES_MIN));
+        let by_bytes = self
+            .raft
+            .store()
+            .truncation_index_for(windows * compact_bytes)
+            .min(applied.saturating_sub(windows * RETAINED_ENTRIES_MIN));
         applied.saturating_sub(windows * compact_threshold).max(by_bytes)
     }
 
     /// On a leader: returns the index beyond which the log must not be compacted, because a follower is receiving a
     /// snapshot or catching up after one. Compacting further would force that follower to take another snapshot.
-    fn held_for_snapshots(&mut self) -> Option<u64> {
-        if !self.leads() {
-            self.peers.forget_recoveries();
+    fn snapshot_retention_index(&mut self) -> Option<u64> {
+        if !self.is_leader() {
+            self.peers.clear_log_retention();
             return None;
         }
         let until = self.ticks + CATCH_UP_TIMEOUTS * self.config.election_ticks as u64;
@@ -93,10 +100,10 @@ impl<M: Machine> Group<M> {
         let mut held = None;
         for (id, progress) in self.raft.prs().iter() {
             let from = if progress.state == raft::ProgressState::Snapshot {
-                self.peers.recover_until(*id, until);
+                self.peers.retain_log_until(*id, until);
                 Some(progress.pending_snapshot)
             } else {
-                let is_recovering = self.peers.is_recovering(*id, self.ticks);
+                let is_recovering = self.peers.is_log_retained(*id, self.ticks);
                 let is_there = progress.matched >= truncated && !self.is_silent(*id);
                 (is_recovering && is_there).then_some(progress.matched)
             };

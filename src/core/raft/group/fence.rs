@@ -8,53 +8,53 @@ use crate::probe::probe;
 
 /// A leader's lower bound on read indexes, which makes reads wait for pending entries.
 #[derive(Default)]
-pub(super) struct Fence {
+pub(super) struct ReadFence {
     /// The minimum read index in this term.
     pub index: u64,
     /// Whether the next turn must advance `index` to the end of the log.
-    pub is_due: bool,
+    pub needs_advance: bool,
     /// ReadIndex responses to followers, each held until its index is committed. raft-rs treats a read index as a
     /// commit index, so sending one earlier would be unsafe.
-    held: Vec<Message>,
+    held_responses: Vec<Message>,
 }
 
 impl<M: Machine> Group<M> {
     /// Makes all unconfirmed reads wait for the proposals made so far. A leader that is transferring leadership accepts
     /// no proposals, so it rejects those reads instead, and they are retried on its successor.
     pub fn fence_reads(&mut self) {
-        self.fence.is_due = true;
-        if self.has_successor() {
-            self.next_ready.refused_reads.extend(self.reads.give_up());
+        self.fence.needs_advance = true;
+        if self.is_transferring() {
+            self.next_ready.refused_reads.extend(self.reads.abort_all());
             self.raft.drop_messages(MessageType::MsgReadIndexResp);
         }
     }
 
     /// Advances the fence to the end of the log, if that was requested. Call this after all queued proposals have been
     /// appended.
-    pub(super) fn move_fence(&mut self) {
-        if std::mem::take(&mut self.fence.is_due) {
+    pub(super) fn advance_fence(&mut self) {
+        if std::mem::take(&mut self.fence.needs_advance) {
             self.fence.index = self.raft.raft_log.last_index();
         }
     }
 
     /// Raises the index in a ReadIndex response to the fence. Returns the response if that index is committed, and
     /// holds it back otherwise.
-    pub(super) fn pass_fence(&mut self, mut answer: Message) -> Option<Message> {
-        answer.index = answer.index.max(self.fence.index);
-        if answer.index <= self.raft.raft_log.committed {
-            return Some(answer);
+    pub(super) fn apply_fence(&mut self, mut response: Message) -> Option<Message> {
+        response.index = response.index.max(self.fence.index);
+        if response.index <= self.raft.raft_log.committed {
+            return Some(response);
         }
         probe!(Raft, "a follower's read waits for the removal of expired keys");
-        self.fence.held.push(answer);
+        self.fence.held_responses.push(response);
         None
     }
 
     /// Sends the held ReadIndex responses whose index is now committed.
     pub(super) fn release_read_indexes(&mut self, to: &mut Vec<Outgoing>) {
         let committed = self.raft.raft_log.committed;
-        while self.fence.held.first().is_some_and(|answer| answer.index <= committed) {
-            let answer = self.fence.held.remove(0);
-            to.extend(self.to_outgoing(&answer));
+        while self.fence.held_responses.first().is_some_and(|response| response.index <= committed) {
+            let response = self.fence.held_responses.remove(0);
+            to.extend(self.to_outgoing(&response));
         }
     }
 }

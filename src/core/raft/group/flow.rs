@@ -1,5 +1,5 @@
 //! Byte-based flow control for appends. raft-rs counts messages regardless of their size, and sends a full message with
-//! each probe. Here each follower instead gets a share of its store's [send window](Windows), in bytes.
+//! each probe. Here each follower instead gets a share of its store's [send window](SendWindows), in bytes.
 //!
 //! Invariants:
 //! - an append with entries is sent only while less than the follower's share is in flight, so an append of any size
@@ -13,27 +13,27 @@ use raft::{Progress, ProgressState};
 use super::*;
 use crate::{
     probe::probe,
-    raft::{WINDOW_MIN, Windows, log::entry_bytes},
+    raft::{SEND_WINDOW_MIN, SendWindows, log::entry_bytes},
 };
 
 /// The maximum bytes of entries in an append to a follower in the probe state.
 const PROBE_BYTES_MAX: Threshold<u64> = threshold!("probe-bytes", 16 << 10);
 /// A follower counts as catching up for this many election timeouts after it last acknowledged a new entry.
-const GAINING_TIMEOUTS: u64 = 3;
+const CATCHING_UP_TIMEOUTS: u64 = 3;
 /// The log is retained for a follower that is catching up, to at most this multiple of `compact_bytes`.
-const GAINING_WINDOWS: u64 = 16;
+const CATCHING_UP_LOG_FACTOR: u64 = 16;
 
 /// The leader's flow control state for one follower.
 #[derive(Clone, Copy, Default, PartialEq)]
-pub(super) struct Flow {
+pub(super) struct FollowerFlow {
     /// The follower's share of its store's send window, in bytes. Zero until a share has been assigned.
-    share: u64,
+    window_share: u64,
     /// The follower's match index at the last tick, and the log's byte offset at that index.
     matched: (u64, u64),
     /// The last tick at which the follower's match index had advanced.
-    gained_at: Option<u64>,
+    last_progress_tick: Option<u64>,
     /// The index of the last entry that was sent over the bulk channel.
-    bulk_until: u64,
+    last_bulk_index: u64,
     /// The last tick at which replication was resumed after the follower accepted an empty probe.
     resumed_at: Option<u64>,
 }
@@ -41,9 +41,9 @@ pub(super) struct Flow {
 impl<M: Machine> Group<M> {
     /// Returns how many bytes may be sent after entry `sent` to a follower in the replicate state, or `None` if its
     /// share of the window is full.
-    fn credit(&self, id: u64, progress: &Progress, sent: u64) -> Option<u64> {
-        let share = self.peers.flow(id).map(|flow| flow.share).filter(|share| *share > 0);
-        let (log, share) = (self.raft.store(), share.unwrap_or(WINDOW_MIN.get()));
+    fn send_credit(&self, id: u64, progress: &Progress, sent: u64) -> Option<u64> {
+        let share = self.peers.flow(id).map(|flow| flow.window_share).filter(|share| *share > 0);
+        let (log, share) = (self.raft.store(), share.unwrap_or(SEND_WINDOW_MIN.get()));
         let under_way = log.offset(sent).saturating_sub(log.offset(progress.matched));
         // Limit each message to half the share, so that one is in transit while the other is being acknowledged.
         (under_way == 0 || under_way < share).then(|| (share - under_way).min(share / 2))
@@ -51,10 +51,10 @@ impl<M: Machine> Group<M> {
 
     /// Returns how many bytes to read from disk for the followers whose next entry is `from`, or `None` if their
     /// windows are full.
-    pub(super) fn credit_from(&self, from: u64) -> Option<u64> {
+    pub(super) fn fetch_credit(&self, from: u64) -> Option<u64> {
         planted!(SendAllAppends, return Some(u64::MAX));
         let credit = |(id, progress): (&u64, &Progress)| match progress.state {
-            ProgressState::Replicate => self.credit(*id, progress, from - 1),
+            ProgressState::Replicate => self.send_credit(*id, progress, from - 1),
             _ => Some(0),
         };
         let asking = self.raft.prs().iter().filter(|(_, progress)| progress.next_idx == from);
@@ -64,9 +64,9 @@ impl<M: Machine> Group<M> {
 
     /// Applies flow control to an outgoing append, and may strip its entries. Returns `None` if the append must be
     /// withheld, and otherwise whether it uses the bulk channel.
-    pub(super) fn pass_append(&mut self, append: &mut Message) -> Option<bool> {
+    pub(super) fn throttle_append(&mut self, append: &mut Message) -> Option<bool> {
         planted!(SendAllAppends, return Some(append.compute_size() as usize > BULK_BYTES.get()));
-        let is_current = self.leads() && append.term == self.raft.term;
+        let is_current = self.is_leader() && append.term == self.raft.term;
         let Some(progress) = self.raft.prs().get(append.to).filter(|_| is_current) else { return Some(false) };
         let (bytes, matched) = (append.entries.iter().map(entry_bytes).sum::<u64>(), progress.matched);
         if progress.state != ProgressState::Replicate {
@@ -74,25 +74,26 @@ impl<M: Machine> Group<M> {
                 probe!(Raft, "a probe leaves without its long entries");
                 append.entries.clear();
             }
-            self.peers.flow_mut(append.to).bulk_until = 0;
+            self.peers.flow_mut(append.to).last_bulk_index = 0;
             return Some(false);
         }
         if append.index >= progress.next_idx {
             // An earlier append was withheld, so the follower would reject this one.
             return None;
         }
-        if bytes > 0 && append.index > matched && self.credit(append.to, progress, append.index).is_none() {
+        if bytes > 0 && append.index > matched && self.send_credit(append.to, progress, append.index).is_none() {
             probe!(Raft, "an append waits for the window of its follower");
-            self.raft.take_back_append(append.to, append.index);
+            self.raft.rewind_append(append.to, append.index);
             return None;
         }
         let last = append.index + append.entries.len() as u64;
         // Catch-up traffic uses the bulk channel, so that it does not delay the heartbeats of other shards.
-        let is_long = bytes > BULK_BYTES.get() as u64 || bytes > PROBE_BYTES_MAX.get() && last <= self.row.applied;
-        let is_bulk = is_long || self.peers.flow(append.to).is_some_and(|flow| flow.bulk_until > matched);
+        let is_long =
+            bytes > BULK_BYTES.get() as u64 || bytes > PROBE_BYTES_MAX.get() && last <= self.apply_state.applied;
+        let is_bulk = is_long || self.peers.flow(append.to).is_some_and(|flow| flow.last_bulk_index > matched);
         if is_bulk {
             let flow = self.peers.flow_mut(append.to);
-            flow.bulk_until = flow.bulk_until.max(last);
+            flow.last_bulk_index = flow.last_bulk_index.max(last);
         }
         Some(is_bulk)
     }
@@ -111,39 +112,39 @@ impl<M: Machine> Group<M> {
 
     /// Reports each follower's progress to `windows`, and updates its share of the send window. Call this after each
     /// tick.
-    pub(crate) fn share_windows(&mut self, windows: &mut Windows) {
-        let Some(machine) = self.machine.as_ref().filter(|_| self.leads() && !self.is_quiet()) else { return };
+    pub(crate) fn share_windows(&mut self, windows: &mut SendWindows) {
+        let Some(machine) = self.machine.as_ref().filter(|_| self.is_leader() && !self.is_quiesced()) else { return };
         let (raft, log) = (&self.raft, self.raft.store());
         for (id, progress) in raft.prs().iter().filter(|(id, _)| **id != raft.id) {
             let Some(peer) = machine.peer(ReplicaId(*id)) else { continue };
             let (flow, offset) = (self.peers.flow_mut(*id), log.offset(progress.matched));
             let has_gained = flow.matched.0 > 0 && progress.matched > flow.matched.0;
             let acknowledged = if has_gained { offset.saturating_sub(flow.matched.1) } else { 0 };
-            flow.gained_at = has_gained.then_some(self.ticks).or(flow.gained_at);
+            flow.last_progress_tick = has_gained.then_some(self.ticks).or(flow.last_progress_tick);
             flow.matched = (progress.matched, offset);
-            flow.share = windows.share(peer.store, acknowledged, progress.matched < log.last());
+            flow.window_share = windows.share(peer.store, acknowledged, progress.matched < log.last());
         }
     }
 
     /// Returns whether a follower is catching up fast enough that the log should be retained for it.
-    pub(super) fn is_gaining(&self, id: u64, progress: &Progress) -> bool {
-        let (log, patience) = (self.raft.store(), GAINING_TIMEOUTS * self.config.election_ticks as u64);
-        let gained_at = self.peers.flow(id).and_then(|flow| flow.gained_at);
+    pub(super) fn is_catching_up(&self, id: u64, progress: &Progress) -> bool {
+        let (log, patience) = (self.raft.store(), CATCHING_UP_TIMEOUTS * self.config.election_ticks as u64);
+        let gained_at = self.peers.flow(id).and_then(|flow| flow.last_progress_tick);
         gained_at.is_some_and(|tick| self.ticks < tick + patience)
             && progress.matched >= log.truncated()
-            && log.bytes() <= GAINING_WINDOWS * self.config.compact_bytes
+            && log.bytes() <= CATCHING_UP_LOG_FACTOR * self.config.compact_bytes
     }
 
     /// Sends an empty append to each follower whose share of the window is full. The follower rejects it if an earlier
     /// append was lost, which triggers a resend.
-    pub(super) fn look_for_lost_appends(&mut self) {
-        if !self.leads() || !self.ticks.is_multiple_of(self.config.heartbeat_ticks as u64) {
+    pub(super) fn probe_for_lost_appends(&mut self) {
+        if !self.is_leader() || !self.ticks.is_multiple_of(self.config.heartbeat_ticks as u64) {
             return;
         }
         let is_full = |(id, progress): &(&u64, &Progress)| {
             let sent = progress.next_idx - 1;
             let waits = **id != self.raft.id && progress.state == ProgressState::Replicate && sent > progress.matched;
-            waits && sent < self.raft.raft_log.last_index() && self.credit(**id, progress, sent).is_none()
+            waits && sent < self.raft.raft_log.last_index() && self.send_credit(**id, progress, sent).is_none()
         };
         let mut full: Vec<u64> = self.raft.prs().iter().filter(is_full).map(|(id, _)| *id).collect();
         // Sort for determinism, because raft-rs keeps its followers in a hash map.

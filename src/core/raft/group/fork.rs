@@ -28,7 +28,7 @@ pub(super) struct ForkCheck {
     found_at: Option<u64>,
     /// The lowest term whose leader can prove a fork. A pre-vote can advance the commit index without advancing the
     /// term, and a leader of an earlier term may then legitimately have a different entry there (Raft, figure 8).
-    first_term: u64,
+    min_leader_term: u64,
 }
 
 impl<M: Machine> Group<M> {
@@ -39,23 +39,24 @@ impl<M: Machine> Group<M> {
 
     /// Compares a message with the committed entries before raft-rs sees it, and leaves the group if they have forked.
     #[inline]
-    pub(super) fn look_for_fork(&mut self, message: &Message) {
+    pub(super) fn check_for_fork(&mut self, message: &Message) {
         planted!(IgnoreForkedLog, return);
         let committed = self.raft.raft_log.committed;
         match message.get_msg_type() {
             MessageType::MsgRequestPreVote if message.commit > committed => {
                 // A pre-vote carries the sender's term plus one.
-                self.fork_check.first_term = self.fork_check.first_term.max(message.term - 1);
+                self.fork_check.min_leader_term = self.fork_check.min_leader_term.max(message.term - 1);
             }
             MessageType::MsgAppend
-                if message.index <= committed && message.term >= self.raft.term.max(self.fork_check.first_term) =>
+                if message.index <= committed
+                    && message.term >= self.raft.term.max(self.fork_check.min_leader_term) =>
             {
                 let entries = message.entries.iter().map(|entry| (entry.index, entry.term));
                 let mut shown = [(message.index, message.log_term)].into_iter().chain(entries);
                 if let Some((index, _)) =
-                    shown.find(|(index, term)| *index <= committed && self.contradicts(*index, *term))
+                    shown.find(|(index, term)| *index <= committed && self.conflicts_with_committed(*index, *term))
                 {
-                    probe!(Admission, "a follower finds that its log has forked");
+                    probe!(Fencing, "a follower finds that its log has forked");
                     self.fork_check.found_at = Some(index);
                     self.leave();
                 }
@@ -65,7 +66,7 @@ impl<M: Machine> Group<M> {
     }
 
     /// Returns whether the committed entry at `index` provably has a term other than `term`.
-    fn contradicts(&self, index: u64, term: u64) -> bool {
+    fn conflicts_with_committed(&self, index: u64, term: u64) -> bool {
         let log = &self.raft.raft_log;
         let compacted = log.first_index() - 1;
         // raft-rs returns 0 as the term of a compacted entry. Terms never decrease, so the term of the last compacted
@@ -79,7 +80,7 @@ impl<M: Machine> Group<M> {
     /// entry, so only a forked replica is delayed by this rule.
     #[inline]
     pub(super) fn readable_index(&self) -> u64 {
-        planted!(IgnoreForkedLog, return self.row.applied);
-        if self.row.applied_term == self.raft.term || self.leads() { self.row.applied } else { 0 }
+        planted!(IgnoreForkedLog, return self.apply_state.applied);
+        if self.apply_state.applied_term == self.raft.term || self.is_leader() { self.apply_state.applied } else { 0 }
     }
 }

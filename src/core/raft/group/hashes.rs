@@ -4,17 +4,17 @@
 use super::*;
 
 /// Strides of log indexes. For each stride, the state hash at its most recent multiple is kept.
-const STRIDES: [u64; 3] = [32, 512, 8192];
+const HASH_STRIDES: [u64; 3] = [32, 512, 8192];
 
-/// The applied index and state hash for each of [`STRIDES`]. Both are zero until the first multiple is applied.
+/// The applied index and state hash for each of [`HASH_STRIDES`]. Both are zero until the first multiple is applied.
 #[derive(Default)]
-pub(super) struct RecentHashes([(u64, u64); STRIDES.len()]);
+pub(super) struct RecentHashes([(u64, u64); HASH_STRIDES.len()]);
 
 impl RecentHashes {
     /// Records the state hash after the entry at `index` is applied, if `index` is a multiple of a stride.
     #[inline]
-    pub fn note(&mut self, index: u64, hash: impl FnOnce() -> u64) {
-        let kept = STRIDES.iter().take_while(|stride| index.is_multiple_of(**stride)).count();
+    pub fn record(&mut self, index: u64, hash: impl FnOnce() -> u64) {
+        let kept = HASH_STRIDES.iter().take_while(|stride| index.is_multiple_of(**stride)).count();
         if kept > 0 {
             self.0[..kept].fill((index, hash()));
         }
@@ -24,7 +24,7 @@ impl RecentHashes {
 impl<M: Machine> Group<M> {
     /// Returns recent applied indexes, each with the hash of the state machine at that index.
     pub(crate) fn hashes(&self) -> Vec<(u64, u64)> {
-        let present = self.machine.as_ref().map(|machine| (self.row.applied, machine.data_hash()));
+        let present = self.machine.as_ref().map(|machine| (self.apply_state.applied, machine.data_hash()));
         present.into_iter().chain(self.hashes.0).filter(|(index, _)| *index > 0).collect()
     }
 }

@@ -12,24 +12,24 @@ impl<M: Machine> Group<M> {
 
     /// Asserts that the apply state, the log and raft-rs agree on the applied, committed and truncated indexes.
     fn assert_log(&self) {
-        let (shard, row, log, raft) = (self.shard, &self.row, self.raft.store(), &self.raft);
+        let (shard, row, log, raft) = (self.shard, &self.apply_state, self.raft.store(), &self.raft);
         let (committed, last) = (raft.raft_log.committed, raft.raft_log.last_index());
         let applied = row.applied;
         assert!(applied <= committed && committed <= last, "{shard}: applied {applied} of {committed} of {last}");
         assert_eq!(raft.raft_log.applied, applied, "{shard}: raft-rs applied another number of entries");
         let truncated = raft::Storage::term(log, row.truncated).ok();
         assert_eq!((log.truncated(), truncated), (row.truncated, Some(row.truncated_term)), "{shard}: truncated");
-        assert!(log.vote().0 <= raft.term, "{shard}: the term on disk is later than {}", raft.term);
+        assert!(log.term_and_vote().0 <= raft.term, "{shard}: the term on disk is later than {}", raft.term);
     }
 
     /// Asserts that the state machine's descriptor and raft-rs have the same voters and learners.
     fn assert_members(&self) {
         let Some(machine) = &self.machine else { return };
-        let (shard, row) = (self.shard, &self.row);
+        let (shard, row) = (self.shard, &self.apply_state);
         let has = |id: &u64, role| machine.peer(ReplicaId(*id)).is_some_and(|peer| peer.role == role);
         assert!(row.voters.iter().all(|id| has(id, PeerRole::Voter)), "{shard}: voters {:?}", row.voters);
         assert!(row.learners.iter().all(|id| has(id, PeerRole::Learner)), "{shard}: learners {:?}", row.learners);
-        assert!(!self.leads() || row.voters.contains(&row.replica.0), "{shard}: the leader has no vote");
+        assert!(!self.is_leader() || row.voters.contains(&row.replica.0), "{shard}: the leader has no vote");
     }
 
     /// Asserts that proposals are pending only on a leader and only for unapplied entries, and that reads are pending
@@ -37,12 +37,19 @@ impl<M: Machine> Group<M> {
     fn assert_requests(&self) {
         let (shard, committed) = (self.shard, self.raft.raft_log.committed);
         let (proposals, state) = (self.proposals.len(), self.raft.state);
-        assert!(self.leads() || proposals == 0, "{shard}: {proposals} proposals wait on a follower");
+        assert!(self.is_leader() || proposals == 0, "{shard}: {proposals} proposals wait on a follower");
         let may_read = matches!(state, StateRole::Leader | StateRole::Follower);
         assert!(may_read || self.reads.len() == 0, "{shard}: reads wait on a {state:?}");
-        let next = self.proposals.next_index();
-        assert!(next.is_none_or(|next| next > self.row.applied), "{shard}: the proposal at {next:?} gets no answer");
+        let next = self.proposals.first_pending_index();
+        assert!(
+            next.is_none_or(|next| next > self.apply_state.applied),
+            "{shard}: the proposal at {next:?} gets no answer"
+        );
         let needs_ticks = || proposals > 0 || self.reads.need_ticks(committed);
-        assert!(!self.is_quiet() || !needs_ticks(), "{shard}: {} requests wait in a quiet group", self.waiting());
+        assert!(
+            !self.is_quiesced() || !needs_ticks(),
+            "{shard}: {} requests wait in a quiet group",
+            self.pending_count()
+        );
     }
 }

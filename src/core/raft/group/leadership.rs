@@ -1,7 +1,7 @@
 //! Leadership: elections, the first term of a new group, leadership transfers, and completing pending requests when the
 //! role changes.
 
-use super::{hand_over::PendingTransfer, *};
+use super::{leader_change::PendingTransfer, *};
 use crate::probe::probe;
 
 impl<M: Machine> Group<M> {
@@ -13,20 +13,20 @@ impl<M: Machine> Group<M> {
     /// Returns the leader and term to publish in routes, which may specify only terms that had a leader. The term of a
     /// campaign can be lost with the replicas that know it, and a router would then treat every leader of an earlier
     /// term as stale.
-    pub(crate) fn routed_leadership(&self) -> (ReplicaId, u64) {
+    pub(crate) fn leadership_for_routes(&self) -> (ReplicaId, u64) {
         let (leader, term) = self.leadership();
-        (leader, if leader.is_none() { self.log_end().0 } else { term })
+        (leader, if leader.is_none() { self.last_log_position().0 } else { term })
     }
 
     /// Returns whether this replica is the leader.
-    pub fn leads(&self) -> bool {
+    pub fn is_leader(&self) -> bool {
         self.raft.is_leader()
     }
 
     /// Returns whether this replica is the leader and has applied an entry of its own term, and therefore all entries
     /// of earlier leaders.
     pub fn has_applied_own_term(&self) -> bool {
-        self.leads() && self.row.applied_term == self.raft.term
+        self.is_leader() && self.apply_state.applied_term == self.raft.term
     }
 
     /// Starts an election immediately, without waiting for the election timeout.
@@ -35,7 +35,7 @@ impl<M: Machine> Group<M> {
             return;
         }
         self.raft.campaign();
-        self.notice_role_change();
+        self.handle_role_change();
     }
 
     /// Starts a fast failover after the process of `store` has probably exited. If the leader was on that store, this
@@ -43,10 +43,10 @@ impl<M: Machine> Group<M> {
     ///
     /// A false alarm is harmless. Voters that still hear from the leader ignore the pre-vote, and this replica follows
     /// the leader again after its next heartbeat.
-    pub fn leader_is_gone(&mut self, store: StoreId) -> bool {
+    pub fn on_store_down(&mut self, store: StoreId) -> bool {
         let leader = ReplicaId(self.raft.leader_id);
         let home = self.machine.as_ref().and_then(|machine| machine.peer(leader)).map(|peer| peer.store);
-        if self.leads() || home != Some(store) || !self.row.voters.contains(&self.row.replica.0) {
+        if self.is_leader() || home != Some(store) || !self.apply_state.voters.contains(&self.apply_state.replica.0) {
             return false;
         }
         self.wake();
@@ -55,34 +55,34 @@ impl<M: Machine> Group<M> {
         if self.is_witness {
             return false;
         }
-        self.hand_over.begin_elections(self.ticks);
+        self.leader_change.begin_failover(self.ticks);
         self.campaign();
         true
     }
 
     /// Handles `MsgTimeoutNow` by campaigning, and schedules retries. The votes may be lost, for example if this node
     /// has just started and the others have no connection to it yet.
-    pub(super) fn take_over(&mut self, message: Message) {
+    pub(super) fn on_timeout_now(&mut self, message: Message) {
         // Ignore the transfer during shutdown, because the node could depose the leader and then exit as a candidate.
         // The leader aborts the transfer when this node exits. A witness should not lead either.
-        if self.hand_over.is_stopping() || self.is_witness {
+        if self.leader_change.is_stopping() || self.is_witness {
             return;
         }
         self.raft.step(message);
-        if self.row.voters.contains(&self.row.replica.0) {
-            self.hand_over.begin_elections(self.ticks);
+        if self.apply_state.voters.contains(&self.apply_state.replica.0) {
+            self.leader_change.begin_failover(self.ticks);
         } else {
-            self.hand_over.end_elections();
+            self.leader_change.end_failover();
         }
     }
 
-    /// Retries the election after [`Self::leader_is_gone`]: the voters take turns to campaign, one tick apart, until
+    /// Retries the election after [`Self::on_store_down`]: the voters take turns to campaign, one tick apart, until
     /// one wins. The first candidate may have been too early for the others, may lack an entry, or may have split the
     /// vote.
-    pub(super) fn ask_for_votes_in_turn(&mut self) {
-        let Some(waited) = self.hand_over.election_ticks(self.ticks) else { return };
-        if self.leads() || self.raft.leader_id != 0 || waited > self.config.election_ticks as u64 {
-            self.hand_over.end_elections();
+    pub(super) fn retry_failover_election(&mut self) {
+        let Some(waited) = self.leader_change.failover_ticks(self.ticks) else { return };
+        if self.is_leader() || self.raft.leader_id != 0 || waited > self.config.election_ticks as u64 {
+            self.leader_change.end_failover();
             return;
         }
         let voters = self.voters();
@@ -95,8 +95,8 @@ impl<M: Machine> Group<M> {
     }
 
     /// Starts an election immediately if this replica is the only voter.
-    pub fn campaign_alone(&mut self) {
-        if self.row.voters == [self.row.replica.0] {
+    pub fn campaign_if_sole_voter(&mut self) {
+        if self.apply_state.voters == [self.apply_state.replica.0] {
             self.campaign();
         }
     }
@@ -105,50 +105,57 @@ impl<M: Machine> Group<M> {
     /// may call this, in the incarnation that proposed it. If the replica has already seen a later term, it campaigns
     /// instead.
     pub fn lead_first_term(&mut self) {
-        if self.has_left || !self.raft.is_untouched() || !self.row.voters.contains(&self.row.replica.0) {
+        if self.has_left
+            || !self.raft.is_in_initial_state()
+            || !self.apply_state.voters.contains(&self.apply_state.replica.0)
+        {
             return self.campaign();
         }
         probe!(Raft, "the proposer of a split leads the new shard without an election");
         self.raft.lead_first_term();
-        self.notice_role_change();
+        self.handle_role_change();
     }
 
     /// Transfers leadership to `replica`, if it is a reachable voter.
-    pub fn transfer(&mut self, replica: ReplicaId) {
-        let may_lead = self.row.voters.contains(&replica.0) && !self.peers.is_unreachable(replica.0);
-        if self.leads() && may_lead && !self.is_silent(replica.0) {
+    pub fn transfer_leadership(&mut self, replica: ReplicaId) {
+        let may_lead = self.apply_state.voters.contains(&replica.0) && !self.peers.is_unreachable(replica.0);
+        if self.is_leader() && may_lead && !self.is_silent(replica.0) {
             self.begin_transfer(replica);
         }
     }
 
     /// Aborts a leadership transfer to `replica`, so that the leader accepts proposals again.
-    pub(super) fn end_transfer_to(&mut self, replica: ReplicaId) {
-        self.hand_over.abort_to(replica);
+    pub(super) fn abort_transfer_to(&mut self, replica: ReplicaId) {
+        self.leader_change.abort_to(replica);
         self.raft.abort_transfer_to(replica.0);
     }
 
     fn begin_transfer(&mut self, to: ReplicaId) {
         self.wake();
-        self.hand_over.begin(to, self.ticks + self.config.election_ticks as u64);
-        self.transfer_when_decided();
+        self.leader_change.begin_transfer(to, self.ticks + self.config.election_ticks as u64);
+        self.start_pending_transfer();
     }
 
     /// Passes a pending leadership transfer to raft-rs once all proposals have completed.
-    pub(super) fn transfer_when_decided(&mut self) {
-        let Some(PendingTransfer { to, deadline }) = self.hand_over.pending() else { return };
-        if !self.leads() || self.ticks >= deadline {
-            self.hand_over.end();
+    pub(super) fn start_pending_transfer(&mut self) {
+        let Some(PendingTransfer { to, deadline }) = self.leader_change.pending() else { return };
+        if !self.is_leader() || self.ticks >= deadline {
+            self.leader_change.clear_transfer();
             return;
         }
         if self.proposals.len() > 0 {
             probe!(Raft, "a transfer of leadership waits for undecided proposals");
             return;
         }
-        self.hand_over.end();
+        self.leader_change.clear_transfer();
         let is_under_way = self.raft.lead_transferee == Some(to.0);
         self.raft.transfer_leader(to.0);
         if !is_under_way && self.raft.lead_transferee == Some(to.0) {
-            self.next_ready.facts.push(Fact::Transferring { shard: self.shard, replica: self.row.replica, to });
+            self.next_ready.trace_events.push(TraceEvent::TransferringLeader {
+                shard: self.shard,
+                replica: self.apply_state.replica,
+                to,
+            });
         }
     }
 
@@ -156,20 +163,23 @@ impl<M: Machine> Group<M> {
     /// only once, and then rejects proposals for an election timeout. The message may be lost, or may reach a new voter
     /// that does not know yet that its promotion is committed.
     pub(super) fn repeat_transfer(&mut self) {
-        if let Some(to) = self.raft.ready_transferee() {
+        if let Some(to) = self.raft.caught_up_transferee() {
             probe!(Raft, "a leader repeats its order to the successor");
             self.raft.repeat_timeout_now(to);
         }
     }
 
     /// Transfers leadership to the responsive voter with the longest log, if there is one.
-    pub fn hand_over(&mut self) {
-        if !self.leads() {
+    pub fn transfer_to_best_voter(&mut self) {
+        if !self.is_leader() {
             return;
         }
         let own = self.raft.id;
-        let others =
-            self.row.voters.iter().filter(|id| **id != own && !self.is_slow(**id) && !self.peers.is_unreachable(**id));
+        let others = self
+            .apply_state
+            .voters
+            .iter()
+            .filter(|id| **id != own && !self.is_slow(**id) && !self.peers.is_unreachable(**id));
         let progress = |id: &u64| {
             let raft::Progress { recent_active, matched, .. } = *self.raft.prs().get(*id)?;
             // raft-rs clears `recent_active` for all followers once per election timeout, so also accept a follower
@@ -184,28 +194,28 @@ impl<M: Machine> Group<M> {
 
     /// Transfers leadership like [`Self::hand_over`], for a node that calls this repeatedly while it shuts down.
     /// Returns whether a transfer started. From the first call on, this replica ignores transfers to itself.
-    pub fn keep_handing_over(&mut self) -> bool {
-        let may_transfer = self.hand_over.stop();
+    pub fn transfer_for_shutdown(&mut self) -> bool {
+        let may_transfer = self.leader_change.begin_shutdown();
         // Do not pick a second successor, which would split the vote with the first.
-        if self.has_successor() || !may_transfer {
+        if self.is_transferring() || !may_transfer {
             return false;
         }
-        self.hand_over();
-        if self.has_successor() {
-            self.hand_over.count_transfer_at_stop();
+        self.transfer_to_best_voter();
+        if self.is_transferring() {
+            self.leader_change.count_shutdown_transfer();
         }
-        self.has_successor()
+        self.is_transferring()
     }
 
     /// Returns whether a leadership transfer is pending or in progress.
-    pub(super) fn has_successor(&self) -> bool {
-        self.hand_over.pending().is_some() || self.raft.lead_transferee.is_some()
+    pub(super) fn is_transferring(&self) -> bool {
+        self.leader_change.pending().is_some() || self.raft.lead_transferee.is_some()
     }
 
     /// Steps down if this leader has applied its own removal, which an earlier leader may have proposed. Returns the
     /// leader's final messages.
     pub(super) fn step_down_if_removed(&mut self) -> Vec<Message> {
-        if !self.leads() || self.row.voters.contains(&self.row.replica.0) {
+        if !self.is_leader() || self.apply_state.voters.contains(&self.apply_state.replica.0) {
             return Vec::new();
         }
         self.raft.step_down_as_removed()
@@ -213,23 +223,23 @@ impl<M: Machine> Group<M> {
 
     /// Handles a change of role or term, if there was one: picks a new election timeout, and fails all pending
     /// requests.
-    pub(super) fn notice_role_change(&mut self) {
+    pub(super) fn handle_role_change(&mut self) {
         let seen = (self.raft.term, self.raft.state);
-        if seen == self.seen {
+        if seen == self.last_term_and_role {
             return;
         }
-        self.seen = seen;
-        self.changed_at = self.ticks;
-        self.election_ticks = draw(&mut self.rng, self.config.election_ticks);
-        self.peers.change_role();
-        (self.fence, self.growth) = Default::default();
-        probe!(Raft, self.proposals.next_index().is_some(), "a leader steps down with undecided writes");
-        self.proposals.give_up(&mut self.next_ready.outcomes);
+        self.last_term_and_role = seen;
+        self.role_changed_at = self.ticks;
+        self.election_timeout_ticks = random_election_ticks(&mut self.rng, self.config.election_ticks);
+        self.peers.on_role_change();
+        (self.fence, self.log_growth) = Default::default();
+        probe!(Raft, self.proposals.first_pending_index().is_some(), "a leader steps down with undecided writes");
+        self.proposals.abort_all(&mut self.next_ready.outcomes);
         probe!(Raft, self.reads.len() > 0, "role or term change while reads wait");
-        self.next_ready.refused_reads.extend(self.reads.give_up());
-        if self.leads() {
-            let (shard, replica) = (self.shard, self.row.replica);
-            self.next_ready.facts.push(Fact::BecameLeader { shard, replica, term: seen.0 });
+        self.next_ready.refused_reads.extend(self.reads.abort_all());
+        if self.is_leader() {
+            let (shard, replica) = (self.shard, self.apply_state.replica);
+            self.next_ready.trace_events.push(TraceEvent::BecameLeader { shard, replica, term: seen.0 });
         }
     }
 }

@@ -13,7 +13,7 @@ impl<M: Machine> Group<M> {
 
     /// Processes a snapshot message whose rows are already stored. Unlike [`Self::step`], this also works on a replica
     /// that has left its group, because its old rows, which matched its log, are gone.
-    pub fn step_installed(&mut self, snapshot: RaftMessage) {
+    pub fn step_installed_snapshot(&mut self, snapshot: RaftMessage) {
         let had_left = std::mem::take(&mut self.has_left);
         self.step(snapshot);
         if had_left {
@@ -23,37 +23,38 @@ impl<M: Machine> Group<M> {
 
     /// Processes a message like [`Self::step`], for a caller that has already decoded the raft-rs payload into `inner`.
     pub fn step_decoded(&mut self, message: &RaftMessage, mut inner: Message) {
-        let is_misaddressed = inner.to != self.row.replica.0 || inner.from != message.from.replica.0;
-        if is_misaddressed || self.has_left || self.is_harmful(&inner) {
+        let is_misaddressed = inner.to != self.apply_state.replica.0 || inner.from != message.from.replica.0;
+        if is_misaddressed || self.has_left || self.must_drop(&inner) {
             return;
         }
-        self.look_for_fork(&inner);
+        self.check_for_fork(&inner);
         if self.has_left {
             return;
         }
         self.remember_sender(message.from);
         let kind = inner.get_msg_type();
-        let is_quiesce = message.quiet.is_some() && (kind == MessageType::MsgHeartbeat || self.quiescence.is_quiet);
+        let is_quiesce =
+            message.quiesce_index.is_some() && (kind == MessageType::MsgHeartbeat || self.quiescence.is_quiesced);
         match kind {
-            _ if is_quiesce || self.sleeps_through(&inner) => {}
+            _ if is_quiesce || self.stays_quiesced_on(&inner) => {}
             // Heartbeats restart the ticks, but do not reset the idle timer.
-            MessageType::MsgHeartbeat | MessageType::MsgHeartbeatResponse => self.tick_again(),
+            MessageType::MsgHeartbeat | MessageType::MsgHeartbeatResponse => self.resume_ticking(),
             _ => self.wake(),
         }
         probe!(
             Raft,
-            inner.term != 0 && inner.term < self.raft.term && self.leads(),
+            inner.term != 0 && inner.term < self.raft.term && self.is_leader(),
             "a leader gets a message of an earlier term"
         );
         probe!(
             Raft,
-            kind == MessageType::MsgAppend && inner.term > self.raft.term && self.leads(),
+            kind == MessageType::MsgAppend && inner.term > self.raft.term && self.is_leader(),
             "a leader learns of its successor from an append"
         );
-        self.measure_round(&inner);
+        self.record_round_latency(&inner);
         if kind == MessageType::MsgAppend {
-            self.heard_replicated = inner.reject_hint;
-            if self.unapplied.is_closed() {
+            self.replicated_index_hint = inner.reject_hint;
+            if self.unapplied.drops_new_entries() {
                 inner.entries.clear();
             }
         }
@@ -62,7 +63,7 @@ impl<M: Machine> Group<M> {
         if needs_own_round {
             probe!(
                 Raft,
-                self.is_asked_already(&inner.entries[0].data),
+                self.is_read_index_in_flight(&inner.entries[0].data),
                 "a follower's ReadIndex arrives again while its first round runs"
             );
             probe!(
@@ -70,19 +71,19 @@ impl<M: Machine> Group<M> {
                 !self.raft.commit_to_current_term(),
                 "a follower's ReadIndex reaches a leader before its first commit"
             );
-            inner.entries[0].data = self.reads.round_for_follower(&inner.entries[0].data);
+            inner.entries[0].data = self.reads.unique_follower_context(&inner.entries[0].data);
         }
         let log = &self.raft.raft_log;
         match kind {
             MessageType::MsgTimeoutNow if log.committed > log.applied => {
                 probe!(Raft, "the order to take over waits until committed entries are applied");
-                self.hand_over.delay(inner);
+                self.leader_change.delay_timeout_now(inner);
                 return;
             }
-            MessageType::MsgTimeoutNow => self.take_over(inner),
+            MessageType::MsgTimeoutNow => self.on_timeout_now(inner),
             MessageType::MsgAppend if inner.index < log.committed => self.raft.step_append_below_commit(inner),
             MessageType::MsgSnapshot => self.step_snapshot(inner),
-            MessageType::MsgAppendResponse if !inner.reject && self.leads() && inner.term == self.raft.term => {
+            MessageType::MsgAppendResponse if !inner.reject && self.is_leader() && inner.term == self.raft.term => {
                 let (from, index) = (inner.from, inner.index);
                 let is_news = self.raft.prs().get(from).is_some_and(|progress| index != progress.matched);
                 self.raft.step(inner);
@@ -92,38 +93,38 @@ impl<M: Machine> Group<M> {
             }
             _ => self.raft.step(inner),
         }
-        if let Some(last) = message.quiet.filter(|_| kind == MessageType::MsgHeartbeat) {
-            self.follow_quiet(message.from.replica, last);
+        if let Some(last) = message.quiesce_index.filter(|_| kind == MessageType::MsgHeartbeat) {
+            self.quiesce_with_leader(message.from.replica, last);
         }
-        self.notice_role_change();
+        self.handle_role_change();
     }
 
     /// Returns whether a ReadIndex round is already in flight for this follower context.
-    fn is_asked_already(&self, context: &[u8]) -> bool {
+    fn is_read_index_in_flight(&self, context: &[u8]) -> bool {
         self.raft.read_only.read_index_queue.iter().any(|round| round.starts_with(context))
     }
 
     /// Records that `from` is alive. If the sender is not in the local descriptor, also remembers its store, because it
     /// may be a leader that joined recently.
     fn remember_sender(&mut self, from: Peer) {
-        self.has_newcomer |= self.peers.mark_reachable(from.replica.0);
+        self.has_new_follower |= self.peers.mark_reachable(from.replica.0);
         if self.raft.prs().get(from.replica.0).is_some() {
-            let was_silent = self.leads() && self.is_silent(from.replica.0);
-            self.has_newcomer |= was_silent;
-            self.peers.hear(from.replica.0, self.ticks, was_silent);
+            let was_silent = self.is_leader() && self.is_silent(from.replica.0);
+            self.has_new_follower |= was_silent;
+            self.peers.record_message(from.replica.0, self.ticks, was_silent);
         }
         let is_known = self.machine.as_ref().is_some_and(|machine| machine.peer(from.replica).is_some());
         if !is_known {
-            while self.heard.len() >= STRANGERS_MAX.get() {
-                self.heard.pop_first();
+            while self.unknown_senders.len() >= UNKNOWN_SENDERS_MAX.get() {
+                self.unknown_senders.pop_first();
             }
-            self.heard.insert(from.replica, from);
+            self.unknown_senders.insert(from.replica, from);
         }
     }
 
     /// Returns whether raft-rs would mishandle the message or panic on it.
-    fn is_harmful(&self, message: &Message) -> bool {
-        let (raft, own) = (&self.raft, self.row.replica.0);
+    fn must_drop(&self, message: &Message) -> bool {
+        let (raft, own) = (&self.raft, self.apply_state.replica.0);
         let kind = message.get_msg_type();
         // raft-rs treats a message without a term as local. Only a follower's ReadIndex request legitimately has none.
         let has_term = message.term != 0 || kind == MessageType::MsgReadIndex;
@@ -135,9 +136,9 @@ impl<M: Machine> Group<M> {
             // them.
             MessageType::MsgPropose | MessageType::MsgTransferLeader => true,
             // On a follower raft-rs would forward a ReadIndex request. It also assumes that the context is present.
-            MessageType::MsgReadIndex => !self.leads() || message.entries.len() != 1,
+            MessageType::MsgReadIndex => !self.is_leader() || message.entries.len() != 1,
             // A sole voter would become leader before its log is durable.
-            MessageType::MsgTimeoutNow => self.row.voters == [own],
+            MessageType::MsgTimeoutNow => self.apply_state.voters == [own],
             MessageType::MsgAppend => has_gap(message),
             // A stale rejection of an index that has since matched would move `next` below `matched` (raft-rs #557).
             MessageType::MsgAppendResponse => {
@@ -152,10 +153,10 @@ impl<M: Machine> Group<M> {
 
     /// Reports that the store of `replica` is unreachable. raft-rs then probes the replica instead of streaming to it,
     /// and leadership is not transferred to it until it is heard from again.
-    pub fn unreachable(&mut self, replica: ReplicaId) {
+    pub fn report_unreachable(&mut self, replica: ReplicaId) {
         self.raft.report_unreachable(replica.0);
         self.peers.mark_unreachable(replica.0);
-        self.end_transfer_to(replica);
+        self.abort_transfer_to(replica);
     }
 
     /// Converts raft-rs messages and adds them to `to`. Holds back appends that exceed the send window, fenced read
@@ -164,9 +165,9 @@ impl<M: Machine> Group<M> {
         for mut message in messages {
             match message.get_msg_type() {
                 MessageType::MsgAppend => {
-                    let Some(bulk) = self.pass_append(&mut message) else { continue };
+                    let Some(bulk) = self.throttle_append(&mut message) else { continue };
                     // raft-rs does not use `reject_hint` in appends, so it carries the index that all replicas have.
-                    message.reject_hint = self.replicated();
+                    message.reject_hint = self.fully_replicated_index();
                     to.extend(self.to_outgoing(&message).map(|outgoing| Outgoing { bulk, ..outgoing }));
                     continue;
                 }
@@ -176,7 +177,7 @@ impl<M: Machine> Group<M> {
                         continue;
                     });
                     message.entries[0].data = Reads::follower_context(&message.entries[0].data);
-                    let Some(answer) = self.pass_fence(message) else { continue };
+                    let Some(answer) = self.apply_fence(message) else { continue };
                     message = answer;
                 }
                 MessageType::MsgSnapshot => {
@@ -194,41 +195,45 @@ impl<M: Machine> Group<M> {
     pub(super) fn to_outgoing(&self, message: &Message) -> Option<Outgoing> {
         let find = |id: u64| {
             let id = ReplicaId(id);
-            self.machine.as_ref().and_then(|machine| machine.peer(id)).or_else(|| self.heard.get(&id).copied())
+            self.machine
+                .as_ref()
+                .and_then(|machine| machine.peer(id))
+                .or_else(|| self.unknown_senders.get(&id).copied())
         };
         let to = find(message.to)?;
-        let own = Peer { replica: self.row.replica, store: crate::types::StoreId::NONE, role: PeerRole::Learner };
+        let own =
+            Peer { replica: self.apply_state.replica, store: crate::types::StoreId::NONE, role: PeerRole::Learner };
         let from = find(message.from).unwrap_or(own);
         let bytes = message.write_to_bytes().expect("a message encodes");
         let kind = message.get_msg_type();
         let is_snapshot = kind == MessageType::MsgSnapshot;
         // Include the key range if the receiver may have to create its replica, which it does only if the range is
         // free.
-        let may_create = is_snapshot || self.has_acknowledged_nothing(ReplicaId(message.to)) || asks_for_vote(kind);
+        let may_create = is_snapshot || self.has_acknowledged_nothing(ReplicaId(message.to)) || is_vote_request(kind);
         let bulk = bytes.len() > BULK_BYTES.get() || is_snapshot;
         let machine = self.machine.as_ref();
         let epoch = machine.map_or(Epoch::NONE, M::epoch);
         let range = machine.filter(|_| may_create).and_then(M::range).cloned();
         // raft-rs has no quiesce flag, so set ours on the heartbeats of the turn in which the leader quiesced.
-        let quiet = match kind {
-            MessageType::MsgHeartbeat if self.quiescence.is_announcing && self.quiescence.is_quiet => {
+        let quiesce_index = match kind {
+            MessageType::MsgHeartbeat if self.quiescence.is_announcing && self.quiescence.is_quiesced => {
                 Some(self.raft.raft_log.last_index())
             }
-            MessageType::MsgHeartbeatResponse if self.quiescence.is_quiet => Some(self.row.applied),
+            MessageType::MsgHeartbeatResponse if self.quiescence.is_quiesced => Some(self.apply_state.applied),
             _ => None,
         };
-        let message = RaftMessage { shard: self.shard, from, to, epoch, range, quiet, message: bytes.into() };
+        let message = RaftMessage { shard: self.shard, from, to, epoch, range, quiesce_index, message: bytes.into() };
         Some(Outgoing { message, bulk, is_snapshot })
     }
 
     /// On a leader: returns whether `replica` has not acknowledged any entry yet.
     fn has_acknowledged_nothing(&self, replica: ReplicaId) -> bool {
-        self.leads() && self.raft.prs().get(replica.0).is_some_and(|progress| progress.matched == 0)
+        self.is_leader() && self.raft.prs().get(replica.0).is_some_and(|progress| progress.matched == 0)
     }
 
     /// On a leader: returns whether `replica` is a learner that has not acknowledged any entry yet.
     pub fn is_new_learner(&self, replica: ReplicaId) -> bool {
-        self.row.learners.contains(&replica.0) && self.has_acknowledged_nothing(replica)
+        self.apply_state.learners.contains(&replica.0) && self.has_acknowledged_nothing(replica)
     }
 }
 
@@ -240,6 +245,6 @@ fn has_gap(append: &Message) -> bool {
 }
 
 /// Returns whether the message is a vote or pre-vote request.
-fn asks_for_vote(kind: MessageType) -> bool {
+fn is_vote_request(kind: MessageType) -> bool {
     matches!(kind, MessageType::MsgRequestVote | MessageType::MsgRequestPreVote)
 }

@@ -4,36 +4,36 @@
 mod apply;
 mod apply_queue;
 mod arrivals;
-mod busy;
 mod cold;
 mod compact;
-mod direct;
+mod direct_reads;
 mod fence;
 mod flow;
 mod fork;
-mod hand_over;
 mod hashes;
+mod heartbeat_suppression;
 mod invariants;
+mod leader_change;
 mod leadership;
-mod loss;
 mod majority;
 mod messages;
 mod peers;
-mod quiet;
+mod quiescence;
+mod quorum_loss;
 mod rounds;
 mod snapshot;
 mod stall;
 mod turn;
 mod witness;
 
-pub(crate) use apply_queue::Prefetch;
+pub(crate) use apply_queue::PrefetchOutcome;
 pub use fork::Fork;
 pub(crate) use majority::keeps_live_majority;
-pub use snapshot::SnapshotUse;
+pub use snapshot::SnapshotVerdict;
 
 use self::{
-    apply_queue::ApplyQueue, arrivals::Arrival, cold::ColdLog, fence::Fence, hand_over::HandOver, hashes::RecentHashes,
-    peers::Peers, quiet::Quiescence, rounds::QuorumCheck,
+    apply_queue::ApplyQueue, arrivals::AppendArrival, cold::LogPrefetch, fence::ReadFence, hashes::RecentHashes,
+    leader_change::LeaderChange, peers::Peers, quiescence::Quiescence, rounds::QuorumCheck,
 };
 
 use std::{
@@ -52,28 +52,28 @@ use raft::{
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::{
-    GroupConfig, GroupRow, Machine, MemberChange, Outcome, Refused, RowUse,
-    log::{Log, Wanted},
+    ApplyState, GroupConfig, Machine, MemberChange, Outcome, Refused, RowAccess,
+    log::{FetchRequest, Log},
     node::{APPLY_BYTES_MAX, Node},
     pending::{Proposals, Reads, Token},
 };
 use crate::{
-    engine::{Batch, EngineError, Miss, Patience, Table, View, entry_key, group_key},
+    engine::{Batch, BlockingMode, CacheMiss, EngineError, Table, View, group_key, log_key_array},
     migrate::format6,
     planted,
     threshold::{Threshold, threshold},
-    types::{Epoch, Fact, Incarnation, Instant, Peer, PeerRole, ReplicaId, Rng, Shard, ShardId, StoreId},
+    types::{Epoch, Incarnation, Instant, Peer, PeerRole, ReplicaId, Rng, Shard, ShardId, StoreId, TraceEvent},
     wire::{RaftMessage, decode, encode},
 };
 
 /// The size in bytes above which a message uses the bulk channel, so that it does not delay heartbeats.
 const BULK_BYTES: Threshold<usize> = threshold!("bulk-message-bytes", 256 << 10);
 /// The maximum number of commands per entry that may read a row without replacing it.
-const ROW_READS_MAX: Threshold<u32> = threshold!("entry-row-reads", 32);
+const ENTRY_ROW_READS_MAX: Threshold<u32> = threshold!("entry-row-reads", 32);
 /// The maximum number of remembered senders that are not in the shard's descriptor.
-const STRANGERS_MAX: Threshold<usize> = threshold!("unknown-senders", 64);
+const UNKNOWN_SENDERS_MAX: Threshold<usize> = threshold!("unknown-senders", 64);
 /// The number of election timeouts without progress after which a snapshot is considered lost and is resent.
-const SNAPSHOT_ELECTIONS: usize = 4;
+const SNAPSHOT_TIMEOUT_FACTOR: usize = 4;
 /// Messages that are more than this many terms ahead are dropped, because no replica can have missed so many elections.
 const TERMS_AHEAD_MAX: u64 = 1 << 32;
 
@@ -110,14 +110,14 @@ pub struct GroupReady<R, E> {
     /// Events for the store, to be handled in the same batch.
     pub events: Vec<E>,
     /// The last entry applied in this turn that carried a proposal timestamp.
-    pub timed: Option<Timed>,
+    pub last_timestamped: Option<TimestampedEntry>,
     /// Trace events for the simulator and the metrics.
-    pub facts: Vec<Fact>,
+    pub trace_events: Vec<TraceEvent>,
 }
 
 /// The position of an applied entry that carried a proposal timestamp. An installed snapshot counts as such an entry.
 #[derive(Clone, Copy, Debug)]
-pub struct Timed {
+pub struct TimestampedEntry {
     /// The index of the entry.
     pub index: u64,
     /// The term of the entry.
@@ -135,8 +135,8 @@ impl<R, E> Default for GroupReady<R, E> {
             reads: Vec::new(),
             refused_reads: Vec::new(),
             events: Vec::new(),
-            timed: None,
-            facts: Vec::new(),
+            last_timestamped: None,
+            trace_events: Vec::new(),
         }
     }
 }
@@ -145,7 +145,7 @@ impl<R, E> Default for GroupReady<R, E> {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Status {
     /// Whether this replica is the leader.
-    pub leads: bool,
+    pub is_leader: bool,
     /// The replica's current term.
     pub term: u64,
     /// The leader, if one is known.
@@ -165,85 +165,85 @@ pub struct Group<M: Machine> {
     incarnation: Incarnation,
     config: GroupConfig,
     raft: Node,
-    row: GroupRow,
+    apply_state: ApplyState,
     machine: Option<M>,
     rng: Rng,
     /// The current randomized election timeout, in ticks.
-    election_ticks: usize,
-    /// The term and role as of the last call of [`Self::notice_role_change`].
-    seen: (u64, StateRole),
+    election_timeout_ticks: usize,
+    /// The term and role as of the last call of [`Self::handle_role_change`].
+    last_term_and_role: (u64, StateRole),
     proposals: Proposals,
     reads: Reads,
     unapplied: ApplyQueue,
-    cold_log: ColdLog,
+    log_prefetch: LogPrefetch,
     hashes: RecentHashes,
     /// The size in bytes to which the next turn must compact the log to meet the store's budget. `u64::MAX` means no
     /// limit.
     log_bytes_max: u64,
     /// The raft-rs `Ready` between `ready` and `advance`. Boxed because it makes up a third of a group's size and is
     /// needed only during a turn.
-    outstanding: Option<Box<raft::Ready>>,
+    pending_ready: Option<Box<raft::Ready>>,
     /// Output produced between turns, which the next turn returns.
     next_ready: GroupReady<M::Reply, M::Event>,
     /// Senders that are not in the local descriptor. Their stores are remembered so that this replica can respond, even
     /// if it has no descriptor yet.
-    heard: BTreeMap<ReplicaId, Peer>,
+    unknown_senders: BTreeMap<ReplicaId, Peer>,
     /// The store's tick counter as of the last tick.
     ticks: u64,
     /// The time of the last tick, if there was one.
     now: Option<Instant>,
     /// The tick at which the role or term last changed.
-    changed_at: u64,
-    hand_over: HandOver,
+    role_changed_at: u64,
+    leader_change: LeaderChange,
     /// The maximum bytes of entries that one turn reads from disk for a lagging follower.
     read_bytes_max: u64,
     /// Whether this replica votes and appends but does not apply; see [`witness`].
     is_witness: bool,
     /// On a follower: the highest index that every replica has, as last reported by the leader.
-    heard_replicated: u64,
-    /// The commit index last reported in a [`Fact::Committed`].
+    replicated_index_hint: u64,
+    /// The commit index last reported in a [`TraceEvent::Committed`].
     reported_commit: u64,
     /// Whether a replica has joined, reconnected or received a snapshot since the last call of
-    /// [`Self::take_has_newcomer`].
-    has_newcomer: bool,
+    /// [`Self::take_has_new_follower`].
+    has_new_follower: bool,
     /// Whether this replica has [left](Self::leave) its group. If so, it ignores messages and does not campaign.
     has_left: bool,
     /// Whether the simulator is checking this group's trace events.
     has_observer: bool,
     /// On a follower: the arrival records of the last two appends, oldest first.
-    arrivals: [Arrival; 2],
+    arrivals: [AppendArrival; 2],
     /// The lowest entry index received in any append since this replica was opened.
-    first_arrived: u64,
-    /// The epoch, leader and term as of the last call of [`Self::take_has_news`].
-    reported: Option<(Epoch, ReplicaId, u64)>,
-    growth: busy::Growth,
+    first_received_index: u64,
+    /// The epoch, leader and term as of the last call of [`Self::take_route_changed`].
+    reported_leadership: Option<(Epoch, ReplicaId, u64)>,
+    log_growth: heartbeat_suppression::LogGrowth,
     peers: Peers,
-    fence: Fence,
+    fence: ReadFence,
     fork_check: fork::ForkCheck,
     /// Placeholder snapshot messages, which the next turn fills from its view.
     unfilled_snapshots: Vec<Message>,
-    quorum: QuorumCheck,
+    quorum_check: QuorumCheck,
     quiescence: Quiescence,
 }
 
 impl<M: Machine> Group<M> {
     /// Writes the initial state of a replica in a new group: a truncated log, the membership `peers`, and the metadata
     /// of `machine`.
-    pub fn write_first(
+    pub fn write_initial_state(
         shard: ShardId,
         replica: ReplicaId,
         peers: &[Peer],
         machine: &M,
         batch: &mut Batch,
     ) -> Result<(), EngineError> {
-        GroupRow::first(replica, peers, machine.row()).write(shard, batch);
-        Log::write_first(shard, batch)
+        ApplyState::initial(replica, peers, machine.encode_metadata()).write(shard, batch);
+        Log::write_initial_state(shard, batch)
     }
 
     /// Writes an empty replica that waits for a snapshot. `first_conf_ver` is the `conf_ver` of the leader or candidate
     /// whose message created the replica.
     pub fn write_uninitialised(shard: ShardId, replica: ReplicaId, first_conf_ver: u64, batch: &mut Batch) {
-        GroupRow::uninitialised(replica, first_conf_ver).write(shard, batch);
+        ApplyState::uninitialised(replica, first_conf_ver).write(shard, batch);
     }
 
     /// Deletes the replica's log, hard state and apply state. The store deletes the state machine's data.
@@ -277,26 +277,26 @@ impl<M: Machine> Group<M> {
 
     /// Returns the `conf_ver` of the leader or candidate whose message created this replica.
     pub fn first_conf_ver(&self) -> u64 {
-        self.row.first_conf_ver
+        self.apply_state.first_conf_ver
     }
 
     /// Returns the newest `conf_ver` known to include this replica. Only a newer membership that excludes the replica
     /// may remove it.
     pub fn conf_ver(&self) -> u64 {
-        let first = self.row.first_conf_ver;
+        let first = self.apply_state.first_conf_ver;
         let Some(machine) = &self.machine else { return first };
         // If the replica has applied its own removal, that change incremented `conf_ver`, so subtract one.
-        machine.epoch().conf_ver.saturating_sub(u64::from(!self.row.is_member())).max(first)
+        machine.epoch().conf_ver.saturating_sub(u64::from(!self.apply_state.is_member())).max(first)
     }
 
     /// Returns the number of pending proposals and reads.
-    pub fn waiting(&self) -> usize {
+    pub fn pending_count(&self) -> usize {
         self.proposals.len() + self.reads.len()
     }
 
     /// Returns the number of pending proposals and reads, plus the results that the next turn has yet to report.
-    pub fn unanswered(&self) -> usize {
-        self.waiting() + self.next_ready.outcomes.len() + self.next_ready.refused_reads.len()
+    pub fn unreported_count(&self) -> usize {
+        self.pending_count() + self.next_ready.outcomes.len() + self.next_ready.refused_reads.len()
     }
 
     /// Opens the replica of `shard` from `view`. `ticks` is the current value of the counter passed to [`Self::tick`].
@@ -310,60 +310,60 @@ impl<M: Machine> Group<M> {
         ticks: u64,
         view: &View,
     ) -> Result<Group<M>, EngineError> {
-        let row =
-            GroupRow::read(view, shard)?.ok_or_else(|| EngineError::Damaged(format!("{shard}: its row is missing")))?;
-        let machine = if row.is_initialised() { Some(M::open(&row.machine, view)?) } else { None };
-        planted!(ApplyTwice if row.applied > row.truncated, let row = GroupRow { applied: row.applied - 1, ..row });
-        let log = Log::open(shard, &row, view)?;
+        let apply_state = ApplyState::read(view, shard)?
+            .ok_or_else(|| EngineError::CorruptRow(format!("{shard}: its row is missing")))?;
+        let machine = if apply_state.is_initialised() { Some(M::open(&apply_state.machine, view)?) } else { None };
+        planted!(ApplyTwice if apply_state.applied > apply_state.truncated, let apply_state = ApplyState { applied: apply_state.applied - 1, ..apply_state });
+        let log = Log::open(shard, &apply_state, view)?;
         // A data directory in its first incarnation cannot be a restored copy.
         let may_be_restored = incarnation.number() > 1;
-        let raft = Node::open(&config, &row, log, may_be_restored)
-            .map_err(|error| EngineError::Damaged(format!("{shard}: {error}")))?;
-        let election_ticks = draw(&mut rng, config.election_ticks);
-        let seen = (raft.term, raft.state);
+        let raft = Node::open(&config, &apply_state, log, may_be_restored)
+            .map_err(|error| EngineError::CorruptRow(format!("{shard}: {error}")))?;
+        let election_timeout_ticks = random_election_ticks(&mut rng, config.election_ticks);
+        let last_term_and_role = (raft.term, raft.state);
         let mut next_ready = GroupReady::default();
-        let (replica, index, rolling) = (row.replica, row.applied, row.rolling);
-        let (term, vote) = raft.store().vote();
-        next_ready.facts.push(Fact::Opened { shard, replica, index, rolling, term, vote });
+        let (replica, index, rolling_hash) = (apply_state.replica, apply_state.applied, apply_state.rolling_hash);
+        let (term, vote) = raft.store().term_and_vote();
+        next_ready.trace_events.push(TraceEvent::Opened { shard, replica, index, rolling_hash, term, vote });
         let (index, term) = (raft.raft_log.last_index(), raft.raft_log.last_term());
-        next_ready.facts.push(Fact::Logged { shard, replica, index, term, is_new: false });
+        next_ready.trace_events.push(TraceEvent::LogPersisted { shard, replica, index, term, is_new: false });
         Ok(Group {
             shard,
             incarnation,
             config,
             raft,
-            row,
+            apply_state,
             machine,
             rng,
-            election_ticks,
-            seen,
+            election_timeout_ticks,
+            last_term_and_role,
             proposals: Proposals::default(),
             reads: Reads::default(),
             unapplied: ApplyQueue::new(),
-            cold_log: ColdLog::No,
+            log_prefetch: LogPrefetch::Idle,
             hashes: RecentHashes::default(),
             log_bytes_max: u64::MAX,
-            outstanding: None,
+            pending_ready: None,
             next_ready,
-            heard: BTreeMap::new(),
+            unknown_senders: BTreeMap::new(),
             ticks,
             now: None,
-            changed_at: ticks,
-            hand_over: HandOver::default(),
+            role_changed_at: ticks,
+            leader_change: LeaderChange::default(),
             read_bytes_max: u64::MAX,
             is_witness: false,
-            heard_replicated: 0,
+            replicated_index_hint: 0,
             reported_commit: 0,
-            has_newcomer: false,
+            has_new_follower: false,
             arrivals: Default::default(),
-            first_arrived: u64::MAX,
-            reported: None,
-            growth: busy::Growth::default(),
+            first_received_index: u64::MAX,
+            reported_leadership: None,
+            log_growth: heartbeat_suppression::LogGrowth::default(),
             peers: Peers::default(),
-            fence: Fence::default(),
+            fence: ReadFence::default(),
             fork_check: fork::ForkCheck::default(),
             unfilled_snapshots: Vec::new(),
-            quorum: QuorumCheck::default(),
+            quorum_check: QuorumCheck::default(),
             quiescence: Quiescence::default(),
             has_left: false,
             has_observer: true,
@@ -372,7 +372,7 @@ impl<M: Machine> Group<M> {
 
     /// Returns this replica's id.
     pub fn replica(&self) -> ReplicaId {
-        self.row.replica
+        self.apply_state.replica
     }
 
     /// Returns the state machine, or `None` before the first snapshot.
@@ -382,7 +382,7 @@ impl<M: Machine> Group<M> {
 
     /// Returns the applied index and the state machine, or `None` before the first snapshot.
     pub(crate) fn applied_machine(&self) -> Option<(u64, &M)> {
-        Some((self.row.applied, self.machine.as_ref()?))
+        Some((self.apply_state.applied, self.machine.as_ref()?))
     }
 
     /// Sets whether the simulator observes this group. If not, trace events omit the details that only its checks need.
@@ -397,7 +397,7 @@ impl<M: Machine> Group<M> {
 
     /// Returns the shard whose key range the next committed entry claims. The replica applies nothing until the claim
     /// is granted.
-    pub(crate) fn claim(&self) -> Option<&Shard> {
+    pub(crate) fn pending_claim(&self) -> Option<&Shard> {
         // If raft-rs has just accepted a snapshot, it covers that entry, and its rows already occupy the range.
         self.unapplied.claim().filter(|_| self.raft.snap().is_none())
     }
@@ -415,49 +415,50 @@ impl<M: Machine> Group<M> {
 
     /// Returns the ids of the voters in ascending order.
     pub fn voters(&self) -> Vec<ReplicaId> {
-        let mut voters: Vec<_> = self.row.voters.iter().copied().map(ReplicaId).collect();
+        let mut voters: Vec<_> = self.apply_state.voters.iter().copied().map(ReplicaId).collect();
         voters.sort();
         voters
     }
 
     /// On a leader: returns whether a replica has joined, reconnected or received a snapshot since the last call.
-    pub fn take_has_newcomer(&mut self) -> bool {
-        std::mem::take(&mut self.has_newcomer)
+    pub fn take_has_new_follower(&mut self) -> bool {
+        std::mem::take(&mut self.has_new_follower)
     }
 
     /// Returns whether the epoch, leader or term has changed since the last call.
-    pub(crate) fn take_has_news(&mut self) -> bool {
+    pub(crate) fn take_route_changed(&mut self) -> bool {
         let (leader, term) = self.leadership();
         let news = self.machine.as_ref().map(|machine| (machine.epoch(), leader, term));
-        std::mem::replace(&mut self.reported, news) != news
+        std::mem::replace(&mut self.reported_leadership, news) != news
     }
 
     /// Returns the term and last index if this replica is the leader, has applied its whole log, and has no pending
     /// proposals.
-    pub(crate) fn applied_log(&self) -> Option<(u64, u64)> {
+    pub(crate) fn fully_applied_position(&self) -> Option<(u64, u64)> {
         let last = self.raft.raft_log.last_index();
-        (self.leads() && self.row.applied == last && self.proposals.len() == 0).then_some((self.raft.term, last))
+        (self.is_leader() && self.apply_state.applied == last && self.proposals.len() == 0)
+            .then_some((self.raft.term, last))
     }
 
     /// Returns the current status of this replica.
     pub fn status(&self) -> Status {
         let raft = &self.raft;
         let mut status = Status {
-            leads: self.leads(),
+            is_leader: self.is_leader(),
             term: raft.term,
             leader: ReplicaId(raft.leader_id),
-            applied: self.row.applied,
+            applied: self.apply_state.applied,
             caught_up: Vec::new(),
             silent: Vec::new(),
         };
-        if status.leads {
+        if status.is_leader {
             let last = raft.raft_log.last_index();
-            let kept_from = self.kept_behind(last, 1).max(self.raft.store().truncated());
+            let kept_from = self.compaction_limit(last, 1).max(self.raft.store().truncated());
             let mut ids: smallvec::SmallVec<u64, 8> = raft.prs().iter().map(|(id, _)| *id).collect();
             ids.sort_unstable();
             for id in ids {
                 let progress = raft.prs().get(id).expect("listed just now");
-                let (silent, is_silent) = (self.silence(id), self.is_silent(id));
+                let (silent, is_silent) = (self.silent_ticks(id), self.is_silent(id));
                 let is_near = progress.matched >= kept_from && progress.state != raft::ProgressState::Snapshot;
                 let answers = !is_silent && !self.is_slow(id) && !self.peers.is_unreachable(id);
                 if id == raft.id || is_near && answers {
@@ -475,27 +476,27 @@ impl<M: Machine> Group<M> {
     pub fn tick(&mut self, now: Instant, ticks: u64, lost: &BTreeSet<StoreId>) {
         self.ticks = ticks;
         if self.now.replace(now).is_none() {
-            self.reads.count_anew(now);
+            self.reads.reset_timers(now);
         }
-        self.end_late_rounds();
-        if self.quiescence.is_quiet || self.has_left || self.lets_others_campaign() {
+        self.expire_direct_rounds();
+        if self.quiescence.is_quiesced || self.has_left || self.witness_skips_tick() {
             return;
         }
-        let timeout = if self.is_witness { 2 * self.config.election_ticks - 1 } else { self.election_ticks };
+        let timeout = if self.is_witness { 2 * self.config.election_ticks - 1 } else { self.election_timeout_ticks };
         self.raft.tick(timeout);
-        self.spare_heartbeats();
-        self.ask_for_votes_in_turn();
+        self.suppress_heartbeats();
+        self.retry_failover_election();
         self.retry_snapshots();
-        self.look_for_lost_appends();
-        self.count_rounds();
+        self.probe_for_lost_appends();
+        self.tick_rounds();
         self.repeat_transfer();
-        self.transfer_when_decided();
-        self.notice_role_change();
-        self.may_go_quiet(lost);
+        self.start_pending_transfer();
+        self.handle_role_change();
+        self.maybe_quiesce(lost);
     }
 }
 
 /// Picks a random election timeout in `election_ticks..2 * election_ticks`.
-pub(super) fn draw(rng: &mut Rng, election_ticks: usize) -> usize {
+pub(super) fn random_election_ticks(rng: &mut Rng, election_ticks: usize) -> usize {
     rng.between(election_ticks as u64, 2 * election_ticks as u64 - 1) as usize
 }

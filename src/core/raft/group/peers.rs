@@ -2,8 +2,8 @@
 //!
 //! | field | on a role or term change | on the peer's removal |
 //! |---|---|---|
-//! | `flow`, `round` | cleared | cleared |
-//! | `heard_at`, `returned_at`, `recovering_until` | | cleared |
+//! | `flow`, `round_latency` | cleared | cleared |
+//! | `heard_at`, `returned_at`, `retain_log_until` | | cleared |
 //! | `is_unreachable`, `is_absent`, `snapshot_idle_ticks` | | |
 //!
 //! The last three fields are cleared by their own events: the peer's next message, the next quiescence, and the end of
@@ -11,7 +11,7 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
-use super::flow::Flow;
+use super::flow::FollowerFlow;
 
 #[derive(Clone, Copy, Default, PartialEq)]
 struct PeerState {
@@ -24,13 +24,13 @@ struct PeerState {
     /// Whether the peer's store was lost when the group quiesced. If so, its silence keeps counting during quiescence.
     is_absent: bool,
     /// The time that the peer took to respond to its last heartbeat round.
-    round: Option<Duration>,
-    flow: Flow,
+    round_latency: Option<Duration>,
+    flow: FollowerFlow,
     /// While the peer is receiving a snapshot: the ticks since the transfer last made progress.
     snapshot_idle_ticks: Option<usize>,
     /// If the peer is receiving a snapshot or did so recently: the tick until which the log retains the entries after
     /// that snapshot.
-    recovering_until: Option<u64>,
+    retain_log_until: Option<u64>,
 }
 
 /// The state of each peer, sorted by replica id. A vector is used instead of a tree because a group has few peers and a
@@ -63,14 +63,14 @@ impl Peers {
     }
 
     /// Resets round latencies and flow control after the role or term has changed.
-    pub fn change_role(&mut self) {
+    pub fn on_role_change(&mut self) {
         for peer in self.all() {
-            (peer.round, peer.flow) = (None, Flow::default());
+            (peer.round_latency, peer.flow) = (None, FollowerFlow::default());
         }
     }
 
     /// Updates the peers after a membership change at tick `now`. New members count as just heard from.
-    pub fn change_members(&mut self, members: &BTreeSet<u64>, now: u64) {
+    pub fn on_membership_change(&mut self, members: &BTreeSet<u64>, now: u64) {
         for (_, removed) in self.0.iter_mut().filter(|(id, _)| !members.contains(id)) {
             let PeerState { is_unreachable, is_absent, snapshot_idle_ticks, .. } = *removed;
             *removed = PeerState { is_unreachable, is_absent, snapshot_idle_ticks, ..PeerState::default() };
@@ -86,7 +86,7 @@ impl Peers {
 impl Peers {
     /// Records a message from member `id` at tick `now`.
     #[inline]
-    pub fn hear(&mut self, id: u64, now: u64, was_silent: bool) {
+    pub fn record_message(&mut self, id: u64, now: u64, was_silent: bool) {
         let peer = self.entry(id);
         peer.heard_at = Some(now);
         if was_silent {
@@ -118,7 +118,7 @@ impl Peers {
     }
 
     /// Records which replicas are `absent` as the group quiesces.
-    pub fn go_quiet(&mut self, absent: &BTreeSet<u64>) {
+    pub fn quiesce(&mut self, absent: &BTreeSet<u64>) {
         for peer in self.all() {
             peer.is_absent = false;
         }
@@ -139,17 +139,17 @@ impl Peers {
         }
     }
 
-    pub fn round(&self, id: u64) -> Option<Duration> {
-        self.get(id)?.round
+    pub fn round_latency(&self, id: u64) -> Option<Duration> {
+        self.get(id)?.round_latency
     }
 
-    pub fn set_round(&mut self, id: u64, took: Duration) {
-        self.entry(id).round = Some(took);
+    pub fn set_round_latency(&mut self, id: u64, took: Duration) {
+        self.entry(id).round_latency = Some(took);
     }
 
-    pub fn forget_rounds(&mut self) {
+    pub fn clear_round_latencies(&mut self) {
         for peer in self.all() {
-            peer.round = None;
+            peer.round_latency = None;
         }
     }
 }
@@ -157,11 +157,11 @@ impl Peers {
 /// Flow control and snapshot transfers.
 impl Peers {
     #[inline]
-    pub fn flow(&self, id: u64) -> Option<&Flow> {
+    pub fn flow(&self, id: u64) -> Option<&FollowerFlow> {
         self.get(id).map(|peer| &peer.flow)
     }
 
-    pub fn flow_mut(&mut self, id: u64) -> &mut Flow {
+    pub fn flow_mut(&mut self, id: u64) -> &mut FollowerFlow {
         &mut self.entry(id).flow
     }
 
@@ -197,23 +197,23 @@ impl Peers {
         late
     }
 
-    pub fn forget_snapshots(&mut self) {
+    pub fn clear_snapshots(&mut self) {
         for peer in self.all() {
             peer.snapshot_idle_ticks = None;
         }
     }
 
-    pub fn recover_until(&mut self, id: u64, tick: u64) {
-        self.entry(id).recovering_until = Some(tick);
+    pub fn retain_log_until(&mut self, id: u64, tick: u64) {
+        self.entry(id).retain_log_until = Some(tick);
     }
 
-    pub fn is_recovering(&self, id: u64, now: u64) -> bool {
-        self.get(id).and_then(|peer| peer.recovering_until).is_some_and(|until| now < until)
+    pub fn is_log_retained(&self, id: u64, now: u64) -> bool {
+        self.get(id).and_then(|peer| peer.retain_log_until).is_some_and(|until| now < until)
     }
 
-    pub fn forget_recoveries(&mut self) {
+    pub fn clear_log_retention(&mut self) {
         for peer in self.all() {
-            peer.recovering_until = None;
+            peer.retain_log_until = None;
         }
     }
 }

@@ -4,7 +4,7 @@
 //! Ongaro's dissertation (section 6.2) requires a heartbeat round to succeed within an election timeout. raft-rs
 //! instead counts any message, even the response to a very old heartbeat. A leader with a slow machine or slow links
 //! would thus hear from all followers late, and stay leader forever without serving a request. Here each round is
-//! identified by a ReadIndex context ([`Reads::ask`]). A leader without reads starts a round once per election timeout,
+//! identified by a ReadIndex context ([`Reads::start_round`]). A leader without reads starts a round once per election timeout,
 //! unless its group is quiesced.
 //!
 //! A leader steps down after two election timeouts without a successful round. (If all replicas are that slow, no
@@ -21,23 +21,23 @@ use super::*;
 use crate::probe::probe;
 
 /// A follower read times out after the election timeout divided by this value.
-const FOLLOWER_READS: u32 = 4;
+const FOLLOWER_READ_TIMEOUT_DIVISOR: u32 = 4;
 
 /// The number of election timeouts for which a previously silent replica must be back before leadership is transferred
 /// to it.
-const STEADY_TIMEOUTS: u64 = 3;
+const STABLE_PEER_TIMEOUTS: u64 = 3;
 
 /// The state of a leader's periodic quorum check.
 #[derive(Default)]
 pub(super) struct QuorumCheck {
     /// The start time of the last heartbeat round.
-    pub round_at: Instant,
-    /// Whether this replica has stepped down because of slow rounds since the last call of [`Group::take_gave_up`].
-    pub gave_up: bool,
+    pub last_round_at: Instant,
+    /// Whether this replica has stepped down because of slow rounds since the last call of [`Group::take_stepped_down`].
+    pub stepped_down: bool,
 }
 
 impl<M: Machine> Group<M> {
-    fn time_out(&self) -> Duration {
+    fn election_timeout(&self) -> Duration {
         self.config.tick * self.config.election_ticks as u32
     }
 
@@ -49,29 +49,29 @@ impl<M: Machine> Group<M> {
     /// Returns whether replica `id` took longer than an election timeout to respond to its last round, which makes it
     /// unfit to lead.
     pub(super) fn is_slow(&self, id: u64) -> bool {
-        self.peers.round(id).is_some_and(|took| took > self.time_out())
+        self.peers.round_latency(id).is_some_and(|took| took > self.election_timeout())
     }
 
-    /// Transfers leadership like [`Self::transfer`], unless `to` was silent until recently. Its links may be flapping,
+    /// Transfers leadership like [`Self::transfer_leadership`], unless `to` was silent until recently. Its links may be flapping,
     /// and as leader it would be available only part of the time.
-    pub fn transfer_if_steady(&mut self, to: ReplicaId) {
+    pub fn transfer_if_stable(&mut self, to: ReplicaId) {
         // Wake first, because a quiesced group does not count ticks.
         self.wake();
-        let steady_ticks = STEADY_TIMEOUTS * self.config.election_ticks as u64;
+        let steady_ticks = STABLE_PEER_TIMEOUTS * self.config.election_ticks as u64;
         if self.peers.returned_at(to.0).is_none_or(|at| self.ticks >= at + steady_ticks) {
-            self.transfer(to);
+            self.transfer_leadership(to);
         }
     }
 
     /// Returns whether this replica has stepped down because of slow heartbeat rounds since the last call.
-    pub fn take_gave_up(&mut self) -> bool {
-        std::mem::take(&mut self.quorum.gave_up)
+    pub fn take_stepped_down(&mut self) -> bool {
+        std::mem::take(&mut self.quorum_check.stepped_down)
     }
 
     /// Wakes a quiesced leader, and makes it start a heartbeat round on the next tick.
     pub fn check_leadership(&mut self) {
         self.wake();
-        self.quorum.round_at = Instant::default();
+        self.quorum_check.last_round_at = Instant::default();
     }
 
     /// Queues a linearizable read. A later turn returns `token` once the read can be served. A follower accepts the
@@ -80,11 +80,11 @@ impl<M: Machine> Group<M> {
     pub fn read(&mut self, token: Token, may_ask_leader: bool) -> Result<(), Refused> {
         let asks_leader = may_ask_leader && !self.is_witness;
         planted!(WitnessServesReads, let asks_leader = may_ask_leader);
-        if !self.may_ask_directly() || !self.leads() && !asks_leader {
-            probe!(Raft, self.is_quiet(), "a read wakes a quiet group");
+        if !self.can_confirm_directly() || !self.is_leader() && !asks_leader {
+            probe!(Raft, self.is_quiesced(), "a read wakes a quiet group");
             self.wake_for_request();
         }
-        let may_read = self.leads() || asks_leader && self.raft.has_leader();
+        let may_read = self.is_leader() || asks_leader && self.raft.has_leader();
         if !may_read {
             return Err(Refused::NotLeader);
         }
@@ -93,17 +93,17 @@ impl<M: Machine> Group<M> {
         }
         probe!(
             Raft,
-            self.leads() && !self.raft.commit_to_current_term(),
+            self.is_leader() && !self.raft.commit_to_current_term(),
             "a read reaches a leader before its first commit"
         );
         probe!(
             Raft,
-            !self.leads() && self.reads.oldest().is_some(),
+            !self.is_leader() && self.reads.oldest_round_start().is_some(),
             "a read reaches a follower whose earlier ReadIndex is under way"
         );
         probe!(Raft, self.raft.lead_transferee.is_some(), "a read reaches a leader that hands over");
         self.reads.queued.push(token);
-        planted!(JoinReadIndex if !self.leads(), if let Some((_, tokens)) = self.reads.asked.values_mut().next_back() {
+        planted!(JoinReadIndex if !self.is_leader(), if let Some((_, tokens)) = self.reads.in_flight.values_mut().next_back() {
             tokens.append(&mut self.reads.queued);
         });
         Ok(())
@@ -127,86 +127,87 @@ impl<M: Machine> Group<M> {
     /// already arrived for them.
     pub fn unconfirmed_reads(&self, context: &[u8]) -> &[Token] {
         let has_index = self.raft.read_states.iter().any(|state| state.request_ctx == context);
-        if has_index { &[] } else { self.reads.of_round(context) }
+        if has_index { &[] } else { self.reads.reads_in_round(context) }
     }
 
     /// Returns whether a ReadIndex round can start for the queued reads. A leader must have committed an entry of its
     /// term, or raft-rs silently drops the request. A follower keeps only one request in flight, so that the next one
     /// batches all reads that arrive in the meantime.
-    pub(super) fn may_ask(&self) -> bool {
+    pub(super) fn can_start_read_index(&self) -> bool {
         if self.reads.queued.is_empty() {
             return false;
         }
         let has_committed = self.raft.commit_to_current_term();
         planted!(AskTooSoon, let has_committed = true);
-        if self.leads() { has_committed } else { self.reads.oldest().is_none() }
+        if self.is_leader() { has_committed } else { self.reads.oldest_round_start().is_none() }
     }
 
     pub(super) fn flush_reads(&mut self) {
-        planted!(ReadWithoutQuorum if self.leads(), self.next_ready.reads.append(&mut self.reads.queued));
-        planted!(ReadWithoutLeader if !self.leads(), self.next_ready.reads.append(&mut self.reads.queued));
-        if self.may_ask() {
-            self.ask_round();
+        planted!(ReadWithoutQuorum if self.is_leader(), self.next_ready.reads.append(&mut self.reads.queued));
+        planted!(ReadWithoutLeader if !self.is_leader(), self.next_ready.reads.append(&mut self.reads.queued));
+        if self.can_start_read_index() {
+            self.start_read_index_round();
         }
     }
 
     /// Starts a ReadIndex round for all queued reads. A leader asks its followers to confirm its leadership. A follower
     /// asks its leader, which runs the round and responds with the read index.
-    fn ask_round(&mut self) {
-        self.quorum.round_at = self.now();
-        if self.row.voters == [self.row.replica.0] {
+    fn start_read_index_round(&mut self) {
+        self.quorum_check.last_round_at = self.now();
+        if self.apply_state.voters == [self.apply_state.replica.0] {
             // A sole voter sends no heartbeats for a round, so reset the measured latencies. Otherwise a learner that
             // was slow once would count as slow forever, and never be promoted.
-            self.peers.forget_rounds();
+            self.peers.clear_round_latencies();
         }
-        let context = self.reads.ask(self.row.replica.0, self.incarnation.0, self.now());
+        let context = self.reads.start_round(self.apply_state.replica.0, self.incarnation.0, self.now());
         self.raft.read_index(context);
     }
 
     /// Records the sender's latency if `message` is the response to a heartbeat round.
-    pub(super) fn measure_round(&mut self, message: &Message) {
-        let is_answer = message.get_msg_type() == MessageType::MsgHeartbeatResponse && self.leads();
+    pub(super) fn record_round_latency(&mut self, message: &Message) {
+        let is_answer = message.get_msg_type() == MessageType::MsgHeartbeatResponse && self.is_leader();
         let is_current = is_answer && message.term == self.raft.term;
-        let asked = Reads::asked_at(self.row.replica.0, self.incarnation.0, &message.context).filter(|_| is_current);
+        let asked = Reads::round_start_time(self.apply_state.replica.0, self.incarnation.0, &message.context)
+            .filter(|_| is_current);
         if let Some(asked) = asked {
-            self.peers.set_round(message.from, self.now().since(asked));
+            self.peers.set_round_latency(message.from, self.now().since(asked));
             if self.is_slow(message.from) {
                 // A round completes with a quorum, so the group may have quiesced already. Resume ticking, because only
                 // a new round can clear the sender's slow status.
-                self.tick_again();
+                self.resume_ticking();
             }
         }
     }
 
     /// Checks the heartbeat rounds on each tick. A leader steps down if its oldest round has timed out, and starts a
     /// new round when one is due. A follower rejects its reads if they have timed out.
-    pub(super) fn count_rounds(&mut self) {
-        if !self.leads() {
-            return self.refuse_late_reads();
+    pub(super) fn tick_rounds(&mut self) {
+        if !self.is_leader() {
+            return self.refuse_timed_out_reads();
         }
         if !self.raft.commit_to_current_term() {
             return;
         }
-        let (now, time_out, oldest) = (self.now(), self.time_out(), self.reads.oldest());
+        let (now, time_out, oldest) = (self.now(), self.election_timeout(), self.reads.oldest_round_start());
         if oldest.is_some_and(|asked| now.since(asked) > time_out * 2) {
-            let (shard, replica, term) = (self.shard, self.row.replica, self.raft.term);
-            self.next_ready.facts.push(Fact::GaveUp { shard, replica, term });
+            let (shard, replica, term) = (self.shard, self.apply_state.replica, self.raft.term);
+            self.next_ready.trace_events.push(TraceEvent::SteppedDown { shard, replica, term });
             probe!(Raft, "a leader gives up since its rounds are answered too late");
-            self.quorum.gave_up = true;
+            self.quorum_check.stepped_down = true;
             return self.raft.step_down();
         }
-        if oldest.is_none() && now.since(self.quorum.round_at) >= time_out {
-            self.ask_round();
+        if oldest.is_none() && now.since(self.quorum_check.last_round_at) >= time_out {
+            self.start_read_index_round();
         }
     }
 
     /// Rejects all reads on a follower if the leader is slow to respond, or if this replica is slow to reach the read
     /// index. The router then sends the reads to the leader.
-    fn refuse_late_reads(&mut self) {
-        let patience = self.time_out() / FOLLOWER_READS;
-        if self.reads.oldest_unanswered().is_some_and(|asked| self.now().since(asked) > patience) {
+    fn refuse_timed_out_reads(&mut self) {
+        let patience = self.election_timeout() / FOLLOWER_READ_TIMEOUT_DIVISOR;
+        if self.reads.oldest_pending_start().is_some_and(|asked| self.now().since(asked) > patience) {
             probe!(Raft, "a follower refuses reads that have waited too long");
-            self.next_ready.refused_reads.extend(self.reads.give_up());
+            self.next_ready.refused_reads.extend(self.reads.abort_all());
         }
     }
 }

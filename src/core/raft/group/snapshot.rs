@@ -9,11 +9,11 @@ use crate::probe::probe;
 
 /// Whether a replica should install an incoming raft snapshot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum SnapshotUse {
+pub enum SnapshotVerdict {
     /// The snapshot contains state that this replica lacks.
     Needed,
     /// The replica already has everything that the snapshot contains.
-    Useless,
+    Redundant,
     /// The snapshot comes from a stale leader or its membership excludes this replica, or this replica is a witness.
     Outdated,
 }
@@ -25,13 +25,14 @@ fn metadata(message: &Message) -> &SnapshotMetadata {
 
 impl<M: Machine> Group<M> {
     /// Returns the state machine that installing the snapshot in `message` would produce.
-    pub fn machine_of(message: &RaftMessage, view: &View) -> Result<M, EngineError> {
-        M::open(&Self::machine_row_of(message)?, view)
+    pub fn snapshot_machine(message: &RaftMessage, view: &View) -> Result<M, EngineError> {
+        M::open(&Self::snapshot_machine_row(message)?, view)
     }
 
     /// Extracts the state machine's metadata row from the snapshot in `message`.
-    pub(crate) fn machine_row_of(message: &RaftMessage) -> Result<Vec<u8>, EngineError> {
-        let message = Message::parse_from_bytes(&message.message).map_err(|e| EngineError::Damaged(e.to_string()))?;
+    pub(crate) fn snapshot_machine_row(message: &RaftMessage) -> Result<Vec<u8>, EngineError> {
+        let message =
+            Message::parse_from_bytes(&message.message).map_err(|e| EngineError::CorruptRow(e.to_string()))?;
         Ok(decode::<(u64, Vec<u8>)>(&message.get_snapshot().data)?.1)
     }
 
@@ -41,25 +42,25 @@ impl<M: Machine> Group<M> {
     }
 
     /// Decides whether this replica should install the snapshot in `message`. raft-rs installs exactly those that are
-    /// [`SnapshotUse::Needed`].
-    pub fn judge_snapshot(&self, message: &RaftMessage) -> SnapshotUse {
-        let Ok(message) = Message::parse_from_bytes(&message.message) else { return SnapshotUse::Outdated };
+    /// [`SnapshotVerdict::Needed`].
+    pub fn check_snapshot(&self, message: &RaftMessage) -> SnapshotVerdict {
+        let Ok(message) = Message::parse_from_bytes(&message.message) else { return SnapshotVerdict::Outdated };
         let (metadata, raft) = (metadata(&message), &self.raft);
         let conf = metadata.get_conf_state();
         let is_member = conf.voters.contains(&raft.id) || conf.learners.contains(&raft.id);
-        if message.term < raft.term || self.leads() || !is_member {
-            return SnapshotUse::Outdated;
+        if message.term < raft.term || self.is_leader() || !is_member {
+            return SnapshotVerdict::Outdated;
         }
         // A witness with data must not install a snapshot. Installing reads the old rows to delete them, so every
         // restart would resume the installation and hit the corrupt page again.
         let needed =
-            if self.is_witness && self.machine.is_some() { SnapshotUse::Outdated } else { SnapshotUse::Needed };
-        if self.unapplied.needs_snapshot() && self.is_covered_by(metadata.index) {
+            if self.is_witness && self.machine.is_some() { SnapshotVerdict::Outdated } else { SnapshotVerdict::Needed };
+        if self.unapplied.needs_snapshot() && self.is_log_covered_by(metadata.index) {
             return needed;
         }
         let log = &raft.raft_log;
         if metadata.index <= log.committed || log.match_term(metadata.index, metadata.term) {
-            return SnapshotUse::Useless;
+            return SnapshotVerdict::Redundant;
         }
         needed
     }
@@ -67,32 +68,32 @@ impl<M: Machine> Group<M> {
     /// Returns whether this leader is waiting for `replica` to receive a snapshot.
     pub fn is_sending_snapshot(&self, replica: ReplicaId) -> bool {
         let progress = self.raft.prs().get(replica.0);
-        self.leads() && progress.is_some_and(|progress| progress.state == raft::ProgressState::Snapshot)
+        self.is_leader() && progress.is_some_and(|progress| progress.state == raft::ProgressState::Snapshot)
     }
 
     /// Records progress of the snapshot transfer to `replica`, which resets its timeout.
-    pub fn snapshot_moves(&mut self, replica: ReplicaId) {
+    pub fn on_snapshot_progress(&mut self, replica: ReplicaId) {
         self.peers.advance_snapshot(replica.0);
     }
 
     /// Reports that the snapshot transfer to `replica` has succeeded or failed.
-    pub fn snapshot_ended(&mut self, replica: ReplicaId, has_arrived: bool) {
+    pub fn on_snapshot_finished(&mut self, replica: ReplicaId, has_arrived: bool) {
         if self.is_sending_snapshot(replica) {
             let status = if has_arrived { raft::SnapshotStatus::Finish } else { raft::SnapshotStatus::Failure };
             self.raft.report_snapshot(replica.0, status);
         }
         self.peers.end_snapshot(replica.0);
-        self.has_newcomer |= has_arrived;
+        self.has_new_follower |= has_arrived;
     }
 
     /// Fails snapshot transfers that have stopped making progress, so that they are retried. raft-rs would wait forever
     /// for a lost snapshot.
     pub(super) fn retry_snapshots(&mut self) {
-        let lost = self.peers.tick_snapshots(SNAPSHOT_ELECTIONS * self.config.election_ticks);
+        let lost = self.peers.tick_snapshots(SNAPSHOT_TIMEOUT_FACTOR * self.config.election_ticks);
         probe!(Snapshots, !lost.is_empty(), "a leader gives up a snapshot without progress");
-        lost.into_iter().for_each(|id| self.snapshot_ended(ReplicaId(id), false));
-        if !self.leads() {
-            self.peers.forget_snapshots();
+        lost.into_iter().for_each(|id| self.on_snapshot_finished(ReplicaId(id), false));
+        if !self.is_leader() {
+            self.peers.clear_snapshots();
         }
     }
 
@@ -103,12 +104,12 @@ impl<M: Machine> Group<M> {
         out: &mut GroupReady<M::Reply, M::Event>,
     ) -> Result<(), EngineError> {
         let promised = std::mem::take(&mut self.unfilled_snapshots);
-        if promised.is_empty() || !self.leads() {
+        if promised.is_empty() || !self.is_leader() {
             return Ok(());
         }
-        let row = GroupRow::read(view, self.shard)?.filter(|row| row.is_initialised());
-        let row = row.ok_or_else(|| EngineError::Damaged(format!("{}: a leader without a row", self.shard)))?;
-        let snapshot = snapshot(&row, encode(&(row.rolling, M::snapshot(&row.machine, view)?)));
+        let row = ApplyState::read(view, self.shard)?.filter(|row| row.is_initialised());
+        let row = row.ok_or_else(|| EngineError::CorruptRow(format!("{}: a leader without a row", self.shard)))?;
+        let snapshot = snapshot(&row, encode(&(row.rolling_hash, M::snapshot(&row.machine, view)?)));
         for mut message in promised.into_iter().filter(|message| message.term == self.raft.term) {
             message.set_snapshot(snapshot.clone());
             self.peers.begin_snapshot(message.to);
@@ -117,16 +118,16 @@ impl<M: Machine> Group<M> {
         Ok(())
     }
 
-    pub(super) fn install(
+    pub(super) fn install_snapshot(
         &mut self,
         snapshot: Snapshot,
         batch: &mut Batch,
         out: &mut GroupReady<M::Reply, M::Event>,
     ) -> Result<(), EngineError> {
         let metadata = snapshot.get_metadata();
-        assert!(metadata.index > self.row.applied, "{}: a snapshot goes back", self.shard);
-        let (rolling, data): (u64, Vec<u8>) = decode(&snapshot.data)?;
-        let mut machine = M::install(&data, batch)?;
+        assert!(metadata.index > self.apply_state.applied, "{}: a snapshot goes back", self.shard);
+        let (rolling_hash, data): (u64, Vec<u8>) = decode(&snapshot.data)?;
+        let mut machine = M::install_snapshot(&data, batch)?;
         let conf = metadata.get_conf_state().clone();
         probe!(
             Snapshots,
@@ -138,23 +139,23 @@ impl<M: Machine> Group<M> {
             self.machine.is_some() && machine.range().is_none(),
             "a member of Prophet that fell behind installs a snapshot"
         );
-        self.row.applied = metadata.index;
-        self.row.applied_term = metadata.term;
-        self.row.rolling = rolling;
-        self.row.truncated = metadata.index;
-        planted!(ForgetSnapshotTerm, keep old_term = self.row.truncated_term);
-        self.row.truncated_term = metadata.term;
-        planted!(ForgetSnapshotTerm, self.row.truncated_term = old_term);
-        self.row.set_conf_state(&conf);
-        self.row.machine = machine.row().into();
-        self.row.write(self.shard, batch);
-        self.raft.mut_store().restart_from(metadata.index, metadata.term, conf, batch);
-        out.facts.push(Fact::Installed {
+        self.apply_state.applied = metadata.index;
+        self.apply_state.applied_term = metadata.term;
+        self.apply_state.rolling_hash = rolling_hash;
+        self.apply_state.truncated = metadata.index;
+        planted!(ForgetSnapshotTerm, keep old_term = self.apply_state.truncated_term);
+        self.apply_state.truncated_term = metadata.term;
+        planted!(ForgetSnapshotTerm, self.apply_state.truncated_term = old_term);
+        self.apply_state.set_conf_state(&conf);
+        self.apply_state.machine = machine.encode_metadata().into();
+        self.apply_state.write(self.shard, batch);
+        self.raft.mut_store().reset_to_snapshot(metadata.index, metadata.term, conf, batch);
+        out.trace_events.push(TraceEvent::SnapshotInstalled {
             shard: self.shard,
-            replica: self.row.replica,
+            replica: self.apply_state.replica,
             index: metadata.index,
-            rolling,
-            data: machine.data_hash(),
+            rolling_hash,
+            data_hash: machine.data_hash(),
         });
         out.events.extend(machine.take_events());
         self.machine = Some(machine);
@@ -163,7 +164,7 @@ impl<M: Machine> Group<M> {
 }
 
 /// Builds a raft snapshot from the apply state `row` and the state machine's payload `data`.
-fn snapshot(row: &GroupRow, data: Vec<u8>) -> Snapshot {
+fn snapshot(row: &ApplyState, data: Vec<u8>) -> Snapshot {
     let metadata = SnapshotMetadata {
         index: row.applied,
         term: row.applied_term,

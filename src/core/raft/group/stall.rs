@@ -15,9 +15,9 @@ use crate::probe::probe;
 
 impl<M: Machine> Group<M> {
     /// Returns the key whose corrupt value prevents this replica from applying its log, if any.
-    pub(crate) fn stalled_at(&self) -> Option<&Bytes> {
+    pub(crate) fn stalled_key(&self) -> Option<&Bytes> {
         // If raft-rs has just accepted a snapshot, it covers the stalled entry.
-        self.unapplied.stalled_at().filter(|_| self.raft.snap().is_none())
+        self.unapplied.stalled_key().filter(|_| self.raft.snap().is_none())
     }
 
     /// Makes the next turn retry the stalled entry, because the corrupt value may have been repaired.
@@ -28,22 +28,22 @@ impl<M: Machine> Group<M> {
     /// Resolves a stall with a snapshot, after other replicas have applied the entry and overwritten the value. A
     /// follower requests the snapshot. A leader transfers leadership first.
     pub(crate) fn catch_up_by_snapshot(&mut self) {
-        if self.unapplied.stalled_at().is_none() {
+        if self.unapplied.stalled_key().is_none() {
             return;
         }
         self.unapplied.set_needs_snapshot(true);
-        if self.leads() {
+        if self.is_leader() {
             // Fail the pending proposals. The transfer would wait for them, and they are blocked by the corrupt value.
-            self.proposals.give_up(&mut self.next_ready.outcomes);
-            self.hand_over();
+            self.proposals.abort_all(&mut self.next_ready.outcomes);
+            self.transfer_to_best_voter();
         } else {
-            self.ask_for_snapshot();
+            self.request_snapshot();
         }
     }
 
     /// Stops waiting for a snapshot and resumes appending. Called when the shard has a lost value, which prevents its
     /// leader from sending one.
-    pub(crate) fn forgo_snapshot(&mut self) {
+    pub(crate) fn cancel_snapshot_wait(&mut self) {
         self.unapplied.set_needs_snapshot(false);
     }
 
@@ -56,8 +56,8 @@ impl<M: Machine> Group<M> {
     /// Makes a stalled leader apply the entry as if the key did not exist. Called when no replica has the value and an
     /// administrator has discarded it. All followers stall at the same entry, so they receive the leader's state in a
     /// snapshot.
-    pub(crate) fn discard(&mut self) {
-        if self.leads() && self.raft.commit_to_current_term() {
+    pub(crate) fn discard_lost_value(&mut self) {
+        if self.is_leader() && self.raft.commit_to_current_term() {
             self.unapplied.retry_without_row();
         }
     }
@@ -66,27 +66,27 @@ impl<M: Machine> Group<M> {
     #[inline]
     pub(super) fn discard_row(&mut self, stall: Option<&Stall>, batch: &mut Batch) -> Result<(), EngineError> {
         let Some(key) = stall.and_then(Stall::key_to_discard) else { return Ok(()) };
-        self.machine.as_mut().expect("only a machine applies").discard(key, batch)
+        self.machine.as_mut().expect("only a machine applies").discard_corrupt_row(key, batch)
     }
 
     /// Sends a single snapshot request to the leader.
-    pub(crate) fn ask_for_snapshot(&mut self) {
+    pub(crate) fn request_snapshot(&mut self) {
         if self.raft.has_leader() && !self.has_left {
-            self.raft.ask_for_snapshot();
+            self.raft.request_snapshot_once();
             self.wake();
         }
     }
 
     /// Returns whether a snapshot at `index` covers the whole log, and so can replace its unapplied entries.
-    pub(super) fn is_covered_by(&self, index: u64) -> bool {
-        index > self.row.applied && index == self.raft.raft_log.last_index()
+    pub(super) fn is_log_covered_by(&self, index: u64) -> bool {
+        index > self.apply_state.applied && index == self.raft.raft_log.last_index()
     }
 
     /// Passes a snapshot message to raft-rs. The snapshot's rows must already be stored.
     pub(super) fn step_snapshot(&mut self, message: Message) {
         let index = message.get_snapshot().get_metadata().index;
-        if self.is_covered_by(index) && self.machine.as_ref().is_some_and(|machine| machine.range().is_some()) {
-            probe!(Damage, "a snapshot takes the place of entries that a replica cannot apply");
+        if self.is_log_covered_by(index) && self.machine.as_ref().is_some_and(|machine| machine.range().is_some()) {
+            probe!(Corruption, "a snapshot takes the place of entries that a replica cannot apply");
             self.raft.step_covering_snapshot(message);
         } else {
             self.raft.step(message);

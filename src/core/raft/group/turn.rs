@@ -12,21 +12,21 @@ impl<M: Machine> Group<M> {
     pub fn propose(&mut self, token: Token, command: &M::Command) -> Result<(), Refused> {
         // Wake even if the proposal is rejected: the router may have picked a follower because the leader is down.
         self.wake_for_request();
-        if !self.leads() {
+        if !self.is_leader() {
             return Err(Refused::NotLeader);
         }
-        if self.has_successor() {
+        if self.is_transferring() {
             probe!(Raft, "a write reaches a leader that hands over");
             return Err(Refused::Transferring);
         }
         if self.proposals.len() >= self.config.proposals_max {
             return Err(Refused::Overloaded);
         }
-        let (encoded, row_use) = (encode(command), M::row_use(command));
-        if encoded.len() as u64 > self.config.max_entry_bytes && row_use != RowUse::Brings {
+        let (encoded, row_use) = (encode(command), M::row_access(command));
+        if encoded.len() as u64 > self.config.max_entry_bytes && row_use != RowAccess::Imports {
             return Err(Refused::TooLarge);
         }
-        match M::membership(command) {
+        match M::membership_change(command) {
             Some(change) => self.propose_membership(token, change, encoded),
             None => {
                 self.proposals.queued.push((token, encoded, row_use));
@@ -44,8 +44,8 @@ impl<M: Machine> Group<M> {
         let (change_type, replica) = match change {
             MemberChange::Put(peer) if peer.role == PeerRole::Voter => (ConfChangeType::AddNode, peer.replica),
             MemberChange::Put(peer) => (ConfChangeType::AddLearnerNode, peer.replica),
-            MemberChange::Remove(replica) if replica == self.row.replica => return Err(Refused::IsLeader),
-            MemberChange::Remove(replica) if !self.may_remove(replica) => return Err(Refused::NeededVoter),
+            MemberChange::Remove(replica) if replica == self.apply_state.replica => return Err(Refused::RemovesLeader),
+            MemberChange::Remove(replica) if !self.may_remove(replica) => return Err(Refused::WouldLoseQuorum),
             MemberChange::Remove(replica) => (ConfChangeType::RemoveNode, replica),
         };
         planted!(PhantomVoter, let change_type = {
@@ -55,78 +55,78 @@ impl<M: Machine> Group<M> {
         let context = encode(&vec![Bytes::from(encoded)]);
         self.flush_proposals();
         self.raft.propose_conf_change(context, change).map_err(|_| Refused::Overloaded)?;
-        self.appended(vec![token]);
+        self.record_appended(vec![token]);
         Ok(())
     }
 
     /// Returns whether [`Self::ready`] has work to do. Always false between `ready` and [`Self::advance`], because a
     /// store may visit a group twice in one turn.
     pub fn has_work(&self) -> bool {
-        self.outstanding.is_none() && self.has_input()
+        self.pending_ready.is_none() && self.has_input()
     }
 
     /// Returns whether this replica is the leader and has uncommitted entries.
     pub fn awaits_followers(&self) -> bool {
         let log = &self.raft.raft_log;
-        self.leads() && log.committed < log.last_index()
+        self.is_leader() && log.committed < log.last_index()
     }
 
     fn has_input(&self) -> bool {
-        self.reads.is_due(self.readable_index()) || self.has_more_than_reads()
+        self.reads.has_ready(self.readable_index()) || self.has_non_read_work()
     }
 
     /// Takes the reads that can be served, as a fast path that replaces [`Self::ready`]. Returns `None` if the group
     /// has other work too.
-    pub(crate) fn take_reads_alone(&mut self) -> Option<Vec<Token>> {
-        let is_alone = self.outstanding.is_none() && !self.has_more_than_reads();
-        is_alone.then(|| self.reads.due(self.readable_index()))
+    pub(crate) fn take_reads_if_idle(&mut self) -> Option<Vec<Token>> {
+        let is_alone = self.pending_ready.is_none() && !self.has_non_read_work();
+        is_alone.then(|| self.reads.take_ready(self.readable_index()))
     }
 
-    fn has_more_than_reads(&self) -> bool {
+    fn has_non_read_work(&self) -> bool {
         self.raft.has_ready()
             || self.unapplied.has_work() && !self.withholds_entries()
-            || self.must_cut_log()
+            || self.is_compaction_requested()
             || !self.proposals.queued.is_empty()
-            || self.may_ask()
-            || self.raft.store().is_waited_for()
+            || self.can_start_read_index()
+            || self.raft.store().has_fetch_requests()
             || !self.unfilled_snapshots.is_empty()
             || !self.next_ready.outcomes.is_empty()
             || !self.next_ready.refused_reads.is_empty()
-            || !self.next_ready.facts.is_empty()
+            || !self.next_ready.trace_events.is_empty()
     }
 
     /// Runs one turn: writes the group's changes to `batch`, and returns messages and results. The caller must commit
     /// `batch` and call [`Self::advance`] before the next `step`.
     pub fn ready(&mut self, batch: &mut Batch) -> Result<GroupReady<M::Reply, M::Event>, EngineError> {
-        assert!(self.outstanding.is_none(), "{}: ready before advance", self.shard);
+        assert!(self.pending_ready.is_none(), "{}: ready before advance", self.shard);
         let batch_must_sync = batch.must_sync();
         // The batch's view dates from the last `advance`, so it reflects the applied index before this turn.
-        let applied_in_view = self.row.applied;
+        let applied_in_view = self.apply_state.applied;
         self.flush_proposals();
-        self.move_fence();
+        self.advance_fence();
         self.flush_reads();
         let mut out = std::mem::take(&mut self.next_ready);
-        out.facts.extend(self.new_commit());
+        out.trace_events.extend(self.commit_trace_event());
         self.read_entries(batch.view())?;
         self.fill_snapshots(batch.view(), &mut out)?;
         let mut ready = self.raft.ready();
         for state in ready.take_read_states() {
             probe!(
                 Raft,
-                state.index > applied_in_view && !self.leads(),
+                state.index > applied_in_view && !self.is_leader(),
                 "a follower's read index is ahead of what it has applied"
             );
             self.reads.confirm(&state.request_ctx, state.index.max(self.fence.index));
         }
         probe!(
             Raft,
-            !ready.snapshot().is_empty() && self.reads.is_due(applied_in_view),
+            !ready.snapshot().is_empty() && self.reads.has_ready(applied_in_view),
             "a confirmed read waits while a snapshot is installed"
         );
-        out.reads.extend(self.reads.due(self.readable_index()));
+        out.reads.extend(self.reads.take_ready(self.readable_index()));
         // raft-rs lets a leader send messages before the batch commits. But a sole voter becomes leader before its own
         // vote is durable, and after a crash it could lead the same term again. Its first messages must therefore wait.
-        let is_vote_durable = ready.hs().is_none_or(|hard| hard.term == self.raft.store().vote().0);
+        let is_vote_durable = ready.hs().is_none_or(|hard| hard.term == self.raft.store().term_and_vote().0);
         let has_unapplied_conf_change = self.has_unapplied_conf_change();
         let leader_messages = if is_vote_durable && !has_unapplied_conf_change {
             &mut out.send_before_commit
@@ -142,21 +142,36 @@ impl<M: Machine> Group<M> {
             let covered = self.unapplied.len();
             planted!(ApplyBehindSnapshot, let covered = 0);
             self.unapplied.skip(covered);
-            self.install(ready.snapshot().clone(), batch, &mut out)?;
-            out.timed = Some(Timed { index: self.row.applied, term: self.row.applied_term, is_snapshot: true });
+            self.install_snapshot(ready.snapshot().clone(), batch, &mut out)?;
+            out.last_timestamped = Some(TimestampedEntry {
+                index: self.apply_state.applied,
+                term: self.apply_state.applied_term,
+                is_snapshot: true,
+            });
         }
         if self.has_observer && (!ready.entries().is_empty() || !ready.snapshot().is_empty()) {
-            let (term, index) = self.log_end();
-            out.facts.push(Fact::Logged { shard: self.shard, replica: self.row.replica, index, term, is_new: true });
+            let (term, index) = self.last_log_position();
+            out.trace_events.push(TraceEvent::LogPersisted {
+                shard: self.shard,
+                replica: self.apply_state.replica,
+                index,
+                term,
+                is_new: true,
+            });
         }
         self.raft.mut_store().append(ready.take_entries(), batch);
-        let before = self.raft.store().vote();
+        let before = self.raft.store().term_and_vote();
         if let Some(hard) = ready.hs() {
             let hard = hard.clone();
-            self.raft.mut_store().set_hard(hard, batch);
-            let (term, vote) = self.raft.store().vote();
+            self.raft.mut_store().set_hard_state(hard, batch);
+            let (term, vote) = self.raft.store().term_and_vote();
             if (term, vote) != before {
-                out.facts.push(Fact::Voted { shard: self.shard, replica: self.row.replica, term, vote });
+                out.trace_events.push(TraceEvent::Voted {
+                    shard: self.shard,
+                    replica: self.apply_state.replica,
+                    term,
+                    vote,
+                });
             }
         }
         self.unapplied.push(ready.take_committed_entries());
@@ -165,27 +180,28 @@ impl<M: Machine> Group<M> {
         let entries = if is_withheld { Vec::new() } else { self.unapplied.take_entries() };
         let changes_members = entries.iter().any(|entry| entry.get_entry_type() != EntryType::EntryNormal);
         let has_applied = self.apply(entries, batch, &mut out)?;
-        self.raft.mut_store().forget_applied(applied_in_view);
+        self.raft.mut_store().evict_applied(applied_in_view);
         let has_compacted = self.compact(applied_in_view, batch);
         if has_applied || has_compacted {
-            self.row.write(self.shard, batch);
+            self.apply_state.write(self.shard, batch);
         }
         // The persisted commit index must not fall behind the applied index. The commit index of a membership change
         // must also be durable before any message reveals it.
         if ready.hs().is_none() && (has_applied || has_compacted || has_unapplied_conf_change) {
-            self.raft.store().write_hard(batch);
+            self.raft.store().write_hard_state(batch);
         }
         // A recovery treats the whole log as committed, but may stop applying before a merge. A restart cancels the
         // recovery, so that commit index must not be persisted. Otherwise the merge would be applied after the restart,
         // and take rows that the recovery order then discards.
         if self.has_left {
-            self.raft.store().write_hard_up_to(self.row.applied, batch);
+            self.raft.store().write_hard_state_up_to(self.apply_state.applied, batch);
         }
         planted!(AppliedAhead, {
             let log = &self.raft.raft_log;
-            if self.machine.is_some() && log.committed > self.row.applied {
+            if self.machine.is_some() && log.committed > self.apply_state.applied {
                 let term = log.term(log.committed).expect("what is committed is in the log");
-                GroupRow { applied: log.committed, applied_term: term, ..self.row.clone() }.write(self.shard, batch);
+                ApplyState { applied: log.committed, applied_term: term, ..self.apply_state.clone() }
+                    .write(self.shard, batch);
             }
         });
         // Applied data need no sync: after a power failure they are replayed from the log, which is durable on a
@@ -201,24 +217,30 @@ impl<M: Machine> Group<M> {
         } else if changes_only_rows
             && !batch_must_sync
             && ready.snapshot().is_empty()
-            && before == self.raft.store().vote()
+            && before == self.raft.store().term_and_vote()
         {
             batch.defer_sync();
         }
-        self.outstanding = Some(Box::new(ready));
+        self.pending_ready = Some(Box::new(ready));
         Ok(out)
     }
 
     /// Returns a trace event if the leader's commit index has advanced. Call this at the start of a turn: only applying
     /// entries changes the voters, so they are still the ones that raft-rs used for the quorum.
-    fn new_commit(&mut self) -> Option<Fact> {
+    fn commit_trace_event(&mut self) -> Option<TraceEvent> {
         let raft = &self.raft;
         let (index, term) = (raft.raft_log.committed, raft.term);
-        if !self.has_observer || index <= self.reported_commit || !self.leads() || !raft.commit_to_current_term() {
+        if !self.has_observer || index <= self.reported_commit || !self.is_leader() || !raft.commit_to_current_term() {
             return None;
         }
         self.reported_commit = index;
-        Some(Fact::Committed { shard: self.shard, replica: self.row.replica, index, term, voters: self.voters() })
+        Some(TraceEvent::Committed {
+            shard: self.shard,
+            replica: self.apply_state.replica,
+            index,
+            term,
+            voters: self.voters(),
+        })
     }
 
     /// Packs the queued commands into entries of at most `batch_bytes_max` bytes, or of one larger command. A command
@@ -229,18 +251,19 @@ impl<M: Machine> Group<M> {
             let (mut tokens, mut commands, mut bytes) = (Vec::new(), Vec::new(), 0);
             let mut reads = 0;
             while let Some((token, command, row_use)) = queued.next_if(|(_, command, row_use)| {
-                bytes == 0 || bytes + command.len() as u64 <= self.config.batch_bytes_max && *row_use != RowUse::Brings
+                bytes == 0
+                    || bytes + command.len() as u64 <= self.config.batch_bytes_max && *row_use != RowAccess::Imports
             }) {
                 bytes += command.len() as u64;
                 tokens.push(token);
                 commands.push(Bytes::from(command));
-                reads += u32::from(row_use == RowUse::Reads);
-                if matches!(row_use, RowUse::Copies | RowUse::Brings) || reads == ROW_READS_MAX.get() {
+                reads += u32::from(row_use == RowAccess::Reads);
+                if matches!(row_use, RowAccess::Copies | RowAccess::Imports) || reads == ENTRY_ROW_READS_MAX.get() {
                     break;
                 }
             }
             match self.raft.propose(encode(&commands)) {
-                Ok(()) => self.appended(tokens),
+                Ok(()) => self.record_appended(tokens),
                 Err(_) => {
                     let refused = tokens.into_iter().map(|token| (token, Outcome::Refused(Refused::Overloaded)));
                     self.next_ready.outcomes.extend(refused);
@@ -249,35 +272,35 @@ impl<M: Machine> Group<M> {
         }
     }
 
-    fn appended(&mut self, tokens: Vec<Token>) {
+    fn record_appended(&mut self, tokens: Vec<Token>) {
         let index = self.raft.raft_log.last_index();
-        self.proposals.appended(index, self.raft.term, tokens);
+        self.proposals.record_appended(index, self.raft.term, tokens);
     }
 
     /// Reads the entries that lagging followers need, and lets raft-rs send them.
     fn read_entries(&mut self, view: &View) -> Result<(), EngineError> {
-        for wanted in self.raft.mut_store().take_wanted() {
+        for wanted in self.raft.mut_store().take_fetch_requests() {
             // Skip followers whose window is full. Their next acknowledgement makes raft-rs repeat the request.
-            let Some(credit) = self.credit_from(wanted.from) else { continue };
-            let (bytes_max, patience) = (self.read_bytes_max.min(credit), self.take_log_patience());
+            let Some(credit) = self.fetch_credit(wanted.from) else { continue };
+            let (bytes_max, patience) = (self.read_bytes_max.min(credit), self.take_log_blocking_mode());
             match patience.run(|| self.raft.mut_store().read(&wanted, bytes_max, view)) {
                 Ok(()) => self.raft.on_entries_fetched(wanted.context),
-                Err(EngineError::Cold(miss)) => self.wait_for_log(wanted, miss),
+                Err(EngineError::NotCached(miss)) => self.wait_for_log_prefetch(wanted, miss),
                 Err(error) => return Err(error),
             }
         }
-        self.raft.mut_store().forget_read();
+        self.raft.mut_store().clear_fetched();
         Ok(())
     }
 
     /// Reports that this turn's entries are written to the WAL but not synced yet. Call this before [`Self::advance`].
     ///
     /// The entries may be applied once other replicas have committed them, because their rows follow them in the WAL. A
-    /// leader counts itself towards the quorum only after [`Self::synced`], so it returns the term and index of its
+    /// leader counts itself towards the quorum only after [`Self::on_synced`], so it returns the term and index of its
     /// last entry for that call.
-    pub(crate) fn stage(&mut self) -> Option<(u64, u64)> {
-        let (last, leads) = (self.log_end(), self.leads());
-        let has_staged = self.outstanding.is_some() && self.raft.raft_log.persisted != last.1;
+    pub(crate) fn on_written_unsynced(&mut self) -> Option<(u64, u64)> {
+        let (last, leads) = (self.last_log_position(), self.is_leader());
+        let has_staged = self.pending_ready.is_some() && self.raft.raft_log.persisted != last.1;
         planted!(CountOwnBeforeSync, let has_staged = has_staged && !leads);
         if !has_staged {
             return None;
@@ -286,23 +309,23 @@ impl<M: Machine> Group<M> {
         leads.then_some(last)
     }
 
-    /// Reports that the log is durable up to the position that [`Self::stage`] returned. Returns whether the commit
+    /// Reports that the log is durable up to the position that [`Self::on_written_unsynced`] returned. Returns whether the commit
     /// index advanced.
-    pub(crate) fn synced(&mut self, (term, index): (u64, u64)) -> bool {
-        let leads = self.leads() && self.raft.term == term;
+    pub(crate) fn on_synced(&mut self, (term, index): (u64, u64)) -> bool {
+        let leads = self.is_leader() && self.raft.term == term;
         probe!(
             Raft,
             leads && self.raft.raft_log.committed >= index,
             "followers commit an entry before their leader has synced it"
         );
-        leads && self.raft.count_own_log(term, index)
+        leads && self.raft.record_log_persisted(term, index)
     }
 
     /// Reports that the batch of the last [`Self::ready`] is committed, and returns the messages that may now be sent.
     pub fn advance(&mut self) -> Vec<Outgoing> {
-        let Some(ready) = self.outstanding.take() else { return Vec::new() };
+        let Some(ready) = self.pending_ready.take() else { return Vec::new() };
         let farewell = self.step_down_if_removed();
-        let mut light = self.raft.advance(*ready, self.row.applied);
+        let mut light = self.raft.advance(*ready, self.apply_state.applied);
         self.unapplied.push(light.take_committed_entries());
         let (mut messages, mut after) = (Vec::new(), Vec::new());
         self.collect_messages(farewell, &mut messages);
@@ -311,11 +334,11 @@ impl<M: Machine> Group<M> {
             if self.has_unapplied_conf_change() { &mut after } else { &mut messages },
         );
         self.next_ready.send_after_commit.extend(after);
-        if let Some(message) = self.hand_over.take_delayed() {
-            self.take_over(*message);
+        if let Some(message) = self.leader_change.take_delayed() {
+            self.on_timeout_now(*message);
         }
-        self.transfer_when_decided();
-        self.notice_role_change();
+        self.start_pending_transfer();
+        self.handle_role_change();
         self.assert_invariants();
         messages
     }
@@ -328,6 +351,6 @@ impl<M: Machine> Group<M> {
     fn has_unapplied_conf_change(&self) -> bool {
         planted!(AnnounceUnsavedChange, return false);
         let raft = &self.raft;
-        self.leads() && (self.row.applied + 1..=raft.raft_log.committed).contains(&raft.pending_conf_index)
+        self.is_leader() && (self.apply_state.applied + 1..=raft.raft_log.committed).contains(&raft.pending_conf_index)
     }
 }

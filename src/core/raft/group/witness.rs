@@ -11,7 +11,7 @@ use super::*;
 const UNAPPLIED_BYTES_MAX: u64 = 256 << 20;
 /// The factor by which a witness slows its election timer. Other replicas should win, because a leader has to apply
 /// entries.
-const PATIENCE: u64 = 4;
+const ELECTION_SLOWDOWN: u64 = 4;
 
 impl<M: Machine> Group<M> {
     /// Makes this replica a witness, which votes and appends but does not apply, until it is reopened.
@@ -26,14 +26,14 @@ impl<M: Machine> Group<M> {
     #[inline]
     pub(super) fn withholds_entries(&self) -> bool {
         planted!(WitnessServesReads if self.reads.len() > 0, return false);
-        let must_try = || self.has_left || self.leads() && self.raft.commit_to_current_term();
+        let must_try = || self.has_left || self.is_leader() && self.raft.commit_to_current_term();
         self.is_witness && !must_try() && self.raft.store().bytes() <= UNAPPLIED_BYTES_MAX
     }
 
     /// Returns whether a witness skips this tick, so that other replicas campaign first. Its election timer runs
     /// normally until it may grant votes, and slowly after that.
-    pub(super) fn lets_others_campaign(&self) -> bool {
-        let is_due = || !self.leads() && self.raft.election_elapsed >= self.config.election_ticks;
-        self.is_witness && is_due() && !self.ticks.is_multiple_of(PATIENCE)
+    pub(super) fn witness_skips_tick(&self) -> bool {
+        let is_due = || !self.is_leader() && self.raft.election_elapsed >= self.config.election_ticks;
+        self.is_witness && is_due() && !self.ticks.is_multiple_of(ELECTION_SLOWDOWN)
     }
 }

@@ -24,7 +24,7 @@
 //! - during a recovery the persisted commit index stays at the applied index, so that a restart cancels the recovery.
 //!
 //! Some decisions are made outside of raft-rs. Each module's documentation argues why that is safe:
-//! - `group::direct` confirms most reads with its own ReadIndex protocol. The requesting follower counts towards the
+//! - `group::direct_reads` confirms most reads with its own ReadIndex protocol. The requesting follower counts towards the
 //!   quorum, so with three voters the leader responds without a heartbeat round;
 //! - `group::rounds` makes a leader step down if its quorum responds too late. raft-rs would consider that quorum live;
 //! - `group::apply` does not pass a membership change to raft-rs if the state machine rejects it. All replicas reject
@@ -32,7 +32,7 @@
 //! - `group::stall` lets a leader, on an administrator's order, apply an entry without a value that every replica has
 //!   lost. No follower can apply that entry, so all of them receive the result in a snapshot;
 //! - `group::fork` takes a follower out of its group if its committed entries differ from the leader's;
-//! - `group::loss` starts a new group after a quorum is lost, with a term and an index far beyond the old ones.
+//! - `group::quorum_loss` starts a new group after a quorum is lost, with a term and an index far beyond the old ones.
 
 use raft::{
     INVALID_ID, INVALID_INDEX, ProgressState, StateRole,
@@ -40,7 +40,7 @@ use raft::{
 };
 
 use super::Node;
-use crate::{planted, raft::FIRST_INDEX};
+use crate::{planted, raft::INITIAL_LOG_INDEX};
 
 /// The number of terms that a replica skips after a possible restore. It exceeds the number of elections that a group
 /// holds between the snapshots of two volumes.
@@ -91,7 +91,7 @@ impl Node {
         if raft.state != StateRole::Candidate {
             return;
         }
-        assert!(raft.vote == raft.id && raft.store().vote().0 < raft.term);
+        assert!(raft.vote == raft.id && raft.store().term_and_vote().0 < raft.term);
         raft.term += TERMS_SKIPPED - 1;
         let term = raft.term;
         for request in raft.msgs.iter_mut().filter(|message| message.get_msg_type() == MessageType::MsgRequestVote) {
@@ -101,7 +101,7 @@ impl Node {
 
     /// Does the work of [`Self::skip_terms`] for a sole voter, before it campaigns. A sole voter becomes leader without
     /// any step in between.
-    pub(super) fn skip_terms_alone(&mut self) {
+    pub(super) fn skip_terms_if_sole_voter(&mut self) {
         if self.must_skip_terms && self.prs().is_singleton() && !self.is_leader() {
             self.must_skip_terms = false;
             let term = self.term + TERMS_SKIPPED - 1;
@@ -120,9 +120,10 @@ impl Node {
     }
 
     /// Returns whether the replica is still in its group's initial state, with no vote, no entry and no later term.
-    pub fn is_untouched(&self) -> bool {
-        let has_no_vote = self.term == FIRST_INDEX && self.vote == INVALID_ID && self.state == StateRole::Follower;
-        has_no_vote && self.raft_log.last_index() == FIRST_INDEX
+    pub fn is_in_initial_state(&self) -> bool {
+        let has_no_vote =
+            self.term == INITIAL_LOG_INDEX && self.vote == INVALID_ID && self.state == StateRole::Follower;
+        has_no_vote && self.raft_log.last_index() == INITIAL_LOG_INDEX
     }
 
     /// Becomes the leader of a new group in its first term, without an election.
@@ -131,7 +132,7 @@ impl Node {
     /// that proposed it. No other replica can win this term, because candidates request votes for a later one. The term
     /// thus has a single leader (Raft, section 5.2), and nothing is committed before it.
     pub fn lead_first_term(&mut self) {
-        assert!(self.is_untouched());
+        assert!(self.is_in_initial_state());
         let raft = &mut self.raw.raft;
         // raft-rs does not allow a follower to become leader directly.
         raft.state = StateRole::Candidate;
@@ -148,7 +149,7 @@ impl Node {
     }
 
     /// Returns the target of the current leadership transfer, once its log has caught up.
-    pub fn ready_transferee(&self) -> Option<u64> {
+    pub fn caught_up_transferee(&self) -> Option<u64> {
         let has_all = |to: &u64| self.prs().get(*to).is_some_and(|to| to.matched == self.raft_log.last_index());
         self.lead_transferee.filter(has_all)
     }
@@ -156,7 +157,7 @@ impl Node {
     /// Resends the commit index and `MsgTimeoutNow` to the transfer target. raft-rs has already sent that message under
     /// the same condition, so this is no different from a duplicate made by the network.
     pub fn repeat_timeout_now(&mut self, to: u64) {
-        assert_eq!(self.ready_transferee(), Some(to));
+        assert_eq!(self.caught_up_transferee(), Some(to));
         self.raw.raft.send_append(to);
         self.raw.raft.send_timeout_now(to);
     }
@@ -173,7 +174,7 @@ impl Node {
 
     /// Rewinds the progress of follower `to` after its append following `index` was withheld, so that raft-rs resends
     /// those entries.
-    pub fn take_back_append(&mut self, to: u64, index: u64) {
+    pub fn rewind_append(&mut self, to: u64, index: u64) {
         let progress = self.raw.raft.mut_prs().get_mut(to).expect("only a member gets appends");
         assert!(progress.state == ProgressState::Replicate && progress.matched < index && index < progress.next_idx);
         progress.next_idx = index + 1;
@@ -250,7 +251,7 @@ impl Node {
     /// Our request specifies the last index instead of the commit index, because a leader ignores a rejection below
     /// `matched`. It needs no entry of the current term, because [`Self::step_covering_snapshot`] checks the snapshot
     /// on arrival. The request is a rejection, which promises nothing and only changes what the leader sends.
-    pub fn ask_for_snapshot(&mut self) {
+    pub fn request_snapshot_once(&mut self) {
         assert!(self.has_leader());
         let (answer, last) = (self.message(MessageType::MsgAppendResponse, self.leader_id), self.raft_log.last_index());
         let request = Message { index: last, reject: true, reject_hint: last, request_snapshot: last, ..answer };
@@ -276,7 +277,7 @@ impl Node {
     ///
     /// An entry is still applied only once it is committed, and its rows follow it in the same WAL, so a crash cannot
     /// leave the rows without the entry. raft-rs counts the leader towards the quorum for entries of its term only when
-    /// it advances `persisted` itself, so the leader does not count until [`Self::count_own_log`]. A new leader does
+    /// it advances `persisted` itself, so the leader does not count until [`Self::record_log_persisted`]. A new leader does
     /// count for its older entries, but those commit only together with an entry of its term. A follower's
     /// acknowledgement waits for the sync in any case.
     pub fn allow_applying_unsynced(&mut self) {
@@ -288,7 +289,7 @@ impl Node {
     /// Records that the leader's log is durable up to `index`, as `on_persist_entries` of raft-rs would. Returns
     /// whether the commit index advanced. The entries must have been written in the current `term`, so that no other
     /// leader can have replaced them.
-    pub fn count_own_log(&mut self, term: u64, index: u64) -> bool {
+    pub fn record_log_persisted(&mut self, term: u64, index: u64) -> bool {
         assert!(self.is_leader() && self.term == term && index <= self.raft_log.last_index());
         let (id, raft) = (self.id, &mut self.raw.raft);
         let has_risen = raft.mut_prs().get_mut(id).is_some_and(|own| own.maybe_update(index));

@@ -13,7 +13,7 @@ use raft::{
     eraftpb::{ConfChange, ConfState, Message},
 };
 
-use super::{GroupConfig, GroupRow, log::Log};
+use super::{ApplyState, GroupConfig, log::Log};
 use crate::{
     planted,
     threshold::{Threshold, threshold},
@@ -23,7 +23,7 @@ use crate::{
 pub(super) const APPLY_BYTES_MAX: Threshold<u64> = threshold!("apply-bytes", 8 << 20);
 /// A leader rejects proposals while its uncommitted entries exceed this multiple of `compact_bytes` (or of
 /// `max_entry_bytes`, if that is larger).
-const UNCOMMITTED: u64 = 4;
+const UNCOMMITTED_FACTOR: u64 = 4;
 
 /// A wrapper around the raft-rs `RawNode` of one replica.
 pub(super) struct Node {
@@ -45,7 +45,7 @@ impl Deref for Node {
 }
 
 impl Node {
-    pub fn open(config: &GroupConfig, row: &GroupRow, log: Log, may_be_restored: bool) -> raft::Result<Node> {
+    pub fn open(config: &GroupConfig, row: &ApplyState, log: Log, may_be_restored: bool) -> raft::Result<Node> {
         let config = raft::Config {
             id: row.replica.0,
             election_tick: config.election_ticks,
@@ -54,9 +54,9 @@ impl Node {
             max_size_per_msg: config.max_size_per_msg,
             max_inflight_msgs: config.max_inflight_msgs,
             check_quorum: true,
-            skip_bcast_commit: !config.sends_commits,
+            skip_bcast_commit: !config.broadcasts_commit,
             pre_vote: true,
-            max_uncommitted_size: UNCOMMITTED * config.compact_bytes.max(config.max_entry_bytes),
+            max_uncommitted_size: UNCOMMITTED_FACTOR * config.compact_bytes.max(config.max_entry_bytes),
             max_committed_size_per_ready: APPLY_BYTES_MAX.get(),
             ..Default::default()
         };
@@ -97,7 +97,7 @@ impl Node {
     pub fn campaign(&mut self) {
         // raft-rs checks `promotable` only when its own timer starts an election.
         if self.promotable() {
-            self.skip_terms_alone();
+            self.skip_terms_if_sole_voter();
             let _ = self.raw.campaign();
         }
     }

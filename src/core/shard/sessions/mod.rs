@@ -18,7 +18,7 @@ mod tests;
 
 use serde::{Deserialize, Serialize};
 
-use self::table::{ENTRIES_MAX, Entry, Owner};
+use self::table::{ENTRIES_MAX, Entry, SessionKey};
 pub(super) use self::{
     rows::{erase, shards},
     table::SessionTable,
@@ -28,23 +28,23 @@ use crate::{
     planted,
     probe::probe,
     types::ShardId,
-    wire::{Judged, Sequence, StaleNumber},
+    wire::{ConditionResult, Sequence, StaleNumber},
 };
 
 /// The minimum interval in milliseconds at which writes trigger a search for idle sessions.
-const PRUNE_MILLIS: u64 = 60_000;
+const PRUNE_INTERVAL_MILLIS: u64 = 60_000;
 
 /// A summary of a shard's client sessions, stored in the state machine's row. All fields are zero until a session has
 /// written.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Sessions {
-    entries: u32,
+pub(super) struct SessionSummary {
+    entry_count: u32,
     /// The sum of the entries' hashes, which makes the entries part of the state that replicas compare.
     hash: u64,
     /// The floor that applies to all users: sequence numbers up to this one are rejected.
     floor: u64,
     /// The highest sequence number that was ever executed.
-    highest: u64,
+    highest_number: u64,
     /// The shard's service time at the last pruning.
     pruned_at: u64,
     /// Whether an authenticated user has written in a session. Until then, an anonymous write need not scan other
@@ -52,9 +52,9 @@ pub(super) struct Sessions {
     has_users: bool,
 }
 
-impl Sessions {
+impl SessionSummary {
     pub fn is_used(&self) -> bool {
-        self.highest > 0
+        self.highest_number > 0
     }
 
     /// Returns the stored result if the write with this `hash` is a retry, `None` if it should be executed, or
@@ -65,8 +65,8 @@ impl Sessions {
         sequence: Sequence,
         hash: [u8; 16],
         batch: &Batch,
-    ) -> Result<Result<Option<Judged>, StaleNumber>, EngineError> {
-        let entries = self.binding_entries(shard, sequence, batch)?;
+    ) -> Result<Result<Option<ConditionResult>, StaleNumber>, EngineError> {
+        let entries = self.applicable_entries(shard, sequence, batch)?;
         planted!(ForgetWriteIds, let entries = Vec::new());
         if let Some((_, judged)) = entries.iter().filter_map(|entry| entry.result).find(|(known, _)| *known == hash) {
             probe!(Retries, "a retry in a session meets the result of its first try");
@@ -87,22 +87,22 @@ impl Sessions {
     /// Nodes learn of the cluster's first user at different times, so one attempt of a write may be anonymous and the
     /// next authenticated, or the reverse. An anonymous caller has all permissions, so it may share every user's
     /// sessions.
-    fn binding_entries(&self, shard: ShardId, sequence: Sequence, batch: &Batch) -> Result<Vec<Entry>, EngineError> {
-        let own = Owner::of(sequence);
-        let anonymous = Owner::of(sequence.anonymous());
+    fn applicable_entries(&self, shard: ShardId, sequence: Sequence, batch: &Batch) -> Result<Vec<Entry>, EngineError> {
+        let own = SessionKey::from_sequence(sequence);
+        let anonymous = SessionKey::from_sequence(sequence.anonymous());
         planted!(RetryAsOtherUser, {
             return Ok(rows::get(shard, own, batch)?
                 .into_iter()
-                .chain(rows::get(shard, own.floor(), batch)?)
+                .chain(rows::get(shard, own.floor_key(), batch)?)
                 .collect());
         });
         let mut entries = Vec::new();
-        for (own, anonymous) in [(own, anonymous), (own.floor(), anonymous.floor())] {
+        for (own, anonymous) in [(own, anonymous), (own.floor_key(), anonymous.floor_key())] {
             if own != anonymous {
                 entries.extend(rows::get(shard, own, batch)?);
                 entries.extend(rows::get(shard, anonymous, batch)?);
             } else if self.has_users {
-                entries.extend(rows::of_all_users(shard, own, batch)?);
+                entries.extend(rows::get_for_all_users(shard, own, batch)?);
             } else {
                 entries.extend(rows::get(shard, own, batch)?);
             }
@@ -116,20 +116,26 @@ impl Sessions {
         &mut self,
         shard: ShardId,
         sequence: Sequence,
-        result: ([u8; 16], Judged),
+        result: ([u8; 16], ConditionResult),
         time: u64,
         batch: &mut Batch,
     ) -> Result<Option<[u8; 16]>, EngineError> {
-        let owner = Owner::of(sequence);
+        let owner = SessionKey::from_sequence(sequence);
         let last = rows::get(shard, owner, batch)?;
         // A transaction releases its locks after it has responded, so the session's next write may already be recorded.
         if last.is_some_and(|last| last.number >= sequence.number) {
             return Ok(None);
         }
-        self.highest = self.highest.max(sequence.number);
+        self.highest_number = self.highest_number.max(sequence.number);
         self.has_users |= sequence != sequence.anonymous();
-        self.change(shard, owner, last, Some(Entry { number: sequence.number, time, result: Some(result) }), batch);
-        if self.entries >= ENTRIES_MAX || time >= self.pruned_at.saturating_add(PRUNE_MILLIS) {
+        self.replace_entry(
+            shard,
+            owner,
+            last,
+            Some(Entry { number: sequence.number, time, result: Some(result) }),
+            batch,
+        );
+        if self.entry_count >= ENTRIES_MAX || time >= self.pruned_at.saturating_add(PRUNE_INTERVAL_MILLIS) {
             self.add_and_prune(shard, SessionTable::default(), time, batch)?;
         }
         Ok(last.and_then(|last| last.result).map(|(hash, _)| hash))
@@ -139,7 +145,7 @@ impl Sessions {
     pub fn absorb(
         &mut self,
         shard: ShardId,
-        other: Sessions,
+        other: SessionSummary,
         table: SessionTable,
         time: u64,
         batch: &mut Batch,
@@ -149,20 +155,20 @@ impl Sessions {
         }
         probe!(Retries, "a merge carries client sessions");
         self.floor = self.floor.max(other.floor);
-        self.highest = self.highest.max(other.highest);
+        self.highest_number = self.highest_number.max(other.highest_number);
         self.has_users |= other.has_users;
         self.add_and_prune(shard, table, time, batch)
     }
 
     /// Returns the summary for a shard that keeps none of these sessions, but rejects all their sequence numbers.
-    pub fn all_expired(self) -> Sessions {
-        Sessions { floor: self.highest, highest: self.highest, ..Sessions::default() }
+    pub fn all_expired(self) -> SessionSummary {
+        SessionSummary { floor: self.highest_number, highest_number: self.highest_number, ..SessionSummary::default() }
     }
 
     /// Returns whether the entry count and checksum in this summary match `table`.
-    pub fn describes(&self, table: &SessionTable) -> bool {
+    pub fn matches_table(&self, table: &SessionTable) -> bool {
         let hash = table.0.iter().map(|(owner, entry)| rows::hash(*owner, *entry)).fold(0, u64::wrapping_add);
-        hash == self.hash && table.0.len() == self.entries as usize
+        hash == self.hash && table.0.len() == self.entry_count as usize
     }
 
     /// Reads all of the shard's session entries, and verifies them against this summary.
@@ -186,10 +192,10 @@ impl Sessions {
     }
 
     fn check(&self, shard: ShardId, table: &SessionTable) -> Result<(), EngineError> {
-        if self.describes(table) {
+        if self.matches_table(table) {
             return Ok(());
         }
-        Err(EngineError::Damaged(format!("the client sessions of {shard} are not those that it has counted")))
+        Err(EngineError::CorruptRow(format!("the client sessions of {shard} are not those that it has counted")))
     }
 
     fn add_and_prune(
@@ -203,27 +209,34 @@ impl Sessions {
         let mut new = old.clone();
         for (owner, entry) in added.0 {
             // Reset the entry's time, which comes from the absorbed shard's clock.
-            new.raise(owner, Entry { time, ..entry });
+            new.insert_if_higher(owner, Entry { time, ..entry });
         }
         self.floor = self.floor.max(new.prune(time));
         self.pruned_at = time;
         for (owner, entry) in new.0 {
-            self.change(shard, owner, old.0.remove(&owner), Some(entry), batch);
+            self.replace_entry(shard, owner, old.0.remove(&owner), Some(entry), batch);
         }
         for (owner, entry) in old.0 {
-            self.change(shard, owner, Some(entry), None, batch);
+            self.replace_entry(shard, owner, Some(entry), None, batch);
         }
         Ok(())
     }
 
     /// Replaces the entry of `owner`, and updates the entry count and checksum.
-    fn change(&mut self, shard: ShardId, owner: Owner, old: Option<Entry>, new: Option<Entry>, batch: &mut Batch) {
+    fn replace_entry(
+        &mut self,
+        shard: ShardId,
+        owner: SessionKey,
+        old: Option<Entry>,
+        new: Option<Entry>,
+        batch: &mut Batch,
+    ) {
         if old == new {
             return;
         }
         let hash = |entry: Option<Entry>| entry.map_or(0, |entry| rows::hash(owner, entry));
         self.hash = self.hash.wrapping_sub(hash(old)).wrapping_add(hash(new));
-        self.entries = self.entries + u32::from(new.is_some()) - u32::from(old.is_some());
+        self.entry_count = self.entry_count + u32::from(new.is_some()) - u32::from(old.is_some());
         rows::put(shard, owner, new, batch);
     }
 }

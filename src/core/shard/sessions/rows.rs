@@ -3,7 +3,7 @@
 
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::table::{Entry, Owner, SessionTable};
+use super::table::{Entry, SessionKey, SessionTable};
 use crate::{
     engine::{Batch, EngineError, Table, View},
     types::ShardId,
@@ -14,40 +14,40 @@ use crate::{
 /// in every storage format.
 const PREFIX: &[u8] = b"session/";
 
-fn key(shard: ShardId, owner: Owner) -> Vec<u8> {
+fn key(shard: ShardId, owner: SessionKey) -> Vec<u8> {
     [PREFIX, [shard.0, owner.session, owner.user].map(u64::to_be_bytes).as_flattened()].concat()
 }
 
-fn parse(key: &[u8]) -> Result<(ShardId, Owner), EngineError> {
+fn parse(key: &[u8]) -> Result<(ShardId, SessionKey), EngineError> {
     let Some((&[shard, session, user], [])) = key.strip_prefix(PREFIX).map(<[u8]>::as_chunks) else {
-        return Err(EngineError::Damaged(format!("the key of a client session has {} bytes", key.len())));
+        return Err(EngineError::CorruptRow(format!("the key of a client session has {} bytes", key.len())));
     };
     let [shard, session, user] = [shard, session, user].map(u64::from_be_bytes);
-    Ok((ShardId(shard), Owner { user, session }))
+    Ok((ShardId(shard), SessionKey { user, session }))
 }
 
 /// Returns the inclusive start key and exclusive end key of a shard's session rows.
 fn bounds(shard: ShardId) -> [Vec<u8>; 2] {
-    let last = key(shard, Owner { user: u64::MAX, session: u64::MAX });
-    [key(shard, Owner { user: 0, session: 0 }), [&last[..], &[0]].concat()]
+    let last = key(shard, SessionKey { user: u64::MAX, session: u64::MAX });
+    [key(shard, SessionKey { user: 0, session: 0 }), [&last[..], &[0]].concat()]
 }
 
-pub(super) fn hash(owner: Owner, entry: Entry) -> u64 {
+pub(super) fn hash(owner: SessionKey, entry: Entry) -> u64 {
     xxh3_64(&encode(&(owner, entry)))
 }
 
-pub(super) fn get(shard: ShardId, owner: Owner, batch: &Batch) -> Result<Option<Entry>, EngineError> {
+pub(super) fn get(shard: ShardId, owner: SessionKey, batch: &Batch) -> Result<Option<Entry>, EngineError> {
     Ok(batch.get(Table::Meta, &key(shard, owner))?.map(|row| decode(&row)).transpose()?)
 }
 
 /// Returns the entries of all users that have the same session id as `owner`.
-pub(super) fn of_all_users(shard: ShardId, owner: Owner, batch: &Batch) -> Result<Vec<Entry>, EngineError> {
-    let [start, mut end] = [0, u64::MAX].map(|user| key(shard, Owner { user, ..owner }));
+pub(super) fn get_for_all_users(shard: ShardId, owner: SessionKey, batch: &Batch) -> Result<Vec<Entry>, EngineError> {
+    let [start, mut end] = [0, u64::MAX].map(|user| key(shard, SessionKey { user, ..owner }));
     end.push(0);
     batch.scan(Table::Meta, &start, &end)?.map(|row| Ok(decode(&row?.1)?)).collect()
 }
 
-pub(super) fn put(shard: ShardId, owner: Owner, entry: Option<Entry>, batch: &mut Batch) {
+pub(super) fn put(shard: ShardId, owner: SessionKey, entry: Option<Entry>, batch: &mut Batch) {
     batch.write(Table::Meta, &key(shard, owner), entry.map(|entry| encode(&entry).into()));
 }
 

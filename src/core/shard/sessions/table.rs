@@ -5,10 +5,10 @@ use std::{cmp::Reverse, collections::BTreeMap};
 
 use serde::{Deserialize, Serialize};
 
-use crate::wire::{Judged, Sequence};
+use crate::wire::{ConditionResult, Sequence};
 
 /// A session expires after this many milliseconds of service time without a write.
-pub(super) const IDLE_MILLIS: u64 = 10 * 60_000;
+pub(super) const IDLE_TIMEOUT_MILLIS: u64 = 10 * 60_000;
 /// The number of entries that triggers pruning. At about 60 bytes each, they fit into any network frame together with a
 /// merged shard's rows.
 pub(super) const ENTRIES_MAX: u32 = 4096;
@@ -19,20 +19,20 @@ const FLOORS_KEPT: usize = 512;
 
 /// The key of an entry in the session table: a user and a session.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub(super) struct Owner {
+pub(super) struct SessionKey {
     pub user: u64,
     /// The session id, or zero for the entry that holds the user's floor.
     pub session: u64,
 }
 
-impl Owner {
-    pub fn of(sequence: Sequence) -> Owner {
-        Owner { user: sequence.user, session: sequence.session.get() }
+impl SessionKey {
+    pub fn from_sequence(sequence: Sequence) -> SessionKey {
+        SessionKey { user: sequence.user, session: sequence.session.get() }
     }
 
     /// Returns the key of the entry that holds this user's floor.
-    pub fn floor(self) -> Owner {
-        Owner { session: 0, ..self }
+    pub fn floor_key(self) -> SessionKey {
+        SessionKey { session: 0, ..self }
     }
 }
 
@@ -44,12 +44,12 @@ pub(super) struct Entry {
     /// The shard's service time when the entry last changed.
     pub time: u64,
     /// The hash of the write's id, and the write's result. `None` for a floor entry.
-    pub result: Option<([u8; 16], Judged)>,
+    pub result: Option<([u8; 16], ConditionResult)>,
 }
 
 /// The sessions and the floors of all users.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(in crate::shard) struct SessionTable(pub(super) BTreeMap<Owner, Entry>);
+pub(in crate::shard) struct SessionTable(pub(super) BTreeMap<SessionKey, Entry>);
 
 impl SessionTable {
     pub fn is_empty(&self) -> bool {
@@ -57,7 +57,7 @@ impl SessionTable {
     }
 
     /// Inserts `entry`, unless the existing entry of `owner` has an equal or higher sequence number.
-    pub(super) fn raise(&mut self, owner: Owner, entry: Entry) {
+    pub(super) fn insert_if_higher(&mut self, owner: SessionKey, entry: Entry) {
         let kept = self.0.entry(owner).or_insert(entry);
         if kept.number < entry.number {
             *kept = entry;
@@ -69,10 +69,10 @@ impl SessionTable {
     pub(super) fn prune(&mut self, time: u64) -> u64 {
         let mut count_by_user = BTreeMap::new();
         let mut sessions = Vec::new();
-        for (owner, entry) in self.newest_first(|owner| owner != owner.floor()) {
+        for (owner, entry) in self.newest_first(|owner| owner != owner.floor_key()) {
             let rank: &mut usize = count_by_user.entry(owner.user).or_default();
             *rank += 1;
-            let is_idle = entry.time.saturating_add(IDLE_MILLIS) < time;
+            let is_idle = entry.time.saturating_add(IDLE_TIMEOUT_MILLIS) < time;
             sessions.push((is_idle, *rank, owner, entry.number));
         }
         // Keep sessions round-robin by user, so that a user who opens many sessions evicts only their own.
@@ -80,11 +80,11 @@ impl SessionTable {
         for (place, (is_idle, _, owner, number)) in sessions.into_iter().enumerate() {
             if is_idle || place >= SESSIONS_KEPT {
                 self.0.remove(&owner);
-                self.raise(owner.floor(), Entry { number, time, result: None });
+                self.insert_if_higher(owner.floor_key(), Entry { number, time, result: None });
             }
         }
         let mut shared_floor = 0;
-        for (owner, entry) in self.newest_first(|owner| owner == owner.floor()).into_iter().skip(FLOORS_KEPT) {
+        for (owner, entry) in self.newest_first(|owner| owner == owner.floor_key()).into_iter().skip(FLOORS_KEPT) {
             self.0.remove(&owner);
             shared_floor = shared_floor.max(entry.number);
         }
@@ -92,7 +92,7 @@ impl SessionTable {
         shared_floor
     }
 
-    fn newest_first(&self, is_wanted: fn(Owner) -> bool) -> Vec<(Owner, Entry)> {
+    fn newest_first(&self, is_wanted: fn(SessionKey) -> bool) -> Vec<(SessionKey, Entry)> {
         let mut entries: Vec<_> = self.0.clone().into_iter().filter(|(owner, _)| is_wanted(*owner)).collect();
         entries.sort_by_key(|(_, entry)| Reverse((entry.time, entry.number)));
         entries

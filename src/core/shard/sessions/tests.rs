@@ -3,21 +3,21 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::{
-    table::{IDLE_MILLIS, SESSIONS_KEPT},
+    table::{IDLE_TIMEOUT_MILLIS, SESSIONS_KEPT},
     *,
 };
 use crate::{engine::Engine, env::MemoryDisk, types::Rng, wire::WriteId};
 
-const DONE: Judged = Judged { is_done: true, version: None };
+const DONE: ConditionResult = ConditionResult { is_done: true, version: None };
 
 #[derive(Clone, Copy, Default)]
 struct Shard {
     id: ShardId,
-    sessions: Sessions,
+    sessions: SessionSummary,
 }
 
 impl Shard {
-    fn find(&self, sequence: Sequence, batch: &Batch) -> Result<Option<Judged>, StaleNumber> {
+    fn find(&self, sequence: Sequence, batch: &Batch) -> Result<Option<ConditionResult>, StaleNumber> {
         self.sessions.find(self.id, sequence, WriteId::in_session(sequence, &()).bytes(), batch).unwrap()
     }
 
@@ -52,7 +52,7 @@ fn no_number_is_executed_twice_across_expiry_splits_and_merges() {
             let sequence = Sequence::new(user, &[session], number);
             let (&first, shard) = by_first_key.range_mut(..=key).next_back().unwrap();
             match rng.below(8) {
-                0 => time += rng.below(2 * IDLE_MILLIS),
+                0 => time += rng.below(2 * IDLE_TIMEOUT_MILLIS),
                 1 if first < key => {
                     let right = Shard { id: ShardId(step), ..*shard };
                     right.sessions.install(right.id, shard.sessions.load(shard.id, batch).unwrap(), batch).unwrap();
@@ -96,7 +96,7 @@ fn a_flood_of_sessions_expires_only_those_of_its_user() {
     let last = u64::from(ENTRIES_MAX) + 10;
     for number in 1..=last {
         shard.record(greedy(number), 2, batch);
-        assert!(shard.sessions.entries < ENTRIES_MAX);
+        assert!(shard.sessions.entry_count < ENTRIES_MAX);
     }
     assert!(shard.find(greedy(1), batch).is_err());
     assert_eq!(shard.find(greedy(last - SESSIONS_KEPT as u64), batch), Ok(Some(DONE)));
@@ -105,7 +105,7 @@ fn a_flood_of_sessions_expires_only_those_of_its_user() {
 }
 
 #[test]
-fn the_floors_of_many_users_become_one_and_still_refuse() {
+fn evicted_user_floors_still_reject_old_numbers() {
     let engine = engine();
     let batch = &mut Batch::new(engine.view());
     let mut shard = Shard::default();
@@ -113,7 +113,7 @@ fn the_floors_of_many_users_become_one_and_still_refuse() {
     for number in 1..1000 {
         shard.record(of_user(number), 1, batch);
     }
-    shard.record(of_user(1000), 2 + IDLE_MILLIS, batch);
-    assert_eq!(shard.sessions.entries, 513);
+    shard.record(of_user(1000), 2 + IDLE_TIMEOUT_MILLIS, batch);
+    assert_eq!(shard.sessions.entry_count, 513);
     assert!((1..1000).all(|number| shard.find(of_user(number), batch).is_err()));
 }

@@ -6,24 +6,24 @@ use crate::{
     engine::Engine,
     env::MemoryDisk,
     types::{Epoch, KeyRange, Shard, ShardId},
-    wire::{Edit, Sharing, Step, decode, encode},
+    wire::{Edit, Step, ZeroCopyGuard, decode, encode},
 };
 
 #[test]
-fn neither_rows_nor_watches_nor_ttls_keep_an_entry_in_memory() {
+fn applied_transaction_does_not_retain_its_log_entry() {
     let engine = Engine::open(&MemoryDisk::default(), "/store.redb".as_ref()).unwrap();
     let shard = Shard { id: ShardId(1), range: KeyRange::all(), epoch: Epoch::FIRST, peers: Vec::new() };
     let (mut machine, mut batch) = (KvMachine::empty(shard), Batch::new(engine.view()));
     let put = Step::Write("key".into(), Edit::Put("value".into()), Ttl::Millis(5));
     let entry = Bytes::from(encode(&TxnOp::Run(Program { then: vec![put], ..Program::default() }, None)));
-    let sharing = Sharing::of(&entry);
+    let sharing = ZeroCopyGuard::of(&entry);
     let op = decode(&entry).unwrap();
     drop(sharing);
     assert!(!entry.is_unique());
 
-    let reply = machine.transact(op, Proposal::plain(Epoch::FIRST.version), &mut batch).unwrap();
+    let reply = machine.apply_txn(op, ProposalContext::plain(Epoch::FIRST.version), &mut batch).unwrap();
     // The raft group drains the row changes after each command.
     machine.changes.clear();
-    assert!(matches!(&reply, Reply::Transacted(done) if done.dues.len() == 1) && machine.news.len() == 1);
+    assert!(matches!(&reply, Reply::Transacted(done) if done.expiries.len() == 1) && machine.watch_events.len() == 1);
     assert!(entry.is_unique());
 }

@@ -18,12 +18,12 @@ use crate::{
     shard::KvMachine,
     store::{
         StoreReady,
-        feature::{Conditions, Feature},
+        feature::{Feature, WorkConditions},
         keyspace::KeySpace,
         lifecycle::replica::{Replica, Replicas},
     },
-    types::{Fact, Peer, ReplicaId, Shard, ShardId, StoreId},
-    wire::{DataReply, Frozen, RaftMessage, RangeAnswer, Refusal},
+    types::{Peer, ReplicaId, Shard, ShardId, StoreId, TraceEvent},
+    wire::{DataReply, FrozenShard, RaftMessage, RangeReply, Refusal},
 };
 
 /// Tracks the replicas of a store that are the left shard of a merge in progress.
@@ -32,7 +32,7 @@ pub struct Absorptions {
     /// Shards whose replica is waiting for the keys of a merge, each with the frozen shard that was last traced for it.
     claims: BTreeMap<ShardId, Option<ShardId>>,
     /// For each locally led shard with an unconfirmed merge, the highest epoch version seen in each member's messages.
-    shown: BTreeMap<ShardId, BTreeMap<ReplicaId, u64>>,
+    member_versions: BTreeMap<ShardId, BTreeMap<ReplicaId, u64>>,
 }
 
 impl Absorptions {
@@ -42,41 +42,41 @@ impl Absorptions {
 
     /// Records the sender's epoch version, if the message is for a shard whose merge is waiting for confirmation.
     #[inline]
-    pub fn hear(&mut self, message: &RaftMessage) {
-        if let Some(shown) = self.shown.get_mut(&message.shard) {
+    pub fn record_member_version(&mut self, message: &RaftMessage) {
+        if let Some(shown) = self.member_versions.get_mut(&message.shard) {
             let version = shown.entry(message.from.replica).or_default();
             *version = message.epoch.version.max(*version);
         }
     }
 
-    pub fn stop_watching(&mut self, shard: ShardId) {
-        self.shown.remove(&shard);
+    pub fn stop_tracking_members(&mut self, shard: ShardId) {
+        self.member_versions.remove(&shard);
     }
 
     /// Records that the replica of `shard` has paused before an `Absorb` entry, and is waiting for the keys.
-    pub fn note_claim(&mut self, shard: ShardId) {
+    pub fn record_claim(&mut self, shard: ShardId) {
         self.claims.entry(shard).or_default();
     }
 
     /// Returns the shards whose replicas are still waiting for the keys of a merge, and stops tracking the others.
-    pub fn claiming(&mut self, replicas: &Replicas) -> Vec<ShardId> {
-        self.claims.retain(|shard, _| replicas.group(*shard).is_some_and(|group| group.claim().is_some()));
+    pub fn shards_with_claims(&mut self, replicas: &Replicas) -> Vec<ShardId> {
+        self.claims.retain(|shard, _| replicas.group(*shard).is_some_and(|group| group.pending_claim().is_some()));
         self.claims.keys().copied().collect()
     }
 
     /// Emits a trace event, only once, that `shard` is waiting for the keys of `right`.
-    pub fn report_claim(&mut self, shard: ShardId, right: &Shard, out: &mut StoreReady) {
+    pub fn trace_claim(&mut self, shard: ShardId, right: &Shard, out: &mut StoreReady) {
         let reported = self.claims.get_mut(&shard).expect("it is listed as claiming");
         if reported.replace(right.id) != Some(right.id) {
-            out.facts.push(Fact::Absorbing { shard, right: right.clone() });
+            out.trace_events.push(TraceEvent::Merging { shard, right: right.clone() });
         }
     }
 
     /// Returns whether all members of the shard `grown` have applied its last merge. The first call starts tracking the
     /// epochs in their messages.
-    pub fn check_members(&mut self, grown: &Shard, leader: StoreId) -> bool {
+    pub fn have_all_members_merged(&mut self, grown: &Shard, leader: StoreId) -> bool {
         let Shard { id, epoch, peers, .. } = grown;
-        let shown = self.shown.entry(*id).or_default();
+        let shown = self.member_versions.entry(*id).or_default();
         let has_applied = |replica: &ReplicaId| shown.get(replica).is_some_and(|version| *version >= epoch.version);
         let lags = |peer: &Peer| peer.store != leader && !has_applied(&peer.replica);
         planted!(ConfirmByMajority if 2 * peers.iter().filter(|peer| lags(peer)).count() < peers.len(), return true);
@@ -86,38 +86,39 @@ impl Absorptions {
 
 impl Feature for Absorptions {
     #[inline]
-    fn has_work(&self, when: &Conditions) -> bool {
-        let claims = Claims { replicas: when.replicas, keys: when.keys, recoveries: when.recoveries };
+    fn has_work(&self, when: &WorkConditions) -> bool {
+        let claims = MergeClaims { replicas: when.replicas, keys: when.keys, recoveries: when.recoveries };
         let may_go_on = |shard, right| claims.are_keys_free(shard, right) || !claims.old_owners(right).is_empty();
         self.claims.keys().any(|shard| claims.claim_of(*shard).is_some_and(|right| may_go_on(*shard, right)))
     }
 }
 
 /// Decides whether a replica may take over the keys of a merged shard, and which replicas must be destroyed first.
-pub struct Claims<'a> {
+pub struct MergeClaims<'a> {
     pub replicas: &'a Replicas,
     pub keys: &'a KeySpace,
     pub recoveries: &'a Recoveries,
 }
 
-impl Claims<'_> {
+impl MergeClaims<'_> {
     /// Returns the frozen shard whose keys the replica of `shard` is waiting for. Returns `None` during a recovery
     /// whose plan does not include those keys: such a recovery stops applying the log before the merge.
     pub fn claim_of(&self, shard: ShardId) -> Option<&Shard> {
         let group = self.replicas.active(shard)?;
         let is_planned = |right: &&Shard| {
             let mut targets = self.recoveries.targets();
-            let own = self.keys.held_by(shard);
+            let own = self.keys.range_of(shard);
             targets
                 .any(|target| own.is_some_and(|own| target.range.overlaps(own)) && target.range.overlaps(&right.range))
         };
-        group.claim().filter(|right| !group.has_left() || is_planned(right))
+        group.pending_claim().filter(|right| !group.has_left() || is_planned(right))
     }
 
     /// Returns whether a recovery must stop applying the log of `shard`, because the next entry is a merge that Prophet
     /// did not plan for.
-    pub fn ends_before_merge(&self, shard: ShardId) -> bool {
-        self.replicas.active(shard).is_some_and(|group| group.claim().is_some()) && self.claim_of(shard).is_none()
+    pub fn stops_before_merge(&self, shard: ShardId) -> bool {
+        self.replicas.active(shard).is_some_and(|group| group.pending_claim().is_some())
+            && self.claim_of(shard).is_none()
     }
 
     /// Returns the replicas that overlap `right`, are not newer than it, and can be destroyed now.
@@ -139,25 +140,32 @@ impl Claims<'_> {
 
     pub fn are_keys_free(&self, shard: ShardId, right: &Shard) -> bool {
         planted!(AbsorbOverOwners, return true);
-        self.keys.is_free(shard, &right.range) && self.keys.remnants.yield_to(&right.range, right.epoch)
+        self.keys.is_free(shard, &right.range) && self.keys.orphaned_ranges.are_superseded_by(&right.range, right.epoch)
     }
 }
 
 /// Returns the response to an `Absorb` request that needs no log entry, because it is invalid, misrouted, already
 /// applied or only a status check. Returns `None` if `shard` must propose the merge.
-pub fn judge_absorb(shard: ShardId, right: &Frozen, only_asks: bool, replicas: &Replicas) -> Option<DataReply> {
+pub fn precheck_absorb(
+    shard: ShardId,
+    right: &FrozenShard,
+    is_status_check: bool,
+    replicas: &Replicas,
+) -> Option<DataReply> {
     let own = replicas.group(shard)?.machine()?;
-    let sent = if only_asks { KvMachine::decode(&right.machine).ok() } else { KvMachine::of_frozen(right) };
+    let sent = if is_status_check { KvMachine::decode(&right.machine).ok() } else { KvMachine::from_frozen(right) };
     let invalid = |why: &str| Some(DataReply::Refused(Refusal::invalid(why.into())));
-    let Some(right) = sent.as_ref().map(KvMachine::shard).filter(|right| right.is_sound()) else {
+    let Some(right) = sent.as_ref().map(KvMachine::shard).filter(|right| right.is_valid()) else {
         return invalid("the rows of a frozen shard are not those that it has counted");
     };
     let end = &own.shard().range.end;
     match own.has_absorbed(right) {
-        true => Some(own.absorbed().into()),
-        false if !end.is_empty() && *end < right.range.start => Some(RangeAnswer::Next(end.clone().into()).into()),
-        false if only_asks && replicas.led_machine(shard).is_some() => invalid("this shard has not absorbed that one"),
-        false if only_asks => Some(DataReply::Refused(replicas.refusal_of(shard, Refused::NotLeader))),
+        true => Some(own.absorbed_response().into()),
+        false if !end.is_empty() && *end < right.range.start => Some(RangeReply::Next(end.clone().into()).into()),
+        false if is_status_check && replicas.machine_if_leader(shard).is_some() => {
+            invalid("this shard has not absorbed that one")
+        }
+        false if is_status_check => Some(DataReply::Refused(replicas.to_refusal(shard, Refused::NotLeader))),
         false => None,
     }
 }

@@ -2,58 +2,60 @@
 //! histories between replicas when those commands are applied.
 
 use super::{
-    absorb::Claims,
-    merge::{self, Advanced},
+    absorb::MergeClaims,
+    merge::{self, MergeAction},
     split,
 };
 use crate::{
-    engine::{Batch, EngineError, Patience, Table, View},
+    engine::{Batch, BlockingMode, EngineError, Table, View},
     planted,
     probe::probe,
     raft::Group,
     shard::{Command, KvMachine},
     store::{
         Send, Store,
-        budget::{Budget, clear},
+        budget::{Budget, delete_within_budget},
         feature::context,
-        keyspace::remnants::Remnant,
+        keyspace::orphaned_ranges::OrphanedRange,
         lifecycle::replica::FirstLeader,
-        readers::job::Slice,
+        readers::job::BackgroundWork,
         tokens::Proposer,
     },
-    types::{Epoch, Fact, Shard, ShardId},
-    wire::{BoundaryOrder, Frozen, RangeAnswer, Removal},
+    types::{Epoch, Shard, ShardId, TraceEvent},
+    wire::{BoundaryOrder, FrozenShard, RangeReply, Removal},
 };
 
 impl Store {
     /// Advances the split jobs that are ready: scans their rows and proposes their commands.
     pub(in crate::store) fn work_on_splits(&mut self, view: &View) -> Result<(), EngineError> {
-        let mut budget = Budget::of_bytes(split::SLICE_BYTES.get());
-        for shard in self.features.splits.due() {
-            if budget.is_over() {
+        let mut budget = Budget::with_bytes(split::SLICE_BYTES.get());
+        for shard in self.features.splits.runnable_shards() {
+            if budget.is_exhausted() {
                 break;
             }
             // Do not split a shard with a corrupt value. A replica that misses the split needs a snapshot of the new
             // shard, which cannot be sent while a value is lost. This includes values under repair: they may be lost
             // too, and another node may already have said so.
             let range = self.replicas.descriptor(shard).map(|shard| &shard.range);
-            if let Some((key, _)) = range.and_then(|range| self.damage.values_in(range).max_by_key(|(_, fate)| *fate)) {
-                let refusal = self.damage.refusal(key);
-                self.features.splits.end(shard, refusal, &mut context!(self));
+            if let Some((key, _)) =
+                range.and_then(|range| self.corruption.values_in(range).max_by_key(|(_, fate)| *fate))
+            {
+                let refusal = self.corruption.refusal(key);
+                self.features.splits.abort(shard, refusal, &mut context!(self));
                 continue;
             }
             let scanned = self.features.splits.view_of(shard).unwrap_or(view).clone();
             let rows = (&scanned, range.map_or(&[][..], |range| &range.end), split::SLICE_BYTES.get());
             let advance = || self.features.splits.advance(shard, view, &mut budget, &mut context!(self));
-            match self.readers.try_slice(Slice::Splits, rows, advance).map(Option::flatten) {
+            match self.readers.try_background_work(BackgroundWork::Splits, rows, advance).map(Option::flatten) {
                 Ok(Some(command)) => {
                     let token = self.propose(shard, &command, Proposer::Split);
-                    self.features.splits.proposed(shard, token, &mut context!(self));
+                    self.features.splits.on_proposed(shard, token, &mut context!(self));
                 }
                 Ok(None) => {}
-                Err(EngineError::Damaged(why)) => self.quarantine(shard, why),
-                Err(EngineError::DamagedValue(key)) => {
-                    self.features.splits.end(shard, self.damage.refusal(&key), &mut context!(self));
+                Err(EngineError::CorruptRow(why)) => self.quarantine(shard, why),
+                Err(EngineError::CorruptValue(key)) => {
+                    self.features.splits.abort(shard, self.corruption.refusal(&key), &mut context!(self));
                 }
                 Err(error) => return Err(error),
             }
@@ -62,50 +64,50 @@ impl Store {
     }
 
     /// Creates the replica of the new right shard, after the local replica of `left` has applied a split.
-    pub(in crate::store) fn split_off(
+    pub(in crate::store) fn on_split_applied(
         &mut self,
         left: Shard,
         mut right: KvMachine,
         batch: &mut Batch,
     ) -> Result<(), EngineError> {
         let parent = self.replicas.group(left.id).expect("it has just applied its split");
-        let (left_id, replica, leads) = (left.id, parent.replica(), parent.leads());
+        let (left_id, replica, is_leader) = (left.id, parent.replica(), parent.is_leader());
         let shard = right.shard().clone();
         probe!(
             SplitsAndMerges,
-            !leads && self.waiting.count_of(left.id) > 0,
+            !is_leader && self.waiting.count_of(left.id) > 0,
             "a follower applies a split while reads wait"
         );
         // Abort any incoming snapshot from before the split. It is stale, and reserves the keys of both halves.
         planted!(KeepSnapshotOverSplit, let left_id = shard.id);
-        self.features.receiving.stop(left_id, &mut self.keys);
+        self.features.incoming_snapshots.abort(left_id, &mut self.keys);
         planted!(KeepSnapshotOverSplit, let left_id = left.id);
         self.keys.hold(left.id, &left.range);
-        self.features.activity.forget(left.id);
+        self.features.activity.reset_idle_time(left.id);
         let kept = left.range.clone();
-        self.out.facts.push(Fact::Split { replica, left, right: shard.clone(), leads });
+        self.out.trace_events.push(TraceEvent::Split { replica, left, right: shard.clone(), is_leader });
         let here = shard.peer_on(self.id).map(|peer| peer.replica);
-        let was_proposed_here = self.features.splits.take_decided(shard.id);
+        let was_proposed_here = self.features.splits.take_proposed_here(shard.id);
         let newer = |id| self.replicas.group(shard.id).is_some_and(|group| group.replica() > id);
         let is_quarantined = self.replicas.quarantined(shard.id).is_some();
         let Some(replica) = here.filter(|id| !self.was_destroyed(shard.id, *id) && !newer(*id) && !is_quarantined)
         else {
             // The new shard's replica was already destroyed, or is quarantined without data, so the rows have no owner.
             self.features.histories.split((left_id, &kept), None);
-            let rows = Remnant::new(self.replicas.group(left_id).expect("it has just applied its split"), &right);
-            self.give_up_rows(&rows, None, batch);
+            let rows = OrphanedRange::new(self.replicas.group(left_id).expect("it has just applied its split"), &right);
+            self.release_rows(&rows, None, batch);
             return Ok(());
         };
         right.unpack_sessions(batch)?;
-        Group::write_first(shard.id, replica, &shard.peers, &right, batch)?;
+        Group::write_initial_state(shard.id, replica, &shard.peers, &right, batch)?;
         probe!(
             SplitsAndMerges,
-            leads && !was_proposed_here,
+            is_leader && !was_proposed_here,
             "a leader applies a split that an earlier leader proposed"
         );
-        planted!(ManyFirstLeaders, let was_proposed_here = was_proposed_here || leads);
+        planted!(ManyFirstLeaders, let was_proposed_here = was_proposed_here || is_leader);
         let first_leader =
-            if was_proposed_here { Some(FirstLeader::Inherit) } else { leads.then_some(FirstLeader::Campaign) };
+            if was_proposed_here { Some(FirstLeader::Inherit) } else { is_leader.then_some(FirstLeader::Campaign) };
         self.features.ttls.split_clock(left_id, shard.id);
         self.features.histories.split((left_id, &kept), Some((shard.id, &shard.range)));
         self.create_with_data(shard, first_leader);
@@ -116,34 +118,39 @@ impl Store {
     #[inline]
     pub(in crate::store) fn is_merging(&self, shard: ShardId) -> bool {
         let is_frozen = || self.replicas.group(shard).and_then(Group::machine).is_some_and(KvMachine::is_frozen);
-        self.features.merges.has(shard) || self.unsettled.contains(&shard) && is_frozen()
+        self.features.merges.has(shard) || self.unsettled_shards.contains(&shard) && is_frozen()
     }
 
     /// Advances the merge jobs that are ready to read their rows. `view` must contain everything that the raft groups
     /// have applied.
     pub(in crate::store) fn work_on_merges(&mut self, view: &View) -> Result<(), EngineError> {
-        let mut budget = Budget::of_bytes(merge::SLICE_BYTES.get());
-        let due: Vec<_> = self.features.merges.due(&self.replicas, self.features.cuts.is_paused()).collect();
+        let mut budget = Budget::with_bytes(merge::SLICE_BYTES.get());
+        let due: Vec<_> = self
+            .features
+            .merges
+            .runnable_shards(&self.replicas, self.features.consistent_snapshots.is_paused())
+            .collect();
         for shard in due {
-            if budget.is_over() {
+            if budget.is_exhausted() {
                 break;
             }
             let ttls = &self.features.ttls;
             let time = ttls.knows_time(shard, &self.replicas).then(|| ttls.leader_time(shard, self.now));
             let end = self.replicas.descriptor(shard).map_or(&[][..], |shard| &shard.range.end);
             let advance = || self.features.merges.advance(shard, time, view, &mut budget, &mut context!(self));
-            match self.readers.try_slice(Slice::Merges, (view, end, Frozen::BYTES_MAX), advance) {
-                Ok(Some(Advanced::Done) | None) => {}
-                Ok(Some(Advanced::TooLarge)) => self.features.activity.forget(shard),
-                Ok(Some(Advanced::Freeze { epoch_version, sums })) => {
-                    let token = self.propose(shard, &Command::Freeze { epoch_version, sums }, Proposer::Freeze);
-                    self.features.merges.proposed(shard, token, &mut context!(self));
+            match self.readers.try_background_work(BackgroundWork::Merges, (view, end, FrozenShard::BYTES_MAX), advance)
+            {
+                Ok(Some(MergeAction::Done) | None) => {}
+                Ok(Some(MergeAction::TooLarge)) => self.features.activity.reset_idle_time(shard),
+                Ok(Some(MergeAction::Freeze { epoch_version, stats })) => {
+                    let token = self.propose(shard, &Command::Freeze { epoch_version, sums: stats }, Proposer::Freeze);
+                    self.features.merges.on_proposed(shard, token, &mut context!(self));
                 }
-                Err(EngineError::DamagedValue(_)) => {
-                    self.features.merges.end(shard, "has a damaged value here", &mut self.out);
+                Err(EngineError::CorruptValue(_)) => {
+                    self.features.merges.abort(shard, "has a damaged value here", &mut self.out);
                 }
-                Err(EngineError::Damaged(why)) => {
-                    self.features.merges.end(shard, "is damaged here", &mut self.out);
+                Err(EngineError::CorruptRow(why)) => {
+                    self.features.merges.abort(shard, "is damaged here", &mut self.out);
                     self.quarantine(shard, why);
                 }
                 Err(error) => return Err(error),
@@ -154,51 +161,53 @@ impl Store {
 
     /// Handles the left shard's response to [`Send::Absorb`]. Once the merge is confirmed, notifies all replicas of
     /// `shard` that they are removed.
-    pub(in crate::store) fn hear_absorbed(&mut self, shard: ShardId, answer: Option<RangeAnswer>) {
-        let Some(frozen) = self.features.merges.hear_absorbed(shard, answer, &mut context!(self)) else { return };
+    pub(in crate::store) fn on_absorb_response(&mut self, shard: ShardId, response: Option<RangeReply>) {
+        let Some(frozen) = self.features.merges.on_absorb_response(shard, response, &mut context!(self)) else {
+            return;
+        };
         // Keep the frozen shard's version. A peer with another version has missed a split, and holds keys that the left
         // shard did not take over.
-        let epoch = Epoch { version: frozen.epoch.version, ..Epoch::ENDED };
+        let epoch = Epoch { version: frozen.epoch.version, ..Epoch::MERGED };
         for peer in frozen.peers {
             let removal = Removal { shard, replica: peer.replica, epoch };
             match peer.store == self.id {
-                true => self.hear_removal_from_peer(removal),
+                true => self.on_removal_from_peer(removal),
                 false => self.out.send_before_commit.push(Send::Removed { to: peer.store, removal }),
             }
         }
     }
 
-    pub(in crate::store) fn claims(&self) -> Claims<'_> {
-        Claims { replicas: &self.replicas, keys: &self.keys, recoveries: &self.recoveries }
+    pub(in crate::store) fn merge_claims(&self) -> MergeClaims<'_> {
+        MergeClaims { replicas: &self.replicas, keys: &self.keys, recoveries: &self.recoveries }
     }
 
     /// Frees the key ranges that replicas need to apply a merge. Each replica that is granted its keys runs in this
     /// same batch.
     pub(in crate::store) fn work_on_claims(&mut self, batch: &mut Batch) -> Result<(), EngineError> {
-        let mut budget = Budget::of_bytes(self.config.snapshot_chunk_bytes);
-        for shard in self.features.absorptions.claiming(&self.replicas) {
-            let Some(right) = self.claims().claim_of(shard).cloned() else { continue };
-            let owners = self.claims().old_owners(&right);
+        let mut budget = Budget::with_bytes(self.config.snapshot_chunk_bytes);
+        for shard in self.features.absorptions.shards_with_claims(&self.replicas) {
+            let Some(right) = self.merge_claims().claim_of(shard).cloned() else { continue };
+            let owners = self.merge_claims().old_owners(&right);
             probe!(SplitsAndMerges, !owners.is_empty(), "a store destroys the replica of a shard that is merged");
-            self.features.absorptions.report_claim(shard, &right, &mut self.out);
+            self.features.absorptions.trace_claim(shard, &right, &mut self.out);
             owners.into_iter().for_each(|owner| self.mark_removed(owner, Some(right.range.clone())));
-            for owner in self.features.receiving.older_in(&right) {
-                self.features.receiving.stop(owner, &mut self.keys);
+            for owner in self.features.incoming_snapshots.older_overlapping(&right) {
+                self.features.incoming_snapshots.abort(owner, &mut self.keys);
             }
-            if !self.claims().are_keys_free(shard, &right) {
+            if !self.merge_claims().are_keys_free(shard, &right) {
                 continue;
             }
             // The orphaned rows are deleted below. Do not register their range as garbage, or the merge would have to
             // wait for that sweep too.
-            if !self.keys.remnants.take(&right.range, None, batch).is_empty() {
+            if !self.keys.orphaned_ranges.take(&right.range, None, batch).is_empty() {
                 self.keys.garbage.add_unowned(right.id, batch);
             }
             // Delete any remaining unowned rows, which a replica with an unreadable range may have left. Usually there
             // are none, so this blocks for only one lookup.
-            let clear = || clear(Table::Data, &right.range.start, &right.range.end, batch, &mut budget);
-            if Patience::Waits.run(clear)?.is_none() {
+            let clear = || delete_within_budget(Table::Data, &right.range.start, &right.range.end, batch, &mut budget);
+            if BlockingMode::Blocking.run(clear)?.is_none() {
                 self.with_group(shard, Group::grant_claim);
-                self.touch(shard);
+                self.mark_dirty(shard);
             }
         }
         Ok(())
@@ -206,23 +215,25 @@ impl Store {
 
     /// Extends the store's state for `left` after its replica has applied a merge. `revision` is the last revision of
     /// `right`.
-    pub(in crate::store) fn grow(&mut self, left: Shard, right: Shard, revision: u64) {
+    pub(in crate::store) fn on_merge_applied(&mut self, left: Shard, right: Shard, revision: u64) {
         let group = self.replicas.group(left.id).expect("it has just applied its merge");
-        let (replica, leads) = (group.replica(), group.leads());
+        let (replica, is_leader) = (group.replica(), group.is_leader());
         self.keys.hold(left.id, &left.range);
         self.features.histories.merge(left.id, &right.range.start, revision);
-        self.features.ttls.walk_from(left.id, &right.range.start, &context!(self));
+        self.features.ttls.scan_from(left.id, &right.range.start, &context!(self));
         self.features.activity.keep_idle(left.id);
-        self.out.facts.push(Fact::Merged { replica, left, right, leads });
+        self.out.trace_events.push(TraceEvent::Merged { replica, left, right, is_leader });
     }
 
     /// Proposes the confirmation of the last merge of `shard`, which this store leads. If that is not possible yet,
     /// keeps the raft group from quiescing.
     fn confirm_merge(&mut self, shard: ShardId) {
-        let Some(grown) = self.replicas.led_machine(shard).map(KvMachine::shard) else { return };
-        if self.features.absorptions.check_members(grown, self.id) && !self.features.cuts.is_paused() {
-            self.features.absorptions.stop_watching(shard);
-            self.propose(shard, &Command::Confirm { epoch_version: grown.epoch.version }, Proposer::ConfirmMerge);
+        let Some(grown) = self.replicas.machine_if_leader(shard).map(KvMachine::shard) else { return };
+        if self.features.absorptions.have_all_members_merged(grown, self.id)
+            && !self.features.consistent_snapshots.is_paused()
+        {
+            self.features.absorptions.stop_tracking_members(shard);
+            self.propose(shard, &Command::ConfirmMerge { epoch_version: grown.epoch.version }, Proposer::ConfirmMerge);
         } else {
             self.with_group(shard, Group::wake);
         }
@@ -230,13 +241,16 @@ impl Store {
 
     /// Starts the split or merge that Prophet ordered, unless the order is stale. There is no response: later
     /// heartbeats show the effect.
-    pub(in crate::store) fn move_boundary(&mut self, BoundaryOrder { shard, version, split_key }: BoundaryOrder) {
-        let machine = self.replicas.led_machine(shard).filter(|machine| machine.shard().epoch.version == version);
-        let Some(machine) = machine.filter(|machine| !machine.is_unsettled()) else { return };
+    pub(in crate::store) fn execute_boundary_order(
+        &mut self,
+        BoundaryOrder { shard, version, split_key }: BoundaryOrder,
+    ) {
+        let machine = self.replicas.machine_if_leader(shard).filter(|machine| machine.shard().epoch.version == version);
+        let Some(machine) = machine.filter(|machine| !machine.has_pending_range_work()) else { return };
         if self.features.merges.has(shard) || self.features.splits.has(shard) {
             return;
         }
-        let is_idle = self.features.activity.is_unchanged(shard, machine.sums());
+        let is_idle = self.features.activity.is_unchanged(shard, machine.stats());
         match split_key {
             Some(key) if machine.shard().range.contains(&key) => {
                 drop(self.features.splits.split_at(None, shard, key, false, &mut context!(self)))
@@ -249,16 +263,16 @@ impl Store {
     }
 
     /// Continues the unfinished merges and range deletions of the shards that this store leads.
-    pub(in crate::store) fn settle_shards(&mut self) {
-        for shard in self.unsettled.clone() {
+    pub(in crate::store) fn finish_pending_changes(&mut self) {
+        for shard in self.unsettled_shards.clone() {
             let machine = self.replicas.group(shard).and_then(Group::machine);
-            if !machine.is_some_and(KvMachine::is_unsettled) {
-                self.unsettled.remove(&shard);
+            if !machine.is_some_and(KvMachine::has_pending_range_work) {
+                self.unsettled_shards.remove(&shard);
             }
-            match self.replicas.led_machine(shard) {
+            match self.replicas.machine_if_leader(shard) {
                 Some(machine) if machine.is_frozen() => self.features.merges.begin(shard, None, &context!(self)),
-                Some(machine) if machine.is_grown() => self.confirm_merge(shard),
-                _ => self.features.absorptions.stop_watching(shard),
+                Some(machine) if machine.has_unconfirmed_merge() => self.confirm_merge(shard),
+                _ => self.features.absorptions.stop_tracking_members(shard),
             }
         }
         self.sweep();

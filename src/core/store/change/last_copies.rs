@@ -11,25 +11,25 @@ use crate::{
     probe::probe,
     store::{
         budget::Budget,
-        contained::contained_rows,
-        feature::{Conditions, Context, Feature},
-        readers::{Readers, job::Slice},
+        feature::{Context, Feature, WorkConditions},
+        panic_guard::catch_replica_fault,
+        readers::{Readers, job::BackgroundWork},
     },
     types::{Instant, ShardId},
     wire::ShardOrder,
 };
 
 /// A scan of a shard's rows that must finish before a voter is removed from the membership `conf_ver`.
-struct Check {
+struct LastCopyCheck {
     conf_ver: u64,
     /// Prophet's removal order, and the time at which it was last received.
     order: (ShardOrder, Instant),
-    progress: Progress,
+    progress: CheckProgress,
 }
 
-enum Progress {
+enum CheckProgress {
     /// The scan continues at this key.
-    From(Vec<u8>),
+    ResumeAt(Vec<u8>),
     /// The scan hit a corrupt value at this key, and resumes when Prophet repeats the order.
     Paused(Vec<u8>),
     Done,
@@ -37,19 +37,21 @@ enum Progress {
 
 /// The scans that leaders run before removing a voter that may hold the last intact copy of a value, by shard.
 #[derive(Default)]
-pub struct LastCopies(BTreeMap<ShardId, Check>);
+pub struct LastCopyChecks(BTreeMap<ShardId, LastCopyCheck>);
 
-impl LastCopies {
+impl LastCopyChecks {
     /// Returns whether the scan for the removal `order` has finished. If not, starts or resumes the scan, and relies on
     /// Prophet to repeat the order.
     pub fn may_remove(&mut self, order: ShardOrder, now: Instant) -> bool {
         let ShardOrder { shard, conf_ver, .. } = order;
         let progress = match self.0.remove(&shard).filter(|check| check.conf_ver == conf_ver) {
-            Some(Check { progress: Progress::Done, .. }) => return true,
-            Some(Check { progress: Progress::From(key) | Progress::Paused(key), .. }) => Progress::From(key),
-            None => Progress::From(Vec::new()),
+            Some(LastCopyCheck { progress: CheckProgress::Done, .. }) => return true,
+            Some(LastCopyCheck { progress: CheckProgress::ResumeAt(key) | CheckProgress::Paused(key), .. }) => {
+                CheckProgress::ResumeAt(key)
+            }
+            None => CheckProgress::ResumeAt(Vec::new()),
         };
-        self.0.insert(shard, Check { conf_ver, order: (order, now), progress });
+        self.0.insert(shard, LastCopyCheck { conf_ver, order: (order, now), progress });
         false
     }
 
@@ -57,36 +59,37 @@ impl LastCopies {
     /// are old enough that Prophet may have cancelled them.
     pub fn work(&mut self, view: &View, readers: &mut Readers, cx: &Context) -> Result<Vec<ShardOrder>, EngineError> {
         let mut due = Vec::new();
-        self.0.retain(|shard, _| cx.replicas.led_machine(*shard).is_some());
-        let mut budget = Budget::of_bytes(cx.config.snapshot_chunk_bytes);
+        self.0.retain(|shard, _| cx.replicas.machine_if_leader(*shard).is_some());
+        let mut budget = Budget::with_bytes(cx.config.snapshot_chunk_bytes);
         for (shard, check) in &mut self.0 {
-            let Progress::From(from) = &check.progress else { continue };
+            let CheckProgress::ResumeAt(from) = &check.progress else { continue };
             let range = &cx.replicas.descriptor(*shard).expect("it is led here").range;
             let from = from.max(&range.start);
             let read = || {
                 if !range.contains(from) {
-                    return Ok(Progress::Done);
+                    return Ok(CheckProgress::Done);
                 }
                 for row in view.scan(Table::Data, from, &range.end)? {
                     let (key, row) = row?;
-                    if budget.is_over() {
-                        return Ok(Progress::From(key));
+                    if budget.is_exhausted() {
+                        return Ok(CheckProgress::ResumeAt(key));
                     }
-                    budget.take(key.len() + row.len());
+                    budget.charge_row(key.len() + row.len());
                 }
-                probe!(Damage, "a leader has read all its rows before a replica goes without a successor");
-                Ok(Progress::Done)
+                probe!(Corruption, "a leader has read all its rows before a replica goes without a successor");
+                Ok(CheckProgress::Done)
             };
             let rows = (view, &range.end[..], cx.config.snapshot_chunk_bytes);
-            check.progress = match readers.try_slice(Slice::LastCopies, rows, || contained_rows(read)) {
-                Ok(None) => break,
-                Ok(Some(Ok(progress))) => progress,
-                Ok(Some(Err(_))) => Progress::Paused(from.clone()),
-                Err(EngineError::DamagedValue(key)) => Progress::Paused(key.into()),
-                Err(error) => return Err(error),
-            };
+            check.progress =
+                match readers.try_background_work(BackgroundWork::LastCopies, rows, || catch_replica_fault(read)) {
+                    Ok(None) => break,
+                    Ok(Some(Ok(progress))) => progress,
+                    Ok(Some(Err(_))) => CheckProgress::Paused(from.clone()),
+                    Err(EngineError::CorruptValue(key)) => CheckProgress::Paused(key.into()),
+                    Err(error) => return Err(error),
+                };
             let (order, came) = check.order;
-            if matches!(check.progress, Progress::Done) && cx.now.since(came) < cx.config.group.tick {
+            if matches!(check.progress, CheckProgress::Done) && cx.now.since(came) < cx.config.group.tick {
                 due.push(order);
             }
         }
@@ -94,11 +97,11 @@ impl LastCopies {
     }
 }
 
-impl Feature for LastCopies {
+impl Feature for LastCopyChecks {
     #[inline]
-    fn has_work(&self, when: &Conditions) -> bool {
+    fn has_work(&self, when: &WorkConditions) -> bool {
         !self.0.is_empty()
-            && !when.readers.is_reading(Slice::LastCopies)
-            && self.0.values().any(|check| matches!(check.progress, Progress::From(_)))
+            && !when.readers.is_prefetching(BackgroundWork::LastCopies)
+            && self.0.values().any(|check| matches!(check.progress, CheckProgress::ResumeAt(_)))
     }
 }

@@ -19,7 +19,7 @@
 
 use raft::eraftpb::MessageType;
 
-use super::early;
+use super::early_messages;
 use crate::{
     planted,
     probe::probe,
@@ -30,17 +30,17 @@ use crate::{
             replica::{Replica, State},
         },
     },
-    types::{Epoch, Instant, KeyRange, Peer, Shard, ShardId, Stale},
-    wire::{MembershipAsk, RaftMessage, Removal},
+    types::{Epoch, Instant, KeyRange, Peer, Shard, ShardId, StaleMessage},
+    wire::{MembershipQuery, RaftMessage, Removal},
 };
 
 impl Store {
     /// Schedules the creation of the first replica of a new shard, as ordered by Prophet. The order is idempotent.
-    pub(in crate::store) fn create_first(&mut self, shard: Shard) {
-        let free = self.keys.held_by(shard.id).is_none() && self.keys.is_free(shard.id, &shard.range);
+    pub(in crate::store) fn create_first_replica(&mut self, shard: Shard) {
+        let free = self.keys.range_of(shard.id).is_none() && self.keys.is_free(shard.id, &shard.range);
         let is_new = shard.peer_on(self.id).is_some_and(|peer| !self.was_destroyed(shard.id, peer.replica));
         if free && is_new {
-            self.creations.push(PendingCreation::First(shard));
+            self.pending_creations.push(PendingCreation::First(shard));
         }
     }
 
@@ -48,30 +48,30 @@ impl Store {
     /// trigger the creation of a missing replica, or the destruction of a removed one.
     pub(in crate::store) fn admit_message(&mut self, message: &RaftMessage) -> bool {
         let shard = message.shard;
-        self.hear_store(message.from.store);
+        self.record_contact(message.from.store);
         if message.to.store != self.id || self.is_fenced(message.to.replica) {
             return false;
         }
         if self.was_destroyed(shard, message.to.replica) {
             probe!(Membership, "a message arrives for a destroyed replica");
-            self.note_stale(shard, Stale::Destroyed);
+            self.trace_stale(shard, StaleMessage::Destroyed);
             return false;
         }
         if self.reject_removed_sender(message) {
             probe!(Membership, "a removed replica sends a message");
-            self.note_stale(shard, Stale::Removed);
+            self.trace_stale(shard, StaleMessage::Removed);
             return false;
         }
         if let Some(group) = self.replicas.group(shard).filter(|group| group.replica() == message.to.replica) {
             if group.machine().is_some_and(|own| own.shard().epoch.version < message.epoch.version) {
-                self.recoveries.hear_of_version(message);
+                self.recoveries.record_newer_version(message);
             }
             return true;
         }
         match self.replicas.get(shard) {
             None | Some(Replica::Creating(_)) => self.message_for_absent_replica(message),
             Some(ours) if is_superseded(ours, message) => {
-                let copied = message.range.clone().or_else(|| self.keys_of_peer(shard, message.epoch));
+                let copied = message.range.clone().or_else(|| self.range_of_peer(shard, message.epoch));
                 self.mark_removed(shard, copied);
             }
             Some(_) => {}
@@ -91,57 +91,58 @@ impl Store {
         let creation = PendingCreation::AwaitingSnapshot { shard, replica: to.replica, first_conf_ver: epoch.conf_ver };
         // A new leader's first append may arrive before this store has applied the split, or while it is creating the
         // replica.
-        let is_too_early = early::is_short(message) && (!is_range_free || self.replicas.is(shard, State::Creating));
-        let kind = early::kind(message);
+        let is_too_early = early_messages::is_small_enough(message)
+            && (!is_range_free || self.replicas.is_in_state(shard, State::Creating));
+        let kind = early_messages::message_type(message);
         if matches!(kind, Some(MessageType::MsgAppend | MessageType::MsgHeartbeat)) {
-            self.recoveries.hear_of_leader(message, self.now, &self.config);
+            self.recoveries.record_live_leader(message, self.now, &self.config);
             if !is_range_free {
-                self.ask_membership_soon();
+                self.check_membership_soon();
             }
         }
         match kind {
-            Some(MessageType::MsgAppend) if is_too_early => self.keep_early_message(message.clone()),
+            Some(MessageType::MsgAppend) if is_too_early => self.buffer_early_message(message.clone()),
             Some(MessageType::MsgAppend | MessageType::MsgHeartbeat | MessageType::MsgSnapshot) if is_range_free => {
-                self.creations.push(creation);
+                self.pending_creations.push(creation);
             }
             // Do not create a voter: Prophet is planning the shard's recovery based on the report that this store has
             // no replica.
             Some(MessageType::MsgRequestPreVote | MessageType::MsgRequestVote)
-                if self.recoveries.sought().contains(&shard) => {}
+                if self.recoveries.searched_shards().contains(&shard) => {}
             Some(MessageType::MsgRequestPreVote | MessageType::MsgRequestVote) => {
                 planted!(LoseVoteOnSplit, let is_range_free = true);
                 planted!(CandidateCreatesNoVoter, let is_range_free = false);
                 if is_range_free {
-                    self.creations.push(creation);
+                    self.pending_creations.push(creation);
                 }
-                self.keep_early_message(message.clone());
+                self.buffer_early_message(message.clone());
             }
             _ => {}
         }
     }
 
-    fn keep_early_message(&mut self, message: RaftMessage) {
-        self.note_stale(message.shard, Stale::Early);
+    fn buffer_early_message(&mut self, message: RaftMessage) {
+        self.trace_stale(message.shard, StaleMessage::Early);
         probe!(Membership, "a message arrives before the split that creates its replica");
-        self.early_messages.hold(message);
+        self.early_messages.buffer(message);
     }
 
     /// Returns the key range of a peer that has `shard` at `epoch`. The range is known only if the local replica has
     /// the same epoch version.
-    fn keys_of_peer(&self, shard: ShardId, epoch: Epoch) -> Option<KeyRange> {
+    fn range_of_peer(&self, shard: ShardId, epoch: Epoch) -> Option<KeyRange> {
         let own = self.replicas.descriptor(shard)?;
         (own.epoch.version == epoch.version).then(|| own.range.clone())
     }
 
     /// Handles a peer's report that a replica on this store was removed. The peer has data, so the report also proves
     /// that its keys have another copy.
-    pub(in crate::store) fn hear_removal_from_peer(&mut self, removal: Removal) {
-        self.hear_removal(removal, self.keys_of_peer(removal.shard, removal.epoch));
+    pub(in crate::store) fn on_removal_from_peer(&mut self, removal: Removal) {
+        self.on_removal(removal, self.range_of_peer(removal.shard, removal.epoch));
     }
 
     /// Marks the local replica as removed, if `removal` applies to it. `copied` is the part of its key range that is
     /// known to have another copy.
-    pub(in crate::store) fn hear_removal(&mut self, removal: Removal, copied: Option<KeyRange>) {
+    pub(in crate::store) fn on_removal(&mut self, removal: Removal, copied: Option<KeyRange>) {
         let Removal { shard, replica, epoch } = removal;
         let was_destroyed = self.was_destroyed(shard, replica);
         if let Some(group) = self.replicas.active(shard) {
@@ -179,19 +180,19 @@ impl Store {
     }
 
     /// Handles an applied membership change that removed the peer `removed` from `shard`.
-    pub(in crate::store) fn applied_removal(&mut self, shard: ShardId, removed: Peer) {
+    pub(in crate::store) fn on_removal_applied(&mut self, shard: ShardId, removed: Peer) {
         let Some(group) = self.replicas.group(shard) else { return };
         if group.replica() == removed.replica {
             // A replica can be elected with its own removal in its log. The others may not know yet that the removal is
             // committed, and may need its vote. A leader therefore stays until the next leader or Prophet reports the
             // removal.
-            if !group.leads() && !self.is_fenced(removed.replica) {
+            if !group.is_leader() && !self.is_fenced(removed.replica) {
                 // Only a known leader proves another copy. After a restart, the entry may be replayed from the local
                 // log while the peers are long gone.
                 let has_leader = !group.leadership().0.is_none();
                 self.mark_removed(shard, has_leader.then(KeyRange::all));
             }
-        } else if group.leads() {
+        } else if group.is_leader() {
             planted!(LingeringLearner if removed.role == crate::types::PeerRole::Learner, return);
             let epoch = group.machine().expect("its descriptor just changed").shard().epoch;
             let removal = Removal { shard, replica: removed.replica, epoch };
@@ -201,8 +202,8 @@ impl Store {
 
     /// Moves the next membership check forward. Used when a local replica blocks the keys of another shard: it may be
     /// left over from a merge, which only Prophet knows.
-    pub(in crate::store) fn ask_membership_soon(&mut self) {
-        self.due.membership_ask = self.due.membership_ask.min(self.now + self.shard_heartbeat_interval());
+    pub(in crate::store) fn check_membership_soon(&mut self) {
+        self.timers.membership_check = self.timers.membership_check.min(self.now + self.shard_heartbeat_interval());
     }
 
     /// Periodically checks with Prophet that the local replicas are still members of their shards.
@@ -210,25 +211,25 @@ impl Store {
     /// Followers are checked, because a removed learner, or a replica whose peers have all moved, would never find out
     /// otherwise. So are the leaders of frozen shards, and quiesced leaders, which contact no follower and would not
     /// notice that the group has moved on without them.
-    pub(in crate::store) fn ask_membership(&mut self, now: Instant) {
-        if now < self.due.membership_ask {
+    pub(in crate::store) fn check_membership(&mut self, now: Instant) {
+        if now < self.timers.membership_check {
             return;
         }
-        self.due.membership_ask = now + self.config.membership_check;
+        self.timers.membership_check = now + self.config.membership_check_interval;
         let all = self
             .replicas
             .groups()
-            .filter(|(shard, group)| !group.leads() || group.is_quiet() || self.features.merges.has(*shard));
-        let asks =
-            all.map(|(shard, group)| MembershipAsk { shard, replica: group.replica(), conf_ver: group.conf_ver() });
-        let asks: Vec<_> = asks.chain(self.replicas.quarantine_asks()).collect();
+            .filter(|(shard, group)| !group.is_leader() || group.is_quiesced() || self.features.merges.has(*shard));
+        let queries =
+            all.map(|(shard, group)| MembershipQuery { shard, replica: group.replica(), conf_ver: group.conf_ver() });
+        let queries: Vec<_> = queries.chain(self.replicas.quarantined_member_queries()).collect();
         // Check again soon: replicas from before a restore occupy the space that their successors need.
-        if asks.iter().any(|ask| self.is_fenced(ask.replica)) {
-            self.ask_membership_soon();
+        if queries.iter().any(|ask| self.is_fenced(ask.replica)) {
+            self.check_membership_soon();
         }
         planted!(LingeringLearner, return);
-        if !asks.is_empty() {
-            self.out.send_before_commit.push(Send::AskMembership(asks));
+        if !queries.is_empty() {
+            self.out.send_before_commit.push(Send::CheckMembership(queries));
         }
     }
 }

@@ -16,35 +16,35 @@ use crate::{
     planted,
     probe::probe,
     raft::{Machine, Outcome},
-    shard::{KvMachine, Reply, Sums},
+    shard::{KvMachine, Reply, ShardStats},
     store::{
         Send, StoreReady, Ticket,
         budget::Budget,
-        feature::{Conditions, Context, Feature},
+        feature::{Context, Feature, WorkConditions},
         lifecycle::replica::Replicas,
-        readers::job::Slice,
+        readers::job::BackgroundWork,
         route,
     },
     threshold::{Threshold, threshold},
     types::{Instant, KeyRange, Shard, ShardId},
-    wire::{DataReply, Frozen, Op, RangeAnswer, Refusal, RefusalCause},
+    wire::{DataReply, FrozenShard, Op, RangeReply, Refusal, RefusalCause},
 };
 
 /// The bytes of rows that merges read per turn, exceeded only to finish a shard.
 pub const SLICE_BYTES: Threshold<u64> = threshold!("merge-slice-bytes", 256 << 10);
 /// The bytes counted per row in addition to its key and content.
-const ROW_BYTES: usize = 8;
+const ROW_OVERHEAD_BYTES: usize = 8;
 /// How long a merge that an administrator requested may hold back new writes while pending ones drain, before the shard
 /// is frozen.
-const DRAIN_MAX: Duration = Duration::from_secs(1);
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 /// The timeout for the node's response to [`Send::Absorb`], after which the response is considered lost.
-const PATIENCE: Duration = Duration::from_secs(30);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 /// The delay before the request to the left shard is retried.
-const PAUSE: Duration = Duration::from_millis(300);
+const RETRY_DELAY: Duration = Duration::from_millis(300);
 
-enum Stage {
+enum MergeStage {
     /// The next turn checks that the shard is small enough to merge.
-    Measuring,
+    CheckingSize,
     /// Waiting for the outcome of the `Freeze` proposal with this token.
     Freezing(u64),
     /// The next turn sends the frozen shard to its left neighbour.
@@ -52,36 +52,36 @@ enum Stage {
     /// Waiting for the left neighbour's response.
     Sent,
     /// Waiting for the retry delay before sending again.
-    Pausing,
+    BackingOff,
 }
 
 /// The state of one merge, on the leader of the right shard.
-struct Job {
-    stage: Stage,
+struct MergeJob {
+    stage: MergeStage,
     /// The time at which the current stage began.
     since: Instant,
     /// A copy of the shard's last state machine, because the local replica may be destroyed before the job finishes.
     machine: KvMachine,
     /// The time at which the left shard first reported that it has the rows.
-    absorbed: Option<Instant>,
+    absorbed_at: Option<Instant>,
     /// The request to respond to, if an administrator started the merge.
     ticket: Option<Ticket>,
 }
 
 /// The action that the store must take after [`Merges::advance`].
-pub enum Advanced {
+pub enum MergeAction {
     /// The store has nothing to do.
     Done,
     /// The shard is too large to merge. The job was dropped, and the shard should not be reported as idle again soon.
     TooLarge,
-    /// The store must propose a `Freeze` command, and then call [`Merges::proposed`].
-    Freeze { epoch_version: u64, sums: Sums },
+    /// The store must propose a `Freeze` command, and then call [`Merges::on_proposed`].
+    Freeze { epoch_version: u64, stats: ShardStats },
 }
 
 /// The merges in progress for the right-hand shards that this store leads, or led when the merge began.
 #[derive(Default)]
 pub struct Merges {
-    jobs: BTreeMap<ShardId, Job>,
+    jobs: BTreeMap<ShardId, MergeJob>,
 }
 
 impl Merges {
@@ -105,7 +105,7 @@ impl Merges {
     ) -> Result<(), Refusal> {
         let group = cx.replicas.group(shard).expect("the caller has looked");
         let machine = group.machine().ok_or(RefusalCause::NoSuchShard(shard))?;
-        if !group.leads() {
+        if !group.is_leader() {
             return Err(RefusalCause::NotLeader(Box::new(route(group).expect("it has a machine"))).into());
         }
         if machine.shard().range.start != key {
@@ -120,43 +120,44 @@ impl Merges {
 
     /// Starts the merge of a shard that this store leads, or resumes a merge that an earlier leader began.
     pub fn begin(&mut self, shard: ShardId, ticket: Option<Ticket>, cx: &Context) {
-        let Some(machine) = cx.replicas.led_machine(shard).filter(|_| !self.has(shard)).cloned() else { return };
+        let Some(machine) = cx.replicas.machine_if_leader(shard).filter(|_| !self.has(shard)).cloned() else { return };
         probe!(SplitsAndMerges, machine.is_frozen(), "a leader goes on with a merge that another one has begun");
-        let stage = if machine.is_frozen() { Stage::Sending } else { Stage::Measuring };
-        self.jobs.insert(shard, Job { stage, since: cx.now, machine, absorbed: None, ticket });
+        let stage = if machine.is_frozen() { MergeStage::Sending } else { MergeStage::CheckingSize };
+        self.jobs.insert(shard, MergeJob { stage, since: cx.now, machine, absorbed_at: None, ticket });
     }
 
-    fn enter(&mut self, shard: ShardId, stage: Stage, now: Instant) {
+    fn set_stage(&mut self, shard: ShardId, stage: MergeStage, now: Instant) {
         if let Some(job) = self.jobs.get_mut(&shard) {
             (job.stage, job.since) = (stage, now);
         }
     }
 
-    fn answer(&mut self, shard: ShardId, reply: DataReply, out: &mut StoreReady) {
+    fn respond(&mut self, shard: ShardId, reply: DataReply, out: &mut StoreReady) {
         let ticket = self.jobs.get_mut(&shard).and_then(|job| job.ticket.take());
         ticket.into_iter().for_each(|ticket| out.reply(ticket, reply.clone()));
     }
 
     /// Drops the job of `shard`, and responds to the administrator with `why`. If the shard is already frozen, the
     /// merge still completes later.
-    pub fn end(&mut self, shard: ShardId, why: &str, out: &mut StoreReady) {
+    pub fn abort(&mut self, shard: ShardId, why: &str, out: &mut StoreReady) {
         let reply = match self.jobs.get(&shard).map(|job| &job.stage) {
-            Some(Stage::Measuring) => DataReply::Refused(Refusal::unavailable(format!("{shard} {why}"))),
+            Some(MergeStage::CheckingSize) => DataReply::Refused(Refusal::unavailable(format!("{shard} {why}"))),
             _ => DataReply::Unknown(format!("{shard} {why}; if it is frozen, the merge goes on")),
         };
-        self.answer(shard, reply, out);
+        self.respond(shard, reply, out);
         self.jobs.remove(&shard);
     }
 
     /// Returns the shards whose merge jobs can advance in this turn. An administrator's job first waits for pending
     /// writes, which would turn the `Freeze` into a no-op.
-    pub fn due(&self, replicas: &Replicas, are_writes_paused: bool) -> impl Iterator<Item = ShardId> {
-        let has_writes =
-            |shard| replicas.group(shard).is_some_and(|group| group.leads() && group.applied_log().is_none());
+    pub fn runnable_shards(&self, replicas: &Replicas, are_writes_paused: bool) -> impl Iterator<Item = ShardId> {
+        let has_writes = |shard| {
+            replicas.group(shard).is_some_and(|group| group.is_leader() && group.fully_applied_position().is_none())
+        };
         let due = self.jobs.iter().filter(move |(shard, job)| match job.stage {
-            Stage::Measuring => !are_writes_paused && (job.ticket.is_none() || !has_writes(**shard)),
-            Stage::Sending => true,
-            Stage::Freezing(_) | Stage::Sent | Stage::Pausing => false,
+            MergeStage::CheckingSize => !are_writes_paused && (job.ticket.is_none() || !has_writes(**shard)),
+            MergeStage::Sending => true,
+            MergeStage::Freezing(_) | MergeStage::Sent | MergeStage::BackingOff => false,
         });
         due.map(|(shard, _)| *shard)
     }
@@ -170,95 +171,101 @@ impl Merges {
         view: &View,
         budget: &mut Budget,
         cx: &mut Context,
-    ) -> Result<Advanced, EngineError> {
+    ) -> Result<MergeAction, EngineError> {
         let job = &self.jobs[&shard];
-        assert!(matches!(job.stage, Stage::Measuring | Stage::Sending), "{shard}: its merge is not due");
-        if job.absorbed.is_some() {
-            let right = Frozen { machine: job.machine.row().into(), rows: Vec::new() };
+        assert!(matches!(job.stage, MergeStage::CheckingSize | MergeStage::Sending), "{shard}: its merge is not due");
+        if job.absorbed_at.is_some() {
+            let right = FrozenShard { machine: job.machine.encode_metadata().into(), rows: Vec::new() };
             self.send_frozen(shard, right, true, cx);
-            return Ok(Advanced::Done);
+            return Ok(MergeAction::Done);
         }
         let version = job.machine.shard().epoch.version;
-        let Some(machine) = cx.replicas.led_machine(shard).filter(|own| own.shard().epoch.version == version).cloned()
+        let Some(machine) =
+            cx.replicas.machine_if_leader(shard).filter(|own| own.shard().epoch.version == version).cloned()
         else {
-            self.end(shard, "has another leader or range", cx.out);
-            return Ok(Advanced::Done);
+            self.abort(shard, "has another leader or range", cx.out);
+            return Ok(MergeAction::Done);
         };
         let is_pinned = || machine.is_pinned() || cx.waiting.ops_of(shard).any(|op| matches!(op, Op::Split { .. }));
         let stays = !machine.is_frozen() && job.ticket.is_none() && is_pinned();
         planted!(MergePinned, let stays = false);
         if stays {
-            self.end(shard, "has the boundary of an administrator", cx.out);
-            return Ok(Advanced::Done);
+            self.abort(shard, "has the boundary of an administrator", cx.out);
+            return Ok(MergeAction::Done);
         }
-        let bytes_max = if machine.is_frozen() { usize::MAX } else { Frozen::BYTES_MAX as usize };
+        let bytes_max = if machine.is_frozen() { usize::MAX } else { FrozenShard::BYTES_MAX as usize };
         let Some(rows) = rows_of(view, &machine.shard().range, bytes_max, budget)? else {
             let why = format!("{shard} has over {bytes_max} bytes of rows; only a smaller shard is merged");
-            self.answer(shard, DataReply::Refused(Refusal::invalid(why)), cx.out);
+            self.respond(shard, DataReply::Refused(Refusal::invalid(why)), cx.out);
             self.jobs.remove(&shard);
-            return Ok(Advanced::TooLarge);
+            return Ok(MergeAction::TooLarge);
         };
         if !machine.is_frozen() {
-            return Ok(Advanced::Freeze { epoch_version: version, sums: machine.sums() });
+            return Ok(MergeAction::Freeze { epoch_version: version, stats: machine.stats() });
         }
         let Some(time) = time else {
-            self.enter(shard, Stage::Pausing, cx.now);
-            return Ok(Advanced::Done);
+            self.set_stage(shard, MergeStage::BackingOff, cx.now);
+            return Ok(MergeAction::Done);
         };
         let mut copy = machine.clone().pack_sessions(view)?;
         copy.advance_frozen(time);
-        let right = Frozen { machine: copy.row().into(), rows };
-        if KvMachine::of_frozen(&right).is_none() {
-            return Err(EngineError::Damaged(format!("the rows of {shard} are not those that it has counted")));
+        let right = FrozenShard { machine: copy.encode_metadata().into(), rows };
+        if KvMachine::from_frozen(&right).is_none() {
+            return Err(EngineError::CorruptRow(format!("the rows of {shard} are not those that it has counted")));
         }
         self.jobs.get_mut(&shard).expect("looked at just now").machine = machine;
         self.send_frozen(shard, right, false, cx);
-        Ok(Advanced::Done)
+        Ok(MergeAction::Done)
     }
 
     /// Records that the `Freeze` was proposed under `token`. `None` means that the proposal was rejected, which ends
     /// the job.
-    pub fn proposed(&mut self, shard: ShardId, token: Option<u64>, cx: &mut Context) {
+    pub fn on_proposed(&mut self, shard: ShardId, token: Option<u64>, cx: &mut Context) {
         match token {
-            Some(token) => self.enter(shard, Stage::Freezing(token), cx.now),
-            None => self.end(shard, "takes no proposals just now", cx.out),
+            Some(token) => self.set_stage(shard, MergeStage::Freezing(token), cx.now),
+            None => self.abort(shard, "takes no proposals just now", cx.out),
         }
     }
 
-    fn send_frozen(&mut self, shard: ShardId, right: Frozen, only_asks: bool, cx: &mut Context) {
+    fn send_frozen(&mut self, shard: ShardId, right: FrozenShard, is_status_check: bool, cx: &mut Context) {
         assert!(self.jobs[&shard].machine.is_frozen(), "{shard} is sent to its neighbour before it is frozen");
         let start = Bytes::from(self.jobs[&shard].machine.shard().range.start.clone());
-        cx.out.send_before_commit.push(Send::Absorb { shard, start, right: Box::new(right), only_asks });
-        self.enter(shard, Stage::Sent, cx.now);
+        cx.out.send_before_commit.push(Send::Absorb { shard, start, right: Box::new(right), is_status_check });
+        self.set_stage(shard, MergeStage::Sent, cx.now);
     }
 
     /// Handles the outcome of a `Freeze` proposal.
-    pub fn outcome(&mut self, shard: ShardId, token: u64, outcome: &Outcome<Reply>, cx: &mut Context) {
-        let is_its = |job: &Job| matches!(job.stage, Stage::Freezing(own) if own == token);
+    pub fn on_outcome(&mut self, shard: ShardId, token: u64, outcome: &Outcome<Reply>, cx: &mut Context) {
+        let is_its = |job: &MergeJob| matches!(job.stage, MergeStage::Freezing(own) if own == token);
         if !self.jobs.get(&shard).is_some_and(is_its) {
             return;
         }
         match outcome {
-            Outcome::Applied(Reply::Done) => self.enter(shard, Stage::Sending, cx.now),
-            Outcome::Unknown => self.end(shard, "has lost its leader", cx.out),
+            Outcome::Applied(Reply::Done) => self.set_stage(shard, MergeStage::Sending, cx.now),
+            Outcome::Unknown => self.abort(shard, "has lost its leader", cx.out),
             _ => {
-                self.enter(shard, Stage::Measuring, cx.now);
-                self.end(shard, "has changed before it was frozen", cx.out);
+                self.set_stage(shard, MergeStage::CheckingSize, cx.now);
+                self.abort(shard, "has changed before it was frozen", cx.out);
             }
         }
     }
 
     /// Handles the left shard's response to [`Send::Absorb`], or its absence. Returns the frozen shard's descriptor
     /// once its replicas may be removed.
-    pub fn hear_absorbed(&mut self, shard: ShardId, answer: Option<RangeAnswer>, cx: &mut Context) -> Option<Shard> {
-        let job = self.jobs.get_mut(&shard).filter(|job| matches!(job.stage, Stage::Sent))?;
-        let is_taken = matches!(answer, Some(RangeAnswer::Done | RangeAnswer::Unconfirmed));
-        job.absorbed = is_taken.then(|| job.absorbed.unwrap_or(cx.now));
+    pub fn on_absorb_response(
+        &mut self,
+        shard: ShardId,
+        answer: Option<RangeReply>,
+        cx: &mut Context,
+    ) -> Option<Shard> {
+        let job = self.jobs.get_mut(&shard).filter(|job| matches!(job.stage, MergeStage::Sent))?;
+        let is_taken = matches!(answer, Some(RangeReply::Done | RangeReply::Unconfirmed));
+        job.absorbed_at = is_taken.then(|| job.absorbed_at.unwrap_or(cx.now));
         let frozen = cx.replicas.descriptor(shard).unwrap_or(job.machine.shard()).clone();
         let unknown = || DataReply::Unknown(format!("{shard} is frozen, and its left neighbour does not answer yet"));
-        self.answer(shard, if is_taken { RangeAnswer::Done.into() } else { unknown() }, cx.out);
-        if answer != Some(RangeAnswer::Done) {
-            self.enter(shard, Stage::Pausing, cx.now);
+        self.respond(shard, if is_taken { RangeReply::Done.into() } else { unknown() }, cx.out);
+        if answer != Some(RangeReply::Done) {
+            self.set_stage(shard, MergeStage::BackingOff, cx.now);
             return None;
         }
         self.jobs.remove(&shard);
@@ -270,26 +277,27 @@ impl Merges {
     pub fn tick(&mut self, cx: &mut Context) {
         let mut late = Vec::new();
         for (shard, job) in &mut self.jobs {
-            let is_orphan = job.absorbed.is_some_and(|since| cx.now.since(since) > PATIENCE);
+            let is_orphan = job.absorbed_at.is_some_and(|since| cx.now.since(since) > RESPONSE_TIMEOUT);
             match (&job.stage, cx.now.since(job.since)) {
-                _ if is_orphan && cx.replicas.group(*shard).is_none_or(|group| !group.leads()) => late.push(*shard),
-                (Stage::Pausing, age) if age >= PAUSE => job.stage = Stage::Sending,
-                (Stage::Measuring, age) if age > DRAIN_MAX => late.push(*shard),
-                (Stage::Freezing(_), _) if cx.replicas.group(*shard).is_none() => late.push(*shard),
-                (Stage::Sent, age) if age > PATIENCE => late.push(*shard),
+                _ if is_orphan && cx.replicas.group(*shard).is_none_or(|group| !group.is_leader()) => late.push(*shard),
+                (MergeStage::BackingOff, age) if age >= RETRY_DELAY => job.stage = MergeStage::Sending,
+                (MergeStage::CheckingSize, age) if age > DRAIN_TIMEOUT => late.push(*shard),
+                (MergeStage::Freezing(_), _) if cx.replicas.group(*shard).is_none() => late.push(*shard),
+                (MergeStage::Sent, age) if age > RESPONSE_TIMEOUT => late.push(*shard),
                 _ => {}
             }
         }
-        late.into_iter().for_each(|shard| self.end(shard, "was not merged in time", cx.out));
+        late.into_iter().for_each(|shard| self.abort(shard, "was not merged in time", cx.out));
     }
 }
 
-/// This feature does not implement `replica_gone`: a job outlives the local replica, which the merge itself may
+/// This feature does not implement `on_replica_gone`: a job outlives the local replica, which the merge itself may
 /// destroy.
 impl Feature for Merges {
     #[inline]
-    fn has_work(&self, when: &Conditions) -> bool {
-        self.due(when.replicas, when.are_writes_paused).next().is_some() && !when.readers.is_reading(Slice::Merges)
+    fn has_work(&self, when: &WorkConditions) -> bool {
+        self.runnable_shards(when.replicas, when.are_writes_paused).next().is_some()
+            && !when.readers.is_prefetching(BackgroundWork::Merges)
     }
 }
 
@@ -303,8 +311,8 @@ fn rows_of(
     let (mut rows, mut bytes) = (Vec::new(), 0);
     for row in view.scan(Table::Data, &range.start, &range.end)? {
         let (key, row) = row?;
-        budget.take(key.len() + row.len());
-        bytes += key.len() + row.len() + ROW_BYTES;
+        budget.charge_row(key.len() + row.len());
+        bytes += key.len() + row.len() + ROW_OVERHEAD_BYTES;
         if bytes > bytes_max {
             return Ok(None);
         }

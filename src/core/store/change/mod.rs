@@ -3,7 +3,7 @@
 
 pub mod absorb;
 mod drive;
-pub mod early;
+pub mod early_messages;
 pub mod last_copies;
 pub mod membership;
 pub mod merge;

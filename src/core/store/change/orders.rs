@@ -2,30 +2,30 @@
 //! other.
 
 use crate::{
-    health::REDUNDANT,
+    health::REDUNDANT_VOTERS_MIN,
     planted,
     probe::probe,
     raft::Group,
     shard::{Command, KvMachine},
     store::Store,
-    types::{Peer, PeerRole, Stale},
+    types::{Peer, PeerRole, StaleMessage},
     wire::{ShardOrder, ShardStep},
 };
 
 impl Store {
     /// Executes Prophet's orders. More are likely to follow, so the store polls for orders at every tick for a while.
-    pub(in crate::store) fn follow_orders(&mut self, orders: Vec<ShardOrder>) {
+    pub(in crate::store) fn execute_orders(&mut self, orders: Vec<ShardOrder>) {
         if !orders.is_empty() {
-            self.due.busy_until = self.now + self.shard_heartbeat_interval() * 2;
+            self.timers.fast_poll_until = self.now + self.shard_heartbeat_interval() * 2;
         }
-        orders.into_iter().for_each(|order| self.follow_order(order));
+        orders.into_iter().for_each(|order| self.execute_order(order));
     }
 
     /// Executes one membership or leadership order. There is no response: the next heartbeat shows the effect.
-    pub(in crate::store) fn follow_order(&mut self, order: ShardOrder) {
+    pub(in crate::store) fn execute_order(&mut self, order: ShardOrder) {
         // Defer the order while a consistent snapshot has paused writes. A new entry or leader would exclude the shard
         // from the snapshot, so every attempt would fail during a rebalance.
-        if self.features.cuts.pause_order(order) {
+        if self.features.consistent_snapshots.defer_order(order) {
             return;
         }
         let ShardOrder { shard, conf_ver, step } = order;
@@ -34,28 +34,29 @@ impl Store {
         planted!(ObeyStale, let conf_ver = current.unwrap_or(conf_ver));
         let Some(current) = current.filter(|current| *current == conf_ver) else {
             probe!(Membership, "an order of Prophet arrives for an older membership");
-            return self.note_stale(shard, Stale::Order);
+            return self.trace_stale(shard, StaleMessage::OutdatedOrder);
         };
-        if !group.leads() {
+        if !group.is_leader() {
             return;
         }
         // A voter may hold the last intact copy of a value, unless a new voter has already replaced it.
         let is_last = |peer: Peer| {
             let voters = group.voters();
-            voters.contains(&peer.replica) && voters.len() <= self.config.settings.max_replicas.max(REDUNDANT)
+            voters.contains(&peer.replica)
+                && voters.len() <= self.config.settings.max_replicas.max(REDUNDANT_VOTERS_MIN)
         };
         if matches!(step, ShardStep::Remove(peer) if peer.replica != group.replica() && is_last(peer))
-            && !self.features.last_copies.may_remove(ShardOrder { shard, conf_ver: current, step }, self.now)
+            && !self.features.last_copy_checks.may_remove(ShardOrder { shard, conf_ver: current, step }, self.now)
         {
             return;
         }
         let token = self.tokens.issue();
-        self.with_group(shard, |group| carry_out(group, token, current, step));
-        self.touch(shard);
+        self.with_group(shard, |group| execute_step(group, token, current, step));
+        self.mark_dirty(shard);
     }
 }
 
-fn carry_out(group: &mut Group<KvMachine>, token: u64, conf_ver: u64, step: ShardStep) {
+fn execute_step(group: &mut Group<KvMachine>, token: u64, conf_ver: u64, step: ShardStep) {
     let caught_up = group.status().caught_up;
     match step {
         ShardStep::Put(peer) if peer.role == PeerRole::Voter && !caught_up.contains(&peer.replica) => {}
@@ -63,11 +64,11 @@ fn carry_out(group: &mut Group<KvMachine>, token: u64, conf_ver: u64, step: Shar
             let _ = group.propose(token, &Command::ChangePeer { conf_ver, peer });
         }
         // A leader cannot remove itself, so transfer leadership. The next leader will receive the order.
-        ShardStep::Remove(peer) if peer.replica == group.replica() => group.hand_over(),
+        ShardStep::Remove(peer) if peer.replica == group.replica() => group.transfer_to_best_voter(),
         ShardStep::Remove(peer) => {
             let _ = group.propose(token, &Command::RemovePeer { conf_ver, replica: peer.replica });
         }
-        ShardStep::Lead(peer) if caught_up.contains(&peer.replica) => group.transfer_if_steady(peer.replica),
-        ShardStep::Lead(_) => {}
+        ShardStep::TransferLeader(peer) if caught_up.contains(&peer.replica) => group.transfer_if_stable(peer.replica),
+        ShardStep::TransferLeader(_) => {}
     }
 }

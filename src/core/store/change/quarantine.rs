@@ -10,7 +10,7 @@
 //! it is no longer reported as quarantined.
 //!
 //! Invariants:
-//! - every call that changes a raft group goes through [`crate::store::contained::contained`] (story
+//! - every call that changes a raft group goes through [`crate::store::panic_guard::catch_panic`] (story
 //!   `a_contradiction_costs_one_replica`);
 //! - a failed turn of a group writes nothing, because each group first fills its own part of the batch. Only the
 //!   progress and the record of a snapshot installation are kept, so that it resumes when the replica is reopened
@@ -28,14 +28,14 @@ use std::collections::BTreeMap;
 
 use crate::{
     engine::View,
-    raft::GroupRow,
+    raft::ApplyState,
     shard::KvMachine,
     store::{
         Store,
         lifecycle::replica::{Quarantined, Replicas},
     },
     types::{KeyRange, ReplicaId, Shard, ShardId, StoreId},
-    wire::MembershipAsk,
+    wire::MembershipQuery,
 };
 
 /// The maximum number of quarantined replicas in one report. The rest are reported once these have been replaced.
@@ -47,8 +47,8 @@ impl Store {
     }
 
     /// Quarantines a replica that could not be opened.
-    pub(in crate::store) fn quarantine_unopened(&mut self, shard: ShardId, why: String, view: &View) {
-        let row = GroupRow::read(view, shard).ok().flatten();
+    pub(in crate::store) fn quarantine_unopened(&mut self, shard: ShardId, reason: String, view: &View) {
+        let row = ApplyState::read(view, shard).ok().flatten();
         let descriptor = row.as_ref().and_then(|row| descriptor(shard, row));
         let range = descriptor.as_ref().map(|shard| &shard.range);
         let is_free = |range: &&KeyRange| self.keys.is_free(shard, range);
@@ -58,15 +58,16 @@ impl Store {
         let (replica, first_conf_ver) = row.map_or((ReplicaId::NONE, 0), |row| (row.replica, row.first_conf_ver));
         let version = descriptor.as_ref().map_or(0, |shard| shard.epoch.version);
         let peers = descriptor.map(|shard| shard.peers).unwrap_or_default();
-        let quarantined = Quarantined { why, replica, first_conf_ver, version, peers, stage: None, is_removed: false };
-        self.put_out_of_service(shard, quarantined);
+        let quarantined =
+            Quarantined { reason, replica, first_conf_ver, version, peers, stage_id: None, is_removed: false };
+        self.enter_quarantine(shard, quarantined);
     }
 
     /// Schedules an immediate heartbeat to Prophet and a status update, after the set of quarantined replicas has
     /// changed.
-    pub(in crate::store) fn quarantine_changed(&mut self) {
+    pub(in crate::store) fn on_quarantine_changed(&mut self) {
         self.status.quarantine_changed();
-        self.due.store_heartbeat = self.now;
+        self.timers.store_heartbeat = self.now;
     }
 }
 
@@ -74,11 +75,11 @@ impl Store {
 impl Replicas {
     /// Returns the reason for each replica's quarantine, by shard.
     pub fn quarantine_reasons(&self) -> BTreeMap<ShardId, String> {
-        self.all_quarantined().map(|(shard, quarantined)| (shard, quarantined.why.clone())).collect()
+        self.all_quarantined().map(|(shard, quarantined)| (shard, quarantined.reason.clone())).collect()
     }
 
     /// Returns the quarantined replicas to list in the store heartbeat, ordered by shard id.
-    pub fn quarantined_reported(&self) -> Vec<(ShardId, ReplicaId)> {
+    pub fn quarantined_for_heartbeat(&self) -> Vec<(ShardId, ReplicaId)> {
         let all = self.all_quarantined().map(|(shard, quarantined)| (shard, quarantined.replica));
         all.take(REPORTED_MAX).collect()
     }
@@ -97,8 +98,8 @@ impl Replicas {
 
     /// Returns the membership checks for the quarantined replicas, which must learn of their removal like any other
     /// replica.
-    pub fn quarantine_asks(&self) -> impl Iterator<Item = MembershipAsk> {
-        self.all_quarantined().map(|(shard, quarantined)| MembershipAsk {
+    pub fn quarantined_member_queries(&self) -> impl Iterator<Item = MembershipQuery> {
+        self.all_quarantined().map(|(shard, quarantined)| MembershipQuery {
             shard,
             replica: quarantined.replica,
             conf_ver: quarantined.first_conf_ver,
@@ -107,7 +108,7 @@ impl Replicas {
 }
 
 /// Returns the shard descriptor in `row`, if it can be decoded and belongs to `shard`.
-fn descriptor(shard: ShardId, row: &GroupRow) -> Option<Shard> {
+fn descriptor(shard: ShardId, row: &ApplyState) -> Option<Shard> {
     let machine = row.is_initialised().then(|| KvMachine::decode(&row.machine).ok())??;
     Some(machine.shard().clone()).filter(|found| found.id == shard)
 }

@@ -4,7 +4,7 @@
 //! The chosen replica treats its whole log as committed and applies it. A single batch then destroys the replica, and
 //! creates one with a new id over the same rows, as the only member of its shard. The log may lack splits that the lost
 //! replicas had applied, in which case the rows of one replica become several shards. An [orphaned
-//! range](crate::store::keyspace::remnants) has no log, so a shard is rebuilt from its rows immediately.
+//! range](crate::store::keyspace::orphaned_ranges) has no log, so a shard is rebuilt from its rows immediately.
 //!
 //! Invariant: no recovery takes the keys of a shard that this store knows to have a leader (story
 //! `a_recovery_takes_no_keys_of_a_living_shard`).
@@ -20,17 +20,17 @@ use crate::{
     shard::{KvMachine, erase_sessions},
     store::{
         Store, StoreConfig,
-        keyspace::remnants::Remnant,
+        keyspace::orphaned_ranges::OrphanedRange,
         lifecycle::replica::{Replicas, State},
     },
-    types::{Epoch, Fact, Instant, KeyRange, ReplicaId, Shard, ShardId},
-    wire::{Leaderless, RaftMessage, Recovery},
+    types::{Epoch, Instant, KeyRange, ReplicaId, Shard, ShardId, TraceEvent},
+    wire::{LeaderlessReplica, RaftMessage, Recovery},
 };
 
 /// A shard is considered alive for this many election timeouts after a message from its leader.
-const LIVING_ELECTIONS: u32 = 2;
+const LIVE_SHARD_ELECTIONS: u32 = 2;
 /// The maximum number of live shards without a local replica that are tracked.
-const LIVING_MAX: usize = 1024;
+const LIVE_SHARDS_MAX: usize = 1024;
 
 /// The state of a store's recoveries from quorum loss.
 #[derive(Default)]
@@ -38,14 +38,14 @@ pub struct Recoveries {
     /// Recoveries that are waiting for their source replica to apply its log, by source shard.
     pending: BTreeMap<ShardId, Recovery>,
     /// Shards that the next turn rebuilds from an orphaned range, each with the replica that left the range behind.
-    from_remnants: Vec<(ReplicaId, Shard)>,
+    from_orphans: Vec<(ReplicaId, Shard)>,
     /// Shards that have lost their quorum, and for which Prophet is looking for surviving data.
-    sought: Vec<ShardId>,
+    searched_shards: Vec<ShardId>,
     /// Shards without a local replica whose leader recently sent a message. Each has its key range, and the time until
     /// which it is considered alive.
-    living: BTreeMap<ShardId, (KeyRange, Instant)>,
+    live_shards: BTreeMap<ShardId, (KeyRange, Instant)>,
     /// Shards whose local replica has missed a split or a merge, each with the newer epoch version seen from a peer.
-    behind: BTreeMap<ShardId, u64>,
+    lagging: BTreeMap<ShardId, u64>,
 }
 
 impl Recoveries {
@@ -53,8 +53,8 @@ impl Recoveries {
         self.pending.len()
     }
 
-    pub fn has_orders_for_remnants(&self) -> bool {
-        !self.from_remnants.is_empty()
+    pub fn has_orders_for_orphans(&self) -> bool {
+        !self.from_orphans.is_empty()
     }
 
     /// Returns whether a pending recovery needs the rows of `shard`.
@@ -64,45 +64,45 @@ impl Recoveries {
 
     /// Returns the shards that the pending recoveries will create.
     pub fn targets(&self) -> impl Iterator<Item = &Shard> {
-        self.pending.values().flat_map(|recovery| &recovery.into)
+        self.pending.values().flat_map(|recovery| &recovery.new_shards)
     }
 
-    pub fn sought(&self) -> &[ShardId] {
-        &self.sought
+    pub fn searched_shards(&self) -> &[ShardId] {
+        &self.searched_shards
     }
 
     /// Replaces the set of shards for which Prophet is looking for surviving data.
-    pub fn seek(&mut self, shards: Vec<ShardId>) {
-        self.sought = shards;
+    pub fn set_searched_shards(&mut self, shards: Vec<ShardId>) {
+        self.searched_shards = shards;
     }
 
     /// Records that the sender of `message` has a newer epoch version than the local replica.
-    pub fn hear_of_version(&mut self, message: &RaftMessage) {
-        let version = self.behind.entry(message.shard).or_default();
+    pub fn record_newer_version(&mut self, message: &RaftMessage) {
+        let version = self.lagging.entry(message.shard).or_default();
         *version = message.epoch.version.max(*version);
     }
 
     /// Stops tracking the lagging replicas that have caught up or no longer exist.
     pub fn forget_caught_up(&mut self, replicas: &Replicas) {
-        self.behind
+        self.lagging
             .retain(|shard, version| replicas.descriptor(*shard).is_some_and(|own| own.epoch.version < *version));
     }
 
     /// Records that a shard without a local replica has a live leader, so that no recovery takes its keys.
-    pub fn hear_of_leader(&mut self, message: &RaftMessage, now: Instant, config: &StoreConfig) {
+    pub fn record_live_leader(&mut self, message: &RaftMessage, now: Instant, config: &StoreConfig) {
         let group = &config.group;
-        let lately = group.tick * group.election_ticks as u32 * LIVING_ELECTIONS;
-        self.living.retain(|_, (_, until)| now < *until);
-        if let Some(range) = message.range.clone().filter(|_| self.living.len() < LIVING_MAX) {
-            self.living.insert(message.shard, (range, now + lately));
+        let lately = group.tick * group.election_ticks as u32 * LIVE_SHARD_ELECTIONS;
+        self.live_shards.retain(|_, (_, until)| now < *until);
+        if let Some(range) = message.range.clone().filter(|_| self.live_shards.len() < LIVE_SHARDS_MAX) {
+            self.live_shards.insert(message.shard, (range, now + lately));
         }
     }
 
     /// Returns a shard with a live leader that overlaps a target of `recovery`. Local replicas need no check here,
     /// because their keys are never taken.
-    fn living_shard(&self, recovery: &Recovery, now: Instant) -> Option<ShardId> {
-        let is_wanted = |range: &KeyRange| recovery.into.iter().any(|target| target.range.overlaps(range));
-        self.living.iter().find(|(_, (range, until))| now < *until && is_wanted(range)).map(|(shard, _)| *shard)
+    fn conflicting_live_shard(&self, recovery: &Recovery, now: Instant) -> Option<ShardId> {
+        let is_wanted = |range: &KeyRange| recovery.new_shards.iter().any(|target| target.range.overlaps(range));
+        self.live_shards.iter().find(|(_, (range, until))| now < *until && is_wanted(range)).map(|(shard, _)| *shard)
     }
 }
 
@@ -110,39 +110,39 @@ impl Store {
     /// Returns whether `replica` predates the last restore. Such a replica does not participate in raft. It is kept
     /// even if its own log removes it, because the volume snapshots of the other nodes may lack its successor.
     pub(in crate::store) fn is_fenced(&self, replica: ReplicaId) -> bool {
-        replica < self.config.first_replica
+        replica < self.config.min_unfenced_replica
     }
 
     /// Returns the replicas with data that know no leader, and the learners of the shards that Prophet is trying to
     /// recover.
-    pub(in crate::store) fn leaderless(&self) -> Vec<Leaderless> {
+    pub(in crate::store) fn leaderless(&self) -> Vec<LeaderlessReplica> {
         self.leaderless_or(|_| false)
     }
 
     /// Returns the replicas that Prophet must know about to plan a recovery. These are the leaderless ones, and the
     /// followers that missed a split, since they may hold the last copy of the split-off keys.
-    pub(in crate::store) fn for_recoveries(&self) -> Vec<Leaderless> {
-        let is_seeking = !self.recoveries.sought().is_empty();
+    pub(in crate::store) fn recovery_candidates(&self) -> Vec<LeaderlessReplica> {
+        let is_seeking = !self.recoveries.searched_shards().is_empty();
         planted!(IgnoreFollowerBehind, let is_seeking = false);
-        self.leaderless_or(|shard| is_seeking && self.recoveries.behind.contains_key(&shard))
+        self.leaderless_or(|shard| is_seeking && self.recoveries.lagging.contains_key(&shard))
     }
 
-    fn leaderless_or(&self, is_wanted: impl Fn(ShardId) -> bool) -> Vec<Leaderless> {
-        let serving = self.replicas.groups().filter(|(shard, _)| !self.replicas.is(*shard, State::Installing));
-        let is_sought = |shard, group| is_learner(group) && self.recoveries.sought().contains(&shard);
+    fn leaderless_or(&self, is_wanted: impl Fn(ShardId) -> bool) -> Vec<LeaderlessReplica> {
+        let serving = self.replicas.groups().filter(|(shard, _)| !self.replicas.is_in_state(*shard, State::Installing));
+        let is_sought = |shard, group| is_learner(group) && self.recoveries.searched_shards().contains(&shard);
         let is_reported = |shard, group| self.is_leaderless(group) || is_sought(shard, group) || is_wanted(shard);
         let found = serving.filter(|(shard, group)| is_reported(*shard, group)).filter_map(|(_, group)| {
             let shard = group.machine()?.shard().clone();
-            Some(Leaderless { replica: group.replica(), shard, log_end: group.log_end() })
+            Some(LeaderlessReplica { replica: group.replica(), shard, log_end: group.last_log_position() })
         });
-        found.take(Leaderless::MAX).collect()
+        found.take(LeaderlessReplica::MAX).collect()
     }
 
     /// Returns whether the replica of `shard` has data, is about to receive some, or is in a state in which that cannot
     /// be determined.
     pub(in crate::store) fn has_data(&self, shard: ShardId) -> bool {
         match self.replicas.active(shard) {
-            Some(group) => group.machine().is_some() || self.features.receiving.has(shard),
+            Some(group) => group.machine().is_some() || self.features.incoming_snapshots.has(shard),
             None => self.replicas.get(shard).is_some(),
         }
     }
@@ -156,26 +156,27 @@ impl Store {
 
     /// Starts the recovery that Prophet ordered. The order is idempotent.
     pub(in crate::store) fn recover(&mut self, recovery: Recovery) {
-        let living = self.recoveries.living_shard(&recovery, self.now);
+        let living = self.recoveries.conflicting_live_shard(&recovery, self.now);
         planted!(TakeLivingKeys, let living = None);
         if let Some(living) = living {
             log::warn!(shard = %recovery.shard, %living, "a recovery is refused: a shard with a leader has its keys");
             return;
         }
         if recovery.replica.is_none() {
-            let mut holders = recovery.into.iter().flat_map(|target| self.keys.shards_in(&target.range));
+            let mut holders = recovery.new_shards.iter().flat_map(|target| self.keys.shards_in(&target.range));
             if let Some(holder) = holders.find(|holder| *holder != recovery.shard) {
                 log::warn!(shard = %recovery.shard, %holder, "a recovery waits: another replica here has its keys");
             }
-            return recovery.into.into_iter().for_each(|shard| self.create_first(shard));
+            return recovery.new_shards.into_iter().for_each(|shard| self.create_first_replica(shard));
         }
-        let has_remnant = |target: &&Shard| self.keys.remnants.at_start_of(&target.range, recovery.replica).is_some();
-        let targets: Vec<_> = recovery.into.iter().filter(has_remnant).cloned().collect();
+        let has_orphan =
+            |target: &&Shard| self.keys.orphaned_ranges.at_start_of(&target.range, recovery.replica).is_some();
+        let targets: Vec<_> = recovery.new_shards.iter().filter(has_orphan).cloned().collect();
         if !targets.is_empty() {
-            return self.recoveries.from_remnants.extend(targets.into_iter().map(|target| (recovery.replica, target)));
+            return self.recoveries.from_orphans.extend(targets.into_iter().map(|target| (recovery.replica, target)));
         }
         let mut sources = vec![recovery.shard];
-        sources.extend(recovery.into.iter().map(|shard| shard.id));
+        sources.extend(recovery.new_shards.iter().map(|shard| shard.id));
         sources.retain(|shard| self.is_source(*shard, &recovery));
         sources.dedup();
         if sources.is_empty() {
@@ -185,10 +186,11 @@ impl Store {
             return;
         }
         for shard in sources {
-            let recovers = |shard: &Shard| Fact::Recovers { range: shard.range.clone(), epoch: shard.epoch };
-            self.out.facts.extend(self.replicas.descriptor(shard).map(recovers));
-            self.with_group(shard, Group::leave_with_all);
-            self.touch(shard);
+            let recovers =
+                |shard: &Shard| TraceEvent::RecoveryForced { range: shard.range.clone(), epoch: shard.epoch };
+            self.out.trace_events.extend(self.replicas.descriptor(shard).map(recovers));
+            self.with_group(shard, Group::leave_and_commit_all);
+            self.mark_dirty(shard);
         }
         self.recoveries.pending.insert(recovery.shard, recovery);
     }
@@ -198,17 +200,17 @@ impl Store {
     fn is_source(&self, shard: ShardId, recovery: &Recovery) -> bool {
         let Some(group) = self.replicas.active(shard) else { return false };
         let Some(machine) = group.machine() else { return false };
-        let is_older = |target: &Shard| machine.shard().epoch.losses() < target.epoch.losses();
+        let is_older = |target: &Shard| machine.shard().epoch.quorum_losses() < target.epoch.quorum_losses();
         let is_chosen = shard != recovery.shard || group.replica() == recovery.replica;
-        let target = recovery.into.iter().find(|target| target.range.overlaps(&machine.shard().range));
+        let target = recovery.new_shards.iter().find(|target| target.range.overlaps(&machine.shard().range));
         is_chosen && target.is_some_and(is_older) && (self.is_leaderless(group) || is_learner(group))
     }
 
     /// Completes the recoveries whose source replicas have applied their logs, and those that start from an orphaned
     /// range.
     pub(in crate::store) fn work_on_recoveries(&mut self, batch: &mut Batch) -> Result<(), EngineError> {
-        for (replica, target) in std::mem::take(&mut self.recoveries.from_remnants) {
-            self.go_on_with_remnant(replica, target, batch)?;
+        for (replica, target) in std::mem::take(&mut self.recoveries.from_orphans) {
+            self.recover_from_orphan(replica, target, batch)?;
         }
         for (id, recovery) in self.recoveries.pending.clone() {
             if self.replicas.quarantined(id).is_some() {
@@ -217,25 +219,25 @@ impl Store {
                 continue;
             }
             let is_unfinished = |shard: ShardId| match self.replicas.active(shard) {
-                Some(group) => !group.has_applied_all() && !self.claims().ends_before_merge(shard),
+                Some(group) => !group.has_applied_all() && !self.merge_claims().stops_before_merge(shard),
                 None => self.replicas.get(shard).is_some(),
             };
             // Wait for replicas that are being created: a split in the log may have produced shards that Prophet does
             // not know.
             let is_splitting = !self.replicas.in_state(State::Creating).is_empty();
-            if is_splitting || recovery.into.iter().map(|target| target.id).chain([id]).any(is_unfinished) {
+            if is_splitting || recovery.new_shards.iter().map(|target| target.id).chain([id]).any(is_unfinished) {
                 continue;
             }
             self.recoveries.pending.remove(&id);
             let mut by_source: BTreeMap<ShardId, Vec<Shard>> = BTreeMap::new();
-            for target in &recovery.into {
+            for target in &recovery.new_shards {
                 let holder = self.keys.shards_in(&target.range).first().copied();
                 if let Some(source) = holder.filter(|holder| self.is_source(*holder, &recovery)) {
                     by_source.entry(source).or_default().push(target.clone());
                 }
             }
             for (source, targets) in by_source {
-                self.replace_by_successors(source, targets, batch)?;
+                self.replace_with_successors(source, targets, batch)?;
             }
         }
         Ok(())
@@ -243,19 +245,23 @@ impl Store {
 
     /// Destroys a data-less replica of the lost raft group, if it blocks a recovery from recreating `shard` as an empty
     /// shard.
-    pub(in crate::store) fn make_way_for_empty(&mut self, shard: &Shard, batch: &mut Batch) {
+    pub(in crate::store) fn destroy_stale_empty_replica(&mut self, shard: &Shard, batch: &mut Batch) {
         let replica = shard.peers[0].replica;
         let is_older = self.replicas.active(shard.id).is_some_and(|old| old.replica() < replica);
-        let is_in_the_way = is_older && self.replicas.is(shard.id, State::AwaitingSnapshot);
-        if is_in_the_way && shard.epoch.losses() > 0 && self.keys.is_free(shard.id, &shard.range) {
-            self.out.facts.push(Fact::Described { replica, shard: shard.clone(), voters: Some(vec![replica]) });
+        let is_in_the_way = is_older && self.replicas.is_in_state(shard.id, State::AwaitingSnapshot);
+        if is_in_the_way && shard.epoch.quorum_losses() > 0 && self.keys.is_free(shard.id, &shard.range) {
+            self.out.trace_events.push(TraceEvent::DescriptorChanged {
+                replica,
+                shard: shard.clone(),
+                voters: Some(vec![replica]),
+            });
             let old = self.erase(shard.id, batch).replica();
             self.write_tombstone(shard.id, old, batch);
         }
     }
 
     /// Destroys the replica of `source`, and creates a replica for each of `shards` over its rows.
-    fn replace_by_successors(
+    fn replace_with_successors(
         &mut self,
         source: ShardId,
         shards: Vec<Shard>,
@@ -263,13 +269,13 @@ impl Store {
     ) -> Result<(), EngineError> {
         let old = self.erase(source, batch);
         erase_sessions(source, batch)?;
-        let rows = Remnant::new(&old, old.machine().expect("a source has data"));
+        let rows = OrphanedRange::new(&old, old.machine().expect("a source has data"));
         self.keys.release(source);
-        for rest in rows.range().without(shards.iter().map(|shard| shard.range.clone()).collect()) {
-            self.give_up_rows(&rows.part(rest), None, batch);
+        for rest in rows.range().subtract(shards.iter().map(|shard| shard.range.clone()).collect()) {
+            self.release_rows(&rows.narrowed_to(rest), None, batch);
         }
         for target in shards {
-            self.create_successor(&rows, old.end(), target, batch)?;
+            self.create_successor(&rows, old.term_and_applied_index(), target, batch)?;
         }
         self.write_tombstone(source, old.replica(), batch);
         Ok(())
@@ -277,54 +283,61 @@ impl Store {
 
     /// Creates a replica of `target` over the orphaned range that `replica` left behind. Does nothing if another
     /// replica or owner conflicts with it; Prophet will repeat the order.
-    fn go_on_with_remnant(&mut self, replica: ReplicaId, target: Shard, batch: &mut Batch) -> Result<(), EngineError> {
-        let Some(remnant) = self.keys.remnants.at_start_of(&target.range, replica) else { return Ok(()) };
-        let shared = remnant.range().shared_with(&target.range).expect("it has the first key");
-        let has_place = self.replicas.get(target.id).is_none() || self.replicas.is(target.id, State::AwaitingSnapshot);
+    fn recover_from_orphan(&mut self, replica: ReplicaId, target: Shard, batch: &mut Batch) -> Result<(), EngineError> {
+        let Some(orphan) = self.keys.orphaned_ranges.at_start_of(&target.range, replica) else { return Ok(()) };
+        let shared = orphan.range().intersection(&target.range).expect("it has the first key");
+        let has_place =
+            self.replicas.get(target.id).is_none() || self.replicas.is_in_state(target.id, State::AwaitingSnapshot);
         if !has_place || !self.keys.is_unused(&shared) || self.was_destroyed(target.id, target.peers[0].replica) {
             return Ok(());
         }
         probe!(Recovery, "a shard goes on with the rows that a store has kept of a former replica");
-        for rows in self.keys.remnants.take(&shared, Some(replica), batch) {
-            self.out.facts.push(Fact::Recovers { range: shared.clone(), epoch: rows.report.shard.epoch });
+        for rows in self.keys.orphaned_ranges.take(&shared, Some(replica), batch) {
+            self.out
+                .trace_events
+                .push(TraceEvent::RecoveryForced { range: shared.clone(), epoch: rows.report.shard.epoch });
             self.create_successor(&rows, rows.report.log_end, target.clone(), batch)?;
         }
         Ok(())
     }
 
-    /// Creates the only replica of the target shard, over the part of `rows` that lies in its range. `end` is the last
+    /// Creates the only replica of the target shard, over the part of `rows` that lies in its range. `term_and_applied_index` is the last
     /// term and index of the raft group that held the rows.
     fn create_successor(
         &mut self,
-        rows: &Remnant,
+        rows: &OrphanedRange,
         end: (u64, u64),
         Shard { id, range, epoch, peers }: Shard,
         batch: &mut Batch,
     ) -> Result<(), EngineError> {
         let machine = &KvMachine::decode(&rows.machine)?;
         // The ranges may differ: the log may contain a split that Prophet did not know about, or may lack a merge.
-        let shared = range.shared_with(rows.range()).expect("the source was found by these keys");
+        let shared = range.intersection(rows.range()).expect("the source was found by these keys");
         let epoch = Epoch { version: epoch.version + u64::from(shared != range), ..epoch };
-        let sums = match shared == machine.shard().range {
-            true => machine.sums(),
-            false => KvMachine::count_readable(&shared, batch)?,
+        let stats = match shared == machine.shard().range {
+            true => machine.stats(),
+            false => KvMachine::stats_of_readable_rows(&shared, batch)?,
         };
         let (peer, shard) = (peers[0], Shard { id, range: shared, epoch, peers });
         let voters = Some(vec![peer.replica]);
-        self.out.facts.push(Fact::Described { replica: peer.replica, shard: shard.clone(), voters });
+        self.out.trace_events.push(TraceEvent::DescriptorChanged {
+            replica: peer.replica,
+            shard: shard.clone(),
+            voters,
+        });
         // Replace any replica of the target shard that already exists here without data.
         if self.replicas.active(id).is_some() {
             let replica = self.erase(id, batch).replica();
             self.write_tombstone(id, replica, batch);
         }
-        let successor = KvMachine::new(shard.clone(), sums).with_clock_of(machine).with_fence_of(machine);
-        let successor = successor.with_tail_of(machine).after_sessions_of(machine);
+        let successor = KvMachine::new(shard.clone(), stats).with_clock_from(machine).with_txn_fence_from(machine);
+        let successor = successor.with_range_state_from(machine).with_expired_sessions_from(machine);
         planted!(ReuseVersions, let successor = {
             let mut reusing = successor;
             reusing.revision = machine.revision;
             reusing
         });
-        Group::write_successor(end, id, peer, &successor, batch);
+        Group::write_recovered_group(end, id, peer, &successor, batch);
         self.create_with_data(shard, None);
         invariant!(successor.time() >= machine.time(), "{id}: a recovery turns its time back");
         log::warn!(shard = %id, "its majority is lost: it goes on with the data of this store");

@@ -7,47 +7,47 @@ use crate::engine::{EngineError, Table, View};
 
 /// The number of bisection steps between an unreadable key and a readable one. This distinguishes keys that agree in up
 /// to 32 bytes after the first byte in which the two bounds differ.
-const HALVINGS_MAX: usize = 256;
+const BISECTION_STEPS: usize = 256;
 
 /// An item produced by a scan of a corrupt file.
-pub enum Found {
+pub enum ScanItem {
     Row(Vec<u8>, Bytes),
     /// The value of this key is corrupt.
-    Damaged(Bytes),
+    Corrupt(Bytes),
     /// The keys from the first bound up to the second are unreadable. An empty key means unbounded.
     Gap(Vec<u8>, Vec<u8>),
 }
 
 /// Passes all rows, corrupt values and unreadable gaps to `take` in key order, and returns a view that is still usable.
 /// A view is unusable after a corrupt page, so `open` must reopen the file and return a new one.
-pub fn read_around_damage(
+pub fn scan_skipping_corruption(
     view: View,
     open: &mut dyn FnMut() -> Result<View, EngineError>,
-    mut take: impl FnMut(Found),
+    mut take: impl FnMut(ScanItem),
 ) -> Result<View, EngineError> {
-    let (mut reader, mut from) = (Reader { view, open }, Vec::new());
+    let (mut reader, mut from) = (GapReader { view, open }, Vec::new());
     while reader.scan(&mut from, &mut take).is_err() {
         reader.view = (reader.open)()?;
-        let behind = reader.behind_gap(&from)?;
-        take(Found::Gap(from, behind.clone().unwrap_or_default()));
+        let behind = reader.first_key_after_gap(&from)?;
+        take(ScanItem::Gap(from, behind.clone().unwrap_or_default()));
         let Some(behind) = behind else { break };
         from = behind;
     }
     Ok(reader.view)
 }
 
-struct Reader<'a> {
+struct GapReader<'a> {
     view: View,
     open: &'a mut dyn FnMut() -> Result<View, EngineError>,
 }
 
-impl Reader<'_> {
+impl GapReader<'_> {
     /// Scans from `from` to the end of the table or the first error, advancing `from` past each key that it reads.
-    fn scan(&self, from: &mut Vec<u8>, take: &mut impl FnMut(Found)) -> Result<(), EngineError> {
+    fn scan(&self, from: &mut Vec<u8>, take: &mut impl FnMut(ScanItem)) -> Result<(), EngineError> {
         for row in self.view.scan(Table::Data, from, &[])? {
             let (next, found) = match row {
-                Ok((key, row)) => ([&key[..], &[0]].concat(), Found::Row(key, row)),
-                Err(EngineError::DamagedValue(key)) => ([&key[..], &[0]].concat(), Found::Damaged(key)),
+                Ok((key, row)) => ([&key[..], &[0]].concat(), ScanItem::Row(key, row)),
+                Err(EngineError::CorruptValue(key)) => ([&key[..], &[0]].concat(), ScanItem::Corrupt(key)),
                 Err(error) => return Err(error),
             };
             *from = next;
@@ -57,9 +57,9 @@ impl Reader<'_> {
     }
 
     /// Returns whether a scan that starts at `key` can read its first row. Reopens the view if it cannot.
-    fn can_begin_at(&mut self, key: &[u8]) -> Result<bool, EngineError> {
+    fn is_readable_at(&mut self, key: &[u8]) -> Result<bool, EngineError> {
         let first = self.view.scan(Table::Data, key, &[]).and_then(|mut rows| rows.next().transpose());
-        let can_begin = matches!(first, Ok(_) | Err(EngineError::DamagedValue(_)));
+        let can_begin = matches!(first, Ok(_) | Err(EngineError::CorruptValue(_)));
         if !can_begin {
             self.view = (self.open)()?;
         }
@@ -68,13 +68,13 @@ impl Reader<'_> {
 
     /// Returns the first key after `start` at which a scan can begin, or `None` if there is none. The probe starts with
     /// small steps and doubles them, so that it does not jump over readable rows into a second gap.
-    fn behind_gap(&mut self, start: &[u8]) -> Result<Option<Vec<u8>>, EngineError> {
+    fn first_key_after_gap(&mut self, start: &[u8]) -> Result<Option<Vec<u8>>, EngineError> {
         let mut failing = if start.is_empty() { vec![0] } else { start.to_vec() };
         for length in (1..=failing.len()).rev() {
             let mut step = 1u8;
             while failing[length - 1] < u8::MAX {
                 let next = [&failing[..length - 1], &[failing[length - 1].saturating_add(step)]].concat();
-                if self.can_begin_at(&next)? {
+                if self.is_readable_at(&next)? {
                     return self.bisect(failing, next).map(Some);
                 }
                 (failing, step) = (next, step.saturating_mul(2));
@@ -84,11 +84,11 @@ impl Reader<'_> {
     }
 
     fn bisect(&mut self, mut failing: Vec<u8>, mut working: Vec<u8>) -> Result<Vec<u8>, EngineError> {
-        for _ in 0..HALVINGS_MAX {
+        for _ in 0..BISECTION_STEPS {
             let middle = middle(&failing, &working);
-            if self.can_begin_at(&middle)? { working = middle } else { failing = middle }
+            if self.is_readable_at(&middle)? { working = middle } else { failing = middle }
         }
-        let first = self.view.scan_glimpses(Table::Data, &working, &[])?.next();
+        let first = self.view.scan_previews(Table::Data, &working, &[])?.next();
         Ok(first.and_then(Result::ok).map_or(working, |(key, _)| key))
     }
 }
@@ -117,7 +117,7 @@ mod tests {
     use super::middle;
 
     #[test]
-    fn the_middle_lies_between_its_keys() {
+    fn middle_lies_between_its_bounds() {
         assert_eq!(middle(b"a", b"c"), b"b");
         assert_eq!(middle(b"a", b"b"), b"a\x80");
         assert_eq!(middle(b"a\xff", b"b\x03"), b"b\x01");

@@ -6,20 +6,20 @@
 //! - each raft log and hard state belongs to a replica.
 
 mod gaps;
-pub mod rehearse;
+pub mod log_replay;
 pub mod rescue;
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::{
-    keyspace::{garbage::Garbage, ranges::Ranges, remnants::Remnants},
+    keyspace::{garbage::Garbage, orphaned_ranges::OrphanedRanges, ranges::Ranges},
     lifecycle::replica::Installing,
 };
 use crate::{
     engine::{EngineError, Table, View, shard_of},
-    raft::GroupRow,
-    shard::{KvMachine, Sums, shards_with_sessions},
-    types::{KeyRange, ShardId, brief},
+    raft::ApplyState,
+    shard::{KvMachine, ShardStats, shards_with_sessions},
+    types::{KeyRange, ShardId, abbreviate_key},
     wire::decode,
 };
 
@@ -32,7 +32,7 @@ pub struct Inspection {
     /// The number of replicas with data.
     pub replicas: u64,
     /// The number of replicas that are waiting for their first snapshot.
-    pub waiting: u64,
+    pub awaiting_snapshot: u64,
     /// The number of replicas that are installing a snapshot. Their rows are counted but not verified.
     pub installing: u64,
     /// The number of rows in the ranges of replicas that are installing a snapshot.
@@ -48,35 +48,35 @@ pub struct Inspection {
     /// The number of rows in ranges that still have to be deleted.
     pub garbage_rows: u64,
     /// The number of rows in orphaned ranges, which are kept because no other copy is known.
-    pub remnant_rows: u64,
+    pub orphaned_range_rows: u64,
     /// The number of rows that lie in no known range. Any such row is an inconsistency.
-    pub orphans: u64,
+    pub unowned_rows: u64,
     /// Descriptions of the first inconsistencies found.
     pub faults: Vec<String>,
     /// The number of further inconsistencies, which `faults` does not describe.
-    pub faults_untold: u64,
+    pub faults_omitted: u64,
 }
 
 impl Inspection {
-    fn fault(&mut self, what: String) {
+    fn record_fault(&mut self, what: String) {
         if self.faults.len() < FAULTS_SHOWN {
             self.faults.push(what);
         } else {
-            self.faults_untold += 1;
+            self.faults_omitted += 1;
         }
     }
 }
 
 /// The owner of a key range, as found on disk.
-pub(super) enum Owner {
+pub(super) enum RangeOwner {
     /// A replica with data, and its stored stats.
-    Replica(ShardId, Sums),
+    Replica(ShardId, ShardStats),
     /// A replica whose rows a snapshot is replacing.
     Installing,
     /// A destroyed replica whose rows still have to be deleted.
     Garbage,
     /// A former replica whose rows are kept as an orphaned range.
-    Remnant,
+    Orphaned,
 }
 
 /// Checks all rows of `view` for consistency with the replicas' metadata.
@@ -95,10 +95,10 @@ fn inspect_sessions(view: &View, found: &mut Inspection) -> Result<(), EngineErr
     for row in view.scan(Table::Group, &[], &[])? {
         let (key, row) = row?;
         let shard = shard_of(&key)?;
-        match replica(shard, &row) {
+        match decode_machine(shard, &row) {
             Ok(Some(machine)) if machine.has_sessions() => {
                 if let Err(why) = machine.pack_sessions(view) {
-                    found.fault(why.to_string());
+                    found.record_fault(why.to_string());
                 }
             }
             Ok(_) => continue,
@@ -108,7 +108,7 @@ fn inspect_sessions(view: &View, found: &mut Inspection) -> Result<(), EngineErr
         unowned.remove(&shard);
     }
     for shard in unowned {
-        found.fault(format!("client sessions of {shard} are left without a replica that counts them"));
+        found.record_fault(format!("client sessions of {shard} are left without a replica that counts them"));
     }
     Ok(())
 }
@@ -118,130 +118,132 @@ fn count(view: &View, table: Table) -> Result<u64, EngineError> {
 }
 
 /// Returns all key ranges that have an owner, in key order. Counts the owners and records inconsistencies in `found`.
-pub(super) fn owners(view: &View, found: &mut Inspection) -> Result<Vec<(KeyRange, Owner)>, EngineError> {
+pub(super) fn owners(view: &View, found: &mut Inspection) -> Result<Vec<(KeyRange, RangeOwner)>, EngineError> {
     let (mut held, mut owners) = (Ranges::default(), BTreeMap::new());
     for row in view.scan(Table::Group, &[], &[])? {
         let (key, row) = row?;
         let shard = shard_of(&key)?;
         let Ok(installing) = view.get(Table::Install, &key)?.map(|row| decode::<Installing>(&row)).transpose() else {
-            found.fault(format!("the installation record of {shard} cannot be decoded"));
+            found.record_fault(format!("the installation record of {shard} cannot be decoded"));
             continue;
         };
-        let (range, owner) = match (replica(shard, &row), installing) {
+        let (range, owner) = match (decode_machine(shard, &row), installing) {
             (Ok(Some(machine)), Some(installing)) => {
                 // Both ranges start at the same key. The snapshot's range is the longer one if the snapshot skips a
                 // merge.
                 let old = &machine.shard().range;
-                (installing.range().filter(|new| new.covers(old)).unwrap_or(old).clone(), Owner::Installing)
+                (installing.range().filter(|new| new.covers(old)).unwrap_or(old).clone(), RangeOwner::Installing)
             }
-            (Ok(Some(machine)), None) => (machine.shard().range.clone(), Owner::Replica(shard, machine.sums())),
+            (Ok(Some(machine)), None) => (machine.shard().range.clone(), RangeOwner::Replica(shard, machine.stats())),
             (Ok(None), Some(installing)) => match installing.range() {
-                Some(range) => (range.clone(), Owner::Installing),
+                Some(range) => (range.clone(), RangeOwner::Installing),
                 None => continue,
             },
             (Ok(None), None) => {
-                found.waiting += 1;
+                found.awaiting_snapshot += 1;
                 continue;
             }
             (Err(why), _) => {
-                found.fault(format!("the replica of {shard} cannot be read: {why}"));
+                found.record_fault(format!("the replica of {shard} cannot be read: {why}"));
                 continue;
             }
         };
         if let Some(other) = held.overlapping(&range).next() {
-            found.fault(format!("{shard} {range:?} overlaps {other}"));
+            found.record_fault(format!("{shard} {range:?} overlaps {other}"));
             continue;
         }
         match owner {
-            Owner::Installing => found.installing += 1,
+            RangeOwner::Installing => found.installing += 1,
             _ => found.replicas += 1,
         }
         held.set(shard, &range);
         owners.insert(range.start.clone(), (range, owner));
     }
     let garbage = Garbage::open(view)?;
-    found.garbage_ranges += garbage.unknown() as u64;
+    found.garbage_ranges += garbage.unknown_range_count() as u64;
     for range in garbage.ranges() {
         found.garbage_ranges += 1;
         if let Some(other) = held.overlapping(range).next() {
-            found.fault(format!("{range:?} is to be swept and overlaps {other}"));
+            found.record_fault(format!("{range:?} is to be swept and overlaps {other}"));
             continue;
         }
-        owners.insert(range.start.clone(), (range.clone(), Owner::Garbage));
+        owners.insert(range.start.clone(), (range.clone(), RangeOwner::Garbage));
     }
     // Orphaned ranges may legally overlap other owners: an installing replica is still listed with its old range, and
     // an unfinished snapshot may lie in an orphaned range that has no rows.
     let taken: Vec<_> = owners.values().map(|(range, _)| range.clone()).collect();
-    for range in Remnants::open(view)?.ranges() {
-        let replica = owners.values().find(|(held, owner)| matches!(owner, Owner::Replica(..)) && held.overlaps(range));
+    for range in OrphanedRanges::open(view)?.ranges() {
+        let replica =
+            owners.values().find(|(held, owner)| matches!(owner, RangeOwner::Replica(..)) && held.overlaps(range));
         if let Some((held, _)) = replica {
-            found.fault(format!("the rows of {range:?} are kept, and overlap those of a replica with {held:?}"));
+            found.record_fault(format!("the rows of {range:?} are kept, and overlap those of a replica with {held:?}"));
         }
-        let parts = range.without(taken.clone()).into_iter();
-        owners.extend(parts.map(|part| (part.start.clone(), (part, Owner::Remnant))));
+        let parts = range.subtract(taken.clone()).into_iter();
+        owners.extend(parts.map(|part| (part.start.clone(), (part, RangeOwner::Orphaned))));
     }
-    if garbage.unknown() > 0 {
-        let gaps = KeyRange::all().without(owners.values().map(|(range, _)| range.clone()).collect());
-        owners.extend(gaps.into_iter().map(|gap| (gap.start.clone(), (gap, Owner::Garbage))));
+    if garbage.unknown_range_count() > 0 {
+        let gaps = KeyRange::all().subtract(owners.values().map(|(range, _)| range.clone()).collect());
+        owners.extend(gaps.into_iter().map(|gap| (gap.start.clone(), (gap, RangeOwner::Garbage))));
     }
     Ok(owners.into_values().collect())
 }
 
 /// Decodes the state machine from a replica's metadata `row`. Returns `None` if the replica is waiting for its first
 /// snapshot.
-fn replica(shard: ShardId, row: &[u8]) -> Result<Option<KvMachine>, EngineError> {
-    let row: GroupRow = decode(row)?;
+fn decode_machine(shard: ShardId, row: &[u8]) -> Result<Option<KvMachine>, EngineError> {
+    let row: ApplyState = decode(row)?;
     if !row.is_initialised() {
         return Ok(None);
     }
     let machine = KvMachine::decode(&row.machine)?;
     if machine.shard().id != shard {
-        return Err(EngineError::Damaged(format!("its row is that of {}", machine.shard().id)));
+        return Err(EngineError::CorruptRow(format!("its row is that of {}", machine.shard().id)));
     }
     Ok(Some(machine))
 }
 
-fn inspect_rows(view: &View, owners: &[(KeyRange, Owner)], found: &mut Inspection) -> Result<(), EngineError> {
+fn inspect_rows(view: &View, owners: &[(KeyRange, RangeOwner)], found: &mut Inspection) -> Result<(), EngineError> {
     let rows = view.scan(Table::Data, &[], &[])?.map(|row| match row {
-        Err(EngineError::DamagedValue(key)) => Ok((key.into(), None)),
+        Err(EngineError::CorruptValue(key)) => Ok((key.into(), None)),
         row => row.map(|(key, value)| (key, Some(value))),
     });
     let mut rows = rows.peekable();
     for (range, owner) in owners {
         // Rows before the range have no owner.
-        skip_orphans(&mut rows, found, |key| key < &range.start[..])?;
-        let (mut count, mut sums, mut is_whole) = (0, Sums::default(), true);
+        count_unowned_rows(&mut rows, found, |key| key < &range.start[..])?;
+        let (mut count, mut stats, mut is_whole) = (0, ShardStats::default(), true);
         while let Some(row) = rows.next_if(|row| row.as_ref().is_ok_and(|(key, _)| range.contains(key))) {
             count += 1;
             match row? {
-                (key, Some(value)) => sums = sums.plus(Sums::of(&key, &value)),
+                (key, Some(value)) => stats = stats.plus(ShardStats::from_row(&key, &value)),
                 (key, None) => {
-                    found.fault(EngineError::DamagedValue(key.into()).to_string());
+                    found.record_fault(EngineError::CorruptValue(key.into()).to_string());
                     is_whole = false;
                 }
             }
         }
         match owner {
-            Owner::Garbage => found.garbage_rows += count,
-            Owner::Remnant => found.remnant_rows += count,
-            Owner::Installing => found.installing_rows += count,
-            Owner::Replica(shard, counted) => {
+            RangeOwner::Garbage => found.garbage_rows += count,
+            RangeOwner::Orphaned => found.orphaned_range_rows += count,
+            RangeOwner::Installing => found.installing_rows += count,
+            RangeOwner::Replica(shard, counted) => {
                 found.rows += count;
-                found.bytes += sums.bytes;
-                if is_whole && sums != *counted {
-                    found.fault(format!("{shard} {range:?} has counted {counted:?}, and its rows are {sums:?}"));
+                found.bytes += stats.bytes;
+                if is_whole && stats != *counted {
+                    found
+                        .record_fault(format!("{shard} {range:?} has counted {counted:?}, and its rows are {stats:?}"));
                 }
             }
         }
     }
-    skip_orphans(&mut rows, found, |_| true)?;
-    if found.orphans > 0 {
-        found.fault(format!("{} rows lie in no replica's range", found.orphans));
+    count_unowned_rows(&mut rows, found, |_| true)?;
+    if found.unowned_rows > 0 {
+        found.record_fault(format!("{} rows lie in no replica's range", found.unowned_rows));
     }
     Ok(())
 }
 
-fn skip_orphans<V>(
+fn count_unowned_rows<V>(
     rows: &mut std::iter::Peekable<impl Iterator<Item = Result<(Vec<u8>, V), EngineError>>>,
     found: &mut Inspection,
     is_before: impl Fn(&[u8]) -> bool,
@@ -249,10 +251,10 @@ fn skip_orphans<V>(
     // Consume errors too, so that they are returned to the caller.
     while let Some(row) = rows.next_if(|row| row.as_ref().map_or(true, |(key, _)| is_before(key))) {
         let (key, _) = row?;
-        if found.orphans == 0 {
-            found.fault(format!("the row {} lies in no replica's range", brief(&key)));
+        if found.unowned_rows == 0 {
+            found.record_fault(format!("the row {} lies in no replica's range", abbreviate_key(&key)));
         }
-        found.orphans += 1;
+        found.unowned_rows += 1;
     }
     Ok(())
 }
@@ -264,7 +266,7 @@ fn inspect_logs(view: &View, found: &mut Inspection) -> Result<(), EngineError> 
     let here = shards(Table::Group)?;
     for (table, what) in [(Table::Log, "a log"), (Table::Hard, "a vote")] {
         for shard in shards(table)?.difference(&here) {
-            found.fault(format!("there is {what} of {shard}, and no replica of it"));
+            found.record_fault(format!("there is {what} of {shard}, and no replica of it"));
         }
     }
     Ok(())

@@ -5,15 +5,15 @@ use std::{collections::BTreeMap, sync::Arc};
 use bytes::Bytes;
 
 use super::{
-    Inspection, Owner,
-    gaps::{Found, read_around_damage},
+    Inspection, RangeOwner,
+    gaps::{ScanItem, scan_skipping_corruption},
     owners,
 };
 use crate::{
     engine::{EngineError, Table, View, shard_of},
     migrate::format6,
-    raft::{self, GroupRow},
-    shard::{Command, Content, KvMachine, Row},
+    raft::{self, ApplyState},
+    shard::{Command, KvMachine, Row, VersionedValue},
     wire::{Change, Edit, Settlements, Step, TxnOp, Write, decode},
 };
 
@@ -29,32 +29,32 @@ pub struct RescuedTtl {
 
 /// An item extracted from the files of a stopped store.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Rescued {
+pub enum RescuedItem {
     /// The key, value and TTL of a row that belongs to a replica.
     Row(Vec<u8>, Bytes, Option<RescuedTtl>),
     /// A row that may be stale: a snapshot was replacing it, or its replica was destroyed or is unreadable. The key may
     /// have been changed or deleted since.
-    Doubtful(Vec<u8>, Bytes),
+    MaybeStale(Vec<u8>, Bytes),
     /// A write that exists only in the raft log or in a primary lock. A `None` value deletes the key. The write may or
     /// may not have been acknowledged, and may have been conditional.
-    Logged(Bytes, Option<Bytes>),
+    Unapplied(Bytes, Option<Bytes>),
     /// A key whose value is corrupt.
-    Damaged(Bytes),
+    Corrupt(Bytes),
     /// The rows between these two keys are unreadable because of a corrupt page. An empty key means unbounded.
     Gap(Vec<u8>, Vec<u8>),
 }
 
 /// Passes all rows of `view` to `take` in key order, followed by the writes in primary locks and raft logs that may not
 /// have been applied.
-pub fn rescue(view: &View, take: impl FnMut(Rescued)) -> Result<(), EngineError> {
-    rescue_with(|| Ok(view.clone()), take)
+pub fn rescue(view: &View, take: impl FnMut(RescuedItem)) -> Result<(), EngineError> {
+    rescue_reopening(|| Ok(view.clone()), take)
 }
 
 /// Extracts rows like [`rescue`], but continues after a corrupt page. redb refuses all reads after such a page, so
 /// `open` must reopen the file.
-pub fn rescue_with(
+pub fn rescue_reopening(
     mut open: impl FnMut() -> Result<View, EngineError>,
-    mut take: impl FnMut(Rescued),
+    mut take: impl FnMut(RescuedItem),
 ) -> Result<(), EngineError> {
     let view = &open()?;
     let owners = owners(view, &mut Inspection::default())?;
@@ -63,48 +63,50 @@ pub fn rescue_with(
     // Each replica's shard time and the corresponding Unix time, for computing the remaining TTLs.
     let mut times = BTreeMap::new();
     for row in view.scan(Table::Group, &[], &[])? {
-        let machine = decode::<GroupRow>(&row?.1).and_then(|group| KvMachine::decode(&group.machine));
+        let machine = decode::<ApplyState>(&row?.1).and_then(|group| KvMachine::decode(&group.machine));
         let Ok(machine) = machine else { continue };
-        times.insert(machine.shard().id, (machine.time(), machine.stamp(machine.time())));
+        times.insert(machine.shard().id, (machine.time(), machine.unix_millis_upper_bound(machine.time())));
         if machine.has_deleted_ranges() {
             deleting.push(machine);
         }
     }
     let mut left = owners.iter().peekable();
-    let view = &read_around_damage(view.clone(), &mut open, |found| {
+    let view = &scan_skipping_corruption(view.clone(), &mut open, |found| {
         let (key, row) = match found {
-            Found::Row(key, row) => match Row::decode(&row) {
+            ScanItem::Row(key, row) => match Row::decode(&row) {
                 Ok(row) => (key, row),
-                Err(_) => return take(Rescued::Damaged(key.into())),
+                Err(_) => return take(RescuedItem::Corrupt(key.into())),
             },
-            Found::Damaged(key) => return take(Rescued::Damaged(key)),
-            Found::Gap(start, end) => return take(Rescued::Gap(start, end)),
+            ScanItem::Corrupt(key) => return take(RescuedItem::Corrupt(key)),
+            ScanItem::Gap(start, end) => return take(RescuedItem::Gap(start, end)),
         };
         if deleting.iter().any(|machine| machine.is_deleted(&key, &row)) {
             return;
         }
         let Row { content, lock, .. } = row;
         committed.extend(lock.and_then(|lock| lock.effects).into_iter().flat_map(writes_of));
-        let Some(Content { value, expiry, .. }) = content else { return };
+        let Some(VersionedValue { value, expiry, .. }) = content else { return };
         while left.next_if(|(range, _)| !range.end.is_empty() && range.end <= key).is_some() {}
         match left.peek().filter(|(range, _)| range.contains(&key)) {
-            Some((_, Owner::Replica(shard, _))) => {
+            Some((_, RangeOwner::Replica(shard, _))) => {
                 let (time, stamp) = times[shard];
                 let ttl = expiry.map(|expiry| RescuedTtl { millis: expiry.saturating_sub(time).max(1), stamp });
-                take(Rescued::Row(key, value, ttl))
+                take(RescuedItem::Row(key, value, ttl))
             }
-            Some((_, Owner::Garbage | Owner::Remnant | Owner::Installing)) | None => {
-                take(Rescued::Doubtful(key, value))
+            Some((_, RangeOwner::Garbage | RangeOwner::Orphaned | RangeOwner::Installing)) | None => {
+                take(RescuedItem::MaybeStale(key, value))
             }
         }
     })?;
     committed.into_iter().for_each(&mut take);
     for row in view.scan(Table::Group, &[], &[])? {
         let shard = shard_of(&row?.0)?;
-        for command in raft::unapplied(shard, view)? {
+        for command in raft::unapplied_commands(shard, view)? {
             match format6::decode::<Command>(&command)? {
-                Command::Write(Write { key, edit: Edit::Put(value), .. }, _) => take(Rescued::Logged(key, Some(value))),
-                Command::Write(Write { key, edit: Edit::Remove, .. }, _) => take(Rescued::Logged(key, None)),
+                Command::Write(Write { key, edit: Edit::Put(value), .. }, _) => {
+                    take(RescuedItem::Unapplied(key, Some(value)))
+                }
+                Command::Write(Write { key, edit: Edit::Remove, .. }, _) => take(RescuedItem::Unapplied(key, None)),
                 Command::Txn(op, _) => match Arc::unwrap_or_clone(op) {
                     TxnOp::Decide(_, settlements) | TxnOp::Settle(_, settlements) => {
                         writes_of(settlements).for_each(&mut take)
@@ -125,7 +127,7 @@ pub fn rescue_with(
                         Row::decode(&row)?
                             .content
                             .into_iter()
-                            .for_each(|own| take(Rescued::Logged(key.clone(), Some(own.value))));
+                            .for_each(|own| take(RescuedItem::Unapplied(key.clone(), Some(own.value))));
                     }
                 }
                 // Other edits depend on the old value, so they yield no value by themselves.
@@ -136,18 +138,18 @@ pub fn rescue_with(
     Ok(())
 }
 
-fn writes_of(settlements: Settlements) -> impl Iterator<Item = Rescued> {
+fn writes_of(settlements: Settlements) -> impl Iterator<Item = RescuedItem> {
     settlements.into_iter().filter_map(|(key, effect)| match effect?.change? {
-        Change::Put(value, _) => Some(Rescued::Logged(key, Some(value))),
-        Change::Remove => Some(Rescued::Logged(key, None)),
+        Change::Put(value, _) => Some(RescuedItem::Unapplied(key, Some(value))),
+        Change::Remove => Some(RescuedItem::Unapplied(key, None)),
         Change::Keep(_) => None,
     })
 }
 
-fn write_of(step: Step) -> Option<Rescued> {
+fn write_of(step: Step) -> Option<RescuedItem> {
     match step {
-        Step::Write(key, Edit::Put(value), _) => Some(Rescued::Logged(key, Some(value))),
-        Step::Write(key, Edit::Remove, _) => Some(Rescued::Logged(key, None)),
+        Step::Write(key, Edit::Put(value), _) => Some(RescuedItem::Unapplied(key, Some(value))),
+        Step::Write(key, Edit::Remove, _) => Some(RescuedItem::Unapplied(key, None)),
         _ => None,
     }
 }

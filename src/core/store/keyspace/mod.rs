@@ -2,31 +2,31 @@
 //! - a replica **holds** the keys of its shard;
 //! - an incoming snapshot **reserves** its keys, so that no other replica takes them;
 //! - the rows of destroyed replicas are **garbage** until they are deleted;
-//! - if no other copy of such rows is known, they form an [**orphaned range**](remnants) instead, which yields to any
+//! - if no other copy of such rows is known, they form an [**orphaned range**](orphaned_ranges) instead, which yields to any
 //!   newer owner.
 //!
 //! Invariant: the ranges of different shards never overlap (asserted).
 
 pub mod garbage;
+pub mod orphaned_ranges;
 pub mod ranges;
-pub mod remnants;
 
 use std::collections::BTreeMap;
 
 use self::{
     garbage::Garbage,
+    orphaned_ranges::{OrphanedRange, OrphanedRanges},
     ranges::Ranges,
-    remnants::{Remnant, Remnants},
 };
 use super::{Store, budget::Budget};
 use crate::{
-    claim::{self, Claim},
     engine::{Batch, EngineError, View},
     log, planted,
     probe::probe,
-    store::readers::job::Slice,
-    types::{Fact, KeyRange, ReplicaId, ShardId},
-    wire::{Leaderless, ServedKeys},
+    read_trace::{self, ReadTrace},
+    store::readers::job::BackgroundWork,
+    types::{KeyRange, ReplicaId, ShardId, TraceEvent},
+    wire::{LeaderlessReplica, ServedKeys},
 };
 
 /// Tracks which replica, incoming snapshot, garbage range or orphaned range owns each key on a store.
@@ -34,9 +34,9 @@ pub struct KeySpace {
     held: Ranges,
     reserved: BTreeMap<ShardId, KeyRange>,
     pub garbage: Garbage,
-    pub remnants: Remnants,
+    pub orphaned_ranges: OrphanedRanges,
     /// Parts of orphaned ranges that Prophet has reported as served by a shard leader. The next turn drops them.
-    pub served: Vec<ServedKeys>,
+    pub served_orphans: Vec<ServedKeys>,
 }
 
 impl KeySpace {
@@ -47,8 +47,8 @@ impl KeySpace {
             held: Ranges::default(),
             reserved: BTreeMap::new(),
             garbage: Garbage::open(view)?,
-            remnants: Remnants::open(view)?,
-            served: Vec::new(),
+            orphaned_ranges: OrphanedRanges::open(view)?,
+            served_orphans: Vec::new(),
         })
     }
 
@@ -77,7 +77,7 @@ impl KeySpace {
         assert!(holder.is_none(), "{shard} {range:?} would be swept, and {holder:?} holds some of these keys");
         // The range may overlap an orphaned range, which must survive: a replica that was quarantined while it
         // installed a snapshot that skips a split still held those keys.
-        if self.remnants.overlapping(&range).next().is_some() || self.garbage.has(shard, replica) {
+        if self.orphaned_ranges.overlapping(&range).next().is_some() || self.garbage.has_range_of(shard, replica) {
             self.garbage.add_unowned(shard, batch);
         } else {
             self.garbage.add(shard, replica, range, batch);
@@ -86,12 +86,12 @@ impl KeySpace {
 
     /// Turns the orphaned rows within `range` into garbage in this batch. If `replica` is given, only the rows that it
     /// left behind are affected.
-    pub fn drop_remnants(&mut self, range: &KeyRange, replica: Option<ReplicaId>, batch: &mut Batch) {
-        for part in self.remnants.take(range, replica, batch) {
-            let Leaderless { replica, shard, .. } = part.report;
+    pub fn drop_orphaned_ranges(&mut self, range: &KeyRange, replica: Option<ReplicaId>, batch: &mut Batch) {
+        for part in self.orphaned_ranges.take(range, replica, batch) {
+            let LeaderlessReplica { replica, shard, .. } = part.report;
             // Garbage with a known range occupies its keys and is deleted immediately, so use it only if the keys are
             // unused and no grace period is running.
-            if self.is_unused(&shard.range) && !self.garbage.is_sparing() {
+            if self.is_unused(&shard.range) && !self.garbage.is_in_grace_period() {
                 self.discard(shard.id, replica, shard.range, batch);
             } else {
                 self.garbage.add_unowned(shard.id, batch);
@@ -107,8 +107,8 @@ impl KeySpace {
     }
 
     /// Returns the key range that the replica of `shard` holds, if it is known.
-    pub fn held_by(&self, shard: ShardId) -> Option<&KeyRange> {
-        self.held.of(shard)
+    pub fn range_of(&self, shard: ShardId) -> Option<&KeyRange> {
+        self.held.get(shard)
     }
 
     /// Returns the shards whose replicas overlap `range`, in key order.
@@ -130,7 +130,7 @@ impl KeySpace {
     /// the snapshot may already be there.
     pub fn hold_reserved(&mut self, shard: ShardId) {
         let Some(range) = self.reserved.remove(&shard) else { return };
-        if self.held.of(shard).is_some_and(|held| !held.covers(&range)) {
+        if self.held.get(shard).is_some_and(|held| !held.covers(&range)) {
             self.held.set(shard, &range);
         }
     }
@@ -143,8 +143,8 @@ impl KeySpace {
     /// Returns the key ranges that are not held by a replica, reserved for a snapshot, or part of an orphaned range.
     pub fn unowned(&self) -> Vec<KeyRange> {
         let all = KeyRange::all();
-        let held = self.held.held_in(&all).map(|(range, _)| range);
-        all.without(held.chain(self.reserved.values()).chain(self.remnants.ranges()).cloned().collect())
+        let held = self.held.overlapping_ranges(&all).map(|(range, _)| range);
+        all.subtract(held.chain(self.reserved.values()).chain(self.orphaned_ranges.ranges()).cloned().collect())
     }
 }
 
@@ -152,30 +152,30 @@ impl Store {
     /// Releases the rows of a replica that is being destroyed. Rows within `copied` have another copy and become
     /// garbage, while all others are kept as orphaned ranges. This is the only way in which readable rows may lose
     /// their replica.
-    pub(super) fn give_up_rows(&mut self, rows: &Remnant, copied: Option<&KeyRange>, batch: &mut Batch) {
+    pub(super) fn release_rows(&mut self, rows: &OrphanedRange, copied: Option<&KeyRange>, batch: &mut Batch) {
         planted!(RemoveUnprovenKeys, let copied = Some(rows.range()));
-        self.keep_rows(rows, copied, batch);
-        if let Some(range) = copied.and_then(|copied| copied.shared_with(rows.range())) {
+        self.keep_as_orphaned(rows, copied, batch);
+        if let Some(range) = copied.and_then(|copied| copied.intersection(rows.range())) {
             self.keys.discard(rows.report.shard.id, rows.report.replica, range, batch);
         }
     }
 
     /// Keeps the parts of `rows` outside `copied` as orphaned ranges.
-    pub(super) fn keep_rows(&mut self, rows: &Remnant, copied: Option<&KeyRange>, batch: &mut Batch) {
-        for range in rows.range().without(Vec::from_iter(copied.cloned())) {
+    pub(super) fn keep_as_orphaned(&mut self, rows: &OrphanedRange, copied: Option<&KeyRange>, batch: &mut Batch) {
+        for range in rows.range().subtract(Vec::from_iter(copied.cloned())) {
             probe!(Membership, "a store keeps rows of which it knows no other copy");
             log::info!(shard = %rows.report.shard.id, ?range, "rows are kept until their keys are served elsewhere");
-            self.out.facts.push(Fact::RemnantKept { range: range.clone() });
-            self.keys.remnants.add(rows.part(range), batch);
-            self.due.store_heartbeat = self.now;
+            self.out.trace_events.push(TraceEvent::OrphanedRangeKept { range: range.clone() });
+            self.keys.orphaned_ranges.add(rows.narrowed_to(range), batch);
+            self.timers.store_heartbeat = self.now;
         }
     }
 
     /// Drops the parts of orphaned ranges that Prophet has reported as served by a shard leader.
-    pub(super) fn drop_served_keys(&mut self, batch: &mut Batch) {
-        for ServedKeys { replica, range } in std::mem::take(&mut self.keys.served) {
-            claim::report(|| Claim::Served(range.clone()));
-            self.keys.drop_remnants(&range, Some(replica), batch);
+    pub(super) fn drop_served_orphans(&mut self, batch: &mut Batch) {
+        for ServedKeys { replica, range } in std::mem::take(&mut self.keys.served_orphans) {
+            read_trace::report(|| ReadTrace::OrphanDropped(range.clone()));
+            self.keys.drop_orphaned_ranges(&range, Some(replica), batch);
         }
     }
 
@@ -186,20 +186,20 @@ impl Store {
     /// while a snapshot has keys reserved: the sweep would skip those keys, and old rows would remain if the snapshot
     /// were aborted.
     pub(super) fn may_sweep(&self) -> bool {
-        let is_due = || self.keys.reserved().len() == 0 && !self.keys.garbage.is_sparing();
+        let is_due = || self.keys.reserved().len() == 0 && !self.keys.garbage.is_in_grace_period();
         self.keys.garbage.ranges().next().is_some() || self.has_unowned_rows() && is_due()
     }
 
     /// Returns whether unowned keys may still have rows that a sweep will delete.
     pub(super) fn has_unowned_rows(&self) -> bool {
-        let are_known = || self.replicas.all_quarantined().all(|(shard, _)| self.keys.held_by(shard).is_some());
-        self.keys.garbage.unknown() > 0 && are_known()
+        let are_known = || self.replicas.all_quarantined().all(|(shard, _)| self.keys.range_of(shard).is_some());
+        self.keys.garbage.unknown_range_count() > 0 && are_known()
     }
 
     pub(super) fn tick_garbage(&mut self) {
         self.keys.garbage.tick(self.replicas.awaits_data());
         if self.is_disk_full() {
-            self.keys.garbage.stop_sparing();
+            self.keys.garbage.end_grace_period();
         }
     }
 
@@ -208,9 +208,11 @@ impl Store {
         if !self.may_sweep() {
             return Ok(());
         }
-        let mut budget = Budget::of_bytes(self.config.snapshot_chunk_bytes);
-        let unowned = if self.keys.garbage.is_next_unknown() { self.keys.unowned() } else { Vec::new() };
+        let mut budget = Budget::with_bytes(self.config.snapshot_chunk_bytes);
+        let unowned = if self.keys.garbage.has_only_unknown_ranges() { self.keys.unowned() } else { Vec::new() };
         let rows = (&batch.view().clone(), &[][..], self.config.snapshot_chunk_bytes);
-        self.readers.try_slice(Slice::Garbage, rows, || self.keys.garbage.sweep(unowned, batch, &mut budget)).map(drop)
+        self.readers
+            .try_background_work(BackgroundWork::Garbage, rows, || self.keys.garbage.sweep(unowned, batch, &mut budget))
+            .map(drop)
     }
 }

@@ -33,17 +33,17 @@ impl Ranges {
     }
 
     /// Returns the range of `shard`.
-    pub fn of(&self, shard: ShardId) -> Option<&KeyRange> {
+    pub fn get(&self, shard: ShardId) -> Option<&KeyRange> {
         self.by_shard.get(shard)
     }
 
     /// Returns the shards that overlap `range`, in key order.
     pub fn overlapping<'a>(&'a self, range: &'a KeyRange) -> impl Iterator<Item = ShardId> + 'a {
-        self.held_in(range).map(|(_, shard)| *shard)
+        self.overlapping_ranges(range).map(|(_, shard)| *shard)
     }
 
     /// Returns the ranges that overlap `range`, each with its shard, in key order.
-    pub fn held_in<'a>(&'a self, range: &'a KeyRange) -> impl Iterator<Item = &'a (KeyRange, ShardId)> + 'a {
+    pub fn overlapping_ranges<'a>(&'a self, range: &'a KeyRange) -> impl Iterator<Item = &'a (KeyRange, ShardId)> + 'a {
         let before = self.by_start.range::<[u8], _>((Bound::Unbounded, Bound::Excluded(&range.start[..]))).next_back();
         let from = self.by_start.range::<[u8], _>((Bound::Included(&range.start[..]), Bound::Unbounded));
         let from = from.take_while(|(start, _)| range.end.is_empty() || **start < range.end);
@@ -68,7 +68,7 @@ mod tests {
     }
 
     #[test]
-    fn finds_and_moves() {
+    fn lookups_follow_range_updates() {
         let mut ranges = Ranges::default();
         ranges.set(ShardId(1), &range("", "m"));
         ranges.set(ShardId(2), &range("p", ""));
@@ -85,7 +85,7 @@ mod tests {
 
     #[test]
     #[should_panic(expected = "overlaps")]
-    fn an_overlap_is_a_contradiction() {
+    fn overlapping_ranges_panic() {
         let mut ranges = Ranges::default();
         ranges.set(ShardId(1), &range("", "m"));
         ranges.set(ShardId(2), &range("l", ""));

@@ -23,14 +23,14 @@
 //! - a shard has at most one replica on a store, in exactly one state (asserted in `lifecycle/replica.rs`);
 //! - a single batch deletes a replica's log, hard state and metadata and writes its tombstone, so no replica with that
 //!   id or a lower one can be recreated. The replica's rows become garbage where another copy of their keys is known,
-//!   and an [orphaned range](super::keyspace::remnants) otherwise (asserted, check R).
+//!   and an [orphaned range](super::keyspace::orphaned_ranges) otherwise (asserted, check R).
 
 pub mod replica;
 
 use std::collections::BTreeSet;
 
-use self::replica::{Creating, FirstLeader, Installing, Open, Quarantined, Replica, State};
-use super::{Store, contained::contained_rows, feature::context, keyspace::remnants::Remnant};
+use self::replica::{Creating, FirstLeader, Installing, OpenReplica, Quarantined, Replica, State};
+use super::{Store, feature::context, keyspace::orphaned_ranges::OrphanedRange, panic_guard::catch_replica_fault};
 use crate::{
     engine::{Batch, EngineError, Table, View, group_key},
     invariant::invariant,
@@ -38,7 +38,7 @@ use crate::{
     probe::probe,
     raft::Group,
     shard::{KvMachine, erase_sessions},
-    types::{Epoch, Fact, KeyRange, ReplicaId, Shard, ShardId},
+    types::{Epoch, KeyRange, ReplicaId, Shard, ShardId, TraceEvent},
 };
 
 /// A replica that the next batch will create.
@@ -58,16 +58,16 @@ pub(super) enum PendingCreation {
 impl Store {
     /// Writes the replicas whose creation was requested since the last turn into `batch`.
     pub(super) fn write_creations(&mut self, batch: &mut Batch) -> Result<(), EngineError> {
-        for creation in std::mem::take(&mut self.creations) {
+        for creation in std::mem::take(&mut self.pending_creations) {
             if let PendingCreation::First(shard) = &creation {
                 // Wait until leftover rows are deleted, or the empty shard would serve them as its own. Prophet will
                 // repeat the order.
-                self.keys.drop_remnants(&shard.range, None, batch);
+                self.keys.drop_orphaned_ranges(&shard.range, None, batch);
                 if self.has_unowned_rows() {
-                    self.keys.garbage.stop_sparing();
+                    self.keys.garbage.end_grace_period();
                     continue;
                 }
-                self.make_way_for_empty(shard, batch);
+                self.destroy_stale_empty_replica(shard, batch);
             }
             match creation {
                 PendingCreation::First(Shard { id, .. }) | PendingCreation::AwaitingSnapshot { shard: id, .. }
@@ -78,11 +78,11 @@ impl Store {
                     let replica = shard.peer_on(self.id).expect("checked when it was ordered").replica;
                     // Pin the boundaries of a cluster's initial shards, which come from `initial-split-keys`.
                     let is_pinned = shard.epoch == Epoch::FIRST && !shard.range.start.is_empty();
-                    let machine = match KvMachine::first(shard.clone()) {
-                        machine if is_pinned => machine.pinned(),
+                    let machine = match KvMachine::bootstrap(shard.clone()) {
+                        machine if is_pinned => machine.with_pinned_boundary(),
                         machine => machine,
                     };
-                    Group::write_first(shard.id, replica, &shard.peers, &machine, batch)?;
+                    Group::write_initial_state(shard.id, replica, &shard.peers, &machine, batch)?;
                     self.create_with_data(shard, None);
                 }
                 PendingCreation::AwaitingSnapshot { shard, replica, first_conf_ver } => {
@@ -98,13 +98,13 @@ impl Store {
     /// the shard that is awaiting a snapshot; that replica's persisted vote is kept.
     pub(super) fn create_with_data(&mut self, shard: Shard, first_leader: Option<FirstLeader>) {
         self.replicas.take(shard.id);
-        self.features.receiving.stop(shard.id, &mut self.keys);
+        self.features.incoming_snapshots.abort(shard.id, &mut self.keys);
         self.keys.hold(shard.id, &shard.range);
         self.replicas.put(shard.id, Replica::Creating(Box::new(Creating { shard: Some(shard), first_leader })));
     }
 
     /// Opens the replicas that the last batch created, and delivers the messages that arrived before they existed.
-    pub(super) fn open_created(&mut self, view: &View) -> Result<(), EngineError> {
+    pub(super) fn open_created_replicas(&mut self, view: &View) -> Result<(), EngineError> {
         while let Some(&shard) = self.replicas.in_state(State::Creating).first() {
             let Some(Replica::Creating(creating)) = self.replicas.take(shard) else { unreachable!("it is listed") };
             let early = self.early_messages.take(shard);
@@ -128,17 +128,17 @@ impl Store {
     /// Opens a persisted replica, or quarantines it if it is corrupt.
     pub(super) fn open_replica(&mut self, shard: ShardId, view: &View) -> Result<(), EngineError> {
         let (incarnation, config, rng) = (self.incarnation, self.config.group.clone(), self.rng.fork());
-        let opened = contained_rows(|| {
+        let opened = catch_replica_fault(|| {
             let mut group = Group::<KvMachine>::open(shard, incarnation, config, rng, self.peers.ticks, view)?;
             invariant!(!self.was_destroyed(shard, group.replica()), "{shard}: a destroyed replica comes back");
             if self.is_fenced(group.replica()) {
                 group.leave();
             } else {
-                group.campaign_alone();
+                group.campaign_if_sole_voter();
             }
-            Ok(Box::new(Open { group, announced: None }))
+            Ok(Box::new(OpenReplica { group, last_heartbeat: None }))
         });
-        match opened?.and_then(|open| self.first_state(shard, open)) {
+        match opened?.and_then(|open| self.initial_state(shard, open)) {
             Ok(replica) => self.replicas.put(shard, replica),
             Err(why) => {
                 self.quarantine_unopened(shard, why, view);
@@ -146,13 +146,13 @@ impl Store {
             }
         }
         self.features.ttls.open_clock(shard, &self.replicas, self.now);
-        self.touch(shard);
+        self.mark_dirty(shard);
         Ok(())
     }
 
     /// Returns the initial state of a replica that was just opened. If the replica has data, registers it as the owner
     /// of its key range.
-    fn first_state(&mut self, shard: ShardId, open: Box<Open>) -> Result<Replica, String> {
+    fn initial_state(&mut self, shard: ShardId, open: Box<OpenReplica>) -> Result<Replica, String> {
         let Some(machine) = open.group.machine() else { return Ok(Replica::AwaitingSnapshot(open)) };
         let (replica, descriptor) = (open.group.replica(), machine.shard().clone());
         if !self.keys.is_free(shard, &descriptor.range) {
@@ -162,7 +162,11 @@ impl Store {
         self.features.histories.open(shard, machine.revision());
         // The replica may have applied its own removal before the store stopped.
         let is_member = descriptor.peer(replica).is_some();
-        self.out.facts.push(Fact::Described { replica, shard: descriptor, voters: Some(open.group.voters()) });
+        self.out.trace_events.push(TraceEvent::DescriptorChanged {
+            replica,
+            shard: descriptor,
+            voters: Some(open.group.voters()),
+        });
         probe!(
             Membership,
             self.keys.garbage.ranges().next().is_some(),
@@ -178,7 +182,7 @@ impl Store {
     pub(super) fn begin_install(&mut self, shard: ShardId, installing: Installing) {
         let open = self.replicas.take_active(shard);
         self.replicas.put(shard, Replica::Installing(open, Box::new(installing)));
-        self.features.polls.stir(shard);
+        self.features.polls.mark_dirty(shard);
     }
 
     /// Moves the replica of `shard` back to `Serving` once all rows of its snapshot are in place, so that the raft
@@ -191,26 +195,26 @@ impl Store {
         *installing
     }
 
-    /// Quarantines the replica of `shard` for the reason `why`. Does nothing unless the replica is open.
-    pub(super) fn quarantine(&mut self, shard: ShardId, why: String) {
+    /// Quarantines the replica of `shard` for the reason `reason`. Does nothing unless the replica is open.
+    pub(super) fn quarantine(&mut self, shard: ShardId, reason: String) {
         let Some(group) = self.replicas.group(shard) else { return };
         let quarantined = Quarantined {
-            why,
+            reason,
             replica: group.replica(),
             first_conf_ver: group.first_conf_ver(),
             version: group.machine().map_or(0, |machine| machine.shard().epoch.version),
             peers: self.replicas.descriptor(shard).map(|shard| shard.peers.clone()).unwrap_or_default(),
-            stage: self.replicas.installing_mut(shard).map(|installing| installing.stage),
-            is_removed: self.replicas.is(shard, State::Removing),
+            stage_id: self.replicas.installing_mut(shard).map(|installing| installing.stage_id),
+            is_removed: self.replicas.is_in_state(shard, State::Removing),
         };
         self.replicas.take(shard);
-        self.put_out_of_service(shard, quarantined);
+        self.enter_quarantine(shard, quarantined);
     }
 
     /// Stores the replica of `shard` as quarantined, fails its pending requests, and notifies the features.
-    pub(super) fn put_out_of_service(&mut self, shard: ShardId, quarantined: Quarantined) {
-        let Quarantined { why, replica, .. } = &quarantined;
-        log::error!(%shard, %replica, why, "a replica is quarantined: it is out of service and is to be replaced");
+    pub(super) fn enter_quarantine(&mut self, shard: ShardId, quarantined: Quarantined) {
+        let Quarantined { reason, replica, .. } = &quarantined;
+        log::error!(%shard, %replica, reason, "a replica is quarantined: it is out of service and is to be replaced");
         if replica.is_none() {
             log::error!(
                 %shard,
@@ -218,11 +222,11 @@ impl Store {
                  one here was removed"
             );
         }
-        self.out.facts.push(Fact::Quarantined { shard, replica: *replica, why: why.clone() });
+        self.out.trace_events.push(TraceEvent::Quarantined { shard, replica: *replica, reason: reason.clone() });
         self.replicas.put(shard, Replica::Quarantined(Box::new(quarantined)));
-        self.quarantine_changed();
-        self.forget(shard, "the replica was quarantined");
-        self.features.distrust(shard, &mut context!(self));
+        self.on_quarantine_changed();
+        self.drop_replica_state(shard, "the replica was quarantined");
+        self.features.on_quarantine(shard, &mut context!(self));
     }
 }
 
@@ -249,11 +253,11 @@ impl Store {
                 stays
                     || self.replicas.group(shard).map(Group::replica).is_some_and(|replica| {
                         let is_new = !self.was_destroyed(shard, replica);
-                        self.tombstones.insert(shard, ReplicaId(replica.0 + 1));
+                        self.min_replica_ids.insert(shard, ReplicaId(replica.0 + 1));
                         is_new
                     })
             });
-            let is_quarantined = self.replicas.is(shard, State::Quarantined);
+            let is_quarantined = self.replicas.is_in_state(shard, State::Quarantined);
             if stays && !is_quarantined {
                 let open = self.replicas.take_active(shard);
                 let state = if open.group.machine().is_some() { Replica::Serving } else { Replica::AwaitingSnapshot };
@@ -285,7 +289,7 @@ impl Store {
         open.group.erase(batch);
         self.keys.release(shard);
         if let Some(machine) = open.group.machine() {
-            self.give_up_rows(&Remnant::new(&open.group, machine), copied.as_deref(), batch);
+            self.release_rows(&OrphanedRange::new(&open.group, machine), copied.as_deref(), batch);
         }
         open.group.replica()
     }
@@ -297,17 +301,17 @@ impl Store {
         let Some(Replica::Quarantined(quarantined)) = self.replicas.take(shard) else {
             panic!("{shard}: its replica is not quarantined");
         };
-        let Quarantined { replica, stage, .. } = *quarantined;
+        let Quarantined { replica, stage_id, .. } = *quarantined;
         assert!(!replica.is_none(), "{shard}: a replica with an unknown id is destroyed");
         Group::<KvMachine>::erase_unopened(shard, batch)?;
         batch.delete(Table::Install, group_key(shard));
-        stage.into_iter().for_each(|stage| self.features.receiving.discard(stage));
+        stage_id.into_iter().for_each(|stage| self.features.incoming_snapshots.discard(stage));
         self.keys.hold_reserved(shard);
         match self.keys.release(shard) {
             Some(range) => self.keys.discard(shard, replica, range, batch),
             None => self.keys.garbage.add_unknown(shard, replica, batch),
         }
-        self.quarantine_changed();
+        self.on_quarantine_changed();
         Ok(replica)
     }
 
@@ -315,18 +319,18 @@ impl Store {
     pub(super) fn write_tombstone(&mut self, shard: ShardId, replica: ReplicaId, batch: &mut Batch) {
         let min_next = ReplicaId(replica.0 + 1);
         batch.put(Table::Tombstone, group_key(shard), min_next.0.to_be_bytes().to_vec().into());
-        self.tombstones.insert(shard, min_next);
-        self.forget(shard, "the replica was removed from its shard");
+        self.min_replica_ids.insert(shard, min_next);
+        self.drop_replica_state(shard, "the replica was removed from its shard");
         log::info!(%shard, %replica, "a replica was removed and is destroyed");
-        self.out.facts.push(Fact::Destroyed { shard, replica });
+        self.out.trace_events.push(TraceEvent::Destroyed { shard, replica });
     }
 
     pub(super) fn read_tombstones(&mut self, view: &View) -> Result<(), EngineError> {
         for row in view.scan(Table::Tombstone, &[], &[])? {
             let (key, value) = row?;
             let number = |bytes: &[u8]| bytes.try_into().map(u64::from_be_bytes);
-            let damaged = |_| EngineError::Damaged(format!("the row {key:?} of the tombstones"));
-            self.tombstones
+            let damaged = |_| EngineError::CorruptRow(format!("the row {key:?} of the tombstones"));
+            self.min_replica_ids
                 .insert(ShardId(number(&key).map_err(damaged)?), ReplicaId(number(&value).map_err(damaged)?));
         }
         Ok(())
@@ -335,19 +339,19 @@ impl Store {
     /// Returns whether `replica`, or a newer replica of `shard`, was destroyed on this store.
     pub(super) fn was_destroyed(&self, shard: ShardId, replica: ReplicaId) -> bool {
         planted!(ComeBack, return false);
-        self.tombstones.get(&shard).is_some_and(|min_next| replica < *min_next)
+        self.min_replica_ids.get(&shard).is_some_and(|min_next| replica < *min_next)
     }
 
     /// Drops the in-memory state of a replica that was destroyed or quarantined. Pending writes get an unknown outcome,
     /// and pending reads are rejected.
-    fn forget(&mut self, shard: ShardId, why: &str) {
-        self.status.touch(shard);
+    fn drop_replica_state(&mut self, shard: ShardId, why: &str) {
+        self.status.mark_dirty(shard);
         self.early_messages.take(shard);
-        self.tokens.forget(shard);
-        self.features.replica_gone(shard, &mut context!(self));
+        self.tokens.remove_shard(shard);
+        self.features.on_replica_gone(shard, &mut context!(self));
         for token in self.waiting.tokens_of(shard) {
             probe!(Membership, "a replica is destroyed or quarantined while requests wait");
-            self.answer_unknown(token, why);
+            self.fail_as_unknown(token, why);
         }
     }
 }

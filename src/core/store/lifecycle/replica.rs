@@ -14,11 +14,11 @@ use crate::{
 };
 
 /// The state of a shard as its leader last reported it to Prophet.
-pub struct Announced {
+pub struct LastHeartbeat {
     /// The term, the epoch, and the replicas that have caught up. Any change triggers a heartbeat at the next tick.
-    pub news: (u64, Epoch, Vec<ReplicaId>),
+    pub summary: (u64, Epoch, Vec<ReplicaId>),
     /// Whether the shard was quiesced when it was reported. If so, the report stays valid until the shard wakes.
-    pub is_quiet: bool,
+    pub is_quiesced: bool,
 }
 
 /// A replica on this store, in one of its lifecycle states.
@@ -28,16 +28,16 @@ pub enum Replica {
     /// The current batch is writing the replica. It is opened once that batch is durable.
     Creating(Box<Creating>),
     /// The replica has no data yet. It can vote, and waits for its first snapshot.
-    AwaitingSnapshot(Box<Open>),
+    AwaitingSnapshot(Box<OpenReplica>),
     /// The replica has data, and participates in its raft group.
-    Serving(Box<Open>),
+    Serving(Box<OpenReplica>),
     /// A snapshot is replacing the replica's data. The replica handles no ticks, messages or requests meanwhile.
-    Installing(Box<Open>, Box<Installing>),
+    Installing(Box<OpenReplica>, Box<Installing>),
     /// The replica is corrupt, or failed an assertion. It does nothing until it is destroyed or the store restarts.
     Quarantined(Box<Quarantined>),
     /// The replica was removed from its shard. It stays active until the end of a turn, and is then destroyed. The
     /// range holds the keys that are known to have another copy.
-    Removing(Box<Open>, Option<Box<KeyRange>>),
+    Removing(Box<OpenReplica>, Option<Box<KeyRange>>),
 }
 
 /// A replica that the current batch is creating.
@@ -58,19 +58,19 @@ pub enum FirstLeader {
 }
 
 /// A replica whose raft group is loaded in memory.
-pub struct Open {
+pub struct OpenReplica {
     pub group: Group<KvMachine>,
     /// The state in the shard's last heartbeat to Prophet. Only set on a leader.
-    pub announced: Option<Announced>,
+    pub last_heartbeat: Option<LastHeartbeat>,
 }
 
 /// The persisted record of a snapshot installation in progress, from which it resumes after a crash.
 #[derive(Clone, Serialize, Deserialize)]
 pub struct Installing {
-    pub head: RaftMessage,
+    pub header: RaftMessage,
     pub id: SnapshotId,
     /// The id under which the snapshot's rows are stored in the staging table.
-    pub stage: u64,
+    pub stage_id: u64,
     /// Whether all old rows of the replica have been deleted.
     pub is_cleared: bool,
     /// The key ranges that still have to be cleared: the replica's old range, and the snapshot's range.
@@ -78,13 +78,13 @@ pub struct Installing {
     pub to_clear: Vec<KeyRange>,
     /// The key of the next staged row to move. `None` starts at the first remaining one.
     #[serde(skip)]
-    pub next: Option<Vec<u8>>,
+    pub next_key: Option<Vec<u8>>,
 }
 
 /// A replica that was taken out of service because of corruption or a failed assertion.
 pub struct Quarantined {
     /// The reason for the quarantine, for logs and status reports.
-    pub why: String,
+    pub reason: String,
     /// The replica id, or zero if the replica's metadata is unreadable.
     pub replica: ReplicaId,
     /// The `conf_ver` of the first membership known to include the replica. A removal is honoured only if it has a
@@ -95,7 +95,7 @@ pub struct Quarantined {
     /// The members of the shard, or empty if they are unknown.
     pub peers: Vec<Peer>,
     /// The staging id of the snapshot's rows, if the quarantine interrupted an installation.
-    pub stage: Option<u64>,
+    pub stage_id: Option<u64>,
     /// Whether the replica was removed from its shard. If so, the next turn destroys it.
     pub is_removed: bool,
 }
@@ -112,7 +112,7 @@ impl Replica {
         }
     }
 
-    fn active_mut(&mut self) -> Option<&mut Open> {
+    fn active_mut(&mut self) -> Option<&mut OpenReplica> {
         match self {
             Self::AwaitingSnapshot(open) | Self::Serving(open) | Self::Removing(open, _) => Some(open),
             Self::Creating(_) | Self::Installing(..) | Self::Quarantined(_) => None,
@@ -142,7 +142,7 @@ impl Replicas {
         Some(replica)
     }
 
-    pub(super) fn take_active(&mut self, shard: ShardId) -> Box<Open> {
+    pub(super) fn take_active(&mut self, shard: ShardId) -> Box<OpenReplica> {
         match self.take(shard) {
             Some(Replica::AwaitingSnapshot(open) | Replica::Serving(open) | Replica::Removing(open, _)) => open,
             other => panic!("{shard}: its replica is {:?}, and should be active", other.map(State::from)),
@@ -164,7 +164,7 @@ impl Replicas {
         [State::AwaitingSnapshot, State::Installing].into_iter().any(|state| !self.in_state(state).is_empty())
     }
 
-    pub fn is(&self, shard: ShardId, state: State) -> bool {
+    pub fn is_in_state(&self, shard: ShardId, state: State) -> bool {
         self.in_state(state).contains(&shard)
     }
 
@@ -197,14 +197,14 @@ impl Replicas {
 
     /// Returns the raft group of `shard`, if its replica is open and is not installing a snapshot.
     pub fn active(&self, shard: ShardId) -> Option<&Group<KvMachine>> {
-        self.group(shard).filter(|_| !self.is(shard, State::Installing))
+        self.group(shard).filter(|_| !self.is_in_state(shard, State::Installing))
     }
 
     pub fn active_mut(&mut self, shard: ShardId) -> Option<&mut Group<KvMachine>> {
         Some(&mut self.by_shard.get_mut(shard)?.active_mut()?.group)
     }
 
-    pub fn all_active(&mut self) -> impl Iterator<Item = (ShardId, &mut Open)> {
+    pub fn all_active(&mut self) -> impl Iterator<Item = (ShardId, &mut OpenReplica)> {
         self.by_shard.iter_mut().filter_map(|(shard, replica)| Some((shard, replica.active_mut()?)))
     }
 
@@ -246,8 +246,8 @@ impl Replicas {
     }
 
     /// Returns the state machine of `shard`, if this store is its leader.
-    pub fn led_machine(&self, shard: ShardId) -> Option<&KvMachine> {
-        self.active(shard).filter(|group| group.leads()).and_then(Group::machine)
+    pub fn machine_if_leader(&self, shard: ShardId) -> Option<&KvMachine> {
+        self.active(shard).filter(|group| group.is_leader()).and_then(Group::machine)
     }
 
     /// Returns the locally known route of `shard`, even if the current batch is still creating its replica. `store` is
@@ -263,7 +263,7 @@ impl Replicas {
     }
 
     /// Converts the error with which the raft group of `shard` rejected a request into the error for the client.
-    pub fn refusal_of(&self, shard: ShardId, refused: Refused) -> Refusal {
+    pub fn to_refusal(&self, shard: ShardId, refused: Refused) -> Refusal {
         match self.group(shard).and_then(route) {
             Some(here) => refusal(refused, here),
             None => RefusalCause::NoSuchShard(shard).into(),
@@ -275,7 +275,7 @@ fn refusal(refused: Refused, here: ShardRoute) -> Refusal {
     match refused {
         Refused::NotLeader => RefusalCause::NotLeader(Box::new(here)).into(),
         Refused::Overloaded => Refusal::overloaded(refused.to_string()),
-        Refused::Transferring | Refused::ChangePending | Refused::IsLeader | Refused::NeededVoter => {
+        Refused::Transferring | Refused::ChangePending | Refused::RemovesLeader | Refused::WouldLoseQuorum => {
             Refusal::unavailable(refused.to_string())
         }
         Refused::TooLarge => Refusal::invalid(format!("the request is {refused}")),

@@ -2,14 +2,14 @@
 //! the results of all jobs.
 
 use super::{
-    job::{Done, Lane, ReadResult},
+    job::{ReadOutput, ReadQueue, ReadResult},
     prefetch,
 };
 use crate::{
-    engine::{EngineError, Miss, View},
+    engine::{CacheMiss, EngineError, View},
     probe::probe,
-    raft::Prefetch,
-    store::{Send, Store, damage::blame, requests::read::SCAN_BYTES_MAX},
+    raft::PrefetchOutcome,
+    store::{Send, Store, corruption::attribute_to_shard, requests::read::SCAN_BYTES_MAX},
     types::ShardId,
     wire::{DataReply, Refusal},
 };
@@ -20,31 +20,31 @@ const PAGE_BYTES: usize = 4096;
 impl Store {
     /// Enables reader threads, so that turns do not wait for the disk. The node must then run each [`Send::Read`] and
     /// [`Send::Scan`].
-    pub fn use_readers(&mut self) {
+    pub fn enable_readers(&mut self) {
         self.readers.enable(&self.config, SCAN_BYTES_MAX.get() as u64);
     }
 
     /// Parks the confirmed read `token`, which needs an uncached row of `view`, and starts a prefetch. A later turn
     /// serves the read. Returns false if the read cannot be parked and must be rejected.
-    pub(in crate::store) fn prefetch_read(&mut self, token: u64, miss: Box<Miss>, view: &View) -> bool {
+    pub(in crate::store) fn prefetch_read(&mut self, token: u64, miss: Box<CacheMiss>, view: &View) -> bool {
         probe!(Reads, "a read waits until its cold rows are read");
         let request = self.waiting.get(token).expect("it has just been tried");
         let (shard, op, rows) = (request.shard, request.op.clone(), view.prefetcher());
-        let timeout = request.until.since(self.now);
+        let timeout = request.deadline.since(self.now);
         if self.with_group(shard, |group| group.park_read(token)) != Some(true) {
             return false;
         }
         let is_first = self.waiting.prefetches(token) == 0;
-        self.waiting.note_prefetch(token);
+        self.waiting.record_prefetch(token);
         let read = move || {
             let result = match is_first {
                 true => prefetch::request(&rows, &op, SCAN_BYTES_MAX.get()),
-                false => prefetch::rest_of_request(&rows, &op, &miss, SCAN_BYTES_MAX.get()),
+                false => prefetch::request_after_miss(&rows, &op, &miss, SCAN_BYTES_MAX.get()),
             };
-            (Done::Request(shard, token), result)
+            (ReadOutput::Request(shard, token), result)
         };
-        self.readers.submit(Lane::Requests, Some(shard), read).expiry =
-            Some((timeout, Done::LateRequest(shard, token)));
+        self.readers.submit(ReadQueue::Requests, Some(shard), read).expiry =
+            Some((timeout, ReadOutput::ExpiredRequest(shard, token)));
         true
     }
 
@@ -52,78 +52,79 @@ impl Store {
     pub(in crate::store) fn prefetch_entries(
         &mut self,
         shard: ShardId,
-        (miss, entries): (Box<Miss>, Vec<bytes::Bytes>),
+        (miss, entries): (Box<CacheMiss>, Vec<bytes::Bytes>),
         view: &View,
     ) {
         if self.throttle_cold_entries(shard) {
             return;
         }
-        self.readers.entries.insert(shard, 0);
+        self.readers.entry_prefetch_ticks.insert(shard, 0);
         // Divide the limit among all prefetching shards. Their pages must stay cached until they are used, or they
         // would be evicted and read repeatedly.
-        let keys_max = self.config.answers_bytes_max as usize / PAGE_BYTES / self.readers.entries.len();
+        let keys_max = self.config.response_bytes_max as usize / PAGE_BYTES / self.readers.entry_prefetch_ticks.len();
         let rows = view.prefetcher();
-        let read = move || (Done::Entries(shard), prefetch::entries(&rows, &miss, &entries, keys_max));
-        self.readers.submit(Lane::Entries, Some(shard), read);
+        let read = move || (ReadOutput::Entries(shard), prefetch::entries(&rows, &miss, &entries, keys_max));
+        self.readers.submit(ReadQueue::Entries, Some(shard), read);
     }
 
     /// Starts a prefetch of about `bytes` of old log entries, which a follower of `shard` needs and which are not
     /// cached.
-    pub(in crate::store) fn prefetch_log(&mut self, shard: ShardId, miss: Box<Miss>, bytes: u64, view: &View) {
+    pub(in crate::store) fn prefetch_log(&mut self, shard: ShardId, miss: Box<CacheMiss>, bytes: u64, view: &View) {
         let rows = view.prefetcher();
-        self.readers.submit(Lane::Bulk, Some(shard), move || (Done::Log(shard), prefetch::log(&rows, &miss, bytes)));
+        self.readers
+            .submit(ReadQueue::Bulk, Some(shard), move || (ReadOutput::Log(shard), prefetch::log(&rows, &miss, bytes)));
     }
 
     /// Reads a page of `shard` from a pinned view, on a reader thread if they are enabled, and sends the page.
     pub(in crate::store) fn read_page(
         &mut self,
         shard: ShardId,
-        read: impl FnOnce() -> Done + std::marker::Send + 'static,
+        read: impl FnOnce() -> ReadOutput + std::marker::Send + 'static,
     ) -> Result<(), EngineError> {
-        self.readers.read_page(shard, read).map_or(Ok(()), |done| self.take_done(done))
+        self.readers.read_page(shard, read).map_or(Ok(()), |done| self.handle_read_output(done))
     }
 
     /// Handles the result of a read job. An error is saved, and returned by the next turn.
-    pub(in crate::store) fn take_read(&mut self, ReadResult { done, shard, error }: ReadResult) {
-        if matches!(done, Done::CutPage(_) | Done::ExportPage(_)) {
-            self.readers.pages -= 1;
+    pub(in crate::store) fn on_read_result(&mut self, ReadResult { output, shard, error }: ReadResult) {
+        if matches!(output, ReadOutput::ConsistentSnapshotPage(_) | ReadOutput::ExportPage(_)) {
+            self.readers.pages_in_flight -= 1;
         }
-        if let Some(error) = self.take_done(done).err().or(error) {
-            self.readers.failure.get_or_insert(shard.into_iter().fold(error, blame));
+        if let Some(error) = self.handle_read_output(output).err().or(error) {
+            self.readers.failure.get_or_insert(shard.into_iter().fold(error, attribute_to_shard));
         }
     }
 
-    fn take_done(&mut self, done: Done) -> Result<(), EngineError> {
+    fn handle_read_output(&mut self, done: ReadOutput) -> Result<(), EngineError> {
         match done {
-            Done::Request(shard, token) => {
+            ReadOutput::Request(shard, token) => {
                 self.with_group(shard, |group| group.resume_read(token));
-                self.dirty.insert(shard);
+                self.dirty_shards.insert(shard);
             }
-            Done::LateRequest(shard, token) => {
+            ReadOutput::ExpiredRequest(shard, token) => {
                 let was_parked = self.with_group(shard, |group| group.drop_read(token)) == Some(true);
                 if was_parked && let Some(request) = self.waiting.remove(token) {
-                    self.out.reply(request.ticket, DataReply::Refused(Refusal::too_late()));
+                    self.out.reply(request.ticket, DataReply::Refused(Refusal::deadline_exceeded()));
                 }
             }
-            Done::Entries(shard) => {
-                self.readers.entries.remove(&shard);
-                self.retry_entries(shard, Prefetch::Done);
+            ReadOutput::Entries(shard) => {
+                self.readers.entry_prefetch_ticks.remove(&shard);
+                self.retry_entries(shard, PrefetchOutcome::Done);
             }
-            Done::Log(shard) => {
-                self.with_group(shard, |group| group.retry_log());
-                self.dirty.insert(shard);
+            ReadOutput::Log(shard) => {
+                self.with_group(shard, |group| group.retry_log_read());
+                self.dirty_shards.insert(shard);
             }
-            Done::Slice(slice) => self.readers.missed.entry(slice).or_default().is_reading = false,
-            Done::CutPage(read) => {
-                let page = self.features.cuts.finish_page(read, &self.damage, &mut self.out)?;
+            ReadOutput::BackgroundWork(slice) => self.readers.misses.entry(slice).or_default().is_prefetching = false,
+            ReadOutput::ConsistentSnapshotPage(read) => {
+                let page = self.features.consistent_snapshots.finish_page(read, &self.corruption, &mut self.out)?;
                 self.send_page(page);
             }
-            Done::ExportPage(read) => {
-                let page = self.features.exports.finish_page(read, &self.damage)?;
+            ReadOutput::ExportPage(read) => {
+                let page = self.features.exports.finish_page(read, &self.corruption)?;
                 self.send_page(page);
             }
-            Done::Chunk(read) => {
-                let broken = self.features.sending.take_chunk(read)?;
+            ReadOutput::Chunk(read) => {
+                let broken = self.features.outgoing_snapshots.on_chunk_read(read)?;
                 self.quarantine_all(Vec::from_iter(broken));
             }
         }
@@ -134,21 +135,21 @@ impl Store {
     /// hung. The next turn then blocks on the disk too, so that this store goes silent and others take over its shards.
     pub(in crate::store) fn tick_readers(&mut self) {
         let ticks_max = self.config.group.election_ticks;
-        self.readers.entries.values_mut().for_each(|ticks| *ticks += 1);
-        let late: Vec<_> = self.readers.entries.extract_if(.., |_, ticks| *ticks > ticks_max).collect();
+        self.readers.entry_prefetch_ticks.values_mut().for_each(|ticks| *ticks += 1);
+        let late: Vec<_> = self.readers.entry_prefetch_ticks.extract_if(.., |_, ticks| *ticks > ticks_max).collect();
         for (shard, _) in late {
-            self.retry_entries(shard, Prefetch::Hangs);
+            self.retry_entries(shard, PrefetchOutcome::TimedOut);
         }
     }
 
-    pub(in crate::store) fn retry_entries(&mut self, shard: ShardId, after: Prefetch) {
-        self.with_group(shard, |group| group.retry_cold(after));
-        self.dirty.insert(shard);
+    pub(in crate::store) fn retry_entries(&mut self, shard: ShardId, after: PrefetchOutcome) {
+        self.with_group(shard, |group| group.retry_after_prefetch(after));
+        self.dirty_shards.insert(shard);
     }
 
     /// Returns the error of a failed read job, if there is one.
     #[inline]
-    pub(in crate::store) fn check_readers(&mut self) -> Result<(), EngineError> {
+    pub(in crate::store) fn take_reader_error(&mut self) -> Result<(), EngineError> {
         self.readers.failure.take().map_or(Ok(()), Err)
     }
 

@@ -5,8 +5,8 @@ use std::{fmt, time::Duration};
 use crate::{
     engine::EngineError,
     store::{
-        contained::contained,
-        requests::pages::{CutPageRead, ExportPageRead},
+        panic_guard::catch_panic,
+        requests::pages::{ExportPageResult, SnapshotPageResult},
         snapshot::chunk::ChunkRead,
     },
     types::ShardId,
@@ -15,7 +15,7 @@ use crate::{
 /// The queue in which a read job waits. The queues share the reader threads, but a backlog in one does not block the
 /// others.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Lane {
+pub enum ReadQueue {
     /// Prefetches for client reads.
     Requests,
     /// Prefetches for the rows that committed entries need.
@@ -27,85 +27,85 @@ pub enum Lane {
 /// The kinds of background work that run incrementally, a limited amount per turn. Each kind has at most one prefetch
 /// in flight.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Slice {
+pub enum BackgroundWork {
     Splits,
     Merges,
     /// A new leader's scan for locks and TTLs.
-    Walks,
+    LeaderScans,
     LastCopies,
     Garbage,
     /// The deletion of the staged rows of aborted snapshots.
-    Stages,
+    StaleStages,
     Installations,
 }
 
 /// The output of a finished read job, which tells the store what work to resume.
-pub enum Done {
+pub enum ReadOutput {
     /// The rows for the client read with this token were prefetched.
     Request(ShardId, u64),
     /// The client read with this token timed out in the queue, so nothing was read.
-    LateRequest(ShardId, u64),
+    ExpiredRequest(ShardId, u64),
     /// The rows for the shard's next committed entries were prefetched.
     Entries(ShardId),
     /// Old log entries for a lagging follower were prefetched.
     Log(ShardId),
-    Slice(Slice),
-    CutPage(CutPageRead),
-    ExportPage(ExportPageRead),
+    BackgroundWork(BackgroundWork),
+    ConsistentSnapshotPage(SnapshotPageResult),
+    ExportPage(ExportPageResult),
     Chunk(ChunkRead),
 }
 
-type Work = Box<dyn FnOnce() -> (Done, Result<(), EngineError>) + Send>;
+type Work = Box<dyn FnOnce() -> (ReadOutput, Result<(), EngineError>) + Send>;
 
 /// A blocking disk read for a reader thread. The node must pass its result back to the store as
 /// [`Input::Read`](crate::store::Input::Read).
 pub struct ReadJob {
     /// The queue in which the job waits for a thread.
-    pub lane: Lane,
+    pub queue: ReadQueue,
     shard: Option<ShardId>,
     /// The remaining timeout of the client request, and the output to report if the job is queued for that long. `None`
     /// for other jobs.
-    pub(super) expiry: Option<(Duration, Done)>,
+    pub(super) expiry: Option<(Duration, ReadOutput)>,
     work: Work,
 }
 
 /// The result of a [`ReadJob`].
 pub struct ReadResult {
-    pub(super) done: Done,
+    pub(super) output: ReadOutput,
     pub(super) shard: Option<ShardId>,
     /// The fatal error of the prefetch, if it failed.
     pub(super) error: Option<EngineError>,
 }
 
 impl ReadJob {
-    pub(super) fn new(lane: Lane, shard: Option<ShardId>, work: Work) -> ReadJob {
-        ReadJob { lane, shard, expiry: None, work }
+    pub(super) fn new(queue: ReadQueue, shard: Option<ShardId>, work: Work) -> ReadJob {
+        ReadJob { queue, shard, expiry: None, work }
     }
 
     /// Runs the job, blocking on the disk. Skips the read if its request has timed out after `waited` in the queue.
     pub fn run(self, waited: Duration) -> Box<ReadResult> {
-        let (done, result) = match self.expiry {
+        let (output, result) = match self.expiry {
             // Skip expired requests. Otherwise an overloaded disk would serve only requests that have already timed
             // out.
             Some((timeout, late)) if waited >= timeout => (late, Ok(())),
             _ => (self.work)(),
         };
-        Box::new(ReadResult { done, shard: self.shard, error: result.err() })
+        Box::new(ReadResult { output, shard: self.shard, error: result.err() })
     }
 }
 
 /// Runs `prefetch`, ignoring corrupt rows and panics. The store hits those again when it retries the work, and handles
 /// them there.
-pub(super) fn only_fatal(prefetch: impl FnOnce() -> Result<(), EngineError>) -> Result<(), EngineError> {
-    match contained(prefetch) {
-        Ok(Err(EngineError::Damaged(_) | EngineError::DamagedValue(_))) | Err(_) => Ok(()),
+pub(super) fn ignore_non_fatal(prefetch: impl FnOnce() -> Result<(), EngineError>) -> Result<(), EngineError> {
+    match catch_panic(prefetch) {
+        Ok(Err(EngineError::CorruptRow(_) | EngineError::CorruptValue(_))) | Err(_) => Ok(()),
         Ok(result) => result,
     }
 }
 
 impl fmt::Debug for ReadJob {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("ReadJob").field("lane", &self.lane).field("shard", &self.shard).finish()
+        f.debug_struct("ReadJob").field("lane", &self.queue).field("shard", &self.shard).finish()
     }
 }
 

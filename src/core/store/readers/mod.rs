@@ -3,7 +3,7 @@
 //!
 //! - A page of a consistent snapshot or an export, and a chunk of a raft snapshot, depend only on a pinned view. The
 //!   job performs the whole read.
-//! - All other work needs the current state of the store, so it runs in a turn with [`Patience::Fails`]. On a cold row
+//! - All other work needs the current state of the store, so it runs in a turn with [`BlockingMode::NonBlocking`]. On a cold row
 //!   the work fails without changing anything, a job [prefetches](prefetch) the rows, and the work is retried. No
 //!   result from another thread can therefore be stale. Work that keeps missing eventually blocks on the disk, since
 //!   the caches are evidently too small.
@@ -11,7 +11,7 @@
 //! Without reader threads, as in stories and after a corrupt page was found, a store does all reads in its turns.
 //!
 //! Invariants:
-//! - a turn never blocks on a user row unless its code explicitly allows that (asserted in `engine/patience.rs`);
+//! - a turn never blocks on a user row unless its code explicitly allows that (asserted in `engine/blocking_mode.rs`);
 //! - the pages being read fit into the memory for responses (asserted).
 
 mod drive;
@@ -20,10 +20,10 @@ pub mod prefetch;
 
 use std::collections::BTreeMap;
 
-use self::job::{Done, Lane, ReadJob, Slice};
+use self::job::{BackgroundWork, ReadJob, ReadOutput, ReadQueue};
 use super::StoreConfig;
 use crate::{
-    engine::{EngineError, Patience, View},
+    engine::{BlockingMode, EngineError, View},
     invariant::invariant,
     probe::probe,
     types::ShardId,
@@ -41,26 +41,26 @@ pub struct Readers {
     /// Jobs that have not been handed to the node yet.
     jobs: Vec<ReadJob>,
     /// The kinds of background work whose last attempt hit an uncached row.
-    missed: BTreeMap<Slice, Missed>,
-    pages: usize,
+    misses: BTreeMap<BackgroundWork, MissState>,
+    pages_in_flight: usize,
     pages_max: usize,
     /// For each shard that is prefetching rows for its entries, the ticks since the prefetch began.
-    entries: BTreeMap<ShardId, usize>,
+    entry_prefetch_ticks: BTreeMap<ShardId, usize>,
     /// The first disk error that a job has reported. The next turn returns it, which makes the node exit.
     failure: Option<EngineError>,
 }
 
 /// The consecutive cache misses of one kind of background work, and whether its prefetch is still in flight.
 #[derive(Default)]
-struct Missed {
-    times: u8,
-    is_reading: bool,
+struct MissState {
+    count: u8,
+    is_prefetching: bool,
 }
 
 impl Readers {
     fn enable(&mut self, config: &StoreConfig, page_bytes: u64) {
         self.is_enabled = true;
-        self.pages_max = ((config.answers_bytes_max / page_bytes) as usize).clamp(1, PAGES_MAX);
+        self.pages_max = ((config.response_bytes_max / page_bytes) as usize).clamp(1, PAGES_MAX);
     }
 
     #[inline]
@@ -77,9 +77,9 @@ impl Readers {
     /// Queues `read` for a reader thread. An error of the read is attributed to `shard`.
     pub fn submit(
         &mut self,
-        lane: Lane,
+        lane: ReadQueue,
         shard: Option<ShardId>,
-        read: impl FnOnce() -> (Done, Result<(), EngineError>) + Send + 'static,
+        read: impl FnOnce() -> (ReadOutput, Result<(), EngineError>) + Send + 'static,
     ) -> &mut ReadJob {
         assert!(self.is_enabled, "a store without readers has a job");
         self.jobs.push_mut(ReadJob::new(lane, shard, Box::new(read)))
@@ -88,51 +88,54 @@ impl Readers {
     /// Returns whether another page read may start without exceeding the concurrency limit.
     #[inline]
     pub fn has_room_for_page(&self) -> bool {
-        !self.is_enabled || self.pages < self.pages_max
+        !self.is_enabled || self.pages_in_flight < self.pages_max
     }
 
     /// Queues a page read and returns `None`. If reader threads are disabled, reads the page inline and returns it.
-    fn read_page(&mut self, shard: ShardId, read: impl FnOnce() -> Done + Send + 'static) -> Option<Done> {
+    fn read_page(&mut self, shard: ShardId, read: impl FnOnce() -> ReadOutput + Send + 'static) -> Option<ReadOutput> {
         invariant!(self.has_room_for_page(), "over {} pages are read at once", self.pages_max);
         if !self.is_enabled {
             return Some(read());
         }
-        self.pages += 1;
-        self.submit(Lane::Bulk, Some(shard), move || (read(), Ok(())));
+        self.pages_in_flight += 1;
+        self.submit(ReadQueue::Bulk, Some(shard), move || (read(), Ok(())));
         None
     }
 
-    /// Returns whether background work of the kind `slice` is waiting for a prefetch.
+    /// Returns whether background work of the kind `background_work` is waiting for a prefetch.
     #[inline]
-    pub fn is_reading(&self, slice: Slice) -> bool {
-        !self.missed.is_empty() && self.missed.get(&slice).is_some_and(|missed| missed.is_reading)
+    pub fn is_prefetching(&self, slice: BackgroundWork) -> bool {
+        !self.misses.is_empty() && self.misses.get(&slice).is_some_and(|missed| missed.is_prefetching)
     }
 
     /// Runs one increment of background work, which scans at most about `bytes` of `view`, up to the key `end`. Returns
     /// `None` if the work has to wait for a prefetch. `work` must therefore be safe to retry after it fails with
-    /// [`EngineError::Cold`].
+    /// [`EngineError::NotCached`].
     ///
     /// `work` must return that error even if it has already processed some rows. If a prefetch evicts its own rows,
     /// each attempt processes only one or two, and only the miss count breaks that cycle.
-    pub fn try_slice<T>(
+    pub fn try_background_work<T>(
         &mut self,
-        slice: Slice,
+        slice: BackgroundWork,
         (view, end, bytes): (&View, &[u8], u64),
         work: impl FnOnce() -> Result<T, EngineError>,
     ) -> Result<Option<T>, EngineError> {
-        if self.is_reading(slice) {
+        if self.is_prefetching(slice) {
             return Ok(None);
         }
-        let times = self.missed.remove(&slice).map_or(0, |missed| missed.times);
-        let patience = if self.is_enabled && times < MISSES_MAX { Patience::Fails } else { Patience::Waits };
-        let miss = match patience.run(work) {
-            Err(EngineError::Cold(miss)) => miss,
+        let times = self.misses.remove(&slice).map_or(0, |missed| missed.count);
+        let blocking_mode =
+            if self.is_enabled && times < MISSES_MAX { BlockingMode::NonBlocking } else { BlockingMode::Blocking };
+        let miss = match blocking_mode.run(work) {
+            Err(EngineError::NotCached(miss)) => miss,
             result => return result.map(Some),
         };
         probe!(Overload, "a slice of background work waits until its cold rows are read");
-        self.missed.insert(slice, Missed { times: times + 1, is_reading: true });
+        self.misses.insert(slice, MissState { count: times + 1, is_prefetching: true });
         let (rows, end) = (view.prefetcher(), end.to_vec());
-        self.submit(Lane::Bulk, None, move || (Done::Slice(slice), prefetch::slice(&rows, slice, &miss, &end, bytes)));
+        self.submit(ReadQueue::Bulk, None, move || {
+            (ReadOutput::BackgroundWork(slice), prefetch::background_work(&rows, slice, &miss, &end, bytes))
+        });
         Ok(None)
     }
 }

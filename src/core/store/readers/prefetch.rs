@@ -3,9 +3,9 @@
 
 use bytes::Bytes;
 
-use super::job::{Slice, only_fatal};
+use super::job::{BackgroundWork, ignore_non_fatal};
 use crate::{
-    engine::{Depth, EngineError, Miss, Prefetcher, Table},
+    engine::{CacheMiss, EngineError, PrefetchDepth, Prefetcher, Table},
     shard::{Command, needs_old_value},
     store::budget::SLICE_ROWS,
     types::{KeyRange, Order},
@@ -25,20 +25,27 @@ pub fn request(rows: &Prefetcher, op: &Op, page_bytes: usize) -> Result<(), Engi
         // Prefetch an eighth more, because the page limit does not count row headers.
         let bytes = page_bytes.min(bytes_max as usize);
         let limits = (rows_max as usize, bytes + bytes / 8);
-        rows.range_in(order_of(op), Table::Data, (&range.start, &range.end), limits, depth)
+        rows.prefetch_range_in(order_of(op), Table::Data, (&range.start, &range.end), limits, depth)
     };
-    only_fatal(|| match op {
-        Op::Read(read) => rows.keys(Table::Data, &[(&read.key, Depth::Value)]),
-        Op::Txn(op) => rows.keys(Table::Data, &Vec::from_iter(op.keys().map(|key| (&key[..], Depth::Value)))),
-        Op::Scan { range, rows_max, bytes_max, detail, .. } => {
-            page(range, *rows_max, *bytes_max, if detail.has_values() { Depth::Value } else { Depth::Head })
+    ignore_non_fatal(|| match op {
+        Op::Read(read) => rows.prefetch_keys(Table::Data, &[(&read.key, PrefetchDepth::Value)]),
+        Op::Txn(op) => {
+            rows.prefetch_keys(Table::Data, &Vec::from_iter(op.keys().map(|key| (&key[..], PrefetchDepth::Value))))
         }
+        Op::Scan { range, rows_max, bytes_max, detail, .. } => page(
+            range,
+            *rows_max,
+            *bytes_max,
+            if detail.has_values() { PrefetchDepth::Value } else { PrefetchDepth::Header },
+        ),
         Op::Export { from, bytes_max, .. } => {
-            page(&KeyRange { start: from.to_vec(), end: Vec::new() }, u32::MAX, *bytes_max, Depth::Value)
+            page(&KeyRange { start: from.to_vec(), end: Vec::new() }, u32::MAX, *bytes_max, PrefetchDepth::Value)
         }
         Op::Range(op) => match &**op {
-            RangeOp::List { range, rows_max, bytes_max } => page(range, *rows_max, *bytes_max, Depth::Value),
-            RangeOp::Check(span) => rows.flagged((&span.range.start, &span.range.end), page_bytes / SHORT_ROW_BYTES),
+            RangeOp::List { range, rows_max, bytes_max } => page(range, *rows_max, *bytes_max, PrefetchDepth::Value),
+            RangeOp::Check(span) => {
+                rows.prefetch_flagged((&span.range.start, &span.range.end), page_bytes / SHORT_ROW_BYTES)
+            }
             _ => Ok(()),
         },
         Op::Write(_) | Op::Split { .. } => Ok(()),
@@ -47,18 +54,20 @@ pub fn request(rows: &Prefetcher, op: &Op, page_bytes: usize) -> Result<(), Engi
 
 /// Prefetches more rows for a read that still hit an uncached row after [`request`]. That happens when a scan skips
 /// deleted rows and locks, which count towards its byte limit but not its row limit.
-pub fn rest_of_request(rows: &Prefetcher, op: &Op, miss: &Miss, page_bytes: usize) -> Result<(), EngineError> {
+pub fn request_after_miss(rows: &Prefetcher, op: &Op, miss: &CacheMiss, page_bytes: usize) -> Result<(), EngineError> {
     let depth = match op {
         Op::Read(_) | Op::Txn(_) => return request(rows, op, page_bytes),
-        Op::Scan { detail, .. } if !detail.has_values() && !miss.is_value => Depth::Head,
-        _ => Depth::Value,
+        Op::Scan { detail, .. } if !detail.has_values() && !miss.is_in_value_log => PrefetchDepth::Header,
+        _ => PrefetchDepth::Value,
     };
     let behind_value = KeyRange::of_key(&miss.key).end;
     let range = match (op, &miss.scan_end) {
         (Op::Scan { range, order: Order::Descending, .. }, None) => (&range.start[..], &behind_value[..]),
         (_, end) => (&miss.key[..], end.as_deref().unwrap_or_default()),
     };
-    only_fatal(|| rows.range_in(order_of(op), miss.table, range, (page_bytes / SHORT_ROW_BYTES, page_bytes), depth))
+    ignore_non_fatal(|| {
+        rows.prefetch_range_in(order_of(op), miss.table, range, (page_bytes / SHORT_ROW_BYTES, page_bytes), depth)
+    })
 }
 
 fn order_of(op: &Op) -> Order {
@@ -67,8 +76,8 @@ fn order_of(op: &Op) -> Order {
 
 /// Prefetches the uncached row in `miss`, and the rows that the commands in `entries` refer to, up to about `keys_max`
 /// keys.
-pub fn entries(rows: &Prefetcher, miss: &Miss, entries: &[Bytes], keys_max: usize) -> Result<(), EngineError> {
-    only_fatal(|| {
+pub fn entries(rows: &Prefetcher, miss: &CacheMiss, entries: &[Bytes], keys_max: usize) -> Result<(), EngineError> {
+    ignore_non_fatal(|| {
         let mut wanted = Vec::new();
         for entry in entries {
             if wanted.len() >= keys_max.clamp(1, KEYS_MAX) {
@@ -79,50 +88,67 @@ pub fn entries(rows: &Prefetcher, miss: &Miss, entries: &[Bytes], keys_max: usiz
         }
         let mut wanted: Vec<_> = wanted.iter().map(|(key, depth)| (&key[..], *depth)).collect();
         match &miss.scan_end {
-            Some(end) => {
-                rows.range(miss.table, (&miss.key, end), (SLICE_ROWS.get(), COMMAND_SCAN_BYTES), Depth::Head)?
-            }
-            None => wanted.insert(0, (&miss.key, if miss.is_value { Depth::Value } else { Depth::Head })),
+            Some(end) => rows.prefetch_range(
+                miss.table,
+                (&miss.key, end),
+                (SLICE_ROWS.get(), COMMAND_SCAN_BYTES),
+                PrefetchDepth::Header,
+            )?,
+            None => wanted.insert(
+                0,
+                (&miss.key, if miss.is_in_value_log { PrefetchDepth::Value } else { PrefetchDepth::Header }),
+            ),
         }
-        rows.keys(Table::Data, &wanted)
+        rows.prefetch_keys(Table::Data, &wanted)
     })
 }
 
-fn add_keys(command: Command, wanted: &mut Vec<(Bytes, Depth)>) {
+fn add_keys(command: Command, wanted: &mut Vec<(Bytes, PrefetchDepth)>) {
     match command {
         Command::Write(write, _) => {
-            let depth = if needs_old_value(&write) { Depth::Value } else { Depth::Head };
+            let depth = if needs_old_value(&write) { PrefetchDepth::Value } else { PrefetchDepth::Header };
             wanted.push((write.key, depth));
         }
-        Command::Txn(op, _) => wanted.extend(TxnOp::keys(&op).map(|key| (key.clone(), Depth::Value))),
-        Command::Expire { keys, .. } => wanted.extend(keys.into_iter().map(|key| (key, Depth::Head))),
+        Command::Txn(op, _) => wanted.extend(TxnOp::keys(&op).map(|key| (key.clone(), PrefetchDepth::Value))),
+        Command::Expire { keys, .. } => wanted.extend(keys.into_iter().map(|key| (key, PrefetchDepth::Header))),
         _ => {}
     }
 }
 
 /// Prefetches about `bytes` of a raft log, starting at the uncached entry in `miss`.
-pub fn log(rows: &Prefetcher, miss: &Miss, bytes: u64) -> Result<(), EngineError> {
+pub fn log(rows: &Prefetcher, miss: &CacheMiss, bytes: u64) -> Result<(), EngineError> {
     let range = (&miss.key[..], miss.scan_end.as_deref().unwrap_or_default());
-    only_fatal(|| rows.range(miss.table, range, (usize::MAX, bytes as usize), Depth::Value))
+    ignore_non_fatal(|| rows.prefetch_range(miss.table, range, (usize::MAX, bytes as usize), PrefetchDepth::Value))
 }
 
 /// Prefetches the rows for one increment of background work, from the uncached row in `miss` up to `end`.
-pub fn slice(rows: &Prefetcher, slice: Slice, miss: &Miss, end: &[u8], bytes: u64) -> Result<(), EngineError> {
+pub fn background_work(
+    rows: &Prefetcher,
+    slice: BackgroundWork,
+    miss: &CacheMiss,
+    end: &[u8],
+    bytes: u64,
+) -> Result<(), EngineError> {
     let range = (&miss.key[..], miss.scan_end.as_deref().unwrap_or(end));
     let limits = (SLICE_ROWS.get(), bytes as usize);
-    only_fatal(|| {
+    ignore_non_fatal(|| {
         match slice {
-            Slice::Walks => rows.flagged((&miss.key, end), limits.0),
-            Slice::Merges => rows.range(miss.table, range, (usize::MAX, limits.1), Depth::Value),
-            Slice::LastCopies => rows.range(miss.table, range, limits, Depth::Value),
+            BackgroundWork::LeaderScans => rows.prefetch_flagged((&miss.key, end), limits.0),
+            BackgroundWork::Merges => {
+                rows.prefetch_range(miss.table, range, (usize::MAX, limits.1), PrefetchDepth::Value)
+            }
+            BackgroundWork::LastCopies => rows.prefetch_range(miss.table, range, limits, PrefetchDepth::Value),
             // An installation first deletes the old rows, and then moves the staged ones. Only the move needs the
             // values.
-            Slice::Installations if miss.table == Table::Stage => rows.range(miss.table, range, limits, Depth::Value),
-            Slice::Splits | Slice::Garbage | Slice::Stages | Slice::Installations => {
-                rows.range(miss.table, range, limits, Depth::Head)
+            BackgroundWork::Installations if miss.table == Table::Stage => {
+                rows.prefetch_range(miss.table, range, limits, PrefetchDepth::Value)
             }
+            BackgroundWork::Splits
+            | BackgroundWork::Garbage
+            | BackgroundWork::StaleStages
+            | BackgroundWork::Installations => rows.prefetch_range(miss.table, range, limits, PrefetchDepth::Header),
         }?;
         // Fetch the missed value explicitly: a row's header may be longer than its first byte suggests.
-        if miss.is_value { rows.keys(miss.table, &[(&miss.key, Depth::Value)]) } else { Ok(()) }
+        if miss.is_in_value_log { rows.prefetch_keys(miss.table, &[(&miss.key, PrefetchDepth::Value)]) } else { Ok(()) }
     })
 }

@@ -1,26 +1,26 @@
 //! Enforces the limits on the size of a request, and on the pending requests of a store.
 
-use super::waiting::WaitingRequests;
+use super::waiting::PendingDataRequests;
 use crate::{
     store::StoreConfig,
     wire::{Op, Program, RangeOp, Refusal, TxnOp},
 };
 
 /// A write counts as small if its size is at most the limit for pending bytes divided by this.
-const SHORT_PART: usize = 1024;
+const SMALL_WRITE_DIVISOR: usize = 1024;
 /// Small writes may exceed the limit for pending bytes by that limit divided by this.
-const SPARE_PART: usize = 8;
+const HEADROOM_DIVISOR: usize = 8;
 
 /// Rejects `op` as overloaded if the store has too many pending requests or bytes.
-pub fn check_load(op: &Op, waiting: &WaitingRequests, config: &StoreConfig) -> Result<(), Refusal> {
+pub fn check_load(op: &Op, waiting: &PendingDataRequests, config: &StoreConfig) -> Result<(), Refusal> {
     let bytes = waiting.bytes();
     // Never reject the end of a transaction or an `Absorb`. The pending requests may be waiting for exactly this one,
     // or for a transaction that needs the frozen shard.
-    let is_ending = matches!(op, Op::Txn(op) if op.is_ending())
+    let is_ending = matches!(op, Op::Txn(op) if op.finishes_txn())
         || matches!(op, Op::Range(op) if matches!(**op, RangeOp::Absorb { .. }));
     // Give small writes extra room, so that large ones cannot starve them.
     let most = config.requests_bytes_max;
-    let most = if op.bytes() <= most / SHORT_PART { most + most / SPARE_PART } else { most };
+    let most = if op.bytes() <= most / SMALL_WRITE_DIVISOR { most + most / HEADROOM_DIVISOR } else { most };
     if !op.is_read() && !is_ending && bytes > 0 && bytes + op.bytes() > most {
         let why = "too many bytes wait in this store (limits.memory-max)";
         return Err(Refusal::overloaded(why.into()));
@@ -66,7 +66,7 @@ pub fn check_limits(op: &Op, config: &StoreConfig) -> Result<(), Refusal> {
 fn check_transaction(op: &TxnOp, config: &StoreConfig) -> Result<(), Refusal> {
     let primary = if let TxnOp::Lock(take) = op { Some(&take.owner.primary) } else { None };
     let (key_max, value_max) = (config.key_bytes_max, config.value_bytes_max);
-    let mut keys = op.keys().filter(|key| Some(*key) != primary && !op.is_ending());
+    let mut keys = op.keys().filter(|key| Some(*key) != primary && !op.finishes_txn());
     keys.try_for_each(|key| Program::check_key(key, key_max)).map_err(Refusal::invalid)?;
     let Some(program) = op.program() else { return Ok(()) };
     program.value_lengths().try_for_each(|bytes| Program::check_value(bytes, value_max)).map_err(Refusal::invalid)

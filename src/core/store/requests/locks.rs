@@ -18,7 +18,7 @@ use std::{
 
 use bytes::Bytes;
 
-use super::waiting::{Turn, Waiting};
+use super::waiting::{PendingDataRequest, WaitState};
 use crate::{
     engine::{EngineError, View},
     invariant::invariant,
@@ -27,64 +27,64 @@ use crate::{
     shard::ShardView,
     store::{
         Overdue, Send, Ticket,
-        feature::{Conditions, Context, Feature},
+        feature::{Context, Feature, WorkConditions},
         lifecycle::replica::Replicas,
     },
     types::{Instant, KeyRange, ShardId},
-    wire::{DataReply, LockOwner, LongLock, Op, Refusal, RefusalCause, Take, TxnAnswer, TxnId, TxnOp},
+    wire::{DataReply, LockOwner, LockRequest, LongLock, Op, Refusal, RefusalCause, TxnId, TxnOp, TxnReply},
 };
 
 /// The age at which a lock is reported to the node, which then checks whether its transaction is still running.
-const DUE: Duration = Duration::from_millis(200);
+const LOCK_REPORT_AGE: Duration = Duration::from_millis(200);
 /// The interval at which a long-held lock is reported again.
-const AGAIN: Duration = Duration::from_millis(400);
+const LOCK_REPORT_INTERVAL: Duration = Duration::from_millis(400);
 
 /// The leader's record of a lock on a key.
 struct KnownLock {
     owner: LockOwner,
     since: Instant,
     /// When the lock is next reported as overdue.
-    due: Instant,
+    report_at: Instant,
     /// Whether the release of the lock has been proposed.
-    is_ending: bool,
+    is_releasing: bool,
 }
 
 /// The wait queue for one key, and the lock that its requests wait for.
 #[derive(Default)]
-struct Line {
+struct LockQueue {
     lock: Option<KnownLock>,
     /// The dequeued request that is about to lock the key. The queue is blocked until that request has a result.
-    passing: Option<Ticket>,
-    writes: BTreeMap<(Instant, Ticket), Waiting>,
-    reads: Vec<Waiting>,
+    in_flight: Option<Ticket>,
+    writes: BTreeMap<(Instant, Ticket), PendingDataRequest>,
+    reads: Vec<PendingDataRequest>,
 }
 
-impl Line {
+impl LockQueue {
     fn is_locked_by(&self, id: Option<TxnId>) -> bool {
         self.lock.as_ref().is_some_and(|lock| Some(lock.owner.id) == id)
     }
 
     fn has_requests(&self) -> bool {
-        self.passing.is_some() || !self.writes.is_empty() || !self.reads.is_empty()
+        self.in_flight.is_some() || !self.writes.is_empty() || !self.reads.is_empty()
     }
 
     /// Returns whether a new write can skip the queue: the lock's release is already proposed, and no other request is
     /// waiting.
-    fn is_opening(&self) -> bool {
-        let is_opening = self.lock.as_ref().is_some_and(|lock| lock.is_ending) && !self.has_requests();
+    fn can_bypass(&self) -> bool {
+        let is_opening = self.lock.as_ref().is_some_and(|lock| lock.is_releasing) && !self.has_requests();
         probe!(Transactions, is_opening, "a write follows the release of its key into the log");
         is_opening
     }
 
     /// Rejects the queued lock requests of transaction `id`.
-    fn refuse_own(&mut self, id: TxnId, cx: &mut Context) {
+    fn refuse_requests_of(&mut self, id: TxnId, cx: &mut Context) {
         let is_own = |op: &Op| matches!(op, Op::Txn(op) if matches!(&**op, TxnOp::Lock(take) if take.owner.id == id));
         for (_, request) in self.writes.extract_if(.., |_, request| is_own(&request.op)) {
             refuse(request, RefusalCause::Locked.into(), cx);
         }
     }
 
-    fn into_requests(self) -> impl Iterator<Item = Waiting> {
+    fn into_requests(self) -> impl Iterator<Item = PendingDataRequest> {
         self.writes.into_values().chain(self.reads)
     }
 }
@@ -94,32 +94,32 @@ impl Line {
 struct Leadership {
     term: u64,
     /// The shard's epoch version, which changes with its range.
-    version: u64,
+    epoch_version: u64,
 }
 
 impl Leadership {
     /// Returns the current leadership, or `None` if this store does not lead `shard` or the shard is frozen.
-    fn of(shard: ShardId, replicas: &Replicas) -> Option<Leadership> {
-        let group = replicas.group(shard).filter(|group| group.leads())?;
+    fn current(shard: ShardId, replicas: &Replicas) -> Option<Leadership> {
+        let group = replicas.group(shard).filter(|group| group.is_leader())?;
         let machine = group.machine().filter(|own| !own.is_frozen())?;
-        Some(Leadership { term: group.leadership().1, version: machine.shard().epoch.version })
+        Some(Leadership { term: group.leadership().1, epoch_version: machine.shard().epoch.version })
     }
 }
 
 /// The wait queues of one shard.
-struct Lines {
-    of: Leadership,
-    by_key: BTreeMap<Bytes, Line>,
+struct ShardLockQueues {
+    leadership: Leadership,
+    by_key: BTreeMap<Bytes, LockQueue>,
 }
 
 /// The known locks and their wait queues, for all shards that this store leads.
 #[derive(Default)]
 pub struct LockTable {
-    shards: BTreeMap<ShardId, Lines>,
+    shards: BTreeMap<ShardId, ShardLockQueues>,
     /// The wait queues whose requests may be able to proceed.
-    moving: BTreeSet<(ShardId, Bytes)>,
+    ready_queues: BTreeSet<(ShardId, Bytes)>,
     /// The locks to report as overdue, if their rows still have them.
-    due: BTreeSet<(ShardId, Bytes)>,
+    to_report: BTreeSet<(ShardId, Bytes)>,
 }
 
 impl LockTable {
@@ -129,7 +129,7 @@ impl LockTable {
     }
 
     /// Returns the requests in all wait queues.
-    pub fn requests(&self) -> impl Iterator<Item = &Waiting> {
+    pub fn requests(&self) -> impl Iterator<Item = &PendingDataRequest> {
         let lines = self.shards.values().flat_map(|lines| lines.by_key.values());
         lines.flat_map(|line| line.writes.values().chain(&line.reads))
     }
@@ -137,7 +137,7 @@ impl LockTable {
     /// Returns the keys in `range` that are known to be locked, in ascending order. Primary locks are skipped, since no
     /// transaction reads their value.
     pub fn locked(&self, shard: ShardId, range: &KeyRange) -> impl Iterator<Item = &Bytes> {
-        let is_read = |key: &Bytes, line: &Line| line.lock.as_ref().is_some_and(|lock| lock.owner.primary != *key);
+        let is_read = |key: &Bytes, line: &LockQueue| line.lock.as_ref().is_some_and(|lock| lock.owner.primary != *key);
         let from = (Bound::Included(&range.start[..]), Bound::Unbounded);
         let lines = self.shards.get(&shard).into_iter().flat_map(move |lines| lines.by_key.range::<[u8], _>(from));
         lines
@@ -146,7 +146,7 @@ impl LockTable {
             .map(|(key, _)| key)
     }
 
-    fn line(&mut self, shard: ShardId, key: &[u8]) -> Option<&mut Line> {
+    fn queue_mut(&mut self, shard: ShardId, key: &[u8]) -> Option<&mut LockQueue> {
         self.shards.get_mut(&shard)?.by_key.get_mut(key)
     }
 
@@ -155,38 +155,43 @@ impl LockTable {
         let Some(lines) = self.shards.get_mut(&shard) else { return };
         // Reinsert the queue's own key: the argument may be a slice that keeps a whole log entry in memory.
         if let Some((key, line)) = lines.by_key.remove_entry(&key[..]).filter(|(_, line)| line.has_requests()) {
-            lines.by_key.insert(key.clone(), Line { lock: None, ..line });
-            self.moving.insert((shard, key));
+            lines.by_key.insert(key.clone(), LockQueue { lock: None, ..line });
+            self.ready_queues.insert((shard, key));
         }
     }
 
     /// Returns the wait queue for `key`, and creates it if needed. Returns `None` unless this store leads the key.
-    fn line_of(&mut self, shard: ShardId, key: Bytes, cx: &mut Context) -> Option<&mut Line> {
-        self.check_lines(shard, cx);
-        let of = Leadership::of(shard, cx.replicas)
+    fn queue_or_insert(&mut self, shard: ShardId, key: Bytes, cx: &mut Context) -> Option<&mut LockQueue> {
+        self.revalidate_queues(shard, cx);
+        let leadership = Leadership::current(shard, cx.replicas)
             .filter(|_| cx.replicas.descriptor(shard).is_some_and(|own| own.range.contains(&key)))?;
-        let lines = self.shards.entry(shard).or_insert(Lines { of, by_key: BTreeMap::new() });
+        let lines = self.shards.entry(shard).or_insert(ShardLockQueues { leadership, by_key: BTreeMap::new() });
         Some(lines.by_key.entry(key).or_default())
     }
 
     /// Records that `owner` has locked `key`.
-    pub fn learn(&mut self, shard: ShardId, key: Bytes, owner: &LockOwner, cx: &mut Context) {
+    pub fn record_lock(&mut self, shard: ShardId, key: Bytes, owner: &LockOwner, cx: &mut Context) {
         let now = cx.now;
-        if let Some(line) = self.line_of(shard, key, cx).filter(|line| !line.is_locked_by(Some(owner.id))) {
-            line.lock = Some(KnownLock { owner: owner.clone(), since: now, due: now + DUE, is_ending: false });
+        if let Some(line) = self.queue_or_insert(shard, key, cx).filter(|line| !line.is_locked_by(Some(owner.id))) {
+            line.lock = Some(KnownLock {
+                owner: owner.clone(),
+                since: now,
+                report_at: now + LOCK_REPORT_AGE,
+                is_releasing: false,
+            });
             // After a broken connection, a retry may be queued behind its first attempt, whose response is lost, and
             // would then wait for its own lock. Reject it: the router resends it, and it then bypasses the queue.
-            line.refuse_own(owner.id, cx);
+            line.refuse_requests_of(owner.id, cx);
         }
     }
 
     /// Decides whether a write is proposed, queued behind a lock, or rejected as a conflict. A lock request that may
     /// wait is truncated before its first key that has a wait queue.
-    pub fn way_of(&mut self, request: &mut Waiting, cx: &mut Context) -> Way {
-        let Some(lines) = self.shards.get(&request.shard) else { return Way::Free };
+    pub fn check_write(&mut self, request: &mut PendingDataRequest, cx: &mut Context) -> LockDecision {
+        let Some(lines) = self.shards.get(&request.shard) else { return LockDecision::Propose };
         let is_closed = |key: &Bytes, id| {
-            let is_its_turn = matches!(&request.turn, Turn::After(own) if own == key);
-            lines.by_key.get(key).is_some_and(|line| !line.is_locked_by(id) && !is_its_turn && !line.is_opening())
+            let is_its_turn = matches!(&request.wait_state, WaitState::DequeuedFrom(own) if own == key);
+            lines.by_key.get(key).is_some_and(|line| !line.is_locked_by(id) && !is_its_turn && !line.can_bypass())
         };
         let closed = match &mut request.op {
             Op::Write(write) => Some(&write.key).filter(|key| is_closed(key, None)).cloned(),
@@ -196,44 +201,44 @@ impl LockTable {
                 }
                 TxnOp::Lock(take) => match take.keys.iter().position(|(key, _)| is_closed(key, Some(take.owner.id))) {
                     Some(place) if take.waits && place > 0 => {
-                        *op = Arc::new(TxnOp::Lock(Take { keys: take.keys[..place].to_vec(), ..take.clone() }));
+                        *op = Arc::new(TxnOp::Lock(LockRequest { keys: take.keys[..place].to_vec(), ..take.clone() }));
                         None
                     }
                     place => place.map(|place| take.keys[place].0.clone()),
                 },
                 TxnOp::Settle(id, keys) => {
                     for (key, effect) in keys {
-                        self.leave_line(request.shard, key, *id, cx);
+                        self.on_release_proposed(request.shard, key, *id, cx);
                         if effect.is_none() {
-                            self.dismiss_coordinator(request.shard, key, *id, cx);
+                            self.refuse_coordinator_requests(request.shard, key, *id, cx);
                         }
                     }
                     None
                 }
                 TxnOp::SettleMany(keys) => {
-                    keys.iter().for_each(|(key, (id, _))| self.leave_line(request.shard, key, *id, cx));
+                    keys.iter().for_each(|(key, (id, _))| self.on_release_proposed(request.shard, key, *id, cx));
                     None
                 }
                 _ => None,
             },
             _ => None,
         };
-        closed.map_or(Way::Free, |key| Way::at(&key, request))
+        closed.map_or(LockDecision::Propose, |key| LockDecision::for_locked_key(&key, request))
     }
 
     /// Records that transaction `id` is about to release `key`, and rejects its queued lock requests for that key.
-    fn leave_line(&mut self, shard: ShardId, key: &[u8], id: TxnId, cx: &mut Context) {
-        let Some(line) = self.line(shard, key) else { return };
-        line.lock.iter_mut().for_each(|lock| lock.is_ending |= lock.owner.id == id);
-        line.refuse_own(id, cx);
+    fn on_release_proposed(&mut self, shard: ShardId, key: &[u8], id: TxnId, cx: &mut Context) {
+        let Some(line) = self.queue_mut(shard, key) else { return };
+        line.lock.iter_mut().for_each(|lock| lock.is_releasing |= lock.owner.id == id);
+        line.refuse_requests_of(id, cx);
     }
 
     /// Rejects the queued lock requests from the node that coordinates `id`, if its overdue lock is released without a
     /// write. That node may be down, and each of its requests would hold the key for just as long. A live coordinator
     /// resends them, and their deadlines restore their positions in the queue.
-    fn dismiss_coordinator(&mut self, shard: ShardId, key: &[u8], id: TxnId, cx: &mut Context) {
-        let is_overdue = |lock: &KnownLock| lock.owner.id == id && cx.now.since(lock.since) >= DUE;
-        let Some(line) = self.line(shard, key).filter(|line| line.lock.as_ref().is_some_and(is_overdue)) else {
+    fn refuse_coordinator_requests(&mut self, shard: ShardId, key: &[u8], id: TxnId, cx: &mut Context) {
+        let is_overdue = |lock: &KnownLock| lock.owner.id == id && cx.now.since(lock.since) >= LOCK_REPORT_AGE;
+        let Some(line) = self.queue_mut(shard, key).filter(|line| line.lock.as_ref().is_some_and(is_overdue)) else {
             return;
         };
         let is_its = |op: &TxnOp| matches!(op, TxnOp::Lock(take) if take.owner.id.store == id.store);
@@ -243,79 +248,94 @@ impl LockTable {
     }
 
     /// Handles a request that found `key` locked by `owner`. Returns the response, or `None` if the request is queued.
-    pub fn meet(&mut self, request: Waiting, key: Bytes, owner: &LockOwner, cx: &mut Context) -> Option<Send> {
-        self.learn(request.shard, key.clone(), owner, cx);
-        match Way::at(&key, &request) {
-            Way::Wait(key) if request.op.is_read() => {
-                self.wait_in_line(Waiting { turn: Turn::Past(owner.id), ..request }, key, cx)
+    pub fn on_lock_conflict(
+        &mut self,
+        request: PendingDataRequest,
+        key: Bytes,
+        owner: &LockOwner,
+        cx: &mut Context,
+    ) -> Option<Send> {
+        self.record_lock(request.shard, key.clone(), owner, cx);
+        match LockDecision::for_locked_key(&key, &request) {
+            LockDecision::Wait(key) if request.op.is_read() => {
+                self.enqueue(PendingDataRequest { wait_state: WaitState::WaitedFor(owner.id), ..request }, key, cx)
             }
-            Way::Wait(key) => self.wait_in_line(request, key, cx),
-            _ => Some(Send::Reply { ticket: request.ticket, reply: TxnAnswer::Conflict.into() }),
+            LockDecision::Wait(key) => self.enqueue(request, key, cx),
+            _ => Some(Send::Reply { ticket: request.ticket, reply: TxnReply::Conflict.into() }),
         }
     }
 
     /// Adds a request to the wait queue of `key`. Returns a rejection if this store does not lead the key, or if the
     /// request's deadline is too close.
-    pub fn wait_in_line(&mut self, request: Waiting, key: Bytes, cx: &mut Context) -> Option<Send> {
+    pub fn enqueue(&mut self, request: PendingDataRequest, key: Bytes, cx: &mut Context) -> Option<Send> {
         let (ticket, shard) = (request.ticket, request.shard);
-        if self.line_of(shard, key.clone(), cx).is_none() {
+        if self.queue_or_insert(shard, key.clone(), cx).is_none() {
             probe!(Transactions, request.op.is_read(), "a follower refuses the read of a held key");
             return Some(Send::Reply {
                 ticket,
-                reply: DataReply::Refused(cx.replicas.refusal_of(shard, Refused::NotLeader)),
+                reply: DataReply::Refused(cx.replicas.to_refusal(shard, Refused::NotLeader)),
             });
         }
         // Reject now if the next tick would be too late: the sender would time out without knowing that the write had
         // no effect.
-        if !request.op.may_repeat() && request.until < next_refusals(cx) {
+        if !request.op.is_idempotent() && request.deadline < refusal_cutoff(cx) {
             return Some(Send::Reply { ticket, reply: DataReply::Refused(RefusalCause::Locked.into()) });
         }
         probe!(Transactions, request.op.is_read(), "a read waits for a held key");
         probe!(Transactions, !request.op.is_read(), "a write waits for a held key");
-        cx.waiting.set_aside(&request);
-        let line = self.line(shard, &key).expect("made just now");
+        cx.waiting.park(&request);
+        let line = self.queue_mut(shard, &key).expect("made just now");
         match request.op.is_read() {
             true => line.reads.push(request),
-            false => drop(line.writes.insert((request.until, ticket), request)),
+            false => drop(line.writes.insert((request.deadline, ticket), request)),
         }
         if line.lock.is_none() {
-            self.moving.insert((shard, key));
+            self.ready_queues.insert((shard, key));
         }
         None
     }
 
     /// Unblocks the wait queue that `request` came from, because its proposal has a result.
     #[inline]
-    pub fn wake_line_of(&mut self, request: &Waiting) {
-        let Turn::After(key) = &request.turn else { return };
-        if let Some(line) = self.line(request.shard, key).filter(|line| line.passing == Some(request.ticket)) {
-            line.passing = None;
-            self.moving.insert((request.shard, key.clone()));
+    pub fn wake_queue_of(&mut self, request: &PendingDataRequest) {
+        let WaitState::DequeuedFrom(key) = &request.wait_state else { return };
+        if let Some(line) = self.queue_mut(request.shard, key).filter(|line| line.in_flight == Some(request.ticket)) {
+            line.in_flight = None;
+            self.ready_queues.insert((request.shard, key.clone()));
         }
     }
 
     /// Updates the lock table with the locks that an applied transaction command took or released.
-    pub fn learn_transacted(&mut self, request: &Waiting, answer: &TxnAnswer, released: Vec<Bytes>, cx: &mut Context) {
+    pub fn on_txn_applied(
+        &mut self,
+        request: &PendingDataRequest,
+        answer: &TxnReply,
+        released: Vec<Bytes>,
+        cx: &mut Context,
+    ) {
         let shard = request.shard;
-        if let (Op::Txn(op), TxnAnswer::Seen(seen)) = (&request.op, answer)
+        if let (Op::Txn(op), TxnReply::ObservedKey(seen)) = (&request.op, answer)
             && let TxnOp::Lock(take) = &**op
         {
-            take.keys.iter().take(seen.len()).for_each(|(key, _)| self.learn(shard, key.clone(), &take.owner, cx));
+            take.keys
+                .iter()
+                .take(seen.len())
+                .for_each(|(key, _)| self.record_lock(shard, key.clone(), &take.owner, cx));
         }
-        if let (Op::Txn(op), TxnAnswer::Concluded(_, settlements)) = (&request.op, answer)
+        if let (Op::Txn(op), TxnReply::Concluded(_, settlements)) = (&request.op, answer)
             && let TxnOp::Commit(owner, ..) = &**op
             && settlements.iter().any(|(_, effect)| effect.is_some())
         {
-            self.learn(shard, owner.primary.clone(), owner, cx);
+            self.record_lock(shard, owner.primary.clone(), owner, cx);
         }
         released.into_iter().for_each(|key| self.release(shard, key));
     }
 
     /// Rejects the requests that wait for keys which this store no longer leads, after an election, a split or a
     /// freeze.
-    pub fn check_lines(&mut self, shard: ShardId, cx: &mut Context) {
-        let Some(of) = self.shards.get(&shard).map(|lines| lines.of) else { return };
-        let led = Leadership::of(shard, cx.replicas);
+    pub fn revalidate_queues(&mut self, shard: ShardId, cx: &mut Context) {
+        let Some(of) = self.shards.get(&shard).map(|lines| lines.leadership) else { return };
+        let led = Leadership::current(shard, cx.replicas);
         if led == Some(of) {
             return;
         }
@@ -323,46 +343,46 @@ impl LockTable {
         let led = led.filter(|led| led.term == of.term).zip(cx.replicas.descriptor(shard));
         let is_lost = |key: &Bytes| led.is_none_or(|(_, own)| !own.range.contains(key));
         let lost: Vec<_> = lines.by_key.extract_if(.., |key, _| is_lost(key)).collect();
-        self.shards.extend(led.map(|(of, _)| (shard, Lines { of, ..lines })));
+        self.shards.extend(led.map(|(leadership, _)| (shard, ShardLockQueues { leadership, ..lines })));
         for request in lost.into_iter().flat_map(|(_, line)| line.into_requests()) {
             probe!(Transactions, "a split or an election refuses a request that waits for a held key");
-            refuse(request, cx.replicas.refusal_of(shard, Refused::NotLeader), cx);
+            refuse(request, cx.replicas.to_refusal(shard, Refused::NotLeader), cx);
         }
     }
 
     /// Rejects queued requests shortly before their deadlines, while their senders are still waiting, and marks overdue
     /// locks for reporting.
     pub fn tick(&mut self, cx: &mut Context) {
-        self.shards.keys().copied().collect::<Vec<_>>().into_iter().for_each(|shard| self.check_lines(shard, cx));
+        self.shards.keys().copied().collect::<Vec<_>>().into_iter().for_each(|shard| self.revalidate_queues(shard, cx));
         self.shards.retain(|_, lines| !lines.by_key.is_empty());
-        let (mut late, soon) = (Vec::new(), next_refusals(cx));
+        let (mut late, soon) = (Vec::new(), refusal_cutoff(cx));
         for (shard, lines) in &mut self.shards {
             for (key, line) in &mut lines.by_key {
                 assert!(line.writes.len() + line.reads.len() <= cx.waiting.len(), "{shard}: a line is not counted");
                 late.extend(line.writes.extract_if(..(soon, Ticket(0)), |_, _| true).map(|(_, request)| request));
-                late.extend(line.reads.extract_if(.., |request| request.until < soon));
-                if let Some(lock) = line.lock.as_mut().filter(|lock| lock.due <= cx.now) {
-                    lock.due = cx.now + AGAIN;
-                    self.due.insert((*shard, key.clone()));
+                late.extend(line.reads.extract_if(.., |request| request.deadline < soon));
+                if let Some(lock) = line.lock.as_mut().filter(|lock| lock.report_at <= cx.now) {
+                    lock.report_at = cx.now + LOCK_REPORT_INTERVAL;
+                    self.to_report.insert((*shard, key.clone()));
                 }
             }
         }
         late.into_iter().for_each(|request| refuse(request, RefusalCause::Locked.into(), cx));
         invariant!(
-            self.requests().all(|request| request.until > cx.now),
+            self.requests().all(|request| request.deadline > cx.now),
             "a request waits for a lock past its deadline"
         );
         invariant!(
-            self.requests().all(|request| cx.replicas.group(request.shard).is_some_and(|group| group.leads())),
+            self.requests().all(|request| cx.replicas.group(request.shard).is_some_and(|group| group.is_leader())),
             "a request waits for a lock at a replica that does not lead"
         );
     }
 
     /// Returns the next wait queue that may proceed, with all of its reads, which the caller must restart.
-    pub fn next_moving(&mut self, cx: &mut Context) -> Option<(ShardId, Bytes, Vec<Waiting>)> {
-        while let Some((shard, key)) = self.moving.pop_first() {
-            self.check_lines(shard, cx);
-            if let Some(line) = self.line(shard, &key) {
+    pub fn next_ready_queue(&mut self, cx: &mut Context) -> Option<(ShardId, Bytes, Vec<PendingDataRequest>)> {
+        while let Some((shard, key)) = self.ready_queues.pop_first() {
+            self.revalidate_queues(shard, cx);
+            if let Some(line) = self.queue_mut(shard, &key) {
                 return Some((shard, key, std::mem::take(&mut line.reads)));
             }
         }
@@ -370,25 +390,25 @@ impl LockTable {
     }
 
     /// Dequeues the write with the earliest deadline, if the key is free. Drops the queue if it has no writes left.
-    pub fn next_write(&mut self, shard: ShardId, key: &Bytes) -> Option<Waiting> {
-        let line = self.line(shard, key).filter(|line| line.lock.is_none() && line.passing.is_none())?;
+    pub fn next_write(&mut self, shard: ShardId, key: &Bytes) -> Option<PendingDataRequest> {
+        let line = self.queue_mut(shard, key).filter(|line| line.lock.is_none() && line.in_flight.is_none())?;
         let Some((_, write)) = line.writes.pop_first() else {
             self.shards.get_mut(&shard)?.by_key.remove(key);
             return None;
         };
         invariant!(
-            line.writes.values().all(|other| write.until <= other.until),
+            line.writes.values().all(|other| write.deadline <= other.deadline),
             "{shard}: a write passes one with an earlier deadline"
         );
-        Some(Waiting { turn: Turn::After(key.clone()), ..write })
+        Some(PendingDataRequest { wait_state: WaitState::DequeuedFrom(key.clone()), ..write })
     }
 
     /// Blocks the wait queue until the write from [`Self::next_write`], which was proposed and will lock the key, has a
     /// result.
-    pub fn stop_line_behind(&mut self, shard: ShardId, key: &[u8], ticket: Ticket) {
-        if let Some(line) = self.line(shard, key) {
-            assert!(line.passing.is_none(), "{shard}: two requests have left a line to lock one key");
-            line.passing = Some(ticket);
+    pub fn block_queue_on(&mut self, shard: ShardId, key: &[u8], ticket: Ticket) {
+        if let Some(line) = self.queue_mut(shard, key) {
+            assert!(line.in_flight.is_none(), "{shard}: two requests have left a line to lock one key");
+            line.in_flight = Some(ticket);
         }
     }
 
@@ -399,20 +419,20 @@ impl LockTable {
         now: Instant,
         broken: &mut Vec<(ShardId, String)>,
     ) -> Result<Vec<Send>, EngineError> {
-        if self.due.is_empty() {
+        if self.to_report.is_empty() {
             return Ok(Vec::new());
         }
         let mut overdue = BTreeMap::<(ShardId, LockOwner), Overdue>::new();
-        for (shard, key) in std::mem::take(&mut self.due) {
+        for (shard, key) in std::mem::take(&mut self.to_report) {
             if broken.last().is_some_and(|(damaged, _)| *damaged == shard) {
                 continue;
             }
-            let Some(lock) = self.line(shard, &key).and_then(|line| line.lock.as_ref()) else { continue };
+            let Some(lock) = self.queue_mut(shard, &key).and_then(|line| line.lock.as_ref()) else { continue };
             let (owner, age) = (lock.owner.clone(), now.since(lock.since));
             match ShardView::new(view, shard).row(&key) {
-                Err(EngineError::Damaged(why)) => broken.push((shard, why)),
+                Err(EngineError::CorruptRow(why)) => broken.push((shard, why)),
                 // Skip a corrupt value: the lock will soon be checked again.
-                Err(EngineError::DamagedValue(_)) => {}
+                Err(EngineError::CorruptValue(_)) => {}
                 Err(error) => return Err(error),
                 Ok(Ok(row)) if row.lock().is_some_and(|lock| lock.owner == owner) => {
                     let lock = LongLock { id: owner.id, shard, age };
@@ -428,24 +448,24 @@ impl LockTable {
 
 impl Feature for LockTable {
     #[inline]
-    fn has_work(&self, when: &Conditions) -> bool {
-        (!self.moving.is_empty() || !self.due.is_empty()) && !when.are_writes_paused
+    fn has_work(&self, when: &WorkConditions) -> bool {
+        (!self.ready_queues.is_empty() || !self.to_report.is_empty()) && !when.are_writes_paused
     }
 
-    fn replica_gone(&mut self, shard: ShardId, cx: &mut Context) {
-        self.check_lines(shard, cx);
+    fn on_replica_gone(&mut self, shard: ShardId, cx: &mut Context) {
+        self.revalidate_queues(shard, cx);
     }
 
-    fn check(&self, cx: &Context) {
+    fn check_invariants(&self, cx: &Context) {
         for (shard, lines) in &self.shards {
             for (key, line) in &lines.by_key {
-                match line.passing {
+                match line.in_flight {
                     Some(ticket) => invariant!(
-                        cx.waiting.in_groups().any(|request| request.ticket == ticket),
+                        cx.waiting.in_raft_groups().any(|request| request.ticket == ticket),
                         "{shard}: the queue of {key:?} waits behind a request that has its result"
                     ),
                     None => invariant!(
-                        line.lock.is_some() || self.moving.contains(&(*shard, key.clone())),
+                        line.lock.is_some() || self.ready_queues.contains(&(*shard, key.clone())),
                         "{shard}: nothing will wake the queue of the free key {key:?}"
                     ),
                 }
@@ -455,42 +475,42 @@ impl Feature for LockTable {
 }
 
 /// What happens to a new write after it is checked against the lock table.
-pub enum Way {
+pub enum LockDecision {
     /// The write is proposed.
-    Free,
+    Propose,
     /// The write waits in the queue of this key.
     Wait(Bytes),
-    /// The write is rejected with [`TxnAnswer::Conflict`].
+    /// The write is rejected with [`TxnReply::Conflict`].
     Conflict,
 }
 
-impl Way {
+impl LockDecision {
     /// Decides whether a request that found `key` locked waits or conflicts. A program waits only once, since its other
     /// keys may be locked by then.
-    fn at(key: &Bytes, request: &Waiting) -> Way {
+    fn for_locked_key(key: &Bytes, request: &PendingDataRequest) -> LockDecision {
         let waits = match &request.op {
             Op::Txn(op) => match &**op {
                 TxnOp::Lock(take) => take.waits,
                 // A commit never waits: its transaction may already hold locks on later keys, so waiting could
                 // deadlock.
                 TxnOp::Commit(..) => false,
-                _ => request.turn == Turn::First,
+                _ => request.wait_state == WaitState::New,
             },
             _ => true,
         };
-        if waits { Way::Wait(key.clone()) } else { Way::Conflict }
+        if waits { LockDecision::Wait(key.clone()) } else { LockDecision::Conflict }
     }
 }
 
 /// Returns the cutoff for queued requests. Those with an earlier deadline are rejected now, since the next tick could
 /// be too late.
-fn next_refusals(cx: &Context) -> Instant {
+fn refusal_cutoff(cx: &Context) -> Instant {
     cx.now + 2 * cx.config.group.tick
 }
 
 /// Rejects a request that was removed from a wait queue.
-fn refuse(request: Waiting, refusal: Refusal, cx: &mut Context) {
-    cx.waiting.take_back(&request);
+fn refuse(request: PendingDataRequest, refusal: Refusal, cx: &mut Context) {
+    cx.waiting.unpark(&request);
     cx.out.reply(request.ticket, DataReply::Refused(refusal));
 }
 
@@ -499,22 +519,27 @@ mod tests {
     use super::*;
 
     #[test]
-    fn writes_leave_by_deadline_and_none_passes_a_proposed_lock() {
+    fn writes_dequeue_by_deadline_and_wait_for_a_proposed_lock() {
         let (shard, key) = (ShardId(1), Bytes::from_static(b"k"));
-        let mut line = Line::default();
-        for (ticket, until) in [(Ticket(1), Instant(9)), (Ticket(2), Instant(5))] {
-            let op = Op::Split { key: key.clone(), pins: true };
-            line.writes
-                .insert((until, ticket), Waiting { ticket, shard, op, since: Instant(0), until, turn: Turn::First });
+        let mut line = LockQueue::default();
+        for (ticket, deadline) in [(Ticket(1), Instant(9)), (Ticket(2), Instant(5))] {
+            let op = Op::Split { key: key.clone(), pins_boundary: true };
+            line.writes.insert(
+                (deadline, ticket),
+                PendingDataRequest { ticket, shard, op, accepted_at: Instant(0), deadline, wait_state: WaitState::New },
+            );
         }
-        let lines = Lines { of: Leadership { term: 1, version: 1 }, by_key: [(key.clone(), line)].into() };
+        let lines = ShardLockQueues {
+            leadership: Leadership { term: 1, epoch_version: 1 },
+            by_key: [(key.clone(), line)].into(),
+        };
         let mut locks = LockTable { shards: [(shard, lines)].into(), ..LockTable::default() };
 
         let first = locks.next_write(shard, &key).unwrap();
         assert_eq!(first.ticket, Ticket(2));
-        locks.stop_line_behind(shard, &key, first.ticket);
+        locks.block_queue_on(shard, &key, first.ticket);
         assert!(locks.next_write(shard, &key).is_none());
-        locks.wake_line_of(&first);
+        locks.wake_queue_of(&first);
         assert_eq!(locks.next_write(shard, &key).unwrap().ticket, Ticket(1));
         assert!(locks.next_write(shard, &key).is_none());
         assert_eq!(locks.len(), 0);

@@ -1,7 +1,7 @@
 //! Handles data requests and builds their responses. A request is proposed, served as a read, or rejected, with updated
 //! routes if the router's are stale.
 
-pub mod cuts;
+pub mod consistent_snapshots;
 mod drive;
 pub mod exports;
 mod limits;
@@ -18,24 +18,24 @@ use bytes::Bytes;
 
 use self::{
     limits::{check_limits, check_load},
-    locks::Way,
-    read::{Reader, bytes_of, read},
-    waiting::{Turn, Waiting},
+    locks::LockDecision,
+    read::{ReadContext, read, response_bytes},
+    waiting::{PendingDataRequest, WaitState},
 };
 use super::{
-    Send, Store, Ticket, change::absorb::judge_absorb, contained::contained, feature::context, tokens::Proposer,
+    Send, Store, Ticket, change::absorb::precheck_absorb, feature::context, panic_guard::catch_panic, tokens::Proposer,
 };
 use crate::{
-    engine::{EngineError, Patience},
+    engine::{BlockingMode, EngineError},
     invariant::invariant,
     planted,
     probe::probe,
     raft::{Group, Outcome, Refused},
-    shard::{Blocked, Command, Proposal, Reply, ShardView, Transacted, Unread, count_wait},
+    shard::{BlockingLock, Command, ProposalContext, ReadObstacle, Reply, ShardView, Transacted, deduct_wait},
     threshold::{Threshold, threshold},
-    types::{ClusterVersion, Fact, KeyRange, Shard, ShardId, ShardRoute, Stale},
+    types::{ClusterVersion, KeyRange, Shard, ShardId, ShardRoute, StaleMessage, TraceEvent},
     wire::{
-        Answer, DataReply, DataRequest, Found, Op, RangeOp, Refusal, RefusalCause, Span, TxnAnswer, TxnOp, Written,
+        DataReply, DataRequest, Found, Op, OpResult, RangeOp, Refusal, RefusalCause, Span, TxnOp, TxnReply, Written,
     },
 };
 
@@ -43,51 +43,52 @@ use crate::{
 const ROUTES_MAX: Threshold<usize> = threshold!("routes-in-refusal", 64);
 
 impl Store {
-    pub(super) fn request(&mut self, ticket: Ticket, request: DataRequest) {
+    pub(super) fn handle_request(&mut self, ticket: Ticket, request: DataRequest) {
         let DataRequest { shard, epoch, timeout, op, is_local } = request;
-        let turn = if is_local && op.may_follower_answer() { Turn::Local } else { Turn::First };
-        self.copying.note_client(self.now);
-        let request = Waiting { ticket, shard, op, since: self.now, until: self.now + timeout, turn };
-        if let Some(request) = self.pass_throttle(request, epoch.version) {
+        let wait_state = if is_local && op.allows_follower_read() { WaitState::Local } else { WaitState::New };
+        self.copy_pacer.record_client_activity(self.now);
+        let request =
+            PendingDataRequest { ticket, shard, op, accepted_at: self.now, deadline: self.now + timeout, wait_state };
+        if let Some(request) = self.throttle_or_pass(request, epoch.version) {
             self.begin_or_refuse(request, epoch.version);
         }
     }
 
-    fn begin_or_refuse(&mut self, request: Waiting, epoch_version: u64) {
+    fn begin_or_refuse(&mut self, request: PendingDataRequest, epoch_version: u64) {
         let ticket = request.ticket;
         if let Err(refusal) = self.try_request(request, epoch_version) {
             self.out.reply(ticket, DataReply::Refused(refusal));
         }
     }
 
-    fn try_request(&mut self, request: Waiting, epoch_version: u64) -> Result<(), Refusal> {
-        let Waiting { ticket, shard, mut op, since, until, turn } = request;
-        count_wait(&mut op, self.features.ttls.elapsed(since, self.now));
-        let since = op.since();
-        if since > self.newest_used {
-            self.newest_used = since;
-            self.out.facts.push(Fact::Uses { version: self.newest_used });
+    fn try_request(&mut self, request: PendingDataRequest, epoch_version: u64) -> Result<(), Refusal> {
+        let PendingDataRequest { ticket, shard, mut op, accepted_at, deadline, wait_state } = request;
+        deduct_wait(&mut op, self.features.ttls.elapsed(accepted_at, self.now));
+        let since = op.min_version();
+        if since > self.max_required_version {
+            self.max_required_version = since;
+            self.out.trace_events.push(TraceEvent::VersionUsed { version: self.max_required_version });
         }
-        let is_late = until <= self.now;
+        let is_late = deadline <= self.now;
         if is_late {
             probe!(Routing, "a request waits in a store until its sender has given up");
-            self.note_stale(shard, Stale::Late);
-            return Err(Refusal::too_late());
+            self.trace_stale(shard, StaleMessage::Late);
+            return Err(Refusal::deadline_exceeded());
         }
         check_limits(&op, &self.config)?;
         planted!(ResumeLostExport, let op = {
             // If the view for a later page is lost, treat the request as the first page of a new export.
             let mut op = op;
             if let Op::Export { view, .. } = &mut op {
-                *view = view.filter(|held| self.features.exports.has(*held, &context!(self)));
+                *view = view.filter(|held| self.features.exports.has_view(*held, &context!(self)));
             }
             op
         });
         if let Op::Export { from, view: Some(view), bytes_max, .. } = op {
-            return self.features.exports.ask(ticket, view, from, bytes_max, &mut context!(self));
+            return self.features.exports.queue_page_request(ticket, view, from, bytes_max, &mut context!(self));
         }
         if let Some(bad) = self.replicas.quarantined(shard) {
-            return Err(Refusal::unavailable(format!("the replica of {shard} is quarantined: {}", bad.why)));
+            return Err(Refusal::unavailable(format!("the replica of {shard} is quarantined: {}", bad.reason)));
         }
         let Some((group, here)) = self.replicas.group(shard).and_then(|group| Some((group, group.machine()?.shard())))
         else {
@@ -104,13 +105,13 @@ impl Store {
         if is_stale {
             let routes = self.routes_between(Some(here), op.key());
             invariant!(!routes.is_empty() || !here.range.contains(op.key()), "{shard}: a refusal lacks its route");
-            self.note_stale(shard, Stale::Route);
+            self.trace_stale(shard, StaleMessage::OutdatedRoute);
             return Err(RefusalCause::StaleEpoch(routes).into());
         }
         let is_removed = here.peer(group.replica()).is_none();
         planted!(ReadAfterRemoval, let is_removed = false);
         if is_removed {
-            let (_, term) = group.routed_leadership();
+            let (_, term) = group.leadership_for_routes();
             return Err(
                 RefusalCause::NotLeader(Box::new(ShardRoute { shard: here.clone(), leader: None, term })).into()
             );
@@ -122,30 +123,38 @@ impl Store {
             probe!(Routing, "a request reaches a shard that is being merged");
             return Err(Refusal::unavailable(format!("{shard} is being merged into the shard before it")));
         }
-        if let Some(key) = group.stalled_at() {
-            return Err(self.damage.refusal(key));
+        if let Some(key) = group.stalled_key() {
+            return Err(self.corruption.refusal(key));
         }
         // Only a leader rejects for a full disk or a corrupt value. A follower redirects to its leader, which may have
         // neither problem.
-        if group.leads() {
+        if group.is_leader() {
             self.check_disk_space(&op, here)?;
-            self.damage.check(&op)?;
+            self.corruption.check_write(&op)?;
         }
         check_load(&op, &self.waiting, &self.config)?;
         probe!(Routing, self.replicas.active(shard).is_none(), "a request reaches a replica that installs a snapshot");
-        let request = Waiting { ticket, shard, op, since: self.now, until, turn };
+        let request = PendingDataRequest { ticket, shard, op, accepted_at: self.now, deadline, wait_state };
         let taken = match &request.op {
-            Op::Split { key, pins: true } if self.may_pin(shard, key) => self.begin_write(request, epoch_version),
-            Op::Split { key, pins } => {
-                return self.features.splits.split_at(Some(ticket), shard, key.clone(), *pins, &mut context!(self));
+            Op::Split { key, pins_boundary: true } if self.may_pin(shard, key) => {
+                self.begin_write(request, epoch_version)
+            }
+            Op::Split { key, pins_boundary } => {
+                return self.features.splits.split_at(
+                    Some(ticket),
+                    shard,
+                    key.clone(),
+                    *pins_boundary,
+                    &mut context!(self),
+                );
             }
             Op::Range(op) => match &**op {
                 RangeOp::Merge(key) => {
                     let is_splitting = self.features.splits.has(shard);
                     return self.features.merges.merge_at(ticket, shard, key, is_splitting, &context!(self));
                 }
-                RangeOp::Absorb { right, only_asks, .. } => {
-                    match judge_absorb(shard, right, *only_asks, &self.replicas) {
+                RangeOp::Absorb { right, confirm_only, .. } => {
+                    match precheck_absorb(shard, right, *confirm_only, &self.replicas) {
                         Some(reply) => {
                             self.out.reply(ticket, reply);
                             Ok(())
@@ -159,7 +168,7 @@ impl Store {
             op if op.is_read() => self.begin_read(request),
             _ => self.begin_write(request, epoch_version),
         };
-        taken.map_err(|refused| self.replicas.refusal_of(shard, refused))
+        taken.map_err(|refused| self.replicas.to_refusal(shard, refused))
     }
 
     /// Returns the routes to send back for a request with a stale route: the shard that it addressed, the shard that
@@ -176,35 +185,41 @@ impl Store {
     }
 
     /// Proposes a write or a transaction step, unless it has to wait for a lock or for a consistent snapshot.
-    fn begin_write(&mut self, mut request: Waiting, epoch_version: u64) -> Result<(), Refused> {
-        if self.features.cuts.is_paused() {
-            self.features.cuts.pause_write(request, &mut self.waiting);
+    fn begin_write(&mut self, mut request: PendingDataRequest, epoch_version: u64) -> Result<(), Refused> {
+        if self.features.consistent_snapshots.is_paused() {
+            self.features.consistent_snapshots.defer_write(request, &mut self.waiting);
             return Ok(());
         }
-        match self.features.locks.way_of(&mut request, &mut context!(self)) {
-            Way::Free => return self.propose_write(request, epoch_version),
-            Way::Conflict => self.out.reply(request.ticket, TxnAnswer::Conflict.into()),
-            Way::Wait(key) => {
-                let refusal = self.features.locks.wait_in_line(request, key, &mut context!(self));
+        match self.features.locks.check_write(&mut request, &mut context!(self)) {
+            LockDecision::Propose => return self.propose_write(request, epoch_version),
+            LockDecision::Conflict => self.out.reply(request.ticket, TxnReply::Conflict.into()),
+            LockDecision::Wait(key) => {
+                let refusal = self.features.locks.enqueue(request, key, &mut context!(self));
                 self.out.send_before_commit.extend(refusal);
             }
         }
         Ok(())
     }
 
-    fn propose_write(&mut self, request: Waiting, epoch_version: u64) -> Result<(), Refused> {
-        let Waiting { ticket, shard, op, since, until, turn } = request;
-        invariant!(!self.features.cuts.is_paused(), "{shard}: a write is proposed during the pause of a cut");
+    fn propose_write(&mut self, request: PendingDataRequest, epoch_version: u64) -> Result<(), Refused> {
+        let PendingDataRequest { ticket, shard, op, accepted_at, deadline, wait_state } = request;
+        invariant!(
+            !self.features.consistent_snapshots.is_paused(),
+            "{shard}: a write is proposed during the pause of a cut"
+        );
         if matches!(op, Op::Range(_) | Op::Split { .. }) {
-            return self.propose_range(Waiting { ticket, shard, op, since, until, turn }, epoch_version);
+            return self.propose_range(
+                PendingDataRequest { ticket, shard, op, accepted_at, deadline, wait_state },
+                epoch_version,
+            );
         }
         if let Op::Write(write) = &op
-            && let Some(due) = self.features.ttls.expiry_before(shard, write, &context!(self))?
+            && let Some(due) = self.features.ttls.expiry_to_remove_first(shard, write, &context!(self))?
         {
             self.propose_removal(shard, vec![(write.key.clone(), due)]);
         }
-        let time = self.time_for(shard, &op)?;
-        let proposal = Proposal { epoch_version, value_bytes_max: self.config.value_bytes_max as u64, time };
+        let time = self.timestamp_for(shard, &op)?;
+        let proposal = ProposalContext { epoch_version, value_bytes_max: self.config.value_bytes_max as u64, time };
         let command = match op {
             Op::Write(write) => Command::Write(write, proposal),
             Op::Txn(op) => Command::Txn(op, proposal),
@@ -212,12 +227,12 @@ impl Store {
         };
         let token = self.tokens.issue();
         self.with_group(shard, |group| group.propose(token, &command)).unwrap_or(Err(Refused::NotLeader))?;
-        self.dirty.insert(shard);
+        self.dirty_shards.insert(shard);
         planted!(AcknowledgeBeforeCommit, {
             let is_plain =
                 matches!(&command, Command::Write(write, _) if write.id.is_none_or(|id| id.is_kept_in_row()));
             if is_plain {
-                self.out.reply(ticket, DataReply::Done(Answer::Written(Written::DONE)));
+                self.out.reply(ticket, DataReply::Done(OpResult::Written(Written::DONE)));
                 return Ok(());
             }
         });
@@ -228,23 +243,23 @@ impl Store {
             _ => unreachable!("made just now"),
         };
         self.features.activity.count(shard, &op);
-        self.waiting.insert(token, Waiting { ticket, shard, op, since, until, turn });
+        self.waiting.insert(token, PendingDataRequest { ticket, shard, op, accepted_at, deadline, wait_state });
         Ok(())
     }
 
     /// Returns the shard time to put into the command for `op`, or zero if it needs none.
-    fn time_for(&mut self, shard: ShardId, op: &Op) -> Result<u64, Refused> {
+    fn timestamp_for(&mut self, shard: ShardId, op: &Op) -> Result<u64, Refused> {
         if self.features.ttls.needs_time(shard, op) { self.time_for_proposal(shard) } else { Ok(0) }
     }
 
-    fn begin_read(&mut self, request: Waiting) -> Result<(), Refused> {
+    fn begin_read(&mut self, request: PendingDataRequest) -> Result<(), Refused> {
         let (shard, op) = (request.shard, &request.op);
         let token = self.tokens.issue();
-        let may_ask_leader = op.followers_answer_since().is_some_and(|since| self.cluster_version >= since);
+        let may_ask_leader = op.follower_read_since().is_some_and(|since| self.cluster_version >= since);
         // Do not serve follower or local reads during a snapshot installation: they would block until it ends.
         let is_active = self.replicas.active(shard).is_some();
         let may_ask_leader = may_ask_leader && is_active;
-        let is_local = request.turn == Turn::Local && is_active;
+        let is_local = request.wait_state == WaitState::Local && is_active;
         planted!(ReadAfterRemoval, let is_local = {
             is_local || self.replicas.group(shard).is_some_and(|group| self.was_destroyed(shard, group.replica()))
         });
@@ -253,17 +268,17 @@ impl Store {
             if is_local { group.read_applied(token) } else { group.read(token, may_ask_leader) }
         });
         taken.unwrap_or(Err(Refused::NotLeader))?;
-        self.dirty.insert(shard);
+        self.dirty_shards.insert(shard);
         self.features.activity.count(shard, &request.op);
-        if self.has_observer && request.turn != Turn::Local {
-            self.out.facts.push(Fact::ReadTaken { shard, token });
+        if self.traces_requests && request.wait_state != WaitState::Local {
+            self.out.trace_events.push(TraceEvent::ReadAccepted { shard, token });
         }
         self.waiting.insert(token, request);
         Ok(())
     }
 
     /// Fails the pending request with `token`. A read is rejected as unavailable, and a write gets an unknown outcome.
-    pub(super) fn answer_unknown(&mut self, token: u64, why: &str) {
+    pub(super) fn fail_as_unknown(&mut self, token: u64, why: &str) {
         if let Some(waiting) = self.waiting.remove(token) {
             let reply = if waiting.op.is_read() {
                 DataReply::Refused(Refusal::unavailable(why.into()))
@@ -275,78 +290,82 @@ impl Store {
     }
 
     /// Handles the outcome of a proposal, and returns the response if a request is waiting for it.
-    pub(super) fn answer_outcome(&mut self, token: u64, outcome: Outcome<Reply>) -> Option<Send> {
-        self.is_sweep_due |= matches!(outcome, Outcome::Applied(Reply::Deleted { .. }));
+    pub(super) fn handle_outcome(&mut self, token: u64, outcome: Outcome<Reply>) -> Option<Send> {
+        self.is_sweep_due |= matches!(outcome, Outcome::Applied(Reply::RangeDeleted { .. }));
         let Some(request) = self.waiting.remove(token) else {
             let (shard, proposer) = self.tokens.take(token)?;
             match proposer {
-                Proposer::Expiry => self.features.ttls.outcome(shard, token, &outcome, &context!(self)),
-                Proposer::Clock => self.features.ttls.clock_outcome(shard, &outcome),
-                Proposer::Split => self.features.splits.outcome(shard, token, &outcome, &mut context!(self)),
-                Proposer::Freeze => self.features.merges.outcome(shard, token, &outcome, &mut context!(self)),
+                Proposer::Expiry => self.features.ttls.on_removal_outcome(shard, token, &outcome, &context!(self)),
+                Proposer::Clock => self.features.ttls.on_clock_outcome(shard, &outcome),
+                Proposer::Split => self.features.splits.on_outcome(shard, token, &outcome, &mut context!(self)),
+                Proposer::Freeze => self.features.merges.on_outcome(shard, token, &outcome, &mut context!(self)),
                 Proposer::Sweep => self.is_sweep_due |= matches!(outcome, Outcome::Applied(_)),
                 // Nothing to do: if the merge is still unconfirmed, the shard proposes again on a later tick.
                 Proposer::ConfirmMerge => {}
             }
             return None;
         };
-        self.features.locks.wake_line_of(&request);
+        self.features.locks.wake_queue_of(&request);
         let (ticket, shard, op) = (request.ticket, request.shard, &request.op);
         let reply = match outcome {
             Outcome::Applied(Reply::Locked(key, owner)) => {
-                return self.features.locks.meet(request, key, &owner, &mut context!(self));
+                return self.features.locks.on_lock_conflict(request, key, &owner, &mut context!(self));
             }
             Outcome::Applied(Reply::Transacted(transacted)) => {
-                let Transacted { mut answer, released, dues } = *transacted;
-                self.add_unix_time(shard, &mut answer);
-                self.features.locks.learn_transacted(&request, &answer, released, &mut context!(self));
-                for (key, due) in dues {
-                    self.features.ttls.learn_due(shard, key, due, &context!(self));
+                let Transacted { mut response, released_keys, expiries } = *transacted;
+                self.add_unix_time(shard, &mut response);
+                self.features.locks.on_txn_applied(&request, &response, released_keys, &mut context!(self));
+                for (key, due) in expiries {
+                    self.features.ttls.record_expiry(shard, key, due, &context!(self));
                 }
-                answer.into()
+                response.into()
             }
             Outcome::Applied(Reply::Written(written, due, bucket_due)) => {
                 if let Some((bucket, due)) = bucket_due.map(|boxed| *boxed) {
-                    self.features.ttls.learn_due(shard, bucket, due, &context!(self));
+                    self.features.ttls.record_expiry(shard, bucket, due, &context!(self));
                 }
                 if let Some(due) = due {
-                    self.features.ttls.learn_due(shard, Bytes::copy_from_slice(op.key()), due, &context!(self));
+                    self.features.ttls.record_expiry(shard, Bytes::copy_from_slice(op.key()), due, &context!(self));
                 }
-                if written.judged.is_done {
-                    self.damage.note_replaced(op.key());
+                if written.condition_result.is_done {
+                    self.corruption.record_overwrite(op.key());
                 }
-                DataReply::Done(Answer::Written(written))
+                DataReply::Done(OpResult::Written(written))
             }
             Outcome::Applied(Reply::Range(answer)) => answer.into(),
-            Outcome::Applied(Reply::Deleted { end, is_at_boundary }) => ranges::deleted(op, end, is_at_boundary).into(),
-            Outcome::Applied(Reply::Later(why)) => DataReply::Refused(Refusal::overloaded(why)),
-            Outcome::Applied(Reply::Done) => DataReply::Done(Answer::Written(Written::DONE)),
-            Outcome::Applied(Reply::Prepared | Reply::Expired(_)) => {
+            Outcome::Applied(Reply::RangeDeleted { end, is_at_boundary }) => {
+                ranges::deletion_response(op, end, is_at_boundary).into()
+            }
+            Outcome::Applied(Reply::RetryLater(why)) => DataReply::Refused(Refusal::overloaded(why)),
+            Outcome::Applied(Reply::Done) => DataReply::Done(OpResult::Written(Written::DONE)),
+            Outcome::Applied(Reply::SplitPrepared | Reply::Expired(_)) => {
                 DataReply::Unknown("another command took the write's place".into())
             }
-            Outcome::Applied(Reply::Crowded) => {
+            Outcome::Applied(Reply::EntryBudgetExceeded) => {
                 DataReply::Refused(Refusal::overloaded("other transactions copy long values".into()))
             }
             Outcome::Applied(Reply::KeyIsBusy(busy)) => {
                 DataReply::Refused(Refusal::new(RefusalCause::KeyIsBusy(Some(busy)), busy.to_string()))
             }
-            Outcome::Applied(Reply::StaleNumber(stale)) => {
+            Outcome::Applied(Reply::StaleSequenceNumber(stale)) => {
                 DataReply::Refused(Refusal::new(RefusalCause::StaleNumber(stale), stale.to_string()))
             }
-            Outcome::Applied(Reply::ReusedName) => DataReply::Refused(RefusalCause::ReusedName.into()),
+            Outcome::Applied(Reply::IdempotencyKeyReused) => {
+                DataReply::Refused(RefusalCause::IdempotencyKeyReused.into())
+            }
             Outcome::Applied(Reply::Invalid(why)) => DataReply::Refused(Refusal::invalid(why)),
-            Outcome::Applied(Reply::StaleEpoch(current) | Reply::Changed(current)) => {
+            Outcome::Applied(Reply::StaleEpoch(current) | Reply::DescriptorChanged(current)) => {
                 DataReply::Refused(RefusalCause::StaleEpoch(self.routes_between(Some(&current), op.key())).into())
             }
-            Outcome::Refused(refused) => DataReply::Refused(self.replicas.refusal_of(shard, refused)),
+            Outcome::Refused(refused) => DataReply::Refused(self.replicas.to_refusal(shard, refused)),
             Outcome::Unknown => DataReply::Unknown("leadership was lost before the write was decided".into()),
         };
         Some(Send::Reply { ticket, reply })
     }
 
     /// Adds the shard's Unix time to a response with keys that a transaction has read, for use by its scripts.
-    fn add_unix_time(&mut self, shard: ShardId, answer: &mut TxnAnswer) {
-        if self.cluster_version >= ClusterVersion::SAFE_DEFAULTS && matches!(answer, TxnAnswer::Seen(_)) {
+    fn add_unix_time(&mut self, shard: ShardId, answer: &mut TxnReply) {
+        if self.cluster_version >= ClusterVersion::SAFE_DEFAULTS && matches!(answer, TxnReply::ObservedKey(_)) {
             let unix_time = self.features.ttls.wall_time(shard, &context!(self));
             if unix_time > 0 {
                 answer.set_unix_time(unix_time);
@@ -356,18 +375,18 @@ impl Store {
 
     /// Serves a confirmed read from `rows`. Returns `None` if there is nothing to send yet. `is_as_in_view` says that
     /// the replica's state machine matches the view.
-    pub(super) fn answer_read(
+    pub(super) fn serve_read(
         &mut self,
         token: u64,
         rows: &ShardView,
         is_as_in_view: bool,
     ) -> Result<Option<Send>, EngineError> {
         // On an error the request stays pending, and is failed when the replica is quarantined.
-        let Some(request @ Waiting { ticket, shard, op, turn, .. }) = self.waiting.get(token) else {
-            return Ok(self.features.cuts.confirm_piece(token, true));
+        let Some(request @ PendingDataRequest { ticket, shard, op, wait_state, .. }) = self.waiting.get(token) else {
+            return Ok(self.features.consistent_snapshots.confirm_shard_view(token, true));
         };
         let (ticket, shard) = (*ticket, *shard);
-        if !self.may_answer_more() {
+        if !self.has_response_budget() {
             self.waiting.remove(token);
             let why = "too many bytes are being read at once (limits.memory-max)".into();
             return Ok(Some(Send::Reply { ticket, reply: DataReply::Refused(Refusal::overloaded(why)) }));
@@ -377,9 +396,9 @@ impl Store {
         let leader_time = || self.waiting.leader_time(token);
         let is_disk_full = self.has_no_space_for_entries();
         let times = self.features.ttls.read_times(request, leader_time, is_disk_full, &self.replicas, self.now);
-        let waited = if let Turn::Past(id) = turn { Some(*id) } else { None };
+        let waited_for = if let WaitState::WaitedFor(id) = wait_state { Some(*id) } else { None };
         planted!(ReadLocallyDuringInstall, keep unguarded = ShardView::new(rows.view, shard));
-        planted!(ReadLocallyDuringInstall if *turn == Turn::Local, let rows = {
+        planted!(ReadLocallyDuringInstall if *wait_state == WaitState::Local, let rows = {
             unguarded.is_installing.get_or_init(|| false);
             &unguarded
         });
@@ -389,64 +408,72 @@ impl Store {
             return Ok(Some(scan));
         }
         let op = &self.waiting.get(token).expect("looked at just now").op;
-        let held = self.features.exports.next_view(self.id, self.incarnation);
+        let export_view = self.features.exports.next_view(self.id, self.incarnation);
         let has_no_changes = |span: &Span| {
             self.features.histories.get(shard).is_some_and(|history| history.has_no_changes(&span.range, span.revision))
         };
-        let reader = Reader { replicas: &self.replicas, has_no_changes: &has_no_changes, shard, held, times, waited };
+        let reader = ReadContext {
+            replicas: &self.replicas,
+            has_no_changes: &has_no_changes,
+            shard,
+            export_view,
+            times,
+            waited_for,
+        };
         let own = self.replicas.group(shard).filter(|_| is_as_in_view).and_then(Group::applied_machine);
         let known = own.map(|(applied, machine)| rows.with_machine(applied, machine)).transpose()?;
         // After two prefetches, block on the disk: the caches may be too small to hold a long page.
         let may_wait = !self.readers.is_enabled() || self.waiting.prefetches(token) >= 2;
-        let patience = if may_wait { Patience::Waits } else { Patience::Fails };
-        let read = contained(|| patience.run(|| read(known.as_ref().unwrap_or(rows), op, &reader)))
+        let patience = if may_wait { BlockingMode::Blocking } else { BlockingMode::NonBlocking };
+        let read = catch_panic(|| patience.run(|| read(known.as_ref().unwrap_or(rows), op, &reader)))
             .unwrap_or_else(|why| Ok(Ok(DataReply::Refused(Refusal::new(RefusalCause::Panicked, why)))));
         let read = match read {
-            Err(EngineError::DamagedValue(key)) => {
+            Err(EngineError::CorruptValue(key)) => {
                 probe!(Routing, "a read meets a damaged value");
-                Ok(DataReply::Refused(self.damage.refusal(&key)))
+                Ok(DataReply::Refused(self.corruption.refusal(&key)))
             }
-            Err(EngineError::Cold(miss)) => {
+            Err(EngineError::NotCached(miss)) => {
                 let is_waiting = self.prefetch_read(token, miss, rows.view);
-                return Ok(if is_waiting { None } else { self.answer_refused_read(token) });
+                return Ok(if is_waiting { None } else { self.refuse_read(token) });
             }
             read => read?,
         };
-        if let Err(Unread::Locked(blocked)) = read {
-            let (request, Blocked(key, owner)) = (self.waiting.remove(token).expect("looked at just now"), *blocked);
-            return Ok(self.features.locks.meet(request, key, &owner, &mut context!(self)));
+        if let Err(ReadObstacle::Locked(blocked)) = read {
+            let (request, BlockingLock(key, owner)) =
+                (self.waiting.remove(token).expect("looked at just now"), *blocked);
+            return Ok(self.features.locks.on_lock_conflict(request, key, &owner, &mut context!(self)));
         }
-        if let Err(Unread::Expired(keys)) = read {
+        if let Err(ReadObstacle::Expired(keys)) = read {
             let is_waiting = self.remove_and_read_again(shard, token, keys);
-            return Ok(if is_waiting { None } else { self.answer_refused_read(token) });
+            return Ok(if is_waiting { None } else { self.refuse_read(token) });
         }
-        if let Err(Unread::NoTime) = read {
-            return Ok(self.answer_refused_read(token));
+        if let Err(ReadObstacle::NoLeaderTime) = read {
+            return Ok(self.refuse_read(token));
         }
         probe!(
             Routing,
-            matches!(read, Ok(DataReply::Done(Answer::Found(Some(Found { millis_left: Some(_), .. }), _))))
+            matches!(read, Ok(DataReply::Done(OpResult::Found(Some(Found { millis_left: Some(_), .. }), _))))
                 && self.waiting.leader_time(token).is_some(),
             "a follower answers a read with the rest of a lifetime"
         );
-        if self.has_observer
+        if self.traces_requests
             && let (Some(group), Ok(applied)) = (self.replicas.group(shard), rows.applied())
             && (read.is_ok() || !rows.is_frozen())
         {
             assert!(own.is_none_or(|(own, _)| own == applied), "{shard}: the view has another applied index");
-            self.out.facts.push(Fact::ReadAnswered { shard, replica: group.replica(), token, applied });
+            self.out.trace_events.push(TraceEvent::ReadServed { shard, replica: group.replica(), token, applied });
         }
-        let Waiting { op, .. } = self.waiting.remove(token).expect("looked at just now");
+        let PendingDataRequest { op, .. } = self.waiting.remove(token).expect("looked at just now");
         let read = read.map(|mut reply| {
-            if let (Op::Txn(op), DataReply::Done(Answer::Txn(answer))) = (&op, &mut reply)
-                && matches!(**op, TxnOp::LookWithTime(_))
+            if let (Op::Txn(op), DataReply::Done(OpResult::Txn(answer))) = (&op, &mut reply)
+                && matches!(**op, TxnOp::ReadWithTime(_))
             {
                 self.add_unix_time(shard, answer);
             }
             let time = times.now.unwrap_or(0);
             self.features.exports.hold_view(reply, shard, rows.view, time, &self.replicas, &self.config)
         });
-        self.answered_bytes += read.as_ref().map_or(0, bytes_of);
+        self.response_bytes += read.as_ref().map_or(0, response_bytes);
         let reply = read.unwrap_or_else(|_not_owned| {
             let named = self.replicas.descriptor(shard);
             DataReply::Refused(RefusalCause::StaleEpoch(self.routes_between(named, op.key())).into())
@@ -455,10 +482,10 @@ impl Store {
     }
 
     /// Removes a pending read that this replica cannot serve, and returns its rejection.
-    pub(super) fn answer_refused_read(&mut self, token: u64) -> Option<Send> {
-        let Some(Waiting { ticket, shard, .. }) = self.waiting.remove(token) else {
-            return self.features.cuts.confirm_piece(token, false);
+    pub(super) fn refuse_read(&mut self, token: u64) -> Option<Send> {
+        let Some(PendingDataRequest { ticket, shard, .. }) = self.waiting.remove(token) else {
+            return self.features.consistent_snapshots.confirm_shard_view(token, false);
         };
-        Some(Send::Reply { ticket, reply: DataReply::Refused(self.replicas.refusal_of(shard, Refused::NotLeader)) })
+        Some(Send::Reply { ticket, reply: DataReply::Refused(self.replicas.to_refusal(shard, Refused::NotLeader)) })
     }
 }

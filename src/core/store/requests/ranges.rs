@@ -5,7 +5,7 @@
 
 use bytes::Bytes;
 
-use super::waiting::Waiting;
+use super::waiting::PendingDataRequest;
 use crate::{
     invariant::invariant,
     planted,
@@ -15,7 +15,7 @@ use crate::{
     store::{Store, tokens::Proposer},
     threshold::{Threshold, threshold},
     types::{KeyRange, ShardId},
-    wire::{Op, RangeAnswer, RangeOp, TxnOp},
+    wire::{Op, RangeOp, RangeReply, TxnOp},
 };
 
 /// The maximum number of shards that sweep concurrently. One turn may apply a batch for each, which delays other
@@ -23,41 +23,41 @@ use crate::{
 const SWEEPS_MAX: Threshold<usize> = threshold!("sweeps", 2);
 
 /// The part of a range that one command may delete.
-enum Deletable {
+enum DeletablePrefix {
     /// This prefix of the range can be deleted, as far as it lies within the shard.
     Range(KeyRange),
     /// No key can be deleted, since the first key of the range is locked.
     Locked,
     /// No key can be deleted until the leader knows the locks that were taken under earlier leaders.
-    Unknown,
+    LocksUnknown,
 }
 
 impl Store {
     /// Returns whether this store leads `shard`, and `key` is its start key and not pinned yet. An administrator's
     /// split at that key then pins the boundary.
     pub(super) fn may_pin(&self, shard: ShardId, key: &[u8]) -> bool {
-        let machine = self.replicas.led_machine(shard);
+        let machine = self.replicas.machine_if_leader(shard);
         machine.is_some_and(|machine| machine.shard().range.start == key && !machine.is_pinned())
     }
 
     /// Proposes a range deletion, the merge of a frozen shard, a new version generation, or the pinning of an existing
     /// boundary.
-    pub(super) fn propose_range(&mut self, request: Waiting, epoch_version: u64) -> Result<(), Refused> {
+    pub(super) fn propose_range(&mut self, request: PendingDataRequest, epoch_version: u64) -> Result<(), Refused> {
         let (ticket, shard) = (request.ticket, request.shard);
-        self.replicas.led_machine(shard).ok_or(Refused::NotLeader)?;
+        self.replicas.machine_if_leader(shard).ok_or(Refused::NotLeader)?;
         let op = if let Op::Range(op) = &request.op { Some(&**op) } else { None };
         let command = match op {
-            None => Command::Pin { epoch_version },
+            None => Command::PinBoundary { epoch_version },
             Some(RangeOp::Absorb { right, .. }) => {
-                Command::Absorb { time: self.time_for(shard, &request.op)?, right: Box::new(right.clone()) }
+                Command::Absorb { time: self.timestamp_for(shard, &request.op)?, right: Box::new(right.clone()) }
             }
-            Some(RangeOp::Delete(range)) => match self.deletable(shard, range) {
-                Deletable::Range(range) => Command::DeleteRange { epoch_version, range },
-                Deletable::Locked => {
-                    self.out.reply(ticket, RangeAnswer::Locked(range.start.clone().into()).into());
+            Some(RangeOp::Delete(range)) => match self.deletable_prefix(shard, range) {
+                DeletablePrefix::Range(range) => Command::DeleteRange { epoch_version, range },
+                DeletablePrefix::Locked => {
+                    self.out.reply(ticket, RangeReply::Locked(range.start.clone().into()).into());
                     return Ok(());
                 }
-                Deletable::Unknown => return Err(Refused::Overloaded),
+                DeletablePrefix::LocksUnknown => return Err(Refused::Overloaded),
             },
             Some(&RangeOp::RaiseGeneration { generation, .. }) => {
                 Command::RaiseGeneration { epoch_version, generation }
@@ -71,15 +71,15 @@ impl Store {
         }
         let token = self.tokens.issue();
         self.with_group(shard, |group| group.propose(token, &command)).unwrap_or(Err(Refused::NotLeader))?;
-        self.dirty.insert(shard);
+        self.dirty_shards.insert(shard);
         self.waiting.insert(token, request);
         Ok(())
     }
 
-    fn deletable(&self, shard: ShardId, range: &KeyRange) -> Deletable {
-        let unseen = self.features.ttls.first_key_not_walked(shard, &self.replicas);
+    fn deletable_prefix(&self, shard: ShardId, range: &KeyRange) -> DeletablePrefix {
+        let unseen = self.features.ttls.first_unscanned_key(shard, &self.replicas);
         if unseen.is_some_and(|unseen| *unseen <= *range.start) {
-            return Deletable::Unknown;
+            return DeletablePrefix::LocksUnknown;
         }
         let proposed = self.waiting.ops_of(shard).filter_map(|op| {
             let Op::Txn(op) = op else { return None };
@@ -91,14 +91,16 @@ impl Store {
         let end = locked.into_iter().chain(unseen).filter(|key| range.contains(key)).min();
         probe!(RangeDeletions, end.is_some(), "the deletion of a range ends before a held key");
         match end {
-            Some(end) if *end == *range.start => Deletable::Locked,
-            _ => Deletable::Range(KeyRange { start: range.start.clone(), end: end.unwrap_or(&range.end).to_vec() }),
+            Some(end) if *end == *range.start => DeletablePrefix::Locked,
+            _ => {
+                DeletablePrefix::Range(KeyRange { start: range.start.clone(), end: end.unwrap_or(&range.end).to_vec() })
+            }
         }
     }
 
     /// Proposes the next sweeps after a turn in which a sweep or a range deletion was applied.
-    pub(in crate::store) fn go_on_sweeping(&mut self) {
-        if !self.copying.is_paused() && std::mem::take(&mut self.is_sweep_due) {
+    pub(in crate::store) fn continue_sweeping(&mut self) {
+        if !self.copy_pacer.is_paused() && std::mem::take(&mut self.is_sweep_due) {
             self.sweep();
         }
     }
@@ -106,26 +108,30 @@ impl Store {
     /// Proposes sweeps for shards with range tombstones, unless background copying or writes are paused, or the disk is
     /// full.
     pub(in crate::store) fn sweep(&mut self) {
-        if self.copying.is_paused() || self.features.cuts.is_paused() || self.has_no_space_for_entries() {
+        if self.copy_pacer.is_paused()
+            || self.features.consistent_snapshots.is_paused()
+            || self.has_no_space_for_entries()
+        {
             return;
         }
         let sweeping: Vec<_> = self.tokens.pending(Proposer::Sweep).collect();
         let is_due = |shard: &ShardId| {
-            self.replicas.led_machine(*shard).is_some_and(KvMachine::has_deleted_ranges) && !sweeping.contains(shard)
+            self.replicas.machine_if_leader(*shard).is_some_and(KvMachine::has_deleted_ranges)
+                && !sweeping.contains(shard)
         };
-        let due = self.unsettled.iter().copied().filter(is_due).take(SWEEPS_MAX.get() - sweeping.len());
+        let due = self.unsettled_shards.iter().copied().filter(is_due).take(SWEEPS_MAX.get() - sweeping.len());
         for shard in due.collect::<Vec<_>>() {
-            self.propose(shard, &Command::Sweep, Proposer::Sweep);
+            self.propose(shard, &Command::SweepTombstones, Proposer::Sweep);
         }
     }
 }
 
 /// Builds the response to a range deletion that has deleted the keys before `end`.
-pub(super) fn deleted(op: &Op, end: Bytes, is_at_boundary: bool) -> RangeAnswer {
+pub(super) fn deletion_response(op: &Op, end: Bytes, is_at_boundary: bool) -> RangeReply {
     let is_all = matches!(op, Op::Range(op) if matches!(&**op, RangeOp::Delete(range) if *range.end == *end));
     match (is_all, is_at_boundary) {
-        (true, _) => RangeAnswer::Done,
-        (false, true) => RangeAnswer::Next(end),
-        (false, false) => RangeAnswer::Locked(end),
+        (true, _) => RangeReply::Done,
+        (false, true) => RangeReply::Next(end),
+        (false, false) => RangeReply::Locked(end),
     }
 }

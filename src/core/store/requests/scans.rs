@@ -5,22 +5,22 @@
 //! key or corruption goes back to the store as a new request, and is then read in a turn (check L).
 
 use super::{
-    read::{SCAN_BYTES_MAX, Times, page_limits},
-    waiting::{Turn, Waiting},
+    read::{ReadTimes, SCAN_BYTES_MAX, page_limits},
+    waiting::{PendingDataRequest, WaitState},
 };
 use crate::{
-    engine::{EngineError, Patience},
+    engine::{BlockingMode, EngineError},
     probe::probe,
-    shard::{self, ShardView, Since},
-    store::{DetachedScan, Send, Store, Ticket, contained::contained, readers::prefetch},
+    shard::{self, ReadStart, ShardView},
+    store::{DetachedScan, Send, Store, Ticket, panic_guard::catch_panic, readers::prefetch},
     threshold::{Threshold, threshold},
-    types::Fact,
-    wire::{Answer, DataRequest, Op},
+    types::TraceEvent,
+    wire::{DataRequest, Op, OpResult},
 };
 
 /// The minimum row limit at which a scan is detached. Reading a smaller page costs less than handing it to another
 /// task.
-const ROWS_MIN: Threshold<u32> = threshold!("detached-scan-rows", 16);
+const DETACH_ROWS_MIN: Threshold<u32> = threshold!("detached-scan-rows", 16);
 /// The maximum number of memtable layers at which scans are still detached. While any view is held, each commit adds a
 /// layer, and every read searches all layers. Above this limit the store runs scans itself, so that views are released
 /// and the layers can be merged.
@@ -33,20 +33,22 @@ impl DetachedScan {
     }
 
     /// Reads the scan's page from its view.
-    pub fn read(&self, patience: Patience) -> ScanResult {
+    pub fn read(&self, patience: BlockingMode) -> ScanResult {
         let Op::Scan { range, rows_max, bytes_max, detail, order, is_part } = &self.request.op else {
             unreachable!("only scans are detached")
         };
         let limits = page_limits(*rows_max, *bytes_max);
-        let (rows, since) =
-            (ShardView::new(&self.view, self.request.shard), Since { overdue: self.overdue, waited: None });
-        match contained(|| {
-            patience.run(|| shard::scan(&rows, range, *order, limits, since, (*detail, self.time), *is_part))
+        let (rows, since) = (
+            ShardView::new(&self.view, self.request.shard),
+            ReadStart { expiry_cutoff: self.expiry_cutoff, waited_for: None },
+        );
+        match catch_panic(|| {
+            patience.run(|| shard::scan(&rows, range, *order, limits, since, (*detail, self.shard_time), *is_part))
         }) {
             Ok(Ok(Ok(page))) => ScanResult::Page(page),
-            Ok(Err(EngineError::Cold(_))) => ScanResult::Cold,
+            Ok(Err(EngineError::NotCached(_))) => ScanResult::Cold,
             // The store will hit the same lock, expired key or error on its own scan, and can handle it.
-            _ => ScanResult::NotPlain,
+            _ => ScanResult::NeedsStore,
         }
     }
 
@@ -60,11 +62,11 @@ impl DetachedScan {
 /// The result of [`DetachedScan::read`].
 pub enum ScanResult {
     /// The page was read.
-    Page(Answer),
+    Page(OpResult),
     /// The scan needs rows that are not cached, and was not allowed to block.
     Cold,
     /// The scan needs the store, and must be sent back as [`Input::Rescan`](crate::store::Input::Rescan).
-    NotPlain,
+    NeedsStore,
 }
 
 impl Store {
@@ -74,33 +76,33 @@ impl Store {
         &mut self,
         token: u64,
         rows: &ShardView,
-        times: Times,
+        times: ReadTimes,
     ) -> Result<Option<Send>, EngineError> {
-        let is_long = |op: &Op| matches!(op, Op::Scan { rows_max, .. } if *rows_max >= ROWS_MIN.get());
+        let is_long = |op: &Op| matches!(op, Op::Scan { rows_max, .. } if *rows_max >= DETACH_ROWS_MIN.get());
         let request = self
             .waiting
             .get(token)
-            .filter(|request| is_long(&request.op) && matches!(request.turn, Turn::First | Turn::Local));
+            .filter(|request| is_long(&request.op) && matches!(request.wait_state, WaitState::New | WaitState::Local));
         let Some(shard) = request.map(|request| request.shard).filter(|_| self.readers.is_enabled()) else {
             return Ok(None);
         };
-        let Some(group) = self.replicas.group(shard).filter(|_| rows.view.layers() <= LAYERS_MAX) else {
+        let Some(group) = self.replicas.group(shard).filter(|_| rows.view.layer_count() <= LAYERS_MAX) else {
             return Ok(None);
         };
         let Some(epoch) = self.replicas.descriptor(shard).map(|here| here.epoch) else { return Ok(None) };
-        if self.has_observer && !rows.is_frozen() {
+        if self.traces_requests && !rows.is_frozen() {
             let (replica, applied) = (group.replica(), rows.applied()?);
-            self.out.facts.push(Fact::ReadAnswered { shard, replica, token, applied });
+            self.out.trace_events.push(TraceEvent::ReadServed { shard, replica, token, applied });
         }
         probe!(Reads, "a scan is read beside the turns of its store");
-        let Waiting { ticket, op, until, .. } = self.waiting.remove(token).expect("looked at just now");
-        let request = DataRequest::new(shard, epoch, until.since(self.now), op);
+        let PendingDataRequest { ticket, op, deadline, .. } = self.waiting.remove(token).expect("looked at just now");
+        let request = DataRequest::new(shard, epoch, deadline.since(self.now), op);
         let scan = DetachedScan {
             ticket,
             request,
             view: rows.view.clone(),
-            overdue: times.overdue,
-            time: times.now.unwrap_or(0),
+            expiry_cutoff: times.expiry_cutoff,
+            shard_time: times.now.unwrap_or(0),
         };
         Ok(Some(Send::Scan(Box::new(scan))))
     }
@@ -112,7 +114,14 @@ impl Store {
         DataRequest { shard, epoch, timeout, op, .. }: DataRequest,
     ) {
         probe!(Reads, "a scan returns to its store, since its page needs more than a view");
-        let request = Waiting { ticket, shard, op, since: self.now, until: self.now + timeout, turn: Turn::Returned };
+        let request = PendingDataRequest {
+            ticket,
+            shard,
+            op,
+            accepted_at: self.now,
+            deadline: self.now + timeout,
+            wait_state: WaitState::Rescan,
+        };
         self.begin_or_refuse(request, epoch.version);
     }
 }

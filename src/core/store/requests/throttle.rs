@@ -11,13 +11,13 @@
 
 use std::collections::{BTreeSet, VecDeque};
 
-use super::{limits::check_load, waiting::Waiting};
+use super::{limits::check_load, waiting::PendingDataRequest};
 use crate::{
     engine::FlushLag,
     invariant::invariant,
     planted,
     probe::probe,
-    raft::{Group, Prefetch},
+    raft::{Group, PrefetchOutcome},
     store::Store,
     threshold::{Threshold, threshold},
     types::{Instant, ShardId},
@@ -25,46 +25,50 @@ use crate::{
 };
 
 /// A write is throttled for at most its timeout divided by this.
-const PATIENCE: u32 = 4;
+const TIMEOUT_DIVISOR: u32 = 4;
 /// The maximum bytes of throttled writes released in one turn, plus one write. Releasing all of them together could
 /// fill the WAL.
 const RELEASE_BYTES: Threshold<usize> = threshold!("throttle-release-bytes", 1 << 20);
 /// The release budget for appends is [`RELEASE_BYTES`] divided by this. Appends are not bounded by the clients'
 /// requests in flight, and are written a second time as rows.
-const APPENDS_PART: usize = 8;
+const APPEND_RELEASE_DIVISOR: usize = 8;
 
 /// The writes and raft appends that are delayed until the engine's flush catches up.
 #[derive(Default)]
 pub(in crate::store) struct Throttle {
     lag: FlushLag,
     /// The delayed writes, each with the epoch version of its route.
-    writes: Vec<(Waiting, u64)>,
+    writes: Vec<(PendingDataRequest, u64)>,
     /// The delayed raft appends, oldest first.
     appends: VecDeque<RaftMessage>,
     append_bytes: usize,
     /// The follower replicas whose next entry needs uncached rows, and whose prefetch is delayed.
-    followers: BTreeSet<ShardId>,
+    delayed_prefetches: BTreeSet<ShardId>,
 }
 
 impl Throttle {
-    pub fn writes(&self) -> impl Iterator<Item = &Waiting> {
+    pub fn writes(&self) -> impl Iterator<Item = &PendingDataRequest> {
         self.writes.iter().map(|(write, _)| write)
     }
 }
 
 impl Store {
     /// Queues a new request if it must be throttled, and otherwise returns it.
-    pub(super) fn pass_throttle(&mut self, request: Waiting, epoch_version: u64) -> Option<Waiting> {
+    pub(super) fn throttle_or_pass(
+        &mut self,
+        request: PendingDataRequest,
+        epoch_version: u64,
+    ) -> Option<PendingDataRequest> {
         let must_wait = (self.throttle.lag >= FlushLag::Late || !self.throttle.writes.is_empty())
             && begins_write(&request.op)
-            && self.replicas.group(request.shard).is_some_and(Group::leads)
+            && self.replicas.group(request.shard).is_some_and(Group::is_leader)
             && check_load(&request.op, &self.waiting, &self.config).is_ok();
         if !must_wait {
             return Some(request);
         }
         probe!(Overload, "a write waits for a late flush");
-        invariant!(!matches!(&request.op, Op::Txn(op) if op.is_ending()), "the end of a transaction is throttled");
-        self.waiting.set_aside(&request);
+        invariant!(!matches!(&request.op, Op::Txn(op) if op.finishes_txn()), "the end of a transaction is throttled");
+        self.waiting.park(&request);
         self.throttle.writes.push((request, epoch_version));
         None
     }
@@ -90,19 +94,20 @@ impl Store {
     /// follower may have deferred megabytes of entries that need uncached rows, and these have bypassed the append
     /// throttle.
     pub(in crate::store) fn throttle_cold_entries(&mut self, shard: ShardId) -> bool {
-        let must_wait = self.throttle.lag == FlushLag::Overdue && !self.replicas.group(shard).is_some_and(Group::leads);
+        let must_wait =
+            self.throttle.lag == FlushLag::Overdue && !self.replicas.group(shard).is_some_and(Group::is_leader);
         if must_wait {
-            self.throttle.followers.insert(shard);
+            self.throttle.delayed_prefetches.insert(shard);
         }
         must_wait
     }
 
     fn release_followers(&mut self, now: Instant) {
-        while let Some(shard) = self.throttle.followers.pop_first() {
-            self.retry_entries(shard, Prefetch::NotBegun);
+        while let Some(shard) = self.throttle.delayed_prefetches.pop_first() {
+            self.retry_entries(shard, PrefetchOutcome::NotStarted);
         }
         let mut bytes = 0;
-        while bytes <= RELEASE_BYTES.get() / APPENDS_PART
+        while bytes <= RELEASE_BYTES.get() / APPEND_RELEASE_DIVISOR
             && let Some(append) = self.throttle.appends.pop_front()
         {
             self.now = now;
@@ -115,7 +120,9 @@ impl Store {
     /// Returns whether any writes or appends are delayed, so that [`Self::throttle_writes`] should be called again
     /// soon.
     pub fn has_throttled_writes(&self) -> bool {
-        !self.throttle.writes.is_empty() || !self.throttle.appends.is_empty() || !self.throttle.followers.is_empty()
+        !self.throttle.writes.is_empty()
+            || !self.throttle.appends.is_empty()
+            || !self.throttle.delayed_prefetches.is_empty()
     }
 
     /// Updates the throttle with the current flush `lag`, and releases the writes that may proceed. Returns how many
@@ -127,13 +134,13 @@ impl Store {
             self.release_followers(now);
         }
         let is_on = lag >= FlushLag::Late;
-        let is_due = |write: &Waiting| {
+        let is_due = |write: &PendingDataRequest| {
             !is_on
-                || now.since(write.since) >= write.until.since(write.since) / PATIENCE
-                || !self.replicas.group(write.shard).is_some_and(Group::leads)
+                || now.since(write.accepted_at) >= write.deadline.since(write.accepted_at) / TIMEOUT_DIVISOR
+                || !self.replicas.group(write.shard).is_some_and(Group::is_leader)
         };
         let mut bytes = 0;
-        let goes_on = |(write, _): &mut (Waiting, u64)| {
+        let goes_on = |(write, _): &mut (PendingDataRequest, u64)| {
             let goes_on = bytes < RELEASE_BYTES.get() && is_due(write);
             bytes += if goes_on { write.op.bytes() } else { 0 };
             goes_on
@@ -141,13 +148,13 @@ impl Store {
         let due: Vec<_> = self.throttle.writes.extract_if(.., goes_on).collect();
         probe!(Overload, is_on && !due.is_empty(), "a write goes on although the flush is still late");
         invariant!(
-            !due.is_empty() || self.throttle.writes().all(|write| is_on && now < write.until),
+            !due.is_empty() || self.throttle.writes().all(|write| is_on && now < write.deadline),
             "a write is throttled without need, or until its deadline"
         );
         let count = due.len();
         for (write, epoch_version) in due {
             self.now = now;
-            self.waiting.take_back(&write);
+            self.waiting.unpark(&write);
             self.begin_or_refuse(write, epoch_version);
         }
         count
@@ -168,7 +175,7 @@ mod tests {
     use super::*;
     use crate::{
         types::{Incarnation, StoreId},
-        wire::{Edit, LockOwner, Program, Seen, Step, Ttl, TxnId},
+        wire::{Edit, LockOwner, ObservedKey, Program, Step, Ttl, TxnId},
     };
 
     #[test]
@@ -177,7 +184,14 @@ mod tests {
         let program = Program { then: vec![put], ..Program::default() };
         let id = TxnId { number: 1, store: StoreId(2), incarnation: Incarnation(3) };
         let commit = |locked| TxnOp::Commit(LockOwner { id, primary: "anchor".into() }, program.clone(), locked);
-        let seen = Seen { found: None, unix_end: None, revision: 1, removed: 0, is_in_doubt: false, unix_time: None };
+        let seen = ObservedKey {
+            found: None,
+            expires_at_ms: None,
+            revision: 1,
+            last_removal: 0,
+            is_in_doubt: false,
+            unix_time: None,
+        };
         let ops = [TxnOp::Run(program.clone(), None), commit(Vec::new()), commit(vec![("other".into(), seen)])];
         assert_eq!(ops.map(|op| begins_write(&Op::Txn(op.into()))), [true, true, false]);
     }

@@ -12,64 +12,64 @@ use crate::{
 };
 
 /// A request that waits for its result.
-pub struct Waiting {
+pub struct PendingDataRequest {
     pub ticket: Ticket,
     pub shard: ShardId,
     pub op: Op,
     /// When the store accepted the request.
-    pub since: Instant,
+    pub accepted_at: Instant,
     /// The deadline at which the sender times out.
-    pub until: Instant,
-    pub turn: Turn,
+    pub deadline: Instant,
+    pub wait_state: WaitState,
 }
 
 /// Whether a request has already waited for a lock, and other state that affects how it is processed.
 #[derive(Clone, PartialEq, Eq)]
-pub enum Turn {
+pub enum WaitState {
     /// A new request that has not waited.
-    First,
+    New,
     /// A write that has just left the wait queue of this key.
-    After(Bytes),
+    DequeuedFrom(Bytes),
     /// A read that has waited for this transaction. Any other lock on the key was taken after the read began.
-    Past(TxnId),
+    WaitedFor(TxnId),
     /// A [detached scan](super::scans) that was handed back to the store, and has not waited for a lock.
-    Returned,
+    Rescan,
     /// A local read, which needs no read index and has not waited. If it finds a lock, it continues as an ordinary
     /// read.
     Local,
 }
 
-fn bytes_of(op: &Op) -> usize {
+fn write_bytes(op: &Op) -> usize {
     if op.is_read() { 0 } else { op.bytes() }
 }
 
 /// All pending requests of a store, with their counts and total size for load limits.
 #[derive(Default)]
-pub struct WaitingRequests {
-    by_token: BTreeMap<u64, Waiting>,
+pub struct PendingDataRequests {
+    by_token: BTreeMap<u64, PendingDataRequest>,
     by_shard: BTreeMap<ShardId, usize>,
     bytes: usize,
     /// The number of requests that are parked elsewhere, for a lock, a consistent snapshot or a flush. `bytes` includes
     /// them.
-    aside: usize,
+    parked: usize,
     /// The leader's shard time that arrived with the read index of each follower read, by token.
     leader_times: BTreeMap<u64, u64>,
     /// The number of prefetches started for each read, by token.
     prefetched: BTreeMap<u64, u8>,
 }
 
-impl WaitingRequests {
+impl PendingDataRequests {
     pub fn len(&self) -> usize {
-        self.by_token.len() + self.aside
+        self.by_token.len() + self.parked
     }
 
-    /// Counts a request that is parked elsewhere towards the load limits, until [`Self::take_back`].
-    pub fn set_aside(&mut self, request: &Waiting) {
-        (self.aside, self.bytes) = (self.aside + 1, self.bytes + bytes_of(&request.op));
+    /// Counts a request that is parked elsewhere towards the load limits, until [`Self::unpark`].
+    pub fn park(&mut self, request: &PendingDataRequest) {
+        (self.parked, self.bytes) = (self.parked + 1, self.bytes + write_bytes(&request.op));
     }
 
-    pub fn take_back(&mut self, request: &Waiting) {
-        (self.aside, self.bytes) = (self.aside - 1, self.bytes - bytes_of(&request.op));
+    pub fn unpark(&mut self, request: &PendingDataRequest) {
+        (self.parked, self.bytes) = (self.parked - 1, self.bytes - write_bytes(&request.op));
     }
 
     /// Returns the total size of the pending writes in bytes.
@@ -93,17 +93,17 @@ impl WaitingRequests {
     }
 
     /// Returns the requests that wait for a result from a raft group, which excludes parked ones.
-    pub fn in_groups(&self) -> impl Iterator<Item = &Waiting> {
+    pub fn in_raft_groups(&self) -> impl Iterator<Item = &PendingDataRequest> {
         self.by_token.values()
     }
 
-    /// Asserts that the counters match the tracked requests, and the requests in `aside` that are parked elsewhere.
-    pub fn check(&self, aside: Vec<&Waiting>) {
-        invariant!(aside.len() == self.aside, "{} requests wait aside, and {} are counted", aside.len(), self.aside);
-        let bytes: usize = self.in_groups().chain(aside).map(|request| bytes_of(&request.op)).sum();
+    /// Asserts that the counters match the tracked requests, and the requests in `parked` that are parked elsewhere.
+    pub fn check(&self, aside: Vec<&PendingDataRequest>) {
+        invariant!(aside.len() == self.parked, "{} requests wait aside, and {} are counted", aside.len(), self.parked);
+        let bytes: usize = self.in_raft_groups().chain(aside).map(|request| write_bytes(&request.op)).sum();
         invariant!(bytes == self.bytes, "{bytes} bytes of writes wait, and {} are counted", self.bytes);
         let mut by_shard = BTreeMap::new();
-        self.in_groups().for_each(|request| *by_shard.entry(request.shard).or_default() += 1);
+        self.in_raft_groups().for_each(|request| *by_shard.entry(request.shard).or_default() += 1);
         invariant!(by_shard == self.by_shard, "{by_shard:?} requests wait, and {:?} are counted", self.by_shard);
         invariant!(
             self.leader_times.keys().chain(self.prefetched.keys()).all(|token| self.by_token.contains_key(token)),
@@ -111,7 +111,7 @@ impl WaitingRequests {
         );
     }
 
-    pub fn get(&self, token: u64) -> Option<&Waiting> {
+    pub fn get(&self, token: u64) -> Option<&PendingDataRequest> {
         self.by_token.get(&token)
     }
 
@@ -125,7 +125,7 @@ impl WaitingRequests {
         }
     }
 
-    pub fn note_prefetch(&mut self, token: u64) {
+    pub fn record_prefetch(&mut self, token: u64) {
         *self.prefetched.entry(token).or_default() += 1;
     }
 
@@ -134,14 +134,14 @@ impl WaitingRequests {
         self.prefetched.get(&token).copied().unwrap_or(0)
     }
 
-    pub fn insert(&mut self, token: u64, waiting: Waiting) {
-        self.bytes += bytes_of(&waiting.op);
+    pub fn insert(&mut self, token: u64, waiting: PendingDataRequest) {
+        self.bytes += write_bytes(&waiting.op);
         *self.by_shard.entry(waiting.shard).or_default() += 1;
         let before = self.by_token.insert(token, waiting);
         assert!(before.is_none(), "a token is used once");
     }
 
-    pub fn remove(&mut self, token: u64) -> Option<Waiting> {
+    pub fn remove(&mut self, token: u64) -> Option<PendingDataRequest> {
         let waiting = self.by_token.remove(&token)?;
         if !self.leader_times.is_empty() {
             self.leader_times.remove(&token);
@@ -149,7 +149,7 @@ impl WaitingRequests {
         if !self.prefetched.is_empty() {
             self.prefetched.remove(&token);
         }
-        self.bytes -= bytes_of(&waiting.op);
+        self.bytes -= write_bytes(&waiting.op);
         let left = self.by_shard.get_mut(&waiting.shard).expect("it was counted");
         *left -= 1;
         if *left == 0 {

@@ -2,7 +2,7 @@
 
 use crate::{
     engine::{EngineError, Table, View},
-    store::contained::contained_rows,
+    store::panic_guard::catch_replica_fault,
     types::KeyRange,
     wire::{RaftMessage, SnapshotChunk, SnapshotId, SnapshotRow},
 };
@@ -11,7 +11,7 @@ use crate::{
 pub struct ChunkJob {
     pub id: SnapshotId,
     pub number: u32,
-    pub head: RaftMessage,
+    pub header: RaftMessage,
     /// The key range that this chunk and all later chunks cover.
     pub range: KeyRange,
     pub bytes_max: u64,
@@ -31,16 +31,16 @@ pub struct Chunk {
     /// The size limit with which the chunk was read. A resend must use the same limit to get the same rows.
     pub bytes_max: u64,
     /// The first key of the next chunk, or `None` if this chunk is the last.
-    pub rest: Option<Vec<u8>>,
+    pub next_key: Option<Vec<u8>>,
 }
 
 impl ChunkJob {
     pub fn read(self) -> ChunkRead {
-        let ChunkJob { id, number, head, range, bytes_max, view } = self;
-        let chunk = contained_rows(|| {
-            let (rows, rest) = read(&view, &range, bytes_max)?;
-            let message = Box::new(SnapshotChunk::new(id, number, rest.is_none(), head, &rows));
-            Ok(Chunk { message, bytes_max, rest })
+        let ChunkJob { id, number, header, range, bytes_max, view } = self;
+        let chunk = catch_replica_fault(|| {
+            let (rows, next_key) = read(&view, &range, bytes_max)?;
+            let message = Box::new(SnapshotChunk::new(id, number, next_key.is_none(), header, &rows));
+            Ok(Chunk { message, bytes_max, next_key })
         });
         ChunkRead { id, chunk }
     }

@@ -14,17 +14,17 @@
 
 use bytes::Bytes;
 
-use super::receive::Receiving;
+use super::receive::IncomingSnapshot;
 use crate::{
     engine::{Batch, EngineError, Table, View, group_key, stage_key},
     log, planted,
     raft::Group,
     shard::KvMachine,
     store::{
-        budget::{Budget, clear, slice},
-        contained::contained_rows,
+        budget::{Budget, delete_within_budget, read_within_budget},
         keyspace::garbage::Garbage,
         lifecycle::replica::{Installing, Replicas},
+        panic_guard::catch_replica_fault,
     },
     types::{KeyRange, Shard},
     wire::{RaftMessage, encode},
@@ -33,18 +33,18 @@ use crate::{
 impl Installing {
     /// Returns the key range of the snapshot.
     pub fn range(&self) -> Option<&KeyRange> {
-        self.head.range.as_ref()
+        self.header.range.as_ref()
     }
 
     pub(super) fn write(&self, batch: &mut Batch) {
-        batch.put(Table::Install, group_key(self.head.shard), encode(self).into());
+        batch.put(Table::Install, group_key(self.header.shard), encode(self).into());
     }
 
     /// Deletes old rows and moves staged rows until the budget is exhausted. Returns true once all rows are in place.
-    pub(super) fn work(&mut self, batch: &mut Batch, budget: &mut Budget) -> Result<bool, EngineError> {
+    pub(super) fn advance(&mut self, batch: &mut Batch, budget: &mut Budget) -> Result<bool, EngineError> {
         planted!(KeepOldRows, self.to_clear.clear());
-        while let Some(range) = self.to_clear.first_mut().filter(|_| !budget.is_over()) {
-            match clear(Table::Data, &range.start, &range.end, batch, budget)? {
+        while let Some(range) = self.to_clear.first_mut().filter(|_| !budget.is_exhausted()) {
+            match delete_within_budget(Table::Data, &range.start, &range.end, batch, budget)? {
                 Some(next) => range.start = next,
                 None => drop(self.to_clear.remove(0)),
             }
@@ -57,26 +57,26 @@ impl Installing {
             self.is_cleared = true;
             self.write(batch);
         }
-        self.unstage(batch, budget)
+        self.move_staged_rows(batch, budget)
     }
 
     /// Moves staged rows into the data table, as many as `budget` allows. Returns true once none are left.
-    fn unstage(&mut self, batch: &mut Batch, budget: &mut Budget) -> Result<bool, EngineError> {
+    fn move_staged_rows(&mut self, batch: &mut Batch, budget: &mut Budget) -> Result<bool, EngineError> {
         assert!(self.is_cleared, "rows of a snapshot are moved before the old ones are gone");
-        let (first, end) = (stage_key(self.stage, &[]), stage_key(self.stage + 1, &[]));
-        let range = self.head.range.as_ref().expect("a snapshot is received under its range");
-        let staged = batch.scan(Table::Stage, self.next.as_ref().unwrap_or(&first), &end)?;
-        let (rows, rest) = slice(staged, Bytes::len, budget)?;
+        let (first, end) = (stage_key(self.stage_id, &[]), stage_key(self.stage_id + 1, &[]));
+        let range = self.header.range.as_ref().expect("a snapshot is received under its range");
+        let staged = batch.scan(Table::Stage, self.next_key.as_ref().unwrap_or(&first), &end)?;
+        let (rows, rest) = read_within_budget(staged, Bytes::len, budget)?;
         for (staged, value) in rows {
             let key = staged[first.len()..].to_vec();
             if !range.contains(&key) {
-                return Err(EngineError::Damaged(format!("{}: a snapshot holds a foreign key", self.head.shard)));
+                return Err(EngineError::CorruptRow(format!("{}: a snapshot holds a foreign key", self.header.shard)));
             }
             batch.put(Table::Data, key, value);
             batch.delete(Table::Stage, staged);
         }
-        self.next = rest;
-        Ok(self.next.is_none())
+        self.next_key = rest;
+        Ok(self.next_key.is_none())
     }
 }
 
@@ -87,18 +87,18 @@ pub fn skips_split(head: &RaftMessage, replicas: &Replicas) -> bool {
 
 /// Returns the ranges to clear before installing a snapshot: the snapshot's range, and the replica's old range unless
 /// its rows are spared.
-pub fn to_clear(head: &RaftMessage, replicas: &Replicas, garbage: &Garbage) -> Vec<KeyRange> {
-    let old = replicas.descriptor(head.shard).filter(|_| !garbage.has_spared(head.shard));
+pub fn ranges_to_clear(head: &RaftMessage, replicas: &Replicas, garbage: &Garbage) -> Vec<KeyRange> {
+    let old = replicas.descriptor(head.shard).filter(|_| !garbage.has_deferred_rows(head.shard));
     head.range.iter().chain(old.map(|old| &old.range)).cloned().collect()
 }
 
 /// Returns whether the staged rows match the sender's stats, and the snapshot's shard and range match its header.
-pub fn is_intact(receiving: &Receiving, view: &View) -> Result<bool, EngineError> {
-    let (head, shard) = (&receiving.head, receiving.head.shard);
-    let senders_machine = contained_rows(|| Group::<KvMachine>::machine_of(head, view))?;
+pub fn is_intact(incoming: &IncomingSnapshot, view: &View) -> Result<bool, EngineError> {
+    let (head, shard) = (&incoming.header, incoming.header.shard);
+    let senders_machine = catch_replica_fault(|| Group::<KvMachine>::snapshot_machine(head, view))?;
     let is_same = |machine: &KvMachine| {
         let Shard { id, range, .. } = machine.shard();
-        machine.sums() == receiving.sums && *id == shard && Some(range) == head.range.as_ref()
+        machine.stats() == incoming.stats && *id == shard && Some(range) == head.range.as_ref()
     };
     if !senders_machine.as_ref().is_ok_and(is_same) {
         let error = senders_machine.err();

@@ -16,54 +16,54 @@ use protobuf::Message as _;
 use raft::eraftpb::Message;
 
 use crate::{
-    engine::{Batch, EngineError, Patience, Table, View, stage_key},
+    engine::{Batch, BlockingMode, EngineError, Table, View, stage_key},
     invariant::invariant,
     log, planted,
     probe::probe,
-    shard::Sums,
+    shard::ShardStats,
     store::{
         Send, StoreConfig, StoreReady,
-        budget::{Budget, clear},
-        contained::contained,
+        budget::{Budget, delete_within_budget},
         feature::{Context, Feature},
         keyspace::{KeySpace, garbage::Garbage},
+        panic_guard::catch_panic,
     },
     threshold::{Threshold, threshold},
-    types::{Fact, Shard, ShardId},
+    types::{Shard, ShardId, TraceEvent},
     wire::{RaftMessage, SnapshotAck, SnapshotChunk, SnapshotId, SnapshotState},
 };
 
 /// The maximum number of snapshots received concurrently. Further ones are rejected, and their senders retry later.
-const RECEIVING_MAX: Threshold<usize> = threshold!("snapshots-received", 64);
+const INCOMING_SNAPSHOTS_MAX: Threshold<usize> = threshold!("snapshots-received", 64);
 /// How far ahead of the next expected chunk a chunk may be and still be buffered. Later chunks are dropped and resent.
-const WAITING_MAX: Threshold<u32> = threshold!("chunks-ahead", 64);
+const BUFFERED_CHUNKS_MAX: Threshold<u32> = threshold!("chunks-ahead", 64);
 /// An incoming snapshot is aborted after this many election timeouts without progress. The sender times out sooner.
-const PATIENCE_ELECTIONS: u64 = 8;
+const IDLE_TIMEOUT_ELECTIONS: u64 = 8;
 
 /// The state of one incoming snapshot.
-pub struct Receiving {
+pub struct IncomingSnapshot {
     /// The raft snapshot message, which is passed to raft once all rows are in place.
-    pub head: RaftMessage,
+    pub header: RaftMessage,
     pub id: SnapshotId,
     term: u64,
     /// The id under which the snapshot's rows are stored in the staging table.
-    pub stage: u64,
+    pub stage_id: u64,
     /// Whether the rows are written directly to [`Table::Data`] instead of being staged. Decided at the first chunk.
     pub is_in_place: bool,
-    next: u32,
+    next_chunk: u32,
     /// Received chunks that are not staged yet, by chunk number, from `next` on.
-    waiting: BTreeMap<u32, SnapshotChunk>,
+    buffered: BTreeMap<u32, SnapshotChunk>,
     /// The stats of all rows staged so far, to be verified against the sender's.
-    pub sums: Sums,
-    silent_ticks: u64,
+    pub stats: ShardStats,
+    idle_ticks: u64,
     /// The size of the largest chunk so far, in bytes. The timeout grows with it, since such a chunk takes long on a
     /// slow link.
-    longest: u64,
+    largest_chunk_bytes: u64,
 }
 
-impl Receiving {
-    fn is_of(&self, chunk: &SnapshotChunk) -> bool {
-        self.id == chunk.id && self.head.from == chunk.head.from
+impl IncomingSnapshot {
+    fn is_same_snapshot(&self, chunk: &SnapshotChunk) -> bool {
+        self.id == chunk.id && self.header.from == chunk.head.from
     }
 
     /// Returns whether `chunk` belongs to a newer snapshot: one from a later term, or a later one from the same leader.
@@ -72,16 +72,16 @@ impl Receiving {
     }
 
     /// Buffers a chunk, which may arrive out of order. Drops it if it is already staged or too far ahead.
-    fn take(&mut self, chunk: SnapshotChunk) {
-        (self.silent_ticks, self.longest) = (0, self.longest.max(chunk.bytes()));
-        if chunk.number.checked_sub(self.next).is_some_and(|ahead| ahead < WAITING_MAX.get()) {
-            probe!(Snapshots, chunk.number > self.next, "a chunk of a snapshot overtakes an earlier one");
-            self.waiting.insert(chunk.number, chunk);
+    fn buffer_chunk(&mut self, chunk: SnapshotChunk) {
+        (self.idle_ticks, self.largest_chunk_bytes) = (0, self.largest_chunk_bytes.max(chunk.bytes()));
+        if chunk.number.checked_sub(self.next_chunk).is_some_and(|ahead| ahead < BUFFERED_CHUNKS_MAX.get()) {
+            probe!(Snapshots, chunk.number > self.next_chunk, "a chunk of a snapshot overtakes an earlier one");
+            self.buffered.insert(chunk.number, chunk);
         }
     }
 
     fn has_next(&self) -> bool {
-        self.waiting.contains_key(&self.next)
+        self.buffered.contains_key(&self.next_chunk)
     }
 }
 
@@ -94,26 +94,26 @@ pub fn ack(head: &RaftMessage, id: SnapshotId, state: SnapshotState) -> Send {
 }
 
 /// Acknowledges or rejects `chunk` with `state`, without waiting for the batch to commit.
-pub fn answer(chunk: &SnapshotChunk, state: SnapshotState, out: &mut StoreReady) {
+pub fn respond(chunk: &SnapshotChunk, state: SnapshotState, out: &mut StoreReady) {
     out.send_before_commit.push(ack(&chunk.head, chunk.id, state));
 }
 
 /// The error for a rejected snapshot: another owner has its keys, or too many snapshots are being received.
-pub struct Occupied;
+pub struct SnapshotRejected;
 
 /// The incoming snapshots of a store, and the staged rows that still have to be deleted.
 #[derive(Default)]
-pub struct Receivings {
-    by_shard: BTreeMap<ShardId, Receiving>,
+pub struct IncomingSnapshots {
+    by_shard: BTreeMap<ShardId, IncomingSnapshot>,
     /// The staging ids whose rows are no longer needed, each with the key at which to resume deleting.
-    stale: BTreeMap<u64, Vec<u8>>,
-    last_stage: u64,
+    stale_stages: BTreeMap<u64, Vec<u8>>,
+    last_stage_id: u64,
     /// The last shard whose chunks were staged. Staging resumes after it, round-robin, because a sender aborts a
     /// snapshot that makes no progress.
     last_served: ShardId,
 }
 
-impl Receivings {
+impl IncomingSnapshots {
     /// Returns the number of incoming snapshots.
     pub fn len(&self) -> usize {
         self.by_shard.len()
@@ -125,112 +125,127 @@ impl Receivings {
     }
 
     /// Returns the shards whose incoming snapshots overlap `right`, and have no newer epoch version than it.
-    pub fn older_in(&self, right: &Shard) -> Vec<ShardId> {
+    pub fn older_overlapping(&self, right: &Shard) -> Vec<ShardId> {
         let is_older = |head: &RaftMessage| {
             let is_within = head.range.as_ref().is_some_and(|range| range.overlaps(&right.range));
             is_within && head.epoch.version <= right.epoch.version
         };
-        self.by_shard.iter().filter(|(_, receiving)| is_older(&receiving.head)).map(|(shard, _)| *shard).collect()
+        self.by_shard.iter().filter(|(_, incoming)| is_older(&incoming.header)).map(|(shard, _)| *shard).collect()
     }
 
     /// Finds the staged rows on disk at startup, and schedules them for deletion unless their staging id is in
     /// `installing`.
-    pub fn open(view: &View, installing: &BTreeSet<u64>) -> Result<Receivings, EngineError> {
-        let mut receivings = Receivings::default();
-        while let Some(row) = view.scan_glimpses(Table::Stage, &stage_key(receivings.last_stage + 1, &[]), &[])?.next()
+    pub fn open(view: &View, installing: &BTreeSet<u64>) -> Result<IncomingSnapshots, EngineError> {
+        let mut snapshots = IncomingSnapshots::default();
+        while let Some(row) =
+            view.scan_previews(Table::Stage, &stage_key(snapshots.last_stage_id + 1, &[]), &[])?.next()
         {
             let (key, _) = row?;
             let number = key.first_chunk().map(|bytes| u64::from_be_bytes(*bytes));
-            receivings.last_stage =
-                number.ok_or_else(|| EngineError::Damaged(format!("the row {key:?} of the stages")))?;
-            if !installing.contains(&receivings.last_stage) {
+            snapshots.last_stage_id =
+                number.ok_or_else(|| EngineError::CorruptRow(format!("the row {key:?} of the stages")))?;
+            if !installing.contains(&snapshots.last_stage_id) {
                 probe!(Snapshots, "a start finds rows of a snapshot that was arriving");
-                receivings.discard(receivings.last_stage);
+                snapshots.discard(snapshots.last_stage_id);
             }
         }
-        receivings.last_stage = receivings.last_stage.max(installing.last().copied().unwrap_or(0));
-        Ok(receivings)
+        snapshots.last_stage_id = snapshots.last_stage_id.max(installing.last().copied().unwrap_or(0));
+        Ok(snapshots)
     }
 
     /// Returns whether any snapshot has its next chunk ready to be staged.
     pub fn has_rows_to_copy(&self) -> bool {
-        self.by_shard.values().any(Receiving::has_next)
+        self.by_shard.values().any(IncomingSnapshot::has_next)
     }
 
     /// Returns whether [`Self::sweep_stages`] has rows to delete.
     pub fn has_stale_rows(&self) -> bool {
-        !self.stale.is_empty()
+        !self.stale_stages.is_empty()
     }
 
     /// Schedules the rows with the staging id `stage` for deletion.
     pub fn discard(&mut self, stage: u64) {
-        self.stale.insert(stage, stage_key(stage, &[]));
+        self.stale_stages.insert(stage, stage_key(stage, &[]));
     }
 
     /// Accepts a chunk of a snapshot that its replica needs. The first chunk of a newer snapshot replaces the one in
     /// progress.
-    pub fn take(&mut self, chunk: SnapshotChunk, keys: &mut KeySpace, out: &mut StoreReady) -> Result<(), Occupied> {
+    pub fn accept_chunk(
+        &mut self,
+        chunk: SnapshotChunk,
+        keys: &mut KeySpace,
+        out: &mut StoreReady,
+    ) -> Result<(), SnapshotRejected> {
         match self.by_shard.get_mut(&chunk.head.shard) {
-            Some(current) if current.is_of(&chunk) => {
-                if chunk.number < current.next {
+            Some(current) if current.is_same_snapshot(&chunk) => {
+                if chunk.number < current.next_chunk {
                     probe!(Snapshots, "a chunk of a snapshot arrives again");
-                    out.send_before_commit.push(ack(&current.head, current.id, SnapshotState::Has(current.next)));
+                    out.send_before_commit.push(ack(
+                        &current.header,
+                        current.id,
+                        SnapshotState::Staged(current.next_chunk),
+                    ));
                 }
-                current.take(chunk);
+                current.buffer_chunk(chunk);
             }
             Some(current) if !current.is_older_than(&chunk) => {}
             _ if chunk.number == 0 => return self.begin(chunk, keys, out),
-            _ => answer(&chunk, SnapshotState::Refused, out),
+            _ => respond(&chunk, SnapshotState::Refused, out),
         }
         Ok(())
     }
 
-    fn begin(&mut self, chunk: SnapshotChunk, keys: &mut KeySpace, out: &mut StoreReady) -> Result<(), Occupied> {
+    fn begin(
+        &mut self,
+        chunk: SnapshotChunk,
+        keys: &mut KeySpace,
+        out: &mut StoreReady,
+    ) -> Result<(), SnapshotRejected> {
         probe!(Snapshots, self.has(chunk.head.shard), "a later snapshot replaces one that is arriving");
         let shard = chunk.head.shard;
-        self.stop(shard, keys);
+        self.abort(shard, keys);
         let Some(range) = chunk.head.range.clone() else { return Ok(()) };
-        if !keys.is_free(shard, &range) || self.by_shard.len() >= RECEIVING_MAX.get() {
+        if !keys.is_free(shard, &range) || self.by_shard.len() >= INCOMING_SNAPSHOTS_MAX.get() {
             probe!(Snapshots, "a snapshot is refused since another replica still has its keys");
-            answer(&chunk, SnapshotState::Refused, out);
-            return Err(Occupied);
+            respond(&chunk, SnapshotState::Refused, out);
+            return Err(SnapshotRejected);
         }
         keys.reserve(shard, range);
-        self.last_stage += 1;
-        let receiving = Receiving {
-            head: chunk.head.clone(),
+        self.last_stage_id += 1;
+        let incoming = IncomingSnapshot {
+            header: chunk.head.clone(),
             id: chunk.id,
             term: term(&chunk.head),
-            stage: self.last_stage,
+            stage_id: self.last_stage_id,
             is_in_place: false,
-            next: 0,
-            waiting: BTreeMap::from([(0, chunk)]),
-            sums: Sums::default(),
-            silent_ticks: 0,
-            longest: 0,
+            next_chunk: 0,
+            buffered: BTreeMap::from([(0, chunk)]),
+            stats: ShardStats::default(),
+            idle_ticks: 0,
+            largest_chunk_bytes: 0,
         };
-        assert!(!self.stale.contains_key(&receiving.stage), "{shard}: its new stage is being removed");
-        self.by_shard.insert(shard, receiving);
+        assert!(!self.stale_stages.contains_key(&incoming.stage_id), "{shard}: its new stage is being removed");
+        self.by_shard.insert(shard, incoming);
         Ok(())
     }
 
     /// Aborts the incoming snapshot of `shard`, if there is one.
-    pub fn stop(&mut self, shard: ShardId, keys: &mut KeySpace) {
-        if let Some(receiving) = self.by_shard.remove(&shard) {
-            self.give_up(&receiving, keys);
+    pub fn abort(&mut self, shard: ShardId, keys: &mut KeySpace) {
+        if let Some(incoming) = self.by_shard.remove(&shard) {
+            self.clean_up_aborted(&incoming, keys);
         }
     }
 
     /// Releases the key reservation of an aborted snapshot, and schedules its rows for deletion. The snapshot must
     /// already be removed from `by_shard`.
-    pub fn give_up(&mut self, receiving: &Receiving, keys: &mut KeySpace) {
-        let shard = receiving.head.shard;
-        match receiving.head.range.clone().filter(|_| receiving.is_in_place) {
+    pub fn clean_up_aborted(&mut self, incoming: &IncomingSnapshot, keys: &mut KeySpace) {
+        let shard = incoming.header.shard;
+        match incoming.header.range.clone().filter(|_| incoming.is_in_place) {
             Some(range) => {
                 probe!(Snapshots, "a snapshot is given up after it has written rows in place");
-                keys.garbage.add_unfinished(shard, range);
+                keys.garbage.add_aborted_snapshot(shard, range);
             }
-            None => self.discard(receiving.stage),
+            None => self.discard(incoming.stage_id),
         }
         planted!(KeepReservation, return);
         keys.end_reservation(shard);
@@ -238,21 +253,22 @@ impl Receivings {
 
     /// Aborts the snapshots whose senders have timed out.
     pub fn tick(&mut self, config: &StoreConfig, keys: &mut KeySpace) {
-        let patience = PATIENCE_ELECTIONS * config.group.election_ticks as u64;
+        let timeout = IDLE_TIMEOUT_ELECTIONS * config.group.election_ticks as u64;
         let mut silent = Vec::new();
-        for (shard, receiving) in &mut self.by_shard {
-            receiving.silent_ticks += 1;
-            let travels = config.group.election_ticks as u64 * (receiving.longest / super::send::NARROWEST_WINDOW);
-            if receiving.silent_ticks > patience + travels {
+        for (shard, incoming) in &mut self.by_shard {
+            incoming.idle_ticks += 1;
+            let transfer_ticks =
+                config.group.election_ticks as u64 * (incoming.largest_chunk_bytes / super::send::SLOWEST_LINK_WINDOW);
+            if incoming.idle_ticks > timeout + transfer_ticks {
                 silent.push(*shard);
             }
         }
-        silent.into_iter().for_each(|shard| self.stop(shard, keys));
+        silent.into_iter().for_each(|shard| self.abort(shard, keys));
     }
 
     /// Returns the shards whose next chunk has arrived, in round-robin order.
-    pub fn with_chunks(&self) -> Vec<ShardId> {
-        let have_chunks = self.by_shard.iter().filter(|(_, receiving)| receiving.has_next());
+    pub fn shards_with_ready_chunks(&self) -> Vec<ShardId> {
+        let have_chunks = self.by_shard.iter().filter(|(_, incoming)| incoming.has_next());
         let mut shards: Vec<_> = have_chunks.map(|(shard, _)| *shard).collect();
         shards.sort_by_key(|shard| *shard <= self.last_served);
         shards
@@ -266,25 +282,32 @@ impl Receivings {
         batch: &mut Batch,
         budget: &mut Budget,
         cx: &mut Context,
-    ) -> Result<Option<Receiving>, String> {
-        while !budget.is_over() {
+    ) -> Result<Option<IncomingSnapshot>, String> {
+        while !budget.is_exhausted() {
             self.last_served = shard;
-            let receiving = self.by_shard.get_mut(&shard).expect("listed by the caller");
-            let Some(chunk) = receiving.waiting.remove(&receiving.next) else { break };
-            invariant!(chunk.number == receiving.next && receiving.is_of(&chunk), "{shard}: a wrong chunk is staged");
+            let incoming = self.by_shard.get_mut(&shard).expect("listed by the caller");
+            let Some(chunk) = incoming.buffered.remove(&incoming.next_chunk) else { break };
+            invariant!(
+                chunk.number == incoming.next_chunk && incoming.is_same_snapshot(&chunk),
+                "{shard}: a wrong chunk is staged"
+            );
             invariant!(
                 cx.keys.reserved().any(|own| own == shard),
                 "{shard}: rows are staged for keys that are not reserved"
             );
             let has_data = cx.replicas.descriptor(shard).is_some();
-            if let Err(error) = contained(|| stage(receiving, &chunk, has_data, batch, budget))? {
+            if let Err(error) = catch_panic(|| stage(incoming, &chunk, has_data, batch, budget))? {
                 log::warn!(%shard, %error, "a snapshot is given up");
-                self.stop(shard, cx.keys);
+                self.abort(shard, cx.keys);
                 cx.out.send_after_commit.push(ack(&chunk.head, chunk.id, SnapshotState::Refused));
                 break;
             }
-            cx.out.facts.push(Fact::Staged { shard, replica: chunk.head.to.replica, chunk: chunk.number });
-            cx.out.send_after_commit.push(ack(&chunk.head, chunk.id, SnapshotState::Has(chunk.number + 1)));
+            cx.out.trace_events.push(TraceEvent::ChunkStaged {
+                shard,
+                replica: chunk.head.to.replica,
+                chunk: chunk.number,
+            });
+            cx.out.send_after_commit.push(ack(&chunk.head, chunk.id, SnapshotState::Staged(chunk.number + 1)));
             if chunk.is_last {
                 return Ok(self.by_shard.remove(&shard));
             }
@@ -294,8 +317,8 @@ impl Receivings {
 
     /// Deletes the staged rows of aborted snapshots, as many as `budget` allows.
     pub fn sweep_stages(&mut self, batch: &mut Batch, budget: &mut Budget) -> Result<(), EngineError> {
-        while let Some(mut stage) = self.stale.first_entry().filter(|_| !budget.is_over()) {
-            match clear(Table::Stage, stage.get(), &stage_key(stage.key() + 1, &[]), batch, budget)? {
+        while let Some(mut stage) = self.stale_stages.first_entry().filter(|_| !budget.is_exhausted()) {
+            match delete_within_budget(Table::Stage, stage.get(), &stage_key(stage.key() + 1, &[]), batch, budget)? {
                 Some(next) => drop(stage.insert(next)),
                 None => drop(stage.remove()),
             }
@@ -305,43 +328,43 @@ impl Receivings {
 }
 
 /// This feature does not implement `has_work`. Staging is background work, which the store paces through
-/// [`Receivings::has_rows_to_copy`].
-impl Feature for Receivings {
-    fn replica_gone(&mut self, shard: ShardId, cx: &mut Context) {
-        self.stop(shard, cx.keys);
+/// [`IncomingSnapshots::has_rows_to_copy`].
+impl Feature for IncomingSnapshots {
+    fn on_replica_gone(&mut self, shard: ShardId, cx: &mut Context) {
+        self.abort(shard, cx.keys);
     }
 }
 
 fn stage(
-    receiving: &mut Receiving,
+    incoming: &mut IncomingSnapshot,
     chunk: &SnapshotChunk,
     has_data: bool,
     batch: &mut Batch,
     budget: &mut Budget,
 ) -> Result<(), EngineError> {
-    let shard = receiving.head.shard;
-    let range = receiving.head.range.as_ref().expect("a snapshot is received under its range");
+    let shard = incoming.header.shard;
+    let range = incoming.header.range.as_ref().expect("a snapshot is received under its range");
     // Write in place only if the range is empty. Unowned rows there may be in their grace period or belong to a
     // quarantined replica, and must stay until the installation. The check costs one lookup per snapshot.
     let is_empty =
-        || Ok::<_, EngineError>(batch.scan_glimpses(Table::Data, &range.start, &range.end)?.next().is_none());
-    if chunk.number == 0 && !has_data && Patience::Waits.run(is_empty)? {
-        receiving.is_in_place = true;
-        Garbage::mark_unfinished(shard, range, batch);
+        || Ok::<_, EngineError>(batch.scan_previews(Table::Data, &range.start, &range.end)?.next().is_none());
+    if chunk.number == 0 && !has_data && BlockingMode::Blocking.run(is_empty)? {
+        incoming.is_in_place = true;
+        Garbage::mark_snapshot_unfinished(shard, range, batch);
     }
-    assert!(!receiving.is_in_place || !has_data, "{shard}: a snapshot writes over the rows of a replica");
+    assert!(!incoming.is_in_place || !has_data, "{shard}: a snapshot writes over the rows of a replica");
     for (key, value) in chunk.rows()? {
-        receiving.sums = receiving.sums.plus(Sums::of(&key, &value));
-        budget.take(key.len() + value.len());
-        if !receiving.is_in_place {
-            batch.put(Table::Stage, stage_key(receiving.stage, &key), value);
+        incoming.stats = incoming.stats.plus(ShardStats::from_row(&key, &value));
+        budget.charge_row(key.len() + value.len());
+        if !incoming.is_in_place {
+            batch.put(Table::Stage, stage_key(incoming.stage_id, &key), value);
         } else if range.contains(&key) {
             batch.put(Table::Data, key, value);
         } else {
-            return Err(EngineError::Damaged(format!("{shard}: a snapshot holds a foreign key")));
+            return Err(EngineError::CorruptRow(format!("{shard}: a snapshot holds a foreign key")));
         }
     }
-    receiving.next = chunk.number + 1;
+    incoming.next_chunk = chunk.number + 1;
     Ok(())
 }
 
@@ -355,30 +378,38 @@ mod tests {
     fn head() -> RaftMessage {
         let peer = |replica| Peer { replica: ReplicaId(replica), store: StoreId(replica), role: PeerRole::Voter };
         let (shard, epoch) = (ShardId(7), Epoch::NONE);
-        RaftMessage { shard, from: peer(1), to: peer(2), epoch, range: None, quiet: None, message: Default::default() }
+        RaftMessage {
+            shard,
+            from: peer(1),
+            to: peer(2),
+            epoch,
+            range: None,
+            quiesce_index: None,
+            message: Default::default(),
+        }
     }
 
     #[test]
     fn chunks_wait_in_whatever_order_they_come_and_memory_is_bounded() {
-        let (waiting, sums) = (BTreeMap::new(), Sums::default());
-        let mut receiving = Receiving {
-            head: head(),
+        let (buffered, stats) = (BTreeMap::new(), ShardStats::default());
+        let mut incoming = IncomingSnapshot {
+            header: head(),
             id: ID,
             term: 5,
-            stage: 1,
+            stage_id: 1,
             is_in_place: false,
-            next: 10,
-            waiting,
-            sums,
-            silent_ticks: 3,
-            longest: 0,
+            next_chunk: 10,
+            buffered,
+            stats,
+            idle_ticks: 3,
+            largest_chunk_bytes: 0,
         };
-        for number in (11..4 * WAITING_MAX.get()).rev().chain(0..10) {
-            receiving.take(SnapshotChunk::new(ID, number, false, head(), &[]));
+        for number in (11..4 * BUFFERED_CHUNKS_MAX.get()).rev().chain(0..10) {
+            incoming.buffer_chunk(SnapshotChunk::new(ID, number, false, head(), &[]));
         }
-        assert!(receiving.waiting.keys().copied().eq(11..10 + WAITING_MAX.get()));
-        assert!(!receiving.has_next() && receiving.silent_ticks == 0);
-        receiving.take(SnapshotChunk::new(ID, 10, false, head(), &[]));
-        assert!(receiving.has_next() && receiving.waiting.len() == WAITING_MAX.get() as usize);
+        assert!(incoming.buffered.keys().copied().eq(11..10 + BUFFERED_CHUNKS_MAX.get()));
+        assert!(!incoming.has_next() && incoming.idle_ticks == 0);
+        incoming.buffer_chunk(SnapshotChunk::new(ID, 10, false, head(), &[]));
+        assert!(incoming.has_next() && incoming.buffered.len() == BUFFERED_CHUNKS_MAX.get() as usize);
     }
 }

@@ -5,7 +5,7 @@
 //! - all chunks of a snapshot come from one view, which matches the snapshot's index (story
 //!   `what_is_written_during_a_snapshot_follows_it`);
 //! - at most `max-concurrency-snap-chunks` chunks are in flight across all snapshots, and the bytes in flight to one
-//!   store are roughly limited by its [window](Windows) (asserted);
+//!   store are roughly limited by its [window](SendWindows) (asserted);
 //! - a resent chunk contains the same rows (asserted);
 //! - a snapshot is aborted when its receiver makes no progress, or after a fixed time, because its view retains disk
 //!   space. Raft then starts a new one (check V).
@@ -18,15 +18,15 @@ use crate::{
     invariant::invariant,
     log,
     probe::probe,
-    raft::{Outgoing, WINDOW_MIN, Windows},
+    raft::{Outgoing, SEND_WINDOW_MIN, SendWindows},
     store::{
         Send, StoreConfig, StoreReady,
-        feature::{Conditions, Context, Feature},
+        feature::{Context, Feature, WorkConditions},
         lifecycle::replica::Replicas,
         pinned_view::PinnedView,
         readers::{
             Readers,
-            job::{Done, Lane},
+            job::{ReadOutput, ReadQueue},
         },
     },
     types::{KeyRange, ReplicaId, ShardId, StoreId},
@@ -34,79 +34,83 @@ use crate::{
 };
 
 /// The delay, in ticks, before a chunk that hit a corrupt value is read again.
-const REPAIR_TICKS: u64 = 3;
+const REPAIR_WAIT_TICKS: u64 = 3;
 
 /// Chunks are sized so that this many fit into the flow control window of the receiving store.
 const CHUNKS_PER_WINDOW: u64 = 4;
 /// The bytes that even the slowest link is assumed to carry within one election timeout.
-pub(super) const NARROWEST_WINDOW: u64 = 128 << 10;
+pub(super) const SLOWEST_LINK_WINDOW: u64 = 128 << 10;
 
 /// The state of one outgoing snapshot.
-struct Job {
+struct OutgoingSnapshot {
     id: SnapshotId,
-    head: RaftMessage,
+    header: RaftMessage,
     /// The view that the rows are read from. Its idle time counts from the receiver's last progress, or from the last
     /// resend.
     view: PinnedView,
-    end: Vec<u8>,
+    end_key: Vec<u8>,
     /// The first key of each chunk by chunk number, from the first unacknowledged chunk to the next one to send.
-    starts: BTreeMap<u32, Vec<u8>>,
+    chunk_starts: BTreeMap<u32, Vec<u8>>,
     /// The size limit and the actual size in bytes of each unacknowledged chunk, by chunk number.
-    sizes: BTreeMap<u32, (u64, u64)>,
+    chunk_sizes: BTreeMap<u32, (u64, u64)>,
     /// The flow control window of the receiving store in bytes, as of the last tick.
     window: u64,
     acknowledged: u32,
     next: u32,
     /// The total number of chunks, known once the last one has been read.
-    total: Option<u32>,
+    chunk_count: Option<u32>,
     is_stalled: bool,
-    ahead: Ahead,
+    read_ahead: ChunkReadState,
 }
 
 /// The read-ahead state of a snapshot's next chunk. A reader thread reads that chunk while earlier ones are in flight.
-enum Ahead {
+enum ChunkReadState {
     Unread,
     Reading,
     /// The chunk has been read. It is discarded if a resend or an acknowledgement has changed the next chunk number
     /// since.
     Read(Chunk),
     /// The read hit a corrupt value. Holds the ticks left to wait for a repair before retrying.
-    Damaged(u64),
+    AwaitingRepair(u64),
 }
 
-impl Job {
-    fn under_way(&self) -> u32 {
+impl OutgoingSnapshot {
+    fn chunks_in_flight(&self) -> u32 {
         self.next - self.acknowledged
     }
 
-    fn bytes_under_way(&self) -> u64 {
-        self.sizes.range(self.acknowledged..self.next).map(|(_, (_, bytes))| bytes).sum()
+    fn bytes_in_flight(&self) -> u64 {
+        self.chunk_sizes.range(self.acknowledged..self.next).map(|(_, (_, bytes))| bytes).sum()
     }
 
     /// Returns the size limit for the next chunk, at most `most` bytes. A resent chunk reuses its original limit.
-    fn chunk_bytes(&self, most: u64) -> u64 {
-        self.sizes.get(&self.next).map_or(most.min(self.window.div_ceil(CHUNKS_PER_WINDOW)), |(limit, _)| *limit)
+    fn chunk_bytes(&self, maximum: u64) -> u64 {
+        self.chunk_sizes
+            .get(&self.next)
+            .map_or(maximum.min(self.window.div_ceil(CHUNKS_PER_WINDOW)), |(limit, _)| *limit)
     }
 
     /// Returns whether this snapshot may send another chunk. Only one chunk may be in flight until the first is
     /// acknowledged, and while the receiver is unresponsive, because a receiver rejects a snapshot whose first chunk it
     /// lacks.
-    fn may_send(&self, most: u32) -> bool {
-        let window = if self.is_stalled || self.acknowledged == 0 { 1 } else { most.div_ceil(2) };
-        self.has_next() && self.under_way() < window
+    fn may_send(&self, maximum: u32) -> bool {
+        let window = if self.is_stalled || self.acknowledged == 0 { 1 } else { maximum.div_ceil(2) };
+        self.has_next() && self.chunks_in_flight() < window
     }
 
     fn has_next(&self) -> bool {
-        self.total.is_none_or(|total| self.next < total)
+        self.chunk_count.is_none_or(|total| self.next < total)
     }
 
     fn is_next_read(&self) -> bool {
-        matches!(&self.ahead, Ahead::Read(chunk) if chunk.message.number == self.next)
+        matches!(&self.read_ahead, ChunkReadState::Read(chunk) if chunk.message.number == self.next)
     }
 
     /// Returns whether the next chunk still has to be read, and no read or repair is pending.
     fn must_read(&self) -> bool {
-        self.has_next() && !self.is_next_read() && matches!(self.ahead, Ahead::Unread | Ahead::Read(_))
+        self.has_next()
+            && !self.is_next_read()
+            && matches!(self.read_ahead, ChunkReadState::Unread | ChunkReadState::Read(_))
     }
 
     /// Rewinds to the first unacknowledged chunk. If all chunks are acknowledged but the installation is not, resends
@@ -115,7 +119,7 @@ impl Job {
         self.is_stalled = true;
         self.view.mark_used();
         self.next = self.acknowledged;
-        if Some(self.next) == self.total {
+        if Some(self.next) == self.chunk_count {
             probe!(Snapshots, "the last chunk of a snapshot is sent again");
             self.next -= 1;
             self.acknowledged -= 1;
@@ -124,17 +128,17 @@ impl Job {
 
     /// Returns whether all chunks before `number` have been sent at least once.
     fn has_sent(&self, number: u32) -> bool {
-        self.starts.contains_key(&number) || self.total == Some(number)
+        self.chunk_starts.contains_key(&number) || self.chunk_count == Some(number)
     }
 
     /// Records that the receiver has all chunks before `number`, and returns the newly acknowledged bytes. The position
     /// of the last chunk is kept, since it may have to be resent.
     fn acknowledge(&mut self, number: u32) -> u64 {
         assert!(number > self.acknowledged, "the acknowledged chunks of a snapshot only grow");
-        let last = self.total.map_or(number, |total| total - 1);
-        let bytes = self.sizes.range(self.acknowledged..number).map(|(_, (_, bytes))| bytes).sum();
-        self.starts.retain(|start, _| *start >= number.min(last));
-        self.sizes.retain(|start, _| *start >= number.min(last));
+        let last = self.chunk_count.map_or(number, |total| total - 1);
+        let bytes = self.chunk_sizes.range(self.acknowledged..number).map(|(_, (_, bytes))| bytes).sum();
+        self.chunk_starts.retain(|start, _| *start >= number.min(last));
+        self.chunk_sizes.retain(|start, _| *start >= number.min(last));
         (self.acknowledged, self.is_stalled) = (number, false);
         self.view.mark_used();
         // Skip ahead if chunks sent before a rewind have arrived after all.
@@ -144,12 +148,12 @@ impl Job {
 
     /// Marks the next chunk as being read, and returns the job that reads it.
     fn begin_read(&mut self, bytes_max: u64) -> ChunkJob {
-        self.ahead = Ahead::Reading;
+        self.read_ahead = ChunkReadState::Reading;
         ChunkJob {
             id: self.id,
             number: self.next,
-            head: self.head.clone(),
-            range: KeyRange { start: self.starts[&self.next].clone(), end: self.end.clone() },
+            header: self.header.clone(),
+            range: KeyRange { start: self.chunk_starts[&self.next].clone(), end: self.end_key.clone() },
             bytes_max: self.chunk_bytes(bytes_max),
             view: self.view.get().clone(),
         }
@@ -157,44 +161,46 @@ impl Job {
 
     /// Returns the next chunk, which must already be read, and records it as in flight.
     fn take_next(&mut self) -> Box<SnapshotChunk> {
-        let Ahead::Read(Chunk { message, bytes_max, rest }) = std::mem::replace(&mut self.ahead, Ahead::Unread) else {
+        let ChunkReadState::Read(Chunk { message, bytes_max, next_key }) =
+            std::mem::replace(&mut self.read_ahead, ChunkReadState::Unread)
+        else {
             unreachable!("the caller has looked")
         };
-        let before = self.sizes.insert(self.next, (bytes_max, message.bytes()));
+        let before = self.chunk_sizes.insert(self.next, (bytes_max, message.bytes()));
         invariant!(before.is_none_or(|(_, bytes)| bytes == message.bytes()), "a chunk is sent again with other rows");
         self.next += 1;
-        match rest {
-            Some(start) => drop(self.starts.insert(self.next, start)),
-            None => self.total = Some(self.next),
+        match next_key {
+            Some(start) => drop(self.chunk_starts.insert(self.next, start)),
+            None => self.chunk_count = Some(self.next),
         }
         message
     }
 }
 
 /// The effect of a chunk acknowledgement, which the store must report to raft.
-pub enum Progress {
+pub enum AckOutcome {
     /// The receiver has acknowledged more chunks.
-    Moved,
+    ChunksAcked,
     /// The transfer is finished: the receiver has the snapshot, or has rejected it.
-    Ended { has_arrived: bool },
+    Finished { has_arrived: bool },
 }
 
 /// The outgoing raft snapshots of a store.
 #[derive(Default)]
-pub struct Sending {
-    jobs: BTreeMap<(ShardId, ReplicaId), Job>,
-    begun: u64,
+pub struct OutgoingSnapshots {
+    jobs: BTreeMap<(ShardId, ReplicaId), OutgoingSnapshot>,
+    last_number: u64,
 }
 
-impl Sending {
+impl OutgoingSnapshots {
     /// Stores a chunk that has been read. If a row was corrupt, returns the shard to quarantine and the reason.
-    pub fn take_chunk(&mut self, read: ChunkRead) -> Result<Option<(ShardId, String)>, EngineError> {
+    pub fn on_chunk_read(&mut self, read: ChunkRead) -> Result<Option<(ShardId, String)>, EngineError> {
         let Some(job) = self.jobs.values_mut().find(|job| job.id == read.id) else { return Ok(None) };
-        job.ahead = Ahead::Damaged(REPAIR_TICKS);
+        job.read_ahead = ChunkReadState::AwaitingRepair(REPAIR_WAIT_TICKS);
         match read.chunk {
-            Ok(Ok(chunk)) => job.ahead = Ahead::Read(chunk),
-            Ok(Err(why)) => return Ok(Some((job.head.shard, why))),
-            Err(EngineError::DamagedValue(_)) => probe!(Snapshots, "a snapshot waits for the repair of a value"),
+            Ok(Ok(chunk)) => job.read_ahead = ChunkReadState::Read(chunk),
+            Ok(Err(why)) => return Ok(Some((job.header.shard, why))),
+            Err(EngineError::CorruptValue(_)) => probe!(Snapshots, "a snapshot waits for the repair of a value"),
             Err(error) => return Err(error),
         }
         Ok(None)
@@ -210,43 +216,43 @@ impl Sending {
         self.jobs.keys().copied().collect()
     }
 
-    fn window_left(&self, most: u32) -> u32 {
-        most.saturating_sub(self.jobs.values().map(Job::under_way).sum())
+    fn free_chunk_slots(&self, maximum: u32) -> u32 {
+        maximum.saturating_sub(self.jobs.values().map(OutgoingSnapshot::chunks_in_flight).sum())
     }
 
-    fn bytes_to(&self, store: StoreId) -> u64 {
-        self.jobs.values().filter(|job| job.head.to.store == store).map(Job::bytes_under_way).sum()
+    fn bytes_in_flight_to(&self, store: StoreId) -> u64 {
+        self.jobs.values().filter(|job| job.header.to.store == store).map(OutgoingSnapshot::bytes_in_flight).sum()
     }
 
-    fn may_send(&self, job: &Job, most: u32) -> bool {
-        job.may_send(most) && self.bytes_to(job.head.to.store) < job.window
+    fn may_send(&self, job: &OutgoingSnapshot, maximum: u32) -> bool {
+        job.may_send(maximum) && self.bytes_in_flight_to(job.header.to.store) < job.window
     }
 
     /// Starts sending the snapshot that a leader requested, as of `view`, replacing any earlier snapshot for the same
     /// replica. If too many snapshots are in progress, returns the receiver as the error.
     pub fn begin(&mut self, placeholder: Outgoing, view: &View, cx: &mut Context) -> Result<(), (ShardId, ReplicaId)> {
-        let head = placeholder.message;
-        let to = (head.shard, head.to.replica);
-        let Some(range) = head.range.clone() else { return Ok(()) };
+        let header = placeholder.message;
+        let to = (header.shard, header.to.replica);
+        let Some(range) = header.range.clone() else { return Ok(()) };
         if self.jobs.len() >= cx.config.snapshots_max && !self.jobs.contains_key(&to) {
             return Err(to);
         }
-        self.begun += 1;
-        let id = SnapshotId { incarnation: cx.incarnation, number: self.begun };
-        log::info!(shard = %head.shard, to = %head.to.store, "a snapshot is sent");
-        let job = Job {
+        self.last_number += 1;
+        let id = SnapshotId { incarnation: cx.incarnation, number: self.last_number };
+        log::info!(shard = %header.shard, to = %header.to.store, "a snapshot is sent");
+        let job = OutgoingSnapshot {
             id,
-            head,
+            header,
             view: PinnedView::new(view),
-            end: range.end,
-            starts: BTreeMap::from([(0, range.start)]),
-            sizes: BTreeMap::new(),
-            window: WINDOW_MIN.get(),
+            end_key: range.end,
+            chunk_starts: BTreeMap::from([(0, range.start)]),
+            chunk_sizes: BTreeMap::new(),
+            window: SEND_WINDOW_MIN.get(),
             acknowledged: 0,
             next: 0,
-            total: None,
+            chunk_count: None,
             is_stalled: false,
-            ahead: Ahead::Unread,
+            read_ahead: ChunkReadState::Unread,
         };
         self.jobs.insert(to, job);
         Ok(())
@@ -260,8 +266,8 @@ impl Sending {
         readers: &mut Readers,
         out: &mut StoreReady,
     ) -> Result<Vec<(ShardId, String)>, EngineError> {
-        let (most, chunk_bytes) = (config.snapshot_chunks_max, config.snapshot_chunk_bytes);
-        let mut left = self.window_left(most);
+        let (maximum, chunk_bytes) = (config.snapshot_chunks_max, config.snapshot_chunk_bytes);
+        let mut left = self.free_chunk_slots(maximum);
         let (mut bytes, mut broken) = (0, Vec::new());
         // Serve the oldest snapshots first. One that gets no share of the window is eventually aborted, and the newest
         // loses the least work by that.
@@ -271,42 +277,45 @@ impl Sending {
             if left == 0 || bytes >= chunk_bytes {
                 break;
             }
-            if !self.may_send(&self.jobs[&to], most) {
+            if !self.may_send(&self.jobs[&to], maximum) {
                 continue;
             }
             let job = self.jobs.get_mut(&to).expect("listed just now");
             if job.must_read() && !readers.is_enabled() {
                 let read = job.begin_read(chunk_bytes).read();
-                broken.extend(self.take_chunk(read)?);
+                broken.extend(self.on_chunk_read(read)?);
             }
             if let Some(job) = self.jobs.get_mut(&to).filter(|job| job.is_next_read()) {
                 let chunk = job.take_next();
                 bytes += chunk.bytes();
                 left -= 1;
-                out.send_before_commit.push(Send::Chunk { to: job.head.to.store, chunk });
+                out.send_before_commit.push(Send::Chunk { to: job.header.to.store, chunk });
             }
         }
         for job in self.jobs.values_mut().filter(|job| job.must_read()) {
             if readers.is_enabled() {
                 let chunk = job.begin_read(chunk_bytes);
-                readers.submit(Lane::Bulk, Some(job.head.shard), || (Done::Chunk(chunk.read()), Ok(())));
+                readers.submit(ReadQueue::Bulk, Some(job.header.shard), || (ReadOutput::Chunk(chunk.read()), Ok(())));
             }
         }
-        invariant!(self.jobs.values().map(Job::under_way).sum::<u32>() <= most, "over {most} chunks are on their way");
+        invariant!(
+            self.jobs.values().map(OutgoingSnapshot::chunks_in_flight).sum::<u32>() <= maximum,
+            "over {maximum} chunks are on their way"
+        );
         Ok(broken)
     }
 
     /// Handles the receiver's acknowledgement of a chunk. Returns `None` if it is stale or a duplicate.
-    pub fn acknowledge(&mut self, ack: &SnapshotAck, windows: &mut Windows) -> Option<Progress> {
+    pub fn acknowledge(&mut self, ack: &SnapshotAck, windows: &mut SendWindows) -> Option<AckOutcome> {
         let job = self.jobs.get_mut(&(ack.shard, ack.replica.replica)).filter(|job| job.id == ack.id)?;
         match ack.state {
-            SnapshotState::Has(number) if number > job.acknowledged && job.has_sent(number) => {
-                windows.acknowledge(job.head.to.store, job.acknowledge(number));
-                Some(Progress::Moved)
+            SnapshotState::Staged(number) if number > job.acknowledged && job.has_sent(number) => {
+                windows.acknowledge(job.header.to.store, job.acknowledge(number));
+                Some(AckOutcome::ChunksAcked)
             }
-            SnapshotState::Has(_) => None,
-            SnapshotState::Done => Some(Progress::Ended { has_arrived: true }),
-            SnapshotState::Refused => Some(Progress::Ended { has_arrived: false }),
+            SnapshotState::Staged(_) => None,
+            SnapshotState::Done => Some(AckOutcome::Finished { has_arrived: true }),
+            SnapshotState::Refused => Some(AckOutcome::Finished { has_arrived: false }),
         }
     }
 
@@ -320,49 +329,50 @@ impl Sending {
         &mut self,
         replicas: &mut Replicas,
         config: &StoreConfig,
-        windows: &Windows,
+        windows: &SendWindows,
     ) -> Vec<(ShardId, ReplicaId)> {
         let time_out = config.group.election_ticks as u64;
         self.jobs.retain(|(shard, replica), _| {
             replicas.group(*shard).is_some_and(|group| group.is_sending_snapshot(*replica))
         });
         let mut late = Vec::new();
-        let queued: Vec<_> = self.jobs.values().map(|job| self.bytes_to(job.head.to.store)).collect();
+        let queued: Vec<_> = self.jobs.values().map(|job| self.bytes_in_flight_to(job.header.to.store)).collect();
         for ((to, job), queued) in self.jobs.iter_mut().zip(queued) {
             assert!(job.acknowledged <= job.next, "a chunk is acknowledged before it is sent");
             if job.view.is_expired() {
                 late.push(*to);
             }
             job.view.tick();
-            if let Ahead::Damaged(ticks) = job.ahead {
-                job.ahead = if ticks > 1 { Ahead::Damaged(ticks - 1) } else { Ahead::Unread };
+            if let ChunkReadState::AwaitingRepair(ticks) = job.read_ahead {
+                job.read_ahead =
+                    if ticks > 1 { ChunkReadState::AwaitingRepair(ticks - 1) } else { ChunkReadState::Unread };
             }
-            job.window = windows.of(job.head.to.store);
+            job.window = windows.window_for(job.header.to.store);
             // Estimate the transfer time in ticks. A link carries one window per election timeout; double that, because
             // appends may be queued on the link too.
-            let travels = 2 * time_out * queued / job.window.max(NARROWEST_WINDOW);
-            if job.view.idle_ticks() >= time_out + travels {
+            let transfer_ticks = 2 * time_out * queued / job.window.max(SLOWEST_LINK_WINDOW);
+            if job.view.idle_ticks() >= time_out + transfer_ticks {
                 job.resend();
-            } else if job.view.idle_ticks() < travels && job.under_way() > 0 && !job.is_stalled {
-                replicas.group_mut(to.0).into_iter().for_each(|group| group.snapshot_moves(to.1));
+            } else if job.view.idle_ticks() < transfer_ticks && job.chunks_in_flight() > 0 && !job.is_stalled {
+                replicas.group_mut(to.0).into_iter().for_each(|group| group.on_snapshot_progress(to.1));
             }
         }
         late
     }
 }
 
-impl Feature for Sending {
+impl Feature for OutgoingSnapshots {
     #[inline]
-    fn has_work(&self, when: &Conditions) -> bool {
+    fn has_work(&self, when: &WorkConditions) -> bool {
         let chunks_max = when.config.snapshot_chunks_max;
-        let may_send = |job| self.may_send(job, chunks_max) && self.window_left(chunks_max) > 0;
+        let may_send = |job| self.may_send(job, chunks_max) && self.free_chunk_slots(chunks_max) > 0;
         self.jobs.values().any(|job| match job.must_read() {
             true => when.readers.is_enabled() || may_send(job),
             false => job.is_next_read() && may_send(job),
         })
     }
 
-    fn replica_gone(&mut self, shard: ShardId, _: &mut Context) {
+    fn on_replica_gone(&mut self, shard: ShardId, _: &mut Context) {
         self.jobs.retain(|(other, _), _| *other != shard);
     }
 }

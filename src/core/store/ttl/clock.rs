@@ -16,17 +16,17 @@ use std::time::Duration;
 use super::Ttls;
 use crate::{
     planted,
-    raft::{Group, Timed},
+    raft::{Group, TimestampedEntry},
     store::{feature::Context, lifecycle::replica::Replicas},
     types::{Instant, ShardId},
 };
 
 /// How long after a process stall incoming messages may still be stale ones that were queued during the stall.
-const BACKLOG_TIME: Duration = Duration::from_secs(1);
+const STALL_BACKLOG_WINDOW: Duration = Duration::from_secs(1);
 
 /// A replica's clock for its shard, which showed `time` milliseconds at the instant `since`.
 #[derive(Clone, Copy)]
-pub(super) struct Clock {
+pub(super) struct ShardClock {
     /// The instant at which the clock showed `time`. Zero until the store's first input, since it does not know the
     /// node's time before that.
     pub since: Instant,
@@ -35,7 +35,7 @@ pub(super) struct Clock {
     pub has_gap: bool,
 }
 
-impl Clock {
+impl ShardClock {
     /// Starts the clock at `now`, unless it is already running.
     pub fn start(&mut self, now: Instant) {
         if self.since == Instant::default() {
@@ -62,27 +62,27 @@ impl Ttls {
     /// inherited.
     pub fn open_clock(&mut self, shard: ShardId, replicas: &Replicas, now: Instant) {
         if let Some(time) = applied_time(shard, replicas) {
-            self.clocks.entry(shard).or_insert(Clock { since: now, time, has_gap: true });
+            self.clocks.entry(shard).or_insert(ShardClock { since: now, time, has_gap: true });
         }
     }
 
     /// Resets the clock of `shard` after its replica has applied a timestamped entry or a raft snapshot.
-    pub fn set_clock(&mut self, shard: ShardId, entry: Timed, replicas: &Replicas, now: Instant) {
+    pub fn set_clock(&mut self, shard: ShardId, entry: TimestampedEntry, replicas: &Replicas, now: Instant) {
         let Some((group, time)) = replicas.group(shard).zip(applied_time(shard, replicas)) else { return };
-        if group.leads() && group.leadership().1 == entry.term {
+        if group.is_leader() && group.leadership().1 == entry.term {
             return;
         }
         // An entry without an arrival time comes from the replica's own log, or from a later leader, so its timestamp
         // may be old.
-        let arrival = group.arrival_of(entry.index, entry.term).filter(|_| !entry.is_snapshot);
-        let is_fresh = |at: Instant| self.last_stall.is_none_or(|stall| at >= stall.ended + BACKLOG_TIME);
+        let arrival = group.arrival_time(entry.index, entry.term).filter(|_| !entry.is_snapshot);
+        let is_fresh = |at: Instant| self.last_stall.is_none_or(|stall| at >= stall.ended + STALL_BACKLOG_WINDOW);
         let has_gap = !arrival.is_some_and(is_fresh);
-        self.clocks.insert(shard, Clock { since: arrival.unwrap_or(now), time, has_gap });
+        self.clocks.insert(shard, ShardClock { since: arrival.unwrap_or(now), time, has_gap });
     }
 
     /// Advances all shard clocks by a process stall of `length` that ended at `now`, and that the store's time does not
     /// include.
-    pub fn count_stall(&mut self, length: Duration, now: Instant) {
+    pub fn record_stall(&mut self, length: Duration, now: Instant) {
         planted!(IgnoreStalls, return);
         self.last_stall = Some(Stall { ended: now, length });
         for clock in self.clocks.values_mut() {
@@ -91,7 +91,7 @@ impl Ttls {
         for expiries in self.expiries.values_mut() {
             expiries.has_had_outage = true;
             // Log a fresh timestamp: followers may have stalled too, between the arrival of an entry and its commit.
-            expiries.must_write_time = true;
+            expiries.must_log_time = true;
         }
     }
 

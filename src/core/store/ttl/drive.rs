@@ -4,12 +4,12 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::{SLICE_BYTES, entry_bytes, known::KEY_BYTES};
+use super::{SCAN_BYTES_PER_TURN, entry_bytes, expiry_queue::KEY_OVERHEAD_BYTES};
 use crate::{
     engine::{EngineError, View},
     raft::{Group, Refused},
     shard::Command,
-    store::{Store, budget::Budget, feature::context, readers::job::Slice, tokens::Proposer},
+    store::{Store, budget::Budget, feature::context, readers::job::BackgroundWork, tokens::Proposer},
     types::{ClusterVersion, Instant, ShardId},
 };
 
@@ -17,16 +17,16 @@ impl Store {
     /// Updates the store with the node's wall clock at `now`. `stall` is how long the process was stalled since the
     /// last call, which `now` does not include, or zero.
     pub fn set_clocks(&mut self, now: Instant, unix_time: Duration, stall: Duration) {
-        self.features.ttls.wall_clocks.hear(self.id, unix_time.as_millis() as u64, now);
+        self.features.ttls.wall_clocks.record(self.id, unix_time.as_millis() as u64, now);
         if !stall.is_zero() {
-            self.features.ttls.count_stall(stall, now);
+            self.features.ttls.record_stall(stall, now);
         }
     }
 
     /// Returns the timestamp for a command that is proposed in `shard` immediately after this call. All timestamps must
     /// come from here, since the leader may first have to log its clock offsets.
     pub(in crate::store) fn time_for_proposal(&mut self, shard: ShardId) -> Result<u64, Refused> {
-        if !self.replicas.group(shard).is_some_and(Group::leads) {
+        if !self.replicas.group(shard).is_some_and(Group::is_leader) {
             // Return a placeholder: the group rejects the proposal itself, which also wakes it if it is quiesced.
             return Ok(1);
         }
@@ -43,45 +43,49 @@ impl Store {
         }
         if let Some(command) = self.features.ttls.clock_command(shard, precedes_time, &context!(self)) {
             self.try_propose(shard, &command, Proposer::Clock)?;
-            self.features.ttls.clock_proposed(shard);
+            self.features.ttls.on_clock_proposed(shard);
         }
         Ok(())
     }
 
     /// Continues the TTL scans, and proposes the removal of expired keys.
     pub(in crate::store) fn work_on_ttls(&mut self, view: &View) -> Result<(), EngineError> {
-        let mut budget = Budget::of_bytes(SLICE_BYTES.get());
-        for shard in self.features.ttls.walking() {
+        let mut budget = Budget::with_bytes(SCAN_BYTES_PER_TURN.get());
+        for shard in self.features.ttls.scanning_shards() {
             let mut locks = Vec::new();
             let end = self.replicas.descriptor(shard).map_or(&[][..], |shard| &shard.range.end);
-            let walk = || self.features.ttls.walk(shard, view, &mut budget, &mut locks, &context!(self));
-            let walked = self.readers.try_slice(Slice::Walks, (view, end, SLICE_BYTES.get()), walk);
+            let walk = || self.features.ttls.continue_scan(shard, view, &mut budget, &mut locks, &context!(self));
+            let walked = self.readers.try_background_work(
+                BackgroundWork::LeaderScans,
+                (view, end, SCAN_BYTES_PER_TURN.get()),
+                walk,
+            );
             for (key, owner) in locks {
-                self.features.locks.learn(shard, key, &owner, &mut context!(self));
+                self.features.locks.record_lock(shard, key, &owner, &mut context!(self));
             }
             match walked {
-                Err(EngineError::Damaged(why)) => self.quarantine(shard, why),
-                Err(EngineError::DamagedValue(key)) => {
-                    self.features.ttls.pause_walk(shard, &key, self.damage.is_lost(&key));
+                Err(EngineError::CorruptRow(why)) => self.quarantine(shard, why),
+                Err(EngineError::CorruptValue(key)) => {
+                    self.features.ttls.pause_scan(shard, &key, self.corruption.is_lost(&key));
                 }
                 other => drop(other?),
             }
         }
-        self.features.ttls.mark_due(&self.dirty);
-        while let Some(shard) = self.features.ttls.next_due() {
+        self.features.ttls.schedule_checks(&self.dirty_shards);
+        while let Some(shard) = self.features.ttls.next_shard_to_check() {
             self.remove_expired_of(shard);
         }
         Ok(())
     }
 
     pub(in crate::store) fn tick_ttls(&mut self) {
-        let may_propose = !self.has_no_space_for_entries() && !self.features.cuts.is_paused();
+        let may_propose = !self.has_no_space_for_entries() && !self.features.consistent_snapshots.is_paused();
         self.features.ttls.wall_clocks.tick(self.config.group.election_ticks);
         if self.is_disk_full() {
-            self.features.ttls.note_outage();
+            self.features.ttls.record_outage();
         }
         for shard in self.features.ttls.tick(self.now) {
-            self.features.ttls.close_gap(shard, &context!(self));
+            self.features.ttls.close_clock_gap(shard, &context!(self));
             if may_propose && self.features.ttls.knows_time(shard, &self.replicas) {
                 // Ignore a rejection, since the next tick retries.
                 let _ = self.log_clock(shard, false);
@@ -93,7 +97,7 @@ impl Store {
     /// Prepares the shards that this store leads for a consistent snapshot, before writes pause. Each shard that may
     /// have overdue keys proposes their removal. It also logs its time, which hides those that it has not found yet or
     /// that do not fit into the entry.
-    pub(in crate::store) fn expire_before_cut(&mut self) {
+    pub(in crate::store) fn expire_before_snapshot(&mut self) {
         if self.has_no_space_for_entries() {
             return;
         }
@@ -109,12 +113,13 @@ impl Store {
     }
 
     fn remove_expired_of(&mut self, shard: ShardId) {
-        let may_propose =
-            !self.has_no_space_for_entries() && !self.features.cuts.is_paused() && !self.is_merging(shard);
+        let may_propose = !self.has_no_space_for_entries()
+            && !self.features.consistent_snapshots.is_paused()
+            && !self.is_merging(shard);
         let knows_time = self.features.ttls.knows_time(shard, &self.replicas);
         let group = self.replicas.group_mut(shard).filter(|_| knows_time && may_propose);
-        let has_newcomer = group.map(Group::take_has_newcomer);
-        let Some(plan) = self.features.ttls.plan(shard, has_newcomer, &context!(self)) else { return };
+        let has_newcomer = group.map(Group::take_has_new_follower);
+        let Some(plan) = self.features.ttls.plan_removal(shard, has_newcomer, &context!(self)) else { return };
         if let Some(keys) = plan.removal {
             self.propose_removal(shard, keys);
         }
@@ -125,13 +130,13 @@ impl Store {
 
     /// Proposes to remove those of `keys` that have expired by now. Returns false if the proposal is rejected.
     pub(in crate::store) fn propose_removal(&mut self, shard: ShardId, keys: Vec<(Bytes, u64)>) -> bool {
-        let Some(machine) = self.replicas.led_machine(shard) else { return false };
+        let Some(machine) = self.replicas.machine_if_leader(shard) else { return false };
         let epoch_version = machine.shard().epoch.version;
         let token = self.time_for_proposal(shard).ok().and_then(|time| {
             let keys = keys.iter().map(|(key, _)| key.clone()).collect();
             self.propose(shard, &Command::Expire { epoch_version, time, keys }, Proposer::Expiry)
         });
-        self.features.ttls.proposed(shard, token, keys);
+        self.features.ttls.on_removal_proposed(shard, token, keys);
         token.is_some()
     }
 
@@ -147,7 +152,7 @@ impl Store {
         let mut bytes = 0;
         keys.retain(|(key, _)| {
             let fits = bytes < entry_bytes(&self.config);
-            bytes += key.len() + KEY_BYTES;
+            bytes += key.len() + KEY_OVERHEAD_BYTES;
             fits
         });
         keys.sort_by_key(|(_, due)| *due);

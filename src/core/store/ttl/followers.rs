@@ -17,7 +17,7 @@ impl Ttls {
     /// Adds the leader's shard time to a ReadIndex request, or records the time from a ReadIndex response. Must be
     /// called before the replica of `shard` steps `message`.
     #[inline]
-    pub fn pass_time(&self, shard: ShardId, message: &mut Message, cx: &mut Context) {
+    pub fn exchange_read_time(&self, shard: ShardId, message: &mut Message, cx: &mut Context) {
         match (message.get_msg_type(), message.entries.as_mut_slice()) {
             (MessageType::MsgReadIndex, [context]) => {
                 context.index = self.time_for_followers(shard, cx.replicas, cx.now)

@@ -12,7 +12,7 @@
 
 use std::time::Duration;
 
-use super::{Ttls, clock::Clock};
+use super::{Ttls, clock::ShardClock};
 use crate::{
     planted,
     probe::probe,
@@ -30,63 +30,64 @@ const WALL_CLOCK_WAIT: Duration = Duration::from_secs(1);
 impl Ttls {
     /// Closes the gap in the clock of `shard` if this store leads it and has applied all entries of earlier leaders.
     #[inline]
-    pub fn close_gap(&mut self, shard: ShardId, cx: &Context) {
+    pub fn close_clock_gap(&mut self, shard: ShardId, cx: &Context) {
         if !self.has_gap(shard) || !cx.replicas.group(shard).is_some_and(Group::has_applied_own_term) {
             return;
         }
         let Some((expiries, machine)) = self.expiries(shard, cx) else { return };
         let counted = expiries.time;
-        let has_waited = cx.now.since(expiries.since) >= WALL_CLOCK_WAIT;
-        let wall = self.wall_clocks.of_voters(machine.shard(), cx.now);
+        let has_waited = cx.now.since(expiries.leader_since) >= WALL_CLOCK_WAIT;
+        let wall = self.wall_clocks.voters_time(machine.shard(), cx.now);
         if !wall.is_some_and(WallTime::is_precise) && machine.has_offsets() && !has_waited {
             probe!(Ttls, "a restarted leader waits for the wall clocks of its voters");
             return;
         }
-        let by_wall = wall.map_or(0, |wall| machine.time_at(wall));
+        let by_wall = wall.map_or(0, |wall| machine.shard_time_at(wall));
         planted!(IgnoreStops, let by_wall = 0);
         probe!(Ttls, by_wall > counted, "a restarted leader counts its downtime by the wall clocks");
-        self.clocks.insert(shard, Clock { since: cx.now, time: counted.max(by_wall), has_gap: false });
+        self.clocks.insert(shard, ShardClock { since: cx.now, time: counted.max(by_wall), has_gap: false });
     }
 
     /// Returns the `SetClock` command that `shard` must propose now, if any. `precedes_time` says that another
     /// timestamped command follows. Otherwise only changed offsets are logged, so that an election alone writes
     /// nothing.
     pub(super) fn clock_command(&mut self, shard: ShardId, precedes_time: bool, cx: &Context) -> Option<Command> {
-        let machine = cx.replicas.led_machine(shard)?;
-        let wall = self.wall_clocks.of_voters(machine.shard(), cx.now);
+        let machine = cx.replicas.machine_if_leader(shard)?;
+        let wall = self.wall_clocks.voters_time(machine.shard(), cx.now);
         let (expiries, _) = self.expiries(shard, cx)?;
         let time = expiries.time;
         let ends_outage = expiries.has_had_outage;
-        let is_logged = wall.is_none_or(|wall| machine.has_offsets_of(time, wall)) || expiries.logging_clock > 0;
+        let is_logged =
+            wall.is_none_or(|wall| machine.offsets_match(time, wall)) || expiries.pending_clock_proposals > 0;
         (ends_outage && precedes_time || !is_logged).then_some(Command::SetClock { time, ends_outage, wall })
     }
 
     /// Records that the command from [`Self::clock_command`] was proposed.
-    pub(super) fn clock_proposed(&mut self, shard: ShardId) {
+    pub(super) fn on_clock_proposed(&mut self, shard: ShardId) {
         if let Some(expiries) = self.expiries.get_mut(&shard) {
             expiries.has_had_outage = false;
-            expiries.logging_clock += 1;
+            expiries.pending_clock_proposals += 1;
         }
     }
 
     /// Handles the outcome of a `SetClock` proposal. If it was not applied, the next one reports an outage again.
-    pub fn clock_outcome(&mut self, shard: ShardId, outcome: &Outcome<Reply>) {
+    pub fn on_clock_outcome(&mut self, shard: ShardId, outcome: &Outcome<Reply>) {
         if let Some(expiries) = self.expiries.get_mut(&shard) {
             expiries.has_had_outage |= !matches!(outcome, Outcome::Applied(_));
-            expiries.logging_clock = expiries.logging_clock.saturating_sub(1);
+            expiries.pending_clock_proposals = expiries.pending_clock_proposals.saturating_sub(1);
         }
     }
 
     /// Records an outage for all shards that this store leads, because it currently rejects writes.
-    pub(super) fn note_outage(&mut self) {
+    pub(super) fn record_outage(&mut self) {
         self.expiries.values_mut().for_each(|expiries| expiries.has_had_outage = true);
     }
 
     /// Returns the Unix time in milliseconds according to the clock of a shard that this store leads, so that the
     /// result does not depend on the node. A shard without offsets uses its leader's wall clock.
     pub fn wall_time(&self, shard: ShardId, cx: &Context) -> u64 {
-        let machine = cx.replicas.led_machine(shard).filter(|_| self.knows_time(shard, cx.replicas));
+        let machine = cx.replicas.machine_if_leader(shard).filter(|_| self.knows_time(shard, cx.replicas));
         let by_shard = machine.and_then(|machine| machine.unix_millis(self.leader_time(shard, cx.now)));
-        by_shard.or_else(|| self.wall_clocks.of_store(cx.id, cx.now)).unwrap_or(0)
+        by_shard.or_else(|| self.wall_clocks.store_time(cx.id, cx.now)).unwrap_or(0)
     }
 }

@@ -10,11 +10,11 @@ use crate::{
     invariant::invariant,
     probe::probe,
     raft::{Group, Refused},
-    shard::{KvMachine, OVERDUE_MILLIS},
+    shard::{EXPIRY_GRACE_MILLIS, KvMachine},
     store::{
         feature::Context,
         lifecycle::replica::Replicas,
-        requests::{read::Times, waiting::Waiting},
+        requests::{read::ReadTimes, waiting::PendingDataRequest},
     },
     types::{Instant, ShardId},
     wire::{Op, RangeOp, Ttl, TxnOp, Write},
@@ -24,21 +24,26 @@ impl Ttls {
     /// Returns the expiry of the key of `write` if a removal must be proposed before the write. A write that depends on
     /// the old value must not see an expired one.
     #[inline]
-    pub fn expiry_before(&mut self, shard: ShardId, write: &Write, cx: &Context) -> Result<Option<u64>, Refused> {
+    pub fn expiry_to_remove_first(
+        &mut self,
+        shard: ShardId,
+        write: &Write,
+        cx: &Context,
+    ) -> Result<Option<u64>, Refused> {
         if !write.needs_time() && (write.is_blind() || !self.clocks.contains_key(&shard)) {
             return Ok(None);
         }
-        if cx.replicas.group(shard).is_some_and(Group::leads) && !self.knows_time(shard, cx.replicas) {
+        if cx.replicas.group(shard).is_some_and(Group::is_leader) && !self.knows_time(shard, cx.replicas) {
             probe!(Ttls, "a write needs the time of a leader that has not applied its term yet");
             return Err(Refused::Transferring);
         }
-        let is_walking = self.walks.contains_key(&shard);
+        let is_walking = self.scans.contains_key(&shard);
         let Some((expiries, _)) = self.expiries(shard, cx) else { return Ok(None) };
         let time = expiries.time;
-        let may_be_unknown = is_walking || expiries.must_walk || expiries.known.lacks_some_at(time);
-        let due = expiries.known.take_if_expired(&write.key, time).or(may_be_unknown.then_some(time));
+        let may_be_unknown = is_walking || expiries.must_scan || expiries.queue.has_evicted_before(time);
+        let due = expiries.queue.take_if_expired(&write.key, time).or(may_be_unknown.then_some(time));
         invariant!(
-            due.is_some() || self.first_key_not_walked(shard, cx.replicas).is_none_or(|next| *write.key < *next),
+            due.is_some() || self.first_unscanned_key(shard, cx.replicas).is_none_or(|next| *write.key < *next),
             "{shard}: a write counts its key as not expired, and the leader's scan for TTLs has not reached it"
         );
         Ok(due)
@@ -70,12 +75,12 @@ impl Ttls {
     /// `arrived`. Returns zero if the leader knows that no key was overdue then.
     fn time_for_view(&self, shard: ShardId, arrived: Instant, replicas: &Replicas) -> u64 {
         let time = self.leader_time(shard, arrived);
-        let overdue = time.saturating_sub(OVERDUE_MILLIS);
-        let has_none = self.first_key_not_walked(shard, replicas).is_none()
+        let overdue = time.saturating_sub(EXPIRY_GRACE_MILLIS);
+        let has_none = self.first_unscanned_key(shard, replicas).is_none()
             && self
                 .expiries
                 .get(&shard)
-                .is_none_or(|own| !own.has_due_before(overdue) && !own.known.lacks_some_at(overdue));
+                .is_none_or(|own| !own.has_expiry_before(overdue) && !own.queue.has_evicted_before(overdue));
         if has_none { 0 } else { time }
     }
 
@@ -91,28 +96,32 @@ impl Ttls {
     #[inline]
     pub fn read_times(
         &self,
-        read: &Waiting,
+        read: &PendingDataRequest,
         leader_time: impl FnOnce() -> Option<u64>,
         is_disk_full: bool,
         replicas: &Replicas,
         now: Instant,
-    ) -> Times {
-        let (shard, arrived) = (read.shard, read.since);
-        let Some(mut clock) = self.clocks.get(&shard).copied() else { return Times::default() };
+    ) -> ReadTimes {
+        let (shard, arrived) = (read.shard, read.accepted_at);
+        let Some(mut clock) = self.clocks.get(&shard).copied() else { return ReadTimes::default() };
         let leader_time = leader_time();
-        let leads = replicas.group(shard).is_some_and(Group::leads);
+        let leads = replicas.group(shard).is_some_and(Group::is_leader);
         if clock.has_gap && leader_time.is_none() {
             // Any key with a TTL may have expired during the clock's gap, so a read that finds one must be retried.
-            let logged_min = if matches!(read.op, Op::Export { .. }) { u64::MAX } else { 0 };
-            return Times { now: None, overdue: u64::MAX, logged_min };
+            let logged_time_min = if matches!(read.op, Op::Export { .. }) { u64::MAX } else { 0 };
+            return ReadTimes { now: None, expiry_cutoff: u64::MAX, logged_time_min };
         }
         let now = if leads { Some(clock.at(now)) } else { leader_time };
-        let overdue = clock.at(arrived).max(leader_time.unwrap_or(0)).saturating_sub(OVERDUE_MILLIS);
+        let expiry_cutoff = clock.at(arrived).max(leader_time.unwrap_or(0)).saturating_sub(EXPIRY_GRACE_MILLIS);
         // On a full disk, treat no key as overdue: removals cannot be logged, and the leader must still serve reads.
         if leads && is_disk_full {
-            return Times { now, ..Times::default() };
+            return ReadTimes { now, ..ReadTimes::default() };
         }
         let is_export = matches!(read.op, Op::Export { .. });
-        Times { now, overdue, logged_min: if is_export { self.time_for_view(shard, arrived, replicas) } else { 0 } }
+        ReadTimes {
+            now,
+            expiry_cutoff,
+            logged_time_min: if is_export { self.time_for_view(shard, arrived, replicas) } else { 0 },
+        }
     }
 }

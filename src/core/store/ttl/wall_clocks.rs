@@ -11,7 +11,7 @@ use crate::{
 
 /// The start of 2020 in Unix milliseconds. A clock that shows an earlier time is treated as never set, as on a machine
 /// that boots without a battery.
-const SET_FROM_MILLIS: u64 = 1_577_836_800_000;
+const VALID_CLOCK_MIN_MILLIS: u64 = 1_577_836_800_000;
 
 /// A reading of a wall clock.
 struct Reading {
@@ -27,7 +27,7 @@ struct Reading {
 pub(in crate::store) struct WallClocks(BTreeMap<StoreId, Reading>);
 
 impl WallClocks {
-    pub fn hear(&mut self, store: StoreId, unix_millis: u64, now: Instant) {
+    pub fn record(&mut self, store: StoreId, unix_millis: u64, now: Instant) {
         self.0.insert(store, Reading { unix_millis, at: now, age: 0 });
     }
 
@@ -41,16 +41,16 @@ impl WallClocks {
 
     /// Returns the wall clock of `store` at `now` in Unix milliseconds, extrapolated from its last reading, if there is
     /// one.
-    pub fn of_store(&self, store: StoreId, now: Instant) -> Option<u64> {
+    pub fn store_time(&self, store: StoreId, now: Instant) -> Option<u64> {
         self.0.get(&store).map(|reading| reading.unix_millis + now.since(reading.at).as_millis() as u64)
     }
 
     /// Returns bounds for the current Unix time from the voters of `shard`, or `None` unless a majority of their clocks
     /// is known and set.
-    pub fn of_voters(&self, shard: &Shard, now: Instant) -> Option<WallTime> {
-        let known = shard.voters().filter_map(|peer| self.of_store(peer.store, now));
-        let mut clocks: SmallVec<u64, 8> = known.filter(|clock| *clock >= SET_FROM_MILLIS).collect();
-        WallTime::of_majority(&mut clocks, shard.voters().count())
+    pub fn voters_time(&self, shard: &Shard, now: Instant) -> Option<WallTime> {
+        let known = shard.voters().filter_map(|peer| self.store_time(peer.store, now));
+        let mut clocks: SmallVec<u64, 8> = known.filter(|clock| *clock >= VALID_CLOCK_MIN_MILLIS).collect();
+        WallTime::from_majority(&mut clocks, shard.voters().count())
     }
 }
 
@@ -64,9 +64,9 @@ mod tests {
         let voter = Peer { replica: ReplicaId(1), store: StoreId(1), role: PeerRole::Voter };
         let shard = Shard { id: ShardId(1), range: KeyRange::all(), epoch: Epoch::FIRST, peers: vec![voter] };
         let mut clocks = WallClocks::default();
-        clocks.hear(voter.store, 60_000, Instant(1));
-        assert_eq!(clocks.of_voters(&shard, Instant(1)), None);
-        clocks.hear(voter.store, SET_FROM_MILLIS, Instant(1));
-        assert_eq!(clocks.of_voters(&shard, Instant(1)).map(|wall| wall.earliest), Some(SET_FROM_MILLIS));
+        clocks.record(voter.store, 60_000, Instant(1));
+        assert_eq!(clocks.voters_time(&shard, Instant(1)), None);
+        clocks.record(voter.store, VALID_CLOCK_MIN_MILLIS, Instant(1));
+        assert_eq!(clocks.voters_time(&shard, Instant(1)).map(|wall| wall.earliest), Some(VALID_CLOCK_MIN_MILLIS));
     }
 }

@@ -1,5 +1,5 @@
 //! Repairs the keyspaces after the cluster has been restored from volume snapshots. One node [repairs](repair) all of
-//! them and raises their revisions. The *restore row*, [`rows::restored`], records the restore for which this is
+//! them and raises their revisions. The *restore row*, [`rows::restore_row_key`], records the restore for which this is
 //! complete.
 //!
 //! Invariants:
@@ -28,56 +28,56 @@ use crate::{
         proto::Empty,
         rows::{self, number_value},
     },
-    host::{Space, Storage},
+    host::{SpacePolicy, Storage},
 };
 
 /// The interval at which a waiting node polls the restore row.
-const POLL: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The timeout for asking another node to start the repair.
 const CALL_TIMEOUT: Duration = Duration::from_millis(500);
 /// The delay before a failed repair may be retried.
-const PAUSE: Duration = Duration::from_secs(1);
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// Waits until the keyspaces are repaired, if the cluster was restored. The caller must already have read that the
 /// range is reserved, because a node may not learn of the restore until it has reached a shard.
-pub(crate) async fn wait(shared: &Arc<Shared>) -> Result<(), Error> {
+pub(crate) async fn wait_for_repair(shared: &Arc<Shared>) -> Result<(), Error> {
     let host = &*shared.host;
-    let restore = host.restored();
+    let restore = host.restore_number();
     if restore == 0 {
         return Ok(());
     }
-    let deadline = host.now() + shared.limits.deadline / 2;
-    while !is_done(shared.storage.get(rows::restored()).await?.as_ref(), restore) {
+    let deadline = host.now() + shared.limits.request_timeout / 2;
+    while !is_done(shared.storage.get(rows::restore_row_key()).await?.as_ref(), restore) {
         if host.now() >= deadline {
             return Err(Error::unavailable("the keyspaces are being repaired after a restore from snapshots"));
         }
-        match host.leader_of(&rows::restored(), 0) {
+        match host.leader_of(&rows::restore_row_key(), 0) {
             Some(node) if node != host.identity().1 => {
                 let call = Call { command: Some(Command::Repair(Empty {})), ..Call::default() };
                 // Ignore the result: the next read of the restore row shows whether the repair is done.
-                let _ = host.call(node, call.encode_to_vec().into(), host.patience(CALL_TIMEOUT)).await;
+                let _ = host.call(node, call.encode_to_vec().into(), host.scale_timeout(CALL_TIMEOUT)).await;
             }
-            _ => start(shared),
+            _ => start_repair(shared),
         }
-        host.sleep(POLL).await;
+        host.sleep(POLL_INTERVAL).await;
     }
     Ok(())
 }
 
 /// Starts the repair, if this node leads the shard of the restore row. If any node could start it, the nodes would keep
 /// stealing the claim from each other.
-pub(crate) fn start(shared: &Arc<Shared>) {
+pub(crate) fn start_repair(shared: &Arc<Shared>) {
     let host = &shared.host;
-    let leads = host.leader_of(&rows::restored(), 0) == Some(host.identity().1);
-    if !leads || host.restored() == 0 {
+    let leads = host.leader_of(&rows::restore_row_key(), 0) == Some(host.identity().1);
+    if !leads || host.restore_number() == 0 {
         return;
     }
-    let Some(place) = shared.repair_place() else { return };
+    let Some(place) = shared.repair_permit() else { return };
     let shared = shared.clone();
     let task = async move {
         if let Err(why) = repair_all(&shared).await {
             log::warn!(%why, "the etcd keyspaces are not repaired yet after the restore, and serve nothing until they are");
-            shared.host.sleep(PAUSE).await;
+            shared.host.sleep(RETRY_DELAY).await;
         }
         drop(place);
     };
@@ -90,18 +90,18 @@ fn is_done(row: Option<&Bytes>, restore: u64) -> bool {
 
 async fn repair_all(shared: &Shared) -> Result<(), Error> {
     let host = &*shared.host;
-    let restore = host.restored();
-    let mut fence = Fence { storage: &*shared.storage, row: shared.storage.get(rows::restored()).await? };
+    let restore = host.restore_number();
+    let mut fence = RepairFence { storage: &*shared.storage, row: shared.storage.get(rows::restore_row_key()).await? };
     // Stop if this restore is already repaired. A higher number means that this node has not learned of the latest
     // restore yet.
     if fence.row.as_ref().is_some_and(|row| *row >= number_value(restore)) {
         return Ok(());
     }
     fence.replace([number_value(0), number_value(host.random())].concat().into()).await?;
-    for name in shared.names().await? {
+    for name in shared.keyspace_names().await? {
         match Repair::new(shared, &fence, &name).run(restore).await {
             // Skip a corrupt keyspace. It serves no requests, and must not block the other keyspaces or `ctl restore`.
-            Err(why) if why.is(Cause::Torn) => log::error!(keyspace = name, %why, "an etcd keyspace is lost"),
+            Err(why) if why.is(Cause::Corrupt) => log::error!(keyspace = name, %why, "an etcd keyspace is lost"),
             outcome => outcome?,
         }
     }
@@ -109,14 +109,14 @@ async fn repair_all(shared: &Shared) -> Result<(), Error> {
 }
 
 /// Fences the writes of a repair, by making each one conditional on the restore row being unchanged.
-struct Fence<'a> {
+struct RepairFence<'a> {
     storage: &'a dyn Storage,
     row: Option<Bytes>,
 }
 
-impl Fence<'_> {
+impl RepairFence<'_> {
     async fn replace(&mut self, row: Bytes) -> Result<(), Error> {
-        self.write(vec![(rows::restored(), Edit::Put(row.clone()))]).await?;
+        self.write(vec![(rows::restore_row_key(), Edit::Put(row.clone()))]).await?;
         self.row = Some(row);
         Ok(())
     }
@@ -126,12 +126,12 @@ impl Fence<'_> {
             return Ok(());
         }
         let program = Program {
-            conditions: vec![(rows::restored(), self.row.clone().map_or(Test::When(When::Absent), Test::Value))],
+            conditions: vec![(rows::restore_row_key(), self.row.clone().map_or(Test::When(When::Absent), Test::Value))],
             then: writes.into_iter().map(|(key, edit)| Step::Write(key, edit, Ttl::Forever)).collect(),
             otherwise: Vec::new(),
         };
         // Use the disk reserve: only a compaction can free a full disk, and compactions have to wait for the repair.
-        let ran = self.storage.transact(program, Space::Reserve).await?;
-        if ran.is_then { Ok(()) } else { Err(Error::unavailable("another node has taken over the repair")) }
+        let ran = self.storage.transact(program, SpacePolicy::Reserve).await?;
+        if ran.conditions_held { Ok(()) } else { Err(Error::unavailable("another node has taken over the repair")) }
     }
 }

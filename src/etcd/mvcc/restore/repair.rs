@@ -13,27 +13,27 @@ use futures_util::future::try_join_all;
 use matrixkv_base::{log, types::KeyRange, wire::Edit};
 use prost::Message;
 
-use super::Fence;
+use super::RepairFence;
 use crate::{
     format::{
         Error,
         proto::{Event, KeyValue},
-        rows::{Head, LogRow, Rows, current_value, lease_value},
+        rows::{Head, LogRow, RowKeys, current_value, lease_value},
     },
     host::Scan,
-    mvcc::{Batch, Shared},
+    mvcc::{LogBatch, Shared},
 };
 
 /// The number of rows that are read in one batch. A transaction writes at most twice as many.
-const ROWS_AT_ONCE: usize = 128;
+const BATCH_ROWS: usize = 128;
 /// The TTL, in seconds, of a lease that has keys but whose row was lost. It gives the holder time to reconnect.
 const LOST_LEASE_TTL: i64 = 60;
 
 pub(super) struct Repair<'a> {
     shared: &'a Shared,
-    fence: &'a Fence<'a>,
+    fence: &'a RepairFence<'a>,
     name: &'a str,
-    rows: Rows,
+    rows: RowKeys,
     /// The highest revision seen in any row so far.
     revision: i64,
     /// The latest event of each key that has not been compared with its current row yet, by row key.
@@ -42,22 +42,30 @@ pub(super) struct Repair<'a> {
 }
 
 impl<'a> Repair<'a> {
-    pub fn new(shared: &'a Shared, fence: &'a Fence<'a>, name: &'a str) -> Repair<'a> {
-        Repair { shared, fence, name, rows: Rows::of(name), revision: 0, events: BTreeMap::new(), event_bytes: 0 }
+    pub fn new(shared: &'a Shared, fence: &'a RepairFence<'a>, name: &'a str) -> Repair<'a> {
+        Repair {
+            shared,
+            fence,
+            name,
+            rows: RowKeys::for_keyspace(name),
+            revision: 0,
+            events: BTreeMap::new(),
+            event_bytes: 0,
+        }
     }
 
     /// Repairs the keyspace and sets its generation to `restore`, which tells a later attempt that it is done. Only a
     /// malformed head is a permanent error. Other malformed rows are skipped, because otherwise the revision would
     /// never be raised.
     pub async fn run(mut self, restore: u64) -> Result<(), Error> {
-        let head = Head::read(self.shared.storage.get(self.rows.head()).await?.as_ref())?;
+        let head = Head::decode_row(self.shared.storage.get(self.rows.head()).await?.as_ref())?;
         // Skip a keyspace that is already repaired or closed. The admin tool that reopens it will replace all of its
         // rows.
         if head.is_closed || head.generation == restore {
             return Ok(());
         }
         // Do not rely on the applied revision: the shard of a current row may be older than the shard of the head.
-        let trimmed = self.last_trimmed(&head).await?;
+        let trimmed = self.last_trimmed_revision(&head).await?;
         self.replay_after(trimmed).await?;
         self.attach_keys().await?;
         let head = Head { revision: head.revision.max(self.revision), ..head };
@@ -65,7 +73,7 @@ impl<'a> Repair<'a> {
         if head.is_unused() {
             return Ok(());
         }
-        let (raised, _) = head.raised(0);
+        let (raised, _) = head.with_bumped_revision(0);
         let revision = raised.revision;
         let raised = Head { applied: revision, generation: restore, ..raised };
         // A watch that starts at the new revision needs this row. The gap before it keeps a later repair from replaying
@@ -83,7 +91,7 @@ impl<'a> Repair<'a> {
     /// Returns the revision at the end of the last gap that trimming left in the log. An older shard may still have
     /// events from before that gap, and replaying them would resurrect keys that were deleted within it. Any other gap
     /// contains only writes made after the oldest snapshot, so the events before it are still needed.
-    async fn last_trimmed(&self, head: &Head) -> Result<i64, Error> {
+    async fn last_trimmed_revision(&self, head: &Head) -> Result<i64, Error> {
         let storage = &self.shared.storage;
         let mut rest = Some(self.log_after(0));
         let mut trimmed = 0;
@@ -94,7 +102,7 @@ impl<'a> Repair<'a> {
                     // If the missing row belongs in the same shard as this one, that shard must have had it and trimmed
                     // it, even if the head is too old to show the compaction.
                     let neighbours = [row.after, row.last].map(|revision| (self.rows.log(revision), Edit::Remove));
-                    if row.after <= head.compacted || storage.by_shard(&neighbours).len() == 1 {
+                    if row.after <= head.compacted || storage.group_by_shard(&neighbours).len() == 1 {
                         trimmed = row.after;
                     }
                 }
@@ -117,7 +125,7 @@ impl<'a> Repair<'a> {
         let mut rest = Some(self.log_after(revision));
         while let Some(page) = self.next_page(&mut rest).await? {
             for (_, row) in page {
-                let Ok(batch) = Batch::decode(row) else { continue };
+                let Ok(batch) = LogBatch::decode(row) else { continue };
                 let row = &batch.row;
                 self.revision = self.revision.max(row.last);
                 // Skip a row that has lost a staged part, because replaying the rest would apply half a transaction.
@@ -126,7 +134,7 @@ impl<'a> Repair<'a> {
                 }
                 for number in 0..row.parts.len() {
                     let part = self.shared.storage.get(self.rows.part(row.after, row.commits, number)).await?;
-                    if let Some(Ok(part)) = part.map(Batch::decode) {
+                    if let Some(Ok(part)) = part.map(LogBatch::decode) {
                         self.add(&part.row.events).await?;
                     }
                 }
@@ -139,8 +147,8 @@ impl<'a> Repair<'a> {
     async fn add(&mut self, events: &[Event]) -> Result<(), Error> {
         for event in events {
             self.event_bytes += event.encoded_len();
-            self.events.insert(self.rows.current(&event.subject().key), event.clone());
-            if self.events.len() >= ROWS_AT_ONCE || self.event_bytes >= self.shared.limits.part_bytes {
+            self.events.insert(self.rows.current(&event.key_value().key), event.clone());
+            if self.events.len() >= BATCH_ROWS || self.event_bytes >= self.shared.limits.part_bytes {
                 self.flush().await?;
             }
         }
@@ -155,12 +163,12 @@ impl<'a> Repair<'a> {
         let mut writes = Vec::new();
         for ((key, event), row) in events.into_iter().zip(found) {
             let old = row.clone().and_then(|row| KeyValue::decode(row).ok()).unwrap_or_default();
-            let new_row = event.after().map(current_value);
-            if old.mod_revision > event.subject().mod_revision || new_row == row {
+            let new_row = event.new_contents().map(current_value);
+            if old.mod_revision > event.key_value().mod_revision || new_row == row {
                 continue;
             }
             if old.lease != 0 {
-                writes.push((self.rows.attachment(old.lease, &event.subject().key), Edit::Remove));
+                writes.push((self.rows.attachment(old.lease, &event.key_value().key), Edit::Remove));
             }
             writes.push((key, new_row.map_or(Edit::Remove, Edit::Put)));
         }
@@ -198,7 +206,7 @@ impl<'a> Repair<'a> {
     async fn next_page(&self, rest: &mut Option<KeyRange>) -> Result<Option<Vec<(Bytes, Bytes)>>, Error> {
         let Some(range) = rest.take() else { return Ok(None) };
         let Shared { storage, limits, .. } = self.shared;
-        let (rows, next) = storage.scan(Scan::values(range.clone(), ROWS_AT_ONCE, limits.part_bytes)).await?;
+        let (rows, next) = storage.scan(Scan::values(range.clone(), BATCH_ROWS, limits.part_bytes)).await?;
         *rest = next.map(|start| KeyRange { start: start.into(), end: range.end });
         Ok(Some(rows))
     }

@@ -20,11 +20,11 @@ const ERRORS: [(u16, &str, &str); 10] = [
 ];
 
 /// A builder for the OpenAPI document.
-pub(super) struct Description {
+pub(super) struct OpenApiBuilder {
     /// The schema generator for requests. Responses need their own, because a field with a default is optional in a
     /// request but always present in a response.
     requests: SchemaGenerator,
-    answers: SchemaGenerator,
+    responses: SchemaGenerator,
     tags: Vec<Value>,
     paths: Value,
 }
@@ -32,20 +32,20 @@ pub(super) struct Description {
 /// A builder for one operation: an HTTP method on a path.
 pub(super) struct Route<'a> {
     requests: &'a mut SchemaGenerator,
-    answers: &'a mut SchemaGenerator,
+    responses: &'a mut SchemaGenerator,
     operation: &'a mut Value,
 }
 
-impl Description {
-    pub fn new() -> Description {
+impl OpenApiBuilder {
+    pub fn new() -> OpenApiBuilder {
         let mut settings = SchemaSettings::draft2020_12()
             .with_transform(RecursiveTransform(unwrap_lines))
             .with_transform(RecursiveTransform(constants_as_enum))
             .with_transform(RecursiveTransform(integers_as_int64));
         settings.definitions_path = "/components/schemas".into();
-        Description {
+        OpenApiBuilder {
             requests: settings.clone().for_deserialize().into_generator(),
-            answers: settings.for_serialize().into_generator(),
+            responses: settings.for_serialize().into_generator(),
             tags: Vec::new(),
             paths: json!({}),
         }
@@ -62,13 +62,13 @@ impl Description {
         let operation = &mut self.paths[path][method.to_lowercase()];
         let tag = &self.tags.last().unwrap()["name"];
         *operation = json!({ "operationId": id, "summary": summary, "tags": [tag], "security": [] });
-        Route { requests: &mut self.requests, answers: &mut self.answers, operation }
+        Route { requests: &mut self.requests, responses: &mut self.responses, operation }
     }
 
     pub fn finish(mut self, text: &str) -> Value {
-        let content = json!({ "application/json": { "schema": self.answers.subschema_for::<Written>() } });
+        let content = json!({ "application/json": { "schema": self.responses.subschema_for::<Written>() } });
         let errors = ERRORS.map(|(_, name, text)| (name.into(), json!({ "description": text, "content": content })));
-        let mut schemas = self.answers.take_definitions(true);
+        let mut schemas = self.responses.take_definitions(true);
         for (name, schema) in self.requests.take_definitions(true) {
             let other = schemas.insert(name.clone(), schema.clone());
             assert!(other.is_none_or(|other| other == schema), "a request and an answer have different {name}s");
@@ -138,7 +138,7 @@ impl Route<'_> {
 
     /// Declares the role that the route requires in a cluster with users. Also adds the errors that any request to the
     /// cluster can return.
-    pub fn needs(self, role: Role) -> Self {
+    pub fn requires_role(self, role: Role) -> Self {
         self.operation["security"] = json!([{ "token": [role] }, { "password": [role] }]);
         self.fails(&[400, 401, 403, 503])
     }
@@ -156,7 +156,8 @@ impl Route<'_> {
     /// Declares errors like [`Self::fails`], but with a `T` as their body, unless the request was rejected before it
     /// reached the route.
     pub fn fails_with<T: JsonSchema>(self, statuses: &[u16]) -> Self {
-        let schema = json!({ "anyOf": [self.answers.subschema_for::<T>(), self.answers.subschema_for::<Written>()] });
+        let schema =
+            json!({ "anyOf": [self.responses.subschema_for::<T>(), self.responses.subschema_for::<Written>()] });
         for (status, _, text) in ERRORS.iter().filter(|error| statuses.contains(&error.0)) {
             let response = json!({ "description": text, "content": { "application/json": { "schema": schema } } });
             self.operation["responses"][status.to_string()] = response;
@@ -209,14 +210,14 @@ impl Route<'_> {
     }
 
     /// Declares a JSON response of type `T`.
-    pub fn answers<T: JsonSchema>(self, status: u16, text: &str) -> Self {
-        let content = json!({ "application/json": { "schema": self.answers.subschema_for::<T>() } });
+    pub fn responses<T: JsonSchema>(self, status: u16, text: &str) -> Self {
+        let content = json!({ "application/json": { "schema": self.responses.subschema_for::<T>() } });
         self.response(status, json!({ "description": text, "content": content }))
     }
 
     /// Declares a response whose body is not one of the API's JSON types. It still gets a schema, since generated
     /// clients drop a body without one.
-    pub fn sends(self, status: u16, media_type: &str, text: &str) -> Self {
+    pub fn responds_raw(self, status: u16, media_type: &str, text: &str) -> Self {
         let string = json!({ "schema": { "type": "string" } });
         let content = match media_type {
             "application/json" => json!({ media_type: { "schema": { "type": "object" } } }),
@@ -230,7 +231,7 @@ impl Route<'_> {
     }
 
     /// Declares a response without a body.
-    pub fn ends(self, status: u16, text: &str) -> Self {
+    pub fn responds_empty(self, status: u16, text: &str) -> Self {
         self.response(status, json!({ "description": text }))
     }
 

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use serde_json::Value;
 
-use super::{cell, routes::KEYS};
+use super::{cell, routes::KEYS_GROUP};
 
 const HEAD: &str = "\
 <!-- Generated from src/service/api by `BLESS=1 cargo test --lib reference`. -->
@@ -31,7 +31,7 @@ struct Page<'a> {
 pub(super) fn page(api: &Value) -> String {
     let schemas = &api["components"]["schemas"];
     let mut page = Page { schemas, text: HEAD.into(), linked: BTreeSet::new(), unwritten: Vec::new() };
-    for tag in list(&api["tags"]).iter().filter(|tag| tag["name"] != KEYS) {
+    for tag in list(&api["tags"]).iter().filter(|tag| tag["name"] != KEYS_GROUP) {
         page.text += &format!("\n## {}\n\n{}\n", text(&tag["name"]), text(&tag["description"]));
         for (path, methods) in entries(&api["paths"]) {
             for (method, operation) in entries(methods).filter(|(_, operation)| operation["tags"][0] == tag["name"]) {
@@ -50,7 +50,7 @@ impl<'a> Page<'a> {
         self.text += &format!("\n### `{route}`\n\n{}\n", sentences.into_iter().flatten().collect::<Vec<_>>().join(" "));
         let parameter = |one: &'a Value| {
             let name = name(text(&one["name"]), one["required"] == true);
-            [name, self.kind(&one["schema"]), text(&one["description"]).into()]
+            [name, self.type_name(&one["schema"]), text(&one["description"]).into()]
         };
         let parameters = list(&operation["parameters"]).iter().map(parameter).collect();
         self.table(["parameter", "type", "meaning"], parameters);
@@ -70,7 +70,7 @@ impl<'a> Page<'a> {
 
     fn request_body(&mut self, body: &'a Value) {
         if let Some(json) = body["content"].get("application/json") {
-            let kind = self.kind(&json["schema"]);
+            let kind = self.type_name(&json["schema"]);
             self.text += &format!("\nBody: {kind}, such as `{}`.\n", json["example"]);
         } else if !body.is_null() {
             self.text += &format!("\nBody: {}\n", text(&body["description"]));
@@ -81,7 +81,7 @@ impl<'a> Page<'a> {
         match entries(content).next() {
             None => "none".into(),
             Some((media_type, media)) if media["schema"]["type"].is_string() => format!("`{media_type}`"),
-            Some((_, media)) => self.kind(&media["schema"]),
+            Some((_, media)) => self.type_name(&media["schema"]),
         }
     }
 
@@ -105,33 +105,33 @@ impl<'a> Page<'a> {
         let mut fields: Vec<_> = entries(&object["properties"]).filter(|(_, field)| field["const"].is_null()).collect();
         fields.sort_by_key(|(field, _)| place(field).unwrap_or(usize::MAX));
         let row = |(field, schema): (&String, &'a Value)| {
-            [name(field, place(field).is_some()), self.kind(schema), text(&schema["description"]).into()]
+            [name(field, place(field).is_some()), self.type_name(schema), text(&schema["description"]).into()]
         };
         let rows = fields.into_iter().map(row).collect();
         self.table(["field", "type", "meaning"], rows);
     }
 
     /// Describes the type of `schema` in words, with a link if it is a named schema.
-    fn kind(&mut self, schema: &'a Value) -> String {
+    fn type_name(&mut self, schema: &'a Value) -> String {
         if let Some(name) = schema["$ref"].as_str().and_then(|path| path.rsplit('/').next()) {
             self.unwritten.extend(self.linked.insert(name).then_some(name));
             return format!("[{name}](#{})", name.to_lowercase());
         }
         let kinds: Vec<_> = match (&schema["anyOf"], &schema["type"]) {
-            (Value::Array(all), _) => all.iter().map(|one| self.kind(one)).collect(),
-            (_, Value::Array(all)) => all.iter().map(|one| self.named_kind(text(one), schema)).collect(),
-            (_, one) => vec![self.named_kind(text(one), schema)],
+            (Value::Array(all), _) => all.iter().map(|one| self.type_name(one)).collect(),
+            (_, Value::Array(all)) => all.iter().map(|one| self.builtin_type_name(text(one), schema)).collect(),
+            (_, one) => vec![self.builtin_type_name(text(one), schema)],
         };
         kinds.join(", or ")
     }
 
-    fn named_kind(&mut self, name: &str, schema: &'a Value) -> String {
+    fn builtin_type_name(&mut self, name: &str, schema: &'a Value) -> String {
         match (name, &schema["prefixItems"]) {
             ("array", Value::Array(all)) => {
-                format!("\\[{}\\]", all.iter().map(|one| self.kind(one)).collect::<Vec<_>>().join(", "))
+                format!("\\[{}\\]", all.iter().map(|one| self.type_name(one)).collect::<Vec<_>>().join(", "))
             }
-            ("array", _) => format!("array of {}", self.kind(&schema["items"])),
-            ("object", _) => format!("object of {}", self.kind(&schema["additionalProperties"])),
+            ("array", _) => format!("array of {}", self.type_name(&schema["items"])),
+            ("object", _) => format!("object of {}", self.type_name(&schema["additionalProperties"])),
             ("integer", _) if schema["default"].is_number() => {
                 format!("integer from {} to {}, by default {}", schema["minimum"], schema["maximum"], schema["default"])
             }

@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 
-use super::openapi::{Description, Route};
+use super::openapi::{OpenApiBuilder, Route};
 use crate::api::{
     Outcome,
     batch::MEDIA_TYPE,
@@ -28,18 +28,18 @@ use crate::api::{
 };
 
 /// The name of the route group that `docs/api.md` documents, and that the admin API page therefore omits.
-pub(super) const KEYS: &str = "Keys";
+pub(super) const KEYS_GROUP: &str = "Keys";
 
 const BYTES: &str = "application/octet-stream";
 
 pub(super) fn describe() -> Value {
-    let mut api = Description::new();
-    api.group(KEYS, "Reads and writes of keys. They are linearizable.");
+    let mut api = OpenApiBuilder::new();
+    api.group(KEYS_GROUP, "Reads and writes of keys. They are linearizable.");
     text_keys(&mut api);
     binary_keys(&mut api);
     batches(&mut api);
     transactions(&mut api);
-    cuts(&mut api);
+    consistent_snapshots(&mut api);
     ranges(&mut api);
     cluster(&mut api);
     commands(&mut api);
@@ -85,20 +85,20 @@ impl Route<'_> {
     }
 
     fn conditions(self) -> Self {
-        self.needs(Role::Client)
+        self.requires_role(Role::Client)
             .optional("header", "If-Match", text(), "The key must have one of these `ETag`s; with `*`, be there.")
             .optional("header", "If-None-Match", text(), "The key must have none of these; with `*`, be missing.")
     }
 
     fn reads(self) -> Self {
         self.conditions()
-            .ends(304, "`If-None-Match` does not hold.")
+            .responds_empty(304, "`If-None-Match` does not hold.")
             .header(304, "ETag", "The version of the value.")
-            .answers::<Read>(412, "`If-Match` does not hold.")
+            .responses::<Read>(412, "`If-Match` does not hold.")
             .header(412, "ETag", "The version of the value, if the key is there.")
     }
 
-    fn once(self, text: &str) -> Self {
+    fn idempotency_headers(self, text: &str) -> Self {
         self.optional("header", "Idempotency-Key", json!({ "type": "string", "minLength": 1, "maxLength": 255 }), text)
             .optional(
                 "header",
@@ -111,8 +111,10 @@ impl Route<'_> {
 
     fn writes(self) -> Self {
         self.conditions()
-            .once("A random name of this write. A copy within ten minutes gets the first answer, and changes nothing.")
-            .answers::<Written>(200, "The write is done.")
+            .idempotency_headers(
+                "A random name of this write. A copy within ten minutes gets the first answer, and changes nothing.",
+            )
+            .responses::<Written>(200, "The write is done.")
             .fails(&[408, 412, 413, 504])
     }
 
@@ -140,22 +142,22 @@ impl Route<'_> {
     }
 
     fn command(self, done: &str) -> Self {
-        self.needs(Role::Admin).answers::<Outcome>(200, done).fails(&[504])
+        self.requires_role(Role::Admin).responses::<Outcome>(200, done).fails(&[504])
     }
 }
 
-fn text_keys(api: &mut Description) {
+fn text_keys(api: &mut OpenApiBuilder) {
     api.route("POST /set", "set", "Writes a key.").takes(Pair { key: "greeting", value: "hello" }).writes_value();
     api.route("POST /delete", "delete", "Removes a key.").takes(Key { key: "farewell" }).writes();
     api.route("GET /get", "get", "Reads a key.")
         .required("query", "key", key(), "greeting", "The key.")
         .reads()
         .fails_with::<Read>(&[400, 403, 503])
-        .answers::<Read>(200, "The value, or `found` is false.")
+        .responses::<Read>(200, "The value, or `found` is false.")
         .header(200, "ETag", "The version of the value, if the key is there.");
     api.route("GET /scan", "scan", "Reads keys in their order.")
         .details("The rows of a response show one moment, and in a cut those of all pages. A page has about 1 MB at most.")
-        .needs(Role::Client)
+        .requires_role(Role::Client)
         .optional("query", "prefix", text(), "The beginning of the keys. It excludes `end`, except with `reverse`.")
         .optional("query", "prefix-base64", text(), "The beginning of the keys, in base64.")
         .optional("query", "start", text(), "The first key.")
@@ -175,34 +177,34 @@ fn text_keys(api: &mut Description) {
         .optional("query", "cut", text(), "Shows the moment of this cut: of `POST /cuts`, or of the page before.")
         .optional("header", "Want-Ttls", text(), "For `ctl scan`: with any value, the rows have `ttl` and `stamp`.")
         .reaches_etcd_rows()
-        .answers::<Scanned>(200, "A page.");
+        .responses::<Scanned>(200, "A page.");
 }
 
-fn binary_keys(api: &mut Description) {
+fn binary_keys(api: &mut OpenApiBuilder) {
     api.route("GET /kv/{key}", "getBytes", "Reads a value of any bytes.")
         .key_in_path()
         .reads()
         .optional("header", "Range", text(), "One range of bytes, such as `bytes=0-99`.")
         .optional("header", "If-Range", text(), "`Range` counts only if the value has this `ETag`.")
-        .sends(200, BYTES, "The value.")
+        .responds_raw(200, BYTES, "The value.")
         .reads_value()
-        .sends(206, BYTES, "The part of the value that `Range` names.")
+        .responds_raw(206, BYTES, "The part of the value that `Range` names.")
         .header(206, "ETag", "The version of the value.")
         .header(206, "Content-Range", "The bytes that are sent, and the length of the value.")
-        .answers::<Read>(404, "The key is missing.")
-        .answers::<Written>(416, "The range begins behind the end of the value.");
+        .responses::<Read>(404, "The key is missing.")
+        .responses::<Written>(416, "The range begins behind the end of the value.");
     api.route("HEAD /kv/{key}", "head", "Reads the version, the length and the TTL of a value.")
         .key_in_path()
         .conditions()
-        .ends(200, "The key is there.")
+        .responds_empty(200, "The key is there.")
         .reads_value()
-        .ends(304, "`If-None-Match` does not hold.")
-        .ends(400, "The request is wrong.")
-        .ends(401, "The request needs the token of a user.")
-        .ends(403, "The user may not read the key.")
-        .ends(404, "The key is missing.")
-        .ends(412, "`If-Match` does not hold.")
-        .ends(503, "The request may be sent again.");
+        .responds_empty(304, "`If-None-Match` does not hold.")
+        .responds_empty(400, "The request is wrong.")
+        .responds_empty(401, "The request needs the token of a user.")
+        .responds_empty(403, "The user may not read the key.")
+        .responds_empty(404, "The key is missing.")
+        .responds_empty(412, "`If-Match` does not hold.")
+        .responds_empty(503, "The request may be sent again.");
     api.route("PUT /kv/{key}", "putBytes", "Writes a value of any bytes.")
         .key_in_path()
         .takes_bytes("hello", "The value.")
@@ -218,52 +220,58 @@ fn binary_keys(api: &mut Description) {
         .writes_value();
 }
 
-fn batches(api: &mut Description) {
+fn batches(api: &mut OpenApiBuilder) {
     let example = concat!(r#"{"op":"set","key":"a","value":"1"}"#, "\n", r#"{"op":"get","key":"b"}"#, "\n");
     api.route("POST /batch", "batch", "Runs up to 1,000 independent gets, sets and deletions.")
         .details("The parts are not atomic, and have no order. docs/reference/batches.md describes their fields.")
-        .needs(Role::Client)
+        .requires_role(Role::Client)
         .optional("header", "Want-Route-Hint", text(), "With any value, lines name the nodes that lead their keys.")
         .takes_lines(example, "A part in each line.")
-        .sends(200, MEDIA_TYPE, "A line with the status of each part, in the order in which they end.")
-        .answers::<Written>(404, "The node runs a build without this route.")
+        .responds_raw(200, MEDIA_TYPE, "A line with the status of each part, in the order in which they end.")
+        .responses::<Written>(404, "The node runs a build without this route.")
         .fails(&[504]);
 }
 
-fn transactions(api: &mut Description) {
+fn transactions(api: &mut OpenApiBuilder) {
     let example = r#"{
         "if": [{ "key": "greeting", "exists": true }],
         "then": [{ "op": "get", "key": "greeting" }, { "op": "add", "key": "visits", "by": 1 }]
     }"#;
     api.route("POST /txn", "txn", "Reads and writes several keys at one moment.")
         .details("Transactions are strictly serializable. The user needs the rights for the keys of both branches.")
-        .needs(Role::Client)
-        .once("A random name of this transaction. A copy within ten minutes gets its branch, and changes nothing.")
+        .requires_role(Role::Client)
+        .idempotency_headers(
+            "A random name of this transaction. A copy within ten minutes gets its branch, and changes nothing.",
+        )
         .reaches_etcd_rows()
         .takes(Transaction::parse(example.as_bytes()).unwrap())
-        .answers::<Transacted>(200, "The steps of one branch are done.")
+        .responses::<Transacted>(200, "The steps of one branch are done.")
         .fails(&[504]);
 }
 
-fn cuts(api: &mut Description) {
+fn consistent_snapshots(api: &mut OpenApiBuilder) {
     api.route("POST /cuts", "beginCut", "Begins a cut: one moment across all shards, for `/scan` and `/export`.")
         .details("Any node serves its pages. It ends ten seconds after the last one.")
-        .needs(Role::Client)
-        .answers::<Cut>(200, "The cut.")
-        .answers::<Written>(404, "Some nodes run a build without this route.");
+        .requires_role(Role::Client)
+        .responses::<Cut>(200, "The cut.")
+        .responses::<Written>(404, "Some nodes run a build without this route.");
     api.route("DELETE /cuts", "endCut", "Ends a cut, so that the stores free its memory.")
-        .needs(Role::Client)
+        .requires_role(Role::Client)
         .required("query", "cut", text(), "5f0c2a7e91d3b846", "The cut.")
-        .answers::<Outcome>(200, "The cut is over.");
+        .responses::<Outcome>(200, "The cut is over.");
 }
 
-fn ranges(api: &mut Description) {
+fn ranges(api: &mut OpenApiBuilder) {
     fn watches(route: Route<'_>) -> Route<'_> {
         route
-            .needs(Role::Client)
+            .requires_role(Role::Client)
             .optional("header", "Last-Event-ID", text(), "A token. It wins over the parameter `token`.")
-            .sends(200, "text/event-stream", "The events, which docs/watches.md describes. The stream has no end.")
-            .answers::<Written>(404, "Some nodes run a build without this route.")
+            .responds_raw(
+                200,
+                "text/event-stream",
+                "The events, which docs/watches.md describes. The stream has no end.",
+            )
+            .responses::<Written>(404, "Some nodes run a build without this route.")
     }
     let route = api.route("GET /watch", "watch", "Sends the changes of keys, as server-sent events.");
     let mut route =
@@ -289,41 +297,43 @@ fn ranges(api: &mut Description) {
         .details(
             "Each shard removes its keys by itself. After 504 a part may be removed, and a repetition finishes it.",
         )
-        .needs(Role::Client)
+        .requires_role(Role::Client)
         .takes(DeleteRange { prefix: Some("jobs/".into()), ..DeleteRange::default() })
-        .answers::<Outcome>(200, "The keys are removed.")
-        .answers::<Written>(404, "Some nodes run a build without this route.")
+        .responses::<Outcome>(200, "The keys are removed.")
+        .responses::<Written>(404, "Some nodes run a build without this route.")
         .fails(&[504]);
 }
 
-fn cluster(api: &mut Description) {
+fn cluster(api: &mut OpenApiBuilder) {
     api.group(
         "The state of the cluster",
         "While Prophet does not answer, `/shards`, `/stores` and `/prophet` show what the node heard last. `/shards` \
          also asks the stores, and shows no leader for a shard that cannot serve.",
     );
     api.route("GET /status", "status", "Says whether the cluster is healthy, and what to do if it is not.")
-        .needs(Role::Viewer)
+        .requires_role(Role::Viewer)
         .optional("query", "can-stop", text(), "The name of a node. The answer then says whether it may stop now.")
-        .answers::<Status>(200, "The diagnosis, also of a cluster that is not healthy.")
-        .answers::<Written>(404, "The cluster has no such node.");
+        .responses::<Status>(200, "The diagnosis, also of a cluster that is not healthy.")
+        .responses::<Written>(404, "The cluster has no such node.");
     api.route("GET /shards", "shards", "Lists the shards with their replicas and leaders.")
-        .needs(Role::Viewer)
+        .requires_role(Role::Viewer)
         .optional("query", "local", json!({ "type": "boolean", "default": false }), "Only the shards of this node.")
-        .answers::<Shards>(200, "The shards.");
-    api.route("GET /stores", "stores", "Lists the stores.").needs(Role::Viewer).answers::<Stores>(200, "The stores.");
+        .responses::<Shards>(200, "The shards.");
+    api.route("GET /stores", "stores", "Lists the stores.")
+        .requires_role(Role::Viewer)
+        .responses::<Stores>(200, "The stores.");
     api.route("GET /timeline", "timeline", "Lists the recent events of all nodes.")
-        .needs(Role::Viewer)
-        .answers::<Timeline>(200, "The events.");
+        .requires_role(Role::Viewer)
+        .responses::<Timeline>(200, "The events.");
     api.route("GET /prophet", "prophet", "Lists the members of Prophet.")
-        .needs(Role::Viewer)
-        .answers::<Prophet>(200, "The members and their leader.");
+        .requires_role(Role::Viewer)
+        .responses::<Prophet>(200, "The members and their leader.");
     api.route("GET /operators", "operators", "Shows what Prophet does and did, and why.")
-        .needs(Role::Viewer)
-        .answers::<Operators>(200, "The operators and decisions.");
+        .requires_role(Role::Viewer)
+        .responses::<Operators>(200, "The operators and decisions.");
     api.route("GET /explain", "explain", "Says why the replicas of a shard are where they are.")
         .details("A shard that does not exist gets 400, and one that has not reported to Prophet yet gets 503.")
-        .needs(Role::Viewer)
+        .requires_role(Role::Viewer)
         .required(
             "query",
             "shard",
@@ -331,95 +341,97 @@ fn cluster(api: &mut Description) {
             1,
             "The number of the shard.",
         )
-        .answers::<Explained>(200, "The reasons.");
+        .responses::<Explained>(200, "The reasons.");
 }
 
-fn commands(api: &mut Description) {
+fn commands(api: &mut OpenApiBuilder) {
     api.group("Commands", "`matrixkv ctl` sends these requests, and then waits until the cluster shows their effect.");
     api.route("POST /split", "split", "Splits a shard, so that the key is the first one of a new shard.")
-        .needs(Role::Admin)
+        .requires_role(Role::Admin)
         .takes(Key { key: "m" })
-        .answers::<Written>(200, "A shard begins at the key.")
+        .responses::<Written>(200, "A shard begins at the key.")
         .fails(&[504]);
     api.route("POST /presplit", "presplit", "Splits a shard ahead of a load. Prophet may merge the parts again.")
         .details("A key at which a shard begins already gets 400.")
-        .needs(Role::Admin)
+        .requires_role(Role::Admin)
         .takes(Border { key: Some("p".into()), key_base64: None })
-        .answers::<Written>(200, "A shard begins at the key.")
-        .answers::<Written>(404, "Some nodes run a build without this route.")
+        .responses::<Written>(200, "A shard begins at the key.")
+        .responses::<Written>(404, "Some nodes run a build without this route.")
         .fails(&[504]);
     api.route("POST /merge", "merge", "Merges the shard that begins at the key into the one before it.")
         .details("A key at which no shard begins, and a shard that is too large to be merged, get 400.")
-        .needs(Role::Admin)
+        .requires_role(Role::Admin)
         .takes(Border { key: Some("m".into()), key_base64: None })
-        .answers::<Written>(200, "No shard begins at the key.")
-        .answers::<Written>(404, "Some nodes run a build without this route.")
+        .responses::<Written>(200, "No shard begins at the key.")
+        .responses::<Written>(404, "Some nodes run a build without this route.")
         .fails(&[504]);
     api.route("POST /operators", "operate", "Moves a leader or a replica, or changes the state of a store or member.")
         .takes(Admin::Undrain { store: 1 })
         .command("The command is decided, and its work begins.");
     api.route("GET /recovery", "previewRecovery", "Shows the result of giving up stores, and changes nothing.")
         .details("The node asks all nodes that are left, so it needs no leader of Prophet.")
-        .needs(Role::Viewer)
+        .requires_role(Role::Viewer)
         .optional(
             "query",
             "lost",
             json!({ "type": "array", "items": text() }),
             "The name of a lost node, or the number of its store. Repeat the parameter for each one.",
         )
-        .answers::<Recovery>(200, "The result that a recovery would have.")
-        .answers::<Written>(404, "Some nodes run a build without this route.");
+        .responses::<Recovery>(200, "The result that a recovery would have.")
+        .responses::<Written>(404, "Some nodes run a build without this route.");
     api.route("GET /keyspaces", "keyspaces", "Shows the keyspaces of etcd's API with their figures.")
-        .needs(Role::Viewer)
-        .answers::<Keyspaces>(200, "The keyspaces that have been used.");
+        .requires_role(Role::Viewer)
+        .responses::<Keyspaces>(200, "The keyspaces that have been used.");
     api.route("GET /top", "top", "Shows the busiest users, addresses and keys, and the latest slow requests.")
-        .needs(Role::Admin)
-        .answers::<Top>(200, "The requests of all nodes that answer.");
+        .requires_role(Role::Admin)
+        .responses::<Top>(200, "The requests of all nodes that answer.");
     api.route("POST /verify", "verify", "Lets all stores read their data, and repair what is damaged.")
-        .needs(Role::Admin)
+        .requires_role(Role::Admin)
         .takes(Verify::default())
-        .answers::<Verified>(200, "The stores that answer have begun.")
-        .answers::<Written>(404, "Some nodes run a build without this route.");
+        .responses::<Verified>(200, "The stores that answer have begun.")
+        .responses::<Written>(404, "Some nodes run a build without this route.");
     api.route("GET /verify", "verification", "Shows the progress of the verification, and the damage that is known.")
         .details("When no store reads its data any more, the node also compares the hashes of all replicas.")
-        .needs(Role::Viewer)
-        .answers::<Verified>(200, "The state of each store.")
-        .answers::<Written>(404, "Some nodes run a build without this route.");
+        .requires_role(Role::Viewer)
+        .responses::<Verified>(200, "The state of each store.")
+        .responses::<Written>(404, "Some nodes run a build without this route.");
     api.route(
         "GET /upgrade",
         "upgrade",
         "Shows the versions of the cluster and of its nodes, and who holds an upgrade.",
     )
-    .needs(Role::Viewer)
-    .answers::<Upgrade>(200, "The versions.");
+    .requires_role(Role::Viewer)
+    .responses::<Upgrade>(200, "The versions.");
     api.route("POST /upgrade", "finishUpgrade", "Finishes an upgrade that nodes hold open.")
         .details("It gets 400 while a node runs an older build. Repeat it if the asked node restarts before the end.")
-        .needs(Role::Admin)
+        .requires_role(Role::Admin)
         .takes(UpgradeCommand::Finish {})
-        .answers::<Upgrade>(200, "The version of the cluster rises within a few heartbeats.");
+        .responses::<Upgrade>(200, "The version of the cluster rises within a few heartbeats.");
     api.route("POST /prophet", "recoverProphet", "Recovers Prophet after the loss of its majority.")
         .details("If most members are on the lost nodes, one of the others goes on alone.")
         .takes(Lost { lost: vec!["node1".into(), "node2".into()], stores: None })
         .command("Prophet has a leader.");
     api.route("GET /restored", "restored", "Shows this node's part in a restore from snapshots of volumes.")
-        .needs(Role::Viewer)
-        .answers::<Restored>(200, "The restore for which the node waits, or its last one.");
+        .requires_role(Role::Viewer)
+        .responses::<Restored>(200, "The restore for which the node waits, or its last one.");
     api.route("POST /restored", "confirmRestore", "Lets a waiting restore go on without some stores, or with a loss.")
         .details("The waiting nodes keep this in memory only, so repeat it if all of them restart before the decision.")
-        .needs(Role::Admin)
+        .requires_role(Role::Admin)
         .takes(ConfirmRestore { name: "monday".into(), without: vec!["node2".into()], accept_loss: false })
-        .answers::<Restored>(200, "The restore afterwards.");
+        .responses::<Restored>(200, "The restore afterwards.");
 }
 
-fn settings_and_users(api: &mut Description) {
+fn settings_and_users(api: &mut OpenApiBuilder) {
     api.group("Settings and users", "Prophet keeps them for the whole cluster.");
     api.route("GET /config", "settings", "Lists the settings of the cluster.")
-        .needs(Role::Viewer)
-        .answers::<Settings>(200, "The settings.");
+        .requires_role(Role::Viewer)
+        .responses::<Settings>(200, "The settings.");
     api.route("POST /config", "changeSetting", "Changes a setting.")
         .takes(settings::Change { key: "shard-capacity".into(), value: "32MB".into() })
         .command("The cluster has the new value.");
-    api.route("GET /users", "users", "Lists the users.").needs(Role::Admin).answers::<Users>(200, "The users.");
+    api.route("GET /users", "users", "Lists the users.")
+        .requires_role(Role::Admin)
+        .responses::<Users>(200, "The users.");
     let put = users::Change::Put {
         name: "shop".into(),
         token_hash: "0123456789abcdef".repeat(4),
@@ -432,21 +444,21 @@ fn settings_and_users(api: &mut Description) {
     };
     api.route("POST /users", "changeUser", "Adds, replaces or removes a user, or changes its token or its rights.")
         .details("The first user must have the role `admin`, and the last one cannot be removed. The answer waits a bounded time for the running nodes.")
-        .needs(Role::Admin)
+        .requires_role(Role::Admin)
         .takes(put)
-        .answers::<UserChanged>(200, "The change is decided.")
+        .responses::<UserChanged>(200, "The change is decided.")
         .fails(&[504]);
 }
 
-fn backups(api: &mut Description) {
+fn backups(api: &mut OpenApiBuilder) {
     fn export(route: Route<'_>) -> Route<'_> {
         route
-            .needs(Role::Admin)
+            .requires_role(Role::Admin)
             .optional("query", "view", text(), "The `view` in `next` of the page before; none for the first page.")
             .optional("query", "cut", text(), "A cut of `POST /cuts`. The pages of all shards then show its moment.")
             .optional("query", "bytes", count(1 << 20, 1 << 20), "About so many bytes of keys and values in the page.")
             .reaches_etcd_rows()
-            .answers::<Page>(200, "A page.")
+            .responses::<Page>(200, "A page.")
     }
     api.group("Backups", "`matrixkv ctl backup` uses these routes. The right to back up opens them too.");
     let route = api.route("GET /export", "export", "Reads the rows of one shard as of one moment, page by page.");
@@ -454,16 +466,16 @@ fn backups(api: &mut Description) {
     let route = api.route("POST /export", "exportFrom", "Reads such a page from a key that is too long for a URL.");
     export(route.takes_bytes("greeting", "The first key, without escapes."));
     api.route("GET /export/metadata", "exportMetadata", "Reads the settings, and the users with their tokens' hashes.")
-        .needs(Role::Admin)
-        .answers::<ExportedMetadata>(200, "The users and settings.");
+        .requires_role(Role::Admin)
+        .responses::<ExportedMetadata>(200, "The users and settings.");
     api.route(
         "GET /time",
         "time",
         "Reads the wall clock of a majority of the nodes, by which a restore shortens TTLs.",
     )
-    .needs(Role::Client)
-    .answers::<ClusterTime>(200, "The time.")
-    .answers::<Written>(404, "Some nodes run a build without this route.");
+    .requires_role(Role::Client)
+    .responses::<ClusterTime>(200, "The time.")
+    .responses::<Written>(404, "Some nodes run a build without this route.");
     let cut = String::from("5f3a9c01d2e4b678");
     let range = EscapedRange { start: "jobs/".into(), end: "jobs0".into() };
     api.route(
@@ -471,37 +483,37 @@ fn backups(api: &mut Description) {
         "exportRevisions",
         "Reads the revision and the locked keys of each shard in a cut.",
     )
-    .needs(Role::Admin)
+    .requires_role(Role::Admin)
     .takes(RevisionsRequest { cut: cut.clone() })
-    .answers::<Revisions>(200, "The shards. Their stores keep the keys of all further changes for a while.")
-    .answers::<Written>(404, "Some nodes run a build without this route.");
+    .responses::<Revisions>(200, "The shards. Their stores keep the keys of all further changes for a while.")
+    .responses::<Written>(404, "Some nodes run a build without this route.");
     api.route(
         "POST /export/changes",
         "exportChanges",
         "Lists the keys that have changed between a revision and a cut.",
     )
-    .needs(Role::Admin)
+    .requires_role(Role::Admin)
     .takes(ChangesRequest { cut: cut.clone(), range, after: 7 })
-    .answers::<ChangesPage>(200, "A page.")
-    .answers::<Written>(404, "Some nodes run a build without this route.");
+    .responses::<ChangesPage>(200, "A page.")
+    .responses::<Written>(404, "Some nodes run a build without this route.");
     api.route(
         "POST /export/rows",
         "exportRows",
         "Reads some keys or a range in a cut, also among the rows of etcd's API.",
     )
-    .needs(Role::Admin)
+    .requires_role(Role::Admin)
     .takes(RowsRequest { cut, keys: vec!["greeting".into()], range: None, bytes: None })
-    .answers::<Page>(200, "A page.")
-    .answers::<Written>(404, "Some nodes run a build without this route.");
+    .responses::<Page>(200, "A page.")
+    .responses::<Written>(404, "Some nodes run a build without this route.");
     api.route("POST /backups", "noteBackup", "Notes the time of a backup or a point, or prepares a restore.")
         .takes(BackupCommand::Done {})
         .command("The command is done.")
-        .answers::<Written>(404, "Some nodes run a build without this route.");
+        .responses::<Written>(404, "Some nodes run a build without this route.");
 }
 
-fn node(api: &mut Description) {
+fn node(api: &mut OpenApiBuilder) {
     api.group("One node", "These routes concern the node that is asked.");
-    api.route("GET /health", "health", "Says that the process is alive.").answers::<Alive>(200, "It is alive.");
+    api.route("GET /health", "health", "Says that the process is alive.").responses::<Alive>(200, "It is alive.");
     api.route("GET /ready", "ready", "Says whether the node can serve requests.")
         .optional("query", "verbose", json!({ "type": "string", "maxLength": 0 }), "Lists the checks. It has no value.")
         .optional(
@@ -510,36 +522,46 @@ fn node(api: &mut Description) {
             json!({ "type": "boolean" }),
             "After each start the node is not ready until its peers reach it, and no shard lacks a replica because of it.",
         )
-        .answers::<Ready>(200, "The node is ready.")
-        .answers::<Ready>(503, "The node is not ready.")
+        .responses::<Ready>(200, "The node is ready.")
+        .responses::<Ready>(503, "The node is not ready.")
         .fails(&[400]);
-    api.route("GET /version", "version", "Names the build.").answers::<Version>(200, "The versions.");
-    api.route("GET /metrics", "metrics", "Gives the metrics of the node to Prometheus.").needs(Role::Viewer).sends(
-        200,
-        "application/openmetrics-text",
-        "The metrics.",
-    );
-    api.route("GET /openapi.json", "openapi", "Describes the API in OpenAPI 3.1.").sends(
+    api.route("GET /version", "version", "Names the build.").responses::<Version>(200, "The versions.");
+    api.route("GET /metrics", "metrics", "Gives the metrics of the node to Prometheus.")
+        .requires_role(Role::Viewer)
+        .responds_raw(200, "application/openmetrics-text", "The metrics.");
+    api.route("GET /openapi.json", "openapi", "Describes the API in OpenAPI 3.1.").responds_raw(
         200,
         "application/json",
         "The description.",
     );
 }
 
-fn console(api: &mut Description) {
+fn console(api: &mut OpenApiBuilder) {
     api.group("The console", "The console is a page that shows the cluster live.");
     api.route("GET /", "root", "Leads to the console.")
-        .ends(307, "The console is at `/ui/`.")
+        .responds_empty(307, "The console is at `/ui/`.")
         .header(307, "Location", "`/ui/`");
     api.route("GET /ui", "consoleWithoutSlash", "Leads to the console.")
-        .ends(308, "The console is at `/ui/`.")
+        .responds_empty(308, "The console is at `/ui/`.")
         .header(308, "Location", "`/ui/`");
-    api.route("GET /ui/", "console", "Gives the page.").needs(Role::Viewer).sends(200, "text/html", "The page.");
-    api.route("GET /ui/app.js", "consoleScript", "Gives its script.").sends(200, "text/javascript", "The script.");
-    api.route("GET /ui/style.css", "consoleStyle", "Gives its style sheet.").sends(200, "text/css", "The styles.");
-    api.route("GET /ui/icon.svg", "consoleIcon", "Gives its icon.").sends(200, "image/svg+xml", "The icon.");
+    api.route("GET /ui/", "console", "Gives the page.").requires_role(Role::Viewer).responds_raw(
+        200,
+        "text/html",
+        "The page.",
+    );
+    api.route("GET /ui/app.js", "consoleScript", "Gives its script.").responds_raw(
+        200,
+        "text/javascript",
+        "The script.",
+    );
+    api.route("GET /ui/style.css", "consoleStyle", "Gives its style sheet.").responds_raw(
+        200,
+        "text/css",
+        "The styles.",
+    );
+    api.route("GET /ui/icon.svg", "consoleIcon", "Gives its icon.").responds_raw(200, "image/svg+xml", "The icon.");
     api.route("GET /ui/events", "consoleEvents", "Sends the page what changes, as server-sent events.")
         .details("The stream has no end. Its events serve the console alone, and may change with any release.")
-        .needs(Role::Viewer)
-        .sends(200, "text/event-stream", "The events.");
+        .requires_role(Role::Viewer)
+        .responds_raw(200, "text/event-stream", "The events.");
 }

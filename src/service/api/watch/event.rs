@@ -139,7 +139,7 @@ impl Event {
         let mut data = Data::default();
         match self {
             Event::Put { key, value, version, ttl_ms, listed } => {
-                (data.key, data.key_base64) = shown(key);
+                (data.key, data.key_base64) = text_and_base64(key);
                 match str::from_utf8(value) {
                     Ok(text) => data.value = Some(text.into()),
                     Err(_) => data.value_base64 = Some(BASE64_STANDARD.encode(value)),
@@ -148,10 +148,10 @@ impl Event {
                 data.ttl_ms = *ttl_ms;
                 data.listed = listed.then_some(true);
             }
-            Event::Delete { key } | Event::Expire { key } => (data.key, data.key_base64) = shown(key),
+            Event::Delete { key } | Event::Expire { key } => (data.key, data.key_base64) = text_and_base64(key),
             Event::DeleteRange { start, end } | Event::ReadAgain { start, end } => {
-                (data.start, data.start_base64) = shown(start);
-                (data.end, data.end_base64) = shown(end);
+                (data.start, data.start_base64) = text_and_base64(start);
+                (data.end, data.end_base64) = text_and_base64(end);
             }
             Event::Listed | Event::Position => {}
             Event::Error { code, error } => {
@@ -173,24 +173,24 @@ impl Event {
         lines
     }
 
-    fn of(name: &str, data: Data<'_>) -> Option<Event> {
+    fn from_parts(name: &str, data: Data<'_>) -> Option<Event> {
         Some(match name {
             "put" => Event::Put {
-                key: exact(data.key, data.key_base64)?,
-                value: exact(data.value, data.value_base64)?,
+                key: exact_bytes(data.key, data.key_base64)?,
+                value: exact_bytes(data.value, data.value_base64)?,
                 version: data.version?.parse().ok()?,
                 ttl_ms: data.ttl_ms,
                 listed: data.listed == Some(true),
             },
-            "delete" => Event::Delete { key: exact(data.key, data.key_base64)? },
-            "expire" => Event::Expire { key: exact(data.key, data.key_base64)? },
+            "delete" => Event::Delete { key: exact_bytes(data.key, data.key_base64)? },
+            "expire" => Event::Expire { key: exact_bytes(data.key, data.key_base64)? },
             "delete-range" => Event::DeleteRange {
-                start: exact(data.start, data.start_base64)?,
-                end: exact(data.end, data.end_base64)?,
+                start: exact_bytes(data.start, data.start_base64)?,
+                end: exact_bytes(data.end, data.end_base64)?,
             },
             "read-again" => Event::ReadAgain {
-                start: exact(data.start, data.start_base64)?,
-                end: exact(data.end, data.end_base64)?,
+                start: exact_bytes(data.start, data.start_base64)?,
+                end: exact_bytes(data.end, data.end_base64)?,
             },
             "listed" => Event::Listed,
             "position" => Event::Position,
@@ -201,7 +201,7 @@ impl Event {
 }
 
 /// Returns `bytes` as lossy text, and also in base64 if they are not UTF-8.
-fn shown(bytes: &[u8]) -> (Option<Cow<'_, str>>, Option<String>) {
+fn text_and_base64(bytes: &[u8]) -> (Option<Cow<'_, str>>, Option<String>) {
     match str::from_utf8(bytes) {
         Ok(text) => (Some(text.into()), None),
         Err(_) => (Some(String::from_utf8_lossy(bytes)), Some(BASE64_STANDARD.encode(bytes))),
@@ -209,7 +209,7 @@ fn shown(bytes: &[u8]) -> (Option<Cow<'_, str>>, Option<String>) {
 }
 
 /// Recovers the exact bytes of a field, preferring its base64 form.
-fn exact(text: Option<Cow<'_, str>>, base64: Option<String>) -> Option<Bytes> {
+fn exact_bytes(text: Option<Cow<'_, str>>, base64: Option<String>) -> Option<Bytes> {
     match base64 {
         Some(base64) => BASE64_STANDARD.decode(base64).ok().map(Bytes::from),
         None => Some(text?.into_owned().into()),
@@ -232,29 +232,29 @@ pub struct Message {
 pub struct Parser {
     buffer: Vec<u8>,
     /// The number of bytes at the start of the buffer that were already returned as messages.
-    taken: usize,
+    consumed: usize,
     /// The buffer offset at which the search for the end of the next message resumes.
-    searched: usize,
+    search_offset: usize,
 }
 
 impl Parser {
     /// Appends the next chunk of the body.
     pub fn push(&mut self, bytes: &[u8]) {
-        self.buffer.drain(..self.taken);
-        self.searched -= std::mem::take(&mut self.taken);
+        self.buffer.drain(..self.consumed);
+        self.search_offset -= std::mem::take(&mut self.consumed);
         self.buffer.extend_from_slice(bytes);
     }
 
     /// Returns the next message, or `None` if it is not complete yet. After an error, the stream must be discarded.
     pub fn next_message(&mut self) -> Result<Option<Message>, String> {
-        let Some(found) = self.buffer[self.searched..].windows(2).position(|pair| pair == b"\n\n") else {
-            self.searched = self.buffer.len().saturating_sub(1).max(self.taken);
-            let is_too_long = self.buffer.len() - self.taken > EVENT_BYTES_MAX;
+        let Some(found) = self.buffer[self.search_offset..].windows(2).position(|pair| pair == b"\n\n") else {
+            self.search_offset = self.buffer.len().saturating_sub(1).max(self.consumed);
+            let is_too_long = self.buffer.len() - self.consumed > EVENT_BYTES_MAX;
             return if is_too_long { Err("an event of the watch has no end".into()) } else { Ok(None) };
         };
-        let lines = self.taken..self.searched + found;
-        self.taken = lines.end + 2;
-        self.searched = self.taken;
+        let lines = self.consumed..self.search_offset + found;
+        self.consumed = lines.end + 2;
+        self.search_offset = self.consumed;
         parse(str::from_utf8(&self.buffer[lines]).map_err(|_| "an event of the watch is not UTF-8")?).map(Some)
     }
 }
@@ -264,7 +264,8 @@ fn parse(lines: &str) -> Result<Message, String> {
     let name = field("event").unwrap_or_default();
     let data = serde_json::from_str(field("data").unwrap_or_default());
     let data = data.map_err(|error| format!("the data of the event {name:?} cannot be read: {error}"))?;
-    let event = Event::of(name, data).ok_or_else(|| format!("the event {name:?} is unknown or lacks a field"))?;
+    let event =
+        Event::from_parts(name, data).ok_or_else(|| format!("the event {name:?} is unknown or lacks a field"))?;
     Ok(Message {
         event,
         id: field("token").or_else(|| field("id")).map(Into::into),
@@ -287,7 +288,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn events_come_back_from_any_pieces(key in vec(any::<u8>(), 0..9), text in "[\n\r\"é:a ]{0,9}", piece in 1..99_usize) {
+        fn events_round_trip_in_any_chunk_size(key in vec(any::<u8>(), 0..9), text in "[\n\r\"é:a ]{0,9}", piece in 1..99_usize) {
             let (key, value) = (Bytes::from(key), Bytes::from(text.clone()));
             let events = [
                 Event::Put { key: key.clone(), value: value.clone(), version: 3, ttl_ms: Some(5), listed: true },

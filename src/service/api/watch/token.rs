@@ -23,10 +23,10 @@ const SHORT_BYTES_MAX: Threshold<usize> = threshold!("short-token-bytes", 1024);
 pub enum BadToken {
     /// The token's checksum or content is invalid.
     #[error("the token is cut off or altered; the whole id of an event is valid")]
-    Damaged,
+    Corrupt,
     /// The token has a newer format than this build supports.
     #[error("the token was made by a newer build")]
-    Newer,
+    NewerFormat,
     /// The token has more than [`Token::SPANS_MAX`] spans.
     #[error("the token has more than {} spans", Token::SPANS_MAX)]
     TooLong,
@@ -42,7 +42,7 @@ pub struct Token {
     /// The exclusive end of the watched range; empty if the range has no upper bound.
     pub end: Vec<u8>,
     /// Whether the watch began by listing the existing keys.
-    pub lists: bool,
+    pub has_initial_list: bool,
     /// Whether the initial list is still in progress, so that the `listed` event is yet to come.
     pub is_listing: bool,
     /// For each key, the revision up to which its changes have been delivered, or `None` if it has yet to be listed.
@@ -51,7 +51,7 @@ pub struct Token {
 
 /// The serialized form of a [`Token`].
 #[derive(Serialize, Deserialize)]
-struct Encoded<'a> {
+struct EncodedToken<'a> {
     cluster: u64,
     lists: bool,
     is_listing: bool,
@@ -63,7 +63,7 @@ struct Encoded<'a> {
 
 /// The difference between two consecutive tokens: the start, end and new revision of each changed span.
 #[derive(Serialize, Deserialize)]
-struct Step {
+struct TokenStep {
     is_listing: bool,
     spans: Vec<(Vec<u8>, Vec<u8>, Option<u64>)>,
 }
@@ -75,32 +75,33 @@ impl Token {
     /// Decodes a token from the `id` of an event.
     pub fn decode(text: &str) -> Result<Token, BadToken> {
         let bytes = unseal(FORMAT, text)?;
-        let Encoded { cluster, lists, is_listing, start, spans: parts } = match postcard::take_from_bytes(&bytes) {
-            Ok((encoded, [])) => encoded,
-            Err(postcard::DeserializerError::Custom(_)) => return Err(BadToken::TooLong),
-            _ => return Err(BadToken::Damaged),
-        };
+        let EncodedToken { cluster, lists: has_initial_list, is_listing, start, spans: parts } =
+            match postcard::take_from_bytes(&bytes) {
+                Ok((encoded, [])) => encoded,
+                Err(postcard::DeserializerError::Custom(_)) => return Err(BadToken::TooLong),
+                _ => return Err(BadToken::Corrupt),
+            };
         let mut spans = RangeMap::default();
         let mut from = start;
         for (place, &(end, revision)) in parts.iter().enumerate() {
             let is_ascending = if end.is_empty() { place + 1 == parts.len() } else { from < end };
             if !is_ascending || revision.is_none() && !is_listing {
-                return Err(BadToken::Damaged);
+                return Err(BadToken::Corrupt);
             }
             spans.set(from, end, revision);
             from = end;
         }
-        if parts.is_empty() || is_listing && !lists {
-            return Err(BadToken::Damaged);
+        if parts.is_empty() || is_listing && !has_initial_list {
+            return Err(BadToken::Corrupt);
         }
-        Ok(Token { cluster, start: start.to_vec(), end: from.to_vec(), lists, is_listing, spans })
+        Ok(Token { cluster, start: start.to_vec(), end: from.to_vec(), has_initial_list, is_listing, spans })
     }
 
     /// Encodes the token for use as the `id` of an event.
     pub fn encode(&self) -> String {
-        let Token { cluster, lists, is_listing, .. } = *self;
+        let Token { cluster, has_initial_list, is_listing, .. } = *self;
         let spans = self.spans.within(&self.start, &self.end).map(|(_, end, revision)| (end, revision)).collect();
-        seal(FORMAT, &Encoded { cluster, lists, is_listing, start: &self.start, spans })
+        seal(FORMAT, &EncodedToken { cluster, lists: has_initial_list, is_listing, start: &self.start, spans })
     }
 
     /// Returns whether the token is small enough to be sent in full as the `id` of each event.
@@ -114,13 +115,13 @@ impl Token {
     pub fn step<'a>(&'a self, changed: impl Iterator<Item = (&'a [u8], &'a [u8])>) -> String {
         let spans = changed.flat_map(|(start, end)| self.spans.within(start, end));
         let spans = spans.map(|(start, end, revision)| (start.to_vec(), end.to_vec(), revision)).collect();
-        seal(FORMAT, &Step { is_listing: self.is_listing, spans })
+        seal(FORMAT, &TokenStep { is_listing: self.is_listing, spans })
     }
 
-    fn take_step(&mut self, text: &str) -> Result<(), BadToken> {
-        let Step { is_listing, spans } = decode_owned(text)?;
+    fn apply_step(&mut self, text: &str) -> Result<(), BadToken> {
+        let TokenStep { is_listing, spans } = decode_owned(text)?;
         if spans.iter().any(|(start, end, _)| !end.is_empty() && end <= start) {
-            return Err(BadToken::Damaged);
+            return Err(BadToken::Corrupt);
         }
         self.is_listing = is_listing;
         for (start, end, revision) in spans {
@@ -144,7 +145,7 @@ impl Position {
     pub fn apply(&mut self, message: &Message) -> Result<(), BadToken> {
         match (&message.id, &message.step) {
             (Some(id), _) => *self = Position::from_token(id)?,
-            (None, Some(step)) => self.0.as_mut().ok_or(BadToken::Damaged)?.take_step(step)?,
+            (None, Some(step)) => self.0.as_mut().ok_or(BadToken::Corrupt)?.apply_step(step)?,
             (None, None) => {}
         }
         Ok(())
@@ -172,19 +173,19 @@ pub(crate) fn seal(format: u8, content: &impl Serialize) -> String {
 
 /// Decodes a text from [`seal`], verifies its checksum and format, and returns the serialized content.
 pub(crate) fn unseal(format: u8, text: &str) -> Result<Vec<u8>, BadToken> {
-    let bytes = BASE64_URL_SAFE_NO_PAD.decode(text).map_err(|_| BadToken::Damaged)?;
+    let bytes = BASE64_URL_SAFE_NO_PAD.decode(text).map_err(|_| BadToken::Corrupt)?;
     let (sealed, _) = (bytes.split_last_chunk())
         .filter(|(sealed, sum)| crc32fast::hash(sealed) == u32::from_le_bytes(**sum))
-        .ok_or(BadToken::Damaged)?;
+        .ok_or(BadToken::Corrupt)?;
     match sealed {
         [found, content @ ..] if *found == format => Ok(content.to_vec()),
-        [found, ..] if *found > format => Err(BadToken::Newer),
-        _ => Err(BadToken::Damaged),
+        [found, ..] if *found > format => Err(BadToken::NewerFormat),
+        _ => Err(BadToken::Corrupt),
     }
 }
 
 fn decode_owned<T: DeserializeOwned>(text: &str) -> Result<T, BadToken> {
-    postcard::from_bytes(&unseal(FORMAT, text)?).map_err(|_| BadToken::Damaged)
+    postcard::from_bytes(&unseal(FORMAT, text)?).map_err(|_| BadToken::Corrupt)
 }
 
 /// Deserializes the spans of a token, and caps their count while doing so: a 2-byte span takes 32 bytes in memory.
@@ -222,7 +223,14 @@ mod tests {
     };
 
     fn unlisted() -> Token {
-        Token { cluster: 7, start: vec![], end: vec![], lists: true, is_listing: true, spans: RangeMap::default() }
+        Token {
+            cluster: 7,
+            start: vec![],
+            end: vec![],
+            has_initial_list: true,
+            is_listing: true,
+            spans: RangeMap::default(),
+        }
     }
 
     proptest! {
@@ -240,7 +248,7 @@ mod tests {
         }
 
         #[test]
-        fn no_content_with_a_right_checksum_panics(content in vec(0..4_u8, 0..16)) {
+        fn decoding_never_panics_on_a_valid_checksum(content in vec(0..4_u8, 0..16)) {
             let mut bytes = [&[FORMAT][..], &content].concat();
             bytes.extend(crc32fast::hash(&bytes).to_le_bytes());
             if let Ok(token) = Token::decode(&BASE64_URL_SAFE_NO_PAD.encode(bytes)) {
@@ -250,14 +258,14 @@ mod tests {
     }
 
     #[test]
-    fn a_cut_or_altered_token_is_refused() {
+    fn a_truncated_or_altered_token_is_rejected() {
         let mut token = unlisted();
         token.spans.set(b"a", b"b", Some(300));
         let text = token.encode();
         for place in 0..text.len() {
             let other = if &text[place..=place] == "A" { "B" } else { "A" };
-            assert_eq!(Token::decode(&text[..place]), Err(BadToken::Damaged));
-            assert_eq!(Token::decode(&[&text[..place], other, &text[place + 1..]].concat()), Err(BadToken::Damaged));
+            assert_eq!(Token::decode(&text[..place]), Err(BadToken::Corrupt));
+            assert_eq!(Token::decode(&[&text[..place], other, &text[place + 1..]].concat()), Err(BadToken::Corrupt));
         }
     }
 

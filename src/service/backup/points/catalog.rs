@@ -8,7 +8,7 @@ use std::{
 };
 
 use super::POINTS;
-use crate::wire::CutId;
+use crate::wire::ConsistentSnapshotId;
 
 const EXTENSION: &str = ".point";
 /// In a name, in place of the cut of the point before.
@@ -27,9 +27,9 @@ pub struct Point {
     /// Whole seconds since 1970, not before its cut.
     pub time: Duration,
     /// The cut that it shows.
-    pub cut: CutId,
+    pub cut: ConsistentSnapshotId,
     /// The cut of the point before; `None` if the changes before this point are not known.
-    pub since: Option<CutId>,
+    pub since: Option<ConsistentSnapshotId>,
 }
 
 /// Whether `name` is that of a point's file.
@@ -77,7 +77,7 @@ impl Point {
 #[derive(Clone, Copy, Debug)]
 pub struct Root {
     /// Its cut, which a point in its folder shares.
-    pub cut: CutId,
+    pub cut: ConsistentSnapshotId,
     /// The number of its cluster.
     pub cluster: u64,
 }
@@ -132,7 +132,7 @@ impl Catalog {
     pub fn new(mut points: Vec<Point>, roots: &BTreeMap<PathBuf, Root>) -> Catalog {
         points.sort_by_key(|point| (point.number, point.time));
         // The id of a cut is too short to be unique among the points of a week, so the last point with it counts.
-        let mut places: BTreeMap<CutId, (usize, u64)> = BTreeMap::new();
+        let mut places: BTreeMap<ConsistentSnapshotId, (usize, u64)> = BTreeMap::new();
         let mut catalog = Catalog { points: Vec::new() };
         for (place, point) in points.into_iter().enumerate() {
             let root = roots.get(&point.folder).filter(|root| root.cut == point.cut);
@@ -236,10 +236,11 @@ mod tests {
             folder: folder.into(),
             number,
             time: Duration::from_secs(time),
-            cut: CutId(cut),
-            since: (since > 0).then_some(CutId(since)),
+            cut: ConsistentSnapshotId(cut),
+            since: (since > 0).then_some(ConsistentSnapshotId(since)),
         });
-        let roots = roots.iter().map(|&(folder, cut)| (folder.into(), Root { cut: CutId(cut), cluster: 7 }));
+        let roots =
+            roots.iter().map(|&(folder, cut)| (folder.into(), Root { cut: ConsistentSnapshotId(cut), cluster: 7 }));
         Catalog::new(points.collect(), &roots.collect())
     }
 

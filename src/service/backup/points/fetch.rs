@@ -23,7 +23,7 @@ use crate::{
     probe::probe,
     threshold::{Threshold, threshold},
     types::KeyRange,
-    wire::{CutId, Span},
+    wire::{ConsistentSnapshotId, Span},
 };
 
 /// Requests under way. Each may hold a page.
@@ -110,7 +110,7 @@ enum Part {
 /// Reads from one cut.
 pub(super) struct Fetcher<'a, E: Env> {
     pub client: &'a Client<E>,
-    pub cut: CutId,
+    pub cut: ConsistentSnapshotId,
     /// The position of the cut.
     pub position: &'a Position,
     pub page_bytes: u32,
@@ -190,7 +190,8 @@ impl<E: Env> Fetcher<'_, E> {
             let rest = &starts[starts.partition_point(|start| *start <= range.start)..];
             &rest[..rest.partition_point(|start| range.contains(start))]
         };
-        let mut parts = Vec::from_iter(ranges.iter().flat_map(|range| range.cut(inner_starts(range))).map(Part::Range));
+        let mut parts =
+            Vec::from_iter(ranges.iter().flat_map(|range| range.split_at_keys(inner_starts(range))).map(Part::Range));
         let is_in_range = |key: &Vec<u8>| {
             ranges[..ranges.partition_point(|range| range.start <= *key)]
                 .last()

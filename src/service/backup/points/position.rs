@@ -28,7 +28,7 @@ impl TryFrom<Revisions> for Position {
         const INVALID: &str = "the revisions of a cut are not valid";
         let starts: Vec<_> =
             revisions.shards.iter().map(|shard| unescape(&shard.start)).collect::<Option<_>>().ok_or(INVALID)?;
-        let ranges = KeyRange::all().cut(&starts);
+        let ranges = KeyRange::all().split_at_keys(&starts);
         if ranges.len() != starts.len() || !starts[0].is_empty() {
             return Err(INVALID);
         }
@@ -89,7 +89,7 @@ impl Position {
         for now in &self.spans {
             let first = earlier.spans.partition_point(|span| span.range.start <= now.range.start) - 1;
             for before in &earlier.spans[first..] {
-                let Some(range) = before.range.shared_with(&now.range) else { break };
+                let Some(range) = before.range.intersection(&now.range) else { break };
                 if before.revision > now.revision {
                     // Machines were set back together with their memory.
                     return None;

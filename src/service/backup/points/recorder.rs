@@ -21,28 +21,28 @@ use crate::{
     },
     backup::{LOCK, keep_alive::keep_alive, storage::Storage},
     client::Client,
-    env::{Env, Raise},
-    http::export::cut_parameter,
+    env::{Env, SignalSender},
+    http::export::snapshot_parameter,
     probe::probe,
     types::ClusterId,
-    wire::CutId,
+    wire::ConsistentSnapshotId,
 };
 
 /// A cut with its position. The stores keep the cut until this is dropped.
 pub struct Snapshot<E: Env> {
     env: E,
     client: Client<E>,
-    cut: CutId,
+    cut: ConsistentSnapshotId,
     /// The time since 1970, just after the cut.
     time: Duration,
     /// `None` only while it is asked for.
     position: Option<Position>,
-    _keep_alive: Raise,
+    _keep_alive: SignalSender,
 }
 
 impl<E: Env> Snapshot<E> {
     /// Its cut, for a full backup of the same moment.
-    pub fn cut(&self) -> CutId {
+    pub fn cut(&self) -> ConsistentSnapshotId {
         self.cut
     }
 
@@ -61,7 +61,7 @@ impl<E: Env> Drop for Snapshot<E> {
     /// A store keeps few cuts, so the next ones would be refused until this one has ended by itself.
     fn drop(&mut self) {
         let client = self.client.clone();
-        let path = format!("/cuts?{}", cut_parameter(&self.cut.to_string()));
+        let path = format!("/cuts?{}", snapshot_parameter(&self.cut.to_string()));
         self.env.spawn("end a cut", async move { drop(client.request("DELETE", &path, None, &[]).await) });
     }
 }

@@ -8,7 +8,7 @@ use std::{collections::BTreeSet, time::Duration};
 use bytes::Bytes;
 use futures_util::future::join_all;
 
-use super::preview::{LockedKeys, Preview};
+use super::preview::{AtRiskKeys, RecoveryPreview};
 use crate::{
     api::recovery::Fate,
     env::{Channel, Env},
@@ -18,24 +18,28 @@ use crate::{
 };
 
 /// Total timeout for reading the locks of all stores. The preview must respond before `ctl` times out.
-const TIMEOUT: Duration = Duration::from_secs(2);
+const LOCK_SEARCH_TIMEOUT: Duration = Duration::from_secs(2);
 /// No further page is requested from a store that has reported this many keys.
-const KEYS_MAX: usize = 10_000;
+const KEYS_PER_STORE_MAX: usize = 10_000;
 
 /// Searches all surviving stores in `preview` for locked keys whose primary lock is in a shard without a quorum.
 /// `version` is the cluster version.
-pub(super) async fn find<E: Env>(router: &Router<E>, version: ClusterVersion, preview: &Preview) -> LockedKeys {
+pub(super) async fn find_at_risk_keys<E: Env>(
+    router: &Router<E>,
+    version: ClusterVersion,
+    preview: &RecoveryPreview,
+) -> AtRiskKeys {
     let kept = preview.shards.iter().filter(|(.., fate)| *fate == Fate::Kept).count();
     if kept == 0 || kept == preview.shards.len() {
-        return LockedKeys { keys: BTreeSet::new(), is_complete: true };
+        return AtRiskKeys { keys: BTreeSet::new(), is_complete: true };
     }
     if version < ClusterVersion::SAFE_DEFAULTS {
-        return LockedKeys::default();
+        return AtRiskKeys::default();
     }
-    let deadline = router.env().now() + TIMEOUT;
-    let found = join_all(preview.left.iter().map(|store| search_store(router, store, preview, deadline))).await;
-    LockedKeys {
-        is_complete: preview.silent.is_empty() && found.iter().all(|found| found.is_complete),
+    let deadline = router.env().now() + LOCK_SEARCH_TIMEOUT;
+    let found = join_all(preview.survivors.iter().map(|store| search_store(router, store, preview, deadline))).await;
+    AtRiskKeys {
+        is_complete: preview.unresponsive.is_empty() && found.iter().all(|found| found.is_complete),
         keys: found.into_iter().flat_map(|found| found.keys).collect(),
     }
 }
@@ -43,22 +47,22 @@ pub(super) async fn find<E: Env>(router: &Router<E>, version: ClusterVersion, pr
 async fn search_store<E: Env>(
     router: &Router<E>,
     store: &StoreInfo,
-    preview: &Preview,
+    preview: &RecoveryPreview,
     deadline: Instant,
-) -> LockedKeys {
-    let mut found = LockedKeys::default();
+) -> AtRiskKeys {
+    let mut found = AtRiskKeys::default();
     let mut from = Bytes::new();
-    while found.keys.len() < KEYS_MAX && router.env().now() < deadline {
+    while found.keys.len() < KEYS_PER_STORE_MAX && router.env().now() < deadline {
         let request = Request::Disk(DiskRequest::Locks { from });
         let timeout = deadline.since(router.env().now());
-        let answer = router.rpc().call(Channel::Client, &store.client_address, request, timeout).await;
-        let Ok(Response::Disk(DiskReply::Locks(LockPage { locks, next }))) = answer else { break };
+        let response = router.rpc().call(Channel::Client, &store.client_address, request, timeout).await;
+        let Ok(Response::Disk(DiskReply::Locks(LockPage { locks, next }))) = response else { break };
         for (key, owner) in locks {
-            if preview.keeps(&key) && !preview.keeps(&owner.primary) {
+            if preview.keeps_quorum(&key) && !preview.keeps_quorum(&owner.primary) {
                 found.keys.insert(key);
             }
         }
-        let Some(next) = next else { return LockedKeys { is_complete: true, ..found } };
+        let Some(next) = next else { return AtRiskKeys { is_complete: true, ..found } };
         from = next;
     }
     found

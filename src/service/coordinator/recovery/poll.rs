@@ -6,7 +6,7 @@ use std::{collections::BTreeSet, time::Duration};
 
 use futures_util::future::{BoxFuture, join, join_all};
 
-use super::census::Census;
+use super::inventory::ClusterInventory;
 use crate::{
     env::{Channel, Env},
     error::{Cause, Error},
@@ -16,101 +16,110 @@ use crate::{
 };
 
 /// Timeout for a node's response. All known nodes are polled concurrently.
-const PATIENCE: Duration = Duration::from_millis(1500);
+const POLL_TIMEOUT: Duration = Duration::from_millis(1500);
 /// Short timeout for a second request to the address of a missing store. If a node runs there at all, it has already
 /// responded once.
-const BRIEFLY: Duration = Duration::from_millis(500);
+const SHORT_POLL_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Collects and merges the inventories of all reachable nodes, following each newly discovered address.
-pub(super) fn census<E: Env>(router: &Router<E>) -> BoxFuture<'_, Result<Census, Error>> {
+pub(super) fn collect_inventory<E: Env>(router: &Router<E>) -> BoxFuture<'_, Result<ClusterInventory, Error>> {
     Box::pin(async move {
         // Fail on a new node that knows no stores, which would wrongly conclude that no node has survived.
         if router.store_addresses().is_empty() {
-            router.demand_registered()?;
+            router.require_registered()?;
         }
-        let mut census = Census::default();
+        let mut inventory = ClusterInventory::default();
         let mut stores = vec![router.rpc().own_address().to_owned()];
         let (mut members, mut asked) = (Vec::new(), BTreeSet::from_iter(stores.clone()));
-        let mut has_answer = false;
+        let mut has_response = false;
         while !stores.is_empty() || !members.is_empty() {
-            has_answer |= ask_nodes(router, &stores, &members, &mut census).await;
+            has_response |= poll_nodes(router, &stores, &members, &mut inventory).await;
             let mut is_new = |address: &String| asked.insert(address.clone());
-            stores = census.silent().map(|store| store.client_address.clone()).filter(&mut is_new).collect();
-            members = census.members().map(|member| member.rpc_address.clone()).filter(is_new).collect();
+            stores =
+                inventory.unresponsive_stores().map(|store| store.client_address.clone()).filter(&mut is_new).collect();
+            members = inventory.members().map(|member| member.rpc_address.clone()).filter(is_new).collect();
         }
         // All other nodes are discovered through this node's own response. Without it, the result would wrongly show no
         // survivors.
-        if !has_answer {
-            return Err(Error::new(Cause::NoProphet, "this node does not say what it holds; try again"));
+        if !has_response {
+            return Err(Error::new(Cause::ProphetUnavailable, "this node does not say what it holds; try again"));
         }
         // Save the discovered stores, because an administrator may have to refer to one that this node did not know.
-        router.address_book().learn(census.knowledge.stores.clone(), Vec::new());
-        census.finish().map_err(|why| Error::new(Cause::NoProphet, why))
+        router.address_book().update_from_prophet(inventory.knowledge.stores.clone(), Vec::new());
+        inventory.finish().map_err(|why| Error::new(Cause::ProphetUnavailable, why))
     })
 }
 
 /// Adds each store's own health report to `census`, because a node that has just started may not list its replicas in
 /// its inventory yet. Returns the shards that have a leader.
-pub(super) fn ask_stores<'a, E: Env>(
+pub(super) fn collect_health_reports<'a, E: Env>(
     router: &'a Router<E>,
-    census: &'a mut Census,
+    inventory: &'a mut ClusterInventory,
 ) -> BoxFuture<'a, BTreeSet<ShardId>> {
     Box::pin(async move {
-        let stores = census.knowledge.stores.iter().filter(|store| census.replicas.contains_key(&store.id));
-        let answers = join_all(stores.map(async |store| {
-            (store.id, router.rpc().call(Channel::Client, &store.client_address, Request::Checkup, PATIENCE).await)
+        let stores = inventory.knowledge.stores.iter().filter(|store| inventory.replicas.contains_key(&store.id));
+        let responses = join_all(stores.map(async |store| {
+            (
+                store.id,
+                router.rpc().call(Channel::Client, &store.client_address, Request::HealthReport, POLL_TIMEOUT).await,
+            )
         }));
-        let (answers, files_aside) = join(answers, ask_for_files_aside(router, census)).await;
-        census.files_aside = files_aside;
+        let (responses, files_aside) = join(responses, find_quarantined_stores(router, inventory)).await;
+        inventory.with_quarantined_files = files_aside;
         // Fetch orphaned ranges after the health reports, so that a replica orphaned in between appears in at least one
         // of them.
-        census.remnants = ask_for_remnants(router, census).await;
-        census.add_checkups(answers)
+        inventory.orphaned_ranges = fetch_orphaned_ranges(router, inventory).await;
+        inventory.add_health_reports(responses)
     })
 }
 
-/// Fetches the orphaned ranges of the stores that responded; see [`Census::remnants`].
-async fn ask_for_remnants<E: Env>(router: &Router<E>, census: &Census) -> Vec<(StoreId, KeyRange)> {
-    let stores = census.knowledge.stores.iter().filter(|store| census.replicas.contains_key(&store.id));
-    let answers = stores.map(async |store| {
-        let request = Request::Disk(DiskRequest::Remnants);
-        match router.rpc().call(Channel::Client, &store.client_address, request, PATIENCE).await {
-            Ok(Response::Disk(DiskReply::Remnants(remnants))) => {
-                remnants.into_iter().map(|remnant| (store.id, remnant.shard.range)).collect()
+/// Fetches the orphaned ranges of the stores that responded; see [`ClusterInventory::orphaned_ranges`].
+async fn fetch_orphaned_ranges<E: Env>(router: &Router<E>, inventory: &ClusterInventory) -> Vec<(StoreId, KeyRange)> {
+    let stores = inventory.knowledge.stores.iter().filter(|store| inventory.replicas.contains_key(&store.id));
+    let responses = stores.map(async |store| {
+        let request = Request::Disk(DiskRequest::OrphanedRanges);
+        match router.rpc().call(Channel::Client, &store.client_address, request, POLL_TIMEOUT).await {
+            Ok(Response::Disk(DiskReply::OrphanedRanges(orphaned_ranges))) => {
+                orphaned_ranges.into_iter().map(|orphaned_range| (store.id, orphaned_range.shard.range)).collect()
             }
             _ => Vec::new(),
         }
     });
-    join_all(answers).await.concat()
+    join_all(responses).await.concat()
 }
 
-/// Finds the missing stores whose nodes have quarantined their files; see [`Census::files_aside`].
-async fn ask_for_files_aside<E: Env>(router: &Router<E>, census: &Census) -> BTreeSet<StoreId> {
+/// Finds the missing stores whose nodes have quarantined their files; see [`ClusterInventory::with_quarantined_files`].
+async fn find_quarantined_stores<E: Env>(router: &Router<E>, inventory: &ClusterInventory) -> BTreeSet<StoreId> {
     let is_missing =
-        |store: &&StoreInfo| store.state != StoreState::Removed && !census.replicas.contains_key(&store.id);
-    let answers = census.knowledge.stores.iter().filter(is_missing).map(async |store| {
+        |store: &&StoreInfo| store.state != StoreState::Removed && !inventory.replicas.contains_key(&store.id);
+    let responses = inventory.knowledge.stores.iter().filter(is_missing).map(async |store| {
         match router
             .rpc()
-            .call(Channel::Client, &store.client_address, Request::Disk(DiskRequest::Report), BRIEFLY)
+            .call(Channel::Client, &store.client_address, Request::Disk(DiskRequest::Report), SHORT_POLL_TIMEOUT)
             .await
         {
-            Ok(Response::Disk(DiskReply::Report(report))) if report.has_files_aside => Some(store.id),
+            Ok(Response::Disk(DiskReply::Report(report))) if report.has_quarantined_files => Some(store.id),
             _ => None,
         }
     });
-    join_all(answers).await.into_iter().flatten().collect()
+    join_all(responses).await.into_iter().flatten().collect()
 }
 
 /// Polls `stores` and `members`, and merges their responses into `census`. Returns whether any store returned its
 /// inventory.
-async fn ask_nodes<E: Env>(router: &Router<E>, stores: &[String], members: &[String], census: &mut Census) -> bool {
-    let of_stores = stores.iter().map(|at| router.rpc().call(Channel::Client, at, Request::Inventory, PATIENCE));
+async fn poll_nodes<E: Env>(
+    router: &Router<E>,
+    stores: &[String],
+    members: &[String],
+    inventory: &mut ClusterInventory,
+) -> bool {
+    let of_stores = stores.iter().map(|at| router.rpc().call(Channel::Client, at, Request::Inventory, POLL_TIMEOUT));
     let request = || Request::Prophet(ProphetRequest::Knowledge);
-    let of_members = members.iter().map(|at| router.rpc().call(Channel::Prophet, at, request(), PATIENCE));
+    let of_members = members.iter().map(|at| router.rpc().call(Channel::Prophet, at, request(), POLL_TIMEOUT));
     let (of_stores, of_members) = join(join_all(of_stores), join_all(of_members)).await;
-    let has_answer = of_stores.iter().any(|answer| matches!(answer, Ok(Response::Inventory(_))));
-    for answer in of_stores.into_iter().chain(of_members).flatten() {
-        census.add_answer(answer);
+    let has_response = of_stores.iter().any(|response| matches!(response, Ok(Response::Inventory(_))));
+    for response in of_stores.into_iter().chain(of_members).flatten() {
+        inventory.add_response(response);
     }
-    has_answer
+    has_response
 }

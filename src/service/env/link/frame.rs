@@ -6,7 +6,7 @@
 
 use bytes::{Buf, BytesMut};
 
-use super::hello::{Hello, MAGIC, Refusal, check_protocol};
+use super::hello::{Hello, LinkRefusal, MAGIC, check_protocol};
 use crate::wire::{Body, Envelope, Goodbye, decode, encode, encode_into, encoded_bytes};
 
 const HEADER_BYTES: usize = 8;
@@ -83,15 +83,17 @@ fn put_with(out: &mut Vec<u8>, kind: u8, append_content: impl FnOnce(&mut Vec<u8
 
 /// Removes and decodes the first frame of a connection. An invalid frame is reported as [`Refusal::NotAPeer`], since
 /// the sender probably speaks another protocol.
-pub fn take_first(input: &mut BytesMut) -> Result<Option<Frame>, Refusal> {
-    match take(input, FIRST_FRAME_BYTES_MAX) {
-        Err(Refusal::TooLong { .. } | Refusal::Damaged | Refusal::Malformed(_)) => Err(Refusal::NotAPeer),
+pub fn take_first_frame(input: &mut BytesMut) -> Result<Option<Frame>, LinkRefusal> {
+    match take_frame(input, FIRST_FRAME_BYTES_MAX) {
+        Err(LinkRefusal::TooLong { .. } | LinkRefusal::ChecksumMismatch | LinkRefusal::Malformed(_)) => {
+            Err(LinkRefusal::NotAPeer)
+        }
         taken => taken,
     }
 }
 
 /// Removes and decodes one frame from `input`. Returns `None` if the frame is still incomplete.
-pub fn take(input: &mut BytesMut, bytes_max: u64) -> Result<Option<Frame>, Refusal> {
+pub fn take_frame(input: &mut BytesMut, bytes_max: u64) -> Result<Option<Frame>, LinkRefusal> {
     let Some((header, rest)) = input.split_first_chunk::<HEADER_BYTES>() else {
         return Ok(None);
     };
@@ -99,15 +101,15 @@ pub fn take(input: &mut BytesMut, bytes_max: u64) -> Result<Option<Frame>, Refus
     let (length, announced) = ([l0, l1, l2, l3], u32::from_le_bytes([c0, c1, c2, c3]));
     let bytes = u32::from_le_bytes(length);
     if u64::from(bytes) > bytes_max {
-        return Err(Refusal::TooLong { bytes: u64::from(bytes), bytes_max });
+        return Err(LinkRefusal::TooLong { bytes: u64::from(bytes), bytes_max });
     }
     let Some(payload) = rest.get(..bytes as usize) else {
         return Ok(None);
     };
     if checksum(length, payload) != announced {
-        return Err(Refusal::Damaged);
+        return Err(LinkRefusal::ChecksumMismatch);
     }
-    let frame = read(payload)?;
+    let frame = decode_payload(payload)?;
     input.advance(HEADER_BYTES + bytes as usize);
     Ok(Some(frame))
 }
@@ -119,20 +121,20 @@ fn checksum(length: [u8; 4], payload: &[u8]) -> u32 {
     hasher.finalize()
 }
 
-fn read(payload: &[u8]) -> Result<Frame, Refusal> {
+fn decode_payload(payload: &[u8]) -> Result<Frame, LinkRefusal> {
     match payload.split_first() {
         Some((&HELLO, content)) => read_hello(content).map(Frame::Hello),
         Some((&ENVELOPE, content)) => decode(content).map(Frame::Envelope).map_err(malformed),
         Some((&REFUSAL, content)) => Ok(Frame::Refusal(String::from_utf8_lossy(content).into_owned())),
         Some((&GOODBYE, content)) => decode(content).map(Frame::Goodbye).map_err(malformed),
-        Some((kind, _)) => Err(Refusal::Malformed(format!("no frame is of kind {kind}"))),
-        None => Err(Refusal::Malformed("a frame without a kind".into())),
+        Some((kind, _)) => Err(LinkRefusal::Malformed(format!("no frame is of kind {kind}"))),
+        None => Err(LinkRefusal::Malformed("a frame without a kind".into())),
     }
 }
 
-fn read_hello(content: &[u8]) -> Result<Hello, Refusal> {
-    let content = content.strip_prefix(&MAGIC).ok_or(Refusal::NotAPeer)?;
-    let (protocol, content) = content.split_first_chunk().ok_or(Refusal::NotAPeer)?;
+fn read_hello(content: &[u8]) -> Result<Hello, LinkRefusal> {
+    let content = content.strip_prefix(&MAGIC).ok_or(LinkRefusal::NotAPeer)?;
+    let (protocol, content) = content.split_first_chunk().ok_or(LinkRefusal::NotAPeer)?;
     let theirs = u32::from_le_bytes(*protocol);
     // Check the protocol before decoding further, since it determines the layout of the rest of the frame.
     check_protocol(theirs)?;
@@ -140,6 +142,6 @@ fn read_hello(content: &[u8]) -> Result<Hello, Refusal> {
     Ok(Hello { protocol: theirs, identity, channel })
 }
 
-fn malformed(error: impl std::fmt::Display) -> Refusal {
-    Refusal::Malformed(error.to_string())
+fn malformed(error: impl std::fmt::Display) -> LinkRefusal {
+    LinkRefusal::Malformed(error.to_string())
 }

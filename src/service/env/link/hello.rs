@@ -1,4 +1,4 @@
-//! The handshake at the start of a connection. Each side sends a [`Hello`], and [`judge`] decides whether to accept the
+//! The handshake at the start of a connection. Each side sends a [`Hello`], and [`check_hello`] decides whether to accept the
 //! peer. A peer that runs on a stale copy of a data directory is accepted here, so that fencing can tell it that it is
 //! stale.
 
@@ -27,9 +27,9 @@ const fn protocol(needed: ClusterVersion) -> u32 {
 }
 
 /// Fails unless this build supports the protocol number `theirs` from a peer's hello.
-pub(super) fn check_protocol(theirs: u32) -> Result<(), Refusal> {
+pub(super) fn check_protocol(theirs: u32) -> Result<(), LinkRefusal> {
     let mut known = (ClusterVersion::FIRST.0..=ClusterVersion::BUILD.0).map(ClusterVersion).map(protocol);
-    if known.any(|protocol| protocol == theirs) { Ok(()) } else { Err(Refusal::Protocol { theirs }) }
+    if known.any(|protocol| protocol == theirs) { Ok(()) } else { Err(LinkRefusal::Protocol { theirs }) }
 }
 
 /// The first frame that each side sends on a connection, to identify itself.
@@ -51,8 +51,8 @@ impl Hello {
 
     /// Creates a hello from this node's current identity, with the protocol number that locks out older builds if
     /// needed.
-    pub fn of(own: &SharedIdentity, channel: Channel) -> Self {
-        let protocol = if own.shuts_out_old_builds() { PROTOCOL_AFTER_MIGRATION } else { PROTOCOL };
+    pub fn for_node(own: &SharedIdentity, channel: Channel) -> Self {
+        let protocol = if own.locks_out_old_builds() { PROTOCOL_AFTER_MIGRATION } else { PROTOCOL };
         Self { protocol, identity: own.get(), channel }
     }
 
@@ -70,13 +70,13 @@ impl Hello {
 /// The reason why this node rejects a peer or one of its frames.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[allow(missing_docs, reason = "the messages say it")]
-pub enum Refusal {
+pub enum LinkRefusal {
     #[error("the sender is not a MatrixKV peer")]
     NotAPeer,
     #[error("protocol versions {theirs:#x} and {PROTOCOL:#x} do not mix: the nodes run different releases")]
     Protocol { theirs: u32 },
     #[error("the hello names no data folder or no incarnation")]
-    Nameless,
+    MissingIdentity,
     #[error("{theirs} and {ours} do not mix: an address points into another cluster")]
     Cluster { ours: ClusterId, theirs: ClusterId },
     #[error(
@@ -90,52 +90,52 @@ pub enum Refusal {
     #[error("an envelope came before the hello")]
     NoHello,
     #[error("a later hello contradicts the first one")]
-    Changed,
+    InconsistentHello,
     #[error(
         "an envelope from {from} {from_incarnation} to {to_incarnation} came over a connection between other incarnations"
     )]
-    Stray { from: NodeToken, from_incarnation: Incarnation, to_incarnation: Incarnation },
+    MisdirectedEnvelope { from: NodeToken, from_incarnation: Incarnation, to_incarnation: Incarnation },
     #[error("a frame of {bytes} bytes; at most {bytes_max} are taken")]
     TooLong { bytes: u64, bytes_max: u64 },
     #[error("a frame was damaged on its way")]
-    Damaged,
+    ChecksumMismatch,
     #[error("a frame does not decode: {0}")]
     Malformed(String),
 }
 
 /// Validates the peer's hello, for a connection that may carry one of `channels`.
-pub fn judge(ours: &Identity, theirs: &Hello, channels: &[Channel]) -> Result<(), Refusal> {
+pub fn check_hello(ours: &Identity, theirs: &Hello, channels: &[Channel]) -> Result<(), LinkRefusal> {
     let Hello { protocol, identity, channel } = theirs;
     check_protocol(*protocol)?;
     if identity.node.is_none() || identity.incarnation.is_none() {
-        return Err(Refusal::Nameless);
+        return Err(LinkRefusal::MissingIdentity);
     }
-    same_cluster(ours, identity)?;
+    check_same_cluster(ours, identity)?;
     if !channels.contains(channel) {
-        return Err(Refusal::Channel(*channel));
+        return Err(LinkRefusal::Channel(*channel));
     }
-    not_our_copy(ours, identity)
+    check_not_own_copy(ours, identity)
 }
 
 /// Fails if the two nodes belong to different clusters. A node without a cluster may connect to any cluster in order to
 /// join it.
-pub(super) fn same_cluster(ours: &Identity, theirs: &Identity) -> Result<(), Refusal> {
+pub(super) fn check_same_cluster(ours: &Identity, theirs: &Identity) -> Result<(), LinkRefusal> {
     if ours.cluster.is_none() || theirs.cluster.is_none() || ours.cluster == theirs.cluster {
         return Ok(());
     }
-    Err(Refusal::Cluster { ours: ours.cluster, theirs: theirs.cluster })
+    Err(LinkRefusal::Cluster { ours: ours.cluster, theirs: theirs.cluster })
 }
 
 /// Fails if the peer has this node's token but a different incarnation, which means that the lower incarnation runs on
 /// a copy of the data directory. A node may connect to itself.
-fn not_our_copy(ours: &Identity, theirs: &Identity) -> Result<(), Refusal> {
+fn check_not_own_copy(ours: &Identity, theirs: &Identity) -> Result<(), LinkRefusal> {
     let Identity { node, incarnation, .. } = *theirs;
     match ours.node == node {
         true if incarnation < ours.incarnation => {
-            Err(Refusal::OldIncarnation { node, incarnation, highest: ours.incarnation })
+            Err(LinkRefusal::OldIncarnation { node, incarnation, highest: ours.incarnation })
         }
         true if incarnation > ours.incarnation => {
-            Err(Refusal::Superseded { node, incarnation: ours.incarnation, newer: incarnation })
+            Err(LinkRefusal::Superseded { node, incarnation: ours.incarnation, newer: incarnation })
         }
         _ => Ok(()),
     }

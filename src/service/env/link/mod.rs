@@ -1,5 +1,5 @@
 //! The protocol between two nodes, as a state machine without I/O. A [`Link`] consumes received bytes and produces
-//! hellos, envelopes, or a [`Verdict`] that closes the connection. [`super::stream_network`] does the I/O, over TCP or
+//! hellos, envelopes, or a [`CloseReason`] that closes the connection. [`super::stream_network`] does the I/O, over TCP or
 //! over the simulator's streams.
 //!
 //! Each side starts with a [`Hello`], the dialling side first, and envelopes follow. A side that rejects its peer sends
@@ -23,42 +23,42 @@ mod stamp;
 use bytes::BytesMut;
 
 pub use frame::{ENVELOPE_OVERHEAD_BYTES_MAX, FIRST_FRAME_BYTES_MAX, body_bytes, put_envelope, put_hello, put_refusal};
-pub use hello::{Hello, PROTOCOL, Refusal, judge};
-pub use stamp::{Stamp, check};
+pub use hello::{Hello, LinkRefusal, PROTOCOL, check_hello};
+pub use stamp::{EnvelopeStamper, check_envelope};
 
-use super::{Channel, Identity, Sender};
+use super::{Channel, EnvelopeSender, Identity};
 use crate::wire::{Body, Goodbye};
 use frame::Frame;
 
 /// The maximum capacity in bytes that an empty receive buffer may retain.
-const IDLE_BYTES_MAX: usize = 1 << 20;
+const IDLE_BUFFER_BYTES_MAX: usize = 1 << 20;
 
 /// A valid frame received from the peer.
 #[derive(Clone, Debug, PartialEq)]
-pub enum Event {
+pub enum LinkEvent {
     /// The peer sent a hello, which was accepted. A connection may carry several hellos.
     Hello(Identity, Channel),
     /// An envelope that passed all checks.
-    Envelope(Sender, Body),
+    Envelope(EnvelopeSender, Body),
 }
 
 /// The reason why a link was closed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Verdict {
+pub enum CloseReason {
     /// This side rejects the peer, and must send it the reason.
     #[error("{0}")]
-    Refuse(Refusal),
+    RejectPeer(LinkRefusal),
     /// The peer rejected this side, with the given reason.
     #[error("the other side refused: {0}")]
-    Refused(String),
+    RejectedByPeer(String),
     /// The peer is shutting down.
     #[error("the other side stops")]
-    Left(Goodbye),
+    PeerShutdown(Goodbye),
 }
 
-impl From<Refusal> for Verdict {
-    fn from(refusal: Refusal) -> Self {
-        Verdict::Refuse(refusal)
+impl From<LinkRefusal> for CloseReason {
+    fn from(refusal: LinkRefusal) -> Self {
+        CloseReason::RejectPeer(refusal)
     }
 }
 
@@ -71,9 +71,9 @@ pub struct Link {
     input: BytesMut,
     /// The peer's last accepted hello.
     peer: Option<Hello>,
-    claimed: Option<Identity>,
+    claimed_identity: Option<Identity>,
     /// The reason why the link was closed, once it has been.
-    over: Option<Verdict>,
+    close_reason: Option<CloseReason>,
 }
 
 impl Link {
@@ -81,60 +81,67 @@ impl Link {
     /// listening socket for an inbound one.
     pub fn new(channels: &[Channel], frame_bytes_max: u64) -> Self {
         let input = BytesMut::new();
-        Self { channels: channels.to_vec(), frame_bytes_max, input, peer: None, claimed: None, over: None }
+        Self {
+            channels: channels.to_vec(),
+            frame_bytes_max,
+            input,
+            peer: None,
+            claimed_identity: None,
+            close_reason: None,
+        }
     }
 
     /// Returns the buffer to which received bytes are appended. If a large frame has left it oversized and it is empty,
     /// its memory is released first.
     pub fn input(&mut self) -> &mut BytesMut {
-        if self.input.is_empty() && self.input.capacity() > IDLE_BYTES_MAX {
+        if self.input.is_empty() && self.input.capacity() > IDLE_BUFFER_BYTES_MAX {
             self.input = BytesMut::new();
         }
         &mut self.input
     }
 
     /// Returns the identity from the peer's last hello, even if that hello was rejected.
-    pub fn claimed(&self) -> Option<Identity> {
-        self.claimed
+    pub fn claimed_identity(&self) -> Option<Identity> {
+        self.claimed_identity
     }
 
     /// Decodes the next event, or returns `None` if more bytes are needed. `ours` is this node's current identity.
-    pub fn next(&mut self, ours: &Identity) -> Result<Option<Event>, Verdict> {
-        if let Some(verdict) = &self.over {
+    pub fn next(&mut self, ours: &Identity) -> Result<Option<LinkEvent>, CloseReason> {
+        if let Some(verdict) = &self.close_reason {
             return Err(verdict.clone());
         }
-        self.take(ours).inspect_err(|verdict| {
-            self.over = Some(verdict.clone());
+        self.decode_next(ours).inspect_err(|verdict| {
+            self.close_reason = Some(verdict.clone());
             self.input = BytesMut::new();
         })
     }
 
-    fn take(&mut self, ours: &Identity) -> Result<Option<Event>, Verdict> {
+    fn decode_next(&mut self, ours: &Identity) -> Result<Option<LinkEvent>, CloseReason> {
         let frame = match &self.peer {
-            Some(_) => frame::take(&mut self.input, self.frame_bytes_max)?,
-            None => frame::take_first(&mut self.input)?,
+            Some(_) => frame::take_frame(&mut self.input, self.frame_bytes_max)?,
+            None => frame::take_first_frame(&mut self.input)?,
         };
         match frame {
             None => Ok(None),
-            Some(Frame::Hello(hello)) => self.meet(ours, hello).map(Some),
-            Some(Frame::Refusal(why)) => Err(Verdict::Refused(why)),
-            Some(Frame::Goodbye(goodbye)) => Err(Verdict::Left(goodbye)),
+            Some(Frame::Hello(hello)) => self.on_hello(ours, hello).map(Some),
+            Some(Frame::Refusal(why)) => Err(CloseReason::RejectedByPeer(why)),
+            Some(Frame::Goodbye(goodbye)) => Err(CloseReason::PeerShutdown(goodbye)),
             Some(Frame::Envelope(envelope)) => {
-                let peer = self.peer.as_ref().ok_or(Refusal::NoHello)?;
-                let sender = check(ours, &peer.identity, &envelope)?;
-                Ok(Some(Event::Envelope(sender, envelope.body)))
+                let peer = self.peer.as_ref().ok_or(LinkRefusal::NoHello)?;
+                let sender = check_envelope(ours, &peer.identity, &envelope)?;
+                Ok(Some(LinkEvent::Envelope(sender, envelope.body)))
             }
         }
     }
 
-    fn meet(&mut self, ours: &Identity, hello: Hello) -> Result<Event, Verdict> {
-        self.claimed = Some(hello.identity);
+    fn on_hello(&mut self, ours: &Identity, hello: Hello) -> Result<LinkEvent, CloseReason> {
+        self.claimed_identity = Some(hello.identity);
         if self.peer.as_ref().is_some_and(|before| !hello.may_follow(before)) {
-            return Err(Refusal::Changed.into());
+            return Err(LinkRefusal::InconsistentHello.into());
         }
-        judge(ours, &hello, &self.channels)?;
+        check_hello(ours, &hello, &self.channels)?;
         self.peer = Some(hello);
-        Ok(Event::Hello(hello.identity, hello.channel))
+        Ok(LinkEvent::Hello(hello.identity, hello.channel))
     }
 }
 

@@ -2,9 +2,9 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use super::hello::{Refusal, same_cluster};
+use super::hello::{LinkRefusal, check_same_cluster};
 use crate::{
-    env::{Identity, Sender},
+    env::{EnvelopeSender, Identity},
     types::Incarnation,
     wire::{Body, Envelope},
 };
@@ -12,23 +12,23 @@ use crate::{
 /// Assigns sequence numbers to all envelopes that one incarnation sends. The numbers increase on each connection, but
 /// envelopes on different connections may arrive in any order.
 #[derive(Debug, Default)]
-pub struct Stamp {
-    last: AtomicU64,
+pub struct EnvelopeStamper {
+    last_seq: AtomicU64,
 }
 
-impl Stamp {
-    /// Wraps `body` in an envelope for the receiver's incarnation `to`. Sequence numbers start at 1. `durable` is the
+impl EnvelopeStamper {
+    /// Wraps `body` in an envelope for the receiver's incarnation `to`. Sequence numbers start at 1. `durable_batch` is the
     /// durable batch count that the sender announces.
-    pub fn envelope(&self, ours: &Identity, durable: u64, to: Incarnation, body: Body) -> Envelope {
+    pub fn envelope(&self, ours: &Identity, durable_batch: u64, to: Incarnation, body: Body) -> Envelope {
         assert!(!ours.node.is_none() && !ours.incarnation.is_none(), "a node without a name sends");
-        let seq = self.last.fetch_add(1, Ordering::Relaxed) + 1;
+        let seq = self.last_seq.fetch_add(1, Ordering::Relaxed) + 1;
         Envelope {
             from: ours.node,
             from_store: ours.store,
             from_incarnation: ours.incarnation,
             to_incarnation: to,
             seq,
-            durable,
+            durable_batch,
             body,
         }
     }
@@ -36,13 +36,13 @@ impl Stamp {
 
 /// Checks that `envelope` matches the identity `theirs` from the peer's hello, and is addressed to this incarnation.
 /// The cluster ids are compared again, since this node may have learned its own after the handshake.
-pub fn check(ours: &Identity, theirs: &Identity, envelope: &Envelope) -> Result<Sender, Refusal> {
-    let Envelope { from, from_store, from_incarnation, to_incarnation, seq, durable, .. } = *envelope;
+pub fn check_envelope(ours: &Identity, theirs: &Identity, envelope: &Envelope) -> Result<EnvelopeSender, LinkRefusal> {
+    let Envelope { from, from_store, from_incarnation, to_incarnation, seq, durable_batch, .. } = *envelope;
     if (from, from_store, from_incarnation, to_incarnation)
         != (theirs.node, theirs.store, theirs.incarnation, ours.incarnation)
     {
-        return Err(Refusal::Stray { from, from_incarnation, to_incarnation });
+        return Err(LinkRefusal::MisdirectedEnvelope { from, from_incarnation, to_incarnation });
     }
-    same_cluster(ours, theirs)?;
-    Ok(Sender { identity: *theirs, seq, durable })
+    check_same_cluster(ours, theirs)?;
+    Ok(EnvelopeSender { identity: *theirs, seq, durable_batch })
 }

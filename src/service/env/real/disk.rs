@@ -26,14 +26,17 @@ use crate::{
 const WRITE_BYTES_MAX: usize = 64 << 10;
 
 /// The permission bits for group and others.
-const RIGHTS_OF_OTHERS: u32 = 0o077;
+const GROUP_AND_OTHER_BITS: u32 = 0o077;
 
 /// The size of the dedicated thread pool for short reads. Under many reads, tokio's blocking pool would grow to
 /// hundreds of threads, and the allocator retains megabytes for each. Capping that pool instead would let reads,
 /// scripts and DNS lookups delay a sync.
-const READERS_MAX: usize = 16;
-static READERS: LazyLock<Runtime> = LazyLock::new(|| {
-    Builder::new_current_thread().max_blocking_threads(READERS_MAX).build().expect("it needs nothing of the system")
+const READ_THREADS_MAX: usize = 16;
+static READ_POOL: LazyLock<Runtime> = LazyLock::new(|| {
+    Builder::new_current_thread()
+        .max_blocking_threads(READ_THREADS_MAX)
+        .build()
+        .expect("it needs nothing of the system")
 });
 
 /// The local file system. Files that are opened for writing are made accessible to their owner only.
@@ -83,12 +86,12 @@ impl Lock for RealLock {}
 impl Disk for RealDisk {
     type File = RealFile;
 
-    fn create_dir(&self, folder: &Path) -> io::Result<()> {
-        let new = folder.ancestors().take_while(|folder| !folder.exists()).count();
-        fs::create_dir_all(folder).map_err(|error| named("create", folder, error))?;
+    fn create_dir(&self, dir: &Path) -> io::Result<()> {
+        let new = dir.ancestors().take_while(|dir| !dir.exists()).count();
+        fs::create_dir_all(dir).map_err(|error| path_error("create", dir, error))?;
         // Sync the parent of each new directory. Otherwise a power failure could lose the directory entry, and with it
         // all data in the directory.
-        let above = folder.ancestors().skip(1).take(new);
+        let above = dir.ancestors().skip(1).take(new);
         above.map(|above| if above.as_os_str().is_empty() { Path::new(".") } else { above }).try_for_each(|above| {
             match self.sync_dir(above) {
                 // Syncing a directory requires read permission, which the user may lack for a parent.
@@ -99,9 +102,9 @@ impl Disk for RealDisk {
     }
 
     fn make_private(&self, path: &Path) {
-        let made = fs::metadata(path).and_then(|found| match found.mode() & RIGHTS_OF_OTHERS {
+        let made = fs::metadata(path).and_then(|found| match found.mode() & GROUP_AND_OTHER_BITS {
             0 => Ok(()),
-            _ => fs::set_permissions(path, fs::Permissions::from_mode(found.mode() & !RIGHTS_OF_OTHERS)),
+            _ => fs::set_permissions(path, fs::Permissions::from_mode(found.mode() & !GROUP_AND_OTHER_BITS)),
         });
         // Only warn: a volume may belong to another user or not support permissions, and is still usable.
         if let Err(error) = made {
@@ -114,7 +117,7 @@ impl Disk for RealDisk {
     }
 
     fn read(&self, path: &Path) -> io::Result<Vec<u8>> {
-        fs::read(path).map_err(|error| named("read", path, error))
+        fs::read(path).map_err(|error| path_error("read", path, error))
     }
 
     fn read_part(&self, path: &Path, offset: u64, bytes: usize) -> io::Result<Vec<u8>> {
@@ -125,7 +128,7 @@ impl Disk for RealDisk {
             file.take(bytes as u64).read_to_end(&mut part)?;
             Ok(part)
         };
-        read().map_err(|error| named("read", path, error))
+        read().map_err(|error| path_error("read", path, error))
     }
 
     fn create(&self, path: &Path) -> io::Result<RealFile> {
@@ -139,7 +142,7 @@ impl Disk for RealDisk {
         if !fs::File::open(path).is_ok_and(|file| os::lacks_no_copy_on_write(&file) == Ok(true)) {
             return Ok(());
         }
-        let path = fs::canonicalize(path).map_err(|error| named("find", path, error))?;
+        let path = fs::canonicalize(path).map_err(|error| path_error("find", path, error))?;
         let copy = path.with_added_extension("new");
         if let Err(error) = self.copy_without_copy_on_write(&path, &copy) {
             log::warn!(
@@ -157,35 +160,35 @@ impl Disk for RealDisk {
     }
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
-        fs::rename(from, to).map_err(|error| named("rename", from, error))
+        fs::rename(from, to).map_err(|error| path_error("rename", from, error))
     }
 
     fn remove(&self, path: &Path) -> io::Result<()> {
-        fs::remove_file(path).map_err(|error| named("remove", path, error))
+        fs::remove_file(path).map_err(|error| path_error("remove", path, error))
     }
 
-    fn list(&self, folder: &Path) -> io::Result<Vec<String>> {
-        let mut names = fs::read_dir(folder)
-            .and_then(|entries| entries.map(|entry| name(&entry?)).collect::<io::Result<Vec<_>>>())
-            .map_err(|error| named("list", folder, error))?;
+    fn list(&self, dir: &Path) -> io::Result<Vec<String>> {
+        let mut names = fs::read_dir(dir)
+            .and_then(|entries| entries.map(|entry| entry_name(&entry?)).collect::<io::Result<Vec<_>>>())
+            .map_err(|error| path_error("list", dir, error))?;
         names.sort();
         Ok(names)
     }
 
-    fn sync_dir(&self, folder: &Path) -> io::Result<()> {
-        fs::File::open(folder).and_then(|folder| folder.sync_all()).map_err(|error| named("sync", folder, error))
+    fn sync_dir(&self, dir: &Path) -> io::Result<()> {
+        fs::File::open(dir).and_then(|dir| dir.sync_all()).map_err(|error| path_error("sync", dir, error))
     }
 
-    fn space(&self, folder: &Path) -> io::Result<Space> {
-        let found = rustix::fs::statvfs(folder).map_err(|error| named("measure", folder, error.into()))?;
+    fn space(&self, dir: &Path) -> io::Result<Space> {
+        let found = rustix::fs::statvfs(dir).map_err(|error| path_error("measure", dir, error.into()))?;
         // Like `df`, exclude reserved free blocks from the capacity. Otherwise a half-empty disk could look too full to
         // accept a replica.
         let usable = found.f_blocks.saturating_sub(found.f_bfree.saturating_sub(found.f_bavail));
         Ok(Space { capacity: usable * found.f_frsize, available: found.f_bavail * found.f_frsize })
     }
 
-    fn fingerprint(&self, folder: &Path) -> Option<u64> {
-        let metadata = fs::metadata(folder).ok()?;
+    fn fingerprint(&self, dir: &Path) -> Option<u64> {
+        let metadata = fs::metadata(dir).ok()?;
         // Include the boot id: a clone of the whole volume has the same inodes, and on another machine it may have the
         // same device number too.
         let place = format!("{} {} {}", os::boot_id()?, metadata.dev(), metadata.ino());
@@ -197,13 +200,13 @@ impl Disk for RealDisk {
         match file.try_lock() {
             Ok(()) => Ok(Box::new(RealLock { _file: file })),
             Err(TryLockError::WouldBlock) => {
-                Err(named("lock", path, io::Error::new(io::ErrorKind::WouldBlock, "another process holds it")))
+                Err(path_error("lock", path, io::Error::new(io::ErrorKind::WouldBlock, "another process holds it")))
             }
-            Err(TryLockError::Error(error)) => Err(named("lock", path, error)),
+            Err(TryLockError::Error(error)) => Err(path_error("lock", path, error)),
         }
     }
 
-    async fn run_briefly<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> T {
+    async fn run_inline<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> T {
         // Yield before blocking this thread, so that queued messages are sent first.
         tokio::task::yield_now().await;
         work()
@@ -213,14 +216,14 @@ impl Disk for RealDisk {
         &self,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> impl Future<Output = T> + Send + 'static {
-        result_of(self.runtime.spawn_blocking(boxed(work)))
+        join_blocking(self.runtime.spawn_blocking(boxed(work)))
     }
 
     fn offload_read<T: Send + 'static>(
         &self,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> impl Future<Output = T> + Send + 'static {
-        result_of(READERS.spawn_blocking(boxed(work)))
+        join_blocking(READ_POOL.spawn_blocking(boxed(work)))
     }
 }
 
@@ -229,7 +232,7 @@ fn boxed<T>(work: impl FnOnce() -> T + Send + 'static) -> Box<dyn FnOnce() -> T 
     Box::new(work)
 }
 
-async fn result_of<T>(work: JoinHandle<T>) -> T {
+async fn join_blocking<T>(work: JoinHandle<T>) -> T {
     match work.await {
         Ok(value) => value,
         Err(error) if error.is_panic() => std::panic::resume_unwind(error.into_panic()),
@@ -240,11 +243,11 @@ async fn result_of<T>(work: JoinHandle<T>) -> T {
 
 impl File for RealFile {
     fn len(&self) -> io::Result<u64> {
-        self.file.metadata().map(|found| found.len()).map_err(|error| named("measure", &self.path, error))
+        self.file.metadata().map(|found| found.len()).map_err(|error| path_error("measure", &self.path, error))
     }
 
-    fn occupied(&self) -> io::Result<u64> {
-        self.file.metadata().map(|found| found.blocks() * 512).map_err(|error| named("measure", &self.path, error))
+    fn allocated_bytes(&self) -> io::Result<u64> {
+        self.file.metadata().map(|found| found.blocks() * 512).map_err(|error| path_error("measure", &self.path, error))
     }
 
     fn read_at(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
@@ -254,19 +257,19 @@ impl File for RealFile {
                 Some(Errno::IO | Errno::BADMSG) => ReadFault::Unreadable,
                 // Callers read only bytes that were written, so an early EOF means that the file was truncated.
                 None if error.kind() == io::ErrorKind::UnexpectedEof => ReadFault::WrongBytes,
-                _ => return named("read", &self.path, error),
+                _ => return path_error("read", &self.path, error),
             };
             fault.error(format!("cannot read {}: {error}", self.path.display()))
         })
     }
 
     fn read_cached_at(&self, offset: u64, out: &mut [u8]) -> io::Result<bool> {
-        if !self.cache.is_needed() {
+        if !self.cache.is_enabled() {
             match os::read_cached(&self.file, offset, out) {
                 Ok(read) => return Ok(read == out.len()),
                 // The file system does not support `RWF_NOWAIT`, or a sandbox forbids the system call.
                 Err(Errno::OPNOTSUPP | Errno::NOSYS | Errno::INVAL | Errno::PERM | Errno::ACCESS) => {
-                    self.cache.set_needed()
+                    self.cache.enable()
                 }
                 // Treat any other error as a cache miss. The blocking read will hit it again.
                 Err(_) => return Ok(false),
@@ -282,7 +285,7 @@ impl File for RealFile {
 
     /// Disables the kernel's read-ahead. Linux caches read-ahead data in large units, which slows down syncs as
     /// described at [`WRITE_BYTES_MAX`].
-    fn expect_scattered_use(&self) {
+    fn advise_random_access(&self) {
         // Ignore errors, since this is only a hint.
         let _ = os::advise_random_reads(&self.file);
     }
@@ -309,31 +312,31 @@ impl File for RealFile {
         let mut pieces = bytes.chunks(WRITE_BYTES_MAX).zip((offset..).step_by(WRITE_BYTES_MAX));
         pieces
             .try_for_each(|(piece, at)| self.file.write_all_at(piece, at))
-            .map_err(|error| named("write", &self.path, error))
+            .map_err(|error| path_error("write", &self.path, error))
     }
 
     fn set_len(&self, len: u64) -> io::Result<()> {
-        self.file.set_len(len).map_err(|error| named("resize", &self.path, error))
+        self.file.set_len(len).map_err(|error| path_error("resize", &self.path, error))
     }
 
     fn sync(&self) -> io::Result<()> {
         // `sync_data` persists the contents and the length, but not the modification time.
-        self.file.sync_data().map_err(|error| named("sync", &self.path, error))
+        self.file.sync_data().map_err(|error| path_error("sync", &self.path, error))
     }
 }
 
 pub(super) fn open(options: &OpenOptions, path: &Path) -> io::Result<RealFile> {
-    let file = options.open(path).map_err(|error| named("open", path, error))?;
+    let file = options.open(path).map_err(|error| path_error("open", path, error))?;
     Ok(RealFile { file, path: path.to_owned(), cache: CacheGuess::default() })
 }
 
-fn name(entry: &fs::DirEntry) -> io::Result<String> {
+fn entry_name(entry: &fs::DirEntry) -> io::Result<String> {
     let name = entry.file_name().into_string();
     name.map_err(|name| io::Error::new(io::ErrorKind::InvalidFilename, format!("{name:?} is not a name of ours")))
 }
 
 /// Adds the failed operation and its path to the message of `error`.
-pub(super) fn named(verb: &str, path: &Path, error: io::Error) -> io::Error {
+pub(super) fn path_error(verb: &str, path: &Path, error: io::Error) -> io::Error {
     io::Error::new(error.kind(), format!("cannot {verb} {}: {error}", path.display()))
 }
 
@@ -343,27 +346,27 @@ mod tests {
     use crate::env::{Env, real::RealEnv};
 
     /// A temporary directory that is removed on drop.
-    struct Folder(PathBuf);
+    struct TempDir(PathBuf);
 
-    impl Folder {
+    impl TempDir {
         fn new(name: &str) -> Self {
-            let folder = std::env::temp_dir().join(format!("matrixkv-disk-{}-{name}", std::process::id()));
-            fs::create_dir_all(&folder).unwrap();
-            Self(folder)
+            let dir = std::env::temp_dir().join(format!("matrixkv-disk-{}-{name}", std::process::id()));
+            fs::create_dir_all(&dir).unwrap();
+            Self(dir)
         }
     }
 
-    impl Drop for Folder {
+    impl Drop for TempDir {
         fn drop(&mut self) {
             let _ = fs::remove_dir_all(&self.0);
         }
     }
 
     #[tokio::test]
-    async fn what_was_written_is_read() {
-        let (env, folder) = (RealEnv::new(), Folder::new("write"));
+    async fn file_operations_round_trip() {
+        let (env, dir) = (RealEnv::new(), TempDir::new("write"));
         let disk = env.disk();
-        let deep = folder.0.join("a/b");
+        let deep = dir.0.join("a/b");
         disk.create_dir(&deep).unwrap();
         let file = disk.create(&deep.join("new")).unwrap();
         file.write_at(3, b"abc").unwrap();
@@ -388,9 +391,9 @@ mod tests {
     }
 
     #[test]
-    fn a_refused_hole_is_no_error() {
-        let folder = Folder::new("hole");
-        let path = folder.0.join("values");
+    fn failed_hole_punch_is_ignored() {
+        let dir = TempDir::new("hole");
+        let path = dir.0.join("values");
         fs::write(&path, [7; 8192]).unwrap();
         // Punching a hole fails on a read-only file descriptor.
         open(OpenOptions::new().read(true), &path).unwrap().discard(0, 4096).unwrap();
@@ -398,24 +401,24 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn only_a_folder_without_files_of_others_becomes_private() {
-        let (env, folder) = (RealEnv::new(), Folder::new("private"));
+    async fn only_a_dir_without_foreign_files_becomes_private() {
+        let (env, dir) = (RealEnv::new(), TempDir::new("private"));
         let mode = |path: &Path| fs::metadata(path).unwrap().mode() & 0o777;
-        let old = folder.0.join("old");
+        let old = dir.0.join("old");
         fs::write(&old, "").unwrap();
         fs::set_permissions(&old, fs::Permissions::from_mode(0o644)).unwrap();
-        fs::set_permissions(&folder.0, fs::Permissions::from_mode(0o755)).unwrap();
-        env.disk().create_private_dir(&folder.0, |_| false).unwrap();
-        assert_eq!(mode(&folder.0), 0o755);
-        env.disk().create_private_dir(&folder.0, |name| name == "old").unwrap();
+        fs::set_permissions(&dir.0, fs::Permissions::from_mode(0o755)).unwrap();
+        env.disk().create_private_dir(&dir.0, |_| false).unwrap();
+        assert_eq!(mode(&dir.0), 0o755);
+        env.disk().create_private_dir(&dir.0, |name| name == "old").unwrap();
         env.disk().open(&old).unwrap();
-        assert_eq!((mode(&folder.0), mode(&old)), (0o700, 0o600));
+        assert_eq!((mode(&dir.0), mode(&old)), (0o700, 0o600));
     }
 
     #[tokio::test]
-    async fn a_folder_is_held_by_one() {
-        let (env, folder) = (RealEnv::new(), Folder::new("lock"));
-        let path = folder.0.join("lock");
+    async fn dir_lock_is_exclusive() {
+        let (env, dir) = (RealEnv::new(), TempDir::new("lock"));
+        let path = dir.0.join("lock");
         let held = env.disk().lock(&path).unwrap();
         let error = env.disk().lock(&path).err().unwrap();
         assert_eq!(error.kind(), io::ErrorKind::WouldBlock);
@@ -425,23 +428,23 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn blocking_work_is_done_elsewhere() {
+    async fn offloaded_work_runs_on_another_thread() {
         let here = std::thread::current().id();
         let there = RealEnv::new().disk().offload(|| std::thread::current().id()).await;
         assert_ne!(here, there);
     }
 
     #[tokio::test]
-    async fn reads_that_hang_take_few_threads_and_hold_up_no_sync() {
+    async fn stalled_reads_use_few_threads_and_delay_no_sync() {
         static ANSWER: std::sync::OnceLock<()> = std::sync::OnceLock::new();
         let disk = RealDisk::new(Handle::current());
         let read = || {
             ANSWER.wait();
             std::thread::current().id()
         };
-        let reads: Vec<_> = (0..8 * READERS_MAX).map(|_| disk.offload_read(read)).collect();
+        let reads: Vec<_> = (0..8 * READ_THREADS_MAX).map(|_| disk.offload_read(read)).collect();
         disk.offload(|| ANSWER.set(())).await.unwrap();
         let threads: std::collections::HashSet<_> = futures_util::future::join_all(reads).await.into_iter().collect();
-        assert!(threads.len() <= READERS_MAX, "{} threads", threads.len());
+        assert!(threads.len() <= READ_THREADS_MAX, "{} threads", threads.len());
     }
 }

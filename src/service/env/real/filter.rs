@@ -15,11 +15,11 @@ use tokio::{
 use crate::{api::ErrorCode, env::link::put_refusal, log};
 
 /// How long to wait for a rejected client's first bytes, and then again for it to read the reason and disconnect.
-const PATIENCE: Duration = Duration::from_secs(1);
+const LINGER_TIMEOUT: Duration = Duration::from_secs(1);
 /// The maximum number of bytes that are read and discarded from a rejected client.
-const DROPPED_BYTES_MAX: u64 = 4 << 20;
+const LINGER_BYTES_MAX: u64 = 4 << 20;
 /// Limits how many rejected connections this process keeps open at a time, since each holds a file descriptor.
-static WAITING: Semaphore = Semaphore::const_new(16);
+static LINGER_PERMITS: Semaphore = Semaphore::const_new(16);
 
 /// The protocol that a port serves.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -46,7 +46,7 @@ pub trait CallerFilter: fmt::Debug + Send + Sync {
 pub(super) fn refuse(mut stream: TcpStream, reason: &str, protocol: Protocol) {
     log::warn!("a connection is refused: {reason}");
     let refusal = protocol.refusal(reason);
-    let Ok(permit) = WAITING.try_acquire() else {
+    let Ok(permit) = LINGER_PERMITS.try_acquire() else {
         // Too many rejections are pending, so write without waiting. The socket is non-blocking, and the whole refusal
         // fits into its empty send buffer.
         let _ = stream.into_std().and_then(|mut stream| stream.write_all(&refusal));
@@ -54,15 +54,15 @@ pub(super) fn refuse(mut stream: TcpStream, reason: &str, protocol: Protocol) {
     };
     tokio::spawn(async move {
         // Wait for the request first, since HTTP clients discard a response that arrives before they have sent it.
-        let _ = timeout(PATIENCE, stream.read(&mut [0])).await;
+        let _ = timeout(LINGER_TIMEOUT, stream.read(&mut [0])).await;
         let farewell = async {
             stream.write_all(&refusal).await?;
             stream.shutdown().await?;
             // Drain the socket. Closing it with unread data sends a TCP reset, which could make the client lose the
             // refusal.
-            copy(&mut stream.take(DROPPED_BYTES_MAX), &mut sink()).await
+            copy(&mut stream.take(LINGER_BYTES_MAX), &mut sink()).await
         };
-        let _ = timeout(PATIENCE, farewell).await;
+        let _ = timeout(LINGER_TIMEOUT, farewell).await;
         drop(permit);
     });
 }

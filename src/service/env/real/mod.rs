@@ -6,7 +6,7 @@
 mod cache_guess;
 mod disk;
 mod filter;
-pub mod links;
+pub mod link_faults;
 mod neighbours;
 #[doc(hidden)]
 pub mod os;
@@ -39,45 +39,45 @@ use tokio::{
 pub use disk::{RealDisk, RealFile};
 #[doc(hidden)]
 pub use filter::CallerFilter;
-use links::Links;
+use link_faults::LinkFaults;
 pub use read_only::{ReadOnlyDisk, ReadOnlyFile};
 #[cfg(feature = "server")]
 #[doc(hidden)]
-pub use signals::{exit_on_signal_as_init, keep_status_of_children, stop_signal};
+pub use signals::{exit_on_signal_as_init, keep_child_exit_status, stop_signal};
 pub use stream::RealStream;
 pub use tcp::RealListener;
 #[doc(hidden)]
 pub use tcp::bind_socket;
-pub use tls::{Authorities, Tls, TlsFiles, names_host};
+pub use tls::{Authorities, Tls, TlsFiles, is_valid_for_host};
 #[doc(hidden)]
 pub use tls::{IssueCertificate, read_pem};
 
 use filter::Protocol;
 use simulated::SimulatedNetwork;
 
-use super::{Env, Names, NetworkEvent, NetworkSetup, Raise, stream_network::StreamNetwork};
+use super::{DnsCache, Env, NetworkEvent, NetworkSetup, SignalSender, stream_network::StreamNetwork};
 use crate::types::{Instant, Rng};
 
 /// The production [`Env`], backed by tokio and the operating system.
 #[derive(Clone, Debug)]
 pub struct RealEnv {
-    inner: Arc<Inner>,
+    inner: Arc<RealEnvState>,
 }
 
 #[derive(Debug)]
-struct Inner {
+struct RealEnvState {
     start: Duration,
     runtime: Handle,
     disk: RealDisk,
-    names: Names<Vec<SocketAddr>>,
-    links: Option<Links>,
+    dns_cache: DnsCache<Vec<SocketAddr>>,
+    links: Option<LinkFaults>,
     tls: Option<Tls>,
     filter: Option<Arc<dyn CallerFilter>>,
     /// The network that replaces TCP when a user's test runs under the simulator.
     simulated: Option<Arc<dyn SimulatedNetwork>>,
     /// The name of the first task that panicked.
     panicked: OnceLock<&'static str>,
-    has_panicked: Raise,
+    has_panicked: SignalSender,
 }
 
 impl RealEnv {
@@ -96,23 +96,23 @@ impl RealEnv {
     /// # Panics
     ///
     /// Panics if called outside a tokio runtime.
-    pub fn connected(links: Option<Links>, tls: Option<Tls>) -> Self {
-        Self::of_node(links, tls, None)
+    pub fn connected(links: Option<LinkFaults>, tls: Option<Tls>) -> Self {
+        Self::for_node(links, tls, None)
     }
 
     /// Creates the environment of a server node. This is [`Self::connected`] with an optional `filter`, which decides
     /// from which addresses the ports accept connections.
     #[doc(hidden)]
-    pub fn of_node(links: Option<Links>, tls: Option<Tls>, filter: Option<Arc<dyn CallerFilter>>) -> Self {
+    pub fn for_node(links: Option<LinkFaults>, tls: Option<Tls>, filter: Option<Arc<dyn CallerFilter>>) -> Self {
         let runtime = Handle::current();
         let (disk, start) = (RealDisk::new(runtime.clone()), uptime());
-        let (panicked, has_panicked) = (OnceLock::new(), Raise::new());
+        let (panicked, has_panicked) = (OnceLock::new(), SignalSender::new());
         Self {
-            inner: Arc::new(Inner {
+            inner: Arc::new(RealEnvState {
                 start,
                 runtime,
                 disk,
-                names: Names::default(),
+                dns_cache: DnsCache::default(),
                 links,
                 tls,
                 filter,
@@ -129,7 +129,7 @@ impl RealEnv {
 
     /// Wraps `task` so that a panic is reported through [`Self::panicked`]. The task is boxed to save compile time,
     /// since tokio's scheduling code is instantiated for each task type.
-    fn guarded(&self, name: &'static str, task: BoxFuture<'static, ()>) -> impl Future<Output = ()> + use<> {
+    fn catch_panic(&self, name: &'static str, task: BoxFuture<'static, ()>) -> impl Future<Output = ()> + use<> {
         let world = Arc::downgrade(&self.inner);
         async move {
             if AssertUnwindSafe(task).catch_unwind().await.is_err()
@@ -180,11 +180,11 @@ impl Env for RealEnv {
     }
 
     fn spawn(&self, name: &'static str, task: impl Future<Output = ()> + Send + 'static) {
-        self.inner.runtime.spawn(self.guarded(name, Box::pin(task)));
+        self.inner.runtime.spawn(self.catch_panic(name, Box::pin(task)));
     }
 
     fn spawn_apart(&self, name: &'static str, task: impl Future<Output = ()> + Send + 'static) {
-        let task = self.guarded(name, Box::pin(task));
+        let task = self.catch_panic(name, Box::pin(task));
         std::thread::spawn(move || {
             let runtime = Builder::new_current_thread().enable_time().build().expect("the system has threads");
             runtime.block_on(task);
@@ -219,7 +219,7 @@ impl Env for RealEnv {
     }
 
     fn certificate_end(&self) -> Option<Duration> {
-        self.inner.tls.as_ref()?.end()
+        self.inner.tls.as_ref()?.expires_at()
     }
 
     async fn listen(&self, address: &str) -> io::Result<RealListener> {
@@ -243,7 +243,7 @@ impl Env for RealEnv {
     }
 
     fn certified_name(stream: &RealStream) -> Option<String> {
-        stream.certified_name()
+        stream.peer_common_name()
     }
 
     fn has_tls(&self) -> bool {
@@ -267,12 +267,12 @@ impl Env for RealEnv {
         if let Some(network) = &self.inner.simulated {
             return network.connect(address).await.map(RealStream::simulated);
         }
-        let sockets = resolve::resolve(self, &self.inner.names, address);
+        let sockets = resolve::resolve(self, &self.inner.dns_cache, address);
         tcp::connect(address, sockets, self.inner.links.as_ref(), self.inner.tls.as_ref()).await
     }
 
     fn awaits_name(&self, address: &str) -> bool {
-        self.inner.names.is_awaited(address)
+        self.inner.dns_cache.is_lookup_pending(address)
     }
 
     async fn network(&self, setup: NetworkSetup) -> io::Result<(Self::Network, mpsc::Receiver<NetworkEvent>)> {
@@ -307,7 +307,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn an_address_that_is_taken_is_named() {
+    async fn bind_error_includes_the_address() {
         let env = RealEnv::new();
         let taken = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let address = taken.local_addr().unwrap().to_string();

@@ -66,7 +66,7 @@ mod tests {
     }
 
     #[test]
-    fn a_neighbour_of_ipv4_is_in_the_subnet_and_no_gateway() {
+    fn ipv4_neighbours_are_in_the_subnet_except_gateways() {
         let [gateway, subnet, mask] = [[172, 18, 0, 1], [172, 18, 0, 0], [255, 255, 0, 0]].map(u32::from_ne_bytes);
         let table = format!(
             "Iface\tDestination\tGateway \tFlags\tRefCnt\tUse\tMetric\tMask\t\tMTU\tWindow\tIRTT\n\
@@ -79,7 +79,7 @@ mod tests {
     }
 
     #[test]
-    fn a_neighbour_of_ipv6_is_in_the_subnet_and_no_gateway() {
+    fn ipv6_neighbours_are_in_the_subnet_except_gateways() {
         let line = |subnet: u128, prefix: u8, gateway: u128, device: &str| {
             let source = 0;
             format!("{subnet:032x} {prefix:02x} {source:032x} 00 {gateway:032x} 00000100 0 0 00000001 {device}\n")

@@ -184,7 +184,7 @@ mod portable {
 #[cfg(test)]
 mod tests {
     #[test]
-    fn each_substitute_has_the_type_of_its_call() {
+    fn fallbacks_match_the_linux_signatures() {
         macro_rules! same {
             ($($call:ident),+) => { [$([super::$call, super::portable::$call].len()),+] };
         }

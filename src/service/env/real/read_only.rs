@@ -10,28 +10,28 @@ use std::{
     sync::{Arc, Mutex, MutexGuard},
 };
 
-use super::disk::{RealDisk, RealFile, named, open};
+use super::disk::{RealDisk, RealFile, open, path_error};
 use crate::env::{Disk, File, Lock, Space};
 
 /// The size in bytes of a page in the in-memory overlay.
-const PAGE: u64 = 4096;
+const PAGE_BYTES: u64 = 4096;
 
 /// A view of the local disk that keeps all modifications in memory.
 #[derive(Clone, Debug)]
 pub struct ReadOnlyDisk {
     disk: RealDisk,
     /// The files that were opened or created through this disk. `None` marks a removed file.
-    files: Arc<Mutex<BTreeMap<PathBuf, Option<Content>>>>,
+    files: Arc<Mutex<BTreeMap<PathBuf, Option<SharedOverlay>>>>,
 }
 
-type Content = Arc<Mutex<Changed>>;
+type SharedOverlay = Arc<Mutex<FileOverlay>>;
 
 /// An underlying file with an in-memory overlay of the pages written to it.
 #[derive(Debug, Default)]
-struct Changed {
-    below: Option<RealFile>,
+struct FileOverlay {
+    base: Option<RealFile>,
     /// The length of the prefix of the underlying file that is still visible. Truncation reduces it.
-    below_len: u64,
+    base_len: u64,
     len: u64,
     pages: BTreeMap<u64, Vec<u8>>,
 }
@@ -46,7 +46,7 @@ impl Lock for ReadLock {}
 
 /// An open file of a [`ReadOnlyDisk`]. Writes are visible to later reads, but never reach the disk.
 #[derive(Debug)]
-pub struct ReadOnlyFile(Content);
+pub struct ReadOnlyFile(SharedOverlay);
 
 impl ReadOnlyDisk {
     /// Wraps `disk` so that nothing is written to it.
@@ -54,7 +54,7 @@ impl ReadOnlyDisk {
         ReadOnlyDisk { disk, files: Arc::default() }
     }
 
-    fn files(&self) -> MutexGuard<'_, BTreeMap<PathBuf, Option<Content>>> {
+    fn files(&self) -> MutexGuard<'_, BTreeMap<PathBuf, Option<SharedOverlay>>> {
         self.files.lock().expect("no holder panics")
     }
 }
@@ -73,13 +73,14 @@ impl Disk for ReadOnlyDisk {
         }
         let below = open(OpenOptions::new().read(true), path)?;
         let len = below.len()?;
-        let content = Arc::new(Mutex::new(Changed { below: Some(below), below_len: len, len, pages: BTreeMap::new() }));
+        let content =
+            Arc::new(Mutex::new(FileOverlay { base: Some(below), base_len: len, len, pages: BTreeMap::new() }));
         files.insert(path.to_owned(), Some(content.clone()));
         Ok(ReadOnlyFile(content))
     }
 
     fn create(&self, path: &Path) -> io::Result<ReadOnlyFile> {
-        let content = Content::default();
+        let content = SharedOverlay::default();
         self.files().insert(path.to_owned(), Some(content.clone()));
         Ok(ReadOnlyFile(content))
     }
@@ -95,28 +96,28 @@ impl Disk for ReadOnlyDisk {
         Ok(())
     }
 
-    fn list(&self, folder: &Path) -> io::Result<Vec<String>> {
-        self.disk.list(folder)
+    fn list(&self, dir: &Path) -> io::Result<Vec<String>> {
+        self.disk.list(dir)
     }
 
     fn sync_dir(&self, _: &Path) -> io::Result<()> {
         Ok(())
     }
 
-    fn space(&self, folder: &Path) -> io::Result<Space> {
-        self.disk.space(folder)
+    fn space(&self, dir: &Path) -> io::Result<Space> {
+        self.disk.space(dir)
     }
 
     fn lock(&self, path: &Path) -> io::Result<Box<dyn Lock>> {
         let file = match fs::File::open(path) {
             Ok(file) => file,
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Box::new(ReadLock { _file: None })),
-            Err(error) => return Err(named("lock", path, error)),
+            Err(error) => return Err(path_error("lock", path, error)),
         };
         match file.try_lock_shared() {
             Ok(()) => Ok(Box::new(ReadLock { _file: Some(file) })),
             Err(TryLockError::WouldBlock) => Err(io::ErrorKind::WouldBlock.into()),
-            Err(TryLockError::Error(error)) => Err(named("lock", path, error)),
+            Err(TryLockError::Error(error)) => Err(path_error("lock", path, error)),
         }
     }
 
@@ -128,13 +129,13 @@ impl Disk for ReadOnlyDisk {
     }
 }
 
-impl Changed {
+impl FileOverlay {
     /// Fills `out` from the underlying file, padding with zeros beyond its visible length.
-    fn read_below(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
-        let there = self.below_len.saturating_sub(offset).min(out.len() as u64) as usize;
+    fn read_base(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
+        let there = self.base_len.saturating_sub(offset).min(out.len() as u64) as usize;
         let (read, zeros) = out.split_at_mut(there);
         zeros.fill(0);
-        match &self.below {
+        match &self.base {
             Some(below) if there > 0 => below.read_at(offset, read),
             _ => Ok(()),
         }
@@ -148,7 +149,7 @@ impl Changed {
             let out = &mut out[part];
             match self.pages.get(&number) {
                 Some(page) => out.copy_from_slice(&page[from..from + out.len()]),
-                None => self.read_below(number * PAGE + from as u64, out)?,
+                None => self.read_base(number * PAGE_BYTES + from as u64, out)?,
             }
         }
         Ok(())
@@ -157,8 +158,8 @@ impl Changed {
     fn write_at(&mut self, offset: u64, bytes: &[u8]) -> io::Result<()> {
         for (number, from, part) in pages(offset, bytes.len()) {
             if !self.pages.contains_key(&number) {
-                let mut page = vec![0; PAGE as usize];
-                self.read_below(number * PAGE, &mut page)?;
+                let mut page = vec![0; PAGE_BYTES as usize];
+                self.read_base(number * PAGE_BYTES, &mut page)?;
                 self.pages.insert(number, page);
             }
             let page = self.pages.get_mut(&number).expect("it was just inserted");
@@ -169,10 +170,10 @@ impl Changed {
     }
 
     fn set_len(&mut self, len: u64) {
-        (self.len, self.below_len) = (len, self.below_len.min(len));
-        self.pages.retain(|number, _| number * PAGE < len);
-        if let Some(page) = self.pages.get_mut(&(len / PAGE)) {
-            page[(len % PAGE) as usize..].fill(0);
+        (self.len, self.base_len) = (len, self.base_len.min(len));
+        self.pages.retain(|number, _| number * PAGE_BYTES < len);
+        if let Some(page) = self.pages.get_mut(&(len / PAGE_BYTES)) {
+            page[(len % PAGE_BYTES) as usize..].fill(0);
         }
     }
 }
@@ -183,15 +184,15 @@ fn pages(offset: u64, len: usize) -> impl Iterator<Item = (u64, usize, std::ops:
     let mut done = 0;
     std::iter::from_fn(move || {
         let at = offset + done as u64;
-        let (number, from) = (at / PAGE, (at % PAGE) as usize);
-        let count = (PAGE as usize - from).min(len - done);
+        let (number, from) = (at / PAGE_BYTES, (at % PAGE_BYTES) as usize);
+        let count = (PAGE_BYTES as usize - from).min(len - done);
         done += count;
         (count > 0).then_some((number, from, done - count..done))
     })
 }
 
 impl ReadOnlyFile {
-    fn content(&self) -> MutexGuard<'_, Changed> {
+    fn content(&self) -> MutexGuard<'_, FileOverlay> {
         self.0.lock().expect("no holder panics")
     }
 }
@@ -201,7 +202,7 @@ impl File for ReadOnlyFile {
         Ok(self.content().len)
     }
 
-    fn occupied(&self) -> io::Result<u64> {
+    fn allocated_bytes(&self) -> io::Result<u64> {
         self.len()
     }
 
@@ -244,7 +245,7 @@ mod tests {
     proptest! {
         /// A modified file reads the same as an in-memory copy, and the underlying file is unchanged.
         #[test]
-        fn changes_are_read_and_never_written(before in proptest::collection::vec(any::<u8>(), 0..15_000),
+        fn writes_are_visible_but_never_reach_the_disk(before in proptest::collection::vec(any::<u8>(), 0..15_000),
                                               steps in proptest::collection::vec(step(), 0..12)) {
             let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
             let _inside = runtime.enter();

@@ -4,12 +4,12 @@ use std::{io, net::SocketAddr};
 
 use tokio::net::lookup_host;
 
-use crate::env::{Env, Names};
+use crate::env::{DnsCache, Env};
 
 /// Resolves `address` (`host:port`) to socket addresses.
 pub(super) async fn resolve<E: Env>(
     env: &E,
-    names: &Names<Vec<SocketAddr>>,
+    names: &DnsCache<Vec<SocketAddr>>,
     address: &str,
 ) -> io::Result<Vec<SocketAddr>> {
     if let Ok(socket) = address.parse() {

@@ -9,14 +9,14 @@ use rustix::process::{Signal, getpid};
 use tokio::signal::unix::{SignalKind, signal};
 
 /// True until the program installs its SIGINT and SIGTERM handlers with [`stop_signal`].
-static ARE_UNCAUGHT: LazyLock<Arc<AtomicBool>> = LazyLock::new(|| Arc::new(AtomicBool::new(true)));
+static NO_STOP_HANDLER: LazyLock<Arc<AtomicBool>> = LazyLock::new(|| Arc::new(AtomicBool::new(true)));
 
 /// Makes SIGINT and SIGTERM terminate this process if it runs as PID 1, as in a container. The kernel discards signals
 /// for which PID 1 has no handler. The exit status is 128 plus the signal number, as a shell would report it.
 pub fn exit_on_signal_as_init() {
     if getpid().is_init() {
         for number in [Signal::INT, Signal::TERM].map(Signal::as_raw) {
-            signal_hook::flag::register_conditional_shutdown(number, 128 + number, ARE_UNCAUGHT.clone())
+            signal_hook::flag::register_conditional_shutdown(number, 128 + number, NO_STOP_HANDLER.clone())
                 .expect("both can be caught");
         }
     }
@@ -25,7 +25,7 @@ pub fn exit_on_signal_as_init() {
 /// Ensures that this process can collect the exit status of its children. An ignored SIGCHLD is inherited from the
 /// parent, and makes the kernel reap children immediately and discard their status. Installing a handler prevents that,
 /// and `exec` resets the handler to the default in each child.
-pub fn keep_status_of_children() {
+pub fn keep_child_exit_status() {
     signal_hook::flag::register(Signal::CHILD.as_raw(), Arc::default()).expect("it can be caught");
 }
 
@@ -38,7 +38,7 @@ pub fn stop_signal() -> impl Future<Output = Signal> {
     let [mut interrupt, mut terminate] =
         [SignalKind::interrupt(), SignalKind::terminate()].map(|kind| signal(kind).expect("both can be caught"));
     // Clear the flag only after the handlers are installed, or a signal in between would be lost.
-    ARE_UNCAUGHT.store(false, Ordering::SeqCst);
+    NO_STOP_HANDLER.store(false, Ordering::SeqCst);
     async move {
         tokio::select! {
             biased;

@@ -1,4 +1,4 @@
-//! The byte streams of the production environment: TCP, with optional [fault injection](super::links) and optional
+//! The byte streams of the production environment: TCP, with optional [fault injection](super::link_faults) and optional
 //! [TLS](super::tls).
 
 use std::{
@@ -20,16 +20,16 @@ use tokio::{
 use tokio_rustls::{Accept, TlsStream};
 
 use super::{
-    links::{Attached, Way},
+    link_faults::{Direction, LinkHandle},
     simulated::SimulatedStream,
-    tls::{cause, optional::AnyCertificate, subject},
+    tls::{cause, optional::OptionalCertVerifier, subject},
 };
 use crate::log;
 
 /// The timeout for the TLS handshake of an inbound connection.
-const HANDSHAKE_MAX: Duration = Duration::from_secs(10);
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a rejected client has to read the TLS alert and close the connection.
-const ALERT_READ_MAX: Duration = Duration::from_secs(1);
+const ALERT_READ_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A connection of the production environment: plain TCP, TLS, or a simulated stream.
 #[derive(Debug)]
@@ -42,13 +42,13 @@ pub struct RealStream {
     early_reader: Option<Option<Waker>>,
     /// Set if the handshake accepts any client certificate. The certificate then identifies a user only if this
     /// verifier reports it as valid.
-    verifier: Option<Arc<AnyCertificate>>,
+    verifier: Option<Arc<OptionalCertVerifier>>,
 }
 
 #[derive(Debug)]
 enum Transport {
     Plain(Tcp),
-    Accepted(Handshake),
+    Handshaking(TlsHandshake),
     Encrypted(Box<TlsStream<Tcp>>),
     Simulated(Box<dyn SimulatedStream>),
     /// The TLS handshake failed, and its error has already been returned.
@@ -57,14 +57,14 @@ enum Transport {
 
 /// A server-side TLS handshake in progress. It is driven by reads and writes on the stream rather than by `accept`, so
 /// that a slow client does not delay the next one.
-struct Handshake {
+struct TlsHandshake {
     outcome: Pin<Box<dyn Future<Output = io::Result<TlsStream<Tcp>>> + Send>>,
     /// The wakers of the reading and writing tasks. Both are kept because the socket wakes only the task that polled
     /// last.
     waiting: Vec<Waker>,
 }
 
-impl fmt::Debug for Handshake {
+impl fmt::Debug for TlsHandshake {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Handshake").finish_non_exhaustive()
     }
@@ -72,16 +72,16 @@ impl fmt::Debug for Handshake {
 
 /// Completes the server handshake. On failure, waits for the client to close the connection after the alert, because a
 /// browser does not show the reason if the server closes first.
-async fn finish(accept: Accept<Tcp>) -> io::Result<TlsStream<Tcp>> {
+async fn finish_handshake(accept: Accept<Tcp>) -> io::Result<TlsStream<Tcp>> {
     let from = accept.get_ref().map(Tcp::peer).unwrap_or_default();
     match accept.into_fallible().await {
         Ok(stream) => Ok(stream.into()),
         Err((error, mut tcp)) => {
             // Log only TLS errors. A client that just connects and disconnects is a health check.
-            if let Some(cause) = cause::cause(&error) {
+            if let Some(cause) = cause::describe_tls_error(&error) {
                 log::warn!(from, "the TLS handshake of a caller fails: {cause}");
             }
-            let _ = timeout(ALERT_READ_MAX, copy(&mut tcp, &mut sink())).await;
+            let _ = timeout(ALERT_READ_TIMEOUT, copy(&mut tcp, &mut sink())).await;
             Err(error)
         }
     }
@@ -89,7 +89,7 @@ async fn finish(accept: Accept<Tcp>) -> io::Result<TlsStream<Tcp>> {
 
 /// Detects a TLS peer from the first bytes read on a plaintext stream. A TLS server sends an alert record, which is an
 /// error. A TLS client sends a handshake record, which is only logged, since the port's protocol will reject it.
-fn check_plain(tcp: &Tcp, first: &[u8]) -> io::Result<()> {
+fn detect_tls_peer(tcp: &Tcp, first: &[u8]) -> io::Result<()> {
     const ALERT: u8 = 21;
     const HANDSHAKE: u8 = 22;
     match first {
@@ -126,11 +126,11 @@ impl RealStream {
         Self::new(Transport::Simulated(stream))
     }
 
-    pub(super) fn accepted((accept, verifier): (Accept<Tcp>, Option<Arc<AnyCertificate>>)) -> Self {
-        let outcome = async move { timeout(HANDSHAKE_MAX, finish(accept)).await? };
+    pub(super) fn accepted((accept, verifier): (Accept<Tcp>, Option<Arc<OptionalCertVerifier>>)) -> Self {
+        let outcome = async move { timeout(HANDSHAKE_TIMEOUT, finish_handshake(accept)).await? };
         Self {
             verifier,
-            ..Self::new(Transport::Accepted(Handshake { outcome: Box::pin(outcome), waiting: Vec::new() }))
+            ..Self::new(Transport::Handshaking(TlsHandshake { outcome: Box::pin(outcome), waiting: Vec::new() }))
         }
     }
 
@@ -139,7 +139,7 @@ impl RealStream {
     }
 
     /// Returns the common name in the peer's certificate, if the certificate is valid.
-    pub(super) fn certified_name(&self) -> Option<String> {
+    pub(super) fn peer_common_name(&self) -> Option<String> {
         let Transport::Encrypted(stream) = &self.transport else { return None };
         let chain = stream.get_ref().1.peer_certificates()?;
         if self.verifier.as_ref().is_some_and(|verifier| !verifier.is_valid(chain)) {
@@ -160,8 +160,8 @@ impl RealStream {
         let read = ready!(ready!(self.poll_open(context))?.poll_read(context, buffer));
         self.is_unread = false;
         Poll::Ready(match (read, &self.transport) {
-            (Ok(()), Transport::Plain(tcp)) => check_plain(tcp, &buffer.filled()[before..]),
-            (read, _) => read.map_err(|error| cause::refusal(&error).unwrap_or(error)),
+            (Ok(()), Transport::Plain(tcp)) => detect_tls_peer(tcp, &buffer.filled()[before..]),
+            (read, _) => read.map_err(|error| cause::certificate_rejection(&error).unwrap_or(error)),
         })
     }
 
@@ -174,7 +174,7 @@ impl RealStream {
 
     /// Drives a pending handshake, and returns the underlying stream once it is complete.
     fn poll_open(&mut self, context: &mut Context<'_>) -> Poll<io::Result<Pin<&mut dyn Duplex>>> {
-        if let Transport::Accepted(Handshake { outcome, waiting }) = &mut self.transport {
+        if let Transport::Handshaking(TlsHandshake { outcome, waiting }) = &mut self.transport {
             if !waiting.iter().any(|waker| waker.will_wake(context.waker())) {
                 waiting.push(context.waker().clone());
             }
@@ -187,7 +187,7 @@ impl RealStream {
             Transport::Plain(tcp) => Ok(Pin::new(tcp)),
             Transport::Encrypted(stream) => Ok(Pin::new(&mut **stream)),
             Transport::Simulated(stream) => Ok(Pin::new(stream)),
-            Transport::Accepted(_) | Transport::Failed => Err(io::ErrorKind::NotConnected.into()),
+            Transport::Handshaking(_) | Transport::Failed => Err(io::ErrorKind::NotConnected.into()),
         })
     }
 
@@ -244,15 +244,15 @@ impl AsyncWrite for RealStream {
     }
 }
 
-/// A TCP stream that a [`super::links::Command`] can cut.
+/// A TCP stream that a [`super::link_faults::Command`] can cut.
 #[derive(Debug)]
 pub(super) struct Tcp {
     tcp: TcpStream,
-    link: Option<Attached>,
+    link: Option<LinkHandle>,
 }
 
 impl Tcp {
-    pub fn new(tcp: TcpStream, link: Option<Attached>) -> Self {
+    pub fn new(tcp: TcpStream, link: Option<LinkHandle>) -> Self {
         Self { tcp, link }
     }
 
@@ -261,8 +261,8 @@ impl Tcp {
         self.tcp.peer_addr().map(|address| address.ip().to_canonical().to_string()).unwrap_or_default()
     }
 
-    fn pass(&self, context: &Context<'_>, way: Way) -> Poll<io::Result<()>> {
-        self.link.as_ref().map_or(Poll::Ready(Ok(())), |link| link.pass(context, way))
+    fn poll_unblocked(&self, context: &Context<'_>, way: Direction) -> Poll<io::Result<()>> {
+        self.link.as_ref().map_or(Poll::Ready(Ok(())), |link| link.poll_unblocked(context, way))
     }
 }
 
@@ -272,14 +272,14 @@ impl AsyncRead for Tcp {
         context: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        ready!(self.pass(context, Way::In))?;
+        ready!(self.poll_unblocked(context, Direction::In))?;
         Pin::new(&mut self.tcp).poll_read(context, buffer)
     }
 }
 
 impl AsyncWrite for Tcp {
     fn poll_write(mut self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
-        ready!(self.pass(context, Way::Out))?;
+        ready!(self.poll_unblocked(context, Direction::Out))?;
         Pin::new(&mut self.tcp).poll_write(context, bytes)
     }
 
@@ -288,7 +288,7 @@ impl AsyncWrite for Tcp {
         context: &mut Context<'_>,
         slices: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        ready!(self.pass(context, Way::Out))?;
+        ready!(self.poll_unblocked(context, Direction::Out))?;
         Pin::new(&mut self.tcp).poll_write_vectored(context, slices)
     }
 

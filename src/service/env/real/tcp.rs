@@ -15,20 +15,20 @@ use tokio::net::{TcpListener, TcpSocket, TcpStream, lookup_host};
 
 use super::{
     filter::{self, CallerFilter, Protocol},
-    links::{Links, UNACKNOWLEDGED_MAX},
+    link_faults::{ACK_TIMEOUT, LinkFaults},
     stream::{RealStream, Tcp},
-    tls::{Callers, Tls},
+    tls::{CallerKind, Tls},
 };
 use crate::env::Listener;
 
 /// How long a connection is idle before TCP keep-alive probes start.
-const PROBE_AFTER: Duration = Duration::from_secs(3);
-const PROBE_EVERY: Duration = Duration::from_secs(1);
-const PROBES: u32 = 3;
+const KEEPALIVE_IDLE: Duration = Duration::from_secs(3);
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(1);
+const KEEPALIVE_PROBES: u32 = 3;
 
 /// How long data sent to a client may stay unacknowledged. It is generous because the kernel also counts a full receive
 /// window, and a client may pause while reading a long response.
-const CLIENT_PAUSE_MAX: Duration = Duration::from_secs(60);
+const CLIENT_ACK_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The maximum number of connections waiting to be accepted.
 const BACKLOG: u32 = 128;
@@ -53,12 +53,12 @@ impl RealListener {
             return Err(io::Error::other(format!("cannot listen on {address}: this process has no certificate")));
         }
         let bound = bind_socket(address).await.and_then(|socket| socket.listen(BACKLOG));
-        let socket = bound.map_err(|error| named(&format!("cannot listen on {address}"), error))?;
+        let socket = bound.map_err(|error| with_context(&format!("cannot listen on {address}"), error))?;
         Ok(Self { socket, protocol, tls, filter })
     }
 
     /// Accepts connections until one passes the filter, and returns it.
-    async fn admit(&self) -> io::Result<(TcpStream, SocketAddr)> {
+    async fn accept_allowed(&self) -> io::Result<(TcpStream, SocketAddr)> {
         loop {
             let (stream, from) = self.socket.accept().await?;
             let Some(filter) = &self.filter else { return Ok((stream, from)) };
@@ -81,13 +81,13 @@ impl Listener for RealListener {
     type Stream = RealStream;
 
     async fn accept(&mut self) -> io::Result<(RealStream, String)> {
-        let (stream, from) = self.admit().await?;
+        let (stream, from) = self.accept_allowed().await?;
         let callers = match self.protocol {
-            Protocol::Link => Callers::Nodes,
-            Protocol::Etcd => Callers::Http2Clients,
-            Protocol::Http | Protocol::Redis => Callers::Clients,
+            Protocol::Link => CallerKind::Nodes,
+            Protocol::Etcd => CallerKind::Http2Clients,
+            Protocol::Http | Protocol::Redis => CallerKind::Clients,
         };
-        prepare(&stream, callers);
+        set_socket_options(&stream, callers);
         // Omit the source port. It differs for each connection, and the log deduplicates only identical lines.
         let (tcp, from) = (Tcp::new(stream, None), from.ip().to_canonical().to_string());
         Ok(match &self.tls {
@@ -134,12 +134,12 @@ fn lacks_ipv6(error: &io::Error) -> bool {
     )
 }
 
-/// Connects to `address`, which resolves to `sockets`. Applies the injected faults of `links` and performs a TLS
+/// Connects to `address`, which resolves to `sockets`. Applies the injected faults of `link_faults` and performs a TLS
 /// handshake, if those are set.
 pub(super) async fn connect(
     address: &str,
     sockets: impl Future<Output = io::Result<Vec<SocketAddr>>>,
-    links: Option<&Links>,
+    links: Option<&LinkFaults>,
     tls: Option<&Tls>,
 ) -> io::Result<RealStream> {
     let opened = async {
@@ -148,28 +148,28 @@ pub(super) async fn connect(
             None => None,
         };
         let stream = TcpStream::connect(&sockets.await?[..]).await?;
-        prepare(&stream, Callers::Nodes);
+        set_socket_options(&stream, CallerKind::Nodes);
         let tcp = Tcp::new(stream, link);
         Ok(match tls {
             Some(tls) => RealStream::dialled(tls.connect(address, tcp).await?),
             None => RealStream::plain(tcp),
         })
     };
-    opened.await.map_err(|error| named(&format!("cannot connect to {address}"), error))
+    opened.await.map_err(|error| with_context(&format!("cannot connect to {address}"), error))
 }
 
 /// Sets `TCP_NODELAY`, keep-alive and timeout options, ignoring errors. If a sandbox rejects an option, the connection
 /// is only slower, or its loss is detected later. If the stream is already broken, its reader will notice.
-fn prepare(stream: &TcpStream, callers: Callers) {
+fn set_socket_options(stream: &TcpStream, callers: CallerKind) {
     let _ = stream.set_nodelay(true);
     let _ = sockopt::set_socket_keepalive(stream, true);
-    let _ = sockopt::set_tcp_keepidle(stream, PROBE_AFTER);
-    let _ = sockopt::set_tcp_keepintvl(stream, PROBE_EVERY);
-    let _ = sockopt::set_tcp_keepcnt(stream, PROBES);
-    let silence_max = if callers == Callers::Nodes { UNACKNOWLEDGED_MAX } else { CLIENT_PAUSE_MAX };
+    let _ = sockopt::set_tcp_keepidle(stream, KEEPALIVE_IDLE);
+    let _ = sockopt::set_tcp_keepintvl(stream, KEEPALIVE_INTERVAL);
+    let _ = sockopt::set_tcp_keepcnt(stream, KEEPALIVE_PROBES);
+    let silence_max = if callers == CallerKind::Nodes { ACK_TIMEOUT } else { CLIENT_ACK_TIMEOUT };
     let _ = super::os::limit_unacknowledged(stream.as_fd(), silence_max);
 }
 
-fn named(what: &str, error: io::Error) -> io::Error {
+fn with_context(what: &str, error: io::Error) -> io::Error {
     io::Error::new(error.kind(), format!("{what}: {error}"))
 }

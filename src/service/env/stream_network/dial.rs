@@ -3,17 +3,17 @@
 use std::{sync::Arc, time::Duration};
 
 use super::{
-    CONNECT_MAX, Shared,
-    connection::{Connection, End},
+    CONNECT_TIMEOUT, NetworkState,
+    connection::{Connection, ConnectionEnd},
     dropped,
-    goodbye::Writes,
+    goodbye::WriteTracker,
     lock,
     outbox::Outbox,
 };
 use crate::{
     env::{
-        Backoff, Channel, Env, NetworkEvent, Via,
-        failures::{SLOW_NAME, TIMED_OUT, cause},
+        Backoff, Channel, Env, NetworkEvent, ReplyPath,
+        failures::{DNS_TIMED_OUT, TIMED_OUT, describe_connect_error},
         within,
     },
     log,
@@ -24,24 +24,24 @@ const BACKOFF_MIN: Duration = Duration::from_millis(20);
 const BACKOFF_MAX: Duration = Duration::from_secs(1);
 
 /// How long a disconnected peer may have nothing to send before its task and queue are removed.
-const FORGET_AFTER: Duration = Duration::from_secs(60);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The task that maintains the outbound connection to one address on one channel.
-pub(super) struct Peer<E: Env> {
-    pub(super) shared: Arc<Shared<E>>,
+pub(super) struct Dialer<E: Env> {
+    pub(super) shared: Arc<NetworkState<E>>,
     pub(super) channel: Channel,
     pub(super) address: String,
     pub(super) outbox: Arc<Outbox>,
 }
 
-impl<E: Env> Peer<E> {
+impl<E: Env> Dialer<E> {
     /// Connects whenever an envelope is queued, until the peer is removed for being idle. After losing a connection,
     /// reconnects even with an empty queue, to find out whether the peer is still running.
     pub(super) async fn run(self) {
         let mut rng = self.shared.env.rng();
         let mut backoff = Backoff::new(BACKOFF_MIN, BACKOFF_MAX);
         let mut was_up = false;
-        while was_up || self.wanted().await {
+        while was_up || self.wait_for_envelope().await {
             let backs_off = match self.connect().await {
                 Ok(connection) => {
                     was_up = self.serve(connection).await;
@@ -51,9 +51,9 @@ impl<E: Env> Peer<E> {
                     // The first attempt after a lost connection is only a liveness check, so its failure does not
                     // increase the backoff.
                     let was_a_look = std::mem::take(&mut was_up);
-                    let is_gone = was_a_look && matches!(end, End::Broken(_));
+                    let is_gone = was_a_look && matches!(end, ConnectionEnd::Broken(_));
                     if !was_a_look {
-                        self.note_failure(&end);
+                        self.record_failure(&end);
                     }
                     self.fail(end).await;
                     if is_gone {
@@ -75,12 +75,12 @@ impl<E: Env> Peer<E> {
     }
 
     /// Waits for an envelope to be queued and returns true. Returns false if the peer was removed for being idle.
-    async fn wanted(&self) -> bool {
+    async fn wait_for_envelope(&self) -> bool {
         loop {
-            if within(&self.shared.env, FORGET_AFTER, self.outbox.filled()).await.is_some() {
+            if within(&self.shared.env, IDLE_TIMEOUT, self.outbox.filled()).await.is_some() {
                 return true;
             }
-            if self.forget() {
+            if self.remove_if_idle() {
                 return false;
             }
         }
@@ -88,7 +88,7 @@ impl<E: Env> Peer<E> {
 
     /// Closes the queue and removes this peer from the network. Returns false, and does neither, if an envelope has
     /// been queued in the meantime.
-    fn forget(&self) -> bool {
+    fn remove_if_idle(&self) -> bool {
         let mut dialled = lock(&self.shared.dialled);
         if !self.outbox.close_if_empty() {
             return false;
@@ -97,46 +97,48 @@ impl<E: Env> Peer<E> {
         true
     }
 
-    async fn connect(&self) -> Result<Connection<E>, End> {
-        let connect = within(&self.shared.env, CONNECT_MAX, self.shared.env.connect(&self.address));
-        let too_slow = || if self.shared.env.awaits_name(&self.address) { SLOW_NAME } else { TIMED_OUT };
-        let stream = connect.await.ok_or_else(|| End::Broken(too_slow().into()))?;
-        let stream = stream.map_err(|error| End::Broken(cause(&self.address, &error)))?;
+    async fn connect(&self) -> Result<Connection<E>, ConnectionEnd> {
+        let connect = within(&self.shared.env, CONNECT_TIMEOUT, self.shared.env.connect(&self.address));
+        let too_slow = || if self.shared.env.awaits_name(&self.address) { DNS_TIMED_OUT } else { TIMED_OUT };
+        let stream = connect.await.ok_or_else(|| ConnectionEnd::Broken(too_slow().into()))?;
+        let stream = stream.map_err(|error| ConnectionEnd::Broken(describe_connect_error(&self.address, &error)))?;
         Connection::dialled(&self.shared, stream, self.channel).await
     }
 
-    fn note_failure(&self, end: &End) {
+    fn record_failure(&self, end: &ConnectionEnd) {
         let why = match end {
-            End::Verdict(_, verdict) => self.shared.explain(verdict),
-            End::Broken(why) => why.clone(),
+            ConnectionEnd::Verdict(_, verdict) => self.shared.explain(verdict),
+            ConnectionEnd::Broken(why) => why.clone(),
         };
-        lock(&self.shared.failures).failed(self.shared.env.now(), self.channel, &self.address, why);
+        lock(&self.shared.failures).record_failure(self.shared.env.now(), self.channel, &self.address, why);
     }
 
     /// Runs the connection until it closes. Returns true if it was lost, and false if this node closed it deliberately.
     async fn serve(&self, connection: Connection<E>) -> bool {
         let (channel, address) = (self.channel, self.address.clone());
         let peer = connection.peer();
-        lock(&self.shared.failures).connected(channel, &address, peer.node);
+        lock(&self.shared.failures).record_connected(channel, &address, peer.node);
         self.shared.report(NetworkEvent::PeerUp { channel, address: address.clone(), peer }).await;
         self.shared.report_contact(peer).await;
-        let via = Via::Dialled { channel, address: address.clone() };
-        let writes = Writes::default();
+        let via = ReplyPath::Dialled { channel, address: address.clone() };
+        let writes = WriteTracker::default();
         let end = connection.run(&self.shared, &via, &self.outbox, &writes).await;
-        let has_broken = !self.outbox.is_hung_up();
+        let has_broken = !self.outbox.is_close_requested();
         self.fail(end).await;
         self.shared.report(NetworkEvent::PeerLost { channel, address, writes: writes.sent() }).await;
         has_broken
     }
 
     /// Closes the queue, and reports the unsent requests and any refusal.
-    async fn fail(&self, end: End) {
+    async fn fail(&self, end: ConnectionEnd) {
         for event in self.outbox.close().into_iter().filter_map(|body| dropped(self.channel, &self.address, body)) {
             self.shared.report(event).await;
         }
         match end {
-            End::Verdict(peer, verdict) => self.shared.report_refused(peer, &self.address, &[], &verdict).await,
-            End::Broken(why) => {
+            ConnectionEnd::Verdict(peer, verdict) => {
+                self.shared.report_refused(peer, &self.address, &[], &verdict).await
+            }
+            ConnectionEnd::Broken(why) => {
                 log::debug!(channel = ?self.channel, address = self.address, why, "not connected");
             }
         }

@@ -20,38 +20,38 @@ const WRITES_MAX: usize = 4096;
 
 /// Tracks the write requests sent and received on one connection.
 #[derive(Default)]
-pub(super) struct Writes(Mutex<State>);
+pub(super) struct WriteTracker(Mutex<WriteTrackerState>);
 
 #[derive(Default)]
-struct State {
+struct WriteTrackerState {
     /// The most recent writes that this side has sent, as envelope sequence number and call id.
     sent: VecDeque<(u64, CallId)>,
     /// The highest call id that was evicted from `sent`.
-    earlier_max: CallId,
+    evicted_max: CallId,
     /// The writes that this side has accepted but not yet responded to.
-    unanswered: BTreeSet<CallId>,
+    pending: BTreeSet<CallId>,
     /// The sequence number of the last accepted envelope.
-    last_taken: u64,
+    last_accepted_seq: u64,
     is_closed: bool,
 }
 
 /// Returns the call id if `body` is a write request, which its caller cannot safely retry.
-fn write_in(body: &Body) -> Option<CallId> {
+fn write_call_id(body: &Body) -> Option<CallId> {
     let Body::Request { call, request } = body else { return None };
     request.is_write().then_some(*call)
 }
 
-impl Writes {
+impl WriteTracker {
     /// Records that this side is sending `body` in the envelope with sequence number `seq`.
-    pub fn send(&self, seq: u64, body: &Body) {
+    pub fn record_sent(&self, seq: u64, body: &Body) {
         if let Body::Response { call, .. } = body {
-            lock(&self.0).unanswered.remove(call);
-        } else if let Some(call) = write_in(body) {
-            let State { sent, earlier_max, .. } = &mut *lock(&self.0);
+            lock(&self.0).pending.remove(call);
+        } else if let Some(call) = write_call_id(body) {
+            let WriteTrackerState { sent, evicted_max, .. } = &mut *lock(&self.0);
             if sent.len() == WRITES_MAX
                 && let Some((_, oldest)) = sent.pop_front()
             {
-                *earlier_max = oldest.max(*earlier_max);
+                *evicted_max = oldest.max(*evicted_max);
             }
             sent.push_back((seq, call));
         }
@@ -59,16 +59,16 @@ impl Writes {
 
     /// Records the arrival of `body` in the envelope with sequence number `seq`. Returns whether to deliver it to the
     /// node.
-    pub fn take(&self, seq: u64, body: &Body) -> bool {
+    pub fn try_accept(&self, seq: u64, body: &Body) -> bool {
         let mut state = lock(&self.0);
         if state.is_closed {
             // Keep accepting pings. A peer abandons its pending writes if this node stops responding to them.
             return matches!(body, Body::Request { request: Request::Ping, .. });
         }
-        state.last_taken = seq;
-        state.unanswered.extend(write_in(body));
-        if state.unanswered.len() > WRITES_MAX {
-            state.unanswered.pop_first();
+        state.last_accepted_seq = seq;
+        state.pending.extend(write_call_id(body));
+        if state.pending.len() > WRITES_MAX {
+            state.pending.pop_first();
         }
         true
     }
@@ -78,24 +78,24 @@ impl Writes {
         lock(&self.0).is_closed = true;
     }
 
-    pub fn are_answered(&self) -> bool {
-        lock(&self.0).unanswered.is_empty()
+    pub fn all_responded(&self) -> bool {
+        lock(&self.0).pending.is_empty()
     }
 
     /// Returns the goodbye to send, or `None` if [`Self::close`] has not been called.
     pub fn goodbye(&self) -> Option<Goodbye> {
         let state = lock(&self.0);
-        state.is_closed.then_some(Goodbye { last_taken: state.last_taken })
+        state.is_closed.then_some(Goodbye { last_accepted_seq: state.last_accepted_seq })
     }
 
     /// Returns the writes that this side has sent.
     pub fn sent(&self) -> SentWrites {
         let state = lock(&self.0);
-        SentWrites { last: state.sent.iter().map(|(_, call)| *call).collect(), earlier_max: state.earlier_max }
+        SentWrites { recent: state.sent.iter().map(|(_, call)| *call).collect(), evicted_max: state.evicted_max }
     }
 
     /// Returns the call ids of the sent writes that the peer did not accept, according to its goodbye.
-    pub fn not_taken(&self, Goodbye { last_taken }: Goodbye) -> Vec<CallId> {
-        lock(&self.0).sent.iter().filter(|(seq, _)| *seq > last_taken).map(|(_, call)| *call).collect()
+    pub fn not_accepted(&self, Goodbye { last_accepted_seq }: Goodbye) -> Vec<CallId> {
+        lock(&self.0).sent.iter().filter(|(seq, _)| *seq > last_accepted_seq).map(|(_, call)| *call).collect()
     }
 }

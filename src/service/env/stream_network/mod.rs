@@ -33,7 +33,7 @@ mod connection;
 mod dial;
 mod goodbye;
 mod outbox;
-mod reworded;
+mod scramble_errors;
 
 use std::{
     collections::BTreeMap,
@@ -49,57 +49,57 @@ use std::{
 use tokio::sync::mpsc;
 
 use super::{
-    Channel, Env, Identity, LinkFailure, Network, NetworkEvent, NetworkLimits, NetworkSetup, PeerVerdict, Raise,
-    SharedIdentity, Signal, Via,
-    failures::Failures,
-    link::{Stamp, Verdict},
+    Channel, Env, Identity, LinkFailure, Network, NetworkEvent, NetworkLimits, NetworkSetup, PeerVerdict, ReplyPath,
+    SharedIdentity, Signal, SignalSender,
+    failures::FailureTable,
+    link::{CloseReason, EnvelopeStamper},
 };
 use crate::{
     log,
-    types::{CallId, ClusterId, FULL_STOP, NodeToken},
+    types::{CallId, ClusterId, FULL_STOP_ADVICE, NodeToken},
     wire::Body,
 };
 use outbox::Outbox;
 
 /// The timeout for establishing a connection.
-const CONNECT_MAX: Duration = Duration::from_secs(2);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// The timeout for the exchange of hellos on a new connection.
-const HELLO_MAX: Duration = Duration::from_secs(2);
+const HELLO_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// How often a node that is shutting down checks whether its inbound request connections have closed.
-const LEAVE_POLL: Duration = Duration::from_millis(5);
+const SHUTDOWN_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// A network over the byte streams of an [`Env`].
 #[derive(Clone)]
 pub struct StreamNetwork<E: Env> {
-    shared: Arc<Shared<E>>,
+    shared: Arc<NetworkState<E>>,
     /// Held only by the network's handles. Dropping the last one stops all background tasks.
-    _alive: Arc<Raise>,
+    _alive: Arc<SignalSender>,
 }
 
 /// The state that all tasks of a network share.
-struct Shared<E: Env> {
+struct NetworkState<E: Env> {
     env: E,
     identity: SharedIdentity,
     limits: NetworkLimits,
-    stamp: Stamp,
+    stamper: EnvelopeStamper,
     /// The send queues of outbound connections, by channel and address.
     dialled: Mutex<BTreeMap<Channel, BTreeMap<String, Arc<Outbox>>>>,
     /// The send queues of inbound connections, by connection number.
     accepted: Mutex<BTreeMap<u64, Arc<Outbox>>>,
-    accepted_last: AtomicU64,
+    last_accepted_id: AtomicU64,
     /// The number of open inbound connections that may carry writes.
-    writers: AtomicU64,
+    write_connections: AtomicU64,
     /// Raised by [`Network::leave`], when the node starts to shut down.
-    leaving: Raise,
+    shutting_down: SignalSender,
     /// The foreign cluster whose next connection is inspected before it is rejected, see [`Network::overhear`].
-    overheard: Mutex<Option<ClusterId>>,
-    failures: Mutex<Failures>,
+    cluster_to_inspect: Mutex<Option<ClusterId>>,
+    failures: Mutex<FailureTable>,
     events: mpsc::Sender<NetworkEvent>,
     /// Buffers `Dropped` events for a task that forwards them to `events`, since `send` must not block on that queue.
     dropped: mpsc::Sender<NetworkEvent>,
     /// Raised when the last handle of the network is dropped.
-    over: Signal,
+    stopped: Signal,
 }
 
 impl<E: Env> StreamNetwork<E> {
@@ -114,24 +114,24 @@ impl<E: Env> StreamNetwork<E> {
         }
         let (events, events_out) = mpsc::channel(setup.limits.events_max);
         let (dropped, dropped_out) = mpsc::channel(setup.limits.events_max);
-        let keep_alive = Raise::new();
-        let shared = Arc::new(Shared {
+        let keep_alive = SignalSender::new();
+        let shared = Arc::new(NetworkState {
             env,
             identity: setup.identity,
             limits: setup.limits,
-            stamp: Stamp::default(),
+            stamper: EnvelopeStamper::default(),
             dialled: Mutex::default(),
             accepted: Mutex::default(),
-            accepted_last: AtomicU64::new(0),
-            writers: AtomicU64::new(0),
-            leaving: Raise::new(),
-            overheard: Mutex::default(),
+            last_accepted_id: AtomicU64::new(0),
+            write_connections: AtomicU64::new(0),
+            shutting_down: SignalSender::new(),
+            cluster_to_inspect: Mutex::default(),
             failures: Mutex::default(),
             events,
             dropped,
-            over: keep_alive.signal(),
+            stopped: keep_alive.signal(),
         });
-        shared.spawn("dropped envelopes", forward(shared.clone(), dropped_out));
+        shared.spawn("dropped envelopes", forward_dropped_events(shared.clone(), dropped_out));
         for (listener, listen) in listeners.into_iter().zip(setup.listen) {
             shared.spawn("accept", accept::accept(shared.clone(), listener, Arc::new(listen)));
         }
@@ -142,21 +142,21 @@ impl<E: Env> StreamNetwork<E> {
 impl<E: Env> Network for StreamNetwork<E> {
     fn send(&self, channel: Channel, address: &str, body: Body) {
         if let Some(body) = self.shared.outbox(channel, address).push(body) {
-            self.shared.drop_now(channel, address, body);
+            self.shared.try_report_dropped(channel, address, body);
         }
     }
 
     fn withdraw(&self, channel: Channel, address: &str, call: CallId) -> bool {
-        self.shared.known_outbox(channel, address).is_some_and(|outbox| outbox.withdraw(call))
+        self.shared.existing_outbox(channel, address).is_some_and(|outbox| outbox.withdraw(call))
     }
 
-    fn reply(&self, via: &Via, mut body: Body) {
+    fn reply(&self, via: &ReplyPath, mut body: Body) {
         if E::BUGGIFY {
-            reworded::at_site::<E>(&mut body);
+            scramble_errors::maybe_scramble_errors::<E>(&mut body);
         }
         match via {
-            Via::Dialled { channel, address } => self.send(*channel, address, body),
-            Via::Accepted(number) => {
+            ReplyPath::Dialled { channel, address } => self.send(*channel, address, body),
+            ReplyPath::Accepted(number) => {
                 let outbox = lock(&self.shared.accepted).get(number).cloned();
                 if outbox.is_none_or(|outbox| outbox.push(body).is_some()) {
                     log::debug!(number, "an answer is dropped: the connection is gone or full");
@@ -166,9 +166,9 @@ impl<E: Env> Network for StreamNetwork<E> {
     }
 
     async fn leave(&self) {
-        self.shared.leaving.raise();
-        while self.shared.writers.load(Ordering::Relaxed) > 0 {
-            self.shared.env.sleep(LEAVE_POLL).await;
+        self.shared.shutting_down.raise();
+        while self.shared.write_connections.load(Ordering::Relaxed) > 0 {
+            self.shared.env.sleep(SHUTDOWN_POLL_INTERVAL).await;
         }
     }
 
@@ -177,25 +177,26 @@ impl<E: Env> Network for StreamNetwork<E> {
     }
 
     fn overhear(&self, cluster: ClusterId) {
-        *lock(&self.shared.overheard) = Some(cluster);
+        *lock(&self.shared.cluster_to_inspect) = Some(cluster);
     }
 
     fn judge_peer(&self, channel: Channel, address: &str, node: NodeToken, verdict: PeerVerdict) {
-        let must_close = lock(&self.shared.failures).judge(self.shared.env.now(), channel, address, node, verdict);
-        if let Some(outbox) = self.shared.known_outbox(channel, address).filter(|_| must_close) {
-            outbox.hang_up();
+        let must_close =
+            lock(&self.shared.failures).record_verdict(self.shared.env.now(), channel, address, node, verdict);
+        if let Some(outbox) = self.shared.existing_outbox(channel, address).filter(|_| must_close) {
+            outbox.request_close();
         }
     }
 }
 
-impl<E: Env> Shared<E> {
+impl<E: Env> NetworkState<E> {
     /// Spawns `task`, and cancels it when the network shuts down.
     fn spawn(self: &Arc<Self>, name: &'static str, task: impl Future<Output = ()> + Send + 'static) {
-        let (over, events) = (self.over.clone(), self.events.clone());
+        let (over, events) = (self.stopped.clone(), self.events.clone());
         self.env.spawn(name, async move {
             tokio::select! {
                 biased;
-                // `over` is raised when the last handle of the network is dropped.
+                // `stopped` is raised when the last handle of the network is dropped.
                 () = over.raised() => {}
                 () = events.closed() => {}
                 () = task => {}
@@ -204,7 +205,7 @@ impl<E: Env> Shared<E> {
     }
 
     /// Returns the send queue for a peer, if one exists.
-    fn known_outbox(&self, channel: Channel, address: &str) -> Option<Arc<Outbox>> {
+    fn existing_outbox(&self, channel: Channel, address: &str) -> Option<Arc<Outbox>> {
         lock(&self.dialled).get(&channel).and_then(|peers| peers.get(address)).cloned()
     }
 
@@ -218,7 +219,7 @@ impl<E: Env> Shared<E> {
         let outbox = Arc::new(Outbox::new(self.limits));
         peers.insert(address.to_owned(), outbox.clone());
         drop(dialled);
-        let peer = dial::Peer { shared: self.clone(), channel, address: address.to_owned(), outbox: outbox.clone() };
+        let peer = dial::Dialer { shared: self.clone(), channel, address: address.to_owned(), outbox: outbox.clone() };
         self.spawn("dial", peer.run());
         outbox
     }
@@ -229,7 +230,7 @@ impl<E: Env> Shared<E> {
     }
 
     /// Reports a dropped envelope without blocking.
-    fn drop_now(&self, channel: Channel, address: &str, body: Body) {
+    fn try_report_dropped(&self, channel: Channel, address: &str, body: Body) {
         if let Some(event) = dropped(channel, address, body)
             && self.dropped.try_send(event).is_err()
         {
@@ -237,24 +238,24 @@ impl<E: Env> Shared<E> {
         }
     }
 
-    /// Reports [`NetworkEvent::Contact`] if `peer` belongs to a cluster and this node does not yet.
+    /// Reports [`NetworkEvent::ContactedByCluster`] if `peer` belongs to a cluster and this node does not yet.
     async fn report_contact(&self, peer: Identity) {
         if !peer.cluster.is_none() && self.identity.get().cluster.is_none() {
-            self.report(NetworkEvent::Contact { peer }).await;
+            self.report(NetworkEvent::ContactedByCluster { peer }).await;
         }
     }
 
     /// Reports that this node or the peer rejected a connection.
-    async fn report_refused(&self, peer: Option<Identity>, address: &str, channels: &[Channel], verdict: &Verdict) {
-        let (address, channels, why) = (address.to_owned(), channels.to_vec(), self.explain(verdict));
-        self.report(NetworkEvent::Refused { peer, address, channels, why }).await;
+    async fn report_refused(&self, peer: Option<Identity>, address: &str, channels: &[Channel], verdict: &CloseReason) {
+        let (address, channels, reason) = (address.to_owned(), channels.to_vec(), self.explain(verdict));
+        self.report(NetworkEvent::Refused { peer, address, channels, reason }).await;
     }
 
     /// Formats `verdict` for the log. A pre-migration build that rejects our hello cannot suggest a fix, so this side
     /// appends the upgrade instructions.
-    fn explain(&self, verdict: &Verdict) -> String {
-        if matches!(verdict, Verdict::Refused(_)) && self.identity.shuts_out_old_builds() {
-            return format!("{verdict}. If that node runs a release before 0.1.7, {FULL_STOP}");
+    fn explain(&self, verdict: &CloseReason) -> String {
+        if matches!(verdict, CloseReason::RejectedByPeer(_)) && self.identity.locks_out_old_builds() {
+            return format!("{verdict}. If that node runs a release before 0.1.7, {FULL_STOP_ADVICE}");
         }
         verdict.to_string()
     }
@@ -268,7 +269,7 @@ fn dropped(channel: Channel, address: &str, body: Body) -> Option<NetworkEvent> 
     }
 }
 
-async fn forward<E: Env>(shared: Arc<Shared<E>>, mut dropped: mpsc::Receiver<NetworkEvent>) {
+async fn forward_dropped_events<E: Env>(shared: Arc<NetworkState<E>>, mut dropped: mpsc::Receiver<NetworkEvent>) {
     while let Some(event) = dropped.recv().await {
         shared.report(event).await;
     }

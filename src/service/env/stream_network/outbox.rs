@@ -22,23 +22,23 @@ use crate::{
 #[derive(Debug)]
 pub(super) struct Outbox {
     limits: NetworkLimits,
-    waiting: Mutex<Waiting>,
+    state: Mutex<OutboxState>,
     filled: Notify,
 }
 
 #[derive(Debug, Default)]
-struct Waiting {
+struct OutboxState {
     /// The queued messages, each with its encoded size in bytes.
     bodies: VecDeque<(u64, Body)>,
     bytes: u64,
     closed: bool,
     /// Whether the writer should close the connection once the queue is empty.
-    is_hung_up: bool,
+    is_close_requested: bool,
 }
 
 impl Outbox {
     pub(super) fn new(limits: NetworkLimits) -> Self {
-        Self { limits, waiting: Mutex::default(), filled: Notify::new() }
+        Self { limits, state: Mutex::default(), filled: Notify::new() }
     }
 
     /// Queues `body`. Returns it instead if the queue is full or closed, or if it exceeds the frame size limit. An
@@ -60,7 +60,7 @@ impl Outbox {
         None
     }
 
-    /// Resolves when a message is queued or [`Self::hang_up`] has been called. Only one task may wait at a time.
+    /// Resolves when a message is queued or [`Self::request_close`] has been called. Only one task may wait at a time.
     pub(super) async fn filled(&self) {
         while self.is_idle() {
             self.filled.notified().await;
@@ -69,18 +69,18 @@ impl Outbox {
 
     fn is_idle(&self) -> bool {
         let waiting = self.lock();
-        waiting.bodies.is_empty() && !waiting.is_hung_up
+        waiting.bodies.is_empty() && !waiting.is_close_requested
     }
 
     /// Asks the writer to close its connection once the queue is empty.
-    pub(super) fn hang_up(&self) {
-        self.lock().is_hung_up = true;
+    pub(super) fn request_close(&self) {
+        self.lock().is_close_requested = true;
         self.filled.notify_one();
     }
 
-    /// Returns whether [`Self::hang_up`] was called since the queue was last closed.
-    pub(super) fn is_hung_up(&self) -> bool {
-        self.lock().is_hung_up
+    /// Returns whether [`Self::request_close`] was called since the queue was last closed.
+    pub(super) fn is_close_requested(&self) -> bool {
+        self.lock().is_close_requested
     }
 
     /// Dequeues messages until their total size reaches `bytes_max` or the queue is empty.
@@ -109,7 +109,7 @@ impl Outbox {
 
     /// Closes the queue and returns the unsent messages.
     pub(super) fn close(&self) -> Vec<Body> {
-        let waiting = mem::replace(&mut *self.lock(), Waiting { closed: true, ..Waiting::default() });
+        let waiting = mem::replace(&mut *self.lock(), OutboxState { closed: true, ..OutboxState::default() });
         waiting.bodies.into_iter().map(|(_, body)| body).collect()
     }
 
@@ -125,12 +125,12 @@ impl Outbox {
         self.lock().closed = false;
     }
 
-    fn lock(&self) -> MutexGuard<'_, Waiting> {
-        self.waiting.lock().expect("no holder panics")
+    fn lock(&self) -> MutexGuard<'_, OutboxState> {
+        self.state.lock().expect("no holder panics")
     }
 }
 
-impl Waiting {
+impl OutboxState {
     fn has_capacity(&self, bytes: u64, limits: &NetworkLimits) -> bool {
         self.bodies.is_empty()
             || (self.bodies.len() < limits.queue_messages_max && self.bytes + bytes <= limits.queue_bytes_max)
@@ -164,11 +164,19 @@ mod tests {
             role: crate::types::PeerRole::Voter,
         };
         let (shard, epoch) = (Default::default(), Default::default());
-        Body::Raft(crate::wire::RaftMessage { shard, from: peer, to: peer, epoch, range: None, quiet: None, message })
+        Body::Raft(crate::wire::RaftMessage {
+            shard,
+            from: peer,
+            to: peer,
+            epoch,
+            range: None,
+            quiesce_index: None,
+            message,
+        })
     }
 
     #[test]
-    fn it_is_bounded_by_count() {
+    fn queue_is_bounded_by_count() {
         let outbox = outbox();
         assert!((0..3).all(|call| outbox.push(body(call)).is_none()));
         assert_eq!(outbox.push(body(3)), Some(body(3)));
@@ -177,7 +185,7 @@ mod tests {
     }
 
     #[test]
-    fn it_is_bounded_by_bytes_but_for_the_first() {
+    fn byte_limit_applies_except_to_the_first_message() {
         let outbox = outbox();
         assert!(outbox.push(big(4000)).is_none());
         assert!(outbox.push(body(1)).is_some());
@@ -188,7 +196,7 @@ mod tests {
     }
 
     #[test]
-    fn what_fits_into_no_frame_is_given_back() {
+    fn oversized_message_is_rejected() {
         assert!(outbox().push(big(4990)).is_some());
     }
 
@@ -205,7 +213,7 @@ mod tests {
     }
 
     #[test]
-    fn while_closed_it_takes_nothing() {
+    fn closed_queue_rejects_messages() {
         let outbox = outbox();
         assert_eq!(outbox.push(body(1)), None);
         assert_eq!(outbox.close(), [body(1)]);

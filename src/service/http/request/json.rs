@@ -6,7 +6,7 @@ use std::fmt;
 use serde::de::{DeserializeSeed, Deserializer, Error, MapAccess, SeqAccess, Visitor};
 use serde_json::{Map, Value};
 
-use crate::text::lookalike;
+use crate::text::lookalike_hint;
 
 /// Maximum number of characters of an unknown field name that an error message quotes.
 const NAME_CHARS_MAX: usize = 100;
@@ -21,22 +21,25 @@ pub fn fields(body: &[u8], known: &[&str]) -> Result<Map<String, Value>, String>
     let text = text.map_err(|_| "the body is not UTF-8")?;
     let expected = || format!("expected a JSON object with {}", known.join(" and "));
     let mut reader = serde_json::Deserializer::from_str(text);
-    let value = Shallow(known).deserialize(&mut reader).and_then(|value| reader.end().map(|()| value));
+    let value = ShallowVisitor(known).deserialize(&mut reader).and_then(|value| reader.end().map(|()| value));
     let value = value.map_err(|error| {
-        let cause =
-            if text.trim().is_empty() { "the body is empty".to_owned() } else { cause(text.as_bytes(), &error) };
+        let cause = if text.trim().is_empty() {
+            "the body is empty".to_owned()
+        } else {
+            describe_error(text.as_bytes(), &error)
+        };
         format!("{cause}; {}", expected())
     })?;
     let Value::Object(fields) = value else { return Err(expected()) };
     match fields.keys().find(|name| !known.contains(&name.as_str())) {
-        Some(other) => Err(format!("unknown field {other:?}; {}{}", expected(), proper_place(other))),
+        Some(other) => Err(format!("unknown field {other:?}; {}{}", expected(), misplaced_option_hint(other))),
         None => Ok(fields),
     }
 }
 
 /// Returns a hint for an error message if `field` looks like a TTL or a condition, which belong in the URL or a header
 /// instead of the body. Returns an empty string otherwise.
-fn proper_place(field: &str) -> &'static str {
+fn misplaced_option_hint(field: &str) -> &'static str {
     match field.to_ascii_lowercase().replace(['_', '-'], "").as_str() {
         name if name.starts_with("ttl") || name.starts_with("expir") || matches!(name, "ex" | "px" | "lease") => {
             ". A TTL is a parameter with a unit, as in /set?ttl=30s"
@@ -50,13 +53,13 @@ fn proper_place(field: &str) -> &'static str {
 
 /// Describes a parse `error` in the JSON `body` more helpfully than serde does. Adds the field name for a value of the
 /// wrong type, and points out lookalike characters such as typographic quotes.
-pub fn cause(body: &[u8], error: &serde_json::Error) -> String {
+pub fn describe_error(body: &[u8], error: &serde_json::Error) -> String {
     let message = error.to_string();
     let line = body.split(|byte| *byte == b'\n').nth(error.line().saturating_sub(1)).unwrap_or_default();
     let (before, after) = line.split_at(error.column().saturating_sub(1).min(line.len()));
     if error.is_syntax() {
         let letter = String::from_utf8_lossy(&after[..after.len().min(4)]).chars().take(1).collect::<String>();
-        return lookalike(&letter).map_or(message.clone(), |cause| format!("{message}: {cause}"));
+        return lookalike_hint(&letter).map_or(message.clone(), |cause| format!("{message}: {cause}"));
     }
     let Some(field) = last_field(before).filter(|_| message.starts_with("invalid type")) else { return message };
     let example = match field {
@@ -78,9 +81,9 @@ fn last_field(before: &[u8]) -> Option<&str> {
 
 /// A JSON visitor that keeps only a string, or an object with the listed fields and the name of the first unknown one.
 /// All other values become null.
-struct Shallow<'a>(&'a [&'a str]);
+struct ShallowVisitor<'a>(&'a [&'a str]);
 
-impl<'de> DeserializeSeed<'de> for Shallow<'_> {
+impl<'de> DeserializeSeed<'de> for ShallowVisitor<'_> {
     type Value = Value;
 
     fn deserialize<D: Deserializer<'de>>(self, reader: D) -> Result<Value, D::Error> {
@@ -94,7 +97,7 @@ macro_rules! as_null {
     };
 }
 
-impl<'de> Visitor<'de> for Shallow<'_> {
+impl<'de> Visitor<'de> for ShallowVisitor<'_> {
     type Value = Value;
 
     fn expecting(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -108,13 +111,15 @@ impl<'de> Visitor<'de> for Shallow<'_> {
     }
 
     fn visit_seq<A: SeqAccess<'de>>(self, mut list: A) -> Result<Value, A::Error> {
-        while list.next_element_seed(Shallow(&[]))?.is_some() {}
+        while list.next_element_seed(ShallowVisitor(&[]))?.is_some() {}
         Ok(Value::Null)
     }
 
     fn visit_map<A: MapAccess<'de>>(self, mut object: A) -> Result<Value, A::Error> {
         let (mut fields, mut unknown) = (Map::new(), None);
-        while let Some((name, value)) = object.next_entry_seed(std::marker::PhantomData::<String>, Shallow(&[]))? {
+        while let Some((name, value)) =
+            object.next_entry_seed(std::marker::PhantomData::<String>, ShallowVisitor(&[]))?
+        {
             if !self.0.contains(&name.as_str()) {
                 unknown.get_or_insert_with(|| name.chars().take(NAME_CHARS_MAX).collect::<String>());
             } else if fields.get(&name).is_some_and(|first| *first != value) {
@@ -134,7 +139,7 @@ mod tests {
     use crate::api::txn::Transaction;
 
     #[test]
-    fn an_error_names_the_field_and_its_right_form() {
+    fn an_error_shows_the_field_and_its_expected_format() {
         for (body, part) in [
             (r#"{"then":[{"op":"set","key":"k","value":"v","ttl":30}]}"#, r#"as in "ttl":"30s""#),
             ("{\"then\": [\n{\"op\": \"set\", \"value\": 1.5}]}", "value: invalid type"),
@@ -143,7 +148,7 @@ mod tests {
             ("{\u{201c}then\u{201d}:[]}", "a typographic quote"),
             ("{\"then\":\u{a0}[]}", "a no-break space"),
         ] {
-            let found = cause(body.as_bytes(), &Transaction::parse(body.as_bytes()).unwrap_err());
+            let found = describe_error(body.as_bytes(), &Transaction::parse(body.as_bytes()).unwrap_err());
             assert!(found.contains(part), "{body}: {found}");
         }
         let found = fields(br#"{"key":"k","value":"v","ttl":30}"#, &["key", "value"]).unwrap_err();

@@ -3,7 +3,7 @@
 use base64::{Engine as _, prelude::BASE64_STANDARD};
 use bytes::Bytes;
 
-use super::json::{BYTE_ORDER_MARK, cause};
+use super::json::{BYTE_ORDER_MARK, describe_error};
 use crate::{
     api::txn::{self, Condition, StepKind, Transaction},
     config::Limits,
@@ -22,22 +22,26 @@ pub fn program(body: &[u8], limits: &Limits) -> Result<Program, ApiError> {
     let read = || {
         let body = body.strip_prefix(BYTE_ORDER_MARK).unwrap_or(body);
         let Transaction { conditions, then, otherwise } = Transaction::parse(body)
-            .map_err(|error| bad(format!("the body is not a transaction: {}", cause(body, &error))))?;
+            .map_err(|error| bad_request(format!("the body is not a transaction: {}", describe_error(body, &error))))?;
         Ok(Program {
-            conditions: each("if", conditions, |entry| condition(entry, limits))?,
-            then: each("then", then, |entry| step(entry, limits))?,
-            otherwise: each("else", otherwise, |entry| step(entry, limits))?,
+            conditions: convert_entries("if", conditions, |entry| condition(entry, limits))?,
+            then: convert_entries("then", then, |entry| step(entry, limits))?,
+            otherwise: convert_entries("else", otherwise, |entry| step(entry, limits))?,
         })
     };
     read().map_err(|error: ApiError| ApiError { error: error.error.chars().take(ERROR_CHARS_MAX).collect(), ..error })
 }
 
-fn bad(why: impl Into<String>) -> ApiError {
-    ApiError::bad("", why)
+fn bad_request(why: impl Into<String>) -> ApiError {
+    ApiError::bad_request("", why)
 }
 
 /// Converts each entry of the list named `list` with `read`, and prefixes an error with the entry's position.
-fn each<T, U>(list: &str, entries: Vec<T>, read: impl Fn(T) -> Result<U, ApiError>) -> Result<Vec<U>, ApiError> {
+fn convert_entries<T, U>(
+    list: &str,
+    entries: Vec<T>,
+    read: impl Fn(T) -> Result<U, ApiError>,
+) -> Result<Vec<U>, ApiError> {
     let placed = |place, error: ApiError| ApiError { error: format!("{list}[{place}]: {}", error.error), ..error };
     // Do not use `collect`, which would reuse the allocation of `entries`. That is many times larger than needed.
     let mut all = Vec::with_capacity(entries.len());
@@ -48,52 +52,53 @@ fn each<T, U>(list: &str, entries: Vec<T>, read: impl Fn(T) -> Result<U, ApiErro
 }
 
 fn condition(entry: Condition, limits: &Limits) -> Result<(Bytes, Test), ApiError> {
-    let key = key(needed("key", bytes("key", entry.key, entry.key_base64)?)?, limits)?;
-    let test = match (entry.exists, entry.version, bytes("value", entry.value, entry.value_base64)?) {
+    let key = key(required_field("key", field_bytes("key", entry.key, entry.key_base64)?)?, limits)?;
+    let test = match (entry.exists, entry.version, field_bytes("value", entry.value, entry.value_base64)?) {
         (Some(exists), None, None) => Test::When(if exists { When::Present } else { When::Absent }),
         (None, Some(digits), None) => Test::When(When::Version(version(&digits)?)),
         (None, None, Some(wanted)) => Test::Value(value(wanted, limits)?),
-        _ => return Err(bad("a condition has one of exists, version and value")),
+        _ => return Err(bad_request("a condition has one of exists, version and value")),
     };
     Ok((key, test))
 }
 
 fn step(entry: txn::Step, limits: &Limits) -> Result<Step, ApiError> {
-    let key = key(needed("key", bytes("key", entry.key, entry.key_base64)?)?, limits)?;
-    let mut given = bytes("value", entry.value, entry.value_base64)?.map(|given| value(given, limits)).transpose()?;
-    let mut from = bytes("from", entry.from, entry.from_base64)?;
+    let key = key(required_field("key", field_bytes("key", entry.key, entry.key_base64)?)?, limits)?;
+    let mut given =
+        field_bytes("value", entry.value, entry.value_base64)?.map(|given| value(given, limits)).transpose()?;
+    let mut from = field_bytes("from", entry.from, entry.from_base64)?;
     let mut ttl = entry.ttl.as_deref().map(step_ttl).transpose()?;
     let mut by = entry.by;
     let mut write = |key, edit, default| Step::Write(key, edit, ttl.take().unwrap_or(default));
     let step = match entry.op {
-        StepKind::Set => write(key, Edit::Put(needed("value", given.take())?), Ttl::Forever),
-        StepKind::Add => write(key, Edit::Add(needed("by", by.take())?), Ttl::Keep),
-        StepKind::Append => write(key, Edit::Append(needed("value", given.take())?), Ttl::Keep),
+        StepKind::Set => write(key, Edit::Put(required_field("value", given.take())?), Ttl::Forever),
+        StepKind::Add => write(key, Edit::Add(required_field("by", by.take())?), Ttl::Keep),
+        StepKind::Append => write(key, Edit::Append(required_field("value", given.take())?), Ttl::Keep),
         StepKind::Get => Step::Get(key),
         StepKind::Delete => Step::Write(key, Edit::Remove, Ttl::Forever),
-        StepKind::Expire => Step::Write(key, Edit::Keep, needed("ttl", ttl.take())?),
-        StepKind::Copy => Step::Copy { from: self::key(needed("from", from.take())?, limits)?, to: key },
+        StepKind::Expire => Step::Write(key, Edit::Keep, required_field("ttl", ttl.take())?),
+        StepKind::Copy => Step::Copy { from: self::key(required_field("from", from.take())?, limits)?, to: key },
     };
     let left = [("value", given.is_some()), ("from", from.is_some()), ("ttl", ttl.is_some()), ("by", by.is_some())];
     match left.into_iter().find(|(_, is_left)| *is_left) {
-        Some((name, _)) => Err(bad(format!("{} takes no field {name}", entry.op))),
+        Some((name, _)) => Err(bad_request(format!("{} takes no field {name}", entry.op))),
         None => Ok(step),
     }
 }
 
 /// Returns the bytes of the field `name`, which may be given as text or base64.
-fn bytes(name: &str, text: Option<String>, base64: Option<String>) -> Result<Option<Bytes>, ApiError> {
+fn field_bytes(name: &str, text: Option<String>, base64: Option<String>) -> Result<Option<Bytes>, ApiError> {
     let Some(base64) = base64 else { return Ok(text.map(Bytes::from)) };
-    let exact = BASE64_STANDARD.decode(base64).map_err(|error| bad(format!("{name}-base64: {error}")))?;
+    let exact = BASE64_STANDARD.decode(base64).map_err(|error| bad_request(format!("{name}-base64: {error}")))?;
     // Accept both forms if they agree, because responses contain both and a client may send them back.
     if text.is_some_and(|text| text != String::from_utf8_lossy(&exact)) {
-        return Err(bad(format!("{name} and {name}-base64 differ")));
+        return Err(bad_request(format!("{name} and {name}-base64 differ")));
     }
     Ok(Some(exact.into()))
 }
 
-fn needed<T>(name: &str, field: Option<T>) -> Result<T, ApiError> {
-    field.ok_or_else(|| bad(format!("the field {name} is missing")))
+fn required_field<T>(name: &str, field: Option<T>) -> Result<T, ApiError> {
+    field.ok_or_else(|| bad_request(format!("the field {name} is missing")))
 }
 
 fn key(key: Bytes, limits: &Limits) -> Result<Bytes, ApiError> {
@@ -106,14 +111,14 @@ fn value(value: Bytes, limits: &Limits) -> Result<Bytes, ApiError> {
 
 fn version(digits: &str) -> Result<u64, ApiError> {
     let version = digits.parse().ok().filter(|version: &u64| version.to_string() == digits);
-    version.ok_or_else(|| bad("version: the digits of an ETag are valid, without its quotes"))
+    version.ok_or_else(|| bad_request("version: the digits of an ETag are valid, without its quotes"))
 }
 
 fn step_ttl(ttl: &str) -> Result<Ttl, ApiError> {
     match ttl {
         "none" => Ok(Ttl::Forever),
         "keep" => Ok(Ttl::Keep),
-        _ => parse::ttl(ttl).map_err(|error| bad(format!("{}, and so are none and keep", error.error))),
+        _ => parse::ttl(ttl).map_err(|error| bad_request(format!("{}, and so are none and keep", error.error))),
     }
 }
 
@@ -159,7 +164,7 @@ mod tests {
     }
 
     #[test]
-    fn each_mistake_has_its_sentence() {
+    fn each_invalid_transaction_gets_a_specific_error() {
         let step = |fields: &str| format!(r#"{{"else":[{{"op":"get","key":"k"}},{{{fields}}}]}}"#);
         for (body, part) in [
             (String::new(), "EOF"),

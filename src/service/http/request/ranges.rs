@@ -7,7 +7,7 @@ use axum::http::{HeaderMap, header};
 /// Returns the byte range that a request selects from a value with the given ETag and length. The range is empty if it
 /// lies outside the value. `None` means the whole value, which RFC 9110 allows as the response to multiple ranges or a
 /// malformed one.
-pub fn asked(headers: &HeaderMap, tag: &str, length: usize) -> Option<Range<usize>> {
+pub fn requested_range(headers: &HeaderMap, tag: &str, length: usize) -> Option<Range<usize>> {
     let mut lines = headers.get_all(header::RANGE).iter();
     let (unit, range) = lines.next()?.to_str().ok()?.split_once('=')?;
     let is_current = headers.get_all(header::IF_RANGE).iter().all(|known| known == tag);
@@ -33,9 +33,9 @@ fn number(digits: &str) -> Option<usize> {
 mod tests {
     use super::*;
 
-    fn of_ten(range: &str, known: Option<&str>) -> Option<Range<usize>> {
+    fn range_of_ten_bytes(range: &str, known: Option<&str>) -> Option<Range<usize>> {
         let lines = [(header::RANGE, range)].into_iter().chain(known.map(|known| (header::IF_RANGE, known)));
-        asked(&lines.map(|(name, line)| (name, line.parse().unwrap())).collect(), "\"7\"", 10)
+        requested_range(&lines.map(|(name, line)| (name, line.parse().unwrap())).collect(), "\"7\"", 10)
     }
 
     #[test]
@@ -43,21 +43,21 @@ mod tests {
         for (range, bytes) in
             [("2-3", 2..4), ("2-", 2..10), ("-3", 7..10), ("-30", 0..10), ("9-99999999999999999999999", 9..10)]
         {
-            assert_eq!(of_ten(&format!("bytes={range}"), None), Some(bytes));
+            assert_eq!(range_of_ten_bytes(&format!("bytes={range}"), None), Some(bytes));
         }
         for outside in ["bytes=10-", "bytes=10-20", "bytes=-0", "bytes=99999999999999999999999-"] {
-            assert!(of_ten(outside, None).unwrap().is_empty(), "{outside}");
+            assert!(range_of_ten_bytes(outside, None).unwrap().is_empty(), "{outside}");
         }
         for whole in ["bytes=3-2", "bytes=0-1,4-5", "bytes=-", "bytes=+1-2", "lines=1-2", "1-2"] {
-            assert_eq!(of_ten(whole, None), None, "{whole}");
+            assert_eq!(range_of_ten_bytes(whole, None), None, "{whole}");
         }
     }
 
     #[test]
     fn a_reader_of_another_version_gets_the_whole_value() {
-        assert_eq!(of_ten("bytes=2-3", Some("\"7\"")), Some(2..4));
+        assert_eq!(range_of_ten_bytes("bytes=2-3", Some("\"7\"")), Some(2..4));
         for other in ["\"6\"", "W/\"7\"", "Sat, 29 Oct 1994 19:43:31 GMT"] {
-            assert_eq!(of_ten("bytes=2-3", Some(other)), None, "{other}");
+            assert_eq!(range_of_ten_bytes("bytes=2-3", Some(other)), None, "{other}");
         }
     }
 }

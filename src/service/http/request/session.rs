@@ -14,7 +14,7 @@ const NAME_BYTES_MAX: usize = 255;
 /// How far a sequence number may exceed the Unix time in microseconds (142 years). Other sessions must be able to go
 /// above the number of an expired session, so with a fixed maximum, one request could block all session writes
 /// permanently.
-const AHEAD_MAX: u64 = 1 << 52;
+const SEQUENCE_AHEAD_MAX: u64 = 1 << 52;
 
 /// A parsed `Client-Session` header: the session's name and the write's sequence number.
 pub struct ClientSession {
@@ -23,10 +23,10 @@ pub struct ClientSession {
 }
 
 impl ClientSession {
-    pub fn of(headers: &HeaderMap) -> Result<Option<ClientSession>, ApiError> {
+    pub fn from_headers(headers: &HeaderMap) -> Result<Option<ClientSession>, ApiError> {
         let Some(value) = headers.get(CLIENT_SESSION) else { return Ok(None) };
         if headers.get_all(CLIENT_SESSION).iter().any(|other| other != value) {
-            return Err(ApiError::bad("", format!("{CLIENT_SESSION} is given twice")));
+            return Err(ApiError::bad_request("", format!("{CLIENT_SESSION} is given twice")));
         }
         ClientSession::parse(value.to_str().unwrap_or_default()).map(Some)
     }
@@ -39,7 +39,7 @@ impl ClientSession {
             }
             _ => {
                 let valid = format!("a name of 1 to {NAME_BYTES_MAX} ASCII characters, a space and a number above 0");
-                Err(ApiError::bad("", format!("{CLIENT_SESSION}: {valid} are valid, such as \"7c1f0a52 1\"")))
+                Err(ApiError::bad_request("", format!("{CLIENT_SESSION}: {valid} are valid, such as \"7c1f0a52 1\"")))
             }
         }
     }
@@ -47,10 +47,10 @@ impl ClientSession {
     /// Returns the [`Sequence`] that identifies this write among the sessions of `caller`. Fails if the number is too
     /// far ahead of the clock.
     pub fn sequence(&self, caller: &Caller, unix_time: Duration) -> Result<Sequence, ApiError> {
-        let max = unix_time.as_micros() as u64 + AHEAD_MAX;
+        let max = unix_time.as_micros() as u64 + SEQUENCE_AHEAD_MAX;
         if self.number > max {
             let valid = format!("numbers up to {max} are valid, such as the Unix time in microseconds");
-            return Err(ApiError::bad("", format!("{CLIENT_SESSION}: {valid}")));
+            return Err(ApiError::bad_request("", format!("{CLIENT_SESSION}: {valid}")));
         }
         Ok(Sequence::new(caller.name(), self.name.as_bytes(), self.number))
     }

@@ -4,7 +4,7 @@ use std::sync::{Mutex, MutexGuard};
 
 use tokio::sync::Mutex as AsyncMutex;
 
-use super::folder::{ADDRESS_BOOK, put_all};
+use super::data_dir::{ADDRESS_BOOK_KEY, put_meta_rows};
 use crate::{
     engine::{Engine, EngineError, Table},
     env::{Env, Identity},
@@ -13,16 +13,16 @@ use crate::{
 };
 
 /// The persisted copy of the address book, and the lock that serializes writes to it.
-pub(in crate::node) struct Saved {
+pub(in crate::node) struct SavedAddressBook {
     /// Held from reading the address book or the allow-list until it is written, so that an older state never
     /// overwrites a newer one.
-    pub turn: AsyncMutex<()>,
+    pub write_lock: AsyncMutex<()>,
     address_book: Mutex<AddressBook>,
 }
 
-impl Saved {
-    pub fn new(address_book: AddressBook) -> Saved {
-        Saved { turn: AsyncMutex::new(()), address_book: Mutex::new(address_book) }
+impl SavedAddressBook {
+    pub fn new(address_book: AddressBook) -> SavedAddressBook {
+        SavedAddressBook { write_lock: AsyncMutex::new(()), address_book: Mutex::new(address_book) }
     }
 
     /// Returns the address book that was written last. The in-memory book may have grown during that write.
@@ -31,7 +31,7 @@ impl Saved {
     }
 
     /// Takes the write lock, then calls `look` for the address book and persists the part of it that is
-    /// [`safe_to_copy`]. The other `rows` are committed in the same batch.
+    /// [`persistable_part`]. The other `rows` are committed in the same batch.
     pub async fn write<E: Env>(
         &self,
         env: &E,
@@ -39,19 +39,19 @@ impl Saved {
         mut rows: Vec<(&[u8], Vec<u8>)>,
         look: impl FnOnce() -> (AddressBook, Identity),
     ) -> Result<(), EngineError> {
-        let _turn = self.turn.lock().await;
+        let _turn = self.write_lock.lock().await;
         let (book, own) = look();
-        let book = safe_to_copy(book, own);
-        rows.push((ADDRESS_BOOK, encode(&book)));
-        put_all(env, engine, rows).await?;
+        let book = persistable_part(book, own);
+        rows.push((ADDRESS_BOOK_KEY, encode(&book)));
+        put_meta_rows(env, engine, rows).await?;
         *self.address_book() = book;
         Ok(())
     }
 
     /// Asserts that every store which counts as persisted is in the stored row. Skips the check if the row cannot be
     /// read.
-    pub fn assert_in_row(&self, engine: &Engine) {
-        let Ok(Some(row)) = engine.view().get(Table::Meta, ADDRESS_BOOK) else { return };
+    pub fn assert_persisted(&self, engine: &Engine) {
+        let Ok(Some(row)) = engine.view().get(Table::Meta, ADDRESS_BOOK_KEY) else { return };
         let Ok(AddressBook { stores, .. }) = decode(&row) else { return };
         let is_in_row = self.address_book().stores.keys().all(|store| stores.contains_key(store));
         assert!(is_in_row, "an address counts as saved, and is not");
@@ -60,7 +60,7 @@ impl Saved {
 
 /// Returns the part of `address_book` that may be persisted. Without its own addresses, a copy of the data directory
 /// could not tell that it has moved, so it must not find the other nodes' addresses either.
-fn safe_to_copy(mut address_book: AddressBook, own: Identity) -> AddressBook {
+fn persistable_part(mut address_book: AddressBook, own: Identity) -> AddressBook {
     if own.store.is_none() && saved_addresses(&address_book, own).is_none() {
         address_book.stores.clear();
         address_book.members.clear();
@@ -91,7 +91,7 @@ mod tests {
     /// Without its own addresses, a copy of the data directory would not know that it has moved, and would contact the
     /// original's cluster.
     #[test]
-    fn a_folder_in_the_midst_of_its_registration_knows_its_addresses() {
+    fn registering_data_dir_knows_its_own_addresses() {
         let store = StoreInfo {
             id: StoreId(7),
             node: NodeToken(3),
@@ -100,7 +100,7 @@ mod tests {
             raft_address: "node:1".into(),
             client_address: "node:2".into(),
             build: ClusterVersion::BUILD,
-            folder: ClusterVersion::FIRST,
+            data_dir_version: ClusterVersion::FIRST,
             labels: Vec::new(),
             capacity: 0,
             available: 0,
@@ -108,7 +108,7 @@ mod tests {
             leader_count: 0,
             heartbeat_ms: 1000,
             state: StoreState::Up,
-            heard_ms_ago: None,
+            heartbeat_age_ms: None,
             ..StoreInfo::default()
         };
         let mut address_book = AddressBook::default();
@@ -116,7 +116,7 @@ mod tests {
         let of = |node| saved_addresses(&address_book, Identity { node: NodeToken(node), ..Identity::default() });
         assert_eq!([of(3), of(4)], [Some(["node:1".into(), "node:2".into()]), None]);
         let saved_by =
-            |node| safe_to_copy(address_book.clone(), Identity { node: NodeToken(node), ..Identity::default() });
+            |node| persistable_part(address_book.clone(), Identity { node: NodeToken(node), ..Identity::default() });
         assert_eq!([saved_by(3), saved_by(4)], [address_book.clone(), AddressBook::default()]);
     }
 }

@@ -2,6 +2,6 @@
 
 pub(super) mod address_book;
 pub(super) mod ballast;
-pub(super) mod damaged_files;
-pub(super) mod folder;
-pub(super) mod refusal;
+pub(super) mod corruption_files;
+pub(super) mod data_dir;
+pub(super) mod fencing_errors;

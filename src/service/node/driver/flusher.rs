@@ -10,9 +10,9 @@ use std::{
 use crate::{
     buggify::buggify,
     config::Limits,
-    engine::{Engine, EngineError, Live, Reclaimer, Shrinking},
+    engine::{Engine, EngineError, LiveBytes, Reclaimer, ShrinkJob},
     env::{Disk, Env},
-    types::{DiskFact, Fact, Instant},
+    types::{DiskEvent, Instant, TraceEvent},
 };
 
 /// The bounds for the pause between two parts of a flush. A flush that is ahead of the commits pauses for twice the
@@ -21,7 +21,7 @@ const PAUSE_MIN: Duration = Duration::from_millis(25);
 const PAUSE_MAX: Duration = Duration::from_millis(250);
 
 /// The interval between two checks for reclaimable space.
-const LOOK_EVERY: Duration = Duration::from_secs(1);
+const SLACK_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Starts the background flushes of one engine. All clones share their state, so only one flush runs at a time.
 #[derive(Clone)]
@@ -31,33 +31,33 @@ pub(in crate::node) struct Flusher {
     path: PathBuf,
     /// The disk space in bytes to keep free (`limits.disk-reserve`).
     reserve: u64,
-    state: Arc<Mutex<State>>,
-    last_look: Instant,
+    state: Arc<Mutex<FlusherState>>,
+    last_slack_check: Instant,
 }
 
-struct State {
-    is_under_way: bool,
+struct FlusherState {
+    is_running: bool,
     /// Whether the background task is in a write-heavy step: flushing or shrinking.
     is_writing: bool,
     reclaimer: Reclaimer,
     /// A pending check for reclaimable space. The inner value is the size of the live rows, if the state machine tracks
     /// it.
-    look: Option<Option<Live>>,
+    pending_slack_check: Option<Option<LiveBytes>>,
     /// The reusable bytes in the files as of the last check, until the driver takes the value.
     slack: Option<u64>,
-    shrinking: Option<Shrinking>,
+    shrinking: Option<ShrinkJob>,
 }
 
-impl State {
-    fn advance(&mut self, shrinking: Shrinking) {
+impl FlusherState {
+    fn advance(&mut self, shrinking: ShrinkJob) {
         self.shrinking = Some(shrinking).filter(|shrinking| !shrinking.is_done());
         if shrinking.is_done() {
-            self.reclaimer.has_shrunk(&shrinking);
+            self.reclaimer.on_shrink_done(&shrinking);
         }
     }
 }
 
-fn lock(state: &Mutex<State>) -> MutexGuard<'_, State> {
+fn lock(state: &Mutex<FlusherState>) -> MutexGuard<'_, FlusherState> {
     state.lock().expect("no holder panics")
 }
 
@@ -65,19 +65,25 @@ impl Flusher {
     /// Creates the flusher for the engine whose data file is `file` in `folder`.
     pub fn new(folder: &Path, file: &'static str, limits: &Limits) -> Flusher {
         let reclaimer = Reclaimer::new(limits.file_slack_max, limits.disk_reserve);
-        let state =
-            State { is_under_way: false, is_writing: false, reclaimer, look: None, slack: None, shrinking: None };
+        let state = FlusherState {
+            is_running: false,
+            is_writing: false,
+            reclaimer,
+            pending_slack_check: None,
+            slack: None,
+            shrinking: None,
+        };
         Flusher {
             file,
             path: folder.join(file),
             reserve: limits.disk_reserve,
             state: Arc::new(Mutex::new(state)),
-            last_look: Instant::default(),
+            last_slack_check: Instant::default(),
         }
     }
 
     /// Starts a flush if there is something to write and the background task is not already running.
-    pub fn begin<E: Env>(&self, env: &E, engine: &Engine) {
+    pub fn start_if_needed<E: Env>(&self, env: &E, engine: &Engine) {
         if engine.must_flush() {
             self.spawn(env, engine);
         }
@@ -90,12 +96,12 @@ impl Flusher {
 
     /// Periodically measures the slack (reusable bytes) in the files, and starts reclaiming space. Called on every
     /// tick. Returns each new measurement once.
-    pub fn look<E: Env>(&mut self, env: &E, engine: &Engine, live: Option<Live>) -> Option<u64> {
+    pub fn poll_slack<E: Env>(&mut self, env: &E, engine: &Engine, live: Option<LiveBytes>) -> Option<u64> {
         let mut state = lock(&self.state);
-        if env.now().since(self.last_look) >= LOOK_EVERY {
-            (self.last_look, state.look) = (env.now(), Some(live));
+        if env.now().since(self.last_slack_check) >= SLACK_CHECK_INTERVAL {
+            (self.last_slack_check, state.pending_slack_check) = (env.now(), Some(live));
         }
-        let (has_work, slack) = (state.look.is_some() || engine.can_release(), state.slack.take());
+        let (has_work, slack) = (state.pending_slack_check.is_some() || engine.can_release_space(), state.slack.take());
         drop(state);
         if has_work {
             self.spawn(env, engine);
@@ -104,10 +110,10 @@ impl Flusher {
     }
 
     fn spawn<E: Env>(&self, env: &E, engine: &Engine) {
-        if std::mem::replace(&mut lock(&self.state).is_under_way, true) {
+        if std::mem::replace(&mut lock(&self.state).is_running, true) {
             return;
         }
-        let work = Work {
+        let work = FlushTask {
             env: env.clone(),
             engine: engine.clone(),
             file: self.file,
@@ -119,35 +125,36 @@ impl Flusher {
             buggify!(E, Engine, "flush-late");
             // The engine records any error, and the driver picks it up from there.
             let _ = work.run().await;
-            lock(&work.state).is_under_way = false;
+            lock(&work.state).is_running = false;
         });
     }
 }
 
 /// The background task of a [`Flusher`].
-struct Work<E> {
+struct FlushTask<E> {
     env: E,
     engine: Engine,
     file: &'static str,
     path: PathBuf,
     /// The disk space in bytes to keep free (`limits.disk-reserve`).
     reserve: u64,
-    state: Arc<Mutex<State>>,
+    state: Arc<Mutex<FlusherState>>,
 }
 
-impl<E: Env> Work<E> {
+impl<E: Env> FlushTask<E> {
     async fn run(&self) -> Result<(), EngineError> {
         loop {
             let (engine, disk, path) = (self.engine.clone(), self.env.disk().clone(), self.path.clone());
             let (look, shrinking, mut reclaimer) = {
                 let mut state = lock(&self.state);
-                state.is_writing = state.look.is_none() && (engine.must_flush() || state.shrinking.is_some());
-                (state.look.take(), state.shrinking, state.reclaimer)
+                state.is_writing =
+                    state.pending_slack_check.is_none() && (engine.must_flush() || state.shrinking.is_some());
+                (state.pending_slack_check.take(), state.shrinking, state.reclaimer)
             };
             // Measure the slack first, because a busy engine always has something to flush and would starve the check.
             if let Some(live) = look {
                 let look =
-                    move || engine.look_for_slack(&mut reclaimer, &disk, &path, live).map(|found| (found, reclaimer));
+                    move || engine.check_slack(&mut reclaimer, &disk, &path, live).map(|found| (found, reclaimer));
                 let ((slack, due), reclaimer) = self.env.disk().offload(look).await?;
                 let mut state = lock(&self.state);
                 (state.reclaimer, state.slack, state.shrinking) = (reclaimer, Some(slack), shrinking.or(due));
@@ -161,11 +168,11 @@ impl<E: Env> Work<E> {
                 self.env.sleep(self.env.now().since(began).min(PAUSE_MIN)).await;
             } else if engine.must_index() && self.has_space() {
                 let began = self.env.now();
-                self.env.disk().offload(move || engine.index_part()).await?;
+                self.env.disk().offload(move || engine.build_index_step()).await?;
                 self.env.sleep(self.env.now().since(began).min(PAUSE_MAX)).await;
-            } else if engine.can_release() {
+            } else if engine.can_release_space() {
                 buggify!(E, Engine, "space-release-late");
-                self.env.disk().offload(move || engine.release()).await?;
+                self.env.disk().offload(move || engine.release_space()).await?;
             } else {
                 return Ok(());
             }
@@ -180,7 +187,7 @@ impl<E: Env> Work<E> {
 
     async fn flush(&self) -> Result<(), EngineError> {
         let env = &self.env;
-        env.observe(&Fact::Disk(DiskFact::Flushing(self.file)));
+        env.observe(&TraceEvent::Disk(DiskEvent::Flushing(self.file)));
         loop {
             buggify!(E, Engine, "flush-part-late");
             let began = env.now();
@@ -188,7 +195,7 @@ impl<E: Env> Work<E> {
             let part = move || engine.flush().map(|has_more| (has_more, engine.is_flush_ahead()));
             match env.disk().offload(part).await? {
                 (false, _) => {
-                    env.observe(&Fact::Disk(DiskFact::Flushed(self.file)));
+                    env.observe(&TraceEvent::Disk(DiskEvent::Flushed(self.file)));
                     return Ok(());
                 }
                 (true, true) => env.sleep((2 * env.now().since(began)).clamp(PAUSE_MIN, PAUSE_MAX)).await,

@@ -10,35 +10,35 @@ use crate::budget::semaphore;
 /// Every n-th input is taken from the request lane if possible, so that a flood of other inputs cannot starve clients.
 const REQUEST_EVERY: u32 = 4;
 /// A request counts as small if its size is at most the inbox's byte limit divided by this number.
-const SHORT_PART: usize = 1024;
+const SMALL_REQUEST_DIVISOR: usize = 1024;
 
 /// A queued input, with one permit for each of its bytes.
-type Waiting<I> = (I, OwnedSemaphorePermit);
+type QueuedInput<I> = (I, OwnedSemaphorePermit);
 
 /// The sending side of an inbox.
-pub(super) struct Sender<I> {
-    queue: mpsc::Sender<Waiting<I>>,
-    requests: mpsc::Sender<Waiting<I>>,
-    memory: Arc<Semaphore>,
+pub(super) struct InboxSender<I> {
+    queue: mpsc::Sender<QueuedInput<I>>,
+    requests: mpsc::Sender<QueuedInput<I>>,
+    byte_permits: Arc<Semaphore>,
     bytes_max: usize,
 }
 
 /// The receiving side of an inbox.
 pub(in crate::node) struct Inbox<I> {
-    queue: mpsc::Receiver<Waiting<I>>,
-    requests: mpsc::Receiver<Waiting<I>>,
-    taken: u32,
+    queue: mpsc::Receiver<QueuedInput<I>>,
+    requests: mpsc::Receiver<QueuedInput<I>>,
+    received_count: u32,
 }
 
 /// Creates an inbox that holds up to `inputs_max` inputs per lane, and up to `bytes_max` bytes in both lanes together.
-pub(super) fn inbox<I>(inputs_max: usize, bytes_max: usize) -> (Sender<I>, Inbox<I>) {
+pub(super) fn inbox<I>(inputs_max: usize, bytes_max: usize) -> (InboxSender<I>, Inbox<I>) {
     let bytes_max = bytes_max.min(u32::MAX as usize);
     let ((queue, queued), (requests, requested)) = (mpsc::channel(inputs_max), mpsc::channel(inputs_max));
-    let sender = Sender { queue, requests, memory: semaphore("bytes in an inbox", bytes_max), bytes_max };
-    (sender, Inbox { queue: queued, requests: requested, taken: 0 })
+    let sender = InboxSender { queue, requests, byte_permits: semaphore("bytes in an inbox", bytes_max), bytes_max };
+    (sender, Inbox { queue: queued, requests: requested, received_count: 0 })
 }
 
-impl<I> Sender<I> {
+impl<I> InboxSender<I> {
     /// Queues an input of `bytes` bytes. Returns `false` if the inbox is full. An input that exceeds the byte limit is
     /// accepted if no other bytes are queued.
     pub fn send(&self, bytes: usize, input: I) -> bool {
@@ -48,15 +48,16 @@ impl<I> Sender<I> {
     /// Queues a client request, or returns `false` if there is no room. A large request must leave half of the byte
     /// limit free for other inputs, and a small one a quarter.
     pub fn send_request(&self, bytes: usize, input: I) -> bool {
-        let spared = if bytes > self.bytes_max / SHORT_PART { self.bytes_max / 2 } else { self.bytes_max / 4 };
-        let fits = self.memory.available_permits() >= (bytes + spared).min(self.bytes_max);
+        let spared =
+            if bytes > self.bytes_max / SMALL_REQUEST_DIVISOR { self.bytes_max / 2 } else { self.bytes_max / 4 };
+        let fits = self.byte_permits.available_permits() >= (bytes + spared).min(self.bytes_max);
         fits && self.put(&self.requests, bytes, input)
     }
 
     /// Queues an input, waiting for a free slot if necessary. The input is not charged against the byte limit, because
     /// its sender has already accounted for it.
-    pub async fn send_surely(&self, input: I) {
-        let no_bytes = self.memory.clone().try_acquire_many_owned(0).expect("the semaphore is never closed");
+    pub async fn send_reliably(&self, input: I) {
+        let no_bytes = self.byte_permits.clone().try_acquire_many_owned(0).expect("the semaphore is never closed");
         // Sending fails only if the state machine has stopped.
         let _ = self.queue.send((input, no_bytes)).await;
     }
@@ -65,8 +66,8 @@ impl<I> Sender<I> {
         self.queue.is_closed()
     }
 
-    fn put(&self, lane: &mpsc::Sender<Waiting<I>>, bytes: usize, input: I) -> bool {
-        let permit = self.memory.clone().try_acquire_many_owned(bytes.min(self.bytes_max) as u32);
+    fn put(&self, lane: &mpsc::Sender<QueuedInput<I>>, bytes: usize, input: I) -> bool {
+        let permit = self.byte_permits.clone().try_acquire_many_owned(bytes.min(self.bytes_max) as u32);
         permit.is_ok_and(|permit| lane.try_send((input, permit)).is_ok())
     }
 }
@@ -89,12 +90,12 @@ impl<I> Inbox<I> {
 
     /// Returns the next input with its size in bytes, without waiting.
     pub fn try_recv(&mut self) -> Result<(I, usize), mpsc::error::TryRecvError> {
-        let [first, second] = match self.taken.wrapping_add(1).is_multiple_of(REQUEST_EVERY) {
+        let [first, second] = match self.received_count.wrapping_add(1).is_multiple_of(REQUEST_EVERY) {
             true => [&mut self.requests, &mut self.queue],
             false => [&mut self.queue, &mut self.requests],
         };
         let (input, permit) = first.try_recv().or_else(|_| second.try_recv())?;
-        self.taken = self.taken.wrapping_add(1);
+        self.received_count = self.received_count.wrapping_add(1);
         Ok((input, permit.num_permits()))
     }
 }
@@ -115,7 +116,7 @@ mod tests {
     }
 
     #[test]
-    fn other_inputs_pass_requests_and_keep_their_room() {
+    fn other_inputs_overtake_requests_and_keep_their_share() {
         let (sender, mut inbox) = inbox(5, 4096);
         assert!(sender.send_request(2000, 'r') && !sender.send_request(2000, 'x'));
         assert!("stuv".chars().all(|request| sender.send_request(1, request)) && !sender.send_request(1, 'x'));

@@ -10,10 +10,10 @@ use std::{
 
 use tokio::sync::oneshot;
 
-use super::inboxes::{Inbox, Sender, inbox};
+use super::inboxes::{Inbox, InboxSender, inbox};
 use crate::{
     config::Config,
-    env::{Env, Network, Restricted, Via},
+    env::{Env, Network, ReplyPath, RestrictedNetwork},
     gauge::gauge,
     invariant::invariant,
     prophet, store,
@@ -23,7 +23,7 @@ use crate::{
 
 /// Where to send the response to a request: to another node, or to a local caller.
 pub(in crate::node) enum ReplyTo {
-    Remote(Via, CallId),
+    Remote(ReplyPath, CallId),
     Local(oneshot::Sender<Response>),
 }
 
@@ -34,22 +34,22 @@ pub(in crate::node) type ProphetMailbox<E> = Arc<Mailbox<E, prophet::Input>>;
 
 /// Queues inputs of type `I` for a state machine, and routes its responses back to the requesters.
 pub(in crate::node) struct Mailbox<E: Env, I> {
-    sender: OnceLock<Sender<I>>,
+    sender: OnceLock<InboxSender<I>>,
     /// The reply destinations of pending requests, by ticket. The state machines bound their number.
-    tickets: Mutex<BTreeMap<u64, ReplyTo>>,
+    pending: Mutex<BTreeMap<u64, ReplyTo>>,
     next_ticket: AtomicU64,
-    network: Restricted<E::Network>,
+    network: RestrictedNetwork<E::Network>,
 }
 
 impl<E: Env, I: 'static> Mailbox<E, I> {
-    pub fn new(network: Restricted<E::Network>) -> Arc<Self> {
+    pub fn new(network: RestrictedNetwork<E::Network>) -> Arc<Self> {
         let mailbox = Arc::new(Mailbox {
             sender: OnceLock::new(),
-            tickets: Mutex::default(),
+            pending: Mutex::default(),
             next_ticket: AtomicU64::new(0),
             network,
         });
-        gauge("tickets", &mailbox, Self::waiting);
+        gauge("tickets", &mailbox, Self::pending_count);
         mailbox
     }
 
@@ -70,19 +70,19 @@ impl<E: Env, I: 'static> Mailbox<E, I> {
     }
 
     /// Returns the number of requests that are waiting for a response.
-    pub fn waiting(&self) -> usize {
-        self.tickets.lock().expect("no holder panics").len()
+    pub fn pending_count(&self) -> usize {
+        self.pending.lock().expect("no holder panics").len()
     }
 
     /// Issues a ticket for a request. Every ticket must get a response, even if the inbox rejects the request.
-    pub fn issue(&self, reply_to: ReplyTo) -> u64 {
+    pub fn issue_ticket(&self, reply_to: ReplyTo) -> u64 {
         let ticket = self.next_ticket.fetch_add(1, Ordering::Relaxed);
-        self.tickets.lock().expect("no holder panics").insert(ticket, reply_to);
+        self.pending.lock().expect("no holder panics").insert(ticket, reply_to);
         ticket
     }
 
-    pub fn answer(&self, ticket: u64, response: Response) {
-        let waiting = self.tickets.lock().expect("no holder panics").remove(&ticket);
+    pub fn respond(&self, ticket: u64, response: Response) {
+        let waiting = self.pending.lock().expect("no holder panics").remove(&ticket);
         invariant!(waiting.is_some(), "a request gets a second answer: {:.200}", format!("{response:?}"));
         match waiting {
             Some(ReplyTo::Remote(via, call)) => self.network.reply(&via, Body::Response { call, response }),
@@ -103,9 +103,9 @@ impl<E: Env> Mailbox<E, store::Input> {
     }
 
     /// Queues an input that the store is waiting for and that must not be lost. Waits if the inbox is full.
-    pub async fn send_surely(&self, input: store::Input) {
+    pub async fn send_reliably(&self, input: store::Input) {
         if let Some(sender) = self.sender.get() {
-            sender.send_surely(input).await;
+            sender.send_reliably(input).await;
         }
     }
 }
@@ -113,6 +113,6 @@ impl<E: Env> Mailbox<E, store::Input> {
 impl<E: Env> Mailbox<E, prophet::Input> {
     /// Queues `input` for Prophet. Returns `false` if this node is not a member or the inbox is full.
     pub fn send(&self, input: prophet::Input) -> bool {
-        self.sender.get().is_some_and(|sender| sender.send(input.bytes(), input))
+        self.sender.get().is_some_and(|sender| sender.send(input.payload_bytes(), input))
     }
 }

@@ -16,57 +16,57 @@ use std::{
 use crate::{env::Env, node::NodeError};
 
 /// The number of checks per stall timeout. A hung disk is detected at most one check late.
-const LOOKS: u32 = 8;
+const CHECKS_PER_TIMEOUT: u32 = 8;
 
 /// Tracks the running turns or reads of one task, to detect one that hangs. Cheap to clone; all clones share one state.
 #[derive(Clone, Debug, Default)]
-pub(in crate::node) struct Watch(Arc<Turns>);
+pub(in crate::node) struct Watchdog(Arc<TurnCounters>);
 
 #[derive(Debug, Default)]
-struct Turns {
-    begun: AtomicU64,
-    ended: AtomicU64,
+struct TurnCounters {
+    started: AtomicU64,
+    finished: AtomicU64,
 }
 
 /// A guard that marks a turn as running until it is dropped.
-pub(in crate::node) struct Underway<'a>(&'a Turns);
+pub(in crate::node) struct TurnGuard<'a>(&'a TurnCounters);
 
-impl Watch {
+impl Watchdog {
     /// Marks the start of a turn, which lasts until the returned guard is dropped.
-    pub fn begin(&self) -> Underway<'_> {
-        self.0.begun.fetch_add(1, Ordering::Relaxed);
-        Underway(&self.0)
+    pub fn begin_turn(&self) -> TurnGuard<'_> {
+        self.0.started.fetch_add(1, Ordering::Relaxed);
+        TurnGuard(&self.0)
     }
 
     /// Returns the number of finished turns if any turn is running, and `None` otherwise. Concurrent scans count as a
     /// single hung turn for as long as none of them finishes.
-    fn underway(&self) -> Option<u64> {
-        let (ended, begun) = (self.0.ended.load(Ordering::Relaxed), self.0.begun.load(Ordering::Relaxed));
+    fn progress_if_busy(&self) -> Option<u64> {
+        let (ended, begun) = (self.0.finished.load(Ordering::Relaxed), self.0.started.load(Ordering::Relaxed));
         (begun > ended).then_some(ended)
     }
 
     /// Fails once a turn has been running for longer than `limit`. Returns `Ok` when all other clones have been
     /// dropped.
-    pub async fn watch<E: Env>(self, env: E, limit: Duration) -> Result<(), NodeError> {
+    pub async fn run<E: Env>(self, env: E, limit: Duration) -> Result<(), NodeError> {
         let (mut seen, mut looks) = (None, 0);
         let turns = Arc::downgrade(&self.0);
         drop(self);
         loop {
-            env.sleep(limit / LOOKS).await;
+            env.sleep(limit / CHECKS_PER_TIMEOUT).await;
             let Some(turns) = turns.upgrade() else { return Ok(()) };
-            let current = Watch(turns).underway();
+            let current = Watchdog(turns).progress_if_busy();
             looks = if current.is_some() && current == seen { looks + 1 } else { 0 };
             seen = current;
-            if looks >= LOOKS {
+            if looks >= CHECKS_PER_TIMEOUT {
                 return Err(NodeError::DiskStalled(limit));
             }
         }
     }
 }
 
-impl Drop for Underway<'_> {
+impl Drop for TurnGuard<'_> {
     fn drop(&mut self) {
-        self.0.ended.fetch_add(1, Ordering::Relaxed);
+        self.0.finished.fetch_add(1, Ordering::Relaxed);
     }
 }
 
@@ -76,20 +76,20 @@ mod tests {
     use crate::env::{real::RealEnv, within};
 
     #[tokio::test]
-    async fn one_turn_that_does_not_end_is_reported_and_many_short_ones_are_not() {
-        let (env, watch, limit) = (RealEnv::new(), Watch::default(), Duration::from_millis(80));
+    async fn reports_a_hung_turn_but_not_many_short_ones() {
+        let (env, watch, limit) = (RealEnv::new(), Watchdog::default(), Duration::from_millis(80));
         let busy = async {
             loop {
-                let _turn = watch.begin();
+                let _turn = watch.begin_turn();
                 env.sleep(Duration::from_millis(5)).await;
             }
         };
         let many = within(&env, limit * 5, async {
-            tokio::select! { biased; reported = watch.clone().watch(env.clone(), limit) => reported, () = busy => unreachable!() }
+            tokio::select! { biased; reported = watch.clone().run(env.clone(), limit) => reported, () = busy => unreachable!() }
         });
         assert!(many.await.is_none());
-        let _hangs = watch.begin();
-        let reported = within(&env, limit * 50, watch.clone().watch(env.clone(), limit)).await;
+        let _hangs = watch.begin_turn();
+        let reported = within(&env, limit * 50, watch.clone().run(env.clone(), limit)).await;
         assert!(reported.unwrap().unwrap_err().to_string().contains("limits.disk-stall-max"));
     }
 }

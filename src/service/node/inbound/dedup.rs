@@ -15,13 +15,13 @@ use crate::{
 };
 
 /// The number of sequence numbers that are remembered per sender.
-const WINDOW: Threshold<usize> = threshold!("duplicate-window", 4096);
+const WINDOW_SIZE: Threshold<usize> = threshold!("duplicate-window", 4096);
 /// The maximum number of tracked senders, which is far more than a cluster has nodes.
-const SENDERS: usize = 1024;
+const SENDERS_MAX: usize = 1024;
 
 /// Identifies the envelope that carried a request.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) struct Origin {
+pub(super) struct EnvelopeId {
     /// The token of the sender's data directory.
     pub node: NodeToken,
     /// The sender's incarnation.
@@ -31,7 +31,7 @@ pub(super) struct Origin {
 }
 
 #[derive(Default)]
-struct Window {
+struct DedupWindow {
     incarnation: Incarnation,
     /// All sequence numbers up to and including this one count as seen.
     floor: u64,
@@ -41,13 +41,13 @@ struct Window {
 /// Detects duplicate envelopes by tracking each sender's recent sequence numbers.
 #[derive(Default)]
 pub(in crate::node) struct Dedup {
-    senders: BTreeMap<NodeToken, Window>,
+    senders: BTreeMap<NodeToken, DedupWindow>,
 }
 
 impl Dedup {
     /// Returns whether this envelope arrives for the first time, and records it as seen.
-    pub(super) fn is_new(&mut self, origin: Origin) -> bool {
-        if !self.senders.contains_key(&origin.node) && self.senders.len() >= SENDERS {
+    pub(super) fn is_new(&mut self, origin: EnvelopeId) -> bool {
+        if !self.senders.contains_key(&origin.node) && self.senders.len() >= SENDERS_MAX {
             return false;
         }
         let window = self.senders.entry(origin.node).or_default();
@@ -55,12 +55,12 @@ impl Dedup {
             return false;
         }
         if origin.incarnation > window.incarnation {
-            *window = Window { incarnation: origin.incarnation, ..Window::default() };
+            *window = DedupWindow { incarnation: origin.incarnation, ..DedupWindow::default() };
         }
         if origin.seq <= window.floor || !window.seen.insert(origin.seq) {
             return false;
         }
-        if window.seen.len() > WINDOW.get() {
+        if window.seen.len() > WINDOW_SIZE.get() {
             window.floor = window.seen.pop_first().expect("it is not empty");
         }
         invariant!(
@@ -69,7 +69,7 @@ impl Dedup {
             "an envelope would be new a second time"
         );
         invariant!(
-            window.seen.len() <= WINDOW.get() && window.seen.first().is_none_or(|first| window.floor < *first),
+            window.seen.len() <= WINDOW_SIZE.get() && window.seen.first().is_none_or(|first| window.floor < *first),
             "the window of seen envelopes is too long, or reaches below its floor"
         );
         true
@@ -80,12 +80,12 @@ impl Dedup {
 mod tests {
     use super::*;
 
-    fn origin(incarnation: u64, seq: u64) -> Origin {
-        Origin { node: NodeToken(1), incarnation: Incarnation(incarnation), seq }
+    fn origin(incarnation: u64, seq: u64) -> EnvelopeId {
+        EnvelopeId { node: NodeToken(1), incarnation: Incarnation(incarnation), seq }
     }
 
     #[test]
-    fn a_number_is_new_once_in_any_order() {
+    fn sequence_number_is_accepted_once_in_any_order() {
         let mut dedup = Dedup::default();
         assert!(dedup.is_new(origin(1, 5)) && dedup.is_new(origin(1, 3)));
         assert!(!dedup.is_new(origin(1, 5)) && !dedup.is_new(origin(1, 3)));
@@ -100,12 +100,12 @@ mod tests {
     }
 
     #[test]
-    fn memory_is_bounded_and_what_was_forgotten_counts_as_seen() {
+    fn memory_is_bounded_and_evicted_numbers_count_as_seen() {
         let mut dedup = Dedup::default();
-        for seq in 10..10 + 2 * WINDOW.get() as u64 {
+        for seq in 10..10 + 2 * WINDOW_SIZE.get() as u64 {
             assert!(dedup.is_new(origin(1, seq)));
         }
         assert!(!dedup.is_new(origin(1, 1)) && !dedup.is_new(origin(1, 11)));
-        assert!(dedup.senders[&NodeToken(1)].seen.len() <= WINDOW.get());
+        assert!(dedup.senders[&NodeToken(1)].seen.len() <= WINDOW_SIZE.get());
     }
 }

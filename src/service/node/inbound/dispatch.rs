@@ -6,40 +6,40 @@ use matrixkv_etcd::Layer;
 use tokio::sync::{mpsc, watch};
 
 use super::{
-    admission::{Gate, Message},
-    dedup::{Dedup, Origin},
+    dedup::{Dedup, EnvelopeId},
+    fencing::{FencingGate, InboundMessage},
     forward::Forwarder,
     seal::Seal,
 };
 use crate::{
-    coordinator::cut::CutCoordinator,
-    env::{Channel, Env, Identity, Network, NetworkEvent, Sender, Via},
+    coordinator::consistent_snapshot::ConsistentSnapshotCoordinator,
+    env::{Channel, Env, EnvelopeSender, Identity, Network, NetworkEvent, ReplyPath},
     log,
     node::{
         context::Context,
-        damage::disk_requests::DiskRequests,
+        corruption::disk_requests::DiskRequestHandler,
         driver::mailbox::{ProphetMailbox, ReplyTo, StoreMailbox},
-        join::{moves, peer_list::has_other_peers, peers::Peers},
-        monitor::{checkup::Checkups, sampler},
-        store_tasks::{addresses, ranges, transactions, users::Users},
+        join::{address_change, peer_list::has_other_peers, peers::DialledPeers},
+        monitor::{health_report::HealthReporter, sampler},
+        store_tasks::{addresses, ranges, transactions, users::PolicySync},
     },
     planted,
     probe::probe,
     prophet,
-    redis::Cursors,
-    router::{Discovery, LocalCall},
+    redis::ScanCursors,
+    router::{DiscoveredMembers, LocalCall},
     store,
     txn::Transactions,
-    types::{CallId, Fact, NodeToken, Stale, StoreId},
-    watch::{Issuer, Watches},
+    types::{CallId, NodeToken, StaleMessage, StoreId, TraceEvent},
+    watch::{TokenIssuer, Watches},
     wire::{
-        Body, CutReply, DataReply, DataRequest, EtcdMessage, JoinReply, ProphetReply, ProphetRequest, Refusal, Request,
-        Response, StoreInfo,
+        Body, ConsistentSnapshotReply, DataReply, DataRequest, EtcdMessage, JoinReply, ProphetReply, ProphetRequest,
+        Refusal, Request, Response, StoreInfo,
     },
 };
 
 /// The error message with which a [sealed](super::seal) node rejects requests.
-const SEALED: &str = "this single node has users and no TLS, and takes no requests of other nodes without --secret or \
+const SEALED_MESSAGE: &str = "this single node has users and no TLS, and takes no requests of other nodes without --secret or \
                       security.trusted-networks";
 
 /// Returns whether a node that belongs to no cluster yet may send `body`. It may only respond, join and register.
@@ -53,23 +53,23 @@ pub(in crate::node) struct Dispatcher<E: Env> {
     pub context: Arc<Context<E>>,
     pub store: StoreMailbox<E>,
     pub prophet: ProphetMailbox<E>,
-    pub peers: Peers,
-    pub disk_requests: DiskRequests<E>,
-    pub checkups: Checkups<E>,
-    pub users: Arc<Users<E>>,
+    pub peers: DialledPeers,
+    pub disk_requests: DiskRequestHandler<E>,
+    pub health_reporter: HealthReporter<E>,
+    pub users: Arc<PolicySync<E>>,
     pub transactions: Arc<Transactions<E>>,
     pub watches: Arc<Watches<E>>,
-    pub cuts: CutCoordinator<E>,
-    pub cursors: Arc<Cursors>,
-    pub contact: watch::Sender<Option<Identity>>,
-    pub gate: Gate<E>,
+    pub consistent_snapshots: ConsistentSnapshotCoordinator<E>,
+    pub cursors: Arc<ScanCursors>,
+    pub cluster_contact: watch::Sender<Option<Identity>>,
+    pub fencing_gate: FencingGate<E>,
     pub seal: Seal,
     /// Detects duplicates of other nodes' requests, so that each request is executed or forwarded only once.
     pub dedup: Dedup,
     pub forwarder: Forwarder<E>,
-    pub layer: Arc<Layer>,
+    pub etcd_layer: Arc<Layer>,
     /// Prophet's members and leader according to this node's replica of Prophet.
-    pub discovered: watch::Receiver<Discovery>,
+    pub discovered: watch::Receiver<DiscoveredMembers>,
 }
 
 impl<E: Env> Dispatcher<E> {
@@ -78,11 +78,11 @@ impl<E: Env> Dispatcher<E> {
             tokio::select! {
                 biased;
                 event = events.recv() => match event {
-                    Some(event) => self.event(event),
+                    Some(event) => self.on_network_event(event),
                     None => return,
                 },
                 call = local.recv() => match call {
-                    Some(call) => self.local(call),
+                    Some(call) => self.on_local_call(call),
                     None => return,
                 },
             }
@@ -94,30 +94,32 @@ impl<E: Env> Dispatcher<E> {
         }
     }
 
-    fn event(&mut self, event: NetworkEvent) {
+    fn on_network_event(&mut self, event: NetworkEvent) {
         match event {
-            NetworkEvent::Message { channel, sender, via, body } => self.message(channel, sender, via, body),
+            NetworkEvent::Message { channel, sender, via, body } => self.on_message(channel, sender, via, body),
             NetworkEvent::PeerUp { channel, address, peer } => {
-                self.peers.up(self.context.env.now(), channel, address, peer.node);
+                self.peers.on_connected(self.context.env.now(), channel, address, peer.node);
             }
             NetworkEvent::PeerLost { channel, address, writes } => {
-                self.peers.lost(channel, &address);
-                self.context.router.rpc().lost(channel, &address, &writes);
+                self.peers.on_disconnected(channel, &address);
+                self.context.router.rpc().on_connection_lost(channel, &address, &writes);
                 self.report_to_store(channel, &address, store::Input::Unreachable);
             }
             NetworkEvent::PeerGone { channel, address } => {
                 planted!(IgnoreGone, return);
-                self.report_to_store(channel, &address, store::Input::Gone);
+                self.report_to_store(channel, &address, store::Input::StoreExited);
             }
-            NetworkEvent::Dropped { body: Body::Request { call, .. }, .. } => self.context.router.rpc().dropped(call),
+            NetworkEvent::Dropped { body: Body::Request { call, .. }, .. } => {
+                self.context.router.rpc().on_send_failed(call)
+            }
             NetworkEvent::Dropped { .. } => {}
-            NetworkEvent::NotTaken { calls } => {
-                calls.into_iter().for_each(|call| self.context.router.rpc().dropped(call))
+            NetworkEvent::NotAccepted { calls } => {
+                calls.into_iter().for_each(|call| self.context.router.rpc().on_send_failed(call))
             }
-            NetworkEvent::Contact { peer } => drop(self.contact.send_replace(Some(peer))),
-            NetworkEvent::Refused { peer, address, channels, why } => {
+            NetworkEvent::ContactedByCluster { peer } => drop(self.cluster_contact.send_replace(Some(peer))),
+            NetworkEvent::Refused { peer, address, channels, reason } => {
                 let name = peer.and_then(|peer| self.name_of(peer.node));
-                log::warn!(name, ?peer, address, why, "a connection was refused");
+                log::warn!(name, ?peer, address, reason, "a connection was refused");
                 // A node with other `peers` must not exit as a second cluster. It reports not ready instead, and keeps
                 // running so that its keys can be backed up.
                 let may_end = channels == [Channel::Member] && !has_other_peers(&self.context.config);
@@ -125,8 +127,8 @@ impl<E: Env> Dispatcher<E> {
                     self.context.network.overhear(peer.cluster);
                 }
             }
-            NetworkEvent::CalledAsMember { peer } => {
-                self.prophet.send(prophet::Input::CalledFrom(peer.cluster));
+            NetworkEvent::ForeignRaftMessage { peer } => {
+                self.prophet.send(prophet::Input::ForeignCluster(peer.cluster));
             }
         }
     }
@@ -156,10 +158,10 @@ impl<E: Env> Dispatcher<E> {
     /// Returns whether this cluster is small enough that it could have been founded by mistake next to another one.
     /// Prophet makes the actual decision; this check only spares larger clusters from listening to foreign nodes.
     fn may_be_second_cluster(&self) -> bool {
-        self.context.address_book().stores.len() < prophet::ESTABLISHED_STORES
+        self.context.address_book().stores.len() < prophet::ESTABLISHED_CLUSTER_STORES
     }
 
-    fn message(&mut self, channel: Channel, sender: Sender, via: Via, body: Body) {
+    fn on_message(&mut self, channel: Channel, sender: EnvelopeSender, via: ReplyPath, body: Body) {
         // A sender without a cluster id could belong to any cluster. One of our own nodes may send requests before it
         // has registered, and is told to retry.
         if sender.identity.cluster.is_none() && !may_newcomer_send(&body) {
@@ -167,8 +169,8 @@ impl<E: Env> Dispatcher<E> {
         }
         // A sealed node never calls itself over the network, so this sender is an impostor. Reject it before fencing,
         // which would obey its order to exit.
-        if sender.identity.node == self.seal.node && matches!(via, Via::Accepted(_)) && self.seal.is_on() {
-            return self.refuse(&via, body, SEALED);
+        if sender.identity.node == self.seal.node && matches!(via, ReplyPath::Accepted(_)) && self.seal.is_sealed() {
+            return self.refuse(&via, body, SEALED_MESSAGE);
         }
         // Deduplication tracks a limited number of senders, and nodes without a store could use up those slots.
         let is_remembered = || {
@@ -177,9 +179,9 @@ impl<E: Env> Dispatcher<E> {
                 Body::Request {
                     request: Request::Data(_)
                         | Request::Forward(_)
-                        | Request::Cut(..)
-                        | Request::ShareCut(_)
-                        | Request::ReleaseCut(_)
+                        | Request::ConsistentSnapshot(..)
+                        | Request::AcquireSharedSnapshot(_)
+                        | Request::ReleaseSharedSnapshot(_)
                         | Request::Etcd(_),
                     ..
                 }
@@ -188,40 +190,42 @@ impl<E: Env> Dispatcher<E> {
         if sender.identity.store.is_none() && is_remembered() {
             return self.refuse(&via, body, "the asking node has no store yet");
         }
-        if !body.is_sound() {
+        if !body.is_valid() {
             let node = sender.identity.node;
             log::warn!(name = self.name_of(node), peer = %node, ?channel, "a malformed message is refused");
             return self.refuse(&via, body, "the request is malformed");
         }
-        if self.gate.passes(&sender, &body) {
+        if self.fencing_gate.accepts_on_fast_path(&sender, &body) {
             return self.deliver(channel, sender, via, body);
         }
-        for Message { channel, sender, via, body } in self.gate.judge(Message { channel, sender, via, body }) {
+        for InboundMessage { channel, sender, via, body } in
+            self.fencing_gate.admit(InboundMessage { channel, sender, via, body })
+        {
             self.deliver(channel, sender, via, body);
         }
     }
 
     /// Routes a message that has passed fencing to its handler.
-    fn deliver(&mut self, channel: Channel, sender: Sender, via: Via, body: Body) {
+    fn deliver(&mut self, channel: Channel, sender: EnvelopeSender, via: ReplyPath, body: Body) {
         // Check the seal only after fencing, which must still tell a store that was given up to exit.
-        if !may_newcomer_send(&body) && self.seal.is_on() {
-            return self.refuse(&via, body, SEALED);
+        if !may_newcomer_send(&body) && self.seal.is_sealed() {
+            return self.refuse(&via, body, SEALED_MESSAGE);
         }
-        moves::hear(self.context.network.allowed(), &sender.identity, &via, &body);
+        address_change::allow_from_message(self.context.network.allowed(), &sender.identity, &via, &body);
         match (channel, body) {
             // A full inbox drops raft messages, which raft retransmits.
             (Channel::Raft | Channel::Bulk, Body::Raft(message)) => {
                 self.store.send(store::Input::Raft(message));
             }
-            (Channel::Raft, Body::Rafts(messages)) => {
-                self.store.send(store::Input::Rafts(messages));
+            (Channel::Raft, Body::RaftBatch(messages)) => {
+                self.store.send(store::Input::RaftBatch(messages));
             }
-            (Channel::Member, Body::Member { from, message }) => {
+            (Channel::Member, Body::MemberRaft { from, message }) => {
                 let cluster = sender.identity.cluster;
                 self.prophet.send(prophet::Input::Raft { cluster, from, message });
             }
-            (Channel::Member, Body::MemberCalls { from, is_passed_on }) => {
-                self.prophet.send(prophet::Input::Called { from, is_passed_on });
+            (Channel::Member, Body::MemberAnnouncement { from, is_forwarded }) => {
+                self.prophet.send(prophet::Input::Announcement { from, is_forwarded });
             }
             (Channel::Member, Body::MemberRemoved(id)) => {
                 self.prophet.send(prophet::Input::Removed(id));
@@ -229,34 +233,44 @@ impl<E: Env> Dispatcher<E> {
             (Channel::Member, Body::MemberReplaced(id)) => {
                 self.prophet.send(prophet::Input::Replaced(id));
             }
-            (_, Body::Response { call, response }) => self.context.router.rpc().answered(&via, call, response),
-            (channel, Body::Request { call, request }) => self.request(channel, sender, via, call, request),
-            (Channel::Bulk, Body::Chunk(chunk)) => {
+            (_, Body::Response { call, response }) => self.context.router.rpc().on_response(&via, call, response),
+            (channel, Body::Request { call, request }) => self.on_request(channel, sender, via, call, request),
+            (Channel::Bulk, Body::SnapshotChunk(chunk)) => {
                 self.store.send(store::Input::Chunk(chunk));
             }
             (Channel::Raft, Body::ChunkAck(ack)) => {
                 self.store.send(store::Input::ChunkAck(ack));
             }
             (Channel::Raft | Channel::Bulk, Body::Removed(removal)) => {
-                self.store.send(store::Input::Removed(removal));
+                self.store.send(store::Input::RemovedByPeer(removal));
             }
-            (Channel::Raft | Channel::Bulk, Body::Alive { without }) => {
-                addresses::ask_if_unknown(&self.context, sender.identity, &via);
-                self.store.send(store::Input::Alive { store: sender.identity.store, without, wall_clock: None });
+            (Channel::Raft | Channel::Bulk, Body::Alive { excluded_shards }) => {
+                addresses::request_if_unknown(&self.context, sender.identity, &via);
+                self.store.send(store::Input::Alive {
+                    store: sender.identity.store,
+                    without: excluded_shards,
+                    wall_clock: None,
+                });
             }
-            (Channel::Raft, Body::AliveAt { without, unix_millis }) => {
-                addresses::ask_if_unknown(&self.context, sender.identity, &via);
+            (Channel::Raft, Body::AliveAt { excluded_shards, unix_millis }) => {
+                addresses::request_if_unknown(&self.context, sender.identity, &via);
                 let wall_clock = Some(unix_millis);
-                self.store.send(store::Input::Alive { store: sender.identity.store, without, wall_clock });
+                self.store.send(store::Input::Alive {
+                    store: sender.identity.store,
+                    without: excluded_shards,
+                    wall_clock,
+                });
             }
             (Channel::Raft, Body::Fullness(fullness)) => {
                 self.store.send(store::Input::Fullness(sender.identity.store, fullness));
             }
-            (Channel::Raft, Body::AskAddresses) => addresses::answer(&self.context, &via),
-            (Channel::Member | Channel::Prophet, Body::AskAddresses) => {
-                moves::inherit(&self.context, &via, self.discovered.clone());
+            (Channel::Raft, Body::RequestAddresses) => addresses::send_own(&self.context, &via),
+            (Channel::Member | Channel::Prophet, Body::RequestAddresses) => {
+                address_change::inherit_allow_list(&self.context, &via, self.discovered.clone());
             }
-            (Channel::Raft, Body::Addresses(store)) => addresses::learn(&self.context, sender.identity, *store),
+            (Channel::Raft, Body::Addresses(store)) => {
+                addresses::on_peer_addresses(&self.context, sender.identity, *store)
+            }
             (Channel::Raft, Body::Confirm(confirmations)) => {
                 self.store.send(store::Input::Confirm { store: sender.identity.store, confirmations });
             }
@@ -267,21 +281,23 @@ impl<E: Env> Dispatcher<E> {
     }
 
     /// Rejects a message. Most requests get an error response, so that their sender does not wait for a timeout.
-    fn refuse(&self, via: &Via, body: Body, why: &str) {
+    fn refuse(&self, via: &ReplyPath, body: Body, why: &str) {
         let Body::Request { call, request } = body else { return };
         let response = match request {
             Request::Data(_) => Response::Data(DataReply::Refused(Refusal::unavailable(why.into()))),
             Request::Routes => Response::Routes { routes: Vec::new(), stores: Vec::new() },
-            Request::Prophet(_) | Request::ProphetFor { .. } => Response::Prophet(ProphetReply::Later(why.into())),
+            Request::Prophet(_) | Request::RelayedProphet { .. } => {
+                Response::Prophet(ProphetReply::RetryLater(why.into()))
+            }
             Request::Forward(_) | Request::Etcd(_) => Response::NotForwarded,
             Request::Poll(_) => Response::Polled(Err(why.into())),
-            Request::ShareCut(_) => Response::SharedCut(Err(why.into())),
-            Request::Join(_) => Response::Join(JoinReply::Later(why.into())),
+            Request::AcquireSharedSnapshot(_) => Response::SharedSnapshot(Err(why.into())),
+            Request::Join(_) => Response::Join(JoinReply::RetryLater(why.into())),
             // Only nodes of this cluster may send these requests, so drop them without a response.
-            Request::LastVersion
-            | Request::NewVersion
+            Request::GetDataDirVersion
+            | Request::RecordDataDirVersion
             | Request::Restore(_)
-            | Request::Checkup
+            | Request::HealthReport
             | Request::Ping
             | Request::Inventory
             | Request::Traffic
@@ -292,21 +308,21 @@ impl<E: Env> Dispatcher<E> {
             | Request::KnowsIssuer(_)
             | Request::KnowsPolicy(_)
             | Request::ScanCursor(_)
-            | Request::Works(_)
+            | Request::IsTxnActive(_)
             | Request::LongLocks
             | Request::Disk(_)
-            | Request::ReleaseCut(_)
-            | Request::Cut(..) => {
+            | Request::ReleaseSharedSnapshot(_)
+            | Request::ConsistentSnapshot(..) => {
                 return;
             }
         };
         self.context.network.reply(via, Body::Response { call, response });
     }
 
-    fn request(&mut self, channel: Channel, sender: Sender, via: Via, call: CallId, request: Request) {
+    fn on_request(&mut self, channel: Channel, sender: EnvelopeSender, via: ReplyPath, call: CallId, request: Request) {
         let reply_to = ReplyTo::Remote(via.clone(), call);
         if matches!(request, Request::Join(_) | Request::Prophet(ProphetRequest::Register(_))) {
-            moves::pass_on(&self.context, &via);
+            address_change::propagate_allow_list(&self.context, &via);
         }
         match (channel, request) {
             (Channel::Client, Request::Data(request)) => {
@@ -316,7 +332,9 @@ impl<E: Env> Dispatcher<E> {
                 probe!(Retries, !request.op.is_read(), "the network delivers a write twice");
                 // Only the first copy gets a response. Rejecting the duplicate would be wrong, since the first copy may
                 // have been proposed.
-                self.context.env.observe(&Fact::Stale { shard: request.shard, what: Stale::Duplicate });
+                self.context
+                    .env
+                    .observe(&TraceEvent::StaleMessage { shard: request.shard, kind: StaleMessage::Duplicate });
             }
             (Channel::Client, Request::Forward(forward)) => {
                 // A duplicate would be forwarded in a new envelope, which the receiver could not tell from a new
@@ -328,31 +346,33 @@ impl<E: Env> Dispatcher<E> {
             (Channel::Client, Request::Etcd(EtcdMessage(message))) => {
                 // A duplicate write would be applied again under a new revision.
                 if self.is_new(&sender) {
-                    let (context, layer) = (self.context.clone(), self.layer.clone());
+                    let (context, layer) = (self.context.clone(), self.etcd_layer.clone());
                     self.context.env.spawn("etcd call of a node", async move {
-                        let response = Response::Etcd(EtcdMessage(layer.answer(message).await));
+                        let response = Response::Etcd(EtcdMessage(layer.handle_call(message).await));
                         context.network.reply(&via, Body::Response { call, response });
                     });
                 }
             }
             (Channel::Client, Request::Ping) => {
-                self.context.network.reply(&via, Body::Response { call, response: self.context.router.answer_ping() });
+                self.context
+                    .network
+                    .reply(&via, Body::Response { call, response: self.context.router.ping_response() });
             }
             (Channel::Prophet, Request::Ping) => {
                 self.context.network.reply(&via, Body::Response { call, response: Response::Pong });
             }
             // Fencing has already recorded the sender's version, as it does for every ordinary message that it accepts.
-            (Channel::Client, Request::NewVersion) => {
-                self.context.network.reply(&via, Body::Response { call, response: Response::LastVersion(None) });
+            (Channel::Client, Request::RecordDataDirVersion) => {
+                self.context.network.reply(&via, Body::Response { call, response: Response::DataDirVersion(None) });
             }
             (Channel::Client | Channel::Member, Request::Restore(question)) => {
-                let answer = self.context.status().restore().answer(self.context.identity.get().store, *question);
+                let answer = self.context.status().restore().respond(self.context.identity.get().store, *question);
                 self.context.network.reply(&via, Body::Response { call, response: Response::Restore(answer) });
             }
             (Channel::Client, Request::Routes) => {
                 self.context.network.reply(&via, Body::Response { call, response: self.routes() });
             }
-            (Channel::Client, Request::Poll(poll)) => ranges::poll(&self.store, reply_to, poll),
+            (Channel::Client, Request::Poll(poll)) => ranges::queue_watch_poll(&self.store, reply_to, poll),
             (Channel::Client, Request::KnowsIssuer(issuer)) => {
                 self.context.network.reply(&via, Body::Response { call, response: self.knows_issuer(issuer) });
             }
@@ -360,61 +380,67 @@ impl<E: Env> Dispatcher<E> {
                 let response = Response::KnowsPolicy(self.users.knows_policy(stamp));
                 self.context.network.reply(&via, Body::Response { call, response });
             }
-            (Channel::Client, Request::Disk(request)) => self.disk_requests.ask(reply_to, request),
-            (Channel::Client, Request::Checkup) => self.checkups.ask(reply_to),
+            (Channel::Client, Request::Disk(request)) => self.disk_requests.handle_request(reply_to, request),
+            (Channel::Client, Request::HealthReport) => self.health_reporter.handle_request(reply_to),
             (Channel::Client, Request::Inventory) => {
                 self.context.network.reply(&via, Body::Response { call, response: self.inventory() });
             }
             (Channel::Client, Request::Traffic) => {
-                self.context.network.reply(&via, Body::Response { call, response: self.checkups.traffic() });
+                self.context.network.reply(&via, Body::Response { call, response: self.health_reporter.traffic() });
             }
             (Channel::Client, Request::WallClock) => {
                 self.context.network.reply(&via, Body::Response { call, response: self.wall_clock() });
             }
             (Channel::Client, Request::Top) => {
-                self.context.network.reply(&via, Body::Response { call, response: self.checkups.top() });
+                self.context.network.reply(&via, Body::Response { call, response: self.health_reporter.top() });
             }
             (Channel::Client, Request::ShardLoad) => {
-                self.context.network.reply(&via, Body::Response { call, response: self.checkups.shard_load() });
+                self.context.network.reply(&via, Body::Response { call, response: self.health_reporter.shard_load() });
             }
             (Channel::Client, Request::Telemetry(cursor)) => {
                 self.context
                     .network
-                    .reply(&via, Body::Response { call, response: sampler::page(&self.context, &cursor) });
+                    .reply(&via, Body::Response { call, response: sampler::telemetry_page(&self.context, &cursor) });
             }
-            (Channel::Client, Request::Works(id)) => {
-                let response = Response::Works(self.transactions.works_on(id));
+            (Channel::Client, Request::IsTxnActive(id)) => {
+                let response = Response::IsTxnActive(self.transactions.is_coordinating(id));
                 self.context.network.reply(&via, Body::Response { call, response });
             }
             (Channel::Client, Request::ScanCursor(cursor)) => {
-                let response = Response::ScanCursor(self.cursors.own(self.context.router.store(), cursor));
+                let response = Response::ScanCursor(self.cursors.lookup_local(self.context.router.store(), cursor));
                 self.context.network.reply(&via, Body::Response { call, response });
             }
             (Channel::Client, Request::LongLocks) => {
-                let response = Response::LongLocks(self.transactions.own_long_locks());
+                let response = Response::LongLocks(self.transactions.local_long_locks());
                 self.context.network.reply(&via, Body::Response { call, response });
             }
-            (Channel::Client, Request::Cut(cut, step)) => {
+            (Channel::Client, Request::ConsistentSnapshot(cut, step)) => {
                 // Late duplicates of a pause and of its end would create shard views from a different point in time.
                 if self.is_new(&sender) {
-                    transactions::step_cut(&self.context, &self.store, reply_to, cut, step);
+                    transactions::step_consistent_snapshot(&self.context, &self.store, reply_to, cut, step);
                 }
             }
-            (Channel::Client, Request::ShareCut(needed)) => {
+            (Channel::Client, Request::AcquireSharedSnapshot(needed)) => {
                 // A duplicate would count as another reader, which never releases the shared snapshot.
                 if self.is_new(&sender) {
-                    let (context, cuts) = (self.context.clone(), self.cuts.clone());
+                    let (context, cuts) = (self.context.clone(), self.consistent_snapshots.clone());
                     self.context.env.spawn("share a cut", async move {
-                        let response = Response::SharedCut(cuts.host(needed).await);
+                        let response = Response::SharedSnapshot(cuts.host_shared(needed).await);
                         context.network.reply(&via, Body::Response { call, response });
                     });
                 }
             }
-            (Channel::Client, Request::ReleaseCut(cut)) => {
+            (Channel::Client, Request::ReleaseSharedSnapshot(cut)) => {
                 // A duplicate would release the shared snapshot while another reader still uses it.
                 if self.is_new(&sender) {
-                    self.cuts.release(cut);
-                    self.context.network.reply(&via, Body::Response { call, response: Response::Cut(CutReply::Over) });
+                    self.consistent_snapshots.release_shared(cut);
+                    self.context.network.reply(
+                        &via,
+                        Body::Response {
+                            call,
+                            response: Response::ConsistentSnapshot(ConsistentSnapshotReply::NotFound),
+                        },
+                    );
                 }
             }
             (Channel::Prophet, Request::Prophet(request)) => {
@@ -422,16 +448,17 @@ impl<E: Env> Dispatcher<E> {
                     self.queue_in_prophet(reply_to, sender.identity.node, request);
                 }
             }
-            (Channel::Prophet, Request::ProphetFor { node, request }) => {
+            (Channel::Prophet, Request::RelayedProphet { node, request }) => {
                 if !self.is_repeated_command(&sender, &request) {
                     self.queue_in_prophet(reply_to, node, request);
                 }
             }
             (Channel::Member, Request::Join(request)) => {
-                let ticket = prophet::Ticket(self.prophet.issue(reply_to));
+                let ticket = prophet::Ticket(self.prophet.issue_ticket(reply_to));
                 if !self.prophet.send(prophet::Input::Join { ticket, request }) {
-                    let reply = Response::Join(JoinReply::Later("Prophet has not started on this node yet".into()));
-                    self.prophet.answer(ticket.0, reply);
+                    let reply =
+                        Response::Join(JoinReply::RetryLater("Prophet has not started on this node yet".into()));
+                    self.prophet.respond(ticket.0, reply);
                 }
             }
             (channel, request) => {
@@ -441,9 +468,9 @@ impl<E: Env> Dispatcher<E> {
     }
 
     /// Returns whether the envelope described by `sender` arrives for the first time, and records it as seen.
-    fn is_new(&mut self, sender: &Sender) -> bool {
+    fn is_new(&mut self, sender: &EnvelopeSender) -> bool {
         let Identity { node, incarnation, .. } = sender.identity;
-        let origin = Origin { node, incarnation, seq: sender.seq };
+        let origin = EnvelopeId { node, incarnation, seq: sender.seq };
         planted!(ProposeDuplicate, {
             self.dedup.is_new(origin);
             return true;
@@ -454,21 +481,21 @@ impl<E: Env> Dispatcher<E> {
     /// Returns whether `request` is a duplicate delivery of an admin command. Prophet would reject the duplicate, and
     /// that rejection could overtake the real response. Senders without a store are not tracked, since their number is
     /// unbounded.
-    fn is_repeated_command(&mut self, sender: &Sender, request: &ProphetRequest) -> bool {
+    fn is_repeated_command(&mut self, sender: &EnvelopeSender, request: &ProphetRequest) -> bool {
         planted!(ProposeCommandTwice, return false);
         request.changes_cluster() && !sender.identity.store.is_none() && !self.is_new(sender)
     }
 
     fn queue_in_prophet(&self, reply_to: ReplyTo, node: NodeToken, request: ProphetRequest) {
-        let ticket = prophet::Ticket(self.prophet.issue(reply_to));
+        let ticket = prophet::Ticket(self.prophet.issue_ticket(reply_to));
         if !self.prophet.send(prophet::Input::Request { ticket, node, request }) {
             let reply = Response::Prophet(ProphetReply::NotLeader(None));
-            self.prophet.answer(ticket.0, reply);
+            self.prophet.respond(ticket.0, reply);
         }
     }
 
     fn queue_in_store(&self, reply_to: ReplyTo, request: DataRequest) {
-        let ticket = store::Ticket(self.store.issue(reply_to));
+        let ticket = store::Ticket(self.store.issue_ticket(reply_to));
         let input = store::Input::Request { ticket, arrived: self.context.env.now(), request };
         if !self.store.send(input) {
             let refusal = if self.store.was_opened() {
@@ -476,17 +503,17 @@ impl<E: Env> Dispatcher<E> {
             } else {
                 Refusal::unavailable("the store is not registered with Prophet yet".into())
             };
-            self.store.answer(ticket.0, Response::Data(DataReply::Refused(refusal)));
+            self.store.respond(ticket.0, Response::Data(DataReply::Refused(refusal)));
         }
     }
 
     fn routes(&self) -> Response {
-        let (routes, stores) = self.context.router.known();
+        let (routes, stores) = self.context.router.routes_and_stores();
         Response::Routes { routes, stores }
     }
 
     fn knows_issuer(&self, issuer: u64) -> Response {
-        Response::KnowsIssuer(self.watches.knows_issuer(Issuer(issuer)))
+        Response::KnowsIssuer(self.watches.knows_issuer(TokenIssuer(issuer)))
     }
 
     fn wall_clock(&self) -> Response {
@@ -497,39 +524,42 @@ impl<E: Env> Dispatcher<E> {
         Response::Inventory(Box::new(self.context.router.inventory(self.users.policy())))
     }
 
-    fn local(&mut self, LocalCall { request, reply }: LocalCall) {
+    fn on_local_call(&mut self, LocalCall { request, reply }: LocalCall) {
         match request {
             Request::Data(request) => self.queue_in_store(ReplyTo::Local(reply), request),
-            Request::Poll(poll) => ranges::poll(&self.store, ReplyTo::Local(reply), poll),
+            Request::Poll(poll) => ranges::queue_watch_poll(&self.store, ReplyTo::Local(reply), poll),
             Request::KnowsIssuer(issuer) => drop(reply.send(self.knows_issuer(issuer))),
             Request::KnowsPolicy(stamp) => drop(reply.send(Response::KnowsPolicy(self.users.knows_policy(stamp)))),
             Request::Routes => drop(reply.send(self.routes())),
-            Request::Disk(request) => self.disk_requests.ask(ReplyTo::Local(reply), request),
-            Request::Checkup => self.checkups.ask(ReplyTo::Local(reply)),
+            Request::Disk(request) => self.disk_requests.handle_request(ReplyTo::Local(reply), request),
+            Request::HealthReport => self.health_reporter.handle_request(ReplyTo::Local(reply)),
             Request::Prophet(request) => self.queue_in_prophet(ReplyTo::Local(reply), self.seal.node, request),
-            Request::ProphetFor { node, request } => self.queue_in_prophet(ReplyTo::Local(reply), node, request),
+            Request::RelayedProphet { node, request } => self.queue_in_prophet(ReplyTo::Local(reply), node, request),
             Request::Join(_) => unreachable!("requests to join go to the peer addresses of members"),
             // A relayed ping can address the relaying node itself, if a host name resolves to the wrong node.
-            Request::Ping => drop(reply.send(self.context.router.answer_ping())),
+            Request::Ping => drop(reply.send(self.context.router.ping_response())),
             Request::Forward(_) => unreachable!("a node forwards nothing through itself"),
-            Request::Etcd(_) | Request::Restore(_) | Request::ShareCut(_) | Request::ReleaseCut(_) => {
-                drop(reply.send(Response::NotForwarded))
-            }
+            Request::Etcd(_)
+            | Request::Restore(_)
+            | Request::AcquireSharedSnapshot(_)
+            | Request::ReleaseSharedSnapshot(_) => drop(reply.send(Response::NotForwarded)),
             Request::Inventory => drop(reply.send(self.inventory())),
-            Request::Traffic => drop(reply.send(self.checkups.traffic())),
+            Request::Traffic => drop(reply.send(self.health_reporter.traffic())),
             Request::WallClock => drop(reply.send(self.wall_clock())),
-            Request::Top => drop(reply.send(self.checkups.top())),
-            Request::ShardLoad => drop(reply.send(self.checkups.shard_load())),
-            Request::Telemetry(cursor) => drop(reply.send(sampler::page(&self.context, &cursor))),
-            Request::Works(id) => drop(reply.send(Response::Works(self.transactions.works_on(id)))),
+            Request::Top => drop(reply.send(self.health_reporter.top())),
+            Request::ShardLoad => drop(reply.send(self.health_reporter.shard_load())),
+            Request::Telemetry(cursor) => drop(reply.send(sampler::telemetry_page(&self.context, &cursor))),
+            Request::IsTxnActive(id) => drop(reply.send(Response::IsTxnActive(self.transactions.is_coordinating(id)))),
             Request::ScanCursor(cursor) => {
-                drop(reply.send(Response::ScanCursor(self.cursors.own(self.context.router.store(), cursor))))
+                drop(reply.send(Response::ScanCursor(self.cursors.lookup_local(self.context.router.store(), cursor))))
             }
-            Request::LongLocks => drop(reply.send(Response::LongLocks(self.transactions.own_long_locks()))),
-            Request::Cut(cut, step) => {
-                transactions::step_cut(&self.context, &self.store, ReplyTo::Local(reply), cut, step)
+            Request::LongLocks => drop(reply.send(Response::LongLocks(self.transactions.local_long_locks()))),
+            Request::ConsistentSnapshot(cut, step) => {
+                transactions::step_consistent_snapshot(&self.context, &self.store, ReplyTo::Local(reply), cut, step)
             }
-            Request::LastVersion | Request::NewVersion => drop(reply.send(Response::LastVersion(None))),
+            Request::GetDataDirVersion | Request::RecordDataDirVersion => {
+                drop(reply.send(Response::DataDirVersion(None)))
+            }
         }
     }
 }

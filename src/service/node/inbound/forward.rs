@@ -11,7 +11,7 @@ use tokio::sync::Semaphore;
 use crate::{
     budget::semaphore,
     buggify::buggify,
-    env::{Channel, Env, Network, Via},
+    env::{Channel, Env, Network, ReplyPath},
     node::context::Context,
     router::CallError,
     types::{CallId, NodeToken},
@@ -19,35 +19,40 @@ use crate::{
 };
 
 /// The maximum number of relayed requests in flight. Their bytes are bounded by the send queue to the receiver.
-const WAITING_MAX: usize = 16_384;
+const IN_FLIGHT_MAX: usize = 16_384;
 /// The maximum time to wait for the response to a relayed request.
-const PATIENCE_MAX: Duration = Duration::from_secs(60);
+const TIMEOUT_MAX: Duration = Duration::from_secs(60);
 
 /// Relays requests on behalf of other nodes.
 pub(in crate::node) struct Forwarder<E: Env> {
     context: Arc<Context<E>>,
-    places: Arc<Semaphore>,
+    permits: Arc<Semaphore>,
 }
 
 impl<E: Env> Forwarder<E> {
     pub fn new(context: Arc<Context<E>>) -> Self {
-        Forwarder { context, places: semaphore("forwarded requests", WAITING_MAX) }
+        Forwarder { context, permits: semaphore("forwarded requests", IN_FLIGHT_MAX) }
     }
 
     /// Relays the request `call` from the node `from`, and sends the response back over `via`.
-    pub fn forward(&self, from: NodeToken, via: Via, call: CallId, Forward { address, patience, request }: Forward) {
-        let place = self.places.clone().try_acquire_owned().ok();
-        let Some((place, (channel, request))) = place.zip(self.onward(from, &address, request)) else {
+    pub fn forward(
+        &self,
+        from: NodeToken,
+        via: ReplyPath,
+        call: CallId,
+        Forward { address, timeout, request }: Forward,
+    ) {
+        let place = self.permits.clone().try_acquire_owned().ok();
+        let Some((place, (channel, request))) = place.zip(self.relayed_request(from, &address, request)) else {
             return self.context.network.reply(&via, Body::Response { call, response: Response::NotForwarded });
         };
         let context = self.context.clone();
         self.context.env.spawn("forward", async move {
-            buggify!(E, Detours, "forwarding-late");
-            let response = match context.router.rpc().call(channel, &address, request, patience.min(PATIENCE_MAX)).await
-            {
+            buggify!(E, Relay, "forwarding-late");
+            let response = match context.router.rpc().call(channel, &address, request, timeout.min(TIMEOUT_MAX)).await {
                 Ok(response) => response,
                 Err(CallError::NotSent) => Response::NotForwarded,
-                Err(CallError::Lost) => Response::Unanswered,
+                Err(CallError::Lost) => Response::NoResponse,
             };
             context.network.reply(&via, Body::Response { call, response });
             drop(place);
@@ -56,12 +61,12 @@ impl<E: Env> Forwarder<E> {
 
     /// Returns the channel and the request to send to `address`, or `None` if the address book has no receiver there.
     /// That check keeps other nodes from making this one dial a foreign host.
-    fn onward(&self, from: NodeToken, address: &str, request: Forwarded) -> Option<(Channel, Request)> {
+    fn relayed_request(&self, from: NodeToken, address: &str, request: Forwarded) -> Option<(Channel, Request)> {
         let address_book = self.context.address_book();
         let is_known = |channel| address_book.nodes_at(channel, address).next().is_some();
         let (channel, request) = match request {
             Forwarded::Ping if is_known(Channel::Prophet) => (Channel::Prophet, Request::Ping),
-            Forwarded::Prophet(request) => (Channel::Prophet, Request::ProphetFor { node: from, request }),
+            Forwarded::Prophet(request) => (Channel::Prophet, Request::RelayedProphet { node: from, request }),
             request => (Channel::Client, request.into()),
         };
         is_known(channel).then_some((channel, request))

@@ -10,9 +10,9 @@ use std::sync::{Arc, Mutex};
 use tokio::sync::watch;
 
 use crate::{
-    access::Access,
+    access::AccessControl,
     mutex::lock,
-    router::{AddressBook, Discovery},
+    router::{AddressBook, DiscoveredMembers},
     types::NodeToken,
 };
 
@@ -21,16 +21,16 @@ use crate::{
 pub(in crate::node) struct Seal {
     pub trusts_peers: bool,
     pub node: NodeToken,
-    pub access: Arc<Access>,
+    pub access: Arc<AccessControl>,
     pub address_book: Arc<Mutex<AddressBook>>,
     /// Prophet's members according to this node's replica, which may be ahead of the address book.
-    pub discovered: watch::Receiver<Discovery>,
+    pub discovered: watch::Receiver<DiscoveredMembers>,
 }
 
 impl Seal {
     /// Returns whether the node is currently sealed: it has users, does not trust its peers, and is the only node in
     /// its cluster.
-    pub fn is_on(&self) -> bool {
+    pub fn is_sealed(&self) -> bool {
         if self.trusts_peers || !self.access.has_users() {
             return false;
         }

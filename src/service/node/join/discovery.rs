@@ -4,15 +4,15 @@ use tokio::sync::watch;
 
 use crate::{
     prophet::{Prophet, ProphetStatus},
-    router::Discovery,
+    router::DiscoveredMembers,
 };
 
 /// Publishes Prophet's cluster id, leader and members if they differ from `last`.
-pub(super) fn publish(prophet: &Prophet, last: &mut ProphetStatus, to: &watch::Sender<Discovery>) {
+pub(super) fn publish(prophet: &Prophet, last: &mut ProphetStatus, to: &watch::Sender<DiscoveredMembers>) {
     let status = prophet.status();
     if status != *last {
         *last = status.clone();
         let ProphetStatus { cluster, leader, members } = status;
-        to.send_replace(Discovery { cluster, leader, members });
+        to.send_replace(DiscoveredMembers { cluster, leader, members });
     }
 }

@@ -10,69 +10,72 @@ use std::{sync::Arc, time::Duration};
 
 use futures_util::future::join_all;
 
-use super::peer_list::{self, ANSWER_TIMEOUT_MIN};
+use super::peer_list::{self, RESPONSE_TIMEOUT_MIN};
 use crate::{
     env::Env,
-    health::REDUNDANT,
+    health::REDUNDANT_VOTERS_MIN,
     log,
-    node::{NodeError, context::Context, data::folder::end_forming},
+    node::{NodeError, context::Context, data::data_dir::end_forming},
     planted,
     probe::probe,
-    router::{ClusterStatus, fetch_standing},
+    router::{ClusterStatus, fetch_bootstrap_status},
     types::KeyRange,
 };
 
 /// The delay between two checks of the cluster's replication.
-const PAUSE: Duration = Duration::from_millis(200);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// The reason for rejecting writes that a node gives until it has joined its cluster.
-pub(in crate::node) const NOT_JOINED: &str = "this node has not joined it yet";
+pub(in crate::node) const NOT_JOINED_REASON: &str = "this node has not joined it yet";
 
 /// Waits until the cluster is replicated or a peer reports that it once was, and then starts accepting writes.
-pub(in crate::node) async fn wait<E: Env>(context: Arc<Context<E>>) -> Result<(), NodeError> {
+pub(in crate::node) async fn wait_until_formed<E: Env>(context: Arc<Context<E>>) -> Result<(), NodeError> {
     // Run both checks concurrently, because an unreachable peer makes a poll slow and must not delay the check of the
     // cluster.
     tokio::select! {
         biased;
-        () = is_replicated(&context) => {}
-        () = has_been_replicated(&context) => probe!(Founding, "a new node hears from a peer that its cluster takes writes"),
+        () = wait_until_replicated(&context) => {}
+        () = wait_for_serving_peer(&context) => probe!(Bootstrap, "a new node hears from a peer that its cluster takes writes"),
     }
     end_forming(&context.env, &context.engine).await?;
-    context.status().take_writes();
+    context.status().accept_writes();
     log::info!("the cluster is replicated, and this node takes writes");
     Ok(())
 }
 
-async fn is_replicated<E: Env>(context: &Context<E>) {
+async fn wait_until_replicated<E: Env>(context: &Context<E>) {
     loop {
         if let Some(settings) = context.router.known_settings().filter(|_| !context.router.store().is_none()) {
             let status = context.router.status().await;
-            let Some(lack) = lack(&status, context.config.peers.len(), settings.max_replicas) else { return };
+            let Some(lack) = replication_shortfall(&status, context.config.peers.len(), settings.max_replicas) else {
+                return;
+            };
             planted!(WriteUnreplicated, return);
             context.status().refuse_writes(&lack);
         }
-        context.env.sleep(PAUSE).await;
+        context.env.sleep(POLL_INTERVAL).await;
     }
 }
 
-async fn has_been_replicated<E: Env>(context: &Context<E>) {
-    let mut rounds = peer_list::Rounds::new();
+async fn wait_for_serving_peer<E: Env>(context: &Context<E>) {
+    let mut rounds = peer_list::PeerPoller::new();
     loop {
-        context.env.sleep(PAUSE).await;
+        context.env.sleep(POLL_INTERVAL).await;
         let cluster = context.router.cluster();
         if cluster.is_none() {
             continue;
         }
         if context.config.waits_for_replicas {
             let members = context.router.status().await.members;
-            let asked =
-                members.iter().map(|member| fetch_standing(&context.env, &member.client_url, ANSWER_TIMEOUT_MIN));
+            let asked = members
+                .iter()
+                .map(|member| fetch_bootstrap_status(&context.env, &member.client_url, RESPONSE_TIMEOUT_MIN));
             if join_all(asked).await.iter().flatten().any(|member| member.serves && member.cluster_id == cluster.0) {
                 return;
             }
             continue;
         }
-        let answers = rounds.ask(context).await;
+        let answers = rounds.poll(context).await;
         if answers.iter().flatten().any(|peer| peer.takes_writes && peer.cluster_id == cluster.0) {
             return;
         }
@@ -81,11 +84,12 @@ async fn has_been_replicated<E: Env>(context: &Context<E>) {
 
 /// Returns the first reason why a cluster with this number of `peers` is not fully replicated, or `None` if it is.
 /// `peers` is zero on a node without a peer list.
-fn lack(status: &ClusterStatus, peers: usize, max_replicas: usize) -> Option<String> {
-    if !status.fresh {
+fn replication_shortfall(status: &ClusterStatus, peers: usize, max_replicas: usize) -> Option<String> {
+    if !status.is_fresh {
         return Some("Prophet does not answer".into());
     }
-    let (members, wanted) = (status.members.iter().filter(|member| member.voter).count(), peers.min(REDUNDANT));
+    let (members, wanted) =
+        (status.members.iter().filter(|member| member.voter).count(), peers.min(REDUNDANT_VOTERS_MIN));
     if members < wanted {
         return Some(format!("Prophet has {members} of {wanted} members"));
     }
@@ -100,5 +104,5 @@ fn lack(status: &ClusterStatus, peers: usize, max_replicas: usize) -> Option<Str
         ));
     }
     let ranges = status.routes.iter().map(|route| route.shard.range.clone()).collect();
-    (!KeyRange::all().without(ranges).is_empty()).then(|| "some keys have no shard yet".into())
+    (!KeyRange::all().subtract(ranges).is_empty()).then(|| "some keys have no shard yet".into())
 }

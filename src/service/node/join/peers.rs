@@ -19,51 +19,53 @@ use crate::{
 };
 
 /// The interval at which connections are checked. A connection to the wrong node stays open for at least this long.
-const JUDGE_EVERY: Duration = Duration::from_secs(1);
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// The time for which a connection stays open if its address is not in the address book. It is long enough for a join.
-const UNKNOWN_FOR: Duration = Duration::from_secs(5);
+const UNKNOWN_ADDRESS_GRACE: Duration = Duration::from_secs(5);
 
 /// The open outgoing connections of this node, each with the node that responded. Cheap to clone.
 #[derive(Clone, Default)]
-pub(in crate::node) struct Peers(Arc<Mutex<BTreeMap<(Channel, String), Peer>>>);
+pub(in crate::node) struct DialledPeers(Arc<Mutex<BTreeMap<(Channel, String), DialledPeer>>>);
 
 #[derive(Clone, Copy)]
-struct Peer {
+struct DialledPeer {
     node: NodeToken,
-    since: Instant,
+    connected_at: Instant,
 }
 
-impl Peers {
-    pub fn up(&self, now: Instant, channel: Channel, address: String, node: NodeToken) {
-        self.lock().insert((channel, address), Peer { node, since: now });
+impl DialledPeers {
+    pub fn on_connected(&self, now: Instant, channel: Channel, address: String, node: NodeToken) {
+        self.lock().insert((channel, address), DialledPeer { node, connected_at: now });
     }
 
-    pub fn lost(&self, channel: Channel, address: &str) {
+    pub fn on_disconnected(&self, channel: Channel, address: &str) {
         self.lock().remove(&(channel, address.to_owned()));
     }
 
     /// Returns whether the connection to `address` reaches a different node than the address book lists there.
-    pub fn is_wrong(&self, address_book: &AddressBook, channel: Channel, address: &str) -> bool {
+    pub fn reaches_wrong_node(&self, address_book: &AddressBook, channel: Channel, address: &str) -> bool {
         let peer = self.lock().get(&(channel, address.to_owned())).copied();
-        peer.is_some_and(|peer| matches!(judge(address_book, channel, address, peer.node), PeerVerdict::Wrong { .. }))
+        peer.is_some_and(|peer| {
+            matches!(check_peer(address_book, channel, address, peer.node), PeerVerdict::Wrong { .. })
+        })
     }
 
     /// Periodically checks each connection against the address book, and reports the verdict to the network.
     pub async fn watch<E: Env>(self, env: E, network: impl Network, address_book: Arc<Mutex<AddressBook>>) {
         loop {
             planted!(KeepWrongPeer, return);
-            env.sleep(JUDGE_EVERY).await;
+            env.sleep(CHECK_INTERVAL).await;
             let peers = self.lock().clone();
-            for ((channel, address), Peer { node, since }) in peers {
-                let verdict = judge(&address_book.lock().expect("no holder panics"), channel, &address, node);
+            for ((channel, address), DialledPeer { node, connected_at }) in peers {
+                let verdict = check_peer(&address_book.lock().expect("no holder panics"), channel, &address, node);
                 let grace = match verdict {
                     PeerVerdict::Expected => Duration::ZERO,
-                    PeerVerdict::Unknown => UNKNOWN_FOR,
-                    PeerVerdict::Wrong { .. } => JUDGE_EVERY,
+                    PeerVerdict::Unknown => UNKNOWN_ADDRESS_GRACE,
+                    PeerVerdict::Wrong { .. } => CHECK_INTERVAL,
                 };
-                if env.now().since(since) >= grace {
+                if env.now().since(connected_at) >= grace {
                     probe!(
-                        Admission,
+                        Fencing,
                         matches!(verdict, PeerVerdict::Wrong { .. }),
                         "a connection to the wrong node is closed"
                     );
@@ -73,12 +75,12 @@ impl Peers {
         }
     }
 
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<(Channel, String), Peer>> {
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<(Channel, String), DialledPeer>> {
         self.0.lock().expect("no holder panics")
     }
 }
 
-fn judge(address_book: &AddressBook, channel: Channel, address: &str, node: NodeToken) -> PeerVerdict {
+fn check_peer(address_book: &AddressBook, channel: Channel, address: &str, node: NodeToken) -> PeerVerdict {
     let expected: Vec<_> = address_book.nodes_at(channel, address).collect();
     if expected.is_empty() {
         return PeerVerdict::Unknown;
@@ -88,5 +90,5 @@ fn judge(address_book: &AddressBook, channel: Channel, address: &str, node: Node
     }
     let store = address_book.stores.values().find(|store| store.node == node);
     let name = store.map_or_else(|| "one with a new data folder".to_owned(), |store| store.full_name());
-    PeerVerdict::Wrong { why: format!("another node answers there: {name}"), has_new_folder: store.is_none() }
+    PeerVerdict::Wrong { reason: format!("another node answers there: {name}"), has_new_data_dir: store.is_none() }
 }

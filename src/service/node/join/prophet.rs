@@ -13,24 +13,24 @@ use crate::{
         NodeError,
         context::Context,
         data::{
-            folder::{Membership, PROPHET_FILE, SharedFolder, second_cluster},
-            refusal,
+            data_dir::{Membership, PROPHET_FILE, SharedDataDir, second_cluster_error},
+            fencing_errors,
         },
         driver::{
-            drive::{Driven, DriverSetup, Turn, drive},
+            drive::{DrivenMachine, DriverSetup, Turn, drive},
             flusher::Flusher,
             inboxes::Inbox,
             mailbox::ProphetMailbox,
-            watchdog::Watch,
+            watchdog::Watchdog,
         },
     },
-    prophet::{Ended, Input, Prophet, ProphetConfig, ProphetStatus, Send, Ticket},
-    router::Discovery,
-    types::{ClusterId, Instant, OldCluster, ReplicaId},
+    prophet::{Input, MemberExit, Prophet, ProphetConfig, ProphetStatus, Send, Ticket},
+    router::DiscoveredMembers,
+    types::{ClusterId, Instant, ReplicaId, UnsupportedVersion},
     wire::{Body, Response},
 };
 
-impl Driven for Prophet {
+impl DrivenMachine for Prophet {
     type Input = Input;
     type Send = Send;
 
@@ -38,8 +38,8 @@ impl Driven for Prophet {
         Input::Tick
     }
 
-    fn is_over(&self) -> bool {
-        self.ended().is_some()
+    fn has_stopped(&self) -> bool {
+        self.exit_reason().is_some()
     }
 
     fn step(&mut self, now: Instant, input: Input) {
@@ -55,7 +55,7 @@ impl Driven for Prophet {
         Ok(Turn {
             send_before_commit: ready.send_before_commit,
             send_after_commit: ready.send_after_commit,
-            facts: ready.facts,
+            trace_events: ready.trace_events,
         })
     }
 
@@ -68,13 +68,13 @@ impl Driven for Prophet {
 pub(in crate::node) struct ProphetTask<E: Env> {
     pub context: Arc<Context<E>>,
     pub prophet: ProphetMailbox<E>,
-    pub folder: SharedFolder,
+    pub data_dir: SharedDataDir,
     /// Raised once the startup checks have found no sign that the data directory is a stale copy.
     pub may_start: Signal,
     /// The last node of a running cluster that connected while this node had no cluster.
-    pub contact: watch::Receiver<Option<Identity>>,
-    pub discovery: watch::Sender<Discovery>,
-    pub watch: Watch,
+    pub cluster_contact: watch::Receiver<Option<Identity>>,
+    pub discovery: watch::Sender<DiscoveredMembers>,
+    pub watchdog: Watchdog,
 }
 
 impl<E: Env> ProphetTask<E> {
@@ -83,42 +83,42 @@ impl<E: Env> ProphetTask<E> {
     pub async fn run(self, mut inbox: Inbox<Input>) -> Result<(), NodeError> {
         self.may_start.raised().await;
         let (membership, engine) = {
-            let folder = self.folder.lock().await;
+            let folder = self.data_dir.lock().await;
             (folder.record.membership, folder.prophet.clone().expect("it is opened on each Prophet node"))
         };
         if membership == Membership::None {
-            self.enter(&engine, &mut inbox).await?;
+            self.join_or_found(&engine, &mut inbox).await?;
         }
         if let Membership::Removed(id) = membership {
             log::info!(%id, "this node was removed from Prophet: it is a store only");
-            self.publish_others(&self.open(&engine)?);
+            self.publish_other_members(&self.open(&engine)?);
             self.refuse_queued(inbox);
             return Ok(());
         }
         let setup = DriverSetup {
             tick_interval: self.context.config.raft.tick_interval,
-            watch: self.watch.clone(),
+            watchdog: self.watchdog.clone(),
             last_tick: Default::default(),
-            folder: self.context.config.dir_data.clone(),
+            data_dir: self.context.config.dir_data.clone(),
             disk_reserve: self.context.config.limits.disk_reserve,
-            flush: Flusher::new(&self.context.config.dir_data, PROPHET_FILE, &self.context.config.limits),
+            flusher: Flusher::new(&self.context.config.dir_data, PROPHET_FILE, &self.context.config.limits),
             metrics: self.context.metrics.clone(),
         };
         loop {
             let mut status = Default::default();
             let deliver = |prophet: &Prophet, sends: Vec<Send>| {
-                sends.into_iter().for_each(|send| carry_out(&self.context.network, &self.prophet, send));
+                sends.into_iter().for_each(|send| deliver_message(&self.context.network, &self.prophet, send));
                 publish(prophet, &mut status, &self.discovery);
             };
             let prophet = self.open(&engine)?;
             let prophet =
                 drive(self.context.env.clone(), engine.clone(), prophet, &mut inbox, setup.clone(), deliver).await?;
-            let Some(ended) = prophet.ended() else { return Ok(()) };
-            self.context.metrics.cluster(None);
-            self.publish_others(&prophet);
+            let Some(ended) = prophet.exit_reason() else { return Ok(()) };
+            self.context.metrics.set_cluster_health(None);
+            self.publish_other_members(&prophet);
             // Persist nothing until the node has rejoined. After a crash, the old replica is told again that it was
             // replaced.
-            let is_member = ended == Ended::Replaced && self.join_again(&engine, &mut inbox).await?;
+            let is_member = ended == MemberExit::Replaced && self.rejoin(&engine, &mut inbox).await?;
             if !is_member {
                 self.refuse_queued(inbox);
                 return self.leave(prophet.replica(), ended).await;
@@ -131,7 +131,7 @@ impl<E: Env> ProphetTask<E> {
     fn refuse_queued(&self, mut inbox: Inbox<Input>) {
         inbox.close();
         while let Ok((input, _)) = inbox.try_recv() {
-            self.caller(input);
+            self.handle_while_not_running(input);
         }
     }
 
@@ -145,31 +145,31 @@ impl<E: Env> ProphetTask<E> {
     }
 
     /// Records that the member no longer participates, so that the next start does not bring it back.
-    async fn leave(&self, id: ReplicaId, ended: Ended) -> Result<(), NodeError> {
-        let mut folder = self.folder.lock().await;
+    async fn leave(&self, id: ReplicaId, ended: MemberExit) -> Result<(), NodeError> {
+        let mut folder = self.data_dir.lock().await;
         match ended {
-            Ended::Removed | Ended::Replaced => {
+            MemberExit::Removed | MemberExit::Replaced => {
                 folder.record.membership = Membership::Removed(id);
                 folder.save(&self.context.env).await?;
                 log::warn!("this node was removed from Prophet and takes part in it no more; its store goes on");
                 Ok(())
             }
-            Ended::Forked(fork) => Err(refusal::forked(&self.context.config, fork)),
-            Ended::OldCluster => Err(OldCluster.into()),
-            Ended::SecondCluster(first) => {
+            MemberExit::Forked(fork) => Err(fencing_errors::forked_log_error(&self.context.config, fork)),
+            MemberExit::OldCluster => Err(UnsupportedVersion.into()),
+            MemberExit::SecondCluster(first) => {
                 folder.record.membership = Membership::SecondCluster(first);
                 folder.save(&self.context.env).await?;
-                Err(second_cluster(&self.context.config, first, folder.record.incarnation))
+                Err(second_cluster_error(&self.context.config, first, folder.record.incarnation))
             }
         }
     }
 
     /// Publishes the other members as a removed member last knew them. This node's own store may have no other way to
     /// find Prophet.
-    fn publish_others(&self, prophet: &Prophet) {
+    fn publish_other_members(&self, prophet: &Prophet) {
         let ProphetStatus { cluster, mut members, .. } = prophet.status();
         members.retain(|member| member.id != prophet.replica());
-        self.discovery.send_replace(Discovery { cluster, leader: ReplicaId::NONE, members });
+        self.discovery.send_replace(DiscoveredMembers { cluster, leader: ReplicaId::NONE, members });
     }
 }
 
@@ -185,17 +185,17 @@ pub(in crate::node) fn check_cluster(ours: ClusterId, theirs: ClusterId) -> Resu
     )))
 }
 
-fn carry_out<E: Env>(network: &impl Network, mailbox: &ProphetMailbox<E>, send: Send) {
+fn deliver_message<E: Env>(network: &impl Network, mailbox: &ProphetMailbox<E>, send: Send) {
     match send {
         Send::Raft { address, from, message } => {
-            network.send(Channel::Member, &address, Body::Member { from, message });
+            network.send(Channel::Member, &address, Body::MemberRaft { from, message });
         }
-        Send::Call { address, from, is_passed_on } => {
-            network.send(Channel::Member, &address, Body::MemberCalls { from, is_passed_on });
+        Send::Announce { address, from, is_forwarded } => {
+            network.send(Channel::Member, &address, Body::MemberAnnouncement { from, is_forwarded });
         }
         Send::Removed { address, id } => network.send(Channel::Member, &address, Body::MemberRemoved(id)),
         Send::Replaced { address, id } => network.send(Channel::Member, &address, Body::MemberReplaced(id)),
-        Send::Reply { ticket: Ticket(ticket), reply } => mailbox.answer(ticket, Response::Prophet(reply)),
-        Send::JoinReply { ticket: Ticket(ticket), reply } => mailbox.answer(ticket, Response::Join(reply)),
+        Send::Reply { ticket: Ticket(ticket), reply } => mailbox.respond(ticket, Response::Prophet(reply)),
+        Send::JoinReply { ticket: Ticket(ticket), reply } => mailbox.respond(ticket, Response::Join(reply)),
     }
 }

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 
-use super::{founding::own_info, moves};
+use super::{address_change, founding::own_member_info};
 use crate::{
     engine::EngineError,
     env::{Channel, Env},
@@ -14,23 +14,23 @@ use crate::{
         context::Context,
         data::{
             address_book::store_addresses,
-            folder::{Folder, Membership, RESTORE, new_restore},
-            refusal,
+            data_dir::{DataDir, Membership, RESTORE_KEY, pending_restore_name},
+            fencing_errors,
         },
     },
     probe::probe,
     prophet::{Prophet, ProphetConfig},
-    restore::{Outcome, Wait},
-    router::{AddressBook, Discovery, fetch_members},
+    restore::{RestoreWait, WaitOutcome},
+    router::{AddressBook, DiscoveredMembers, fetch_members},
     store::stored_replicas,
     types::ReplicaId,
-    wire::{Knowledge, Request, Response, RestoreAnswer, RestorePlan, RestoreReport, StoreInfo, encode},
+    wire::{ClusterKnowledge, Request, Response, RestorePlan, RestoreQueryReply, RestoreReport, StoreInfo, encode},
 };
 
 /// The delay between two polls of the other nodes.
-const PAUSE: Duration = Duration::from_millis(300);
+const POLL_INTERVAL: Duration = Duration::from_millis(300);
 /// The timeout for a restore response, which contains the descriptors of all replicas of a store.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(3);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Puts the node into the restore wait if its configuration specifies a new restore. Must run before any message from
 /// another node reaches fencing. `store` describes the node's own store.
@@ -39,12 +39,12 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(3);
 /// node.
 pub(in crate::node) fn begin<E: Env>(
     context: &Context<E>,
-    folder: &Folder,
+    folder: &DataDir,
     store: StoreInfo,
-) -> Result<Discovery, EngineError> {
+) -> Result<DiscoveredMembers, EngineError> {
     let Context { env, config, engine, .. } = context;
     context.status().restore().record = folder.restores.clone();
-    let Some(name) = new_restore(config, &folder.restores) else {
+    let Some(name) = pending_restore_name(config, &folder.restores) else {
         if let Some(name) = config.restored.as_ref().filter(|_| !store.id.is_none()) {
             log::warn!(
                 name,
@@ -55,17 +55,22 @@ pub(in crate::node) fn begin<E: Env>(
             // Ignore unreadable rows here, because the store handles them when it opens.
             let replicas = stored_replicas(&engine.view()).unwrap_or_default();
             let mut peers = replicas.iter().flat_map(|replica| &replica.shard.peers);
-            context.status().restore().was_over_at_start = peers.all(|peer| peer.replica.0 >= plan.first_id());
+            context.status().restore().was_complete_at_start = peers.all(|peer| peer.replica.0 >= plan.first_id());
         }
-        return Ok(Discovery::default());
+        return Ok(DiscoveredMembers::default());
     };
     let book = &folder.address_book;
     let stores = book.stores.values().cloned().collect();
     let mut report = RestoreReport {
         store,
         replicas: stored_replicas(&engine.view())?.into_iter().map(|replica| replica.shard).collect(),
-        knowledge: Knowledge { stores, version: book.version, policy: folder.policy.clone(), ..Knowledge::default() },
-        last_id: book.restored().unwrap_or(0),
+        knowledge: ClusterKnowledge {
+            stores,
+            version: book.version,
+            policy: folder.policy.clone(),
+            ..ClusterKnowledge::default()
+        },
+        last_id: book.last_restore_first_id().unwrap_or(0),
         ..RestoreReport::default()
     };
     if let (Membership::Member(_), Some(engine)) = (folder.record.membership, &folder.prophet) {
@@ -76,36 +81,36 @@ pub(in crate::node) fn begin<E: Env>(
             env.rng(),
             &engine.view(),
         )?
-        .report_for_restore(own_info(context), &mut report);
+        .report_for_restore(own_member_info(context), &mut report);
     }
     let members = report.member.iter().map(|(member, _)| member.clone()).collect();
     let runs = folder.record.versions.iter().map(|version| version.incarnation).collect();
-    context.status().restore().wait = Some(Wait::new(name.clone(), report, runs));
-    Ok(Discovery { cluster: folder.record.cluster, leader: ReplicaId::NONE, members })
+    context.status().restore().wait = Some(RestoreWait::new(name.clone(), report, runs));
+    Ok(DiscoveredMembers { cluster: folder.record.cluster, leader: ReplicaId::NONE, members })
 }
 
 /// Resolves when no restore is pending. Neither the store nor the Prophet member may start before then.
 pub(in crate::node) async fn wait<E: Env>(context: &Context<E>) -> Result<(), NodeError> {
     let mut logged = String::new();
-    while let Some(answers) = ask_all(context).await {
+    while let Some(answers) = poll_peers(context).await {
         let outcome = context.status().restore().wait.as_mut().and_then(|wait| wait.step(answers));
         match outcome {
-            Some(Outcome::TakePart(plan)) => take_part(context, *plan).await?,
-            Some(Outcome::Missed) => {
+            Some(WaitOutcome::Participate(plan)) => apply_plan(context, *plan).await?,
+            Some(WaitOutcome::Missed) => {
                 log::warn!(
                     name = context.config.restored,
                     "`restored` is ignored, since this name was used without this data folder. Remove the key; another \
                      restore needs a new name"
                 );
-                refusal::check(&context.config, context.admission().refusal())?;
+                fencing_errors::ensure_not_fenced(&context.config, context.fencing().fence_reason())?;
                 context.status().restore().wait = None;
             }
             None => {
-                if let Some(why) = context.status().why_restore_waits().filter(|why| *why != logged) {
+                if let Some(why) = context.status().why_waiting_for_restore().filter(|why| *why != logged) {
                     log::warn!("{why}");
                     logged = why;
                 }
-                context.env.sleep(PAUSE).await;
+                context.env.sleep(POLL_INTERVAL).await;
             }
         }
     }
@@ -113,12 +118,12 @@ pub(in crate::node) async fn wait<E: Env>(context: &Context<E>) -> Result<(), No
 }
 
 /// Polls the other nodes once, and returns their responses. Returns `None` if no restore is pending.
-async fn ask_all<E: Env>(context: &Context<E>) -> Option<Vec<RestoreAnswer>> {
+async fn poll_peers<E: Env>(context: &Context<E>) -> Option<Vec<RestoreQueryReply>> {
     let (question, stores, is_complete) = {
         let restore = context.status().restore();
         let wait = restore.wait.as_ref()?;
-        context.network.allowed().add(wait.heard().flat_map(store_addresses));
-        (wait.question(), wait.addresses(), wait.missing().is_empty())
+        context.network.allowed().add(wait.contacted_stores().flat_map(store_addresses));
+        (wait.request(), wait.addresses(), wait.missing().is_empty())
     };
     let mut targets: Vec<_> = stores.into_iter().map(|address| (Channel::Client, address)).collect();
     if !is_complete {
@@ -127,7 +132,7 @@ async fn ask_all<E: Env>(context: &Context<E>) -> Option<Vec<RestoreAnswer>> {
     let rpc = context.router.rpc();
     let calls = targets.iter().map(async |(channel, address)| {
         let request = Request::Restore(Box::new(question.clone()));
-        match rpc.call(*channel, address, request, rpc.patience(ANSWER_TIMEOUT)).await {
+        match rpc.call(*channel, address, request, rpc.extend_timeout(RESPONSE_TIMEOUT)).await {
             Ok(Response::Restore(answer)) => Some(answer),
             _ => None,
         }
@@ -143,17 +148,17 @@ async fn configured_members<E: Env>(context: &Context<E>) -> Vec<String> {
         return config.join_addresses();
     }
     let urls = config.prophet.external_etcd.iter().filter(|_| network.allowed().is_set());
-    let found = join_all(urls.map(|url| fetch_members(env, url, ANSWER_TIMEOUT))).await;
+    let found = join_all(urls.map(|url| fetch_members(env, url, RESPONSE_TIMEOUT))).await;
     found.into_iter().flatten().flat_map(|found| found.members).map(|member| member.peer_address).collect()
 }
 
 /// Persists the restore plan, and ends the wait.
-async fn take_part<E: Env>(context: &Context<E>, plan: RestorePlan) -> Result<(), EngineError> {
+async fn apply_plan<E: Env>(context: &Context<E>, plan: RestorePlan) -> Result<(), EngineError> {
     probe!(Recovery, "a node takes part in a restore from snapshots");
     let stores = &plan.knowledge.stores;
     let in_use = stores.iter().filter(|store| !store.state.is_gone()).flat_map(store_addresses);
-    context.network.allowed().add(in_use.chain(moves::member_addresses(&plan.survivor)));
-    moves::save(context).await?;
+    context.network.allowed().add(in_use.chain(address_change::member_addresses(&plan.survivor)));
+    address_change::save_allow_list(context).await?;
 
     let book = AddressBook {
         stores: stores.iter().map(|store| (store.id, store.clone())).collect(),
@@ -163,16 +168,19 @@ async fn take_part<E: Env>(context: &Context<E>, plan: RestorePlan) -> Result<()
         ..AddressBook::default()
     };
     let mut record = context.status().restore().record.clone();
-    record.used.push(plan.name.clone());
+    record.used_names.push(plan.name.clone());
     record.plan = Some(plan.clone());
     // Write the plan and the cleared fencing state in one batch. A data directory that lost its fencing state without
     // getting the plan would let its old replicas vote.
     let forget = || {
-        context.admission().forget();
+        context.fencing().reset();
         *context.address_book() = book.clone();
         (book, context.identity.get())
     };
-    context.saved.write(&context.env, &context.engine, vec![(RESTORE, encode(&record))], forget).await?;
+    context
+        .saved_address_book
+        .write(&context.env, &context.engine, vec![(RESTORE_KEY, encode(&record))], forget)
+        .await?;
 
     log::warn!(name = plan.name, "the restore is decided: each shard continues from its latest log");
     for loss in &plan.losses {

@@ -7,56 +7,59 @@ use tokio::sync::mpsc;
 
 use crate::{
     env::Env,
-    metrics::Samples,
-    node::{context::Context, damage::disk_state::DiskState},
-    wire::{Condition, ProphetReply, ProphetRequest},
+    metrics::DelaySamples,
+    node::{context::Context, corruption::disk_state::DiskState},
+    wire::{NodeCondition, ProphetReply, ProphetRequest},
 };
 
 /// The average interval between two samples.
-const SAMPLE_EVERY: Duration = Duration::from_millis(500);
+const SAMPLE_INTERVAL: Duration = Duration::from_millis(500);
 /// The minimum interval between two reports to Prophet.
-const REPORT_EVERY: Duration = Duration::from_millis(700);
+const REPORT_INTERVAL: Duration = Duration::from_millis(700);
 
 /// Samples the node's delays periodically, and sends each result to `condition` if the channel has room. Never waits
 /// for Prophet.
-pub(in crate::node) async fn measure<E: Env>(
+pub(in crate::node) async fn measure_delays<E: Env>(
     context: Arc<Context<E>>,
     disk_state: Arc<DiskState>,
-    condition: mpsc::Sender<Condition>,
+    condition: mpsc::Sender<NodeCondition>,
 ) {
-    let (env, strain, mut rng) = (&context.env, &context.metrics.strain, context.env.rng());
-    let (mut cpu, mut disk) = (Samples::default(), Samples::default());
+    let (env, strain, mut rng) = (&context.env, &context.metrics.driver_delays, context.env.rng());
+    let (mut cpu, mut disk) = (DelaySamples::default(), DelaySamples::default());
     loop {
         // Randomize the interval. A fixed one could align with the periods of a CPU quota, and then never observe
         // throttling.
-        let (began, pause) = (env.now(), rng.duration(SAMPLE_EVERY * 3 / 4, SAMPLE_EVERY * 5 / 4));
+        let (began, pause) = (env.now(), rng.duration(SAMPLE_INTERVAL * 3 / 4, SAMPLE_INTERVAL * 5 / 4));
         env.sleep(pause).await;
         let now = env.now();
         cpu.add(now, now.since(began + pause).max(strain.turns.take().unwrap_or_default()));
         strain.commits.take().into_iter().for_each(|took| disk.add(now, took));
         let [cpu, disk] = [&cpu, &disk].map(|samples| samples.median(now).unwrap_or_default());
-        let _ = condition.try_send(Condition {
+        let _ = condition.try_send(NodeCondition {
             store: context.identity.get().store,
             delays: [cpu, disk, context.router.measure_peers()],
-            has_damaged_file: disk_state.has_damaged_file(),
+            has_corrupt_file: disk_state.has_corrupt_file(),
         });
     }
 }
 
 /// Reports the measured `conditions` to Prophet, whose response says whether this node counts as slow.
-pub(in crate::node) async fn report<E: Env>(context: Arc<Context<E>>, mut conditions: mpsc::Receiver<Condition>) {
+pub(in crate::node) async fn report_delays<E: Env>(
+    context: Arc<Context<E>>,
+    mut conditions: mpsc::Receiver<NodeCondition>,
+) {
     let (mut is_slow, mut next) = (false, context.env.now());
     while let Some(own) = conditions.recv().await {
-        if context.env.now() < next || !(is_slow || own.is_remarkable()) {
+        if context.env.now() < next || !(is_slow || own.should_report()) {
             continue;
         }
         let store = own.store;
-        next = context.env.now() + REPORT_EVERY;
+        next = context.env.now() + REPORT_INTERVAL;
         if let Ok(ProphetReply::SlowStores(all)) =
-            context.router.prophet().ask(ProphetRequest::SlowStores(Some(own))).await
+            context.router.prophet().call(ProphetRequest::SlowStores(Some(own))).await
         {
             let cause = all.iter().find(|slow| slow.store == store).map(|slow| slow.cause);
-            context.metrics.slow_for(cause);
+            context.metrics.set_slow_cause(cause);
             is_slow = cause.is_some();
         }
     }

@@ -11,11 +11,11 @@ use crate::{
 };
 
 /// The interval between two checks for a sign of trouble.
-const LOOK_EVERY: Duration = Duration::from_secs(1);
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// The minimum duration of an outage. A shorter interruption is an ordinary election.
 const OUTAGE_MIN: Duration = Duration::from_secs(2);
 /// The interval between two diagnoses while the trouble lasts.
-const DIAGNOSE_EVERY: Duration = Duration::from_secs(5);
+const DIAGNOSIS_INTERVAL: Duration = Duration::from_secs(5);
 
 pub(super) async fn watch<E: Env>(context: Arc<Context<E>>) {
     let (env, checker) = (&context.env, HealthChecker::new(context.router.clone()));
@@ -23,25 +23,29 @@ pub(super) async fn watch<E: Env>(context: Arc<Context<E>>) {
     let mut troubled_since: Option<Instant> = None;
     let mut next_diagnosis = env.now();
     loop {
-        env.sleep(LOOK_EVERY).await;
+        env.sleep(CHECK_INTERVAL).await;
         let (now, was_troubled) = (env.now(), troubled_since.is_some());
         // A shard that has no replica left is noticed only by the health survey of Prophet's leader, which updates the
         // metrics.
-        let is_troubled = context.router.has_voter_without_leader() || context.metrics.shows_unserved_shards();
+        let is_troubled = context.router.has_voter_without_leader() || context.metrics.has_unavailable_shards();
         troubled_since = is_troubled.then(|| troubled_since.unwrap_or(now));
-        let is_due = match log.is_open() {
+        let is_due = match log.is_ongoing() {
             true => now >= next_diagnosis || was_troubled && !is_troubled,
             false => now >= next_diagnosis && troubled_since.is_some_and(|since| now.since(since) >= OUTAGE_MIN),
         };
         if !is_due {
             continue;
         }
-        let unserved = checker.diagnose().await.unserved_shards();
-        next_diagnosis = env.now() + DIAGNOSE_EVERY;
-        if let Some((at, what)) = log.judge(troubled_since.unwrap_or(now), now, unserved) {
-            context.metrics.telemetry.event(at, EventKind::Outage, format!("{} {what}", context.config.prophet.name));
+        let unserved = checker.diagnose().await.unavailable_shards();
+        next_diagnosis = env.now() + DIAGNOSIS_INTERVAL;
+        if let Some((at, what)) = log.update(troubled_since.unwrap_or(now), now, unserved) {
+            context.metrics.telemetry.record_event(
+                at,
+                EventKind::Outage,
+                format!("{} {what}", context.config.prophet.name),
+            );
         }
-        if !log.is_open() {
+        if !log.is_ongoing() {
             // This was a false alarm, caused for example by a removed replica. A later outage must not be dated from
             // it.
             troubled_since = None;

@@ -1,4 +1,4 @@
-//! Checks whether this node meets the [condition for strict readiness](crate::status::Rejoined).
+//! Checks whether this node meets the [condition for strict readiness](crate::status::RejoinStatus).
 
 use std::{sync::Arc, time::Duration};
 
@@ -9,12 +9,12 @@ use crate::{
     env::{Channel, Env},
     log,
     node::context::Context,
-    status::Rejoined,
+    status::RejoinStatus,
     wire::{Forward, Forwarded, Request, Response, StoreInfo},
 };
 
 /// The minimum interval between two rejoin checks.
-const PAUSE: Duration = Duration::from_millis(300);
+const CHECK_INTERVAL: Duration = Duration::from_millis(300);
 /// The timeout for a peer's ping to this node.
 const PING_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -22,28 +22,32 @@ const PING_TIMEOUT: Duration = Duration::from_secs(1);
 pub(in crate::node) async fn watch<E: Env>(context: Arc<Context<E>>) {
     let (rejoin, checker) = (&context.status().rejoin, HealthChecker::new(context.router.clone()));
     loop {
-        rejoin.wanted().await;
+        rejoin.evaluation_requested().await;
         let (own, diagnosis) = (context.identity.get().store, checker.diagnose().await);
-        let lack = match diagnosis.lack_because_of(own) {
-            None => unreached_by(&context, diagnosis.peers_of(own)).await,
-            lack => lack,
+        let blocker = match diagnosis.rejoin_blocker(own) {
+            None => find_peer_that_cannot_ping(&context, diagnosis.responding_peers(own)).await,
+            blocker => blocker,
         };
-        let Some(lack) = lack else {
+        let Some(blocker) = blocker else {
             log::info!("its peers reach this node, and no shard lacks a replica because of it");
-            return rejoin.set(Rejoined::Yes);
+            return rejoin.set(RejoinStatus::HasRejoined);
         };
-        rejoin.set(if diagnosis.must_stand_in(own) { Rejoined::StandsIn(lack) } else { Rejoined::No(lack) });
-        context.env.sleep(PAUSE).await;
+        rejoin.set(if diagnosis.must_serve_before_rejoin(own) {
+            RejoinStatus::ReadyAsFallback(blocker)
+        } else {
+            RejoinStatus::NotYet(blocker)
+        });
+        context.env.sleep(CHECK_INTERVAL).await;
     }
 }
 
 /// Asks each of the `peers` to ping this node, and returns a message about the first that fails. A peer's list of
 /// failed connections is not enough, because it is empty until the peer has tried to connect.
-async fn unreached_by<E: Env>(context: &Context<E>, peers: Vec<&StoreInfo>) -> Option<String> {
-    let (address, patience) = (context.router.rpc().own_address(), context.router.rpc().patience(PING_TIMEOUT));
+async fn find_peer_that_cannot_ping<E: Env>(context: &Context<E>, peers: Vec<&StoreInfo>) -> Option<String> {
+    let (address, timeout) = (context.router.rpc().own_address(), context.router.rpc().extend_timeout(PING_TIMEOUT));
     let pings = peers.into_iter().map(async |peer| {
-        let ping = Request::Forward(Box::new(Forward { address: address.into(), patience, request: Forwarded::Ping }));
-        let answer = context.router.rpc().call(Channel::Client, &peer.client_address, ping, patience * 2).await;
+        let ping = Request::Forward(Box::new(Forward { address: address.into(), timeout, request: Forwarded::Ping }));
+        let answer = context.router.rpc().call(Channel::Client, &peer.client_address, ping, timeout * 2).await;
         let is_reached = matches!(answer, Ok(Response::Pong | Response::Stalled));
         (!is_reached).then(|| format!("{} cannot reach this node at {address}", peer.name))
     });

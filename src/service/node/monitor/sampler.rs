@@ -14,13 +14,14 @@ use crate::{
 
 /// The number of stores whose telemetry a node copies: those that follow its own store in id order. They also pass on
 /// what they have copied.
-const NEIGHBOURS: usize = 3;
+const TELEMETRY_NEIGHBOURS: usize = 3;
 /// The delays before the initial telemetry copies, which precede the first sample. There are several because the
 /// neighbours may stop soon in a rolling restart, and the first attempt may come before this node's store is open.
-const CATCH_UP: [Duration; 3] = [Duration::from_millis(200), Duration::from_millis(500), Duration::from_secs(1)];
+const INITIAL_COPY_DELAYS: [Duration; 3] =
+    [Duration::from_millis(200), Duration::from_millis(500), Duration::from_secs(1)];
 
 /// Returns the telemetry samples and events after `cursor`, which the requesting peer lacks.
-pub(in crate::node) fn page<E: Env>(context: &Context<E>, cursor: &TelemetryCursor) -> Response {
+pub(in crate::node) fn telemetry_page<E: Env>(context: &Context<E>, cursor: &TelemetryCursor) -> Response {
     let page = context.metrics.telemetry.page(context.env.now(), context.identity.get().store, cursor);
     Response::Telemetry(Box::new(page))
 }
@@ -44,23 +45,23 @@ pub(in crate::node) fn start<E: Env>(context: &Arc<Context<E>>) {
 async fn run<E: Env>(context: Arc<Context<E>>) {
     let (env, metrics) = (&context.env, &context.metrics);
     let checker = HealthChecker::new(context.router.clone());
-    let read = || Reading { at: env.now(), cpu: env.process_cpu_time(), totals: metrics.request_totals() };
+    let read = || CounterReading { at: env.now(), cpu: env.process_cpu_time(), totals: metrics.request_totals() };
     let mut before = read();
-    for pause in CATCH_UP {
+    for pause in INITIAL_COPY_DELAYS {
         env.sleep(pause).await;
-        checker.copy_telemetry(&metrics.telemetry, NEIGHBOURS).await;
+        checker.copy_telemetry(&metrics.telemetry, TELEMETRY_NEIGHBOURS).await;
     }
-    let mut silences = Silences::default();
+    let mut silences = UnresponsiveNeighbours::default();
     loop {
-        env.sleep((before.at + telemetry::SAMPLE_EVERY).since(env.now())).await;
+        env.sleep((before.at + telemetry::SAMPLE_INTERVAL).since(env.now())).await;
         let reading = read();
         let sample = LoadSample { memory: env.memory(), available: metrics.disk_available(), ..reading.since(&before) };
-        metrics.telemetry.sample(reading.at, env.unix_time(), context.identity.get().store, sample);
-        let answers = checker.copy_telemetry(&metrics.telemetry, NEIGHBOURS).await;
+        metrics.telemetry.record_sample(reading.at, env.unix_time(), context.identity.get().store, sample);
+        let answers = checker.copy_telemetry(&metrics.telemetry, TELEMETRY_NEIGHBOURS).await;
         silences.0.retain(|store, _| answers.iter().any(|(info, _)| info.id == *store));
         for (info, has_answered) in answers {
-            if let Some((at, change)) = silences.judge(reading.at, info.id, has_answered) {
-                metrics.telemetry.event(at, EventKind::Node, format!("{} {change}", info.full_name()));
+            if let Some((at, change)) = silences.record_result(reading.at, info.id, has_answered) {
+                metrics.telemetry.record_event(at, EventKind::Node, format!("{} {change}", info.full_name()));
             }
         }
         before = reading;
@@ -68,14 +69,14 @@ async fn run<E: Env>(context: Arc<Context<E>>) {
 }
 
 /// The process's CPU and request counters at one point in time.
-struct Reading {
+struct CounterReading {
     at: Instant,
     cpu: Duration,
     totals: RequestTotals,
 }
 
-impl Reading {
-    fn since(&self, before: &Reading) -> LoadSample {
+impl CounterReading {
+    fn since(&self, before: &CounterReading) -> LoadSample {
         let narrow = |count: u64| u32::try_from(count).unwrap_or(u32::MAX);
         let buckets = self.totals.buckets.iter().zip(&before.totals.buckets);
         let mut requests: Vec<_> = buckets.map(|(now, before)| narrow(now.saturating_sub(*before))).collect();
@@ -94,7 +95,7 @@ impl Reading {
 }
 
 /// The state of a neighbour that did not respond to the last telemetry request.
-enum Silence {
+enum UnresponsiveState {
     /// The neighbour has missed only one request, at the given time. That can happen to a busy node.
     Suspected(Instant),
     Reported,
@@ -102,20 +103,23 @@ enum Silence {
 
 #[derive(Default)]
 /// The neighbours that did not respond to the last telemetry request.
-struct Silences(BTreeMap<StoreId, Silence>);
+struct UnresponsiveNeighbours(BTreeMap<StoreId, UnresponsiveState>);
 
-impl Silences {
+impl UnresponsiveNeighbours {
     /// Records whether `store` has responded. Returns the time and text of a timeline event if the store has just
     /// missed its second request in a row, or has recovered from that.
-    fn judge(&mut self, now: Instant, store: StoreId, has_answered: bool) -> Option<(Instant, &'static str)> {
+    fn record_result(&mut self, now: Instant, store: StoreId, has_answered: bool) -> Option<(Instant, &'static str)> {
         let before = self.0.remove(&store);
         if has_answered {
-            return matches!(before, Some(Silence::Reported)).then_some((now, "answers again"));
+            return matches!(before, Some(UnresponsiveState::Reported)).then_some((now, "answers again"));
         }
-        self.0.insert(store, if before.is_none() { Silence::Suspected(now) } else { Silence::Reported });
+        self.0.insert(
+            store,
+            if before.is_none() { UnresponsiveState::Suspected(now) } else { UnresponsiveState::Reported },
+        );
         match before {
-            Some(Silence::Suspected(since)) => Some((since, "does not answer")),
-            Some(Silence::Reported) | None => None,
+            Some(UnresponsiveState::Suspected(since)) => Some((since, "does not answer")),
+            Some(UnresponsiveState::Reported) | None => None,
         }
     }
 }

@@ -4,7 +4,7 @@
 //! sends `Alive` messages to the older store, which then requests the addresses that it lacks.
 
 use crate::{
-    env::{Env, Identity, Network, Via},
+    env::{Env, Identity, Network, ReplyPath},
     node::{NodeError, context::Context},
     planted,
     probe::probe,
@@ -13,14 +13,15 @@ use crate::{
 
 /// Fetches and persists the addresses of all stores, which a new store must do before it participates. Returns `false`
 /// if Prophet does not respond, or if its leader does not list this store yet.
-pub(super) async fn save_all<E: Env>(context: &Context<E>) -> Result<bool, NodeError> {
-    let Ok(ProphetReply::Cluster { stores, members, .. }) = context.router.prophet().ask(ProphetRequest::Cluster).await
+pub(super) async fn fetch_and_save_all<E: Env>(context: &Context<E>) -> Result<bool, NodeError> {
+    let Ok(ProphetReply::Cluster { stores, members, .. }) =
+        context.router.prophet().call(ProphetRequest::Cluster).await
     else {
         return Ok(false);
     };
-    context.address_book().learn(stores, members);
+    context.address_book().update_from_prophet(stores, members);
     context.save_address_book().await?;
-    Ok(!context.saved.address_book().stores.is_empty())
+    Ok(!context.saved_address_book.address_book().stores.is_empty())
 }
 
 /// Persists the address of each store on which `orders` place a replica, fetching it if needed. Otherwise the raft
@@ -28,22 +29,22 @@ pub(super) async fn save_all<E: Env>(context: &Context<E>) -> Result<bool, NodeE
 /// store whether it is stale.
 ///
 /// Returns the orders that may be executed. Prophet repeats the others in a later heartbeat response.
-pub(super) async fn prepare_for<E: Env>(
+pub(super) async fn prepare_orders<E: Env>(
     context: &Context<E>,
     mut orders: Vec<ShardOrder>,
 ) -> Result<Vec<ShardOrder>, NodeError> {
     planted!(SaveAddressesLate, return Ok(orders));
     let is_ready = |order: &ShardOrder| match order.step {
-        ShardStep::Put(peer) => context.saved.address_book().stores.contains_key(&peer.store),
+        ShardStep::Put(peer) => context.saved_address_book.address_book().stores.contains_key(&peer.store),
         _ => true,
     };
     if orders.iter().all(is_ready) {
         return Ok(orders);
     }
-    probe!(Admission, "a replica is ordered for a store whose address may not be saved");
-    save_all(context).await?;
+    probe!(Fencing, "a replica is ordered for a store whose address may not be saved");
+    fetch_and_save_all(context).await?;
     if E::OBSERVES {
-        context.saved.assert_in_row(&context.engine);
+        context.saved_address_book.assert_persisted(&context.engine);
     }
     planted!(AddWithoutAddress, return Ok(orders));
     orders.retain(is_ready);
@@ -52,7 +53,7 @@ pub(super) async fn prepare_for<E: Env>(
 
 /// Requests the addresses of a store that has sent `Alive`, if that store is unknown or has restarted, possibly at new
 /// addresses. If the request is lost, the next `Alive` triggers it again.
-pub(in crate::node) fn ask_if_unknown<E: Env>(context: &Context<E>, sender: Identity, via: &Via) {
+pub(in crate::node) fn request_if_unknown<E: Env>(context: &Context<E>, sender: Identity, via: &ReplyPath) {
     let address_book = context.address_book();
     let is_known = address_book.stores.get(&sender.store).is_some_and(|known| {
         known.incarnation >= sender.incarnation && context.network.allowed().allows(&known.raft_address)
@@ -60,13 +61,13 @@ pub(in crate::node) fn ask_if_unknown<E: Env>(context: &Context<E>, sender: Iden
     drop(address_book);
     planted!(AskNoAddresses, return);
     if !is_known {
-        context.network.reply(via, Body::AskAddresses);
+        context.network.reply(via, Body::RequestAddresses);
     }
 }
 
 /// Responds with the addresses of this node's store, once Prophet has accepted them. Addresses that only this node
 /// claims could belong to a stale copy of its data directory.
-pub(in crate::node) fn answer<E: Env>(context: &Context<E>, via: &Via) {
+pub(in crate::node) fn send_own<E: Env>(context: &Context<E>, via: &ReplyPath) {
     let own = context.address_book().stores.get(&context.identity.get().store).cloned();
     if let Some(own) = own {
         context.network.reply(via, Body::Addresses(Box::new(own)));
@@ -74,14 +75,14 @@ pub(in crate::node) fn answer<E: Env>(context: &Context<E>, via: &Via) {
 }
 
 /// Adds the addresses that a store has sent about itself to the address book.
-pub(in crate::node) fn learn<E: Env>(context: &Context<E>, sender: Identity, store: StoreInfo) {
+pub(in crate::node) fn on_peer_addresses<E: Env>(context: &Context<E>, sender: Identity, store: StoreInfo) {
     let mut address_book = context.address_book();
     let known = address_book.stores.get(&store.id);
     // Ignore an incarnation that is already known, because Prophet's information about its state and load may be newer.
     let is_news = known.is_none_or(|known| known.incarnation < store.incarnation);
     if is_news && (store.id, store.node) == (sender.store, sender.node) {
-        probe!(Admission, known.is_none(), "a node learns of a new store from that store");
-        address_book.learn_from_peer(vec![store]);
+        probe!(Fencing, known.is_none(), "a node learns of a new store from that store");
+        address_book.update_from_peer(vec![store]);
     }
     drop(address_book);
     context.router.confirm_neighbours();

@@ -11,17 +11,17 @@ use crate::{
 
 /// Counts the leader changes since they were last logged.
 #[derive(Default)]
-pub(super) struct Elections {
+pub(super) struct LeaderChanges {
     /// The last known leader of each shard that has a replica on this node.
     leaders: BTreeMap<ShardId, StoreId>,
     /// The number of shards that each store has taken over from another one.
-    won: BTreeMap<StoreId, u64>,
+    takeovers: BTreeMap<StoreId, u64>,
 }
 
-impl Elections {
+impl LeaderChanges {
     /// Counts the shards in `change` whose leader has moved to a different store.
-    pub fn count(&mut self, change: &StatusChange) {
-        for shard in &change.gone {
+    pub fn record(&mut self, change: &StatusChange) {
+        for shard in &change.removed {
             self.leaders.remove(shard);
         }
         for route in &change.changed {
@@ -29,15 +29,15 @@ impl Elections {
             let Some(leader) = route.leader else { continue };
             let last = self.leaders.insert(route.shard.id, leader.store);
             if last.is_some_and(|last| last != leader.store) {
-                *self.won.entry(leader.store).or_default() += 1;
+                *self.takeovers.entry(leader.store).or_default() += 1;
             }
         }
     }
 
     /// Returns a summary of how many shards each store has taken over, and resets the counts. Returns `None` if no
     /// leader has changed since the last call.
-    pub fn take(&mut self, address_book: &AddressBook) -> Option<String> {
-        let won = std::mem::take(&mut self.won).into_iter();
+    pub fn take_summary(&mut self, address_book: &AddressBook) -> Option<String> {
+        let won = std::mem::take(&mut self.takeovers).into_iter();
         let won: Vec<_> = won.map(|(store, shards)| format!("{shards} on {}", address_book.name_of(store))).collect();
         (!won.is_empty()).then(|| won.join(", "))
     }
@@ -56,15 +56,15 @@ mod tests {
     }
 
     #[test]
-    fn shards_that_change_their_leader_make_one_line() {
-        let (mut elections, address_book) = (Elections::default(), AddressBook::default());
-        elections.count(&led_by(Some(1), 0..1000));
-        assert_eq!(elections.take(&address_book), None, "the first leader that this node hears of");
-        elections.count(&led_by(None, 0..1000));
-        elections.count(&led_by(Some(2), 0..600));
-        elections.count(&led_by(Some(3), 600..999));
-        elections.count(&led_by(Some(1), 999..1000));
-        assert_eq!(elections.take(&address_book).as_deref(), Some("600 on store-2, 399 on store-3"));
-        assert_eq!(elections.take(&address_book), None);
+    fn leader_changes_are_summarized_in_one_line() {
+        let (mut elections, address_book) = (LeaderChanges::default(), AddressBook::default());
+        elections.record(&led_by(Some(1), 0..1000));
+        assert_eq!(elections.take_summary(&address_book), None, "the first leader that this node hears of");
+        elections.record(&led_by(None, 0..1000));
+        elections.record(&led_by(Some(2), 0..600));
+        elections.record(&led_by(Some(3), 600..999));
+        elections.record(&led_by(Some(1), 999..1000));
+        assert_eq!(elections.take_summary(&address_book).as_deref(), Some("600 on store-2, 399 on store-3"));
+        assert_eq!(elections.take_summary(&address_book), None);
     }
 }

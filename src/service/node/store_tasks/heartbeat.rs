@@ -4,7 +4,7 @@ use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use tokio::sync::mpsc;
 
-use super::{addresses, users::Users};
+use super::{addresses, users::PolicySync};
 use crate::{
     buggify::buggify,
     config::ClusterSettings,
@@ -13,31 +13,31 @@ use crate::{
     node::{
         NodeError,
         context::Context,
-        data::{ballast, folder::SharedFolder},
+        data::{ballast, data_dir::SharedDataDir},
         driver::mailbox::StoreMailbox,
-        join::{moves, peer_list, prophet::check_cluster},
+        join::{address_change, peer_list, prophet::check_cluster},
     },
     planted,
     router::AddressBook,
     store::{self, StoreStats},
-    types::{ClusterId, ClusterVersion, Fact, Part, ShardId, StoreId},
-    wire::{Activity, MembershipAsk, ProphetReply, ProphetRequest, ShardHeartbeat, StoreHeartbeat, StoreInfo},
+    types::{ClusterId, ClusterVersion, NodeComponent, ShardId, StoreId, TraceEvent},
+    wire::{Activity, MembershipQuery, ProphetReply, ProphetRequest, ShardHeartbeat, StoreHeartbeat, StoreInfo},
 };
 
 /// The delay between two attempts to register.
-const REGISTER_PAUSE: Duration = Duration::from_millis(300);
-/// The time after which a node that is still unregistered logs the reason. The warning repeats every [`WARNING_PAUSE`].
-const UNREGISTERED_MAX: Duration = Duration::from_secs(10);
-const WARNING_PAUSE: Duration = Duration::from_secs(60);
+const REGISTER_RETRY_DELAY: Duration = Duration::from_millis(300);
+/// The time after which a node that is still unregistered logs the reason. The warning repeats every [`WARNING_INTERVAL`].
+const UNREGISTERED_WARN_AFTER: Duration = Duration::from_secs(10);
+const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 /// The interval at which free disk space is measured.
 const DISK_SPACE_INTERVAL: Duration = Duration::from_secs(1);
 /// The interval at which the address book is persisted if it has changed.
-const HOUSEKEEPING: Duration = Duration::from_secs(5);
+const HOUSEKEEPING_INTERVAL: Duration = Duration::from_secs(5);
 
 /// A query from the store to Prophet, other than a heartbeat.
 #[derive(Debug)]
-pub(super) enum Ask {
-    Membership(Vec<MembershipAsk>),
+pub(super) enum ProphetQuery {
+    Membership(Vec<MembershipQuery>),
     SplitIds { shard: ShardId, replicas: u32 },
     Boundaries(Box<Activity>),
 }
@@ -47,8 +47,8 @@ pub(super) enum Ask {
 pub(in crate::node) struct HeartbeatClient<E: Env> {
     pub context: Arc<Context<E>>,
     pub store: StoreMailbox<E>,
-    pub folder: SharedFolder,
-    pub users: Arc<Users<E>>,
+    pub data_dir: SharedDataDir,
+    pub users: Arc<PolicySync<E>>,
 }
 
 impl<E: Env> HeartbeatClient<E> {
@@ -59,21 +59,22 @@ impl<E: Env> HeartbeatClient<E> {
         if !known.store.is_none() {
             return Ok((known.cluster, known.store));
         }
-        let mut warn_at = self.context.env.now() + UNREGISTERED_MAX;
+        let mut warn_at = self.context.env.now() + UNREGISTERED_WARN_AFTER;
         loop {
-            let request = ProphetRequest::Register(Box::new(self.first_info(StoreId::NONE, ClusterVersion::FIRST)));
-            let answer = self.context.router.prophet().ask(request).await;
+            let request =
+                ProphetRequest::Register(Box::new(self.initial_store_info(StoreId::NONE, ClusterVersion::FIRST)));
+            let answer = self.context.router.prophet().call(request).await;
             // Until a Prophet node has a cluster, it reports a more precise reason: it is waiting to found or join one.
             let has_other_reason =
                 self.context.config.prophet.prophet_node && self.context.identity.get().cluster.is_none();
             if let (Err(why), false) = (&answer, has_other_reason) {
-                let role = peer_list::why_no_member(&self.context.config).unwrap_or_default();
-                self.context.status().explain_wait(&format!("it cannot register with Prophet yet: {why}{role}"));
+                let role = peer_list::not_a_member_hint(&self.context.config).unwrap_or_default();
+                self.context.status().set_why_not_joined(&format!("it cannot register with Prophet yet: {why}{role}"));
             }
             match answer {
                 Ok(ProphetReply::Registered { cluster, store, version }) => {
-                    version.demand_supported()?;
-                    check_cluster(self.folder.lock().await.record.cluster, cluster)?;
+                    version.ensure_supported()?;
+                    check_cluster(self.data_dir.lock().await.record.cluster, cluster)?;
                     // Set the cluster id first, because Prophet responds only to nodes of its cluster. The node admits
                     // no clients until it has fetched the users.
                     self.context.identity.set_cluster(cluster);
@@ -82,49 +83,56 @@ impl<E: Env> HeartbeatClient<E> {
                     self.save_version(version).await?;
                     // If either fetch fails, register again: a Prophet member that continues alone after a recovery may
                     // lack this registration.
-                    if self.users.learn().await? && addresses::save_all(&self.context).await? {
-                        self.registered(cluster, store, version).await?;
+                    if self.users.refresh().await? && addresses::fetch_and_save_all(&self.context).await? {
+                        self.save_registration(cluster, store, version).await?;
                         return Ok((cluster, store));
                     }
                 }
-                Ok(ProphetReply::Refused(why)) => return Err(NodeError::refused(None, &why)),
-                Ok(ProphetReply::RefusedFor(cause, why)) => return Err(NodeError::refused(Some(cause), &why)),
+                Ok(ProphetReply::Refused(why)) => return Err(NodeError::rejected_by_prophet(None, &why)),
+                Ok(ProphetReply::RefusedWithCause(cause, why)) => {
+                    return Err(NodeError::rejected_by_prophet(Some(cause), &why));
+                }
                 Ok(other) => log::warn!(?other, "Prophet sent a reply of an unexpected type"),
                 Err(why) if self.context.env.now() >= warn_at => {
-                    let role = peer_list::why_no_member(&self.context.config).unwrap_or_default();
+                    let role = peer_list::not_a_member_hint(&self.context.config).unwrap_or_default();
                     log::warn!(why, "this node cannot register with Prophet yet, and keeps trying{role}");
-                    warn_at = self.context.env.now() + WARNING_PAUSE;
+                    warn_at = self.context.env.now() + WARNING_INTERVAL;
                 }
                 Err(why) => log::debug!(why, "not registered yet"),
             }
-            let pause = self.context.env.rng().jitter(REGISTER_PAUSE);
+            let pause = self.context.env.rng().jitter(REGISTER_RETRY_DELAY);
             self.context.env.sleep(pause).await;
         }
     }
 
-    async fn registered(&self, cluster: ClusterId, store: StoreId, version: ClusterVersion) -> Result<(), NodeError> {
+    async fn save_registration(
+        &self,
+        cluster: ClusterId,
+        store: StoreId,
+        version: ClusterVersion,
+    ) -> Result<(), NodeError> {
         // Persist the allow-list first. A store does not register again after a restart, so it could not inherit the
         // list a second time.
-        moves::save(&self.context).await?;
-        self.context.update_hello();
-        let mut folder = self.folder.lock().await;
+        address_change::save_allow_list(&self.context).await?;
+        self.context.update_old_build_lockout();
+        let mut folder = self.data_dir.lock().await;
         (folder.record.cluster, folder.record.store) = (cluster, store);
         folder.record.version = folder.record.version.max(version);
         folder.save(&self.context.env).await?;
         self.context.identity.set_store(store);
-        self.context.router.hear_prophet();
+        self.context.router.record_prophet_contact();
         log::info!(%cluster, %store, "registered");
         Ok(())
     }
 
     /// Returns the [`StoreInfo`] of this store before it has any statistics. `folder` is the data directory's cluster
     /// version.
-    pub fn first_info(&self, store: StoreId, folder: ClusterVersion) -> StoreInfo {
+    pub fn initial_store_info(&self, store: StoreId, folder: ClusterVersion) -> StoreInfo {
         let heartbeat = self.context.config.replication.store_heartbeat_duration;
-        self.info(store, folder, &StoreStats { heartbeat, ..StoreStats::default() })
+        self.store_info(store, folder, &StoreStats { heartbeat, ..StoreStats::default() })
     }
 
-    fn info(&self, store: StoreId, folder: ClusterVersion, stats: &StoreStats) -> StoreInfo {
+    fn store_info(&self, store: StoreId, data_dir_version: ClusterVersion, stats: &StoreStats) -> StoreInfo {
         let identity = self.context.identity.get();
         let mut info = StoreInfo {
             id: store,
@@ -134,7 +142,7 @@ impl<E: Env> HeartbeatClient<E> {
             raft_address: self.context.config.addr_advertise_raft.clone(),
             client_address: self.context.config.addr_advertise_client.clone(),
             build: self.context.build,
-            folder,
+            data_dir_version,
             labels: self.context.config.labels.clone(),
             // The capacity is zero until the disk has been measured.
             capacity: if stats.capacity == 0 { 0 } else { self.context.config.capacity.unwrap_or(stats.capacity) },
@@ -149,9 +157,9 @@ impl<E: Env> HeartbeatClient<E> {
         // reject the first version.
         if !store.is_none() {
             let version = self.context.address_book().version;
-            self.context.status().upgrade.mark(&mut info, version);
+            self.context.status().upgrade.adjust_heartbeat(&mut info, version);
             etcd::announce(&self.context.config, &mut info);
-            info.restored = self.context.address_book().restored();
+            info.restore_first_id = self.context.address_book().last_restore_first_id();
         }
         info
     }
@@ -161,14 +169,15 @@ impl<E: Env> HeartbeatClient<E> {
         let mut is_answered = true;
         let mut warned = BTreeSet::new();
         while let Some(stats) = stats_sender.recv().await {
-            self.report_calls();
-            let folder = self.folder.lock().await.record.version;
-            let info = self.info(self.context.identity.get().store, folder, &stats);
-            let StoreStats { quarantined, leaderless, remnants, without, .. } = stats;
-            let heartbeat = StoreHeartbeat { info, quarantined, leaderless, without };
+            self.report_pending_calls();
+            let folder = self.data_dir.lock().await.record.version;
+            let info = self.store_info(self.context.identity.get().store, folder, &stats);
+            let StoreStats { quarantined, leaderless, orphaned_ranges, without_data, .. } = stats;
+            let heartbeat = StoreHeartbeat { info, quarantined, leaderless, missing_shards: without_data };
             buggify!(E, Prophet, "store-heartbeat-late");
-            let answer = self.context.router.prophet().ask(ProphetRequest::store_heartbeat(heartbeat, remnants)).await;
-            self.report_calls();
+            let answer =
+                self.context.router.prophet().call(ProphetRequest::store_heartbeat(heartbeat, orphaned_ranges)).await;
+            self.report_pending_calls();
             if answer.is_ok() != is_answered {
                 is_answered = answer.is_ok();
                 match &answer {
@@ -179,27 +188,29 @@ impl<E: Env> HeartbeatClient<E> {
                 }
             }
             if let Ok(ProphetReply::StoreWithServedKeys(_, served)) = &answer {
-                self.store.send(store::Input::Served(served.clone()));
+                self.store.send(store::Input::OrphansServed(served.clone()));
             }
             match answer {
                 Ok(ProphetReply::Store(mut orders) | ProphetReply::StoreWithServedKeys(mut orders, _)) => {
-                    self.context.router.hear_prophet();
+                    self.context.router.record_prophet_contact();
                     self.users.confirm_settings(&mut orders).await?;
-                    self.warn_of_settings(&orders.settings, &mut warned);
-                    self.context.address_book().follow(&orders);
-                    self.context.update_hello();
+                    self.warn_overridden_settings(&orders.settings, &mut warned);
+                    self.context.address_book().apply_heartbeat_response(&orders);
+                    self.context.update_old_build_lockout();
                     buggify!(E, Upgrades, "cluster-version-late");
                     self.save_version(orders.version).await?;
-                    self.context.router.hear_of_stores(&orders.stores);
+                    self.context.router.record_peer_liveness(&orders.stores);
                     if orders.stores.iter().any(etcd::is_served_by) {
-                        self.context.status().note_etcd_is_served();
+                        self.context.status().record_etcd_is_served();
                     }
-                    self.context.status().upgrade.hear(&orders.stores);
-                    self.raise_folder(orders.folder).await?;
+                    self.context.status().upgrade.on_heartbeat_response(&orders.stores);
+                    self.raise_data_dir_version(orders.data_dir_version).await?;
                     self.store.send(store::Input::StoreOrders(orders));
                 }
-                Ok(ProphetReply::Refused(why)) => return Err(NodeError::refused(None, &why)),
-                Ok(ProphetReply::RefusedFor(cause, why)) => return Err(NodeError::refused(Some(cause), &why)),
+                Ok(ProphetReply::Refused(why)) => return Err(NodeError::rejected_by_prophet(None, &why)),
+                Ok(ProphetReply::RefusedWithCause(cause, why)) => {
+                    return Err(NodeError::rejected_by_prophet(Some(cause), &why));
+                }
                 Ok(_) | Err(_) => {}
             }
         }
@@ -224,8 +235,8 @@ impl<E: Env> HeartbeatClient<E> {
 
     /// Raises the data directory's cluster version to `version`, and persists it. The next heartbeat reports it to
     /// Prophet.
-    async fn raise_folder(&self, version: ClusterVersion) -> Result<(), NodeError> {
-        let mut folder = self.folder.lock().await;
+    async fn raise_data_dir_version(&self, version: ClusterVersion) -> Result<(), NodeError> {
+        let mut folder = self.data_dir.lock().await;
         if folder.record.version < version {
             folder.record.version = version;
             folder.save(&self.context.env).await?;
@@ -235,7 +246,7 @@ impl<E: Env> HeartbeatClient<E> {
     }
 
     /// Logs one warning for each setting in this node's configuration that the cluster's settings override.
-    fn warn_of_settings(&self, settings: &ClusterSettings, warned: &mut BTreeSet<&'static str>) {
+    fn warn_overridden_settings(&self, settings: &ClusterSettings, warned: &mut BTreeSet<&'static str>) {
         for warning in self.context.config.overruled(settings) {
             if warned.insert(warning.key) {
                 log::warn!("{warning}");
@@ -245,7 +256,7 @@ impl<E: Env> HeartbeatClient<E> {
 
     /// Reports the number of pending outgoing and incoming calls to the simulator. Both kinds of heartbeat trigger a
     /// report, because the store heartbeat may always coincide with other calls.
-    fn report_calls(&self) {
+    fn report_pending_calls(&self) {
         if !E::OBSERVES {
             return;
         }
@@ -253,10 +264,12 @@ impl<E: Env> HeartbeatClient<E> {
             ("calls to stores", self.context.router.rpc().pending(Channel::Client)),
             ("calls to Prophet", self.context.router.rpc().pending(Channel::Prophet)),
             ("calls to members of Prophet", self.context.router.rpc().pending(Channel::Member)),
-            ("calls of other nodes", self.store.waiting()),
+            ("calls of other nodes", self.store.pending_count()),
         ];
         let counts = counts.into_iter().filter(|(_, count)| *count > 0).map(|(what, count)| (what, count as u64));
-        self.context.env.observe(&Fact::Unfinished { part: Part::Calls, counts: counts.collect() });
+        self.context
+            .env
+            .observe(&TraceEvent::PendingWork { component: NodeComponent::Calls, counts: counts.collect() });
     }
 
     /// Sends the heartbeats of the shards that this store leads.
@@ -268,40 +281,40 @@ impl<E: Env> HeartbeatClient<E> {
             let store = self.context.identity.get().store;
             let request = ProphetRequest::ShardHeartbeats { store, heartbeats };
             buggify!(E, Prophet, "shard-heartbeat-late");
-            if let Ok(ProphetReply::Shards { orders, report_all }) = self.context.router.prophet().ask(request).await {
+            if let Ok(ProphetReply::Shards { orders, report_all }) = self.context.router.prophet().call(request).await {
                 if report_all {
-                    self.store.send(store::Input::ReportAll);
+                    self.store.send(store::Input::ReportAllShards);
                 }
-                let orders = addresses::prepare_for(&self.context, orders).await?;
+                let orders = addresses::prepare_orders(&self.context, orders).await?;
                 buggify!(E, Membership, "shard-orders-late");
                 self.store.send(store::Input::ShardOrders(orders));
             }
-            self.report_calls();
+            self.report_pending_calls();
         }
         Ok(())
     }
 
     /// Sends the store's queries to Prophet, and passes the responses back. The store retries a query that gets no
     /// response.
-    pub(super) async fn ask(self, mut asks: mpsc::Receiver<Ask>) {
+    pub(super) async fn send_queries(self, mut asks: mpsc::Receiver<ProphetQuery>) {
         while let Some(ask) = asks.recv().await {
             match ask {
-                Ask::Membership(asks) => {
-                    let answer = self.context.router.prophet().ask(ProphetRequest::Membership(asks)).await;
+                ProphetQuery::Membership(asks) => {
+                    let answer = self.context.router.prophet().call(ProphetRequest::Membership(asks)).await;
                     let Ok(ProphetReply::Removed(removals)) = answer else { continue };
                     for removal in removals {
                         buggify!(E, Membership, "replica-removal-late");
-                        self.store.send(store::Input::NoMember(removal));
+                        self.store.send(store::Input::RemovedByProphet(removal));
                     }
                 }
-                Ask::Boundaries(activity) => {
-                    let answer = self.context.router.prophet().ask(ProphetRequest::Activity(activity)).await;
+                ProphetQuery::Boundaries(activity) => {
+                    let answer = self.context.router.prophet().call(ProphetRequest::Activity(activity)).await;
                     let Ok(ProphetReply::Boundaries(orders)) = answer else { continue };
                     buggify!(E, SplitsAndMerges, "boundary-orders-late");
-                    self.store.send(store::Input::Boundaries(orders));
+                    self.store.send(store::Input::BoundaryOrders(orders));
                 }
-                Ask::SplitIds { shard, replicas } => {
-                    let answer = self.context.router.prophet().ask(ProphetRequest::SplitIds { shard, replicas }).await;
+                ProphetQuery::SplitIds { shard, replicas } => {
+                    let answer = self.context.router.prophet().call(ProphetRequest::SplitIds { shard, replicas }).await;
                     let ids = match answer {
                         Ok(ProphetReply::SplitIds { shard, replicas }) => Some((shard, replicas)),
                         _ => None,
@@ -319,11 +332,11 @@ impl<E: Env> HeartbeatClient<E> {
         loop {
             let (disk, folder) = (self.context.env.disk().clone(), self.context.config.dir_data.clone());
             let reserve = self.context.config.limits.disk_reserve;
-            let look = move || ballast::keep(&disk, &folder, reserve).map(|()| disk.space(&folder));
+            let look = move || ballast::ensure_exists(&disk, &folder, reserve).map(|()| disk.space(&folder));
             let space =
                 self.context.env.disk().offload(look).await.map_err(|error| NodeError::Disk(error.to_string()))?;
             if let Ok(Space { capacity, available }) = space {
-                self.store.send(store::Input::Space { capacity, available });
+                self.store.send(store::Input::DiskSpace { capacity, available });
             }
             planted!(CheckSpaceOnce, return Ok(()));
             self.context.env.sleep(DISK_SPACE_INTERVAL).await;
@@ -331,11 +344,11 @@ impl<E: Env> HeartbeatClient<E> {
         }
     }
 
-    fn report_folders(&self, written: &AddressBook) {
+    fn report_saved_versions(&self, written: &AddressBook) {
         if E::OBSERVES {
-            self.context.env.observe(&Fact::FoldersSaved {
+            self.context.env.observe(&TraceEvent::FencingPersisted {
                 own: self.context.identity.get().incarnation,
-                admitted: written.versions.folders.values().map(|version| version.incarnation).collect(),
+                admitted: written.versions.data_dirs.values().map(|version| version.incarnation).collect(),
                 gone: written.stores.values().filter(|store| store.state.is_gone()).map(|store| store.id).collect(),
             });
         }
@@ -343,18 +356,18 @@ impl<E: Env> HeartbeatClient<E> {
 
     /// Periodically persists the address book, the fencing state and the data directory's fingerprint if they have
     /// changed.
-    pub async fn keep_house(self) -> Result<(), NodeError> {
-        let mut fingerprint = moves::Fingerprint::new(&self.context)?;
+    pub async fn run_housekeeping(self) -> Result<(), NodeError> {
+        let mut fingerprint = address_change::DataDirFingerprint::new(&self.context)?;
         loop {
-            let routes = self.context.router.known().0;
+            let routes = self.context.router.routes_and_stores().0;
             self.context.address_book().routes = routes;
             self.context.router.confirm_neighbours();
-            self.context.save_memory().await?;
-            let written = self.context.saved.address_book().clone();
-            self.report_folders(&written);
-            fingerprint.save(&self.context).await?;
-            self.context.env.sleep(HOUSEKEEPING).await;
-            buggify!(E, Admission, "address-book-save-late");
+            self.context.save_fencing_state().await?;
+            let written = self.context.saved_address_book.address_book().clone();
+            self.report_saved_versions(&written);
+            fingerprint.save_allow_list(&self.context).await?;
+            self.context.env.sleep(HOUSEKEEPING_INTERVAL).await;
+            buggify!(E, Fencing, "address-book-save-late");
         }
     }
 }

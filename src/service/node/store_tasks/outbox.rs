@@ -4,15 +4,17 @@ use std::{collections::BTreeMap, sync::Arc};
 
 use tokio::sync::mpsc;
 
-use super::{elections::Elections, heartbeat::Ask, ranges, readers::Readers, scans::Scans, transactions};
+use super::{
+    elections::LeaderChanges, heartbeat::ProphetQuery, ranges, readers::ReaderPool, scans::ScanRunner, transactions,
+};
 use crate::{
     env::{Channel, Env, Network},
     log,
     node::{
         context::Context,
-        damage::{disk_requests::DiskRequests, disk_state::DiskState},
+        corruption::{disk_requests::DiskRequestHandler, disk_state::DiskState},
         driver::mailbox::StoreMailbox,
-        monitor::checkup::Checkups,
+        monitor::health_report::HealthReporter,
     },
     probe::probe,
     store::{self, Send, StoreStats},
@@ -24,65 +26,67 @@ use crate::{
 
 /// The number of outgoing messages in a turn from which raft messages to the same store are batched into shared
 /// envelopes.
-const SHARED_FROM: Threshold<usize> = threshold!("shared-envelope-from", 8);
+const BATCHING_THRESHOLD: Threshold<usize> = threshold!("shared-envelope-from", 8);
 /// The maximum number of raft messages per shared envelope, and the maximum size in bytes of each. A full envelope fits
 /// into the smallest frame.
-const SHARED_MAX: Threshold<usize> = threshold!("shared-envelope-messages", 64);
-const SHARED_BYTES_MAX: Threshold<usize> = threshold!("shared-envelope-bytes", 8 << 10);
+const BATCH_MESSAGES_MAX: Threshold<usize> = threshold!("shared-envelope-messages", 64);
+const BATCHED_MESSAGE_BYTES_MAX: Threshold<usize> = threshold!("shared-envelope-bytes", 8 << 10);
 
 /// Delivers the messages of a store.
 pub(super) struct Outbox<E: Env> {
     pub context: Arc<Context<E>>,
     pub store: StoreMailbox<E>,
-    pub disk_requests: DiskRequests<E>,
-    pub checkups: Checkups<E>,
+    pub disk_requests: DiskRequestHandler<E>,
+    pub health_reporter: HealthReporter<E>,
     pub transactions: Arc<Transactions<E>>,
     pub disk_state: Arc<DiskState>,
     pub stats_sender: mpsc::Sender<StoreStats>,
     pub heartbeats: mpsc::Sender<Vec<ShardHeartbeat>>,
-    pub asks: mpsc::Sender<Ask>,
-    pub elections: Elections,
-    pub readers: Readers<E>,
-    pub scans: Scans<E>,
+    pub queries: mpsc::Sender<ProphetQuery>,
+    pub leader_changes: LeaderChanges,
+    pub readers: ReaderPool<E>,
+    pub scans: ScanRunner<E>,
 }
 
 impl<E: Env> Outbox<E> {
     pub fn deliver(&mut self, sends: Vec<Send>) {
         // The turn may have read a corrupt value.
-        if self.context.engine.take_has_new_damage() {
+        if self.context.engine.take_has_new_corruption() {
             self.disk_state.begin_repair();
         }
-        let may_share = sends.len() >= SHARED_FROM.get();
+        let may_share = sends.len() >= BATCHING_THRESHOLD.get();
         let mut shared: BTreeMap<StoreId, Vec<RaftMessage>> = BTreeMap::new();
         for send in sends {
             match send {
                 Send::Raft { to, bulk: false, message }
-                    if may_share && message.range.is_none() && message.message.len() <= SHARED_BYTES_MAX.get() =>
+                    if may_share
+                        && message.range.is_none()
+                        && message.message.len() <= BATCHED_MESSAGE_BYTES_MAX.get() =>
                 {
                     let messages = shared.entry(to).or_default();
                     messages.push(message);
-                    if messages.len() == SHARED_MAX.get() {
-                        self.send_shared(to, std::mem::take(messages));
+                    if messages.len() == BATCH_MESSAGES_MAX.get() {
+                        self.send_raft_batch(to, std::mem::take(messages));
                     }
                 }
                 send => {
                     // Send the pending batch first, so that the messages to a store stay in order.
                     if let Send::Raft { to, .. } | Send::Confirm { to, .. } | Send::Removed { to, .. } = send {
-                        self.send_shared(to, shared.remove(&to).unwrap_or_default());
+                        self.send_raft_batch(to, shared.remove(&to).unwrap_or_default());
                     }
                     self.send(send);
                 }
             }
         }
-        shared.into_iter().for_each(|(to, messages)| self.send_shared(to, messages));
+        shared.into_iter().for_each(|(to, messages)| self.send_raft_batch(to, messages));
     }
 
-    fn send_shared(&self, to: StoreId, mut messages: Vec<RaftMessage>) {
+    fn send_raft_batch(&self, to: StoreId, mut messages: Vec<RaftMessage>) {
         probe!(Raft, messages.len() > 1, "raft messages share an envelope");
         match messages.len() {
             0 => {}
             1 => self.send_to_store(Channel::Raft, to, Body::Raft(messages.remove(0))),
-            _ => self.send_to_store(Channel::Raft, to, Body::Rafts(messages)),
+            _ => self.send_to_store(Channel::Raft, to, Body::RaftBatch(messages)),
         }
     }
 
@@ -91,28 +95,32 @@ impl<E: Env> Outbox<E> {
             Send::Raft { to, bulk, message } => {
                 self.send_to_store(if bulk { Channel::Bulk } else { Channel::Raft }, to, Body::Raft(message));
             }
-            Send::Chunk { to, chunk } => self.send_to_store(Channel::Bulk, to, Body::Chunk(chunk)),
+            Send::Chunk { to, chunk } => self.send_to_store(Channel::Bulk, to, Body::SnapshotChunk(chunk)),
             Send::ChunkAck { to, ack } => self.send_to_store(Channel::Raft, to, Body::ChunkAck(ack)),
             Send::Reply { ticket: store::Ticket(ticket), reply } => self.reply(ticket, reply),
-            Send::Checkup { ticket, checkup } => self.checkups.answer(ticket.0, Some(*checkup)),
+            Send::HealthReport { ticket, report: health_report } => {
+                self.health_reporter.respond(ticket.0, Some(*health_report))
+            }
             // A full queue means that Prophet is slow. Dropping either kind of heartbeat is fine, since it is soon sent
             // again.
             Send::StoreHeartbeat(stats) => {
                 let StoreStats { shard_count, leader_count, capacity, available, .. } = stats;
                 self.context.metrics.replicas(shard_count, leader_count, stats.quarantined.len() as u64);
-                self.context.metrics.disk(capacity, available);
+                self.context.metrics.set_disk_usage(capacity, available);
                 self.context.metrics.stored_bytes(stats.stored_bytes);
                 let _ = self.stats_sender.try_send(stats);
                 self.log_elections();
             }
             Send::ShardHeartbeats(heartbeats) => drop(self.heartbeats.try_send(heartbeats)),
-            Send::AskMembership(asks) => drop(self.asks.try_send(Ask::Membership(asks))),
-            Send::AskSplitIds { shard, replicas } => drop(self.asks.try_send(Ask::SplitIds { shard, replicas })),
+            Send::CheckMembership(asks) => drop(self.queries.try_send(ProphetQuery::Membership(asks))),
+            Send::RequestSplitIds { shard, replicas } => {
+                drop(self.queries.try_send(ProphetQuery::SplitIds { shard, replicas }))
+            }
             Send::Removed { to, removal } => self.send_to_store(Channel::Raft, to, Body::Removed(removal)),
-            Send::Alive { to, without, wall_clock } => {
+            Send::Alive { to, without: excluded_shards, wall_clock } => {
                 let body = match wall_clock {
-                    Some(unix_millis) => Body::AliveAt { without, unix_millis },
-                    None => Body::Alive { without },
+                    Some(unix_millis) => Body::AliveAt { excluded_shards, unix_millis },
+                    None => Body::Alive { excluded_shards },
                 };
                 self.send_to_store(Channel::Raft, to, body);
             }
@@ -120,21 +128,21 @@ impl<E: Env> Outbox<E> {
             Send::Confirm { to, confirmations } => self.send_to_store(Channel::Raft, to, Body::Confirm(confirmations)),
             Send::Read(job) => self.readers.begin(job),
             Send::Scan(scan) => self.scans.begin(scan),
-            Send::Overdue(overdue) => transactions::look_after(&self.context, &self.transactions, *overdue),
-            Send::Cut { ticket, reply } => {
-                self.store.answer(ticket.0, Response::Cut(reply));
+            Send::Overdue(overdue) => transactions::resolve_overdue_txn(&self.context, &self.transactions, *overdue),
+            Send::ConsistentSnapshot { ticket, reply } => {
+                self.store.respond(ticket.0, Response::ConsistentSnapshot(reply));
             }
-            Send::Polled { ticket, polled } => {
-                self.store.answer(ticket.0, Response::Polled(polled));
+            Send::PollResponse { ticket, polled } => {
+                self.store.respond(ticket.0, Response::Polled(polled));
             }
-            Send::Examined { ticket, reply } => self.disk_requests.answer(ticket.0, reply),
-            Send::Activity(activity) => drop(self.asks.try_send(Ask::Boundaries(activity))),
-            Send::Absorb { shard, start, right, only_asks } => {
-                ranges::absorb(&self.context, &self.store, shard, &start, *right, only_asks)
+            Send::DiskResponse { ticket, reply } => self.disk_requests.respond(ticket.0, reply),
+            Send::Activity(activity) => drop(self.queries.try_send(ProphetQuery::Boundaries(activity))),
+            Send::Absorb { shard, start, right, is_status_check } => {
+                ranges::spawn_merge(&self.context, &self.store, shard, &start, *right, is_status_check)
             }
             Send::Status(change) => {
-                self.elections.count(&change);
-                self.context.router.learn_local(change.changed, &change.gone, change.quarantined);
+                self.leader_changes.record(&change);
+                self.context.router.update_local_replicas(change.changed, &change.removed, change.quarantined);
             }
         }
     }
@@ -142,13 +150,13 @@ impl<E: Env> Outbox<E> {
     /// Logs the elections since the store's last heartbeat.
     fn log_elections(&mut self) {
         let address_book = self.context.address_book();
-        if let Some(shards) = self.elections.take(&address_book) {
+        if let Some(shards) = self.leader_changes.take_summary(&address_book) {
             log::info!(shards, "new leaders were elected");
         }
     }
 
     fn reply(&self, ticket: u64, reply: DataReply) {
-        self.store.answer(ticket, Response::Data(reply));
+        self.store.respond(ticket, Response::Data(reply));
     }
 
     /// Sends `body` to another store, or drops it if the store's address is unknown.

@@ -11,37 +11,37 @@ use crate::{
         context::Context,
         driver::mailbox::{ReplyTo, StoreMailbox},
     },
-    shard::count_wait,
+    shard::deduct_wait,
     store::{Input, Ticket},
     types::ShardId,
-    wire::{Answer, Frozen, Poll, RangeAnswer, RangeOp, Response},
+    wire::{FrozenShard, OpResult, Poll, RangeOp, RangeReply, Response},
 };
 
 /// Spawns a task that sends the frozen shard `right` to its left neighbour, which owns the keys just before `start`,
 /// for merging. The response is passed back to the store.
-pub(super) fn absorb<E: Env>(
+pub(super) fn spawn_merge<E: Env>(
     context: &Arc<Context<E>>,
     store: &StoreMailbox<E>,
     shard: ShardId,
     start: &[u8],
-    right: Frozen,
-    only_asks: bool,
+    right: FrozenShard,
+    confirm_only: bool,
 ) {
     let (own, store, mut via) = (context.clone(), store.clone(), key_before(start));
     let stamped = context.env.now();
     context.env.spawn("merge a shard", async move {
         buggify!(E, SplitsAndMerges, "merge-late");
         let answer = loop {
-            let mut op = RangeOp::Absorb { via, right: right.clone(), only_asks }.into();
-            count_wait(&mut op, own.env.now().since(stamped));
+            let mut op = RangeOp::Absorb { via, right: right.clone(), confirm_only }.into();
+            deduct_wait(&mut op, own.env.now().since(stamped));
             match own.router.send(op).await {
-                Ok(Answer::Range(RangeAnswer::Next(further))) => via = further,
-                Ok(Answer::Range(answer)) => break Some(answer),
+                Ok(OpResult::Range(RangeReply::Next(further))) => via = further,
+                Ok(OpResult::Range(answer)) => break Some(answer),
                 Ok(_) | Err(_) => break None,
             }
         };
         buggify!(E, SplitsAndMerges, "merge-answer-late", answer);
-        store.send(Input::Absorbed { shard, answer: answer.map(Box::new) });
+        store.send(Input::AbsorbResponse { shard, response: answer.map(Box::new) });
     });
 }
 
@@ -54,10 +54,10 @@ fn key_before(key: &[u8]) -> Bytes {
 }
 
 /// Passes a watch poll to the store, or responds with an error if the store cannot accept it.
-pub(in crate::node) fn poll<E: Env>(store: &StoreMailbox<E>, reply_to: ReplyTo, poll: Box<Poll>) {
-    let ticket = store.issue(reply_to);
+pub(in crate::node) fn queue_watch_poll<E: Env>(store: &StoreMailbox<E>, reply_to: ReplyTo, poll: Box<Poll>) {
+    let ticket = store.issue_ticket(reply_to);
     if !store.send(Input::Poll(Ticket(ticket), poll)) {
         let refusal = Err("the store has not started, or its inbox is full".into());
-        store.answer(ticket, Response::Polled(refusal));
+        store.respond(ticket, Response::Polled(refusal));
     }
 }

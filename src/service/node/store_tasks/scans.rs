@@ -5,16 +5,16 @@ use std::sync::Arc;
 
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-use super::readers::Readers;
+use super::readers::ReaderPool;
 use crate::{
     budget::semaphore,
     buggify::buggify,
-    engine::{Patience, rows_scanned},
-    env::{Env, Work},
+    engine::{BlockingMode, rows_scanned},
+    env::{CpuWork, Env},
     node::{
         context::Context,
-        damage::disk_state::DiskState,
-        driver::{mailbox::StoreMailbox, watchdog::Watch},
+        corruption::disk_state::DiskState,
+        driver::{mailbox::StoreMailbox, watchdog::Watchdog},
     },
     probe::probe,
     store::{DetachedScan, Input, ScanResult, Ticket},
@@ -28,38 +28,46 @@ const RUNNING_MAX: u64 = 8;
 
 /// Runs long scans outside the driver, and limits how many are running or queued.
 #[derive(Clone)]
-pub(super) struct Scans<E: Env> {
+pub(super) struct ScanRunner<E: Env> {
     context: Arc<Context<E>>,
     store: StoreMailbox<E>,
     disk_state: Arc<DiskState>,
-    readers: Readers<E>,
-    places: Arc<Semaphore>,
-    running: Arc<Semaphore>,
+    readers: ReaderPool<E>,
+    pending_permits: Arc<Semaphore>,
+    running_permits: Arc<Semaphore>,
     /// The watchdog for scans. They read on a runtime thread, where the disk can hang just as it can in a turn.
-    watch: Watch,
+    watchdog: Watchdog,
 }
 
-impl<E: Env> Scans<E> {
+impl<E: Env> ScanRunner<E> {
     /// Creates a runner that accepts at most `waiting_max` scans at a time, counting both running and queued ones.
     pub fn new(
         context: Arc<Context<E>>,
         store: StoreMailbox<E>,
         disk_state: Arc<DiskState>,
-        readers: Readers<E>,
+        readers: ReaderPool<E>,
         waiting_max: usize,
     ) -> Self {
-        let pages = context.config.limits.turn_answers_bytes_max() / DetachedScan::bytes_max();
+        let pages = context.config.limits.turn_response_bytes_max() / DetachedScan::bytes_max();
         // One worker stays free for the driver and for short requests.
         let running = (pages.min(RUNNING_MAX) as usize).min(context.env.workers() - 1);
-        let running = semaphore("running scans", running.max(1));
-        let places = semaphore("waiting scans", waiting_max.min(Semaphore::MAX_PERMITS));
-        Scans { watch: context.watched("the disk of scans"), context, store, disk_state, readers, places, running }
+        let running_permits = semaphore("running scans", running.max(1));
+        let pending_permits = semaphore("waiting scans", waiting_max.min(Semaphore::MAX_PERMITS));
+        ScanRunner {
+            watchdog: context.start_watchdog("the disk of scans"),
+            context,
+            store,
+            disk_state,
+            readers,
+            pending_permits,
+            running_permits,
+        }
     }
 
     /// Starts `scan` in a new task, which either responds to it or hands it back to the store. Rejects the scan if too
     /// many are pending.
     pub fn begin(&self, scan: Box<DetachedScan>) {
-        let Ok(place) = self.places.clone().try_acquire_owned() else {
+        let Ok(place) = self.pending_permits.clone().try_acquire_owned() else {
             return self.refuse(scan.ticket, Refusal::overloaded("too many scans wait in this store".into()));
         };
         let (scans, until) = (self.clone(), self.context.env.now() + scan.request.timeout);
@@ -70,20 +78,20 @@ impl<E: Env> Scans<E> {
 
     /// Reads the scan's page on the current thread. Returns [`ScanResult::Cold`] if its rows are not cached.
     async fn read_cached(&self, scan: &DetachedScan) -> ScanResult {
-        let (underway, scanned_before) = (self.watch.begin(), rows_scanned());
-        let (page, rows_scanned) = (scan.read(Patience::Fails), rows_scanned() - scanned_before);
+        let (underway, scanned_before) = (self.watchdog.begin_turn(), rows_scanned());
+        let (page, rows_scanned) = (scan.read(BlockingMode::NonBlocking), rows_scanned() - scanned_before);
         drop(underway);
-        self.context.env.compute(Work { rows_scanned, ..Work::default() }).await;
+        self.context.env.compute(CpuWork { rows_scanned, ..CpuWork::default() }).await;
         page
     }
 
     async fn run(&self, mut scan: DetachedScan, until: Instant, _place: OwnedSemaphorePermit) {
-        let Scans { context, store, disk_state, readers, .. } = self;
+        let ScanRunner { context, store, disk_state, readers, .. } = self;
         let ticket = scan.ticket;
-        let mut running = self.running.acquire().await;
+        let mut running = self.running_permits.acquire().await;
         buggify!(E, Reads, "scan-late");
         if context.env.now() >= until {
-            return self.refuse(ticket, Refusal::too_late());
+            return self.refuse(ticket, Refusal::deadline_exceeded());
         }
         let mut page = self.read_cached(&scan).await;
         if let ScanResult::Cold = page {
@@ -93,22 +101,22 @@ impl<E: Env> Scans<E> {
                 scan.prefetch();
                 scan
             };
-            let Some(prefetched) = readers.run(until, prefetch).await else {
-                return self.refuse(ticket, Refusal::too_late());
+            let Some(prefetched) = readers.run_scan_read(until, prefetch).await else {
+                return self.refuse(ticket, Refusal::deadline_exceeded());
             };
             scan = prefetched;
-            running = self.running.acquire().await;
+            running = self.running_permits.acquire().await;
             page = self.read_cached(&scan).await;
         }
         if let ScanResult::Cold = page {
             // The caches are too small for this page, so do a blocking read on a reader thread.
-            let read = readers.run(until, move || (scan.read(Patience::Waits), scan)).await;
-            let Some(read) = read else { return self.refuse(ticket, Refusal::too_late()) };
+            let read = readers.run_scan_read(until, move || (scan.read(BlockingMode::Blocking), scan)).await;
+            let Some(read) = read else { return self.refuse(ticket, Refusal::deadline_exceeded()) };
             (page, scan) = read;
         }
         // Drop the scan's engine view now, rather than when this task finishes.
         let mut request = { scan }.request;
-        if context.engine.take_has_new_damage() {
+        if context.engine.take_has_new_corruption() {
             probe!(Overload, "a scan beside the turns meets a damaged value");
             disk_state.begin_repair();
         }
@@ -119,7 +127,7 @@ impl<E: Env> Scans<E> {
             }
             return;
         };
-        store.answer(ticket.0, Response::Data(DataReply::Done(page)));
+        store.respond(ticket.0, Response::Data(DataReply::Done(page)));
         // No memory limit accounts for the page until its receiver takes it, so let that task run before the next scan
         // starts.
         context.env.let_others_run().await;
@@ -127,6 +135,6 @@ impl<E: Env> Scans<E> {
     }
 
     fn refuse(&self, ticket: Ticket, refusal: Refusal) {
-        self.store.answer(ticket.0, Response::Data(DataReply::Refused(refusal)));
+        self.store.respond(ticket.0, Response::Data(DataReply::Refused(refusal)));
     }
 }

@@ -4,22 +4,24 @@ use std::{future::poll_fn, pin::pin, sync::Arc, time::Duration};
 
 use tokio::sync::mpsc;
 
-use super::{elections::Elections, heartbeat::HeartbeatClient, outbox::Outbox, readers::Readers, scans::Scans};
+use super::{
+    elections::LeaderChanges, heartbeat::HeartbeatClient, outbox::Outbox, readers::ReaderPool, scans::ScanRunner,
+};
 use crate::{
     config::ClusterSettings,
-    engine::{Batch, EngineError, FlushLag, Live},
+    data_dir_lifecycle::CorruptionMarker,
+    engine::{Batch, EngineError, FlushLag, LiveBytes},
     env::{Env, Signal, Space},
-    folder_life::Mark,
     node::{
         NodeError,
         context::Context,
-        damage::{contacts, disk_requests::DiskRequests, disk_state::DiskState, repair, scrub},
-        data::{folder::STORE_FILE, refusal},
+        corruption::{contacts, disk_requests::DiskRequestHandler, disk_state::DiskState, repair, scrub},
+        data::{data_dir::STORE_FILE, fencing_errors},
         driver::{
-            drive::{Driven, DriverSetup, Turn, drive},
+            drive::{DrivenMachine, DriverSetup, Turn, drive},
             flusher::Flusher,
         },
-        monitor::{checkup::Checkups, condition},
+        monitor::{condition, health_report::HealthReporter},
     },
     store::{Input, Send, Store, StoreConfig},
     txn::Transactions,
@@ -27,89 +29,91 @@ use crate::{
 };
 
 /// The maximum number of heartbeats that are queued while an earlier one is in flight.
-const HEARTBEATS_WAITING: usize = 8;
+const HEARTBEAT_QUEUE_LEN: usize = 8;
 /// The maximum number of queued queries to Prophet.
-const ASKS_WAITING: usize = 256;
+const QUERY_QUEUE_LEN: usize = 256;
 
 /// The handles that the store and its tasks need.
 pub(in crate::node) struct StoreTask<E: Env> {
     pub client: HeartbeatClient<E>,
-    pub disk_requests: DiskRequests<E>,
-    pub checkups: Checkups<E>,
+    pub disk_requests: DiskRequestHandler<E>,
+    pub health_reporter: HealthReporter<E>,
     pub transactions: Arc<Transactions<E>>,
     pub disk_state: Arc<DiskState>,
     /// The corruption marker, which lists the read errors that ended earlier runs.
-    pub mark: Option<Mark>,
+    pub corruption_marker: Option<CorruptionMarker>,
     /// Raised once the startup checks have found no sign that the data directory is a stale copy.
     pub may_start: Signal,
 }
 
 /// Registers the store, opens its replicas and drives them.
 pub(in crate::node) async fn run_store<E: Env>(task: StoreTask<E>) -> Result<(), NodeError> {
-    let StoreTask { client, disk_requests, checkups, transactions, disk_state, mark, may_start } = task;
+    let StoreTask { client, disk_requests, health_reporter, transactions, disk_state, corruption_marker, may_start } =
+        task;
     let (context, mailbox) = (client.context.clone(), client.store.clone());
     may_start.raised().await;
     let (cluster, id) = client.register().await?;
     let incarnation = context.identity.get().incarnation;
     let mut config = StoreConfig::new(&context.config, last_settings(&context));
     if let Some(plan) = &context.status().restore().record.plan {
-        config.first_replica = ReplicaId(plan.first_id());
+        config.min_unfenced_replica = ReplicaId(plan.first_id());
     }
-    let readers = Readers::new(context.clone(), mailbox.clone(), disk_state.clone());
-    let scans = Scans::new(context.clone(), mailbox.clone(), disk_state.clone(), readers.clone(), config.requests_max);
+    let readers = ReaderPool::new(context.clone(), mailbox.clone(), disk_state.clone());
+    let scans =
+        ScanRunner::new(context.clone(), mailbox.clone(), disk_state.clone(), readers.clone(), config.requests_max);
     let mut store = Store::open(id, incarnation, config, context.env.rng(), &context.engine.view())?;
-    if let Some(mark) = mark.filter(Mark::needs_witnesses) {
-        store.avoid_damaged_pages(mark.shards(), mark.neighbours());
+    if let Some(mark) = corruption_marker.filter(CorruptionMarker::needs_witnesses) {
+        store.avoid_corrupt_pages(mark.shards(), mark.witness_radius());
     } else {
         // Use reader threads only if there are no witnesses. A prefetch also reads neighbouring shards' rows, so it
         // could hit the corrupt page that the witnesses avoid.
-        store.use_readers();
+        store.enable_readers();
     }
     if !E::OBSERVES {
-        store.omit_proofs();
+        store.disable_request_tracing();
     }
-    store.learn_version(context.address_book().version);
-    store.learn_names(context.address_book().stores.values());
-    let (stats_sender, stats_inbox) = mpsc::channel(HEARTBEATS_WAITING);
-    let (heartbeats, heartbeat_inbox) = mpsc::channel(HEARTBEATS_WAITING);
-    let (asks, ask_inbox) = mpsc::channel(ASKS_WAITING);
+    store.record_cluster_version(context.address_book().version);
+    store.record_store_names(context.address_book().stores.values());
+    let (stats_sender, stats_inbox) = mpsc::channel(HEARTBEAT_QUEUE_LEN);
+    let (heartbeats, heartbeat_inbox) = mpsc::channel(HEARTBEAT_QUEUE_LEN);
+    let (queries, ask_inbox) = mpsc::channel(QUERY_QUEUE_LEN);
     transactions.set_incarnation(incarnation);
     context.router.set_store(id, cluster);
     let mut outbox = Outbox {
         context: context.clone(),
         store: mailbox.clone(),
         disk_requests,
-        checkups,
+        health_reporter,
         transactions,
         disk_state: disk_state.clone(),
         stats_sender,
         heartbeats,
-        asks,
-        elections: Elections::default(),
+        queries,
+        leader_changes: LeaderChanges::default(),
         readers,
         scans,
     };
     let mut inbox = mailbox.open(&context.config);
     context.spawn("store heartbeats", client.clone().send_store_heartbeats(stats_inbox));
     context.spawn("shard heartbeats", client.clone().send_shard_heartbeats(heartbeat_inbox));
-    context.env.spawn("ask Prophet", client.clone().ask(ask_inbox));
+    context.env.spawn("ask Prophet", client.clone().send_queries(ask_inbox));
     context.spawn("watch disk space", client.clone().watch_disk_space());
-    context.spawn("users", client.users.clone().keep());
+    context.spawn("users", client.users.clone().run());
     context.spawn("repair values", repair::run(context.clone(), disk_state.clone(), mailbox.clone()));
-    context.spawn("scrub", scrub::run(context.clone(), disk_state.clone(), mailbox, client.folder.clone()));
-    context.spawn("keep contacts", contacts::keep(context.clone()));
-    disk_state.note_start_of_store();
+    context.spawn("scrub", scrub::run(context.clone(), disk_state.clone(), mailbox, client.data_dir.clone()));
+    context.spawn("keep contacts", contacts::maintain_peers_file(context.clone()));
+    disk_state.on_store_started();
     let (measured, reported) = mpsc::channel(1);
-    context.env.spawn("measure delays", condition::measure(context.clone(), disk_state.clone(), measured));
-    context.env.spawn("report delays", condition::report(context.clone(), reported));
-    context.spawn("keep house", client.keep_house());
+    context.env.spawn("measure delays", condition::measure_delays(context.clone(), disk_state.clone(), measured));
+    context.env.spawn("report delays", condition::report_delays(context.clone(), reported));
+    context.spawn("keep house", client.run_housekeeping());
     let setup = DriverSetup {
         tick_interval: context.config.raft.tick_interval,
-        watch: context.watched("the store's disk"),
+        watchdog: context.start_watchdog("the store's disk"),
         last_tick: context.status().store_tick.clone(),
-        folder: context.config.dir_data.clone(),
+        data_dir: context.config.dir_data.clone(),
         disk_reserve: context.config.limits.disk_reserve,
-        flush: Flusher::new(&context.config.dir_data, STORE_FILE, &context.config.limits),
+        flusher: Flusher::new(&context.config.dir_data, STORE_FILE, &context.config.limits),
         metrics: context.metrics.clone(),
     };
     let deliver = move |_: &Store, sends| outbox.deliver(sends);
@@ -121,11 +125,11 @@ pub(in crate::node) async fn run_store<E: Env>(task: StoreTask<E>) -> Result<(),
         // as busy time.
         let (cpu_before, began) = (context.env.thread_cpu_time(), context.env.now());
         let polled = driver.as_mut().poll(task);
-        context.metrics.driver_ran(context.env.now().since(began), context.env.thread_cpu_time() - cpu_before);
+        context.metrics.record_driver_time(context.env.now().since(began), context.env.thread_cpu_time() - cpu_before);
         polled
     })
     .await?;
-    store.fork().map_or(Ok(()), |fork| Err(refusal::forked(&context.config, fork)))
+    store.fork().map_or(Ok(()), |fork| Err(fencing_errors::forked_log_error(&context.config, fork)))
 }
 
 /// Returns the last known cluster settings. If there are none, returns the configured ones with splits disabled.
@@ -134,7 +138,7 @@ fn last_settings<E: Env>(context: &Context<E>) -> ClusterSettings {
     known.unwrap_or_else(|| ClusterSettings { shard_capacity: u64::MAX, ..context.config.cluster.clone() })
 }
 
-impl Driven for Store {
+impl DrivenMachine for Store {
     type Input = Input;
     type Send = Send;
     const MAY_STAGE: bool = true;
@@ -143,17 +147,17 @@ impl Driven for Store {
         Input::Tick
     }
 
-    fn is_over(&self) -> bool {
+    fn has_stopped(&self) -> bool {
         self.fork().is_some()
     }
 
     /// Reports the free disk space after every commit, because a single commit may use up most of it.
-    fn space(Space { capacity, available }: Space) -> Option<Input> {
-        Some(Input::Space { capacity, available })
+    fn disk_space_input(Space { capacity, available }: Space) -> Option<Input> {
+        Some(Input::DiskSpace { capacity, available })
     }
 
-    fn deduct_wait(input: &mut Input, clock: Instant) {
-        input.deduct_wait(clock);
+    fn deduct_queue_time(input: &mut Input, clock: Instant) {
+        input.deduct_queue_time(clock);
     }
 
     fn set_clocks(&mut self, now: Instant, unix_time: Duration, stall: Duration) {
@@ -173,7 +177,7 @@ impl Driven for Store {
         Ok(Turn {
             send_before_commit: ready.send_before_commit,
             send_after_commit: ready.send_after_commit,
-            facts: ready.facts,
+            trace_events: ready.trace_events,
         })
     }
 
@@ -193,8 +197,8 @@ impl Driven for Store {
         Store::pause_copying(self, is_paused)
     }
 
-    fn copies_beside_clients(&self) -> bool {
-        Store::copies_beside_clients(self)
+    fn is_copying_under_load(&self) -> bool {
+        Store::is_copying_under_load(self)
     }
 
     fn throttle_writes(&mut self, now: Instant, lag: FlushLag) -> usize {
@@ -205,7 +209,7 @@ impl Driven for Store {
         Store::has_throttled_writes(self)
     }
 
-    fn live_bytes(&self) -> Option<Live> {
+    fn live_bytes(&self) -> Option<LiveBytes> {
         Some(Store::live_bytes(self))
     }
 

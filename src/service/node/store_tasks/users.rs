@@ -16,31 +16,31 @@ use std::{
 use tokio::sync::Mutex as AsyncMutex;
 
 use crate::{
-    access::Access,
+    access::AccessControl,
     buggify::buggify,
     env::{Env, within},
     invariant::invariant,
     log,
-    node::{NodeError, context::Context, data::folder::save_policy, join::mistakes},
+    node::{NodeError, context::Context, data::data_dir::save_policy, join::setup_checks},
     planted,
     probe::probe,
-    types::{Fact, User},
+    types::{TraceEvent, User},
     wire::{Policy, ProphetReply, ProphetRequest, StoreOrders},
 };
 
 /// The interval at which Prophet is polled for changes to the users and settings.
-const INTERVAL: Duration = Duration::from_secs(5);
+const POLL_INTERVAL: Duration = Duration::from_secs(5);
 /// The polling interval while the node serves no clients because the first administrator does not exist yet.
 const FIRST_ADMIN_INTERVAL: Duration = Duration::from_millis(100);
 
-const UNTRUSTED: &str = "the cluster has users and several nodes, but neither TLS nor security.trusted-networks, so it \
+const UNTRUSTED_NETWORK_WARNING: &str = "the cluster has users and several nodes, but neither TLS nor security.trusted-networks, so it \
     refuses new nodes and new data directories. Before you add a node or replace a disk, start all nodes with --secret, \
     or set that key on all nodes";
 
 /// Fetches the cluster's users and settings from Prophet, persists them and puts them into effect.
-pub(in crate::node) struct Users<E: Env> {
+pub(in crate::node) struct PolicySync<E: Env> {
     context: Arc<Context<E>>,
-    access: Arc<Access>,
+    access: Arc<AccessControl>,
     /// The policy (users and settings) that Prophet sent last.
     policy: Mutex<Option<Policy>>,
     /// The stamp of the policy whose users currently authorize requests. It catches up with the stamp of `policy` once
@@ -48,14 +48,20 @@ pub(in crate::node) struct Users<E: Env> {
     stamp_in_use: AtomicU64,
     /// Held from the start of a policy fetch until the result is in effect, so that older users never overwrite newer
     /// ones.
-    question: AsyncMutex<()>,
+    fetch_lock: AsyncMutex<()>,
 }
 
-impl<E: Env> Users<E> {
+impl<E: Env> PolicySync<E> {
     /// Starts from `policy`, the policy that is stored in the data directory.
-    pub fn new(context: Arc<Context<E>>, access: Arc<Access>, policy: Option<Policy>) -> Arc<Self> {
+    pub fn new(context: Arc<Context<E>>, access: Arc<AccessControl>, policy: Option<Policy>) -> Arc<Self> {
         let stamp_in_use = AtomicU64::new(policy.as_ref().map_or(0, |policy| policy.stamp));
-        Arc::new(Users { context, access, policy: Mutex::new(policy), stamp_in_use, question: AsyncMutex::new(()) })
+        Arc::new(PolicySync {
+            context,
+            access,
+            policy: Mutex::new(policy),
+            stamp_in_use,
+            fetch_lock: AsyncMutex::new(()),
+        })
     }
 
     /// Returns whether the policy with this `stamp`, or a later one, is in effect on this node. If not, triggers an
@@ -63,7 +69,7 @@ impl<E: Env> Users<E> {
     pub fn knows_policy(&self, stamp: u64) -> bool {
         let knows = self.stamp_in_use.load(Ordering::Acquire) >= stamp;
         if !knows {
-            self.access.stale.notify_one();
+            self.access.users_stale.notify_one();
         }
         knows
     }
@@ -74,12 +80,12 @@ impl<E: Env> Users<E> {
     }
 
     /// Polls Prophet for changes to the policy until the node stops.
-    pub async fn keep(self: Arc<Self>) -> Result<(), NodeError> {
+    pub async fn run(self: Arc<Self>) -> Result<(), NodeError> {
         loop {
-            self.learn().await?;
+            self.refresh().await?;
             self.report_untrusted_network();
-            let interval = if self.access.missing_admin().is_some() { FIRST_ADMIN_INTERVAL } else { INTERVAL };
-            within(&self.context.env, interval, self.access.stale.notified()).await;
+            let interval = if self.access.missing_admin().is_some() { FIRST_ADMIN_INTERVAL } else { POLL_INTERVAL };
+            within(&self.context.env, interval, self.access.users_stale.notified()).await;
         }
     }
 
@@ -88,14 +94,14 @@ impl<E: Env> Users<E> {
     fn report_untrusted_network(&self) {
         let stores = self.context.address_book().stores.values().filter(|store| !store.state.is_gone()).count();
         let is_untrusted = stores > 1 && self.access.has_users() && !self.context.config.security.trusts_peers();
-        mistakes::doubt(&self.context, "trusted networks", is_untrusted.then_some(UNTRUSTED));
+        setup_checks::set_warning(&self.context, "trusted networks", is_untrusted.then_some(UNTRUSTED_NETWORK_WARNING));
     }
 
     /// Replaces the settings in `orders` with those of this node's policy. A heartbeat response may come from a deposed
     /// leader, so different settings in it only trigger a fetch of the policy.
     pub async fn confirm_settings(&self, orders: &mut StoreOrders) -> Result<(), NodeError> {
         if self.policy().is_none_or(|policy| policy.settings != *orders.settings) {
-            self.learn().await?;
+            self.refresh().await?;
         }
         if let Some(policy) = self.policy() {
             *orders.settings = policy.settings;
@@ -105,13 +111,13 @@ impl<E: Env> Users<E> {
 
     /// Fetches the policy from Prophet, and puts its users into effect. Returns `false` if Prophet does not respond or
     /// sends an outdated policy.
-    pub async fn learn(&self) -> Result<bool, NodeError> {
-        let _question = self.question.lock().await;
+    pub async fn refresh(&self) -> Result<bool, NodeError> {
+        let _question = self.fetch_lock.lock().await;
         let known = self.access.users().map(|users| User::hash_all(&users));
         let stamp = self.policy().map_or(0, |policy| policy.stamp);
         let request = ProphetRequest::Policy { known: stamp };
         planted!(ListenToGivenUp, let stamp = 0);
-        let users = match self.context.router.prophet().ask(request).await {
+        let users = match self.context.router.prophet().call(request).await {
             // Ignore an older policy. Members that were given up may still form their own quorum, and a node that is
             // unaware of this may relay the request to them.
             Ok(ProphetReply::Policy(Some(policy))) if policy.stamp < stamp => {
@@ -122,7 +128,7 @@ impl<E: Env> Users<E> {
                 );
                 return Ok(false);
             }
-            Ok(ProphetReply::Policy(Some(policy))) => self.keep_policy(*policy).await?,
+            Ok(ProphetReply::Policy(Some(policy))) => self.persist_policy(*policy).await?,
             Ok(ProphetReply::Policy(None)) => return Ok(true),
             _ => return Ok(false),
         };
@@ -130,21 +136,21 @@ impl<E: Env> Users<E> {
         let hash = User::hash_all(&users);
         if known != Some(hash) {
             probe!(Users, known.is_some(), "a node learns that the users have changed");
-            self.context.env.observe(&Fact::UsersKnown { hash });
-            self.access.learn(users);
+            self.context.env.observe(&TraceEvent::UsersApplied { hash });
+            self.access.set_users(users);
         }
         self.stamp_in_use.store(self.policy().map_or(0, |policy| policy.stamp), Ordering::Release);
         Ok(true)
     }
 
     /// Persists `policy`, and returns its users.
-    async fn keep_policy(&self, policy: Policy) -> Result<Vec<User>, NodeError> {
+    async fn persist_policy(&self, policy: Policy) -> Result<Vec<User>, NodeError> {
         invariant!(self.policy().is_none_or(|known| known.stamp <= policy.stamp), "users and settings go back");
         // Store the policy in memory before the write. This node is about to enforce it, so an inventory taken during
         // the write must include it.
         *self.policy.lock().expect("no holder panics") = Some(policy.clone());
         save_policy(&self.context.env, &self.context.engine, &policy).await?;
-        self.context.env.observe(&Fact::PolicyKnown { stamp: policy.stamp });
+        self.context.env.observe(&TraceEvent::PolicyPersisted { stamp: policy.stamp });
         Ok(policy.users)
     }
 }

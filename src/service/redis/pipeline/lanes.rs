@@ -2,14 +2,17 @@
 
 use std::collections::BTreeMap;
 
-use super::stretch::Pipelined;
-use crate::{planted, redis::pace::Order, types::ShardId};
+use super::group::PipelinedCommand;
+use crate::{planted, redis::group_limits::PipelineOrder, types::ShardId};
 
 /// Divides the commands into lanes according to `order`. A command on several shards merges their lanes, since it must
 /// stay ordered with the commands of each.
-pub(super) fn divide<'a, 'b>(commands: &'a [Pipelined<'b>], order: Order) -> Vec<Vec<&'a Pipelined<'b>>> {
-    planted!(OvertakeInPipeline, let order = Order::Shard);
-    if order == Order::Connection {
+pub(super) fn split_into_lanes<'a, 'b>(
+    commands: &'a [PipelinedCommand<'b>],
+    order: PipelineOrder,
+) -> Vec<Vec<&'a PipelinedCommand<'b>>> {
+    planted!(OvertakeInPipeline, let order = PipelineOrder::Shard);
+    if order == PipelineOrder::Connection {
         return vec![commands.iter().collect()];
     }
     let mut joined = JoinedShards::default();
@@ -20,7 +23,7 @@ pub(super) fn divide<'a, 'b>(commands: &'a [Pipelined<'b>], order: Order) -> Vec
     }
     let mut lanes = BTreeMap::<_, Vec<_>>::new();
     for command in commands {
-        lanes.entry(joined.lowest(command.shard)).or_default().push(command);
+        lanes.entry(joined.find_root(command.shard)).or_default().push(command);
     }
     lanes.into_values().collect()
 }
@@ -30,7 +33,7 @@ pub(super) fn divide<'a, 'b>(commands: &'a [Pipelined<'b>], order: Order) -> Vec
 struct JoinedShards(BTreeMap<Option<ShardId>, Option<ShardId>>);
 
 impl JoinedShards {
-    fn lowest(&mut self, shard: Option<ShardId>) -> Option<ShardId> {
+    fn find_root(&mut self, shard: Option<ShardId>) -> Option<ShardId> {
         let mut lowest = shard;
         while let Some(lower) = self.0.get(&lowest) {
             lowest = *lower;
@@ -42,8 +45,8 @@ impl JoinedShards {
     }
 
     fn join(&mut self, one: Option<ShardId>, other: Option<ShardId>) {
-        let one = self.lowest(one);
-        let other = self.lowest(other);
+        let one = self.find_root(one);
+        let other = self.find_root(other);
         if one != other {
             self.0.insert(one.max(other), one.min(other));
         }
@@ -53,7 +56,7 @@ impl JoinedShards {
 #[cfg(test)]
 mod tests {
     use super::{
-        super::stretch::tests::{described, parsed},
+        super::group::tests::{described, parsed},
         *,
     };
 
@@ -62,9 +65,12 @@ mod tests {
         let commands = parsed("SET a 1; GET b; SET c 1; GET a2; MGET c d; GET d; MSET d 1 b 1; GET e");
         let commands = described(&commands);
         let places = |order| -> Vec<Vec<usize>> {
-            divide(&commands, order).iter().map(|lane| lane.iter().map(|command| command.place).collect()).collect()
+            split_into_lanes(&commands, order)
+                .iter()
+                .map(|lane| lane.iter().map(|command| command.index).collect())
+                .collect()
         };
-        assert_eq!(places(Order::Shard), [vec![0, 3], vec![1, 2, 4, 5, 6], vec![7]]);
-        assert_eq!(places(Order::Connection), [Vec::from_iter(0..8)]);
+        assert_eq!(places(PipelineOrder::Shard), [vec![0, 3], vec![1, 2, 4, 5, 6], vec![7]]);
+        assert_eq!(places(PipelineOrder::Connection), [Vec::from_iter(0..8)]);
     }
 }

@@ -2,7 +2,7 @@
 //! a *command group*, which shares its requests to the shards. The protocol is described in
 //! src/service/redis/README.md.
 //!
-//! [`stretch`] chooses the next commands, within the limits that [`super::pace`] adapts. [`plan`] compiles them into a
+//! [`group`] chooses the next commands, within the limits that [`super::pipeline_limits`] adapts. [`plan`] compiles them into a
 //! program, and [`attempt`] sends it. With `redis.pipeline-order = "shard"`, [`lanes`] splits the pipeline so that
 //! shards proceed in parallel.
 //!
@@ -13,19 +13,19 @@
 //!   and each command gets its own error (test `contended_pipelines_do_not_fail`).
 
 mod attempt;
+mod group;
 mod lanes;
 mod plan;
-mod stretch;
 
 use std::io;
 
 use futures_util::{FutureExt, StreamExt, stream::FuturesUnordered};
 
-use self::{attempt::Tried, stretch::Pipelined};
+use self::{attempt::GroupOutcome, group::PipelinedCommand};
 use super::{
-    batch::{Batch, Held, KEYS_AT_ONCE},
-    draft::{OnKeys, is_read},
-    name::Name,
+    batch::{CONCURRENT_LANES_MAX, CommandBatch, ReservedReply},
+    draft::{PerKeyCommand, is_read},
+    name::CommandName,
     socket::Socket,
 };
 use crate::{env::Env, error::Error};
@@ -33,70 +33,75 @@ use crate::{env::Env, error::Error};
 /// Consecutive commands on keys that have arrived together.
 #[derive(Default)]
 pub(super) struct Pipeline {
-    commands: Vec<(Name, OnKeys)>,
+    commands: Vec<(CommandName, PerKeyCommand)>,
 }
 
 impl Pipeline {
-    pub fn add(&mut self, name: Name, command: OnKeys) {
+    pub fn add(&mut self, name: CommandName, command: PerKeyCommand) {
         self.commands.push((name, command));
     }
 
     /// Runs the commands, and writes their replies.
-    pub async fn run<E: Env>(self, batch: &mut Batch<E>, protocol: u8, socket: &mut Socket<E>) -> io::Result<()> {
+    pub async fn run<E: Env>(
+        self,
+        batch: &mut CommandBatch<E>,
+        protocol: u8,
+        socket: &mut Socket<E>,
+    ) -> io::Result<()> {
         match &self.commands[..] {
             [] => Ok(()),
             [(name, command)] => {
-                let result = batch.with_memory(|| batch.on_keys(command)).await;
+                let result = batch.retry_until_memory(|| batch.run_per_key_command(command)).await;
                 let held = reply_to(command, result, batch);
-                put(*name, held, batch, protocol, socket);
-                socket.go_on(batch).await
+                push_reply(*name, held, batch, protocol, socket);
+                socket.flush_if_due(batch).await
             }
-            _ => Box::pin(self.run_in_stretches(batch, protocol, socket)).await,
+            _ => Box::pin(self.run_in_groups(batch, protocol, socket)).await,
         }
     }
 
     /// Runs the commands in rounds. Each round attempts one command group per lane, and then writes the replies in
     /// order, up to the first that is still missing.
-    async fn run_in_stretches<E: Env>(
+    async fn run_in_groups<E: Env>(
         self,
-        batch: &mut Batch<E>,
+        batch: &mut CommandBatch<E>,
         protocol: u8,
         socket: &mut Socket<E>,
     ) -> io::Result<()> {
-        let commands = Pipelined::describe(&self.commands, batch);
-        let lanes = lanes::divide(&commands, batch.pace.order);
-        let mut lanes: Vec<&[&Pipelined]> = lanes.iter().map(Vec::as_slice).collect();
-        let mut replies: Vec<Option<Held>> = commands.iter().map(|_| None).collect();
-        let mut lanes_max = KEYS_AT_ONCE.get();
+        let commands = PipelinedCommand::describe(&self.commands, batch);
+        let lanes = lanes::split_into_lanes(&commands, batch.pipeline_limits.order);
+        let mut lanes: Vec<&[&PipelinedCommand]> = lanes.iter().map(Vec::as_slice).collect();
+        let mut replies: Vec<Option<ReservedReply>> = commands.iter().map(|_| None).collect();
+        let mut lanes_max = CONCURRENT_LANES_MAX.get();
         let mut written = 0;
         while written < commands.len() {
             lanes.retain(|lane| !lane.is_empty());
-            lanes.sort_unstable_by_key(|lane| lane[0].place);
-            batch.running = lanes.len().min(lanes_max);
-            let tries = try_lanes(&lanes[..batch.running], batch).await;
-            batch.running = 1;
+            lanes.sort_unstable_by_key(|lane| lane[0].index);
+            batch.running_lanes = lanes.len().min(lanes_max);
+            let tries = try_lanes(&lanes[..batch.running_lanes], batch).await;
+            batch.running_lanes = 1;
 
             // If memory ran out, run only one lane in the next round, since a lone lane is allowed to wait for memory.
             let lacks_memory = tries.iter().any(|(_, tried)| tried.lacks_memory());
-            lanes_max = if lacks_memory { 1 } else { KEYS_AT_ONCE.get().min(2 * lanes_max) };
-            let waited = batch.waited();
-            batch.pace.adapt(tries.iter().map(|(_, tried)| (tried.stretch, tried.results.len())), waited);
+            lanes_max = if lacks_memory { 1 } else { CONCURRENT_LANES_MAX.get().min(2 * lanes_max) };
+            let waited = batch.elapsed();
+            batch.pipeline_limits.adapt(tries.iter().map(|(_, tried)| (tried.group, tried.results.len())), waited);
             for (lane, tried) in tries {
                 let (answered, rest) = lanes[lane].split_at(tried.results.len());
                 lanes[lane] = rest;
                 for (command, result) in answered.iter().zip(tried.results) {
-                    replies[command.place] = Some(reply_to(command.on_keys, result, batch));
+                    replies[command.index] = Some(reply_to(command.per_key, result, batch));
                 }
             }
 
             let written_before = written;
             while let Some(held) = replies.get_mut(written).and_then(Option::take) {
-                put(self.commands[written].0, held, batch, protocol, socket);
+                push_reply(self.commands[written].0, held, batch, protocol, socket);
                 written += 1;
             }
             // Renew the deadline only after progress, so that all attempts of a command share one timeout.
             if written > written_before {
-                socket.go_on(batch).await?;
+                socket.flush_if_due(batch).await?;
             }
         }
         Ok(())
@@ -104,30 +109,40 @@ impl Pipeline {
 }
 
 /// Attempts the next command group of each lane concurrently. Returns the outcomes, each with the index of its lane.
-async fn try_lanes<E: Env>(lanes: &[&[&Pipelined<'_>]], batch: &Batch<E>) -> Vec<(usize, Tried)> {
+async fn try_lanes<E: Env>(lanes: &[&[&PipelinedCommand<'_>]], batch: &CommandBatch<E>) -> Vec<(usize, GroupOutcome)> {
     if let [lane] = lanes {
-        return vec![(0, batch.try_next(lane).await)];
+        return vec![(0, batch.try_next_group(lane).await)];
     }
     let running = FuturesUnordered::new();
     for (place, lane) in lanes.iter().enumerate() {
-        running.push(batch.try_next(lane).map(move |tried| (place, tried)));
+        running.push(batch.try_next_group(lane).map(move |tried| (place, tried)));
     }
     running.collect().await
 }
 
-fn reply_to<E: Env>(command: &OnKeys, result: Result<Held, Error>, batch: &mut Batch<E>) -> Held {
+fn reply_to<E: Env>(
+    command: &PerKeyCommand,
+    result: Result<ReservedReply, Error>,
+    batch: &mut CommandBatch<E>,
+) -> ReservedReply {
     result.unwrap_or_else(|failure| {
         if !is_read(command) {
-            batch.note_failed_write(&failure);
+            batch.record_failed_write(&failure);
         }
-        batch.error(&failure).into()
+        batch.error_reply(&failure).into()
     })
 }
 
-fn put<E: Env>(name: Name, held: Held, batch: &mut Batch<E>, protocol: u8, socket: &mut Socket<E>) {
+fn push_reply<E: Env>(
+    name: CommandName,
+    held: ReservedReply,
+    batch: &mut CommandBatch<E>,
+    protocol: u8,
+    socket: &mut Socket<E>,
+) {
     name.probe(held.reply.is_error());
-    if matches!(name, Name::Get | Name::Mget) {
-        batch.note_read(&held.reply);
+    if matches!(name, CommandName::Get | CommandName::Mget) {
+        batch.record_hits(&held.reply);
     }
-    socket.put(held, protocol);
+    socket.push_reply(held, protocol);
 }

@@ -7,7 +7,7 @@ use std::{
 
 use crate::{
     env::Env,
-    front::Front,
+    gateway::Gateway,
     types::{Instant, Rng},
 };
 
@@ -20,54 +20,54 @@ const TIME_MAX: Duration = Duration::from_secs(1);
 const MEMORY_MAX: usize = 64 << 20;
 
 /// The steps, time and memory that the scripts of a transaction may still use.
-pub struct Budget {
-    steps: Cell<u64>,
+pub struct ScriptBudget {
+    steps_left: Cell<u64>,
     now: Box<dyn Fn() -> Instant>,
-    until: Instant,
+    deadline: Instant,
     pub memory_max: usize,
     pub rng: RefCell<Rng>,
     /// The reason why the transaction has been aborted, if it has.
-    end: RefCell<Option<String>>,
+    abort_reason: RefCell<Option<String>>,
 }
 
-impl Budget {
+impl ScriptBudget {
     /// Creates a full budget, whose time limit starts now.
-    pub fn new<E: Env>(front: &Front<E>, rng: Rng) -> Budget {
-        let env = front.env.clone();
-        Budget {
-            steps: Cell::new(STEPS_MAX),
-            until: env.now() + TIME_MAX,
+    pub fn new<E: Env>(gateway: &Gateway<E>, rng: Rng) -> ScriptBudget {
+        let env = gateway.env.clone();
+        ScriptBudget {
+            steps_left: Cell::new(STEPS_MAX),
+            deadline: env.now() + TIME_MAX,
             now: Box::new(move || env.now()),
-            memory_max: front.budget.answers.size().min(MEMORY_MAX),
+            memory_max: gateway.budget.responses.size().min(MEMORY_MAX),
             rng: RefCell::new(rng),
-            end: RefCell::new(None),
+            abort_reason: RefCell::new(None),
         }
     }
 
-    /// Consumes `steps` steps. Once any limit has been exceeded, this and all later calls fail.
+    /// Consumes `steps_left` steps. Once any limit has been exceeded, this and all later calls fail.
     pub fn spend(&self, steps: u64) -> mlua::Result<()> {
-        let Some(left) = self.steps.get().checked_sub(steps) else {
-            return Err(self.give_up(format!("the script takes more than {STEPS_MAX} instructions")));
+        let Some(left) = self.steps_left.get().checked_sub(steps) else {
+            return Err(self.abort(format!("the script takes more than {STEPS_MAX} instructions")));
         };
-        self.steps.set(left);
-        if self.end.borrow().is_some() || (self.now)() > self.until {
-            return Err(self.give_up(format!("the script takes more than {TIME_MAX:?}")));
+        self.steps_left.set(left);
+        if self.abort_reason.borrow().is_some() || (self.now)() > self.deadline {
+            return Err(self.abort(format!("the script takes more than {TIME_MAX:?}")));
         }
         Ok(())
     }
 
     /// Aborts the transaction, and returns the Lua error that terminates the script. Only the first reason is kept.
-    pub fn give_up(&self, why: String) -> mlua::Error {
-        self.end.borrow_mut().get_or_insert(why);
+    pub fn abort(&self, why: String) -> mlua::Error {
+        self.abort_reason.borrow_mut().get_or_insert(why);
         mlua::Error::runtime("the script is ended")
     }
 
-    pub fn lacks_memory(&self) -> mlua::Error {
-        self.give_up(format!("the script takes more than {} bytes of memory", self.memory_max))
+    pub fn abort_out_of_memory(&self) -> mlua::Error {
+        self.abort(format!("the script takes more than {} bytes of memory", self.memory_max))
     }
 
     /// Returns the reason why the transaction has been aborted, if it has.
-    pub fn end(&self) -> Option<String> {
-        self.end.borrow().clone()
+    pub fn abort_reason(&self) -> Option<String> {
+        self.abort_reason.borrow().clone()
     }
 }

@@ -4,7 +4,7 @@ use bytes::Bytes;
 use mlua::{Lua, Table, Value};
 use ring::digest::{SHA1_FOR_LEGACY_USE_ONLY, digest};
 
-use super::budget::Budget;
+use super::budget::ScriptBudget;
 use crate::redis::resp::Reply;
 
 /// The maximum nesting depth of a script's reply. A limit is needed because a table may contain itself.
@@ -16,7 +16,7 @@ pub(super) fn sha1_hex(bytes: &[u8]) -> String {
 
 /// Converts a command's reply into a Lua value. Each item is charged to the budget, since Lua compares a new string
 /// with all strings that have the same hash, which can make a long list slow.
-pub(super) fn to_lua(lua: &Lua, budget: &Budget, reply: Reply) -> mlua::Result<Value> {
+pub(super) fn to_lua(lua: &Lua, budget: &ScriptBudget, reply: Reply) -> mlua::Result<Value> {
     budget.spend(1)?;
     Ok(match reply {
         Reply::Status(text) => Value::Table(lua.create_table_from([("ok", &*text)])?),
@@ -35,25 +35,25 @@ pub(super) fn to_lua(lua: &Lua, budget: &Budget, reply: Reply) -> mlua::Result<V
 
 /// Converts a script's return value into a reply. The reply's size is limited, since a small table may refer to a long
 /// string many times.
-pub(super) struct Replier<'a> {
-    pub budget: &'a Budget,
+pub(super) struct ReplyBuilder<'a> {
+    pub budget: &'a ScriptBudget,
     pub bytes_left: usize,
 }
 
-impl Replier<'_> {
+impl ReplyBuilder<'_> {
     pub fn reply(&mut self, value: &Value, depth: usize) -> mlua::Result<Reply> {
         self.budget.spend(1)?;
-        self.take(size_of::<Reply>())?;
+        self.charge_bytes(size_of::<Reply>())?;
         Ok(match value {
             Value::Boolean(true) => Reply::Number(1),
             Value::Integer(number) => Reply::Number(*number),
             Value::Number(number) => Reply::Number(*number as i64),
             Value::String(text) => {
-                self.take(text.as_bytes().len())?;
+                self.charge_bytes(text.as_bytes().len())?;
                 Reply::Text(Bytes::copy_from_slice(&text.as_bytes()))
             }
             Value::Table(_) if depth >= DEPTH_MAX => {
-                return Err(self.budget.give_up(format!("the script's reply has more than {DEPTH_MAX} levels")));
+                return Err(self.budget.abort(format!("the script's reply has more than {DEPTH_MAX} levels")));
             }
             Value::Table(table) => self.table(table, depth)?,
             _ => Reply::Nil,
@@ -61,13 +61,13 @@ impl Replier<'_> {
     }
 
     fn table(&mut self, table: &Table, depth: usize) -> mlua::Result<Reply> {
-        if let Some(text) = self.field(table, "err")? {
+        if let Some(text) = self.string_field(table, "err")? {
             return Ok(Reply::Error(text));
         }
-        if let Some(text) = self.field(table, "ok")? {
+        if let Some(text) = self.string_field(table, "ok")? {
             return Ok(Reply::Status(text.into()));
         }
-        if let Some(digits) = self.field(table, "big_number")? {
+        if let Some(digits) = self.string_field(table, "big_number")? {
             return Ok(Reply::text(digits));
         }
         if let Value::Table(verbatim) = table.raw_get("verbatim_string")?
@@ -101,14 +101,14 @@ impl Replier<'_> {
     }
 
     /// Returns the field `name` if it is a string, with control characters replaced by spaces.
-    pub fn field(&mut self, table: &Table, name: &str) -> mlua::Result<Option<String>> {
+    pub fn string_field(&mut self, table: &Table, name: &str) -> mlua::Result<Option<String>> {
         let Value::String(text) = table.raw_get(name)? else { return Ok(None) };
-        self.take(text.as_bytes().len())?;
+        self.charge_bytes(text.as_bytes().len())?;
         Ok(Some(text.to_string_lossy().replace(char::is_control, " ")))
     }
 
-    fn take(&mut self, bytes: usize) -> mlua::Result<()> {
-        let too_long = || self.budget.give_up("the script's reply is too long (limits.body-bytes-max)".into());
+    fn charge_bytes(&mut self, bytes: usize) -> mlua::Result<()> {
+        let too_long = || self.budget.abort("the script's reply is too long (limits.body-bytes-max)".into());
         self.bytes_left = self.bytes_left.checked_sub(bytes).ok_or_else(too_long)?;
         Ok(())
     }

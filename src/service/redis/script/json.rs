@@ -6,7 +6,7 @@
 
 use mlua::{Lua, Table, Value};
 
-use super::budget::Budget;
+use super::budget::ScriptBudget;
 
 /// The maximum nesting depth of arrays and objects, as in cjson.
 const DEPTH_MAX: usize = 1000;
@@ -23,8 +23,8 @@ pub(super) enum DecodeError {
 }
 
 /// Decodes a JSON text into a Lua value. `null` becomes `cjson.null`.
-pub(super) fn decode(lua: &Lua, budget: &Budget, text: &[u8]) -> Result<Value, DecodeError> {
-    let mut parser = Parser { lua, budget, text, at: 0 };
+pub(super) fn decode(lua: &Lua, budget: &ScriptBudget, text: &[u8]) -> Result<Value, DecodeError> {
+    let mut parser = Parser { lua, budget, text, offset: 0 };
     let value = parser.value()?;
     // cjson reads a C string, which ends at a zero byte.
     if matches!(parser.peek(), None | Some(0)) { Ok(value) } else { Err(parser.expected("the end")) }
@@ -32,17 +32,17 @@ pub(super) fn decode(lua: &Lua, budget: &Budget, text: &[u8]) -> Result<Value, D
 
 struct Parser<'a> {
     lua: &'a Lua,
-    budget: &'a Budget,
+    budget: &'a ScriptBudget,
     text: &'a [u8],
     /// The offset of the next byte.
-    at: usize,
+    offset: usize,
 }
 
 /// An array or an object whose closing bracket has not been read yet.
 struct OpenTable {
     table: Table,
     /// The expected closing bracket, `]` or `}`.
-    end: u8,
+    closing_bracket: u8,
     items: i64,
 }
 
@@ -53,7 +53,7 @@ impl<'a> Parser<'a> {
         let mut open = Vec::new();
         let root = self.begin_value(&mut open)?;
         while let Some(innermost) = open.last_mut() {
-            if self.skip(innermost.end) {
+            if self.skip(innermost.closing_bracket) {
                 open.pop();
                 continue;
             }
@@ -61,7 +61,8 @@ impl<'a> Parser<'a> {
                 return Err(self.expected("a comma or a closing bracket"));
             }
             innermost.items += 1;
-            let key = if innermost.end == b'}' { self.field_name()? } else { Value::Integer(innermost.items) };
+            let key =
+                if innermost.closing_bracket == b'}' { self.field_name()? } else { Value::Integer(innermost.items) };
             let table = innermost.table.clone();
             table.raw_set(key, self.begin_value(&mut open)?)?;
         }
@@ -72,7 +73,7 @@ impl<'a> Parser<'a> {
     /// to be filled.
     fn begin_value(&mut self, open: &mut Vec<OpenTable>) -> Result<Value, DecodeError> {
         self.budget.spend(1)?;
-        let end = match self.peek() {
+        let closing_bracket = match self.peek() {
             Some(b'[') => b']',
             Some(b'{') => b'}',
             Some(b'"') => return self.string(),
@@ -81,9 +82,9 @@ impl<'a> Parser<'a> {
         if open.len() >= DEPTH_MAX {
             return Err(self.expected("fewer nested data structures"));
         }
-        self.at += 1;
+        self.offset += 1;
         let table = self.lua.create_table()?;
-        open.push(OpenTable { table: table.clone(), end, items: 0 });
+        open.push(OpenTable { table: table.clone(), closing_bracket, items: 0 });
         Ok(Value::Table(table))
     }
 
@@ -155,29 +156,29 @@ impl<'a> Parser<'a> {
     /// Skips white space, and returns the next byte without consuming it.
     fn peek(&mut self) -> Option<u8> {
         self.take_while(|byte| b" \t\r\n".contains(&byte));
-        self.text.get(self.at).copied()
+        self.text.get(self.offset).copied()
     }
 
     /// Consumes `byte` if it is the next token, and returns whether it was.
     fn skip(&mut self, byte: u8) -> bool {
         let is_next = self.peek() == Some(byte);
-        self.at += usize::from(is_next);
+        self.offset += usize::from(is_next);
         is_next
     }
 
     fn take(&mut self, count: usize) -> Option<&'a [u8]> {
-        let bytes = self.text.get(self.at..self.at + count)?;
-        self.at += count;
+        let bytes = self.text.get(self.offset..self.offset + count)?;
+        self.offset += count;
         Some(bytes)
     }
 
     fn take_while(&mut self, test: impl Fn(u8) -> bool) -> &'a [u8] {
-        let start = self.at;
-        self.at += self.text[start..].iter().take_while(|byte| test(**byte)).count();
-        &self.text[start..self.at]
+        let start = self.offset;
+        self.offset += self.text[start..].iter().take_while(|byte| test(**byte)).count();
+        &self.text[start..self.offset]
     }
 
     fn expected(&self, expected: &'static str) -> DecodeError {
-        DecodeError::Syntax { expected, at: self.at }
+        DecodeError::Syntax { expected, at: self.offset }
     }
 }

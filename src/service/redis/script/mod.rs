@@ -14,5 +14,5 @@ mod json;
 mod pattern;
 mod sandbox;
 
-pub(super) use cache::{Call, Scripts};
+pub(super) use cache::{ScriptCall, Scripts};
 pub(super) use sandbox::run;

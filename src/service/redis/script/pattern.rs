@@ -7,7 +7,7 @@ use std::ops::Range;
 const DEPTH_MAX: usize = 200;
 const CAPTURES_MAX: usize = 32;
 /// The number of steps that accumulate before they are charged to the script's budget.
-const OWED_MAX: u64 = 4096;
+const UNCHARGED_STEPS_MAX: u64 = 4096;
 
 /// A part of the text that a pattern has captured.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -16,88 +16,96 @@ pub(super) enum Capture {
     Open(usize),
     Text(Range<usize>),
     /// A position capture, written `()` in the pattern.
-    Place(usize),
+    Position(usize),
 }
 
 /// The reason why a pattern search failed.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Stop {
+pub(super) enum MatchError {
     /// The pattern is invalid. The message is the one that Lua would raise.
-    Wrong(&'static str),
+    InvalidPattern(&'static str),
     OutOfSteps,
     /// The match needs more than [`DEPTH_MAX`] stack frames. Lua 5.1 has no such limit.
     TooDeep,
 }
 
 /// The state of a pattern search in one text.
-pub(super) struct Search<'a> {
+pub(super) struct PatternMatcher<'a> {
     text: &'a [u8],
     /// Charges steps to the script's budget, and returns whether the search may continue.
-    pay: &'a dyn Fn(u64) -> bool,
+    charge: &'a dyn Fn(u64) -> bool,
     /// The steps that have not been charged to the budget yet.
-    pub owed: u64,
+    pub uncharged_steps: u64,
     /// The captures of the match, once one has been found.
     pub captures: Vec<Capture>,
 }
 
-impl<'a> Search<'a> {
-    pub fn new(text: &'a [u8], pay: &'a dyn Fn(u64) -> bool) -> Self {
-        Search { text, pay, owed: 0, captures: Vec::new() }
+impl<'a> PatternMatcher<'a> {
+    pub fn new(text: &'a [u8], charge: &'a dyn Fn(u64) -> bool) -> Self {
+        PatternMatcher { text, charge, uncharged_steps: 0, captures: Vec::new() }
     }
 
     /// Returns the first match that starts at or after `from`. If `is_anchored` is set, the match must start at `from`.
-    pub fn find(&mut self, pattern: &[u8], from: usize, is_anchored: bool) -> Result<Option<Range<usize>>, Stop> {
+    pub fn find(&mut self, pattern: &[u8], from: usize, is_anchored: bool) -> Result<Option<Range<usize>>, MatchError> {
         for start in from..=if is_anchored { from } else { self.text.len() } {
-            if let Some(end) = self.rest(start, pattern, 0)? {
+            if let Some(end) = self.match_at(start, pattern, 0)? {
                 let is_open = self.captures.iter().any(|capture| matches!(capture, Capture::Open(_)));
-                return if is_open { Err(Stop::Wrong("unfinished capture")) } else { Ok(Some(start..end)) };
+                return if is_open {
+                    Err(MatchError::InvalidPattern("unfinished capture"))
+                } else {
+                    Ok(Some(start..end))
+                };
             }
         }
         Ok(None)
     }
 
     /// Returns the first literal occurrence of `wanted` at or after `from`.
-    pub fn find_plain(&mut self, wanted: &[u8], from: usize) -> Result<Option<Range<usize>>, Stop> {
+    pub fn find_plain(&mut self, wanted: &[u8], from: usize) -> Result<Option<Range<usize>>, MatchError> {
         for start in from..=self.text.len() {
-            if self.has_at(start, wanted)? {
+            if self.has_literal_at(start, wanted)? {
                 return Ok(Some(start..start + wanted.len()));
             }
         }
         Ok(None)
     }
 
-    fn spend(&mut self, steps: usize) -> Result<(), Stop> {
-        self.owed += steps as u64;
-        if self.owed < OWED_MAX || (self.pay)(std::mem::take(&mut self.owed)) { Ok(()) } else { Err(Stop::OutOfSteps) }
+    fn spend(&mut self, steps: usize) -> Result<(), MatchError> {
+        self.uncharged_steps += steps as u64;
+        if self.uncharged_steps < UNCHARGED_STEPS_MAX || (self.charge)(std::mem::take(&mut self.uncharged_steps)) {
+            Ok(())
+        } else {
+            Err(MatchError::OutOfSteps)
+        }
     }
 
-    fn has_at(&mut self, at: usize, wanted: &[u8]) -> Result<bool, Stop> {
+    fn has_literal_at(&mut self, at: usize, wanted: &[u8]) -> Result<bool, MatchError> {
         let same = self.text[at..].iter().zip(wanted).take_while(|(found, wanted)| found == wanted).count();
         self.spend(1 + same).map(|()| same == wanted.len())
     }
 
     /// Matches `pattern` at the offset `at`, and returns the end of the match.
-    fn rest(&mut self, mut at: usize, mut pattern: &[u8], depth: usize) -> Result<Option<usize>, Stop> {
+    fn match_at(&mut self, mut at: usize, mut pattern: &[u8], depth: usize) -> Result<Option<usize>, MatchError> {
         if depth > DEPTH_MAX {
-            return Err(Stop::TooDeep);
+            return Err(MatchError::TooDeep);
         }
         loop {
             self.spend(1)?;
             let next = match pattern {
                 [] => return Ok(Some(at)),
                 [b'$'] => return Ok(Some(at).filter(|at| *at == self.text.len())),
-                [b'(', b')', rest @ ..] => return self.open(Capture::Place(at), at, rest, depth),
-                [b'(', rest @ ..] => return self.open(Capture::Open(at), at, rest, depth),
-                [b')', rest @ ..] => return self.close(at, rest, depth),
-                [b'%', b'b', open, close, rest @ ..] => self.balanced(at, *open, *close)?.map(|end| (end, rest)),
-                [b'%', b'b', ..] => return Err(Stop::Wrong("unbalanced pattern")),
-                [b'%', b'f', rest @ ..] => self.frontier(at, rest)?.map(|rest| (at, rest)),
-                [b'%', digit @ b'0'..=b'9', rest @ ..] => self.again(at, *digit)?.map(|end| (end, rest)),
-                _ => match self.class(pattern)? {
+                [b'(', b')', rest @ ..] => return self.open_capture(Capture::Position(at), at, rest, depth),
+                [b'(', rest @ ..] => return self.open_capture(Capture::Open(at), at, rest, depth),
+                [b')', rest @ ..] => return self.close_capture(at, rest, depth),
+                [b'%', b'b', open, close, rest @ ..] => self.match_balanced(at, *open, *close)?.map(|end| (end, rest)),
+                [b'%', b'b', ..] => return Err(MatchError::InvalidPattern("unbalanced pattern")),
+                [b'%', b'f', rest @ ..] => self.match_frontier(at, rest)?.map(|rest| (at, rest)),
+                [b'%', digit @ b'0'..=b'9', rest @ ..] => self.match_back_reference(at, *digit)?.map(|end| (end, rest)),
+                _ => match self.split_class(pattern)? {
                     (class, [count @ (b'?' | b'*' | b'+' | b'-'), rest @ ..]) => {
-                        return self.repeated(at, class, *count, rest, depth);
+                        return self.match_repetition(at, class, *count, rest, depth);
                     }
-                    (class, rest) => self.takes(class, at)?.then_some((at + 1, rest)),
+                    (class, rest) => self.class_matches_at(class, at)?.then_some((at + 1, rest)),
                 },
             };
             let Some(next) = next else { return Ok(None) };
@@ -105,53 +113,59 @@ impl<'a> Search<'a> {
         }
     }
 
-    fn repeated(
+    fn match_repetition(
         &mut self,
         at: usize,
         class: &[u8],
         count: u8,
         rest: &[u8],
         depth: usize,
-    ) -> Result<Option<usize>, Stop> {
+    ) -> Result<Option<usize>, MatchError> {
         let mut end = at;
         if count == b'-' {
             loop {
-                match self.rest(end, rest, depth + 1)? {
-                    None if self.takes(class, end)? => end += 1,
+                match self.match_at(end, rest, depth + 1)? {
+                    None if self.class_matches_at(class, end)? => end += 1,
                     found => return Ok(found),
                 }
             }
         }
-        while (count != b'?' || end == at) && self.takes(class, end)? {
+        while (count != b'?' || end == at) && self.class_matches_at(class, end)? {
             end += 1;
         }
         for end in (at + usize::from(count == b'+')..=end).rev() {
-            if let Some(found) = self.rest(end, rest, depth + 1)? {
+            if let Some(found) = self.match_at(end, rest, depth + 1)? {
                 return Ok(Some(found));
             }
         }
         Ok(None)
     }
 
-    fn open(&mut self, capture: Capture, at: usize, rest: &[u8], depth: usize) -> Result<Option<usize>, Stop> {
+    fn open_capture(
+        &mut self,
+        capture: Capture,
+        at: usize,
+        rest: &[u8],
+        depth: usize,
+    ) -> Result<Option<usize>, MatchError> {
         if self.captures.len() >= CAPTURES_MAX {
-            return Err(Stop::Wrong("too many captures"));
+            return Err(MatchError::InvalidPattern("too many captures"));
         }
         self.captures.push(capture);
-        let found = self.rest(at, rest, depth + 1)?;
+        let found = self.match_at(at, rest, depth + 1)?;
         self.captures.pop_if(|_| found.is_none());
         Ok(found)
     }
 
-    fn close(&mut self, at: usize, rest: &[u8], depth: usize) -> Result<Option<usize>, Stop> {
+    fn close_capture(&mut self, at: usize, rest: &[u8], depth: usize) -> Result<Option<usize>, MatchError> {
         let open = |(place, capture): (usize, &Capture)| match capture {
             Capture::Open(start) => Some((place, *start)),
             _ => None,
         };
         let last = self.captures.iter().enumerate().rev().find_map(open);
-        let (place, start) = last.ok_or(Stop::Wrong("invalid pattern capture"))?;
+        let (place, start) = last.ok_or(MatchError::InvalidPattern("invalid pattern capture"))?;
         self.captures[place] = Capture::Text(start..at);
-        let found = self.rest(at, rest, depth + 1)?;
+        let found = self.match_at(at, rest, depth + 1)?;
         if found.is_none() {
             self.captures[place] = Capture::Open(start);
         }
@@ -159,16 +173,18 @@ impl<'a> Search<'a> {
     }
 
     /// Matches a back-reference such as `%1`, which repeats the text of an earlier capture.
-    fn again(&mut self, at: usize, digit: u8) -> Result<Option<usize>, Stop> {
+    fn match_back_reference(&mut self, at: usize, digit: u8) -> Result<Option<usize>, MatchError> {
         match self.captures.get(usize::from(digit.wrapping_sub(b'1'))).cloned() {
-            Some(Capture::Text(range)) => Ok(self.has_at(at, &self.text[range.clone()])?.then_some(at + range.len())),
-            Some(Capture::Place(_)) => Ok(None),
-            _ => Err(Stop::Wrong("invalid capture index")),
+            Some(Capture::Text(range)) => {
+                Ok(self.has_literal_at(at, &self.text[range.clone()])?.then_some(at + range.len()))
+            }
+            Some(Capture::Position(_)) => Ok(None),
+            _ => Err(MatchError::InvalidPattern("invalid capture index")),
         }
     }
 
     /// Matches a balanced pair of delimiters, as in `%b()`, and returns the end of the match.
-    fn balanced(&mut self, at: usize, open: u8, close: u8) -> Result<Option<usize>, Stop> {
+    fn match_balanced(&mut self, at: usize, open: u8, close: u8) -> Result<Option<usize>, MatchError> {
         if self.text.get(at) != Some(&open) {
             return Ok(None);
         }
@@ -185,28 +201,28 @@ impl<'a> Search<'a> {
 
     /// Matches the frontier `%f[set]`, where the byte at `at` is in the set and the previous byte is not. Returns the
     /// pattern after the set.
-    fn frontier<'p>(&mut self, at: usize, pattern: &'p [u8]) -> Result<Option<&'p [u8]>, Stop> {
+    fn match_frontier<'p>(&mut self, at: usize, pattern: &'p [u8]) -> Result<Option<&'p [u8]>, MatchError> {
         if pattern.first() != Some(&b'[') {
-            return Err(Stop::Wrong("missing '[' after '%f' in pattern"));
+            return Err(MatchError::InvalidPattern("missing '[' after '%f' in pattern"));
         }
-        let (set, rest) = self.class(pattern)?;
+        let (set, rest) = self.split_class(pattern)?;
         let letter = |at: Option<usize>| at.and_then(|at| self.text.get(at)).copied().unwrap_or(0);
-        Ok((!is_in(set, letter(at.checked_sub(1))) && is_in(set, letter(Some(at)))).then_some(rest))
+        Ok((!class_contains(set, letter(at.checked_sub(1))) && class_contains(set, letter(Some(at)))).then_some(rest))
     }
 
     /// Splits `pattern` into its leading single-character class and the rest.
-    fn class<'p>(&mut self, pattern: &'p [u8]) -> Result<(&'p [u8], &'p [u8]), Stop> {
+    fn split_class<'p>(&mut self, pattern: &'p [u8]) -> Result<(&'p [u8], &'p [u8]), MatchError> {
         let length = match pattern {
-            [b'%'] => return Err(Stop::Wrong("malformed pattern (ends with '%')")),
+            [b'%'] => return Err(MatchError::InvalidPattern("malformed pattern (ends with '%')")),
             [b'%', ..] => 2,
-            [b'[', ..] => set_length(pattern).ok_or(Stop::Wrong("malformed pattern (missing ']')"))?,
+            [b'[', ..] => set_length(pattern).ok_or(MatchError::InvalidPattern("malformed pattern (missing ']')"))?,
             _ => 1,
         };
         self.spend(length - 1).map(|()| pattern.split_at(length))
     }
 
-    fn takes(&mut self, class: &[u8], at: usize) -> Result<bool, Stop> {
-        self.spend(class.len()).map(|()| self.text.get(at).is_some_and(|letter| is_in(class, *letter)))
+    fn class_matches_at(&mut self, class: &[u8], at: usize) -> Result<bool, MatchError> {
+        self.spend(class.len()).map(|()| self.text.get(at).is_some_and(|letter| class_contains(class, *letter)))
     }
 }
 
@@ -221,22 +237,22 @@ fn set_length(pattern: &[u8]) -> Option<usize> {
     }
 }
 
-fn is_in(class: &[u8], letter: u8) -> bool {
+fn class_contains(class: &[u8], letter: u8) -> bool {
     match class {
         [b'.'] => true,
-        [b'%', name] => is_of_kind(*name, letter),
-        [b'[', b'^', members @ .., b']'] => !is_member(members, letter),
-        [b'[', members @ .., b']'] => is_member(members, letter),
+        [b'%', name] => is_in_named_class(*name, letter),
+        [b'[', b'^', members @ .., b']'] => !set_contains(members, letter),
+        [b'[', members @ .., b']'] => set_contains(members, letter),
         _ => class == [letter],
     }
 }
 
-fn is_member(mut members: &[u8], letter: u8) -> bool {
+fn set_contains(mut members: &[u8], letter: u8) -> bool {
     loop {
         let is_found;
         (is_found, members) = match members {
             [] => return false,
-            [b'%', name, rest @ ..] => (is_of_kind(*name, letter), rest),
+            [b'%', name, rest @ ..] => (is_in_named_class(*name, letter), rest),
             [from, b'-', to, rest @ ..] => ((*from..=*to).contains(&letter), rest),
             [one, rest @ ..] => (*one == letter, rest),
         };
@@ -248,7 +264,7 @@ fn is_member(mut members: &[u8], letter: u8) -> bool {
 
 /// Returns whether `letter` is in the class `%name`, such as `%a`. An upper-case name negates the class, and any other
 /// byte matches itself.
-fn is_of_kind(name: u8, letter: u8) -> bool {
+fn is_in_named_class(name: u8, letter: u8) -> bool {
     let is_of = match name.to_ascii_lowercase() {
         b'a' => letter.is_ascii_alphabetic(),
         b'c' => letter.is_ascii_control(),
@@ -270,10 +286,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_search_ends() {
+    fn search_stops_at_its_step_and_depth_limits() {
         let text = [b'a'; 1000];
-        let find = |pattern: String| Search::new(&text, &|_| false).find(pattern.as_bytes(), 0, false);
-        assert_eq!(find("a*".repeat(20) + "b"), Err(Stop::OutOfSteps));
-        assert_eq!(find("a?".repeat(300_000)), Err(Stop::TooDeep));
+        let find = |pattern: String| PatternMatcher::new(&text, &|_| false).find(pattern.as_bytes(), 0, false);
+        assert_eq!(find("a*".repeat(20) + "b"), Err(MatchError::OutOfSteps));
+        assert_eq!(find("a?".repeat(300_000)), Err(MatchError::TooDeep));
     }
 }

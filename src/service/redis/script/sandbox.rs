@@ -6,20 +6,20 @@ use std::{cell::RefCell, collections::BTreeSet, rc::Rc, time::Duration};
 use bytes::Bytes;
 
 use super::{
-    budget::Budget,
-    convert::{Replier, sha1_hex, to_lua},
+    budget::ScriptBudget,
+    convert::{ReplyBuilder, sha1_hex, to_lua},
     json::{self, DecodeError},
-    pattern::{Capture, Search, Stop},
+    pattern::{Capture, MatchError, PatternMatcher},
 };
 use crate::{
     error::Error,
     log,
     redis::{
-        draft::{Draft, KeyCommand},
+        draft::{KeyCommand, TxnDraft},
         empty_key,
-        name::Name,
-        other_types::why_missing,
-        parse::{Command, NO_DATABASE, parse, shown},
+        name::CommandName,
+        other_types::unsupported_type_hint,
+        parse::{Command, NO_DATABASE_ERROR, parse, printable_prefix},
         resp::Reply,
         server,
     },
@@ -35,9 +35,9 @@ use mlua::{
 /// take a tenth of a second.
 const HOOK_STEPS: u32 = 20;
 /// The maximum number of bytes of script-supplied text quoted in an error message or a log line.
-const SHOWN_BYTES_MAX: usize = 256;
+const QUOTED_BYTES_MAX: usize = 256;
 /// The chunk name under which a script appears in Lua's error messages.
-const CHUNK: &str = "@user_script";
+const CHUNK_NAME: &str = "@user_script";
 
 /// A script's source, with the keys and arguments of one call.
 #[derive(Clone)]
@@ -50,40 +50,42 @@ pub struct Script {
 }
 
 /// Checks that `source` compiles. The error is the message for the client.
-pub(super) fn compile(source: &[u8], budget: &Budget) -> Result<(), String> {
-    let compiled = new_state(StdLib::NONE, budget).and_then(|lua| function_of(&lua, source).map(drop));
+pub(super) fn compile(source: &[u8], budget: &ScriptBudget) -> Result<(), String> {
+    let compiled = new_state(StdLib::NONE, budget).and_then(|lua| load_function(&lua, source).map(drop));
     compiled.map_err(|error| {
         let why = if let mlua::Error::SyntaxError { message, .. } = error { message } else { error.to_string() };
-        format!("ERR Error compiling script (new function): {}", shown(why.as_bytes(), SHOWN_BYTES_MAX))
+        format!("ERR Error compiling script (new function): {}", printable_prefix(why.as_bytes(), QUOTED_BYTES_MAX))
     })
 }
 
 /// Runs a script on the keys in `draft`. As in Redis, a script that raises an error keeps its earlier writes, and the
 /// error becomes its reply. After an `Err`, the whole transaction must be aborted.
-pub fn run(script: &Script, draft: &mut Draft, budget: &Rc<Budget>) -> Result<Reply, Error> {
+pub fn run(script: &Script, draft: &mut TxnDraft, budget: &Rc<ScriptBudget>) -> Result<Reply, Error> {
     let result = evaluate(script, draft, budget);
     if matches!(result, Err(mlua::Error::MemoryError(_))) {
-        budget.lacks_memory();
+        budget.abort_out_of_memory();
     }
-    let result = budget.end().map_or_else(|| result.map_err(|error| error.to_string()), Err);
-    result.map_err(|why| Error::invalid(format!("nothing is done: {}", shown(why.as_bytes(), 2 * SHOWN_BYTES_MAX))))
+    let result = budget.abort_reason().map_or_else(|| result.map_err(|error| error.to_string()), Err);
+    result.map_err(|why| {
+        Error::invalid(format!("nothing is done: {}", printable_prefix(why.as_bytes(), 2 * QUOTED_BYTES_MAX)))
+    })
 }
 
-fn new_state(libraries: StdLib, budget: &Budget) -> mlua::Result<Lua> {
+fn new_state(libraries: StdLib, budget: &ScriptBudget) -> mlua::Result<Lua> {
     let lua = Lua::new_with(libraries, LuaOptions::new())?;
     lua.set_memory_limit(budget.memory_max)?;
     Ok(lua)
 }
 
-fn function_of(lua: &Lua, source: &[u8]) -> mlua::Result<Function> {
+fn load_function(lua: &Lua, source: &[u8]) -> mlua::Result<Function> {
     // Accept source text only. Lua does not verify bytecode, which could access any memory of the process.
-    lua.load(source).set_name(CHUNK).set_mode(ChunkMode::Text).into_function()
+    lua.load(source).set_name(CHUNK_NAME).set_mode(ChunkMode::Text).into_function()
 }
 
-fn evaluate(script: &Script, draft: &mut Draft, budget: &Rc<Budget>) -> mlua::Result<Reply> {
+fn evaluate(script: &Script, draft: &mut TxnDraft, budget: &Rc<ScriptBudget>) -> mlua::Result<Reply> {
     let lua = new_state(StdLib::STRING | StdLib::TABLE | StdLib::MATH, budget)?;
-    let mut replier = Replier { budget, bytes_left: draft.limits.body_bytes_max };
-    let commands = RefCell::new(Commands { script, declared: script.keys.iter().collect(), draft, budget });
+    let mut replier = ReplyBuilder { budget, bytes_left: draft.limits.body_bytes_max };
+    let commands = RefCell::new(CommandRunner { script, declared_keys: script.keys.iter().collect(), draft, budget });
     let host = host(&lua, script, budget)?;
     let (is_done, result): (bool, Value) = lua.scope(|scope| {
         let command =
@@ -93,36 +95,37 @@ fn evaluate(script: &Script, draft: &mut Draft, budget: &Rc<Budget>) -> mlua::Re
         let counted = budget.clone();
         let count = move |_: &Lua, _: &mlua::debug::Debug| counted.spend(HOOK_STEPS.into()).map(|()| VmState::Continue);
         lua.set_hook(HookTriggers::new().every_nth_instruction(HOOK_STEPS), count)?;
-        runner.call(function_of(&lua, &script.source)?)
+        runner.call(load_function(&lua, &script.source)?)
     })?;
     // Check the time limit here too: the hook never fires for a very short script, and a transaction may have thousands
     // of those.
     budget.spend(0)?;
     let (false, Value::Table(error)) = (is_done, &result) else { return replier.reply(&result, 0) };
-    let why = replier.field(error, "err")?.unwrap_or_else(|| "ERR unknown error".into());
+    let why = replier.string_field(error, "err")?.unwrap_or_else(|| "ERR unknown error".into());
     let in_text = || why.split_once("user_script:")?.1.split_once(':')?.0.parse().ok();
     let line = error.raw_get::<u32>("line").ok().or_else(in_text);
-    let place = line.map(|line| format!(", on {CHUNK}:{line}.")).unwrap_or_default();
+    let place = line.map(|line| format!(", on {CHUNK_NAME}:{line}.")).unwrap_or_default();
     Ok(Reply::Error(format!("{why} script: {}{place}", script.sha)))
 }
 
 /// Builds the table of host functions for the prelude. An `Err` from one of them terminates the script, so errors that
 /// the script may catch are returned as values.
-fn host(lua: &Lua, script: &Script, budget: &Rc<Budget>) -> mlua::Result<Table> {
+fn host(lua: &Lua, script: &Script, budget: &Rc<ScriptBudget>) -> mlua::Result<Table> {
     let host = lua.create_table()?;
-    let keys = script.keys.iter().cloned().map(empty_key::named).collect();
+    let keys = script.keys.iter().cloned().map(empty_key::to_client_key).collect();
     for (name, texts) in [("keys", &keys), ("args", &script.args)] {
         host.raw_set(name, to_lua(lua, budget, Reply::List(texts.iter().cloned().map(Reply::Text).collect()))?)?;
     }
     host.raw_set("null", Value::NULL)?;
     host.raw_set("version", server::REDIS_VERSION)?;
     host.raw_set("version_number", server::REDIS_VERSION_NUMBER)?;
-    let functions = Functions { lua, host: &host, budget };
+    let functions = HostFunctions { lua, host: &host, budget };
     functions.add("spend", |_, budget, steps: f64| budget.spend(steps as u64))?;
-    functions
-        .add("check", |_, budget, is_fatal| if is_fatal { Err(budget.lacks_memory()) } else { budget.spend(0) })?;
-    functions
-        .add("lack", |_, budget, name: String| Err::<(), _>(budget.give_up(format!("scripts have no '{name}'"))))?;
+    functions.add(
+        "check",
+        |_, budget, is_fatal| if is_fatal { Err(budget.abort_out_of_memory()) } else { budget.spend(0) },
+    )?;
+    functions.add("lack", |_, budget, name: String| Err::<(), _>(budget.abort(format!("scripts have no '{name}'"))))?;
     functions.add("search", search)?;
     functions.add("random", |_, budget, ()| Ok(budget.rng.borrow_mut().below(1 << 53) as f64 / 2f64.powi(53)))?;
     functions.add("seed", |_, budget, seed| {
@@ -134,28 +137,28 @@ fn host(lua: &Lua, script: &Script, budget: &Rc<Budget>) -> mlua::Result<Table> 
     functions.add("quote", quote)?;
     functions.add("decode", |lua, budget, text: LuaString| match json::decode(lua, budget, &text.as_bytes()) {
         Ok(value) => (true, value).into_lua_multi(lua),
-        Err(DecodeError::Limit(_)) => Err(budget.lacks_memory()),
+        Err(DecodeError::Limit(_)) => Err(budget.abort_out_of_memory()),
         Err(error) => (false, error.to_string()).into_lua_multi(lua),
     })?;
     functions.add("log", |_, _, text: LuaString| {
         // At a higher level any client could fill the log.
-        log::debug!(text = shown(&text.as_bytes(), SHOWN_BYTES_MAX), "a script logs");
+        log::debug!(text = printable_prefix(&text.as_bytes(), QUOTED_BYTES_MAX), "a script logs");
         Ok(())
     })?;
     Ok(host)
 }
 
-struct Functions<'a> {
+struct HostFunctions<'a> {
     lua: &'a Lua,
     host: &'a Table,
-    budget: &'a Rc<Budget>,
+    budget: &'a Rc<ScriptBudget>,
 }
 
-impl Functions<'_> {
+impl HostFunctions<'_> {
     fn add<A: mlua::FromLuaMulti + 'static, R: IntoLuaMulti + 'static>(
         &self,
         name: &str,
-        function: fn(&Lua, &Budget, A) -> mlua::Result<R>,
+        function: fn(&Lua, &ScriptBudget, A) -> mlua::Result<R>,
     ) -> mlua::Result<()> {
         let budget = self.budget.clone();
         self.host.raw_set(name, self.lua.create_function(move |lua, args| function(lua, &budget, args))?)
@@ -164,8 +167,9 @@ impl Functions<'_> {
 
 /// Returns the line in the user's script from which the library was called.
 fn script_line(lua: &Lua) -> Option<usize> {
-    let line =
-        |frame: &mlua::debug::Debug| frame.current_line().filter(|_| frame.source().source.as_deref() == Some(CHUNK));
+    let line = |frame: &mlua::debug::Debug| {
+        frame.current_line().filter(|_| frame.source().source.as_deref() == Some(CHUNK_NAME))
+    };
     (1..5).find_map(|level| lua.inspect_stack(level, line).flatten())
 }
 
@@ -174,12 +178,12 @@ fn script_line(lua: &Lua) -> Option<usize> {
 /// `gmatch`, `^` is not an anchor. In the mode `find`, a lone `)` is a literal.
 fn search(
     lua: &Lua,
-    budget: &Budget,
+    budget: &ScriptBudget,
     (text, pattern, from, mode): (LuaString, LuaString, usize, LuaString),
 ) -> mlua::Result<MultiValue> {
     let (text, pattern) = (text.as_bytes(), pattern.as_bytes());
     let pay = |steps| budget.spend(steps).is_ok();
-    let mut search = Search::new(&text, &pay);
+    let mut search = PatternMatcher::new(&text, &pay);
     let from = from.min(text.len());
     let found = match (&mode.as_bytes()[..], &pattern[..]) {
         (b"plain", wanted) => search.find_plain(wanted, from),
@@ -189,25 +193,25 @@ fn search(
         (b"find" | b"first", [b'^', pattern @ ..]) => search.find(pattern, from, true),
         (_, pattern) => search.find(pattern, from, false),
     };
-    budget.spend(search.owed)?;
+    budget.spend(search.uncharged_steps)?;
     let range = match found {
         Ok(Some(range)) => range,
-        Err(Stop::Wrong(why)) => return (false, why).into_lua_multi(lua),
-        Err(Stop::TooDeep) => return Err(budget.give_up("pattern too complex".into())),
-        Ok(None) | Err(Stop::OutOfSteps) => return (true, Value::Nil).into_lua_multi(lua),
+        Err(MatchError::InvalidPattern(why)) => return (false, why).into_lua_multi(lua),
+        Err(MatchError::TooDeep) => return Err(budget.abort("pattern too complex".into())),
+        Ok(None) | Err(MatchError::OutOfSteps) => return (true, Value::Nil).into_lua_multi(lua),
     };
     let mut values = (true, range.start + 1, range.end).into_lua_multi(lua)?;
     for capture in search.captures {
         values.push_back(match capture {
             Capture::Text(range) => Value::String(lua.create_string(&text[range])?),
-            Capture::Open(at) | Capture::Place(at) => Value::Number((at + 1) as f64),
+            Capture::Open(at) | Capture::Position(at) => Value::Number((at + 1) as f64),
         });
     }
     Ok(values)
 }
 
 /// Quotes a string as `cjson.encode` does, leaving non-ASCII bytes unchanged.
-fn quote(lua: &Lua, budget: &Budget, text: LuaString) -> mlua::Result<(bool, LuaString)> {
+fn quote(lua: &Lua, budget: &ScriptBudget, text: LuaString) -> mlua::Result<(bool, LuaString)> {
     budget.spend(text.as_bytes().len() as u64)?;
     let mut quoted = vec![b'"'];
     for letter in text.as_bytes().iter().copied() {
@@ -218,7 +222,7 @@ fn quote(lua: &Lua, budget: &Budget, text: LuaString) -> mlua::Result<(bool, Lua
             _ => quoted.push(letter),
         }
         if quoted.len() + lua.used_memory() > budget.memory_max {
-            return Err(budget.lacks_memory());
+            return Err(budget.abort_out_of_memory());
         }
     }
     quoted.push(b'"');
@@ -226,68 +230,68 @@ fn quote(lua: &Lua, budget: &Budget, text: LuaString) -> mlua::Result<(bool, Lua
 }
 
 /// Executes the Redis commands that a script calls.
-struct Commands<'a> {
+struct CommandRunner<'a> {
     script: &'a Script,
-    declared: BTreeSet<&'a Bytes>,
-    draft: &'a mut Draft,
-    budget: &'a Budget,
+    declared_keys: BTreeSet<&'a Bytes>,
+    draft: &'a mut TxnDraft,
+    budget: &'a ScriptBudget,
 }
 
-impl Commands<'_> {
+impl CommandRunner<'_> {
     /// Executes one command of the script. If `must_be_known` is set, an unsupported command or database aborts the
     /// transaction. A script written for Redis does not expect those errors, and would otherwise be left half applied.
     fn run(&mut self, words: &Table, must_be_known: bool) -> mlua::Result<Reply> {
-        let request = self.request(words)?;
+        let request = self.build_request(words)?;
         let error = |why: &str| Ok(Reply::Error(why.into()));
-        let reply = match parse(&request, self.draft.clock.unix) {
-            Ok(Command::OnKeys(_, command)) => self.on_keys(&command),
+        let reply = match parse(&request, self.draft.clock.unix_millis) {
+            Ok(Command::OnKeys(_, command)) => self.run_key_command(&command),
             Ok(Command::Invalid(why)) => error(&why),
             Ok(Command::Other(name, args)) => {
-                match server::plain(name, &args, Duration::from_millis(self.draft.clock.unix)) {
+                match server::stateless_reply(name, &args, Duration::from_millis(self.draft.clock.unix_millis)) {
                     Some(reply) => Ok(reply),
                     None if must_be_known => {
-                        let command = shown(&request[0], SHOWN_BYTES_MAX);
-                        let why = why_missing(&request[0]).map(|why| format!(" {why}")).unwrap_or_default();
-                        Err(self.budget.give_up(format!("scripts have no command '{command}'{why}")))
+                        let command = printable_prefix(&request[0], QUOTED_BYTES_MAX);
+                        let why = unsupported_type_hint(&request[0]).map(|why| format!(" {why}")).unwrap_or_default();
+                        Err(self.budget.abort(format!("scripts have no command '{command}'{why}")))
                     }
-                    None if name == Name::Unknown => error("ERR Unknown Redis command called from script"),
+                    None if name == CommandName::Unknown => error("ERR Unknown Redis command called from script"),
                     None => error("ERR This Redis command is not allowed from script"),
                 }
             }
             Err(_) => error("ERR Wrong number of args calling Redis command from script"),
         }?;
-        if must_be_known && matches!(&reply, Reply::Error(why) if why == NO_DATABASE) {
-            return Err(self.budget.give_up("the script uses a database other than 0".into()));
+        if must_be_known && matches!(&reply, Reply::Error(why) if why == NO_DATABASE_ERROR) {
+            return Err(self.budget.abort("the script uses a database other than 0".into()));
         }
         Ok(reply)
     }
 
-    fn request(&self, words: &Table) -> mlua::Result<Vec<Bytes>> {
+    fn build_request(&self, words: &Table) -> mlua::Result<Vec<Bytes>> {
         let (mut request, mut bytes) = (Vec::new(), 0);
         for word in words.sequence_values::<LuaString>() {
             let word = word?;
             bytes += word.as_bytes().len();
             if bytes > self.draft.limits.body_bytes_max {
-                return Err(self.budget.give_up("a command of the script is too long (limits.body-bytes-max)".into()));
+                return Err(self.budget.abort("a command of the script is too long (limits.body-bytes-max)".into()));
             }
             request.push(Bytes::copy_from_slice(&word.as_bytes()));
         }
         Ok(request)
     }
 
-    fn on_keys(&mut self, command: &KeyCommand) -> mlua::Result<Reply> {
+    fn run_key_command(&mut self, command: &KeyCommand) -> mlua::Result<Reply> {
         if !self.script.may_write && command.uses().any(|(_, key_use)| key_use.may_write) {
             return Ok(Reply::Error("ERR Write commands are not allowed from read-only scripts.".into()));
         }
-        if let Some((key, _)) = command.uses().find(|(key, _)| !self.declared.contains(key)) {
-            let key = shown(&empty_key::named(key.clone()), SHOWN_BYTES_MAX);
-            return Err(self.budget.give_up(format!("the script uses the key '{key}', which is not among its KEYS")));
+        if let Some((key, _)) = command.uses().find(|(key, _)| !self.declared_keys.contains(key)) {
+            let key = printable_prefix(&empty_key::to_client_key(key.clone()), QUOTED_BYTES_MAX);
+            return Err(self.budget.abort(format!("the script uses the key '{key}', which is not among its KEYS")));
         }
-        let reply = self.draft.run(command).map_err(|failure| self.budget.give_up(failure.to_string()))?;
+        let reply = self.draft.run(command).map_err(|failure| self.budget.abort(failure.to_string()))?;
         // Check the size before converting: Lua copies each value of the reply, even if the same value occurs thousands
         // of times.
         if reply.bytes() > self.budget.memory_max {
-            return Err(self.budget.lacks_memory());
+            return Err(self.budget.abort_out_of_memory());
         }
         Ok(reply)
     }

@@ -8,8 +8,8 @@ use madsim::{
     time::sleep,
 };
 use matrixkv::{
-    engine::{Engine, EngineError, Live, Shrinking, Table},
-    env::{Raise, Signal},
+    engine::{Engine, EngineError, LiveBytes, ShrinkJob, Table},
+    env::{Signal, SignalSender},
 };
 use serde_json::json;
 
@@ -87,7 +87,7 @@ pub(super) async fn refill(load: &Load, first: usize, count: usize) -> Result<()
     let mut rng = seeded_rng(world.knobs().seed, "power cuts in refills");
     write(load, 0..COLD_VALUES).await?;
     let nodes: Vec<_> = (first..first + count).map(|node| node % all).collect();
-    let is_over = Raise::new();
+    let is_over = SignalSender::new();
     for &node in &nodes {
         let number = rng.below(COLD_VALUES / 2);
         spoil_page(load, node, number).await;
@@ -192,7 +192,7 @@ fn page_of(world: &World, node: usize, key: &[u8]) -> Result<Option<std::ops::Ra
     let (disk, path) = (world.disk(node), Path::new(STORE));
     disk.revive();
     let engine = Engine::open(&disk.mount(), path)?;
-    let mut shrinking = Shrinking::new(Live::default(), u64::MAX, 0, 0.0);
+    let mut shrinking = ShrinkJob::new(LiveBytes::default(), u64::MAX, 0, 0.0);
     while !shrinking.is_done() {
         while engine.flush()? {}
         shrinking = engine.shrink(&disk.mount(), path, shrinking)?;

@@ -4,7 +4,7 @@
 use std::{ops::Range, time::Duration};
 
 use madsim::time::sleep;
-use matrixkv::types::brief;
+use matrixkv::types::abbreviate_key;
 use serde_json::{Value, json};
 
 use super::{
@@ -97,7 +97,7 @@ pub(super) fn destroy(world: &World, number: u64, nodes: impl Iterator<Item = us
 /// Each node soon refuses a read of the value with the name of its key, and none has another answer meanwhile.
 async fn demand_named(load: &Load, number: u64) -> Result<(), Broken> {
     let (world, call, key) = (&load.world, load.get(number), load.key(number));
-    let words = format!("\"{}\" is damaged on all its replicas", brief(key.as_bytes()));
+    let words = format!("\"{}\" is damaged on all its replicas", abbreviate_key(key.as_bytes()));
     let is_named = |called: &Called| called.json()["error"].as_str().is_some_and(|error| error.contains(&words));
     let until = world.now() + GRACE * 2;
     for node in nodes(world) {

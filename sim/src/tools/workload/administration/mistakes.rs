@@ -1,7 +1,7 @@
 //! Requests of an administrator that are wrong, or that ask for nothing. Each has the status of docs/api.md, says why,
 //! and changes nothing: all other checks go on as if it had not been sent.
 
-use matrixkv::front::hash_digits;
+use matrixkv::gateway::token_hash_hex;
 use serde_json::{Value, json};
 
 use crate::{cluster::call::Call, world::World};
@@ -140,7 +140,7 @@ fn commands(world: &World) -> Vec<Call> {
 
 fn users() -> Vec<Call> {
     let put = |name: &str, hash: &str, read: Value| json!({ "command": "put", "name": name, "role": "admin", "token-sha256": hash, "read": read });
-    let hash = hash_digits(b"the token of no user");
+    let hash = token_hash_hex(b"the token of no user");
     let bodies = [
         json!({ "command": "remove", "name": "no-such-user" }),
         put("default", &hash, json!([])),

@@ -35,7 +35,7 @@ impl Workload for Administration {
             weight: 2,
             knobs: |knobs, _| knobs.set(Administration { is_inspected: true }),
             faults: &["configure", "cut-leader", "drain", "slow-disk", "cut-link", "bad-frames"],
-            areas: &[Area::Prophet, Area::Detours],
+            areas: &[Area::Prophet, Area::Relay],
         },
         Family {
             name: "removals",
@@ -56,21 +56,21 @@ impl Workload for Administration {
             weight: 2,
             knobs: make_space_for_moves,
             faults: &["replace-disks", "rolling-restart", "drain"],
-            areas: &[Area::Founding, Area::Prophet],
+            areas: &[Area::Bootstrap, Area::Prophet],
         },
         Family {
             name: "lost folders",
             weight: 2,
             knobs: make_space_for_moves,
             faults: &["empty-folder", "drain"],
-            areas: &[Area::Founding],
+            areas: &[Area::Bootstrap],
         },
         Family {
             name: "old folders",
             weight: 1,
             knobs: make_space_for_moves,
             faults: &["old-folder"],
-            areas: &[Area::Admission],
+            areas: &[Area::Fencing],
         },
         Family {
             name: "disasters",

@@ -79,15 +79,16 @@ impl Content {
     /// The parts of `range` of which a backup must have every row. Of each keyspace of etcd's API it may lack the log
     /// and the parts up to the mark of the head that it has, and the rows that count the applier's transactions.
     pub fn without_dead_rows(&self, mut range: KeyRange) -> Vec<KeyRange> {
-        let names = self.rows.keys().filter(|key| range.contains(key)).filter_map(|key| rows::Rows::name_in(key));
+        let names =
+            self.rows.keys().filter(|key| range.contains(key)).filter_map(|key| rows::RowKeys::keyspace_of(key));
         let mut parts = Vec::new();
-        for rows in BTreeSet::from_iter(names).into_iter().map(rows::Rows::of) {
+        for rows in BTreeSet::from_iter(names).into_iter().map(rows::RowKeys::for_keyspace) {
             let head = self.rows.get(&rows.head()[..]).map(|(value, _)| value.clone().into());
-            let Ok(Head { applied, .. }) = Head::read(head.as_ref()) else { continue };
+            let Ok(Head { applied, .. }) = Head::decode_row(head.as_ref()) else { continue };
             let dead = [
                 (rows.log(0), rows.log(applied + 1).into()),
                 (rows.part(0, 0, 0), rows.part(applied, 0, 0).into()),
-                (rows.step(), KeyRange::of_prefix(&rows.step()).end),
+                (rows.legacy_fence(), KeyRange::of_prefix(&rows.legacy_fence()).end),
             ];
             for (start, end) in dead {
                 parts.push(KeyRange { start: std::mem::replace(&mut range.start, end), end: start.into() });

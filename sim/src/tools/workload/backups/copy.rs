@@ -9,7 +9,7 @@ use futures_util::future::{Either, select};
 use matrixkv::{
     backup::{Backup, Moments, Pace, Place, Progress, back_up_since, is_file_of_backup, points::Chain},
     client::{Client as Program, Failure},
-    env::{Disk, Env, Raise, within},
+    env::{Disk, Env, SignalSender, within},
     probe::Area,
     types::{KeyRange, Rng},
 };
@@ -146,7 +146,7 @@ async fn copy(
     loop {
         let began = world.now();
         let nodes = nodes_in_turn(world, rng);
-        let file = Raise::new();
+        let file = SignalSender::new();
         let on_progress = |progress: Progress<'_>| {
             if let Progress::File(_) = progress {
                 file.raise();

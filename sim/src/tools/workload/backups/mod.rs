@@ -46,7 +46,7 @@ impl Workload for Backups {
         weight: 4,
         knobs: back_up,
         faults: &["split-at", "merge-at", "merge-and-split", "kill-leader", "add-replica", "configure"],
-        areas: &[Area::Backups, Area::Cuts],
+        areas: &[Area::Backups, Area::ConsistentSnapshots],
     }];
 
     fn check(&self, _: &Knobs) -> Result<(), String> {

@@ -19,7 +19,7 @@ use matrixkv::{
     client::Client as Program,
     env::{Disk, Env, within},
     types::{KeyRange, Rng},
-    wire::CutId,
+    wire::ConsistentSnapshotId,
 };
 
 use super::{
@@ -56,7 +56,7 @@ struct Series {
     folders: Vec<PathBuf>,
     full_backups: Arc<Mutex<FullBackups>>,
     /// The time within which each cut was taken.
-    cuts: BTreeMap<CutId, RangeInclusive<Duration>>,
+    cuts: BTreeMap<ConsistentSnapshotId, RangeInclusive<Duration>>,
 }
 
 #[derive(Default)]

@@ -8,7 +8,7 @@ use matrixkv::{
     client::Client as Program,
     env::{Disk, Env},
     etcd_layer::rows::RESERVED,
-    front::hash_digits,
+    gateway::token_hash_hex,
     wire::Versioned,
 };
 use serde_json::{Value, json};
@@ -71,7 +71,7 @@ pub(super) async fn demand_equal_restore(first: &World, BackedUp { disk, mut con
     let longest = content.rows.values().map(|(value, _)| value.len()).max().unwrap_or_default();
     // The restored cluster is read over HTTP, which hides the keyspaces of etcd's API.
     content.rows.retain(|key, _| !key.starts_with(RESERVED));
-    let losses = first.model().shards.iter().map(|shard| shard.epoch.losses()).max().unwrap_or(0);
+    let losses = first.model().shards.iter().map(|shard| shard.epoch.quorum_losses()).max().unwrap_or(0);
     // The first cluster could still be recovered, and would then hand out the versions of one more generation.
     let unused_from = (losses + 2) << GENERATION_BIT;
     // The cluster is lost for a while, in which TTLs end.
@@ -251,7 +251,8 @@ async fn restore_in_use(
 
 /// The command for an administrator whose token is its name.
 fn put_administrator(name: &str) -> String {
-    json!({ "command": "put", "name": name, "role": "admin", "token-sha256": hash_digits(name.as_bytes()) }).to_string()
+    json!({ "command": "put", "name": name, "role": "admin", "token-sha256": token_hash_hex(name.as_bytes()) })
+        .to_string()
 }
 
 /// The new cluster's keys must get into no increment since `last`. Then the full backup loses its last file, and must

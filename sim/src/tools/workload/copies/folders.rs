@@ -38,7 +38,7 @@ pub async fn found(world: &World, marks: &Marks, rng: &mut Rng) -> Option<()> {
 /// faults wait for their probes.
 pub async fn harm(world: &World, most: u64, rng: Rng) {
     let others = ["armed-crash", "power-loss-all", "isolate", "cut-link", "held-messages"];
-    let areas = [Area::Admission, Area::Founding, Area::Recovery];
+    let areas = [Area::Fencing, Area::Bootstrap, Area::Recovery];
     second::harm(world, &[["at-probe"; 5], others].concat(), &areas, most, rng).await;
 }
 

@@ -77,7 +77,7 @@ impl Workload for Copies {
             knobs.starts.fill(Duration::ZERO);
         },
         faults: &["restart", "kill", "pause", "new-ports"],
-        areas: &[Area::Admission],
+        areas: &[Area::Fencing],
     }];
 
     fn draw(rng: &mut Rng) -> Self {

@@ -41,28 +41,28 @@ impl Workload for Damage {
             weight: 4,
             knobs: flush_values,
             faults: &["bit-rot", "kill", "isolate", "add-replica", "split-at", "transfer-leader"],
-            areas: &[Area::Damage],
+            areas: &[Area::Corruption],
         },
         Family {
             name: "damaged files",
             weight: 3,
             knobs: flush_values,
             faults: &["bit-flip", "drain"],
-            areas: &[Area::Refills, Area::Founding],
+            areas: &[Area::Refills, Area::Bootstrap],
         },
         Family {
             name: "quarantine",
             weight: 1,
             knobs: |knobs, _| knobs.replicas = knobs.replicas.max(3),
             faults: &["damage"],
-            areas: &[Area::Membership, Area::Damage],
+            areas: &[Area::Membership, Area::Corruption],
         },
         Family {
             name: "read errors",
             weight: 2,
             knobs: grow_tree,
             faults: &["read-errors", "disk-error"],
-            areas: &[Area::Damage, Area::Refills],
+            areas: &[Area::Corruption, Area::Refills],
         },
         Family {
             name: "full disks",
@@ -75,14 +75,14 @@ impl Workload for Damage {
 
     async fn simulate(self, world: World, _: Plan, phases: Phases) {
         if self.delays_repairs {
-            madsim::task::spawn(InnerCalls::delays_in(&[Area::Damage, Area::Refills]).inflict(world.clone()));
+            madsim::task::spawn(InnerCalls::delays_in(&[Area::Corruption, Area::Refills]).inflict(world.clone()));
         }
         phases.wait_for(Phase::Idle).await;
         let marked = || world.nodes_up().into_iter().find(|node| world.disk(*node).has_file(DAMAGE_MARK));
         let has_no_mark = || marked().map_or(Ok(()), |node| Err(format!("node{node} keeps its mark of damage")));
         probe::eventually(&world, async || has_no_mark()).await;
         let Some(node) = world.model().intents.damage.files_aside else { return };
-        if world.model().shards.iter().any(|shard| shard.epoch.losses() > 0) {
+        if world.model().shards.iter().any(|shard| shard.epoch.quorum_losses() > 0) {
             world.sleep(TIME_TO_REMOVE).await;
             if world.disk(node).content("damaged-1.store.redb").is_none() {
                 let why =

@@ -9,7 +9,7 @@ use matrixkv::{
         Status,
         proto::{RangeRequest, RangeResponse},
     },
-    front::hash_digits,
+    gateway::token_hash_hex,
 };
 use serde_json::{Value, json};
 
@@ -36,7 +36,7 @@ const FOLDER: &str = "/keyspace";
 /// Adds a user who shares the keyspace of all other clients, and asks as that one.
 pub async fn share(mut caller: Caller, end_at: Duration) {
     let world = &caller.world.clone();
-    let hash = hash_digits(SHARER.as_bytes());
+    let hash = token_hash_hex(SHARER.as_bytes());
     let mut user = json!({ "command": "put", "name": SHARER, "token-sha256": hash, "role": "client", "write": ["x"] });
     user["keyspace"] = login::NAME.into();
     user["prefixes-apply"] = false.into();
@@ -56,7 +56,7 @@ pub async fn share(mut caller: Caller, end_at: Duration) {
 async fn stay_within_prefixes(mut caller: Caller, mut user: Value) {
     let world = &caller.world.clone();
     user["name"] = LIMITED.into();
-    user["token-sha256"] = hash_digits(LIMITED.as_bytes()).into();
+    user["token-sha256"] = token_hash_hex(LIMITED.as_bytes()).into();
     user["prefixes-apply"] = Value::Null;
     if Call::post("/users", user).to_any(world, caller.rng.id()).await.status() != Some(200) {
         return;

@@ -64,7 +64,7 @@ impl Workload for Keys {
             weight: 3,
             knobs: contend,
             faults: &["cut-leader", "kill-leader", "old-messages", "held-messages", "at-vote", "at-transfer", "pause"],
-            areas: &[Area::Raft, Area::Routing, Area::Commits, Area::Detours],
+            areas: &[Area::Raft, Area::Routing, Area::Commits, Area::Relay],
         },
         Family {
             name: "deleted ranges",
@@ -81,7 +81,7 @@ impl Workload for Keys {
                 knobs.think_max = millis(pick(rng, &[20, 40, 60])) * knobs.clients as u32;
             },
             faults: &["cut-link", "cut-pair", "loss", "reset", "bad-link"],
-            areas: &[Area::Detours],
+            areas: &[Area::Relay],
         },
         Family {
             name: "long values",

@@ -7,7 +7,7 @@ use std::{sync::Arc, time::Duration};
 use futures_util::future::join;
 use matrixkv::{
     backup::{Entry, Pairs, Sums, Tries, load},
-    env::Raise,
+    env::SignalSender,
     probe::Area,
     types::Rng,
 };
@@ -79,7 +79,7 @@ async fn load_under_faults(world: World, plan: Plan) -> Client<World> {
         let mut nodes = Vec::from_iter(0..world.knobs().nodes);
         nodes.rotate_left(rng.below(world.knobs().nodes as u64) as usize);
         // The tool would pass over a node that is silent before its first key.
-        let progress = Raise::new();
+        let progress = SignalSender::new();
         let has_begun = progress.signal();
         let pausing = async {
             has_begun.raised().await;
@@ -93,7 +93,7 @@ async fn load_under_faults(world: World, plan: Plan) -> Client<World> {
 }
 
 /// Loads new values through `nodes`, and gives the model each write.
-async fn load_once(client: &mut Client<World>, nodes: &[usize], rng: &mut Rng, progress: Arc<Raise>) {
+async fn load_once(client: &mut Client<World>, nodes: &[usize], rng: &mut Rng, progress: Arc<SignalSender>) {
     let (world, value) = (client.cluster.clone(), client.new_value(rng.below(100) as usize).into_bytes());
     let entry = |number| (format!("{PREFIX}{number}").into_bytes(), Entry::permanent(value.clone()));
     let pairs: Pairs = (0..KEYS).map(entry).collect();

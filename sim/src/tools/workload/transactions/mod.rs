@@ -89,7 +89,7 @@ impl Workload for Transactions {
                 }
             },
             faults: &["at-moment", "kill-leader", "reset", "bad-link", "pause", "merge-at"],
-            areas: &[Area::Transactions, Area::Cuts],
+            areas: &[Area::Transactions, Area::ConsistentSnapshots],
         },
         Family {
             name: "stripes",
@@ -97,7 +97,7 @@ impl Workload for Transactions {
             weight: 0,
             knobs: |knobs, _| knobs.set(Transactions { writes_stripes: true, ..knobs.get() }),
             faults: &["kill-leader", "reset", "pause", "transfer-leader"],
-            areas: &[Area::Transactions, Area::Cuts, Area::Reads],
+            areas: &[Area::Transactions, Area::ConsistentSnapshots, Area::Reads],
         },
     ];
 

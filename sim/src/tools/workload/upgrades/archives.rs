@@ -10,7 +10,7 @@ use flate2::read::GzDecoder;
 use matrixkv::{
     config::Config,
     env::{Disk, File},
-    front::hash_digits,
+    gateway::token_hash_hex,
 };
 
 use crate::env::SimDisk;
@@ -175,5 +175,5 @@ fn digest(rows: &Rows) -> String {
     for (key, value) in rows {
         bytes.extend([&key[..], b"\n", value, b"\n"].concat());
     }
-    hash_digits(&bytes)[..16].to_owned()
+    token_hash_hex(&bytes)[..16].to_owned()
 }

@@ -8,7 +8,7 @@ use std::{
 
 use futures_util::future::{join, join_all};
 use matrixkv::{
-    front::hash_digits,
+    gateway::token_hash_hex,
     types::{Rng, Role},
 };
 use serde_json::{Value, json};
@@ -54,7 +54,7 @@ pub struct Users {
 pub(super) fn put(name: &str, account: &Account) -> Call {
     let mut body = view(name, account);
     body["command"] = "put".into();
-    body["token-sha256"] = hash_digits(account.token.as_bytes()).into();
+    body["token-sha256"] = token_hash_hex(account.token.as_bytes()).into();
     Call::post("/users", body)
 }
 

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use matrixkv::{
-    front::hash_digits,
+    gateway::token_hash_hex,
     types::{Rng, Role},
 };
 use serde_json::json;
@@ -28,7 +28,7 @@ const OLD_TOKENS_MAX: usize = 8;
 const OVERLAP: Duration = Duration::from_secs(1);
 
 fn rotate(name: &str, token: &str, keep_old: &str) -> Call {
-    let hash = hash_digits(token.as_bytes());
+    let hash = token_hash_hex(token.as_bytes());
     Call::post("/users", json!({ "command": "rotate", "name": name, "token-sha256": hash, "keep-old": keep_old }))
 }
 

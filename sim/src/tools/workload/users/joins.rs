@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use matrixkv::{front::hash_digits, types::Rng};
+use matrixkv::{gateway::token_hash_hex, types::Rng};
 use serde_json::json;
 
 use super::changes::remove;
@@ -168,7 +168,7 @@ async fn restart(world: &World, nodes: &[usize]) -> Option<()> {
 
 /// No node ever serves a request without a token, or refuses the token of the secret before that is rotated.
 async fn begin_with_admin(world: &World, rng: &mut Rng) -> Option<()> {
-    let digits = hash_digits(TOKEN.as_bytes());
+    let digits = token_hash_hex(TOKEN.as_bytes());
     let hash = std::array::from_fn(|byte| u8::from_str_radix(&digits[2 * byte..][..2], 16).expect("it is hexadecimal"));
     let with_token = async |node| Call::get("/get?key=x").to(world, node).await.status();
     for node in 0..NODES {
@@ -189,7 +189,8 @@ async fn begin_with_admin(world: &World, rng: &mut Rng) -> Option<()> {
             _ => world.sleep(millis(10)).await,
         }
     }
-    let rotate = json!({ "command": "rotate", "name": "admin", "token-sha256": hash_digits(b"new"), "keep-old": "0s" });
+    let rotate =
+        json!({ "command": "rotate", "name": "admin", "token-sha256": token_hash_hex(b"new"), "keep-old": "0s" });
     // After an unknown outcome the old token may have ended, so that a repetition gets 401.
     eventually(world, async || match Call::post("/users", rotate.clone()).to(world, 0).await.status() {
         Some(200 | 401) => Ok(()),

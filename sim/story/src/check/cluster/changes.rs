@@ -5,7 +5,7 @@
 use std::{collections::BTreeMap, fmt, ops::Bound, time::Duration};
 
 use bytes::Bytes;
-use matrixkv::types::{Cause, Fact, KeyRange, RowChange, ShardId};
+use matrixkv::types::{ChangeCause, KeyRange, RowChange, ShardId, TraceEvent};
 
 use super::rows::Place;
 
@@ -65,8 +65,8 @@ impl Change {
     fn of(RowChange { cause, before, after, .. }: &RowChange) -> Option<Change> {
         match (cause, after.version) {
             _ if before.version == after.version => None,
-            (Cause::Sweep, _) => None,
-            (Cause::Expiry, _) => Some(Change::Expire),
+            (ChangeCause::Sweep, _) => None,
+            (ChangeCause::Expiry, _) => Some(Change::Expire),
             (_, Some(version)) => Some(Change::Put(version)),
             (_, None) => Some(Change::Delete),
         }
@@ -95,23 +95,25 @@ fn bit(node: usize) -> u64 {
 
 impl Changes {
     /// `node` reports `fact`.
-    pub fn fact(&mut self, node: usize, at: Duration, fact: &Fact) {
+    pub fn fact(&mut self, node: usize, at: Duration, fact: &TraceEvent) {
         match fact {
-            Fact::Wrote { index, command, step, change: row, .. } => {
+            TraceEvent::RowChanged { index, command, step, change: row, .. } => {
                 let Some(change) = Change::of(row) else { return };
-                let is_of_transaction = matches!(row.cause, Cause::Transaction { .. });
+                let is_of_transaction = matches!(row.cause, ChangeCause::Transaction { .. });
                 let content = Content { hash: row.value_hash, has_ttl: row.after.expiry.is_some(), is_of_transaction };
-                let reports = Reports { at, losses: row.epoch.losses(), nodes: 0, content };
+                let reports = Reports { at, losses: row.epoch.quorum_losses(), nodes: 0, content };
                 let of_key = self.of_keys.entry(row.key.clone()).or_default();
                 of_key.entry(Place::of_change(*index, *command, *step, row)).or_insert((change, reports)).1.nodes |=
                     bit(node);
             }
-            Fact::RangeDeleted { shard, index, command, epoch, range, .. } => {
-                let reports = Reports { at, losses: epoch.losses(), nodes: 0, content: Content::default() };
+            TraceEvent::RangeDeleted { shard, index, command, epoch, range, .. } => {
+                let reports = Reports { at, losses: epoch.quorum_losses(), nodes: 0, content: Content::default() };
                 let key = (Place::of_command(*epoch, *index, *command), *shard);
                 self.of_ranges.entry(key).or_insert((range.clone(), reports)).1.nodes |= bit(node);
             }
-            Fact::Recovers { range, epoch } => self.recoveries.push((range.clone(), epoch.losses(), node)),
+            TraceEvent::RecoveryForced { range, epoch } => {
+                self.recoveries.push((range.clone(), epoch.quorum_losses(), node))
+            }
             _ => {}
         }
     }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use matrixkv::types::{Fact, KeyRange, ShardId};
+use matrixkv::types::{KeyRange, ShardId, TraceEvent};
 
 use super::shards::Shards;
 use crate::check::model::FastClocks;
@@ -27,18 +27,18 @@ impl Clocks {
     }
 
     /// `shards` does not have `fact` yet, so that only the first report of a merge counts.
-    pub(super) fn fact(&mut self, at: Duration, fact: &Fact, shards: &Shards) {
+    pub(super) fn fact(&mut self, at: Duration, fact: &TraceEvent, shards: &Shards) {
         match fact {
-            Fact::BecameLeader { shard, .. } | Fact::SplitProposed { shard } => {
+            TraceEvent::BecameLeader { shard, .. } | TraceEvent::SplitProposed { shard } => {
                 self.stops.push((at, shards.newest(*shard).map(|shard| shard.range.clone())));
             }
-            Fact::Frozen { shard, .. } if shards.newest(shard.id).is_some() && !shards.is_frozen(shard.id) => {
+            TraceEvent::Frozen { shard, .. } if shards.newest(shard.id).is_some() && !shards.is_frozen(shard.id) => {
                 self.stops.push((at, Some(shard.range.clone())));
             }
-            Fact::Merged { left, right, .. } if shards.newest(right.id).is_some() => {
+            TraceEvent::Merged { left, right, .. } if shards.newest(right.id).is_some() => {
                 self.stops.push((at, Some(left.range.clone())));
             }
-            Fact::Wrote { shard, change, .. } => {
+            TraceEvent::RowChanged { shard, change, .. } => {
                 self.lead = self.lead.max((Duration::from_millis(change.time).saturating_sub(at), *shard));
             }
             _ => {}

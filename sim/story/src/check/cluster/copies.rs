@@ -5,7 +5,7 @@ use std::{
     time::Duration,
 };
 
-use matrixkv::types::{Fact, KeyRange, ReplicaId, Shard, ShardId};
+use matrixkv::types::{KeyRange, ReplicaId, Shard, ShardId, TraceEvent};
 
 use super::Shards;
 
@@ -24,21 +24,21 @@ pub struct Copies {
     /// The keys that such a merge or a raft snapshot has taken from a store, with the time.
     pub dropped: Vec<(Duration, KeyRange)>,
     /// The splits, snapshots, remnants and recoveries that gave replicas their rows, with time and node.
-    pub sources: Vec<(Duration, usize, Fact)>,
+    pub sources: Vec<(Duration, usize, TraceEvent)>,
 }
 
 impl Copies {
     /// The keys whose rows a replica on `node` gives up by `fact`, and its shard.
-    pub(crate) fn given_up(&self, node: usize, fact: &Fact) -> Option<(ShardId, Vec<KeyRange>)> {
+    pub(crate) fn given_up(&self, node: usize, fact: &TraceEvent) -> Option<(ShardId, Vec<KeyRange>)> {
         let (shard, replica, kept) = match fact {
-            Fact::Destroyed { shard, replica } => (*shard, replica, Vec::new()),
-            Fact::Described { shard, replica, .. } if self.installed.contains(&(node, shard.id)) => {
+            TraceEvent::Destroyed { shard, replica } => (*shard, replica, Vec::new()),
+            TraceEvent::DescriptorChanged { shard, replica, .. } if self.installed.contains(&(node, shard.id)) => {
                 (shard.id, replica, vec![shard.range.clone()])
             }
             _ => return None,
         };
         let (_, range) = self.replicas.get(&(node, shard)).filter(|(own, _)| own == replica)?;
-        Some((shard, range.without(kept)))
+        Some((shard, range.subtract(kept)))
     }
 
     /// The keys of all replicas but `except`.
@@ -51,15 +51,18 @@ impl Copies {
     }
 
     /// `shards` does not have `fact` yet.
-    pub(super) fn fact(&mut self, node: usize, at: Duration, fact: &Fact, shards: &Shards) {
+    pub(super) fn fact(&mut self, node: usize, at: Duration, fact: &TraceEvent, shards: &Shards) {
         if matches!(
             fact,
-            Fact::Split { .. } | Fact::Installed { .. } | Fact::RemnantKept { .. } | Fact::Recovers { .. }
+            TraceEvent::Split { .. }
+                | TraceEvent::SnapshotInstalled { .. }
+                | TraceEvent::OrphanedRangeKept { .. }
+                | TraceEvent::RecoveryForced { .. }
         ) {
             self.sources.push((at, node, fact.clone()));
         }
         match fact {
-            Fact::Described { replica, shard, .. } => {
+            TraceEvent::DescriptorChanged { replica, shard, .. } => {
                 let skipped = self.given_up(node, fact).into_iter().flat_map(|(_, ranges)| ranges);
                 self.dropped.extend(skipped.map(|range| (at, range)));
                 if shards.newest(shard.id).is_none_or(|newest| newest.peers != shard.peers) {
@@ -67,7 +70,7 @@ impl Copies {
                 }
                 self.hold(node, *replica, shard);
             }
-            Fact::Split { replica, left, right, .. } => {
+            TraceEvent::Split { replica, left, right, .. } => {
                 // The new replica is opened some turns later, and its rows are there already.
                 let store = left.peer(*replica).map(|peer| peer.store);
                 if let Some(new) = store.and_then(|store| right.peer_on(store)) {
@@ -75,20 +78,20 @@ impl Copies {
                 }
                 self.hold(node, *replica, left);
             }
-            Fact::Merged { replica, left, right, .. } => {
+            TraceEvent::Merged { replica, left, right, .. } => {
                 if right.peers.iter().any(|peer| left.peer_on(peer.store).is_none()) {
                     self.dropped.push((at, right.range.clone()));
                     self.merged_away_at = at;
                 }
                 self.hold(node, *replica, left);
             }
-            Fact::Installed { shard, .. } => _ = self.installed.insert((node, *shard)),
-            Fact::RemnantKept { range } => self.remnants.entry(node).or_default().push(range.clone()),
-            Fact::Destroyed { shard, .. } if self.given_up(node, fact).is_some() => {
+            TraceEvent::SnapshotInstalled { shard, .. } => _ = self.installed.insert((node, *shard)),
+            TraceEvent::OrphanedRangeKept { range } => self.remnants.entry(node).or_default().push(range.clone()),
+            TraceEvent::Destroyed { shard, .. } if self.given_up(node, fact).is_some() => {
                 self.replicas.remove(&(node, *shard));
             }
             // Its rows are no copy that a recovery could trust.
-            Fact::Quarantined { shard, .. } => _ = self.replicas.remove(&(node, *shard)),
+            TraceEvent::Quarantined { shard, .. } => _ = self.replicas.remove(&(node, *shard)),
             _ => {}
         }
     }
@@ -99,7 +102,7 @@ impl Copies {
     }
 
     pub(super) fn drop_remnants(&mut self, node: usize, served: &KeyRange) {
-        let kept = self.remnants_on(node).iter().flat_map(|remnant| remnant.without(vec![served.clone()])).collect();
+        let kept = self.remnants_on(node).iter().flat_map(|remnant| remnant.subtract(vec![served.clone()])).collect();
         self.remnants.insert(node, kept);
     }
 

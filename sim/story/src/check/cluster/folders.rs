@@ -3,9 +3,9 @@
 
 use std::collections::BTreeMap;
 
-use matrixkv::types::{Fact, Incarnation, StoreId};
+use matrixkv::types::{Incarnation, StoreId, TraceEvent};
 
-/// The last [`Fact::FoldersSaved`] of each node.
+/// The last [`TraceEvent::FencingPersisted`] of each node.
 #[derive(Clone, Default)]
 pub struct Folders(BTreeMap<usize, Saved>);
 
@@ -18,8 +18,8 @@ struct Saved {
 
 impl Folders {
     /// `node` reports `fact`.
-    pub(super) fn fact(&mut self, node: usize, fact: &Fact) {
-        if let Fact::FoldersSaved { own, admitted, gone } = fact {
+    pub(super) fn fact(&mut self, node: usize, fact: &TraceEvent) {
+        if let TraceEvent::FencingPersisted { own, admitted, gone } = fact {
             self.0.insert(node, Saved { own: *own, admitted: admitted.clone(), gone: gone.clone() });
         }
     }

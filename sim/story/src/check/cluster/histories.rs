@@ -3,7 +3,7 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use matrixkv::types::{Fact, KeyRange, ShardId};
+use matrixkv::types::{KeyRange, ShardId, TraceEvent};
 
 /// Bytes that a store counts for a change beside its key and value, at most.
 const CHANGE_BYTES: u64 = 256;
@@ -23,20 +23,22 @@ pub struct Histories {
 
 impl Histories {
     /// `node` reports `fact`.
-    pub fn fact(&mut self, node: usize, at: Duration, fact: &Fact) {
+    pub fn fact(&mut self, node: usize, at: Duration, fact: &TraceEvent) {
         match fact {
-            Fact::Wrote { change, .. } => {
+            TraceEvent::RowChanged { change, .. } => {
                 self.count(node, at, CHANGE_BYTES + change.after.bytes.max(change.key.len() as u64));
             }
-            Fact::RangeDeleted { range, .. } => {
+            TraceEvent::RangeDeleted { range, .. } => {
                 self.count(node, at, CHANGE_BYTES + (range.start.len() + range.end.len()) as u64);
             }
             // The changes of the right half count twice for a while.
-            Fact::Split { .. } => self.count(node, at, self.bytes_since(node, Duration::ZERO).min(self.bytes_max)),
-            Fact::Recovers { range, .. } => self.losses.push((at, range.clone())),
-            Fact::Merged { right, .. } => self.losses.push((at, right.range.clone())),
+            TraceEvent::Split { .. } => {
+                self.count(node, at, self.bytes_since(node, Duration::ZERO).min(self.bytes_max))
+            }
+            TraceEvent::RecoveryForced { range, .. } => self.losses.push((at, range.clone())),
+            TraceEvent::Merged { right, .. } => self.losses.push((at, right.range.clone())),
             // The fact does not name the keys of the snapshot. The descriptor of the same turn does.
-            Fact::Installed { shard, .. } => {
+            TraceEvent::SnapshotInstalled { shard, .. } => {
                 if let Some((range, installed)) = self.replicas.get_mut(&(node, *shard)) {
                     *installed = Some(at);
                     self.losses.push((at, range.clone()));
@@ -44,7 +46,7 @@ impl Histories {
                     self.replicas.insert((node, *shard), (KeyRange::all(), Some(at)));
                 }
             }
-            Fact::Described { shard, .. } => {
+            TraceEvent::DescriptorChanged { shard, .. } => {
                 let before = self.replicas.insert((node, shard.id), (shard.range.clone(), None));
                 if before.is_some_and(|(_, installed)| installed == Some(at)) {
                     self.losses.push((at, shard.range.clone()));
@@ -98,8 +100,12 @@ mod tests {
         let mut histories = Histories { bytes_max: 1000, ..Histories::default() };
         let shard = Shard { id, range: KeyRange::of_prefix(b"a"), epoch: Epoch::FIRST, peers: Vec::new() };
         histories.started(0, secs(1));
-        histories.fact(0, secs(5), &Fact::Installed { shard: id, replica, index: 9, rolling: 0, data: 0 });
-        histories.fact(0, secs(5), &Fact::Described { replica, shard, voters: None });
+        histories.fact(
+            0,
+            secs(5),
+            &TraceEvent::SnapshotInstalled { shard: id, replica, index: 9, rolling_hash: 0, data_hash: 0 },
+        );
+        histories.fact(0, secs(5), &TraceEvent::DescriptorChanged { replica, shard, voters: None });
         let is_excused = |histories: &Histories, key, since| histories.may_be_lost(&KeyRange::of_key(key), secs(since));
         assert!(is_excused(&histories, b"a1", 4));
         assert!(!is_excused(&histories, b"a1", 6) && !is_excused(&histories, b"b", 0));

@@ -6,7 +6,7 @@ use std::{
     time::Duration,
 };
 
-use matrixkv::types::{ClusterVersion, Fact, ShardId};
+use matrixkv::types::{ClusterVersion, ShardId, TraceEvent};
 
 use crate::check::{
     register::{Fate, Register},
@@ -89,20 +89,20 @@ pub struct Damage {
 pub struct Boundaries(BTreeMap<Vec<u8>, Register<bool>>);
 
 impl Intents {
-    pub(super) fn fact(&mut self, node: usize, fact: &Fact) {
+    pub(super) fn fact(&mut self, node: usize, fact: &TraceEvent) {
         match fact {
-            Fact::Quarantined { shard, why, .. } => {
+            TraceEvent::Quarantined { shard, reason, .. } => {
                 // The replica may have to go before its own store can take the next one.
                 self.may_shrink.insert(*shard);
-                let is_staged = why.contains(BAD_STAGED_VALUE) && self.damage.arriving == Some(node);
+                let is_staged = reason.contains(BAD_STAGED_VALUE) && self.damage.arriving == Some(node);
                 if is_staged {
                     self.damage.replicas.insert((node, *shard));
                 }
             }
-            Fact::Split { left, right, .. } if self.may_shrink.contains(&left.id) => {
+            TraceEvent::Split { left, right, .. } if self.may_shrink.contains(&left.id) => {
                 self.may_shrink.insert(right.id);
             }
-            Fact::Destroyed { shard, .. } => _ = self.damage.replicas.remove(&(node, *shard)),
+            TraceEvent::Destroyed { shard, .. } => _ = self.damage.replicas.remove(&(node, *shard)),
             _ => {}
         }
     }

@@ -17,7 +17,7 @@ mod terms;
 
 use std::{collections::BTreeMap, time::Duration};
 
-use matrixkv::types::{Fact, KeyRange, ReplicaId, Shard, ShardId};
+use matrixkv::types::{KeyRange, ReplicaId, Shard, ShardId, TraceEvent};
 
 pub(super) use self::rows::{Left, Place};
 use self::{
@@ -135,7 +135,7 @@ impl ClusterModel {
         }
     }
 
-    pub(super) fn fact(&mut self, node: usize, at: Duration, fact: &Fact) {
+    pub(super) fn fact(&mut self, node: usize, at: Duration, fact: &TraceEvent) {
         self.clocks.fact(at, fact, &self.shards);
         self.copies.fact(node, at, fact, &self.shards);
         // Only now, since those two compare the fact with the shards as they were.
@@ -150,7 +150,7 @@ impl ClusterModel {
         self.rivals.fact(node, at, fact);
         self.folders.fact(node, fact);
         self.intents.fact(node, fact);
-        if let Fact::Opened { shard: ShardId::METADATA, replica, .. } = *fact {
+        if let TraceEvent::Opened { shard: ShardId::METADATA, replica, .. } = *fact {
             self.member_replicas.insert(node, replica);
         }
     }

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use matrixkv::types::{Fact, ShardId};
+use matrixkv::types::{ShardId, TraceEvent};
 
 /// How far each group and each replica has applied.
 #[derive(Clone, Default)]
@@ -27,22 +27,25 @@ struct Newest {
 
 impl Progress {
     /// `node` reports `fact`.
-    pub(super) fn fact(&mut self, node: usize, fact: &Fact) {
+    pub(super) fn fact(&mut self, node: usize, fact: &TraceEvent) {
         match *fact {
-            Fact::Opened { shard, index, .. } => drop(self.applied.insert((node, shard), index)),
-            Fact::Applied { shard, index, data, .. } | Fact::Installed { shard, index, data, .. } => {
+            TraceEvent::Opened { shard, index, .. } => drop(self.applied.insert((node, shard), index)),
+            TraceEvent::Applied { shard, index, data_hash, .. }
+            | TraceEvent::SnapshotInstalled { shard, index, data_hash, .. } => {
                 self.applied.insert((node, shard), index);
                 let newest = self.groups.entry(shard).or_default();
                 if index > newest.index {
-                    let changed_by = if data == newest.data { newest.changed_by } else { index };
-                    *newest = Newest { index, data, changed_by };
+                    let changed_by = if data_hash == newest.data { newest.changed_by } else { index };
+                    *newest = Newest { index, data: data_hash, changed_by };
                 }
             }
-            Fact::Installing { shard, .. } | Fact::Destroyed { shard, .. } | Fact::Quarantined { shard, .. } => {
+            TraceEvent::InstallingSnapshot { shard, .. }
+            | TraceEvent::Destroyed { shard, .. }
+            | TraceEvent::Quarantined { shard, .. } => {
                 self.applied.remove(&(node, shard));
             }
-            Fact::PolicyDecided { stamp } => self.decided = self.decided.max(stamp),
-            Fact::PolicyKnown { stamp } => drop(self.policies.insert(node, stamp)),
+            TraceEvent::PolicyDecided { stamp } => self.decided = self.decided.max(stamp),
+            TraceEvent::PolicyPersisted { stamp } => drop(self.policies.insert(node, stamp)),
             _ => {}
         }
     }

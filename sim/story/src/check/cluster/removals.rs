@@ -6,7 +6,7 @@ use std::{
     time::Duration,
 };
 
-use matrixkv::types::{Cause, Fact, RowChange, ShardId};
+use matrixkv::types::{ChangeCause, RowChange, ShardId, TraceEvent};
 
 #[derive(Clone)]
 pub(super) struct Removals {
@@ -26,10 +26,10 @@ impl Default for Removals {
 
 impl Removals {
     /// `node` reports `fact`.
-    pub fn fact(&mut self, node: usize, at: Duration, fact: &Fact) {
-        let Fact::Wrote { shard, change: RowChange { cause, before, after, .. }, .. } = fact else { return };
+    pub fn fact(&mut self, node: usize, at: Duration, fact: &TraceEvent) {
+        let TraceEvent::RowChanged { shard, change: RowChange { cause, before, after, .. }, .. } = fact else { return };
         // A key may come and go within one transaction.
-        if after.version.is_none() && (before.version.is_some() || matches!(cause, Cause::Transaction { .. })) {
+        if after.version.is_none() && (before.version.is_some() || matches!(cause, ChangeCause::Transaction { .. })) {
             self.add(node, *shard, at);
         }
     }

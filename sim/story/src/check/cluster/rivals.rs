@@ -4,7 +4,7 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use matrixkv::types::{Fact, ShardId};
+use matrixkv::types::{ShardId, TraceEvent};
 
 /// The members of Prophet that may take themselves for its leader.
 #[derive(Clone, Default)]
@@ -17,13 +17,13 @@ pub struct Rivals {
 
 impl Rivals {
     /// `node` reports `fact`.
-    pub(super) fn fact(&mut self, node: usize, now: Duration, fact: &Fact) {
+    pub(super) fn fact(&mut self, node: usize, now: Duration, fact: &TraceEvent) {
         let own = self.leaders.get(&node).map(|(term, _)| *term);
         let leads = match *fact {
-            Fact::BecameLeader { shard: ShardId::METADATA, term, .. } => Some((term, false)),
-            Fact::Applied { shard: ShardId::METADATA, term, .. } if own == Some(term) => Some((term, true)),
-            Fact::Voted { shard: ShardId::METADATA, term, .. } if own < Some(term) => None,
-            Fact::GaveUp { shard: ShardId::METADATA, .. } => None,
+            TraceEvent::BecameLeader { shard: ShardId::METADATA, term, .. } => Some((term, false)),
+            TraceEvent::Applied { shard: ShardId::METADATA, term, .. } if own == Some(term) => Some((term, true)),
+            TraceEvent::Voted { shard: ShardId::METADATA, term, .. } if own < Some(term) => None,
+            TraceEvent::SteppedDown { shard: ShardId::METADATA, .. } => None,
             _ => return,
         };
         self.leads_no_more(node, now);
@@ -59,12 +59,16 @@ mod tests {
         let (shard, replica, at) = (ShardId::METADATA, ReplicaId(1), Duration::from_secs);
         let mut rivals = Rivals::default();
         for (node, term) in [(0, 1), (1, 2)] {
-            rivals.fact(node, at(term), &Fact::BecameLeader { shard, replica, term });
+            rivals.fact(node, at(term), &TraceEvent::BecameLeader { shard, replica, term });
             assert!(!rivals.is_current_since(at(5)));
-            rivals.fact(node, at(term), &Fact::Applied { shard, replica, index: term, term, rolling: 0, data: 0 });
+            rivals.fact(
+                node,
+                at(term),
+                &TraceEvent::Applied { shard, replica, index: term, term, rolling_hash: 0, data_hash: 0 },
+            );
             assert_eq!(rivals.is_current_since(at(5)), node == 0);
         }
-        rivals.fact(0, at(6), &Fact::Voted { shard, replica, term: 2, vote: ReplicaId::NONE });
+        rivals.fact(0, at(6), &TraceEvent::Voted { shard, replica, term: 2, vote: ReplicaId::NONE });
         assert!(!rivals.is_current_since(at(5)) && rivals.is_current_since(at(7)));
     }
 }

@@ -4,8 +4,8 @@ use std::{collections::BTreeMap, ops::Bound};
 
 use bytes::Bytes;
 use matrixkv::{
-    claim::AsOf,
-    types::{Cause, Epoch, Fact, KeyRange, RowChange, ShardId},
+    read_trace::ReadPosition,
+    types::{ChangeCause, Epoch, KeyRange, RowChange, ShardId, TraceEvent},
 };
 
 use crate::show;
@@ -27,12 +27,12 @@ impl Place {
     }
 
     /// The place behind the last command that a replica has applied.
-    pub fn behind(AsOf { epoch, applied, .. }: AsOf) -> Place {
+    pub fn behind(ReadPosition { epoch, applied, .. }: ReadPosition) -> Place {
         Place::of_command(epoch, applied, u32::MAX)
     }
 
     pub fn of_change(index: u64, command: u32, step: u32, change: &RowChange) -> Place {
-        let is_own = !matches!(change.cause, Cause::Expiry | Cause::Sweep);
+        let is_own = !matches!(change.cause, ChangeCause::Expiry | ChangeCause::Sweep);
         Place { is_own, step, ..Place::of_command(change.epoch, index, command) }
     }
 }
@@ -91,12 +91,12 @@ impl Rows {
         self.last().filter(move |(.., last)| last.ttl_left.is_some_and(|left| left <= millis)).map(|(key, ..)| key)
     }
 
-    pub(super) fn fact(&mut self, fact: &Fact) {
-        let Fact::Wrote { shard, index, command, step, ref change, .. } = *fact else { return };
+    pub(super) fn fact(&mut self, fact: &TraceEvent) {
+        let TraceEvent::RowChanged { shard, index, command, step, ref change, .. } = *fact else { return };
         let RowChange { key, epoch, is_locked, after, time, .. } = change;
         let left = Left {
             shard,
-            losses: epoch.losses(),
+            losses: epoch.quorum_losses(),
             version: after.version,
             is_locked: *is_locked,
             has_row: after.hash != 0,

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use matrixkv::types::{Epoch, Fact, Peer, PeerRole, ReplicaId, Shard, ShardId, StoreId};
+use matrixkv::types::{Epoch, Peer, PeerRole, ReplicaId, Shard, ShardId, StoreId, TraceEvent};
 
 use crate::{check::ReplicaKey, show};
 
@@ -100,7 +100,7 @@ impl Shards {
 
     /// Whether `shard` has gone on without its majority since it had this descriptor.
     pub fn is_recovered_since(&self, shard: &Shard) -> bool {
-        let has_more_losses = |losses: &u64| *losses > shard.epoch.losses();
+        let has_more_losses = |losses: &u64| *losses > shard.epoch.quorum_losses();
         self.has_vanished(shard.id) || self.recoveries.get(&shard.id).is_some_and(has_more_losses)
     }
 
@@ -190,33 +190,33 @@ impl Shards {
     }
 
     /// `node` reports `fact`.
-    pub(super) fn fact(&mut self, node: usize, fact: &Fact) {
+    pub(super) fn fact(&mut self, node: usize, fact: &TraceEvent) {
         match fact {
-            Fact::Opened { shard, replica, .. } => {
+            TraceEvent::Opened { shard, replica, .. } => {
                 self.lost.remove(replica);
                 self.living.insert((node, *shard), *replica);
             }
-            Fact::Described { replica, shard, .. } => self.described(node, *replica, shard),
-            Fact::Split { replica, left, right, .. } => {
+            TraceEvent::DescriptorChanged { replica, shard, .. } => self.described(node, *replica, shard),
+            TraceEvent::Split { replica, left, right, .. } => {
                 self.described(node, *replica, left);
                 self.learn(right);
             }
-            Fact::Frozen { replica, shard } => {
+            TraceEvent::Frozen { replica, shard } => {
                 self.described(node, *replica, shard);
                 if self.newest(shard.id).is_some_and(|now| now.epoch.version == shard.epoch.version) {
                     self.frozen.insert(shard.id);
                 }
             }
-            Fact::Absorbing { shard, right } => self.absorb(*shard, right),
-            Fact::Merged { replica, left, right, .. } => {
+            TraceEvent::Merging { shard, right } => self.absorb(*shard, right),
+            TraceEvent::Merged { replica, left, right, .. } => {
                 self.absorb(left.id, right);
                 self.described(node, *replica, left);
             }
-            Fact::Destroyed { shard, .. } => {
+            TraceEvent::Destroyed { shard, .. } => {
                 self.living.remove(&(node, *shard));
             }
             // The replica is out of service, and still on its node.
-            Fact::Quarantined { shard, replica, .. } if !replica.is_none() => {
+            TraceEvent::Quarantined { shard, replica, .. } if !replica.is_none() => {
                 self.living.insert((node, *shard), *replica);
             }
             _ => {}
@@ -247,7 +247,7 @@ impl Shards {
     fn absorb(&mut self, left: ShardId, right: &Shard) {
         self.absorbed.insert(right.id);
         let inherited = self.inherited.entry(left).or_default();
-        *inherited = right.epoch.losses().max(*inherited);
+        *inherited = right.epoch.quorum_losses().max(*inherited);
         self.learn(right);
     }
 
@@ -288,8 +288,8 @@ impl Shards {
 
     fn note_recovery(&mut self, before: Option<&Shard>, shard: &Shard) {
         let inherited = self.inherited.get(&shard.id).copied().unwrap_or_default();
-        if before.is_some_and(|before| before.epoch.losses().max(inherited) < shard.epoch.losses()) {
-            self.recoveries.insert(shard.id, shard.epoch.losses());
+        if before.is_some_and(|before| before.epoch.quorum_losses().max(inherited) < shard.epoch.quorum_losses()) {
+            self.recoveries.insert(shard.id, shard.epoch.quorum_losses());
             // The replica that it goes on with may have missed the freeze.
             self.frozen.remove(&shard.id);
         }
@@ -300,7 +300,8 @@ impl Shards {
     fn forget_vanished(&mut self, recovered: &Shard) {
         let (living, epochs) = (&self.living, &self.epochs);
         let vanished = self.newest.extract_if(.., |id, other| {
-            let is_taken = other.epoch.losses() < recovered.epoch.losses() && recovered.range.covers(&other.range);
+            let is_taken =
+                other.epoch.quorum_losses() < recovered.epoch.quorum_losses() && recovered.range.covers(&other.range);
             let exists = || living.keys().any(|key| key.1 == *id) || epochs.keys().any(|key| key.1 == *id);
             *id != recovered.id && is_taken && !exists()
         });

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use matrixkv::types::{Fact, Stale};
+use matrixkv::types::{StaleMessage, TraceEvent};
 
 /// Numbers that the facts add up to.
 #[derive(Clone, Debug, Default)]
@@ -36,27 +36,27 @@ pub struct Tally {
     /// Replicas put out of service.
     pub quarantined: u64,
     /// Messages that came too late, twice or too early.
-    pub stale: BTreeMap<Stale, u64>,
+    pub stale: BTreeMap<StaleMessage, u64>,
 }
 
 impl Tally {
-    pub(super) fn fact(&mut self, fact: &Fact) {
+    pub(super) fn fact(&mut self, fact: &TraceEvent) {
         match fact {
-            Fact::BecameLeader { .. } => self.elections += 1,
-            Fact::Transferring { .. } => self.transfers += 1,
-            Fact::GaveUp { .. } => self.given_up += 1,
-            Fact::WentQuiet { .. } => self.quieted += 1,
-            Fact::Applied { .. } => self.applied += 1,
-            Fact::Installed { .. } => self.snapshots += 1,
-            Fact::Staged { .. } => self.chunks += 1,
-            Fact::Opened { .. } => self.opened += 1,
-            Fact::Split { .. } => self.splits += 1,
-            Fact::Frozen { .. } | Fact::Absorbing { .. } | Fact::Merged { .. } => self.merge_steps += 1,
-            Fact::RangeDeleted { .. } => self.ranges_deleted += 1,
-            Fact::Destroyed { .. } => self.destroyed += 1,
-            Fact::HeldDown { .. } => self.stores_down += 1,
-            Fact::Quarantined { .. } => self.quarantined += 1,
-            Fact::Stale { what, .. } => *self.stale.entry(*what).or_default() += 1,
+            TraceEvent::BecameLeader { .. } => self.elections += 1,
+            TraceEvent::TransferringLeader { .. } => self.transfers += 1,
+            TraceEvent::SteppedDown { .. } => self.given_up += 1,
+            TraceEvent::Quiesced { .. } => self.quieted += 1,
+            TraceEvent::Applied { .. } => self.applied += 1,
+            TraceEvent::SnapshotInstalled { .. } => self.snapshots += 1,
+            TraceEvent::ChunkStaged { .. } => self.chunks += 1,
+            TraceEvent::Opened { .. } => self.opened += 1,
+            TraceEvent::Split { .. } => self.splits += 1,
+            TraceEvent::Frozen { .. } | TraceEvent::Merging { .. } | TraceEvent::Merged { .. } => self.merge_steps += 1,
+            TraceEvent::RangeDeleted { .. } => self.ranges_deleted += 1,
+            TraceEvent::Destroyed { .. } => self.destroyed += 1,
+            TraceEvent::StoreDownProposed { .. } => self.stores_down += 1,
+            TraceEvent::Quarantined { .. } => self.quarantined += 1,
+            TraceEvent::StaleMessage { kind, .. } => *self.stale.entry(*kind).or_default() += 1,
             _ => {}
         }
     }

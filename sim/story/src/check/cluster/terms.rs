@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use matrixkv::types::{Fact, ReplicaId, ShardId};
+use matrixkv::types::{ReplicaId, ShardId, TraceEvent};
 
 /// A replica that leads, according to its own facts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -39,8 +39,8 @@ impl Terms {
         highest
     }
 
-    pub(super) fn fact(&mut self, node: usize, fact: &Fact) {
-        if let Fact::BecameLeader { shard, replica, term } = *fact {
+    pub(super) fn fact(&mut self, node: usize, fact: &TraceEvent) {
+        if let TraceEvent::BecameLeader { shard, replica, term } = *fact {
             self.won.insert((shard, term), (replica, node));
         }
     }

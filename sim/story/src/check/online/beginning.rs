@@ -4,7 +4,7 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use matrixkv::types::{ClusterVersion, Fact, Shard, ShardId};
+use matrixkv::types::{ClusterVersion, Shard, ShardId, TraceEvent};
 
 use super::{Check, Found, Invariant, Past, Seen};
 
@@ -26,15 +26,15 @@ impl Check for Beginning {
     fn fact(&mut self, Seen { node, fact, model, .. }: Seen) -> Found {
         let intents = &model.intents;
         match fact {
-            Fact::Decision(_, what) if what.contains(" founds ") => {
+            TraceEvent::Decision(_, what) if what.contains(" founds ") => {
                 self.founded_with = intents.builds.get(&node).copied();
                 let absent = (0..intents.peers?).find(|peer| !intents.builds.contains_key(peer))?;
                 let why = format!("node{node} founds a cluster before its peer node{absent} has started");
                 return Some((Invariant::Administration, why));
             }
-            Fact::Described { shard, .. } if !self.has_written => self.described(shard),
-            Fact::Split { right, .. } if !self.has_written => self.described(right),
-            Fact::Wrote { shard, .. } if !self.has_written => {
+            TraceEvent::DescriptorChanged { shard, .. } if !self.has_written => self.described(shard),
+            TraceEvent::Split { right, .. } if !self.has_written => self.described(right),
+            TraceEvent::RowChanged { shard, .. } if !self.has_written => {
                 self.has_written = true;
                 let (voters, members) = (self.voters.get(shard).copied().unwrap_or(0), model.member_replicas.len());
                 let replicas = intents.settings.numbers("max-replicas", Duration::ZERO).min()? as usize;
@@ -46,7 +46,7 @@ impl Check for Beginning {
                     || format!("a key is written when {shard} has {voters} voters, and Prophet {members} members");
                 return is_early.then(|| (Invariant::Administration, why()));
             }
-            Fact::Uses { version }
+            TraceEvent::VersionUsed { version }
                 if intents.holds_upgrade && self.founded_with.is_some_and(|held| held < *version) =>
             {
                 return Some((Invariant::Versions, format!("node{node} uses {version} while the upgrade is held")));

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use matrixkv::{types::Fact, wire::WriteId};
+use matrixkv::{types::TraceEvent, wire::WriteId};
 
 use super::{Check, Found, Invariant, Seen, keys::is_primary_lock};
 use crate::show;
@@ -17,22 +17,21 @@ pub struct Boundaries {
 
 impl Check for Boundaries {
     fn fact(&mut self, Seen { node, fact, model, .. }: Seen) -> Found {
-        if let Fact::Split { right, .. } = fact
+        if let TraceEvent::Split { right, .. } = fact
             && (is_primary_lock(&right.range.start) || WriteId::is_bucket(&right.range.start))
         {
             return Some((Invariant::Ranges, format!("node{node} splits at a private row: {}", show::shard(right))));
         }
-        let Fact::Frozen { replica, shard } = fact else { return None };
+        let TraceEvent::Frozen { replica, shard } = fact else { return None };
         let judged = self.judged.entry(shard.range.start.clone()).or_default();
         let is_new = *judged < shard.epoch.version;
         *judged = shard.epoch.version.max(*judged);
         // A shard that has lost all its replicas does not know who made it.
-        (is_new && shard.epoch.losses() == 0 && !model.intents.boundaries.may_be(&shard.range.start, false)).then(
-            || {
+        (is_new && shard.epoch.quorum_losses() == 0 && !model.intents.boundaries.may_be(&shard.range.start, false))
+            .then(|| {
                 let shard = show::shard(shard);
                 (Invariant::Ranges, format!("{replica} on node{node} is frozen at an administrator's border: {shard}"))
-            },
-        )
+            })
     }
 }
 
@@ -49,7 +48,10 @@ mod tests {
     fn only_an_administrator_removes_an_administrators_boundary() {
         let frozen = |version| {
             let (range, epoch) = (KeyRange { start: b"m".into(), end: Vec::new() }, Epoch { conf_ver: 1, version });
-            Fact::Frozen { replica: ReplicaId(1), shard: Shard { id: ShardId(version), range, epoch, peers: vec![] } }
+            TraceEvent::Frozen {
+                replica: ReplicaId(1),
+                shard: Shard { id: ShardId(version), range, epoch, peers: vec![] },
+            }
         };
         let (mut boundaries, at) = (Rig::<Boundaries>::default(), Duration::from_secs);
         let split = boundaries.model.intents.boundaries.begin("m", true, at(1));

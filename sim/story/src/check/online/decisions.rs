@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use matrixkv::types::{DiskFact, Fact};
+use matrixkv::types::{DiskEvent, TraceEvent};
 
 use super::{Check, Found, Invariant, Seen};
 
@@ -15,11 +15,11 @@ pub struct Decisions;
 impl Check for Decisions {
     fn fact(&mut self, Seen { node, at, fact, model }: Seen) -> Found {
         match fact {
-            Fact::Disk(DiskFact::ValueLost(key)) if !model.intents.damage.destroys_values => {
+            TraceEvent::Disk(DiskEvent::ValueLost(key)) if !model.intents.damage.destroys_values => {
                 let why = format!("node{node} takes the value of \"{key}\" for lost, and another disk has it");
                 Some((Invariant::Recovery, why))
             }
-            Fact::Decision(..) | Fact::HeldDown { .. } => {
+            TraceEvent::Decision(..) | TraceEvent::StoreDownProposed { .. } => {
                 let known_by = model.known_by(at.saturating_sub(REPORTED_WITHIN));
                 let why = model.intents.settings.judge_decision(fact, known_by)?;
                 Some((Invariant::Converged, format!("node{node}: {why}")))

@@ -14,7 +14,7 @@ use std::{
     fmt,
 };
 
-use matrixkv::types::{Fact, ReplicaId, ShardId};
+use matrixkv::types::{ReplicaId, ShardId, TraceEvent};
 
 use super::{Check, Found, Invariant, ReplicaKey, Seen};
 use crate::check::cluster::Terms;
@@ -44,22 +44,24 @@ impl Check for Elections {
     fn fact(&mut self, Seen { node, fact, model, .. }: Seen) -> Found {
         let is_calm = model.is_calm();
         let is_calm = match fact {
-            Fact::BecameLeader { shard, .. } | Fact::GaveUp { shard, .. } => {
+            TraceEvent::BecameLeader { shard, .. } | TraceEvent::SteppedDown { shard, .. } => {
                 is_calm && !model.shards.is_absorbed(*shard)
             }
             _ => is_calm,
         };
         match *fact {
-            Fact::Absorbing { ref right, .. } | Fact::Merged { ref right, .. }
+            TraceEvent::Merging { ref right, .. } | TraceEvent::Merged { ref right, .. }
                 if !model.shards.is_absorbed(right.id) =>
             {
                 // A leader that is destroyed does not report the transfer that it has just made.
                 self.unasked.remove(&right.id);
             }
-            Fact::BecameLeader { shard, term, .. } if is_calm => {
+            TraceEvent::BecameLeader { shard, term, .. } if is_calm => {
                 self.won_in_calm.insert((shard, term));
             }
-            Fact::GaveUp { shard, replica, term } if is_calm && self.won_in_calm.contains(&(shard, term)) => {
+            TraceEvent::SteppedDown { shard, replica, term }
+                if is_calm && self.won_in_calm.contains(&(shard, term)) =>
+            {
                 let message =
                     format!("{shard}: no majority answers {replica} on node{node}, although no fault is active");
                 return Some((Invariant::Converged, message));
@@ -67,7 +69,7 @@ impl Check for Elections {
             _ => {}
         }
         // Prophet may have a single member.
-        if let Fact::BecameLeader { shard, .. } = *fact
+        if let TraceEvent::BecameLeader { shard, .. } = *fact
             && model.intents.has_only_copy_and_witness
             && shard != ShardId::METADATA
         {
@@ -76,8 +78,11 @@ impl Check for Elections {
         }
         let needless = self.follow_transfers(fact, is_calm);
         let found = match *fact {
-            Fact::BecameLeader { shard, replica, term } => second_winner(&model.terms, node, shard, replica, term),
-            Fact::Opened { shard, replica, term, vote, .. } | Fact::Voted { shard, replica, term, vote } => {
+            TraceEvent::BecameLeader { shard, replica, term } => {
+                second_winner(&model.terms, node, shard, replica, term)
+            }
+            TraceEvent::Opened { shard, replica, term, vote, .. }
+            | TraceEvent::Voted { shard, replica, term, vote } => {
                 self.votes((node, shard, replica), Vote { term, to: vote })
             }
             _ => None,
@@ -92,13 +97,15 @@ impl Check for Elections {
 
 impl Elections {
     /// Finds an election that no leader asked for, when the next one of its group shows that no report will come.
-    fn follow_transfers(&mut self, fact: &Fact, is_calm: bool) -> Found {
+    fn follow_transfers(&mut self, fact: &TraceEvent, is_calm: bool) -> Found {
         match *fact {
-            Fact::Transferring { shard, to, .. } if self.unasked.get(&shard).is_some_and(|(won, _)| *won == to) => {
+            TraceEvent::TransferringLeader { shard, to, .. }
+                if self.unasked.get(&shard).is_some_and(|(won, _)| *won == to) =>
+            {
                 self.unasked.remove(&shard);
             }
-            Fact::Transferring { shard, .. } => _ = self.settled.remove(&shard),
-            Fact::BecameLeader { shard, replica, term } => {
+            TraceEvent::TransferringLeader { shard, .. } => _ = self.settled.remove(&shard),
+            TraceEvent::BecameLeader { shard, replica, term } => {
                 let earlier = self.unasked.remove_entry(&shard);
                 if !self.settled.insert(shard) && is_calm {
                     self.unasked.insert(shard, (replica, term));
@@ -160,21 +167,21 @@ mod tests {
     use super::*;
     use crate::check::{Leadership, online::tests::Rig};
 
-    fn won(shard: u64, replica: u64, term: u64) -> Fact {
-        Fact::BecameLeader { shard: ShardId(shard), replica: ReplicaId(replica), term }
+    fn won(shard: u64, replica: u64, term: u64) -> TraceEvent {
+        TraceEvent::BecameLeader { shard: ShardId(shard), replica: ReplicaId(replica), term }
     }
 
-    fn transferring(to: u64) -> Fact {
-        Fact::Transferring { shard: ShardId(1), replica: ReplicaId(1), to: ReplicaId(to) }
+    fn transferring(to: u64) -> TraceEvent {
+        TraceEvent::TransferringLeader { shard: ShardId(1), replica: ReplicaId(1), to: ReplicaId(to) }
     }
 
-    fn voted(term: u64, vote: u64) -> Fact {
-        Fact::Voted { shard: ShardId(1), replica: ReplicaId(1), term, vote: ReplicaId(vote) }
+    fn voted(term: u64, vote: u64) -> TraceEvent {
+        TraceEvent::Voted { shard: ShardId(1), replica: ReplicaId(1), term, vote: ReplicaId(vote) }
     }
 
-    fn opened(term: u64, vote: u64) -> Fact {
+    fn opened(term: u64, vote: u64) -> TraceEvent {
         let (shard, replica, vote) = (ShardId(1), ReplicaId(1), ReplicaId(vote));
-        Fact::Opened { shard, replica, index: 5, rolling: 0, term, vote }
+        TraceEvent::Opened { shard, replica, index: 5, rolling_hash: 0, term, vote }
     }
 
     #[test]
@@ -204,7 +211,7 @@ mod tests {
     #[test]
     fn a_leader_of_a_calm_cluster_does_not_give_up() {
         let mut elections = Rig::<Elections>::default();
-        let gave_up = |term| Fact::GaveUp { shard: ShardId(1), replica: ReplicaId(1), term };
+        let gave_up = |term| TraceEvent::SteppedDown { shard: ShardId(1), replica: ReplicaId(1), term };
         assert_eq!(elections.calm(false).fact(0, &won(1, 1, 5)), None);
         assert_eq!(elections.calm(true).fact(0, &gave_up(5)), None, "it may have been cut off when it was elected");
         assert_eq!(elections.calm(true).fact(0, &won(1, 1, 6)), None);

@@ -6,7 +6,7 @@
 
 use std::collections::BTreeMap;
 
-use matrixkv::types::{Fact, ShardId};
+use matrixkv::types::{ShardId, TraceEvent};
 
 use super::{Check, Found, Invariant, Seen};
 
@@ -37,19 +37,23 @@ impl Check for Reads {
 
     fn fact(&mut self, Seen { node, fact, .. }: Seen) -> Found {
         match *fact {
-            Fact::Committed { shard, index, .. } if self.commit(shard).index < index => {
+            TraceEvent::Committed { shard, index, .. } if self.commit(shard).index < index => {
                 self.commits.insert(shard, Commit { index, node, ..self.commit(shard) });
             }
-            Fact::Frozen { ref shard, .. } if shard.epoch.losses() >= *self.losses.get(&shard.id).unwrap_or(&0) => {
+            TraceEvent::Frozen { ref shard, .. }
+                if shard.epoch.quorum_losses() >= *self.losses.get(&shard.id).unwrap_or(&0) =>
+            {
                 self.commits.entry(shard.id).or_default().is_frozen = true;
             }
             // A shard of which no replica is left begins a new log.
-            Fact::Described { ref shard, .. } if shard.epoch.losses() > *self.losses.get(&shard.id).unwrap_or(&0) => {
-                self.losses.insert(shard.id, shard.epoch.losses());
+            TraceEvent::DescriptorChanged { ref shard, .. }
+                if shard.epoch.quorum_losses() > *self.losses.get(&shard.id).unwrap_or(&0) =>
+            {
+                self.losses.insert(shard.id, shard.epoch.quorum_losses());
                 self.commits.remove(&shard.id);
             }
-            Fact::ReadTaken { shard, token } => drop(self.waiting.insert((node, token), self.commit(shard))),
-            Fact::ReadAnswered { shard, replica, token, applied } => {
+            TraceEvent::ReadAccepted { shard, token } => drop(self.waiting.insert((node, token), self.commit(shard))),
+            TraceEvent::ReadServed { shard, replica, token, applied } => {
                 let Commit { index, node: leader, is_frozen } = self.waiting.remove(&(node, token))?;
                 if applied >= index {
                     let message = || format!("{shard}: {replica} on node{node} answers a read although it is frozen");
@@ -83,14 +87,14 @@ mod tests {
     #[test]
     fn a_read_must_see_what_was_committed_before_it_and_nothing_later() {
         let (shard, replica) = (ShardId(3), ReplicaId(1));
-        let committed = |index| Fact::Committed { shard, replica, index, term: 6, voters: Vec::new() };
-        let answered = |token, applied| Fact::ReadAnswered { shard, replica, token, applied };
+        let committed = |index| TraceEvent::Committed { shard, replica, index, term: 6, voters: Vec::new() };
+        let answered = |token, applied| TraceEvent::ReadServed { shard, replica, token, applied };
         let mut reads = Rig::<Reads>::default();
         reads.fact(0, &committed(8));
-        reads.fact(1, &Fact::ReadTaken { shard, token: 1 });
+        reads.fact(1, &TraceEvent::ReadAccepted { shard, token: 1 });
         reads.fact(2, &committed(9));
         reads.fact(0, &committed(8));
-        reads.fact(1, &Fact::ReadTaken { shard, token: 2 });
+        reads.fact(1, &TraceEvent::ReadAccepted { shard, token: 2 });
         assert_eq!(reads.fact(1, &answered(1, 8)), None);
         assert!(reads.fact(1, &answered(2, 8)).is_some());
     }

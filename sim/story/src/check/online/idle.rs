@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use matrixkv::types::{Fact, Part};
+use matrixkv::types::{NodeComponent, TraceEvent};
 
 use super::{Check, Found, Seen};
 
@@ -17,14 +17,14 @@ const OF_MERGES: &[&str] = &["merges", "frozen replicas", "grown replicas"];
 #[derive(Clone, Default)]
 pub struct Unfinished {
     /// The last report, by node and part.
-    last: BTreeMap<(usize, Part), Option<Counts>>,
+    last: BTreeMap<(usize, NodeComponent), Option<Counts>>,
 }
 
 impl Check for Unfinished {
     /// A part that had nothing once has no leak.
     fn fact(&mut self, Seen { node, fact, model, .. }: Seen) -> Found {
-        let Fact::Unfinished { part, counts } = fact else { return None };
-        let last = self.last.entry((node, *part)).or_default();
+        let TraceEvent::PendingWork { component, counts } = fact else { return None };
+        let last = self.last.entry((node, *component)).or_default();
         if last.as_ref().is_none_or(|counts| !counts.is_empty()) {
             let shards = &model.shards;
             let is_excused = |what| OF_MERGES.contains(what) && shards.has_lost_replicas() && shards.has_stuck_merge();
@@ -37,7 +37,8 @@ impl Check for Unfinished {
 impl Unfinished {
     /// From now on each part of `nodes` has to report once that it has no unfinished work.
     pub fn ask(&mut self, nodes: &[usize]) {
-        let parts = nodes.iter().flat_map(|node| [Part::Store, Part::Calls].map(|part| (*node, part)));
+        let parts =
+            nodes.iter().flat_map(|node| [NodeComponent::Store, NodeComponent::Calls].map(|part| (*node, part)));
         self.last = parts.map(|key| (key, None)).collect();
     }
 
@@ -61,19 +62,21 @@ mod tests {
     #[test]
     fn a_count_that_stays_is_a_leak() {
         let mut unfinished = Rig::<Unfinished>::default();
-        let mut describe = |part, counts: &[(&'static str, u64)]| {
-            unfinished.fact(2, &Fact::Unfinished { part, counts: counts.to_vec() });
+        let mut describe = |component, counts: &[(&'static str, u64)]| {
+            unfinished.fact(2, &TraceEvent::PendingWork { component, counts: counts.to_vec() });
             unfinished.check.leak()
         };
-        assert_eq!(describe(Part::Store, &[]), None);
+        assert_eq!(describe(NodeComponent::Store, &[]), None);
         unfinished.check.ask(&[2]);
-        let mut describe = |part, counts: &[(&'static str, u64)]| {
-            unfinished.fact(2, &Fact::Unfinished { part, counts: counts.to_vec() });
+        let mut describe = |component, counts: &[(&'static str, u64)]| {
+            unfinished.fact(2, &TraceEvent::PendingWork { component, counts: counts.to_vec() });
             unfinished.check.leak()
         };
-        assert!(describe(Part::Store, &[("splits", 1)]).unwrap().contains("node2 still has splits: 1"));
-        assert!(describe(Part::Store, &[]).unwrap().contains("has not reported the unfinished work of its Calls"));
-        assert_eq!(describe(Part::Calls, &[]), None);
-        assert_eq!(describe(Part::Store, &[("splits", 1)]), None);
+        assert!(describe(NodeComponent::Store, &[("splits", 1)]).unwrap().contains("node2 still has splits: 1"));
+        assert!(
+            describe(NodeComponent::Store, &[]).unwrap().contains("has not reported the unfinished work of its Calls")
+        );
+        assert_eq!(describe(NodeComponent::Calls, &[]), None);
+        assert_eq!(describe(NodeComponent::Store, &[("splits", 1)]), None);
     }
 }

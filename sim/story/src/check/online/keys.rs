@@ -14,7 +14,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use matrixkv::types::{Cause, Fact, KeyRange, ReplicaId, RowChange, RowState, ShardId};
+use matrixkv::types::{ChangeCause, KeyRange, ReplicaId, RowChange, RowState, ShardId, TraceEvent};
 
 use super::{Check, Found, Invariant, Seen};
 use crate::{check::cluster::Place, show};
@@ -86,11 +86,11 @@ pub struct Keys {
 impl Check for Keys {
     fn fact(&mut self, Seen { node, fact, model, .. }: Seen) -> Found {
         match *fact {
-            Fact::Recovers { ref range, epoch } => {
-                self.recovered.push((range.clone(), epoch.losses()));
+            TraceEvent::RecoveryForced { ref range, epoch } => {
+                self.recovered.push((range.clone(), epoch.quorum_losses()));
                 None
             }
-            Fact::Wrote { shard, replica, index, command, step, ref change } => {
+            TraceEvent::RowChanged { shard, replica, index, command, step, ref change } => {
                 let place = Place::of_change(index, command, step, change);
                 if self.is_doubtful(change) {
                     return None;
@@ -110,9 +110,9 @@ impl Check for Keys {
                 let key = show::bytes(&change.key);
                 Some((invariant, format!("{shard}, key {key}, index {index}: {replica} on node{node} {what}")))
             }
-            Fact::RangeDeleted { shard, index, command, epoch, ref range, .. } => {
+            TraceEvent::RangeDeleted { shard, index, command, epoch, ref range, .. } => {
                 let place = Place::of_command(epoch, index, command);
-                if self.commands.deletions.insert((place, shard), (range.clone(), epoch.losses())).is_some() {
+                if self.commands.deletions.insert((place, shard), (range.clone(), epoch.quorum_losses())).is_some() {
                     return None;
                 }
                 let key =
@@ -120,7 +120,7 @@ impl Check for Keys {
                 let message = format!("{shard}, index {index}: node{node} deletes the held key {}", show::bytes(key));
                 Some((Invariant::Transactions, message))
             }
-            Fact::Frozen { shard: ref right, .. } | Fact::Absorbing { ref right, .. } => {
+            TraceEvent::Frozen { shard: ref right, .. } | TraceEvent::Merging { ref right, .. } => {
                 self.commands.frozen.insert((right.epoch.version, right.id), right.range.clone());
                 self.closed.insert((right.epoch.version, right.id));
                 None
@@ -132,7 +132,7 @@ impl Check for Keys {
 
 impl Keys {
     fn is_doubtful(&self, RowChange { key, epoch, .. }: &RowChange) -> bool {
-        self.recovered.iter().any(|(range, losses)| epoch.losses() <= *losses && range.contains(key))
+        self.recovered.iter().any(|(range, losses)| epoch.quorum_losses() <= *losses && range.contains(key))
     }
 
     /// The first key of which two replicas have left different rows when they applied this entry.
@@ -156,7 +156,7 @@ impl Chain {
         change: &RowChange,
         commands: &RangeCommands,
     ) -> Found {
-        let (losses, time, after) = (change.epoch.losses(), change.time, change.after);
+        let (losses, time, after) = (change.epoch.quorum_losses(), change.time, change.after);
         // The last changes before a lost majority may be lost with it.
         let before = self.links.range(..place).next_back().filter(|(_, link)| link.losses == losses);
         if let Some((earlier, link)) = before.filter(|(_, link)| link.after != change.before) {
@@ -201,19 +201,19 @@ impl Chain {
         }
         let mut deletions = commands.deletions(key, written?, Place { is_own: true, ..place });
         match cause {
-            Cause::Merge => None,
-            Cause::Sweep => {
+            ChangeCause::Merge => None,
+            ChangeCause::Sweep => {
                 deletions.next().is_none().then(|| format!("sweeps {}, which no client deleted", describe(*before)))
             }
             // The deletion may be lost with a majority.
             _ => deletions
-                .any(|losses| losses == epoch.losses())
+                .any(|losses| losses == epoch.quorum_losses())
                 .then(|| format!("finds {} after its range was deleted", describe(*before))),
         }
     }
 
     fn judge_version(&mut self, RowChange { cause, before, after, .. }: &RowChange) -> Option<String> {
-        if *cause == Cause::Lock && (before.version, before.expiry) != (after.version, after.expiry) {
+        if *cause == ChangeCause::Lock && (before.version, before.expiry) != (after.version, after.expiry) {
             return Some(format!("leaves {} without a write", describe(*after)));
         }
         let (version, highest) = (after.version?, self.highest_version);
@@ -223,7 +223,7 @@ impl Chain {
         }
         self.highest_version = highest.max(version);
         match cause {
-            Cause::Write { is_done: true, .. } | Cause::Transaction { .. } => {
+            ChangeCause::Write { is_done: true, .. } | ChangeCause::Transaction { .. } => {
                 (version <= highest).then(|| format!("writes version {version} after version {highest}"))
             }
             _ => (before.version != after.version).then(|| format!("sets version {version} without a write")),
@@ -231,7 +231,9 @@ impl Chain {
     }
 
     fn judge_id(&mut self, RowChange { cause, time, .. }: &RowChange) -> Option<String> {
-        let (Cause::Write { id: Some(id), .. } | Cause::Transaction { id: Some(id) }) = cause else { return None };
+        let (ChangeCause::Write { id: Some(id), .. } | ChangeCause::Transaction { id: Some(id) }) = cause else {
+            return None;
+        };
         let millis = time.saturating_sub(self.ids.insert(*id, *time)?);
         (millis <= REMEMBERED_MILLIS)
             .then(|| format!("applies a write with an id again, {millis} ms after its first try"))
@@ -246,8 +248,8 @@ pub(super) fn is_primary_lock(key: &[u8]) -> bool {
 /// The content of a key that was locked changes only as its transaction releases it.
 fn judge_lock(RowChange { cause, before, after, is_locked, .. }: &RowChange) -> Option<String> {
     let is_changed = (before.version, before.expiry) != (after.version, after.expiry);
-    let is_settled = matches!(cause, Cause::Transaction { .. }) && !is_locked;
-    (is_changed && !is_settled && *cause != Cause::Merge)
+    let is_settled = matches!(cause, ChangeCause::Transaction { .. }) && !is_locked;
+    (is_changed && !is_settled && *cause != ChangeCause::Merge)
         .then(|| format!("changes a held key to {}: {cause:?}", describe(*after)))
 }
 
@@ -255,7 +257,7 @@ fn judge_lock(RowChange { cause, before, after, is_locked, .. }: &RowChange) -> 
 /// clients find a TTL that has become shorter.
 fn judge_merge(change: &RowChange, time_before: Option<u64>, was_locked: bool) -> Option<String> {
     let RowChange { cause, time, before, after, is_locked, .. } = change;
-    let earlier = time_before.filter(|_| *cause == Cause::Merge)?;
+    let earlier = time_before.filter(|_| *cause == ChangeCause::Merge)?;
     let had = before.expiry.map(|expiry| expiry.saturating_sub(earlier));
     let has = after.expiry.map(|expiry| expiry.saturating_sub(*time));
     let is_kept =
@@ -268,7 +270,7 @@ fn judge_time(RowChange { cause, time, before, after, .. }: &RowChange, time_bef
     if let Some(earlier) = time_before.filter(|earlier| earlier > time) {
         return Some(format!("goes back from the shard's time {earlier} ms to {time} ms"));
     }
-    let is_removed = *cause == Cause::Expiry && before.version.is_some() && after.version.is_none();
+    let is_removed = *cause == ChangeCause::Expiry && before.version.is_some() && after.version.is_none();
     let is_early = before.expiry.is_none_or(|expiry| expiry >= *time);
     (is_removed && is_early).then(|| format!("removes {} as expired at {time} ms", describe(*before)))
 }
@@ -289,14 +291,14 @@ mod tests {
     use super::*;
     use crate::check::online::tests::Rig;
 
-    const WRITE: Cause = Cause::Write { id: None, is_done: true };
+    const WRITE: ChangeCause = ChangeCause::Write { id: None, is_done: true };
     const NONE: RowState = RowState { hash: 0, bytes: 0, version: None, expiry: None };
 
     fn value(version: u64) -> RowState {
         RowState { hash: version, bytes: 1, version: Some(version), expiry: Some(500) }
     }
 
-    fn change(cause: Cause, time: u64, before: RowState, after: RowState) -> RowChange {
+    fn change(cause: ChangeCause, time: u64, before: RowState, after: RowState) -> RowChange {
         RowChange {
             key: "k".into(),
             epoch: Epoch::FIRST,
@@ -312,7 +314,14 @@ mod tests {
     fn apply(keys: &mut Rig<Keys>, replica: u64, index: u64, change: RowChange) -> Found {
         keys.fact(
             0,
-            &Fact::Wrote { shard: ShardId(3), replica: ReplicaId(replica), index, command: 0, step: 0, change },
+            &TraceEvent::RowChanged {
+                shard: ShardId(3),
+                replica: ReplicaId(replica),
+                index,
+                command: 0,
+                step: 0,
+                change,
+            },
         )
     }
 
@@ -341,7 +350,7 @@ mod tests {
             assert_eq!(apply(&mut keys, 1, 5, change(WRITE, 0, NONE, NONE)), None);
             let (shard, replica) = (ShardId(3), ReplicaId(1));
             (0..).zip(changes).find_map(|(step, change)| {
-                keys.fact(0, &Fact::Wrote { shard, replica, index: 6, command: 0, step, change })
+                keys.fact(0, &TraceEvent::RowChanged { shard, replica, index: 6, command: 0, step, change })
             })
         };
         assert_eq!(second_finds(1), None);
@@ -351,7 +360,7 @@ mod tests {
     #[test]
     fn time_goes_on_and_a_value_stays_until_its_expiry() {
         let removed_at =
-            |time| judge([change(WRITE, 100, NONE, value(1)), change(Cause::Expiry, time, value(1), NONE)]);
+            |time| judge([change(WRITE, 100, NONE, value(1)), change(ChangeCause::Expiry, time, value(1), NONE)]);
         assert_eq!(removed_at(501), None);
         assert!(removed_at(500).unwrap().contains("as expired"));
         assert!(removed_at(99).unwrap().contains("goes back"));
@@ -361,7 +370,7 @@ mod tests {
     fn a_value_keeps_its_length_while_it_keeps_its_version() {
         let rewritten = |bytes| {
             let after = RowState { hash: 9, bytes, ..value(1) };
-            judge([change(WRITE, 0, NONE, value(1)), change(Cause::Expiry, 0, value(1), after)])
+            judge([change(WRITE, 0, NONE, value(1)), change(ChangeCause::Expiry, 0, value(1), after)])
         };
         assert_eq!(rewritten(1), None);
         assert!(rewritten(0).unwrap().contains("0 of the 1 bytes"));
@@ -373,12 +382,12 @@ mod tests {
         let then = |change| {
             let mut keys = Rig::<Keys>::default();
             apply(&mut keys, 1, 6, self::change(WRITE, 400, NONE, value(1)));
-            keys.fact(0, &Fact::Frozen { replica: ReplicaId(1), shard: right.clone() });
+            keys.fact(0, &TraceEvent::Frozen { replica: ReplicaId(1), shard: right.clone() });
             apply(&mut keys, 1, 7, change).map(|(_, why)| why)
         };
         let merge = |expiry| {
             let after = RowState { expiry: Some(expiry), ..value(1) };
-            RowChange { epoch: Epoch { conf_ver: 1, version: 9 }, ..change(Cause::Merge, 30, value(1), after) }
+            RowChange { epoch: Epoch { conf_ver: 1, version: 9 }, ..change(ChangeCause::Merge, 30, value(1), after) }
         };
         assert_eq!(then(merge(130)), None);
         assert!(then(merge(500)).unwrap().contains("by a merge"));
@@ -390,34 +399,36 @@ mod tests {
         let then = |deleted_at, cause| {
             let (mut keys, shard, replica) = (Rig::<Keys>::default(), ShardId(3), ReplicaId(1));
             let (epoch, range) = (Epoch::FIRST, KeyRange::all());
-            keys.fact(0, &Fact::RangeDeleted { shard, replica, index: deleted_at, command: 0, epoch, range });
+            keys.fact(0, &TraceEvent::RangeDeleted { shard, replica, index: deleted_at, command: 0, epoch, range });
             apply(&mut keys, 1, 7, change(WRITE, 0, NONE, value(1)));
             apply(&mut keys, 1, 9, change(cause, 0, value(1), NONE)).map(|(_, why)| why)
         };
-        assert_eq!((then(8, Cause::Sweep), then(6, WRITE)), (None, None));
-        assert_eq!(then(9, Cause::Sweep), None, "the deletion itself sweeps the first rows");
-        assert!(then(6, Cause::Sweep).unwrap().contains("no client deleted"));
+        assert_eq!((then(8, ChangeCause::Sweep), then(6, WRITE)), (None, None));
+        assert_eq!(then(9, ChangeCause::Sweep), None, "the deletion itself sweeps the first rows");
+        assert!(then(6, ChangeCause::Sweep).unwrap().contains("no client deleted"));
         assert!(then(8, WRITE).unwrap().contains("after its range was deleted"));
     }
 
     #[test]
     fn a_locked_key_changes_only_at_its_release() {
-        let locked = || RowChange { is_locked: true, ..change(Cause::Lock, 0, value(1), value(1)) };
+        let locked = || RowChange { is_locked: true, ..change(ChangeCause::Lock, 0, value(1), value(1)) };
         let then = |cause, is_locked| judge([locked(), RowChange { is_locked, ..change(cause, 501, value(1), NONE) }]);
-        assert_eq!(then(Cause::Transaction { id: None }, false), None);
-        for (cause, is_locked) in [(WRITE, false), (Cause::Expiry, false), (Cause::Transaction { id: None }, true)] {
+        assert_eq!(then(ChangeCause::Transaction { id: None }, false), None);
+        for (cause, is_locked) in
+            [(WRITE, false), (ChangeCause::Expiry, false), (ChangeCause::Transaction { id: None }, true)]
+        {
             assert!(then(cause, is_locked).unwrap().contains("changes a held key"));
         }
         let mut keys = Rig::<Keys>::default();
         apply(&mut keys, 1, 6, locked());
         assert!(keys.model.rows.locked().is_some());
-        apply(&mut keys, 1, 7, change(Cause::Lock, 0, value(1), value(1)));
+        apply(&mut keys, 1, 7, change(ChangeCause::Lock, 0, value(1), value(1)));
         assert_eq!(keys.model.rows.locked(), None);
     }
 
     #[test]
     fn an_id_is_applied_once_in_ten_minutes() {
-        let once = Cause::Write { id: Some([1; 16]), is_done: true };
+        let once = ChangeCause::Write { id: Some([1; 16]), is_done: true };
         let again_at = |time| judge([change(once, 1, NONE, value(1)), change(once, time, value(1), value(2))]);
         assert_eq!(again_at(600_002), None);
         assert!(again_at(600_001).unwrap().contains("with an id again"));
@@ -438,13 +449,13 @@ mod tests {
         let after_loss = |version| {
             let mut keys = Rig::<Keys>::default();
             apply(&mut keys, 1, 6, change(WRITE, 9, NONE, value(7)));
-            keys.fact(0, &Fact::Recovers { range: KeyRange::all(), epoch: Epoch::FIRST });
+            keys.fact(0, &TraceEvent::RecoveryForced { range: KeyRange::all(), epoch: Epoch::FIRST });
             assert_eq!(apply(&mut keys, 2, 7, change(WRITE, 0, NONE, value(1))), None);
             apply(
                 &mut keys,
                 3,
                 8,
-                RowChange { epoch: Epoch::FIRST.after_loss(), ..change(WRITE, 0, value(1), value(version)) },
+                RowChange { epoch: Epoch::FIRST.after_quorum_loss(), ..change(WRITE, 0, value(1), value(version)) },
             )
         };
         assert_eq!(after_loss(8), None);

@@ -16,7 +16,7 @@ use std::{
     fmt,
 };
 
-use matrixkv::types::{Fact, Peer, ShardId};
+use matrixkv::types::{Peer, ShardId, TraceEvent};
 
 use super::{Check, Found, Invariant, ReplicaKey, Seen, keys::Keys};
 use crate::{check::cluster::Shards, show};
@@ -55,45 +55,46 @@ pub struct Logs {
 impl Check for Logs {
     fn fact(&mut self, Seen { node, fact, .. }: Seen) -> Found {
         match *fact {
-            Fact::Opened { shard, replica, index, rolling, .. } => {
+            TraceEvent::Opened { shard, replica, index, rolling_hash, .. } => {
                 let key = (node, shard, replica);
                 self.applied.insert(key, index);
                 // The end may have become durable without a report.
                 if self.installing.get(&key).is_some_and(|snapshot| *snapshot <= index) {
                     self.installing.remove(&key);
                 }
-                self.stands(key, index, Step::new(None, rolling, None, key))
+                self.stands(key, index, Step::new(None, rolling_hash, None, key))
             }
-            Fact::Applied { shard, replica, index, term, rolling, data } => {
+            TraceEvent::Applied { shard, replica, index, term, rolling_hash, data_hash } => {
                 let key = (node, shard, replica);
-                let step = Step::new(Some(term), rolling, Some(data), key);
+                let step = Step::new(Some(term), rolling_hash, Some(data_hash), key);
                 let found = self
                     .during_install(key, format_args!("applied index {index}"))
                     .or_else(|| self.advances(key, index));
                 found.or_else(|| self.stands(key, index, step))
             }
-            Fact::Installing { shard, replica, index } => {
+            TraceEvent::InstallingSnapshot { shard, replica, index } => {
                 let key = (node, shard, replica);
                 let found =
                     self.during_install(key, format_args!("begins to install another snapshot, at index {index},"));
                 self.installing.insert(key, index);
                 found
             }
-            Fact::Installed { shard, replica, index, rolling, data } => {
+            TraceEvent::SnapshotInstalled { shard, replica, index, rolling_hash, data_hash } => {
                 let key = (node, shard, replica);
                 self.installing.remove(&key);
-                self.advances(key, index).or_else(|| self.stands(key, index, Step::new(None, rolling, Some(data), key)))
+                self.advances(key, index)
+                    .or_else(|| self.stands(key, index, Step::new(None, rolling_hash, Some(data_hash), key)))
             }
-            Fact::Destroyed { shard, replica } => {
+            TraceEvent::Destroyed { shard, replica } => {
                 self.installing.remove(&(node, shard, replica));
                 self.starts.remove(&(node, shard, replica));
                 None
             }
-            Fact::Described { replica, ref shard, .. } => {
+            TraceEvent::DescriptorChanged { replica, ref shard, .. } => {
                 self.starts.entry((node, shard.id, replica)).or_insert_with(|| shard.range.start.clone());
                 None
             }
-            Fact::Recovers { ref range, .. } => {
+            TraceEvent::RecoveryForced { ref range, .. } => {
                 let sources = self.starts.iter().filter(|((on, ..), start)| *on == node && **start == range.start);
                 self.recovering.extend(sources.map(|(key, _)| *key));
                 None
@@ -243,12 +244,19 @@ mod tests {
 
     const SHARD: ShardId = ShardId(3);
 
-    fn applied(replica: u64, index: u64, term: u64, rolling: u64, data: u64) -> Fact {
-        Fact::Applied { shard: SHARD, replica: ReplicaId(replica), index, term, rolling, data }
+    fn applied(replica: u64, index: u64, term: u64, rolling_hash: u64, data_hash: u64) -> TraceEvent {
+        TraceEvent::Applied { shard: SHARD, replica: ReplicaId(replica), index, term, rolling_hash, data_hash }
     }
 
-    fn opened(replica: u64, index: u64, rolling: u64) -> Fact {
-        Fact::Opened { shard: SHARD, replica: ReplicaId(replica), index, rolling, term: 5, vote: ReplicaId::NONE }
+    fn opened(replica: u64, index: u64, rolling_hash: u64) -> TraceEvent {
+        TraceEvent::Opened {
+            shard: SHARD,
+            replica: ReplicaId(replica),
+            index,
+            rolling_hash,
+            term: 5,
+            vote: ReplicaId::NONE,
+        }
     }
 
     fn invariant(found: Found) -> Option<Invariant> {
@@ -276,12 +284,12 @@ mod tests {
 
     #[test]
     fn only_the_source_of_a_recovery_may_apply_an_entry_that_was_replaced() {
-        let after_recovery_on = |node, entry: Fact| {
+        let after_recovery_on = |node, entry: TraceEvent| {
             let (mut logs, range, epoch) = (Rig::<Logs>::default(), KeyRange::all(), Epoch::FIRST);
             let shard = Shard { id: SHARD, range: range.clone(), epoch, peers: Vec::new() };
             logs.fact(0, &applied(1, 6, 2, 60, 600));
-            logs.fact(1, &Fact::Described { replica: ReplicaId(2), shard, voters: None });
-            logs.fact(node, &Fact::Recovers { range, epoch });
+            logs.fact(1, &TraceEvent::DescriptorChanged { replica: ReplicaId(2), shard, voters: None });
+            logs.fact(node, &TraceEvent::RecoveryForced { range, epoch });
             invariant(logs.fact(1, &entry))
         };
         assert_eq!(after_recovery_on(1, applied(2, 6, 1, 61, 601)), None);
@@ -320,7 +328,7 @@ mod tests {
 
     #[test]
     fn an_installation_ends_before_anything_else() {
-        let installing = |index| Fact::Installing { shard: SHARD, replica: ReplicaId(1), index };
+        let installing = |index| TraceEvent::InstallingSnapshot { shard: SHARD, replica: ReplicaId(1), index };
         let mut logs = Rig::<Logs>::default();
         assert_eq!(logs.fact(0, &opened(1, 5, 0)), None);
         assert_eq!(logs.fact(0, &installing(9)), None);

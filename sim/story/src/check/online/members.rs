@@ -4,7 +4,7 @@
 
 use std::collections::BTreeMap;
 
-use matrixkv::types::{Epoch, Fact, Shard, ShardId};
+use matrixkv::types::{Epoch, Shard, ShardId, TraceEvent};
 
 use super::{Check, Found, Invariant, Past, Seen};
 use crate::{check::Intents, show};
@@ -23,8 +23,12 @@ impl Check for Members {
     fn fact(&mut self, Seen { fact, model, .. }: Seen) -> Found {
         let intents = &model.intents;
         match fact {
-            Fact::Described { shard, .. } | Fact::Merged { left: shard, .. } => self.described(shard, intents),
-            Fact::Split { left, right, .. } => self.described(left, intents).or_else(|| self.described(right, intents)),
+            TraceEvent::DescriptorChanged { shard, .. } | TraceEvent::Merged { left: shard, .. } => {
+                self.described(shard, intents)
+            }
+            TraceEvent::Split { left, right, .. } => {
+                self.described(left, intents).or_else(|| self.described(right, intents))
+            }
             _ => None,
         }
     }
@@ -39,7 +43,7 @@ impl Members {
         }
         self.newest.insert(shard.id, (shard.epoch, voters));
         // A shard that has lost its majority for good goes on with one replica.
-        let is_recovered = |epoch: Epoch| epoch.losses() < shard.epoch.losses();
+        let is_recovered = |epoch: Epoch| epoch.quorum_losses() < shard.epoch.quorum_losses();
         let is_short = |(epoch, before): &(Epoch, usize)| {
             *before >= intents.voters && voters < intents.voters && !is_recovered(*epoch)
         };
@@ -58,12 +62,12 @@ mod tests {
     use super::*;
     use crate::check::online::tests::Rig;
 
-    fn described(conf_ver: u64, voters: u64) -> Fact {
+    fn described(conf_ver: u64, voters: u64) -> TraceEvent {
         let peer = |n| Peer { replica: ReplicaId(n), store: StoreId(n), role: PeerRole::Voter };
         let epoch = Epoch { conf_ver, version: 1 };
         let peers = (1..=voters).map(peer).collect();
         let shard = Shard { id: ShardId(1), range: KeyRange { start: vec![], end: vec![] }, epoch, peers };
-        Fact::Described { replica: ReplicaId(1), shard, voters: None }
+        TraceEvent::DescriptorChanged { replica: ReplicaId(1), shard, voters: None }
     }
 
     #[test]

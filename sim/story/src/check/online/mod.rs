@@ -4,8 +4,8 @@
 use std::time::Duration;
 
 use matrixkv::{
-    claim::Claim,
-    types::{Fact, ShardId},
+    read_trace::ReadTrace,
+    types::{ShardId, TraceEvent},
 };
 
 use super::{ClusterModel, Invariant, Past, ReplicaKey};
@@ -16,7 +16,7 @@ pub(super) struct Seen<'a> {
     /// The node that reports it.
     pub node: usize,
     pub at: Duration,
-    pub fact: &'a Fact,
+    pub fact: &'a TraceEvent,
     pub model: &'a ClusterModel,
 }
 
@@ -31,7 +31,7 @@ pub(super) trait Check {
     }
 
     /// Judges a claim of `node`.
-    fn claim(&mut self, _node: usize, _claim: &Claim, _model: &ClusterModel) -> Found {
+    fn claim(&mut self, _node: usize, _claim: &ReadTrace, _model: &ClusterModel) -> Found {
         None
     }
 
@@ -120,7 +120,7 @@ mod tests {
     }
 
     impl<C: Check> Rig<C> {
-        pub fn fact(&mut self, node: usize, fact: &Fact) -> Found {
+        pub fn fact(&mut self, node: usize, fact: &TraceEvent) -> Found {
             let at = Duration::from_secs(60);
             let found = self.check.fact(Seen { node, at, fact, model: &self.model });
             self.model.fact(node, at, fact);

@@ -3,7 +3,7 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use matrixkv::types::{Fact, Instant};
+use matrixkv::types::{Instant, TraceEvent};
 
 use super::{Check, Found, Invariant, Seen};
 use crate::show;
@@ -23,12 +23,12 @@ pub struct Pauses {
 
 impl Check for Pauses {
     fn fact(&mut self, Seen { node, at, fact, model }: Seen) -> Found {
-        let Fact::Resumed { since, lasted } = *fact else { return None };
-        let before = self.last.insert(node, (since + lasted, lasted));
+        let TraceEvent::WritesResumed { since, duration } = *fact else { return None };
+        let before = self.last.insert(node, (since + duration, duration));
         let wrong = |why: String| Some((Invariant::Converged, format!("node{node} has paused its writes {why}")));
-        let was_calm = at.checked_sub(lasted).is_some_and(|began| model.is_calm_since(began));
-        if let Some(max) = model.intents.pause_max.filter(|max| lasted > *max && was_calm) {
-            return wrong(format!("for {}, and may for {}", show::time(lasted), show::time(max)));
+        let was_calm = at.checked_sub(duration).is_some_and(|began| model.is_calm_since(began));
+        if let Some(max) = model.intents.pause_max.filter(|max| duration > *max && was_calm) {
+            return wrong(format!("for {}, and may for {}", show::time(duration), show::time(max)));
         }
         let (rested, earlier) = before.map(|(end, earlier)| (since.since(end), earlier))?;
         if rested < earlier.min(COUNTED_MAX) * REST_TIMES {
@@ -54,7 +54,8 @@ mod tests {
         let mut pauses = Rig::<Pauses>::default();
         pauses.model.intents.pause_max = Some(millis(50));
         let mut is_wrong = |since, lasted, is_calm| {
-            let fact = Fact::Resumed { since: Instant::default() + millis(since), lasted: millis(lasted) };
+            let fact =
+                TraceEvent::WritesResumed { since: Instant::default() + millis(since), duration: millis(lasted) };
             pauses.calm(is_calm).fact(0, &fact).is_some()
         };
         assert!(!is_wrong(0, 50, true) && !is_wrong(500, 10, true));

@@ -1,7 +1,7 @@
 //! No replica is out of service but those that the plan damaged: whatever else puts one there is a bug, also where the
 //! cluster heals it by itself.
 
-use matrixkv::types::Fact;
+use matrixkv::types::TraceEvent;
 
 use super::{Check, Found, Invariant, Seen};
 
@@ -12,12 +12,12 @@ pub struct Quarantine(Vec<String>);
 impl Check for Quarantine {
     /// The model learns from the fact itself which replica has a damaged value.
     fn after_fact(&mut self, Seen { node, fact, model, .. }: Seen) -> Found {
-        let Fact::Quarantined { shard, replica, why } = fact else { return None };
+        let TraceEvent::Quarantined { shard, replica, reason } = fact else { return None };
         if !model.intents.damage.replicas.contains(&(node, *shard)) {
-            let message = format!("{replica} of {shard} on node{node}, which no fault had damaged: {why}");
+            let message = format!("{replica} of {shard} on node{node}, which no fault had damaged: {reason}");
             return Some((Invariant::Quarantined, message));
         }
-        self.0.push(why.clone());
+        self.0.push(reason.clone());
         None
     }
 }

@@ -14,7 +14,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use matrixkv::types::{Epoch, Fact, KeyRange, ReplicaId, Shard, ShardId, StoreId};
+use matrixkv::types::{Epoch, KeyRange, ReplicaId, Shard, ShardId, StoreId, TraceEvent};
 
 use super::{Check, Found, Invariant, Past, ReplicaKey, Seen};
 use crate::{check::cluster::Shards, show};
@@ -45,35 +45,41 @@ impl Check for Ranges {
     fn fact(&mut self, Seen { node, fact, model, .. }: Seen) -> Found {
         let shards = &model.shards;
         let found = match fact {
-            Fact::Opened { shard, replica, .. } => self.opened(shards, (node, *shard, *replica)),
-            Fact::Described { replica, shard, voters } => {
+            TraceEvent::Opened { shard, replica, .. } => self.opened(shards, (node, *shard, *replica)),
+            TraceEvent::DescriptorChanged { replica, shard, voters } => {
                 let found = self.described(shards, node, *replica, shard);
                 found.or_else(|| counts_others(*replica, shard, voters.as_deref()?))
             }
-            Fact::Split { replica, left, right, .. } => {
+            TraceEvent::Split { replica, left, right, .. } => {
                 self.described(shards, node, *replica, left).or_else(|| self.judge_descriptor(shards, right))
             }
-            Fact::Frozen { replica, shard } => self.described(shards, node, *replica, shard),
-            Fact::Wrote { shard, change, .. } => {
+            TraceEvent::Frozen { replica, shard } => self.described(shards, node, *replica, shard),
+            TraceEvent::RowChanged { shard, change, .. } => {
                 let ended = shards.ended(*shard).filter(|ended| ended.epoch.version < change.epoch.version);
                 ended.map(|ended| format!("a shard that was merged changes keys again: {}", show::shard(ended)))
             }
-            Fact::Absorbing { right, .. } => self.judge_descriptor(shards, right),
-            Fact::Merged { replica, left, right, .. } => {
+            TraceEvent::Merging { right, .. } => self.judge_descriptor(shards, right),
+            TraceEvent::Merged { replica, left, right, .. } => {
                 self.judge_descriptor(shards, right).or_else(|| self.described(shards, node, *replica, left))
             }
-            Fact::Recovers { range, epoch } => {
+            TraceEvent::RecoveryForced { range, epoch } => {
                 self.sources.push((node, *epoch, range.clone()));
                 None
             }
-            Fact::Destroyed { shard, replica } => self.destroy(shards, (node, *shard, *replica)),
+            TraceEvent::Destroyed { shard, replica } => self.destroy(shards, (node, *shard, *replica)),
             _ => None,
         };
         found.map(|message| (Invariant::Ranges, message))
     }
 
     fn after_fact(&mut self, Seen { fact, model, .. }: Seen) -> Found {
-        if !matches!(fact, Fact::Described { .. } | Fact::Split { .. } | Fact::Frozen { .. } | Fact::Merged { .. }) {
+        if !matches!(
+            fact,
+            TraceEvent::DescriptorChanged { .. }
+                | TraceEvent::Split { .. }
+                | TraceEvent::Frozen { .. }
+                | TraceEvent::Merged { .. }
+        ) {
             return None;
         }
         self.judge_ranges(&model.shards).map(|message| (Invariant::Ranges, message))
@@ -217,7 +223,7 @@ fn counts_others(replica: ReplicaId, shard: &Shard, voters: &[ReplicaId]) -> Opt
 
 #[cfg(test)]
 mod tests {
-    use matrixkv::types::{Cause, Peer, PeerRole, RowChange, RowState};
+    use matrixkv::types::{ChangeCause, Peer, PeerRole, RowChange, RowState};
 
     use super::*;
     use crate::check::online::tests::Rig;
@@ -233,9 +239,9 @@ mod tests {
         }
     }
 
-    fn described(shard: Shard) -> Fact {
+    fn described(shard: Shard) -> TraceEvent {
         let voters = Some(shard.peers.iter().map(|peer| peer.replica).collect());
-        Fact::Described { replica: shard.peers[0].replica, shard, voters }
+        TraceEvent::DescriptorChanged { replica: shard.peers[0].replica, shard, voters }
     }
 
     #[test]
@@ -248,7 +254,10 @@ mod tests {
         let mut ranges = Rig::<Ranges>::default();
         let shard = shard(1, "", "", 1, 1, &[11, 12]);
         let voters = Some([11, 12, 13].map(ReplicaId).to_vec());
-        assert!(ranges.fact(0, &Fact::Described { replica: ReplicaId(11), shard, voters }).is_some(), "13 is no voter");
+        assert!(
+            ranges.fact(0, &TraceEvent::DescriptorChanged { replica: ReplicaId(11), shard, voters }).is_some(),
+            "13 is no voter"
+        );
     }
 
     #[test]
@@ -256,15 +265,21 @@ mod tests {
         for (lost, recovers, is_fine) in [(2, true, true), (1, true, false), (2, false, false)] {
             let (mut ranges, whole) = (Rig::<Ranges>::default(), shard(1, "", "", 1, 1, &[10, 11, 12, 13]));
             for (node, &Peer { replica, .. }) in whole.peers.iter().enumerate() {
-                assert_eq!(ranges.fact(node, &Fact::Described { replica, shard: whole.clone(), voters: None }), None);
+                assert_eq!(
+                    ranges.fact(node, &TraceEvent::DescriptorChanged { replica, shard: whole.clone(), voters: None }),
+                    None
+                );
             }
             let (left, right) = (shard(1, "", "m", 1, 2, &[10, 11, 12, 13]), shard(2, "m", "", 1, 2, &[20, 21]));
-            assert_eq!(ranges.fact(0, &Fact::Split { replica: ReplicaId(10), left, right, leads: true }), None);
+            assert_eq!(
+                ranges.fact(0, &TraceEvent::Split { replica: ReplicaId(10), left, right, is_leader: true }),
+                None
+            );
             (0..lost).for_each(|node| ranges.lost_folder(node));
             if recovers {
-                ranges.fact(3, &Fact::Recovers { range: whole.range.clone(), epoch: whole.epoch });
+                ranges.fact(3, &TraceEvent::RecoveryForced { range: whole.range.clone(), epoch: whole.epoch });
             }
-            let found = ranges.fact(3, &Fact::Destroyed { shard: whole.id, replica: ReplicaId(13) });
+            let found = ranges.fact(3, &TraceEvent::Destroyed { shard: whole.id, replica: ReplicaId(13) });
             assert_eq!(found.is_none(), is_fine, "{lost} lost, {recovers}: {found:?}");
         }
     }
@@ -275,10 +290,10 @@ mod tests {
         assert_eq!(ranges.fact(0, &described(shard(1, "", "", 1, 1, &[11]))), None);
         let (left, right) = (shard(1, "", "m", 1, 2, &[11]), shard(2, "m", "", 1, 2, &[21]));
         let replica = ReplicaId(11);
-        assert_eq!(ranges.fact(0, &Fact::Split { replica, left, right, leads: true }), None);
+        assert_eq!(ranges.fact(0, &TraceEvent::Split { replica, left, right, is_leader: true }), None);
         assert_eq!(ranges.fact(0, &described(shard(1, "", "m", 2, 2, &[11, 12]))), None);
         assert_eq!(ranges.fact(1, &described(shard(1, "", "m", 3, 2, &[12]))), None);
-        assert_eq!(ranges.fact(0, &Fact::Destroyed { shard: ShardId(1), replica }), None);
+        assert_eq!(ranges.fact(0, &TraceEvent::Destroyed { shard: ShardId(1), replica }), None);
         assert_eq!(ranges.model.shards.count(), 2);
     }
 
@@ -294,39 +309,40 @@ mod tests {
             }
             ranges
         };
-        let merged = |version| Fact::Merged {
-            leads: true,
+        let merged = |version| TraceEvent::Merged {
+            is_leader: true,
             replica: ReplicaId(11),
             left: shard(1, "", "", 1, version, &[11]),
             right: right.clone(),
         };
-        let destroyed = |shard, replica| Fact::Destroyed { shard: ShardId(shard), replica: ReplicaId(replica) };
+        let destroyed = |shard, replica| TraceEvent::Destroyed { shard: ShardId(shard), replica: ReplicaId(replica) };
         assert!(halves().fact(0, &described(shard(1, "", "", 1, 6, &[11]))).is_some(), "it grows without a merge");
         assert!(halves().fact(0, &merged(3)).is_some(), "the version of the right keys goes back");
         let mut ranges = halves();
-        for fact in [Fact::Absorbing { shard: left.id, right: right.clone() }, destroyed(2, 21), merged(6)] {
+        for fact in [TraceEvent::Merging { shard: left.id, right: right.clone() }, destroyed(2, 21), merged(6)] {
             assert_eq!(ranges.fact(0, &fact), None);
         }
         assert_eq!(ranges.fact(1, &described(shard(2, "m", "", 2, 5, &[22]))), None, "a late change of members");
         assert!(ranges.model.shards.count() == 1 && ranges.model.shards.lingering().is_some());
-        let (epoch, row) = (right.epoch.after_loss(), RowState::default());
+        let (epoch, row) = (right.epoch.after_quorum_loss(), RowState::default());
         let change = RowChange {
             key: "x".into(),
             epoch,
             time: 0,
-            cause: Cause::Lock,
+            cause: ChangeCause::Lock,
             before: row,
             after: row,
             is_locked: true,
             value_hash: None,
         };
-        let wrote = Fact::Wrote { shard: right.id, replica: ReplicaId(22), index: 9, command: 0, step: 0, change };
+        let wrote =
+            TraceEvent::RowChanged { shard: right.id, replica: ReplicaId(22), index: 9, command: 0, step: 0, change };
         assert!(ranges.fact(1, &wrote).is_some(), "it is back");
         assert!(ranges.fact(0, &destroyed(1, 11)).is_some(), "a member of the living shard");
     }
 
-    fn opened(shard: ShardId, replica: ReplicaId) -> Fact {
-        Fact::Opened { shard, replica, index: 5, rolling: 0, term: 5, vote: ReplicaId::NONE }
+    fn opened(shard: ShardId, replica: ReplicaId) -> TraceEvent {
+        TraceEvent::Opened { shard, replica, index: 5, rolling_hash: 0, term: 5, vote: ReplicaId::NONE }
     }
 
     #[test]
@@ -338,7 +354,7 @@ mod tests {
         assert_eq!(ranges.model.shards.lingering(), None);
         ranges.fact(1, &described(shard(1, "", "", 2, 1, &[12])));
         assert!(ranges.model.shards.lingering().is_some());
-        ranges.fact(0, &Fact::Destroyed { shard: shard_id, replica });
+        ranges.fact(0, &TraceEvent::Destroyed { shard: shard_id, replica });
         assert_eq!(ranges.model.shards.lingering(), None);
     }
 
@@ -354,7 +370,7 @@ mod tests {
         ranges.fact(0, &opened(shard_id, replica));
         assert!(ranges.model.shards.lingering().is_some(), "it is on the disk");
         ranges.started(0);
-        ranges.fact(0, &Fact::Quarantined { shard: shard_id, replica, why: String::new() });
+        ranges.fact(0, &TraceEvent::Quarantined { shard: shard_id, replica, reason: String::new() });
         assert!(ranges.model.shards.lingering().is_some(), "it is on the disk, but unreadable");
     }
 
@@ -376,7 +392,7 @@ mod tests {
         let mut ranges = Rig::<Ranges>::default();
         assert_eq!(ranges.fact(0, &described(shard(1, "", "", 1, 1, &[11]))), None);
         let (shard, replica) = (ShardId(1), ReplicaId(11));
-        assert!(ranges.fact(0, &Fact::Destroyed { shard, replica }).is_some(), "a member is destroyed");
+        assert!(ranges.fact(0, &TraceEvent::Destroyed { shard, replica }).is_some(), "a member is destroyed");
         assert!(ranges.fact(0, &opened(shard, replica)).is_some(), "it comes back");
     }
 }

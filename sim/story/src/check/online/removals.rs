@@ -6,7 +6,7 @@
 //! are those of a merge, whose rows are in the log of the shard that absorbs them.
 
 use matrixkv::{
-    claim::Claim,
+    read_trace::ReadTrace,
     types::{KeyRange, ShardId},
 };
 
@@ -25,13 +25,13 @@ impl Check for Removals {
         let (shard, ranges) = model.copies.given_up(node, fact)?;
         let own = model.shards.newest(shard).or(model.shards.ended(shard)).map(|own| own.range.clone());
         let kept = Vec::from_iter(model.copies.remnants_on(node).iter().cloned().chain(own));
-        let left = ranges.iter().flat_map(|range| range.without(kept.clone()));
+        let left = ranges.iter().flat_map(|range| range.subtract(kept.clone()));
         judge(model, node, Some(shard), left)
     }
 
-    fn claim(&mut self, node: usize, claim: &Claim, model: &ClusterModel) -> Found {
-        let Claim::Served(served) = claim else { return None };
-        judge(model, node, None, model.copies.remnants_on(node).iter().filter_map(|kept| kept.shared_with(served)))
+    fn claim(&mut self, node: usize, claim: &ReadTrace, model: &ClusterModel) -> Found {
+        let ReadTrace::OrphanDropped(served) = claim else { return None };
+        judge(model, node, None, model.copies.remnants_on(node).iter().filter_map(|kept| kept.intersection(served)))
     }
 }
 
@@ -45,7 +45,7 @@ fn judge(
     let last = ranges.find_map(|range| {
         let merging = model.shards.merging().into_iter().map(|right| right.range);
         let others = model.copies.of_replicas(shard.map(|shard| (node, shard))).cloned();
-        range.without(others.chain(merging).collect()).pop()
+        range.subtract(others.chain(merging).collect()).pop()
     })?;
     let rows = shard.map_or("a remnant".into(), |shard| format!("its replica of {shard}"));
     Some((Invariant::Durable, format!("with {rows} node{node} gives up the last copy of {}", show::range(&last))))
@@ -53,7 +53,7 @@ fn judge(
 
 #[cfg(test)]
 mod tests {
-    use matrixkv::types::{Epoch, Fact, ReplicaId, Shard};
+    use matrixkv::types::{Epoch, ReplicaId, Shard, TraceEvent};
 
     use super::*;
     use crate::check::online::tests::Rig;
@@ -63,7 +63,7 @@ mod tests {
         let range = |start: &str, end: &str| KeyRange { start: start.into(), end: end.into() };
         let described = |id, version, range| {
             let shard = Shard { id: ShardId(id), range, epoch: Epoch { conf_ver: 1, version }, peers: Vec::new() };
-            Fact::Described { replica: ReplicaId(id), shard, voters: None }
+            TraceEvent::DescriptorChanged { replica: ReplicaId(id), shard, voters: None }
         };
         let is_last = |loses_half, keeps_remnant| {
             let mut removals = Rig::<Removals>::default();
@@ -74,10 +74,13 @@ mod tests {
                 removals.lost_folder(2);
             }
             if keeps_remnant {
-                removals.fact(0, &Fact::RemnantKept { range: range("m", "") });
+                removals.fact(0, &TraceEvent::OrphanedRangeKept { range: range("m", "") });
             }
-            let by_removal = removals.fact(0, &Fact::Destroyed { shard: ShardId(1), replica: ReplicaId(1) });
-            (by_removal.is_some(), removals.check.claim(0, &Claim::Served(KeyRange::all()), &removals.model).is_some())
+            let by_removal = removals.fact(0, &TraceEvent::Destroyed { shard: ShardId(1), replica: ReplicaId(1) });
+            (
+                by_removal.is_some(),
+                removals.check.claim(0, &ReadTrace::OrphanDropped(KeyRange::all()), &removals.model).is_some(),
+            )
         };
         assert_eq!([is_last(false, false), is_last(false, true)], [(false, false); 2]);
         assert_eq!([is_last(true, false), is_last(true, true)], [(true, false), (false, true)]);

@@ -4,8 +4,8 @@
 use std::collections::BTreeMap;
 
 use matrixkv::{
-    raft::FIRST_INDEX,
-    types::{Fact, ReplicaId, ShardId},
+    raft::INITIAL_LOG_INDEX,
+    types::{ReplicaId, ShardId, TraceEvent},
 };
 
 use super::{Check, Found, Invariant, Seen};
@@ -21,13 +21,13 @@ type LastIndexByTerm = BTreeMap<u64, u64>;
 impl Check for Synced {
     fn fact(&mut self, Seen { node, fact, .. }: Seen) -> Found {
         match *fact {
-            Fact::Logged { shard, replica, index, term, .. } => {
+            TraceEvent::LogPersisted { shard, replica, index, term, .. } => {
                 let last = self.0.entry((shard, replica)).or_default().entry(term).or_default();
                 *last = index.max(*last);
                 None
             }
             // A new group begins with a committed index that stands for no entry.
-            Fact::Committed { shard, replica, index, term, ref voters } if index > FIRST_INDEX => {
+            TraceEvent::Committed { shard, replica, index, term, ref voters } if index > INITIAL_LOG_INDEX => {
                 let lacking = || voters.iter().filter(|voter| !self.has(shard, **voter, index, term));
                 (2 * lacking().count() >= voters.len()).then(|| {
                     let lacking = show::list(lacking().map(ReplicaId::to_string));
@@ -59,10 +59,15 @@ mod tests {
     #[test]
     fn a_commit_needs_the_entry_of_its_term_on_most_voters() {
         let shard = ShardId(3);
-        let logged =
-            |replica, index, term| Fact::Logged { shard, replica: ReplicaId(replica), index, term, is_new: true };
+        let logged = |replica, index, term| TraceEvent::LogPersisted {
+            shard,
+            replica: ReplicaId(replica),
+            index,
+            term,
+            is_new: true,
+        };
         let voters = [1, 2, 3].map(ReplicaId).to_vec();
-        let committed = Fact::Committed { shard, replica: ReplicaId(1), index: 8, term: 7, voters };
+        let committed = TraceEvent::Committed { shard, replica: ReplicaId(1), index: 8, term: 7, voters };
         let mut synced = Rig::<Synced>::default();
         // A shorter log, a longer one of an earlier leader, and a learner.
         for fact in [logged(1, 8, 7), logged(2, 7, 7), logged(3, 9, 6), logged(4, 8, 7)] {

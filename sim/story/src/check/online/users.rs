@@ -4,7 +4,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use matrixkv::types::{Fact, User};
+use matrixkv::types::{TraceEvent, User};
 
 use super::{Check, Found, Invariant, Past, Seen};
 
@@ -20,13 +20,15 @@ pub struct Users {
 impl Check for Users {
     fn fact(&mut self, Seen { node, fact, model, .. }: Seen) -> Found {
         match *fact {
-            Fact::UsersSent { applied, hash, .. } => drop(self.sent.entry(hash).or_default().insert(applied)),
+            TraceEvent::UsersSent { applied, hash, .. } => drop(self.sent.entry(hash).or_default().insert(applied)),
             // Its folder has a list that was sent before the first fact.
-            Fact::UsersKnown { hash } if model.intents.past != Past::Known && !self.known.contains_key(&node) => {
+            TraceEvent::UsersApplied { hash }
+                if model.intents.past != Past::Known && !self.known.contains_key(&node) =>
+            {
                 self.sent.entry(hash).or_default().insert(0);
                 self.known.insert(node, 0);
             }
-            Fact::UsersKnown { hash } => return self.learn(node, hash),
+            TraceEvent::UsersApplied { hash } => return self.learn(node, hash),
             _ => {}
         }
         None
@@ -60,8 +62,8 @@ mod tests {
     use crate::check::online::tests::Rig;
 
     fn learns(users: &mut Rig<Users>, term: u64, applied: u64, hash: u64) -> Found {
-        users.fact(0, &Fact::UsersSent { term, applied, hash });
-        users.fact(1, &Fact::UsersKnown { hash })
+        users.fact(0, &TraceEvent::UsersSent { term, applied, hash });
+        users.fact(1, &TraceEvent::UsersApplied { hash })
     }
 
     #[test]
@@ -72,6 +74,9 @@ mod tests {
         }
         assert!(learns(&mut users, 7, 25, 2).is_some(), "a new leader has not applied its log");
         assert_eq!(learns(&mut users, 7, 40, 3), None);
-        assert!(users.fact(1, &Fact::UsersKnown { hash: User::hash_all(&[]) }).is_some(), "a restart forgets them");
+        assert!(
+            users.fact(1, &TraceEvent::UsersApplied { hash: User::hash_all(&[]) }).is_some(),
+            "a restart forgets them"
+        );
     }
 }

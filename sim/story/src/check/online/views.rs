@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use matrixkv::{
-    claim::{AsOf, Claim, KeyState},
+    read_trace::{KeyState, ReadPosition, ReadTrace},
     types::{KeyRange, ShardId},
 };
 
@@ -39,20 +39,20 @@ struct Walk {
 }
 
 impl Check for Views {
-    fn claim(&mut self, node: usize, claim: &Claim, model: &ClusterModel) -> Found {
+    fn claim(&mut self, node: usize, claim: &ReadTrace, model: &ClusterModel) -> Found {
         let (as_of, wrong) = match claim {
-            Claim::Read(as_of, range, rows) => (as_of, judge_read(model, *as_of, range, rows)?),
-            Claim::Walked { as_of, term, rest, is_done } => {
-                let walk = self.step(node, *as_of, *term, rest, *is_done)?;
-                (as_of, judge_walk(model, &walk, *as_of, &rest.end)?)
+            ReadTrace::Read(as_of, range, rows) => (as_of, judge_read(model, *as_of, range, rows)?),
+            ReadTrace::TtlScanStep { as_of, term, remaining, is_done } => {
+                let walk = self.step(node, *as_of, *term, remaining, *is_done)?;
+                (as_of, judge_walk(model, &walk, *as_of, &remaining.end)?)
             }
-            Claim::Found(key) => {
+            ReadTrace::TtlOrLockFound(key) => {
                 self.found.push(key.clone());
                 return None;
             }
-            Claim::Served(_) => return None,
+            ReadTrace::OrphanDropped(_) => return None,
         };
-        let (AsOf { shard, applied, .. }, damage) = (as_of, &model.intents.damage);
+        let (ReadPosition { shard, applied, .. }, damage) = (as_of, &model.intents.damage);
         let is_damaged = damage.destroys_values || damage.replicas.contains(&(node, *shard));
         (!is_damaged).then(|| (Invariant::Linearizable, format!("{shard}, index {applied}: node{node} {wrong}")))
     }
@@ -64,7 +64,7 @@ impl Check for Views {
 
 impl Views {
     /// Gives the walk if this step is its last one.
-    fn step(&mut self, node: usize, as_of: AsOf, term: u64, rest: &KeyRange, is_done: bool) -> Option<Walk> {
+    fn step(&mut self, node: usize, as_of: ReadPosition, term: u64, rest: &KeyRange, is_done: bool) -> Option<Walk> {
         let earlier = self.walks.remove(&(node, as_of.shard));
         let mut walk = earlier.filter(|walk| walk.term == term && walk.reached <= rest.start).unwrap_or_else(|| Walk {
             term,
@@ -83,7 +83,12 @@ impl Views {
     }
 }
 
-fn judge_read(model: &ClusterModel, as_of: AsOf, range: &KeyRange, rows: &[(Bytes, KeyState)]) -> Option<String> {
+fn judge_read(
+    model: &ClusterModel,
+    as_of: ReadPosition,
+    range: &KeyRange,
+    rows: &[(Bytes, KeyState)],
+) -> Option<String> {
     let mut rows = BTreeMap::from_iter(rows.iter().cloned());
     let place = Place::behind(as_of);
     let mut compared = Vec::new();
@@ -94,7 +99,7 @@ fn judge_read(model: &ClusterModel, as_of: AsOf, range: &KeyRange, rows: &[(Byte
             rows.insert(key.clone(), found);
             continue;
         };
-        if last.losses == as_of.epoch.losses() {
+        if last.losses == as_of.epoch.quorum_losses() {
             let (written, _) = changes.take_while(|(_, left)| left.version == last.version).last()?;
             let version = last.version.filter(|_| !model.changes.is_deleted(key, *written, place));
             compared.push((key.clone(), found, KeyState { version, is_locked: last.is_locked }));
@@ -112,8 +117,9 @@ fn words(KeyState { version, is_locked }: KeyState) -> String {
     if is_locked { value + " with a lock" } else { value }
 }
 
-fn judge_walk(model: &ClusterModel, walk: &Walk, as_of: AsOf, end: &[u8]) -> Option<String> {
-    let is_flagged = |left: &Left| left.losses == as_of.epoch.losses() && (left.is_locked || left.ttl_left.is_some());
+fn judge_walk(model: &ClusterModel, walk: &Walk, as_of: ReadPosition, end: &[u8]) -> Option<String> {
+    let is_flagged =
+        |left: &Left| left.losses == as_of.epoch.quorum_losses() && (left.is_locked || left.ttl_left.is_some());
     let range = KeyRange { start: walk.start.clone(), end: end.into() };
     let (missed, _) = model.rows.within(&range).find(|(key, chain)| {
         let first = chain.range(..=walk.began).next_back();
@@ -126,7 +132,7 @@ fn judge_walk(model: &ClusterModel, walk: &Walk, as_of: AsOf, end: &[u8]) -> Opt
 
 #[cfg(test)]
 mod tests {
-    use matrixkv::types::{Cause, Epoch, Fact, ReplicaId, RowChange, RowState};
+    use matrixkv::types::{ChangeCause, Epoch, ReplicaId, RowChange, RowState, TraceEvent};
 
     use super::*;
     use crate::check::online::tests::Rig;
@@ -134,22 +140,22 @@ mod tests {
     const SHARD: ShardId = ShardId(3);
 
     /// The key `k` gets version 1 with a TTL at index 6, and is deleted with a range at index 8.
-    fn judge(claims: &[Claim]) -> Option<String> {
+    fn judge(claims: &[ReadTrace]) -> Option<String> {
         let (mut views, replica, epoch) = (Rig::<Views>::default(), ReplicaId(1), Epoch::FIRST);
         let (before, after) = (RowState::default(), RowState { hash: 1, bytes: 1, version: Some(1), expiry: Some(9) });
-        let cause = Cause::Write { id: None, is_done: true };
+        let cause = ChangeCause::Write { id: None, is_done: true };
         let change =
             RowChange { key: "k".into(), epoch, time: 0, cause, before, after, is_locked: false, value_hash: None };
-        views.fact(0, &Fact::Wrote { shard: SHARD, replica, index: 6, command: 0, step: 0, change });
+        views.fact(0, &TraceEvent::RowChanged { shard: SHARD, replica, index: 6, command: 0, step: 0, change });
         views.fact(
             0,
-            &Fact::RangeDeleted { shard: SHARD, replica, index: 8, command: 0, epoch, range: KeyRange::all() },
+            &TraceEvent::RangeDeleted { shard: SHARD, replica, index: 8, command: 0, epoch, range: KeyRange::all() },
         );
         claims.iter().find_map(|claim| views.check.claim(1, claim, &views.model)).map(|(_, why)| why)
     }
 
-    fn at(applied: u64) -> AsOf {
-        AsOf { shard: SHARD, epoch: Epoch::FIRST, applied }
+    fn at(applied: u64) -> ReadPosition {
+        ReadPosition { shard: SHARD, epoch: Epoch::FIRST, applied }
     }
 
     #[test]
@@ -157,7 +163,7 @@ mod tests {
         let row = vec![("k".into(), KeyState { version: Some(1), is_locked: false })];
         for (applied, has_row) in [(5, false), (6, true), (7, true), (8, false)] {
             let read = |has_row| {
-                judge(&[Claim::Read(at(applied), KeyRange::all(), if has_row { row.clone() } else { vec![] })])
+                judge(&[ReadTrace::Read(at(applied), KeyRange::all(), if has_row { row.clone() } else { vec![] })])
             };
             assert!(read(has_row).is_none() && read(!has_row).is_some(), "index {applied}");
         }
@@ -165,9 +171,14 @@ mod tests {
 
     #[test]
     fn a_walk_finds_the_ttls_from_before_its_first_step() {
-        let step = |applied, is_done| Claim::Walked { as_of: at(applied), term: 1, rest: KeyRange::all(), is_done };
+        let step = |applied, is_done| ReadTrace::TtlScanStep {
+            as_of: at(applied),
+            term: 1,
+            remaining: KeyRange::all(),
+            is_done,
+        };
         assert!(judge(&[step(6, false), step(7, true)]).is_some());
-        assert_eq!(judge(&[Claim::Found("k".into()), step(6, false), step(7, true)]), None);
+        assert_eq!(judge(&[ReadTrace::TtlOrLockFound("k".into()), step(6, false), step(7, true)]), None);
         assert_eq!(judge(&[step(5, false), step(7, true)]), None);
     }
 }

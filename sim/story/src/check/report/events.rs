@@ -6,7 +6,7 @@ use std::{
     time::Duration,
 };
 
-use matrixkv::types::{DiskFact, Fact, KeyRange, ReplicaId, Shard, ShardId};
+use matrixkv::types::{DiskEvent, KeyRange, ReplicaId, Shard, ShardId, TraceEvent};
 
 use crate::show::Homes;
 
@@ -30,7 +30,7 @@ pub struct Events {
 #[allow(clippy::large_enum_variant, reason = "nearly all are facts")]
 pub(super) enum What {
     /// A node reported a fact.
-    Fact(usize, Fact),
+    Fact(usize, TraceEvent),
     /// Something else, in words.
     World(String),
 }
@@ -44,11 +44,11 @@ pub(super) struct Fault {
 
 impl Events {
     /// `node` reports `fact`.
-    pub(super) fn fact(&mut self, node: usize, at: Duration, fact: &Fact) {
+    pub(super) fn fact(&mut self, node: usize, at: Duration, fact: &TraceEvent) {
         match fact {
-            Fact::Described { replica, shard, .. } => self.learn(node, at, *replica, [shard]),
-            Fact::Split { replica, left, right, .. } => self.learn(node, at, *replica, [left, right]),
-            Fact::Merged { replica, left, .. } => self.learn(node, at, *replica, [left]),
+            TraceEvent::DescriptorChanged { replica, shard, .. } => self.learn(node, at, *replica, [shard]),
+            TraceEvent::Split { replica, left, right, .. } => self.learn(node, at, *replica, [left, right]),
+            TraceEvent::Merged { replica, left, .. } => self.learn(node, at, *replica, [left]),
             _ => {}
         }
         if is_kept(fact) {
@@ -102,20 +102,20 @@ impl Events {
 }
 
 /// Applied entries and the like are too many, and explain nothing.
-fn is_kept(fact: &Fact) -> bool {
-    !fact.is_of_each_request()
+fn is_kept(fact: &TraceEvent) -> bool {
+    !fact.is_per_request()
         && !matches!(
             fact,
-            Fact::Applied { .. }
-                | Fact::Staged { .. }
-                | Fact::Voting { .. }
-                | Fact::SplitProposed { .. }
-                | Fact::HeldDown { .. }
-                | Fact::OperatorEnded { .. }
-                | Fact::Stale { .. }
-                | Fact::WentQuiet { .. }
-                | Fact::Resumed { .. }
-                | Fact::Unfinished { .. }
-                | Fact::Disk(DiskFact::Committed { .. })
+            TraceEvent::Applied { .. }
+                | TraceEvent::ChunkStaged { .. }
+                | TraceEvent::Voting { .. }
+                | TraceEvent::SplitProposed { .. }
+                | TraceEvent::StoreDownProposed { .. }
+                | TraceEvent::OperatorEnded { .. }
+                | TraceEvent::StaleMessage { .. }
+                | TraceEvent::Quiesced { .. }
+                | TraceEvent::WritesResumed { .. }
+                | TraceEvent::PendingWork { .. }
+                | TraceEvent::Disk(DiskEvent::Committed { .. })
         )
 }

@@ -9,7 +9,7 @@ mod words;
 use std::{fmt, ops::Range, sync::Mutex, time::Duration};
 
 use futures_channel::oneshot;
-use matrixkv::types::{Fact, StoreId};
+use matrixkv::types::{StoreId, TraceEvent};
 
 use self::events::Events;
 pub use self::{
@@ -190,7 +190,7 @@ impl Reporter {
         }
     }
 
-    pub(super) fn fact(&self, node: usize, at: Duration, fact: &Fact) {
+    pub(super) fn fact(&self, node: usize, at: Duration, fact: &TraceEvent) {
         let mut inner = lock(&self.0);
         inner.events.fact(node, at, fact);
         inner.last_seen = at;

@@ -6,7 +6,7 @@ use std::{
     time::Duration,
 };
 
-use matrixkv::types::{DiskFact, Fact, ReplicaId, ShardId};
+use matrixkv::types::{DiskEvent, ReplicaId, ShardId, TraceEvent};
 
 use super::{
     Invariant, Violation,
@@ -74,7 +74,7 @@ impl Events {
             candidates.push(Candidate { at: fault.at, far, text: format!("fault {}", named(&fault.text)) });
         }
         let votes = violation.invariant == Invariant::Election;
-        let is_vote = |what: &What| matches!(what, What::Fact(_, Fact::Voted { .. }));
+        let is_vote = |what: &What| matches!(what, What::Fact(_, TraceEvent::Voted { .. }));
         let is_shown = |what: &What| (votes || !is_vote(what)) && flusher(what).is_none();
         candidates.extend(self.flushes(violation, &scene));
         let mut known = Known::default();
@@ -136,7 +136,7 @@ impl Events {
     /// The nodes that had a replica of one of these shards.
     fn nodes_of(&self, shards: &BTreeSet<ShardId>) -> BTreeSet<usize> {
         let had = self.kept.iter().filter_map(|(_, what)| match what {
-            What::Fact(node, Fact::Opened { shard, .. }) if shards.contains(shard) => Some(*node),
+            What::Fact(node, TraceEvent::Opened { shard, .. }) if shards.contains(shard) => Some(*node),
             _ => None,
         });
         had.collect()
@@ -153,8 +153,8 @@ impl Events {
 
 /// The node of an event, if that is a step of a flush.
 fn flusher(what: &What) -> Option<usize> {
-    let What::Fact(node, Fact::Disk(fact)) = what else { return None };
-    matches!(fact, DiskFact::Flushing(_) | DiskFact::Flushed(_) | DiskFact::WroteThrough(_)).then_some(*node)
+    let What::Fact(node, TraceEvent::Disk(fact)) = what else { return None };
+    matches!(fact, DiskEvent::Flushing(_) | DiskEvent::Flushed(_) | DiskEvent::WroteThrough(_)).then_some(*node)
 }
 
 /// An event that may be shown.
@@ -244,21 +244,21 @@ mod tests {
     }
 
     /// A shard of one replica, which is on the store with the number after its node's.
-    fn candidates(id: u64, (start, end): (&str, &str), version: u64, node: u64) -> Fact {
+    fn candidates(id: u64, (start, end): (&str, &str), version: u64, node: u64) -> TraceEvent {
         let (replica, store) = (ReplicaId(10 * id + node), StoreId(node + 1));
         let range = KeyRange { start: start.into(), end: end.into() };
         let peers = vec![Peer { replica, store, role: PeerRole::Voter }];
         let shard = Shard { id: ShardId(id), range, epoch: Epoch { conf_ver: 1, version }, peers };
-        Fact::Described { replica, shard, voters: None }
+        TraceEvent::DescriptorChanged { replica, shard, voters: None }
     }
 
-    fn leads(shard: u64, term: u64) -> Fact {
-        Fact::BecameLeader { shard: ShardId(shard), replica: ReplicaId(1), term }
+    fn leads(shard: u64, term: u64) -> TraceEvent {
+        TraceEvent::BecameLeader { shard: ShardId(shard), replica: ReplicaId(1), term }
     }
 
-    fn opened(shard: u64) -> Fact {
+    fn opened(shard: u64) -> TraceEvent {
         let (shard, replica, vote) = (ShardId(shard), ReplicaId(1), ReplicaId::NONE);
-        Fact::Opened { shard, replica, index: 5, rolling: 0, term: 5, vote }
+        TraceEvent::Opened { shard, replica, index: 5, rolling_hash: 0, term: 5, vote }
     }
 
     fn texts(story: &Story) -> Vec<&str> {
@@ -338,7 +338,7 @@ mod tests {
         for (at, text) in [(99, "kill: node1"), (101, "kill: node2")] {
             events.fault(secs(at), secs(0), text.into());
         }
-        events.fact(1, secs(100), &Fact::Destroyed { shard, replica });
+        events.fact(1, secs(100), &TraceEvent::Destroyed { shard, replica });
         (110..200).for_each(|at| events.fact(1, secs(at), &leads(1, at)));
         let violation = Violation::new(Invariant::Ranges, secs(200), "replica-77 of shard-1 is back".into());
         let story = events.story(&violation);
@@ -354,7 +354,7 @@ mod tests {
         events.healed(secs(2));
         events.fault(secs(3), secs(0), "last".into());
         let (shard, replica) = (ShardId(1), ReplicaId(1));
-        events.fact(1, secs(4), &Fact::Voted { shard, replica, term: 7, vote: ReplicaId(2) });
+        events.fact(1, secs(4), &TraceEvent::Voted { shard, replica, term: 7, vote: ReplicaId(2) });
         let story = |invariant| events.story(&Violation::new(invariant, secs(5), "shard-1 on node1".into()));
         let election = story(Invariant::Election);
         assert!(texts(&election).contains(&"node1: replica 1 of shard 1 votes for replica 2 in term 7"));

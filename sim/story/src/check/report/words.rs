@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use matrixkv::types::{DiskFact, Fact, Peer, PeerRole, Shard, ShardId};
+use matrixkv::types::{DiskEvent, Peer, PeerRole, Shard, ShardId, TraceEvent};
 
 use super::events::What;
 use crate::show;
@@ -16,67 +16,71 @@ impl Known {
     pub(super) fn describe(&mut self, what: &What) -> Option<String> {
         match what {
             What::World(text) => Some(text.clone()),
-            What::Fact(_, Fact::Decision(_, text)) if text.ends_with("operator done") => None,
+            What::Fact(_, TraceEvent::Decision(_, text)) if text.ends_with("operator done") => None,
             What::Fact(
                 _,
-                Fact::Uses { .. }
-                | Fact::FoldersSaved { .. }
-                | Fact::UsersSent { .. }
-                | Fact::PolicyDecided { .. }
-                | Fact::PolicyKnown { .. },
+                TraceEvent::VersionUsed { .. }
+                | TraceEvent::FencingPersisted { .. }
+                | TraceEvent::UsersSent { .. }
+                | TraceEvent::PolicyDecided { .. }
+                | TraceEvent::PolicyPersisted { .. },
             ) => None,
-            What::Fact(node, Fact::Decision(_, text)) => Some(format!("Prophet on node{node}: {text}")),
+            What::Fact(node, TraceEvent::Decision(_, text)) => Some(format!("Prophet on node{node}: {text}")),
             What::Fact(node, fact) => self.describe_fact(fact).map(|text| format!("node{node}: {text}")),
         }
     }
 
-    fn describe_fact(&mut self, fact: &Fact) -> Option<String> {
+    fn describe_fact(&mut self, fact: &TraceEvent) -> Option<String> {
         let text = match fact {
-            Fact::Described { shard, .. } => return self.learn(shard),
-            Fact::Split { left, right, .. } => {
+            TraceEvent::DescriptorChanged { shard, .. } => return self.learn(shard),
+            TraceEvent::Split { left, right, .. } => {
                 let is_news = self.learn(left).is_some() | self.learn(right).is_some();
                 let (stays, goes) = (show::range(&left.range), show::range(&right.range));
                 return is_news.then(|| format!("{} splits and keeps {stays}; {} has {goes}", left.id, right.id));
             }
-            Fact::Frozen { replica, shard } => format!("{replica} of {} is frozen", shard.id),
-            Fact::Absorbing { shard, right } => format!("{shard} waits for the keys of {}", right.id),
-            Fact::Merged { left, right, .. } => {
+            TraceEvent::Frozen { replica, shard } => format!("{replica} of {} is frozen", shard.id),
+            TraceEvent::Merging { shard, right } => format!("{shard} waits for the keys of {}", right.id),
+            TraceEvent::Merged { left, right, .. } => {
                 self.learn(left)?;
                 format!("{} absorbs {} and has {}", left.id, right.id, show::range(&left.range))
             }
-            Fact::RangeDeleted { shard, replica, index, range, .. } => {
+            TraceEvent::RangeDeleted { shard, replica, index, range, .. } => {
                 format!("{replica} of {shard} deletes {} at index {index}", show::range(range))
             }
-            Fact::Opened { shard, replica, index, .. } => {
+            TraceEvent::Opened { shard, replica, index, .. } => {
                 format!("opens {replica} of {shard}, applied up to index {index}")
             }
-            Fact::Voted { shard, replica, term, vote } if vote.is_none() => {
+            TraceEvent::Voted { shard, replica, term, vote } if vote.is_none() => {
                 format!("{replica} of {shard} enters term {term}")
             }
-            Fact::Voted { shard, replica, term, vote } => {
+            TraceEvent::Voted { shard, replica, term, vote } => {
                 format!("{replica} of {shard} votes for {vote} in term {term}")
             }
-            Fact::BecameLeader { shard, replica, term } => format!("{replica} leads {shard} in term {term}"),
-            Fact::Transferring { shard, replica, to } => format!("{replica} begins to hand {shard} over to {to}"),
-            Fact::GaveUp { shard, replica, term } => {
+            TraceEvent::BecameLeader { shard, replica, term } => format!("{replica} leads {shard} in term {term}"),
+            TraceEvent::TransferringLeader { shard, replica, to } => {
+                format!("{replica} begins to hand {shard} over to {to}")
+            }
+            TraceEvent::SteppedDown { shard, replica, term } => {
                 format!("{replica} stops leading {shard} in term {term}, as no majority answers it")
             }
-            Fact::Installing { shard, replica, index } => {
+            TraceEvent::InstallingSnapshot { shard, replica, index } => {
                 format!("{replica} of {shard} begins to install a snapshot of index {index}")
             }
-            Fact::Installed { shard, replica, index, .. } => {
+            TraceEvent::SnapshotInstalled { shard, replica, index, .. } => {
                 format!("{replica} of {shard} has installed a snapshot of index {index}")
             }
-            Fact::Destroyed { shard, replica } => format!("{replica} of {shard} is destroyed"),
-            Fact::Quarantined { shard, replica, why } => format!("{replica} of {shard} is quarantined: {why}"),
-            Fact::Disk(DiskFact::Failed(why)) => format!("the disk failed: {why}"),
-            Fact::Disk(DiskFact::ValueLost(key)) => format!("takes the value of \"{key}\" for lost"),
-            Fact::Disk(DiskFact::Flushing(file)) => format!("a flush to {file} begins"),
-            Fact::Disk(DiskFact::Flushed(file)) => format!("the flush to {file} ends"),
-            Fact::Disk(DiskFact::WroteThrough(file)) => format!("a commit flushes all rows to {file} at once"),
-            Fact::RemnantKept { range } => format!("keeps its rows of {}", show::range(range)),
-            Fact::Recovers { range, .. } => format!("{} go on without their majority", show::range(range)),
-            Fact::UsersKnown { hash } => format!("knows the list of users {hash:016x}"),
+            TraceEvent::Destroyed { shard, replica } => format!("{replica} of {shard} is destroyed"),
+            TraceEvent::Quarantined { shard, replica, reason } => {
+                format!("{replica} of {shard} is quarantined: {reason}")
+            }
+            TraceEvent::Disk(DiskEvent::Failed(reason)) => format!("the disk failed: {reason}"),
+            TraceEvent::Disk(DiskEvent::ValueLost(key)) => format!("takes the value of \"{key}\" for lost"),
+            TraceEvent::Disk(DiskEvent::Flushing(file)) => format!("a flush to {file} begins"),
+            TraceEvent::Disk(DiskEvent::Flushed(file)) => format!("the flush to {file} ends"),
+            TraceEvent::Disk(DiskEvent::WroteThrough(file)) => format!("a commit flushes all rows to {file} at once"),
+            TraceEvent::OrphanedRangeKept { range } => format!("keeps its rows of {}", show::range(range)),
+            TraceEvent::RecoveryForced { range, .. } => format!("{} go on without their majority", show::range(range)),
+            TraceEvent::UsersApplied { hash } => format!("knows the list of users {hash:016x}"),
             fact => format!("{fact:?}"),
         };
         Some(text)

@@ -18,13 +18,13 @@ const NO_CERTIFICATE: &str =
 const LAST_DATE: Duration = Duration::from_secs(253_402_300_799);
 
 /// Formats a time since the Unix epoch as an RFC 3339 date.
-pub(super) fn date(time: Duration) -> String {
+pub(super) fn format_date(time: Duration) -> String {
     humantime::format_rfc3339_seconds(SystemTime::UNIX_EPOCH + time.min(LAST_DATE)).to_string()
 }
 
 /// Describes `error` as a phrase that completes "the certificate ...".
-pub(super) fn of_certificate(error: &CertificateError) -> String {
-    let date = |time: &UnixTime| date(Duration::from_secs(time.as_secs()));
+pub(super) fn describe_certificate_error(error: &CertificateError) -> String {
+    let date = |time: &UnixTime| format_date(Duration::from_secs(time.as_secs()));
     match error {
         CertificateError::ExpiredContext { not_after, .. } => format!("has expired at {}", date(not_after)),
         CertificateError::Expired => "has expired before it began".into(),
@@ -47,7 +47,7 @@ pub(super) fn of_certificate(error: &CertificateError) -> String {
 }
 
 /// Explains why the peer rejected our certificate. Returns `None` if `alert` is not about a certificate.
-fn of_alert(alert: AlertDescription) -> Option<String> {
+fn describe_alert(alert: AlertDescription) -> Option<String> {
     let why = match alert {
         AlertDescription::CertificateRequired | AlertDescription::NoCertificate => return Some(NO_CERTIFICATE.into()),
         AlertDescription::CertificateExpired => "has expired or is not valid yet",
@@ -61,33 +61,34 @@ fn of_alert(alert: AlertDescription) -> Option<String> {
 }
 
 /// Describes a TLS failure. Returns `None` if `error` comes from the underlying connection instead.
-pub(in crate::env::real) fn cause(error: &io::Error) -> Option<String> {
+pub(in crate::env::real) fn describe_tls_error(error: &io::Error) -> Option<String> {
     let error = error.get_ref()?.downcast_ref()?;
     let cause = match error {
         Error::InvalidCertificate(error) => {
-            Some(format!("the TLS certificate of the other side {}", of_certificate(error)))
+            Some(format!("the TLS certificate of the other side {}", describe_certificate_error(error)))
         }
         Error::NoCertificatesPresented => Some("the other side shows no certificate, and this port demands one".into()),
         Error::InvalidMessage(InvalidMessage::InvalidContentType | InvalidMessage::UnknownProtocolVersion) => Some(
             "the other side does not speak TLS, and this side does: both need a secret or certificates, or neither"
                 .into(),
         ),
-        Error::AlertReceived(alert) => of_alert(*alert),
+        Error::AlertReceived(alert) => describe_alert(*alert),
         _ => None,
     };
     Some(cause.unwrap_or_else(|| format!("TLS fails: {error}")))
 }
 
 /// Replaces the message of a handshake error with an explanation for administrators.
-pub(super) fn of_handshake(error: io::Error) -> io::Error {
-    let cause = cause(&error).unwrap_or_else(|| format!("the connection ends during the TLS handshake: {error}"));
+pub(super) fn handshake_error(error: io::Error) -> io::Error {
+    let cause =
+        describe_tls_error(&error).unwrap_or_else(|| format!("the connection ends during the TLS handshake: {error}"));
     io::Error::new(error.kind(), cause)
 }
 
 /// Converts a read error to `PermissionDenied` if the server rejected our certificate. That error kind tells the caller
 /// that the server processed none of the bytes sent. In TLS 1.3 the client finishes its handshake before the server
 /// verifies the certificate, so a rejection only surfaces on a read.
-pub(in crate::env::real) fn refusal(error: &io::Error) -> Option<io::Error> {
+pub(in crate::env::real) fn certificate_rejection(error: &io::Error) -> Option<io::Error> {
     let Error::AlertReceived(alert) = error.get_ref()?.downcast_ref()? else { return None };
-    Some(io::Error::new(io::ErrorKind::PermissionDenied, of_alert(*alert)?))
+    Some(io::Error::new(io::ErrorKind::PermissionDenied, describe_alert(*alert)?))
 }

@@ -15,7 +15,7 @@ use rustls::{
 };
 use webpki::{EndEntityCert, KeyUsage};
 
-use super::cause::of_certificate;
+use super::cause::describe_certificate_error;
 
 /// The OID of the extended key usage `serverAuth`, 1.3.6.1.5.5.7.3.1.
 const SERVER_AUTH: &[u8] = &[43, 6, 1, 5, 5, 7, 3, 1];
@@ -27,7 +27,7 @@ pub struct Authorities {
     certificates: Vec<CertificateDer<'static>>,
     pub(super) roots: Arc<RootCertStore>,
     /// The verifier for client ports, which accepts client certificates as well as node certificates.
-    pub(super) clients: Arc<dyn ClientCertVerifier>,
+    pub(super) client_verifier: Arc<dyn ClientCertVerifier>,
     pub(super) provider: Arc<CryptoProvider>,
 }
 
@@ -40,7 +40,7 @@ impl Authorities {
         }
         let (roots, provider) = (Arc::new(roots), provider());
         let clients = WebPkiClientVerifier::builder_with_provider(roots.clone(), provider.clone()).build();
-        Ok(Authorities { certificates, roots, clients: clients.map_err(|error| error.to_string())?, provider })
+        Ok(Authorities { certificates, roots, client_verifier: clients.map_err(|error| error.to_string())?, provider })
     }
 
     /// Returns the trusted CA certificates.
@@ -51,7 +51,7 @@ impl Authorities {
     /// Verifies `chain` as a client port would. Returns the earliest expiry among its certificates and their CA, as
     /// time since the Unix epoch.
     pub fn check_client(&self, chain: &[CertificateDer<'_>]) -> Result<Duration, String> {
-        self.check(&*self.clients, chain)
+        self.check(&*self.client_verifier, chain)
     }
 
     /// Verifies `chain` as a port between nodes would. Returns the earliest expiry, like [`Self::check_client`].
@@ -63,12 +63,12 @@ impl Authorities {
         let (first, intermediates) = chain.split_first().ok_or("there is no certificate")?;
         let now = UnixTime::now();
         verifier.verify_client_cert(first, intermediates, now).map_err(describe)?;
-        self.end_of_path(first, intermediates, now).map_err(|error| format!("the certificate is not valid: {error}"))
+        self.path_expiry(first, intermediates, now).map_err(|error| format!("the certificate is not valid: {error}"))
     }
 
     /// Returns the earliest expiry on the verified path from `first` to a trusted CA. Other certificates are ignored,
     /// since a file may also contain old ones or those of another CA.
-    fn end_of_path(
+    fn path_expiry(
         &self,
         first: &CertificateDer<'_>,
         intermediates: &[CertificateDer<'_>],
@@ -78,9 +78,9 @@ impl Authorities {
         let parsed = EndEntityCert::try_from(first)?;
         let path = parsed.verify_for_usage(algorithms, &self.roots.roots, intermediates, now, usage, None, None)?;
         let roots = self.certificates.iter().zip(&self.roots.roots).filter(|(_, root)| *root == path.anchor());
-        let root = roots.filter_map(|(certificate, _)| end_of(certificate)).max();
-        let ends = path.intermediate_certificates().filter_map(|certificate| end_of(&certificate.der()));
-        ends.chain(end_of(first)).chain(root).min().ok_or(webpki::Error::BadDerTime)
+        let root = roots.filter_map(|(certificate, _)| expiry_of(certificate)).max();
+        let ends = path.intermediate_certificates().filter_map(|certificate| expiry_of(&certificate.der()));
+        ends.chain(expiry_of(first)).chain(root).min().ok_or(webpki::Error::BadDerTime)
     }
 }
 
@@ -92,36 +92,36 @@ fn provider() -> Arc<CryptoProvider> {
 
 fn describe(error: Error) -> String {
     match error {
-        Error::InvalidCertificate(error) => format!("the certificate {}", of_certificate(&error)),
+        Error::InvalidCertificate(error) => format!("the certificate {}", describe_certificate_error(&error)),
         other => other.to_string(),
     }
 }
 
 /// Returns the first error that webpki finds in `certificate` when no CA is trusted. webpki checks the validity period
 /// and the key usage before it looks for an issuer.
-fn first_fault(certificate: &CertificateDer<'_>, at: UnixTime, usage: KeyUsage) -> Option<webpki::Error> {
+fn first_error(certificate: &CertificateDer<'_>, at: UnixTime, usage: KeyUsage) -> Option<webpki::Error> {
     let parsed = EndEntityCert::try_from(certificate);
     parsed.and_then(|parsed| parsed.verify_for_usage(&[], &[], &[], at, usage, None, None).map(drop)).err()
 }
 
 /// Returns the expiry of `certificate`. webpki exposes it only in an error, so this verifies at a time far in the
 /// future.
-fn end_of(certificate: &CertificateDer<'_>) -> Option<Duration> {
-    match first_fault(certificate, UnixTime::since_unix_epoch(Duration::MAX), KeyUsage::client_auth())? {
+fn expiry_of(certificate: &CertificateDer<'_>) -> Option<Duration> {
+    match first_error(certificate, UnixTime::since_unix_epoch(Duration::MAX), KeyUsage::client_auth())? {
         webpki::Error::CertExpired { not_after, .. } => Some(Duration::from_secs(not_after.as_secs())),
         _ => None,
     }
 }
 
 /// Returns whether `certificate` is valid for the name `host`.
-pub fn names_host(certificate: &CertificateDer<'_>, host: &str) -> bool {
+pub fn is_valid_for_host(certificate: &CertificateDer<'_>, host: &str) -> bool {
     let parsed = EndEntityCert::try_from(certificate).ok().zip(ServerName::try_from(host).ok());
     parsed.is_some_and(|(parsed, name)| parsed.verify_is_valid_for_subject_name(&name).is_ok())
 }
 
 impl ClientCertVerifier for Authorities {
     fn root_hint_subjects(&self) -> &[DistinguishedName] {
-        self.clients.root_hint_subjects()
+        self.client_verifier.root_hint_subjects()
     }
 
     fn verify_client_cert(
@@ -130,11 +130,11 @@ impl ClientCertVerifier for Authorities {
         intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
-        let verified = self.clients.verify_client_cert(certificate, intermediates, now)?;
+        let verified = self.client_verifier.verify_client_cert(certificate, intermediates, now)?;
         // Require `serverAuth` explicitly. A certificate without an extended key usage is valid for every usage, which
         // is normal for an intermediate CA, but would let any such client act as a node.
         let names_usage = matches!(
-            first_fault(certificate, now, KeyUsage::required(SERVER_AUTH)),
+            first_error(certificate, now, KeyUsage::required(SERVER_AUTH)),
             Some(webpki::Error::UnknownIssuer)
         );
         let (algorithms, usage) = (self.provider.signature_verification_algorithms.all, KeyUsage::server_auth());
@@ -150,7 +150,7 @@ impl ClientCertVerifier for Authorities {
         certificate: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        self.clients.verify_tls12_signature(message, certificate, signature)
+        self.client_verifier.verify_tls12_signature(message, certificate, signature)
     }
 
     fn verify_tls13_signature(
@@ -159,10 +159,10 @@ impl ClientCertVerifier for Authorities {
         certificate: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        self.clients.verify_tls13_signature(message, certificate, signature)
+        self.client_verifier.verify_tls13_signature(message, certificate, signature)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.clients.supported_verify_schemes()
+        self.client_verifier.supported_verify_schemes()
     }
 }

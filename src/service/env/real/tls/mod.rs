@@ -32,19 +32,19 @@ use rustls::{
 use tokio_rustls::{Accept, TlsAcceptor, TlsConnector, TlsStream};
 
 pub use self::{
-    chain::{Authorities, names_host},
+    chain::{Authorities, is_valid_for_host},
     pem_file::read_pem,
 };
 use self::{
-    optional::AnyCertificate,
-    pem_file::{certificates, named, private_key},
-    self_signed::SelfSigned,
+    optional::OptionalCertVerifier,
+    pem_file::{certificates, private_key, with_path},
+    self_signed::SelfSignedVerifier,
 };
 use super::stream::Tcp;
 use crate::log;
 
 /// How often the certificate files are checked for changes.
-const LOOK_EVERY: Duration = Duration::from_secs(2);
+const RELOAD_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// An issued certificate is renewed when the wall clock has moved this far, in either direction.
 const RENEW_AFTER: Duration = Duration::from_hours(24);
 
@@ -65,7 +65,7 @@ pub trait IssueCertificate: std::fmt::Debug + Send + Sync {
 
 /// The source of a process's certificates.
 #[derive(Debug)]
-struct Source {
+struct CertificateSource {
     files: TlsFiles,
     /// Issues certificates in memory. If set, `files.ca` is the cluster secret file, and `files.own` is `None`.
     issuer: Option<Box<dyn IssueCertificate>>,
@@ -73,7 +73,7 @@ struct Source {
 
 /// The kind of peer that a port accepts, which selects its TLS configuration.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Callers {
+pub(super) enum CallerKind {
     Nodes,
     Clients,
     /// gRPC clients, which require HTTP/2 to be negotiated through ALPN.
@@ -83,33 +83,33 @@ pub(super) enum Callers {
 /// The TLS configuration of a process, which can be reloaded from its files. Cheap to clone.
 #[derive(Clone, Debug)]
 pub struct Tls {
-    source: Arc<Source>,
+    source: Arc<CertificateSource>,
     clients_need_certificate: bool,
     /// Whether servers may present a trusted self-signed certificate, see [`Self::accepting_self_signed`].
     accepts_self_signed: bool,
     /// The host names at which other nodes dial this node. `None` on a client.
     hosts: Option<Arc<[String]>>,
-    present: Arc<RwLock<Present>>,
+    state: Arc<RwLock<TlsState>>,
 }
 
 /// The TLS configuration built by the most recent load of the certificate files.
 #[derive(Debug)]
-struct Present {
+struct TlsState {
     /// The stamps of the files at load time, for detecting changes.
-    changed: Vec<Option<Stamp>>,
+    file_stamps: Vec<Option<FileStamp>>,
     /// The wall-clock time at which the files were loaded.
     read_at: SystemTime,
     authorities: Arc<Authorities>,
-    dial: Arc<ClientConfig>,
-    serve: Option<Serve>,
+    client_config: Arc<ClientConfig>,
+    server_configs: Option<ServerConfigs>,
     /// The earliest expiry in the certificate chain, as time since the Unix epoch. `None` on a client.
-    end: Option<Duration>,
+    expires_at: Option<Duration>,
     /// The host names of this node that its certificate does not cover. Empty on a client.
-    unnamed: Vec<String>,
+    uncovered_hosts: Vec<String>,
 }
 
 #[derive(Debug)]
-struct Serve {
+struct ServerConfigs {
     for_nodes: Arc<ServerConfig>,
     for_clients: Arc<ServerConfig>,
     for_http2_clients: Arc<ServerConfig>,
@@ -118,11 +118,11 @@ struct Serve {
 /// The file metadata used to detect that a file has changed. The modification time is unsuitable, since `cp -p` and
 /// image builders set it explicitly.
 #[derive(Debug, PartialEq, Eq)]
-struct Stamp {
+struct FileStamp {
     inode: u64,
     bytes: u64,
     /// The inode's change time (`ctime`) in seconds and nanoseconds, which programs cannot set.
-    changed: (i64, i64),
+    ctime: (i64, i64),
 }
 
 impl Tls {
@@ -130,7 +130,7 @@ impl Tls {
     /// `clients_need_certificate` is set, every port requires a client certificate. Otherwise only the ports between
     /// nodes do.
     pub fn read(files: TlsFiles, clients_need_certificate: bool) -> Result<Tls, String> {
-        Tls::with_hosts(Source { files, issuer: None }, clients_need_certificate, None)
+        Tls::with_hosts(CertificateSource { files, issuer: None }, clients_need_certificate, None)
     }
 
     /// Loads the TLS configuration of a node that is reachable at `addresses`. Fails if other nodes would reject its
@@ -140,15 +140,16 @@ impl Tls {
         let mut hosts: Vec<_> = addresses.iter().map(|address| host_of(address).to_owned()).collect();
         hosts.sort();
         hosts.dedup();
-        let tls = Tls::with_hosts(Source { files, issuer: None }, clients_need_certificate, Some(hosts.into()))?;
-        tls.present().unnamed.iter().for_each(|host| log::warn!("{}", tls.lacks(host)));
+        let tls =
+            Tls::with_hosts(CertificateSource { files, issuer: None }, clients_need_certificate, Some(hosts.into()))?;
+        tls.state().uncovered_hosts.iter().for_each(|host| log::warn!("{}", tls.uncovered_host_message(host)));
         Ok(tls)
     }
 
     /// Creates a client's TLS configuration, with a certificate issued from the cluster `secret`.
     #[doc(hidden)]
     pub fn issue(secret: PathBuf, issuer: Box<dyn IssueCertificate>) -> Result<Tls, String> {
-        Tls::with_hosts(Source::secret(secret, issuer), true, None)
+        Tls::with_hosts(CertificateSource::secret(secret, issuer), true, None)
     }
 
     /// Creates a node's TLS configuration, with a certificate issued from the cluster `secret`. The `issuer` must
@@ -159,54 +160,59 @@ impl Tls {
         issuer: Box<dyn IssueCertificate>,
         clients_need_certificate: bool,
     ) -> Result<Tls, String> {
-        Tls::with_hosts(Source::secret(secret, issuer), clients_need_certificate, Some(Arc::default()))
+        Tls::with_hosts(CertificateSource::secret(secret, issuer), clients_need_certificate, Some(Arc::default()))
     }
 
-    fn with_hosts(source: Source, clients_need_certificate: bool, hosts: Option<Arc<[String]>>) -> Result<Tls, String> {
-        let present = Present::read(&source, clients_need_certificate, hosts.as_deref())?;
-        let present = Arc::new(RwLock::new(present));
-        Ok(Tls { source: Arc::new(source), clients_need_certificate, accepts_self_signed: false, hosts, present })
+    fn with_hosts(
+        source: CertificateSource,
+        clients_need_certificate: bool,
+        hosts: Option<Arc<[String]>>,
+    ) -> Result<Tls, String> {
+        let present = TlsState::read(&source, clients_need_certificate, hosts.as_deref())?;
+        let state = Arc::new(RwLock::new(present));
+        Ok(Tls { source: Arc::new(source), clients_need_certificate, accepts_self_signed: false, hosts, state })
     }
 
     /// Also accepts a server that presents one of the trusted CA certificates as its own, as S3 clients do.
     #[doc(hidden)]
     pub fn accepting_self_signed(self) -> Tls {
-        self.present.write().expect("no holder panics").accept_self_signed();
+        self.state.write().expect("no holder panics").accept_self_signed();
         Tls { accepts_self_signed: true, ..self }
     }
 
     /// Requests HTTP/2 through ALPN on outbound connections, as gRPC servers require.
     #[doc(hidden)]
     pub fn for_http2(self) -> Tls {
-        Arc::make_mut(&mut self.present.write().expect("no holder panics").dial).alpn_protocols = vec![b"h2".into()];
+        Arc::make_mut(&mut self.state.write().expect("no holder panics").client_config).alpn_protocols =
+            vec![b"h2".into()];
         self
     }
 
     /// Reloads the certificates whenever their files change, and logs an error when one expires. Never returns.
-    pub async fn keep_fresh(self) {
+    pub async fn run_reload_loop(self) {
         let mut reported_end = None;
         loop {
-            tokio::time::sleep(LOOK_EVERY).await;
+            tokio::time::sleep(RELOAD_CHECK_INTERVAL).await;
             self.reload_if_changed();
             let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
-            if let Some(end) = self.end().filter(|end| *end < now && reported_end != Some(*end)) {
+            if let Some(end) = self.expires_at().filter(|end| *end < now && reported_end != Some(*end)) {
                 reported_end = Some(end);
-                let date = cause::date(end);
+                let date = cause::format_date(end);
                 log::error!("a certificate of this node's chain has expired at {date}: replace its file");
             }
         }
     }
 
     fn reload_if_changed(&self) {
-        let clock_moved = self.present().read_at.elapsed().unwrap_or_else(|back| back.duration());
+        let clock_moved = self.state().read_at.elapsed().unwrap_or_else(|back| back.duration());
         let is_due = self.source.issuer.is_some() && clock_moved >= RENEW_AFTER;
-        if !is_due && changed(&self.source.files) == self.present().changed {
+        if !is_due && changed(&self.source.files) == self.state().file_stamps {
             return;
         }
-        match self.read_again() {
+        match self.reload() {
             Ok(mut new) => {
-                let mut present = self.present.write().expect("no holder panics");
-                Arc::make_mut(&mut new.dial).alpn_protocols.clone_from(&present.dial.alpn_protocols);
+                let mut present = self.state.write().expect("no holder panics");
+                Arc::make_mut(&mut new.client_config).alpn_protocols.clone_from(&present.client_config.alpn_protocols);
                 *present = new;
                 log::info!(ca = %self.source.files.ca.display(), "new connections use the new certificate");
             }
@@ -215,26 +221,26 @@ impl Tls {
         }
     }
 
-    fn read_again(&self) -> Result<Present, String> {
-        let mut new = Present::read(&self.source, self.clients_need_certificate, self.hosts.as_deref())?;
+    fn reload(&self) -> Result<TlsState, String> {
+        let mut new = TlsState::read(&self.source, self.clients_need_certificate, self.hosts.as_deref())?;
         if self.accepts_self_signed {
             new.accept_self_signed();
         }
-        let lost = new.unnamed.iter().find(|host| !self.present().unnamed.contains(host));
-        lost.map(|host| self.lacks(host)).map_or(Ok(new), Err)
+        let lost = new.uncovered_hosts.iter().find(|host| !self.state().uncovered_hosts.contains(host));
+        lost.map(|host| self.uncovered_host_message(host)).map_or(Ok(new), Err)
     }
 
     /// Returns the message for a certificate that does not cover `host`.
-    fn lacks(&self, host: &str) -> String {
-        named(
+    fn uncovered_host_message(&self, host: &str) -> String {
+        with_path(
             self.source.paths().0,
             format!("the certificate does not name {host}, so nodes that dial this node there refuse it"),
         )
     }
 
     /// Returns the earliest expiry in the current certificate chain, as time since the Unix epoch. `None` on a client.
-    pub(super) fn end(&self) -> Option<Duration> {
-        self.present().end
+    pub(super) fn expires_at(&self) -> Option<Duration> {
+        self.state().expires_at
     }
 
     /// Performs the client handshake on `tcp`. The server's certificate must be valid for the host of `address`.
@@ -247,43 +253,43 @@ impl Tls {
         let host = host_of(address);
         let unfit = |_| io::Error::other(format!("{host:?} is no name that a TLS certificate can have"));
         let name = ServerName::try_from(host.to_owned()).map_err(unfit)?;
-        let connector = TlsConnector::from(self.present().dial.clone());
-        Ok(connector.connect(name, tcp).await.map_err(cause::of_handshake)?.into())
+        let connector = TlsConnector::from(self.state().client_config.clone());
+        Ok(connector.connect(name, tcp).await.map_err(cause::handshake_error)?.into())
     }
 
     /// Returns whether this process has its own certificate, which it needs in order to accept connections.
     pub(super) fn can_serve(&self) -> bool {
-        self.present().serve.is_some()
+        self.state().server_configs.is_some()
     }
 
     /// Starts the server handshake on `tcp`. If the port accepts any client certificate, also returns the verifier,
     /// which can later tell whether the certificate was valid.
-    pub(super) fn accept(&self, callers: Callers, tcp: Tcp) -> (Accept<Tcp>, Option<Arc<AnyCertificate>>) {
-        let present = self.present();
-        let serve = present.serve.as_ref().expect("a port is opened with a certificate only");
+    pub(super) fn accept(&self, callers: CallerKind, tcp: Tcp) -> (Accept<Tcp>, Option<Arc<OptionalCertVerifier>>) {
+        let present = self.state();
+        let serve = present.server_configs.as_ref().expect("a port is opened with a certificate only");
         let config = match callers {
-            Callers::Nodes => &serve.for_nodes,
-            Callers::Clients => &serve.for_clients,
-            Callers::Http2Clients => &serve.for_http2_clients,
+            CallerKind::Nodes => &serve.for_nodes,
+            CallerKind::Clients => &serve.for_clients,
+            CallerKind::Http2Clients => &serve.for_http2_clients,
         };
-        if callers != Callers::Http2Clients || self.clients_need_certificate {
+        if callers != CallerKind::Http2Clients || self.clients_need_certificate {
             return (TlsAcceptor::from(config.clone()).accept(tcp), None);
         }
         // Create a verifier per connection, since rustls does not tell a verifier which connection it is checking.
-        let verifier = AnyCertificate::new(present.authorities.clone());
+        let verifier = OptionalCertVerifier::new(present.authorities.clone());
         let mut optional = server_config(&present.authorities, verifier.clone(), config.cert_resolver.clone());
         optional.alpn_protocols.clone_from(&config.alpn_protocols);
         (TlsAcceptor::from(Arc::new(optional)).accept(tcp), Some(verifier))
     }
 
-    fn present(&self) -> std::sync::RwLockReadGuard<'_, Present> {
-        self.present.read().expect("no holder panics")
+    fn state(&self) -> std::sync::RwLockReadGuard<'_, TlsState> {
+        self.state.read().expect("no holder panics")
     }
 }
 
-impl Source {
-    fn secret(secret: PathBuf, issuer: Box<dyn IssueCertificate>) -> Source {
-        Source { files: TlsFiles { ca: secret, own: None }, issuer: Some(issuer) }
+impl CertificateSource {
+    fn secret(secret: PathBuf, issuer: Box<dyn IssueCertificate>) -> CertificateSource {
+        CertificateSource { files: TlsFiles { ca: secret, own: None }, issuer: Some(issuer) }
     }
 
     /// Returns the paths to cite in errors about this process's certificate and key, in that order.
@@ -292,7 +298,7 @@ impl Source {
     }
 
     /// Reads or issues this process's certificate chain and private key. Returns `None` if it has no certificate.
-    fn own(&self) -> Result<Option<(Vec<CertificateDer<'static>>, PrivateKeyDer<'static>)>, String> {
+    fn own_certificate(&self) -> Result<Option<(Vec<CertificateDer<'static>>, PrivateKeyDer<'static>)>, String> {
         if let Some(issuer) = &self.issuer {
             let (certificate, key) = issuer.issue(&self.files.ca)?;
             return Ok(Some((vec![certificate], key)));
@@ -302,9 +308,12 @@ impl Source {
     }
 }
 
-fn changed(files: &TlsFiles) -> Vec<Option<Stamp>> {
-    let stamp =
-        |data: fs::Metadata| Stamp { inode: data.ino(), bytes: data.len(), changed: (data.ctime(), data.ctime_nsec()) };
+fn changed(files: &TlsFiles) -> Vec<Option<FileStamp>> {
+    let stamp = |data: fs::Metadata| FileStamp {
+        inode: data.ino(),
+        bytes: data.len(),
+        ctime: (data.ctime(), data.ctime_nsec()),
+    };
     let own = files.own.iter().flat_map(|(cert, key)| [cert, key]);
     own.chain([&files.ca]).map(|path| fs::metadata(path).ok().map(stamp)).collect()
 }
@@ -313,49 +322,68 @@ fn host_of(address: &str) -> &str {
     address.rsplit_once(':').map_or(address, |(host, _)| host).trim_matches(['[', ']'])
 }
 
-impl Present {
+impl TlsState {
     /// Loads the certificates and builds the rustls configurations. `hosts` is set on a node, whose own chain is then
     /// verified. A client's chain is not verified, since the nodes may trust other CAs.
-    fn read(source: &Source, clients_need_certificate: bool, hosts: Option<&[String]>) -> Result<Present, String> {
+    fn read(
+        source: &CertificateSource,
+        clients_need_certificate: bool,
+        hosts: Option<&[String]>,
+    ) -> Result<TlsState, String> {
         let files = &source.files;
-        let changed = changed(files);
+        let file_stamps = changed(files);
         let read_at = SystemTime::now();
         let authorities = Arc::new(Authorities::read(&files.ca)?);
         let dial = ClientConfig::builder_with_provider(authorities.provider.clone())
             .with_safe_default_protocol_versions()
-            .map_err(|error| named(&files.ca, error))?
+            .map_err(|error| with_path(&files.ca, error))?
             .with_root_certificates(authorities.roots.clone());
-        let Some((chain, key)) = source.own()? else {
-            let dial = without_resumption(dial.with_no_client_auth());
-            return Ok(Present { changed, read_at, authorities, dial, serve: None, end: None, unnamed: Vec::new() });
+        let Some((chain, key)) = source.own_certificate()? else {
+            let client_config = without_resumption(dial.with_no_client_auth());
+            return Ok(TlsState {
+                file_stamps,
+                read_at,
+                authorities,
+                client_config,
+                server_configs: None,
+                expires_at: None,
+                uncovered_hosts: Vec::new(),
+            });
         };
         let (cert, key_path) = source.paths();
-        let end = hosts.map(|_| authorities.check_node(&chain)).transpose().map_err(|why| named(cert, why))?;
-        let unnamed = hosts.into_iter().flatten().filter(|host| !names_host(&chain[0], host)).cloned().collect();
+        let expires_at =
+            hosts.map(|_| authorities.check_node(&chain)).transpose().map_err(|why| with_path(cert, why))?;
+        let uncovered_hosts =
+            hosts.into_iter().flatten().filter(|host| !is_valid_for_host(&chain[0], host)).cloned().collect();
         let of_pair = |error: Error| match error {
-            Error::InconsistentKeys(_) => named(cert, format!("the key {} does not fit it", key_path.display())),
+            Error::InconsistentKeys(_) => with_path(cert, format!("the key {} does not fit it", key_path.display())),
             Error::InvalidCertificate(error) => {
-                named(cert, format!("the certificate {}", cause::of_certificate(&error)))
+                with_path(cert, format!("the certificate {}", cause::describe_certificate_error(&error)))
             }
-            other => named(key_path, other),
+            other => with_path(key_path, other),
         };
-        let dial = without_resumption(dial.with_client_auth_cert(chain.clone(), key.clone_key()).map_err(of_pair)?);
+        let client_config =
+            without_resumption(dial.with_client_auth_cert(chain.clone(), key.clone_key()).map_err(of_pair)?);
         let own = CertifiedKey::from_der(chain, key, &authorities.provider).map_err(of_pair)?;
         let own = Arc::new(SingleCertAndKey::from(own));
         let serve =
             |verifier: Arc<dyn ClientCertVerifier>| Arc::new(server_config(&authorities, verifier, own.clone()));
-        let clients = if clients_need_certificate { authorities.clients.clone() } else { Arc::new(NoClientAuth) };
+        let clients =
+            if clients_need_certificate { authorities.client_verifier.clone() } else { Arc::new(NoClientAuth) };
         let for_clients = serve(clients);
         let mut with_http2 = ServerConfig::clone(&for_clients);
         with_http2.alpn_protocols = vec![b"h2".into(), b"http/1.1".into()];
-        let serve =
-            Some(Serve { for_nodes: serve(authorities.clone()), for_clients, for_http2_clients: with_http2.into() });
-        Ok(Present { changed, read_at, authorities, dial, serve, end, unnamed })
+        let server_configs = Some(ServerConfigs {
+            for_nodes: serve(authorities.clone()),
+            for_clients,
+            for_http2_clients: with_http2.into(),
+        });
+        Ok(TlsState { file_stamps, read_at, authorities, client_config, server_configs, expires_at, uncovered_hosts })
     }
 
     fn accept_self_signed(&mut self) {
-        let verifier = Arc::new(SelfSigned::new(self.authorities.clone()));
-        Arc::make_mut(&mut self.dial).dangerous().set_certificate_verifier(verifier);
+        let verifier = Arc::new(SelfSignedVerifier::new(self.authorities.clone()));
+        Arc::make_mut(&mut self.client_config).dangerous().set_certificate_verifier(verifier);
     }
 }
 
@@ -395,6 +423,6 @@ impl TlsFiles {
 impl Authorities {
     /// Reads the CA certificates from a PEM file. An error includes the path.
     pub fn read(path: &Path) -> Result<Authorities, String> {
-        Authorities::new(certificates(path)?).map_err(|why| named(path, why))
+        Authorities::new(certificates(path)?).map_err(|why| with_path(path, why))
     }
 }

@@ -19,15 +19,15 @@ use super::Authorities;
 /// certificate is expired, from a foreign CA, unparsable, or has a weak key. **A completed handshake therefore proves
 /// nothing:** the certificate identifies a user only if it [is valid](Self::is_valid).
 #[derive(Debug)]
-pub(in crate::env::real) struct AnyCertificate {
+pub(in crate::env::real) struct OptionalCertVerifier {
     authorities: Arc<Authorities>,
     /// Whether the client has proved possession of its certificate's private key.
     has_key: AtomicBool,
 }
 
-impl AnyCertificate {
-    pub(super) fn new(authorities: Arc<Authorities>) -> Arc<AnyCertificate> {
-        Arc::new(AnyCertificate { authorities, has_key: AtomicBool::new(false) })
+impl OptionalCertVerifier {
+    pub(super) fn new(authorities: Arc<Authorities>) -> Arc<OptionalCertVerifier> {
+        Arc::new(OptionalCertVerifier { authorities, has_key: AtomicBool::new(false) })
     }
 
     /// Returns whether a port that requires certificates would have accepted this client, which presented `chain`.
@@ -41,7 +41,7 @@ impl AnyCertificate {
     }
 }
 
-impl ClientCertVerifier for AnyCertificate {
+impl ClientCertVerifier for OptionalCertVerifier {
     fn client_auth_mandatory(&self) -> bool {
         false
     }

@@ -20,14 +20,14 @@ const FILE_BYTES_MAX: u64 = 16 << 20;
 pub fn read_pem(path: &Path) -> Result<Vec<u8>, String> {
     let mut bytes = Vec::new();
     let read = File::open(path).and_then(|file| file.take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes));
-    if read.map_err(|error| unreadable(path, &error))? as u64 > FILE_BYTES_MAX {
-        return Err(named(path, format!("a PEM file may have at most {}MB", FILE_BYTES_MAX >> 20)));
+    if read.map_err(|error| describe_read_error(path, &error))? as u64 > FILE_BYTES_MAX {
+        return Err(with_path(path, format!("a PEM file may have at most {}MB", FILE_BYTES_MAX >> 20)));
     }
     Ok(String::from_utf8_lossy(&bytes).replace('\u{feff}', "").into_bytes())
 }
 
 /// Formats a read error, with a hint for the two mistakes that are common when mounting a file into a container.
-fn unreadable(path: &Path, error: &io::Error) -> String {
+fn describe_read_error(path: &Path, error: &io::Error) -> String {
     let hint = match (error.kind(), fs::metadata(path)) {
         (io::ErrorKind::IsADirectory, _) => {
             ". Docker creates a directory if the file that it is told to mount does not exist".into()
@@ -46,31 +46,33 @@ fn unreadable(path: &Path, error: &io::Error) -> String {
         ),
         _ => String::new(),
     };
-    named(path, format!("{error}{hint}"))
+    with_path(path, format!("{error}{hint}"))
 }
 
 pub(super) fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, String> {
     match CertificateDer::pem_slice_iter(&read_pem(path)?).collect::<Result<Vec<_>, _>>() {
-        Ok(found) if found.is_empty() => Err(named(path, "there is no certificate in it in PEM format")),
+        Ok(found) if found.is_empty() => Err(with_path(path, "there is no certificate in it in PEM format")),
         read => read.map_err(|error| malformed(path, error)),
     }
 }
 
 pub(super) fn private_key(path: &Path) -> Result<PrivateKeyDer<'static>, String> {
     PrivateKeyDer::from_pem_slice(&read_pem(path)?).map_err(|error| match error {
-        pem::Error::NoItemsFound => named(path, "there is no private key in it in PEM format and without a password"),
+        pem::Error::NoItemsFound => {
+            with_path(path, "there is no private key in it in PEM format and without a password")
+        }
         other => malformed(path, other),
     })
 }
 
 fn malformed(path: &Path, error: pem::Error) -> String {
     match error {
-        pem::Error::MissingSectionEnd { .. } => named(path, "it is cut off: an END line is missing"),
-        pem::Error::IllegalSectionStart { .. } => named(path, "it has a BEGIN line that is not valid PEM"),
-        other => named(path, format!("it is not valid PEM: {other}")),
+        pem::Error::MissingSectionEnd { .. } => with_path(path, "it is cut off: an END line is missing"),
+        pem::Error::IllegalSectionStart { .. } => with_path(path, "it has a BEGIN line that is not valid PEM"),
+        other => with_path(path, format!("it is not valid PEM: {other}")),
     }
 }
 
-pub(super) fn named(path: &Path, error: impl fmt::Display) -> String {
+pub(super) fn with_path(path: &Path, error: impl fmt::Display) -> String {
     format!("{}: {error}", path.display())
 }

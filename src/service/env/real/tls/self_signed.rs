@@ -18,20 +18,20 @@ use rustls::{
 use super::Authorities;
 
 #[derive(Debug)]
-pub(super) struct SelfSigned {
+pub(super) struct SelfSignedVerifier {
     authorities: Arc<Authorities>,
-    usual: Arc<WebPkiServerVerifier>,
+    standard_verifier: Arc<WebPkiServerVerifier>,
 }
 
-impl SelfSigned {
-    pub fn new(authorities: Arc<Authorities>) -> SelfSigned {
+impl SelfSignedVerifier {
+    pub fn new(authorities: Arc<Authorities>) -> SelfSignedVerifier {
         let usual =
             WebPkiServerVerifier::builder_with_provider(authorities.roots.clone(), authorities.provider.clone());
-        SelfSigned { authorities, usual: usual.build().expect("there is at least one authority") }
+        SelfSignedVerifier { authorities, standard_verifier: usual.build().expect("there is at least one authority") }
     }
 }
 
-impl ServerCertVerifier for SelfSigned {
+impl ServerCertVerifier for SelfSignedVerifier {
     fn verify_server_cert(
         &self,
         certificate: &CertificateDer<'_>,
@@ -40,7 +40,7 @@ impl ServerCertVerifier for SelfSigned {
         ocsp: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        match self.usual.verify_server_cert(certificate, intermediates, name, ocsp, now) {
+        match self.standard_verifier.verify_server_cert(certificate, intermediates, name, ocsp, now) {
             // webpki has already checked the validity period when it reports this error, but not yet the host name.
             Err(Error::InvalidCertificate(CertificateError::Other(other)))
                 if matches!(other.0.downcast_ref(), Some(webpki::Error::CaUsedAsEndEntity)) =>
@@ -61,7 +61,7 @@ impl ServerCertVerifier for SelfSigned {
         certificate: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        self.usual.verify_tls12_signature(message, certificate, signature)
+        self.standard_verifier.verify_tls12_signature(message, certificate, signature)
     }
 
     fn verify_tls13_signature(
@@ -70,10 +70,10 @@ impl ServerCertVerifier for SelfSigned {
         certificate: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        self.usual.verify_tls13_signature(message, certificate, signature)
+        self.standard_verifier.verify_tls13_signature(message, certificate, signature)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.usual.supported_verify_schemes()
+        self.standard_verifier.supported_verify_schemes()
     }
 }

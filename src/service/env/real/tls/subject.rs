@@ -17,7 +17,7 @@ pub(in crate::env::real) fn common_name(certificate: &CertificateDer<'_>) -> Opt
     // Restore the `SEQUENCE` header, which webpki has stripped.
     let subject = yasna::construct_der(|der| der.write_sequence(|sets| sets.next().write_der(parsed.subject())));
     let (_, name) = attributes(&subject).ok()?.into_iter().rfind(|(kind, _)| kind.components() == COMMON_NAME)?;
-    text(&name)
+    decode_string(&name)
 }
 
 /// Returns the type and value of each attribute in `subject`. Parses it as BER, since some CAs do not sort their sets
@@ -35,7 +35,7 @@ fn attributes(subject: &[u8]) -> yasna::ASN1Result<Vec<(ObjectIdentifier, Tagged
 
 /// Decodes an ASN.1 string of any type. The character set is not enforced, since some CAs put `_` or `@` into a
 /// `PrintableString`.
-fn text(string: &TaggedDerValue) -> Option<String> {
+fn decode_string(string: &TaggedDerValue) -> Option<String> {
     let width = match string.tag() {
         _ if string.pcbit() == PCBit::Constructed => return None,
         tags::TAG_UTF8STRING => return string.as_str().map(String::from),

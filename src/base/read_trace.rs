@@ -1,0 +1,76 @@
+//! Read traces report which rows a store saw at the moment when it acted on them. The simulator immediately compares
+//! each trace with its model, so it detects a wrong read even if no client notices it.
+//!
+//! Unlike a [trace event](crate::types::Fact), a read trace is reported directly where the read happens, so no code
+//! path can omit it. A production server has no listener, and never builds one.
+
+use std::cell::Cell;
+
+use bytes::Bytes;
+
+use crate::types::{Epoch, KeyRange, ShardId};
+
+/// The point in a shard's history at which a traced read happened.
+#[derive(Clone, Copy, Debug)]
+pub struct ReadPosition {
+    /// The shard that was read.
+    pub shard: ShardId,
+    /// The shard's epoch at the time of the read.
+    pub epoch: Epoch,
+    /// The applied index of the replica.
+    pub applied: u64,
+}
+
+/// The state of a key as a read observed it.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct KeyState {
+    /// The version of the key's value, or `None` if the key has no value.
+    pub version: Option<u64>,
+    /// Whether a transaction holds a lock on the key.
+    pub is_locked: bool,
+}
+
+/// A report of the rows that a store saw when it acted on them. The simulator checks it against its model.
+#[derive(Clone, Debug)]
+pub enum ReadTrace {
+    /// A read of the range found exactly these rows.
+    Read(ReadPosition, KeyRange, Vec<(Bytes, KeyState)>),
+    /// A leader's scan for TTLs and locks found one at this key. A [`ReadTrace::TtlScanStep`] follows.
+    TtlOrLockFound(Bytes),
+    /// A leader finished one step of its scan for TTLs and locks. The step covered a prefix of `remaining`, or all of it.
+    TtlScanStep {
+        /// The shard, epoch and applied index at which the scan step ran.
+        as_of: ReadPosition,
+        /// The term of the leader.
+        term: u64,
+        /// The range that remained to be scanned before this step.
+        remaining: KeyRange,
+        /// Whether the leader considers the scan complete, with all TTLs and locks found.
+        is_done: bool,
+    },
+    /// The store drops its orphaned rows in this range, because the keys are served elsewhere.
+    OrphanDropped(KeyRange),
+}
+
+thread_local! {
+    static LISTENER: Cell<Option<fn(ReadTrace)>> = const { Cell::new(None) };
+}
+
+/// Sets the `listener` that receives all subsequent read traces of this thread.
+pub fn set_listener(listener: fn(ReadTrace)) {
+    LISTENER.set(Some(listener));
+}
+
+/// Returns whether this thread has a listener for read traces.
+#[inline]
+pub fn has_listener() -> bool {
+    LISTENER.get().is_some()
+}
+
+/// Reports a read trace. `make` runs only if there is a listener, and must not read from disk.
+#[inline]
+pub fn report(make: impl FnOnce() -> ReadTrace) {
+    if let Some(listener) = LISTENER.get() {
+        listener(make());
+    }
+}

@@ -1,0 +1,69 @@
+//! The encoding of the fencing handshake. Its messages are sent back over the existing connection, so they need no
+//! address. Most are encoded as responses with reserved call ids, which no real call uses.
+
+use crate::{
+    types::{CallId, DataDirVersion, NodeToken},
+    wire::{Body, Request, Response},
+};
+
+/// The bit that marks the call id of a challenge; see [`challenge_call_id`]. A node numbers its real calls from 1.
+const CHALLENGE_BIT: u64 = 1 << 63;
+const PROOF: CallId = CallId(u64::MAX);
+const REQUEST_CHALLENGE: CallId = CallId(u64::MAX - 1);
+
+/// A message of the fencing handshake, in which a node proves that its data directory is not a stale copy.
+#[derive(Clone, Copy)]
+pub enum HandshakeMessage {
+    /// The sender requests a challenge, to be sent as the response to this call.
+    RequestChallenge(CallId),
+    /// Challenges the receiver with the latest version of its data directory that the sender remembers.
+    Challenge {
+        /// The remembered version of the receiver's data directory, or `None` if the sender has none.
+        version: Option<DataDirVersion>,
+        /// Whether the receiver has a pending call that waits for this challenge.
+        is_awaited: bool,
+    },
+    /// Sent instead of a challenge if the receiver's store was removed from the cluster or abandoned.
+    StoreRemoved,
+    /// The reply to a challenge: the sender's data directory contains this version.
+    Proof(Option<DataDirVersion>),
+    /// A handshake message meant for another data directory that previously had this node's address.
+    Misdirected,
+}
+
+impl HandshakeMessage {
+    /// Decodes a handshake message from `body`. Returns `None` for an ordinary message.
+    #[inline]
+    pub fn read(body: &Body, from: NodeToken, to: NodeToken) -> Option<HandshakeMessage> {
+        let is_stray = |call: CallId| call.0 >= CHALLENGE_BIT && call != challenge_call_id(to);
+        Some(match *body {
+            Body::Request { call, request: Request::GetDataDirVersion } => HandshakeMessage::RequestChallenge(call),
+            Body::Response { call, response: Response::DataDirVersion(version) } => match call {
+                REQUEST_CHALLENGE => HandshakeMessage::RequestChallenge(challenge_call_id(from)),
+                PROOF => HandshakeMessage::Proof(version),
+                _ if is_stray(call) => HandshakeMessage::Misdirected,
+                _ => HandshakeMessage::Challenge { version, is_awaited: call.0 < CHALLENGE_BIT },
+            },
+            Body::Response { call, response: Response::GivenUp } if is_stray(call) => HandshakeMessage::Misdirected,
+            Body::Response { response: Response::GivenUp, .. } => HandshakeMessage::StoreRemoved,
+            _ => return None,
+        })
+    }
+}
+
+/// Returns the call id for a challenge to `node`. The id identifies the intended data directory, because a reply over a
+/// dialed connection reaches whoever has the address by then, which may be the same node with a new directory.
+pub fn challenge_call_id(node: NodeToken) -> CallId {
+    // Clear the token's two highest bits, so that the id never collides with `PROOF` or `REQUEST_CHALLENGE`.
+    CallId(CHALLENGE_BIT | (node.0 & (u64::MAX >> 2)))
+}
+
+/// Builds the message that requests a challenge from the receiver.
+pub fn request_challenge() -> Body {
+    Body::Response { call: REQUEST_CHALLENGE, response: Response::DataDirVersion(None) }
+}
+
+/// Builds the reply to a challenge, which confirms that the sender's data directory contains `version`.
+pub fn proof(version: DataDirVersion) -> Body {
+    Body::Response { call: PROOF, response: Response::DataDirVersion(Some(version)) }
+}

@@ -1,0 +1,66 @@
+//! The released encoding of a health report. A node's notes are stored in the list of unreachable addresses, under
+//! topic strings that are not valid addresses.
+
+use std::time::Duration;
+
+use super::{FIELDS_FOLLOW, ReleasedEncoding};
+use crate::{
+    tagged::Tagged,
+    types::NodeToken,
+    wire::{HealthNote, HealthReport, StoreHealthReport},
+};
+
+/// The topic string under which each note is encoded. Released builds treat an unknown topic as an address that belongs
+/// to no node, and ignore it.
+const TOPICS: [(HealthNote, &str); 12] = [
+    (HealthNote::ProtectedMode, "public addresses"),
+    (HealthNote::VolatileData, "a lasting folder"),
+    (HealthNote::NoWritesYet, "a replicated cluster"),
+    (HealthNote::ShuttingDown, "a shutdown"),
+    (HealthNote::NotRejoined, "its place in the cluster"),
+    (HealthNote::NotReady, "its readiness"),
+    (HealthNote::OtherClusters, "peers of its own cluster"),
+    (HealthNote::SuspectConfig, "a sound configuration"),
+    (HealthNote::Standalone, "other machines"),
+    (HealthNote::ConsoleAddress, "its console"),
+    (HealthNote::IgnoresStores, "folders of its own history"),
+    (HealthNote::RestorePending, "a decided restore"),
+];
+
+/// The fixed text of the protected-mode note. Released builds compare the text as well as the topic.
+const PROTECTED_MODE: &str = "protected mode";
+
+impl ReleasedEncoding for HealthReport {
+    /// The node's name, its data directory token, whether it runs Prophet, its store's report, the unreachable
+    /// addresses, and the time until its certificate expires.
+    type Form = (String, NodeToken, bool, Option<StoreHealthReport>, Vec<(String, String)>, Option<Duration>);
+
+    fn to_form(&self, fields_follow: bool) -> Self::Form {
+        let mut entries = self.unreachable.clone();
+        for (note, text) in &self.notes {
+            let (_, topic) = TOPICS.iter().find(|(known, _)| known == note).expect("a new remark is a tagged field");
+            entries
+                .push(((*topic).into(), if *note == HealthNote::ProtectedMode { PROTECTED_MODE } else { text }.into()));
+        }
+        if fields_follow {
+            entries.push((FIELDS_FOLLOW.into(), String::new()));
+        }
+        (self.name.clone(), self.node, self.runs_prophet, self.store.clone(), entries, self.certificate_left)
+    }
+
+    fn from_form((name, node, runs_prophet, store, mut entries, certificate_left): Self::Form) -> Option<(Self, bool)> {
+        let fields_follow = entries.pop_if(|(last, _)| last == FIELDS_FOLLOW).is_some();
+        let mut health_report =
+            HealthReport { name, node, runs_prophet, store, certificate_left, ..HealthReport::blank() };
+        for (address, text) in entries {
+            match TOPICS.iter().find(|(_, topic)| *topic == address) {
+                Some((HealthNote::ProtectedMode, _)) => {
+                    health_report.notes.push((HealthNote::ProtectedMode, String::new()))
+                }
+                Some((note, _)) => health_report.notes.push((*note, text)),
+                None => health_report.unreachable.push((address, text)),
+            }
+        }
+        Some((health_report, fields_follow))
+    }
+}

@@ -1,0 +1,75 @@
+//! TTLs that a client specified as an absolute time. The node that receives the request converts the time into a
+//! duration using its own wall clock, so any time that the write then spends waiting must be deducted.
+
+use super::{Change, Effect, Program, Step, Ttl, TxnOp};
+
+impl Ttl {
+    /// Deducts the `waited` milliseconds from a TTL with an absolute expiry, leaving at least one. Other TTLs are
+    /// unchanged.
+    pub fn deduct_wait(&mut self, waited: u64) {
+        if let Ttl::Until { millis, .. } = self {
+            *millis = millis.saturating_sub(waited).max(1);
+        }
+    }
+}
+
+impl Program {
+    /// Deducts the `waited` milliseconds from each TTL with an absolute expiry, in both branches.
+    pub fn deduct_wait(&mut self, waited: u64) {
+        for step in self.then.iter_mut().chain(&mut self.otherwise) {
+            if let Step::Write(_, _, ttl) = step {
+                ttl.deduct_wait(waited);
+            }
+        }
+    }
+}
+
+impl Change {
+    /// Deducts the `waited` milliseconds from the change's TTL, if that has an absolute expiry.
+    pub fn deduct_wait(&mut self, waited: u64) {
+        if let Change::Put(_, ttl) | Change::Keep(ttl) = self {
+            ttl.deduct_wait(waited);
+        }
+    }
+}
+
+impl TxnOp {
+    /// Returns whether the operation sets a TTL with an absolute expiry, which [`Self::deduct_wait`] would shorten.
+    pub fn has_absolute_expiry(&self) -> bool {
+        let in_effect = |effect: &Option<Effect>| {
+            let change = effect.as_ref().and_then(|effect| effect.change.as_ref());
+            matches!(change, Some(Change::Put(_, Ttl::Until { .. }) | Change::Keep(Ttl::Until { .. })))
+        };
+        match self {
+            TxnOp::Decide(_, keys) | TxnOp::Settle(_, keys) => keys.iter().any(|(_, effect)| in_effect(effect)),
+            TxnOp::SettleMany(keys) => keys.iter().any(|(_, (_, effect))| in_effect(effect)),
+            _ => self.program().is_some_and(|program| {
+                program.steps().any(|step| matches!(step, Step::Write(_, _, Ttl::Until { .. })))
+            }),
+        }
+    }
+
+    /// Deducts the `waited` milliseconds from each TTL with an absolute expiry that the operation sets.
+    pub fn deduct_wait(&mut self, waited: u64) {
+        let in_effect = |effect: &mut Option<Effect>| {
+            if let Some(Effect { change: Some(change), .. }) = effect {
+                change.deduct_wait(waited);
+            }
+        };
+        match self {
+            TxnOp::Run(program, _) | TxnOp::RunSteps(program) | TxnOp::Commit(_, program, _) => {
+                program.deduct_wait(waited);
+            }
+            TxnOp::Decide(_, keys) | TxnOp::Settle(_, keys) => {
+                keys.iter_mut().for_each(|(_, effect)| in_effect(effect))
+            }
+            TxnOp::SettleMany(keys) => keys.iter_mut().for_each(|(_, (_, effect))| in_effect(effect)),
+            TxnOp::Read(_)
+            | TxnOp::ReadWithTime(_)
+            | TxnOp::Lock(_)
+            | TxnOp::Resolve(_)
+            | TxnOp::Forget(_)
+            | TxnOp::Inquire(..) => {}
+        }
+    }
+}

@@ -1,0 +1,81 @@
+//! The cluster metadata that each node keeps a copy of. If Prophet loses its quorum, the surviving member may have
+//! missed any number of decisions, and recovers them from the remaining nodes.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
+use super::{MemberInfo, StoreInfo, StoreState};
+use crate::{
+    config::ClusterSettings,
+    types::{ClusterVersion, Shard, StoreId, User, newest_descriptors},
+};
+
+/// The decisions of administrators, which Prophet cannot rebuild from heartbeats. Every node therefore persists a copy.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct Policy {
+    /// The version of the policy: the value of Prophet's id counter at the time. Each change consumes an id, so a
+    /// policy with a higher stamp is never older.
+    pub stamp: u64,
+    /// All users, sorted by name.
+    pub users: Vec<User>,
+    /// The settings of the cluster.
+    pub settings: ClusterSettings,
+    /// The stores that are being drained.
+    pub draining: Vec<StoreId>,
+}
+
+/// The cluster metadata that one or more nodes know.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub struct ClusterKnowledge {
+    /// The known stores.
+    pub stores: Vec<StoreInfo>,
+    /// The known shard descriptors. Stale descriptors may overlap newer ones.
+    pub shards: Vec<Shard>,
+    /// The known members of Prophet. Some may have been removed in the meantime.
+    pub members: Vec<MemberInfo>,
+    /// The highest known cluster version.
+    pub version: ClusterVersion,
+    /// The newest known policy, or `None` if none of the nodes has one yet.
+    pub policy: Option<Policy>,
+}
+
+impl ClusterKnowledge {
+    /// Returns the stamp of the policy, or zero if there is no policy.
+    pub fn stamp(&self) -> u64 {
+        self.policy.as_ref().map_or(0, |policy| policy.stamp)
+    }
+
+    /// Merges `other` into `self`, keeping the newer version of each item.
+    pub fn merge(&mut self, other: ClusterKnowledge) {
+        if other.stamp() > self.stamp() {
+            self.policy = other.policy;
+        }
+        // Find the newer member list: a member added later has a higher id, and starts as a learner before it votes.
+        let last = |members: &[MemberInfo]| {
+            (members.iter().map(|member| member.id).max(), members.iter().filter(|member| member.voter).count())
+        };
+        if last(&other.members) > last(&self.members) {
+            self.members = other.members;
+        }
+        self.version = self.version.max(other.version);
+        self.shards = newest_descriptors(self.shards.iter().chain(&other.shards)).into_iter().cloned().collect();
+        // Order records by age. A store never leaves the removed state, and leaves the lost state only to be removed.
+        let age = |store: &StoreInfo| (store.state == StoreState::Removed, store.state.is_gone(), store.incarnation);
+        let mut all: Vec<_> = std::mem::take(&mut self.stores).into_iter().chain(other.stores).collect();
+        all.sort_by_key(age);
+        let by_id: BTreeMap<_, _> = all.into_iter().map(|store| (store.id, store)).collect();
+        self.stores = by_id.into_values().collect();
+    }
+}
+
+/// The response to [`Request::Inventory`](super::Request::Inventory): the replicas and metadata that a node holds.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct Inventory {
+    /// The node's store, or zero if the store is not running yet.
+    pub store: StoreId,
+    /// The shard descriptors of the store's replicas that have data.
+    pub replicas: Vec<Shard>,
+    /// The remaining cluster metadata that the node has learned.
+    pub knowledge: ClusterKnowledge,
+}

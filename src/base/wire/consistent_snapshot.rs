@@ -1,0 +1,247 @@
+//! The requests with which a coordinator takes and reads a consistent snapshot, which shows all shards at one moment.
+//! See src/service/txn/README.md.
+
+use std::{fmt, str::FromStr, time::Duration};
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+use xxhash_rust::xxh3::xxh3_64_with_seed;
+
+use super::{LockOwner, Settlements};
+use crate::types::{Incarnation, KeyRange, Order, ShardId, StoreId};
+
+/// The id of a consistent snapshot. The high bits are random and the low bits are a hash of the owner's user name, so
+/// that any node can check ownership.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct ConsistentSnapshotId(pub u64);
+
+impl ConsistentSnapshotId {
+    /// Mask for the bits that hold the hash of the owner. The hash needs no secret, because an id with a different hash
+    /// refers to a different snapshot.
+    const OWNER_MASK: u64 = (1 << 24) - 1;
+
+    /// Creates the id of a new consistent snapshot owned by `user`.
+    pub fn new(random: u64, user: &str) -> ConsistentSnapshotId {
+        let random = random & !ConsistentSnapshotId::OWNER_MASK;
+        ConsistentSnapshotId(random | (xxh3_64_with_seed(user.as_bytes(), random) & ConsistentSnapshotId::OWNER_MASK))
+    }
+
+    /// Returns whether `user` started this consistent snapshot.
+    pub fn is_owned_by(self, user: &str) -> bool {
+        self == ConsistentSnapshotId::new(self.0, user)
+    }
+}
+
+impl fmt::Display for ConsistentSnapshotId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{:016x}", self.0)
+    }
+}
+
+impl FromStr for ConsistentSnapshotId {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<ConsistentSnapshotId, String> {
+        let id = u64::from_str_radix(text, 16).ok().map(ConsistentSnapshotId).filter(|id| id.to_string() == text);
+        id.ok_or_else(|| "the id of a cut has 16 hexadecimal digits".into())
+    }
+}
+
+/// A request to one store to take, read or release its part of a consistent snapshot.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum ConsistentSnapshotStep {
+    /// Pauses writes for at most the given duration. The store pins a view once its logs are applied, or after half of
+    /// the duration. The flag is set for an administrator, for whom a store reserves its last snapshot slot.
+    Pause(Duration, bool),
+    /// Resumes writes, and confirms leadership of the shards whose logs have not changed since the view was pinned.
+    /// These shards become the store's parts of the snapshot.
+    Resume,
+    /// Requests the key ranges of the store's parts of the snapshot again.
+    ShardViews,
+    /// Reads a page of rows in ascending order from the shard that contains the start of the range.
+    Page {
+        /// The key range to read.
+        range: KeyRange,
+        /// Maximum number of rows to return.
+        rows_max: u32,
+        /// Approximate limit on the total size of the returned keys and values, in bytes.
+        bytes_max: u32,
+    },
+    /// Reads the effects stored in this transaction's primary lock.
+    Effects(LockOwner),
+    /// Resumes writes and releases the pinned view.
+    Release,
+    /// Reads a page of rows in descending order. The page is empty if the range extends beyond the shard that contains
+    /// its start.
+    ReversePage {
+        /// The key range to read.
+        range: KeyRange,
+        /// Maximum number of rows to return.
+        rows_max: u32,
+        /// Approximate limit on the total size of the returned keys and values, in bytes.
+        bytes_max: u32,
+    },
+    /// Requests the revision and the locked keys of each of the store's shards in the snapshot. The store also starts
+    /// to retain the keys of all later changes.
+    Revisions,
+    /// Lists the keys of one shard that changed between a revision and the snapshot.
+    ChangedKeys {
+        /// The key range to list changes in.
+        range: KeyRange,
+        /// Only changes after this revision are listed.
+        after: u64,
+    },
+    /// Lists the locked keys of the shard that contains the start of the range. The returned rows have no values.
+    LockedKeys(KeyRange),
+    /// Reads the given keys from the shard that contains the first of them. The page's `next` is the first key that was
+    /// not read.
+    Rows {
+        /// The keys to read, in ascending order. Must not be empty.
+        keys: Vec<Bytes>,
+        /// Approximate limit on the total size of the returned keys and values, in bytes.
+        bytes_max: u32,
+    },
+    /// Announces a shared snapshot, and requests the time until the store would accept [`Self::PauseShared`]. The store
+    /// then redirects other snapshots to the shared one. Requires [`crate::types::ClusterVersion::SAFE_DEFAULTS`].
+    AnnounceShared,
+    /// Pauses writes for a snapshot that is shared by the scans of all nodes. A store reserves a slot for such
+    /// snapshots. Requires [`crate::types::ClusterVersion::SAFE_DEFAULTS`].
+    PauseShared(Duration),
+    /// Creates this snapshot from the pinned view and the shards of a shared snapshot, without pausing writes. Requires
+    /// [`crate::types::ClusterVersion::SAFE_DEFAULTS`].
+    Copy {
+        /// The shared snapshot to copy.
+        shared: ConsistentSnapshotId,
+        /// Whether the requester is an administrator, for whom a store reserves its last snapshot slot.
+        is_admin: bool,
+    },
+    /// Reads a page of keys without their values, in either order. Requires
+    /// [`crate::types::ClusterVersion::SAFE_DEFAULTS`].
+    KeysPage {
+        /// The key range to read.
+        range: KeyRange,
+        /// Maximum number of rows to return.
+        rows_max: u32,
+        /// Approximate limit on the total size of the returned keys, in bytes.
+        bytes_max: u32,
+        /// Whether to return the keys in descending order.
+        is_reverse: bool,
+    },
+}
+
+impl ConsistentSnapshotStep {
+    /// Returns the step that reads a page of `range` in the given `order`.
+    pub fn page(range: KeyRange, rows_max: u32, bytes_max: u32, order: Order) -> ConsistentSnapshotStep {
+        match order {
+            Order::Ascending => ConsistentSnapshotStep::Page { range, rows_max, bytes_max },
+            Order::Descending => ConsistentSnapshotStep::ReversePage { range, rows_max, bytes_max },
+        }
+    }
+}
+
+/// A store's response to a [`ConsistentSnapshotStep`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum ConsistentSnapshotReply {
+    /// The store has pinned its view and paused its writes.
+    Paused,
+    /// The key ranges of the shards that the store contributes to the snapshot.
+    ShardViews(Vec<KeyRange>),
+    /// A page of rows from the snapshot.
+    Page(ConsistentSnapshotPage),
+    /// The effects stored in the primary lock. Empty unless the transaction is committed as of the snapshot.
+    Effects(Settlements),
+    /// The store cannot execute the step at the moment, for the given reason.
+    RetryLater(String),
+    /// The store does not have this snapshot, or its part of the snapshot does not contain these keys.
+    NotFound,
+    /// The page contains a corrupt value that no replica can read.
+    Lost(String),
+    /// Response to [`ConsistentSnapshotStep::Revisions`].
+    Revisions(StoreId, Incarnation, Vec<ShardViewRevision>),
+    /// Response to [`ConsistentSnapshotStep::ChangedKeys`].
+    ChangedKeys(ChangedKeys),
+    /// Response to [`ConsistentSnapshotStep::AnnounceShared`]: how long to wait before retrying, or zero if the store is ready to
+    /// pause.
+    RetryAfter(Duration),
+    /// Response to [`ConsistentSnapshotStep::Pause`]: all pauses are currently reserved for shared snapshots, so this snapshot must be
+    /// a [`ConsistentSnapshotStep::Copy`] of the next shared one. Sent only by a store that has received [`ConsistentSnapshotStep::AnnounceShared`].
+    UseShared,
+    /// A [`Self::Page`] together with its [`ConsistentSnapshotPage::stamp`]. Shards have a timestamp only from
+    /// [`crate::types::ClusterVersion::SAFE_DEFAULTS`] on, so an older build never receives this variant or
+    /// [`Self::StampedRevisions`].
+    StampedPage(ConsistentSnapshotPage, u64),
+    /// Replaces [`Self::Revisions`] if some of the shards have a timestamp, and adds the times of those shards.
+    StampedRevisions(StoreId, Incarnation, Vec<ShardViewRevision>, Vec<ShardViewTime>),
+}
+
+/// A shared consistent snapshot. The snapshot was started after the node requested it, and the node must release it.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SharedSnapshot {
+    /// The id of the snapshot.
+    pub id: ConsistentSnapshotId,
+    /// The parts of the snapshot that cover the requested keys: the key range of each, and the address of its store.
+    pub shard_views: Vec<(KeyRange, String)>,
+}
+
+/// The revision and locks of one shard in a consistent snapshot. A continuous backup uses them as the starting point
+/// for its next snapshot.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ShardViewRevision {
+    /// The shard's key range.
+    pub range: KeyRange,
+    /// The shard's revision in the pinned view.
+    pub revision: u64,
+    /// The keys that are locked by a transaction. If the transaction commits in another shard, these keys change
+    /// without a new revision in this one.
+    pub locked: Vec<Bytes>,
+    /// If `locked` may be incomplete, the key from which [`ConsistentSnapshotStep::LockedKeys`] should look for further locks.
+    pub more_locks_from: Option<Bytes>,
+}
+
+/// The time of one shard in a consistent snapshot. A continuous backup uses it to age the TTLs of unchanged keys.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ShardViewTime {
+    /// The shard that the times belong to.
+    pub shard: ShardId,
+    /// The shard's time in the pinned view, in milliseconds.
+    pub time: u64,
+    /// The Unix time in milliseconds from which the shard's remaining TTLs count, as in [`ConsistentSnapshotPage::stamp`].
+    pub stamp: u64,
+}
+
+/// A page of the keys that changed between a revision and a consistent snapshot.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ChangedKeys {
+    /// The changed keys, in ascending order.
+    pub keys: Vec<Bytes>,
+    /// Ranges in which any key may have changed, because the range was deleted or the store has discarded its history.
+    pub ranges: Vec<KeyRange>,
+    /// The `after` revision for the next page, or `None` if this page reaches the snapshot.
+    pub next: Option<u64>,
+}
+
+/// A page of rows from one shard of a consistent snapshot.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ConsistentSnapshotPage {
+    /// The rows, in scan order.
+    pub rows: Vec<ConsistentSnapshotRow>,
+    /// The [position](Order) of the next page, which may lie in the next shard, or `None` at the end of the range.
+    pub next: Option<Bytes>,
+    /// The end key of the shard, or empty for the last shard.
+    pub end: Bytes,
+    /// The Unix time in milliseconds from which the remaining TTLs count. Not serialized with the page:
+    /// [`ConsistentSnapshotReply::StampedPage`] carries it.
+    #[serde(skip)]
+    pub stamp: Option<u64>,
+}
+
+/// A row in a consistent snapshot.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ConsistentSnapshotRow {
+    /// The row's key.
+    pub key: Bytes,
+    /// The value and its remaining TTL in milliseconds, or `None` if the row has no value.
+    pub content: Option<(Bytes, Option<u64>)>,
+    /// The transaction that holds a write lock on the key, and the version that the lock has reserved.
+    pub writer: Option<(LockOwner, u64)>,
+}

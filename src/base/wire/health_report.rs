@@ -1,0 +1,106 @@
+//! The health report that a node returns on request.
+
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+use super::ShardHeartbeat;
+use crate::{
+    tagged::Tagged,
+    types::{NodeToken, Shard, ShardId, StoreId},
+};
+
+/// A node's current health report. Fetched on demand, because heartbeats are too stale for deciding whether another
+/// node may safely stop.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct HealthReport {
+    /// The node's configured name.
+    pub name: String,
+    /// The token that identifies the node's data directory.
+    pub node: NodeToken,
+    /// Whether the node is a member of Prophet, or is meant to become one.
+    pub runs_prophet: bool,
+    /// The state of the node's store, or `None` if the store is not running.
+    pub store: Option<StoreHealthReport>,
+    /// The addresses that the node cannot reach, each with the reason.
+    pub unreachable: Vec<(String, String)>,
+    /// The time until the node's TLS certificate expires: zero if it has expired, and `None` without TLS.
+    pub certificate_left: Option<Duration>,
+    /// The conditions that the node reports about itself, each with an explanatory message.
+    pub notes: Vec<(HealthNote, String)>,
+    /// The unreachable addresses whose node has a new data directory and has not registered its store yet.
+    pub new_data_dirs: Vec<String>,
+}
+
+crate::tagged_fields!(HealthReport {
+    untagged: [name, node, runs_prophet, store, unreachable, certificate_left, notes],
+    1 => new_data_dirs,
+});
+
+impl Default for HealthReport {
+    fn default() -> HealthReport {
+        HealthReport::blank()
+    }
+}
+
+impl HealthReport {
+    /// Returns the message of `note`, or `None` if the report does not contain that note.
+    pub fn note(&self, note: HealthNote) -> Option<&str> {
+        self.notes.iter().find(|(own, _)| *own == note).map(|(_, text)| text.as_str())
+    }
+}
+
+/// A condition that a node reports about itself. Released builds know only these variants, so add any new condition as
+/// a tagged field of [`HealthReport`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum HealthNote {
+    /// Sent by release 0.1.7 when it rejects public addresses. This build ignores the note.
+    ProtectedMode,
+    /// The node's data directory is not on persistent storage. The message gives the reason.
+    VolatileData,
+    /// The node does not accept writes yet. The message gives the reason.
+    NoWritesYet,
+    /// The node has received SIGTERM, and keeps serving only for `shutdown-delay`.
+    ShuttingDown,
+    /// The node failed its last strict readiness check. The message gives the reason.
+    NotRejoined,
+    /// At its last strict readiness check, the node did not even pass the basic readiness check.
+    NotReady,
+    /// Some hosts in the node's `peers` setting belong to other clusters. The message lists them.
+    OtherClusters,
+    /// The node's configuration is probably a mistake. The message gives the remedy.
+    SuspectConfig,
+    /// The node has neither a host nor peers configured, so no other machine can join it.
+    Standalone,
+    /// The message is the `host:port` of the node's HTTP API, which the consoles of other nodes link to.
+    ConsoleAddress,
+    /// The node ignores other stores because it distrusts their data directories. The message lists the stores and the
+    /// reasons.
+    IgnoresStores,
+    /// The node is waiting for a restore from volume snapshots. The message gives the reason.
+    RestorePending,
+}
+
+impl HealthNote {
+    /// Returns an entry for [`HealthReport::notes`] with the message `text`.
+    pub fn entry(self, text: &str) -> (HealthNote, String) {
+        (self, text.into())
+    }
+}
+
+/// The store's part of a node's health report.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct StoreHealthReport {
+    /// The id of the store.
+    pub id: StoreId,
+    /// A current heartbeat for each shard that the store leads.
+    pub led_shards: Vec<ShardHeartbeat>,
+    /// The shards whose local replica has data but no contact with a leader, in ascending order.
+    pub leaderless: Vec<Shard>,
+    /// The shards whose local replica is quarantined, in ascending order.
+    pub quarantined: Vec<ShardId>,
+    /// The stores that share a shard with this store, each with whether messages from it are arriving.
+    pub neighbours: Vec<(StoreId, bool)>,
+    /// The disk space that is still available for client writes, in bytes.
+    pub available: Option<u64>,
+}

@@ -1,0 +1,56 @@
+//! The command-line flags that set configuration keys.
+
+use std::path::PathBuf;
+
+use clap::Args;
+
+use super::data_dir;
+use crate::config::{LoadedConfig, Sources, Warning};
+
+/// The flags that set keys. clap does not read their variables, so that `config check` can tell the two apart.
+#[derive(Debug, Clone, Default, Args)]
+pub struct ConfigFlags {
+    /// The name or IP address at which others reach this node, on the ports 8080 to 8085 and 6379 [env: MATRIXKV_HOST]
+    #[arg(long)]
+    host: Option<String>,
+    /// The hosts of Prophet's members, the same on every node; any other host is a store [env: MATRIXKV_PEERS]
+    #[arg(long, value_name = "HOST,...")]
+    peers: Option<String>,
+    /// The data folder [env: MATRIXKV_DATA]
+    #[arg(long, value_name = "DIR")]
+    data: Option<String>,
+    /// The file from `matrixkv secret`, which gives this node TLS and the cluster an administrator [env: MATRIXKV_SECRET]
+    #[arg(long, value_name = "FILE")]
+    secret: Option<String>,
+    /// Keep an upgrade open for a rollback, until `ctl upgrade --finish` [env: MATRIXKV_HOLD_UPGRADE]
+    #[arg(long)]
+    hold_upgrade: bool,
+}
+
+impl ConfigFlags {
+    /// Loads the configuration from these flags, the environment and `file`, and resolves the data directory.
+    pub(super) fn load(&self, file: Option<PathBuf>) -> Result<LoadedConfig, String> {
+        let mut loaded = self.sources(file).load().map_err(|error| error.to_string())?;
+        let chosen = data_dir::choose(&loaded.config.dir_data, super::is_in_image())?;
+        let given = std::mem::replace(&mut loaded.config.dir_data, chosen.clone());
+        if given != chosen && !given.as_os_str().is_empty() {
+            let why = format!("{given:?} is on no volume; this node keeps its data in {chosen:?}");
+            loaded.warnings.push(Warning::Ignored { file: "the configuration".into(), key: "dir-data".into(), why });
+        }
+        Ok(loaded)
+    }
+
+    fn sources(&self, file: Option<PathBuf>) -> Sources {
+        let flags = [
+            ("--host", "host", self.host.clone()),
+            ("--peers", "peers", self.peers.clone()),
+            ("--data", "dir-data", self.data.clone()),
+            ("--secret", "security.secret-path", self.secret.clone()),
+            ("--hold-upgrade", "hold-upgrade", self.hold_upgrade.then(|| "true".into())),
+        ];
+        let flags = flags.into_iter().filter_map(|(flag, key, text)| Some((flag, key, text?))).collect();
+        let text = |text: std::ffi::OsString| text.to_string_lossy().into_owned();
+        let variables = std::env::vars_os().map(|(name, value)| (text(name), text(value))).collect();
+        Sources { file, variables, flags }
+    }
+}

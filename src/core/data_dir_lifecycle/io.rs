@@ -1,0 +1,175 @@
+//! The inputs and outputs of a [`DataDirLifecycle`](super::DataDirLifecycle): events and actions.
+
+use std::{collections::BTreeSet, ops::Deref, time::Duration};
+
+use super::{
+    marker::{CorruptionMarker, FileFault},
+    survey::ClusterSurvey,
+};
+use crate::{
+    env::ReadFault,
+    types::{ClusterId, StoreId},
+};
+
+/// A single-use permission to rename or delete files. Only a [`DataDirLifecycle`](super::DataDirLifecycle) can create one.
+#[derive(Debug)]
+pub struct FilePermit<T>(pub(super) T);
+
+impl<T> Deref for FilePermit<T> {
+    type Target = T;
+
+    fn deref(&self) -> &T {
+        &self.0
+    }
+}
+
+/// The permission to abandon the data files by writing `store.given-up`.
+#[derive(Debug)]
+pub struct AbandonFiles {
+    /// The message of the error that revealed the corruption.
+    pub message: String,
+}
+
+/// The permission to quarantine the files of both engines by renaming them to `damaged-N.*`.
+#[derive(Debug)]
+pub struct QuarantineFiles;
+
+/// The permission to delete the corruption marker `store.damaged`.
+#[derive(Debug)]
+pub struct ClearMarker;
+
+/// The permission to delete quarantined files.
+#[derive(Debug)]
+pub struct RemoveQuarantined {
+    /// The cluster that has all data of the quarantined files. Files that do not carry this id must be kept.
+    pub cluster: ClusterId,
+}
+
+/// The permission to restore quarantined files in place of the current ones, which are renamed to `displaced-N.*`.
+#[derive(Debug)]
+pub struct UnquarantineFiles {
+    /// The `N` in `damaged-N.*`, which identifies the set of quarantined files.
+    pub number: u32,
+}
+
+/// The next action that the node must perform on its data directory. An action completes with [`Event::Done`] unless it
+/// specifies another event.
+#[derive(Debug)]
+pub enum Action {
+    /// Open the engines. Completes with [`Event::Opened`] or [`Event::OpenFailed`].
+    Open,
+    /// Wait until the store is running.
+    AwaitStore,
+    /// Do nothing until a read fails, which is reported as [`Event::ReadFailed`].
+    Idle,
+    /// Wait for about [`LOOK_EVERY`](super::LOOK_EVERY). The delay is jittered, so that two nodes do not act in
+    /// lockstep.
+    WaitPollInterval,
+    /// Wait for the given duration.
+    Sleep(Duration),
+    /// Reread the data files, bypassing the engines. Completes with [`Event::Rechecked`].
+    Recheck {
+        /// Whether wrong bytes fail the check. If false, only I/O errors do.
+        counts_wrong_bytes: bool,
+    },
+    /// Poll all nodes for their health. Completes with [`Event::Surveyed`].
+    Survey,
+    /// Have all stores read all their data. Completes with [`Event::Verified`].
+    Verify,
+    /// Write the corruption marker to `store.damaged`.
+    SaveMarker(CorruptionMarker),
+    /// Delete the corruption marker.
+    ClearMarker(FilePermit<ClearMarker>),
+    /// Abandon the data files, so that the next start quarantines them.
+    AbandonFiles(FilePermit<AbandonFiles>),
+    /// Quarantine the data files by renaming them.
+    QuarantineFiles(FilePermit<QuarantineFiles>),
+    /// Delete the quarantined files.
+    RemoveQuarantined(FilePermit<RemoveQuarantined>),
+    /// End this run of the node.
+    Exit(Exit),
+}
+
+impl Action {
+    /// Returns whether the action modifies files. Such an action must not be interrupted, because the state machine
+    /// could not tell what the data directory contains afterwards.
+    pub fn changes_files(&self) -> bool {
+        matches!(
+            self,
+            Action::SaveMarker(_)
+                | Action::ClearMarker(_)
+                | Action::AbandonFiles(_)
+                | Action::QuarantineFiles(_)
+                | Action::RemoveQuarantined(_)
+        )
+    }
+}
+
+/// How a run of the node ends. Each variant carries the error message to log.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Exit {
+    /// The node exits with a disk error from which it cannot recover by itself.
+    DiskError(String),
+    /// The node restarts with the same files.
+    Restart(String),
+    /// The node restarts and quarantines its files.
+    Abandoned(String),
+}
+
+/// The result of an [`Action`], or a read failure in the running node.
+#[derive(Clone, Debug)]
+pub enum Event {
+    /// An action that has no result has completed.
+    Done,
+    /// The engines are open. Carries the corruption marker of earlier runs, if there is one.
+    Opened(Option<CorruptionMarker>),
+    /// The engines failed to open, because a file is unreadable or corrupt.
+    OpenFailed {
+        /// The kind of failure, which determines whether it proves corruption.
+        fault: ReadFault,
+        /// The error message.
+        message: String,
+    },
+    /// The running node hit an unreadable or corrupt file, and its engine accepts no more work.
+    ReadFailed {
+        /// The kind of failure, which determines whether it proves corruption.
+        fault: ReadFault,
+        /// The error message.
+        message: String,
+        /// The error as an entry for the corruption marker.
+        line: FileFault,
+    },
+    /// The recheck has finished. Carries the fault that it found, or `None` if the files are healthy.
+    Rechecked(Option<ReadFault>),
+    /// The health poll has finished with this survey of the cluster.
+    Surveyed(ClusterSurvey),
+    /// The verification has finished. Carries the stores that read all their data and have no corruption left, or the
+    /// reason why a store failed.
+    Verified(Result<BTreeSet<StoreId>, String>),
+}
+
+/// The node's local view of its data directory at the time of an event.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct DataDirStatus {
+    /// Whether `store.given-up` exists, which means that the files are abandoned.
+    pub is_abandoned: bool,
+    /// Whether `store.peers` exists, which means that the cluster is built to survive the loss of this node.
+    pub has_peers: bool,
+    /// Whether quarantined files (`damaged-N.*`) exist.
+    pub has_quarantined_files: bool,
+    /// Whether an engine has hit an error in this run.
+    pub has_failed_engine: bool,
+    /// Whether the disk has little free space beyond its reserve.
+    pub is_short_of_space: bool,
+}
+
+/// The part of the node's [`DiskReport`](crate::wire::DiskReport) that describes the lifecycle of its data directory.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct DataDirReport {
+    /// The message of the error that revealed a corrupt file, if there is one.
+    pub corrupt_file: Option<String>,
+    /// The reason why the node is keeping its corrupt or quarantined files.
+    pub keep_reason: Option<String>,
+    /// Whether the node is about to abandon its files.
+    pub is_leaving: bool,
+}

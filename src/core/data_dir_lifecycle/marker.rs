@@ -1,0 +1,175 @@
+//! The corruption marker, which records that a node has hit a bad page in its data directory.
+
+use std::collections::BTreeSet;
+
+use crate::{
+    env::{CORRUPTION_SUFFIX, ReadFault},
+    migrate::parse_old_corruption_marker,
+    types::ShardId,
+};
+
+/// The number of runs or file checks that must hit a read error before it counts as persistent.
+pub(super) const PERSISTENT_ERROR_COUNT: usize = 3;
+/// The maximum number of errors that a corruption marker keeps.
+const ERRORS_MAX: usize = 256;
+/// The factor by which [`CorruptionMarker::witness_radius`] grows with each additional affected shard.
+const WITNESS_RADIUS_GROWTH: usize = 8;
+
+/// A read error that ended a run of the node, stored as one line of `store.damaged`.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub struct FileFault {
+    /// The error message.
+    pub message: String,
+    /// The kind of failure, which determines whether it proves corruption.
+    pub fault: ReadFault,
+    /// Whether the failed block contained only zeros.
+    pub is_zeroed: bool,
+    /// The shard whose turn hit the error, if any.
+    pub shard: Option<ShardId>,
+}
+
+impl FileFault {
+    /// Parses one line of `store.damaged`.
+    pub fn parse(line: &str) -> FileFault {
+        Self::parse_structured(line).unwrap_or_else(|| {
+            let (fault, is_zeroed, shard) = parse_old_corruption_marker(line);
+            FileFault { message: line.into(), fault, is_zeroed, shard }
+        })
+    }
+
+    /// Parses a line that starts with structured fields. Returns `None` for a line from an older release, which has
+    /// only the message.
+    fn parse_structured(line: &str) -> Option<FileFault> {
+        let (fields, words) = line.strip_prefix('[')?.split_once("] ")?;
+        let field = |name| fields.split(' ').find_map(|field| field.strip_prefix(name));
+        Some(FileFault {
+            message: words.into(),
+            fault: if field("proven=")?.parse().ok()? { ReadFault::WrongBytes } else { ReadFault::Unreadable },
+            is_zeroed: field("zeroed=")?.parse().ok()?,
+            shard: field("shard=").map(str::parse).transpose().ok()?.map(ShardId),
+        })
+    }
+
+    /// Formats the error as a line of `store.damaged`.
+    fn text(&self) -> String {
+        let is_proven = self.fault == ReadFault::WrongBytes;
+        let shard = self.shard.map_or_else(String::new, |shard| format!(" shard={}", shard.0));
+        format!("[proven={is_proven} zeroed={}{shard}] {}", self.is_zeroed, self.message)
+    }
+}
+
+/// The corruption marker in `store.damaged`. It lists the errors that ended runs of the node, one per line, newest
+/// first.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
+pub struct CorruptionMarker(Vec<FileFault>);
+
+impl FromIterator<FileFault> for CorruptionMarker {
+    fn from_iter<T: IntoIterator<Item = FileFault>>(lines: T) -> CorruptionMarker {
+        CorruptionMarker(Vec::from_iter(lines))
+    }
+}
+
+impl CorruptionMarker {
+    /// Formats the marker as the contents of `store.damaged`.
+    pub fn text(&self) -> String {
+        Vec::from_iter(self.0.iter().map(FileFault::text)).join("\n")
+    }
+
+    /// Returns the message of the newest error. Falls back to a generic message, because a marker written on a full
+    /// disk may be empty.
+    pub(super) fn last_error(&self) -> &str {
+        self.0.first().map_or(CORRUPTION_SUFFIX, |fault| &fault.message)
+    }
+
+    /// Returns this marker extended by `last`, the error that ended another run.
+    pub(super) fn with_error(&self, last: FileFault) -> CorruptionMarker {
+        // Keep a few repeats, which count as runs, but not so many that they evict the errors of other shards.
+        let (same, others): (Vec<_>, Vec<_>) = std::iter::once(&last).chain(&self.0).partition(|fault| **fault == last);
+        same.into_iter().take(PERSISTENT_ERROR_COUNT).chain(others).take(ERRORS_MAX).cloned().collect()
+    }
+
+    /// Returns the number of recorded runs that ended with an error.
+    pub(super) fn failed_runs(&self) -> usize {
+        self.0.len()
+    }
+
+    /// Returns whether corruption is proven, meaning that a run has read wrong bytes and not only hit I/O errors. An
+    /// empty marker counts as proof.
+    pub(super) fn proves_corruption(&self) -> bool {
+        self.0.is_empty() || self.0.iter().any(|line| line.fault == ReadFault::WrongBytes)
+    }
+
+    /// Returns the shards whose turns hit the recorded errors.
+    pub fn shards(&self) -> impl Iterator<Item = ShardId> {
+        self.0.iter().filter_map(|fault| fault.shard)
+    }
+
+    /// Returns how many replicas on each side of an affected shard must also stop applying entries. A page can hold the
+    /// rows of many adjacent shards, and discovering them one by one would cost a restart each.
+    pub fn witness_radius(&self) -> usize {
+        let proven = self.0.iter().filter(|line| line.fault == ReadFault::WrongBytes);
+        let shards: BTreeSet<_> = proven.filter_map(|line| line.shard).collect();
+        WITNESS_RADIUS_GROWTH.saturating_pow(shards.len().saturating_sub(1) as u32) - 1
+    }
+
+    /// Returns whether the affected replicas must become witnesses, which stop applying entries. A single I/O error is
+    /// not enough: it may have hit all replicas of a shard, and then none of them would serve requests.
+    pub fn needs_witnesses(&self) -> bool {
+        self.proves_corruption() || self.failed_runs() > 1
+    }
+
+    /// Returns whether any run has hit a zeroed block.
+    pub(super) fn has_zeroed_block(&self) -> bool {
+        self.0.iter().any(|fault| fault.is_zeroed)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn parses_structured_and_legacy_lines() {
+        for (fault, is_zeroed, shard) in
+            [(ReadFault::WrongBytes, true, None), (ReadFault::Unreadable, false, Some(ShardId(2)))]
+        {
+            let written = FileFault { message: "any words".into(), fault, is_zeroed, shard };
+            assert_eq!(FileFault::parse(&written.text()), written);
+        }
+        let older = FileFault::parse("block 7 of the file has only zeros: the disk is damaged, in a turn of shard-2");
+        assert_eq!((older.fault, older.is_zeroed, older.shard), (ReadFault::WrongBytes, true, Some(ShardId(2))));
+        let older = FileFault::parse("Input/output error (os error 5)");
+        assert_eq!((older.fault, older.is_zeroed, older.shard), (ReadFault::Unreadable, false, None));
+    }
+
+    #[test]
+    fn witness_radius_grows_with_each_corrupt_shard() {
+        let neighbours = |fault, shards: &[u64]| {
+            let line =
+                |id: &u64| FileFault { message: String::new(), fault, is_zeroed: false, shard: Some(ShardId(*id)) };
+            CorruptionMarker::from_iter(shards.iter().map(line)).witness_radius()
+        };
+        assert_eq!(neighbours(ReadFault::WrongBytes, &[4, 4]), 0);
+        assert_eq!(neighbours(ReadFault::WrongBytes, &[4, 5]), 7);
+        assert_eq!(neighbours(ReadFault::WrongBytes, &[4, 5, 6]), 63);
+        assert_eq!(neighbours(ReadFault::Unreadable, &[4, 5, 6]), 0);
+    }
+
+    #[test]
+    fn witnesses_need_wrong_bytes_or_repeated_read_errors() {
+        let line = |fault| FileFault { message: format!("{fault:?}"), fault, is_zeroed: false, shard: None };
+        let (error, wrong) = (|| line(ReadFault::Unreadable), || line(ReadFault::WrongBytes));
+        let once = CorruptionMarker::default().with_error(error());
+        assert!(
+            !once.needs_witnesses()
+                && once.with_error(error()).needs_witnesses()
+                && !once.with_error(error()).proves_corruption()
+        );
+        assert!(
+            CorruptionMarker::default().with_error(wrong()).needs_witnesses()
+                && once.with_error(wrong()).proves_corruption()
+        );
+        let often = (0..1000).fold(once, |mark, _| mark.with_error(wrong()));
+        assert_eq!((often.failed_runs(), often.last_error()), (PERSISTENT_ERROR_COUNT + 1, "WrongBytes"));
+    }
+}

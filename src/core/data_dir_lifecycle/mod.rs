@@ -1,0 +1,578 @@
+//! The lifecycle of a data directory: when a node trusts its files, when it abandons them, and when it deletes them.
+//!
+//! A node with a corrupt page or WAL cannot tell which rows, entries or votes it has lost, so it *abandons* (gives up)
+//! its files. The next start *quarantines* them by renaming, joins as a new store, and receives its replicas from the
+//! other nodes (a *refill*), as after a disk replacement. [`DataDirLifecycle`] makes all of these decisions. It is a plain
+//! state machine: one task feeds it events, and performs each [`Action`] that it returns.
+//!
+//! ```text
+//! Closed ─▶ Opening ─▶ Starting ─▶ Healthy      no corruption marker, and no quarantined files
+//!              │           ├─────▶ Refilling ─▶ Healthy or KeepingQuarantined
+//!              │           └─────▶ Suspect      an earlier run left a marker; if the recheck passes, as above
+//!              │                      ▼
+//!              └─────────────────▶ Leaving ─▶ Abandoned
+//!                                     ▲
+//! any state of a running node ───▶ Corrupt      a read has failed in this run
+//! ```
+//!
+//! A node that may not abandon its files returns to `Suspect`, or restarts with the same files. So does a node whose
+//! read error may be transient. The store's and Prophet's files are treated as a unit, because the data directory has a
+//! single identity: corruption in either abandons both.
+//!
+//! The engine replaces a file with a complete copy when it shrinks, repairs or migrates that file. Apart from that,
+//! renaming or deleting a data file requires a [`FilePermit`], which only this module can create:
+//!
+//! - [`AbandonFiles`] requires a cluster that is built to survive the loss of a node ([`DataDirStatus::has_peers`], maintained by
+//!   `node::corruption::contacts`). A data directory that fails to open because of wrong bytes is then abandoned without
+//!   consulting the peers, since its node cannot run and so contributes to no quorum. All other cases require
+//!   persistent corruption, a quorum for every shard and for Prophet without this node, and a *verification*: every
+//!   other store that responds and knows of no corrupt file has read all its data, and has no corruption left.
+//! - [`QuarantineFiles`] follows at the next start.
+//! - [`ClearMarker`] requires an error-free pass over the files that a running node reads, which are all except the WALs.
+//! - [`RemoveQuarantined`] requires a healthy cluster or, if the disk is low on space, one that serves all keys and can spare this
+//!   node. It also requires a verification, and that no shard has ever been recovered without its quorum, because a
+//!   recovery makes a cluster healthy by losing writes. Only files that carry this cluster's id are deleted. Their rows
+//!   are not compared with the cluster's, so an administrator who starts a quorum from stale copies of its data
+//!   directories loses the later writes.
+//! - [`UnquarantineFiles`] requires an administrator, and an [`UnquarantineEvidence`] showing that the store has no successor, was not given
+//!   up, and has all writes that the other nodes know of. `node::corruption::take_back` starts one only for intact files.
+//!
+//! Invariants, which `tests/core/data_dir_lifecycle.rs` checks for all interleavings of the steps and crashes of three nodes.
+//! In that test each survey is atomic and all corruption exists from the start; simulation seeds cover the rest.
+//! - the last good copy is never abandoned. A data directory with wrong bytes is not a good copy;
+//! - no replica that a quorum needs is abandoned, even if two nodes want to leave at the same time;
+//! - quarantined files are kept while no good copy is in use, and after a recovery.
+
+mod io;
+mod marker;
+mod survey;
+mod unquarantine;
+
+use std::{collections::BTreeSet, time::Duration};
+
+use matrixkv_base::backoff::Backoff;
+
+use self::marker::PERSISTENT_ERROR_COUNT;
+pub use self::{
+    io::{
+        AbandonFiles, Action, ClearMarker, DataDirReport, DataDirStatus, Event, Exit, FilePermit, QuarantineFiles,
+        RemoveQuarantined, UnquarantineFiles,
+    },
+    marker::{CorruptionMarker, FileFault},
+    survey::ClusterSurvey,
+    unquarantine::{PeerResponse, UnquarantineEvidence},
+};
+use crate::{
+    env::ReadFault,
+    log, planted,
+    probe::probe,
+    types::{Instant, StoreId},
+};
+
+/// The interval at which a node polls the state of its files and its peers.
+pub const POLL_INTERVAL: Duration = Duration::from_secs(2);
+/// The maximum backoff between two attempts that each read all data of a store.
+pub const BACKOFF_MAX: Duration = Duration::from_secs(600);
+/// The delays in seconds between attempts to open files after an I/O error.
+const OPEN_RETRY_DELAYS_SECS: [u64; 4] = [1, 2, 4, 8];
+/// The number of times that a node with a failed engine tries to abandon its files before it restarts. The retries give
+/// its shards time to elect new leaders.
+const ATTEMPTS_BEFORE_RESTART: usize = 4;
+
+// The reasons for keeping quarantined files, as shown to the administrator.
+const KEPT_AFTER_RECOVERY: &str = "they may have the only copy of writes that `ctl recover` has lost";
+const KEPT_FOR_UNKNOWN_CLUSTER: &str = "it cannot tell that they are of this cluster";
+
+/// The state of a data directory during one run of its node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub enum DataDirState {
+    /// The node has locked the data directory, but has not read it yet.
+    Closed,
+    /// The engines are being opened.
+    Opening {
+        /// The number of attempts that have failed with a read error.
+        failures: usize,
+    },
+    /// The engines are open, and the store has not started yet.
+    Starting,
+    /// The files are healthy, and there is nothing to do.
+    Healthy,
+    /// An earlier run left a corruption marker ([`CorruptionMarker`]). The node serves requests while it rechecks its files.
+    Suspect {
+        /// The number of checks that have failed with a read error. Wrong bytes set it to the limit immediately.
+        failed_checks: usize,
+    },
+    /// The recheck passed, and the corruption marker is being removed.
+    ClearingMarker,
+    /// A read has failed in this run, and the corruption marker is being written.
+    Corrupt(ReadFault),
+    /// The node waits for a read error to clear, and then restarts.
+    Restarting,
+    /// The node is checking whether the cluster can do without its files, so that it can abandon them.
+    Leaving(AbandonCause, RedundancyCheckPhase),
+    /// The files are abandoned, and the next start quarantines them.
+    Abandoned,
+    /// Quarantined files exist, and the node is checking whether the cluster has all their data.
+    Refilling(RedundancyCheckPhase),
+    /// The quarantined files are being deleted.
+    Removing,
+    /// The quarantined files are kept until an administrator deletes them.
+    KeepingQuarantined,
+}
+
+/// The reason why a node wants to abandon its files.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub enum AbandonCause {
+    /// The files cannot be opened because of I/O errors, so the node is not running.
+    Unreadable,
+    /// A recheck has confirmed the corruption marker of an earlier run.
+    MarkerConfirmed,
+    /// An engine has failed in this run.
+    EngineFailed {
+        /// The remaining attempts to abandon the files before the node restarts.
+        attempts_left: usize,
+    },
+}
+
+/// The phases of checking that the other nodes have all of this node's data.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub enum RedundancyCheckPhase {
+    /// The node waits before the next attempt.
+    Waiting,
+    /// A cheap first survey of the cluster shows whether a verification is worth its cost.
+    Surveying,
+    /// All stores read all their data to check it for corruption.
+    Verifying,
+    /// A second survey confirms the result, because the cluster may have changed during the verification.
+    Confirming,
+}
+
+/// The backoff schedule for an operation that reads a lot of data.
+#[derive(Clone, Debug)]
+struct RetrySchedule {
+    due: Instant,
+    backoff: Backoff,
+}
+
+impl Default for RetrySchedule {
+    fn default() -> RetrySchedule {
+        RetrySchedule { due: Instant::default(), backoff: Backoff::new(POLL_INTERVAL, BACKOFF_MAX) }
+    }
+}
+
+impl RetrySchedule {
+    fn postpone(&mut self, now: Instant) {
+        self.due = now + self.backoff.next_delay();
+    }
+}
+
+/// The state machine that decides when to trust, abandon and delete the files of a data directory, for one run of its
+/// node.
+#[derive(Clone, Debug)]
+pub struct DataDirLifecycle {
+    state: DataDirState,
+    /// The corruption marker, as stored in `store.damaged`.
+    marker: Option<CorruptionMarker>,
+    /// The message of the error that revealed the corruption.
+    error_message: String,
+    /// The reason why the node is keeping its corrupt or quarantined files.
+    keep_reason: Option<String>,
+    /// The stores that read all their data in the last verification.
+    verified: BTreeSet<StoreId>,
+    recheck_retry: RetrySchedule,
+    verification_retry: RetrySchedule,
+}
+
+impl Default for DataDirLifecycle {
+    fn default() -> DataDirLifecycle {
+        DataDirLifecycle {
+            state: DataDirState::Closed,
+            marker: None,
+            error_message: String::new(),
+            keep_reason: None,
+            verified: BTreeSet::new(),
+            recheck_retry: RetrySchedule::default(),
+            verification_retry: RetrySchedule::default(),
+        }
+    }
+}
+
+impl DataDirLifecycle {
+    /// Takes the result of the previous action, and returns the next action. The first event must be [`Event::Done`].
+    /// [`Event::ReadFailed`] may occur once, instead of the result of an action that [changes no
+    /// files](Action::changes_files).
+    pub fn step(&mut self, now: Instant, event: Event, local: &DataDirStatus) -> Action {
+        match (self.state, event) {
+            (DataDirState::Closed, Event::Done) => {
+                self.state = DataDirState::Opening { failures: 0 };
+                if local.is_abandoned { Action::QuarantineFiles(FilePermit(QuarantineFiles)) } else { Action::Open }
+            }
+            (DataDirState::Opening { .. }, Event::Done) => Action::Open,
+            (DataDirState::Opening { failures }, Event::OpenFailed { fault, message }) => {
+                self.on_open_failed(failures, fault, message, local)
+            }
+            (DataDirState::Opening { .. }, Event::Opened(mark)) => {
+                self.error_message = mark.as_ref().map(|mark| mark.last_error().into()).unwrap_or_default();
+                (self.state, self.marker) = (DataDirState::Starting, mark);
+                Action::AwaitStore
+            }
+            (DataDirState::Starting, Event::Done) => self.on_store_started(local),
+            (_, Event::ReadFailed { fault, message, line }) => self.on_read_failed(fault, message, line, local),
+            (DataDirState::Corrupt(fault), Event::Done) => self.on_marker_saved(fault),
+            (DataDirState::Restarting, Event::Done) => self.restart(),
+            (DataDirState::Suspect { failed_checks }, Event::Done) => {
+                self.poll_suspect_files(now, failed_checks, local)
+            }
+            (DataDirState::Suspect { failed_checks }, Event::Rechecked(fault)) => {
+                self.on_rechecked(now, failed_checks, fault, local)
+            }
+            (DataDirState::ClearingMarker, Event::Done) => self.on_marker_cleared(local),
+            (DataDirState::Leaving(cause, phase), event) => self.step_leaving(now, cause, phase, event),
+            (DataDirState::Abandoned, Event::Done) => Action::Exit(Exit::Abandoned(self.error_message.clone())),
+            (DataDirState::Refilling(phase), event) => self.step_refilling(now, phase, event, local),
+            (DataDirState::Removing, Event::Done) => self.keep_quarantined(KEPT_FOR_UNKNOWN_CLUSTER, local),
+            (DataDirState::KeepingQuarantined, Event::Done) if local.has_quarantined_files => Action::WaitPollInterval,
+            (DataDirState::KeepingQuarantined, Event::Done) => self.trust_files(local),
+            (state, event) => unreachable!("no action of {state:?} ends with {event:?}"),
+        }
+    }
+
+    /// Returns the current state.
+    pub fn state(&self) -> DataDirState {
+        self.state
+    }
+
+    /// Returns the corruption marker, which lists the errors of this run and earlier ones.
+    pub fn marker(&self) -> Option<&CorruptionMarker> {
+        self.marker.as_ref()
+    }
+
+    /// Returns the status that other nodes need to know about this data directory. The caller must publish it before
+    /// starting the action that the same step returned.
+    pub fn report(&self) -> DataDirReport {
+        DataDirReport {
+            corrupt_file: self.marker.is_some().then(|| self.error_message.clone()),
+            keep_reason: self.keep_reason.clone(),
+            is_leaving: matches!(
+                self.state,
+                DataDirState::Leaving(_, RedundancyCheckPhase::Confirming) | DataDirState::Abandoned
+            ),
+        }
+    }
+
+    /// Authorizes an administrator's request to restore the most recently quarantined files, whose set has this
+    /// `number`. Fails with the reason if the cluster may have moved on without them.
+    pub fn authorize_unquarantine(
+        &self,
+        number: u32,
+        inquiry: &UnquarantineEvidence,
+    ) -> Result<FilePermit<UnquarantineFiles>, String> {
+        assert_eq!(
+            self.state,
+            DataDirState::Opening { failures: 0 },
+            "files are taken back only while no node has them open"
+        );
+        let objection = inquiry.objection_to_store().or_else(|| inquiry.objection_to_files());
+        planted!(TakeBackUnchecked, let objection = None);
+        objection.map_or(Ok(FilePermit(UnquarantineFiles { number })), Err)
+    }
+
+    fn on_open_failed(&mut self, failures: usize, fault: ReadFault, why: String, local: &DataDirStatus) -> Action {
+        planted!(ReadErrorIsDamage, let fault = ReadFault::WrongBytes);
+        // Retry first: shared storage can return a transient error to all nodes at once, so a read error counts only if
+        // it persists.
+        if fault == ReadFault::Unreadable
+            && let Some(pause) = OPEN_RETRY_DELAYS_SECS.get(failures).copied().map(Duration::from_secs)
+        {
+            log::warn!(why, ?pause, "the disk cannot read the data folder: this node tries again");
+            self.state = DataDirState::Opening { failures: failures + 1 };
+            return Action::Sleep(pause);
+        }
+        if !local.has_peers {
+            return Action::Exit(Exit::DiskError(why));
+        }
+        self.error_message = why;
+        match fault {
+            ReadFault::Unreadable => self.try_to_leave(AbandonCause::Unreadable),
+            // This data directory will never open, so no quorum can depend on it.
+            ReadFault::WrongBytes => self.abandon_files(),
+        }
+    }
+
+    /// Chooses the first state after the store has started, when the node is able to query its peers.
+    fn on_store_started(&mut self, local: &DataDirStatus) -> Action {
+        if self.marker.is_none() {
+            return self.trust_files(local);
+        }
+        self.state = DataDirState::Suspect { failed_checks: 0 };
+        Action::WaitPollInterval
+    }
+
+    /// Treats the files in use as healthy, and moves on to any quarantined files.
+    fn trust_files(&mut self, local: &DataDirStatus) -> Action {
+        assert!(self.marker.is_none(), "a marked folder is not trusted");
+        (self.keep_reason, self.verification_retry) = (None, RetrySchedule::default());
+        if local.has_quarantined_files {
+            self.state = DataDirState::Refilling(RedundancyCheckPhase::Waiting);
+            return Action::WaitPollInterval;
+        }
+        self.state = DataDirState::Healthy;
+        Action::Idle
+    }
+
+    fn on_read_failed(&mut self, fault: ReadFault, why: String, line: FileFault, local: &DataDirStatus) -> Action {
+        let has_failed = matches!(
+            self.state,
+            DataDirState::Corrupt(_)
+                | DataDirState::Restarting
+                | DataDirState::Leaving(AbandonCause::EngineFailed { .. } | AbandonCause::Unreadable, _)
+        );
+        assert!(!has_failed && self.state != DataDirState::Abandoned, "only the first error of a run is judged");
+        // Without other replicas, abandoning the files would lose the data, so the administrator must decide.
+        if !local.has_peers {
+            return Action::Exit(Exit::DiskError(why));
+        }
+        // Write the marker before anything else, because the next start must know which page to avoid.
+        let mark = self.marker.take().unwrap_or_default().with_error(line);
+        (self.state, self.marker, self.error_message, self.keep_reason) =
+            (DataDirState::Corrupt(fault), Some(mark.clone()), why, None);
+        Action::SaveMarker(mark)
+    }
+
+    /// Decides whether to restart or to abandon the files, once the marker with this run's error is durable.
+    fn on_marker_saved(&mut self, fault: ReadFault) -> Action {
+        let runs = self.marker.as_ref().expect("it was just saved").failed_runs();
+        planted!(ReadErrorIsDamage, let fault = ReadFault::WrongBytes);
+        if fault == ReadFault::Unreadable && runs < PERSISTENT_ERROR_COUNT {
+            log::error!(
+                why = self.error_message,
+                "the disk cannot read a file: this node starts again, and reads it anew"
+            );
+            self.state = DataDirState::Restarting;
+            // Wait longer if the error has occurred before, to give it more time to clear.
+            return Action::Sleep(POLL_INTERVAL * (runs as u32 - 1));
+        }
+        log::error!(
+            why = self.error_message,
+            "a file is damaged: this node replaces its files as soon as the others can do without it"
+        );
+        self.try_to_leave(AbandonCause::EngineFailed { attempts_left: ATTEMPTS_BEFORE_RESTART })
+    }
+
+    fn restart(&self) -> Action {
+        Action::Exit(Exit::Restart(self.error_message.clone()))
+    }
+
+    fn poll_suspect_files(&mut self, now: Instant, failed_checks: usize, local: &DataDirStatus) -> Action {
+        // The engine's error is about to arrive as `Event::ReadFailed`.
+        if local.has_failed_engine {
+            return Action::WaitPollInterval;
+        }
+        if now < self.recheck_retry.due {
+            return self.leave_if_corrupt(now, failed_checks, local);
+        }
+        let mark = self.marker.as_ref().expect("only a mark makes a folder suspect");
+        // Only the engine can distinguish a zeroed block from one that was never written, so a recheck could not clear
+        // the marker.
+        if mark.has_zeroed_block() {
+            return self.on_rechecked(now, failed_checks, Some(ReadFault::WrongBytes), local);
+        }
+        // A run that exits during a flush leaves free blocks without valid checksums. Wrong bytes therefore count only
+        // if an engine has encountered some.
+        Action::Recheck { counts_wrong_bytes: mark.proves_corruption() }
+    }
+
+    fn on_rechecked(
+        &mut self,
+        now: Instant,
+        failed_checks: usize,
+        fault: Option<ReadFault>,
+        local: &DataDirStatus,
+    ) -> Action {
+        planted!(KeepDamageMark, let fault = Some(ReadFault::WrongBytes));
+        let failed_checks = match fault {
+            // An engine failed during the check, and its error is about to be added to the marker.
+            None if local.has_failed_engine => return Action::WaitPollInterval,
+            None => {
+                log::warn!(
+                    was = self.error_message,
+                    "all files were read again and are sound: they no longer count as damaged"
+                );
+                self.state = DataDirState::ClearingMarker;
+                return Action::ClearMarker(FilePermit(ClearMarker));
+            }
+            Some(ReadFault::Unreadable) => PERSISTENT_ERROR_COUNT.min(failed_checks + 1),
+            Some(ReadFault::WrongBytes) => PERSISTENT_ERROR_COUNT,
+        };
+        self.recheck_retry.postpone(now);
+        self.state = DataDirState::Suspect { failed_checks };
+        self.leave_if_corrupt(now, failed_checks, local)
+    }
+
+    fn on_marker_cleared(&mut self, local: &DataDirStatus) -> Action {
+        if self.marker.take().is_some_and(|mark| mark.needs_witnesses()) {
+            let why = "its files are sound again, and only a start lets its witnesses apply";
+            return Action::Exit(Exit::Restart(why.into()));
+        }
+        self.trust_files(local)
+    }
+
+    fn leave_if_corrupt(&mut self, now: Instant, failed_checks: usize, local: &DataDirStatus) -> Action {
+        if failed_checks < PERSISTENT_ERROR_COUNT || now < self.verification_retry.due || !local.has_peers {
+            return Action::WaitPollInterval;
+        }
+        self.try_to_leave(AbandonCause::MarkerConfirmed)
+    }
+
+    fn try_to_leave(&mut self, cause: AbandonCause) -> Action {
+        planted!(LeaveWithoutAsking, return self.abandon_files());
+        self.state = DataDirState::Leaving(cause, RedundancyCheckPhase::Surveying);
+        Action::Survey
+    }
+
+    fn step_leaving(&mut self, now: Instant, cause: AbandonCause, phase: RedundancyCheckPhase, event: Event) -> Action {
+        let obstacle = match (phase, event) {
+            (RedundancyCheckPhase::Waiting, Event::Done)
+                if cause == (AbandonCause::EngineFailed { attempts_left: 0 }) =>
+            {
+                probe!(Refills, "a node starts again with its damaged files, since the cluster needs it");
+                return self.restart();
+            }
+            (RedundancyCheckPhase::Waiting, Event::Done) => return self.try_to_leave(cause),
+            (RedundancyCheckPhase::Surveying, Event::Surveyed(survey)) => match survey.can_spare_node() {
+                // Verify first, because the remaining quorum may have corruption that no read has detected yet.
+                Ok(()) => {
+                    log::info!("this node waits until the others have verified their data");
+                    self.state = DataDirState::Leaving(cause, RedundancyCheckPhase::Verifying);
+                    return Action::Verify;
+                }
+                Err(obstacle) => obstacle,
+            },
+            // From this state on, the node's report announces that it is leaving. If two nodes get here, the one that
+            // surveys last sees the other. A node whose files do not open announces nothing, but the others count it as
+            // down.
+            (RedundancyCheckPhase::Verifying, Event::Verified(Ok(stores))) => {
+                (self.state, self.verified) = (DataDirState::Leaving(cause, RedundancyCheckPhase::Confirming), stores);
+                return Action::Survey;
+            }
+            (RedundancyCheckPhase::Verifying, Event::Verified(Err(obstacle))) => obstacle,
+            (RedundancyCheckPhase::Confirming, Event::Surveyed(survey)) => {
+                match survey.can_spare_node().and_then(|()| survey.ensure_all_verified(&self.verified)) {
+                    Ok(()) => return self.abandon_files(),
+                    Err(obstacle) => obstacle,
+                }
+            }
+            (phase, event) => unreachable!("no action of {phase:?} ends with {event:?}"),
+        };
+        self.keep_files(now, cause, phase, obstacle)
+    }
+
+    /// Keeps the files for now, because `keep_reason` stopped the attempt to abandon them in `phase`.
+    fn keep_files(
+        &mut self,
+        now: Instant,
+        cause: AbandonCause,
+        phase: RedundancyCheckPhase,
+        obstacle: String,
+    ) -> Action {
+        match cause {
+            AbandonCause::Unreadable => {
+                log::error!(obstacle, "this node keeps the files that it cannot read, since the cluster may need them");
+                return self.restart();
+            }
+            AbandonCause::MarkerConfirmed => {
+                log::debug!(obstacle, "this node keeps its damaged files");
+                if phase != RedundancyCheckPhase::Surveying {
+                    self.verification_retry.postpone(now);
+                }
+                // Keep rechecking the files in the meantime, because a read error may still clear.
+                self.state = DataDirState::Suspect { failed_checks: PERSISTENT_ERROR_COUNT };
+            }
+            AbandonCause::EngineFailed { attempts_left } => {
+                log::warn!(obstacle, "this node keeps its damaged files");
+                self.state = DataDirState::Leaving(
+                    AbandonCause::EngineFailed { attempts_left: attempts_left - 1 },
+                    RedundancyCheckPhase::Waiting,
+                );
+            }
+        }
+        self.keep_reason = Some(obstacle);
+        Action::WaitPollInterval
+    }
+
+    fn abandon_files(&mut self) -> Action {
+        (self.state, self.keep_reason) = (DataDirState::Abandoned, None);
+        Action::AbandonFiles(FilePermit(AbandonFiles { message: self.error_message.clone() }))
+    }
+
+    fn step_refilling(
+        &mut self,
+        now: Instant,
+        phase: RedundancyCheckPhase,
+        event: Event,
+        local: &DataDirStatus,
+    ) -> Action {
+        let (phase, action) = match (phase, event) {
+            // An administrator has deleted the quarantined files.
+            (RedundancyCheckPhase::Waiting, Event::Done) if !local.has_quarantined_files => {
+                return self.trust_files(local);
+            }
+            (RedundancyCheckPhase::Waiting, Event::Done)
+                if local.has_failed_engine || now < self.verification_retry.due =>
+            {
+                (RedundancyCheckPhase::Waiting, Action::WaitPollInterval)
+            }
+            (RedundancyCheckPhase::Waiting, Event::Done) => (RedundancyCheckPhase::Surveying, Action::Survey),
+            (RedundancyCheckPhase::Surveying, Event::Surveyed(survey))
+                if survey.is_refill_complete(local.is_short_of_space) =>
+            {
+                (RedundancyCheckPhase::Verifying, Action::Verify)
+            }
+            (RedundancyCheckPhase::Surveying, Event::Surveyed(_)) => {
+                (RedundancyCheckPhase::Waiting, Action::WaitPollInterval)
+            }
+            (RedundancyCheckPhase::Verifying, Event::Verified(Ok(stores))) => {
+                self.verified = stores;
+                (RedundancyCheckPhase::Confirming, Action::Survey)
+            }
+            (RedundancyCheckPhase::Verifying, Event::Verified(Err(_))) => {
+                probe!(Refills, "a verification fails before files that were set aside are removed");
+                self.verification_retry.postpone(now);
+                (RedundancyCheckPhase::Waiting, Action::WaitPollInterval)
+            }
+            (RedundancyCheckPhase::Confirming, Event::Surveyed(survey)) => {
+                if survey.is_refill_complete(local.is_short_of_space)
+                    && survey.ensure_all_verified(&self.verified).is_ok()
+                {
+                    return self.remove_quarantined(&survey, local);
+                }
+                self.verification_retry.postpone(now);
+                (RedundancyCheckPhase::Waiting, Action::WaitPollInterval)
+            }
+            (phase, event) => unreachable!("no action of {phase:?} ends with {event:?}"),
+        };
+        self.state = DataDirState::Refilling(phase);
+        action
+    }
+
+    /// Deletes the quarantined files, unless the cluster has ever been recovered. `survey` was taken after the
+    /// verification, so it also reveals a recovery that happened in the meantime.
+    fn remove_quarantined(&mut self, survey: &ClusterSurvey, local: &DataDirStatus) -> Action {
+        planted!(RemoveFilesAfterRecovery, let survey = &ClusterSurvey { was_recovered: false, ..survey.clone() });
+        if survey.was_recovered {
+            return self.keep_quarantined(KEPT_AFTER_RECOVERY, local);
+        }
+        self.state = DataDirState::Removing;
+        Action::RemoveQuarantined(FilePermit(RemoveQuarantined { cluster: survey.cluster }))
+    }
+
+    /// Keeps any remaining quarantined files until an administrator deletes them, and reports `why`.
+    fn keep_quarantined(&mut self, why: &str, local: &DataDirStatus) -> Action {
+        if !local.has_quarantined_files {
+            return self.trust_files(local);
+        }
+        log::warn!(why, "the files that were set aside stay until an administrator removes them");
+        (self.state, self.keep_reason) = (DataDirState::KeepingQuarantined, Some(why.into()));
+        Action::WaitPollInterval
+    }
+}

@@ -1,0 +1,93 @@
+//! A node's evidence about the other copies of its data.
+
+use std::collections::BTreeSet;
+
+use crate::{
+    health::{Diagnosis, REDUNDANT_VOTERS_MIN},
+    types::{ClusterId, StoreId},
+    wire::{DiskReport, Severity},
+};
+
+/// The results of one health poll of all nodes, reduced to what the polling node needs to decide about its own files.
+#[derive(Clone, Debug, Default)]
+pub struct ClusterSurvey {
+    /// The id of the polled cluster.
+    pub cluster: ClusterId,
+    /// The reason why the survey may be missing shards, or the report of a store that counts as healthy. An incomplete
+    /// survey proves nothing.
+    pub incomplete_reason: Option<String>,
+    /// The reason why a shard or Prophet would lose its quorum without this node.
+    pub needed_reason: Option<String>,
+    /// The disk reports of the other stores that responded.
+    pub other_disks: Vec<DiskReport>,
+    /// Whether all shards are fully replicated, and no node has a problem.
+    pub is_healthy: bool,
+    /// Whether the cluster serves all keys.
+    pub serves_all_keys: bool,
+    /// Whether `ctl recover` has ever made a shard continue without its quorum.
+    pub was_recovered: bool,
+}
+
+impl ClusterSurvey {
+    /// Builds the survey of `cluster` from a health diagnosis, from the viewpoint of the store `own`.
+    pub fn new(diagnosis: &Diagnosis, cluster: ClusterId, own: StoreId) -> ClusterSurvey {
+        let needed_reason = match diagnosis.stop_blockers(&own.to_string()) {
+            Some(obstacles) => obstacles.into_iter().next(),
+            None => Some("the cluster does not know this node".into()),
+        };
+        let unreported = diagnosis.stores_without_disk_report().find(|store| *store != own);
+        let unreported = unreported.map(|store| format!("{store} does not report on its disk"));
+        let health = diagnosis.health();
+        ClusterSurvey {
+            cluster,
+            incomplete_reason: diagnosis.require_prophet().err().or(unreported),
+            needed_reason,
+            other_disks: diagnosis.disks().filter(|report| report.store != own).cloned().collect(),
+            is_healthy: health.is_healthy(),
+            serves_all_keys: health.replicas > 0
+                && health.problems.iter().all(|problem| problem.severity != Severity::Outage),
+            was_recovered: diagnosis.was_recovered(),
+        }
+    }
+
+    /// Returns an incomplete survey for a poll that reached no node, with the reason `why`.
+    pub fn incomplete(why: String) -> ClusterSurvey {
+        ClusterSurvey { incomplete_reason: Some(why), ..ClusterSurvey::default() }
+    }
+
+    /// Checks that all shards and Prophet keep a quorum without this node, and that no other store needs a value from
+    /// it. The error explains why not.
+    pub(super) fn can_spare_node(&self) -> Result<(), String> {
+        if let Some(obstacle) = self.incomplete_reason.as_ref().or(self.needed_reason.as_ref()) {
+            return Err(obstacle.clone());
+        }
+        if let Some(other) =
+            self.other_disks.iter().find(|other| other.is_quarantine_pending || other.corrupt_values > 0)
+        {
+            return Err(format!("{} has damage of its own, and comes first", other.store));
+        }
+        // A store with a corrupt file cannot verify its rows, and each shard needs at least one verified replica.
+        if self.other_disks.iter().filter(|other| other.corrupt_file.is_some()).count() + 1 >= REDUNDANT_VOTERS_MIN {
+            return Err("two other stores have damaged files too".into());
+        }
+        Ok(())
+    }
+
+    /// Returns whether the cluster no longer needs this node's quarantined files.
+    pub(super) fn is_refill_complete(&self, is_short_of_space: bool) -> bool {
+        // The quarantined files may occupy the space that the new replicas need, which would keep the cluster from ever
+        // becoming healthy.
+        let needs_space = is_short_of_space && self.can_spare_node().is_ok();
+        self.incomplete_reason.is_none() && self.serves_all_keys && (self.is_healthy || needs_space)
+    }
+
+    /// Checks that every store that this survey considers healthy is in `verified`. A verification skips stores that
+    /// are down when it starts, and such a store may have returned since.
+    pub(super) fn ensure_all_verified(&self, verified: &BTreeSet<StoreId>) -> Result<(), String> {
+        let mut sound = self.other_disks.iter().filter(|other| other.corrupt_file.is_none());
+        match sound.find(|other| !verified.contains(&other.store)) {
+            Some(other) => Err(format!("{} has not read all its data", other.store)),
+            None => Ok(()),
+        }
+    }
+}

@@ -1,0 +1,66 @@
+//! The evidence needed to restore quarantined files, and the rules that evaluate it.
+
+use crate::{
+    fencing::contains_version,
+    types::{DataDirVersion, StoreId},
+};
+
+/// What a stopped node has learned from its peers about the store in its quarantined files.
+#[derive(Clone, Debug, Default)]
+pub struct UnquarantineEvidence {
+    /// The id of the store in the quarantined files.
+    pub store: StoreId,
+    /// The version history recorded in the quarantined files.
+    pub versions: Vec<DataDirVersion>,
+    /// Whether another node reports that the store was given up or removed.
+    pub is_gone: bool,
+    /// A description of the store or Prophet member that has replaced the quarantined one, if any.
+    pub successor: Option<String>,
+    /// The name and response of every other node in the cluster.
+    pub peer_responses: Vec<(String, PeerResponse)>,
+}
+
+/// Another node's response to a query about the quarantined files.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum PeerResponse {
+    /// The node does not respond.
+    Unreachable,
+    /// The node does not respond, but the administrator has confirmed that it knows of no recovery.
+    Stopped,
+    /// The node is running, but has not yet reported which version of the files it remembers.
+    Pending,
+    /// The node reported the last version of the files that it remembers, if any.
+    LastVersion(Option<DataDirVersion>),
+}
+
+impl UnquarantineEvidence {
+    /// Returns the reason why the store must not rejoin the cluster, regardless of which writes its files contain.
+    pub fn objection_to_store(&self) -> Option<String> {
+        if self.is_gone {
+            return Some(format!("{} was given up or removed, and its shards have gone on without it", self.store));
+        }
+        if let Some(successor) = &self.successor {
+            return Some(format!(
+                "{successor} has taken the place of the store in these files, so they must not run again"
+            ));
+        }
+        if self.peer_responses.is_empty() {
+            return Some("these files have no addresses of other nodes, so none can be asked".into());
+        }
+        let (name, _) = self.peer_responses.iter().find(|(_, testimony)| *testimony == PeerResponse::Unreachable)?;
+        Some(format!(
+            "{name} does not answer, and may know of a recovery. Start it; or if no `ctl recover --yes` has run since the \
+             files were set aside, add `--stopped {name}`"
+        ))
+    }
+
+    /// Returns the reason why the quarantined files may lack some of the store's writes.
+    pub(super) fn objection_to_files(&self) -> Option<String> {
+        let (name, _) = self.peer_responses.iter().find(|(_, testimony)| match *testimony {
+            PeerResponse::Unreachable | PeerResponse::Pending => true,
+            PeerResponse::Stopped => false,
+            PeerResponse::LastVersion(heard) => heard.is_some_and(|heard| !contains_version(&self.versions, heard)),
+        })?;
+        Some(format!("{name} does not confirm that these files have all writes: they may be an old copy"))
+    }
+}

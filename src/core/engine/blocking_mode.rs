@@ -1,0 +1,58 @@
+//! Controls whether a read may block on the disk. A single task drives all shards of a store, so its reads of user rows
+//! fail with [`EngineError::NotCached`] instead of blocking, and another thread [prefetches](super::Prefetcher) the rows.
+
+use std::cell::Cell;
+
+use super::{EngineError, Table, error::CacheMiss};
+use crate::invariant::invariant;
+
+thread_local!(static BLOCKING_MODE: Cell<BlockingMode> = const { Cell::new(BlockingMode::Blocking) });
+
+/// What a read does when a user row is not cached. Reads of the raft log can be non-blocking too. The other tables are
+/// small, so their reads always block.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum BlockingMode {
+    /// The read blocks on the disk. This is the default.
+    Blocking,
+    /// The read fails with [`EngineError::NotCached`] and has no other effect.
+    NonBlocking,
+    /// The read blocks, but fails the run in the simulator: the caller should have chosen one of the other modes.
+    Unspecified,
+}
+
+/// A guard that restores the previous blocking mode when dropped, even after a panic.
+struct RestoreModeGuard(BlockingMode);
+
+impl Drop for RestoreModeGuard {
+    #[inline]
+    fn drop(&mut self) {
+        BLOCKING_MODE.set(self.0);
+    }
+}
+
+impl BlockingMode {
+    /// Runs `work` with this blocking mode for all reads on the current thread.
+    #[inline]
+    pub fn run<T>(self, work: impl FnOnce() -> T) -> T {
+        let _restore = RestoreModeGuard(BLOCKING_MODE.replace(self));
+        work()
+    }
+
+    /// Returns the blocking mode that applies to a read of `table` on the current thread.
+    #[inline]
+    pub(super) fn for_table(table: Table) -> BlockingMode {
+        match (table, BLOCKING_MODE.get()) {
+            (Table::Data | Table::Stage | Table::Headers, patience)
+            | (Table::Log, patience @ BlockingMode::NonBlocking) => patience,
+            _ => BlockingMode::Blocking,
+        }
+    }
+
+    /// Handles a cache miss. Returns `Ok` if the read may block on the disk, and [`EngineError::NotCached`] otherwise.
+    #[cold]
+    pub(super) fn ensure_may_block(miss: CacheMiss) -> Result<(), EngineError> {
+        let patience = BlockingMode::for_table(miss.table);
+        invariant!(patience != BlockingMode::Unspecified, "a turn waits for the disk at {miss:?}");
+        if patience == BlockingMode::NonBlocking { Err(EngineError::NotCached(Box::new(miss))) } else { Ok(()) }
+    }
+}

@@ -1,0 +1,82 @@
+//! Updates the header of a long row without rewriting its value. Taking a lock or setting a TTL changes only the
+//! header, so the row stays as it is and the new header is stored in [`Table::Headers`] under the same key. Reads combine
+//! the two, so the split is invisible outside the engine.
+//!
+//! ```text
+//! format 13, for locks     length of the value, header
+//! format 15                length of the value with HAS_HASH, hash of the combined row, header
+//! ```
+//!
+//! A header written for a TTL is *lasting*: it may stay indefinitely. It includes the hash of the combined row, so that
+//! writes, sweeps and key-only scans still need not read the value.
+//!
+//! Invariant: every row in `heads` has a row in `data`, and is deleted by any batch that changes that row (test
+//! `rows_read_as_they_were_written_over_flushes_and_starts`).
+
+use bytes::Bytes;
+
+use super::{EngineError, Table, ValueSummary, tree::flushed::FromStored};
+use crate::threshold::{Threshold, threshold};
+
+/// Minimum value size for which a changed header is stored separately. Rewriting a shorter value costs less than a
+/// second row.
+pub(super) const VALUE_BYTES_MIN: Threshold<usize> = threshold!("head-value-bytes", 128);
+/// Minimum value size for which a long-lived header, such as a new TTL, is stored separately. Headers bypass the sorted
+/// runs, so each may dirty its own B-tree page.
+pub(crate) const LONG_LIVED_VALUE_BYTES_MIN: Threshold<usize> = threshold!("lasting-head-value-bytes", 2048);
+
+/// Flag set in the encoded value length if a hash follows it.
+const HAS_HASH: u32 = 1 << 31;
+
+/// A decoded row of [`Table::Headers`]: a header that supersedes the one stored with the value.
+pub(super) struct HeaderUpdate<'a> {
+    value_bytes: usize,
+    hash: Option<u64>,
+    header: &'a [u8],
+}
+
+impl HeaderUpdate<'_> {
+    /// Encodes the header of `row` for [`Table::Headers`]. The header is everything but the last `value_bytes` bytes.
+    pub fn encode(row: &[u8], value_bytes: usize, hash: u64) -> Bytes {
+        let length = value_bytes as u32 | HAS_HASH;
+        [&length.to_le_bytes()[..], &hash.to_le_bytes(), &row[..row.len() - value_bytes]].concat().into()
+    }
+
+    pub fn parse(stored: &[u8]) -> Option<HeaderUpdate<'_>> {
+        let (length, rest) = stored.split_first_chunk()?;
+        let length = u32::from_le_bytes(*length);
+        let value_bytes = (length & !HAS_HASH) as usize;
+        if length & HAS_HASH == 0 {
+            return Some(HeaderUpdate { value_bytes, hash: None, header: rest });
+        }
+        let (hash, header) = rest.split_first_chunk()?;
+        Some(HeaderUpdate { value_bytes, hash: Some(u64::from_le_bytes(*hash)), header })
+    }
+
+    /// Returns the summary of the combined row, with zeros in place of the first bytes of the value. Returns `None` for
+    /// a header written before format 15, which has no hash.
+    pub fn summary(&self) -> Option<ValueSummary> {
+        let prefix = std::array::from_fn(|at| self.header.get(at).copied().unwrap_or(0));
+        Some(ValueSummary { prefix, bytes: self.header.len() + self.value_bytes, hash: self.hash? })
+    }
+
+    /// Returns this header followed by the value at the end of `row`, or `None` if `row` is too short.
+    fn join(&self, row: &[u8]) -> Option<Bytes> {
+        Some([self.header, &row[row.len().checked_sub(self.value_bytes)?..]].concat().into())
+    }
+}
+
+/// Returns the row of `key` combined with its newer header, or `None` if it has no such header. `stored` reads a raw
+/// row from a table.
+pub(super) fn read_with_header<T: FromStored>(
+    key: &[u8],
+    stored: impl Fn(Table, &[u8]) -> Result<Option<Bytes>, EngineError>,
+) -> Result<Option<T>, EngineError> {
+    let Some(head) = stored(Table::Headers, key)? else { return Ok(None) };
+    let damaged = || EngineError::CorruptRow("the newer head of a row does not fit its value".into());
+    let head = HeaderUpdate::parse(&head).ok_or_else(damaged)?;
+    if let Some(row) = head.summary().and_then(T::from_summary) {
+        return Ok(Some(row));
+    }
+    Ok(Some(stored(Table::Data, key)?.and_then(|row| head.join(&row)).ok_or_else(damaged)?.into()))
+}

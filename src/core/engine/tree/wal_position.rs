@@ -1,0 +1,49 @@
+//! Recovery metadata in the redb file: the WAL position of its last batch, and a count of startups.
+
+use redb::{Database, ReadTransaction, ReadableTable as _, TableDefinition, WriteTransaction};
+
+use crate::engine::{
+    EngineError, PLAIN_FORMAT, Table, numbers::BatchNumber, tree::format::put_format, wal::file::WalPosition,
+};
+
+/// The redb table that holds the WAL position (batch number and checksum) of the last batch in the file.
+pub const WAL_POSITION: TableDefinition<(), (u64, u64)> = TableDefinition::new("mark");
+
+/// The redb table that counts startups, so that each one can resume the WAL with a unique record.
+pub const START_COUNT: TableDefinition<(), u64> = TableDefinition::new("starts");
+
+/// Initialises a new file with its tables, the WAL position `read_wal_position` and the plain format.
+pub fn initialise(transaction: &WriteTransaction, mark: WalPosition) -> Result<(), EngineError> {
+    for table in Table::ALL {
+        transaction.open_table(table.definition()).map_err(EngineError::disk)?;
+    }
+    put_wal_position(transaction, mark)?;
+    put_format(transaction, PLAIN_FORMAT)
+}
+
+pub fn put_wal_position(transaction: &WriteTransaction, mark: WalPosition) -> Result<(), EngineError> {
+    let mut marks = transaction.open_table(WAL_POSITION).map_err(EngineError::disk)?;
+    marks.insert((), (mark.number.0, mark.checksum)).map(drop).map_err(EngineError::disk)
+}
+
+/// Returns the WAL position of the last batch that the redb file contains.
+pub fn read_wal_position(transaction: &ReadTransaction) -> Result<WalPosition, EngineError> {
+    let row =
+        transaction.open_table(WAL_POSITION).map_err(EngineError::disk)?.get_owned(()).map_err(EngineError::disk)?;
+    let (number, checksum) =
+        row.ok_or_else(|| EngineError::CorruptRow("the file lacks the number of its last batch".into()))?.value();
+    Ok(WalPosition { number: BatchNumber(number), checksum })
+}
+
+/// Durably increments the startup counter, and returns its new value. The commit also ensures that the WAL position
+/// read from redb is durable.
+pub fn increment_start_count(database: &Database) -> Result<u64, redb::Error> {
+    let mut transaction = database.begin_write()?;
+    transaction.set_quick_repair(true);
+    let mut starts = transaction.open_table(START_COUNT)?;
+    let start = starts.get(())?.map_or(0, |last| last.value()) + 1;
+    starts.insert((), start)?;
+    drop(starts);
+    transaction.commit()?;
+    Ok(start)
+}

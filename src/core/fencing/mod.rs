@@ -1,0 +1,411 @@
+//! Fencing: decides which peers' messages a node accepts, and when the node must exit because of its own data
+//! directory. A data directory that was restored from a copy lacks votes and writes that its node has acknowledged, so
+//! it must neither vote nor serve requests.
+//!
+//! Each envelope carries the sender's incarnation and its number of durable batches, which together form a *version* of
+//! its data directory. In the handshake, a node sends a *challenge* with the last version that it remembers of the
+//! peer. The peer echoes that version as *proof* if its data directory [`contains_version`] it. Otherwise the challenge is an
+//! *objection* to the peer. The response "given up", which is sent to a store that was removed or given up, is an
+//! objection too.
+//!
+//! Ignoring a peer is always safe, and needs no evidence. Exiting requires an objection from a peer that has passed the
+//! same check:
+//! 1. Two incarnations communicate only if neither objects to the other. A node responds to every challenge, even from
+//!    a store that is gone.
+//! 2. Only ordinary messages from admitted peers advance the remembered versions. A copy that has only sent handshakes
+//!    therefore cannot get the original fenced.
+//! 3. A node exits only on an objection from a peer that it knows and trusts. After any other objection, the two nodes
+//!    ignore each other and persist nothing.
+//!
+//! `tests/core/fencing` searches for violations. `raft::group::fork` catches copies that no peer has evidence
+//! against, and docs/reference/guarantees.md lists the remaining limits.
+
+mod state;
+mod versions;
+
+use std::{collections::BTreeMap, time::Duration};
+
+pub use crate::stored::saved_versions::SavedVersions;
+pub use state::FenceReason;
+pub use versions::{append_version, contains_version};
+
+use self::state::FencingState;
+use crate::{
+    log, planted,
+    probe::probe,
+    stored::handshake::{HandshakeMessage, challenge_call_id, proof, request_challenge},
+    types::{CallId, DataDirVersion, Incarnation, Instant, NodeToken, StoreId},
+    wire::{Body, Response},
+};
+
+/// The minimum interval between two handshake attempts with the same peer incarnation.
+const HANDSHAKE_INTERVAL: Duration = Duration::from_millis(100);
+/// The minimum interval between handshake attempts with a peer that has objected. It exceeds a round trip, so that two
+/// nodes do not trigger each other's handshakes forever.
+const OBJECTOR_HANDSHAKE_INTERVAL: Duration = Duration::from_secs(1);
+/// The time for which a peer must keep sending without being admitted before it is reported as ignored.
+const REPORT_IGNORED_AFTER: Duration = Duration::from_secs(3);
+/// The silence after which a peer's wait for admission starts over. The peer was down, and could not complete the
+/// handshake.
+const SILENCE_MAX: Duration = Duration::from_secs(30);
+/// The time after its last message for which an ignored peer is still reported.
+const REPORT_IGNORED_FOR: Duration = Duration::from_secs(15);
+/// The maximum number of peer incarnations whose handshake state is kept. An evicted peer repeats the handshake.
+const HANDSHAKES_MAX: usize = 4096;
+
+/// The identity and version history of this node's data directory.
+#[derive(Clone, Debug)]
+pub struct LocalDataDir {
+    /// The token that identifies the data directory.
+    pub node: NodeToken,
+    /// The data directory's versions, oldest first. The last one belongs to the current run.
+    pub versions: Vec<DataDirVersion>,
+    /// The value of the setting `disown-incarnation`. Objections about incarnations up to this number are overridden.
+    pub disown_incarnation: u64,
+}
+
+/// The sender of a message, as described by its envelope.
+#[derive(Clone, Copy, Debug)]
+pub struct Caller {
+    /// The token of the sender's data directory.
+    pub node: NodeToken,
+    /// The sender's store id, which is `NONE` until it has registered.
+    pub store: StoreId,
+    /// The sender's incarnation.
+    pub incarnation: Incarnation,
+    /// The number of durable batches in the sender's data directory.
+    pub durable_batches: u64,
+}
+
+/// What this node's address book knows about the sender of a message.
+#[derive(Clone, Copy, Debug)]
+pub struct CallerStatus {
+    /// Whether the caller's store was removed or given up.
+    pub is_gone: bool,
+    /// Whether this node learned of the caller from Prophet or from one of its own replicas. The caller's
+    /// self-introduction does not count.
+    pub is_known: bool,
+}
+
+/// What to do with an incoming message.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Disposition {
+    /// Deliver the message to the store, to Prophet or to a pending call.
+    Deliver,
+    /// Hold the message, and check it again once its sender is admitted.
+    Hold,
+    /// Drop the message.
+    #[default]
+    Drop,
+    /// Persist the fencing state, including this reason, and exit the node.
+    Exit(FenceReason),
+}
+
+/// The fencing decision for one message, as returned by [`Fencing::step`].
+#[derive(Debug, Default)]
+pub struct FencingDecision {
+    /// What to do with the message.
+    pub disposition: Disposition,
+    /// Whether the sender's ordinary messages are now accepted.
+    pub is_admitted: bool,
+    /// Handshake messages to send back over the connection on which the message arrived.
+    pub replies: Vec<Body>,
+    /// The reason for ignoring the sender. Set only once, when the sender first appears in [`Fencing::ignored_stores`] for
+    /// that reason.
+    pub newly_ignored: Option<IgnoreReason>,
+}
+
+/// The reason why this node ignores a peer that keeps sending messages.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum IgnoreReason {
+    /// The peer objects to this node's data directory, but is not trusted enough to make this node exit.
+    Objects,
+    /// The peer's store was removed or given up.
+    IsGone,
+    /// The handshake is incomplete: the peer has not proved that its data directory is current, or has not sent its own
+    /// challenge.
+    Unproven,
+}
+
+/// A peer incarnation's verdict on this node's data directory.
+#[derive(Clone, Copy, Default, PartialEq)]
+enum HandshakeVerdict {
+    #[default]
+    Unknown,
+    Accepts,
+    Objects(FenceReason),
+}
+
+impl HandshakeVerdict {
+    /// Records an acceptance, unless the peer has objected. An objection is final, because the acceptance may be a
+    /// delayed message.
+    fn accept(&mut self) {
+        if *self == HandshakeVerdict::Unknown {
+            *self = HandshakeVerdict::Accepts;
+        }
+    }
+}
+
+/// The handshake state with one incarnation of a peer.
+#[derive(Default)]
+struct HandshakeState {
+    store: StoreId,
+    verdict: HandshakeVerdict,
+    /// The last version that the peer has proved it holds.
+    proven_version: Option<DataDirVersion>,
+    /// When the peer started waiting for admission, which restarts after a long silence. `None` while the peer is
+    /// admitted.
+    waits_since: Option<Instant>,
+    /// The arrival time of the peer's last message that went through [`Fencing::step`].
+    heard_at: Instant,
+    last_handshake_at: Option<Instant>,
+    reported: Option<IgnoreReason>,
+}
+
+impl HandshakeState {
+    fn record_message(&mut self, now: Instant, store: StoreId) {
+        if self.waits_since.is_none() || now.since(self.heard_at) > SILENCE_MAX {
+            self.waits_since = Some(now);
+            self.reported = None;
+        }
+        self.heard_at = now;
+        self.store = store;
+    }
+
+    fn waited(&self) -> Duration {
+        self.waits_since.map_or(Duration::ZERO, |since| self.heard_at.since(since))
+    }
+
+    fn has_objected(&self) -> bool {
+        matches!(self.verdict, HandshakeVerdict::Objects(_))
+    }
+
+    fn record_objection(&mut self, refusal: FenceReason) {
+        if !self.has_objected() {
+            self.verdict = HandshakeVerdict::Objects(refusal);
+            // Reset the rate limit, so that the objecting peer is challenged immediately.
+            self.last_handshake_at = None;
+        }
+    }
+}
+
+/// Decides which peers' messages to accept during one run of a node, and whether the node itself is fenced.
+pub struct Fencing {
+    local: LocalDataDir,
+    incarnation: Incarnation,
+    state: FencingState,
+    handshakes: BTreeMap<(NodeToken, Incarnation), HandshakeState>,
+}
+
+impl Fencing {
+    /// Starts from the state that the previous run `saved`. `fence_reason` is that run's fencing reason, or `None` if there
+    /// was none or it is overridden.
+    pub fn new(local: LocalDataDir, saved: &SavedVersions, refusal: Option<FenceReason>) -> Fencing {
+        let incarnation = local.versions.last().expect("each run has a version").incarnation;
+        Fencing { local, incarnation, state: FencingState::new(saved, refusal), handshakes: BTreeMap::new() }
+    }
+
+    /// Returns whether a message can take the fast path: an ordinary message from an admitted store that is not gone.
+    /// All other messages must go through [`Self::step`].
+    #[inline]
+    pub fn accepts_on_fast_path(&mut self, caller: &Caller, body: &Body) -> bool {
+        let contact = self.handshakes.get(&(caller.node, caller.incarnation));
+        contact.is_some_and(|contact| contact.waits_since.is_none())
+            && self.state.fence_reason.is_none()
+            && HandshakeMessage::read(body, caller.node, self.local.node).is_none()
+            && (self.is_self(caller) || self.state.advance(caller))
+    }
+
+    /// Decides what to do with a message, and advances the handshake with its sender.
+    pub fn step(&mut self, now: Instant, caller: &Caller, status: &CallerStatus, body: &Body) -> FencingDecision {
+        if self.state.fence_reason.is_some() {
+            return FencingDecision::default();
+        }
+        let key = (caller.node, caller.incarnation);
+        let mut contact = self.handshakes.remove(&key).unwrap_or_default();
+        contact.record_message(now, caller.store);
+        let status = CallerStatus { is_gone: status.is_gone && !self.is_self(caller), ..*status };
+        let decision = self.decide(caller, &status, body, &mut contact);
+        if self.handshakes.len() >= HANDSHAKES_MAX {
+            let oldest = self.handshakes.iter().min_by_key(|(_, contact)| contact.heard_at).map(|(key, _)| *key);
+            self.handshakes.remove(&oldest.expect("the table is full"));
+        }
+        self.handshakes.insert(key, contact);
+        decision
+    }
+
+    fn decide(
+        &mut self,
+        caller: &Caller,
+        status: &CallerStatus,
+        body: &Body,
+        contact: &mut HandshakeState,
+    ) -> FencingDecision {
+        probe!(Fencing, status.is_gone, "a store that is gone calls a node that knows it");
+        let handshake = HandshakeMessage::read(body, caller.node, self.local.node);
+        let mut decision = match handshake {
+            Some(handshake) => self.on_handshake(caller, status, handshake, contact),
+            None => FencingDecision::default(),
+        };
+        // Skip the peer's challenge if it is not needed. A data directory in its first run cannot be a copy, and a
+        // caller without a store may be a tool that does not take part in handshakes.
+        if self.local.versions.len() == 1 || caller.store.is_none() || self.is_self(caller) {
+            contact.verdict.accept();
+        }
+        let is_trusted = self.trusts(caller, status, contact);
+        if let HandshakeVerdict::Objects(refusal) = contact.verdict
+            && must_obey_objection(status, is_trusted)
+        {
+            self.state.fence_reason = Some(refusal);
+            return FencingDecision { disposition: Disposition::Exit(refusal), ..FencingDecision::default() };
+        }
+        let is_agreed = is_trusted && contact.verdict == HandshakeVerdict::Accepts;
+        planted!(AdmitUnproven | SaveAddressesLate, let is_agreed = true);
+        decision.is_admitted = is_agreed && !status.is_gone;
+        if decision.is_admitted {
+            contact.waits_since = None;
+            contact.reported = None;
+        } else {
+            self.send_handshake(caller, status, contact, &mut decision);
+        }
+        if handshake.is_some() {
+            return decision;
+        }
+        if decision.is_admitted && is_trusted && !self.is_self(caller) {
+            self.state.remember(caller);
+        }
+        if decision.is_admitted {
+            decision.disposition = Disposition::Deliver;
+        } else if !status.is_gone && !contact.has_objected() {
+            decision.disposition = Disposition::Hold;
+        }
+        decision
+    }
+
+    fn on_handshake(
+        &self,
+        caller: &Caller,
+        status: &CallerStatus,
+        handshake: HandshakeMessage,
+        contact: &mut HandshakeState,
+    ) -> FencingDecision {
+        let mut decision = FencingDecision::default();
+        match handshake {
+            HandshakeMessage::RequestChallenge(call) => decision.replies.push(self.challenge(call, caller, status)),
+            HandshakeMessage::Challenge { version: Some(version), .. } if self.lacks_version(version) => {
+                probe!(Fencing, "a node finds that its data folder is an old copy");
+                contact.record_objection(FenceReason::StaleCopy(version.incarnation));
+            }
+            HandshakeMessage::Challenge { version, is_awaited } => {
+                contact.verdict.accept();
+                decision.replies.extend(version.map(proof));
+                // Deliver the response to a pending call without waiting for its sender's admission. Otherwise two
+                // nodes could wait for each other forever.
+                if is_awaited {
+                    decision.disposition = Disposition::Deliver;
+                }
+            }
+            HandshakeMessage::StoreRemoved => contact.record_objection(FenceReason::GivenUp(self.incarnation)),
+            HandshakeMessage::Proof(version) if version == self.state.version(caller.node) => {
+                probe!(Fencing, "a restarted node proves that its folder continues the last one");
+                contact.proven_version = version;
+            }
+            HandshakeMessage::Proof(_) | HandshakeMessage::Misdirected => {}
+        }
+        decision
+    }
+
+    /// Sends the handshake messages that are still needed to admit the caller. If one is lost, the caller's later
+    /// messages trigger a retry.
+    fn send_handshake(
+        &self,
+        caller: &Caller,
+        status: &CallerStatus,
+        contact: &mut HandshakeState,
+        decision: &mut FencingDecision,
+    ) {
+        let interval = if contact.has_objected() { OBJECTOR_HANDSHAKE_INTERVAL } else { HANDSHAKE_INTERVAL };
+        if contact.last_handshake_at.is_some_and(|at| contact.heard_at.since(at) < interval) {
+            return;
+        }
+        contact.last_handshake_at = Some(contact.heard_at);
+        if !self.trusts(caller, status, contact) {
+            decision.replies.push(self.challenge(challenge_call_id(caller.node), caller, status));
+        }
+        if contact.verdict == HandshakeVerdict::Unknown && !status.is_gone {
+            decision.replies.push(request_challenge());
+        }
+        let why = match contact.verdict {
+            HandshakeVerdict::Objects(_) => IgnoreReason::Objects,
+            _ if status.is_gone => IgnoreReason::IsGone,
+            _ => IgnoreReason::Unproven,
+        };
+        if contact.waited() > REPORT_IGNORED_AFTER && contact.reported.replace(why) != Some(why) {
+            probe!(Fencing, why == IgnoreReason::Objects, "a node ignores a witness that it would not admit");
+            decision.newly_ignored = Some(why);
+        }
+    }
+
+    fn challenge(&self, call: CallId, caller: &Caller, status: &CallerStatus) -> Body {
+        let response =
+            if status.is_gone { Response::GivenUp } else { Response::DataDirVersion(self.state.version(caller.node)) };
+        Body::Response { call, response }
+    }
+
+    #[inline]
+    fn is_self(&self, caller: &Caller) -> bool {
+        (caller.node, caller.incarnation) == (self.local.node, self.incarnation)
+    }
+
+    /// Returns whether this node has no objection to the caller.
+    fn trusts(&self, caller: &Caller, status: &CallerStatus, contact: &HandshakeState) -> bool {
+        self.is_self(caller) || !status.is_gone && self.state.trusts(caller, contact.proven_version)
+    }
+
+    /// Returns whether this node's data directory lacks the version `heard`, unless an administrator has overridden
+    /// that with `disown-incarnation`.
+    fn lacks_version(&self, heard: DataDirVersion) -> bool {
+        if contains_version(&self.local.versions, heard) {
+            return false;
+        }
+        let is_disowned = FenceReason::StaleCopy(heard.incarnation).disown_threshold() <= self.local.disown_incarnation;
+        if is_disowned {
+            log::warn!(incarnation = %heard.incarnation, "disown-incarnation overrules a node that takes this folder for an old copy");
+        }
+        !is_disowned
+    }
+
+    /// Returns the stores that have sent messages recently and have been ignored for a while, with the reason.
+    pub fn ignored_stores(&self, now: Instant) -> BTreeMap<StoreId, IgnoreReason> {
+        let calling = self.handshakes.values().filter(|contact| now.since(contact.heard_at) <= REPORT_IGNORED_FOR);
+        calling.filter_map(|contact| Some((contact.store, contact.reported?))).collect()
+    }
+
+    /// Returns the reason why this node is fenced, if it is. A fenced node accepts no messages.
+    pub fn fence_reason(&self) -> Option<FenceReason> {
+        self.state.fence_reason
+    }
+
+    /// Fences this node after Prophet itself has reported that its store is gone. An earlier fencing reason is kept.
+    pub fn fence_as_given_up(&mut self) {
+        self.state.fence_reason.get_or_insert(FenceReason::GivenUp(self.incarnation));
+    }
+
+    /// Returns the state to persist for the next run, including the fencing reason.
+    pub fn to_saved(&self) -> SavedVersions {
+        self.state.to_saved()
+    }
+
+    /// Clears the remembered versions and the fencing reason. This is safe only once a [restore](crate::restore) has
+    /// been decided, which voids the promises of all data directories.
+    pub fn reset(&mut self) {
+        self.state = FencingState::default();
+        self.handshakes.clear();
+    }
+}
+
+/// Returns whether an objection from this peer makes the node exit. A single peer is enough, because a lone survivor
+/// must be able to stop two nodes that were given up.
+fn must_obey_objection(objector: &CallerStatus, is_trusted: bool) -> bool {
+    objector.is_known && !objector.is_gone && is_trusted
+}

@@ -1,0 +1,69 @@
+//! The version history of a data directory. Each start of the node appends a version with the number of batches stored
+//! at that time. That number also marks the end of the previous version.
+
+use crate::{planted, types::DataDirVersion};
+
+/// The maximum number of versions in a data directory's history.
+const VERSIONS_MAX: usize = 4096;
+
+/// Returns whether a data directory with the history `versions` contains everything that was durable at the version
+/// `heard`.
+pub fn contains_version(versions: &[DataDirVersion], heard: DataDirVersion) -> bool {
+    planted!(TrustCopies, return true);
+    // A version that was evicted from the history fails the check too. Otherwise a stale copy would pass after enough
+    // restarts.
+    let position = versions.iter().position(|version| version.incarnation == heard.incarnation);
+    position.is_some_and(|at| versions.get(at + 1).is_none_or(|next| heard.batch <= next.batch))
+}
+
+/// Appends a version to a data directory's history. A full history evicts the run with the fewest batches from its
+/// older half. That run is a failed start that no peer remembers, whereas the run before a crash loop must be kept.
+pub fn append_version(versions: &mut Vec<DataDirVersion>, version: DataDirVersion) {
+    versions.push(version);
+    if versions.len() <= VERSIONS_MAX {
+        return;
+    }
+    let batches = |at: &usize| versions[at + 1].batch.saturating_sub(versions[*at].batch);
+    let shortest = (0..VERSIONS_MAX / 2).min_by_key(batches).expect("the list is full");
+    // Keep the evicted version's first batch, because it also marks the end of the previous version.
+    versions[shortest].incarnation = versions.remove(shortest + 1).incarnation;
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::types::Incarnation;
+
+    fn version(incarnation: u64, batch: u64) -> DataDirVersion {
+        DataDirVersion { incarnation: Incarnation(incarnation), batch }
+    }
+
+    #[test]
+    fn stale_copy_lacks_an_incarnation_or_a_batch() {
+        let versions = [version(1, 0), version(2, 10), version(3, 20)];
+        assert!(contains_version(&versions, version(2, 20)), "all of the second version is there");
+        assert!(
+            !contains_version(&versions, version(2, 21)),
+            "the copy was made before the second version's last batch"
+        );
+        assert!(contains_version(&versions, version(3, 1000)), "it is this very version");
+        assert!(!contains_version(&versions, version(4, 0)), "a later version than this one");
+        assert!(
+            !contains_version(&versions, version(99 << 32 | 2, 0)),
+            "the second version of the original, not of this copy"
+        );
+    }
+
+    #[test]
+    fn a_crash_loop_neither_admits_a_copy_nor_refuses_an_original() {
+        // The first run wrote 1,000 batches to this data directory, and each failed start adds two more.
+        let mut versions = vec![version(1, 0)];
+        for start in 0..VERSIONS_MAX as u64 + 300 {
+            append_version(&mut versions, version(2 + start, 1000 + 2 * start));
+        }
+        assert_eq!(versions.len(), VERSIONS_MAX);
+        assert!(contains_version(&versions, version(1, 1000)));
+        assert!(!contains_version(&versions, version(1, 1001)));
+        assert!(!contains_version(&versions, version(99 << 32 | 2, 0)), "the original has started once more");
+    }
+}

@@ -1,0 +1,78 @@
+//! Handles recovery orders that a store does not execute.
+//!
+//! A store rejects an order that covers keys of a shard with a leader. Once Prophet learns of that shard, it withholds
+//! the order and replans it after one round. Any order that stays pending for a whole round is reported to the
+//! administrator.
+
+use std::collections::BTreeSet;
+
+use super::round::{RecoveryRound, WithheldOrder};
+use crate::{
+    prophet::Prophet,
+    types::{KeyRange, Shard},
+    wire::Recovery,
+};
+
+impl Prophet {
+    /// Returns the pending recovery orders that must not be sent, because they cover the first key of another shard
+    /// that has reported a leader.
+    pub(super) fn withheld_orders(&self) -> Vec<WithheldOrder> {
+        let starts: BTreeSet<_> =
+            self.leader.view().shards.values().map(|heard| &heard.route.shard.range.start).collect();
+        let cut = |target: &Shard| {
+            let KeyRange { start, end } = &target.range;
+            let next = starts.range::<&Vec<u8>, _>(start..).copied().find(|next| *next != start);
+            let end = next.filter(|next| target.range.contains(next)).unwrap_or(end);
+            Shard { range: KeyRange { start: start.clone(), end: end.clone() }, ..target.clone() }
+        };
+        self.pending_recoveries()
+            .map(|order| WithheldOrder {
+                order: order.clone(),
+                trimmed_shards: order.new_shards.iter().map(cut).collect(),
+            })
+            .filter(|WithheldOrder { order, trimmed_shards }| order.new_shards != *trimmed_shards)
+            .collect()
+    }
+
+    /// Returns the shards that need a new recovery order, trimmed to exclude the keys that were split off.
+    pub(super) fn shards_to_replan(&self, search: &RecoveryRound) -> Vec<Shard> {
+        let void = search.withheld.iter().filter(|withheld| self.is_unexecuted(&withheld.order, search));
+        void.flat_map(|withheld| &withheld.trimmed_shards).filter(|shard| !self.is_superseded(shard)).cloned().collect()
+    }
+
+    /// Whether the store's heartbeat shows that it has not executed `order`. Only heartbeats from the second half of
+    /// the round count, since the order may have been in flight when the round began.
+    fn is_unexecuted(&self, order: &Recovery, search: &RecoveryRound) -> bool {
+        let heard = self.leader.view().stores.get(&order.new_shards[0].peers[0].store);
+        heard.filter(|heard| self.now.since(heard.received_at) < self.now.since(search.started_at) / 2).is_some_and(
+            |heard| {
+                let has_source =
+                    heard.leaderless.iter().chain(&heard.orphaned_ranges).any(|own| own.replica == order.replica);
+                has_source || order.replica.is_none() && heard.shards_without_data.contains(&order.shard)
+            },
+        )
+    }
+
+    /// Whether a later recovery was decided for the shard.
+    pub(super) fn is_superseded(&self, target: &Shard) -> bool {
+        let known = self.meta().and_then(|meta| meta.shards().get(&target.id));
+        known.is_some_and(|known| known.epoch.quorum_losses() > target.epoch.quorum_losses())
+    }
+
+    /// Reports to the administrator the recovery orders that stayed pending for the whole round.
+    pub(super) fn report_overdue(&mut self, search: &RecoveryRound) {
+        for target in &search.pending_targets {
+            let (shard, store) = (target.id, target.peers[0].store);
+            if self.is_recovered(target) || self.is_superseded(target) || self.is_store_gone(store) {
+                continue;
+            }
+            let why = format!(
+                "its majority is lost, and {} has not carried out the recovery; start that node, or look into its log",
+                self.store_name(store)
+            );
+            if self.leader.view_mut().blocked.insert(shard, why.clone()).as_ref() != Some(&why) {
+                self.record_decision(format!("{shard} waits: {why}"));
+            }
+        }
+    }
+}

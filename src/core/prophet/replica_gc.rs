@@ -1,0 +1,119 @@
+//! Decides whether a store may delete the rows of a removed replica or an orphaned range.
+//!
+//! The rule is the same for both: each key must be served by a shard that has a leader. Checking a shard's id or first
+//! key is not enough, because a replica that missed a split holds the keys of several shards.
+//!
+//! Invariants:
+//! - a replica is told of its removal only if some of its keys are served, and its store keeps the other keys as an
+//!   orphaned range. A replica that would lose data that way stays intact until all its keys are served (test
+//!   `a_removed_replica_stays_until_its_keys_are_served`);
+//! - keys are deleted from an orphaned range only if their leader reported after Prophet learned of the range, because
+//!   a store that has just died still counts as alive for a few heartbeats (test
+//!   `a_remnant_goes_as_far_as_leaders_report_its_keys`).
+
+use super::{Prophet, ReportedStore};
+use crate::{
+    planted,
+    probe::probe,
+    types::{Epoch, Instant, KeyRange, NodeToken, ReplicaId, Shard, StoreId},
+    wire::{LeaderlessReplica, MembershipQuery, Removal, ServedKeys},
+};
+
+impl Prophet {
+    /// Returns the parts of `range` that are served by a shard whose leader is alive and has reported since `since`,
+    /// and whose rows supersede those of `epoch`.
+    fn served_ranges(&self, range: &KeyRange, epoch: Epoch, since: Instant) -> Vec<KeyRange> {
+        let (Some(meta), view) = (self.meta(), self.leader.view()) else { return Vec::new() };
+        let first = meta.shard_of(&range.start).filter(|first| first.range.start < range.start);
+        let served = first.into_iter().chain(meta.shards_starting_in(range)).filter_map(|owner| {
+            let route = &view.shards.get(&owner.id)?.route;
+            let is_led = view.is_alive(route.leader?.store, self.now) && self.had_leader_since(owner.id, since);
+            let is_served = is_led && route.shard.epoch.supersedes_rows_of(epoch) && !self.is_being_recovered(owner.id);
+            route.shard.range.intersection(range).filter(|_| is_served)
+        });
+        served.collect()
+    }
+
+    /// Returns the keys that `store` may delete from the orphaned ranges in its last heartbeat, because shards serve
+    /// them.
+    pub(super) fn served_keys(&self, store: StoreId) -> Vec<ServedKeys> {
+        let Some(ReportedStore { orphaned_ranges, received_at, .. }) = self.leader.view().stores.get(&store) else {
+            return Vec::new();
+        };
+        let mut served = Vec::new();
+        for LeaderlessReplica { replica, shard, .. } in orphaned_ranges {
+            let parts = self.served_ranges(&shard.range, shard.epoch, *received_at);
+            served.extend(parts.into_iter().map(|range| ServedKeys { replica: *replica, range }));
+        }
+        served
+    }
+
+    /// Returns the replicas in `asks` that a newer membership excludes and that are safe to destroy. Replicas of
+    /// unknown shards are never reported as removed.
+    pub(super) fn removed_replicas(&self, node: NodeToken, asks: &[MembershipQuery]) -> Vec<Removal> {
+        let store = self.meta().and_then(|meta| meta.store_of(node)).map(|store| store.id);
+        let heard = store.and_then(|store| self.leader.view().stores.get(&store));
+        let judge = |ask: &MembershipQuery| {
+            let MembershipQuery { shard, replica, conf_ver } = *ask;
+            let led = self.leader.view().shards.get(&shard).map(|heartbeat| &heartbeat.route.shard);
+            if self.is_being_recovered(shard) {
+                // The recovery may need this replica's data.
+                return None;
+            }
+            let dropped = self.meta()?.dropped_start_key(shard);
+            planted!(ForgetDropped, let dropped = None);
+            if let Some(start) = dropped {
+                probe!(Prophet, "a replica of a merged shard asks Prophet");
+                let replica = if replica.is_none() { self.last_allocated_id()? } else { replica };
+                let may_go = self.may_destroy(replica, heard, &KeyRange::of_key(start));
+                return may_go.then_some(Removal { shard, replica, epoch: Epoch::MERGED });
+            }
+            if replica.is_none() {
+                return self.unknown_replica_removal(store?, led?);
+            }
+            planted!(ObeyUnknown if led.is_none() && !self.meta()?.shards().contains_key(&shard), {
+                return Some(Removal { shard, replica, epoch: Epoch { conf_ver: 1 << 40, version: 1 << 40 } });
+            });
+            let known = led.or_else(|| self.meta()?.shards().get(&shard))?;
+            let is_removed = known.peer(replica).is_none()
+                && known.epoch.conf_ver > conf_ver
+                && self.may_destroy(replica, heard, &known.range);
+            probe!(Prophet, is_removed, "a replica learns of its removal from Prophet");
+            is_removed.then_some(Removal { shard, replica, epoch: known.epoch })
+        };
+        asks.iter().filter_map(judge).collect()
+    }
+
+    /// Whether a replica that is no longer a member may be destroyed. Uses the key range that its store reported in
+    /// `heard`, or else `known`, which is a lower bound for that range.
+    fn may_destroy(&self, replica: ReplicaId, heard: Option<&ReportedStore>, known: &KeyRange) -> bool {
+        let reported = heard.and_then(|heard| heard.leaderless.iter().find(|own| own.replica == replica));
+        // An orphaned range loses the unapplied log entries, but a restore must preserve the writes in them.
+        let needs_log = self.is_restoring() && self.meta().is_some_and(|meta| meta.predates_restore(replica));
+        planted!(RestoreAbsorberFirst, let needs_log = false);
+        let (range, epoch) = match reported {
+            Some(own) => (&own.shard.range, own.shard.epoch),
+            None if needs_log => return false,
+            None => (known, Epoch::NONE),
+        };
+        planted!(RemoveUnprovenKeys, let range = known);
+        let served = self.served_ranges(range, epoch, Instant::default());
+        if !needs_log {
+            return !served.is_empty();
+        }
+        range.subtract(served).is_empty()
+    }
+
+    /// Decides on a replica whose id the store cannot read. If the shard has no member on that store, the replica is a
+    /// former member, so a removal that carries the last allocated id covers it. This is also safe for a newly added
+    /// replica that Prophet does not know about yet: it can never serve, and will be replaced.
+    fn unknown_replica_removal(&self, store: StoreId, known: &Shard) -> Option<Removal> {
+        let removal = Removal { shard: known.id, replica: self.last_allocated_id()?, epoch: known.epoch };
+        known.peer_on(store).is_none().then_some(removal)
+    }
+
+    /// Returns the most recently allocated id.
+    fn last_allocated_id(&self) -> Option<ReplicaId> {
+        self.leader.get().reserved_ids().start.checked_sub(1).map(ReplicaId)
+    }
+}

@@ -1,0 +1,64 @@
+//! Candidate target stores for replica moves, indexed so that each shard examines only a few of them even in a large
+//! cluster.
+
+use std::collections::BTreeSet;
+
+use super::other_stores;
+use crate::{
+    prophet::cluster::{Cluster, SpaceLevel},
+    types::StoreId,
+    wire::ShardHeartbeat,
+};
+
+/// A store that can accept replicas.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct TargetStore {
+    pub store: StoreId,
+    pub load: f64,
+    /// The store's position among all candidates, in ascending order of load.
+    pub rank: usize,
+}
+
+/// The stores that can accept replicas, in ascending order of load.
+pub(super) struct TargetCandidates {
+    /// Candidate lists by label depth. List `n` has the least loaded store for each combination of capacity and values
+    /// of the first `n + 1` location labels. A store that may lack space for a shard is listed, but does not displace
+    /// the next one of its group. The last list has all stores.
+    by_label_depth: Vec<Vec<TargetStore>>,
+}
+
+impl TargetCandidates {
+    /// Builds the candidate lists from (store, load) pairs in ascending order of load.
+    pub fn new(cluster: &Cluster, stores: impl Iterator<Item = (StoreId, f64)>) -> TargetCandidates {
+        let all: Vec<_> = stores.enumerate().map(|(rank, (store, load))| TargetStore { store, load, rank }).collect();
+        let one_of_each = |labels: usize| {
+            let mut covered = BTreeSet::new();
+            let is_first = |TargetStore { store, .. }: &TargetStore| {
+                let place: Vec<_> = cluster.location_of(*store).take(labels).collect();
+                let kind = (place, cluster.view.stores.get(store).map(|heard| heard.info.capacity));
+                if cluster.space_level_after_add(*store, cluster.settings.shard_capacity) == SpaceLevel::Ample {
+                    covered.insert(kind)
+                } else {
+                    !covered.contains(&kind)
+                }
+            };
+            all.iter().copied().filter(is_first).collect()
+        };
+        let mut by_label_depth: Vec<Vec<_>> = (1..=cluster.location_labels().len()).map(one_of_each).collect();
+        by_label_depth.push(all);
+        TargetCandidates { by_label_depth }
+    }
+
+    /// Returns the candidates for moving the shard's replica off `giver`. That replica shares a prefix of its location
+    /// labels with another replica, and the target must not share a longer one. Stores that agree on one more label are
+    /// either all too near or all far enough, so one of each group suffices.
+    pub fn for_shard(&self, cluster: &Cluster, heartbeat: &ShardHeartbeat, source: StoreId) -> &[TargetStore] {
+        &self.by_label_depth
+            [cluster.location_labels().len() - cluster.isolation(source, other_stores(heartbeat, source))]
+    }
+
+    /// Returns the lowest load of any candidate, or `None` if there are no candidates.
+    pub fn lowest_load(&self) -> Option<f64> {
+        self.by_label_depth.last()?.first().map(|taker| taker.load)
+    }
+}

@@ -1,0 +1,53 @@
+//! Bounds the work of a scheduler's search for a source store. In a large cluster, a scheduler could otherwise scan all
+//! shards in every round without finding a move. Each round therefore scans a limited number of replicas, and the next
+//! round continues with the remaining stores.
+
+use std::collections::BTreeSet;
+
+use crate::types::StoreId;
+
+/// Maximum number of replicas that a scheduler scans per round without finding a move. Amounts to a few milliseconds of
+/// work.
+const SCANNED_REPLICAS_MAX: u64 = 20_000;
+
+/// A scheduler's progress in scanning the stores, kept across rounds.
+#[derive(Clone, Debug, Default)]
+pub struct StoreScan {
+    /// Stores that earlier rounds scanned without finding a move.
+    exhausted_stores: BTreeSet<StoreId>,
+    scanned_replicas: u64,
+}
+
+impl StoreScan {
+    /// Starts a new round by resetting the scan budget.
+    pub fn begin_round(&mut self) {
+        self.scanned_replicas = 0;
+    }
+
+    /// Calls `look` on each store that earlier rounds have not ruled out, and returns the first result. Each store
+    /// comes with its replica count, which a fruitless scan charges to the round's budget.
+    pub fn find<T>(
+        &mut self,
+        stores: impl Iterator<Item = (StoreId, u64)>,
+        look: impl Fn(StoreId) -> Option<T>,
+    ) -> Option<T> {
+        let mut passed = BTreeSet::new();
+        for (store, replicas) in stores {
+            if self.exhausted_stores.contains(&store) {
+                continue;
+            }
+            if self.scanned_replicas >= SCANNED_REPLICAS_MAX {
+                self.exhausted_stores.append(&mut passed);
+                return None;
+            }
+            let found = look(store);
+            if found.is_some() {
+                return found;
+            }
+            self.scanned_replicas += replicas;
+            passed.insert(store);
+        }
+        self.exhausted_stores.clear();
+        None
+    }
+}

@@ -1,0 +1,288 @@
+//! Detects stores that are much slower than their peers.
+//!
+//! Invariants:
+//! - a store's latency is compared with the median of the other stores, so a uniformly slow cluster has no slow store;
+//! - fewer than half of the stores are marked slow. At that limit, a much slower store displaces a marked one;
+//! - unless displaced, a slow store must be fast for a probation period before it leads again, and the period doubles
+//!   after each relapse;
+//! - a store listed in `avoid-leaders` is never marked slow for network latency.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use crate::{
+    types::{Instant, StoreId},
+    wire::{NodeCondition, SlowCause, SlowStore},
+};
+
+/// How long a latency report stays valid. A store reports every second while it has something to report.
+const REPORT_TTL: Duration = Duration::from_secs(4);
+/// How long a store must be suspected before it is marked slow. Peers that slow down at the same time have reported by
+/// then.
+const SUSPICION_PERIOD: Duration = Duration::from_secs(4);
+/// How long a slow store must be fast before the mark is cleared. Doubles with each relapse, up to `PROBATION_DOUBLINGS_MAX`
+/// times.
+const PROBATION: Duration = Duration::from_secs(30);
+const PROBATION_DOUBLINGS_MAX: u32 = 6;
+/// A store's relapse count is reset after it has not been slow for this long.
+const RELAPSE_RESET_AFTER: Duration = Duration::from_secs(3600);
+/// Round-trip times up to this value do not make a store slow when `prefer-leaders` applies. An administrator who sets
+/// that preference is assumed to know about such distances.
+const PREFERRED_ROUND_TRIP_MAX: Duration = Duration::from_millis(150);
+/// How many times higher a store's latency must be to displace a store that is marked slow. Prevents flapping between
+/// stores with similar latencies.
+const DISPLACING_FACTOR: u32 = 2;
+
+/// The administrator's preference about placing leaders on a store.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum LeaderPreference {
+    /// No preference applies.
+    Neutral,
+    /// `prefer-leaders` decides whether the store leads.
+    ByPreference,
+    /// The store is listed in `avoid-leaders`.
+    Avoided,
+}
+
+/// The Up stores, each with the leader preference that applies to it.
+type StorePreferences = [(StoreId, LeaderPreference)];
+
+/// The cause of a store's slowness, with the store's latency and the cluster's median latency.
+type Slowness = (SlowCause, (Duration, Duration));
+
+#[derive(Clone, Debug)]
+struct Suspect {
+    slowness: Slowness,
+    first_found: Instant,
+    last_found: Instant,
+    /// When the store was marked slow, or `None` while it is only suspected.
+    slow_since: Option<Instant>,
+}
+
+/// The slow-store detector: the latency reports of the stores, and which stores are suspected or marked slow.
+#[derive(Clone, Debug, Default)]
+pub(super) struct SlowStoreDetector {
+    reports: BTreeMap<StoreId, (NodeCondition, Instant)>,
+    suspects: BTreeMap<StoreId, Suspect>,
+    /// For each store, how often it was marked slow before, and when the last mark was cleared.
+    relapses: BTreeMap<StoreId, (u32, Instant)>,
+    /// The earliest time of the next attempt to transfer Prophet's own leadership.
+    pub next_transfer_at: Instant,
+}
+
+impl SlowStoreDetector {
+    pub fn record_report(&mut self, condition: NodeCondition, now: Instant) {
+        self.reports.insert(condition.store, (condition, now));
+    }
+
+    pub fn has_corrupt_file(&self, store: StoreId) -> bool {
+        self.reports.get(&store).is_some_and(|(report, _)| report.has_corrupt_file)
+    }
+
+    /// Whether the store is marked slow, or is suspected and may be marked soon.
+    pub fn is_suspect(&self, store: StoreId) -> bool {
+        self.suspects.contains_key(&store)
+    }
+
+    pub fn slow_store(&self, store: StoreId, now: Instant) -> Option<SlowStore> {
+        let Suspect { slowness: (cause, delays), last_found, slow_since, .. } = *self.suspects.get(&store)?;
+        let doublings = self.relapses.get(&store).map_or(0, |(count, _)| PROBATION_DOUBLINGS_MAX.min(*count));
+        let probation = (PROBATION * (1 << doublings)).saturating_sub(now.since(last_found));
+        Some(SlowStore { store, cause, delays, slow_for: now.since(slow_since?), probation })
+    }
+
+    pub fn slow_stores(&self, now: Instant) -> Vec<SlowStore> {
+        self.suspects.keys().filter_map(|store| self.slow_store(*store, now)).collect()
+    }
+
+    /// Returns the stores whose latency currently exceeds the limit, each with the first cause found.
+    fn stores_over_limit(&self, stores: &StorePreferences) -> BTreeMap<StoreId, Slowness> {
+        let mut found = BTreeMap::new();
+        for (nth, cause) in SlowCause::ALL.into_iter().enumerate() {
+            let delay = |store| self.reports.get(store).map_or(Duration::ZERO, |(report, _)| report.delays[nth]);
+            let mut usual = median(stores.iter().map(|(store, _)| delay(store)));
+            if cause == SlowCause::Network {
+                // If most stores are avoided and in one remote site, all other stores measure long round trips. Compare
+                // against those others too.
+                let wanted = stores.iter().filter(|(_, placement)| *placement != LeaderPreference::Avoided);
+                usual = usual.max(median(wanted.map(|(store, _)| delay(store))));
+            }
+            for (store, placement) in stores {
+                let floor = match (cause, placement) {
+                    (SlowCause::Network, LeaderPreference::Avoided) => continue,
+                    (SlowCause::Network, LeaderPreference::ByPreference) => PREFERRED_ROUND_TRIP_MAX,
+                    _ => cause.min_delay(),
+                };
+                let limit = floor.max(usual * NodeCondition::SLOW_FACTOR);
+                // Hysteresis: halve the limit for a slow store, so that a latency near the limit does not cause
+                // flapping.
+                let is_slow = self.suspects.get(store).is_some_and(|suspect| suspect.slow_since.is_some());
+                if delay(store) > if is_slow { limit / 2 } else { limit } {
+                    found.entry(*store).or_insert((cause, (delay(store), usual)));
+                }
+            }
+        }
+        found
+    }
+
+    /// Re-evaluates `stores`, which must be all Up stores. Returns the changes: `Some` for a store newly marked slow,
+    /// and `None` for one whose mark was cleared.
+    pub fn evaluate(&mut self, stores: &StorePreferences, now: Instant) -> Vec<(StoreId, Option<SlowStore>)> {
+        self.reports.retain(|_, (_, at)| now.since(*at) <= REPORT_TTL);
+        let found = self.stores_over_limit(stores);
+        self.suspects.retain(|store, suspect| suspect.slow_since.is_some() || found.contains_key(store));
+        self.relapses
+            .retain(|store, (_, at)| self.suspects.contains_key(store) || now.since(*at) < RELAPSE_RESET_AFTER);
+        for (&store, &slowness) in &found {
+            let new = Suspect { slowness, first_found: now, last_found: now, slow_since: None };
+            let suspect = self.suspects.entry(store).or_insert(new);
+            (suspect.slowness, suspect.last_found) = (slowness, now);
+        }
+        let is_avoided = |store| stores.contains(&(store, LeaderPreference::Avoided));
+        let mut news = Vec::new();
+        for SlowStore { store, cause, probation, .. } in self.slow_stores(now) {
+            if probation.is_zero() || cause == SlowCause::Network && is_avoided(store) {
+                self.clear_slow_mark(store, now);
+                news.push((store, None));
+            }
+        }
+        // The latency that leaders on the store would suffer now. Zero for an avoided store, which leads nothing
+        // whether or not it is marked slow.
+        let harm = |store: &StoreId| match found.get(store) {
+            Some((_, (delay, _))) if !is_avoided(*store) => *delay,
+            _ => Duration::ZERO,
+        };
+        let is_due =
+            |suspect: &Suspect| suspect.slow_since.is_none() && now.since(suspect.first_found) >= SUSPICION_PERIOD;
+        let due = self.suspects.iter().filter(|(_, suspect)| is_due(suspect));
+        let Some(worst) = due.map(|(store, _)| *store).max_by_key(harm) else { return news };
+        let slow = self.slow_stores(now);
+        if 2 * (slow.len() + 1) >= stores.len() {
+            let mildest = slow.iter().map(|slow| slow.store).min_by_key(harm);
+            let Some(mildest) = mildest.filter(|mildest| harm(mildest) * DISPLACING_FACTOR < harm(&worst)) else {
+                return news;
+            };
+            // A displaced store that is still slow remains a suspect, so that it receives no leaders.
+            if found.contains_key(&mildest) {
+                self.suspects.entry(mildest).and_modify(|suspect| suspect.slow_since = None);
+            } else {
+                self.clear_slow_mark(mildest, now);
+            }
+            news.push((mildest, None));
+        }
+        self.suspects.entry(worst).and_modify(|suspect| suspect.slow_since = Some(now));
+        news.push((worst, self.slow_store(worst, now)));
+        news
+    }
+
+    fn clear_slow_mark(&mut self, store: StoreId, now: Instant) {
+        self.suspects.remove(&store);
+        let count = self.relapses.get(&store).map_or(0, |(count, _)| *count);
+        self.relapses.insert(store, (count + 1, now));
+    }
+}
+
+/// Returns the upper median of `delays` after dropping the longest one, or zero if there are none.
+fn median(delays: impl Iterator<Item = Duration>) -> Duration {
+    let mut all: Vec<_> = delays.collect();
+    all.sort_unstable();
+    all.get(all.len().saturating_sub(1) / 2).copied().unwrap_or_default()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    use LeaderPreference::{Avoided, ByPreference, Neutral};
+
+    /// A test store: its leader preference, sync latency in ms, and round-trip time in ms.
+    type Store = (LeaderPreference, u64, u64);
+
+    /// Simulates `seconds` seconds of reports from `stores`, and returns the ids of the stores marked slow at the end.
+    fn run_reports(conditions: &mut SlowStoreDetector, now: &mut Instant, stores: &[Store], seconds: u32) -> Vec<u64> {
+        let placed: Vec<_> = (0..).map(StoreId).zip(stores.iter().map(|(placement, ..)| *placement)).collect();
+        for _ in 0..seconds {
+            *now = *now + Duration::from_secs(1);
+            for ((store, _), (_, sync, round_trip)) in placed.iter().zip(stores) {
+                let delays = [0, *sync, *round_trip].map(Duration::from_millis);
+                conditions.record_report(NodeCondition { store: *store, delays, has_corrupt_file: false }, *now);
+            }
+            conditions.evaluate(&placed, *now);
+        }
+        conditions.slow_stores(*now).iter().map(|slow| slow.store.0).collect()
+    }
+
+    /// Simulates reports from stores with the given sync latencies in ms and no network latency. Returns the slow
+    /// stores.
+    fn run_with_syncs(conditions: &mut SlowStoreDetector, now: &mut Instant, syncs: &[u64], seconds: u32) -> Vec<u64> {
+        run_reports(conditions, now, &Vec::from_iter(syncs.iter().map(|sync| (Neutral, *sync, 0))), seconds)
+    }
+
+    const FAST: Store = (Neutral, 1, 1);
+
+    #[test]
+    fn expected_network_latency_is_not_slow() {
+        let slow =
+            |stores: &[Store]| run_reports(&mut SlowStoreDetector::default(), &mut Instant::default(), stores, 10);
+        assert_eq!(slow(&[FAST, FAST, (Neutral, 1, 30)]), [2]);
+        assert!(slow(&[FAST, FAST, (Avoided, 1, 300)]).is_empty());
+        assert!(slow(&[FAST, FAST, (ByPreference, 1, 30)]).is_empty());
+        assert_eq!(slow(&[FAST, FAST, (ByPreference, 1, 300)]), [2]);
+        assert!(slow(&[(Neutral, 1, 30), (Avoided, 1, 1), (Avoided, 1, 1)]).is_empty(), "the avoided ones are away");
+        assert!(slow(&[(Neutral, 1, 30), (Neutral, 0, 0), (Avoided, 1, 30)]).is_empty(), "the near peer is down");
+        assert_eq!(slow(&[FAST, FAST, (Avoided, 200, 30)]), [2], "its disk still counts");
+    }
+
+    #[test]
+    fn avoiding_a_distant_store_clears_its_slow_mark() {
+        let (conditions, now) = (&mut SlowStoreDetector::default(), &mut Instant::default());
+        assert_eq!(run_reports(conditions, now, &[FAST, FAST, (Neutral, 1, 30)], 10), [2]);
+        assert!(run_reports(conditions, now, &[FAST, FAST, (Avoided, 1, 30)], 1).is_empty());
+    }
+
+    #[test]
+    fn much_slower_store_displaces_a_marked_one() {
+        let (distant, slow_disk) = ((Neutral, 1, 30), (Neutral, 200, 1));
+        let avoided = (Avoided, 900, 1);
+        // The third store is distant, or avoided with a slow disk, or on probation.
+        let cases = [(distant, distant, slow_disk), (avoided, avoided, distant), (slow_disk, FAST, slow_disk)];
+        for (before, after, slower) in cases {
+            let (conditions, now) = (&mut SlowStoreDetector::default(), &mut Instant::default());
+            assert_eq!(run_reports(conditions, now, &[FAST, FAST, before], 10), [2]);
+            assert_eq!(run_reports(conditions, now, &[slower, FAST, after], 5), [0], "{after:?}");
+            for _ in 0..60 {
+                assert_eq!(run_reports(conditions, now, &[slower, FAST, after], 1), [0], "{after:?}");
+                assert_eq!(conditions.is_suspect(StoreId(2)), after != FAST);
+            }
+        }
+    }
+
+    #[test]
+    fn slow_mark_does_not_flap_between_similar_stores() {
+        let (conditions, now) = (&mut SlowStoreDetector::default(), &mut Instant::default());
+        assert_eq!(run_reports(conditions, now, &[FAST, FAST, (Neutral, 1, 60)], 10), [2]);
+        assert_eq!(run_reports(conditions, now, &[(Neutral, 90, 1), FAST, (Neutral, 1, 60)], 60), [2]);
+    }
+
+    #[test]
+    fn only_a_minority_with_fast_peers_is_marked_slow() {
+        let slow = |syncs: &[u64], seconds| {
+            run_with_syncs(&mut SlowStoreDetector::default(), &mut Instant::default(), syncs, seconds)
+        };
+        assert_eq!(slow(&[1, 900, 2], 10), [1]);
+        assert_eq!(slow(&[1, 900, 2, 500, 1], 10), [1, 3]);
+        for syncs in [&[300, 900, 400][..], &[1, 900, 900], &[1, 30, 1], &[1, 900]] {
+            assert!(slow(syncs, 10).is_empty(), "{syncs:?}");
+        }
+        assert!(slow(&[1, 900, 2], 3).is_empty(), "a hiccup moves no leader");
+    }
+
+    #[test]
+    fn each_relapse_doubles_the_probation() {
+        let (conditions, now) = (&mut SlowStoreDetector::default(), &mut Instant::default());
+        for probation in [30, 60, 120] {
+            assert_eq!(run_with_syncs(conditions, now, &[1, 900, 1], 10), [1]);
+            assert_eq!(run_with_syncs(conditions, now, &[1, 1, 1], probation - 1), [1]);
+            assert!(run_with_syncs(conditions, now, &[1, 1, 1], 1).is_empty());
+        }
+    }
+}

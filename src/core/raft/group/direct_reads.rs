@@ -1,0 +1,157 @@
+//! Direct read confirmation, which bypasses raft-rs and does not wake a quiesced group. The store batches the requests
+//! of all its shards into one message. A read that gets no timely response falls back to [`super::rounds`].
+//!
+//! The rules are those of ReadIndex (Ongaro's dissertation, section 6.4), and do not depend on clocks:
+//! - a round starts after its reads have arrived, and a response counts only for its own round;
+//! - the leader has committed an entry of its term, and no membership change is pending;
+//! - a quorum of voters has been in that term at some point since the round started. A requesting follower counts as
+//!   one of them, so with three voters the leader can respond immediately.
+
+use super::*;
+use crate::{
+    probe::probe,
+    wire::{ConfirmStep, Confirmation},
+};
+
+/// The number of ticks after which a direct confirmation round without a response times out.
+const DIRECT_ROUND_TIMEOUT_TICKS: u64 = 2;
+
+impl<M: Machine> Group<M> {
+    /// Enables direct read confirmation with [`Confirmation`] messages. Stores respond to these messages, but Prophet's
+    /// members do not.
+    pub(crate) fn allow_direct_reads(&mut self) {
+        self.reads.allows_direct = true;
+    }
+
+    /// Returns whether this replica and `others` form a quorum of the voters.
+    fn is_majority_with(&self, others: &[ReplicaId]) -> bool {
+        let is_among = |voter: &&u64| **voter == self.apply_state.replica.0 || others.contains(&ReplicaId(**voter));
+        2 * self.apply_state.voters.iter().filter(is_among).count() > self.apply_state.voters.len()
+    }
+
+    /// Returns the index that a read must observe, if this replica is a leader that needs only a quorum's confirmation
+    /// to serve reads.
+    fn read_index(&self) -> Option<u64> {
+        let raft = &self.raft;
+        let is_steady = raft.commit_to_current_term() && !raft.has_pending_conf();
+        planted!(ConfirmTooSoon, let is_steady = true);
+        let is_fenced = self.fence.needs_advance || self.fence.index > raft.raft_log.committed;
+        (self.is_leader() && is_steady && !self.is_transferring() && !is_fenced).then_some(raft.raft_log.committed)
+    }
+
+    /// Returns whether the queued reads can be confirmed directly, without a ReadIndex round of raft-rs.
+    pub(super) fn can_confirm_directly(&self) -> bool {
+        let raft = &self.raft;
+        let is_enough = || {
+            planted!(AskerIsMajority, return true);
+            self.is_majority_with(&[ReplicaId(raft.leader_id)])
+        };
+        let may_ask = match raft.state {
+            StateRole::Leader => self.read_index().is_some(),
+            StateRole::Follower => raft.leader_id != raft::INVALID_ID && is_enough(),
+            _ => false,
+        };
+        planted!(ReadWithoutQuorum if self.is_leader(), return false);
+        planted!(ReadWithoutLeader if !self.is_leader(), return false);
+        self.reads.can_confirm_directly() && may_ask
+    }
+
+    /// Starts a direct confirmation round for the queued reads, if possible. Calls `send` with each request and its
+    /// destination store.
+    pub(crate) fn start_direct_round(&mut self, mut send: impl FnMut(StoreId, Confirmation)) {
+        if self.reads.queued.is_empty() || self.pending_ready.is_some() {
+            return;
+        }
+        if !self.can_confirm_directly() {
+            return self.resume_ticking();
+        }
+        let (from, raft) = (self.apply_state.replica, &self.raft);
+        let round = (self.incarnation, self.reads.start_direct_round(self.ticks));
+        let asked = if self.is_leader() { &self.apply_state.voters[..] } else { &[raft.leader_id] };
+        let peers =
+            asked.iter().filter(|to| **to != from.0).filter_map(|to| self.machine.as_ref()?.peer(ReplicaId(*to)));
+        for Peer { replica: to, store, .. } in peers {
+            send(
+                store,
+                Confirmation { shard: self.shard, from, to, term: raft.term, round, step: ConfirmStep::Request },
+            );
+        }
+        if self.is_leader() {
+            self.record_confirmation(round.1, from);
+        }
+    }
+
+    /// Returns the response to a read confirmation request. On a leader, `time` returns the shard's current time.
+    pub(crate) fn handle_confirm_request(&self, request: &Confirmation, time: impl FnOnce() -> u64) -> Confirmation {
+        let has_term = request.term == self.raft.term;
+        planted!(AgreeInAnyTerm, let has_term = has_term || !self.is_leader());
+        let is_enough = self.is_majority_with(&[request.from]);
+        planted!(AskerIsMajority, let is_enough = true);
+        let step = match self.read_index() {
+            _ if !has_term || self.has_left => ConfirmStep::Refuse,
+            Some(index) if is_enough => ConfirmStep::ReadIndex { index, time: time() },
+            _ if self.is_leader() => ConfirmStep::Refuse,
+            _ => ConfirmStep::Agree,
+        };
+        probe!(Raft, !has_term, "a question for a read meets a replica of another term");
+        Confirmation { from: request.to, to: request.from, step, ..*request }
+    }
+
+    /// Handles the response to a read confirmation request. If the response carries the leader's time, calls `on_time`
+    /// with that time for each confirmed read.
+    pub(crate) fn handle_confirm_response(&mut self, response: &Confirmation, mut on_time: impl FnMut(Token, u64)) {
+        let number = response.round.1;
+        planted!(ConfirmLaterReads, let number = self.reads.round_counter);
+        let is_own = response.round.0 == self.incarnation && response.term == self.raft.term;
+        let Some(round) = self.reads.direct(number).filter(|_| is_own) else { return };
+        match response.step {
+            ConfirmStep::Agree if self.raft.state == StateRole::Leader => {
+                self.record_confirmation(number, response.from)
+            }
+            ConfirmStep::ReadIndex { index, time } if response.from.0 == self.raft.leader_id => {
+                round.tokens.iter().filter(|_| time > 0).for_each(|token| on_time(*token, time));
+                self.raft.commit_by_read_index(response.from.0, index);
+                self.confirm_directly(number, index);
+            }
+            _ => {
+                probe!(Raft, "a read takes raft's way, since its question is refused");
+                self.reads.fall_back(|other| other.number == number);
+                self.wake();
+            }
+        }
+    }
+
+    /// On a leader: records that `voter` confirmed the term in round `number`, and completes the round once a quorum
+    /// has.
+    fn record_confirmation(&mut self, number: u64, voter: ReplicaId) {
+        let Some(round) = self.reads.direct(number) else { return };
+        round.confirmed_by.push(voter);
+        let agreed = round.confirmed_by.clone();
+        match self.read_index() {
+            Some(index) if self.is_majority_with(&agreed) => self.confirm_directly(number, index),
+            Some(_) => {}
+            None => {
+                self.reads.fall_back(|other| other.number == number);
+                self.wake();
+            }
+        }
+    }
+
+    fn confirm_directly(&mut self, number: u64, index: u64) {
+        probe!(Raft, self.is_quiesced(), "a read is confirmed in a quiet group");
+        if index > self.raft.raft_log.committed {
+            // Resume ticking, so that the reads time out if the missing entries never arrive.
+            self.resume_ticking();
+        }
+        self.reads.confirm_directly(number, index, self.now());
+    }
+
+    /// Times out direct confirmation rounds that got no response. Their reads fall back to ReadIndex.
+    pub(super) fn expire_direct_rounds(&mut self) {
+        let ticks = self.ticks;
+        if self.reads.fall_back(|round| ticks >= round.start_tick + DIRECT_ROUND_TIMEOUT_TICKS) {
+            probe!(Raft, "a read takes raft's way, since its question has no answer");
+            self.wake();
+        }
+    }
+}

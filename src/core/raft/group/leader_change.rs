@@ -1,0 +1,96 @@
+//! The state of a leader change that does not wait for an election timeout: a leadership transfer or a fast failover.
+
+use raft::eraftpb::Message;
+
+use crate::types::ReplicaId;
+
+/// The maximum number of leadership transfers that a replica starts while its node shuts down. Without a limit, nodes
+/// that shut down together would pass leadership back and forth.
+const SHUTDOWN_TRANSFERS_MAX: u8 = 2;
+
+/// A leadership transfer that has not been passed to raft-rs yet.
+#[derive(Clone, Copy)]
+pub(super) struct PendingTransfer {
+    pub to: ReplicaId,
+    /// The tick at which the transfer is abandoned.
+    pub deadline: u64,
+}
+
+/// The state of a leadership transfer or fast failover, on the old leader or on a successor.
+#[derive(Default)]
+pub(super) struct LeaderChange {
+    /// A transfer that waits for the leader's pending proposals to complete, so that their clients do not get an
+    /// unknown outcome. The leader accepts no new proposals in the meantime.
+    pending: Option<PendingTransfer>,
+    /// A `MsgTimeoutNow` from the leader, delayed until the committed entries are applied. raft-rs drops that message
+    /// while a membership change is unapplied, which would leave the group without a leader for an election timeout.
+    delayed_timeout_now: Option<Box<Message>>,
+    /// The tick at which the leader's process was found dead, or at which it began a transfer to this replica. Cleared
+    /// once there is a new leader.
+    leader_gone_at: Option<u64>,
+    /// The number of transfers that this replica has started during shutdown. `None` until the node begins to shut
+    /// down.
+    shutdown_transfers: Option<u8>,
+}
+
+/// Methods for the old leader.
+impl LeaderChange {
+    #[inline]
+    pub fn pending(&self) -> Option<PendingTransfer> {
+        self.pending
+    }
+
+    /// Starts a pending transfer to `to`. If one is already pending, it gets the new target but keeps its deadline, so
+    /// that changing the target cannot prolong the time in which proposals are rejected.
+    pub fn begin_transfer(&mut self, to: ReplicaId, deadline: u64) {
+        self.pending.get_or_insert(PendingTransfer { to, deadline }).to = to;
+    }
+
+    pub fn clear_transfer(&mut self) {
+        self.pending = None;
+    }
+
+    pub fn abort_to(&mut self, replica: ReplicaId) {
+        self.pending.take_if(|pending| pending.to == replica);
+    }
+
+    /// Records that the node is shutting down, and returns whether the replica may start another transfer.
+    pub fn begin_shutdown(&mut self) -> bool {
+        *self.shutdown_transfers.get_or_insert(0) < SHUTDOWN_TRANSFERS_MAX
+    }
+
+    pub fn count_shutdown_transfer(&mut self) {
+        *self.shutdown_transfers.as_mut().expect("the node stops") += 1;
+    }
+
+    pub fn is_stopping(&self) -> bool {
+        self.shutdown_transfers.is_some()
+    }
+}
+
+/// Methods for a potential successor.
+impl LeaderChange {
+    pub fn delay_timeout_now(&mut self, timeout_now: Message) {
+        self.delayed_timeout_now = Some(Box::new(timeout_now));
+    }
+
+    #[inline]
+    pub fn take_delayed(&mut self) -> Option<Box<Message>> {
+        self.delayed_timeout_now.take()
+    }
+
+    /// Starts a fast failover at tick `now`, during which the voters take turns to campaign.
+    pub fn begin_failover(&mut self, now: u64) {
+        self.leader_gone_at = Some(now);
+    }
+
+    pub fn end_failover(&mut self) {
+        self.leader_gone_at = None;
+    }
+
+    /// Returns the ticks since the fast failover began, or `None` if there is none.
+    #[inline]
+    pub fn failover_ticks(&self, now: u64) -> Option<u64> {
+        self.leader_gone_at.map(|since| now - since)
+    }
+}

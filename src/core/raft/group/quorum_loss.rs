@@ -1,0 +1,61 @@
+//! Recovery from the permanent loss of a quorum, in which one surviving replica continues as a new group.
+
+use super::*;
+
+/// The offset added to the term and index of a recovered group, so that both exceed those of any lost replica.
+const RECOVERY_OFFSET: u64 = 1 << 20;
+
+impl<M: Machine> Group<M> {
+    /// Leaves the group and marks the whole log as committed, because only the lost voters knew the real commit index.
+    /// Leaving is necessary because a membership change in the log could give the replica a quorum among the survivors,
+    /// and it would then lead them instead of the recovered group.
+    pub fn leave_and_commit_all(&mut self) {
+        self.leave();
+        self.raft.force_commit_all();
+    }
+
+    /// Stops participating in the group. The replica ignores messages and does not campaign until it is reopened.
+    pub fn leave(&mut self) {
+        self.raft.step_down();
+        self.has_left = true;
+        self.handle_role_change();
+    }
+
+    /// Returns whether every entry in the log is applied.
+    pub fn has_applied_all(&self) -> bool {
+        self.apply_state.applied == self.raft.raft_log.last_index()
+    }
+
+    /// Writes the sole replica of the recovered group `shard`, with `machine` as its state. The new log starts far
+    /// beyond the `term` and `index` at which the old group ended.
+    pub fn write_recovered_group(
+        (term, index): (u64, u64),
+        shard: ShardId,
+        peer: Peer,
+        machine: &M,
+        batch: &mut Batch,
+    ) {
+        let (term, index) = (term + RECOVERY_OFFSET, index + RECOVERY_OFFSET);
+        let first = ApplyState::initial(peer.replica, &[peer], machine.encode_metadata());
+        let row = ApplyState { applied: index, truncated: index, applied_term: term, truncated_term: term, ..first };
+        row.write(shard, batch);
+        Log::write_hard_state_at(shard, term, index, batch);
+    }
+
+    /// Returns the current term and the applied index, after which a recovered group continues.
+    pub fn term_and_applied_index(&self) -> (u64, u64) {
+        (self.raft.term, self.apply_state.applied)
+    }
+
+    /// Returns the term and index of the last applied entry.
+    pub fn last_applied_position(&self) -> (u64, u64) {
+        (self.apply_state.applied_term, self.apply_state.applied)
+    }
+
+    /// Returns the term and index of the last log entry. Of two replicas, the one with the higher pair has the more
+    /// up-to-date log.
+    pub fn last_log_position(&self) -> (u64, u64) {
+        let log = &self.raft.raft_log;
+        (log.last_term(), log.last_index())
+    }
+}

@@ -1,0 +1,80 @@
+//! Handles corrupt values in a shard. Rolls back the commands of an entry that hit a corrupt value or an uncached row,
+//! and discards a row that no replica can read.
+
+use bytes::Bytes;
+
+use super::{KvMachine, Row, RowHeader, ShardStats, VersionedValue, kv::RowSummary};
+use crate::{
+    engine::{Batch, CorruptValue, EngineError, Table, View, row_hash},
+    log, planted,
+    types::{ChangeCause, KeyRange, abbreviate_key},
+};
+
+impl KvMachine {
+    /// Rolls back to the `earlier` state. Watch events up to that state are kept, since the store may not have drained
+    /// them yet. `is_repeated` means that the undone commands will be applied again.
+    pub(super) fn roll_back_to(&mut self, earlier: KvMachine, is_repeated: bool) {
+        planted!(KeepHalfAnEntry, return);
+        let mut watch_events = std::mem::take(&mut self.watch_events);
+        watch_events.retain(|changed| changed.revision <= earlier.revision);
+        let undone = std::mem::replace(self, KvMachine { watch_events, ..earlier.reset_recent_history() });
+        // Keep the recent removals and commits. Otherwise every uncached row would fail the transactions that watch a
+        // missing key or query their outcome. An undone commit is safe to keep, since it is in the log and is applied
+        // again.
+        if is_repeated {
+            self.removals = undone.removals.truncate_after(self.revision);
+            self.commits = undone.commits;
+        }
+    }
+
+    /// Deletes the row of `key` without reading it, including its lock and write ids.
+    pub(super) fn discard_row(&mut self, key: &[u8], batch: &mut Batch) -> Result<(), EngineError> {
+        log::warn!(shard = %self.shard.id, key = abbreviate_key(key), "a key is deleted, since no replica can read its value");
+        self.revision += 1;
+        // Use a placeholder for the old value, because watchers are notified of a deletion only if there was one.
+        let old = VersionedValue { version: self.revision - 1, expiry: None, value: Bytes::new() };
+        let (old, cause) =
+            (RowSummary::with_stats(ShardStats::default(), Some(&old)), ChangeCause::Write { id: None, is_done: true });
+        self.replace_row(Bytes::copy_from_slice(key), old, &Row::default(), cause, batch);
+        // The row's contribution to the stats is unknown, so recompute them, and abandon any prepared split.
+        self.prepared_split = None;
+        self.stats = KvMachine::stats_of_readable_rows(&self.shard.range, batch)?;
+        Ok(())
+    }
+
+    /// Computes the stats of the rows in `range`, skipping those with a corrupt header. Only [`Self::discard_row`] can
+    /// remove such a row, and it recomputes the stats.
+    pub(crate) fn stats_of_readable_rows(range: &KeyRange, batch: &Batch) -> Result<ShardStats, EngineError> {
+        let mut sums = ShardStats::default();
+        for row in batch.scan_previews(Table::Data, &range.start, &range.end)? {
+            match row.and_then(|(key, glimpse)| RowHeader::new(&key, glimpse, || batch.get(Table::Data, &key))) {
+                Ok(head) => sums = sums.plus(head.stats),
+                Err(EngineError::CorruptValue(_)) => {}
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(sums)
+    }
+}
+
+/// Returns the version of a corrupt value, if a plain write can replace it. Returns `None` if the row has a long
+/// header, which is stored with the corrupt value and which the write would have to read.
+pub fn readable_version(damaged: &CorruptValue) -> Option<u64> {
+    let outline = damaged.visible_summary();
+    let (row, _) = Row::decode_header(&outline.prefix[..outline.prefix.len().min(outline.bytes)]).ok()?;
+    Some(row.content?.version)
+}
+
+/// Rebuilds the row of `key` that has this `hash` and begins with `start`, if it differs from the current row only in
+/// its header. A replica may keep a long value under an old header, while a raft snapshot delivers it under the current
+/// one.
+pub fn rebuild_with_header(view: &View, key: &[u8], hash: u64, start: &[u8]) -> Result<Option<Bytes>, EngineError> {
+    let Some(row) = view.get(Table::Data, key)? else { return Ok(None) };
+    let rebuilt = Bytes::from([row_header_bytes(start), &row[row_header_bytes(&row).len()..]].concat());
+    Ok((row_hash(key, &rebuilt) == hash).then_some(rebuilt))
+}
+
+/// Returns the header of the row that begins with `start`, or an empty slice if the header is longer than `start`.
+pub fn row_header_bytes(start: &[u8]) -> &[u8] {
+    &start[..Row::decode_header(start).map_or(0, |(_, head_bytes)| head_bytes)]
+}

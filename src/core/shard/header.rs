@@ -1,0 +1,92 @@
+//! Reads row headers without their values. The B-tree stores the first bytes and the hash of each long value, so
+//! writes, splits, sweeps and the TTL scan need not read the value log, which could block on the disk. The full row is
+//! read only if its header is long: if it has a lock, a write id, an absolute TTL deadline or very large numbers.
+
+use bytes::Bytes;
+
+use super::{Row, ShardStats};
+use crate::{
+    engine::{EngineError, RowPreview, Table, ValueSummary, View},
+    planted,
+    probe::probe,
+    types::Order,
+};
+
+/// A row's metadata and stats, without its value.
+#[derive(Debug, Default, PartialEq)]
+pub(crate) struct RowHeader {
+    /// The decoded row, with an empty value.
+    pub row: Row,
+    pub stats: ShardStats,
+    /// The encoded size of the whole row in bytes, excluding its key.
+    pub bytes: usize,
+}
+
+impl RowHeader {
+    /// Decodes a row header from `get_preview`. Calls `whole` to read the full row if the header is longer than the
+    /// available prefix.
+    #[inline]
+    pub(super) fn new(
+        key: &[u8],
+        glimpse: RowPreview,
+        whole: impl FnOnce() -> Result<Option<Bytes>, EngineError>,
+    ) -> Result<RowHeader, EngineError> {
+        let row = match glimpse {
+            RowPreview::Whole(row) => row,
+            RowPreview::Summary(ValueSummary { prefix, bytes, hash }) => {
+                match Row::decode_header(&prefix[..prefix.len().min(bytes)]) {
+                    Ok((row, head_bytes)) => {
+                        planted!(CountHeadOfLong, let head_bytes = 0);
+                        let stats = ShardStats { bytes: (key.len() + bytes - head_bytes) as u64, checksum: hash };
+                        return Ok(RowHeader { row, stats, bytes });
+                    }
+                    Err(_) => {
+                        probe!(Writes, "a long value is read for the rest of its head");
+                        whole()?.expect("the same state has shown the row")
+                    }
+                }
+            }
+        };
+        let (head, head_bytes) = Row::decode_header(&row)?;
+        Ok(RowHeader {
+            row: head,
+            stats: ShardStats::from_row_and_value_len(key, &row, row.len() - head_bytes),
+            bytes: row.len(),
+        })
+    }
+
+    /// Returns whether the header has a lock, write ids or an absolute TTL deadline, so that decoding it may require
+    /// reading a long value. Headers that are long only because of large numbers are not detected.
+    pub fn is_long(&self) -> bool {
+        self.row.lock.is_some() || !self.row.writes.is_empty() || self.row.absolute_expiry.is_some()
+    }
+
+    /// Reads the header of the row of `key`.
+    pub fn read(view: &View, key: &[u8]) -> Result<Option<RowHeader>, EngineError> {
+        view.get_preview(Table::Data, key)?
+            .map(|row| RowHeader::new(key, row, || view.get(Table::Data, key)))
+            .transpose()
+    }
+
+    /// Scans the row headers from `prefix` to `end` in ascending order, like [`View::scan`].
+    pub fn scan<'a>(
+        view: &'a View,
+        start: &[u8],
+        end: &[u8],
+    ) -> Result<impl Iterator<Item = Result<(Vec<u8>, RowHeader), EngineError>> + use<'a>, EngineError> {
+        RowHeader::scan_in(Order::Ascending, view, start, end)
+    }
+
+    /// Scans the row headers from `prefix` to `end` in `order`, like [`View::scan_in`].
+    pub fn scan_in<'a>(
+        order: Order,
+        view: &'a View,
+        start: &[u8],
+        end: &[u8],
+    ) -> Result<impl Iterator<Item = Result<(Vec<u8>, RowHeader), EngineError>> + use<'a>, EngineError> {
+        Ok(view.scan_previews_in(order, Table::Data, start, end)?.map(|row| {
+            let (key, glimpse) = row?;
+            RowHeader::new(&key, glimpse, || view.get(Table::Data, &key)).map(|head| (key, head))
+        }))
+    }
+}

@@ -1,0 +1,55 @@
+//! Accessors for a shard's merge state, pinned boundary and range tombstones.
+
+use super::{KvMachine, range_state::RangeState};
+use crate::types::ShardId;
+
+impl KvMachine {
+    pub(super) fn range_state_mut(&mut self) -> &mut RangeState {
+        self.range_state.get_or_insert_default()
+    }
+
+    /// Returns whether the shard has stopped serving requests, and waits to be merged into its left neighbour.
+    pub fn is_frozen(&self) -> bool {
+        self.range_state.as_ref().is_some_and(|tail| tail.is_frozen)
+    }
+
+    /// Returns whether some member may not have applied the last merge yet. The shard cannot split until all have.
+    pub fn has_unconfirmed_merge(&self) -> bool {
+        self.range_state.as_ref().is_some_and(|tail| tail.has_unconfirmed_merge)
+    }
+
+    /// Returns whether an administrator created the boundary at the shard's start key. Automatic merges never remove
+    /// such a boundary.
+    pub fn is_pinned(&self) -> bool {
+        self.range_state.as_ref().is_some_and(|tail| tail.is_pinned)
+    }
+
+    /// Returns whether the shard has range tombstones whose rows are not swept yet.
+    pub fn has_deleted_ranges(&self) -> bool {
+        self.range_state.as_ref().is_some_and(|tail| !tail.tombstones.is_empty())
+    }
+
+    /// Returns whether the shard's leader still has to finish a merge or a range deletion.
+    pub(crate) fn has_pending_range_work(&self) -> bool {
+        self.is_frozen() || self.has_unconfirmed_merge() || self.has_deleted_ranges()
+    }
+
+    /// Returns this machine with its start key pinned, as a boundary that an administrator created.
+    pub(crate) fn with_pinned_boundary(mut self) -> KvMachine {
+        self.range_state_mut().is_pinned = true;
+        self
+    }
+
+    /// Returns this recovered machine with the merge state, pin and range tombstones that it inherits from `source`. A
+    /// copy of a frozen shard stays frozen, since its left neighbour may still absorb the original.
+    pub(crate) fn with_range_state_from(self, source: &KvMachine) -> KvMachine {
+        let (own, old) = (&self.shard.range, &source.shard.range);
+        let tail = source.range_state.as_ref().map(|tail| RangeState {
+            is_frozen: tail.is_frozen && own == old,
+            is_pinned: tail.is_pinned && own.start == old.start,
+            right_neighbour: if own.end == old.end { tail.right_neighbour } else { ShardId::default() },
+            ..tail.for_subrange(own)
+        });
+        KvMachine { range_state: tail.map(Box::new), ..self }
+    }
+}

@@ -1,0 +1,45 @@
+//! The optional part of a state machine, which only merges, pinned boundaries and range deletions create. Without it,
+//! the machine's row has the same encoding as in older releases.
+
+use serde::{Deserialize, Serialize};
+
+use crate::types::{KeyRange, ShardId};
+
+/// The state of a shard's merges, pinned boundary and range tombstones.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct RangeState {
+    /// Whether the shard waits to be merged into its left neighbour.
+    pub is_frozen: bool,
+    /// Whether a member may not have applied the last merge yet.
+    pub has_unconfirmed_merge: bool,
+    /// Whether an administrator created the boundary at the shard's start key.
+    pub is_pinned: bool,
+    /// The id of the last known right neighbour, or zero if none is known.
+    pub right_neighbour: ShardId,
+    /// The range tombstones whose rows are not swept yet.
+    pub tombstones: Vec<RangeTombstone>,
+}
+
+/// A range tombstone, which hides all values in `range` with versions up to `revision`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct RangeTombstone {
+    pub range: KeyRange,
+    pub revision: u64,
+}
+
+impl RangeTombstone {
+    pub fn clamp_to(&self, range: &KeyRange) -> Option<RangeTombstone> {
+        Some(RangeTombstone { range: self.range.intersection(range)?, revision: self.revision })
+    }
+}
+
+impl RangeState {
+    /// Returns the state that a shard covering only `range` inherits: the overlapping range tombstones, but no merge or
+    /// boundary state.
+    pub fn for_subrange(&self, range: &KeyRange) -> RangeState {
+        RangeState {
+            tombstones: self.tombstones.iter().filter_map(|deleted| deleted.clamp_to(range)).collect(),
+            ..RangeState::default()
+        }
+    }
+}

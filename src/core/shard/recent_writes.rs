@@ -1,0 +1,161 @@
+//! Deduplicates writes to one key by their write ids. A retry of a recent write gets the result of the first attempt,
+//! and changes nothing.
+
+use serde::{Deserialize, Serialize};
+
+use crate::{
+    planted,
+    wire::{ConditionResult, RecentWrite, WriteId},
+};
+
+/// How long a write id is retained, in milliseconds of the shard's service time (see [`super::clock`]). All times in
+/// this module are service times.
+const RETENTION_MILLIS: u64 = 10 * 60_000;
+/// The maximum number of write ids in a row. Further writes are rejected, since evicting an id could let its write be
+/// applied twice.
+const WRITES_MAX: usize = 256;
+
+/// The ids and results of the recent writes to a key, oldest first.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RecentWrites(Vec<Entry>);
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+struct Entry {
+    write: RecentWrite,
+    /// The service time after which the entry expires.
+    expires_at: u64,
+}
+
+/// The part of a write id that selects its [bucket](WriteId::bucket): the request hash, or the idempotency key.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum BucketSelector {
+    Hash,
+    Name,
+}
+
+impl BucketSelector {
+    pub fn for_id(id: WriteId) -> BucketSelector {
+        if id.has_name() { BucketSelector::Name } else { BucketSelector::Hash }
+    }
+}
+
+impl Entry {
+    /// Returns the kind of buckets that this entry marks as in use, if it is a spill marker. For buckets that are
+    /// selected by idempotency key, the marker is a copy of the last spilled id. No other stored id keeps its
+    /// `may_spill` flag.
+    fn spill_marker(&self) -> Option<BucketSelector> {
+        match self.write {
+            RecentWrite::Spill => Some(BucketSelector::Hash),
+            RecentWrite::Id(id, _) if id.has_name() && id.may_spill() => Some(BucketSelector::Name),
+            RecentWrite::Id(..) => None,
+        }
+    }
+}
+
+impl RecentWrites {
+    /// Returns whether no write is stored.
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    /// Returns the service time after which all entries have expired, or `None` if there are none.
+    pub fn last_expiry(&self) -> Option<u64> {
+        self.0.last().map(|write| write.expires_at)
+    }
+
+    pub(super) fn map_expiries(&mut self, moved: impl Fn(u64) -> u64) {
+        self.0.iter_mut().for_each(|write| write.expires_at = moved(write.expires_at));
+    }
+
+    /// Drops the entries that have expired at `time`.
+    pub fn remove_expired(&mut self, time: u64) {
+        self.0.retain(|write| write.expires_at >= time);
+    }
+
+    /// Looks up an earlier attempt of the write `id` that has not expired at `time`, and returns its id and result. The
+    /// returned id differs from `id` if only one of the attempts has a user.
+    pub fn find(&self, id: WriteId, time: u64) -> Option<(WriteId, ConditionResult)> {
+        // Search newest first: an anonymous attempt may match the writes of several users, and most likely retries the
+        // last.
+        planted!(ForgetWriteIds, return None);
+        self.unexpired(time).rev().find_map(|entry| match entry.write {
+            RecentWrite::Id(known, judged) if known.is_same_write(id) => Some((known, judged)),
+            _ => None,
+        })
+    }
+
+    /// Returns whether a different request with the same `Idempotency-Key` as `id` is still retained at `time`.
+    pub fn has_conflict(&self, id: WriteId, time: u64) -> bool {
+        planted!(AcceptChangedRetry, return false);
+        self.unexpired(time).any(|entry| matches!(entry.write, RecentWrite::Id(known, _) if known.conflicts_with(id)))
+    }
+
+    /// Returns the number of entries that have not expired at `time`.
+    pub fn count(&self, time: u64) -> usize {
+        self.unexpired(time).count()
+    }
+
+    /// Returns the milliseconds until there is room for another write id, or `None` if there is room at `time`.
+    pub fn millis_until_room(&self, time: u64) -> Option<u64> {
+        self.unexpired(time).nth_back(WRITES_MAX - 1).map(|write| write.expires_at - time + 1)
+    }
+
+    /// Returns for how many more milliseconds the key's buckets of this kind may hold write ids, or `None` if they hold
+    /// none at `time`.
+    pub(super) fn spill_millis_left(&self, by: BucketSelector, time: u64) -> Option<u64> {
+        self.unexpired(time).rfind(|entry| entry.spill_marker() == Some(by)).map(|mark| mark.expires_at - time + 1)
+    }
+
+    /// Returns whether the key may have spilled write ids into buckets.
+    pub fn has_spilled(&self) -> bool {
+        self.0.iter().any(|entry| entry.spill_marker().is_some())
+    }
+
+    /// Records a marker that the write `id` was spilled into one of the key's buckets at `time`.
+    pub fn mark_spill(&mut self, id: WriteId, judged: ConditionResult, time: u64) {
+        let by = BucketSelector::for_id(id);
+        self.0.retain(|entry| entry.spill_marker() != Some(by));
+        let mark = match by {
+            BucketSelector::Hash => RecentWrite::Spill,
+            BucketSelector::Name => RecentWrite::Id(id.spilling(true), judged),
+        };
+        self.push(mark, time);
+    }
+
+    fn unexpired(&self, time: u64) -> impl DoubleEndedIterator<Item = &Entry> {
+        self.0.iter().filter(move |write| write.expires_at >= time)
+    }
+
+    /// Records the id and result of a write that is applied at `time`.
+    pub fn add(&mut self, id: WriteId, judged: ConditionResult, time: u64) {
+        self.push(RecentWrite::Id(id.spilling(false), judged), time);
+    }
+
+    fn push(&mut self, write: RecentWrite, time: u64) {
+        self.0.push(Entry { write, expires_at: time.saturating_add(RETENTION_MILLIS) });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::wire::{Edit, Write};
+
+    #[test]
+    fn write_id_is_kept_for_ten_minutes_and_never_evicted() {
+        let mut writes = RecentWrites::default();
+        let id = |number: usize| Write::plain("key".into(), Edit::Remove).once(&number.to_be_bytes()).id.unwrap();
+        let judged = |version| ConditionResult { is_done: true, version: Some(version) };
+        (0..WRITES_MAX).for_each(|number| writes.add(id(number), judged(number as u64), number as u64));
+        assert_eq!(writes.millis_until_room(300), Some(RETENTION_MILLIS - 299));
+        assert_eq!(writes.find(id(7), 0), Some((id(7), judged(7))));
+        assert_eq!(
+            (writes.find(id(6), RETENTION_MILLIS + 7), writes.millis_until_room(RETENTION_MILLIS + 1)),
+            (None, None)
+        );
+        writes.remove_expired(RETENTION_MILLIS + 7);
+        assert_eq!((writes.find(id(6), 0), writes.find(id(7), 0)), (None, Some((id(7), judged(7)))));
+        writes.remove_expired(writes.last_expiry().unwrap() + 1);
+        assert!(writes.is_empty());
+    }
+}

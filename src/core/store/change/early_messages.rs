@@ -1,0 +1,98 @@
+//! Buffers raft messages for replicas that do not exist yet.
+//!
+//! Invariants:
+//! - memory is bounded by limits on the number of replicas, the messages per replica, and the size of a message (test
+//!   `memory_is_bounded`);
+//! - the latest message of each sender and type is kept (test `the_last_of_each_sender_and_kind_waits`);
+//! - a dropped message only costs time, because its sender retries (check V).
+
+use std::collections::BTreeMap;
+
+use protobuf::Message as _;
+use raft::eraftpb::{Message, MessageType};
+
+use crate::{
+    threshold::{Threshold, threshold},
+    types::ShardId,
+    wire::RaftMessage,
+};
+
+/// The maximum number of messages buffered for one replica.
+const MESSAGES_PER_REPLICA_MAX: Threshold<usize> = threshold!("early-messages", 8);
+/// The maximum number of not yet created replicas for which messages are buffered.
+const MISSING_REPLICAS_MAX: Threshold<usize> = threshold!("missing-replicas", 1024);
+/// The maximum size of a buffered append, in bytes. A new leader's first append holds only an empty entry. Larger
+/// appends are dropped and resent.
+const APPEND_BYTES_MAX: usize = 1 << 10;
+
+/// Raft messages for replicas that do not exist yet, by shard.
+#[derive(Default)]
+pub struct EarlyMessages(BTreeMap<ShardId, Vec<RaftMessage>>);
+
+/// Returns the type of a raft message, or `None` if it cannot be decoded.
+pub fn message_type(message: &RaftMessage) -> Option<MessageType> {
+    Message::parse_from_bytes(&message.message).ok().map(|inner| inner.get_msg_type())
+}
+
+/// Returns whether a message is small enough to be a new leader's first append.
+pub fn is_small_enough(message: &RaftMessage) -> bool {
+    message.message.len() <= APPEND_BYTES_MAX
+}
+
+impl EarlyMessages {
+    /// Buffers a message, replacing any earlier one of the same sender and type.
+    pub fn buffer(&mut self, message: RaftMessage) {
+        if !self.0.contains_key(&message.shard) && self.0.len() >= MISSING_REPLICAS_MAX.get() {
+            self.0.pop_first();
+        }
+        let held = self.0.entry(message.shard).or_default();
+        held.retain(|before| {
+            before.from.replica != message.from.replica || message_type(before) != message_type(&message)
+        });
+        if held.len() < MESSAGES_PER_REPLICA_MAX.get() {
+            held.push(message);
+        }
+    }
+
+    /// Removes and returns the buffered messages for `shard`.
+    pub fn take(&mut self, shard: ShardId) -> Vec<RaftMessage> {
+        self.0.remove(&shard).unwrap_or_default()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::types::{Epoch, Peer, PeerRole, ReplicaId, StoreId};
+
+    fn message(shard: u64, from: u64, kind: MessageType, term: u64) -> RaftMessage {
+        let peer = |replica| Peer { replica: ReplicaId(replica), store: StoreId(replica), role: PeerRole::Voter };
+        let inner = Message { msg_type: kind, term, ..Default::default() };
+        let message = inner.write_to_bytes().unwrap().into();
+        let (shard, epoch) = (ShardId(shard), Epoch::NONE);
+        RaftMessage { shard, from: peer(from), to: peer(1), epoch, range: None, quiesce_index: None, message }
+    }
+
+    #[test]
+    fn the_last_of_each_sender_and_kind_waits() {
+        let mut held = EarlyMessages::default();
+        let (vote, append) = (MessageType::MsgRequestVote, MessageType::MsgAppend);
+        let last = [message(7, 3, vote, 5), message(7, 2, append, 6), message(7, 2, vote, 6)];
+        held.buffer(message(7, 2, vote, 5));
+        last.iter().for_each(|message| held.buffer(message.clone()));
+        assert!(held.take(ShardId(8)).is_empty());
+        assert!(held.take(ShardId(7)) == last);
+        assert!(held.take(ShardId(7)).is_empty());
+    }
+
+    #[test]
+    fn memory_is_bounded() {
+        let mut held = EarlyMessages::default();
+        for shard in 0..2 * MISSING_REPLICAS_MAX.get() as u64 {
+            (0..2 * MESSAGES_PER_REPLICA_MAX.get() as u64)
+                .for_each(|from| held.buffer(message(shard, from, MessageType::MsgRequestVote, 5)));
+        }
+        assert_eq!(held.0.len(), MISSING_REPLICAS_MAX.get());
+        assert!(held.0.values().all(|messages| messages.len() == MESSAGES_PER_REPLICA_MAX.get()));
+    }
+}

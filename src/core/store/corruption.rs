@@ -1,0 +1,186 @@
+//! Tracks the corrupt values of a store. The node fetches intact copies from other replicas, and reports the repair
+//! status of each value to the store. Until a value is repaired, requests that need it are rejected, and a replica that
+//! needs it to apply an entry stalls.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    ops::Bound,
+};
+
+use bytes::Bytes;
+
+use super::{CorruptionStatus, Send, Store, Ticket};
+use crate::{
+    engine::{EngineError, FailedRead},
+    probe::probe,
+    raft::Group,
+    shard::needs_old_value,
+    types::{KeyRange, ShardId, abbreviate_key},
+    wire::{DiskReply, DiskReport, Op, Refusal, RefusalCause, RepairState, ReplicaHashes, TxnOp},
+};
+
+/// The maximum number of stalled replicas listed in a disk report.
+const REPORTED_STALLS_MAX: usize = 64;
+
+/// Tags a corrupt page error with `shard`, so that [`Store::avoid_corrupt_pages`] can avoid the page after the next
+/// restart. Other errors are returned unchanged.
+#[cold]
+pub(super) fn attribute_to_shard(error: EngineError, shard: ShardId) -> EngineError {
+    match error {
+        EngineError::CorruptFile(fault, read) => EngineError::CorruptFile(
+            fault,
+            FailedRead { message: format!("{read}, in a turn of {shard}"), shard: Some(shard), ..read },
+        ),
+        other => other,
+    }
+}
+
+/// The known corrupt values of a store, and the replicas that they have stalled.
+#[derive(Default)]
+pub(super) struct CorruptionTracker {
+    values: BTreeMap<Bytes, CorruptionStatus>,
+    /// Shards whose replica may be unable to apply its next entry because of a corrupt value.
+    pub stalled: BTreeSet<ShardId>,
+}
+
+impl CorruptionTracker {
+    /// Returns whether the value of `key` is corrupt on all replicas.
+    pub fn is_lost(&self, key: &[u8]) -> bool {
+        self.values.get(key).is_some_and(|corrupt| corrupt.repair_state >= RepairState::Lost)
+    }
+
+    /// Returns the keys in `range` whose values are corrupt on this store, each with its repair status.
+    pub fn values_in(&self, range: &KeyRange) -> impl Iterator<Item = (&Bytes, RepairState)> {
+        let from = self.values.range::<[u8], _>((Bound::Included(&range.start[..]), Bound::Unbounded));
+        from.take_while(|(key, _)| range.contains(key)).map(|(key, corrupt)| (key, corrupt.repair_state))
+    }
+
+    /// Returns the keys in `range` whose values are corrupt on all replicas.
+    fn lost_in(&self, range: &KeyRange) -> impl Iterator<Item = (&Bytes, RepairState)> {
+        self.values_in(range).filter(|(_, repair_state)| *repair_state >= RepairState::Lost)
+    }
+
+    /// Records that a write has replaced the value of `key`, which is thus no longer corrupt. The node would only
+    /// notice that later.
+    #[inline]
+    pub fn record_overwrite(&mut self, key: &[u8]) {
+        if !self.values.is_empty() {
+            self.values.remove(key);
+        }
+    }
+
+    /// Returns the error for a request that needs the corrupt value of `key`.
+    pub fn refusal(&self, key: &[u8]) -> Refusal {
+        let name = abbreviate_key(key);
+        match self.values.get(key).filter(|corrupt| corrupt.repair_state >= RepairState::Lost) {
+            None => Refusal::unavailable(format!("the value of the key \"{name}\" is damaged on this disk")),
+            Some(CorruptionStatus { can_overwrite, .. }) => {
+                probe!(Corruption, "a request needs a value that no replica can read");
+                let remedy = if *can_overwrite {
+                    "overwrite or delete it in a request of its own"
+                } else {
+                    "`matrixkv ctl verify --delete-lost`"
+                };
+                let why = format!("the value of the key \"{name}\" is damaged on all its replicas; {remedy}");
+                Refusal::new(RefusalCause::Lost, why)
+            }
+        }
+    }
+
+    /// Rejects a write that needs a corrupt value, because applying it would stall this replica.
+    #[inline]
+    pub fn check_write(&self, op: &Op) -> Result<(), Refusal> {
+        if self.values.is_empty() || op.is_read() {
+            return Ok(());
+        }
+        // Allow a plain write to a discarded value. Its entry stalls on purpose, because the stall removes the row.
+        let needs = |key: &[u8], is_plain: bool| {
+            let corrupt = self.values.get(key);
+            corrupt.is_some_and(|corrupt| {
+                !(is_plain && (corrupt.can_overwrite || corrupt.repair_state == RepairState::Discarded))
+            })
+        };
+        let needed = match op {
+            Op::Write(write) => needs(&write.key, !needs_old_value(write)).then_some(&write.key[..]),
+            // Check only the steps that lock or execute. The other steps finish a transaction, and must not be
+            // rejected.
+            Op::Txn(txn) if txn.program().is_some() || matches!(**txn, TxnOp::Lock(_)) => {
+                txn.keys().map(|key| &key[..]).find(|key| needs(key, false))
+            }
+            _ => None,
+        };
+        needed.map_or(Ok(()), |key| Err(self.refusal(key)))
+    }
+}
+
+impl Store {
+    /// Turns the replicas of `shards`, which hit a corrupt page in earlier runs, into witnesses, so that they do not
+    /// read the page again. The nearest `neighbours` replicas on each side, in key order, become witnesses too.
+    pub fn avoid_corrupt_pages(&mut self, shards: impl IntoIterator<Item = ShardId>, neighbours: usize) {
+        let mut by_key: Vec<_> = self.replicas.groups().filter_map(|(id, _)| self.replicas.descriptor(id)).collect();
+        by_key.sort_by_key(|shard| &shard.range.start);
+        let mut witnesses = BTreeSet::new();
+        for id in shards {
+            witnesses.insert(id);
+            if let Some(place) = by_key.iter().position(|shard| shard.id == id) {
+                let near = by_key.iter().enumerate().filter(|(other, _)| other.abs_diff(place) <= neighbours);
+                witnesses.extend(near.map(|(_, shard)| shard.id));
+            }
+        }
+        for shard in witnesses {
+            self.make_witness(shard);
+        }
+    }
+
+    /// Replaces the set of known corrupt values with the node's latest report, and retries the stalled replicas.
+    pub(super) fn set_corrupt_values(&mut self, values: BTreeMap<Bytes, CorruptionStatus>) {
+        self.corruption.values = values;
+        self.resume_stalled(false);
+    }
+
+    /// Retries each stalled replica according to the repair status of the value that blocks it. If `may_ask` is set,
+    /// replicas that need a snapshot request one.
+    pub(super) fn resume_stalled(&mut self, may_request_snapshot: bool) {
+        for shard in std::mem::take(&mut self.corruption.stalled) {
+            let Some(key) = self.replicas.active(shard).and_then(Group::stalled_key) else { continue };
+            let repair_state = self.corruption.values.get(key).map(|corrupt| corrupt.repair_state);
+            self.corruption.stalled.insert(shard);
+            let range = self.replicas.descriptor(shard).map(|shard| &shard.range);
+            let worst =
+                range.and_then(|range| self.corruption.lost_in(range).map(|(_, repair_state)| repair_state).max());
+            self.with_group(shard, |group| group.set_awaits_deletion(worst == Some(RepairState::Discarded)));
+            self.with_group(shard, |group| match repair_state {
+                None => group.retry_stalled(),
+                Some(RepairState::Superseded) if worst.is_some() && !group.is_leader() => {
+                    probe!(Corruption, "a stalled replica waits for the removal of another lost value");
+                    group.cancel_snapshot_wait();
+                }
+                Some(RepairState::Superseded) if may_request_snapshot => group.catch_up_by_snapshot(),
+                Some(RepairState::Discarded) => group.discard_lost_value(),
+                // The store that seemed to have a newer row did not. Stop waiting for a snapshot, because no leader can
+                // commit until this replica appends again.
+                Some(RepairState::Lost) => group.cancel_snapshot_wait(),
+                Some(RepairState::Searching | RepairState::Superseded) => {}
+            });
+            self.mark_dirty(shard);
+        }
+    }
+
+    /// Responds with the hashes of all replicas if `wants_hashes` is set, and otherwise with the store's part of the
+    /// disk report.
+    pub(super) fn handle_disk_request(&mut self, ticket: Ticket, wants_hashes: bool) {
+        let reply = if wants_hashes {
+            let hashes = |(shard, group): (ShardId, &Group<_>)| ReplicaHashes { shard, hashes: group.hashes() };
+            DiskReply::Hashes(self.replicas.groups().map(hashes).collect())
+        } else {
+            let stall = |shard: &ShardId| Some((*shard, self.replicas.active(*shard)?.stalled_key()?.clone()));
+            DiskReply::Report(Box::new(DiskReport {
+                store: self.id,
+                drops_entries: self.has_no_space_for_entries(),
+                stalled_shards: self.corruption.stalled.iter().filter_map(stall).take(REPORTED_STALLS_MAX).collect(),
+                ..DiskReport::default()
+            }))
+        };
+        self.out.send_before_commit.push(Send::DiskResponse { ticket, reply });
+    }
+}

@@ -1,0 +1,81 @@
+//! Finds a row that exists only in a replica's unapplied log entries. A replica that is stalled on one corrupt value
+//! may hold the last copy of another value in later entries, and the snapshot that would unblock the replica needs that
+//! very copy.
+
+use std::collections::BTreeSet;
+
+use bytes::Bytes;
+
+use crate::{
+    engine::{Batch, EngineError, Table, View, row_hash},
+    migrate::format6,
+    planted,
+    probe::probe,
+    raft::{self, ApplyState, Machine as _},
+    shard::{Command, KvMachine},
+    types::ShardId,
+};
+
+/// The result of [`find_row_in_log`].
+#[derive(Debug, PartialEq, Eq)]
+pub enum LogSearchResult {
+    /// The row that matches the requested hash.
+    Found(Bytes),
+    /// None of the commands that could be applied writes the row.
+    Missing {
+        /// The keys whose corrupt values prevented commands from being applied. Repairing them may still yield the row.
+        blocked_by: BTreeSet<Bytes>,
+    },
+}
+
+/// Replays the unapplied log of `shard` into a batch that is never committed, until the row of `key` matches `hash`.
+///
+/// Commands that need a corrupt value are skipped. Skipping may produce wrong rows, which the hash rules out. It also
+/// shifts the versions, so the first bytes of each candidate row are replaced with `start`, taken from the wanted row,
+/// before hashing.
+pub fn find_row_in_log(
+    view: &View,
+    shard: ShardId,
+    key: &[u8],
+    hash: u64,
+    start: &[u8],
+) -> Result<LogSearchResult, EngineError> {
+    let mut blocked_by = BTreeSet::new();
+    planted!(MissCopyInLog, return Ok(LogSearchResult::Missing { blocked_by }));
+    let Some(row) = ApplyState::read(view, shard)?.filter(ApplyState::is_initialised) else {
+        return Ok(LogSearchResult::Missing { blocked_by });
+    };
+    let (mut machine, mut batch) = (KvMachine::open(&row.machine, view)?, Batch::new(view.clone()));
+    batch.begin_undo_scope();
+    for command in raft::unapplied_commands(shard, view)? {
+        let command = format6::decode::<Command>(&command)?;
+        let has_key = match &command {
+            Command::Write(write, _) => write.key == key,
+            Command::Txn(..) | Command::Expire { .. } => true,
+            // Other commands write no values, and depend on shard stats that skipped commands may have left wrong.
+            _ => continue,
+        };
+        let (before, savepoint) = (machine.encode_metadata(), batch.savepoint());
+        let row = machine.apply(command, &mut batch).and_then(|_| match has_key {
+            true => batch.get(Table::Data, key),
+            false => Ok(None),
+        });
+        match row {
+            Ok(Some(row)) if row.len() >= start.len() => {
+                let row = [start, &row[start.len()..]].concat();
+                if row_hash(key, &row) == hash {
+                    probe!(Corruption, "the last copy of a value is found in the log of a replica that is behind");
+                    return Ok(LogSearchResult::Found(row.into()));
+                }
+            }
+            Ok(_) => {}
+            Err(EngineError::CorruptValue(corrupt)) => {
+                blocked_by.insert(corrupt);
+                batch.roll_back(savepoint);
+                machine.roll_back(&before, false)?;
+            }
+            Err(error) => return Err(error),
+        }
+    }
+    Ok(LogSearchResult::Missing { blocked_by })
+}

@@ -1,0 +1,147 @@
+//! An *orphaned range* consists of rows that no local replica holds any longer, but that the store keeps because it
+//! knows of no other copy. For example, a replica that missed a split also has the keys of the split-off shard, and
+//! nothing that its own shard decides proves that the other shard still exists.
+//!
+//! An orphaned range never times out. It is dropped when Prophet reports its keys as served, when a snapshot or a merge
+//! brings newer rows for them to this store, or when a recovery creates a shard from it. It serves no reads and
+//! occupies no keys, so it never prevents a replica from being created or from voting.
+//!
+//! Invariants:
+//! - an orphaned range is persisted in the batch in which its rows lose their replica (story
+//!   `a_removed_replica_keeps_the_keys_that_it_never_split_off`);
+//! - orphaned ranges never overlap (asserted), and no sweep deletes their rows (story
+//!   `a_skipped_split_keeps_the_last_copy`).
+
+use std::{collections::BTreeMap, ops::Bound};
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+
+use crate::{
+    engine::{Batch, EngineError, Table, View},
+    raft::{Group, Machine as _},
+    shard::KvMachine,
+    types::{Epoch, KeyRange, ReplicaId, Shard},
+    wire::{LeaderlessReplica, decode, encode},
+};
+
+/// The key prefix of the orphaned ranges in [`Table::Meta`], a table that every file format has. The range's start key
+/// follows the prefix.
+const PREFIX: &[u8] = b"remnant/";
+
+/// A key range whose rows a former replica left behind, and that may be the last copy.
+#[derive(Clone, Serialize, Deserialize)]
+pub struct OrphanedRange {
+    /// The former replica's id, descriptor and log position, as reported to Prophet.
+    pub report: LeaderlessReplica,
+    /// The former replica's encoded state machine. A recovery carries over its counters and range tombstones.
+    pub machine: Bytes,
+}
+
+impl OrphanedRange {
+    /// Creates a record of all rows of `machine`, as of the last entry that `group` has applied.
+    pub fn new(group: &Group<KvMachine>, machine: &KvMachine) -> OrphanedRange {
+        let report = LeaderlessReplica {
+            replica: group.replica(),
+            shard: machine.shard().clone(),
+            log_end: group.last_applied_position(),
+        };
+        OrphanedRange { report, machine: machine.encode_metadata().into() }
+    }
+
+    pub fn range(&self) -> &KeyRange {
+        &self.report.shard.range
+    }
+
+    /// Returns a copy that is narrowed to `range`. Panics unless `range` lies within this range.
+    pub fn narrowed_to(&self, range: KeyRange) -> OrphanedRange {
+        assert!(self.range().covers(&range), "{range:?} is no part of the remnant {:?}", self.range());
+        let shard = Shard { range, ..self.report.shard.clone() };
+        OrphanedRange { report: LeaderlessReplica { shard, ..self.report }, machine: self.machine.clone() }
+    }
+}
+
+/// The orphaned ranges of a store.
+#[derive(Default)]
+pub struct OrphanedRanges {
+    by_start: BTreeMap<Vec<u8>, OrphanedRange>,
+}
+
+impl OrphanedRanges {
+    /// Loads the persisted orphaned ranges from `view`.
+    pub fn open(view: &View) -> Result<OrphanedRanges, EngineError> {
+        let mut by_start = BTreeMap::new();
+        for row in view.scan(Table::Meta, PREFIX, &KeyRange::of_prefix(PREFIX).end)? {
+            let orphan: OrphanedRange = decode(&row?.1)?;
+            by_start.insert(orphan.range().start.clone(), orphan);
+        }
+        Ok(OrphanedRanges { by_start })
+    }
+
+    pub fn len(&self) -> usize {
+        self.by_start.len()
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.by_start.is_empty()
+    }
+
+    /// Returns the key range of each orphaned range, in key order.
+    pub fn ranges(&self) -> impl Iterator<Item = &KeyRange> {
+        self.by_start.values().map(OrphanedRange::range)
+    }
+
+    /// Returns descriptions of the first [`LeaderlessReplica::MAX`] orphaned ranges, for Prophet and for administrators.
+    pub fn reports(&self) -> Vec<LeaderlessReplica> {
+        self.by_start.values().take(LeaderlessReplica::MAX).map(|orphan| orphan.report.clone()).collect()
+    }
+
+    /// Returns the orphaned ranges that overlap `range`, in key order.
+    pub fn overlapping<'a>(&'a self, range: &'a KeyRange) -> impl Iterator<Item = &'a OrphanedRange> {
+        let start = &range.start[..];
+        let before = self.by_start.range::<[u8], _>((Bound::Unbounded, Bound::Excluded(start))).next_back();
+        let from = self.by_start.range::<[u8], _>((Bound::Included(start), Bound::Unbounded));
+        let within = from.take_while(|(first, _)| range.contains(first));
+        before.into_iter().chain(within).map(|(_, orphan)| orphan).filter(|orphan| orphan.range().overlaps(range))
+    }
+
+    /// Returns the orphaned range that contains the start of `range`, if `replica` left it behind.
+    pub fn at_start_of<'a>(&'a self, range: &'a KeyRange, replica: ReplicaId) -> Option<&'a OrphanedRange> {
+        let first = self.overlapping(range).next()?;
+        (first.report.replica == replica && first.range().contains(&range.start)).then_some(first)
+    }
+
+    /// Returns whether the rows of a shard at `epoch` may replace all orphaned rows within `range`.
+    pub fn are_superseded_by(&self, range: &KeyRange, epoch: Epoch) -> bool {
+        self.overlapping(range).all(|orphan| epoch.supersedes_rows_of(orphan.report.shard.epoch))
+    }
+
+    pub fn add(&mut self, orphan: OrphanedRange, batch: &mut Batch) {
+        let range = orphan.range();
+        assert!(self.overlapping(range).next().is_none(), "the remnant {range:?} overlaps another one");
+        batch.put(Table::Meta, [PREFIX, &range.start].concat(), encode(&orphan).into());
+        self.by_start.insert(range.start.clone(), orphan);
+    }
+
+    /// Removes the keys of `range` from the orphaned ranges, and returns the removed parts. If `replica` is given, only
+    /// its ranges are affected. The caller must give the rows a new owner in the same batch.
+    #[must_use]
+    pub fn take(&mut self, range: &KeyRange, replica: Option<ReplicaId>, batch: &mut Batch) -> Vec<OrphanedRange> {
+        let is_meant = |orphan: &&OrphanedRange| replica.is_none_or(|replica| orphan.report.replica == replica);
+        let mut taken = Vec::new();
+        for whole in self.overlapping(range).filter(is_meant).cloned().collect::<Vec<_>>() {
+            self.by_start.remove(&whole.range().start);
+            batch.delete(Table::Meta, [PREFIX, &whole.range().start].concat());
+            for rest in whole.range().subtract(vec![range.clone()]) {
+                self.add(whole.narrowed_to(rest), batch);
+            }
+            taken.push(whole.narrowed_to(whole.range().intersection(range).expect("they overlap")));
+        }
+        taken
+    }
+}
+
+/// Returns descriptions of the orphaned ranges in `view`. See [`OrphanedRanges::reports`].
+pub fn stored_orphaned_ranges(view: &View) -> Result<Vec<LeaderlessReplica>, EngineError> {
+    Ok(OrphanedRanges::open(view)?.reports())
+}

@@ -1,0 +1,624 @@
+//! A store's part in a consistent snapshot. The store briefly pauses writes, pins a view, and then serves pages from
+//! the shards that it led throughout the pause.
+//!
+//! Invariants:
+//! - a shard joins the snapshot only if its log has not changed between pinning the view and the coordinator's
+//!   `Resume`, and a quorum confirms its leader afterwards. A pause that ends early therefore causes a retry, but never
+//!   an inconsistency (story `a_deposed_leader_has_no_piece_of_a_cut`, check T);
+//! - writes are paused for at most a tenth of the time (asserted, check V);
+//! - while an administrator is requesting a snapshot, no other user's snapshot starts a pause (asserted);
+//! - the number of pinned views is limited, and an idle view is soon released (asserted, check V).
+
+mod admission;
+
+use std::{
+    collections::{BTreeMap, VecDeque},
+    time::Duration,
+};
+
+use bytes::Bytes;
+
+pub use self::admission::SnapshotPurpose;
+use super::{
+    locks::LockTable,
+    pages::{SnapshotPageJob, SnapshotPageResult},
+    waiting::{PendingDataRequest, PendingDataRequests},
+};
+use crate::{
+    engine::{EngineError, View},
+    invariant::invariant,
+    planted,
+    probe::probe,
+    store::{
+        Send, StoreReady, Ticket,
+        corruption::CorruptionTracker,
+        feature::{Context, Feature, WorkConditions},
+        history::Histories,
+        io::PageResponse,
+        lifecycle::replica::Replicas,
+        pinned_view::PinnedView,
+        ttl::Ttls,
+    },
+    threshold::{Threshold, threshold},
+    types::{Instant, KeyRange, ShardId, TraceEvent},
+    wire::{
+        ChangedKeys, ConsistentSnapshotId, ConsistentSnapshotReply, ConsistentSnapshotStep, RefusalCause, ShardOrder,
+        ShardViewRevision, ShardViewTime,
+    },
+};
+
+/// A consistent snapshot is released after it has received no request for this long.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
+/// The idle timeout of a consistent snapshot that has not received its `Resume` yet.
+const RESUME_TIMEOUT: Duration = Duration::from_secs(1);
+/// After a write pause, no new pause starts for this multiple of its length.
+const COOLDOWN_FACTOR: u32 = 9;
+
+/// The maximum number of locked keys listed for each shard in a consistent snapshot. Further locks are looked up in the
+/// view.
+const LOCKS_MAX: Threshold<usize> = threshold!("cut-locks", 256);
+
+/// A pause of all writes on this store, during which it pins the view for a consistent snapshot.
+struct WritePause {
+    snapshot_id: ConsistentSnapshotId,
+    purpose: SnapshotPurpose,
+    /// The coordinator's pending request. `None` once the view is pinned and the response is sent.
+    ticket: Option<Ticket>,
+    /// Whether to pin the view without waiting any longer for leaders to apply their logs.
+    must_pin_now: bool,
+    since: Instant,
+    until: Instant,
+    writes: Vec<PendingDataRequest>,
+    /// The latest order from Prophet for each shard, deferred until the pause ends.
+    orders: BTreeMap<ShardId, ShardOrder>,
+}
+
+/// One shard's part of a consistent snapshot.
+#[derive(Clone)]
+pub struct SnapshotShardView {
+    shard: ShardId,
+    range: KeyRange,
+    /// The leader's term and the last log index when the view was pinned.
+    log_position: (u64, u64),
+    /// The shard time when the view was pinned, in milliseconds.
+    time: u64,
+    /// An upper bound for the Unix time in milliseconds at `time`, if known. See [`ShardViewTime`].
+    unix_millis: Option<u64>,
+    /// The shard's revision in the view. See [`ShardViewRevision`].
+    revision: u64,
+    /// The first locked keys that the leader knew of when the view was pinned.
+    locked: Vec<Bytes>,
+    /// The key from which `locked` may be incomplete, if any.
+    more_locks_from: Option<Bytes>,
+}
+
+impl SnapshotShardView {
+    pub fn shard(&self) -> ShardId {
+        self.shard
+    }
+
+    /// Returns whether this store still leads the shard, and the shard's log is unchanged since the view was pinned.
+    pub fn has_same_log(&self, replicas: &Replicas) -> bool {
+        replicas.group(self.shard).and_then(|group| group.fully_applied_position()) == Some(self.log_position)
+    }
+}
+
+/// A queued request for rows from a consistent snapshot.
+pub struct QueuedPageRequest {
+    ticket: Ticket,
+    id: ConsistentSnapshotId,
+    step: ConsistentSnapshotStep,
+}
+
+/// This store's part of a consistent snapshot: a pinned view, and the shards that are served from it.
+struct PinnedSnapshot {
+    view: PinnedView,
+    purpose: SnapshotPurpose,
+    /// When this store pinned the view.
+    since: Instant,
+    /// The shards that may join the snapshot. `None` after `Resume`.
+    candidates: Option<Vec<SnapshotShardView>>,
+    /// The shards whose leadership is being confirmed, keyed by the token of the confirming read.
+    confirming: BTreeMap<u64, SnapshotShardView>,
+    /// The confirmed shards, keyed by start key.
+    shard_views: BTreeMap<Vec<u8>, SnapshotShardView>,
+    /// The pending `Resume` request, which waits for the leadership confirmations.
+    ticket: Option<Ticket>,
+    /// When the last request for this snapshot arrived.
+    last_request_at: Instant,
+}
+
+impl PinnedSnapshot {
+    fn shard_view(&self, key: &[u8]) -> Option<&SnapshotShardView> {
+        self.shard_views
+            .range(..=key.to_vec())
+            .next_back()
+            .map(|(_, piece)| piece)
+            .filter(|piece| piece.range.contains(key))
+    }
+
+    fn ranges(&self) -> ConsistentSnapshotReply {
+        ConsistentSnapshotReply::ShardViews(self.shard_views.values().map(|piece| piece.range.clone()).collect())
+    }
+}
+
+/// The consistent snapshots that a store holds, and its current write pause.
+#[derive(Default)]
+pub struct ConsistentSnapshots {
+    pause: Option<WritePause>,
+    /// The earliest time at which the next write pause may start.
+    cooldown_until: Instant,
+    /// An administrator's latest snapshot attempt, unless it was resumed, and the time until which other users'
+    /// snapshots are rejected.
+    admin_reservation: Option<(ConsistentSnapshotId, Instant)>,
+    /// Until this time, all write pauses are reserved for shared snapshots.
+    shared_until: Instant,
+    held: BTreeMap<ConsistentSnapshotId, PinnedSnapshot>,
+    /// The queued requests for rows, which the next turn serves.
+    page_requests: VecDeque<QueuedPageRequest>,
+}
+
+impl ConsistentSnapshots {
+    /// Returns the number of pinned views, plus one if writes are paused.
+    pub fn len(&self) -> usize {
+        self.held.len() + usize::from(self.is_paused())
+    }
+
+    pub fn is_paused(&self) -> bool {
+        self.pause.is_some()
+    }
+
+    /// Defers an order from Prophet until the write pause ends. Returns false if writes are not paused.
+    pub fn defer_order(&mut self, order: ShardOrder) -> bool {
+        let Some(pause) = &mut self.pause else { return false };
+        probe!(ConsistentSnapshots, "an order of Prophet waits for a cut");
+        pause.orders.insert(order.shard, order);
+        true
+    }
+
+    /// Removes and returns the orders that were deferred during the write pause for `snapshot_id`.
+    pub fn take_orders(&mut self, cut: ConsistentSnapshotId) -> BTreeMap<ShardId, ShardOrder> {
+        let pause = self.pause.as_mut().filter(|pause| pause.snapshot_id == cut);
+        pause.map(|pause| std::mem::take(&mut pause.orders)).unwrap_or_default()
+    }
+
+    /// Defers a write until the pause ends.
+    pub fn defer_write(&mut self, write: PendingDataRequest, waiting: &mut PendingDataRequests) {
+        probe!(ConsistentSnapshots, "a write waits for a cut");
+        waiting.park(&write);
+        self.pause.as_mut().expect("the caller has looked").writes.push(write);
+    }
+
+    pub fn paused_writes(&self) -> impl Iterator<Item = &PendingDataRequest> {
+        self.pause.iter().flat_map(|pause| &pause.writes)
+    }
+
+    /// Resets the idle timeout of a consistent snapshot, because its coordinator has sent a request.
+    pub fn keep_alive(&mut self, id: ConsistentSnapshotId, now: Instant) {
+        if let Some(cut) = self.held.get_mut(&id) {
+            cut.last_request_at = now;
+        }
+    }
+
+    /// Returns the key ranges that this store serves in a consistent snapshot.
+    pub fn served_ranges(&self, id: ConsistentSnapshotId) -> ConsistentSnapshotReply {
+        self.held.get(&id).map_or(ConsistentSnapshotReply::NotFound, PinnedSnapshot::ranges)
+    }
+
+    /// Builds the response to [`ConsistentSnapshotStep::Revisions`].
+    pub fn revisions(&self, id: ConsistentSnapshotId, cx: &Context) -> ConsistentSnapshotReply {
+        let Some(cut) = self.held.get(&id) else { return ConsistentSnapshotReply::NotFound };
+        let pieces = cut.shard_views.values().map(|piece| ShardViewRevision {
+            range: piece.range.clone(),
+            revision: piece.revision,
+            locked: piece.locked.clone(),
+            more_locks_from: piece.more_locks_from.clone(),
+        });
+        let time_of = |piece: &SnapshotShardView| {
+            Some(ShardViewTime { shard: piece.shard, time: piece.time, stamp: piece.unix_millis? })
+        };
+        let times = Vec::from_iter(cut.shard_views.values().filter_map(time_of));
+        if times.is_empty() {
+            return ConsistentSnapshotReply::Revisions(cx.id, cx.incarnation, pieces.collect());
+        }
+        ConsistentSnapshotReply::StampedRevisions(cx.id, cx.incarnation, pieces.collect(), times)
+    }
+
+    /// Builds the response to [`ConsistentSnapshotStep::ChangedKeys`]. The replica has advanced since the snapshot, and may have lost
+    /// keys or history. Such ranges are reported as changed.
+    pub fn changed_keys(
+        &self,
+        id: ConsistentSnapshotId,
+        range: &KeyRange,
+        after: u64,
+        histories: &Histories,
+        cx: &Context,
+    ) -> ConsistentSnapshotReply {
+        let piece = self.held.get(&id).and_then(|cut| cut.shard_view(&range.start));
+        let Some(piece) = piece.filter(|piece| piece.range.covers(range)) else {
+            return ConsistentSnapshotReply::NotFound;
+        };
+        let machine = cx.replicas.group(piece.shard).and_then(|group| group.machine());
+        let machine = machine.filter(|machine| machine.revision() >= piece.revision);
+        let own = machine.and_then(|machine| machine.shard().range.intersection(range));
+        let Some((own, history)) = own.zip(histories.get_for_backup(piece.shard)) else {
+            return ConsistentSnapshotReply::ChangedKeys(ChangedKeys {
+                ranges: vec![range.clone()],
+                ..ChangedKeys::default()
+            });
+        };
+        let mut changed = history.changed_keys(&own, after, piece.revision);
+        changed.ranges.extend(range.subtract(vec![own]));
+        ConsistentSnapshotReply::ChangedKeys(changed)
+    }
+
+    /// Creates the consistent snapshot `id` from the view and shards of the existing snapshot `shared`, without pausing
+    /// writes.
+    pub fn copy(
+        &mut self,
+        shared: ConsistentSnapshotId,
+        id: ConsistentSnapshotId,
+        purpose: SnapshotPurpose,
+        cx: &Context,
+    ) -> ConsistentSnapshotReply {
+        if self.held.contains_key(&id) {
+            return self.served_ranges(id);
+        }
+        let Some(original) = self.held.get(&shared) else { return ConsistentSnapshotReply::NotFound };
+        if let Some(refusal) = self.require_slot(purpose, cx) {
+            return refusal;
+        }
+        probe!(ConsistentSnapshots, "a cut is a copy of one that scans share");
+        let copy = PinnedSnapshot {
+            view: PinnedView::new(original.view.get()),
+            purpose,
+            since: cx.now,
+            candidates: None,
+            confirming: BTreeMap::new(),
+            shard_views: original.shard_views.clone(),
+            ticket: None,
+            last_request_at: cx.now,
+        };
+        self.hold(id, copy, cx);
+        self.served_ranges(id)
+    }
+
+    fn hold(&mut self, id: ConsistentSnapshotId, cut: PinnedSnapshot, cx: &Context) {
+        let before = self.held.insert(id, cut);
+        assert!(before.is_none(), "cut {id} has two views");
+        // The limit is one higher than configured, because shared snapshots have a reserved slot.
+        invariant!(self.held.len() <= cx.config.snapshots_max.max(2) + 1, "{} cuts pin a view", self.held.len());
+    }
+
+    /// Pauses writes for a consistent snapshot that [`Self::admit`] has accepted.
+    pub fn begin_pause(
+        &mut self,
+        ticket: Ticket,
+        snapshot_id: ConsistentSnapshotId,
+        purpose: SnapshotPurpose,
+        length: Duration,
+        now: Instant,
+    ) {
+        assert!(!self.is_paused(), "cut {snapshot_id} pauses during another pause");
+        invariant!(now >= self.cooldown_until, "cut {snapshot_id} pauses writes before their rest is over");
+        invariant!(
+            purpose == SnapshotPurpose::Shared
+                || self.admin_reservation.is_none_or(|(own, until)| own == snapshot_id || until <= now),
+            "cut {snapshot_id} takes the pause of an administrator"
+        );
+        let (since, until, writes, orders) = (now, now + length, Vec::new(), BTreeMap::new());
+        self.pause = Some(WritePause {
+            snapshot_id,
+            purpose,
+            ticket: Some(ticket),
+            must_pin_now: false,
+            since,
+            until,
+            writes,
+            orders,
+        });
+    }
+
+    /// Handles the timer that fires halfway through the write pause for `snapshot_id`, and again at its end. Returns whether
+    /// the pause must end.
+    pub fn on_pause_timer(&mut self, cut: ConsistentSnapshotId, is_over: bool) -> bool {
+        let Some(pause) = self.pause.as_mut().filter(|pause| pause.snapshot_id == cut) else { return false };
+        probe!(ConsistentSnapshots, is_over, "a store resumes its writes by itself");
+        pause.must_pin_now = true;
+        is_over
+    }
+
+    /// Returns the consistent snapshot whose write pause should have ended by `now`, which means that its timer was
+    /// lost.
+    pub fn overdue_pause(&self, now: Instant) -> Option<ConsistentSnapshotId> {
+        self.pause.as_ref().filter(|pause| pause.until <= now).map(|pause| pause.snapshot_id)
+    }
+
+    /// Ends the write pause for `snapshot_id`, and returns the deferred writes.
+    #[must_use]
+    pub fn end_pause(
+        &mut self,
+        cut: ConsistentSnapshotId,
+        now: Instant,
+        out: &mut StoreReady,
+    ) -> Vec<PendingDataRequest> {
+        let Some(WritePause { ticket, since, writes, .. }) = self.pause.take_if(|pause| pause.snapshot_id == cut)
+        else {
+            return Vec::new();
+        };
+        let duration = now.since(since);
+        out.trace_events.push(TraceEvent::WritesResumed { since, duration });
+        self.cooldown_until = now + duration.min(RESUME_TIMEOUT) * COOLDOWN_FACTOR;
+        if let Some(ticket) = ticket {
+            out.send_before_commit.push(Send::ConsistentSnapshot {
+                ticket,
+                reply: ConsistentSnapshotReply::RetryLater("the pause was too short".into()),
+            });
+        }
+        writes
+    }
+
+    /// Releases the view of a consistent snapshot, and fails its pending `Resume`, if any.
+    pub fn release(&mut self, id: ConsistentSnapshotId, out: &mut StoreReady) {
+        if let Some(ticket) = self.held.remove(&id).and_then(|cut| cut.ticket) {
+            out.send_before_commit.push(Send::ConsistentSnapshot { ticket, reply: ConsistentSnapshotReply::NotFound });
+        }
+    }
+
+    /// Removes and returns the shards that may join the consistent snapshot. Only its first `Resume` gets them.
+    pub fn take_candidates(&mut self, id: ConsistentSnapshotId) -> Option<Vec<SnapshotShardView>> {
+        self.admin_reservation.take_if(|(cut, _)| *cut == id);
+        self.held.get_mut(&id)?.candidates.take()
+    }
+
+    /// Makes a `Resume` request wait for the leadership confirmations in `confirming`. Returns the response immediately
+    /// if there are none.
+    pub fn await_confirmations(
+        &mut self,
+        ticket: Ticket,
+        id: ConsistentSnapshotId,
+        confirming: BTreeMap<u64, SnapshotShardView>,
+    ) -> Option<ConsistentSnapshotReply> {
+        let cut = self.held.get_mut(&id).expect("its candidates were taken just now");
+        assert!(cut.candidates.is_none() && cut.shard_views.is_empty(), "cut {id} has pieces before it is resumed");
+        cut.confirming = confirming;
+        planted!(CutUnconfirmed, {
+            let unconfirmed = std::mem::take(&mut cut.confirming).into_values();
+            cut.shard_views.extend(unconfirmed.map(|piece| (piece.range.start.clone(), piece)));
+        });
+        if cut.confirming.is_empty() {
+            return Some(cut.ranges());
+        }
+        cut.ticket = Some(ticket);
+        None
+    }
+
+    /// Handles the result of a read that confirms leadership for a consistent snapshot. Returns the response to
+    /// `Resume` after the last confirmation.
+    pub fn confirm_shard_view(&mut self, token: u64, is_confirmed: bool) -> Option<Send> {
+        let cut = self.held.values_mut().find(|cut| cut.confirming.contains_key(&token))?;
+        let piece = cut.confirming.remove(&token).filter(|_| is_confirmed);
+        cut.shard_views.extend(piece.map(|piece| (piece.range.start.clone(), piece)));
+        let ticket = cut.ticket.take_if(|_| cut.confirming.is_empty())?;
+        Some(Send::ConsistentSnapshot { ticket, reply: cut.ranges() })
+    }
+
+    /// Returns whether the view for the current write pause should be pinned now: all leaders have applied their logs,
+    /// or half of the pause has elapsed.
+    pub fn is_view_due(&self, replicas: &Replicas) -> bool {
+        let is_applied =
+            || replicas.groups().all(|(_, group)| !group.is_leader() || group.fully_applied_position().is_some());
+        self.pause.as_ref().is_some_and(|pause| pause.ticket.is_some() && (pause.must_pin_now || is_applied()))
+    }
+
+    /// Pins `view` for the current write pause. The view must contain everything that the raft groups have applied.
+    /// `time_of` returns the time of a shard that this store leads, or `None` if the shard may show a key that was
+    /// overdue when the pause began.
+    pub(in crate::store) fn pin_view(
+        &mut self,
+        view: &View,
+        time_of: impl Fn(ShardId, Instant) -> Option<u64>,
+        (locks, ttls): (&LockTable, &Ttls),
+        cx: &mut Context,
+    ) {
+        let pause = self.pause.as_mut().expect("its view is due");
+        let led = cx.replicas.groups().filter(|(shard, _)| cx.replicas.active(*shard).is_some());
+        let candidates = led.filter_map(|(shard, group)| {
+            let log_position = group.fully_applied_position()?;
+            let machine = group.machine().filter(|machine| machine.is_serving())?;
+            let time = time_of(shard, pause.since)?.max(machine.time());
+            let range = &machine.shard().range;
+            let mut known = locks.locked(shard, range).cloned();
+            let locked = known.by_ref().take(LOCKS_MAX.get()).collect();
+            // A new leader discovers earlier leaders' locks during its TTL scan, so the unscanned keys may have more.
+            let not_walked = ttls.first_unscanned_key(shard, cx.replicas).map(|key| key.max(&range.start));
+            let more_locks_from = known.next().into_iter().chain(not_walked.map(Bytes::copy_from_slice)).min();
+            let more_locks_from = more_locks_from.filter(|key| range.contains(key));
+            Some(SnapshotShardView {
+                shard,
+                range: range.clone(),
+                log_position,
+                time,
+                unix_millis: machine.unix_millis_upper_bound(time),
+                revision: machine.revision(),
+                locked,
+                more_locks_from,
+            })
+        });
+        let cut = PinnedSnapshot {
+            view: PinnedView::new(view),
+            purpose: pause.purpose,
+            since: cx.now,
+            candidates: Some(candidates.collect()),
+            confirming: BTreeMap::new(),
+            shard_views: BTreeMap::new(),
+            ticket: None,
+            last_request_at: cx.now,
+        };
+        let ticket = pause.ticket.take().expect("its view is due");
+        let id = pause.snapshot_id;
+        self.hold(id, cut, cx);
+        cx.out.send_before_commit.push(Send::ConsistentSnapshot { ticket, reply: ConsistentSnapshotReply::Paused });
+    }
+
+    /// Queues a request for rows until the next turn. Returns a rejection if the queue is full.
+    pub fn queue_page_request(
+        &mut self,
+        ticket: Ticket,
+        id: ConsistentSnapshotId,
+        step: ConsistentSnapshotStep,
+        asked_max: usize,
+    ) -> Option<ConsistentSnapshotReply> {
+        if self.page_requests.len() >= asked_max {
+            return Some(ConsistentSnapshotReply::RetryLater("too many pages wait".into()));
+        }
+        self.page_requests.push_back(QueuedPageRequest { ticket, id, step });
+        None
+    }
+
+    /// Dequeues the oldest request for rows, with the view of its consistent snapshot unless that has been released.
+    pub fn next_page_request(&mut self) -> Option<(QueuedPageRequest, Option<View>)> {
+        let asked = self.page_requests.pop_front()?;
+        let view = self.held.get(&asked.id).map(|cut| cut.view.get().clone());
+        Some((asked, view))
+    }
+
+    /// Creates the read job for a request from [`Self::next_page_request`]. If the snapshot no longer serves the key, rejects
+    /// the request and returns `None`.
+    pub fn begin_page(
+        &self,
+        asked: QueuedPageRequest,
+        view: Option<View>,
+        out: &mut StoreReady,
+    ) -> Option<SnapshotPageJob> {
+        let QueuedPageRequest { ticket, id, step } = asked;
+        let key = match &step {
+            ConsistentSnapshotStep::Effects(owner) => &owner.primary[..],
+            ConsistentSnapshotStep::Page { range, .. }
+            | ConsistentSnapshotStep::ReversePage { range, .. }
+            | ConsistentSnapshotStep::KeysPage { range, .. }
+            | ConsistentSnapshotStep::LockedKeys(range) => &range.start,
+            ConsistentSnapshotStep::Rows { keys, .. } => &keys[0],
+            _ => unreachable!("only these wait for a turn"),
+        };
+        let Some((piece, view)) = self.held.get(&id).and_then(|cut| cut.shard_view(key)).zip(view) else {
+            out.send_before_commit.push(Send::ConsistentSnapshot { ticket, reply: ConsistentSnapshotReply::NotFound });
+            return None;
+        };
+        Some(SnapshotPageJob { ticket, snapshot_id: id, shard: piece.shard, time: piece.time, step, view })
+    }
+
+    /// Builds the response from a finished page read. A corrupt row releases the consistent snapshot.
+    pub fn finish_page(
+        &mut self,
+        read: SnapshotPageResult,
+        known: &CorruptionTracker,
+        out: &mut StoreReady,
+    ) -> Result<PageResponse, EngineError> {
+        let SnapshotPageResult { ticket, snapshot_id, shard, reply, bytes } = read;
+        let piece =
+            self.held.get(&snapshot_id).and_then(|cut| cut.shard_views.values().find(|piece| piece.shard == shard));
+        let is_trusted = piece.is_some();
+        let stamp = piece.and_then(|piece| piece.unix_millis);
+        let mut corruption = None;
+        let reply = match reply {
+            // The snapshot was released during the read, or the replica was quarantined.
+            Ok(Ok(_) | Err(EngineError::CorruptRow(_))) | Err(_) if !is_trusted => ConsistentSnapshotReply::NotFound,
+            Ok(Err(EngineError::CorruptRow(why))) | Err(why) => {
+                self.release(snapshot_id, out);
+                corruption = Some((shard, why));
+                ConsistentSnapshotReply::NotFound
+            }
+            Ok(Err(EngineError::CorruptValue(key))) => match known.refusal(&key) {
+                refusal if refusal.cause == RefusalCause::Lost => ConsistentSnapshotReply::Lost(refusal.to_string()),
+                refusal => ConsistentSnapshotReply::RetryLater(refusal.to_string()),
+            },
+            Ok(Ok(ConsistentSnapshotReply::Page(page))) if let Some(stamp) = stamp => {
+                ConsistentSnapshotReply::StampedPage(page, stamp)
+            }
+            Ok(reply) => reply?,
+        };
+        Ok(PageResponse { reply: Send::ConsistentSnapshot { ticket, reply }, bytes, corruption })
+    }
+
+    /// Releases the views of all consistent snapshots.
+    pub fn release_all(&mut self, out: &mut StoreReady) {
+        self.held.keys().copied().collect::<Vec<_>>().into_iter().for_each(|id| self.release(id, out));
+    }
+
+    /// Releases views that are idle, and views that are too old if the disk is full.
+    pub fn tick(&mut self, now: Instant, is_disk_full: bool, out: &mut StoreReady) {
+        let over = self.held.iter_mut().filter_map(|(id, cut)| {
+            cut.view.tick();
+            let patience = if cut.candidates.is_some() { RESUME_TIMEOUT } else { IDLE_TIMEOUT };
+            // A pinned view prevents the reuse of disk space, but a large backup takes long. Enforce the age limit only
+            // on a full disk.
+            (cut.view.is_expired() && is_disk_full || now.since(cut.last_request_at) > patience).then_some(*id)
+        });
+        over.collect::<Vec<_>>().into_iter().for_each(|id| self.release(id, out));
+    }
+}
+
+impl Feature for ConsistentSnapshots {
+    #[inline]
+    fn has_work(&self, when: &WorkConditions) -> bool {
+        !self.page_requests.is_empty() && when.readers.has_room_for_page() || self.is_view_due(when.replicas)
+    }
+
+    fn on_replica_gone(&mut self, shard: ShardId, cx: &mut Context) {
+        let confirming = self.held.values().flat_map(|cut| &cut.confirming);
+        let tokens: Vec<u64> = confirming.filter(|(_, piece)| piece.shard == shard).map(|(token, _)| *token).collect();
+        for token in tokens {
+            let answer = self.confirm_shard_view(token, false);
+            cx.out.send_before_commit.extend(answer);
+        }
+    }
+
+    fn on_quarantine(&mut self, shard: ShardId, _: &mut Context) {
+        self.held.values_mut().for_each(|cut| cut.shard_views.retain(|_, piece| piece.shard != shard));
+    }
+
+    fn check_invariants(&self, _: &Context) {
+        for (id, cut) in &self.held {
+            invariant!(
+                cut.ticket.is_none() == cut.confirming.is_empty(),
+                "cut {id} is not answered with its last confirmation"
+            );
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::assert_matches;
+
+    use super::*;
+
+    #[test]
+    fn only_the_owning_snapshot_ends_a_pause_and_a_cooldown_follows() {
+        let at = |millis| Instant(0) + Duration::from_millis(millis);
+        let (snapshot_id, other) = (ConsistentSnapshotId(1), ConsistentSnapshotId(2));
+        let pause = WritePause {
+            snapshot_id,
+            purpose: SnapshotPurpose::User,
+            ticket: Some(Ticket(7)),
+            must_pin_now: false,
+            since: at(0),
+            until: at(10),
+            writes: vec![],
+            orders: BTreeMap::new(),
+        };
+        let mut cuts = ConsistentSnapshots { pause: Some(pause), ..ConsistentSnapshots::default() };
+        let mut out = StoreReady::default();
+
+        assert!(!cuts.on_pause_timer(other, true) && !cuts.on_pause_timer(snapshot_id, false));
+        assert!(cuts.end_pause(other, at(5), &mut out).is_empty() && cuts.is_paused());
+        assert_eq!([cuts.overdue_pause(at(9)), cuts.overdue_pause(at(10))], [None, Some(snapshot_id)]);
+        assert!(cuts.end_pause(snapshot_id, at(10), &mut out).is_empty() && !cuts.is_paused());
+        assert_eq!(cuts.cooldown_until, at(100));
+        assert_matches!(
+            out.send_before_commit[..],
+            [Send::ConsistentSnapshot { ticket: Ticket(7), reply: ConsistentSnapshotReply::RetryLater(_) }]
+        );
+    }
+}

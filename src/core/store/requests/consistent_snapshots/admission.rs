@@ -1,0 +1,105 @@
+//! Decides which consistent snapshot gets a store's next write pause, and a slot for its view.
+//!
+//! Each pause is followed by a cooldown, and scans may request a shared snapshot after every cooldown. Another snapshot
+//! would starve if it competed with them, and would delay them by a whole cooldown if it went first. It therefore
+//! becomes a copy of the next shared snapshot instead.
+
+use std::time::Duration;
+
+use super::{ConsistentSnapshots, IDLE_TIMEOUT};
+use crate::{
+    probe::probe,
+    store::feature::Context,
+    wire::{ConsistentSnapshotId, ConsistentSnapshotReply},
+};
+
+/// How long the next write pause stays reserved for an administrator after an attempt. A coordinator retries within a
+/// second.
+const ADMIN_RESERVATION_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// How long after the cooldown the next write pause stays reserved for an announced shared snapshot.
+const SHARED_RESERVATION_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// The age at which a shared snapshot is evicted if the next one has no free slot. Its reader may have disappeared.
+const SHARED_AGE_MAX: Duration = Duration::from_secs(2);
+
+/// The delay before a coordinator retries when no snapshot slot is free. Most readers of a shared snapshot finish
+/// within a few requests.
+const SLOT_RETRY_DELAY: Duration = Duration::from_millis(2);
+
+/// Who a consistent snapshot is taken for, which determines its priority.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum SnapshotPurpose {
+    /// An ordinary user, who reads the snapshot over several requests.
+    User,
+    /// An administrator, for whom the last ordinary slot is reserved.
+    Admin,
+    /// Scans that could not get a consistent result on their own, and share one snapshot. They have one extra slot.
+    Shared,
+}
+
+impl ConsistentSnapshots {
+    /// Decides whether writes may pause for this consistent snapshot now. Returns the rejection if not.
+    pub fn admit(
+        &mut self,
+        cut: ConsistentSnapshotId,
+        purpose: SnapshotPurpose,
+        cx: &Context,
+    ) -> Option<ConsistentSnapshotReply> {
+        if purpose != SnapshotPurpose::Shared && cx.now < self.shared_until {
+            return self.require_slot(purpose, cx).or(Some(ConsistentSnapshotReply::UseShared));
+        }
+        match purpose {
+            // Reserve the next pause even if this store pauses now: another store may reject the attempt, and the retry
+            // needs all stores to be past their cooldown.
+            SnapshotPurpose::Admin => self.admin_reservation = Some((cut, cx.now + ADMIN_RESERVATION_TIMEOUT)),
+            SnapshotPurpose::User if self.admin_reservation.is_some_and(|(_, until)| cx.now < until) => {
+                return Some(ConsistentSnapshotReply::RetryLater(format!(
+                    "{} keeps its next pause for an administrator's cut",
+                    cx.id
+                )));
+            }
+            SnapshotPurpose::User | SnapshotPurpose::Shared => {}
+        }
+        if self.is_paused() || cx.now < self.cooldown_until || self.held.contains_key(&cut) {
+            return Some(ConsistentSnapshotReply::RetryLater(format!("{} has just paused for another cut", cx.id)));
+        }
+        self.require_slot(purpose, cx)
+    }
+
+    /// Handles [`crate::wire::ConsistentSnapshotStep::AnnounceShared`]: reserves the next write pause for a shared snapshot, and
+    /// returns how long the coordinator should wait for it.
+    pub fn announce_shared(&mut self, cx: &mut Context) -> ConsistentSnapshotReply {
+        self.shared_until = self.cooldown_until.max(cx.now) + SHARED_RESERVATION_TIMEOUT;
+        if cx.now < self.cooldown_until {
+            return ConsistentSnapshotReply::RetryAfter(self.cooldown_until.since(cx.now));
+        }
+        if self.require_slot(SnapshotPurpose::Shared, cx).is_some() {
+            let is_old = |since| cx.now.since(since) >= SHARED_AGE_MAX;
+            let old = self.held.iter().filter(|(_, cut)| cut.purpose == SnapshotPurpose::Shared && is_old(cut.since));
+            if let Some((&unused, _)) = old.min_by_key(|(_, cut)| cut.last_request_at) {
+                probe!(ConsistentSnapshots, "a shared cut gives its slot to the next one");
+                self.release(unused, cx.out);
+            }
+        }
+        let is_ready = !self.is_paused() && self.require_slot(SnapshotPurpose::Shared, cx).is_none();
+        ConsistentSnapshotReply::RetryAfter(if is_ready { Duration::ZERO } else { SLOT_RETRY_DELAY })
+    }
+
+    /// Checks that another view may be pinned for this purpose. Returns the rejection if no slot is free.
+    pub(super) fn require_slot(&self, purpose: SnapshotPurpose, cx: &Context) -> Option<ConsistentSnapshotReply> {
+        let without_view = self.pause.iter().filter(|pause| pause.ticket.is_some()).map(|pause| pause.purpose);
+        let purposes = Vec::from_iter(self.held.values().map(|cut| cut.purpose).chain(without_view));
+        let is_reserved_slot_taken = purposes.contains(&SnapshotPurpose::Shared);
+        if purpose == SnapshotPurpose::Shared && !is_reserved_slot_taken {
+            return None;
+        }
+        let most = cx.config.snapshots_max.max(2) - usize::from(purpose != SnapshotPurpose::Admin);
+        if purposes.len() - usize::from(is_reserved_slot_taken) < most {
+            return None;
+        }
+        let why = format!("{} has {most} cuts already (limits.memory-max)", cx.id);
+        let remedy = format!("release one, or wait until it has been unused for {} s", IDLE_TIMEOUT.as_secs());
+        Some(ConsistentSnapshotReply::RetryLater(format!("{why}; {remedy}")))
+    }
+}

@@ -1,0 +1,85 @@
+//! Pads the message of a streamed range response that has failed halfway. Go's gRPC reports a truncated message as
+//! `Internal: unexpected EOF`, whatever trailers or reset follow, and etcd's client never retries that error. After a
+//! complete message, it reports the real status.
+
+use std::task::{Poll, ready};
+
+use bytes::Bytes;
+
+use crate::format::Status;
+
+/// The padding: the encoded field `more = true`, repeated. Even a client that ignored the status would know that keys
+/// are missing.
+static PADDING: [[u8; 2]; 8 << 10] = [[0x18, 1]; 8 << 10];
+/// A three-byte encoding of `more = true`, for padding an odd number of bytes.
+const ODD_PADDING: &[u8] = &[0x18, 0x81, 0];
+
+/// An item of the response stream: a chunk of the message, an error, or `None` at the end of the call.
+type Item = Option<Result<Bytes, Status>>;
+
+/// Counts the bytes sent of one message, and pads it to its announced length if the stream fails. Each chunk must end
+/// at a field boundary.
+pub(super) struct MessagePadder {
+    bytes: usize,
+    unsent: usize,
+    failure: Option<Status>,
+}
+
+impl MessagePadder {
+    /// Returns a padder for a framed message that is `bytes` long.
+    pub fn new(bytes: usize) -> MessagePadder {
+        MessagePadder { bytes, unsent: bytes, failure: None }
+    }
+
+    /// Polls the next item of the response. If the stream has failed, first pads the rest of the message and then
+    /// returns the error.
+    pub fn poll(&mut self, poll_list: impl FnOnce() -> Poll<Item>) -> Poll<Item> {
+        if self.failure.is_none() {
+            self.failure = match ready!(poll_list()) {
+                Some(Ok(piece)) => return Poll::Ready(self.send(piece)),
+                Some(Err(status)) => Some(status),
+                None if self.unsent == 0 => return Poll::Ready(None),
+                // The stream's task was dropped. Report an error, because a padded message must never pass as a valid
+                // response.
+                None => Some(Status::STOPPED),
+            };
+        }
+        if self.unsent == 0 || self.unsent == self.bytes {
+            return Poll::Ready(self.failure.clone().map(Err));
+        }
+        let fields = if self.unsent.is_multiple_of(2) { PADDING.as_flattened() } else { ODD_PADDING };
+        Poll::Ready(self.send(Bytes::from_static(&fields[..fields.len().min(self.unsent)])))
+    }
+
+    fn send(&mut self, piece: Bytes) -> Item {
+        self.unsent -= piece.len();
+        Some(Ok(piece))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use prost::Message;
+
+    use super::*;
+    use crate::format::proto::RangeResponse;
+
+    #[test]
+    fn truncated_range_response_is_padded_and_then_fails() {
+        let opening = RangeResponse { count: 9, ..RangeResponse::default() }.encode_to_vec();
+        for (missing, end) in [(7, Some(Status::COMPACTED)), (40_000, Some(Status::COMPACTED)), (40_001, None)] {
+            let mut filler = MessagePadder::new(opening.len() + missing);
+            let mut items = [Ok(opening.clone().into())].into_iter().chain(end.clone().map(Err));
+            let mut message = Vec::new();
+            let status = loop {
+                match filler.poll(|| Poll::Ready(items.next())) {
+                    Poll::Ready(Some(Ok(piece))) => message.extend(piece),
+                    Poll::Ready(Some(Err(status))) => break status,
+                    _ => panic!("it has no failure"),
+                }
+            };
+            assert_eq!((message.len(), status), (opening.len() + missing, end.unwrap_or(Status::STOPPED)));
+            assert!(RangeResponse::decode(&message[..]).unwrap().more);
+        }
+    }
+}

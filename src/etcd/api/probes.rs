@@ -1,0 +1,51 @@
+//! The plain HTTP endpoints of an etcd server, which report its version and health.
+
+use http::{StatusCode, Uri};
+use serde_json::{Value, json};
+
+use super::layer::Layer;
+use crate::{
+    format::{Code, Status, rows},
+    mvcc::Shared,
+};
+
+/// Returns the HTTP status and the JSON body of the endpoint at `uri`.
+pub(crate) async fn handle_probe(layer: &Layer, uri: &Uri) -> Result<(StatusCode, Value), Status> {
+    let host = &*layer.shared.host;
+    let has = |parameter| uri.query().is_some_and(|query| query.split('&').any(|pair| pair == parameter));
+    let health = match uri.path() {
+        "/version" => {
+            let version = &layer.shared.limits.version;
+            let of_cluster = format!("{}.0", version.rsplit_once('.').map_or("", |(minor, _)| minor));
+            return Ok((StatusCode::OK, json!({ "etcdserver": version, "etcdcluster": of_cluster })));
+        }
+        "/livez" => return Ok((StatusCode::OK, json!({ "health": "true" }))),
+        "/health" | "/readyz" if host.is_stopping() => Err(Status::STOPPED),
+        "/health" if !has("exclude=NOSPACE") && !host.full_nodes().is_empty() => {
+            Err(Status::new(Code::RESOURCE_EXHAUSTED, "ALARM NOSPACE"))
+        }
+        // kubeadm uses this as its liveness probe, which must not kill a node because other nodes are down.
+        "/health" if has("serializable=true") => Ok(()),
+        "/health" | "/readyz" => require_serving(&layer.shared).await,
+        _ => {
+            let why = "matrixkv: the calls of etcd's v3 API take POST; metrics and the console are on the HTTP port";
+            return Err(Status::new(Code::NOT_FOUND, why));
+        }
+    };
+    Ok(match health {
+        Ok(()) => (StatusCode::OK, json!({ "health": "true", "reason": "" })),
+        Err(Status { code, message }) => {
+            let body =
+                json!({ "health": "false", "reason": message, "error": message, "code": code.0, "message": message });
+            (StatusCode::SERVICE_UNAVAILABLE, body)
+        }
+    })
+}
+
+/// Fails unless the node is ready and can read a row of the layer from a quorum.
+pub(crate) async fn require_serving(shared: &Shared) -> Result<(), Status> {
+    shared.host.readiness().await?;
+    shared.host.require_registered()?;
+    shared.storage.get(rows::default_owner_key()).await?;
+    Ok(())
+}

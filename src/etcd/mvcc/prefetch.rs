@@ -1,0 +1,82 @@
+//! Prefetches the rows that a request will probably need, before the head is read. A wrong guess only costs an extra
+//! round trip.
+
+use std::{borrow::Cow, collections::BTreeMap};
+
+use futures_util::{StreamExt, stream::FuturesUnordered};
+use matrixkv_base::types::KeyRange;
+
+use super::{page::PageSpec, range, view::View};
+use crate::format::{
+    Error,
+    proto::{Compare, Op, RangeRequest, TxnRequest},
+};
+
+/// The maximum number of individual keys to prefetch, all concurrently.
+const PREFETCH_KEYS_MAX: usize = 128;
+
+/// The keys and ranges that a transaction may read.
+#[derive(Default)]
+struct ReadSet<'a> {
+    /// The individual keys. The flag is set if the key is read at an explicit revision, which the key cache cannot
+    /// serve.
+    keys: BTreeMap<&'a [u8], bool>,
+    lists: Vec<Cow<'a, RangeRequest>>,
+}
+
+impl<'a> ReadSet<'a> {
+    fn add(&mut self, txn: &'a TxnRequest) {
+        for Compare { key, range_end, .. } in &txn.compare {
+            if range_end.is_empty() {
+                self.keys.entry(key).or_default();
+            } else {
+                self.lists.push(Cow::Owned(RangeRequest {
+                    key: key.clone(),
+                    range_end: range_end.clone(),
+                    ..RangeRequest::default()
+                }));
+            }
+        }
+        for op in txn.ops() {
+            match op {
+                Op::Range(range) if range.range_end.is_empty() => {
+                    *self.keys.entry(&range.key).or_default() |= range.revision > 0
+                }
+                Op::Range(range) => self.lists.push(Cow::Borrowed(range)),
+                Op::Txn(nested) => self.add(nested),
+                Op::Put(_) | Op::Delete(_) => {}
+            }
+        }
+    }
+}
+
+/// Prefetches up to about one page of rows for the read-only transaction `txn`.
+pub(crate) async fn prefetch(view: &View<'_>, txn: &TxnRequest) -> Result<(), Error> {
+    // A plain get needs no prefetch, because it already reads its row before the head.
+    let is_get = |op| matches!(op, Op::Range(range) if range.range_end.is_empty() && range.revision <= 0);
+    if txn.compare.is_empty() && txn.ops().count() == 1 && txn.ops().all(is_get) {
+        return Ok(());
+    }
+    Box::pin(prefetch_read_set(view, txn)).await
+}
+
+async fn prefetch_read_set(view: &View<'_>, txn: &TxnRequest) -> Result<(), Error> {
+    let mut wanted = ReadSet::default();
+    wanted.add(txn);
+    wanted.keys.retain(|key, is_old| *is_old || !view.mirror.has_cached(key));
+    let mut room = view.mirror.limits().part_bytes;
+    let ranges = Vec::from_iter(wanted.keys.into_keys().take(PREFETCH_KEYS_MAX).map(KeyRange::of_key));
+    let mut reads = FuturesUnordered::from_iter(ranges.iter().map(|range| view.prefetch(range, PageSpec::Key)));
+    while room > 0
+        && let Some(read) = reads.next().await
+    {
+        room = room.saturating_sub(read?.map_or(0, |(bytes, _)| bytes));
+    }
+    drop(reads);
+    for list in &wanted.lists {
+        if room > 0 {
+            room = room.saturating_sub(range::prefetch(view, list).await?);
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,77 @@
+//! Gives each keyspace fair access to the read resources of its node. Readers first queue within their own keyspace, so
+//! a busy keyspace cannot put a long queue in front of the readers of another.
+
+use std::{sync::Arc, time::Duration};
+
+use matrixkv_base::probe::probe;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, SemaphorePermit};
+
+use super::shared::{LOG_READERS_MAX, Shared};
+use crate::{
+    format::{Cause, Error},
+    host::ScanQueue,
+};
+
+/// The queues in which the readers of one keyspace wait for the node's shared resources.
+pub(super) struct ReadQueues {
+    shared: Arc<Shared>,
+    keyspace_number: u64,
+    /// Limits this keyspace's concurrent log reads to one less than the node's limit, which leaves room for other
+    /// keyspaces.
+    log_readers: Semaphore,
+    /// A single permit, held by the one range read of this keyspace that may wait in the node's queue for page memory.
+    waiting_list: Semaphore,
+}
+
+/// Holds the memory for one page of a range read until it is dropped.
+pub(super) struct PagePermit(OwnedSemaphorePermit);
+
+impl ReadQueues {
+    pub fn new(shared: Arc<Shared>, keyspace_number: u64) -> ReadQueues {
+        ReadQueues {
+            shared,
+            keyspace_number,
+            log_readers: Semaphore::new(LOG_READERS_MAX - 1),
+            waiting_list: Semaphore::new(1),
+        }
+    }
+
+    /// Returns the queue in which the scans of this keyspace's clients wait at the stores.
+    pub fn queue(&self) -> ScanQueue {
+        ScanQueue::Clients(self.keyspace_number)
+    }
+
+    /// Waits for the permits to read one page of the log from the cluster.
+    pub async fn acquire_log_read(&self) -> [SemaphorePermit<'_>; 2] {
+        let own = self.log_readers.acquire().await;
+        [own, self.shared.log_readers().acquire().await].map(|permit| permit.expect("they are never closed"))
+    }
+
+    /// Acquires the memory for one page without waiting. Returns `None` if there is none, or if another range read is
+    /// already waiting.
+    pub fn try_acquire_page(&self) -> Option<PagePermit> {
+        let _next = self.waiting_list.try_acquire().ok()?;
+        self.shared.page_bytes().try_acquire_many_owned(self.shared.limits.part_bytes as u32).ok().map(PagePermit)
+    }
+
+    /// Waits up to `timeout` for the memory for one page. The caller must not hold another page, or range reads could
+    /// deadlock.
+    pub async fn acquire_page(&self, timeout: Duration) -> Result<PagePermit, Error> {
+        if let Some(turn) = self.try_acquire_page() {
+            return Ok(turn);
+        }
+        probe!(Etcd, "an etcd list waits for the memory of a page");
+        let wait = async {
+            let _next = self.waiting_list.acquire().await;
+            self.shared.page_bytes().acquire_many_owned(self.shared.limits.part_bytes as u32).await.ok()
+        };
+        Ok(PagePermit(self.shared.host.with_timeout(timeout, wait).await.flatten().ok_or(Cause::NoMemory)?))
+    }
+}
+
+impl PagePermit {
+    /// Releases all but `bytes` of the memory, once the page has been read and its size is known.
+    pub fn shrink(&mut self, bytes: usize) {
+        drop(self.0.split(self.0.num_permits().saturating_sub(bytes)));
+    }
+}

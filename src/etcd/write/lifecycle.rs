@@ -1,0 +1,285 @@
+//! The lifecycle of a keyspace's sequencer on one node, as plain data: its phase, its lease timers and their handover,
+//! and whether the disks are full.
+//!
+//! Invariants:
+//! - a node runs at most one sequencer per keyspace, and a sequencer runs one round at a time (asserted);
+//! - only an active sequencer decides a keep-alive, so none is decided after the timers have been handed over
+//!   (test `a_sequencer_that_has_resigned_renews_no_lease`).
+
+use std::{collections::BTreeMap, mem, time::Duration};
+
+use matrixkv_base::types::Instant;
+
+use super::leases::{Leases, TimerRestart};
+use crate::format::rows::LeaseRow;
+
+/// A sequencer counts as stalled after making no progress for a fixed timeout plus this many times its average commit
+/// latency.
+const STALL_COMMIT_FACTOR: u32 = 4;
+/// The smoothing factor of the moving average of the commit latency. Each new sample has a weight of one divided by
+/// this number.
+const COMMIT_TIME_SMOOTHING: u32 = 8;
+/// How long writes are rejected without an attempt after a commit has failed on a full disk. Other commands can run
+/// during that time.
+const DISK_FULL_BACKOFF: Duration = Duration::from_millis(300);
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+enum Phase {
+    /// No sequencer runs on this node.
+    #[default]
+    Vacant,
+    /// The sequencer is deposing its predecessor, writing its id to the head, and loading the leases.
+    TakingOver,
+    /// The sequencer is waiting for jobs.
+    Idle,
+    /// The sequencer is evaluating and committing jobs.
+    InRound,
+    /// The sequencer has handed over its lease timers, and its task is about to exit.
+    Resigned,
+}
+
+/// Whether a keyspace currently accepts writes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum WriteCapacity {
+    Available,
+    /// Writes wait until the applier catches up.
+    ApplierBehind,
+    /// Writes are rejected, except for some deletions. Leases do not expire, because deleting their keys would add to
+    /// the log.
+    DiskFull,
+}
+
+/// The result of trying to renew a lease on this node.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub(super) enum Renewal {
+    NoSequencer,
+    /// The keep-alive must wait, because the leases are not loaded yet or the current round may grant or revoke this
+    /// lease.
+    Undecided,
+    /// The checkpoint in the given lease row must be cleared first.
+    Blocked(LeaseRow),
+    /// The keep-alive may be acknowledged if the head still has the id `sequencer`. `ttl` is zero if the lease does not
+    /// exist.
+    Decided {
+        sequencer: u64,
+        ttl: i64,
+    },
+}
+
+/// The state of a keyspace's sequencer on this node.
+#[derive(Default)]
+pub(super) struct SequencerState {
+    phase: Phase,
+    /// The id of the sequencer that owns the timers in `leases`. The timers outlive that sequencer, so that its
+    /// successor can take them over.
+    sequencer_id: u64,
+    pub leases: Leases,
+    /// The time at which the sequencer last completed a read, a staged part or a commit, or checked for jobs.
+    last_progress: Instant,
+    commit_time: Duration,
+    /// The time until which the disks are assumed to be full.
+    full_until: Instant,
+    /// Whether the applier's last pass failed because the disk is full.
+    applier_lacks_space: bool,
+    /// The number of log bytes that deletions have written to the disk reserve since the last compaction.
+    reserve_used: usize,
+}
+
+impl SequencerState {
+    fn transition(&mut self, from: Phase, to: Phase) {
+        // Stay resigned: a successor's request to resign can arrive at any point of the sequencer's task.
+        if self.phase != Phase::Resigned {
+            assert_eq!(self.phase, from, "a sequencer enters the phase {to:?}");
+            self.phase = to;
+        }
+    }
+
+    pub fn has_sequencer(&self) -> bool {
+        self.phase != Phase::Vacant
+    }
+
+    pub fn is_in_round(&self) -> bool {
+        self.phase == Phase::InRound
+    }
+
+    pub fn has_resigned(&self) -> bool {
+        self.phase == Phase::Resigned
+    }
+
+    /// Returns whether the sequencer with the id `sequencer_id` is running on this node and has loaded its leases.
+    pub fn is_active(&self, sequencer_id: u64) -> bool {
+        matches!(self.phase, Phase::Idle | Phase::InRound) && self.sequencer_id == sequencer_id
+    }
+
+    /// Begins a takeover if no sequencer is running. Returns whether the caller must spawn the sequencer's task.
+    pub fn try_start(&mut self) -> bool {
+        let is_vacant = !self.has_sequencer();
+        if is_vacant {
+            self.phase = Phase::TakingOver;
+        }
+        is_vacant
+    }
+
+    /// Completes the takeover. The id `sequencer_id` must already be committed to the head, and `leases` must have been read
+    /// after that commit.
+    pub fn activate(&mut self, sequencer_id: u64, leases: Leases, now: Instant) {
+        self.transition(Phase::TakingOver, Phase::Idle);
+        self.last_progress = now;
+        self.sequencer_id = sequencer_id;
+        self.leases = leases;
+    }
+
+    pub fn begin_round(&mut self) {
+        self.transition(Phase::Idle, Phase::InRound);
+    }
+
+    /// Ends a round whose outcome is known. Returns whether keep-alives may be waiting for it.
+    pub fn end_round(&mut self) -> bool {
+        self.transition(Phase::InRound, Phase::Idle);
+        self.leases.clear_changing()
+    }
+
+    pub fn record_progress(&mut self, now: Instant) {
+        self.last_progress = now;
+    }
+
+    /// Records a successful commit with the latency `took`.
+    pub fn record_commit(&mut self, took: Duration, now: Instant) {
+        self.commit_time = (self.commit_time * (COMMIT_TIME_SMOOTHING - 1) + took) / COMMIT_TIME_SMOOTHING;
+        self.last_progress = now;
+    }
+
+    /// Returns whether the sequencer has made no progress for longer than `patience` plus a multiple of its average
+    /// commit latency.
+    pub fn is_stalled(&self, timeout: Duration, now: Instant) -> bool {
+        now.since(self.last_progress) > timeout + self.commit_time * STALL_COMMIT_FACTOR
+    }
+
+    /// Records that the sequencer has exited, so that the next job starts a new one. The lease timers are kept, unless
+    /// the sequencer was replaced or has resigned.
+    pub fn on_exit(&mut self, is_replaced: bool) {
+        assert!(self.has_sequencer(), "only a sequencer that runs can end");
+        let SequencerState { sequencer_id, leases, phase, .. } = mem::take(self);
+        if !is_replaced && phase != Phase::Resigned {
+            self.sequencer_id = sequencer_id;
+            self.leases = leases;
+        }
+    }
+
+    /// Makes the sequencer with the id `sequencer_id` stop acknowledging keep-alives, and returns the remaining time of each
+    /// lease. The map is empty if this node does not have that sequencer's timers.
+    pub fn resign(&mut self, sequencer_id: u64, now: Instant) -> BTreeMap<i64, Duration> {
+        if self.sequencer_id != sequencer_id {
+            return BTreeMap::new();
+        }
+        if self.is_active(sequencer_id) {
+            self.phase = Phase::Resigned;
+        }
+        self.leases.hand_over(now)
+    }
+
+    /// Returns the next value of [`crate::format::rows::Head::lease_time`], if the sequencer with the id `sequencer_id` is
+    /// active and uses lease checkpoints.
+    pub fn lease_time(&self, sequencer_id: u64, now: Instant) -> Option<u64> {
+        self.leases.clock_millis(now).filter(|_| self.is_active(sequencer_id))
+    }
+
+    /// Tries to restart the timer of the lease `id`.
+    pub fn renew(&mut self, id: i64, now: Instant) -> Renewal {
+        match self.phase {
+            Phase::Vacant => Renewal::NoSequencer,
+            Phase::TakingOver | Phase::Resigned => Renewal::Undecided,
+            Phase::Idle | Phase::InRound => match self.leases.renew(id, now) {
+                TimerRestart::Done(ttl) => Renewal::Decided { sequencer: self.sequencer_id, ttl },
+                TimerRestart::Changing => Renewal::Undecided,
+                TimerRestart::Blocked(row) => Renewal::Blocked(row),
+            },
+        }
+    }
+
+    /// Returns whether the keyspace currently accepts writes. `is_behind` is whether the applier lags too far behind.
+    pub fn write_capacity(&self, is_behind: bool, now: Instant) -> WriteCapacity {
+        if now < self.full_until || self.applier_lacks_space {
+            WriteCapacity::DiskFull
+        } else if is_behind {
+            WriteCapacity::ApplierBehind
+        } else {
+            WriteCapacity::Available
+        }
+    }
+
+    /// Records that a commit has failed because the disk is full.
+    pub fn record_full_disk(&mut self, now: Instant) {
+        self.full_until = now + DISK_FULL_BACKOFF;
+    }
+
+    pub fn set_applier_lacks_space(&mut self, lacks_space: bool) {
+        self.applier_lacks_space = lacks_space;
+    }
+
+    /// Charges a deletion of `bytes` to the reserve of a full disk. Returns false if the total would exceed
+    /// `bytes_max`.
+    pub fn take_reserve(&mut self, bytes: usize, bytes_max: usize) -> bool {
+        let fits = self.reserve_used + bytes <= bytes_max;
+        if fits {
+            self.reserve_used += bytes;
+        }
+        fits
+    }
+
+    /// Resets the usage of the disk reserve, after a compaction or once the disks have free space again.
+    pub fn release_reserve(&mut self) {
+        self.reserve_used = 0;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn at(millis: u64) -> Instant {
+        Instant::default() + Duration::from_millis(millis)
+    }
+
+    /// Returns the state of an active sequencer with id 5, which has the lease 7 with a TTL of ten seconds.
+    fn active_sequencer() -> SequencerState {
+        let mut state = SequencerState::default();
+        assert!(state.try_start() && !state.try_start());
+        assert_eq!(state.renew(7, at(0)), Renewal::Undecided);
+        let mut leases = Leases::new(None, at(0));
+        leases.start(LeaseRow { id: 7, ttl: 10, checkpoint: None }, None, at(0));
+        state.activate(5, leases, at(0));
+        state
+    }
+
+    #[test]
+    fn a_sequencer_that_has_resigned_renews_no_lease() {
+        let mut state = active_sequencer();
+        assert_eq!(state.renew(7, at(500)), Renewal::Decided { sequencer: 5, ttl: 10 });
+        assert_eq!(state.resign(5, at(1000)), [(7, Duration::from_millis(9500))].into());
+        assert!(!matches!(state.renew(7, at(1001)), Renewal::Decided { .. }));
+    }
+
+    #[test]
+    fn slow_commits_extend_the_stall_timeout() {
+        let mut state = active_sequencer();
+        let is_stalled =
+            |state: &SequencerState| [900, 2500].map(|millis| state.is_stalled(Duration::from_millis(800), at(millis)));
+        assert_eq!(is_stalled(&state), [true, true]);
+        (0..20).for_each(|_| state.record_commit(Duration::from_millis(300), at(0)));
+        assert_eq!(is_stalled(&state), [false, true]);
+    }
+
+    #[test]
+    fn writes_resume_after_full_disk_unless_the_applier_lacks_space() {
+        let mut state = active_sequencer();
+        state.record_full_disk(at(0));
+        assert_eq!(
+            [0, 300].map(|millis| state.write_capacity(true, at(millis))),
+            [WriteCapacity::DiskFull, WriteCapacity::ApplierBehind]
+        );
+        state.set_applier_lacks_space(true);
+        assert_eq!(state.write_capacity(false, at(300)), WriteCapacity::DiskFull);
+        assert_eq!([6, 6, 4].map(|bytes| state.take_reserve(bytes, 10)), [true, false, true]);
+    }
+}

@@ -1,0 +1,61 @@
+//! Strips the few unknown query parameters that are safe to ignore: the cache buster `_`, and whatever monitoring tools
+//! add to `/status`.
+//!
+//! These parameters are removed before the handler sees the URL, and a `Warning` header in the response lists them. All
+//! others are kept, so that a write handler rejects them: they may be conditions meant for another database, as in
+//! `/set?cas=0`.
+
+use axum::{extract::Request, http::HeaderValue};
+use percent_encoding::{AsciiSet, CONTROLS, percent_decode_str, utf8_percent_encode};
+
+/// Maximum number of parameter names in a warning. nginx returns 502 if the response headers exceed 4 KB.
+const NAMES_MAX: usize = 16;
+/// Maximum length of each parameter name in a warning, in characters.
+const NAME_CHARS_MAX: usize = 64;
+
+/// Bytes that are percent-encoded in a warning, because they would end a name or the quoted text.
+const ESCAPED: &AsciiSet = &CONTROLS.add(b'"').add(b'\\').add(b',');
+
+/// Removes the harmless unknown parameters from `request`. Returns a `Warning` header value that lists them, if there
+/// were any.
+pub fn strip(request: &mut Request) -> Option<HeaderValue> {
+    let query = request.uri().query()?;
+    let path = request.uri().path();
+    let is_ignored = |pair: &&str| is_harmless(path, pair);
+    let pairs = || query.split('&').filter(|pair| !pair.is_empty());
+    let names: Vec<_> = pairs().filter(is_ignored).take(NAMES_MAX).map(name_for_warning).collect();
+    if names.is_empty() {
+        return None;
+    }
+    let kept = pairs().filter(|pair| !is_ignored(pair)).collect::<Vec<_>>().join("&");
+    let target = if kept.is_empty() { path.to_owned() } else { format!("{path}?{kept}") };
+    let warning = format!("299 - \"unknown parameters had no effect: {}\"", names.join(", ")).try_into().ok()?;
+    *request.uri_mut() = target.parse().ok()?;
+    Some(warning)
+}
+
+fn name_and_value(pair: &str) -> (&str, &str) {
+    pair.split_once('=').unwrap_or((pair, ""))
+}
+
+fn name_for_warning(pair: &str) -> String {
+    utf8_percent_encode(name_and_value(pair).0, ESCAPED).flat_map(str::chars).take(NAME_CHARS_MAX).collect()
+}
+
+fn is_harmless(path: &str, pair: &str) -> bool {
+    let (name, value) = name_and_value(pair);
+    if path == "/status" {
+        return !resembles_can_stop(name);
+    }
+    // Accept only a numeric cache buster. Any other value may be the tail of an unescaped key, or hide a wrongly joined
+    // parameter, as in `?_=1?ttl=3s`.
+    name == "_" && !value.is_empty() && value.bytes().all(|byte| byte.is_ascii_digit() || byte == b'.')
+}
+
+/// Returns whether `name` looks like `can-stop`, allowing for case, punctuation, typos and a suffix.
+fn resembles_can_stop(name: &str) -> bool {
+    const WORD: &str = "canstop";
+    let letters = percent_decode_str(name).filter(u8::is_ascii_alphanumeric).take(NAME_CHARS_MAX);
+    let name: String = letters.map(|letter| char::from(letter.to_ascii_lowercase())).collect();
+    name.starts_with(WORD) || name.len().abs_diff(WORD.len()) <= 1 && strsim::osa_distance(&name, WORD) <= 2
+}
