@@ -92,6 +92,6 @@ mod tests {
     fn a_target_is_the_public_path_of_its_module() {
         assert_eq!(target_of!("matrixkv_core::store::snapshot::send"), "matrixkv::store::snapshot::send");
         assert_eq!(target_of!("matrixkv_service::node::start"), "matrixkv::node::start");
-        assert_eq!(target_of!("matrixkv_service::node::damage::scrub"), "matrixkv::node::damage::scrub");
+        assert_eq!(target_of!("matrixkv_service::node::corruption::scrub"), "matrixkv::node::corruption::scrub");
     }
 }

@@ -94,4 +94,6 @@ fn a_scan_gives_keys_alone_or_their_count() {
     assert!(node.writes("b\\n", "value"));
     assert_eq!(done(&node, &["scan", "a/3", "--keys-only"]), "a/3\nb\\n\nb\\\\n\n");
     assert_eq!(done(&node, &["scan", "--prefix", "a/", "--count-only"]), "3\n");
+    let json = done(&node, &["-o", "json", "scan", "--prefix", "a/", "--count-only"]);
+    assert_eq!(serde_json::from_str::<serde_json::Value>(&json).unwrap()["count"], 3, "{json}");
 }

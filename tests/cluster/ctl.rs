@@ -110,24 +110,6 @@ fn ctl_against(body: &str, arguments: &str) -> (i32, String) {
 }
 
 #[test]
-fn a_node_without_keys_only_is_recognized_whatever_it_says() {
-    for (refused, why, printed) in [
-        ("-only=true", "in other words", "a release without --keys-only"),
-        ("consistent=true", "unknown parameter consistent", "unknown parameter consistent"),
-    ] {
-        let answer = move |request: &str| match request.contains(refused) {
-            true => (400, format!(r#"{{"error":"{why}"}}"#)),
-            false => (200, r#"{"rows":[],"error":""}"#.to_owned()),
-        };
-        for flag in ["--keys-only", "--count-only"] {
-            let output = ctl_at_mock(answer, &format!("scan --consistent {flag}"));
-            let stderr = String::from_utf8_lossy(&output.stderr);
-            assert!(output.status.code() == Some(1) && stderr.contains(printed), "{flag}: {output:?}");
-        }
-    }
-}
-
-#[test]
 fn a_cluster_of_an_older_release_gets_no_command() {
     // The releases 0.1.1 and 0.1.2 name no cluster version.
     for version in [r#"{"wire":11,"cluster-version":16}"#, r#"{"wire":11}"#] {

@@ -5,10 +5,11 @@ use std::path::PathBuf;
 use super::{code, files};
 
 /// The code that reaches stored rows without `shard::ShardView`.
-const RAW_ACCESS: [&str; 5] = ["Table::Data", "Head::scan(", "Head::scan_in(", "Head::read(", "Row::decode("];
+const RAW_ACCESS: [&str; 5] =
+    ["Table::Data", "RowHeader::scan(", "RowHeader::scan_in(", "RowHeader::read(", "Row::decode("];
 
 /// The files that may have such code. None of them but the guard answers a read.
-const UNGUARDED: [&str; 30] = [
+const UNGUARDED: [&str; 26] = [
     "shard/guard.rs",
     // They apply commands.
     "shard/corruption.rs",
@@ -34,17 +35,12 @@ const UNGUARDED: [&str; 30] = [
     "store/change/last_copies.rs",
     "store/inspect/log_replay.rs",
     "store/scrub.rs",
-    "damage/disk_requests.rs",
-    "damage/repair.rs",
+    "corruption/disk_requests.rs",
+    "corruption/repair.rs",
     // They read a stopped store.
     "store/inspect/gaps.rs",
     "store/inspect/mod.rs",
     "store/inspect/rescue.rs",
-    // Their `Head` is that of an etcd keyspace, from an answer or a backup.
-    "backup/keyspaces.rs",
-    "backup/reader.rs",
-    "backup/rescued.rs",
-    "backup/restore_keyspaces.rs",
 ];
 
 /// The files of the product in `folders` whose code has one of `parts`.

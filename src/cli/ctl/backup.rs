@@ -68,7 +68,7 @@ pub struct BackupArgs {
     /// backup every day. With --verify, check this moment of a continuous backup, as `restore --at` names it
     #[arg(long, value_name = "TIME", requires = "timed", value_parser = time_of_day_or_moment)]
     pub(super) at: Option<At>,
-    /// Compress the files with gzip. Releases before 0.1.7 cannot read such a backup
+    /// Compress the files with gzip
     #[arg(long, conflicts_with = "verify")]
     pub(super) compress: bool,
     /// Compress the files, and encrypt them for this public key of `age`

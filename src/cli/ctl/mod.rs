@@ -81,7 +81,7 @@ use crate::{
     backup::Tries,
     client::{
         Client, Failure,
-        http::{Answer, Connection, RequestError, reason},
+        http::{Answer, Connection, RequestError, host_of, reason},
         parse_cluster_version,
     },
     env::{
@@ -90,7 +90,6 @@ use crate::{
         within,
     },
     text::expand_home,
-    types::UnsupportedVersion,
 };
 
 /// How long `ctl` waits for any node to report its cluster version. The full timeout elapses only if all nodes hang.
@@ -188,8 +187,8 @@ fn connect_and_run(args: CtlArgs) -> Result<CommandStatus, String> {
         }
         // Skip the version check for a health check, which concerns one node and must stay a single cheap request.
         let needs_cluster = needs_node && !matches!(args.command, CtlCommand::Health { .. });
-        if needs_cluster && let Err(old) = check_version(&env, &nodes).await {
-            return operate::report_error(&format!("{old}. Until then, use the ctl of the cluster's own release"));
+        if needs_cluster && let Err(why) = check_version(&env, &nodes).await {
+            return operate::report_error(&why);
         }
         if args.secret.is_some() && matches!(args.command, CtlCommand::User { command: user::UserCommand::Add { .. } })
         {
@@ -235,13 +234,19 @@ fn token(args: &CtlArgs) -> Result<Option<String>, String> {
 
 /// Fails if a node reports a cluster version that is too old for this build. Other errors are ignored: the command runs
 /// into them too, and decides for itself whether to wait or fail.
-async fn check_version<E: Env>(env: &E, nodes: &[String]) -> Result<(), UnsupportedVersion> {
-    let mut responses: FuturesUnordered<_> =
-        nodes.chunks(1).map(|node| send_request(env, node, "GET", "/version", &[])).collect();
+async fn check_version<E: Env>(env: &E, nodes: &[String]) -> Result<(), String> {
+    let ask =
+        async |node: &[String]| (host_of(&node[0]).to_owned(), send_request(env, node, "GET", "/version", &[]).await);
+    let mut responses: FuturesUnordered<_> = nodes.chunks(1).map(ask).collect();
     let first_version = async {
-        while let Some(response) = responses.next().await {
+        while let Some((host, response)) = responses.next().await {
             if let Ok(Ok(version)) = response.as_ref().map(parse_cluster_version) {
-                return version.ensure_supported();
+                return version.ensure_supported().map_err(|old| {
+                    format!(
+                        "{host}: {old}. Until then, use the ctl of the cluster's own release. If the other nodes are \
+                         upgraded already, restart only this one"
+                    )
+                });
             }
         }
         Ok(())

@@ -254,7 +254,7 @@ pub(super) async fn scan<E: Env>(client: &Client<E>, scan: ScanArgs) -> CommandS
         let counted = pages.count(client).await;
         pages.release(client).await;
         match counted {
-            Ok(count) if out::is_json() => out::print_line!("{}", serde_json::json!({ "count": count, "error": "" })),
+            Ok(count) if out::is_json() => out::print(serde_json::json!({ "count": count, "error": "" })),
             Ok(count) => out::print_line!("{count}"),
             Err(end) => return end,
         }

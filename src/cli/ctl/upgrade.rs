@@ -10,7 +10,7 @@ use super::{
 };
 use crate::{
     api::upgrade::{Upgrade, UpgradeCommand, UpgradedNode},
-    client::http::{Answer, RequestError},
+    client::http::{Answer, RequestError, reason},
     env::Env,
     text::printable,
 };
@@ -28,20 +28,27 @@ pub(super) async fn show<E: Env>(env: &E, nodes: &[String]) -> CommandStatus {
 /// keeps it only in memory.
 pub(super) async fn finish<E: Env>(env: &E, nodes: &[String], timeout: Duration) -> CommandStatus {
     let (body, deadline) = (show::json(UpgradeCommand::Finish {}), env.now() + timeout);
-    let (mut has_begun, mut name_at) = (false, env.now());
+    let (mut has_begun, mut report_at) = (false, env.now());
     loop {
         let response = send_request(env, nodes, "POST", "/upgrade", body.as_bytes()).await;
         let keeps_polling = match &response {
             Ok(Answer { status: 200, body, .. }) => {
                 has_begun = true;
                 let open = decode(body).ok().filter(|upgrade: &Upgrade| upgrade.finishing);
-                if let Some(upgrade) = open.as_ref().filter(|_| env.now() >= name_at) {
+                if let Some(upgrade) = open.as_ref().filter(|_| env.now() >= report_at) {
                     print_pending_nodes(upgrade);
-                    name_at = env.now() + REPORT_INTERVAL;
+                    report_at = env.now() + REPORT_INTERVAL;
                 }
                 open.is_some()
             }
-            Ok(Answer { status, .. }) => *status == 503,
+            Ok(Answer { status: 503, body, .. }) => {
+                if env.now() >= report_at {
+                    eprintln!("matrixkv: waiting: {}", reason(503, body));
+                    report_at = env.now() + REPORT_INTERVAL;
+                }
+                true
+            }
+            Ok(_) => false,
             Err(_) => has_begun,
         };
         if !keeps_polling {

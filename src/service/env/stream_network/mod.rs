@@ -56,7 +56,7 @@ use super::{
 };
 use crate::{
     log,
-    types::{CallId, ClusterId, FULL_STOP_ADVICE, NodeToken},
+    types::{CallId, ClusterId, ClusterVersion, FULL_STOP_ADVICE, NodeToken},
     wire::Body,
 };
 use outbox::Outbox;
@@ -255,7 +255,11 @@ impl<E: Env> NetworkState<E> {
     /// appends the upgrade instructions.
     fn explain(&self, verdict: &CloseReason) -> String {
         if matches!(verdict, CloseReason::RejectedByPeer(_)) && self.identity.locks_out_old_builds() {
-            return format!("{verdict}. If that node runs a release before 0.1.7, {FULL_STOP_ADVICE}");
+            return format!(
+                "{verdict}. That node may have a cluster version below {}. If most nodes are migrated already, restart it \
+                 with this build. Otherwise {FULL_STOP_ADVICE}",
+                ClusterVersion::OLDEST.0
+            );
         }
         verdict.to_string()
     }

@@ -73,7 +73,13 @@ impl<E: Env> HeartbeatClient<E> {
             }
             match answer {
                 Ok(ProphetReply::Registered { cluster, store, version }) => {
-                    version.ensure_supported()?;
+                    // Only the reply tells the version, so the old cluster has a row for this store by now.
+                    version.ensure_supported().map_err(|old| {
+                        let id = store.0;
+                        NodeError::Start(format!(
+                            "{old}. Start this node with the others, or run `matrixkv ctl remove-store {id}`"
+                        ))
+                    })?;
                     check_cluster(self.data_dir.lock().await.record.cluster, cluster)?;
                     // Set the cluster id first, because Prophet responds only to nodes of its cluster. The node admits
                     // no clients until it has fetched the users.
