@@ -8,14 +8,20 @@
 //! A site is identified by its name and its [`Area`]. Injectors are thread-local, since the simulator runs each seed on
 //! its own thread.
 
-use std::{cell::RefCell, pin::Pin, sync::Weak};
+use std::{
+    cell::RefCell,
+    pin::Pin,
+    sync::{
+        Weak,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
+};
 
 use crate::probe::Area;
 
-/// Declares a fault injection site. The first argument is the `Env` type, whose constant `BUGGIFY` compiles the site
-/// out of a production server.
+/// Declares a fault injection site. In a production server it costs one load of a flag.
 ///
-/// | `buggify!(E, Reads, "name", ...)` | when the site fires |
+/// | `buggify!(Reads, "name", ...)` | when the site fires |
 /// |---|---|
 /// | no further argument | The task is delayed. |
 /// | `variable` | The task is delayed. The variable is boxed meanwhile, so that the task's future does not grow. |
@@ -25,27 +31,27 @@ use crate::probe::Area;
 /// The last two forms accept a condition before the `return`.
 #[macro_export]
 macro_rules! declare_site {
-    ($world:ident, $area:ident, $name:literal) => {
-        $crate::declare_site!(@ $world, $area, $name, Delay, true, pause, { pause.await } {})
+    ($area:ident, $name:literal) => {
+        $crate::declare_site!(@ $area, $name, Delay, true, pause, { pause.await } {})
     };
-    ($world:ident, $area:ident, $name:literal, return $value:expr) => {
-        $crate::declare_site!($world, $area, $name, true, return $value)
+    ($area:ident, $name:literal, return $value:expr) => {
+        $crate::declare_site!($area, $name, true, return $value)
     };
-    ($world:ident, $area:ident, $name:literal, |$pause:ident| return $value:expr) => {
-        $crate::declare_site!($world, $area, $name, true, |$pause| return $value)
+    ($area:ident, $name:literal, |$pause:ident| return $value:expr) => {
+        $crate::declare_site!($area, $name, true, |$pause| return $value)
     };
-    ($world:ident, $area:ident, $name:literal, $held:ident) => {
+    ($area:ident, $name:literal, $held:ident) => {
         let $held = $crate::declare_site!(
-            @ $world, $area, $name, Delay, true, pause, { $crate::buggify::yield_after(pause, $held).await } { $held }
+            @ $area, $name, Delay, true, pause, { $crate::buggify::yield_after(pause, $held).await } { $held }
         );
     };
-    ($world:ident, $area:ident, $name:literal, $condition:expr, return $value:expr) => {
-        $crate::declare_site!(@ $world, $area, $name, Failure, $condition, _pause, { return $value; } {})
+    ($area:ident, $name:literal, $condition:expr, return $value:expr) => {
+        $crate::declare_site!(@ $area, $name, Failure, $condition, _pause, { return $value; } {})
     };
-    ($world:ident, $area:ident, $name:literal, $condition:expr, |$pause:ident| return $value:expr) => {
-        $crate::declare_site!(@ $world, $area, $name, Delay, $condition, $pause, { return $value; } {})
+    ($area:ident, $name:literal, $condition:expr, |$pause:ident| return $value:expr) => {
+        $crate::declare_site!(@ $area, $name, Delay, $condition, $pause, { return $value; } {})
     };
-    (@ $world:ident, $area:ident, $name:literal, $effect:ident, $condition:expr, $pause:ident, $struck:block $spared:block) => {{
+    (@ $area:ident, $name:literal, $effect:ident, $condition:expr, $pause:ident, $struck:block $spared:block) => {{
         const SITE: $crate::buggify::Site = $crate::buggify::Site {
             name: $name,
             area: $crate::probe::Area::$area,
@@ -54,19 +60,10 @@ macro_rules! declare_site {
             line: line!(),
         };
         $crate::probe::submit!(SITE);
-        if $world::BUGGIFY && $condition && let Some($pause) = $crate::buggify::strike(&SITE) $struck else $spared
+        if $crate::buggify::is_enabled() && $condition && let Some($pause) = $crate::buggify::strike(&SITE) $struck else $spared
     }};
 }
 pub use declare_site as buggify;
-
-/// A stand-in for the `Env` type at injection sites in code that the server and the simulator share without generics.
-/// Such a site also looks for an injector in production, so use it only for work that is amortized over many requests.
-pub struct AnyEnv;
-
-impl AnyEnv {
-    /// Whether fault injection sites are compiled in.
-    pub const BUGGIFY: bool = true;
-}
 
 /// A fault injection site, as declared with `buggify!`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -103,6 +100,9 @@ pub trait Injector {
     fn try_inject(&self, site: &Site) -> Option<Pause>;
 }
 
+/// Whether any thread of this process has ever installed an injector.
+static IS_ENABLED: AtomicBool = AtomicBool::new(false);
+
 thread_local! {
     static INJECTORS: RefCell<Vec<Weak<dyn Injector>>> = const { RefCell::new(Vec::new()) };
 }
@@ -116,10 +116,17 @@ pub fn all_sites() -> Vec<Site> {
 
 /// Registers `injector` on this thread. Every site that the thread reaches consults it, until the injector is dropped.
 pub fn install(injector: Weak<dyn Injector>) {
+    IS_ENABLED.store(true, Relaxed);
     INJECTORS.with_borrow_mut(|injectors| {
         injectors.retain(|earlier| earlier.strong_count() > 0);
         injectors.push(injector);
     });
+}
+
+#[doc(hidden)]
+#[inline]
+pub fn is_enabled() -> bool {
+    IS_ENABLED.load(Relaxed)
 }
 
 #[doc(hidden)]

@@ -20,11 +20,8 @@ use axum::{
 use crate::{
     config::Config,
     env::{
-        Env,
-        real::{
-            RealEnv,
-            link_faults::{Command, LinkFaults},
-        },
+        Platform,
+        real::link_faults::{Command, LinkFaults},
     },
     node::StopSignal,
 };
@@ -48,7 +45,7 @@ struct Hook {
 
 /// Starts the hook's HTTP server in the background. It runs until `stop` is raised.
 pub async fn open(
-    env: RealEnv,
+    env: Platform,
     links: LinkFaults,
     address: SocketAddr,
     config: &Config,
@@ -70,7 +67,7 @@ pub async fn open(
     Ok(())
 }
 
-async fn panic(State(env): State<RealEnv>) {
+async fn panic(State(env): State<Platform>) {
     env.spawn("on purpose", async { panic!("a panic that the fault hook ordered") });
 }
 

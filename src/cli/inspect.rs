@@ -14,10 +14,7 @@ use super::out::escape;
 use crate::{
     backup::TtlLines,
     engine::{Engine, EngineError, Salvage, View},
-    env::{
-        Disk, Env,
-        real::{ReadOnlyDisk, RealEnv},
-    },
+    env::{Disk, real::ReadOnlyDisk},
     http::rows::FIRST_LINE,
     store::{self, Inspection, RescuedItem, RescuedTtl},
     types::KeyRange,
@@ -86,7 +83,7 @@ pub fn inspect(args: &InspectArgs) -> ExitCode {
 /// Checks the data directory or quarantined file at `given`. If `prints_rows` is set, dumps its rows and returns `None`
 /// instead.
 fn inspect_or_dump(given: &Path, prints_rows: bool) -> Result<Option<Inspection>, String> {
-    let new_disk = || ReadOnlyDisk::new(RealEnv::new().disk().clone());
+    let new_disk = || ReadOnlyDisk::default();
     let is_file = given.is_file() && given.to_string_lossy().ends_with("store.redb");
     let path = if is_file { given.to_owned() } else { given.join("store.redb") };
     let (disk, dir) = (new_disk(), path.parent().expect("it is a file"));

@@ -17,7 +17,7 @@ use super::{
 use crate::{
     config::Config,
     env::{
-        Disk, Env,
+        Disk,
         real::{ReadOnlyDisk, RealEnv, bind_socket},
     },
     node,
@@ -87,8 +87,8 @@ impl PreflightReport {
 
     fn check_data_dir(&mut self, config: &Config) {
         let dir = &config.dir_data;
-        let env = RealEnv::new();
-        let disk = ReadOnlyDisk::new(env.disk().clone());
+        let env = RealEnv::new().into_platform();
+        let disk = ReadOnlyDisk::default();
         let usable = try_writing(dir).and_then(|()| disk.lock(&dir.join("LOCK")));
         let why = |error: io::Error| format!("dir-data = {dir:?} cannot be used: {error}");
         match usable {

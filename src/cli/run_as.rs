@@ -17,10 +17,7 @@ use std::{
     process::Command,
 };
 
-use crate::{
-    env::{Disk, Env, real::RealEnv},
-    node::is_own_file,
-};
+use crate::{env::real::RealEnv, node::is_own_file};
 
 const VARIABLE: &str = "MATRIXKV_RUN_AS";
 /// The sticky bit, which marks a directory that all users share, such as `/tmp`.
@@ -85,7 +82,7 @@ pub fn requested_ids() -> Result<Option<(u32, u32)>, String> {
 
 /// Changes the owner of the data directory and of the node's own files in it. Other files are left alone.
 fn chown_data_dir(dir: &Path, user: u32, group: u32) -> std::io::Result<()> {
-    super::runtime().block_on(async { RealEnv::new().disk().create_dir(dir) })?;
+    super::runtime().block_on(async { RealEnv::new().into_platform().disk().create_dir(dir) })?;
     for entry in fs::read_dir(dir)? {
         let entry = entry?;
         if entry.file_name().to_str().is_some_and(is_own_file) && entry.metadata()?.uid() != user {

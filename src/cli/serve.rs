@@ -199,11 +199,12 @@ async fn run(
     }
     let env = RealEnv::for_node(links.clone(), protection.tls, protection.filter);
     if let (Some(address), Some(links)) = (fault_hook, links) {
-        let opened = hook::open(env.clone(), links, address, &options.config, stopped.clone()).await;
+        let opened = hook::open(env.clone().into_platform(), links, address, &options.config, stopped.clone()).await;
         opened.map_err(|error| format!("--fault-hook: {error}"))?;
     }
     // Run this on the main thread, which none of the node's system calls can block.
-    let running = AssertUnwindSafe(matrixkv_real::run_node(env.clone(), options, stopped.clone())).catch_unwind();
+    let running =
+        AssertUnwindSafe(crate::node::run(env.clone().into_platform(), options, stopped.clone())).catch_unwind();
     let panicked = tokio::select! {
         biased;
         outcome = running => match outcome {

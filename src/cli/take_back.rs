@@ -5,7 +5,10 @@ use std::{path::PathBuf, process::ExitCode};
 use clap::Args;
 
 use super::{ConfigFlags, security};
-use crate::{env::real::RealEnv, node::TakenBack};
+use crate::{
+    env::real::{ReadOnlyDisk, RealEnv},
+    node::TakenBack,
+};
 
 /// The options of `take-back`.
 #[derive(Debug, Args)]
@@ -42,8 +45,8 @@ fn run(args: TakeBackArgs) -> Result<TakenBack, String> {
     let config = args.keys.load(args.cfg)?.config;
     let runtime = super::runtime();
     let taken = runtime.block_on(async {
-        let env = RealEnv::connected(None, security::read_tls(&mut config.clone())?);
-        matrixkv_real::take_back(env, config, args.stopped).await
+        let env = RealEnv::connected(None, security::read_tls(&mut config.clone())?).into_platform();
+        crate::node::take_back(&env, &ReadOnlyDisk::default(), &config, &args.stopped).await
     });
     // Do not wait for the runtime's threads: one may still be blocked in a DNS lookup.
     runtime.shutdown_background();

@@ -6,7 +6,7 @@ use std::{fs, sync::Arc, time::Duration};
 use bytes::Bytes;
 use matrixkv::{
     env::{
-        Env as _,
+
         real::{RealEnv, Tls, TlsFiles},
         within as within_time,
     },
@@ -34,7 +34,7 @@ impl Client {
     pub fn at(address: &str, tls: Option<Tls>) -> Client {
         let runtime = Builder::new_current_thread().enable_all().build().unwrap();
         let connection = runtime.block_on(async {
-            let env = RealEnv::connected(None, tls);
+            let env = RealEnv::connected(None, tls).into_platform();
             let socket = Box::new(env.connect(address).await.unwrap());
             Connection::open(socket, address, Spawner(Arc::new(move |task| env.spawn("gRPC", task)))).await.unwrap()
         });
@@ -424,8 +424,9 @@ fn watchers_that_do_not_read_hold_up_no_other_one() {
     let (_requests, mut events) = watch(&client);
     for _ in 0..3 {
         client.put("a", vec![1; 1 << 20]).unwrap();
-        let next =
-            client.0.block_on(async { within_time(&RealEnv::new(), PATIENCE, events.next::<WatchResponse>()).await });
+        let next = client.0.block_on(async {
+            within_time(&RealEnv::new().into_platform(), PATIENCE, events.next::<WatchResponse>()).await
+        });
         assert_eq!(next.expect("the event comes").unwrap().unwrap().events.len(), 1);
     }
 }

@@ -10,10 +10,7 @@ use std::{
 
 use matrixkv::{
     engine::{Engine, Table, shard_of},
-    env::{
-        Env,
-        real::{ReadOnlyDisk, RealEnv},
-    },
+    env::real::ReadOnlyDisk,
     raft::ApplyState,
     store,
     types::ShardId,
@@ -48,7 +45,7 @@ fn unpack(folder: &Folder, name: &str, net: &str) -> Vec<Plan> {
 fn open(path: &Path) -> Option<Engine> {
     let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
     let _inside = runtime.enter();
-    Engine::open(&ReadOnlyDisk::new(RealEnv::new().disk().clone()), path).ok()
+    Engine::open(&ReadOnlyDisk::default(), path).ok()
 }
 
 /// The rows of all replicas by their group, Prophet's too, if each group's have applied the same entries.

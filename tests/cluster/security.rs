@@ -11,7 +11,7 @@ use std::{
 };
 
 use matrixkv::env::{
-    Env as _,
+     as _,
     real::{RealEnv, Tls, TlsFiles},
 };
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
@@ -160,7 +160,8 @@ fn the_end_of_a_long_answer_of_the_redis_port_arrives() {
     let own = Some((dir.join("alice.crt"), dir.join("alice.key")));
     let tls = Tls::read(TlsFiles { ca: dir.join("ca.crt"), own }, true).unwrap();
     tokio::runtime::Runtime::new().unwrap().block_on(async {
-        let mut stream = RealEnv::connected(None, Some(tls)).connect(&format!("{host}:6379")).await.unwrap();
+        let mut stream =
+            RealEnv::connected(None, Some(tls)).into_platform().connect(&format!("{host}:6379")).await.unwrap();
         let set = format!("*3\r\n$3\r\nSET\r\n$1\r\nk\r\n${LONG}\r\n{}\r\n", "v".repeat(LONG));
         stream.write_all(set.as_bytes()).await.unwrap();
         stream.flush().await.unwrap();

@@ -12,8 +12,8 @@ use std::{
 use bytes::Bytes;
 use matrixkv::{
     env::{
-        Channel, Env, Identity, ListenAddress, Network, NetworkEvent, NetworkLimits, NetworkSetup, ReplyPath,
-        SharedIdentity,
+        Channel, Identity, ListenAddress,  NetworkEvent, NetworkLimits, NetworkSetup, ReplyPath,
+        SharedIdentity, Transport,
         link::{self, Hello},
         real::RealEnv,
     },
@@ -24,7 +24,7 @@ use tokio::{sync::mpsc, time::timeout};
 
 use crate::{machine::free_port, support::within};
 
-type Wire = <RealEnv as Env>::Network;
+type Wire = Transport;
 
 const PATIENCE: Duration = Duration::from_secs(10);
 const FRAME_BYTES_MAX: u64 = 64 << 20;
@@ -72,7 +72,8 @@ impl Node {
         let channels = vec![Channel::Raft, Channel::Bulk, Channel::Client];
         let listen = vec![ListenAddress { address: address.clone(), channels }];
         let setup = NetworkSetup { identity: identity.clone(), listen, limits };
-        let (network, events) = RealEnv::new().network(setup).await.expect("the address is free");
+        let (network, events) =
+            Transport::start(RealEnv::new().into_platform(), setup).await.expect("the address is free");
         Node { network, identity, events, passed: VecDeque::new(), address }
     }
 
@@ -479,7 +480,8 @@ async fn an_address_that_cannot_be_bound_is_named() {
     let a = Node::start(identity(1, 9, 1)).await;
     let listen = vec![ListenAddress { address: a.address.clone(), channels: vec![Channel::Raft] }];
     let setup = NetworkSetup { identity: SharedIdentity::new(identity(2, 9, 1)), listen, limits: limits() };
-    let error = RealEnv::new().network(setup).await.err().expect("the address is taken").to_string();
+    let error =
+        Transport::start(RealEnv::new().into_platform(), setup).await.err().expect("the address is taken").to_string();
     assert!(error.contains(&format!("cannot listen on {}", a.address)), "{error}");
 }
 

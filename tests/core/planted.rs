@@ -19,7 +19,7 @@ fn the_table_names_tests_that_plant_their_bugs() {
     let sources = [
         include_str!("engine/damage.rs"),
         include_str!("engine/space.rs"),
-        include_str!("folder_life.rs"),
+        include_str!("data_dir_lifecycle.rs"),
         include_str!("health.rs"),
         include_str!("prophet/restore.rs"),
     ];

@@ -59,7 +59,7 @@ fn inner_crates_log_under_their_public_paths() {
 /// Cargo.toml turns debug assertions off for these crates, so one there would never run.
 #[test]
 fn only_the_core_has_debug_assertions() {
-    let folders = ["src/etcd", "src/service", "src/real", "sim", "tests/core", "tests/stories"];
+    let folders = ["src/etcd", "src/service", "sim", "tests/core", "tests/stories"];
     let wrong = wrong_lines(&folders, |line| line.contains("debug_assert"));
     assert!(wrong.is_empty(), "use `assert!`:\n{}", wrong.join("\n"));
 }

@@ -18,13 +18,12 @@ use std::{
 const ROOT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../..");
 
 /// The folder of each package, and its files and folders with code.
-const PACKAGES: [(&str, &[&str]); 11] = [
+const PACKAGES: [(&str, &[&str]); 10] = [
     ("", &["src/lib.rs", "src/main.rs", "src/cli", "tests/cluster"]),
     ("src/base", &["src/base"]),
     ("src/core", &["src/core"]),
     ("src/etcd", &["src/etcd"]),
     ("src/service", &["src/service"]),
-    ("src/real", &["src/real"]),
     ("sim", &["sim/src", "sim/tests"]),
     ("sim/checker", &["sim/checker"]),
     ("sim/env", &["sim/env"]),
@@ -438,12 +437,14 @@ fn the_calls_that_only_linux_has_are_in_one_file() {
 #[test]
 fn clippy_guards_each_way_to_listen() {
     let rules = fs::read_to_string(Path::new(ROOT).join("clippy.toml")).unwrap();
-    let env = code(&Path::new(ROOT).join("src/service/env/mod.rs"));
-    let functions = env.split("fn ").filter_map(|rest| words(rest).next());
-    let ways: Vec<_> = functions.filter(|name| name.starts_with("listen")).collect();
-    assert!(!ways.is_empty(), "`Env` has moved");
-    for name in ways {
-        assert!(rules.contains(&format!("::Env::{name}\"")), "clippy.toml lacks Env::{name}");
+    for (owner, file) in [("Platform", "platform.rs"), ("Network", "traits.rs")] {
+        let code = code(&Path::new(ROOT).join("src/service/env").join(file));
+        let functions = code.split("fn ").filter_map(|rest| words(rest).next());
+        let ways: Vec<_> = functions.filter(|name| name.starts_with("listen")).collect();
+        assert!(!ways.is_empty(), "`{owner}` has moved");
+        for name in ways {
+            assert!(rules.contains(&format!("::{owner}::{name}\"")), "clippy.toml lacks {owner}::{name}");
+        }
     }
 }
 

@@ -16,8 +16,8 @@ use madsim::{runtime::Handle, task::NodeId, time::sleep};
 use matrixkv::{
     engine::{Batch, Engine, EngineError, Table},
     env::{
-        Channel, Disk, Env, Identity, ListenAddress, Network, NetworkEvent, NetworkLimits, NetworkSetup, ReplyPath,
-        SharedIdentity,
+        Channel, Disk, Identity, ListenAddress, NetworkEvent, NetworkLimits, NetworkSetup, Platform, ReplyPath,
+        SharedIdentity, Transport,
     },
     types::{CallId, ClusterId, DiskEvent, Incarnation, NodeToken, Rng, TraceEvent},
     wire::{Body, Request, Response},
@@ -131,12 +131,13 @@ fn a_process_killed_in_any_state_leaves_a_sound_engine() {
 }
 
 /// A node that asks its neighbour, writes the answer to its disk, and reports it.
-async fn live(env: SimEnv, node: usize, nodes: usize, incarnation: u64) -> Result<(), EngineError> {
+async fn live(env: Platform, node: usize, nodes: usize, incarnation: u64) -> Result<(), EngineError> {
     env.disk().create_dir(Path::new("/data")).map_err(|error| EngineError::Disk(error.to_string()))?;
     let engine = Engine::open(env.disk(), Path::new(FILE))?;
     let (identity, limits) = (identity(node, incarnation), limits());
     let listen = vec![ListenAddress { address: "0.0.0.0:81".into(), channels: vec![Channel::Client] }];
-    let (network, mut events) = env.network(NetworkSetup { identity, listen, limits }).await.expect("it can bind");
+    let (network, mut events) =
+        Transport::start(env.clone(), NetworkSetup { identity, listen, limits }).await.expect("it can bind");
     let (asker, mut rng) = (network.clone(), env.rng());
     let clock = env.clone();
     env.spawn("asks", async move {
@@ -152,14 +153,14 @@ async fn live(env: SimEnv, node: usize, nodes: usize, incarnation: u64) -> Resul
         let mut batch = Batch::new(engine.view());
         batch.put(Table::Data, sender.seq.to_be_bytes().to_vec(), Bytes::from(format!("{body:?}")));
         let (committer, bytes) = (engine.clone(), batch.bytes());
-        env.disk().offload(move || committer.commit(batch)).await?;
+        env.offload(move || committer.commit(batch)).await?;
         env.observe(&TraceEvent::Disk(DiskEvent::Committed { bytes }));
         answer(&network, &via, body);
     }
     Ok(())
 }
 
-fn answer(network: &TappedNetwork, via: &ReplyPath, body: Body) {
+fn answer(network: &Transport, via: &ReplyPath, body: Body) {
     if let Body::Request { call, .. } = body {
         let response = Response::Routes { routes: vec![], stores: vec![] };
         network.reply(via, Body::Response { call, response });
@@ -230,7 +231,7 @@ fn machine(seed: u64, node: usize, (net, trace, disk): (&Net, &Trace, &SimDisk),
         let (net, trace, disk, facts) = (net.clone(), trace.clone(), disk.clone(), facts.clone());
         let incarnation = incarnations.fetch_add(1, Ordering::Relaxed) + 1;
         async move {
-            let env = SimEnv::of_server(SimEnvSetup { node, seed, disk, net, trace }, Cpu::default(), facts);
+            let env = HostSetup { node, seed, disk, net, trace }.start_server(Cpu::default(), facts);
             live(env, node, 3, incarnation).await.ok();
         }
     };

@@ -12,11 +12,10 @@ use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use matrixkv::{
     client::http::{Answer, Connection},
-    env::{Env, within},
+    env::{Platform, within},
 };
 
 use crate::{
-    env::SimEnv,
     knobs::{Knobs, redis_address},
     record::Record,
     show,
@@ -38,15 +37,12 @@ pub struct Question {
 
 /// A cluster, whatever it is made of, and the record of what happens to it.
 pub trait Cluster: Clone + Send + Sync + 'static {
-    /// The world of the clients' connections.
-    type Env: Env;
-
     /// The time within which a healed cluster must come to each part of its settled state. It is generous, since no
     /// check is to know how the product gets there.
     const SETTLES_WITHIN: Duration = Duration::from_secs(90);
 
     /// The world of client `number`.
-    fn client_env(&self, number: usize) -> Self::Env;
+    fn client_env(&self, number: usize) -> Platform;
 
     /// The knobs of the run.
     fn knobs(&self) -> &Knobs;
@@ -151,11 +147,9 @@ pub trait Cluster: Clone + Send + Sync + 'static {
 }
 
 impl Cluster for World {
-    type Env = SimEnv;
-
     const SETTLES_WITHIN: Duration = Duration::from_secs(300);
 
-    fn client_env(&self, number: usize) -> SimEnv {
+    fn client_env(&self, number: usize) -> Platform {
         self.env(FIRST_CLIENT + number)
     }
 
@@ -232,8 +226,8 @@ impl Cluster for World {
 }
 
 /// Asks `node`, which serves at `address`.
-pub(crate) async fn exchange<E: Env>(
-    env: &E,
+pub(crate) async fn exchange(
+    env: &Platform,
     address: &str,
     node: usize,
     Question { method, path, body }: Question,

@@ -7,7 +7,7 @@ use bytes::BytesMut;
 use futures_util::future::join_all;
 use matrixkv::{
     env::{
-        Channel, Env, Identity,
+        ByteStream, Channel, Identity, Platform,
         link::{
             Hello,
             frame::{Frame, take_frame},
@@ -26,7 +26,6 @@ use super::{Breakable, Drawn, FaultType, Injected, Site, draw_node, running, ski
 use crate::{
     check::Invariant,
     cluster::PATIENCE,
-    env::{SimEnv, SimStream},
     knobs::Knobs,
     target::Target,
     world::{FIRST_CLIENT, World},
@@ -93,7 +92,7 @@ impl FaultType for BadFrames {
 }
 
 impl Breach {
-    async fn judge(self, world: &World, env: &SimEnv, node: usize) {
+    async fn judge(self, world: &World, env: &Platform, node: usize) {
         // Without an answer the node has died, or its links are bad.
         let Some(answer) = within(env, PATIENCE, self.commit(env, &world.peer_address(node))).await.flatten() else {
             return;
@@ -115,7 +114,7 @@ impl Breach {
     }
 
     /// Breaks the rule, and gives the node's answer.
-    async fn commit(self, env: &SimEnv, address: &str) -> Option<Frame> {
+    async fn commit(self, env: &Platform, address: &str) -> Option<Frame> {
         let (mut stream, mut input) = (env.connect(address).await.ok()?, BytesMut::new());
         if let Some(opening) = self.opening() {
             stream.write_all(&opening).await.ok()?;
@@ -181,7 +180,7 @@ fn question(from_incarnation: Incarnation, to_incarnation: Incarnation) -> Vec<u
 }
 
 /// The next frame; `None` if the stream ends before.
-async fn hear(stream: &mut SimStream, input: &mut BytesMut) -> Option<Frame> {
+async fn hear(stream: &mut Box<dyn ByteStream>, input: &mut BytesMut) -> Option<Frame> {
     loop {
         if let Some(frame) = take_frame(input, u64::MAX).ok()? {
             return Some(frame);

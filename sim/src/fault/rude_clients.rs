@@ -6,7 +6,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use matrixkv::{
     config::Limits,
-    env::{Env, within},
+    env::{ByteStream, Platform, within},
     types::Rng,
 };
 use serde::{Deserialize, Serialize};
@@ -16,7 +16,6 @@ use super::{Drawn, FaultType, Injected, Site, draw_node, running, skip};
 use crate::{
     check::Invariant,
     cluster::Cluster,
-    env::{SimEnv, SimStream},
     knobs::Knobs,
     show,
     target::Target,
@@ -101,7 +100,7 @@ struct Manner {
 
 struct Visit {
     world: World,
-    env: SimEnv,
+    env: Platform,
     node: usize,
     limits: Limits,
     /// The headers that every request needs.
@@ -186,7 +185,7 @@ impl Visit {
         Some(status(&mut stream).await)
     }
 
-    async fn connect(&self) -> Option<SimStream> {
+    async fn connect(&self) -> Option<Box<dyn ByteStream>> {
         self.env.connect(&self.world.http_address(self.node)).await.ok()
     }
 
@@ -228,7 +227,7 @@ impl Visit {
 }
 
 /// The status of the answer; `None` if the stream ends before.
-async fn status(stream: &mut SimStream) -> Option<u16> {
+async fn status(stream: &mut Box<dyn ByteStream>) -> Option<u16> {
     let mut line = [0; "HTTP/1.1 200".len()];
     stream.read_exact(&mut line).await.ok()?;
     String::from_utf8_lossy(&line).rsplit(' ').next()?.parse().ok()

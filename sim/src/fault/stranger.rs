@@ -5,7 +5,7 @@ use std::{fmt, time::Duration};
 use bytes::BytesMut;
 use matrixkv::{
     env::{
-        Channel, Env, Identity,
+        ByteStream, Channel, Identity, Platform,
         link::{
             Hello, PROTOCOL,
             frame::{Frame, take_first_frame},
@@ -62,7 +62,7 @@ pub struct Stranger {
 
 impl Stranger {
     /// Connects and sends the first bytes. The fault counts as injected if a node was there to receive them.
-    async fn enter<C: Breakable>(&self, site: &Site<C>, env: &C::Env) -> Option<<C::Env as Env>::Stream> {
+    async fn enter<C: Breakable>(&self, site: &Site<C>, env: &Platform) -> Option<Box<dyn ByteStream>> {
         let address = site.cluster.peer_address(self.node);
         let stream = within(env, PATIENCE, send(env, &address, &words(self.who))).await.flatten()?;
         site.report(Duration::ZERO, &self.words());
@@ -73,8 +73,8 @@ impl Stranger {
     async fn listen<C: Breakable>(
         &self,
         site: &Site<C>,
-        env: &C::Env,
-        mut stream: <C::Env as Env>::Stream,
+        env: &Platform,
+        mut stream: Box<dyn ByteStream>,
         is_in_a_cluster: impl Fn() -> bool,
     ) {
         match within(env, PATIENCE, hear(&mut stream)).await.flatten() {
@@ -179,7 +179,7 @@ fn words(who: Who) -> Vec<u8> {
     words
 }
 
-async fn send<E: Env>(env: &E, address: &str, words: &[u8]) -> Option<E::Stream> {
+async fn send(env: &Platform, address: &str, words: &[u8]) -> Option<Box<dyn ByteStream>> {
     let mut stream = env.connect(address).await.ok()?;
     stream.write_all(words).await.ok()?;
     Some(stream)

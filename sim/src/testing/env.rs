@@ -9,22 +9,21 @@ use std::{
     time::Duration,
 };
 
-use futures_util::{FutureExt, future::BoxFuture};
+use futures_util::FutureExt;
 use matrixkv::{
     env::{
-        Env, Listener, NetworkEvent, NetworkSetup,
-        real::simulated::{SimulatedNetwork, SimulatedStream},
+        BlockingPool, ByteStream, Clock, Env, Executor, IoFuture, Listener, Network, Platform, PlatformParts, PortKind,
+        Task, real::simulated::SimulatedNetwork,
     },
     types::{Instant, Rng},
 };
 use tokio::{
     io::{AsyncRead, AsyncWrite, ReadBuf},
-    sync::{Notify, mpsc},
+    sync::Notify,
 };
 
 use super::runtime::MachineRuntime;
 use crate::{
-    env::{SimDisk, SimEnv, SimListener, SimStream, TappedNetwork},
     record::{Conversation, Transcript},
     world::World,
 };
@@ -50,7 +49,14 @@ impl Shared {
 /// is generic over [`Env`] runs with both.
 #[derive(Clone)]
 pub struct TestEnv {
-    inner: SimEnv,
+    platform: Platform,
+    host: TestHost,
+}
+
+/// Wraps a simulated machine, so that the user's tasks run on its tokio runtime and their connections are recorded.
+#[derive(Clone)]
+struct TestHost {
+    inner: Platform,
     shared: Arc<Shared>,
     machine: usize,
     /// Weak, since the runtime's tasks hold a `TestEnv`. It is gone after a crash.
@@ -59,43 +65,51 @@ pub struct TestEnv {
 
 impl TestEnv {
     /// Starts the tokio runtime of a new incarnation of `machine`.
-    pub(super) fn start(inner: SimEnv, shared: Arc<Shared>, machine: usize) -> (Self, Arc<MachineRuntime>) {
-        let mut env = TestEnv { inner, shared, machine, runtime: Weak::new() };
+    pub(super) fn start(inner: Platform, shared: Arc<Shared>, machine: usize) -> (Self, Arc<MachineRuntime>) {
+        let mut started = None;
         let runtime = Arc::new_cyclic(|runtime| {
-            env.runtime = runtime.clone();
-            MachineRuntime::new(env.clone())
+            let host = TestHost { inner: inner.clone(), shared, machine, runtime: runtime.clone() };
+            MachineRuntime::new(started.insert(TestEnv::new(host)).clone())
         });
-        env.inner.spawn("tokio", runtime.clone().drive());
-        (env, runtime)
+        inner.spawn("tokio", runtime.clone().drive());
+        (started.expect("the runtime was created with it"), runtime)
+    }
+
+    fn new(host: TestHost) -> TestEnv {
+        let parts = Arc::new(host.clone());
+        let platform = Platform::new(PlatformParts {
+            clock: parts.clone(),
+            executor: parts.clone(),
+            network: parts,
+            disk: host.inner.shared_disk(),
+            simulator: None,
+        });
+        TestEnv { platform, host }
     }
 
     pub(super) fn end_run(&self) {
-        self.shared.end.notify_one();
+        self.host.shared.end.notify_one();
     }
 
     pub(super) fn note(&self, text: &str) {
-        self.shared.transcript.note(self.machine, self.shared.world.now(), text);
-    }
-}
-
-impl SimulatedNetwork for TestEnv {
-    fn connect<'a>(&'a self, address: &'a str) -> BoxFuture<'a, io::Result<Box<dyn SimulatedStream>>> {
-        Box::pin(async move { Ok(Box::new(Env::connect(self, address).await?) as Box<dyn SimulatedStream>) })
+        let TestHost { shared, machine, .. } = &self.host;
+        shared.transcript.note(*machine, shared.world.now(), text);
     }
 }
 
 impl Env for TestEnv {
-    type Network = TappedNetwork;
-    type Disk = SimDisk;
-    type Stream = TestStream;
-    type Listener = TestListener;
-
-    const BUGGIFY: bool = true;
-
-    fn let_others_run(&self) -> impl Future<Output = ()> + Send {
-        self.inner.let_others_run()
+    fn platform(&self) -> &Platform {
+        &self.platform
     }
+}
 
+impl SimulatedNetwork for TestEnv {
+    fn connect<'a>(&'a self, address: &'a str) -> IoFuture<'a, Box<dyn ByteStream>> {
+        self.platform.connect(address)
+    }
+}
+
+impl Clock for TestHost {
     fn now(&self) -> Instant {
         self.inner.now()
     }
@@ -105,63 +119,59 @@ impl Env for TestEnv {
         Duration::from_secs(1_780_000_000) + self.shared.world.now()
     }
 
-    fn sleep(&self, duration: Duration) -> impl Future<Output = ()> + Send + 'static {
+    fn sleep(&self, duration: Duration) -> Task {
         self.inner.sleep(duration)
     }
+}
 
-    fn spawn(&self, name: &'static str, task: impl Future<Output = ()> + Send + 'static) {
+impl Executor for TestHost {
+    fn spawn(&self, name: &'static str, task: Task) {
         let Some(runtime) = self.runtime.upgrade() else { return };
         let shared = self.shared.clone();
         self.inner.spawn(name, runtime.host(async move { shared.guard(task).await }));
     }
 
+    fn run_blocking(&self, pool: BlockingPool, job: Box<dyn FnOnce() + Send>) -> Task {
+        Box::pin(self.inner.offload_to(pool, job))
+    }
+
+    fn yield_now(&self) -> Task {
+        self.inner.yield_now()
+    }
+
     fn rng(&self) -> Rng {
         self.inner.rng()
     }
+}
 
-    fn disk(&self) -> &SimDisk {
-        self.inner.disk()
+impl Network for TestHost {
+    fn listen<'a>(&'a self, address: &'a str, kind: PortKind) -> IoFuture<'a, Box<dyn Listener>> {
+        self.inner.listen(address, kind)
     }
 
-    async fn listen(&self, address: &str) -> io::Result<TestListener> {
-        self.inner.listen(address).await.map(TestListener)
-    }
-
-    async fn connect(&self, address: &str) -> io::Result<TestStream> {
-        let inner = self.inner.connect(address).await?;
-        let node = address.strip_prefix("node").and_then(|rest| rest.split(':').next()?.parse().ok());
-        let conversation = self.shared.transcript.connection(self.machine, node);
-        let tap = Tap { env: self.clone(), conversation, rng: self.rng(), is_asked: false, is_broken: false };
-        Ok(TestStream { inner, tap: Some(tap) })
-    }
-
-    async fn network(&self, setup: NetworkSetup) -> io::Result<(TappedNetwork, mpsc::Receiver<NetworkEvent>)> {
-        self.inner.network(setup).await
+    fn connect<'a>(&'a self, _: &'a Platform, address: &'a str) -> IoFuture<'a, Box<dyn ByteStream>> {
+        Box::pin(async move {
+            let inner = self.inner.connect(address).await?;
+            let node = address.strip_prefix("node").and_then(|rest| rest.split(':').next()?.parse().ok());
+            let conversation = self.shared.transcript.connection(self.machine, node);
+            let tap =
+                Tap { shared: self.shared.clone(), conversation, rng: self.rng(), is_asked: false, is_broken: false };
+            Ok(Box::new(TestStream { inner, tap }) as _)
+        })
     }
 }
 
-/// The listener of a [`TestEnv`].
-#[doc(hidden)]
-pub struct TestListener(SimListener);
-
-impl Listener for TestListener {
-    type Stream = TestStream;
-
-    async fn accept(&mut self) -> io::Result<(TestStream, String)> {
-        self.0.accept().await.map(|(inner, from)| (TestStream { inner, tap: None }, from))
-    }
+/// A connection that the user's program has opened.
+struct TestStream {
+    inner: Box<dyn ByteStream>,
+    tap: Tap,
 }
 
-/// A connection of a [`TestEnv`].
-#[doc(hidden)]
-pub struct TestStream {
-    inner: SimStream,
-    tap: Option<Tap>,
-}
+impl ByteStream for TestStream {}
 
 /// The view of a connection that the program has opened.
 struct Tap {
-    env: TestEnv,
+    shared: Arc<Shared>,
     conversation: Conversation,
     rng: Rng,
     /// Whether the next bytes that arrive begin an answer.
@@ -172,12 +182,12 @@ struct Tap {
 impl Tap {
     fn note_request(&mut self, bytes: &[u8]) {
         self.is_asked = true;
-        self.conversation.sent(self.env.shared.world.now(), bytes);
+        self.conversation.sent(self.shared.world.now(), bytes);
     }
 
     /// These bytes have arrived. If they begin an answer, decides whether the connection breaks instead.
     fn note_answer(&mut self, bytes: &[u8]) {
-        let world = &self.env.shared.world;
+        let world = &self.shared.world;
         if std::mem::take(&mut self.is_asked) {
             self.is_broken = !bytes.is_empty() && self.rng.chance(world.answer_loss());
         }
@@ -189,17 +199,14 @@ impl Drop for Tap {
     fn drop(&mut self) {
         // A stream may be dropped after the run, when there is no time any more.
         if crate::env::now().is_some() {
-            self.conversation.closed(self.env.shared.world.now());
+            self.conversation.closed(self.shared.world.now());
         }
     }
 }
 
 impl TestStream {
     fn check(&self) -> io::Result<()> {
-        match &self.tap {
-            Some(tap) if tap.is_broken => Err(io::ErrorKind::ConnectionReset.into()),
-            _ => Ok(()),
-        }
+        if self.tap.is_broken { Err(io::ErrorKind::ConnectionReset.into()) } else { Ok(()) }
     }
 }
 
@@ -208,9 +215,7 @@ impl AsyncRead for TestStream {
         self.check()?;
         let before = out.filled().len();
         ready!(Pin::new(&mut self.inner).poll_read(cx, out))?;
-        if let Some(tap) = &mut self.tap {
-            tap.note_answer(&out.filled()[before..]);
-        }
+        self.tap.note_answer(&out.filled()[before..]);
         Poll::Ready(self.check().inspect_err(|_| out.set_filled(before)))
     }
 }
@@ -219,9 +224,7 @@ impl AsyncWrite for TestStream {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         self.check()?;
         let written = ready!(Pin::new(&mut self.inner).poll_write(cx, bytes))?;
-        if let Some(tap) = &mut self.tap {
-            tap.note_request(&bytes[..written]);
-        }
+        self.tap.note_request(&bytes[..written]);
         Poll::Ready(Ok(written))
     }
 

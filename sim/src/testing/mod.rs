@@ -42,7 +42,7 @@ use crate::{
 };
 
 pub use self::{
-    env::{TestEnv, TestListener, TestStream},
+    env::TestEnv,
     failure::TestFailure,
     sim::{Machine, Sim},
 };

@@ -16,7 +16,7 @@ use std::{
 use bytes::Bytes;
 use matrixkv::{
     engine::{Batch, Engine, EngineError, EngineOptions, LiveBytes, ShrinkJob, Table, View},
-    env::{Disk, File},
+    env::Disk,
     threshold,
     types::{Order, Rng},
 };

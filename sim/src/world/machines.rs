@@ -9,7 +9,8 @@ use std::{
 use madsim::{runtime::Handle, task::NodeId};
 
 use super::{FIRST_CLIENT, World};
-use crate::env::{KillKind, SimEnv};
+use crate::env::KillKind;
+use matrixkv::env::Platform;
 
 /// Machine `n` is the node `FIRST_MACHINE + n` of the network, behind all clients of the simulator.
 const FIRST_MACHINE: usize = FIRST_CLIENT + 10_000;
@@ -61,7 +62,7 @@ impl World {
     pub fn start_machine<F: Future<Output = ()> + 'static>(
         &self,
         name: &str,
-        program: impl Fn(usize, SimEnv) -> F + Send + Sync + 'static,
+        program: impl Fn(usize, Platform) -> F + Send + Sync + 'static,
     ) -> usize {
         let (machine, world, program) = (self.machines().all.len(), self.clone(), std::sync::Arc::new(program));
         let incarnation = move || {

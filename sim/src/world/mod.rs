@@ -1,5 +1,5 @@
 //! The simulated world: nodes, their disks, the network between them, and the checks. A node is a madsim node that runs
-//! [`matrixkv::node::run`], the server's own code, over a [`SimEnv`]. It can die and come back on the same disk.
+//! [`matrixkv::node::run`], the server's own code, over a [`Platform`]. It can die and come back on the same disk.
 //!
 //! Invariants:
 //! - a node dies in one order: the disk is fenced, the network forgets the node, its tasks are dropped. So no
@@ -30,7 +30,7 @@ use madsim::{
     time,
 };
 use matrixkv::{
-    env::{Signal, SignalSender},
+    env::{Platform, Signal, SignalSender},
     node::NodeOptions,
     types::{ClusterVersion, ShardId},
 };
@@ -39,7 +39,7 @@ use tokio::sync::Notify;
 use self::{machines::Machines, witness::Tapped};
 use crate::{
     check::{ClusterModel, Intents, Invariant, settings::Settings},
-    env::{Clock, Cpu, Net, SimDisk, SimEnv, SimEnvSetup, Trace, WallClock},
+    env::{Clock, Cpu, HostSetup, Net, SimDisk, Trace, WallClock},
     knobs::{HTTP_PORT, Knobs, LastingFault, Links, Place, READERS, Transport},
     record::Record,
     target::Target,
@@ -408,8 +408,16 @@ impl World {
     }
 
     /// Its Env, to be made on it.
-    pub fn watcher_env(&self) -> SimEnv {
+    pub fn watcher_env(&self) -> Platform {
         self.env(self.watcher_number())
+    }
+
+    /// Starts the watcher's machine like [`Self::watcher_env`], optionally with a wall clock of its own. Also returns the
+    /// machine's disk.
+    pub fn watcher_env_and_disk(&self, wall_clock: Option<WallClock>) -> (Platform, SimDisk) {
+        let number = self.watcher_number();
+        let disk = new_disk(&self.0.knobs, number, &self.0.trace);
+        (self.setup(number, disk.clone()).start_client(wall_clock), disk)
     }
 
     /// Its number in the network.
@@ -428,17 +436,17 @@ impl World {
     }
 
     /// The Env of the client with this `number` in the network, made on its own machine.
-    pub fn env(&self, number: usize) -> SimEnv {
+    pub fn env(&self, number: usize) -> Platform {
         self.env_with(number, new_disk(&self.0.knobs, number, &self.0.trace))
     }
 
     /// The same with this `disk`.
-    pub(crate) fn env_with(&self, number: usize, disk: SimDisk) -> SimEnv {
-        SimEnv::new(self.setup(number, disk))
+    pub(crate) fn env_with(&self, number: usize, disk: SimDisk) -> Platform {
+        self.setup(number, disk).start_client(None)
     }
 
-    fn setup(&self, node: usize, disk: SimDisk) -> SimEnvSetup {
-        SimEnvSetup { node, seed: self.0.knobs.seed, disk, net: self.0.net.clone(), trace: self.0.trace.clone() }
+    fn setup(&self, node: usize, disk: SimDisk) -> HostSetup {
+        HostSetup { node, seed: self.0.knobs.seed, disk, net: self.0.net.clone(), trace: self.0.trace.clone() }
     }
 }
 

@@ -11,7 +11,7 @@ use crate::{
         Invariant, gauges,
         sums::{GIVEN_UP, VALUES},
     },
-    env::{Image, KillKind, NodeState, run_node},
+    env::{Image, KillKind, NodeState},
     knobs::Knobs,
 };
 
@@ -83,7 +83,7 @@ impl World {
         let (incarnation, stop) = self.nodes()[node].incarnation();
         let options = self.options(node);
         self.intend(|intents| intents.builds.insert(node, options.build));
-        let outcome = run_node(self.server_env(node), options, stop).await;
+        let outcome = matrixkv::node::run(self.server_env(node), options, stop).await;
         self.end_incarnation(node, incarnation, outcome);
         // Its remaining tasks end too, from outside.
         let world = self.clone();

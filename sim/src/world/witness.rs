@@ -4,6 +4,7 @@
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use matrixkv::{
+    env::Platform,
     read_trace::ReadTrace,
     types::{ClusterVersion, Rng, ShardId, TraceEvent},
     wire::{Body, RaftMessage},
@@ -15,7 +16,7 @@ use crate::{
         Invariant, Past,
         wire::{Kept, Wire},
     },
-    env::{SimEnv, Witness},
+    env::Witness,
     knobs::{Knobs, seeded_rng},
 };
 
@@ -81,9 +82,9 @@ impl Witness for Watched {
 
 impl World {
     /// The Env of the incarnation of `node` that starts on the calling machine.
-    pub(super) fn server_env(&self, node: usize) -> SimEnv {
+    pub(super) fn server_env(&self, node: usize) -> Platform {
         let setup = self.setup(self.0.first + node, self.disk(node));
-        SimEnv::of_server(setup, self.cpu(node), Arc::new(Watched(self.clone(), node)))
+        setup.start_server(self.cpu(node), Arc::new(Watched(self.clone(), node)))
     }
 
     /// See [`Wire::lost_leaders`].

@@ -2,7 +2,10 @@
 
 use std::path::Path;
 
-use matrixkv::backup::{Moments, Pace, back_up};
+use matrixkv::{
+    backup::{Moments, Pace, back_up},
+    env::Env,
+};
 use matrixkv_sim::{
     fault::{Configure, Kill},
     knobs::Knobs,
@@ -70,7 +73,7 @@ pub fn each_point_of_a_continuous_backup_shows_its_cut() {
 fn a_failed_backup_names_the_error_of_each_node() {
     Test::new().seeds(0..1).plan("heal-at = '1s'").run(|sim| async move {
         let (nodes, pace) = (["node0:1".to_owned(), "node1:2".to_owned()], Pace { rate: None, page_bytes: 4096 });
-        let copied = back_up(&sim.env(), &nodes, Path::new("/backup"), pace, Moments::One, |_| {}).await;
+        let copied = back_up(sim.env().platform(), &nodes, Path::new("/backup"), pace, Moments::One, |_| {}).await;
         let why = copied.err().expect("no node has such a port");
         assert!(why.contains("node0:1: not sent") && why.contains("node1:2: not sent"), "{why}");
     });

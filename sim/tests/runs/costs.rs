@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, time::Duration};
 use bytes::Bytes;
 use matrixkv::{
     engine::{Batch, Engine, EngineOptions, LiveBytes, Reclaimer, Table, row_hash, rows_scanned},
-    env::{Disk, File},
+    env::Disk,
     shard::rebuild_with_header,
     store::Input,
     threshold,

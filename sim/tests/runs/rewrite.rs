@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use matrixkv::{
     engine::{Batch, Engine, EngineOptions, LiveBytes, Reclaimer, Table},
-    env::{Disk as _, File as _},
+    env::Disk as _,
 };
 use matrixkv_sim::{
     engine::{path, powered},

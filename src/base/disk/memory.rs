@@ -2,7 +2,6 @@
 
 use std::{
     collections::BTreeMap,
-    future::Future,
     io,
     path::{Path, PathBuf},
     sync::{Arc, Mutex},
@@ -24,20 +23,19 @@ struct NoLock;
 impl Lock for NoLock {}
 
 impl Disk for MemoryDisk {
-    type File = MemoryFile;
-
     fn create_dir(&self, _dir: &Path) -> io::Result<()> {
         Ok(())
     }
 
-    fn open(&self, path: &Path) -> io::Result<MemoryFile> {
-        self.0.lock().unwrap().get(path).cloned().map(MemoryFile).ok_or_else(|| io::ErrorKind::NotFound.into())
+    fn open(&self, path: &Path) -> io::Result<Box<dyn File>> {
+        let content = self.0.lock().unwrap().get(path).cloned().ok_or(io::ErrorKind::NotFound)?;
+        Ok(Box::new(MemoryFile(content)))
     }
 
-    fn create(&self, path: &Path) -> io::Result<MemoryFile> {
+    fn create(&self, path: &Path) -> io::Result<Box<dyn File>> {
         let content = Content::default();
         self.0.lock().unwrap().insert(path.to_owned(), content.clone());
-        Ok(MemoryFile(content))
+        Ok(Box::new(MemoryFile(content)))
     }
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
@@ -67,13 +65,6 @@ impl Disk for MemoryDisk {
 
     fn lock(&self, _path: &Path) -> io::Result<Box<dyn Lock>> {
         Ok(Box::new(NoLock))
-    }
-
-    fn offload<T: Send + 'static>(
-        &self,
-        work: impl FnOnce() -> T + Send + 'static,
-    ) -> impl Future<Output = T> + Send + 'static {
-        std::future::ready(work())
     }
 }
 

@@ -1,9 +1,9 @@
 //! The interface to directories and files. All calls block, so a real node makes them on a separate thread (see
-//! [`Disk::offload`]). In the simulator they take no real time.
+//! `Platform::offload`). In the simulator they take no real time.
 
 mod memory;
 
-use std::{fmt::Debug, future::Future, io, path::Path, sync::Arc};
+use std::{fmt::Debug, io, path::Path, sync::Arc};
 
 pub use memory::MemoryDisk;
 
@@ -83,16 +83,13 @@ pub struct Space {
 }
 
 /// The file system operations that a node needs, backed by a real or a simulated disk.
-pub trait Disk: Clone + Send + Sync + 'static {
-    /// An open file.
-    type File: File;
-
+pub trait Disk: Send + Sync {
     /// Creates a directory and any missing parents.
     fn create_dir(&self, dir: &Path) -> io::Result<()>;
 
     /// Creates a directory like [`Self::create_dir`], and revokes other users' permissions on it. A directory with an
     /// entry for which `is_own` is false keeps its permissions, since other programs may need it.
-    fn create_private_dir(&self, dir: &Path, is_own: impl Fn(&str) -> bool) -> io::Result<()> {
+    fn create_private_dir(&self, dir: &Path, is_own: &dyn Fn(&str) -> bool) -> io::Result<()> {
         self.create_dir(dir)?;
         if self.list(dir)?.iter().all(|name| is_own(name) || name == "lost+found") {
             self.make_private(dir);
@@ -111,7 +108,7 @@ pub trait Disk: Clone + Send + Sync + 'static {
     }
 
     /// Opens an existing file for reading and writing.
-    fn open(&self, path: &Path) -> io::Result<Self::File>;
+    fn open(&self, path: &Path) -> io::Result<Box<dyn File>>;
 
     /// Reads a whole file, which may be read-only.
     fn read(&self, path: &Path) -> io::Result<Vec<u8>> {
@@ -128,7 +125,7 @@ pub trait Disk: Clone + Send + Sync + 'static {
     }
 
     /// Creates an empty file, replacing any existing file with that name.
-    fn create(&self, path: &Path) -> io::Result<Self::File>;
+    fn create(&self, path: &Path) -> io::Result<Box<dyn File>>;
 
     /// Disables copy-on-write for a file if the file system supports that, so that overwrites need no new space. The
     /// file must not be open, since it may be replaced with a durable copy.
@@ -153,29 +150,6 @@ pub trait Disk: Clone + Send + Sync + 'static {
 
     /// Locks `path` for this process. Fails with `WouldBlock` if another process holds the lock.
     fn lock(&self, path: &Path) -> io::Result<Box<dyn Lock>>;
-
-    /// Runs blocking work without stalling other tasks. In the simulator the work takes virtual time.
-    fn offload<T: Send + 'static>(
-        &self,
-        work: impl FnOnce() -> T + Send + 'static,
-    ) -> impl Future<Output = T> + Send + 'static;
-
-    /// Runs one of many short blocking reads, like [`Self::offload`]. The read may be queued behind other reads.
-    fn offload_read<T: Send + 'static>(
-        &self,
-        work: impl FnOnce() -> T + Send + 'static,
-    ) -> impl Future<Output = T> + Send + 'static {
-        self.offload(work)
-    }
-
-    /// Runs short blocking work that does not sync. Unlike [`Self::offload`], a real node runs it on the caller's
-    /// thread, since waking another thread would take longer.
-    fn run_inline<T: Send + 'static>(
-        &self,
-        work: impl FnOnce() -> T + Send + 'static,
-    ) -> impl Future<Output = T> + Send {
-        self.offload(work)
-    }
 }
 
 /// A file with positional reads and writes.

@@ -28,7 +28,7 @@ use crate::{
         volatile::{Mounts, Volatility},
     },
     client::{http::Answer, tool::parse},
-    env::Env,
+    env::Platform,
     http::export::BYTES_MAX,
     text::printable,
 };
@@ -145,12 +145,12 @@ impl BackupArgs {
     }
 
     /// The storages, with the formats and keys of these options.
-    pub(super) fn storages(&self, env: &impl Env) -> Result<Storages, String> {
+    pub(super) fn storages(&self, env: &Platform) -> Result<Storages, String> {
         if self.encrypt_to.is_some() && self.identity.is_none() && self.increments.is_some_and(|most| most > 0) {
             return Err("--increments reads the last backup, so with --encrypt-to it needs --identity".into());
         }
         let formats = Formats::new(self.compress || self.follow, self.encrypt_to.as_deref(), self.identity.as_deref())?;
-        Ok(Storages::new(env.disk(), formats))
+        Ok(Storages::new(env.shared_disk(), formats))
     }
 }
 
@@ -178,7 +178,7 @@ pub(super) fn resolve<'a>(arguments: impl IntoIterator<Item = &'a mut PathBuf>) 
     Ok(())
 }
 
-pub(super) async fn backup<E: Env>(env: &E, nodes: &[String], mut args: BackupArgs) -> CommandStatus {
+pub(super) async fn backup(env: &Platform, nodes: &[String], mut args: BackupArgs) -> CommandStatus {
     if let Err(why) = resolve(args.since.iter_mut().chain([&mut args.dir])) {
         return usage_error(&why);
     }
@@ -200,7 +200,7 @@ pub(super) async fn backup<E: Env>(env: &E, nodes: &[String], mut args: BackupAr
 }
 
 /// Tells the cluster of a complete backup, for its metric and its console. A failure takes nothing from the backup.
-pub(super) async fn note_completion<E: Env>(env: &E, nodes: &[String]) {
+pub(super) async fn note_completion(env: &Platform, nodes: &[String]) {
     let why = match send_request(env, nodes, "POST", "/backups", json(BackupCommand::Done {}).as_bytes()).await {
         Ok(Answer { status: 200, .. }) => return,
         Ok(Answer { status, body, .. }) => reason(status, &body),
@@ -226,14 +226,14 @@ pub(super) fn report_soundness(backup: &Backup) -> Result<(), String> {
 }
 
 /// `None` if no node tells it. The backup then reports the reason.
-pub(super) async fn cluster_of<E: Env>(env: &E, nodes: &[String]) -> Option<u64> {
+pub(super) async fn cluster_of(env: &Platform, nodes: &[String]) -> Option<u64> {
     let answer = send_request(env, nodes, "GET", "/export/metadata", &[]).await.ok()?;
     Some(parse::<ExportedMetadata>(&answer).ok()?.metadata.cluster_id)
 }
 
 /// Refuses to mix encrypted files with plain ones in `folder`, and gives a new encrypted backup its plain header.
-async fn prepare_encryption<E: Env>(
-    env: &E,
+async fn prepare_encryption(
+    env: &Platform,
     nodes: &[String],
     storages: &Storages,
     folder: &Path,
@@ -260,8 +260,8 @@ async fn prepare_encryption<E: Env>(
 }
 
 /// An error comes with the [obstacle](Storages::take_obstacle) in the storage, if there was one.
-pub(super) async fn copy<E: Env>(
-    env: &E,
+pub(super) async fn copy(
+    env: &Platform,
     nodes: &[String],
     storages: &Storages,
     folder: &Path,

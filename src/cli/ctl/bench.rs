@@ -27,7 +27,7 @@ use crate::{
         key_path,
         tool::{self, ToolClient},
     },
-    env::Env,
+    env::Platform,
     types::{Instant, Rng},
 };
 
@@ -75,7 +75,7 @@ struct BenchResults {
     is_aborted: AtomicBool,
 }
 
-pub(super) async fn bench<E: Env>(env: &E, nodes: &[String], load: BenchOptions) -> CommandStatus {
+pub(super) async fn bench(env: &Platform, nodes: &[String], load: BenchOptions) -> CommandStatus {
     let before = match count_shards(env, nodes).await {
         Ok(shards) => shards,
         Err(why) => {
@@ -103,8 +103,8 @@ pub(super) async fn bench<E: Env>(env: &E, nodes: &[String], load: BenchOptions)
 
 /// Polls for splits until `finished_at`, then waits for all clients to finish. Returns the time and number of the splits that
 /// each poll found, and the final shard count, which also reflects merges.
-async fn poll_splits<E: Env>(
-    env: &E,
+async fn poll_splits(
+    env: &Platform,
     nodes: &[String],
     mut known: usize,
     end: Instant,
@@ -124,7 +124,7 @@ async fn poll_splits<E: Env>(
     (splits, known)
 }
 
-async fn count_shards<E: Env>(env: &E, nodes: &[String]) -> Result<usize, String> {
+async fn count_shards(env: &Platform, nodes: &[String]) -> Result<usize, String> {
     match send_request(env, nodes, "GET", "/shards", &[]).await {
         // Skip decoding the shards: only their count matters, and the work would distort the clients' latencies.
         Ok(Answer { status: 200, body, .. }) => Ok(decode::<Shards<IgnoredAny>>(&body)?.all().len()),
@@ -134,15 +134,15 @@ async fn count_shards<E: Env>(env: &E, nodes: &[String]) -> Result<usize, String
 }
 
 /// One benchmark client, with one request in flight at a time.
-struct BenchClient<E: Env> {
-    env: E,
-    tool: Arc<ToolClient<E>>,
+struct BenchClient {
+    env: Platform,
+    tool: Arc<ToolClient>,
     /// The index of this client, from 0.
     index: usize,
     rng: Rng,
 }
 
-impl<E: Env> BenchClient<E> {
+impl BenchClient {
     async fn run(mut self, load: BenchOptions, end: Instant, results: &BenchResults) {
         let value = "v".repeat(load.value_bytes);
         let (mut writes, mut reads) = (Vec::new(), Vec::new());

@@ -14,7 +14,7 @@ use crate::{
         operators::Explained,
         status::Status,
     },
-    env::Env,
+    env::Platform,
 };
 
 /// A store's ID and the name of its node.
@@ -95,14 +95,14 @@ fn has_gap(known: &Shards) -> bool {
 }
 
 /// A client that inspects a cluster, and sends it the administrative commands in `operate.rs`.
-pub(super) struct AdminClient<'a, E: Env> {
-    pub env: &'a E,
+pub(super) struct AdminClient<'a> {
+    pub env: &'a Platform,
     pub nodes: &'a [String],
     /// How long to wait for a command to take effect.
     pub timeout: Duration,
 }
 
-impl<E: Env> AdminClient<'_, E> {
+impl AdminClient<'_> {
     pub async fn get<T: DeserializeOwned>(&self, path: &str) -> Result<T, String> {
         self.fetch(path).await.map_err(|unseen| unseen.message)
     }

@@ -6,7 +6,7 @@ use std::{io, process, sync::OnceLock, time::Duration};
 use rustix::process::{Signal, getpid};
 
 use super::CommandStatus;
-use crate::env::{self, Env, SignalSender, real::stop_signal};
+use crate::env::{self, Platform, SignalSender, real::stop_signal};
 
 /// How long cleanup may take after a signal. The process then exits even if it is blocked on backup storage.
 const GRACE_PERIOD: Duration = Duration::from_secs(5);
@@ -22,7 +22,7 @@ pub(super) fn check() -> io::Result<()> {
 }
 
 /// Runs `work`. If a signal arrives, cancels the work and then terminates the process with that signal.
-pub(super) async fn until_signal<E: Env>(env: &E, work: impl Future<Output = CommandStatus>) -> CommandStatus {
+pub(super) async fn until_signal(env: &Platform, work: impl Future<Output = CommandStatus>) -> CommandStatus {
     let stopped = catch(env, GRACE_PERIOD);
     let end = tokio::select! {
         () = stopped.raised() => CommandStatus::Failed,
@@ -34,7 +34,7 @@ pub(super) async fn until_signal<E: Env>(env: &E, work: impl Future<Output = Com
 
 /// Installs a handler for SIGINT and SIGTERM, and returns a flag that is raised at the first one. The process is
 /// terminated `grace` later.
-pub(super) fn catch<E: Env>(env: &E, grace: Duration) -> env::Signal {
+pub(super) fn catch(env: &Platform, grace: Duration) -> env::Signal {
     let stop = SignalSender::new();
     let stopped = stop.signal();
     let signal = stop_signal();

@@ -33,7 +33,7 @@ use crate::{
         http::{Answer, RequestError},
         key_path,
     },
-    env::Env,
+    env::Platform,
     text::printable,
 };
 
@@ -156,7 +156,7 @@ impl Condition {
     }
 }
 
-pub(super) async fn run<E: Env>(env: &E, nodes: &[String], command: KeyCommand) -> CommandStatus {
+pub(super) async fn run(env: &Platform, nodes: &[String], command: KeyCommand) -> CommandStatus {
     let client = Client::with_env(env.clone(), nodes);
     match command {
         KeyCommand::Set { key, value, ttl, condition } => match read_value(value) {
@@ -224,8 +224,8 @@ fn read_value(argument: Option<String>) -> Result<Vec<u8>, CommandStatus> {
     }
 }
 
-async fn set<E: Env>(
-    client: &Client<E>,
+async fn set(
+    client: &Client<Platform>,
     key: &str,
     value: &[u8],
     ttl: Option<Duration>,
@@ -241,7 +241,7 @@ async fn set<E: Env>(
     client.request("PUT", &format!("{}{ttl}", key_path(key.as_bytes())), header, value).await
 }
 
-async fn delete<E: Env>(client: &Client<E>, key: &str, condition: Condition) -> Result<Answer, RequestError> {
+async fn delete(client: &Client<Platform>, key: &str, condition: Condition) -> Result<Answer, RequestError> {
     match condition.header() {
         Some((name, tag)) => client.request("DELETE", &key_path(key.as_bytes()), Some((name, &tag)), &[]).await,
         None => client.request("POST", "/delete", None, show::json(Key { key }).as_bytes()).await,

@@ -6,7 +6,7 @@ use super::{CommandStatus, progress};
 use crate::{
     backup::{self, Pairs, Sums, Tries},
     cli::out::print_line,
-    env::Env,
+    env::Platform,
 };
 
 /// The maximum number of rejected writes that are printed.
@@ -15,8 +15,8 @@ const REJECTIONS_SHOWN_MAX: usize = 20;
 /// The hint that is printed when keys are skipped because their TTL has expired.
 pub(super) const KEEP_TTLS_HINT: &str = "--keep-ttls gives each key the TTL that it had left when it was saved";
 
-pub(super) async fn load<E: Env>(
-    env: &E,
+pub(super) async fn load(
+    env: &Platform,
     nodes: &[String],
     mut pairs: Pairs,
     keep_ttls: bool,

@@ -18,7 +18,7 @@ use super::{
 use crate::{
     cli::values,
     client::{Client, Failure, Lock, http::RequestError},
-    env::{Env, within},
+    env::{Platform, within},
     text::printable,
 };
 
@@ -58,7 +58,7 @@ fn ttl(text: &str) -> Result<Duration, String> {
     if ttl < Duration::from_secs(1) { Err("at least 1s is valid".into()) } else { Ok(ttl) }
 }
 
-pub(super) async fn lock<E: Env>(env: &E, client: &Client<E>, options: LockArgs) -> CommandStatus {
+pub(super) async fn lock(env: &Platform, client: &Client<Platform>, options: LockArgs) -> CommandStatus {
     let mut signals = catch_signals();
     let taken = tokio::select! {
         biased;
@@ -91,9 +91,9 @@ pub(super) async fn lock<E: Env>(env: &E, client: &Client<E>, options: LockArgs)
 }
 
 /// Acquires the lock, waiting for at most `--wait`. Prints the reason if that fails.
-async fn acquire<E: Env>(
-    env: &E,
-    client: &Client<E>,
+async fn acquire(
+    env: &Platform,
+    client: &Client<Platform>,
     LockArgs { name, ttl, wait, .. }: &LockArgs,
 ) -> Result<Lock, CommandStatus> {
     let began = env.now();
@@ -127,7 +127,7 @@ async fn acquire<E: Env>(
 }
 
 /// Runs `task` with an optional timeout, like [`within`]. With a zero timeout the task is not started.
-async fn within_limit<E: Env, T>(env: &E, limit: Option<Duration>, task: impl Future<Output = T>) -> Option<T> {
+async fn within_limit<T>(env: &Platform, limit: Option<Duration>, task: impl Future<Output = T>) -> Option<T> {
     match limit {
         None => Some(task.await),
         Some(Duration::ZERO) => None,
@@ -137,9 +137,9 @@ async fn within_limit<E: Env, T>(env: &E, limit: Option<Duration>, task: impl Fu
 
 /// Retries `attempt` on the lock `name` until it succeeds or fails permanently. Each attempt uses a new holder ID, so
 /// one with an unknown outcome can at worst delay the next by a TTL.
-async fn retry_during_outage<E: Env, T, F: Future<Output = Result<T, Failure>>>(
-    env: &E,
-    client: &Client<E>,
+async fn retry_during_outage<T, F: Future<Output = Result<T, Failure>>>(
+    env: &Platform,
+    client: &Client<Platform>,
     name: &str,
     attempt: impl Fn() -> F,
 ) -> Result<T, CommandStatus> {
@@ -168,8 +168,8 @@ async fn retry_during_outage<E: Env, T, F: Future<Output = Result<T, Failure>>>(
 }
 
 /// Runs the user's command under `lock`. Returns when the command and all its descendants have exited.
-async fn run_command<E: Env>(
-    env: &E,
+async fn run_command(
+    env: &Platform,
     lock: &Lock,
     options: &LockArgs,
     signals: &mut (impl Stream<Item = Signal> + Unpin),

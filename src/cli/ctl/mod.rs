@@ -85,7 +85,7 @@ use crate::{
         parse_cluster_version,
     },
     env::{
-        Env,
+        Platform,
         real::{RealEnv, Tls, TlsFiles},
         within,
     },
@@ -144,8 +144,8 @@ fn connect_and_run(args: CtlArgs) -> Result<CommandStatus, String> {
     }
     // Read the token only after waiting for the time of day, since its file may be replaced in the meantime.
     if let CtlCommand::Backup(backup @ BackupArgs { at: Some(At::Daily(time)), .. }) = &args.command {
-        let tried =
-            crate::cli::runtime().block_on(async { series::try_place(&RealEnv::connected(None, None), backup) });
+        let tried = crate::cli::runtime()
+            .block_on(async { series::try_place(&RealEnv::connected(None, None).into_platform(), backup) });
         if let Err(why) = tried {
             return Ok(progress::failed(&why));
         }
@@ -165,7 +165,7 @@ fn connect_and_run(args: CtlArgs) -> Result<CommandStatus, String> {
         return Ok(progress::failed(&why));
     }
     let end = crate::cli::runtime().block_on(async move {
-        let env = RealEnv::connected(None, tls);
+        let env = RealEnv::connected(None, tls).into_platform();
         let needs_node =
             !matches!(args.command, CtlCommand::Backup(BackupArgs { verify: true, .. }) | CtlCommand::Backups { .. });
         let mut nodes = if given.is_empty() && needs_node { vec![local_node_address(&env).await] } else { given };
@@ -234,7 +234,7 @@ fn token(args: &CtlArgs) -> Result<Option<String>, String> {
 
 /// Fails if a node reports a cluster version that is too old for this build. Other errors are ignored: the command runs
 /// into them too, and decides for itself whether to wait or fail.
-async fn check_version<E: Env>(env: &E, nodes: &[String]) -> Result<(), String> {
+async fn check_version(env: &Platform, nodes: &[String]) -> Result<(), String> {
     let ask =
         async |node: &[String]| (host_of(&node[0]).to_owned(), send_request(env, node, "GET", "/version", &[]).await);
     let mut responses: FuturesUnordered<_> = nodes.chunks(1).map(ask).collect();
@@ -256,7 +256,7 @@ async fn check_version<E: Env>(env: &E, nodes: &[String]) -> Result<(), String> 
 
 /// Finds the address of the node on this machine. In a container the node may listen only on the container's host name,
 /// so that is tried after loopback.
-async fn local_node_address<E: Env>(env: &E) -> String {
+async fn local_node_address(env: &Platform) -> String {
     let local = format!("127.0.0.1:{PORT}");
     let names = ["MATRIXKV_HOST", "HOSTNAME"].into_iter().filter_map(|variable| std::env::var(variable).ok());
     for address in std::iter::once(local.clone()).chain(names.map(|name| format!("{name}:{PORT}"))) {
@@ -267,7 +267,7 @@ async fn local_node_address<E: Env>(env: &E) -> String {
     local
 }
 
-async fn run<E: Env>(env: &E, nodes: &[String], command: CtlCommand) -> CommandStatus {
+async fn run(env: &Platform, nodes: &[String], command: CtlCommand) -> CommandStatus {
     let get = async |path: &str| send_request(env, nodes, "GET", path, &[]).await;
     match command {
         CtlCommand::Status { can_stop: None } => {
@@ -392,7 +392,7 @@ async fn run<E: Env>(env: &E, nodes: &[String], command: CtlCommand) -> CommandS
             interrupt::until_signal(env, series::add(env, nodes, &args, keep)).await
         }
         CtlCommand::Backup(args) => interrupt::until_signal(env, backup::backup(env, nodes, args)).await,
-        CtlCommand::Backups { dir } => series::list(env.disk(), &dir),
+        CtlCommand::Backups { dir } => series::list(env.shared_disk(), &dir),
         CtlCommand::Restore(args) => restore::restore(env, nodes, args).await,
     }
 }
@@ -402,13 +402,13 @@ fn retry_options(in_flight: u64, give_up_seconds: u64) -> Tries {
 }
 
 impl WaitArgs {
-    fn admin_client<'a, E: Env>(&self, env: &'a E, nodes: &'a [String]) -> AdminClient<'a, E> {
+    fn admin_client<'a>(&self, env: &'a Platform, nodes: &'a [String]) -> AdminClient<'a> {
         AdminClient { env, nodes, timeout: Duration::from_secs(self.seconds) }
     }
 }
 
 /// Fetches the node names of all stores. Returns an empty map if the request fails.
-async fn fetch_node_names<E: Env>(env: &E, nodes: &[String]) -> NodeNames {
+async fn fetch_node_names(env: &Platform, nodes: &[String]) -> NodeNames {
     let response = send_request(env, nodes, "GET", "/stores", &[]).await;
     NodeNames::new(response.ok().and_then(|response| decode(&response.body).ok()).unwrap_or_default())
 }
@@ -498,8 +498,8 @@ fn usage_error(why: &str) -> CommandStatus {
 }
 
 /// Sends a request to the first reachable node.
-async fn send_request<E: Env>(
-    env: &E,
+async fn send_request(
+    env: &Platform,
     nodes: &[String],
     method: &str,
     path: &str,

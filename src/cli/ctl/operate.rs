@@ -22,7 +22,6 @@ use crate::{
         denials::DenialTracker,
         http::{Answer, RequestError},
     },
-    env::Env,
     planted,
     text::printable,
     types::Instant,
@@ -70,7 +69,7 @@ enum GoalWaitResult {
     Overtaken,
 }
 
-impl<E: Env> AdminClient<'_, E> {
+impl AdminClient<'_> {
     /// Runs a command on the replica of `shard` on `store`. `order` builds the command and its goal from the resolved
     /// store.
     pub async fn run_replica_command(

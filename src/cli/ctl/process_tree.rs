@@ -11,7 +11,7 @@ use rustix::process::{Pid, Signal, WaitOptions, getpgrp, getpid, kill_process, w
 use tokio::signal::unix::{SignalKind, signal};
 
 use crate::env::{
-    Env,
+    Platform,
     real::{os::tie_to_this_process, stop_signal},
 };
 
@@ -68,7 +68,7 @@ impl ProcessTree {
     }
 
     /// Waits for the command's own process, and returns its exit code as a shell would report it.
-    pub async fn exit_code<E: Env>(&self, env: &E) -> u8 {
+    pub async fn exit_code(&self, env: &Platform) -> u8 {
         loop {
             while let Ok(Some((pid, status))) = wait(WaitOptions::NOHANG) {
                 if pid == self.root {
@@ -82,7 +82,7 @@ impl ProcessTree {
 
     /// Sends `signal` once to each process in the tree, and waits until all have exited. A process of another user
     /// cannot be signalled.
-    pub async fn terminate<E: Env>(&self, env: &E, signal: Signal) {
+    pub async fn terminate(&self, env: &Platform, signal: Signal) {
         let mut signalled = BTreeSet::new();
         loop {
             while let Ok(Some(_)) = wait(WaitOptions::NOHANG) {}

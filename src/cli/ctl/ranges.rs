@@ -10,7 +10,7 @@ use super::{
 use crate::{
     cli::out::{self, print_line},
     client::{Client, Keys},
-    env::Env,
+    env::Platform,
 };
 
 /// The number of keys after which counting stops, as it does after [`COUNTED_BYTES_MAX`]. Counting costs time per key,
@@ -75,7 +75,7 @@ struct KeyCount {
 
 /// Deletes the keys in `range`, and prints how many there were. The deletion is not atomic, so rerun the command after
 /// a failure.
-pub(super) async fn delete<E: Env>(client: &Client<E>, range: KeysToDelete) -> CommandStatus {
+pub(super) async fn delete(client: &Client<Platform>, range: KeysToDelete) -> CommandStatus {
     let keys = match range.keys() {
         Ok(keys) => keys,
         Err(why) => return usage_error(why),
@@ -94,7 +94,7 @@ pub(super) async fn delete<E: Env>(client: &Client<E>, range: KeysToDelete) -> C
 
 /// Counts the keys in a range with a bounded scan. The deletion returns no count, but an administrator should notice
 /// when a prefix matched nothing.
-async fn count<E: Env>(client: &Client<E>, mut pages: ScanPager) -> Result<KeyCount, CommandStatus> {
+async fn count(client: &Client<Platform>, mut pages: ScanPager) -> Result<KeyCount, CommandStatus> {
     let (mut keys, mut bytes) = (0, 0);
     while !pages.is_done() && keys < COUNTED_KEYS_MAX && bytes < COUNTED_BYTES_MAX {
         let (page, body) = pages.read(client, COUNTED_KEYS_MAX - keys).await?;

@@ -21,7 +21,6 @@ use crate::{
     },
     cli::out::print_line,
     client::http::Answer,
-    env::Env,
     etcd_layer::rows::RESERVED,
     text::printable,
     types::KeyRange,
@@ -98,7 +97,7 @@ impl RecoveryImpact {
     }
 }
 
-impl<E: Env> AdminClient<'_, E> {
+impl AdminClient<'_> {
     /// Previews the loss of the stores in `wanted`. If `is_sure` is set, gives them up and waits until every shard is
     /// available.
     pub async fn recover(&self, wanted: &[String], is_sure: bool) -> CommandStatus {

@@ -25,7 +25,7 @@ use crate::{
         values,
     },
     client::tool::ToolClient,
-    env::Env,
+    env::Platform,
     types::KeyRange,
 };
 
@@ -105,7 +105,7 @@ impl RestoreArgs {
 }
 
 /// Writes the backup through all nodes.
-pub(super) async fn restore<E: Env>(env: &E, nodes: &[String], mut args: RestoreArgs) -> CommandStatus {
+pub(super) async fn restore(env: &Platform, nodes: &[String], mut args: RestoreArgs) -> CommandStatus {
     if let Err(why) = resolve(&mut args.dirs) {
         return usage_error(&why);
     }
@@ -117,7 +117,7 @@ pub(super) async fn restore<E: Env>(env: &E, nodes: &[String], mut args: Restore
         return usage_error("--at takes one folder or URL: the one that `backup --follow` was given");
     }
     let storages = match Formats::new(false, None, args.identity.as_deref()) {
-        Ok(formats) => Storages::new(env.disk(), formats),
+        Ok(formats) => Storages::new(env.shared_disk(), formats),
         Err(why) => return usage_error(&why),
     };
     let restored = async {
@@ -175,14 +175,14 @@ pub(super) async fn restore<E: Env>(env: &E, nodes: &[String], mut args: Restore
 }
 
 /// The cluster into which a backup is restored. It waits as the restore does, since that cluster may have just been started.
-async fn cluster_behind<E: Env>(env: &E, nodes: &[String], give_up: Duration) -> Result<u64, String> {
+async fn cluster_behind(env: &Platform, nodes: &[String], give_up: Duration) -> Result<u64, String> {
     let tool = ToolClient::new(env, nodes, give_up);
     tool.check_reachable().await.map_err(|error| error.to_string())?;
     Ok(tool.get::<Prophet>("/prophet").await?.cluster_id)
 }
 
 /// Says how far a restore goes back in time.
-fn note_age(env: &impl Env, storages: &Storages, backup: &Backup) {
+fn note_age(env: &Platform, storages: &Storages, backup: &Backup) {
     let Some(time) = backup.folders().pop().and_then(|folder| time_of(storages, folder)) else { return };
     let minutes = env.unix_time().saturating_sub(time).as_secs() / 60;
     let age = humantime::format_duration(Duration::from_secs(60 * minutes));
@@ -190,8 +190,8 @@ fn note_age(env: &impl Env, storages: &Storages, backup: &Backup) {
     eprintln!("matrixkv: the backup is of {}, {age} ago", format_timestamp(time));
 }
 
-struct Restore<'a, E> {
-    env: &'a E,
+struct Restore<'a> {
+    env: &'a Platform,
     nodes: &'a [String],
     backup: Backup,
     /// The number of keys to restore.
@@ -199,7 +199,7 @@ struct Restore<'a, E> {
     args: RestoreArgs,
 }
 
-impl<E: Env> Restore<'_, E> {
+impl Restore<'_> {
     async fn all(&self) -> Result<CommandStatus, String> {
         let Restore { env, nodes, backup, keys, args } = self;
         let token = new_token().ok_or("the system gives no random numbers")?;

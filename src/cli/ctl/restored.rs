@@ -16,14 +16,13 @@ use crate::{
     api::restored::{ConfirmRestore, RestoreState, Restored},
     cli::out::print_line,
     client::http::Answer,
-    env::Env,
     text::printable,
 };
 
 /// How long to wait for a node that has just been started to open its port.
 const START_TIMEOUT: Duration = Duration::from_secs(10);
 
-impl<E: Env> AdminClient<'_, E> {
+impl AdminClient<'_> {
     /// Waits until the restore is decided, and then until every shard is available.
     pub async fn restored(&self, without: Vec<String>, accept_loss: bool) -> CommandStatus {
         let started_by = self.env.now() + START_TIMEOUT.min(self.timeout);

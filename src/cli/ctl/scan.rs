@@ -18,7 +18,7 @@ use crate::{
     backup::{END_OF_ESCAPES, KEY_BYTES_MAX, PairReader, TtlLines},
     cli::out,
     client::{Client, Page, parse_page},
-    env::Env,
+    env::Platform,
     http::{export::snapshot_parameter, rows::FIRST_LINE},
     text::BYTE_ORDER_MARK,
     types::KeyRange,
@@ -137,7 +137,7 @@ impl ScanPager {
     }
 
     /// Requests the next page with the additional query `parameters`, and returns the response body. Prints any error.
-    async fn request_page<E: Env>(&mut self, client: &Client<E>, parameters: &str) -> Result<Bytes, CommandStatus> {
+    async fn request_page(&mut self, client: &Client<Platform>, parameters: &str) -> Result<Bytes, CommandStatus> {
         let path = self.path(parameters);
         self.next = None;
         let response = client.request("GET", &path, self.wants_ttls.then_some(WANT_TTLS_HEADER), &[]).await;
@@ -160,7 +160,7 @@ impl ScanPager {
 
     /// Reads the next page of up to `limit` rows. Returns the parsed page and the raw response body, and prints any
     /// error.
-    pub async fn read<E: Env>(&mut self, client: &Client<E>, limit: u64) -> Result<(Page, Bytes), CommandStatus> {
+    pub async fn read(&mut self, client: &Client<Platform>, limit: u64) -> Result<(Page, Bytes), CommandStatus> {
         let keys_only = if self.is_keys_only { "&keys-only=true" } else { "" };
         let body = self.request_page(client, &format!("limit={limit}{keys_only}")).await?;
         let page = require_page(&body)?;
@@ -171,7 +171,7 @@ impl ScanPager {
     /// Reads the next page of an output of up to `rows_max` rows. A single response is consistent by itself, so this
     /// first tries without a consistent snapshot, whose slots are scarce. If the output needs more than one page, the
     /// scan restarts in a snapshot.
-    async fn read_output<E: Env>(&mut self, client: &Client<E>, rows_max: u64) -> Result<(Page, Bytes), CommandStatus> {
+    async fn read_output(&mut self, client: &Client<Platform>, rows_max: u64) -> Result<(Page, Bytes), CommandStatus> {
         let limit = rows_max.min(PAGE_ROWS_MAX);
         if self.consistent.is_none() {
             let mut plain = self.clone();
@@ -187,9 +187,9 @@ impl ScanPager {
 
     /// Runs `print`, which blocks while the consumer of the output is slow, and keeps the consistent snapshot alive in
     /// the meantime.
-    async fn print<E: Env>(
+    async fn print(
         &self,
-        client: &Client<E>,
+        client: &Client<Platform>,
         print: impl FnOnce() -> io::Result<()> + Send + 'static,
     ) -> io::Result<()> {
         if self.snapshot_id.is_none() || self.is_done() {
@@ -206,7 +206,7 @@ impl ScanPager {
     }
 
     /// Counts the keys in all remaining pages. Prints any error.
-    async fn count<E: Env>(&mut self, client: &Client<E>) -> Result<u64, CommandStatus> {
+    async fn count(&mut self, client: &Client<Platform>) -> Result<u64, CommandStatus> {
         let mut keys = 0;
         while !self.is_done() {
             let body = self.request_page(client, "count-only=true").await?;
@@ -218,7 +218,7 @@ impl ScanPager {
     }
 
     /// Releases the scan's consistent snapshot, if it has one. If the request fails, the snapshot expires by itself.
-    async fn release<E: Env>(&mut self, client: &Client<E>) {
+    async fn release(&mut self, client: &Client<Platform>) {
         if let Some(cut) = &self.snapshot_id.take() {
             let _ = client.request("DELETE", &format!("/cuts?{}", snapshot_parameter(cut)), None, &[]).await;
         }
@@ -237,7 +237,7 @@ fn require_page(body: &[u8]) -> Result<Page, CommandStatus> {
     parse_page(body).ok_or_else(|| report_error("the answer is no page of a scan"))
 }
 
-pub(super) async fn scan<E: Env>(client: &Client<E>, scan: ScanArgs) -> CommandStatus {
+pub(super) async fn scan(client: &Client<Platform>, scan: ScanArgs) -> CommandStatus {
     let ScanArgs { start, end, prefix, limit, all, reverse, consistent, keys_only, count_only } = scan;
     let mut pages = match prefix {
         Some(None) if start.is_empty() => return usage_error("--prefix needs a value"),

@@ -12,7 +12,7 @@ use crate::{
     },
     cli::out::{self, print_line},
     client::Client,
-    env::Env,
+    env::Platform,
 };
 
 const POLL_INTERVAL: Duration = Duration::from_millis(300);
@@ -21,7 +21,7 @@ const REPAIR_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long to keep retrying the comparison of a lagging replica.
 const LAG_TIMEOUT: Duration = Duration::from_secs(15);
 
-pub(super) async fn verify<E: Env>(env: &E, client: &Client<E>, delete_lost: bool) -> CommandStatus {
+pub(super) async fn verify(env: &Platform, client: &Client<Platform>, delete_lost: bool) -> CommandStatus {
     let verified = async { compare_laggards(env, client, run(env, client, delete_lost).await?).await };
     match verified.await.map(|verified| report(&verified)) {
         Ok(CommandStatus::Done) => check_replication(client).await.unwrap_or_else(|end| end),
@@ -31,7 +31,7 @@ pub(super) async fn verify<E: Env>(env: &E, client: &Client<E>, delete_lost: boo
 
 /// Fails the verification if any shard lacks replicas. A node that is being rebuilt has no data to read, so its scrub
 /// would pass trivially.
-async fn check_replication<E: Env>(client: &Client<E>) -> Result<CommandStatus, CommandStatus> {
+async fn check_replication(client: &Client<Platform>) -> Result<CommandStatus, CommandStatus> {
     let response = require_ok(client.request("GET", "/status", None, &[]).await)?;
     let status: Status = decode(&response.body).map_err(|why| report_error(&why))?;
     let lacking = status.shards_unavailable + if status.stores >= status.replicas { status.shards_short } else { 0 };
@@ -42,7 +42,7 @@ async fn check_replication<E: Env>(client: &Client<E>) -> Result<CommandStatus, 
     Ok(CommandStatus::Failed)
 }
 
-async fn run<E: Env>(env: &E, client: &Client<E>, delete_lost: bool) -> Result<Verified, CommandStatus> {
+async fn run(env: &Platform, client: &Client<Platform>, delete_lost: bool) -> Result<Verified, CommandStatus> {
     request_verify(client, Some(Verify::default())).await?;
     // A report lists only the first lost keys, so with more of them the wait ends by timeout.
     let is_settled = |store: &VerifiedStore| store.damaged == store.lost_keys.len() as u64;
@@ -59,9 +59,9 @@ async fn run<E: Env>(env: &E, client: &Client<E>, delete_lost: bool) -> Result<V
 
 /// Repeats the comparison until every shard has been compared in at least one response. In a busy cluster, each
 /// response may skip a different shard.
-async fn compare_laggards<E: Env>(
-    env: &E,
-    client: &Client<E>,
+async fn compare_laggards(
+    env: &Platform,
+    client: &Client<Platform>,
     mut verified: Verified,
 ) -> Result<Verified, CommandStatus> {
     let until = env.now() + LAG_TIMEOUT;
@@ -96,16 +96,16 @@ fn merge_comparisons(later: &mut Compared, earlier: &Compared) {
 }
 
 /// Sends `order` to `POST /verify`, or fetches the progress if it is `None`.
-async fn request_verify<E: Env>(client: &Client<E>, order: Option<Verify>) -> Result<Verified, CommandStatus> {
+async fn request_verify(client: &Client<Platform>, order: Option<Verify>) -> Result<Verified, CommandStatus> {
     let body = order.as_ref().map(|order| serde_json::to_vec(order).expect("it is JSON")).unwrap_or_default();
     let response = client.request(if order.is_some() { "POST" } else { "GET" }, "/verify", None, &body).await;
     decode(&require_ok(response)?.body).map_err(|why| report_error(&why))
 }
 
 /// Polls until no store is scrubbing, and either all stores satisfy `is_settled` or repairs stop making progress.
-async fn wait<E: Env>(
-    env: &E,
-    client: &Client<E>,
+async fn wait(
+    env: &Platform,
+    client: &Client<Platform>,
     is_settled: fn(&VerifiedStore) -> bool,
 ) -> Result<Verified, CommandStatus> {
     let style = ProgressStyle::with_template("verifying {wide_bar} {bytes}/{total_bytes} ({eta} left)");

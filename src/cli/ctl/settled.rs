@@ -24,7 +24,7 @@ use crate::{
     cli::out,
     client::denials::DenialTracker,
     config::ZONE_LABEL,
-    env::Env,
+    env::Platform,
     health::REDUNDANT_VOTERS_MIN,
     types::Instant,
     wire::ProblemCode,
@@ -67,7 +67,7 @@ struct QuietPeriod {
     shards: usize,
 }
 
-pub(super) async fn settled<E: Env>(env: &E, nodes: &[String], options: SettleOptions) -> CommandStatus {
+pub(super) async fn settled(env: &Platform, nodes: &[String], options: SettleOptions) -> CommandStatus {
     let began = env.now();
     let mut progress = ProgressReporter::new(began);
     let mut calm = None;
@@ -123,11 +123,7 @@ fn report(ClusterSample { shards, stores, operators_started, .. }: &ClusterSampl
     );
 }
 
-async fn sample_cluster<E: Env>(
-    env: &E,
-    nodes: &[String],
-    options: SettleOptions,
-) -> Result<ClusterSample, FetchError> {
+async fn sample_cluster(env: &Platform, nodes: &[String], options: SettleOptions) -> Result<ClusterSample, FetchError> {
     let shards: Shards = get(env, nodes, "/shards").await?;
     let stores: Stores = get(env, nodes, "/stores").await?;
     let operators: Operators = get(env, nodes, "/operators").await?;

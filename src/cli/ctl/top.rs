@@ -12,7 +12,7 @@ use super::{CommandStatus, print_response, send_request, show::table};
 use crate::{
     api::top::{Busy, SlowRequest, Top},
     cli::out,
-    env::Env,
+    env::Platform,
     text::printable,
 };
 
@@ -22,7 +22,7 @@ const CLEAR_SCREEN: &str = "\x1b[H\x1b[2J";
 /// The maximum number of slow requests in the text output.
 const SLOW_REQUESTS_SHOWN_MAX: usize = 5;
 
-pub(super) async fn top<E: Env>(env: &E, nodes: &[String], once: bool) -> CommandStatus {
+pub(super) async fn top(env: &Platform, nodes: &[String], once: bool) -> CommandStatus {
     let refreshes = !once && !out::is_json() && stdout().is_terminal();
     loop {
         let response = send_request(env, nodes, "GET", "/top", &[]).await;

@@ -13,7 +13,7 @@ use crate::{
     api::txn::{Step, StepKind, Transaction},
     cli::out,
     client::{Client, StepResult, TxnResult, parse_txn_result},
-    env::Env,
+    env::Platform,
     text,
 };
 
@@ -35,7 +35,7 @@ fn parse_idempotency_key(name: &str) -> Result<String, &'static str> {
     is_valid.then(|| name.to_owned()).ok_or("1 to 255 letters, digits and punctuation marks of ASCII are valid")
 }
 
-pub(super) async fn txn<E: Env>(client: &Client<E>, TxnArgs { file, idempotency_key }: TxnArgs) -> CommandStatus {
+pub(super) async fn txn(client: &Client<Platform>, TxnArgs { file, idempotency_key }: TxnArgs) -> CommandStatus {
     if file.is_none() && stdin().is_terminal() {
         return usage_error("give a FILE, or a pipe or a file as standard input");
     }

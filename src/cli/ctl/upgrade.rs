@@ -11,7 +11,7 @@ use super::{
 use crate::{
     api::upgrade::{Upgrade, UpgradeCommand, UpgradedNode},
     client::http::{Answer, RequestError, reason},
-    env::Env,
+    env::Platform,
     text::printable,
 };
 
@@ -20,13 +20,13 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// within a few heartbeats.
 const REPORT_INTERVAL: Duration = Duration::from_secs(30);
 
-pub(super) async fn show<E: Env>(env: &E, nodes: &[String]) -> CommandStatus {
+pub(super) async fn show(env: &Platform, nodes: &[String]) -> CommandStatus {
     report(send_request(env, nodes, "GET", "/upgrade", &[]).await)
 }
 
 /// Finalizes the upgrade and waits for it to complete. The request is resent on every poll, because the receiving node
 /// keeps it only in memory.
-pub(super) async fn finish<E: Env>(env: &E, nodes: &[String], timeout: Duration) -> CommandStatus {
+pub(super) async fn finish(env: &Platform, nodes: &[String], timeout: Duration) -> CommandStatus {
     let (body, deadline) = (show::json(UpgradeCommand::Finish {}), env.now() + timeout);
     let (mut has_begun, mut report_at) = (false, env.now());
     loop {

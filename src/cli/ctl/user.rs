@@ -22,7 +22,7 @@ use crate::{
     },
     cli::{out, values},
     client::http::{Answer, RequestError},
-    env::{Env, real::TlsFiles, within},
+    env::{Platform, real::TlsFiles, within},
     gateway::token_hash_hex,
     text::{expand_home, printable},
 };
@@ -99,12 +99,12 @@ impl UserCommand {
 
 /// Waits until a newly started cluster can accept a user, or until an error shows that waiting cannot help. The
 /// subsequent command reports any remaining problem.
-pub(super) async fn wait_for_cluster<E: Env>(env: &E, nodes: &[String]) {
+pub(super) async fn wait_for_cluster(env: &Platform, nodes: &[String]) {
     let mut progress = ProgressReporter::new(env.now());
     let formed = async {
         loop {
-            let seen = match fetch_json::<E, Users>(env, nodes, "/users").await {
-                Ok(_) => fetch_json::<E, IgnoredAny>(env, nodes, "/ready").await,
+            let seen = match fetch_json::<Users>(env, nodes, "/users").await {
+                Ok(_) => fetch_json::<IgnoredAny>(env, nodes, "/ready").await,
                 Err(unseen) => Err(unseen),
             };
             match seen {
@@ -172,7 +172,7 @@ impl From<RoleArg> for Role {
     }
 }
 
-pub(super) async fn run<E: Env>(env: &E, nodes: &[String], command: UserCommand) -> CommandStatus {
+pub(super) async fn run(env: &Platform, nodes: &[String], command: UserCommand) -> CommandStatus {
     match command {
         UserCommand::List => print_response(send_request(env, nodes, "GET", "/users", &[]).await, show::users),
         UserCommand::Remove { name } => {
@@ -215,7 +215,7 @@ pub(super) async fn run<E: Env>(env: &E, nodes: &[String], command: UserCommand)
     }
 }
 
-async fn add<E: Env>(env: &E, nodes: &[String], user: User) -> CommandStatus {
+async fn add(env: &Platform, nodes: &[String], user: User) -> CommandStatus {
     let User { name, role, read, write, keyspace, backup, .. } = user.clone();
     let is_lone_reader = keyspace.is_none() && write.is_empty() && !read.is_empty() && role != Role::Admin;
     if is_lone_reader || keyspace.is_some() {
@@ -264,13 +264,13 @@ fn rights_held(rights: &Rights, user: &User) -> Vec<(String, bool)> {
 }
 
 /// Returns the user `name`, or `None` if it does not exist or the users cannot be listed.
-async fn find<E: Env>(env: &E, nodes: &[String], name: &str) -> Option<User> {
+async fn find(env: &Platform, nodes: &[String], name: &str) -> Option<User> {
     let Users { users, .. } = fetch_json(env, nodes, "/users").await.ok()?;
     users.into_iter().find(|user| user.name == name)
 }
 
 /// Sends a change to `POST /users`, and warns about nodes that have not received it yet.
-async fn send<E: Env>(env: &E, nodes: &[String], change: Change) -> Result<Answer, RequestError> {
+async fn send(env: &Platform, nodes: &[String], change: Change) -> Result<Answer, RequestError> {
     let response = send_request(env, nodes, "POST", "/users", show::json(change).as_bytes()).await;
     if let Ok(Answer { status: 200, body, .. }) = &response
         && let Ok(UserChanged { nodes, .. }) = decode(body)
@@ -286,8 +286,8 @@ async fn send<E: Env>(env: &E, nodes: &[String], change: Change) -> Result<Answe
 
 /// Generates a token for the user `name`, and sends the `change` that is built from its hash. Prints the token unless
 /// the change certainly failed.
-async fn issue_token<E: Env>(
-    env: &E,
+async fn issue_token(
+    env: &Platform,
     nodes: &[String],
     name: &str,
     change: impl FnOnce(String) -> Change,
@@ -314,7 +314,7 @@ fn print_rights(response: Result<Answer, RequestError>, user: Option<User>) -> C
 }
 
 /// Warns if the user `name` would see an empty keyspace through the etcd API, in a cluster where that API is in use.
-async fn warn_of_empty_keyspace<E: Env>(env: &E, nodes: &[String], name: &str, shared: Option<&str>) {
+async fn warn_of_empty_keyspace(env: &Platform, nodes: &[String], name: &str, shared: Option<&str>) {
     let Ok(response) = send_request(env, nodes, "GET", "/keyspaces", &[]).await else { return };
     let Ok(Keyspaces { mut keyspaces, .. }) = serde_json::from_slice(&response.body) else { return };
     keyspaces.retain(|keyspace| keyspace.revision > 1);

@@ -14,7 +14,7 @@ use crate::{
         http::{Answer, ask_one, host_of, reason},
         tool::ToolClient,
     },
-    env::Env,
+    env::Platform,
     http::kv,
 };
 
@@ -23,8 +23,8 @@ const RETRY_DELAY: Duration = Duration::from_millis(100);
 /// The maximum number of differences that are printed per node.
 const DIFFERENCES_SHOWN_MAX: usize = 20;
 
-pub(super) async fn verify<E: Env>(
-    env: &E,
+pub(super) async fn verify(
+    env: &Platform,
     nodes: &[String],
     mut pairs: Pairs,
     Tries { in_flight, give_up }: Tries,
@@ -59,8 +59,8 @@ pub(super) async fn verify<E: Env>(
 }
 
 /// Reads all `pairs` through `node`, and returns a sorted description of each mismatch or failed read.
-async fn verify_on_node<E: Env>(
-    env: &E,
+async fn verify_on_node(
+    env: &Platform,
     node: &str,
     pairs: Vec<(Vec<u8>, Vec<u8>)>,
     in_flight: usize,
@@ -95,8 +95,8 @@ async fn verify_on_node<E: Env>(
     differences
 }
 
-async fn read_back<E: Env>(
-    env: &E,
+async fn read_back(
+    env: &Platform,
     node: &str,
     connection: &mut Option<crate::client::http::Connection>,
     key: &[u8],

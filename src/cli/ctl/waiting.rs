@@ -8,7 +8,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use super::{TOKEN_HINT, decode, reason, send_request};
 use crate::{
     client::http::{Answer, host_of},
-    env::{Env, within},
+    env::{Platform, within},
     text::printable,
     types::Instant,
 };
@@ -33,8 +33,8 @@ impl FetchError {
 }
 
 /// Sends `GET path`, and decodes the JSON response.
-pub(super) async fn fetch_json<E: Env, T: DeserializeOwned>(
-    env: &E,
+pub(super) async fn fetch_json<T: DeserializeOwned>(
+    env: &Platform,
     nodes: &[String],
     path: &str,
 ) -> Result<T, FetchError> {
@@ -50,7 +50,7 @@ pub(super) async fn fetch_json<E: Env, T: DeserializeOwned>(
 
 /// Returns the TLS error if all `nodes` are running but fail the handshake. Without this check, a command that waits
 /// for nodes would treat them as down and keep waiting.
-pub(super) async fn tls_handshake_error<E: Env>(env: &E, nodes: &[String]) -> Option<String> {
+pub(super) async fn tls_handshake_error(env: &Platform, nodes: &[String]) -> Option<String> {
     let mut refusal = None;
     for address in nodes.iter().map(|node| host_of(node)) {
         let exchange = async {

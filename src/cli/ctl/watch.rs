@@ -12,7 +12,7 @@ use super::{CommandStatus, report_failure, usage_error};
 use crate::{
     cli::{out, values},
     client::{Client, Event, Keys, Start, Watch},
-    env::{Env, real::stop_signal},
+    env::{Platform, real::stop_signal},
     text::printable,
 };
 
@@ -55,7 +55,7 @@ impl WatchArgs {
     }
 }
 
-pub(super) async fn watch<E: Env>(env: &E, client: &Client<E>, options: WatchArgs) -> CommandStatus {
+pub(super) async fn watch(env: &Platform, client: &Client<Platform>, options: WatchArgs) -> CommandStatus {
     let begin = match (options.resume.as_deref().map(values::token), options.keys()) {
         (Some(Ok(token)), _) => Either::Left(async move { client.resume_watch(&token).await }),
         (Some(Err(why)), _) => return usage_error(&why),
@@ -81,7 +81,7 @@ pub(super) async fn watch<E: Env>(env: &E, client: &Client<E>, options: WatchArg
 }
 
 /// Prints events until `count` changes have arrived, a signal is caught, or the watch fails permanently.
-async fn print_events<E: Env>(env: &E, watch: &mut Watch, mut count: Option<u64>) -> CommandStatus {
+async fn print_events(env: &Platform, watch: &mut Watch, mut count: Option<u64>) -> CommandStatus {
     let (signalled, reader_gone) = (pin!(on_signal(env)), pin!(exit_on_closed_pipe()));
     let mut asked_to_end = select(signalled, reader_gone);
     // Announce that the watch is established. A script can start writing once it sees this line.
@@ -110,7 +110,7 @@ async fn print_events<E: Env>(env: &E, watch: &mut Watch, mut count: Option<u64>
 }
 
 /// Installs handlers for SIGINT and SIGTERM immediately, and returns a future that resolves when one arrives.
-fn on_signal<E: Env>(env: &E) -> impl Future<Output = ()> {
+fn on_signal(env: &Platform) -> impl Future<Output = ()> {
     let signal = stop_signal();
     let (caught, heard) = oneshot::channel();
     let sleeper = env.clone();

@@ -14,7 +14,7 @@ use crate::{
     api::keys::{Pair, Read},
     cli::ctl::get_path,
     client::http::{Answer, Connection, RequestError, ask_one},
-    env::{Env, real::RealEnv},
+    env::{Platform, real::RealEnv},
     types::Rng,
 };
 
@@ -79,7 +79,7 @@ fn lock(tally: &Mutex<ChaosStats>) -> MutexGuard<'_, ChaosStats> {
 
 /// Runs the fault injection and the client. Returns only if a node cannot be killed or fails to come back.
 pub(super) async fn run(nodes: &mut [Node], dir: &Path, tally: &Mutex<ChaosStats>) -> Result<(), String> {
-    let env = RealEnv::new();
+    let env = RealEnv::new().into_platform();
     println!("\nnodes are killed from now on, one at a time:\n");
     tokio::select! {
         outcome = kill_and_restart(env.rng(), nodes, dir, tally) => outcome,
@@ -109,7 +109,7 @@ async fn kill_and_restart(
 }
 
 /// Repeatedly writes a random key and checks another, each through a random node.
-async fn write_and_read(env: &RealEnv, tally: &Mutex<ChaosStats>) {
+async fn write_and_read(env: &Platform, tally: &Mutex<ChaosStats>) {
     let (mut rng, mut keys) = (env.rng(), vec![ExpectedValues::default(); KEYS]);
     // Use a random key prefix, since the data directories may hold keys from an earlier demo.
     let run = rng.below(1 << 20);
@@ -147,7 +147,7 @@ async fn write_and_read(env: &RealEnv, tally: &Mutex<ChaosStats>) {
 }
 
 async fn send_request(
-    env: &RealEnv,
+    env: &Platform,
     connections: &mut [Option<Connection>],
     node: usize,
     method: &str,

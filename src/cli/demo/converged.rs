@@ -5,18 +5,18 @@ use serde::de::{DeserializeOwned, IgnoredAny};
 use crate::{
     api::cluster::{Prophet, Shards},
     client::http::{Connection, RequestError},
-    env::real::RealEnv,
+    env::Platform,
 };
 
 /// Succeeds if the node at `address` is ready, and otherwise returns the reason.
-pub(super) async fn check_ready(env: &RealEnv, address: &str) -> Result<(), String> {
+pub(super) async fn check_ready(env: &Platform, address: &str) -> Result<(), String> {
     get_json::<IgnoredAny>(env, address, "/ready").await.map(drop)
 }
 
 /// Succeeds if the node at `address` sees `replicas` voters in every shard and `members` voters in Prophet. `/ready` is
 /// not enough, because the first node is ready while it holds the only replica.
 pub(super) async fn check_fault_tolerant(
-    env: &RealEnv,
+    env: &Platform,
     address: &str,
     replicas: usize,
     members: usize,
@@ -40,7 +40,7 @@ pub(super) async fn check_fault_tolerant(
     Ok(())
 }
 
-async fn get_json<T: DeserializeOwned>(env: &RealEnv, address: &str, path: &str) -> Result<T, String> {
+async fn get_json<T: DeserializeOwned>(env: &Platform, address: &str, path: &str) -> Result<T, String> {
     let describe = |error: RequestError| format!("{address}: {error}");
     let mut connection = Connection::open(env, address).await.map_err(describe)?;
     let response = connection.request("GET", path, &[]).await.map_err(describe)?;

@@ -200,7 +200,7 @@ async fn run_chaos(nodes: &mut [Node], dir: &Path) -> Result<(), String> {
 }
 
 async fn wait_until_ready(nodes: &mut [Node], dir: &Path) -> Result<(), String> {
-    let env = RealEnv::new();
+    let env = RealEnv::new().into_platform();
     let began = std::time::Instant::now();
     loop {
         let mut waiting = None;

@@ -97,8 +97,8 @@ pub fn needs_migration(error: &EngineError) -> bool {
 }
 
 /// Migrates each of `files` in `data_dir_version` that exists and is in format 6. The caller must hold the data directory's lock.
-/// This function blocks, so call it through [`Disk::offload`].
-pub fn migrate<D: Disk>(disk: &D, data_dir: &Path, files: &[DataFile]) -> Result<(), EngineError> {
+/// This function blocks, so call it through `Platform::offload`.
+pub fn migrate(disk: &dyn Disk, data_dir: &Path, files: &[DataFile]) -> Result<(), EngineError> {
     let parts = files.iter().map(|file| FileToMigrate {
         name: file.name,
         converter: &file.content,

@@ -79,8 +79,8 @@ pub fn check_start(config: &Config, version: ClusterVersion, is_restore: bool) -
 }
 
 /// Upgrades the store's file at `path` to the current format. A newly created file goes through the same step. This
-/// function blocks, so call it through [`Disk::offload`].
-pub fn raise_format<D: Disk>(engine: &Engine, disk: &D, path: &Path) -> Result<(), EngineError> {
+/// function blocks, so call it through `Platform::offload`.
+pub fn raise_format(engine: &Engine, disk: &dyn Disk, path: &Path) -> Result<(), EngineError> {
     engine.upgrade_format(disk, path)
 }
 

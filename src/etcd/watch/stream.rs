@@ -11,12 +11,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use matrixkv_base::{
-    buggify::{AnyEnv, buggify},
-    planted,
-    probe::probe,
-    types::Instant,
-};
+use matrixkv_base::{buggify::buggify, planted, probe::probe, types::Instant};
 
 use super::watcher::{DeliveryError, Watcher};
 use crate::{
@@ -115,7 +110,7 @@ impl<'a> WatchStream<'a> {
         // Alternate between the watchers that are nearly up to date and those that are far behind, so that neither
         // starve.
         self.serves_oldest = !self.serves_oldest;
-        buggify!(AnyEnv, Etcd, "etcd-watch-late");
+        buggify!(Etcd, "etcd-watch-late");
         let has_all = self.deliver_events(&head).await;
         self.report_progress(&head);
         let now = self.mirror.host().now();

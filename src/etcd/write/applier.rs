@@ -10,11 +10,7 @@
 use std::{convert::Infallible, mem, time::Duration};
 
 use bytes::Bytes;
-use matrixkv_base::{
-    buggify::{AnyEnv, buggify},
-    log,
-    wire::Edit,
-};
+use matrixkv_base::{buggify::buggify, log, wire::Edit};
 
 use super::{
     fence::{FencedWriter, PendingWrites},
@@ -59,7 +55,7 @@ impl<'a> Applier<'a> {
     pub async fn run(mut self) -> Infallible {
         let host = self.mirror.host();
         loop {
-            buggify!(AnyEnv, Etcd, "etcd-applier-late");
+            buggify!(Etcd, "etcd-applier-late");
             match self.apply_next().await {
                 Ok(true) => {}
                 Ok(false) if self.lacks_space => host.sleep(RETRY_DELAY).await,

@@ -7,10 +7,7 @@ use std::{mem, pin::pin, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use futures_util::future::{Either, select};
-use matrixkv_base::{
-    buggify::{AnyEnv, buggify},
-    probe::probe,
-};
+use matrixkv_base::{buggify::buggify, probe::probe};
 use prost::Message;
 use tokio::sync::oneshot;
 
@@ -106,7 +103,7 @@ async fn call(mirror: &KeyspaceMirror, node: u64, command: Command, timeout: Dur
 async fn send_oldest_batch(writer: Arc<Writer>) {
     let mirror = &writer.mirror;
     mirror.host().yield_now().await;
-    buggify!(AnyEnv, Etcd, "etcd-forwarding-late");
+    buggify!(Etcd, "etcd-forwarding-late");
     let ForwardBatch { node, timeout, writes: encoded, replies, .. } = writer.outbox.take_oldest();
     probe!(Etcd, encoded.len() > 1, "several etcd writes go to the sequencer in one call");
     let mut outcomes = call(mirror, node, Command::Writes(Writes { encoded }), timeout).await;

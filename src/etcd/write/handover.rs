@@ -9,11 +9,7 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use matrixkv_base::{
-    buggify::{AnyEnv, buggify},
-    probe::probe,
-    types::Instant,
-};
+use matrixkv_base::{buggify::buggify, probe::probe, types::Instant};
 
 use super::writer::Writer;
 use crate::{
@@ -58,7 +54,7 @@ pub(super) async fn request_resignation(
     if !host.has_led_since(&mirror.rows.head(), began) {
         return Err(Cause::NoLeader.into());
     }
-    buggify!(AnyEnv, Etcd, "etcd-resignation-lost", return Ok(BTreeMap::new()));
+    buggify!(Etcd, "etcd-resignation-lost", return Ok(BTreeMap::new()));
     match mirror.call(head.node, Command::Resign(head.sequencer), host.scale_timeout(RESPONSE_TIMEOUT)).await {
         Ok(Reply { leases, remaining_millis, .. }) => {
             probe!(Etcd, !leases.is_empty(), "an etcd sequencer hands the timers of its leases over");

@@ -6,11 +6,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use matrixkv_base::{
-    buggify::{AnyEnv, buggify},
-    probe::probe,
-    types::Instant,
-};
+use matrixkv_base::{buggify::buggify, probe::probe, types::Instant};
 
 use super::{
     jobs::Job,
@@ -90,7 +86,7 @@ impl<'a> Proposal<'a> {
             return Ok(());
         }
         probe!(Etcd, expired.len() > 1, "several etcd leases expire in one round");
-        buggify!(AnyEnv, Etcd, "etcd-lease-expiry-late");
+        buggify!(Etcd, "etcd-lease-expiry-late");
         for keys in Box::pin(LeasedKeys::prefetch(&mut self.draft, &expired)).await? {
             if self.draft.is_full() {
                 break;

@@ -12,13 +12,7 @@
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
-use matrixkv_base::{
-    buggify::{AnyEnv, buggify},
-    log,
-    probe::probe,
-    types::Instant,
-    wire::Edit,
-};
+use matrixkv_base::{buggify::buggify, log, probe::probe, types::Instant, wire::Edit};
 use prost::Message;
 use tokio::sync::oneshot;
 
@@ -108,7 +102,7 @@ impl<'a> Sequencer<'a> {
         let began = writer.host().now();
         let before = mirror.sync().await?;
         let remaining = handover::request_resignation(writer, &before, began).await?;
-        buggify!(AnyEnv, Etcd, "etcd-takeover-late");
+        buggify!(Etcd, "etcd-takeover-late");
         let committer = Committer::take_over(writer, before.sequencer).await?;
         // Start the lease timers only after writing the new sequencer id. Until then, the predecessor could still
         // acknowledge keep-alives.
@@ -126,7 +120,7 @@ impl<'a> Sequencer<'a> {
         let mut next_checkpoints = host.now();
         loop {
             host.yield_now().await;
-            buggify!(AnyEnv, Etcd, "etcd-sequencer-late");
+            buggify!(Etcd, "etcd-sequencer-late");
             self.writer.take_jobs(&mut jobs.queue);
             let name = self.committer.head().sequencer;
             if let Some(successor) = take_resign_request(&mut jobs.queue, name) {

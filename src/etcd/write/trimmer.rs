@@ -9,13 +9,7 @@
 use std::{convert::Infallible, time::Duration};
 
 use bytes::Bytes;
-use matrixkv_base::{
-    buggify::{AnyEnv, buggify},
-    log,
-    probe::probe,
-    types::KeyRange,
-    wire::Edit,
-};
+use matrixkv_base::{buggify::buggify, log, probe::probe, types::KeyRange, wire::Edit};
 
 use super::{
     fence::TXN_KEYS_MAX,
@@ -117,7 +111,7 @@ impl<'a> Trimmer<'a> {
         let Some(first_shard) = storage.group_by_shard(&removals).first().cloned() else { return Ok(next) };
         let next = removals.drain(first_shard.end..).next().map(|(key, _)| key).or(next);
         probe!(Etcd, "an etcd applier removes history");
-        buggify!(AnyEnv, Etcd, "etcd-compaction-late");
+        buggify!(Etcd, "etcd-compaction-late");
         let (began, rows) = (host.now(), removals.len());
         let removed = self.mirror.write_fenced(self.sequencer_id, removals).await;
         let is_quick = removed.is_ok() && host.now().since(began) < self.mirror.limits().request_timeout / 4;

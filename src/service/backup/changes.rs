@@ -127,12 +127,18 @@ mod tests {
             Entry, Pairs, Place,
             parts::{Writer, lock},
         },
-        env::{Disk, Env, real::RealEnv},
+        env::{Disk, real::RealEnv},
     };
 
     /// Saves `pairs` in shards with these `boundaries`. Two shards in three are tried twice: as after a lost answer, or
     /// after an export that broke off before its last page.
-    fn save(disk: &impl Disk, folder: &Path, base: Option<&Backup>, pairs: &Pairs, boundaries: &BTreeSet<Vec<u8>>) {
+    fn save(
+        disk: &std::sync::Arc<dyn Disk>,
+        folder: &Path,
+        base: Option<&Backup>,
+        pairs: &Pairs,
+        boundaries: &BTreeSet<Vec<u8>>,
+    ) {
         let place = Place::new(disk, folder);
         let _lock = lock(&place).unwrap();
         let mut backup = Backup::begun(place).unwrap();
@@ -183,14 +189,14 @@ mod tests {
         #[test]
         fn a_chain_gives_each_state_exactly(states in collection::vec(state(), 2..5), from in key()) {
             let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
-            let env = runtime.block_on(async { RealEnv::new() });
+            let env = runtime.block_on(async { RealEnv::new().into_platform() });
             let all = std::env::temp_dir().join(format!("matrixkv-chain-{}", std::process::id()));
             let _ = fs::remove_dir_all(&all);
             let mut base = None;
             for (number, (pairs, boundaries)) in states.iter().enumerate() {
                 let folder = all.join(number.to_string());
-                save(env.disk(), &folder, base.as_ref(), pairs, boundaries);
-                let backup = Backup::open(env.disk(), &folder).unwrap();
+                save(&env.shared_disk(), &folder, base.as_ref(), pairs, boundaries);
+                let backup = Backup::open(&env.shared_disk(), &folder).unwrap();
                 prop_assert_eq!(backup.verify(), Ok(()));
                 prop_assert_eq!(&Rows::new(&backup, &[]).batch(&[]).unwrap(), pairs);
                 let later = Rows::new(&backup, &from).batch(&[]).unwrap();

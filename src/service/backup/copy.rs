@@ -32,7 +32,7 @@ use crate::{
         key_path,
         tool::parse,
     },
-    env::{Env, SignalSender, within},
+    env::{Platform, SignalSender, within},
     etcd_layer::rows::RESERVED,
     http::export,
     probe::probe,
@@ -82,20 +82,20 @@ pub struct Copied {
 }
 
 /// Copies the cluster of `nodes` into `folder` on the Env's disk, or goes on with the backup that has begun there.
-pub async fn back_up<E: Env>(
-    env: &E,
+pub async fn back_up(
+    env: &Platform,
     nodes: &[String],
     folder: &Path,
     pace: Pace,
     moments: Moments,
     on_progress: impl FnMut(Progress<'_>),
 ) -> Result<Copied, String> {
-    back_up_since(env, nodes, Place::new(env.disk(), folder), None, pace, moments, on_progress).await
+    back_up_since(env, nodes, Place::new(&env.shared_disk(), folder), None, pace, moments, on_progress).await
 }
 
 /// As [`back_up`], in any storage. With a `base` the folder gets only the changes since that backup.
-pub async fn back_up_since<E: Env>(
-    env: &E,
+pub async fn back_up_since(
+    env: &Platform,
     nodes: &[String],
     place: Place,
     base: Option<&Backup>,
@@ -164,13 +164,13 @@ pub async fn back_up_since<E: Env>(
     Ok(Copied { backup: copier.backup, bytes })
 }
 
-struct Copier<'a, E: Env, P> {
-    env: &'a E,
+struct Copier<'a, P> {
+    env: &'a Platform,
     nodes: &'a [String],
     /// The place among `nodes` of the node that is asked.
     turn: usize,
     /// A client of that node alone. With failover, the pages of a shard could come from a node of an unchecked cluster.
-    client: Client<E>,
+    client: Client<Platform>,
     /// The backup on which an increment builds, and the comparison with it.
     base: Option<&'a Backup>,
     changes: Option<Changes<'a>>,
@@ -225,7 +225,7 @@ impl Tries {
     }
 }
 
-impl<'a, E: Env, P: FnMut(Progress<'_>)> Copier<'a, E, P> {
+impl<'a, P: FnMut(Progress<'_>)> Copier<'a, P> {
     /// It takes `&mut self` since the copies ahead are not `Sync`, and a backup's future must be `Send`.
     async fn ask(&mut self, method: &str, path: &str) -> Result<Answer, RequestError> {
         self.client.request(method, path, None, &[]).await
@@ -344,7 +344,7 @@ impl<'a, E: Env, P: FnMut(Progress<'_>)> Copier<'a, E, P> {
         }
     }
 
-    fn reader(&self) -> Reader<'a, E> {
+    fn reader(&self) -> Reader<'a> {
         let cut = self.source.cut().map(String::from);
         Reader { env: self.env, client: self.client.clone(), cut, pace: self.pace, meter: self.meter }
     }

@@ -13,7 +13,6 @@ use crate::{
         Failure,
         tool::{Request, ToolClient},
     },
-    env::Env,
     probe::probe,
     threshold::{Threshold, threshold},
 };
@@ -48,7 +47,7 @@ impl Group {
 
     /// Whether all keys are written. After `Ok(false)` none is, and each needs a write of its own: that gives the
     /// others no part in the refusal of one.
-    pub async fn write<E: Env>(&self, tool: &ToolClient<E>) -> Result<bool, Failure> {
+    pub async fn write(&self, tool: &ToolClient) -> Result<bool, Failure> {
         if self.0.len() <= 1 {
             return Ok(false);
         }

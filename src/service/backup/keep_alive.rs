@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use crate::{
     client::Client,
-    env::{Env, SignalSender},
+    env::{Platform, SignalSender},
     http::export,
 };
 
@@ -14,7 +14,7 @@ const INTERVAL: Duration = Duration::from_secs(2);
 const FROM: &str = "\\x00";
 
 /// Reads one row of `cut` again and again, in a task of its own, until the result is dropped.
-pub(super) fn keep_alive<E: Env>(env: &E, nodes: &[String], cut: &str) -> SignalSender {
+pub(super) fn keep_alive(env: &Platform, nodes: &[String], cut: &str) -> SignalSender {
     let stop = SignalSender::new();
     let stopped = stop.signal();
     let client = Client::with_env(env.clone(), nodes);

@@ -19,7 +19,6 @@ use crate::{
         parse_page, parse_txn_result,
         tool::{Request, ToolClient},
     },
-    env::Env,
     etcd_layer::{
         Message,
         rows::{self, Head, RESERVATION_VALUE, RESERVED, RowKeys},
@@ -93,19 +92,19 @@ pub(super) enum InUse {
 }
 
 /// The keyspaces of a cluster.
-pub struct Keyspaces<'a, E: Env> {
-    tool: &'a ToolClient<E>,
+pub struct Keyspaces<'a> {
+    tool: &'a ToolClient,
 }
 
-impl<E: Env> Clone for Keyspaces<'_, E> {
+impl Clone for Keyspaces<'_> {
     fn clone(&self) -> Self {
         Keyspaces { tool: self.tool }
     }
 }
 
-impl<'a, E: Env> Keyspaces<'a, E> {
+impl<'a> Keyspaces<'a> {
     /// The keyspaces of the cluster that `tool` calls.
-    pub fn of(tool: &'a ToolClient<E>) -> Self {
+    pub fn of(tool: &'a ToolClient) -> Self {
         Keyspaces { tool }
     }
 
@@ -152,12 +151,12 @@ impl<'a, E: Env> Keyspaces<'a, E> {
     }
 
     /// Closes and empties a keyspace that [is free](Keyspace::is_free).
-    pub async fn close(&self, name: &str) -> Result<Closed<'a, E>, Failure> {
+    pub async fn close(&self, name: &str) -> Result<Closed<'a>, Failure> {
         self.take(name, InUse::Refuse).await
     }
 
     /// Closes and empties a keyspace, so that it can get other contents.
-    pub(super) async fn take(&self, name: &str, in_use: InUse) -> Result<Closed<'a, E>, Failure> {
+    pub(super) async fn take(&self, name: &str, in_use: InUse) -> Result<Closed<'a>, Failure> {
         for _ in 0..CLOSE_TRIES {
             let keyspace = self.read(name).await?;
             if !keyspace.is_free() && in_use == InUse::Replace {
@@ -209,7 +208,7 @@ impl<'a, E: Env> Keyspaces<'a, E> {
     }
 
     /// `None` if a condition of `txn` does not hold.
-    async fn close_if(&self, name: &str, txn: Txn) -> Result<Option<Closed<'a, E>>, Failure> {
+    async fn close_if(&self, name: &str, txn: Txn) -> Result<Option<Closed<'a>>, Failure> {
         let rows = RowKeys::for_keyspace(name);
         // Clients may still add a few revisions, which are nothing beside the raise of a restore.
         let former_revision = self.read(name).await?.head().map_or(0, |head| head.highest_revision());
@@ -254,8 +253,8 @@ impl<'a, E: Env> Keyspaces<'a, E> {
 }
 
 /// A keyspace that this tool has closed and emptied.
-pub struct Closed<'a, E: Env> {
-    keyspaces: Keyspaces<'a, E>,
+pub struct Closed<'a> {
+    keyspaces: Keyspaces<'a>,
     keyspace: Keyspace,
     /// The keys of its rows.
     pub rows: RowKeys,
@@ -271,7 +270,7 @@ struct Position {
     offset: usize,
 }
 
-impl<E: Env> Closed<'_, E> {
+impl Closed<'_> {
     /// Writes rows other than the head.
     pub async fn write(&mut self, changes: &[Change]) -> Result<(), Failure> {
         let mut position = Position::default();

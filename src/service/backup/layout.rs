@@ -19,7 +19,6 @@ use crate::{
     },
     client::tool::{Request, ToolClient, parse},
     config::{ClusterSettings, Config},
-    env::Env,
     probe::probe,
     types::is_etcd_head,
 };
@@ -45,13 +44,13 @@ pub(super) struct Layout {
 
 impl Layout {
     /// `None` if the user may not see the shards.
-    pub async fn read<E: Env>(tool: &ToolClient<E>) -> Option<Layout> {
+    pub async fn read(tool: &ToolClient) -> Option<Layout> {
         let mut layout = Layout { boundaries: Vec::new(), made: Vec::new() };
         layout.refresh(tool).await.map(|()| layout)
     }
 
     /// Asks for the boundaries again, since shards split while they are loaded.
-    pub async fn refresh<E: Env>(&mut self, tool: &ToolClient<E>) -> Option<()> {
+    pub async fn refresh(&mut self, tool: &ToolClient) -> Option<()> {
         let shards: Shards = ask(tool, "/shards").await?;
         let starts = shards.shards.into_iter().flatten().map(|shard| shard.range.start_key());
         // Prophet hears of a split a little late.
@@ -68,7 +67,7 @@ impl Layout {
 
     /// Splits the shards that these rows would overfill, and waits while Prophet spreads the parts. `pieces` has the
     /// first key and the bytes of each run of rows, ascending.
-    pub async fn prepare<E: Env>(&mut self, tool: &ToolClient<E>, pieces: &[(&[u8], u64)]) {
+    pub async fn prepare(&mut self, tool: &ToolClient, pieces: &[(&[u8], u64)]) {
         let Some(settings) = settings(tool).await else { return };
         let keys = self.split_keys(pieces, settings.shard_capacity);
         self.made = split(tool, &keys, PARALLEL_LEVELS).await;
@@ -76,7 +75,7 @@ impl Layout {
             return;
         }
         probe!(Backups, "a load splits shards beforehand");
-        let stores = ask::<_, Stores>(tool, "/stores").await.map_or(0, |known| known.stores.len());
+        let stores = ask::<Stores>(tool, "/stores").await.map_or(0, |known| known.stores.len());
         // With a replica on each store only leaderships move, and that is as cheap during the load.
         if stores > settings.max_replicas {
             await_moves(tool, SPREAD_TIME + SPREAD_TIME_PER_SHARD * self.made.len() as u32).await;
@@ -105,7 +104,7 @@ impl Layout {
 
 /// Splits at the middle key first, so that both halves can go on at once for some `levels`. Gives the keys at which it
 /// has split, and makes no further request in a half after a failure.
-fn split<'a, E: Env>(tool: &'a ToolClient<E>, keys: &'a [&'a [u8]], levels: u32) -> BoxFuture<'a, Vec<Vec<u8>>> {
+fn split<'a>(tool: &'a ToolClient, keys: &'a [&'a [u8]], levels: u32) -> BoxFuture<'a, Vec<Vec<u8>>> {
     async move {
         let (left, rest) = keys.split_at(keys.len() / 2);
         let Some((key, right)) = rest.split_first() else { return Vec::new() };
@@ -125,26 +124,26 @@ fn split<'a, E: Env>(tool: &'a ToolClient<E>, keys: &'a [&'a [u8]], levels: u32)
 }
 
 /// Waits until two looks in a row find no operator, or for `timeout`.
-async fn await_moves<E: Env>(tool: &ToolClient<E>, timeout: Duration) {
+async fn await_moves(tool: &ToolClient, timeout: Duration) {
     let deadline = tool.env().now() + timeout;
     let mut calm_looks = 0;
     while calm_looks < 2 && tool.env().now() < deadline {
         tool.env().sleep(LOOK_PAUSE).await;
-        let Some(operators) = ask::<_, Operators>(tool, "/operators").await else { return };
+        let Some(operators) = ask::<Operators>(tool, "/operators").await else { return };
         calm_looks = if operators.running.is_empty() { calm_looks + 1 } else { 0 };
     }
 }
 
-async fn settings<E: Env>(tool: &ToolClient<E>) -> Option<ClusterSettings> {
+async fn settings(tool: &ToolClient) -> Option<ClusterSettings> {
     let mut settings = Config::default().cluster;
-    for setting in ask::<_, Settings>(tool, "/config").await?.settings {
+    for setting in ask::<Settings>(tool, "/config").await?.settings {
         // A later release may have settings that this one does not know.
         let _ = settings.set(&setting.key, &setting.value);
     }
     Some(settings)
 }
 
-async fn ask<E: Env, T: DeserializeOwned>(tool: &ToolClient<E>, path: &str) -> Option<T> {
+async fn ask<T: DeserializeOwned>(tool: &ToolClient, path: &str) -> Option<T> {
     parse(&tool.try_once(Request::get(path)).await.ok()?).ok()
 }
 

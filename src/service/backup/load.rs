@@ -23,7 +23,7 @@ use crate::{
         http::{Answer, reason},
         tool::{Request, ToolClient},
     },
-    env::Env,
+    env::Platform,
     http::kv,
     planted,
     probe::probe,
@@ -62,8 +62,8 @@ pub struct Sums {
 }
 
 /// Writes all pairs, and gives `sums` with the outcomes added. `on_key` is called for each key that has one.
-pub async fn load<E: Env>(
-    env: &E,
+pub async fn load(
+    env: &Platform,
     nodes: &[String],
     pairs: Pairs,
     tries: Tries,
@@ -88,8 +88,8 @@ pub(super) enum Present {
 }
 
 /// As [`load`]. All batches of a restore share one `tool`, and so its sessions and its knowledge of silent nodes.
-pub(super) async fn write_pairs<E: Env>(
-    tool: &Arc<ToolClient<E>>,
+pub(super) async fn write_pairs(
+    tool: &Arc<ToolClient>,
     pairs: Pairs,
     present: Present,
     layout: Option<&mut Layout>,
@@ -147,7 +147,7 @@ struct Progress<F> {
 
 impl<F: Fn()> Progress<F> {
     /// To be called just before the write, since a load may take hours. False if the key has ended, and is counted.
-    fn shorten_ttl(&self, env: &impl Env, entry: &mut Entry) -> bool {
+    fn shorten_ttl(&self, env: &Platform, entry: &mut Entry) -> bool {
         let is_alive = self.clock.shorten(entry, env.now());
         if !is_alive {
             probe!(Backups, "a restore skips a key whose TTL has ended");
@@ -168,8 +168,8 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 /// Runs `work` for all `items` in their order, in up to `workers` tasks.
-async fn for_each<E: Env, T: Send + 'static, F: Future<Output = ()> + Send>(
-    env: &E,
+async fn for_each<T: Send + 'static, F: Future<Output = ()> + Send>(
+    env: &Platform,
     items: Vec<T>,
     workers: usize,
     work: impl Fn(T) -> F + Clone + Send + 'static,
@@ -193,7 +193,7 @@ async fn for_each<E: Env, T: Send + 'static, F: Future<Output = ()> + Send>(
     let _ = finished.recv().await;
 }
 
-async fn write_group<E: Env>(tool: Arc<ToolClient<E>>, mut group: Group, progress: Arc<Progress<impl Fn()>>) {
+async fn write_group(tool: Arc<ToolClient>, mut group: Group, progress: Arc<Progress<impl Fn()>>) {
     group.0.retain_mut(|(_, entry)| progress.shorten_ttl(tool.env(), entry));
     let outcome = match group.write(&tool).await {
         Ok(false) => return lock(&progress.singles).extend(group.0),
@@ -204,7 +204,7 @@ async fn write_group<E: Env>(tool: Arc<ToolClient<E>>, mut group: Group, progres
 }
 
 /// The value goes as it is: the escapes of JSON would make a valid value longer than a body may be.
-async fn write<E: Env>(tool: &ToolClient<E>, key: &[u8], entry: &Entry, present: Present) -> Result<Answer, Failure> {
+async fn write(tool: &ToolClient, key: &[u8], entry: &Entry, present: Present) -> Result<Answer, Failure> {
     let duration = entry.ttl();
     let ttl = |separator| duration.as_ref().map_or_else(String::new, |duration| format!("{separator}ttl={duration}"));
     let path = format!("{}{}", kv::path(key), ttl('?'));

@@ -22,7 +22,6 @@ use crate::{
         http::{Answer, host_of},
         tool::{Request, ToolClient, parse},
     },
-    env::Env,
     gateway::token_hash_hex,
     types::ClusterVersion,
 };
@@ -38,8 +37,8 @@ const USERS_SPREAD_WITHIN: Duration = Duration::from_secs(7);
 const POLL: Duration = Duration::from_millis(200);
 
 /// An administrator of the cluster into which a backup is restored.
-pub(super) struct Administrator<E: Env> {
-    pub tool: Arc<ToolClient<E>>,
+pub(super) struct Administrator {
+    pub tool: Arc<ToolClient>,
     /// The time for which a request is repeated, or its effect awaited.
     pub timeout: Duration,
     /// Sentences about the changes, and about users and settings that stay as they are.
@@ -48,7 +47,7 @@ pub(super) struct Administrator<E: Env> {
     pub refused: Vec<String>,
 }
 
-impl<E: Env> Administrator<E> {
+impl Administrator {
     /// The answer to `GET path`.
     pub async fn get<T: DeserializeOwned>(&self, path: &str) -> Result<T, String> {
         self.tool.get(path).await

@@ -527,12 +527,16 @@ mod tests {
     use matrixkv_base::disk::MemoryDisk;
 
     use super::*;
-    use crate::env::{Disk, Env, File, real::RealEnv};
+    use crate::env::{Disk, real::RealEnv};
+
+    fn memory_disk() -> std::sync::Arc<dyn Disk> {
+        std::sync::Arc::new(MemoryDisk::default())
+    }
 
     #[tokio::test]
     async fn a_damaged_file_is_reported() {
         let folder = std::env::temp_dir().join(format!("matrixkv-parts-{}", std::process::id()));
-        let place = Place::new(RealEnv::new().disk(), &folder);
+        let place = Place::new(&RealEnv::new().into_platform().shared_disk(), &folder);
         let mut backup = Backup::empty(place.clone());
         let _lock = lock(&place).unwrap();
         for (number, end) in ["g\\n", ""].into_iter().enumerate() {
@@ -568,7 +572,7 @@ mod tests {
     #[test]
     fn files_show_one_moment_only_if_all_name_one_cut() {
         let is_one = |cuts: &[Option<&str>]| {
-            let mut backup = Backup::empty(Place::new(&MemoryDisk::default(), Path::new("old")));
+            let mut backup = Backup::empty(Place::new(&memory_disk(), Path::new("old")));
             for cut in cuts {
                 backup.add_cut(*cut);
                 backup.files.push(PathBuf::new());
@@ -584,7 +588,7 @@ mod tests {
     fn a_file_of_an_older_build_is_read() {
         let rows = "# matrixkv rows\t\t\na\t1\n";
         let text = format!("{rows}# end 1 {:08x}\n", crc32fast::hash(rows.as_bytes()));
-        let disk = MemoryDisk::default();
+        let disk = memory_disk();
         disk.create_dir(Path::new("old")).unwrap();
         disk.create(Path::new("old/000001.rows")).unwrap().write_at(0, text.as_bytes()).unwrap();
         let backup = Backup::open(&disk, Path::new("old")).unwrap();

@@ -21,7 +21,7 @@ use crate::{
         http::{Answer, RequestError, reason},
         tool::parse,
     },
-    env::Env,
+    env::Platform,
     etcd_layer::rows::{Head, RESERVATION_VALUE, RESERVED, RowKeys},
     http::{
         export,
@@ -104,15 +104,15 @@ impl Meter {
 
 /// Reads pages from one node, in one cut or without any.
 #[derive(Clone)]
-pub(super) struct Reader<'a, E: Env> {
-    pub env: &'a E,
-    pub client: Client<E>,
+pub(super) struct Reader<'a> {
+    pub env: &'a Platform,
+    pub client: Client<Platform>,
     pub cut: Option<String>,
     pub pace: Pace,
     pub meter: &'a Mutex<Meter>,
 }
 
-impl<'a, E: Env> Reader<'a, E> {
+impl<'a> Reader<'a> {
     /// One try to copy the shard that begins where `before` ends, into the unfinished file `slot`.
     pub async fn copy_ahead(
         self,
@@ -158,7 +158,7 @@ impl<'a, E: Env> Reader<'a, E> {
             writer.add(&lines, keys).map_err(Trouble::Disk)?;
             writer.count_etcd_rows(&page.rows);
             let Some(Next { from, view }) = page.next else { return Ok(writer) };
-            buggify!(E, Backups, "backup-page-refused", return Err(Trouble::Nodes("a simulated refusal".into())));
+            buggify!(Backups, "backup-page-refused", return Err(Trouble::Nodes("a simulated refusal".into())));
             page = self.page(&from, Some(&view)).await?;
         }
     }

@@ -114,15 +114,13 @@ mod tests {
     use matrixkv_base::disk::MemoryDisk;
 
     use super::*;
-    use crate::{
-        env::{Disk, File},
-        http::rows::escape,
-    };
+    use crate::{env::Disk, http::rows::escape};
 
     const PIECE_BYTES: usize = 32;
 
     fn entries(text: &str) -> Result<Vec<Entry>, String> {
-        let (disk, path) = (MemoryDisk::default(), Path::new("000001.rows"));
+        let disk: std::sync::Arc<dyn Disk> = std::sync::Arc::new(MemoryDisk::default());
+        let path = Path::new("000001.rows");
         disk.create(path).unwrap().write_at(0, text.as_bytes()).unwrap();
         let (mut records, mut entries) = (Records::new(&disk, path, PIECE_BYTES), Vec::new());
         while let Some((_, Record::Put(put))) = records.next()? {

@@ -11,7 +11,7 @@ use super::{
 };
 use crate::{
     client::tool::ToolClient,
-    env::Env,
+    env::Platform,
     etcd_layer::{
         Message,
         proto::KeyValue,
@@ -62,9 +62,9 @@ impl Rescued {
 
     /// Loads each keyspace that is free in the cluster. They are closed during `first`, or else a client would find its
     /// keyspace empty, and its first write would keep the load out.
-    pub async fn load_after<E: Env, T>(
+    pub async fn load_after<T>(
         self,
-        env: &E,
+        env: &Platform,
         nodes: &[String],
         tries: Tries,
         first: impl Future<Output = T>,

@@ -27,7 +27,7 @@ use crate::{
         Failure, parse_page,
         tool::{Request, ToolClient, parse},
     },
-    env::Env,
+    env::Platform,
     etcd_layer::rows::{RESERVATION_VALUE, RESERVED},
     gateway::token_hash_hex,
     http::rows::unescape,
@@ -67,7 +67,7 @@ struct Target {
 }
 
 impl Target {
-    async fn of<E: Env>(tool: &ToolClient<E>, backup: &Backup) -> Result<Target, String> {
+    async fn of(tool: &ToolClient, backup: &Backup) -> Result<Target, String> {
         let Prophet { cluster_id, .. } = tool.get("/prophet").await?;
         let is_new = backup.cluster != Some(cluster_id);
         let has_users =
@@ -79,7 +79,7 @@ impl Target {
 }
 
 /// Whether the token in the addresses of `nodes` would stop working by a [`restore`] of `backup`.
-pub async fn locks_out<E: Env>(env: &E, nodes: &[String], backup: &Backup, tries: Tries) -> bool {
+pub async fn locks_out(env: &Platform, nodes: &[String], backup: &Backup, tries: Tries) -> bool {
     let token = nodes.iter().find_map(|node| node.rsplit_once('@')).map(|(token, _)| token);
     let Some((token, metadata)) = token.filter(|token| !token.is_empty()).zip(backup.metadata.as_ref()) else {
         return false;
@@ -94,8 +94,8 @@ pub async fn locks_out<E: Env>(env: &E, nodes: &[String], backup: &Backup, tries
 }
 
 /// Writes `backup` through all `nodes`. `on_key` is called for each key.
-pub async fn restore<E: Env>(
-    env: &E,
+pub async fn restore(
+    env: &Platform,
     nodes: &[String],
     backup: &Backup,
     RestoreOptions { overwrite, tries, token }: RestoreOptions,
@@ -170,7 +170,7 @@ pub async fn restore<E: Env>(
 }
 
 /// Whether clients of any protocol have keys in the cluster.
-async fn has_keys<E: Env>(tool: &ToolClient<E>) -> Result<bool, Failure> {
+async fn has_keys(tool: &ToolClient) -> Result<bool, Failure> {
     let answer =
         tool.read(Request { headers: &[ETCD_ROWS_HEADER], ..Request::get("/scan?limit=1&consistent=false") }).await?;
     let is_empty = parse::<Scanned>(&answer).map_err(Failure::Invalid)?.rows.is_empty();
@@ -182,8 +182,8 @@ async fn has_keys<E: Env>(tool: &ToolClient<E>) -> Result<bool, Failure> {
 }
 
 /// A key that is refused for good costs no other key. If the cluster does not serve, the later batches are not tried.
-async fn write_keys<E: Env>(
-    tool: &Arc<ToolClient<E>>,
+async fn write_keys(
+    tool: &Arc<ToolClient>,
     backup: &Backup,
     in_flight: usize,
     on_key: impl Fn() + Clone + Send + 'static,

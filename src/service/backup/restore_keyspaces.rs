@@ -12,7 +12,7 @@ use super::{
 };
 use crate::{
     client::{Failure, tool::ToolClient},
-    env::Env,
+    env::Platform,
     etcd_layer::rows::{self, Head, RESERVED},
 };
 
@@ -49,8 +49,8 @@ impl Contents {
 }
 
 /// Restores the keyspaces with these `titles`, and changes nothing else. With `overwrite` they may be in use.
-pub async fn restore_keyspaces<E: Env>(
-    env: &E,
+pub async fn restore_keyspaces(
+    env: &Platform,
     nodes: &[String],
     backup: &Backup,
     titles: &[String],
@@ -78,7 +78,7 @@ pub async fn restore_keyspaces<E: Env>(
 }
 
 /// Gives the keyspace without a name to `owner`, if it `is_copied` or unused.
-async fn give_default<E: Env>(keyspaces: &Keyspaces<'_, E>, owner: &str, is_copied: bool) -> Option<Outcome> {
+async fn give_default(keyspaces: &Keyspaces<'_>, owner: &str, is_copied: bool) -> Option<Outcome> {
     // The owner of the copied keyspace must not get the keys that this cluster has in its place.
     let given = match keyspaces.read("").await {
         Ok(present) if is_copied || present.is_unused() => keyspaces.give(owner).await,
@@ -94,20 +94,20 @@ async fn give_default<E: Env>(keyspaces: &Keyspaces<'_, E>, owner: &str, is_copi
 
 /// The keyspaces of a backup, which are closed in the cluster and wait for their rows. Otherwise a client would find its
 /// keyspace empty, and its first write would keep the restore out.
-pub(super) struct Restoring<'a, E: Env> {
+pub(super) struct Restoring<'a> {
     /// Ascending, each with its name and its head in the backup.
-    closed: Vec<(String, Head, Closed<'a, E>)>,
+    closed: Vec<(String, Head, Closed<'a>)>,
     outcomes: Vec<Outcome>,
 }
 
-impl<'a, E: Env> Restoring<'a, E> {
+impl<'a> Restoring<'a> {
     /// Closes each keyspace of `backup` that is free in the cluster.
-    pub async fn begin(tool: &'a ToolClient<E>, backup: &Backup) -> Result<Self, String> {
+    pub async fn begin(tool: &'a ToolClient, backup: &Backup) -> Result<Self, String> {
         Ok(Restoring::close(tool, Contents::read(backup)?, InUse::Refuse).await)
     }
 
     /// A refused keyspace costs no other.
-    pub async fn close(tool: &'a ToolClient<E>, Contents { heads, default_owner }: Contents, in_use: InUse) -> Self {
+    pub async fn close(tool: &'a ToolClient, Contents { heads, default_owner }: Contents, in_use: InUse) -> Self {
         let mut restoring = Restoring { closed: Vec::new(), outcomes: Vec::new() };
         if heads.is_empty() && default_owner.is_none() {
             return restoring;
@@ -171,7 +171,7 @@ fn ended_early(failure: Failure) -> String {
 }
 
 /// Returns the new revision. `source` stands at the rows of this keyspace, or before them.
-async fn fill_one<E: Env>(mut closed: Closed<'_, E>, source: &mut Rows<'_>, head: &Head) -> Result<i64, String> {
+async fn fill_one(mut closed: Closed<'_>, source: &mut Rows<'_>, head: &Head) -> Result<i64, String> {
     let all = closed.rows.all();
     while source.next_if(|key| *key < *all.start)?.is_some() {}
     loop {

@@ -58,7 +58,7 @@ fn folder_of(file: &Path) -> &Path {
     file.parent().filter(|folder| !folder.as_os_str().is_empty()).unwrap_or(Path::new("."))
 }
 
-impl<D: Disk> Storage for D {
+impl Storage for Arc<dyn Disk> {
     fn is_remote(&self, _folder: &Path) -> bool {
         false
     }
@@ -87,14 +87,14 @@ impl<D: Disk> Storage for D {
     }
 }
 
-struct DiskFile<D: Disk> {
-    disk: D,
-    file: D::File,
+struct DiskFile {
+    disk: Arc<dyn Disk>,
+    file: Box<dyn File>,
     path: PathBuf,
     length: u64,
 }
 
-impl<D: Disk> NewFile for DiskFile<D> {
+impl NewFile for DiskFile {
     fn append(&mut self, bytes: &[u8]) -> io::Result<()> {
         self.file.write_at(self.length, bytes)?;
         self.length += bytes.len() as u64;

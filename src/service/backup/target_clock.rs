@@ -10,7 +10,6 @@ use super::pairs::{Entry, Pairs};
 use crate::{
     api::export::ClusterTime,
     client::tool::{Request, ToolClient, parse},
-    env::Env,
     planted,
     types::Instant,
 };
@@ -29,7 +28,7 @@ pub enum TargetClock {
 
 impl TargetClock {
     /// Asks the cluster for its time, if a TTL among `pairs` has a stamp.
-    pub async fn for_pairs<E: Env>(tool: &ToolClient<E>, pairs: &Pairs) -> Result<TargetClock, String> {
+    pub async fn for_pairs(tool: &ToolClient, pairs: &Pairs) -> Result<TargetClock, String> {
         if pairs.values().all(|entry| entry.stamp.is_none()) {
             return Ok(TargetClock::NotNeeded);
         }

@@ -20,7 +20,7 @@ use crate::{
         http::reason,
         tool::{Request, ToolClient, parse},
     },
-    env::Env,
+    env::Platform,
     http::kv,
     types::{KeyRange, abbreviate_key},
 };
@@ -91,14 +91,14 @@ impl Selection {
     }
 
     /// Fails if [`Self::restore`] would refuse this cluster.
-    pub async fn check_cluster<E: Env>(env: &E, nodes: &[String], backup: &Backup, tries: Tries) -> Result<(), String> {
+    pub async fn check_cluster(env: &Platform, nodes: &[String], backup: &Backup, tries: Tries) -> Result<(), String> {
         demand_protection(&ToolClient::new(env, nodes, tries.give_up), backup).await
     }
 
     /// Writes the keys with their TTLs. A key that the cluster has stays as it is, unless `overwrite`.
-    pub async fn restore<E: Env>(
+    pub async fn restore(
         &self,
-        env: &E,
+        env: &Platform,
         nodes: &[String],
         backup: &Backup,
         overwrite: bool,
@@ -119,9 +119,9 @@ impl Selection {
     }
 
     /// Reads each key from the cluster, and changes nothing.
-    pub async fn preview<E: Env>(
+    pub async fn preview(
         &self,
-        env: &E,
+        env: &Platform,
         nodes: &[String],
         backup: &Backup,
         tries: Tries,
@@ -161,7 +161,7 @@ impl Selection {
 }
 
 /// Refuses to write the keys of a protected cluster into another one that has no users.
-async fn demand_protection<E: Env>(tool: &ToolClient<E>, backup: &Backup) -> Result<(), String> {
+async fn demand_protection(tool: &ToolClient, backup: &Backup) -> Result<(), String> {
     // A cluster that cannot be reached is reported once, and not for each key.
     tool.check_reachable().await.map_err(|error| error.to_string())?;
     let had_users = backup.lacks_users || backup.metadata.as_ref().is_some_and(|metadata| !metadata.users.is_empty());

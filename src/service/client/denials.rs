@@ -6,7 +6,7 @@ use std::time::Duration;
 use serde_json::Value;
 
 use super::{Client, http::host_of};
-use crate::{env::Env, types::Instant};
+use crate::{env::Platform, types::Instant};
 
 /// How long a node that can reach Prophet may take to learn the current users. It polls every five seconds, and a poll
 /// sent during an outage may have to time out first.
@@ -22,7 +22,7 @@ pub struct DenialTracker {
 impl DenialTracker {
     /// Records whether the latest request to `nodes` was denied. Returns `true` once the denials have lasted so long
     /// that retrying is pointless.
-    pub async fn is_permanent<E: Env>(&mut self, env: &E, nodes: &[String], is_denied: bool) -> bool {
+    pub async fn is_permanent(&mut self, env: &Platform, nodes: &[String], is_denied: bool) -> bool {
         if !is_denied || cannot_reach_prophet(env, nodes).await {
             self.since = None;
             return false;
@@ -34,7 +34,7 @@ impl DenialTracker {
 
 /// Returns whether the first responsive node in `nodes`, which is the one that receives the requests, cannot reach
 /// Prophet. Also returns `true` if no node responds.
-async fn cannot_reach_prophet<E: Env>(env: &E, nodes: &[String]) -> bool {
+async fn cannot_reach_prophet(env: &Platform, nodes: &[String]) -> bool {
     // Use a separate client for each node, because a client of all nodes would skip one that is not ready.
     for node in nodes {
         let client = Client::with_env(env.clone(), [host_of(node)]);

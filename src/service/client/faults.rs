@@ -7,7 +7,7 @@ use super::{
 };
 use crate::{
     buggify::Pause,
-    env::{Env, within},
+    env::{Platform, within},
 };
 
 pub(super) fn injected_not_sent() -> RequestError {
@@ -20,7 +20,7 @@ pub(super) fn injected_lost_response() -> RequestError {
 
 /// Sends `request` in the background after `pause`, as a slow proxy might. Returns the error that the caller sees
 /// immediately.
-pub(super) fn postpone<E: Env>(env: &E, pause: Pause, mut connection: Connection, request: Request) -> RequestError {
+pub(super) fn postpone(env: &Platform, pause: Pause, mut connection: Connection, request: Request) -> RequestError {
     let method = request.method.to_owned();
     let path = request.path.to_owned();
     let headers = Vec::from_iter(request.headers.iter().map(|(name, value)| (name.to_string(), value.to_string())));

@@ -16,7 +16,7 @@ use serde::Deserialize;
 
 use crate::{
     api::Outcome,
-    env::{Env, within},
+    env::{Env, Platform, within},
     text::printable,
 };
 
@@ -90,6 +90,7 @@ pub struct Connection {
 impl Connection {
     /// Connects to `address`, which is `host:port`, or `token@host:port` to authenticate every request with that token.
     pub async fn open<E: Env>(env: &E, address: &str) -> Result<Connection, RequestError> {
+        let env = env.platform();
         let Some((token, address)) = address.rsplit_once('@') else { return Connection::connect(env, address).await };
         let connection = Connection::open_for_token(env, address, "/version").await?;
         Ok(Connection { authorization: Some(format!("Bearer {token}")), ..connection })
@@ -100,8 +101,9 @@ impl Connection {
     /// clear text.
     #[doc(hidden)]
     pub async fn open_for_token<E: Env>(env: &E, address: &str, probe_path: &str) -> Result<Connection, RequestError> {
+        let env = env.platform();
         let mut connection = Connection::connect(env, address).await?;
-        if env.has_tls() {
+        if env.network().has_tls() {
             return Ok(connection);
         }
         let response = connection.request("GET", probe_path, b"").await.map_err(|error| match error {
@@ -115,7 +117,7 @@ impl Connection {
         if connection.is_closed() { Connection::connect(env, address).await } else { Ok(connection) }
     }
 
-    async fn connect<E: Env>(env: &E, address: &str) -> Result<Connection, RequestError> {
+    async fn connect(env: &Platform, address: &str) -> Result<Connection, RequestError> {
         let not_sent = |error: String| RequestError::NotSent(format!("{address}: {error}"));
         let stream = env.connect(address).await.map_err(|error| {
             // Strip the address from the inner error, because `injected_not_sent` already adds it.
@@ -235,8 +237,8 @@ pub fn reason(status: u16, body: &[u8]) -> String {
 
 /// Sends one request to `node`, with the default timeout. Reuses `connection` or opens a new one, and stores it back
 /// for reuse if a response arrives.
-pub async fn ask_one<E: Env>(
-    env: &E,
+pub async fn ask_one(
+    env: &Platform,
     connection: &mut Option<Connection>,
     node: &str,
     method: &str,

@@ -25,7 +25,7 @@
 //! Invariant: a write is resent only if it was never sent, or if it has an id that makes retries safe. Reads are always
 //! safe to resend (workload `commands`).
 
-use std::{sync::Arc, time::Duration};
+use std::{marker::PhantomData, sync::Arc, time::Duration};
 
 use base64::{Engine as _, prelude::BASE64_STANDARD};
 use bytes::Bytes;
@@ -49,8 +49,10 @@ use crate::{
 /// share the connections and sessions.
 #[derive(Clone)]
 pub struct Client<E: Env = RealEnv> {
-    pub(super) nodes: NodePool<E>,
+    pub(super) nodes: NodePool,
     pub(super) retries: Option<Arc<Retries>>,
+    /// Only the type of the environment is kept. The nodes are reached through its [`Platform`].
+    pub(super) env: PhantomData<E>,
 }
 
 /// One page of scan results.
@@ -77,7 +79,11 @@ impl<E: Env> Client<E> {
     /// Creates a client like [`Client::new`] in the given environment, such as one with TLS or the simulator's.
     pub fn with_env<N: Into<String>>(env: E, nodes: impl IntoIterator<Item = N>) -> Client<E> {
         let bare = |node: String| node.trim_start_matches("http://").trim_end_matches('/').to_owned();
-        Client { nodes: NodePool::new(env, nodes.into_iter().map(Into::into).map(bare)), retries: None }
+        Client {
+            nodes: NodePool::new(env.platform().clone(), nodes.into_iter().map(Into::into).map(bare)),
+            retries: None,
+            env: PhantomData,
+        }
     }
 
     /// Sets how long the client waits for one node. The default is 8 seconds. Keep it above the nodes'

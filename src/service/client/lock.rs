@@ -277,7 +277,7 @@ impl<E: Env> LockTask<E> {
     /// Extends the lock's TTL. Returns `false` if the key no longer has this holder.
     async fn renew(&self) -> Result<bool, Failure> {
         let sent = self.now();
-        buggify!(E, Client, "client-lock-renewal-late");
+        buggify!(Client, "client-lock-renewal-late");
         let is_held = self.client.txn(&self.when_held().then(Step::expire(&self.key, Some(self.ttl)))).await?.is_then;
         if is_held {
             self.extend_deadline(sent);

@@ -26,7 +26,7 @@ use super::{
 use crate::{
     api::batch::{MEDIA_TYPE, PATH},
     buggify::buggify,
-    env::{Env, within},
+    env::{Platform, within},
     probe::probe,
     types::Instant,
 };
@@ -128,27 +128,25 @@ impl NodeClient {
     }
 
     /// Sends `request` once, without batching, and updates the node's health from the result.
-    pub async fn send<E: Env>(
+    pub async fn send(
         &self,
-        env: &E,
+        env: &Platform,
         timeout: Duration,
         request: Request<'_>,
     ) -> Result<HintedResponse, RequestError> {
         let kept = self.begin_request(env.now());
         let mut is_connected = false;
         let asking = async {
-            buggify!(E, Client, "client-request-refused", return Err(injected_not_sent()));
+            buggify!(Client, "client-request-refused", return Err(injected_not_sent()));
             let mut connection = match kept {
                 Some(connection) => connection,
                 None => Connection::open(env, &self.address).await?,
             };
             is_connected = true;
-            buggify!(E, Client, "client-request-postponed", |pause| return Err(postpone(
-                env, pause, connection, request
-            )));
+            buggify!(Client, "client-request-postponed", |pause| return Err(postpone(env, pause, connection, request)));
             let response = connection.exchange(request.method, request.path, request.headers, request.body).await?;
-            buggify!(E, Client, "client-answer-lost", return Err(injected_lost_response()));
-            buggify!(E, Client, "client-answer-late", response);
+            buggify!(Client, "client-answer-lost", return Err(injected_lost_response()));
+            buggify!(Client, "client-answer-late", response);
             let hint = parse_route_hint(&response);
             Ok((connection, Answer::from(response), hint))
         };
@@ -177,9 +175,9 @@ impl NodeClient {
 
     /// Sends a request that [can be batched](BatchPart::is_batchable). The request joins a batch only if others are in flight, so a
     /// single caller pays nothing for batching.
-    pub async fn send_batchable<E: Env>(
+    pub async fn send_batchable(
         self: &Arc<Self>,
-        env: &E,
+        env: &Platform,
         mut timeout: Duration,
         request: Request<'_>,
     ) -> Result<HintedResponse, RequestError> {
@@ -203,9 +201,9 @@ impl NodeClient {
         Box::pin(self.send(env, timeout, request)).await
     }
 
-    async fn send_in_batch<E: Env>(
+    async fn send_in_batch(
         self: &Arc<Self>,
-        env: &E,
+        env: &Platform,
         now: Instant,
         timeout: Duration,
         request: Request<'_>,
@@ -226,14 +224,14 @@ impl NodeClient {
     }
 
     /// Spawns a task that sends the next batch. No caller can send it, because any of them may be cancelled.
-    fn start_sender<E: Env>(self: Arc<Self>, env: &E, connect_timeout: Duration) {
+    fn start_sender(self: Arc<Self>, env: &Platform, connect_timeout: Duration) {
         let own_env = env.clone();
         env.spawn("send a batch", async move { self.send_batch(&own_env, connect_timeout).await });
     }
 
-    async fn send_batch<E: Env>(self: Arc<Self>, env: &E, connect_timeout: Duration) {
+    async fn send_batch(self: Arc<Self>, env: &Platform, connect_timeout: Duration) {
         // Yield first, so that the callers woken by the previous response can add their next requests to this batch.
-        env.let_others_run().await;
+        env.yield_now().await;
         let kept = self.state().take_idle(env.now());
         let opened = match kept {
             Some(connection) => Some(Ok(connection)),
@@ -243,7 +241,7 @@ impl NodeClient {
             Ok(connection) => connection,
             Err(error) => return self.queue.fail_all(&error),
         };
-        buggify!(E, Client, "client-batch-late");
+        buggify!(Client, "client-batch-late");
         let (mut batch, has_more) = self.queue.take();
         if has_more {
             self.clone().start_sender(env, connect_timeout);
@@ -259,15 +257,15 @@ impl NodeClient {
     }
 
     /// Sends `batch` and delivers each part's outcome. On error, the caller must fail the remaining parts.
-    async fn exchange<E: Env>(
+    async fn exchange(
         &self,
-        env: &E,
+        env: &Platform,
         connection: &mut Connection,
         batch: &mut OutgoingBatch,
     ) -> Result<(), RequestError> {
         let headers = [("content-type", MEDIA_TYPE), (WANT_ROUTE_HINT, if batch.wants_hints { "1" } else { "0" })];
         let response = connection.send_owned("POST", PATH, &headers, std::mem::take(&mut batch.body).into()).await?;
-        buggify!(E, Client, "client-batch-answer-lost", return Err(injected_lost_response()));
+        buggify!(Client, "client-batch-answer-lost", return Err(injected_lost_response()));
         match response.status().as_u16() {
             200 => {
                 let own_hint = parse_route_hint(&response);
@@ -286,7 +284,7 @@ impl NodeClient {
     }
 
     /// Sends a request with a streaming response on a new connection, and returns once the response headers arrive.
-    pub async fn open_stream<E: Env>(&self, env: &E, request: Request<'_>) -> Result<Response<Incoming>, RequestError> {
+    pub async fn open_stream(&self, env: &Platform, request: Request<'_>) -> Result<Response<Incoming>, RequestError> {
         let mut connection = Connection::open(env, &self.address).await?;
         connection.send(request.method, request.path, request.headers, request.body).await
     }

@@ -21,12 +21,12 @@ use super::{
     request::Request,
     route_hint::WANT_ROUTE_HINT,
 };
-use crate::{env::Env, probe::probe, types::Instant};
+use crate::{env::Platform, probe::probe, types::Instant};
 
 /// The nodes that a client sends requests to, in the order in which the application listed them.
 #[derive(Clone)]
-pub(super) struct NodePool<E: Env> {
-    pub env: E,
+pub(super) struct NodePool {
+    pub env: Platform,
     /// Timeout for connecting to one node and receiving its response.
     pub timeout: Duration,
     /// Whether the client requests route hints and follows them.
@@ -39,8 +39,8 @@ pub(super) struct NodePool<E: Env> {
     leaders: Arc<Mutex<LeaderCache>>,
 }
 
-impl<E: Env> NodePool<E> {
-    pub fn new(env: E, addresses: impl Iterator<Item = String>) -> Self {
+impl NodePool {
+    pub fn new(env: Platform, addresses: impl Iterator<Item = String>) -> Self {
         let all: Vec<_> = addresses.map(|address| Arc::new(NodeClient::new(address))).collect();
         NodePool {
             env,

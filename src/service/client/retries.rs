@@ -22,7 +22,7 @@ use super::{
     sessions::{SessionLease, SessionPool},
 };
 use crate::{
-    env::{Backoff, Env, within},
+    env::{Backoff, Platform, within},
     invariant::invariant,
     probe::probe,
     types::{Attempts, Rng},
@@ -68,7 +68,7 @@ struct InFlightWrite<'a> {
 }
 
 impl InFlightWrite<'_> {
-    async fn send<E: Env>(&self, nodes: &NodePool<E>, request: Request<'_>, key: &str) -> Result<Answer, RequestError> {
+    async fn send(&self, nodes: &NodePool, request: Request<'_>, key: &str) -> Result<Answer, RequestError> {
         let mut headers = request.headers.to_vec();
         // Send an idempotency key as well as the session, in case a proxy drops the unfamiliar `Client-Session` header.
         headers.push(("idempotency-key", key));
@@ -98,9 +98,9 @@ impl Retries {
 
     /// Sends a write in a session, and retries it until its outcome is known or the period expires. `judge` converts
     /// the response of each attempt into a result.
-    pub async fn write<E: Env, T>(
+    pub async fn write<T>(
         &self,
-        nodes: &NodePool<E>,
+        nodes: &NodePool,
         request: Request<'_>,
         classify: impl Fn(Result<Answer, RequestError>) -> Result<T, Failure>,
     ) -> Result<T, Failure> {
@@ -135,7 +135,7 @@ impl Retries {
     }
 
     /// Calls `try_once` until it succeeds, fails permanently, or the retry period expires.
-    pub async fn run<E: Env, T, F>(&self, env: &E, try_once: impl Fn() -> F) -> Result<T, Failure>
+    pub async fn run<T, F>(&self, env: &Platform, try_once: impl Fn() -> F) -> Result<T, Failure>
     where
         F: Future<Output = Result<T, Failure>>,
     {

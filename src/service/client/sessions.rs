@@ -12,7 +12,7 @@ use super::{
     nodes::NodePool,
     request::Request,
 };
-use crate::{env::Env, invariant::invariant, types::ClusterVersion};
+use crate::{invariant::invariant, types::ClusterVersion};
 
 /// The pool of all sessions of one client.
 pub(super) struct SessionPool {
@@ -52,7 +52,7 @@ impl SessionPool {
 
     /// Returns the cluster version, fetched on the first call and then cached. Fails if the cluster is too old for this
     /// build, because it might ignore the session header and apply every retry.
-    pub async fn cluster_version<E: Env>(&self, nodes: &NodePool<E>) -> Result<ClusterVersion, Failure> {
+    pub async fn cluster_version(&self, nodes: &NodePool) -> Result<ClusterVersion, Failure> {
         if let Some(version) = self.state().version {
             return Ok(version);
         }

@@ -20,7 +20,7 @@ use super::{
 };
 use crate::{
     buggify::buggify,
-    env::Env,
+    env::Platform,
     mutex::lock,
     planted,
     types::{Attempts, ClusterVersion},
@@ -34,14 +34,14 @@ const BENCH_RETRY_DELAY: Duration = Duration::from_millis(2);
 
 /// A cluster client for command-line tools, with failover and retries on any route. Any number of tasks may use it
 /// concurrently.
-pub struct ToolClient<E: Env> {
-    nodes: NodePool<E>,
+pub struct ToolClient {
+    nodes: NodePool,
     retries: Retries,
 }
 
-impl<E: Env> ToolClient<E> {
+impl ToolClient {
     /// Creates a client that retries each request for up to `timeout`.
-    pub fn new(env: &E, addresses: &[String], timeout: Duration) -> Self {
+    pub fn new(env: &Platform, addresses: &[String], timeout: Duration) -> Self {
         let mut retries = Retries::new(timeout, env.rng());
         // Bypass the usual cap, which keeps retries within the lifetime of an `Idempotency-Key`. A session has no such
         // limit.
@@ -52,14 +52,14 @@ impl<E: Env> ToolClient<E> {
     }
 
     /// Creates a client for benchmarks, which retries after a short fixed delay instead of backing off.
-    pub fn for_bench(env: &E, addresses: &[String], timeout: Duration) -> Self {
+    pub fn for_bench(env: &Platform, addresses: &[String], timeout: Duration) -> Self {
         let mut tool = ToolClient::new(env, addresses, timeout);
         tool.retries.backoff_range = BENCH_RETRY_DELAY..=BENCH_RETRY_DELAY;
         tool
     }
 
     /// Returns the client's environment.
-    pub fn env(&self) -> &E {
+    pub fn env(&self) -> &Platform {
         &self.nodes.env
     }
 
@@ -70,7 +70,7 @@ impl<E: Env> ToolClient<E> {
 
     /// Sends a read-only request, and retries it until it succeeds or fails permanently.
     pub async fn read(&self, request: Request<'_>) -> Result<Answer, Failure> {
-        buggify!(E, Backups, "tool-read-late");
+        buggify!(Backups, "tool-read-late");
         let try_once = || async {
             final_response(self.nodes.send(request).await).map_err(|failure| Failure::NotNow(failure.to_string()))
         };
@@ -95,7 +95,7 @@ impl<E: Env> ToolClient<E> {
     /// Sends a single-key write in a session, and retries it until it succeeds or fails permanently. The response
     /// accounts for all attempts.
     pub async fn write(&self, request: Request<'_>) -> Result<Answer, Failure> {
-        buggify!(E, Backups, "tool-write-late");
+        buggify!(Backups, "tool-write-late");
         let attempts = Mutex::new(Attempts::default());
         let classify = |response| match final_response(response) {
             // The session records only results that a shard decided (200 or 412). After any other status, the earlier

@@ -31,7 +31,7 @@ use super::{
 };
 use crate::{
     api::watch::{self as api, Code, Message, Parser, Position},
-    env::{Backoff, Env, within},
+    env::{Backoff, Env, Platform, within},
     text::printable,
     types::{Instant, Rng},
 };
@@ -194,8 +194,8 @@ fn lock(position: &Mutex<Position>) -> MutexGuard<'_, Position> {
 }
 
 /// Reads a watch's events from one node at a time, and fails over when the stream breaks.
-struct WatchReader<E: Env> {
-    nodes: NodePool<E>,
+struct WatchReader {
+    nodes: NodePool,
     position: Arc<Mutex<Position>>,
     source: Option<NodeEventStream>,
     /// The backoff between attempts to reconnect.
@@ -203,7 +203,7 @@ struct WatchReader<E: Env> {
     rng: Rng,
 }
 
-impl<E: Env> WatchReader<E> {
+impl WatchReader {
     async fn next_event(&mut self) -> Result<Event, Failure> {
         // If the previous call left no open stream, it has already reported the interruption to the application.
         let mut is_reported = self.source.is_none();
@@ -269,7 +269,7 @@ struct NodeEventStream {
 impl NodeEventStream {
     /// Opens a watch stream, trying each node at most once. Stops at the first node that sends a starting position or
     /// rejects the watch permanently.
-    async fn open<E: Env>(nodes: &NodePool<E>, request: &api::Watch) -> Result<(NodeEventStream, Position), Failure> {
+    async fn open(nodes: &NodePool, request: &api::Watch) -> Result<(NodeEventStream, Position), Failure> {
         let NodePool { env, timeout, .. } = nodes;
         let body = serde_json::to_vec(request).expect("the types of the API are JSON");
         let mut last = Failure::NotNow("no node is given".into());
@@ -297,8 +297,8 @@ impl NodeEventStream {
 
     /// Opens a watch stream on `node`. The outer error is a transport failure, and the inner one is a rejection by the
     /// node.
-    async fn open_at<E: Env>(
-        env: &E,
+    async fn open_at(
+        env: &Platform,
         node: &Arc<NodeClient>,
         body: &[u8],
         timeout: Duration,
@@ -325,7 +325,7 @@ impl NodeEventStream {
     }
 
     /// Returns the next message. Fails if the stream breaks, or if no data arrives for `patience`.
-    async fn next_message<E: Env>(&mut self, env: &E, timeout: Duration) -> Result<Message, String> {
+    async fn next_message(&mut self, env: &Platform, timeout: Duration) -> Result<Message, String> {
         loop {
             if let Some(message) = self.parser.next_message()? {
                 return Ok(message);

@@ -7,7 +7,7 @@ use futures_util::future::{BoxFuture, join, join_all, join4, join5};
 use super::verify::Verifier;
 use crate::{
     config::ClusterSettings,
-    env::{Channel, Env, LinkFailure, within},
+    env::{Channel, LinkFailure, within},
     health::{Diagnosis, HealthPoll, MemberPollStatus, PollResponse, ProphetLeaderStatus},
     metrics::telemetry::Telemetry,
     router::{AddressBook, ClusterStatus, Router},
@@ -27,12 +27,12 @@ const RECHECK_DELAYS: [Duration; 3] =
     [Duration::from_millis(20), Duration::from_millis(80), Duration::from_millis(200)];
 
 /// Checks the health of the cluster. Each check polls the nodes again, so no state is kept between checks.
-pub(crate) struct HealthChecker<E: Env> {
-    router: Router<E>,
+pub(crate) struct HealthChecker {
+    router: Router,
 }
 
-impl<E: Env> HealthChecker<E> {
-    pub fn new(router: Router<E>) -> HealthChecker<E> {
+impl HealthChecker {
+    pub fn new(router: Router) -> HealthChecker {
         HealthChecker { router }
     }
 

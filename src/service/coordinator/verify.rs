@@ -10,7 +10,7 @@ use futures_util::future::{BoxFuture, join, join_all};
 
 use crate::{
     buggify::buggify,
-    env::{Channel, Env},
+    env::Channel,
     router::Router,
     types::{Shard, ShardId, StoreId},
     wire::{DiskReply, DiskReport, DiskRequest, LeaderlessReplica, ReplicaHashes, Request, Response, StoreInfo},
@@ -47,12 +47,12 @@ type VotersByShard = BTreeMap<ShardId, BTreeSet<StoreId>>;
 type HashHistory = BTreeMap<ShardId, BTreeMap<u64, BTreeMap<StoreId, u64>>>;
 
 /// Queries the stores for disk reports, and coordinates data verification and replica comparison.
-pub(crate) struct Verifier<E: Env> {
-    router: Router<E>,
+pub(crate) struct Verifier {
+    router: Router,
 }
 
-impl<E: Env> Verifier<E> {
-    pub fn new(router: Router<E>) -> Verifier<E> {
+impl Verifier {
+    pub fn new(router: Router) -> Verifier {
         Verifier { router }
     }
 
@@ -132,7 +132,7 @@ impl<E: Env> Verifier<E> {
         let mut polls_left = REPAIR_POLLS;
         loop {
             self.router.env().sleep(PROGRESS_POLL_INTERVAL).await;
-            buggify!(E, Refills, "verification-poll-late");
+            buggify!(Refills, "verification-poll-late");
             let reports = self.disk_reports(DiskRequest::Report).await.into_iter().filter_map(|(_, report)| report);
             let reports: BTreeMap<_, _> = reports.map(|report| (report.store, report)).collect();
             let (mut is_done, mut corrupt_store) = (true, None);

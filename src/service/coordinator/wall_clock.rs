@@ -5,7 +5,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 
 use crate::{
-    env::{Channel, Env},
+    env::Channel,
     router::Router,
     shard::WallTime,
     types::ClusterVersion,
@@ -17,7 +17,7 @@ const WALL_CLOCK_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Returns the highest Unix time in milliseconds that the wall clocks of a majority of the stores have reached. Returns
 /// `None` if no majority responds, or if the cluster version is too old for this request.
-pub async fn majority_wall_time<E: Env>(router: &Router<E>) -> Option<u64> {
+pub async fn majority_wall_time(router: &Router) -> Option<u64> {
     if !router.supports_version(ClusterVersion::SAFE_DEFAULTS) {
         return None;
     }

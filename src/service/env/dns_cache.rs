@@ -15,7 +15,7 @@ use std::{
     time::Duration,
 };
 
-use super::{Env, Signal, SignalSender, within};
+use super::{Platform, Signal, SignalSender, within};
 use crate::{invariant::invariant, planted, probe::probe, types::Instant};
 
 /// How long a caller waits for a fresh lookup before it falls back to the cached result.
@@ -42,9 +42,9 @@ pub(super) fn host(address: &str) -> &str {
 
 impl<T: Clone + Send + 'static> DnsCache<T> {
     /// Resolves `host` with the DNS query `look_up`. Returns the cached result if there is one and the query is slow.
-    pub async fn resolve<E: Env>(
+    pub async fn resolve(
         &self,
-        env: &E,
+        env: &Platform,
         host: &str,
         look_up: impl Future<Output = io::Result<T>> + Send + 'static,
     ) -> io::Result<T> {
@@ -69,9 +69,9 @@ impl<T: Clone + Send + 'static> DnsCache<T> {
     }
 
     /// Starts a lookup unless one is already in flight. Returns a signal that is raised when the lookup completes.
-    fn start_lookup<E: Env>(
+    fn start_lookup(
         &self,
-        env: &E,
+        env: &Platform,
         host: &str,
         look_up: impl Future<Output = io::Result<T>> + Send + 'static,
     ) -> Signal {

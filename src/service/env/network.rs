@@ -215,43 +215,6 @@ pub enum ReplyPath {
     Accepted(u64),
 }
 
-/// Sends envelopes to other nodes. Cheap to clone.
-///
-/// Sending never blocks. An envelope that does not fit into its queue is dropped, and [`NetworkEvent::Dropped`] reports
-/// it if a caller may be waiting for a response.
-pub trait Network: Clone + Send + Sync + 'static {
-    /// Sends `body` to the node at `address`, over the outbound connection for `channel`. The network connects and
-    /// reconnects automatically, and resolves the host name each time.
-    fn send(&self, channel: Channel, address: &str, body: Body);
-
-    /// Cancels the request `call`, which was passed to [`Self::send`] with the same channel and address. Returns true
-    /// if it was still queued. In that case it will never be sent, and no [`NetworkEvent::Dropped`] is reported.
-    fn withdraw(&self, channel: Channel, address: &str, call: CallId) -> bool;
-
-    /// Sends `body` back to the sender of an envelope. The message is lost if that connection has closed.
-    fn reply(&self, via: &ReplyPath, body: Body);
-
-    /// Stops accepting requests, and resolves once their senders have been told which ones were accepted. Raft messages
-    /// are still delivered, so that the last writes can commit.
-    fn leave(&self) -> impl Future<Output = ()> + Send {
-        async {}
-    }
-
-    /// Returns the addresses that this node is trying and failing to reach, ordered by channel and address.
-    fn failures(&self) -> Vec<LinkFailure> {
-        Vec::new()
-    }
-
-    /// Inspects the next [`Channel::Member`] connection from the foreign cluster `cluster` before rejecting it. If the
-    /// peer sends a raft message, [`NetworkEvent::ForeignRaftMessage`] is reported.
-    #[doc(hidden)]
-    fn overhear(&self, _cluster: ClusterId) {}
-
-    /// Tells the network whether `node`, which is at the other end of the outbound connection to `address`, is the
-    /// expected peer. If not, the connection is closed, so that the host name is resolved again for the next envelope.
-    fn judge_peer(&self, _channel: Channel, _address: &str, _node: NodeToken, _verdict: PeerVerdict) {}
-}
-
 /// Whether an outbound connection leads to the intended node. The node decides this from its address book, which the
 /// network cannot see.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -9,42 +9,41 @@ use matrixkv_etcd::{Error, Host, Pending};
 
 use crate::{
     buggify::{Pause, buggify, yield_after},
-    env::Env,
     wire::ProgramResult,
 };
 
 /// Injects faults into a read of rows.
-pub(super) fn inject_read_faults<'a, E: Env, T: Send + 'a>(call: Pending<'a, T>) -> Pending<'a, T> {
-    buggify!(E, Etcd, "etcd-read-refused", return refused());
-    buggify!(E, Etcd, "etcd-read-late", |pause| return delay_start(pause, call));
-    buggify!(E, Etcd, "etcd-read-answer-late", |pause| return delay_response(pause, call));
+pub(super) fn inject_read_faults<'a, T: Send + 'a>(call: Pending<'a, T>) -> Pending<'a, T> {
+    buggify!(Etcd, "etcd-read-refused", return refused());
+    buggify!(Etcd, "etcd-read-late", |pause| return delay_start(pause, call));
+    buggify!(Etcd, "etcd-read-answer-late", |pause| return delay_response(pause, call));
     call
 }
 
 /// Injects faults into the transaction that `inject_call_faults` starts.
-pub(super) fn inject_write_faults<E: Env, H: Host + Clone>(
+pub(super) fn inject_write_faults<H: Host + Clone>(
     host: &H,
     call: impl FnOnce(&H) -> Pending<'_, ProgramResult> + Send + 'static,
 ) -> Pending<'_, ProgramResult> {
-    buggify!(E, Etcd, "etcd-write-refused", return refused());
-    buggify!(E, Etcd, "etcd-write-postponed", |pause| return postpone(pause, host, call));
-    buggify!(E, Etcd, "etcd-write-answer-lost", return lose_response(call(host)));
-    buggify!(E, Etcd, "etcd-write-timed-out", |pause| return delay_response(pause, lose_response(call(host))));
-    buggify!(E, Etcd, "etcd-write-late", |pause| return delay_start(pause, call(host)));
-    buggify!(E, Etcd, "etcd-write-answer-late", |pause| return delay_response(pause, call(host)));
+    buggify!(Etcd, "etcd-write-refused", return refused());
+    buggify!(Etcd, "etcd-write-postponed", |pause| return postpone(pause, host, call));
+    buggify!(Etcd, "etcd-write-answer-lost", return lose_response(call(host)));
+    buggify!(Etcd, "etcd-write-timed-out", |pause| return delay_response(pause, lose_response(call(host))));
+    buggify!(Etcd, "etcd-write-late", |pause| return delay_start(pause, call(host)));
+    buggify!(Etcd, "etcd-write-answer-late", |pause| return delay_response(pause, call(host)));
     call(host)
 }
 
 /// Injects faults into the request to another node that `inject_call_faults` starts.
-pub(super) fn inject_call_faults<E: Env, H: Host + Clone>(
+pub(super) fn inject_call_faults<H: Host + Clone>(
     host: &H,
     call: impl FnOnce(&H) -> Pending<'_, Bytes> + Send + 'static,
 ) -> Pending<'_, Bytes> {
-    buggify!(E, Etcd, "etcd-call-refused", return refused());
-    buggify!(E, Etcd, "etcd-call-postponed", |pause| return postpone(pause, host, call));
-    buggify!(E, Etcd, "etcd-call-answer-lost", return lose_response(call(host)));
-    buggify!(E, Etcd, "etcd-call-late", |pause| return delay_start(pause, call(host)));
-    buggify!(E, Etcd, "etcd-call-answer-late", |pause| return delay_response(pause, call(host)));
+    buggify!(Etcd, "etcd-call-refused", return refused());
+    buggify!(Etcd, "etcd-call-postponed", |pause| return postpone(pause, host, call));
+    buggify!(Etcd, "etcd-call-answer-lost", return lose_response(call(host)));
+    buggify!(Etcd, "etcd-call-late", |pause| return delay_start(pause, call(host)));
+    buggify!(Etcd, "etcd-call-answer-late", |pause| return delay_response(pause, call(host)));
     call(host)
 }
 

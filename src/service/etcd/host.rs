@@ -8,7 +8,6 @@ use matrixkv_etcd::{Error, Host, Node, Pending, Permit, Pool, rows::RESERVED};
 
 use super::{error::to_layer_error, faults};
 use crate::{
-    env::Env,
     gateway::Gateway,
     router::{CallError, Router},
     status::ReadinessCheck,
@@ -17,18 +16,18 @@ use crate::{
 };
 
 #[derive(Clone)]
-pub(super) struct NodeHost<E: Env> {
-    pub front: Gateway<E>,
-    pub router: Router<E>,
+pub(super) struct NodeHost {
+    pub front: Gateway,
+    pub router: Router,
 }
 
-impl<E: Env> NodeHost<E> {
-    pub fn new(gateway: Gateway<E>, router: Router<E>) -> Self {
+impl NodeHost {
+    pub fn new(gateway: Gateway, router: Router) -> Self {
         NodeHost { front: gateway, router }
     }
 }
 
-impl<E: Env> Host for NodeHost<E> {
+impl Host for NodeHost {
     fn now(&self) -> Instant {
         self.front.env.now()
     }
@@ -42,7 +41,7 @@ impl<E: Env> Host for NodeHost<E> {
     }
 
     fn yield_now(&self) -> BoxFuture<'_, ()> {
-        self.front.env.let_others_run().boxed()
+        self.front.env.yield_now().boxed()
     }
 
     fn random(&self) -> u64 {
@@ -176,7 +175,7 @@ impl<E: Env> Host for NodeHost<E> {
             }
             _ => Err(Error::UNKNOWN),
         };
-        faults::inject_call_faults::<E, _>(self, move |host| {
+        faults::inject_call_faults::<_>(self, move |host| {
             host.router.call_store(StoreId(node), Forwarded::Etcd(EtcdMessage(message)), timeout).map(reply).boxed()
         })
     }

@@ -16,7 +16,6 @@ use matrixkv_etcd::{Connection, Layer};
 
 use crate::{
     config::Config,
-    env::Env,
     error::Error,
     gateway::Gateway,
     port::{DynHandler, Port, PortContext},
@@ -30,7 +29,7 @@ use self::{error::to_layer_error, host::NodeHost, peer::Client};
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// Creates the node's etcd layer, and registers it with `gateway`.
-pub(crate) fn new_layer<E: Env>(gateway: &Gateway<E>, router: &Router<E>, config: &Config) -> Arc<Layer> {
+pub(crate) fn new_layer(gateway: &Gateway, router: &Router, config: &Config) -> Arc<Layer> {
     let host = Box::new(NodeHost::new(gateway.clone(), router.clone()));
     let layer = Arc::new(Layer::new(host.clone(), host, config, client_url(config)));
     gateway.set_etcd_layer(&layer);
@@ -61,7 +60,7 @@ fn client_url(config: &Config) -> Option<String> {
 
 /// Keeps the lease timers running until the node stops. Starts once any node of the cluster serves etcd clients,
 /// because this node may then become the leader of a keyspace's shard.
-pub(crate) async fn supervise<E: Env>(gateway: &Gateway<E>, layer: &Layer) {
+pub(crate) async fn supervise(gateway: &Gateway, layer: &Layer) {
     let supervise = async {
         gateway.status.until_etcd_is_served().await;
         layer.supervise().await
@@ -75,7 +74,7 @@ pub(crate) fn is_served_by(store: &StoreInfo) -> bool {
 }
 
 /// Serves etcd clients until the node stops.
-pub(crate) async fn serve<E: Env>(gateway: Gateway<E>, port: Port<E>, owner: &PortContext, layer: Arc<Layer>) {
+pub(crate) async fn serve(gateway: Gateway, port: Port, owner: &PortContext, layer: Arc<Layer>) {
     gateway.env.spawn("prepare the etcd layer", resume_leases(gateway.clone(), layer.clone()));
     port.serve_grpc(owner, move |client| {
         let peer = Client::new(gateway.for_client(client.address), client.common_name);
@@ -106,7 +105,7 @@ impl DynHandler for Connection {
 
 /// Resumes the lease timers as soon as the cluster is available. Opening the port does not by itself reserve the
 /// layer's key range.
-async fn resume_leases<E: Env>(gateway: Gateway<E>, layer: Arc<Layer>) {
+async fn resume_leases(gateway: Gateway, layer: Arc<Layer>) {
     while layer.follow_leases().await.is_err() {
         gateway.env.sleep(RETRY_DELAY).await;
     }

@@ -13,15 +13,14 @@ use super::error::metrics_error;
 use crate::{
     access::{Caller, Token},
     api::keyspaces::Keyspace,
-    env::Env,
     gateway::{Gateway, UserSyncResult},
     mutex::lock,
     types::User,
 };
 
 /// The client of one connection to the etcd port.
-pub(super) struct Client<E: Env> {
-    front: Gateway<E>,
+pub(super) struct Client {
+    front: Gateway,
     /// The common name in the client's TLS certificate, if it has one.
     certified_name: Option<String>,
     /// Whether this connection has already asked Prophet if the cluster has users, on behalf of its certificate.
@@ -29,15 +28,15 @@ pub(super) struct Client<E: Env> {
 }
 
 /// The authenticated sender of an etcd request.
-struct EtcdCaller<E: Env> {
-    front: Gateway<E>,
+struct EtcdCaller {
+    front: Gateway,
     /// The user, if it is restricted to key prefixes. It is refreshed when grants change, because a client can add
     /// watches to an open stream.
     restricted_user: Option<Mutex<Arc<User>>>,
 }
 
-impl<E: Env> EtcdCaller<E> {
-    fn new(gateway: Gateway<E>) -> EtcdCaller<E> {
+impl EtcdCaller {
+    fn new(gateway: Gateway) -> EtcdCaller {
         let restricted_user = match gateway.caller() {
             Caller::User(user) if user.prefixes_apply => Some(Mutex::new(user.clone())),
             _ => None,
@@ -59,8 +58,8 @@ impl<E: Env> EtcdCaller<E> {
     }
 }
 
-impl<E: Env> Client<E> {
-    pub fn new(gateway: Gateway<E>, certified_name: Option<String>) -> Client<E> {
+impl Client {
+    pub fn new(gateway: Gateway, certified_name: Option<String>) -> Client {
         Client { front: gateway, certified_name, has_checked_users: AtomicBool::new(false) }
     }
 
@@ -86,7 +85,7 @@ impl<E: Env> Client<E> {
     }
 }
 
-impl<E: Env> Peer for Client<E> {
+impl Peer for Client {
     fn sign_in<'a>(
         &'a self,
         login: Option<(&'a str, &'a [u8])>,
@@ -116,7 +115,7 @@ impl<E: Env> Peer for Client<E> {
     }
 }
 
-impl<E: Env> matrixkv_etcd::Caller for EtcdCaller<E> {
+impl matrixkv_etcd::Caller for EtcdCaller {
     fn user(&self) -> &str {
         self.front.user()
     }

@@ -10,7 +10,6 @@ use matrixkv_etcd::{Freshness, Pending, RowPage, Scan, ScanQueue, SpacePolicy, S
 use super::{error::to_layer_error, faults, host::NodeHost};
 use crate::{
     budget::PAGE_BYTES_MAX,
-    env::Env,
     error::Error,
     mutex::lock,
     router::{RequestOrigin, ScanPage, collect_pages, expect_found},
@@ -27,14 +26,14 @@ fn origin(queue: ScanQueue) -> RequestOrigin {
     }
 }
 
-impl<E: Env> Storage for NodeHost<E> {
+impl Storage for NodeHost {
     fn get(&self, key: Bytes) -> Pending<'_, Option<Bytes>> {
-        faults::inject_read_faults::<E, _>(self.router.get(key).map(|value| value.map_err(to_layer_error)).boxed())
+        faults::inject_read_faults::<_>(self.router.get(key).map(|value| value.map_err(to_layer_error)).boxed())
     }
 
     fn scan(&self, Scan { range, detail, rows_max, bytes_max, queue }: Scan) -> Pending<'_, RowPage> {
         let rows = |page: Result<ScanPage, Error>| page.map(|page| (page.rows, page.next)).map_err(to_layer_error);
-        faults::inject_read_faults::<E, _>(
+        faults::inject_read_faults::<_>(
             self.router.scan_with_origin(origin(queue), range, rows_max, bytes_max, detail).map(rows).boxed(),
         )
     }
@@ -45,7 +44,7 @@ impl<E: Env> Storage for NodeHost<E> {
                 self.router.send_recent(RequestOrigin::default(), Op::get(key), recency).await?;
             Ok(StaleRead { rows: expect_found(rows)?.map(|found| found.value), as_of })
         };
-        faults::inject_read_faults::<E, _>(get.map_err(to_layer_error).boxed())
+        faults::inject_read_faults::<_>(get.map_err(to_layer_error).boxed())
     }
 
     fn scan_stale(&self, scan: Scan, recency: Freshness) -> Pending<'_, StaleRead<RowPage>> {
@@ -65,7 +64,7 @@ impl<E: Env> Storage for NodeHost<E> {
                 collect_pages(vec![range], Order::Ascending, rows_max, bytes_max, page).await?;
             Ok(StaleRead { rows: (rows, next), as_of: *lock(oldest) })
         };
-        faults::inject_read_faults::<E, _>(scan.map_err(to_layer_error).boxed())
+        faults::inject_read_faults::<_>(scan.map_err(to_layer_error).boxed())
     }
 
     fn size(&self, range: KeyRange) -> Pending<'_, u64> {
@@ -84,7 +83,7 @@ impl<E: Env> Storage for NodeHost<E> {
     }
 
     fn transact(&self, program: Program, space: SpacePolicy) -> Pending<'_, ProgramResult> {
-        faults::inject_write_faults::<E, _>(self, move |host| {
+        faults::inject_write_faults::<_>(self, move |host| {
             host.front.transact_for_etcd(program, space).map(|ran| ran.map_err(to_layer_error)).boxed()
         })
     }

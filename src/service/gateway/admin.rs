@@ -7,7 +7,6 @@ use bytes::Bytes;
 use super::{Gateway, viewer::Viewer};
 use crate::{
     coordinator::verify::Verifier,
-    env::Env,
     error::Error,
     planted,
     types::{Role, StoreId},
@@ -15,19 +14,19 @@ use crate::{
 };
 
 /// A gateway whose caller has the admin role, and so may change the cluster.
-pub(crate) struct Admin<E: Env>(Viewer<E>);
+pub(crate) struct Admin(Viewer);
 
-impl<E: Env> Deref for Admin<E> {
-    type Target = Viewer<E>;
+impl Deref for Admin {
+    type Target = Viewer;
 
-    fn deref(&self) -> &Viewer<E> {
+    fn deref(&self) -> &Viewer {
         &self.0
     }
 }
 
-impl<E: Env> Admin<E> {
+impl Admin {
     /// Wraps `front`, or fails if its caller lacks the admin role.
-    pub fn new(gateway: Gateway<E>) -> Result<Admin<E>, Error> {
+    pub fn new(gateway: Gateway) -> Result<Admin, Error> {
         gateway.caller.require_role(Role::Admin)?;
         Ok(Admin(Viewer::new(gateway)?))
     }

@@ -17,7 +17,6 @@ use futures_util::{StreamExt, TryStreamExt, stream};
 
 use super::Gateway;
 use crate::{
-    env::Env,
     error::{Cause, Error},
     planted,
     probe::probe,
@@ -170,7 +169,7 @@ fn covered_range(range: KeyRange, order: Order, next: Option<Bytes>) -> (KeyRang
     }
 }
 
-impl<E: Env> Gateway<E> {
+impl Gateway {
     /// Reads the `selection` from the ascending `ranges` atomically, as of one moment during this call.
     pub(super) async fn read_ranges_atomically(
         &self,

@@ -5,14 +5,13 @@ use std::fmt::Debug;
 
 use super::Gateway;
 use crate::{
-    env::Env,
     error::Error,
     log,
     types::{KeyRange, abbreviate_key},
     wire::EventKind,
 };
 
-impl<E: Env> Gateway<E> {
+impl Gateway {
     /// Audits a command that consists of a single request.
     pub(super) fn audit(&self, command: &dyn Debug) {
         let text = format!("{command:?}");

@@ -5,7 +5,6 @@ use bytes::Bytes;
 
 use super::{Gateway, key_and_size::KeyAndSize};
 use crate::{
-    env::Env,
     error::Error,
     etcd_layer::rows::is_reserved_key,
     txn::{CommitSizeLimit, UnlockedRead},
@@ -13,7 +12,7 @@ use crate::{
     wire::{KEYS_MAX, Program, StepResult, encoded_bytes},
 };
 
-impl<E: Env> Gateway<E> {
+impl Gateway {
     /// Returns the shard of each key. All lookups use the same state of the route cache, so equal keys map to the same
     /// shard.
     pub(crate) fn shards_of<'a>(&self, keys: impl Iterator<Item = &'a Bytes>) -> Vec<Option<ShardId>> {

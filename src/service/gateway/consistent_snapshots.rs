@@ -6,7 +6,6 @@ use futures_util::future::BoxFuture;
 use super::{Gateway, key_and_size::KeyAndSize};
 use crate::{
     coordinator::wall_clock::majority_wall_time,
-    env::Env,
     error::{Cause, Error},
     router::{PageRequest, RequestOrigin, ScanPage, collect_pages},
     types::{Incarnation, KeyRange, Order, Role, StoreId},
@@ -19,7 +18,7 @@ use crate::{
 /// Placeholder view for export pages from a consistent snapshot, which need no view of their own.
 const NO_VIEW: HeldView = HeldView { store: StoreId::NONE, incarnation: Incarnation(0), number: 0 };
 
-impl<E: Env> Gateway<E> {
+impl Gateway {
     /// Takes a consistent snapshot of all keys. Any node can serve its pages, and it expires ten seconds after the last
     /// one is read.
     pub async fn take_consistent_snapshot(&self) -> Result<ConsistentSnapshotId, Error> {

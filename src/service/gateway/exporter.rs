@@ -8,7 +8,7 @@ use super::Gateway;
 use crate::{
     config::ClusterSettings,
     coordinator::consistent_snapshot::ConsistentSnapshotRevisions,
-    env::{Env, within},
+    env::within,
     error::{Cause, Error},
     types::{KeyRange, Order, Role, User},
     wire::{ChangedKeys, ConsistentSnapshotId, Exported, HeldView, ProphetRequest, RangeOp},
@@ -22,12 +22,12 @@ const PROPHET_TIMEOUT: Duration = Duration::from_secs(3);
 const GENERATIONS_SKIPPED: u64 = 16;
 
 /// A gateway whose caller has permission to make backups.
-pub(crate) struct Exporter<E: Env>(Gateway<E>);
+pub(crate) struct Exporter(Gateway);
 
-impl<E: Env> Deref for Exporter<E> {
-    type Target = Gateway<E>;
+impl Deref for Exporter {
+    type Target = Gateway;
 
-    fn deref(&self) -> &Gateway<E> {
+    fn deref(&self) -> &Gateway {
         &self.0
     }
 }
@@ -42,9 +42,9 @@ pub(crate) struct ClusterMetadata {
     pub is_fresh: bool,
 }
 
-impl<E: Env> Exporter<E> {
+impl Exporter {
     /// Wraps `front`, or fails if its caller may not make backups.
-    pub fn new(gateway: Gateway<E>) -> Result<Exporter<E>, Error> {
+    pub fn new(gateway: Gateway) -> Result<Exporter, Error> {
         gateway.caller.require_backup_access()?;
         Ok(Exporter(gateway))
     }

@@ -7,12 +7,11 @@ use super::Gateway;
 use crate::{
     access::Caller,
     client::route_hint::{BOUNDARY_BYTES_MAX, NodeName, RouteHint},
-    env::Env,
     etcd_layer::rows::{RESERVED, is_reserved_key},
     types::KeyRange,
 };
 
-impl<E: Env> Gateway<E> {
+impl Gateway {
     /// Builds the route hint for a response, including the leader of `key` if a key is given and another node leads it.
     /// Returns `None` before this node has a store.
     pub(crate) fn route_hint(&self, key: Option<&[u8]>) -> Option<RouteHint> {

@@ -7,7 +7,6 @@ use bytes::Bytes;
 use super::{Gateway, key_and_size::KeyAndSize};
 use crate::{
     api::keyspaces::Keyspace,
-    env::Env,
     error::{Cause, Error},
     etcd_layer::{KeyspaceReport, Layer, SpacePolicy, rows::RESTORE_REVISION_BUMP},
     txn::CommitSizeLimit,
@@ -30,7 +29,7 @@ fn keyspace_stats(KeyspaceReport { name, head, sizes, watchers, sequencer }: Key
     }
 }
 
-impl<E: Env> Gateway<E> {
+impl Gateway {
     pub(crate) fn set_etcd_layer(&self, layer: &Arc<Layer>) {
         self.etcd_layer.get_or_init(|| Arc::downgrade(layer));
     }

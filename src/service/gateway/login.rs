@@ -5,7 +5,7 @@ use std::time::Duration;
 use super::Gateway;
 use crate::{
     access::{Caller, Token},
-    env::{Env, within},
+    env::within,
 };
 
 /// Timeout for Prophet to report whether users exist, and again for this node to receive them.
@@ -22,9 +22,9 @@ pub(crate) enum UserSyncResult {
     ProphetUnavailable,
 }
 
-impl<E: Env> Gateway<E> {
+impl Gateway {
     /// Returns a gateway that acts for the user with this etcd login `token`.
-    pub(crate) fn for_login(&self, token: Option<&Token>) -> Gateway<E> {
+    pub(crate) fn for_login(&self, token: Option<&Token>) -> Gateway {
         Gateway { caller: self.caller_of_login(token), token: token.cloned(), ..self.clone() }
     }
 

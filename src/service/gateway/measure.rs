@@ -6,7 +6,6 @@ use xxhash_rust::xxh3::xxh3_64;
 use super::{Gateway, key_and_size::KeyAndSize};
 use crate::{
     access::Caller,
-    env::Env,
     error::{Cause, Error},
     router::RequestOrigin,
     types::Instant,
@@ -14,8 +13,8 @@ use crate::{
 };
 
 /// Records a request's metrics on drop, so that a request is also counted if its client disconnects early.
-struct RequestTimer<'a, E: Env> {
-    gateway: &'a Gateway<E>,
+struct RequestTimer<'a> {
+    gateway: &'a Gateway,
     kind: &'static str,
     subject: KeyAndSize,
     started_at: Instant,
@@ -25,7 +24,7 @@ struct RequestTimer<'a, E: Env> {
     may_indicate_outage: bool,
 }
 
-impl<E: Env> RequestTimer<'_, E> {
+impl RequestTimer<'_> {
     fn finish<T>(mut self, result: &Result<T, Error>, bytes: fn(&T) -> usize) {
         self.subject.1 += result.as_ref().map_or(0, bytes);
         self.may_indicate_outage = result.as_ref().is_err_and(|error| error.is_transient() || error.is_unknown());
@@ -55,7 +54,7 @@ impl<E: Env> RequestTimer<'_, E> {
     }
 }
 
-impl<E: Env> Drop for RequestTimer<'_, E> {
+impl Drop for RequestTimer<'_> {
     fn drop(&mut self) {
         let (gateway, KeyAndSize(key, bytes)) = (self.gateway, &self.subject);
         let now = gateway.env.now();
@@ -75,7 +74,7 @@ impl<E: Env> Drop for RequestTimer<'_, E> {
     }
 }
 
-impl<E: Env> Gateway<E> {
+impl Gateway {
     /// Runs `record_request`, and records its latency and outcome under the label `kind`.
     pub fn measure<T>(
         &self,

@@ -7,7 +7,7 @@ use futures_util::future::join_all;
 
 use super::Gateway;
 use crate::{
-    env::{Channel, Env},
+    env::Channel,
     metrics::{MetricsAudience, ScrapeValues},
     status::{NodeState, ReadinessCheck},
     types::{ClusterId, ClusterVersion, StoreId},
@@ -17,7 +17,7 @@ use crate::{
 /// Timeout for looking up a Redis `SCAN` cursor on the node that issued it.
 const CURSOR_LOOKUP_TIMEOUT: Duration = Duration::from_secs(1);
 
-impl<E: Env> Gateway<E> {
+impl Gateway {
     /// Returns whether the cluster version is at least `version`, so that all nodes support its features.
     pub(crate) fn supports_version(&self, version: ClusterVersion) -> bool {
         self.router.supports_version(version)
@@ -95,9 +95,9 @@ impl<E: Env> Gateway<E> {
         }
         let now = ScrapeValues {
             in_flight: self.in_flight.load(Ordering::Relaxed),
-            memory: self.env.memory(),
+            memory: self.env.resident_bytes(),
             cpu_time: self.env.process_cpu_time(),
-            certificate_expiry: self.env.certificate_end(),
+            certificate_expiry: self.env.network().certificate_expiry(),
             memory_limit: self.limits.memory_max.unwrap_or_default(),
             time_since_prophet_contact: self.router.time_since_prophet_contact(),
             round_trips: self.router.round_trips(),

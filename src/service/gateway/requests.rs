@@ -23,7 +23,7 @@ use crate::{
     coordinator::{
         consistent_snapshot::ConsistentSnapshotCoordinator, health::HealthChecker, recovery::RecoveryCoordinator,
     },
-    env::{Env, Signal},
+    env::{Platform, Signal},
     error::{Cause, Error},
     etcd_layer::{Layer, rows::is_reserved_key},
     gauge::gauge,
@@ -41,8 +41,8 @@ use crate::{
 
 /// The gateway for one caller's requests. It checks permissions, enforces limits and records metrics.
 #[derive(Clone)]
-pub struct Gateway<E: Env> {
-    pub(super) shared: Arc<GatewayShared<E>>,
+pub struct Gateway {
+    pub(super) shared: Arc<GatewayShared>,
     pub(super) caller: Caller,
     pub(super) token: Option<Token>,
     pub(super) client: Arc<ClientCounters>,
@@ -50,19 +50,19 @@ pub struct Gateway<E: Env> {
     pub(super) has_etcd_access: bool,
 }
 
-impl<E: Env> Deref for Gateway<E> {
-    type Target = GatewayShared<E>;
+impl Deref for Gateway {
+    type Target = GatewayShared;
 
-    fn deref(&self) -> &GatewayShared<E> {
+    fn deref(&self) -> &GatewayShared {
         &self.shared
     }
 }
 
 /// The gateway state that all connections of a node share.
-pub struct GatewayShared<E: Env> {
+pub struct GatewayShared {
     /// Clock, disk, network and tasks of this node.
-    pub env: E,
-    pub(super) router: Router<E>,
+    pub env: Platform,
+    pub(super) router: Router,
     pub(crate) status: Arc<NodeStatus>,
     /// The `[limits]` section of the node's configuration.
     pub limits: Limits,
@@ -70,12 +70,12 @@ pub struct GatewayShared<E: Env> {
     pub(super) access: Arc<AccessControl>,
     /// Raised when the node stops.
     pub stop: Signal,
-    pub(super) health: HealthChecker<E>,
-    pub(super) recovery: RecoveryCoordinator<E>,
-    pub(super) transactions: Arc<Transactions<E>>,
-    pub(super) snapshots: ConsistentSnapshotCoordinator<E>,
+    pub(super) health: HealthChecker,
+    pub(super) recovery: RecoveryCoordinator,
+    pub(super) transactions: Arc<Transactions>,
+    pub(super) snapshots: ConsistentSnapshotCoordinator,
     pub(crate) metrics: Arc<Metrics>,
-    watches: Arc<Watches<E>>,
+    watches: Arc<Watches>,
     /// Serializes this node's attempts to reserve the etcd layer's range, so that only one of them locks the
     /// reservation row.
     pub(super) reservation_lock: tokio::sync::Mutex<()>,
@@ -86,20 +86,20 @@ pub struct GatewayShared<E: Env> {
 }
 
 /// The components of a node that serve client requests. Some are also used by the node's other tasks.
-pub(crate) struct ClientServices<E: Env> {
-    router: Router<E>,
-    pub transactions: Arc<Transactions<E>>,
-    pub watches: Arc<Watches<E>>,
-    pub snapshots: ConsistentSnapshotCoordinator<E>,
+pub(crate) struct ClientServices {
+    router: Router,
+    pub transactions: Arc<Transactions>,
+    pub watches: Arc<Watches>,
+    pub snapshots: ConsistentSnapshotCoordinator,
     budget: Budget,
     access: Arc<AccessControl>,
     metrics: Arc<Metrics>,
     stop: Signal,
 }
 
-impl<E: Env> ClientServices<E> {
+impl ClientServices {
     pub fn new(
-        router: Router<E>,
+        router: Router,
         limits: &Limits,
         access: Arc<AccessControl>,
         metrics: Arc<Metrics>,
@@ -158,9 +158,9 @@ impl From<Overloaded> for Error {
     }
 }
 
-impl<E: Env> Gateway<E> {
+impl Gateway {
     /// Creates a node's gateway on top of `services`. The initial caller has no token.
-    pub(crate) fn from_services(env: E, services: ClientServices<E>, limits: &Limits) -> Gateway<E> {
+    pub(crate) fn from_services(env: Platform, services: ClientServices, limits: &Limits) -> Gateway {
         let ClientServices { router, transactions, watches, snapshots, budget, access, metrics, stop } = services;
         let caller = access.caller(None);
         let parts = GatewayShared {
@@ -191,7 +191,7 @@ impl<E: Env> Gateway<E> {
     }
 
     /// Returns a gateway for a connection from `address`, which shares that address's limits.
-    pub fn for_client(&self, address: &str) -> Gateway<E> {
+    pub fn for_client(&self, address: &str) -> Gateway {
         // Size the client table at two entries for each connection that the HTTP and Redis ports allow.
         Gateway { client: self.clients.get_or_insert(address, 4 * self.limits.connections_max), ..self.clone() }
     }
@@ -212,7 +212,7 @@ impl<E: Env> Gateway<E> {
     }
 
     /// Returns a gateway that acts for the user with this `token`.
-    pub fn for_token(&self, token: Option<&Token>) -> Gateway<E> {
+    pub fn for_token(&self, token: Option<&Token>) -> Gateway {
         Gateway {
             shared: self.shared.clone(),
             caller: self.access.caller(token),
@@ -228,7 +228,7 @@ impl<E: Env> Gateway<E> {
     }
 
     /// Returns a gateway that authenticates the same token again, because its user may have been changed or removed.
-    pub fn reauthenticate(&self) -> Gateway<E> {
+    pub fn reauthenticate(&self) -> Gateway {
         self.for_token(self.token.as_ref())
     }
 
@@ -264,7 +264,7 @@ impl<E: Env> Gateway<E> {
     }
 
     /// Starts a watch. Every write that is sent after this call returns produces an event.
-    pub(crate) async fn watch(&self, start: WatchStart, ids: TokenFormat) -> Result<Watcher<E>, Error> {
+    pub(crate) async fn watch(&self, start: WatchStart, ids: TokenFormat) -> Result<Watcher, Error> {
         let (caller, token) = (self.caller.clone(), self.token.clone());
         let subscriber = Subscriber { caller, token, watchers: self.client.watchers.clone() };
         self.measure("watch", self.watches.begin(subscriber, start, ids)).await

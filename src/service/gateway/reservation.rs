@@ -11,7 +11,7 @@ use bytes::Bytes;
 
 use super::Gateway;
 use crate::{
-    env::{Env, within},
+    env::within,
     error::{Cause, Error},
     etcd_layer::rows::{RESERVATION_VALUE, RESERVED},
     planted,
@@ -19,7 +19,7 @@ use crate::{
     wire::{Change, Ttl},
 };
 
-impl<E: Env> Gateway<E> {
+impl Gateway {
     /// Reserves the etcd layer's key range. Fails if clients already have keys in it.
     pub(crate) async fn reserve_range(&self) -> Result<(), Error> {
         self.router.require_registered()?;

@@ -10,7 +10,6 @@
 
 use super::Gateway;
 use crate::{
-    env::Env,
     error::Error,
     etcd_layer::rows::is_reserved_key,
     router::{PARTLY_DELETED, ScanPage, overlaps_reserved, part_before_reserved, part_in_reserved},
@@ -27,10 +26,10 @@ fn may_reveal_reserved(page: &ScanPage) -> bool {
     may_count_it || outer_keys.chain(&page.next).any(|key| is_reserved_key(key))
 }
 
-impl<E: Env> Gateway<E> {
+impl Gateway {
     /// Grants this gateway access to the etcd layer's range, so that an administrator's tool can scan it, export it and
     /// run transactions in it. Requires the admin role, or only the backup permission if `is_export` is set.
-    pub(crate) fn with_etcd_access(mut self, is_export: bool) -> Result<Gateway<E>, Error> {
+    pub(crate) fn with_etcd_access(mut self, is_export: bool) -> Result<Gateway, Error> {
         if is_export {
             self.caller.require_backup_access()?;
         } else {

@@ -11,7 +11,6 @@ use super::{
 };
 use crate::{
     access::Caller,
-    env::Env,
     error::Error,
     probe::probe,
     router::ScanPage,
@@ -28,7 +27,7 @@ enum ScanIsolation {
     Atomic,
 }
 
-impl<E: Env> Gateway<E> {
+impl Gateway {
     /// Returns the first rows or keys of `range` in `order` that the caller may read. An ascending scan can also count
     /// them. The result is not atomic, so it may show only part of a transaction.
     pub(crate) fn scan(

@@ -9,7 +9,6 @@ use bytes::Bytes;
 
 use super::{Gateway, key_and_size::KeyAndSize};
 use crate::{
-    env::Env,
     error::Error,
     etcd_layer::{fence_appliers, rows::is_reserved_key},
     txn::CommitSizeLimit,
@@ -26,12 +25,12 @@ use crate::{
 const RESERVE_TXN_BYTES_MAX: usize = 1 << 10;
 
 /// Keys that a transaction has locked. Dropping this value releases the locks.
-pub struct LockedKeys<E: Env> {
-    gateway: Gateway<E>,
+pub struct LockedKeys {
+    gateway: Gateway,
     locks: HeldLocks,
 }
 
-impl<E: Env> Gateway<E> {
+impl Gateway {
     /// Runs `program` as a transaction. With an `id`, a retry of the request changes nothing and returns the same
     /// results.
     pub fn transact(
@@ -135,7 +134,7 @@ impl<E: Env> Gateway<E> {
     }
 
     /// Locks and reads the keys in `uses`. Waits for keys that other transactions have locked.
-    pub async fn lock(&self, uses: BTreeMap<Bytes, KeyUse>) -> Result<LockedKeys<E>, Error> {
+    pub async fn lock(&self, uses: BTreeMap<Bytes, KeyUse>) -> Result<LockedKeys, Error> {
         self.check_keys(uses.iter().map(|(key, key_use)| (key, key_use.may_write)), self.large_transaction_keys_max())?;
         if uses.is_empty() {
             return Err(Error::invalid("a transaction locks at least one key"));
@@ -151,7 +150,7 @@ impl<E: Env> Gateway<E> {
 
     /// Locks one row of the etcd layer for writing. Unlike [`Self::lock`], this is an internal request, so it is
     /// neither authorized nor measured.
-    pub(super) async fn lock_etcd_row(&self, key: Bytes) -> Result<LockedKeys<E>, Error> {
+    pub(super) async fn lock_etcd_row(&self, key: Bytes) -> Result<LockedKeys, Error> {
         Program::check_key(&key, self.limits.key_bytes_max).map_err(Error::invalid)?;
         self.router.require_store()?;
         let locks = self.transactions.lock(vec![(key, KeyUse::UPDATE)], self.transactions.deadline()).await?;
@@ -195,7 +194,7 @@ impl<E: Env> Gateway<E> {
     }
 }
 
-impl<E: Env> LockedKeys<E> {
+impl LockedKeys {
     /// Returns the state of the keys at the time they were locked. It must not be shown to a client until
     /// [`Self::commit`] has succeeded.
     pub fn observed(&self) -> &BTreeMap<Bytes, ObservedKey> {

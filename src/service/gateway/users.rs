@@ -8,7 +8,7 @@ use futures_util::future::join_all;
 use super::Admin;
 use crate::{
     api::{keyspaces::Keyspace, users::NodeKnowledge},
-    env::{Channel, Env, within},
+    env::{Channel, within},
     error::Error,
     etcd_layer::rows,
     probe::probe,
@@ -21,7 +21,7 @@ const POLICY_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Timeout for one poll of whether a node has received a user change.
 const POLICY_POLL_TIMEOUT: Duration = Duration::from_millis(500);
 
-impl<E: Env> Admin<E> {
+impl Admin {
     pub async fn users(&self) -> Result<Vec<User>, Error> {
         Ok(self.router.users().await?.unwrap_or_default())
     }

@@ -11,7 +11,6 @@ use crate::{
         recovery::RecoveryPreview,
         verify::{ReplicaComparison, Verifier},
     },
-    env::Env,
     error::Error,
     restore::NodeRestoreState,
     router::{ClusterStatus, KnownOperators},
@@ -21,19 +20,19 @@ use crate::{
 
 /// A gateway whose caller has at least the viewer role, and so may inspect the cluster.
 #[derive(Clone)]
-pub(crate) struct Viewer<E: Env>(Gateway<E>);
+pub(crate) struct Viewer(Gateway);
 
-impl<E: Env> Deref for Viewer<E> {
-    type Target = Gateway<E>;
+impl Deref for Viewer {
+    type Target = Gateway;
 
-    fn deref(&self) -> &Gateway<E> {
+    fn deref(&self) -> &Gateway {
         &self.0
     }
 }
 
-impl<E: Env> Viewer<E> {
+impl Viewer {
     /// Wraps `front`, or fails if its caller lacks the viewer role.
-    pub fn new(gateway: Gateway<E>) -> Result<Viewer<E>, Error> {
+    pub fn new(gateway: Gateway) -> Result<Viewer, Error> {
         gateway.caller.require_role(Role::Viewer)?;
         Ok(Viewer(gateway))
     }
@@ -59,7 +58,7 @@ impl<E: Env> Viewer<E> {
     }
 
     /// Returns the health checker, which diagnoses the cluster and collects the telemetry of all nodes.
-    pub fn health_checker(&self) -> &HealthChecker<E> {
+    pub fn health_checker(&self) -> &HealthChecker {
         &self.0.health
     }
 

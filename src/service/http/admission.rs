@@ -13,7 +13,7 @@ use hyper_util::service::TowerToHyperService;
 use super::{bodies::attach_to_response, error::ApiError, request::head::is_read, responses::error_response};
 use crate::{
     budget::{Pool, PoolExhausted},
-    env::{Env, within},
+    env::within,
     error::{Cause, Error},
     gateway::Gateway,
 };
@@ -22,7 +22,7 @@ use crate::{
 const STATUS_RESERVATION_BYTES: usize = 32 << 10;
 
 /// Passes `request` to `app` under the limits of its route. Returns 503 if the route's pool is exhausted.
-pub(super) async fn call_with_limits<E: Env>(gateway: &Gateway<E>, app: &App, mut request: Request) -> Response {
+pub(super) async fn call_with_limits(gateway: &Gateway, app: &App, mut request: Request) -> Response {
     // Attach this connection's gateway, so that the request is attributed to the client's address. The gateway in the
     // state of `app` is shared by all connections and has no address.
     request.extensions_mut().insert(gateway.clone());
@@ -39,7 +39,7 @@ pub(super) async fn call_with_limits<E: Env>(gateway: &Gateway<E>, app: &App, mu
 }
 
 /// Serves one page of a scan or export, after waiting up to the request deadline for a page permit.
-async fn serve_scan_page<E: Env>(gateway: &Gateway<E>, app: &App, request: Request) -> Result<Response, PoolExhausted> {
+async fn serve_scan_page(gateway: &Gateway, app: &App, request: Request) -> Result<Response, PoolExhausted> {
     let _place = within(&gateway.env, gateway.limits.request_deadline, gateway.budget.pages.reserve(1))
         .await
         .ok_or(PoolExhausted)?;

@@ -29,7 +29,6 @@ use crate::{
         keyspaces::Keyspaces,
         status::{Status, Version},
     },
-    env::Env,
     error::{Cause, Error},
     gateway::{Gateway, Viewer},
     metrics::MetricsAudience,
@@ -39,14 +38,14 @@ use crate::{
 };
 
 /// The HTTP API's request handler for one connection.
-struct ApiHandler<E: Env> {
-    gateway: Gateway<E>,
+struct ApiHandler {
+    gateway: Gateway,
     /// The axum router for all routes other than the key routes, which [`Self::route`] dispatches directly.
     fallback_router: App,
 }
 
 /// Serves the API until the node stops.
-pub(crate) async fn serve<E: Env>(gateway: Gateway<E>, port: Port<E>, owner: &PortContext) {
+pub(crate) async fn serve(gateway: Gateway, port: Port, owner: &PortContext) {
     let other_paths = build_router(gateway.clone());
     port.serve_http(owner, |client| ApiHandler {
         gateway: gateway.for_client(client.address),
@@ -64,7 +63,7 @@ const PROBE_PATHS: [&str; 5] = ["/health", "/ready", "/metrics", "/status", "/ve
 const STARTUP_WAIT_MAX: Duration = Duration::from_secs(15);
 const STARTUP_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-impl<E: Env> ApiHandler<E> {
+impl ApiHandler {
     /// Waits until the node serves keys or begins to shut down, or until the deadline `until` has passed.
     async fn wait_until_serving(&self, until: Instant) {
         let env = &self.gateway.env;
@@ -115,7 +114,7 @@ impl<E: Env> ApiHandler<E> {
     }
 }
 
-impl<E: Env> Handler for ApiHandler<E> {
+impl Handler for ApiHandler {
     fn refuse_unless_probe(&self, request: &Request, error: Error) -> Option<Response> {
         if PROBE_PATHS.contains(&request.uri().path()) {
             return None;
@@ -179,55 +178,55 @@ impl KeyRoute {
 }
 
 /// Builds the axum router for all routes other than the key routes.
-fn build_router<E: Env>(gateway: Gateway<E>) -> App {
+fn build_router(gateway: Gateway) -> App {
     let plain = routes! {
-        "HTTP serves", Gateway<E>,
-        "/scan": GET scan::scan::<E>;
-        "/cuts": POST consistent_snapshots::create::<E>, DELETE consistent_snapshots::release::<E>;
-        "/export": GET export::export::<E>, POST export::export_from_body::<E>;
-        "/export/metadata": GET export::metadata::<E>;
-        "/export/revisions": POST export_changes::revisions::<E>;
-        "/export/changes": POST export_changes::changes::<E>;
-        "/export/rows": POST export_changes::rows::<E>;
-        "/time": GET export::time::<E>;
-        "/backups": POST export::backup_command::<E>;
-        "/import": POST kv::import::<E>;
-        "/split": POST operate::split::<E>;
-        "/presplit": POST ranges::presplit::<E>;
-        "/merge": POST ranges::merge::<E>;
-        "/delete-range": POST ranges::delete_range::<E>;
-        "/watch": GET ranges::watch::<E>, POST ranges::watch::<E>;
-        "/explain": GET operate::explain::<E>;
-        "/recovery": GET recovery::preview::<E>;
-        "/restored": GET restored::show::<E>, POST restored::confirm::<E>;
-        "/verify": GET verify::progress::<E>, POST verify::begin::<E>;
-        "/upgrade": GET upgrade::show::<E>, POST upgrade::finish::<E>;
-        "/keyspaces": GET keyspaces::<E>;
-        "/top": GET top::show::<E>;
-        "/timeline": GET timeline::show::<E>;
-        "/shards": GET shards::<E>;
-        "/status": GET status::<E>;
-        "/stores": GET stores::<E>;
+        "HTTP serves", Gateway,
+        "/scan": GET scan::scan;
+        "/cuts": POST consistent_snapshots::create, DELETE consistent_snapshots::release;
+        "/export": GET export::export, POST export::export_from_body;
+        "/export/metadata": GET export::metadata;
+        "/export/revisions": POST export_changes::revisions;
+        "/export/changes": POST export_changes::changes;
+        "/export/rows": POST export_changes::rows;
+        "/time": GET export::time;
+        "/backups": POST export::backup_command;
+        "/import": POST kv::import;
+        "/split": POST operate::split;
+        "/presplit": POST ranges::presplit;
+        "/merge": POST ranges::merge;
+        "/delete-range": POST ranges::delete_range;
+        "/watch": GET ranges::watch, POST ranges::watch;
+        "/explain": GET operate::explain;
+        "/recovery": GET recovery::preview;
+        "/restored": GET restored::show, POST restored::confirm;
+        "/verify": GET verify::progress, POST verify::begin;
+        "/upgrade": GET upgrade::show, POST upgrade::finish;
+        "/keyspaces": GET keyspaces;
+        "/top": GET top::show;
+        "/timeline": GET timeline::show;
+        "/shards": GET shards;
+        "/status": GET status;
+        "/stores": GET stores;
         "/health": GET monitor::health;
-        "/ready": GET ready::<E>;
-        "/metrics": GET metrics_text::<E>;
+        "/ready": GET ready;
+        "/metrics": GET metrics_text;
         "/version": GET version;
         "/openapi.json": GET async || json_body(StatusCode::OK, OPENAPI.into());
         "/": GET async || Redirect::temporary("/ui/");
     };
     let with_commands = routes! {
-        "HTTP serves", Gateway<E>,
-        "/operators": GET operate::operators::<E>, POST operate::submit_command::<E>;
-        "/config": GET settings::show::<E>, POST settings::set::<E>;
-        "/users": GET users::show::<E>, POST users::change::<E>;
-        "/prophet": GET prophet::<E>, POST operate::recover_prophet::<E>;
+        "HTTP serves", Gateway,
+        "/operators": GET operate::operators, POST operate::submit_command;
+        "/config": GET settings::show, POST settings::set;
+        "/users": GET users::show, POST users::change;
+        "/prophet": GET prophet, POST operate::recover_prophet;
     };
     // These paths check the caller's role before the method, so an unauthorized caller gets 401 or 403 instead of 405.
-    let with_commands = with_commands.route_layer(from_extractor_with_state::<Authorized<E>, _>(gateway.clone()));
+    let with_commands = with_commands.route_layer(from_extractor_with_state::<Authorized, _>(gateway.clone()));
     plain.merge(with_commands).merge(console::routes()).fallback(unknown_path).with_state(gateway)
 }
 
-async fn shards<E: Env>(gateway: Viewer<E>, uri: Uri) -> Response {
+async fn shards(gateway: Viewer, uri: Uri) -> Response {
     match parse::is_local(&uri) {
         Err(error) => error_response(&error),
         Ok(true) => {
@@ -243,7 +242,7 @@ async fn shards<E: Env>(gateway: Viewer<E>, uri: Uri) -> Response {
     }
 }
 
-async fn status<E: Env>(gateway: Viewer<E>, uri: Uri) -> Response {
+async fn status(gateway: Viewer, uri: Uri) -> Response {
     let to_stop = match parse::node_to_stop(&uri) {
         Ok(node) => node,
         Err(error) => return error_response(&error),
@@ -258,19 +257,19 @@ async fn status<E: Env>(gateway: Viewer<E>, uri: Uri) -> Response {
     }
 }
 
-async fn stores<E: Env>(gateway: Viewer<E>) -> Response {
+async fn stores(gateway: Viewer) -> Response {
     json(StatusCode::OK, &Stores::new(&gateway.cluster_status().await))
 }
 
-async fn keyspaces<E: Env>(gateway: Viewer<E>) -> Result<Response, ApiError> {
+async fn keyspaces(gateway: Viewer) -> Result<Response, ApiError> {
     Ok(json(StatusCode::OK, &Keyspaces { keyspaces: gateway.keyspaces().await?, error: String::new() }))
 }
 
-async fn prophet<E: Env>(gateway: Viewer<E>) -> Response {
+async fn prophet(gateway: Viewer) -> Response {
     json(StatusCode::OK, &Prophet::new(&gateway.cluster_status().await))
 }
 
-async fn ready<E: Env>(Authorized(gateway): Authorized<E>, uri: Uri, headers: HeaderMap) -> Response {
+async fn ready(Authorized(gateway): Authorized, uri: Uri, headers: HeaderMap) -> Response {
     let mut response = monitor::readiness(&gateway, &uri, MetricsAudience::Clients).await;
     if wants_hint(&headers) {
         add_hint(&mut response, gateway.route_hint(None));
@@ -278,11 +277,11 @@ async fn ready<E: Env>(Authorized(gateway): Authorized<E>, uri: Uri, headers: He
     response
 }
 
-async fn metrics_text<E: Env>(Authorized(gateway): Authorized<E>) -> Response {
+async fn metrics_text(Authorized(gateway): Authorized) -> Response {
     monitor::metrics_text(&gateway, MetricsAudience::Clients)
 }
 
-async fn version<E: Env>(Authorized(gateway): Authorized<E>) -> Response {
+async fn version(Authorized(gateway): Authorized) -> Response {
     let cluster_version = gateway.cluster_version().map_or(0, |version| version.0);
     json(StatusCode::OK, &Version::of_this_build(cluster_version))
 }

@@ -16,7 +16,6 @@ use crate::{
     access::{Caller, Token},
     api::export::ETCD_ROWS_HEADER,
     client::KEY_PATH,
-    env::Env,
     error::Error,
     gateway::{Admin, Exporter, Gateway, Viewer},
     types::Role,
@@ -24,39 +23,39 @@ use crate::{
 
 /// An axum extractor that authorizes the request and yields a gateway acting as its sender. Handlers have no other way
 /// to get a gateway, so they cannot forget the check.
-pub(super) struct Authorized<E: Env>(pub Gateway<E>);
+pub(super) struct Authorized(pub Gateway);
 
-impl<E: Env> FromRequestParts<Gateway<E>> for Authorized<E> {
+impl FromRequestParts<Gateway> for Authorized {
     type Rejection = Response;
 
-    async fn from_request_parts(request: &mut Parts, gateway: &Gateway<E>) -> Result<Self, Response> {
+    async fn from_request_parts(request: &mut Parts, gateway: &Gateway) -> Result<Self, Response> {
         let gateway = request.extensions.get().unwrap_or(gateway);
         authorize(request, gateway).map(Authorized).map_err(|error| unauthorized(&error))
     }
 }
 
-impl<E: Env> FromRequestParts<Gateway<E>> for Viewer<E> {
+impl FromRequestParts<Gateway> for Viewer {
     type Rejection = Response;
 
-    async fn from_request_parts(request: &mut Parts, gateway: &Gateway<E>) -> Result<Self, Response> {
+    async fn from_request_parts(request: &mut Parts, gateway: &Gateway) -> Result<Self, Response> {
         let Authorized(gateway) = Authorized::from_request_parts(request, gateway).await?;
         Viewer::new(gateway).map_err(|failure| unauthorized(&failure.into()))
     }
 }
 
-impl<E: Env> FromRequestParts<Gateway<E>> for Exporter<E> {
+impl FromRequestParts<Gateway> for Exporter {
     type Rejection = Response;
 
-    async fn from_request_parts(request: &mut Parts, gateway: &Gateway<E>) -> Result<Self, Response> {
+    async fn from_request_parts(request: &mut Parts, gateway: &Gateway) -> Result<Self, Response> {
         let Authorized(gateway) = Authorized::from_request_parts(request, gateway).await?;
         Exporter::new(gateway).map_err(|failure| unauthorized(&failure.into()))
     }
 }
 
-impl<E: Env> FromRequestParts<Gateway<E>> for Admin<E> {
+impl FromRequestParts<Gateway> for Admin {
     type Rejection = Response;
 
-    async fn from_request_parts(request: &mut Parts, gateway: &Gateway<E>) -> Result<Self, Response> {
+    async fn from_request_parts(request: &mut Parts, gateway: &Gateway) -> Result<Self, Response> {
         let Authorized(gateway) = Authorized::from_request_parts(request, gateway).await?;
         Admin::new(gateway).map_err(|failure| unauthorized(&failure.into()))
     }
@@ -64,7 +63,7 @@ impl<E: Env> FromRequestParts<Gateway<E>> for Admin<E> {
 
 /// Returns a gateway that acts as the sender of `request`. Fails if the sender lacks the required role, or if the
 /// request has a header that its route cannot honour.
-pub(super) fn authorize<E: Env>(request: &Parts, gateway: &Gateway<E>) -> Result<Gateway<E>, ApiError> {
+pub(super) fn authorize(request: &Parts, gateway: &Gateway) -> Result<Gateway, ApiError> {
     let path = request.uri.path();
     let Some(need) = required_permission(&request.method, path) else { return Ok(gateway.clone()) };
     let gateway = gateway.for_token(extract_token(&request.headers).as_ref());

@@ -33,7 +33,6 @@ use super::{
 use crate::{
     api::batch::{MEDIA_TYPE, append_field, field_bytes_max},
     budget::{PoolExhausted, Reservation},
-    env::Env,
     error::{Cause, Error},
     gateway::Gateway,
     planted,
@@ -58,7 +57,7 @@ const HEADERS: [(HeaderName, &str); 2] =
 type Chunk = (Bytes, bool);
 
 /// Handles `POST /batch`. The response is streamed unless all parts complete within the first chunk.
-pub(super) async fn batch<E: Env>(gateway: Gateway<E>, head: &Parts, body: Body) -> Result<Response, ApiError> {
+pub(super) async fn batch(gateway: Gateway, head: &Parts, body: Body) -> Result<Response, ApiError> {
     let body = read_body(&gateway, body).await?;
     let detail = ReadDetail::Ttl;
     let (limits, caller, unix_time) = (&gateway.limits, gateway.caller(), gateway.env.unix_time());
@@ -97,8 +96,8 @@ pub(super) async fn batch<E: Env>(gateway: Gateway<E>, head: &Parts, body: Body)
 
 /// Runs all parts concurrently and sends their response lines to `chunks`. Stops early if the client disconnects.
 /// `_body` is kept so that its reservation covers the parts' values.
-async fn run_parts<E: Env>(
-    gateway: Gateway<E>,
+async fn run_parts(
+    gateway: Gateway,
     parts: Vec<Result<Op, ApiError>>,
     _body: RequestBody,
     mut lines: BatchResponseWriter,
@@ -130,7 +129,7 @@ struct CompletedPart {
     result: Result<OpResult, ApiError>,
 }
 
-async fn execute<E: Env>(gateway: &Gateway<E>, part: usize, op: Result<Op, ApiError>) -> CompletedPart {
+async fn execute(gateway: &Gateway, part: usize, op: Result<Op, ApiError>) -> CompletedPart {
     let key = match &op {
         Ok(Op::Read(read)) => read.key.clone(),
         Ok(Op::Write(write)) => write.key.clone(),
@@ -157,7 +156,7 @@ struct BatchResponseWriter {
 
 impl BatchResponseWriter {
     /// Appends the response line for a completed part.
-    fn write_part<E: Env>(&mut self, gateway: &Gateway<E>, CompletedPart { part, key, result }: CompletedPart) {
+    fn write_part(&mut self, gateway: &Gateway, CompletedPart { part, key, result }: CompletedPart) {
         self.write_formatted(format_args!(r#"{{"part":{part}"#));
         match result {
             Ok(OpResult::Found(Some(found), _)) => {
@@ -219,7 +218,7 @@ impl BatchResponseWriter {
     }
 
     /// Reserves memory for `bytes` more bytes of the response, from the uncharged allowance if they fit into it.
-    fn reserve<E: Env>(&mut self, gateway: &Gateway<E>, bytes: usize) -> Result<(), PoolExhausted> {
+    fn reserve(&mut self, gateway: &Gateway, bytes: usize) -> Result<(), PoolExhausted> {
         if let Some(rest) = self.uncharged_bytes_left.checked_sub(bytes) {
             self.uncharged_bytes_left = rest;
             return Ok(());

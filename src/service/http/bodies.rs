@@ -17,7 +17,7 @@ use super::{
 };
 use crate::{
     budget::{Budget, CHARGED_BYTES_MIN, PoolExhausted, Reservation},
-    env::{Env, within},
+    env::within,
     gateway::Gateway,
 };
 
@@ -78,13 +78,13 @@ impl Deref for RequestBody {
 }
 
 /// Reads a request body of at most `body-bytes-max`. Fails with 408 unless it arrives within `request-deadline`.
-pub(super) async fn read_body<E: Env>(gateway: &Gateway<E>, body: Body) -> Result<RequestBody, ApiError> {
+pub(super) async fn read_body(gateway: &Gateway, body: Body) -> Result<RequestBody, ApiError> {
     read_body_limited(gateway, body, gateway.limits.body_bytes_max, || body_too_long(&gateway.limits)).await
 }
 
 /// Reads and parses the JSON body of an admin command. `mistake` is the prefix of the error message for invalid JSON.
-pub(super) async fn read_json<E: Env, T: DeserializeOwned>(
-    gateway: &Gateway<E>,
+pub(super) async fn read_json<T: DeserializeOwned>(
+    gateway: &Gateway,
     body: Body,
     error_prefix: &str,
 ) -> Result<T, ApiError> {
@@ -93,8 +93,8 @@ pub(super) async fn read_json<E: Env, T: DeserializeOwned>(
 
 /// Reads and parses a JSON body that contains escaped keys. Unlike [`read_json`], this ignores `body-bytes-max`,
 /// because the longest keys must fit however low that limit is.
-pub(super) async fn read_json_with_keys<E: Env, T: DeserializeOwned>(
-    gateway: &Gateway<E>,
+pub(super) async fn read_json_with_keys<T: DeserializeOwned>(
+    gateway: &Gateway,
     body: Body,
     error_prefix: &str,
 ) -> Result<T, ApiError> {
@@ -102,8 +102,8 @@ pub(super) async fn read_json_with_keys<E: Env, T: DeserializeOwned>(
     read_json_limited(gateway, body, COMMAND_BYTES_MAX + 10 * gateway.limits.key_bytes_max, error_prefix).await
 }
 
-async fn read_json_limited<E: Env, T: DeserializeOwned>(
-    gateway: &Gateway<E>,
+async fn read_json_limited<T: DeserializeOwned>(
+    gateway: &Gateway,
     body: Body,
     max: usize,
     error_prefix: &str,
@@ -115,8 +115,8 @@ async fn read_json_limited<E: Env, T: DeserializeOwned>(
         .map_err(|error| ApiError::bad_request("", format!("{error_prefix}: {}", describe_error(text, &error))))
 }
 
-async fn read_body_limited<E: Env>(
-    gateway: &Gateway<E>,
+async fn read_body_limited(
+    gateway: &Gateway,
     body: Body,
     max: usize,
     too_long: impl FnOnce() -> ApiError,

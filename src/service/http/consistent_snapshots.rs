@@ -14,13 +14,12 @@ use super::{
 };
 use crate::{
     api::{Outcome, keys::Cut},
-    env::Env,
     log,
     wire::ConsistentSnapshotId,
 };
 
 /// Handles `POST /cuts`: takes a consistent snapshot and returns its id.
-pub(super) async fn create<E: Env>(Authorized(gateway): Authorized<E>) -> Response {
+pub(super) async fn create(Authorized(gateway): Authorized) -> Response {
     let _in_flight = match gateway.admit("scan") {
         Ok(in_flight) => in_flight,
         Err(full) => return error_response(&ApiError::for_key("", full)),
@@ -35,7 +34,7 @@ pub(super) async fn create<E: Env>(Authorized(gateway): Authorized<E>) -> Respon
 }
 
 /// Handles `DELETE /cuts?cut=`: releases a consistent snapshot. Also succeeds if the snapshot has already expired.
-pub(super) async fn release<E: Env>(Authorized(gateway): Authorized<E>, uri: Uri) -> Response {
+pub(super) async fn release(Authorized(gateway): Authorized, uri: Uri) -> Response {
     match parse_snapshot_id(&uri) {
         Ok(cut) => match gateway.release_consistent_snapshot(cut).await {
             Ok(()) => json(StatusCode::OK, &Outcome::default()),

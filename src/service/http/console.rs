@@ -24,7 +24,7 @@ use crate::{
         status::Status,
         timeline::TimelineEvent,
     },
-    env::{Env, within},
+    env::within,
     gateway::{Admin, Gateway, Viewer},
     types::{Role, ShardId, StoreId},
     wire::{TelemetryCursor, Traffic},
@@ -61,21 +61,21 @@ const SCRIPT: &str = concat!(
 );
 
 /// Returns the routes of the web console.
-pub(super) fn routes<E: Env>() -> App<Gateway<E>> {
+pub(super) fn routes() -> App<Gateway> {
     routing::routes! {
-        "HTTP serves", Gateway<E>,
+        "HTTP serves", Gateway,
         "/ui": GET async || Redirect::permanent("/ui/");
-        "/ui/": GET page::<E>;
+        "/ui/": GET page;
         "/ui/app.js": GET async || (headers("text/javascript; charset=utf-8"), SCRIPT);
         "/ui/style.css": GET async || (headers("text/css; charset=utf-8"), include_str!("ui/style.css"));
         "/ui/icon.svg": GET async || (headers("image/svg+xml"), include_str!("ui/icon.svg"));
-        "/ui/events": GET events::<E>;
+        "/ui/events": GET events;
     }
 }
 
 /// Serves the console's HTML. The page requires authorization so that the browser prompts for a token here, and then
 /// sends it with the page's other requests.
-async fn page<E: Env>(_: Authorized<E>) -> Response {
+async fn page(_: Authorized) -> Response {
     (headers("text/html; charset=utf-8"), include_str!("ui/index.html")).into_response()
 }
 
@@ -90,7 +90,7 @@ type SentEventHashes = BTreeMap<&'static str, u64>;
 ///
 /// The streams are separate because polling an unhealthy cluster takes seconds. The counts arrive every second or two
 /// regardless, which also shows the page that this node has not hung.
-async fn events<E: Env>(gateway: Viewer<E>) -> Response {
+async fn events(gateway: Viewer) -> Response {
     let state = stream::unfold((gateway.clone(), SentEventHashes::new()), async |(gateway, mut sent)| {
         wait_for_next_poll(&gateway, sent.is_empty()).await?;
         Some((cluster_state_events(&gateway, &mut sent).await, (gateway, sent)))
@@ -107,7 +107,7 @@ async fn events<E: Env>(gateway: Viewer<E>) -> Response {
 
 /// Waits until the next poll is due. Returns `None` if the user has lost access or the node is shutting down, so that
 /// an open console never delays a shutdown.
-async fn wait_for_next_poll<E: Env>(gateway: &Viewer<E>, is_first: bool) -> Option<()> {
+async fn wait_for_next_poll(gateway: &Viewer, is_first: bool) -> Option<()> {
     gateway.reauthenticate().caller().require_role(Role::Viewer).ok()?;
     (is_first || within(&gateway.env, POLL_INTERVAL, gateway.stop.raised()).await.is_none()).then_some(())
 }
@@ -146,11 +146,7 @@ impl NodeTraffic {
 
 /// Returns server-sent events with the current request counts, the samples after `cursor`, and the timeline if it has
 /// changed.
-async fn traffic_events<E: Env>(
-    gateway: &Viewer<E>,
-    sent: &mut SentEventHashes,
-    cursor: &mut TelemetryCursor,
-) -> String {
+async fn traffic_events(gateway: &Viewer, sent: &mut SentEventHashes, cursor: &mut TelemetryCursor) -> String {
     let (nodes, mut timeline) = join(gateway.health_checker().traffic(), timeline::collect(gateway)).await;
     let mut text = event("traffic", &nodes.into_iter().map(NodeTraffic::new).collect::<Vec<_>>());
     // `timeline::collect` above has also copied the latest samples from the other nodes.
@@ -176,7 +172,7 @@ fn keep_latest_of_each_kind(events: &mut Vec<TimelineEvent>) {
 
 /// Returns server-sent events for each part of the cluster state that has changed. The text starts with an SSE comment,
 /// so that it is never empty.
-async fn cluster_state_events<E: Env>(gateway: &Viewer<E>, sent: &mut SentEventHashes) -> String {
+async fn cluster_state_events(gateway: &Viewer, sent: &mut SentEventHashes) -> String {
     let mut text = ":\n\n".to_owned();
     // Only administrators get the `top` report, because it contains keys that a viewer may not read.
     let admin = Admin::new(gateway.reauthenticate()).ok();

@@ -25,7 +25,6 @@ use crate::{
         users,
     },
     budget::PoolExhausted,
-    env::Env,
     gateway::{Exporter, Gateway},
     types::{ClusterVersion, Incarnation, KeyRange, StoreId, User},
     wire::{ConsistentSnapshotId, Exported, HeldView},
@@ -104,19 +103,19 @@ struct ExportParams {
 }
 
 /// Handles `GET /export?from=&view=&cut=&bytes=`: returns one page of rows.
-pub(super) async fn export<E: Env>(gateway: Exporter<E>, uri: Uri) -> Response {
+pub(super) async fn export(gateway: Exporter, uri: Uri) -> Response {
     export_page(&gateway, parse_export_params(&uri, Bytes::new(), &gateway)).await
 }
 
 /// Handles `POST /export?view=&cut=&bytes=`. The body is the page's first key, for keys that are too long for a URL.
-pub(super) async fn export_from_body<E: Env>(gateway: Exporter<E>, uri: Uri, body: Body) -> Response {
+pub(super) async fn export_from_body(gateway: Exporter, uri: Uri, body: Body) -> Response {
     match read_body(&gateway, body).await {
         Ok(from) => export_page(&gateway, parse_export_params(&uri, from.bytes.clone(), &gateway)).await,
         Err(error) => error_response(&error),
     }
 }
 
-async fn export_page<E: Env>(gateway: &Exporter<E>, asked: Result<ExportParams, ApiError>) -> Response {
+async fn export_page(gateway: &Exporter, asked: Result<ExportParams, ApiError>) -> Response {
     let ExportParams { from, view, snapshot, bytes_max } = match asked {
         Ok(asked) => asked,
         Err(error) => return error_response(&error),
@@ -131,8 +130,8 @@ async fn export_page<E: Env>(gateway: &Exporter<E>, asked: Result<ExportParams, 
 
 /// Encodes an export page as a JSON response. Pages of a consistent snapshot omit the view, since the snapshot
 /// identifies it.
-pub(super) fn write_page<E: Env>(
-    gateway: &Gateway<E>,
+pub(super) fn write_page(
+    gateway: &Gateway,
     mut page: Exported,
     is_from_snapshot: bool,
 ) -> Result<Response, PoolExhausted> {
@@ -155,7 +154,7 @@ pub(super) fn write_page<E: Env>(
 }
 
 /// Handles `GET /export/metadata`: returns the cluster's users and settings.
-pub(super) async fn metadata<E: Env>(gateway: Exporter<E>) -> Result<Response, ApiError> {
+pub(super) async fn metadata(gateway: Exporter) -> Result<Response, ApiError> {
     let known = gateway.metadata().await?;
     let users = known.users.iter().map(ExportedUser::from).collect();
     let settings =
@@ -172,7 +171,7 @@ pub(super) async fn metadata<E: Env>(gateway: Exporter<E>) -> Result<Response, A
 }
 
 /// Handles `GET /time`: returns the cluster's current time.
-pub(super) async fn time<E: Env>(Authorized(gateway): Authorized<E>) -> Result<Response, ApiError> {
+pub(super) async fn time(Authorized(gateway): Authorized) -> Result<Response, ApiError> {
     if gateway.is_below_version(ClusterVersion::SAFE_DEFAULTS) {
         return Err(ApiError::needs_version("some nodes run a build without /time, or hold the upgrade open"));
     }
@@ -180,7 +179,7 @@ pub(super) async fn time<E: Env>(Authorized(gateway): Authorized<E>) -> Result<R
 }
 
 /// Handles `POST /backups`: records a completed backup or a restore point, or prepares the cluster for a restore.
-pub(super) async fn backup_command<E: Env>(gateway: Exporter<E>, body: Body) -> Result<Response, ApiError> {
+pub(super) async fn backup_command(gateway: Exporter, body: Body) -> Result<Response, ApiError> {
     let command = read_json(&gateway, body, "the body is not a command").await?;
     match command {
         BackupCommand::Done {} => gateway.record_backup().await?,
@@ -195,7 +194,7 @@ pub(super) async fn backup_command<E: Env>(gateway: Exporter<E>, body: Body) -> 
     Ok(ok_response())
 }
 
-fn parse_export_params<E: Env>(uri: &Uri, mut from: Bytes, gateway: &Gateway<E>) -> Result<ExportParams, ApiError> {
+fn parse_export_params(uri: &Uri, mut from: Bytes, gateway: &Gateway) -> Result<ExportParams, ApiError> {
     let (mut view, mut bytes_max) = (None, BYTES_MAX);
     let mut parameters = parse::parameters(uri)?;
     let snapshot = parameters.remove("cut").map(|cut| parse::snapshot_id(&cut)).transpose()?;

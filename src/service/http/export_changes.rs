@@ -15,12 +15,11 @@ use super::{
 };
 use crate::{
     api::export::{ChangesPage, ChangesRequest, EscapedRange, Revisions, RevisionsRequest, RowsRequest, ShardRevision},
-    env::Env,
     gateway::Exporter,
     types::KeyRange,
 };
 
-async fn read_request<E: Env, T: DeserializeOwned>(gateway: &Exporter<E>, body: Body) -> Result<T, ApiError> {
+async fn read_request<T: DeserializeOwned>(gateway: &Exporter, body: Body) -> Result<T, ApiError> {
     let request = read_json_with_keys(gateway, body, "the body is not valid").await?;
     Ok(request)
 }
@@ -36,7 +35,7 @@ fn escape_all(keys: &[Bytes]) -> Vec<String> {
 }
 
 /// Handles `POST /export/revisions`: returns each shard's revision and locked keys in a consistent snapshot.
-pub(super) async fn revisions<E: Env>(gateway: Exporter<E>, body: Body) -> Result<Response, ApiError> {
+pub(super) async fn revisions(gateway: Exporter, body: Body) -> Result<Response, ApiError> {
     let RevisionsRequest { cut } = read_request(&gateway, body).await?;
     let found = gateway.revisions(parse::snapshot_id(&cut)?).await?;
     let stores = found.stores.iter().map(|(store, incarnation)| format!("{}.{}", store.0, incarnation.0)).collect();
@@ -56,7 +55,7 @@ pub(super) async fn revisions<E: Env>(gateway: Exporter<E>, body: Body) -> Resul
 
 /// Handles `POST /export/changes`: returns a page of the keys and ranges that changed between a revision and a
 /// consistent snapshot.
-pub(super) async fn changes<E: Env>(gateway: Exporter<E>, body: Body) -> Result<Response, ApiError> {
+pub(super) async fn changes(gateway: Exporter, body: Body) -> Result<Response, ApiError> {
     let ChangesRequest { cut, range, after } = read_request(&gateway, body).await?;
     let changed = gateway.changed_keys(parse::snapshot_id(&cut)?, parse_range(&range)?, after).await?;
     let ranges = changed.ranges.iter().map(EscapedRange::from).collect();
@@ -65,7 +64,7 @@ pub(super) async fn changes<E: Env>(gateway: Exporter<E>, body: Body) -> Result<
 }
 
 /// Handles `POST /export/rows`: returns the rows for a list of keys, or for a range, from a consistent snapshot.
-pub(super) async fn rows<E: Env>(gateway: Exporter<E>, body: Body) -> Result<Response, ApiError> {
+pub(super) async fn rows(gateway: Exporter, body: Body) -> Result<Response, ApiError> {
     let RowsRequest { cut, keys, range, bytes } = read_request(&gateway, body).await?;
     let cut = parse::snapshot_id(&cut)?;
     let bytes_max = bytes.unwrap_or(BYTES_MAX);

@@ -24,7 +24,6 @@ use serde_json::ser::Formatter;
 use super::{bodies::attach_reservation, responses::json_body, rows};
 use crate::{
     budget::{CHARGED_BYTES_MIN, Pool, PoolExhausted, Reservation},
-    env::Env,
     gateway::Gateway,
     threshold::{Threshold, threshold},
 };
@@ -64,7 +63,7 @@ pub(super) struct JsonBuilder<'a> {
 }
 
 impl JsonBuilder<'_> {
-    pub fn new<E: Env>(gateway: &Gateway<E>) -> JsonBuilder<'_> {
+    pub fn new(gateway: &Gateway) -> JsonBuilder<'_> {
         JsonBuilder {
             pool: &gateway.budget.responses,
             chargeable_bytes_left: gateway.limits.bodies_bytes_max(),

@@ -20,24 +20,23 @@ use super::{
 use crate::{
     budget::PoolExhausted,
     config::Limits,
-    env::Env,
     gateway::Gateway,
     wire::{self, Edit, Op, Read, ReadDetail, Ttl},
 };
 
-pub(super) async fn set<E: Env>(gateway: &Gateway<E>, head: &Parts, body: Body) -> Result<Response, ApiError> {
+pub(super) async fn set(gateway: &Gateway, head: &Parts, body: Body) -> Result<Response, ApiError> {
     let ttl = parse::query_ttl(&head.uri, true, "/set takes ttl=DURATION; key and value are in its body")?;
     write(gateway, head, ttl, body, parse::set).await
 }
 
-pub(super) async fn delete<E: Env>(gateway: &Gateway<E>, head: &Parts, body: Body) -> Result<Response, ApiError> {
+pub(super) async fn delete(gateway: &Gateway, head: &Parts, body: Body) -> Result<Response, ApiError> {
     let ttl = parse::query_ttl(&head.uri, false, "/delete takes no parameters; the key is in its body")?;
     write(gateway, head, ttl, body, parse::delete).await
 }
 
 /// Handles `/set` and `/delete`. `parse` extracts the key and the change from the body.
-async fn write<E: Env>(
-    gateway: &Gateway<E>,
+async fn write(
+    gateway: &Gateway,
     head: &Parts,
     ttl: Ttl,
     body: Body,
@@ -58,7 +57,7 @@ async fn write<E: Env>(
     Ok(key_response(&name, gateway.execute(op).await, false))
 }
 
-pub(super) async fn get<E: Env>(gateway: &Gateway<E>, head: &Parts) -> Result<Response, ApiError> {
+pub(super) async fn get(gateway: &Gateway, head: &Parts) -> Result<Response, ApiError> {
     let conditions = Conditions::for_read(&head.headers)?;
     let name = parse::get(&head.uri, &gateway.limits)?;
     let _in_flight = gateway.admit("get").map_err(|full| ApiError::for_key(&name, full))?;
@@ -76,7 +75,7 @@ pub(super) async fn get<E: Env>(gateway: &Gateway<E>, head: &Parts) -> Result<Re
     Ok(response)
 }
 
-fn value_response<E: Env>(gateway: &Gateway<E>, name: &str, value: Option<Bytes>) -> Result<Response, PoolExhausted> {
+fn value_response(gateway: &Gateway, name: &str, value: Option<Bytes>) -> Result<Response, PoolExhausted> {
     let mut json = JsonBuilder::new(gateway);
     let outcome = if value.is_some() { r#","error":"","found":true"# } else { r#","error":"","found":false"# };
     let value = value.unwrap_or_default();

@@ -22,7 +22,6 @@ use super::{
     write::WriteOptions,
 };
 use crate::{
-    env::Env,
     gateway::Gateway,
     probe::probe_each,
     wire::{Edit, Found, Read, ReadDetail, Ttl},
@@ -39,7 +38,7 @@ const EMPTY_BODIES: [&[u8]; 4] = [b"", b"{}", b"null", b"\"\""];
 static METHODS: [Method; 5] = [Method::GET, Method::HEAD, Method::PUT, Method::POST, Method::DELETE];
 
 /// Handles any request for `/kv/KEY`.
-pub(super) async fn kv<E: Env>(gateway: Gateway<E>, Parts { method, uri, headers, .. }: Parts, body: Body) -> Response {
+pub(super) async fn kv(gateway: Gateway, Parts { method, uri, headers, .. }: Parts, body: Body) -> Response {
     let (key, ttl) = match parse_key(&uri).and_then(|key| Ok((key, parse_ttl(&uri, &method)?))) {
         Ok(asked) => asked,
         Err(error) => return error_response(&error),
@@ -92,12 +91,7 @@ fn parse_ttl(uri: &Uri, method: &Method) -> Result<Ttl, ApiError> {
 
 /// Handles `POST /import?key-bytes=&ttl=`, which is a `PUT` for keys too long for a URL. The body is the key followed
 /// by the value.
-pub(super) async fn import<E: Env>(
-    Authorized(gateway): Authorized<E>,
-    uri: Uri,
-    headers: HeaderMap,
-    body: Body,
-) -> Response {
+pub(super) async fn import(Authorized(gateway): Authorized, uri: Uri, headers: HeaderMap, body: Body) -> Response {
     let written = async {
         require_any_write_access(gateway.caller())?;
         let (mut key_bytes, mut ttl) = (None, Ttl::Forever);
@@ -123,8 +117,8 @@ pub(super) async fn import<E: Env>(
     written.await.unwrap_or_else(|error| error_response(&error))
 }
 
-async fn get<E: Env>(
-    gateway: &Gateway<E>,
+async fn get(
+    gateway: &Gateway,
     method: &Method,
     headers: &HeaderMap,
     name: &str,
@@ -176,8 +170,8 @@ fn value_or_range_response(name: &str, headers: &HeaderMap, tag: &str, value: By
 
 /// Handles a `PUT` if `ttl` is `Some`, and a `DELETE` otherwise. Every check that needs only the headers runs before
 /// the body is read.
-async fn write<E: Env>(
-    gateway: &Gateway<E>,
+async fn write(
+    gateway: &Gateway,
     headers: &HeaderMap,
     name: &str,
     key: Bytes,

@@ -15,7 +15,6 @@ use super::{
 };
 use crate::{
     api::status::{Alive, Ready},
-    env::Env,
     gateway::Gateway,
     metrics::MetricsAudience,
 };
@@ -25,12 +24,12 @@ use crate::{
 const REDACTED_REASON: &str = "the reason is at /ready of the node's HTTP address";
 
 /// Returns the router of the monitoring port.
-pub(crate) fn monitor<E: Env>(gateway: Gateway<E>) -> App {
+pub(crate) fn monitor(gateway: Gateway) -> App {
     let app = routes! {
-        "the port for monitoring serves", Gateway<E>,
+        "the port for monitoring serves", Gateway,
         "/health": GET health;
-        "/ready": GET ready::<E>;
-        "/metrics": GET metrics::<E>;
+        "/ready": GET ready;
+        "/metrics": GET metrics;
     };
     app.fallback(unknown_path).with_state(gateway)
 }
@@ -39,16 +38,16 @@ pub(super) async fn health() -> Response {
     json(StatusCode::OK, &Alive { status: "ok", error: "" })
 }
 
-async fn ready<E: Env>(State(gateway): State<Gateway<E>>, uri: Uri) -> Response {
+async fn ready(State(gateway): State<Gateway>, uri: Uri) -> Response {
     readiness(&gateway, &uri, MetricsAudience::Anyone).await
 }
 
-async fn metrics<E: Env>(State(gateway): State<Gateway<E>>) -> Response {
+async fn metrics(State(gateway): State<Gateway>) -> Response {
     metrics_text(&gateway, MetricsAudience::Anyone)
 }
 
 /// Builds the response to `GET /ready`. Unauthenticated callers do not get the reasons for failed checks.
-pub(super) async fn readiness<E: Env>(gateway: &Gateway<E>, uri: &Uri, audience: MetricsAudience) -> Response {
+pub(super) async fn readiness(gateway: &Gateway, uri: &Uri, audience: MetricsAudience) -> Response {
     let parse::ReadinessParams { is_verbose, is_strict } = match parse::readiness(uri) {
         Ok(asked) => asked,
         Err(error) => return error_response(&error),
@@ -64,7 +63,7 @@ pub(super) async fn readiness<E: Env>(gateway: &Gateway<E>, uri: &Uri, audience:
 }
 
 /// Builds the response to `GET /metrics`, in OpenMetrics text format.
-pub(super) fn metrics_text<E: Env>(gateway: &Gateway<E>, audience: MetricsAudience) -> Response {
+pub(super) fn metrics_text(gateway: &Gateway, audience: MetricsAudience) -> Response {
     const OPEN_METRICS: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
     ([(header::CONTENT_TYPE, OPEN_METRICS)], gateway.metrics_text(audience)).into_response()
 }

@@ -18,7 +18,6 @@ use crate::{
         operators::{Admin as Command, Decision, Explained, Operator, Operators},
         recovery::Lost,
     },
-    env::Env,
     error::Error,
     gateway::{Admin, Viewer},
     probe::probe_each,
@@ -27,7 +26,7 @@ use crate::{
 };
 
 /// Handles `POST /split {"key": ...}`: splits a shard so that the key becomes the first key of a new shard.
-pub(super) async fn split<E: Env>(gateway: Admin<E>, body: Body) -> Result<Response, ApiError> {
+pub(super) async fn split(gateway: Admin, body: Body) -> Result<Response, ApiError> {
     let key = parse::split(&read_body(&gateway, body).await?, &gateway.limits)?;
     Ok(key_response(&key, gateway.split(key.clone().into(), true).await, false))
 }
@@ -49,7 +48,7 @@ impl From<Command> for AdminRequest {
 
 /// Handles `POST /operators`: submits an admin command. A 200 means that the command was accepted and is starting, not
 /// that it has finished.
-pub(super) async fn submit_command<E: Env>(gateway: Admin<E>, body: Body) -> Result<Response, ApiError> {
+pub(super) async fn submit_command(gateway: Admin, body: Body) -> Result<Response, ApiError> {
     let command: Command = read_json(&gateway, body, "the body is not a command").await?;
     gateway.submit_command(command.into()).await?;
     probe_each!(true, "POST /operators accepts", command, Command::VARIANTS);
@@ -58,7 +57,7 @@ pub(super) async fn submit_command<E: Env>(gateway: Admin<E>, body: Body) -> Res
 
 /// Handles `POST /prophet {"lost": [...]}`. If losing the listed nodes has cost Prophet its quorum, a surviving member
 /// continues as the only member. A 200 means that Prophet has a leader.
-pub(super) async fn recover_prophet<E: Env>(gateway: Admin<E>, body: Body) -> Result<Response, ApiError> {
+pub(super) async fn recover_prophet(gateway: Admin, body: Body) -> Result<Response, ApiError> {
     let Lost { lost, stores } = read_json(&gateway, body, "the body names no nodes").await?;
     let stores = stores.map(|stores| Vec::from_iter(stores.into_iter().map(StoreId)));
     gateway.recover_prophet(&lost, stores.as_deref()).await?;
@@ -66,12 +65,12 @@ pub(super) async fn recover_prophet<E: Env>(gateway: Admin<E>, body: Body) -> Re
 }
 
 /// Handles `GET /operators`: lists running and recent operators, and Prophet's decisions about stores.
-pub(super) async fn operators<E: Env>(gateway: Viewer<E>) -> Result<Response, ApiError> {
+pub(super) async fn operators(gateway: Viewer) -> Result<Response, ApiError> {
     Ok(json(StatusCode::OK, &fetch_operators(&gateway).await?))
 }
 
 /// Fetches the running and recent operators from Prophet's leader.
-pub(super) async fn fetch_operators<E: Env>(gateway: &Viewer<E>) -> Result<Operators, Error> {
+pub(super) async fn fetch_operators(gateway: &Viewer) -> Result<Operators, Error> {
     let known = gateway.operators().await?;
     let decision = |wire::Decision { what, age_ms }| Decision { what, age_ms };
     Ok(Operators {
@@ -88,7 +87,7 @@ fn operator(OperatorInfo { shard, kind, steps, done, reason, outcome, age_ms, en
 }
 
 /// Handles `GET /explain?shard=ID`: returns the reasons for the shard's current state.
-pub(super) async fn explain<E: Env>(gateway: Viewer<E>, uri: Uri) -> Result<Response, ApiError> {
+pub(super) async fn explain(gateway: Viewer, uri: Uri) -> Result<Response, ApiError> {
     let explanation = gateway.explain(parse::shard_id(&uri)?).await?;
     Ok(json(StatusCode::OK, &Explained { explanation, error: String::new() }))
 }

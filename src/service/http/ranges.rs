@@ -19,14 +19,13 @@ use super::{
 };
 use crate::{
     api::{Outcome, watch::Watch},
-    env::Env,
     gateway::{Admin, Gateway},
     watch::TokenFormat,
 };
 
 /// Handles `GET /watch`, and `POST /watch`, which takes the same parameters as a JSON body.
-pub(super) async fn watch<E: Env>(
-    Authorized(gateway): Authorized<E>,
+pub(super) async fn watch(
+    Authorized(gateway): Authorized,
     method: Method,
     uri: Uri,
     headers: HeaderMap,
@@ -49,7 +48,7 @@ pub(super) async fn watch<E: Env>(
 }
 
 /// Handles `POST /delete-range`: deletes all keys in a range or with a prefix.
-pub(super) async fn delete_range<E: Env>(Authorized(gateway): Authorized<E>, body: Body) -> Response {
+pub(super) async fn delete_range(Authorized(gateway): Authorized, body: Body) -> Response {
     let deleted = async {
         require_any_write_access(gateway.caller())?;
         let range = keys::range_to_delete(read_json_object(&gateway, body).await?, &gateway.limits)?;
@@ -60,7 +59,7 @@ pub(super) async fn delete_range<E: Env>(Authorized(gateway): Authorized<E>, bod
 }
 
 /// Handles `POST /merge {"key": ...}`: merges the shard that starts at the key into its left neighbour.
-pub(super) async fn merge<E: Env>(gateway: Admin<E>, body: Body) -> Response {
+pub(super) async fn merge(gateway: Admin, body: Body) -> Response {
     match read_json_object(&gateway, body).await.and_then(|boundary| keys::boundary(boundary, &gateway.limits)) {
         Err(error) => error_response(&error),
         Ok(key) => {
@@ -72,7 +71,7 @@ pub(super) async fn merge<E: Env>(gateway: Admin<E>, body: Body) -> Response {
 
 /// Handles `POST /presplit {"key": ...}`: splits a shard ahead of a bulk load. Unlike `/split`, this does not pin the
 /// boundary, so a later merge may remove it.
-pub(super) async fn presplit<E: Env>(gateway: Admin<E>, body: Body) -> Response {
+pub(super) async fn presplit(gateway: Admin, body: Body) -> Response {
     match read_json_object(&gateway, body).await.and_then(|boundary| keys::boundary(boundary, &gateway.limits)) {
         Err(error) => error_response(&error),
         Ok(key) => {
@@ -83,10 +82,7 @@ pub(super) async fn presplit<E: Env>(gateway: Admin<E>, body: Body) -> Response 
 }
 
 /// Reads a request body and parses it as a JSON object.
-pub(super) async fn read_json_object<E: Env, T: DeserializeOwned>(
-    gateway: &Gateway<E>,
-    body: Body,
-) -> Result<T, ApiError> {
+pub(super) async fn read_json_object<T: DeserializeOwned>(gateway: &Gateway, body: Body) -> Result<T, ApiError> {
     let body = read_body(gateway, body).await?;
     let text = body.strip_prefix(BYTE_ORDER_MARK).unwrap_or(&body);
     // Require an object explicitly, because serde would also accept the fields as a positional array.

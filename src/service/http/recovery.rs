@@ -17,7 +17,6 @@ use crate::{
         recovery::{NamedStore, Outlook, Recovery},
     },
     coordinator::recovery::RecoveryPreview,
-    env::Env,
     gateway::Viewer,
     types::KeyRange,
     wire::StoreInfo,
@@ -61,7 +60,7 @@ impl From<RecoveryPreview> for Recovery {
     }
 }
 
-pub(super) async fn preview<E: Env>(gateway: Viewer<E>, uri: Uri) -> Response {
+pub(super) async fn preview(gateway: Viewer, uri: Uri) -> Response {
     let lost = match parse_lost_nodes(&uri) {
         Ok(lost) => lost,
         Err(error) => return error_response(&error),

@@ -10,7 +10,6 @@ use crate::{
         recovery::NamedStore,
         restored::{ConfirmRestore, LostKeys, RestoreState, Restored},
     },
-    env::Env,
     gateway::{Admin, Viewer},
     restore::NodeRestoreState,
     wire::{RestoreLoss, StoreInfo, StoreState},
@@ -20,11 +19,11 @@ const NOTHING_RESTORED_MESSAGE: &str = "this start has restored nothing, since t
                                 If you have put snapshots back, stop all nodes, put them back again, and give `restored` a \
                                 new name. After a mere restart, use `matrixkv ctl settled`";
 
-pub(super) async fn show<E: Env>(gateway: Viewer<E>) -> Response {
+pub(super) async fn show(gateway: Viewer) -> Response {
     json(StatusCode::OK, &describe(&gateway.restore_state()))
 }
 
-pub(super) async fn confirm<E: Env>(gateway: Admin<E>, body: Body) -> Result<Response, ApiError> {
+pub(super) async fn confirm(gateway: Admin, body: Body) -> Result<Response, ApiError> {
     let ConfirmRestore { name, without, accept_loss } = read_json(&gateway, body, "the body names no restore").await?;
     gateway.confirm_restore(&name, &without, accept_loss)?;
     Ok(json(StatusCode::OK, &describe(&gateway.restore_state())))

@@ -18,7 +18,6 @@ use super::{
 use crate::{
     api::keys::{Scanned, WANT_TTLS_HEADER},
     config::Limits,
-    env::Env,
     error::Error,
     gateway::Gateway,
     threshold::{Threshold, threshold},
@@ -43,8 +42,8 @@ fn next_key_as_text(next: Vec<u8>, last: Option<&[u8]>) -> Option<String> {
 }
 
 /// Encodes a page of a scan as a JSON response.
-fn encode_page<E: Env>(
-    gateway: &Gateway<E>,
+fn encode_page(
+    gateway: &Gateway,
     rows: &[(Bytes, Bytes)],
     next: Option<Bytes>,
     cut: Option<ConsistentSnapshotId>,
@@ -121,7 +120,7 @@ enum ScanConsistency {
 
 /// Handles `GET /scan?prefix=&start=&end=&limit=&reverse=&consistent=&cut=&keys-only=&count-only=`. The key parameters
 /// also have `-base64` forms.
-pub(super) async fn scan<E: Env>(Authorized(gateway): Authorized<E>, uri: Uri, headers: HeaderMap) -> Response {
+pub(super) async fn scan(Authorized(gateway): Authorized, uri: Uri, headers: HeaderMap) -> Response {
     let ScanParams { range, order, rows_max, consistency, detail } = match parameters(&uri, &gateway.limits) {
         Ok(asked) => asked,
         Err(error) => return error_response(&error),

@@ -10,13 +10,12 @@ use super::{
 use crate::{
     api::settings::{Change, Setting, Settings},
     config::{Config, SettingInfo},
-    env::Env,
     gateway::{Admin, Viewer},
     probe::probe_each,
 };
 
 /// Handles `GET /config`: lists all cluster settings with their current values.
-pub(super) async fn show<E: Env>(gateway: Viewer<E>) -> Result<Response, ApiError> {
+pub(super) async fn show(gateway: Viewer) -> Result<Response, ApiError> {
     let settings = gateway.settings().await?.describe().into_iter().map(setting).collect();
     Ok(json(StatusCode::OK, &Settings { settings, error: String::new() }))
 }
@@ -27,7 +26,7 @@ fn setting(SettingInfo { key, value, valid, meaning }: SettingInfo) -> Setting {
 
 /// Handles `POST /config {"key": ..., "value": ...}`: changes one setting. A 200 means that the cluster has stored the
 /// new value.
-pub(super) async fn set<E: Env>(gateway: Admin<E>, body: Body) -> Result<Response, ApiError> {
+pub(super) async fn set(gateway: Admin, body: Body) -> Result<Response, ApiError> {
     let Change { key, value } = read_json(&gateway, body, "the body is not a key with its value").await?;
     gateway.set_cluster_setting(key.clone(), value).await?;
     probe_each!(true, "POST /config sets", key.rsplit('.').next().unwrap_or_default(), setting_names());

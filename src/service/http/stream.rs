@@ -10,7 +10,7 @@ use bytes::Bytes;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
 use crate::{
-    env::{Env, within},
+    env::{ByteStream, Platform, within},
     log,
     port::Takeover,
     watch::Watcher,
@@ -21,7 +21,7 @@ use crate::{
 const WRITE_STALL_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Returns a response extension that takes over the connection, and streams the events of `watcher` as the body.
-pub(super) fn events<E: Env>(env: E, watcher: Watcher<E>) -> Takeover<E> {
+pub(super) fn events(env: Platform, watcher: Watcher) -> Takeover {
     let watcher = Box::new(watcher);
     Takeover::new(move |stream, head, is_chunked| {
         Box::pin(WatchResponseWriter { head, is_chunked, watcher }.run(env, stream))
@@ -29,16 +29,16 @@ pub(super) fn events<E: Env>(env: E, watcher: Watcher<E>) -> Takeover<E> {
 }
 
 /// A watch response that is written directly to the connection, bypassing hyper.
-struct WatchResponseWriter<E: Env> {
+struct WatchResponseWriter {
     /// The encoded status line and headers.
     head: Vec<u8>,
     is_chunked: bool,
-    watcher: Box<Watcher<E>>,
+    watcher: Box<Watcher>,
 }
 
-impl<E: Env> WatchResponseWriter<E> {
+impl WatchResponseWriter {
     /// Writes the response until the watch ends or the client disconnects.
-    async fn run(mut self, env: E, mut stream: E::Stream) {
+    async fn run(mut self, env: Platform, mut stream: Box<dyn ByteStream>) {
         if let Err(error) = self.write_all(&env, &mut stream).await {
             log::debug!(%error, "a watch ended early");
             if error.kind() == io::ErrorKind::TimedOut {
@@ -47,7 +47,7 @@ impl<E: Env> WatchResponseWriter<E> {
         }
     }
 
-    async fn write_all(&mut self, env: &E, stream: &mut E::Stream) -> io::Result<()> {
+    async fn write_all(&mut self, env: &Platform, stream: &mut Box<dyn ByteStream>) -> io::Result<()> {
         let head = std::mem::take(&mut self.head);
         self.write(env, stream, &mut [IoSlice::new(&head)]).await?;
         drop(head);
@@ -65,7 +65,7 @@ impl<E: Env> WatchResponseWriter<E> {
         }
     }
 
-    async fn write_chunk(&self, env: &E, stream: &mut E::Stream, pieces: &[Bytes]) -> io::Result<()> {
+    async fn write_chunk(&self, env: &Platform, stream: &mut Box<dyn ByteStream>, pieces: &[Bytes]) -> io::Result<()> {
         let length = format!("{:x}\r\n", pieces.iter().map(Bytes::len).sum::<usize>());
         let [before, after] = [&length, "\r\n"].map(|text| self.is_chunked.then_some(text.as_bytes()));
         let all = before.into_iter().chain(pieces.iter().map(|piece| &piece[..])).chain(after);
@@ -77,7 +77,12 @@ impl<E: Env> WatchResponseWriter<E> {
         self.write(env, stream, &mut slices).await
     }
 
-    async fn write(&self, env: &E, stream: &mut E::Stream, mut rest: &mut [IoSlice<'_>]) -> io::Result<()> {
+    async fn write(
+        &self,
+        env: &Platform,
+        stream: &mut Box<dyn ByteStream>,
+        mut rest: &mut [IoSlice<'_>],
+    ) -> io::Result<()> {
         IoSlice::advance_slices(&mut rest, 0);
         loop {
             match within(env, WRITE_STALL_TIMEOUT, write_some(stream, rest)).await.transpose()? {

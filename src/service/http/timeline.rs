@@ -5,7 +5,6 @@ use axum::{http::StatusCode, response::Response};
 use super::responses::json;
 use crate::{
     api::timeline::{Timeline, TimelineEvent},
-    env::Env,
     gateway::Viewer,
     metrics::telemetry::NodeEvent,
     types::Role,
@@ -16,12 +15,12 @@ use crate::{
 /// that it is unreachable within this time of each other.
 const EVENT_MERGE_WINDOW_MS: u64 = 15_000;
 
-pub(super) async fn show<E: Env>(gateway: Viewer<E>) -> Response {
+pub(super) async fn show(gateway: Viewer) -> Response {
     json(StatusCode::OK, &collect(&gateway).await)
 }
 
 /// Fetches the latest telemetry from all nodes, and returns its events as a timeline.
-pub(super) async fn collect<E: Env>(gateway: &Viewer<E>) -> Timeline {
+pub(super) async fn collect(gateway: &Viewer) -> Timeline {
     let telemetry = &gateway.metrics.telemetry;
     let answers = gateway.health_checker().copy_telemetry(telemetry, usize::MAX).await;
     let missing_nodes =

@@ -8,7 +8,6 @@ use bytes::Bytes;
 use super::responses::json;
 use crate::{
     api::top::{Busy, SlowRequest, Top},
-    env::Env,
     gateway::Admin,
     text::printable,
     types::StoreId,
@@ -22,12 +21,12 @@ const SLOW_REQUESTS_MAX: usize = 20;
 /// Minimum time window for computing a rate.
 const RATE_WINDOW_MIN: Duration = Duration::from_secs(1);
 
-pub(super) async fn show<E: Env>(gateway: Admin<E>) -> Response {
+pub(super) async fn show(gateway: Admin) -> Response {
     json(StatusCode::OK, &collect(&gateway).await)
 }
 
 /// Fetches the usage statistics of all nodes and merges them into one report.
-pub(super) async fn collect<E: Env>(gateway: &Admin<E>) -> Top {
+pub(super) async fn collect(gateway: &Admin) -> Top {
     let tops = gateway.health_checker().top_reports().await;
     let names: BTreeMap<_, _> = tops.iter().map(|(info, _)| (info.id, info.name.clone())).collect();
     let (mut all, mut rates) = (Top::default(), <[BTreeMap<Bytes, (f64, f64)>; 3]>::default());

@@ -12,7 +12,6 @@ use super::{
 };
 use crate::{
     budget::PoolExhausted,
-    env::Env,
     error::Error,
     gateway::Gateway,
     wire::{Edit, Found, Program, ProgramResult, Step, StepResult, WriteId},
@@ -26,7 +25,7 @@ const ENTRY_OVERHEAD_BYTES: usize = 512;
 const RESULTS_MISSING_MESSAGE: &str = "an earlier attempt has done these steps, and its results are not kept: they had more than 16 KB, \
                         newer ones have displaced them, or the cluster is being upgraded";
 
-pub(super) async fn txn<E: Env>(gateway: &Gateway<E>, head: &Parts, body: Body) -> Result<Response, ApiError> {
+pub(super) async fn txn(gateway: &Gateway, head: &Parts, body: Body) -> Result<Response, ApiError> {
     let name = parse::idempotency_key(&head.headers)?;
     let session = ClientSession::from_headers(&head.headers)?;
     let mut body = read_body(gateway, body).await?;
@@ -74,8 +73,8 @@ impl BranchSummary {
 }
 
 /// Encodes a transaction's results as a response in the format of [`crate::api::txn::Transacted`].
-fn encode_response<E: Env>(
-    gateway: &Gateway<E>,
+fn encode_response(
+    gateway: &Gateway,
     ProgramResult { conditions_held, results }: ProgramResult,
     kinds: &BranchSummary,
 ) -> Result<Response, PoolExhausted> {

@@ -9,18 +9,17 @@ use super::{
 };
 use crate::{
     api::upgrade::{Upgrade, UpgradeCommand, UpgradedNode},
-    env::Env,
     error::{Cause, Error},
     gateway::{Admin, Viewer},
     router::ClusterStatus,
     wire::{StoreInfo, StoreState},
 };
 
-pub(super) async fn show<E: Env>(gateway: Viewer<E>) -> Response {
+pub(super) async fn show(gateway: Viewer) -> Response {
     upgrade_response(versions(&gateway, &gateway.cluster_status().await))
 }
 
-pub(super) async fn finish<E: Env>(gateway: Admin<E>, body: Body) -> Response {
+pub(super) async fn finish(gateway: Admin, body: Body) -> Response {
     let finished = async {
         let UpgradeCommand::Finish {} = read_json_object(&gateway, body).await?;
         let status = gateway.cluster_status().await;
@@ -62,7 +61,7 @@ fn require_newest_builds(stores: &[StoreInfo], newest: u16) -> Result<(), ApiErr
 }
 
 /// Summarizes the cluster version and each node's build. Fails if Prophet is unreachable.
-fn versions<E: Env>(gateway: &Viewer<E>, status: &ClusterStatus) -> Result<Upgrade, ApiError> {
+fn versions(gateway: &Viewer, status: &ClusterStatus) -> Result<Upgrade, ApiError> {
     let Some(version) = gateway.cluster_version().filter(|_| status.is_fresh) else {
         return Err(Error::new(Cause::ProphetUnavailable, "Prophet does not answer; see `matrixkv ctl status`").into());
     };

@@ -9,7 +9,6 @@ use super::{bodies::read_json, error::ApiError, responses::json};
 use crate::{
     api::users::{self, Change, UserChanged, Users},
     config::parse_user_duration,
-    env::Env,
     gateway::Admin,
     probe::probe_each,
     types::{Grant, Rights, Role, User, UserEdit},
@@ -39,14 +38,14 @@ impl From<&User> for users::User {
     }
 }
 
-pub(super) async fn show<E: Env>(gateway: Admin<E>) -> Result<Response, ApiError> {
+pub(super) async fn show(gateway: Admin) -> Result<Response, ApiError> {
     let users = gateway.users().await?.iter().map(users::User::from).collect();
     Ok(json(StatusCode::OK, &Users { users, error: String::new() }))
 }
 
 /// Handles `POST /users`. A 200 means that the change is committed, and the response lists the nodes that have received
 /// it.
-pub(super) async fn change<E: Env>(gateway: Admin<E>, body: Body) -> Result<Response, ApiError> {
+pub(super) async fn change(gateway: Admin, body: Body) -> Result<Response, ApiError> {
     let change: Change = read_json(&gateway, body, "the body is not a command").await?;
     let command = <&str>::from(&change);
     let nodes = match parse_change(change, gateway.env.unix_time()).map_err(|why| ApiError::bad_request("", why))? {

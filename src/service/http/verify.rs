@@ -5,25 +5,24 @@ use axum::{body::Body, http::StatusCode, response::Response};
 use super::{error::ApiError, ranges::read_json_object, responses::json};
 use crate::{
     api::verify::{Compared, ScrubState, Verified, VerifiedStore, Verify},
-    env::Env,
     error::{Cause, Error},
     gateway::{Admin, Gateway, Viewer},
     types::ShardId,
     wire::{DiskReport, RepairState, StoreInfo},
 };
 
-pub(super) async fn progress<E: Env>(gateway: Viewer<E>) -> Result<Response, ApiError> {
+pub(super) async fn progress(gateway: Viewer) -> Result<Response, ApiError> {
     require_registered(&gateway)?;
     Ok(progress_response(&gateway, gateway.disk_reports().await).await)
 }
 
-pub(super) async fn begin<E: Env>(gateway: Admin<E>, body: Body) -> Result<Response, ApiError> {
+pub(super) async fn begin(gateway: Admin, body: Body) -> Result<Response, ApiError> {
     let Verify { delete_lost } = read_json_object(&gateway, body).await?;
     require_registered(&gateway)?;
     Ok(progress_response(&gateway, gateway.verify(delete_lost).await).await)
 }
 
-fn require_registered<E: Env>(gateway: &Gateway<E>) -> Result<(), ApiError> {
+fn require_registered(gateway: &Gateway) -> Result<(), ApiError> {
     if gateway.cluster_version().is_none() {
         return Err(Error::new(Cause::Starting, "this node has not heard of Prophet yet").into());
     }
@@ -31,7 +30,7 @@ fn require_registered<E: Env>(gateway: &Gateway<E>) -> Result<(), ApiError> {
 }
 
 /// Builds the progress response. Once no store is still reading, it also compares the replicas of each shard.
-async fn progress_response<E: Env>(gateway: &Viewer<E>, reports: Vec<(StoreInfo, Option<DiskReport>)>) -> Response {
+async fn progress_response(gateway: &Viewer, reports: Vec<(StoreInfo, Option<DiskReport>)>) -> Response {
     let mut stores: Vec<_> = reports.into_iter().map(store_progress).collect();
     stores.sort_by_key(|store| store.store_id);
     let mut replicas = None;

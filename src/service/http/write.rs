@@ -14,7 +14,7 @@ use super::{
     responses::{condition_failed_message, error_response, format_etag, key_response},
 };
 use crate::{
-    env::{Env, within},
+    env::within,
     error::{Cause, Error},
     gateway::Gateway,
     planted,
@@ -57,13 +57,7 @@ impl WriteOptions {
     }
 
     /// Applies `edit` to `key` and builds the response. `name` is the key as the response shows it.
-    pub async fn run<E: Env>(
-        &self,
-        gateway: &Gateway<E>,
-        name: &str,
-        key: Bytes,
-        edit: Edit,
-    ) -> Result<Response, ApiError> {
+    pub async fn run(&self, gateway: &Gateway, name: &str, key: Bytes, edit: Edit) -> Result<Response, ApiError> {
         check_key_bytes(name, key.len(), &gateway.limits)?;
         let write = self.build_attempt(&key, &edit, self.conditions.first_attempt(), 0);
         let write = match &self.session {

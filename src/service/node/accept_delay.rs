@@ -4,7 +4,6 @@
 use std::{sync::Arc, time::Duration};
 
 use super::{StopSignal, context::Context};
-use crate::env::Env;
 
 /// The time after which a node accepts clients even though it is not ready, so that they get an error with the reason.
 const WAIT_MAX: Duration = Duration::from_secs(5);
@@ -12,7 +11,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Resolves when the node should start accepting connections. Only a standalone node with a `founding-wait` of zero
 /// waits for readiness.
-pub(super) async fn wait_until_accepting<E: Env>(context: Arc<Context<E>>, stop: StopSignal) {
+pub(super) async fn wait_until_accepting(context: Arc<Context>, stop: StopSignal) {
     let Context { env, config, router, .. } = &*context;
     if !config.is_standalone() || !config.prophet.founding_wait.is_zero() {
         return;

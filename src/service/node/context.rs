@@ -12,7 +12,7 @@ use super::{NodeError, data::address_book::SavedAddressBook, driver::watchdog::W
 use crate::{
     config::Config,
     engine::{Engine, EngineError},
-    env::{Env, RestrictedNetwork, SharedIdentity},
+    env::{Platform, SharedIdentity, Transport},
     fencing::Fencing,
     metrics::Metrics,
     migrate,
@@ -22,8 +22,8 @@ use crate::{
     types::ClusterVersion,
 };
 
-pub(super) struct Context<E: Env> {
-    pub env: E,
+pub(super) struct Context {
+    pub env: Platform,
     pub config: Config,
     /// The newest cluster version that this build supports.
     pub build: ClusterVersion,
@@ -32,14 +32,14 @@ pub(super) struct Context<E: Env> {
     pub engine: Engine,
     pub saved_address_book: SavedAddressBook,
     pub fencing: Mutex<Fencing>,
-    pub network: RestrictedNetwork<E::Network>,
-    pub router: Router<E>,
+    pub network: Transport,
+    pub router: Router,
     pub metrics: Arc<Metrics>,
     /// The channel for fatal errors. Sending an error makes the node exit.
     pub fatal: mpsc::Sender<NodeError>,
 }
 
-impl<E: Env> Context<E> {
+impl Context {
     pub fn status(&self) -> &Arc<NodeStatus> {
         self.router.node_status()
     }
@@ -90,10 +90,7 @@ impl<E: Env> Context<E> {
     }
 
     /// Wraps `task` so that the node exits with its error if it fails.
-    fn exit_on_error<F: Future<Output = Result<(), NodeError>>>(
-        &self,
-        task: F,
-    ) -> impl Future<Output = ()> + use<E, F> {
+    fn exit_on_error<F: Future<Output = Result<(), NodeError>>>(&self, task: F) -> impl Future<Output = ()> + use<F> {
         let fatal = self.fatal.clone();
         async move {
             if let Err(error) = task.await {
@@ -107,7 +104,7 @@ impl<E: Env> Context<E> {
     pub fn start_watchdog(&self, name: &'static str) -> Watchdog {
         let watch = Watchdog::default();
         let task = watch.clone().run(self.env.clone(), self.config.limits.disk_stall_max);
-        self.env.spawn_apart(name, self.exit_on_error(task));
+        self.env.spawn_isolated(name, self.exit_on_error(task));
         watch
     }
 }

@@ -5,6 +5,7 @@ use std::{
     time::Duration,
 };
 
+use futures_util::future::BoxFuture;
 use futures_util::future::{join, join4};
 use matrixkv_etcd::Layer;
 use tokio::sync::{Mutex as AsyncMutex, mpsc, oneshot, watch};
@@ -43,8 +44,7 @@ use crate::{
     access::AccessControl,
     config::Config,
     env::{
-        Channel, Env, ListenAddress, Network, NetworkLimits, NetworkSetup, RestrictedNetwork, SharedIdentity,
-        SignalSender, within,
+        Channel, ListenAddress, NetworkLimits, NetworkSetup, Platform, SharedIdentity, SignalSender, Transport, within,
     },
     etcd,
     gateway::{ClientServices, Gateway},
@@ -74,12 +74,19 @@ const READY_POLL_INTERVAL: Duration = Duration::from_millis(100);
 const SHUTDOWN_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Runs a node until `stop` is raised or a fatal error occurs.
-pub async fn run<E: Env>(env: E, options: NodeOptions, stop: StopSignal) -> Result<(), NodeError> {
+///
+/// The future is boxed, since the whole node would otherwise be compiled again in each crate that awaits it.
+#[inline(never)]
+pub fn run(env: Platform, options: NodeOptions, stop: StopSignal) -> BoxFuture<'static, Result<(), NodeError>> {
+    Box::pin(run_node(env, options, stop))
+}
+
+async fn run_node(env: Platform, options: NodeOptions, stop: StopSignal) -> Result<(), NodeError> {
     let config = options.config.clone();
     run_until_exit(env, options, stop).await.map_err(|error| fencing_errors::add_founding_warning(&config, error))
 }
 
-async fn run_until_exit<E: Env>(env: E, options: NodeOptions, stop: StopSignal) -> Result<(), NodeError> {
+async fn run_until_exit(env: Platform, options: NodeOptions, stop: StopSignal) -> Result<(), NodeError> {
     let (fatal, mut failed) = mpsc::channel(16);
     let (delay, delayed) = (options.config.shutdown_delay, SignalSender::new());
     let closing = if delay.is_zero() { stop.clone() } else { delayed.signal() };
@@ -122,10 +129,10 @@ async fn run_until_exit<E: Env>(env: E, options: NodeOptions, stop: StopSignal) 
 }
 
 /// The handles of a started node that are needed to supervise it and shut it down.
-struct Node<E: Env> {
-    context: Arc<Context<E>>,
-    store: StoreMailbox<E>,
-    prophet: ProphetMailbox<E>,
+struct Node {
+    context: Arc<Context>,
+    store: StoreMailbox,
+    prophet: ProphetMailbox,
     disk_state: Arc<DiskState>,
     /// Receives a message once the client APIs have responded to their last request.
     clients_drained: mpsc::Receiver<()>,
@@ -134,15 +141,15 @@ struct Node<E: Env> {
     etcd_layer: Arc<Layer>,
 }
 
-impl<E: Env> Node<E> {
+impl Node {
     async fn start(
-        env: E,
+        env: Platform,
         options: NodeOptions,
         mut folder: DataDir,
-        keeper: &DataDirKeeper<E>,
+        keeper: &DataDirKeeper,
         stop: StopSignal,
         fatal: mpsc::Sender<NodeError>,
-    ) -> Result<Node<E>, NodeError> {
+    ) -> Result<Node, NodeError> {
         let NodeOptions { mut config, http_address, build } = options;
         // A member stays a member until it is explicitly removed. Otherwise shortening `peers` could cost Prophet its
         // quorum.
@@ -155,9 +162,9 @@ impl<E: Env> Node<E> {
         let redis_port = open_optional_port(&env, Protocol::Redis, config.redis_addr.as_deref()).await?;
         let etcd_port = open_optional_port(&env, Protocol::Etcd, config.etcd_addr.as_deref()).await?;
         let monitor_port = open_optional_port(&env, Protocol::Monitor, config.monitor_addr.as_deref()).await?;
-        let (network, events) =
-            env.network(network_setup(&config, &identity)).await.map_err(|e| NodeError::Start(e.to_string()))?;
-        let network = RestrictedNetwork::new(network);
+        let (network, events) = Transport::start(env.clone(), network_setup(&config, &identity))
+            .await
+            .map_err(|e| NodeError::Start(e.to_string()))?;
         let (local, local_calls) = mpsc::channel(LOCAL_CALL_QUEUE_LEN);
         let rpc = Rpc::new(env.clone(), network.clone(), config.addr_advertise_client.clone(), local);
         let address_book = Arc::new(Mutex::new(folder.address_book.clone()));
@@ -192,7 +199,7 @@ impl<E: Env> Node<E> {
         let saved_address_book = SavedAddressBook::new(folder.address_book.clone());
         let (engine, policy) = (folder.engine.clone(), folder.policy.clone());
         let folder = Arc::new(AsyncMutex::new(folder));
-        let (store, prophet): (StoreMailbox<E>, ProphetMailbox<E>) =
+        let (store, prophet): (StoreMailbox, ProphetMailbox) =
             (Mailbox::new(network.clone()), Mailbox::new(network.clone()));
         let context = Arc::new(Context {
             env,
@@ -384,8 +391,8 @@ impl<E: Env> Node<E> {
 
 /// Runs the startup checks, and raises `may_start` once they pass: the node has decided which addresses it may dial, no
 /// restore is pending, and no peer has reported that the data directory is a stale copy.
-async fn run_startup_checks<E: Env>(
-    context: Arc<Context<E>>,
+async fn run_startup_checks(
+    context: Arc<Context>,
     folder: SharedDataDir,
     peers: DialledPeers,
     moved: Option<address_change::PendingMove>,
@@ -411,8 +418,8 @@ async fn run_startup_checks<E: Env>(
 }
 
 /// Starts the HTTP server at Prophet's client URL, and the health survey that runs while this node leads Prophet.
-async fn serve_discovery<E: Env>(
-    context: &Arc<Context<E>>,
+async fn serve_discovery(
+    context: &Arc<Context>,
     discovered: &watch::Receiver<DiscoveredMembers>,
     stop: StopSignal,
 ) -> Result<(), NodeError> {
@@ -430,7 +437,7 @@ async fn serve_discovery<E: Env>(
 }
 
 /// Waits until the node is ready, then logs the startup time and the URL of the web console.
-async fn log_when_ready<E: Env>(env: E, router: Router<E>, console: String) {
+async fn log_when_ready(env: Platform, router: Router, console: String) {
     let began = env.now();
     let is_stray = || router.node_status().check_peers().is_some_and(|check| check.is_required);
     while router.ready().is_err() || router.node_status().why_writes_refused().is_some() || is_stray() {
@@ -439,15 +446,15 @@ async fn log_when_ready<E: Env>(env: E, router: Router<E>, console: String) {
     log::info!(console, "ready after {:.1?}", env.now().since(began));
 }
 
-async fn open_port<E: Env>(env: &E, protocol: Protocol, address: &str) -> Result<Port<E>, NodeError> {
+async fn open_port(env: &Platform, protocol: Protocol, address: &str) -> Result<Port, NodeError> {
     Port::open(env, protocol, address).await.map_err(|error| NodeError::Start(error.to_string()))
 }
 
-async fn open_optional_port<E: Env>(
-    env: &E,
+async fn open_optional_port(
+    env: &Platform,
     protocol: Protocol,
     address: Option<&str>,
-) -> Result<Option<Port<E>>, NodeError> {
+) -> Result<Option<Port>, NodeError> {
     let Some(address) = address else { return Ok(None) };
     open_port(env, protocol, address).await.map(Some)
 }

@@ -17,7 +17,7 @@ use crate::{
     access::{AccessControl, Caller},
     api::ErrorCode,
     config::Config,
-    env::Env,
+    env::Platform,
 };
 
 /// Header by which the web console marks its requests. A cross-origin page can add it only after a CORS preflight,
@@ -45,9 +45,9 @@ impl BrowserGuard {
     }
 
     /// Returns a 403 response if a foreign web page may have sent `request`. `caller` is the client's address.
-    pub(super) fn reject_if_foreign<E: Env>(
+    pub(super) fn reject_if_foreign(
         &self,
-        env: &E,
+        env: &Platform,
         protocol: Protocol,
         caller: &str,
         request: &Parts,
@@ -62,7 +62,11 @@ impl BrowserGuard {
         let host = host_name(request.headers.get(header::HOST)?);
         // With TLS, a rebound name fails the handshake. Clients in containers are exempt: they run no browser, and
         // Docker resolves many aliases for them.
-        if self.is_safe_host(&host) || env.has_tls() || self.requires_token() || env.is_container(caller) {
+        if self.is_safe_host(&host)
+            || env.network().has_tls()
+            || self.requires_token()
+            || env.network().is_container(caller)
+        {
             return None;
         }
         // A joining node may dial Prophet's URL by any alias. Unlike a browser, it sends no header but `Host`.

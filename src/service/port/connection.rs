@@ -7,7 +7,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use super::guarded::GuardedStream;
 use crate::{
     config::Limits,
-    env::{Env, Signal, within},
+    env::{ByteStream, Platform, Signal, within},
 };
 
 /// While a port is closing, a client that sends nothing for this long is assumed not to be in the middle of a request.
@@ -16,11 +16,11 @@ const LINGER_IDLE_TIMEOUT: Duration = Duration::from_millis(100);
 const LINGER_MAX: Duration = Duration::from_secs(1);
 
 /// An accepted connection.
-pub(crate) struct Connection<E: Env> {
-    pub stream: GuardedStream<E>,
+pub(crate) struct Connection {
+    pub stream: GuardedStream,
     /// The client's host address.
     pub client: String,
-    pub(super) env: E,
+    pub(super) env: Platform,
     pub(super) signals: CloseSignals,
     /// Maximum time to wait for the client to close its side: `limits.request-deadline`.
     linger_max: Duration,
@@ -43,15 +43,15 @@ impl CloseSignals {
     }
 }
 
-impl<E: Env> Connection<E> {
+impl Connection {
     pub(super) fn new(
-        env: E,
-        stream: E::Stream,
+        env: Platform,
+        stream: Box<dyn ByteStream>,
         client: String,
         limits: &Limits,
         closing: Signal,
         evicted: Option<Signal>,
-    ) -> Connection<E> {
+    ) -> Connection {
         let (stream, signals) = (GuardedStream::new(env.clone(), stream, limits), CloseSignals { closing, evicted });
         Connection { stream, client, env, signals, linger_max: limits.request_deadline }
     }

@@ -17,7 +17,10 @@ use std::{
 use futures_util::{FutureExt, future::BoxFuture, task::AtomicWaker};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, ReadBuf};
 
-use crate::{config::Limits, env::Env};
+use crate::{
+    config::Limits,
+    env::{ByteStream, Platform},
+};
 
 /// The timeout of an incomplete request restarts each time this many more bytes have arrived. A slow link can thus
 /// deliver a large request, but a client that trickles single bytes cannot hold a connection.
@@ -91,9 +94,9 @@ impl RequestProgress {
 }
 
 /// A connection's stream, with timeouts for stalled requests and for clients that abandon a streamed response.
-pub(crate) struct GuardedStream<E: Env> {
-    env: E,
-    stream: E::Stream,
+pub(crate) struct GuardedStream {
+    env: Platform,
+    stream: Box<dyn ByteStream>,
     progress: Arc<RequestProgress>,
     /// How long a partial request may make no progress: `limits.header-timeout`.
     stall_timeout: Duration,
@@ -108,8 +111,8 @@ pub(crate) struct GuardedStream<E: Env> {
     read_ahead: Vec<u8>,
 }
 
-impl<E: Env> GuardedStream<E> {
-    pub(super) fn new(env: E, stream: E::Stream, limits: &Limits) -> GuardedStream<E> {
+impl GuardedStream {
+    pub(super) fn new(env: Platform, stream: Box<dyn ByteStream>, limits: &Limits) -> GuardedStream {
         let (stall_timeout, half_close_timeout) = (limits.header_timeout, limits.request_deadline);
         let progress = Arc::default();
         GuardedStream {
@@ -138,11 +141,11 @@ impl<E: Env> GuardedStream<E> {
 
     /// Returns the common name in the client's certificate. Available only after the first byte has been read.
     pub(super) fn peer_common_name(&self) -> Option<String> {
-        E::certified_name(&self.stream)
+        self.stream.certified_name()
     }
 
     /// Returns the underlying stream, for a caller that monitors the client itself.
-    pub(super) fn into_inner(self) -> E::Stream {
+    pub(super) fn into_inner(self) -> Box<dyn ByteStream> {
         self.stream
     }
 
@@ -196,9 +199,9 @@ impl<E: Env> GuardedStream<E> {
 }
 
 /// No field is pinned: the timers are boxed, and each stream is `Unpin`.
-impl<E: Env> Unpin for GuardedStream<E> {}
+impl Unpin for GuardedStream {}
 
-impl<E: Env> AsyncRead for GuardedStream<E> {
+impl AsyncRead for GuardedStream {
     fn poll_read(mut self: Pin<&mut Self>, context: &mut Context<'_>, out: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let before = out.filled().len();
         if !self.read_ahead.is_empty() {
@@ -213,7 +216,7 @@ impl<E: Env> AsyncRead for GuardedStream<E> {
     }
 }
 
-impl<E: Env> AsyncWrite for GuardedStream<E> {
+impl AsyncWrite for GuardedStream {
     fn poll_write(mut self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         self.half_close_timer = None;
         Pin::new(&mut self.stream).poll_write(context, bytes)

@@ -35,7 +35,7 @@ use super::{
 use crate::{
     budget::PoolExhausted,
     config::Limits,
-    env::{Env, within},
+    env::{ByteStream, Platform, within},
     error::{Cause, Error},
     log,
     mutex::lock,
@@ -65,35 +65,37 @@ pub(super) struct Http1Server {
 /// A response extension that takes the connection over from hyper, and streams the body itself until the client
 /// disconnects. Watches use it, because hyper's buffers would make up most of a watcher's memory. The stream then no
 /// longer counts against the connection limits.
-pub(crate) struct Takeover<E: Env>(Arc<Mutex<Option<TakeoverWriter<E>>>>);
+pub(crate) struct Takeover(Arc<Mutex<Option<TakeoverWriter>>>);
 
 /// Writes a response that has taken over its connection. The arguments are the stream, the encoded response head, and
 /// whether to use chunked encoding.
-type TakeoverWriter<E> = Box<dyn FnOnce(<E as Env>::Stream, Vec<u8>, bool) -> BoxFuture<'static, ()> + Send>;
+type TakeoverWriter = Box<dyn FnOnce(Box<dyn ByteStream>, Vec<u8>, bool) -> BoxFuture<'static, ()> + Send>;
 
-impl<E: Env> Clone for Takeover<E> {
+impl Clone for Takeover {
     fn clone(&self) -> Self {
         Takeover(self.0.clone())
     }
 }
 
-impl<E: Env> Takeover<E> {
-    pub fn new(write: impl FnOnce(E::Stream, Vec<u8>, bool) -> BoxFuture<'static, ()> + Send + 'static) -> Self {
+impl Takeover {
+    pub fn new(
+        write: impl FnOnce(Box<dyn ByteStream>, Vec<u8>, bool) -> BoxFuture<'static, ()> + Send + 'static,
+    ) -> Self {
         Takeover(Arc::new(Mutex::new(Some(Box::new(write)))))
     }
 }
 
 /// The state that all requests of one HTTP/1 connection share.
-struct Http1Connection<'a, E: Env, H> {
+struct Http1Connection<'a, H> {
     server: &'a Http1Server,
-    env: &'a E,
+    env: &'a Platform,
     /// The client's host address.
     client: &'a str,
     handler: &'a H,
     progress: &'a Arc<RequestProgress>,
     is_spare: bool,
     /// Set by a response that takes over the connection: its writer, its encoded head, and whether its body is chunked.
-    takeover: OnceLock<(Takeover<E>, Vec<u8>, bool)>,
+    takeover: OnceLock<(Takeover, Vec<u8>, bool)>,
 }
 
 impl Http1Server {
@@ -117,7 +119,7 @@ impl Http1Server {
     }
 
     /// Serves a connection until it closes or a response takes it over.
-    pub async fn serve<E: Env, H: Handler>(self: Arc<Self>, mut connection: Connection<E>, handler: H) {
+    pub async fn serve<H: Handler>(self: Arc<Self>, mut connection: Connection, handler: H) {
         let Connection { stream, env, signals, client, .. } = &mut connection;
         let (limits, progress, is_spare) = (&self.limits, stream.progress().clone(), signals.evicted.is_some());
         let exchange = Http1Connection {
@@ -190,7 +192,7 @@ impl Http1Server {
     }
 }
 
-impl<E: Env, H: Handler> Http1Connection<'_, E, H> {
+impl<H: Handler> Http1Connection<'_, H> {
     async fn respond(&self, request: Request<Incoming>) -> Response {
         self.progress.begin_request();
         let (head, body) = request.into_parts();

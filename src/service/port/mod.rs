@@ -41,7 +41,7 @@ pub(crate) use self::{
 pub use self::{protocol::DescriptorLimits, web::serve_tool};
 use crate::{
     config::Limits,
-    env::{Env, Listener, Signal, SignalSender, within},
+    env::{Listener, Platform, Signal, SignalSender, within},
     log,
     metrics::{Metrics, RedisEvent},
     status::NodeStatus,
@@ -69,15 +69,15 @@ pub(crate) struct PortContext {
 }
 
 /// A bound listening socket. Clients wait in the accept backlog until the port is served.
-pub(crate) struct Port<E: Env> {
-    env: E,
+pub(crate) struct Port {
+    env: Platform,
     protocol: Protocol,
     address: String,
-    listener: E::Listener,
+    listener: Box<dyn Listener>,
 }
 
-impl<E: Env> Port<E> {
-    pub async fn open(env: &E, protocol: Protocol, address: &str) -> io::Result<Port<E>> {
+impl Port {
+    pub async fn open(env: &Platform, protocol: Protocol, address: &str) -> io::Result<Port> {
         let listener = protocol.listen(env, address).await?;
         Ok(Port { env: env.clone(), protocol, address: address.to_owned(), listener })
     }
@@ -89,7 +89,7 @@ impl<E: Env> Port<E> {
 
     /// Spawns `serve` for each accepted connection until the node stops, and then waits up to [`SHUTDOWN_GRACE`] for the
     /// connections to finish.
-    pub async fn serve<F>(self, owner: &PortContext, serve: impl Fn(Connection<E>) -> F)
+    pub async fn serve<F>(self, owner: &PortContext, serve: impl Fn(Connection) -> F)
     where
         F: Future<Output = ()> + Send + 'static,
     {
@@ -144,7 +144,7 @@ impl<E: Env> Port<E> {
 }
 
 /// Waits until the node is no longer isolated, and then binds `address` again.
-async fn reopen<E: Env>(env: &E, protocol: Protocol, address: &str, status: &NodeStatus) -> E::Listener {
+async fn reopen(env: &Platform, protocol: Protocol, address: &str, status: &NodeStatus) -> Box<dyn Listener> {
     loop {
         status.wait_for_isolation_state(false).await;
         match protocol.listen(env, address).await {

@@ -6,7 +6,7 @@ use strum::VariantArray;
 
 use crate::{
     config::{Config, Limits},
-    env::Env,
+    env::{Listener, Platform, PortKind},
 };
 
 /// File descriptors that client connections may not use. They are reserved for files, the runtime and connections to
@@ -75,13 +75,14 @@ impl Protocol {
     }
 
     #[allow(clippy::disallowed_methods, reason = "this is the one place")]
-    pub(super) async fn listen<E: Env>(self, env: &E, address: &str) -> io::Result<E::Listener> {
-        match self {
-            Protocol::Http | Protocol::Tool => env.listen(address).await,
-            Protocol::Redis => env.listen_to_redis(address).await,
-            Protocol::Etcd => env.listen_to_etcd(address).await,
-            Protocol::Monitor => env.listen_without_tls(address).await,
-        }
+    pub(super) async fn listen(self, env: &Platform, address: &str) -> io::Result<Box<dyn Listener>> {
+        let kind = match self {
+            Protocol::Http | Protocol::Tool => PortKind::Http,
+            Protocol::Redis => PortKind::Redis,
+            Protocol::Etcd => PortKind::Etcd,
+            Protocol::Monitor => PortKind::Monitor,
+        };
+        env.listen(address, kind).await
     }
 }
 

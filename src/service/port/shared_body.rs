@@ -13,7 +13,7 @@ use bytes::Bytes;
 use hyper::body::{Body, Frame, Incoming, SizeHint};
 
 use super::guarded::RequestProgress;
-use crate::env::{Env, within};
+use crate::env::{Platform, within};
 
 /// Maximum size of an unread body that is discarded in order to keep the connection open. It must arrive within
 /// [`DISCARD_TIMEOUT`].
@@ -50,7 +50,7 @@ impl SharedRequestBody {
 
     /// Reads and discards the rest of the body if it is small and arrives promptly. Returns whether the body was read
     /// to the end.
-    pub async fn discard<E: Env>(mut self, env: &E) -> bool {
+    pub async fn discard(mut self, env: &Platform) -> bool {
         let discarding = async {
             let mut bytes = 0;
             while self.size_hint().lower().saturating_add(bytes) <= DISCARD_BYTES_MAX as u64 {

@@ -10,12 +10,12 @@ use std::{
 
 use hyper::rt::{Sleep, Timer};
 
-use crate::env::Env;
+use crate::env::Platform;
 
 /// A hyper timer that sleeps on the `Env`'s clock. Its `Instant`s need not match that clock, because hyper only
 /// compares them with each other.
 #[derive(Clone)]
-pub(super) struct EnvTimer<E: Env>(pub E);
+pub(super) struct EnvTimer(pub Platform);
 
 struct EnvSleep(Mutex<Pin<Box<dyn Future<Output = ()> + Send>>>);
 
@@ -29,7 +29,7 @@ impl Future for EnvSleep {
 
 impl Sleep for EnvSleep {}
 
-impl<E: Env> Timer for EnvTimer<E> {
+impl Timer for EnvTimer {
     fn sleep(&self, duration: Duration) -> Pin<Box<dyn Sleep>> {
         Box::pin(EnvSleep(Mutex::new(Box::pin(self.0.sleep(duration)))))
     }

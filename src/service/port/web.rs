@@ -14,7 +14,7 @@ use super::{
 };
 use crate::{
     config::Config,
-    env::{Env, Signal, within},
+    env::{Platform, Signal, within},
 };
 
 /// How long watchers get to receive their final events when the server stops.
@@ -23,7 +23,7 @@ const FINAL_EVENTS_TIMEOUT: Duration = Duration::from_millis(500);
 /// The first bytes of the HTTP/2 connection preface.
 const HTTP2_PREFACE_PREFIX: [u8; 4] = *b"PRI ";
 
-impl<E: Env> Port<E> {
+impl Port {
     /// Serves HTTP/1 until the node stops. `handler` creates the handler for each connection.
     pub async fn serve_http<H: Handler>(self, owner: &PortContext, handler: impl Fn(ConnectionPeer<'_>) -> H) {
         let env = self.env.clone();
@@ -56,9 +56,9 @@ impl<E: Env> Port<E> {
     }
 }
 
-async fn serve_http1_or_http2<E: Env>(
+async fn serve_http1_or_http2(
     server: Arc<Http1Server>,
-    mut connection: Connection<E>,
+    mut connection: Connection,
     handler: Arc<impl Fn(ConnectionPeer<'_>) -> Arc<dyn DynHandler>>,
 ) {
     let Connection { stream, env, signals, .. } = &mut connection;
@@ -87,13 +87,13 @@ async fn serve_http1_or_http2<E: Env>(
 
 /// Opens a port for a tool, such as the fault injection hook. The returned future serves `routes` until `stop` is
 /// raised.
-pub async fn serve_tool<E: Env>(
-    env: &E,
+pub async fn serve_tool(
+    env: &Platform,
     address: &str,
     routes: Router,
     config: &Config,
     stop: Signal,
-) -> io::Result<impl Future<Output = ()> + Send + use<E>> {
+) -> io::Result<impl Future<Output = ()> + Send + use<>> {
     let port = Port::open(env, Protocol::Tool, address).await?;
     let owner = PortContext {
         limits: config.limits.clone(),

@@ -12,7 +12,6 @@ use super::{
 };
 use crate::{
     budget::{PoolExhausted, Reservation},
-    env::Env,
     error::Error,
     gateway::{Gateway, KeyFilter},
     mutex::lock,
@@ -40,8 +39,8 @@ const TTL_SAMPLES_MAX: usize = 32;
 
 /// Returns one page of keys from `start` on, and the start of the next page. Only keys with the literal prefix of
 /// `pattern` are read.
-pub(super) async fn scan_page<E: Env>(
-    gateway: &Gateway<E>,
+pub(super) async fn scan_page(
+    gateway: &Gateway,
     pattern: Option<&GlobPattern>,
     start: Bytes,
     rows_max: usize,
@@ -56,7 +55,7 @@ pub(super) async fn scan_page<E: Env>(
 }
 
 /// Handles `DBSIZE`.
-pub(super) async fn count<E: Env>(gateway: &Gateway<E>) -> Result<Reply, Error> {
+pub(super) async fn count(gateway: &Gateway) -> Result<Reply, Error> {
     let (mut count, mut next) = (0, Some(Bytes::new()));
     while let Some(start) = next {
         let range = KeyRange { start: start.to_vec(), end: Vec::new() };
@@ -78,7 +77,7 @@ pub(super) struct KeyspaceStats {
 
 /// Counts the keys and samples their TTLs. Returns `None` if the keys fill more than [`STATS_PAGES_MAX`] pages. The work
 /// is bounded because monitoring tools request it every few seconds.
-pub(super) async fn keyspace_stats<E: Env>(gateway: &Gateway<E>) -> Result<Option<KeyspaceStats>, Error> {
+pub(super) async fn keyspace_stats(gateway: &Gateway) -> Result<Option<KeyspaceStats>, Error> {
     let (mut count, mut next) = (0, Some(Bytes::new()));
     let (mut sample, mut stride) = (Vec::new(), 1);
     for _ in 0..STATS_PAGES_MAX {
@@ -107,14 +106,14 @@ pub(super) async fn keyspace_stats<E: Env>(gateway: &Gateway<E>) -> Result<Optio
 }
 
 /// A scan filter that keeps the keys matching a pattern, and reserves memory for them.
-struct MatchingKeys<'a, E: Env> {
-    batch: &'a CommandBatch<E>,
+struct MatchingKeys<'a> {
+    batch: &'a CommandBatch,
     pattern: &'a GlobPattern,
     /// The reservation for the keys kept so far, or the error that stopped the scan.
     memory: Mutex<Result<Reservation, CommandError>>,
 }
 
-impl<E: Env> KeyFilter for MatchingKeys<'_, E> {
+impl KeyFilter for MatchingKeys<'_> {
     fn page_limits(&self) -> (u32, u32) {
         (PAGE_ROWS.get() as u32, PAGE_BYTES as u32)
     }
@@ -139,10 +138,7 @@ impl<E: Env> KeyFilter for MatchingKeys<'_, E> {
 }
 
 /// Handles `KEYS`.
-pub(super) async fn keys<E: Env>(
-    batch: &CommandBatch<E>,
-    pattern: &GlobPattern,
-) -> Result<ReservedReply, CommandError> {
+pub(super) async fn keys(batch: &CommandBatch, pattern: &GlobPattern) -> Result<ReservedReply, CommandError> {
     let matching = MatchingKeys { batch, pattern, memory: Mutex::new(Ok(Reservation::default())) };
     let found = batch.gateway.all_keys(pattern.range(batch.gateway.limits.key_bytes_max), &matching).await;
     let memory = matching.memory.into_inner().expect("no holder panics")?;
@@ -151,6 +147,6 @@ pub(super) async fn keys<E: Env>(
 }
 
 /// Handles `FLUSHDB` and `FLUSHALL`, by deleting all keys that the caller may write.
-pub(super) async fn flush<E: Env>(gateway: &Gateway<E>) -> Result<Reply, Error> {
+pub(super) async fn flush(gateway: &Gateway) -> Result<Reply, Error> {
     gateway.delete_all().await.map(|()| Reply::OK)
 }

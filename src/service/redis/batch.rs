@@ -8,7 +8,7 @@ use std::{
 use super::{error, group_limits::PipelineLimits, resp::Reply, slot::CommandClock};
 use crate::{
     budget::{Pool, PoolExhausted, Reservation},
-    env::{Env, within},
+    env::within,
     error::{Cause, Error},
     gateway::{Gateway, InFlight},
     probe::probe,
@@ -33,8 +33,8 @@ pub(super) const UNCHARGED_BYTES: usize = 16 << 10;
 const RETRY_DELAY: Duration = Duration::from_millis(5);
 
 /// The execution context shared by the commands that arrived together on a connection.
-pub(super) struct CommandBatch<E: Env> {
-    pub gateway: Gateway<E>,
+pub(super) struct CommandBatch {
+    pub gateway: Gateway,
     /// The number of pipeline lanes that are currently running. They share the [`UNCHARGED_BYTES`] allowance.
     pub running_lanes: usize,
     /// The connection's adaptive pipeline limits, which are carried over to its next batch.
@@ -96,8 +96,8 @@ impl From<Error> for CommandError {
     }
 }
 
-impl<E: Env> CommandBatch<E> {
-    pub fn new(gateway: Gateway<E>, is_unpipelined: bool, pipeline_limits: PipelineLimits) -> Self {
+impl CommandBatch {
+    pub fn new(gateway: Gateway, is_unpipelined: bool, pipeline_limits: PipelineLimits) -> Self {
         let now = gateway.env.now();
         CommandBatch {
             gateway,

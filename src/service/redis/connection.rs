@@ -23,7 +23,7 @@ use crate::{
     access::Caller,
     budget::{PoolExhausted, Reservation},
     config::Config,
-    env::{Env, within},
+    env::within,
     error::Error,
     gateway::Gateway,
     gauge::gauge,
@@ -59,9 +59,9 @@ enum DisconnectReason {
 }
 
 /// Serves the Redis protocol until the node stops.
-pub(crate) async fn serve<E: Env>(
-    gateway: Gateway<E>,
-    port: Port<E>,
+pub(crate) async fn serve(
+    gateway: Gateway,
+    port: Port,
     owner: &PortContext,
     config: &Config,
     cursors: Arc<ScanCursors>,
@@ -86,7 +86,7 @@ pub(crate) async fn serve<E: Env>(
 }
 
 /// Serves a connection until the client disconnects or the port closes.
-async fn run<E: Env>(shared: Arc<ServerState>, gateway: Gateway<E>, connection: Connection<E>) {
+async fn run(shared: Arc<ServerState>, gateway: Gateway, connection: Connection) {
     let mut session = Session::new(shared, gateway.clone());
     let mut socket = Socket::new(gateway, connection);
     if let Err(why) = serve_requests(&mut session, &mut socket).await {
@@ -114,13 +114,13 @@ struct PendingRequests {
 
 impl PendingRequests {
     /// Resizes the reservation to cover all pending requests, and returns whether enough memory was available.
-    fn reserve_memory<E: Env>(&mut self, gateway: &Gateway<E>) -> bool {
+    fn reserve_memory(&mut self, gateway: &Gateway) -> bool {
         let bytes = (self.bytes + self.reader.memory()).saturating_sub(UNCHARGED_BYTES);
         gateway.budget.requests.resize(&mut self.memory, bytes.next_multiple_of(UNCHARGED_BYTES)).is_ok()
     }
 
     /// Parses the requests that have already arrived, up to the limits of one batch.
-    fn read_batch<E: Env>(&mut self, gateway: &Gateway<E>, socket: &mut Socket<E>) -> Result<(), ProtocolError> {
+    fn read_batch(&mut self, gateway: &Gateway, socket: &mut Socket) -> Result<(), ProtocolError> {
         let is_known = gateway.caller().require_role(Role::Client).is_ok();
         let allowed = if is_known {
             RequestLimits { bytes: gateway.limits.body_bytes_max, args: ARGS_MAX }
@@ -162,7 +162,7 @@ impl PendingRequests {
     }
 }
 
-async fn serve_requests<E: Env>(session: &mut Session<E>, socket: &mut Socket<E>) -> Result<(), DisconnectReason> {
+async fn serve_requests(session: &mut Session, socket: &mut Socket) -> Result<(), DisconnectReason> {
     let mut arrived = PendingRequests::default();
     let mut is_pipeline = false;
     let mut closing_since = None;
@@ -231,11 +231,11 @@ async fn serve_requests<E: Env>(session: &mut Session<E>, socket: &mut Socket<E>
 
 /// Executes a batch of requests and buffers their replies. Consecutive commands on keys are combined into shared
 /// requests to the shards.
-async fn execute_batch<E: Env>(
-    session: &mut Session<E>,
+async fn execute_batch(
+    session: &mut Session,
     requests: Vec<Request>,
-    batch: &mut CommandBatch<E>,
-    socket: &mut Socket<E>,
+    batch: &mut CommandBatch,
+    socket: &mut Socket,
 ) -> io::Result<()> {
     let mut pipeline = Pipeline::default();
     for request in requests {
@@ -268,11 +268,7 @@ async fn execute_batch<E: Env>(
 }
 
 /// Parses a request into a command, or returns its error reply.
-fn parse_request<E: Env>(
-    request: Request,
-    session: &mut Session<E>,
-    batch: &CommandBatch<E>,
-) -> Result<Command, Reply> {
+fn parse_request(request: Request, session: &mut Session, batch: &CommandBatch) -> Result<Command, Reply> {
     let max = batch.gateway.limits.body_bytes_max;
     let (name, why) = match request {
         Request::Args(args) => {

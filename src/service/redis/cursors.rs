@@ -11,7 +11,7 @@ use std::{
 
 use bytes::Bytes;
 
-use crate::{env::Env, gateway::Gateway, mutex::lock, types::StoreId};
+use crate::{gateway::Gateway, mutex::lock, types::StoreId};
 
 /// The maximum number of cursors in the table. A new cursor evicts a stale one if possible, and otherwise the oldest.
 const CURSORS_MAX: usize = 16_384;
@@ -111,9 +111,9 @@ pub(crate) struct ScanCursors(Mutex<CursorTable>);
 
 impl ScanCursors {
     /// Issues a cursor for a scan that resumes at the given position.
-    pub(super) fn issue<E: Env>(
+    pub(super) fn issue(
         &self,
-        gateway: &Gateway<E>,
+        gateway: &Gateway,
         ScanPosition { key, restarts }: ScanPosition,
         recent: &RecentCursors,
     ) -> u64 {
@@ -130,7 +130,7 @@ impl ScanCursors {
     }
 
     /// Returns the position for a cursor issued by any node, or `None` if its scan cannot be continued.
-    pub(super) async fn resolve<E: Env>(&self, gateway: &Gateway<E>, number: u64) -> Option<ScanPosition> {
+    pub(super) async fn resolve(&self, gateway: &Gateway, number: u64) -> Option<ScanPosition> {
         if number == 0 {
             return Some(ScanPosition::default());
         }

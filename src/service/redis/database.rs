@@ -4,7 +4,7 @@
 use bytes::Bytes;
 
 use super::{name::CommandName, parse::Command};
-use crate::{env::Env, error::Error, gateway::Gateway, log, metrics::RedisEvent, wire::parse_integer};
+use crate::{error::Error, gateway::Gateway, log, metrics::RedisEvent, wire::parse_integer};
 
 /// The database selection that results from a connection's `SELECT` commands.
 #[derive(Default)]
@@ -17,14 +17,14 @@ pub(super) struct DatabaseSelection {
 
 impl DatabaseSelection {
     /// Records a `SELECT` that is being executed.
-    pub fn select<E: Env>(&mut self, index: &Bytes, gateway: &Gateway<E>) {
+    pub fn select(&mut self, index: &Bytes, gateway: &Gateway) {
         self.is_nonzero = false;
         self.record_select_request(index, gateway);
     }
 
     /// Records a `SELECT` as soon as it is received, since it may be rejected without being executed, for example while
     /// the node is starting.
-    pub fn record_select_request<E: Env>(&mut self, index: &Bytes, gateway: &Gateway<E>) {
+    pub fn record_select_request(&mut self, index: &Bytes, gateway: &Gateway) {
         if parse_integer(index) == Some(0) {
             return;
         }
@@ -40,7 +40,7 @@ impl DatabaseSelection {
     }
 
     /// Rejects a command that accesses the selected database, unless that is database 0.
-    pub fn check<E: Env>(&self, command: &Command, gateway: &Gateway<E>) -> Result<(), Error> {
+    pub fn check(&self, command: &Command, gateway: &Gateway) -> Result<(), Error> {
         if !self.is_nonzero || !uses_selected_database(command) {
             return Ok(());
         }

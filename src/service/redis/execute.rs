@@ -11,12 +11,11 @@ use super::{
 };
 use crate::{
     budget::Reservation,
-    env::Env,
     error::Error,
     wire::{Op, Write, WriteDetail},
 };
 
-impl<E: Env> CommandBatch<E> {
+impl CommandBatch {
     /// Runs a command on keys. A command on several keys runs as a transaction.
     pub async fn run_per_key_command(
         &self,

@@ -9,12 +9,7 @@ use std::{
 use bytes::Bytes;
 
 use super::{all_keys, resp::Reply, script::Scripts, server::REDIS_VERSION};
-use crate::{
-    budget::Reservation,
-    env::{Env, within},
-    gateway::Gateway,
-    types::Instant,
-};
+use crate::{budget::Reservation, env::within, gateway::Gateway, types::Instant};
 
 /// The timeout for counting keys. The other sections must be returned even while shards are unavailable.
 const KEYSPACE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -40,12 +35,7 @@ fn contains_any(wanted: &[Bytes], names: &[&str]) -> bool {
 
 /// Returns the reply to `INFO` with the `wanted` sections. Keys are counted only on explicit request, since clients
 /// send `INFO` whenever they connect.
-pub(super) async fn info<E: Env>(
-    wanted: &[Bytes],
-    gateway: &Gateway<E>,
-    stats: &PortStats,
-    scripts: &Scripts,
-) -> Reply {
+pub(super) async fn info(wanted: &[Bytes], gateway: &Gateway, stats: &PortStats, scripts: &Scripts) -> Reply {
     let is_wanted = |name| wanted.is_empty() || contains_any(wanted, &["all", "default", "everything", name]);
     let mut sections = Vec::from(sections(gateway, stats, scripts));
     sections.retain(|(name, _)| is_wanted(name));
@@ -58,10 +48,10 @@ pub(super) async fn info<E: Env>(
     Reply::text(sections.into_iter().map(text).collect::<Vec<_>>().join("\r\n"))
 }
 
-fn sections<E: Env>(gateway: &Gateway<E>, stats: &PortStats, scripts: &Scripts) -> [(&'static str, Vec<String>); 7] {
+fn sections(gateway: &Gateway, stats: &PortStats, scripts: &Scripts) -> [(&'static str, Vec<String>); 7] {
     let count = |name: &str, count: &AtomicU64| format!("{name}:{}", count.load(Ordering::Relaxed));
     let uptime = gateway.env.now().since(stats.started_at).as_secs();
-    let memory = gateway.env.memory();
+    let memory = gateway.env.resident_bytes();
     let (script_count, script_bytes) = scripts.size();
     let server = vec![
         format!("redis_version:{REDIS_VERSION}"),
@@ -104,7 +94,7 @@ fn sections<E: Env>(gateway: &Gateway<E>, stats: &PortStats, scripts: &Scripts) 
 }
 
 /// Returns the `db0` line of the keyspace section, or `None` if there are no keys or they cannot be counted.
-async fn keyspace<E: Env>(gateway: &Gateway<E>) -> Option<String> {
+async fn keyspace(gateway: &Gateway) -> Option<String> {
     let mut page = Reservation::default();
     gateway.budget.requests.resize(&mut page, all_keys::PAGE_BYTES).ok()?;
     let inventory = within(&gateway.env, KEYSPACE_TIMEOUT, all_keys::keyspace_stats(gateway)).await?.ok()??;

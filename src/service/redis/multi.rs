@@ -13,7 +13,6 @@ use super::{
 };
 use crate::{
     budget::PoolExhausted,
-    env::Env,
     error::Error,
     wire::{Found, ObservedKey, Program},
 };
@@ -76,7 +75,7 @@ pub(super) struct WatchedKeys {
 
 impl WatchedKeys {
     /// Adds keys to the watched set. A key that is already watched keeps its original state.
-    pub async fn add<E: Env>(&mut self, keys: &[Bytes], batch: &CommandBatch<E>) -> Result<(), Error> {
+    pub async fn add(&mut self, keys: &[Bytes], batch: &CommandBatch) -> Result<(), Error> {
         let keys = || keys.iter().map(to_stored_key);
         keys().try_for_each(|key| batch.gateway.caller().require_key_access(&key, true))?;
         let new = keys().filter(|key| !self.seen.contains_key(key)).map(|key| (key, false)).collect();
@@ -93,11 +92,7 @@ impl WatchedKeys {
         self.has_failed = true;
     }
 
-    async fn read_keys<E: Env>(
-        &self,
-        keys: BTreeMap<Bytes, bool>,
-        batch: &CommandBatch<E>,
-    ) -> Result<ObservedKeys, CommandError> {
+    async fn read_keys(&self, keys: BTreeMap<Bytes, bool>, batch: &CommandBatch) -> Result<ObservedKeys, CommandError> {
         let bytes_max = batch.gateway.limits.key_bytes_max;
         keys.keys().try_for_each(|key| Program::check_key(key, bytes_max)).map_err(Error::invalid)?;
         let count = self.seen.len() + keys.len();

@@ -13,7 +13,6 @@ use super::{
     resp::Reply,
 };
 use crate::{
-    env::Env,
     gateway::Gateway,
     mutex::lock,
     types::Instant,
@@ -122,7 +121,7 @@ fn with_port(host: &str) -> String {
 }
 
 /// Handles `SLOWLOG GET [count]`, `SLOWLOG LEN` and `SLOWLOG RESET`.
-pub(super) fn slowlog<E: Env>(args: &[Bytes], gateway: &Gateway<E>) -> Reply {
+pub(super) fn slowlog(args: &[Bytes], gateway: &Gateway) -> Reply {
     let count = match (&to_keyword(&args[0])[..], args.get(1).map(|count| parse_integer(count))) {
         ("LEN", _) => return Reply::Number(gateway.slow_requests().len() as i64),
         ("RESET", _) => {

@@ -7,7 +7,7 @@ use std::net::IpAddr;
 use bytes::Bytes;
 
 use super::{parse::to_keyword, resp::Reply};
-use crate::{env::Env, gateway::Gateway};
+use crate::gateway::Gateway;
 
 /// The master name under which Sentinel clients look up the cluster.
 const MASTER_NAME: &str = "matrixkv";
@@ -51,9 +51,11 @@ impl SentinelAddresses {
     /// Returns the address to report to this client. A client on the local subnet gets the direct address instead of an
     /// advertised loopback address, since other containers cannot reach a port that Docker publishes on the host's
     /// loopback interface.
-    fn for_client<E: Env>(&self, gateway: &Gateway<E>) -> &Address {
+    fn for_client(&self, gateway: &Gateway) -> &Address {
         match &self.advertised {
-            Some(advertised) if advertised.is_loopback() && gateway.env.is_neighbour(gateway.client_address()) => {
+            Some(advertised)
+                if advertised.is_loopback() && gateway.env.network().is_neighbour(gateway.client_address()) =>
+            {
                 &self.direct
             }
             Some(advertised) => advertised,
@@ -68,7 +70,7 @@ pub(super) fn role() -> Reply {
 }
 
 /// Handles the subcommands of `SENTINEL`.
-pub(super) async fn sentinel<E: Env>(args: &[Bytes], addresses: &SentinelAddresses, gateway: &Gateway<E>) -> Reply {
+pub(super) async fn sentinel(args: &[Bytes], addresses: &SentinelAddresses, gateway: &Gateway) -> Reply {
     let address = addresses.for_client(gateway);
     let is_known = args.get(1).is_none_or(|name| name == MASTER_NAME);
     match &to_keyword(&args[0])[..] {
@@ -84,7 +86,7 @@ pub(super) async fn sentinel<E: Env>(args: &[Bytes], addresses: &SentinelAddress
     }
 }
 
-async fn can_serve<E: Env>(gateway: &Gateway<E>) -> bool {
+async fn can_serve(gateway: &Gateway) -> bool {
     !gateway.stop.is_raised() && gateway.can_serve().await
 }
 

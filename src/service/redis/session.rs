@@ -26,7 +26,6 @@ use super::{
 use crate::{
     access::{Caller, Token},
     budget::{PoolExhausted, Reservation},
-    env::Env,
     error::Error,
     gateway::Gateway,
     mutex::lock,
@@ -51,9 +50,9 @@ pub(super) struct ServerState {
 }
 
 /// The state of one Redis connection.
-pub(super) struct Session<E: Env> {
+pub(super) struct Session {
     shared: Arc<ServerState>,
-    gateway: Gateway<E>,
+    gateway: Gateway,
     id: u64,
     client_entry: Arc<Mutex<ClientEntry>>,
     /// The name of the most recent command, for `CLIENT LIST`.
@@ -73,15 +72,15 @@ pub(super) struct Session<E: Env> {
     should_close: bool,
 }
 
-impl<E: Env> Drop for Session<E> {
+impl Drop for Session {
     fn drop(&mut self) {
         self.shared.stats.open_connections.fetch_sub(1, Ordering::Relaxed);
         self.shared.connections.remove(self.id);
     }
 }
 
-impl<E: Env> Session<E> {
-    pub fn new(shared: Arc<ServerState>, gateway: Gateway<E>) -> Self {
+impl Session {
+    pub fn new(shared: Arc<ServerState>, gateway: Gateway) -> Self {
         let id = shared.stats.connections.fetch_add(1, Ordering::Relaxed) + 1;
         shared.stats.open_connections.fetch_add(1, Ordering::Relaxed);
         Session {
@@ -104,7 +103,7 @@ impl<E: Env> Session<E> {
     }
 
     /// Returns a gateway handle for this connection's user. The token is checked again on each call.
-    pub fn gateway(&self) -> Gateway<E> {
+    pub fn gateway(&self) -> Gateway {
         planted!(KeepLogin if self.has_token() && matches!(self.gateway.caller(), Caller::User(_)), {
             return self.gateway.clone();
         });
@@ -119,7 +118,7 @@ impl<E: Env> Session<E> {
     }
 
     /// Updates this connection's entry in `CLIENT LIST`, and adds `commands` to its command count.
-    pub fn update_client_entry(&self, gateway: &Gateway<E>, commands: u64) {
+    pub fn update_client_entry(&self, gateway: &Gateway, commands: u64) {
         let mut listed = lock(&self.client_entry);
         (listed.last_active_at, listed.last_command, listed.protocol) =
             (gateway.env.now(), self.last_command, self.protocol);
@@ -206,7 +205,7 @@ impl<E: Env> Session<E> {
     }
 
     /// Rejects a command on keys if the client believes that it has selected a database other than 0.
-    pub fn check_database(&mut self, command: &Command, batch: &CommandBatch<E>) -> Result<(), Reply> {
+    pub fn check_database(&mut self, command: &Command, batch: &CommandBatch) -> Result<(), Reply> {
         let Err(failure) = self.database.check(command, &batch.gateway) else { return Ok(()) };
         if let Command::Other(name, _) = command {
             self.record_failure(*name, &failure);
@@ -215,7 +214,7 @@ impl<E: Env> Session<E> {
     }
 
     /// Runs a command that cannot be batched with others, or queues it if the connection is inside `MULTI`.
-    pub async fn run(&mut self, command: Command, batch: &mut CommandBatch<E>) -> ReservedReply {
+    pub async fn run(&mut self, command: Command, batch: &mut CommandBatch) -> ReservedReply {
         use CommandName::{Discard, Exec, Multi, Quit, Reset};
         if let Command::Other(CommandName::Select, args) = &command {
             self.database.record_select_request(&args[0], &batch.gateway);
@@ -261,7 +260,7 @@ impl<E: Env> Session<E> {
         &mut self,
         name: CommandName,
         args: &[Bytes],
-        batch: &CommandBatch<E>,
+        batch: &CommandBatch,
     ) -> Result<ReservedReply, Error> {
         // Close the connection on HTTP input: a web page may be using the browser to send commands to this port.
         if name == CommandName::Unknown && matches!(&to_keyword(&args[0])[..], "POST" | "HOST:") {
@@ -288,7 +287,7 @@ impl<E: Env> Session<E> {
         &mut self,
         name: CommandName,
         args: &[Bytes],
-        batch: &CommandBatch<E>,
+        batch: &CommandBatch,
     ) -> Result<TxnCommand, Error> {
         if name == CommandName::Select {
             self.database.select(&args[0], &batch.gateway);
@@ -321,7 +320,7 @@ impl<E: Env> Session<E> {
         }))
     }
 
-    fn enqueue(&mut self, command: Command, batch: &CommandBatch<E>) -> Reply {
+    fn enqueue(&mut self, command: Command, batch: &CommandBatch) -> Reply {
         let error = match &command {
             Command::Other(CommandName::Unknown, request) => Reply::Error(unknown_command_error(request)),
             // Reject these commands: a transaction cannot lock the whole keyspace, and must run with the permissions of
@@ -345,7 +344,7 @@ impl<E: Env> Session<E> {
         self.refuse(error)
     }
 
-    async fn exec(&mut self, batch: &CommandBatch<E>) -> Result<ReservedReply, Error> {
+    async fn exec(&mut self, batch: &CommandBatch) -> Result<ReservedReply, Error> {
         let watched = std::mem::take(&mut self.watch).into_seen();
         let Some(commands) = self.queue.take().and_then(MultiQueue::into_commands) else {
             return Ok(Reply::Error("EXECABORT Transaction discarded because of previous errors.".into()).into());
@@ -385,7 +384,7 @@ impl<E: Env> Session<E> {
         &mut self,
         commands: Vec<Command>,
         memory: &mut Reservation,
-        batch: &CommandBatch<E>,
+        batch: &CommandBatch,
     ) -> Result<Vec<TxnCommand>, Error> {
         let (mut jobs, mut bytes) = (Vec::with_capacity(commands.len()), 0);
         for command in commands {
@@ -413,7 +412,7 @@ impl<E: Env> Session<E> {
         &self,
         name: CommandName,
         args: &[Bytes],
-        batch: &CommandBatch<E>,
+        batch: &CommandBatch,
     ) -> Result<ReservedReply, Error> {
         batch.ensure_port_open()?;
         let mut page = Reservation::default();
@@ -558,7 +557,7 @@ impl<E: Env> Session<E> {
     /// Handles `SCAN cursor [MATCH pattern] [COUNT count] [TYPE type]`.
     async fn scan(
         &self,
-        batch: &CommandBatch<E>,
+        batch: &CommandBatch,
         cursor: &Bytes,
         options: &[Bytes],
     ) -> Result<ReservedReply, CommandError> {

@@ -17,7 +17,7 @@ use super::{
 };
 use crate::{
     budget::Reservation,
-    env::{Env, Signal, within},
+    env::{Signal, within},
     gateway::Gateway,
     port::Connection,
 };
@@ -33,9 +33,9 @@ const PIPELINE_GAP_MAX: Duration = Duration::from_millis(100);
 /// The bytes received while a write was blocked, in chunks with their memory reservations.
 type ReadAheadChunks = VecDeque<(BytesMut, Reservation)>;
 
-pub(super) struct Socket<E: Env> {
-    gateway: Gateway<E>,
-    connection: Connection<E>,
+pub(super) struct Socket {
+    gateway: Gateway,
+    connection: Connection,
     /// Raised when the port closes.
     closing: Signal,
     /// The received bytes that the parser reads next.
@@ -46,8 +46,8 @@ pub(super) struct Socket<E: Env> {
     reply_memory: Vec<Reservation>,
 }
 
-impl<E: Env> Socket<E> {
-    pub fn new(gateway: Gateway<E>, connection: Connection<E>) -> Self {
+impl Socket {
+    pub fn new(gateway: Gateway, connection: Connection) -> Self {
         Socket {
             gateway,
             closing: connection.closing(),
@@ -121,7 +121,7 @@ impl<E: Env> Socket<E> {
 
     /// Prepares for the next commands of `batch`, and renews their deadline. Flushes the buffered replies first if they
     /// are large, to free their memory, or if the client has been waiting for long.
-    pub async fn flush_if_due(&mut self, batch: &mut CommandBatch<E>) -> io::Result<()> {
+    pub async fn flush_if_due(&mut self, batch: &mut CommandBatch) -> io::Result<()> {
         if self.output.bytes() >= UNCHARGED_BYTES || self.output.bytes() > 0 && batch.is_flush_due() {
             self.flush().await?;
             batch.record_flush();
@@ -168,8 +168,8 @@ impl<E: Env> Socket<E> {
 
 /// Reads some bytes into `read_ahead_chunks`, after reserving memory for them. Never completes once the client has closed its side
 /// of the connection.
-async fn read_ahead<E: Env>(
-    gateway: &Gateway<E>,
+async fn read_ahead(
+    gateway: &Gateway,
     from: &mut (impl AsyncRead + Unpin),
     ahead: &mut ReadAheadChunks,
 ) -> io::Result<()> {

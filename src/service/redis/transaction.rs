@@ -16,7 +16,6 @@ use super::{
 };
 use crate::{
     budget::Reservation,
-    env::Env,
     error::{Cause, Error},
     gateway::Gateway,
     planted,
@@ -98,7 +97,7 @@ impl Transaction {
     }
 }
 
-impl<E: Env> CommandBatch<E> {
+impl CommandBatch {
     /// Runs one command as a transaction.
     pub async fn transact_one(&self, job: TxnCommand) -> Result<ReservedReply, CommandError> {
         let reply_bytes_max = self.gateway.budget.responses.size();
@@ -381,7 +380,7 @@ fn write_of(key: Bytes, change: Change) -> Write {
 
 /// Reads `key` with a plain read. The result has the key's version and remaining TTL, but no information about its
 /// shard, such as the revision.
-pub(super) async fn plain_read<E: Env>(gateway: &Gateway<E>, key: &Bytes) -> Result<ObservedKey, Error> {
+pub(super) async fn plain_read(gateway: &Gateway, key: &Bytes) -> Result<ObservedKey, Error> {
     let found = gateway.read(Read { key: key.clone(), detail: ReadDetail::Ttl }).await?;
     Ok(ObservedKey { found, expires_at_ms: None, revision: 0, last_removal: 0, is_in_doubt: false, unix_time: None })
 }

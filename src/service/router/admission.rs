@@ -13,7 +13,7 @@ use tokio::sync::oneshot;
 
 use super::Router;
 use crate::{
-    env::{Env, within},
+    env::within,
     gauge::gauge,
     invariant::invariant,
     mutex::lock,
@@ -167,7 +167,7 @@ pub(super) fn cost(op: &Op) -> Option<u64> {
     (cost > IN_FLIGHT_BYTES_MAX.get() / COSTLY_REQUEST_DIVISOR).then_some(cost)
 }
 
-impl<E: Env> Router<E> {
+impl Router {
     /// Waits until a request of `cost` bytes is admitted to `lane`. `left` is the time until the request's deadline.
     /// Returns an overload message if the wait times out.
     pub(super) async fn admit(

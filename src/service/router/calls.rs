@@ -7,13 +7,12 @@ use futures_util::FutureExt;
 
 use super::{RequestOrigin, Router};
 use crate::{
-    env::Env,
     error::Error,
     types::{Attempts, Instant},
     wire::{Exported, Found, Op, OpResult, TxnOp, TxnReply, Written},
 };
 
-impl<E: Env> Router<E> {
+impl Router {
     /// Returns the value of `key`, or `None` if the key does not exist.
     pub(crate) fn get(&self, key: Bytes) -> impl Future<Output = Result<Option<Bytes>, Error>> {
         self.send(Op::get(key)).map(|answer| Ok(expect_found(answer?)?.map(|found| found.value)))

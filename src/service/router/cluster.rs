@@ -9,7 +9,7 @@ use std::{
 use super::{Router, RouterState};
 use crate::{
     buggify::buggify,
-    env::{Channel, Env, within},
+    env::{Channel, within},
     mutex::lock,
     planted,
     probe::probe,
@@ -59,14 +59,14 @@ impl RouterState {
     }
 }
 
-impl<E: Env> Router<E> {
+impl Router {
     /// Starts a background refresh of the route cache, unless one is in flight or started very recently. Requests do
     /// not wait for it, because it may outlast their deadlines.
     pub(super) fn refresh_routes(&self) {
         if self.try_start_refresh() {
             let router = self.clone();
             self.env.spawn("routes", async move {
-                buggify!(E, Routing, "route-refresh-late");
+                buggify!(Routing, "route-refresh-late");
                 router.fetch_routes().await;
                 lock(&router.state).is_refreshing = false;
             });

@@ -10,7 +10,6 @@ use matrixkv_etcd::{
 
 use super::{AttemptOutcome, RequestOrigin, Router, RouterState, slow::RetryState};
 use crate::{
-    env::Env,
     error::Error,
     mutex::lock,
     probe::probe,
@@ -49,7 +48,7 @@ impl RouterState {
     }
 }
 
-impl<E: Env> Router<E> {
+impl Router {
     /// Records that the replica on `store` served `op`, which was sent after `read_started_at`. Only reads of the etcd layer's
     /// keys on a local replica count.
     #[inline]

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use crate::{
     client::http::{Answer, Connection, reason},
     config::host_port,
-    env::{Env, within},
+    env::{Platform, within},
     types::{ClusterId, NodeToken, ReplicaId},
     wire::MemberInfo,
 };
@@ -76,20 +76,20 @@ pub struct BootstrapStatus {
 }
 
 /// Fetches Prophet's membership from the member at `url` (`http://host:port`).
-pub async fn fetch_members<E: Env>(env: &E, url: &str, timeout: Duration) -> Result<DiscoveredMembers, String> {
+pub async fn fetch_members(env: &Platform, url: &str, timeout: Duration) -> Result<DiscoveredMembers, String> {
     parse(&get(env, url, "/members", timeout).await?)
 }
 
 /// Fetches the bootstrap status of the Prophet member at `url`.
-pub(crate) async fn fetch_bootstrap_status<E: Env>(
-    env: &E,
+pub(crate) async fn fetch_bootstrap_status(
+    env: &Platform,
     url: &str,
     timeout: Duration,
 ) -> Result<BootstrapStatus, String> {
     parse(&get(env, url, "/founding", timeout).await?)
 }
 
-async fn get<E: Env>(env: &E, url: &str, path: &str, timeout: Duration) -> Result<Answer, String> {
+async fn get(env: &Platform, url: &str, path: &str, timeout: Duration) -> Result<Answer, String> {
     let address = host_port(url).map_err(|error| error.to_string())?;
     let asking = async {
         let mut connection = Connection::open(env, &address).await?;

@@ -8,7 +8,7 @@ use std::time::Duration;
 use super::{CallError, RequestOrigin, Router, Rpc, unavailable};
 use crate::{
     buggify::{Pause, buggify},
-    env::{Channel, Env},
+    env::Channel,
     error::Error,
     wire::{Op, OpResult, ProphetReply, Request, TxnOp, TxnReply},
 };
@@ -19,28 +19,28 @@ pub(super) const DROPPED_MESSAGE: &str = "the simulator has dropped the answer";
 /// Timeout for a call that the simulator has postponed. The request must leave the node within this time.
 const POSTPONED_TIMEOUT: Duration = Duration::from_secs(1);
 
-impl<E: Env> Router<E> {
+impl Router {
     /// Injects a fault before `op` is sent, by refusing or postponing it.
     #[inline(always)]
     pub(super) fn buggify_request(&self, op: &Op) -> Result<(), Error> {
-        buggify!(E, Reads, "read-refused", op.is_read(), return Err(refused_error()));
-        buggify!(E, Writes, "write-refused", !op.is_read(), return Err(refused_error()));
-        buggify!(E, Writes, "write-postponed", !op.is_read(), |pause| return Err(self.postpone(pause, op)));
-        buggify!(E, Transactions, "txn-step-refused", is_txn_write(op), return Err(refused_error()));
-        buggify!(E, Transactions, "txn-step-postponed", is_txn_write(op), |pause| return Err(self.postpone(pause, op)));
-        buggify!(E, Transactions, "txn-commit-refused", is_commit(op), return Err(refused_error()));
-        buggify!(E, Transactions, "txn-commit-postponed", is_commit(op), |pause| return Err(self.postpone(pause, op)));
-        buggify!(E, RangeDeletions, "range-step-refused", changes_range(op), return Err(refused_error()));
+        buggify!(Reads, "read-refused", op.is_read(), return Err(refused_error()));
+        buggify!(Writes, "write-refused", !op.is_read(), return Err(refused_error()));
+        buggify!(Writes, "write-postponed", !op.is_read(), |pause| return Err(self.postpone(pause, op)));
+        buggify!(Transactions, "txn-step-refused", is_txn_write(op), return Err(refused_error()));
+        buggify!(Transactions, "txn-step-postponed", is_txn_write(op), |pause| return Err(self.postpone(pause, op)));
+        buggify!(Transactions, "txn-commit-refused", is_commit(op), return Err(refused_error()));
+        buggify!(Transactions, "txn-commit-postponed", is_commit(op), |pause| return Err(self.postpone(pause, op)));
+        buggify!(RangeDeletions, "range-step-refused", changes_range(op), return Err(refused_error()));
         Ok(())
     }
 
     /// Injects the loss of the response to `op`.
     #[inline(always)]
     pub(super) fn buggify_response(op: &Op) -> Result<(), Error> {
-        buggify!(E, Writes, "write-answer-lost", !op.is_read(), return Err(unknown_outcome_error()));
-        buggify!(E, Transactions, "txn-step-answer-lost", is_txn_write(op), return Err(unknown_outcome_error()));
-        buggify!(E, Transactions, "txn-commit-answer-lost", is_commit(op), return Err(unknown_outcome_error()));
-        buggify!(E, SplitsAndMerges, "range-step-answer-lost", changes_range(op), return Err(unknown_outcome_error()));
+        buggify!(Writes, "write-answer-lost", !op.is_read(), return Err(unknown_outcome_error()));
+        buggify!(Transactions, "txn-step-answer-lost", is_txn_write(op), return Err(unknown_outcome_error()));
+        buggify!(Transactions, "txn-commit-answer-lost", is_commit(op), return Err(unknown_outcome_error()));
+        buggify!(SplitsAndMerges, "range-step-answer-lost", changes_range(op), return Err(unknown_outcome_error()));
         Ok(())
     }
 
@@ -57,7 +57,7 @@ impl<E: Env> Router<E> {
     }
 }
 
-impl<E: Env> Rpc<E> {
+impl Rpc {
     /// Makes the call in the background after `pause`, and returns [`CallError::Lost`] for the caller.
     pub(super) fn postpone(&self, pause: Pause, channel: Channel, address: &str, request: Request) -> CallError {
         let rpc = self.clone();

@@ -3,9 +3,9 @@
 use std::ops::Range;
 
 use super::Router;
-use crate::{buggify::buggify, env::Env, mutex::lock, types::ShardId};
+use crate::{buggify::buggify, mutex::lock, types::ShardId};
 
-impl<E: Env> Router<E> {
+impl Router {
     /// Returns the shard that `key` is routed to, according to the route cache.
     pub(crate) fn shard_of(&self, key: &[u8]) -> Option<ShardId> {
         lock(&self.state).cache.find_before(key).map(|route| route.shard.id)
@@ -18,7 +18,7 @@ impl<E: Env> Router<E> {
 
     /// Splits the ascending `keys` into one index range per shard, according to the route cache.
     pub(crate) fn group_by_shard<K: AsRef<[u8]>, T>(&self, keys: &[(K, T)]) -> Vec<Range<usize>> {
-        buggify!(E, Transactions, "txn-splits-unknown", keys.len() > 1, return Vec::from_iter(Some(0..keys.len())));
+        buggify!(Transactions, "txn-splits-unknown", keys.len() > 1, return Vec::from_iter(Some(0..keys.len())));
         let state = lock(&self.state);
         let shard = |key: &K| state.cache.find_before(key.as_ref()).map(|route| route.shard.id);
         let mut end = 0;

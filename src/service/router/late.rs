@@ -14,7 +14,6 @@ use super::{
     unavailable,
 };
 use crate::{
-    env::Env,
     mutex::lock,
     planted,
     probe::probe,
@@ -79,7 +78,7 @@ impl RouterState {
     }
 }
 
-impl<E: Env> Router<E> {
+impl Router {
     /// Resolves when a late attempt should be abandoned: it timed out, a hedged read finished, or another store became
     /// leader. Returns `Some` if that also decides the request's outcome.
     pub(super) fn supervise_late_attempt<'a>(

@@ -4,13 +4,12 @@ use std::time::Duration;
 
 use super::{CallError, Router};
 use crate::{
-    env::Env,
     mutex::lock,
     types::{ShardRoute, StoreId},
     wire::{Forwarded, Response},
 };
 
-impl<E: Env> Router<E> {
+impl Router {
     /// Guesses which store leads the shard of `key`, from the local replica or else from the route cache. After
     /// `failures` wrong guesses, every second guess rotates through the replicas, because the cache can stay stale
     /// while Prophet is unavailable.

@@ -12,7 +12,7 @@ use super::{
     unavailable,
 };
 use crate::{
-    env::{Channel, Env, within},
+    env::{Channel, within},
     error::{Cause, Error},
     mutex::lock,
     probe::probe,
@@ -83,7 +83,7 @@ impl RouterState {
     }
 }
 
-impl<E: Env> Router<E> {
+impl Router {
     /// Pings `store` at `address` before `op` is sent, and returns how much of `left` remains. Returns `None` if the
     /// store is stalled, or if the ping times out or another store becomes leader first.
     pub(super) async fn ping(&self, op: &Op, store: StoreId, address: &str, left: Duration) -> Option<Duration> {

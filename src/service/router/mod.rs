@@ -46,7 +46,7 @@ use futures_util::FutureExt;
 
 use crate::{
     buggify::buggify,
-    env::{Backoff, Channel, Env},
+    env::{Backoff, Channel, Platform},
     error::{Cause, Error},
     invariant::invariant,
     mutex::lock,
@@ -152,11 +152,11 @@ struct RouterState {
 
 /// Sends a node's requests to shard leaders and to Prophet, with retries. Cheap to clone.
 #[derive(Clone)]
-pub struct Router<E: Env> {
-    env: E,
-    rpc: Rpc<E>,
-    relay: RelayClient<E>,
-    prophet: ProphetClient<E>,
+pub struct Router {
+    env: Platform,
+    rpc: Rpc,
+    relay: RelayClient,
+    prophet: ProphetClient,
     address_book: Arc<Mutex<AddressBook>>,
     state: Arc<Mutex<RouterState>>,
     rng: Arc<Mutex<Rng>>,
@@ -196,15 +196,15 @@ impl AttemptOutcome {
     }
 }
 
-impl<E: Env> Router<E> {
+impl Router {
     /// Creates a router whose route cache starts with the routes saved in `address_book`.
     pub fn new(
-        env: E,
-        rpc: Rpc<E>,
-        prophet: ProphetClient<E>,
+        env: Platform,
+        rpc: Rpc,
+        prophet: ProphetClient,
         address_book: Arc<Mutex<AddressBook>>,
         config: &crate::config::Config,
-    ) -> Router<E> {
+    ) -> Router {
         let mut state = RouterState::default();
         for route in &lock(&address_book).routes {
             state.cache.insert_if_newer(route);
@@ -234,15 +234,15 @@ impl<E: Env> Router<E> {
         }
     }
 
-    pub(crate) fn env(&self) -> &E {
+    pub(crate) fn env(&self) -> &Platform {
         &self.env
     }
 
-    pub(crate) fn rpc(&self) -> &Rpc<E> {
+    pub(crate) fn rpc(&self) -> &Rpc {
         &self.rpc
     }
 
-    pub(crate) fn prophet(&self) -> &ProphetClient<E> {
+    pub(crate) fn prophet(&self) -> &ProphetClient {
         &self.prophet
     }
 
@@ -374,14 +374,14 @@ impl<E: Env> Router<E> {
         }
         self.require_version(op.min_version())?;
         self.buggify_request(&op)?;
-        buggify!(E, Routing, "request-late");
+        buggify!(Routing, "request-late");
         if self.piggyback.on_request_start() {
-            self.env.let_others_run().await;
+            self.env.yield_now().await;
         }
         let began = self.env.now();
         let mut tries = RetryState::new(origin, began);
         let result = self.retry_loop(&op, deadline.unwrap_or(began + self.deadline), retry_time, &mut tries).await;
-        buggify!(E, Routing, "request-answer-late", result);
+        buggify!(Routing, "request-answer-late", result);
         Self::buggify_response(&op)?;
         self.log_if_slow(&op, &tries);
         if result.is_ok() {
@@ -588,21 +588,18 @@ impl<E: Env> Router<E> {
 
     fn handle_reply(&self, op: &Op, shard: ShardId, peer: Peer, reply: DataReply) -> AttemptOutcome {
         buggify!(
-            E,
             Retries,
             "try-answer-lost",
             !op.is_read(),
             return on_unknown_outcome(op, faults::dropped_response_error())
         );
         buggify!(
-            E,
             Transactions,
             "txn-try-answer-lost",
             faults::is_commit(op),
             return on_unknown_outcome(op, faults::dropped_response_error())
         );
         buggify!(
-            E,
             Transactions,
             "txn-forgotten",
             faults::is_inquiry(op),

@@ -8,7 +8,6 @@ use bytes::Bytes;
 
 use super::{OpResult, RequestOrigin, Router};
 use crate::{
-    env::Env,
     error::Error,
     probe::probe,
     types::{ClusterVersion, KeyRange, Order},
@@ -48,7 +47,7 @@ pub(crate) struct ScanPart {
     pub ends_at_lock: bool,
 }
 
-impl<E: Env> Router<E> {
+impl Router {
     /// Reads the first page of `request` from a single shard.
     ///
     /// Requests are routed by their start key, and there is no key "just before" a range's end to route by. A

@@ -7,7 +7,7 @@ use std::{
 
 use tokio::sync::Notify;
 
-use crate::env::{Env, within};
+use crate::env::{Platform, within};
 
 /// Wakes a background writer when the node's next request starts, so that both share one sync. Only one task may wait
 /// at a time.
@@ -19,7 +19,7 @@ pub(crate) struct Piggyback {
 
 impl Piggyback {
     /// Resolves when the next request begins, or after `timeout`.
-    pub async fn wait<E: Env>(&self, env: &E, timeout: Duration) {
+    pub async fn wait(&self, env: &Platform, timeout: Duration) {
         // Create the listener before setting the flag, so that a request that sees the flag wakes this task.
         let request = self.request_started.notified();
         self.awaits_request.store(true, Ordering::Release);

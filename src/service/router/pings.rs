@@ -10,7 +10,7 @@ use std::{collections::BTreeMap, time::Duration};
 
 use super::{Router, RouterState, liveness::ResponseRecency};
 use crate::{
-    env::{Channel, Env},
+    env::Channel,
     metrics::DelaySamples,
     mutex::lock,
     types::{Instant, StoreId},
@@ -50,7 +50,7 @@ impl PingState {
     }
 }
 
-impl<E: Env> Router<E> {
+impl Router {
     /// Returns whether the local store has not ticked for longer than an election timeout, after which its leaders get
     /// replaced.
     #[inline]

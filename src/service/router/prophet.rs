@@ -13,7 +13,7 @@ use super::{
 };
 use crate::{
     buggify::buggify,
-    env::{Backoff, Channel, Env, SharedIdentity},
+    env::{Backoff, Channel, Platform, SharedIdentity},
     log, planted,
     probe::probe,
     types::Instant,
@@ -29,10 +29,10 @@ const MEMBER_ATTEMPTS_MAX: usize = 6;
 
 /// A client of Prophet. Cheap to clone.
 #[derive(Clone)]
-pub struct ProphetClient<E: Env> {
-    env: E,
-    rpc: Rpc<E>,
-    relay: RelayClient<E>,
+pub struct ProphetClient {
+    env: Platform,
+    rpc: Rpc,
+    relay: RelayClient,
     address_book: Arc<Mutex<AddressBook>>,
     identity: SharedIdentity,
     /// The configured client URLs of Prophet's members.
@@ -42,15 +42,15 @@ pub struct ProphetClient<E: Env> {
     registration_timeout: Arc<Mutex<Backoff>>,
 }
 
-impl<E: Env> ProphetClient<E> {
+impl ProphetClient {
     /// Creates a client. `discovery` lists the members' client URLs, which are queried if no known member responds.
     pub fn new(
-        env: E,
-        rpc: Rpc<E>,
+        env: Platform,
+        rpc: Rpc,
         address_book: Arc<Mutex<AddressBook>>,
         identity: SharedIdentity,
         discovery: Vec<String>,
-    ) -> ProphetClient<E> {
+    ) -> ProphetClient {
         let relay = RelayClient::new(env.clone(), rpc.clone(), Channel::Prophet, address_book.clone());
         ProphetClient {
             env,
@@ -87,8 +87,8 @@ impl<E: Env> ProphetClient<E> {
     /// A request with an unknown outcome is retried only if that is harmless. An administrator's command is not
     /// retried: it may have been committed, and another administrator may have overridden it since.
     pub async fn call(&self, request: ProphetRequest) -> Result<ProphetReply, String> {
-        buggify!(E, Prophet, "prophet-call-refused", return Err(REFUSED_MESSAGE.into()));
-        buggify!(E, Prophet, "prophet-call-late");
+        buggify!(Prophet, "prophet-call-refused", return Err(REFUSED_MESSAGE.into()));
+        buggify!(Prophet, "prophet-call-late");
         let mut why = "no Prophet member is known".to_owned();
         let mut candidates = self.candidates();
         if candidates.is_empty() {
@@ -116,20 +116,13 @@ impl<E: Env> ProphetClient<E> {
                 Ok(Response::Prophet(reply)) => {
                     self.set_leader(Some(address));
                     buggify!(
-                        E,
                         Prophet,
                         "prophet-answer-lost",
                         !request.changes_cluster(),
                         return Err(DROPPED_MESSAGE.into())
                     );
-                    buggify!(
-                        E,
-                        Users,
-                        "admin-answer-lost",
-                        request.changes_cluster(),
-                        return Ok(unknown_outcome_reply())
-                    );
-                    buggify!(E, Prophet, "prophet-answer-late", reply);
+                    buggify!(Users, "admin-answer-lost", request.changes_cluster(), return Ok(unknown_outcome_reply()));
+                    buggify!(Prophet, "prophet-answer-late", reply);
                     return Ok(reply);
                 }
                 Ok(_) => why = format!("{address} answered something else"),

@@ -3,7 +3,6 @@
 use super::Router;
 use crate::{
     config::ClusterSettings,
-    env::Env,
     error::{Cause, Error},
     types::{ShardId, User},
     wire::{Decision, OperatorInfo, ProphetReply, ProphetRequest},
@@ -17,7 +16,7 @@ pub(crate) struct KnownOperators {
     pub total: u64,
 }
 
-impl<E: Env> Router<E> {
+impl Router {
     /// Sends a request to Prophet's leader.
     pub(crate) async fn send_to_prophet(&self, request: ProphetRequest) -> Result<ProphetReply, Error> {
         // Only user changes wait for the cluster to accept writes. A new cluster may need settings and operators to

@@ -11,7 +11,7 @@ use super::{
     prophet_calls::{check_reply, expect_accepted},
 };
 use crate::{
-    env::{Backoff, Env},
+    env::Backoff,
     error::{Cause, Error},
     mutex::lock,
     threshold::{Threshold, threshold},
@@ -32,7 +32,7 @@ struct DeletionProgress {
     has_failed: AtomicBool,
 }
 
-impl<E: Env> Router<E> {
+impl Router {
     /// Deletes the keys in `ranges`, with one command per shard. Each command gets its own request deadline.
     pub(crate) async fn delete_ranges(&self, ranges: &[KeyRange]) -> Result<(), Error> {
         self.require_registered()?;

@@ -11,7 +11,7 @@ use futures_util::future::select_ok;
 
 use super::{Router, RouterState};
 use crate::{
-    env::{Env, within},
+    env::within,
     mutex::lock,
     status::{NO_SERVICE, ReadinessCheck},
     types::ShardRoute,
@@ -23,7 +23,7 @@ const READINESS_READ_TIMEOUT: Duration = Duration::from_millis(800);
 /// Maximum number of shards that one readiness check reads.
 const READINESS_READS_MAX: usize = 8;
 
-impl<E: Env> Router<E> {
+impl Router {
     /// Returns the readiness checks that use only local state, both required and informational.
     pub fn readiness_checks(&self) -> Vec<ReadinessCheck> {
         let is_blank = {

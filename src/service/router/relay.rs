@@ -21,7 +21,7 @@ use futures_util::future::{Either, select, select_ok};
 
 use super::{AddressBook, CallError, Rpc};
 use crate::{
-    env::{Channel, Env},
+    env::{Channel, Platform},
     log, planted,
     probe::probe,
     types::{ClusterVersion, Instant},
@@ -44,11 +44,11 @@ const LOG_AFTER_ROUNDS: u32 = 4;
 
 /// Makes calls on one channel, and relays them through another store if the direct link is down. Cheap to clone.
 #[derive(Clone)]
-pub(super) struct RelayClient<E: Env>(Arc<RelayClientInner<E>>);
+pub(super) struct RelayClient(Arc<RelayClientInner>);
 
-struct RelayClientInner<E: Env> {
-    env: E,
-    rpc: Rpc<E>,
+struct RelayClientInner {
+    env: Platform,
+    rpc: Rpc,
     channel: Channel,
     address_book: Arc<Mutex<AddressBook>>,
     /// The active relay searches, keyed by the unreachable address.
@@ -64,8 +64,8 @@ struct RelaySearch {
     last_failure: Instant,
 }
 
-impl<E: Env> RelayClient<E> {
-    pub fn new(env: E, rpc: Rpc<E>, channel: Channel, address_book: Arc<Mutex<AddressBook>>) -> Self {
+impl RelayClient {
+    pub fn new(env: Platform, rpc: Rpc, channel: Channel, address_book: Arc<Mutex<AddressBook>>) -> Self {
         RelayClient(Arc::new(RelayClientInner { env, rpc, channel, address_book, searches: Mutex::default() }))
     }
 

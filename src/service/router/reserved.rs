@@ -7,7 +7,6 @@ use bytes::Bytes;
 
 use super::Router;
 use crate::{
-    env::Env,
     error::Error,
     mutex::lock,
     types::KeyRange,
@@ -33,7 +32,7 @@ pub(crate) fn overlaps_reserved(parts: &[KeyRange]) -> bool {
     parts.last().and_then(part_in_reserved).is_some()
 }
 
-impl<E: Env> Router<E> {
+impl Router {
     /// Removes the etcd layer's range from the ascending `parts`, if that range is known to be reserved.
     pub(crate) fn without_reserved(&self, parts: Vec<KeyRange>) -> Vec<KeyRange> {
         if overlaps_reserved(&parts) && self.is_known_reserved() {

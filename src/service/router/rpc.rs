@@ -15,7 +15,7 @@ use tokio::sync::{mpsc, oneshot};
 
 use crate::{
     buggify::buggify,
-    env::{Channel, Env, LinkFailure, Network, ReplyPath, RestrictedNetwork, SentWrites},
+    env::{Channel, LinkFailure, Platform, ReplyPath, SentWrites, Transport},
     probe::probe,
     types::CallId,
     wire::{Body, Request, Response},
@@ -63,9 +63,9 @@ struct PendingCalls {
 
 /// Sends requests to other nodes and matches the responses to them. Cheap to clone.
 #[derive(Clone)]
-pub struct Rpc<E: Env> {
-    pub(super) env: E,
-    network: RestrictedNetwork<E::Network>,
+pub struct Rpc {
+    pub(super) env: Platform,
+    network: Transport,
     own_address: String,
     local: mpsc::Sender<LocalCall>,
     /// Decides whether calls to Prophet also go to `local` instead of the network.
@@ -78,14 +78,14 @@ pub struct Rpc<E: Env> {
 
 /// Cancels a pending call on drop, and withdraws its request if that is still queued on this node. Otherwise a
 /// connection that recovers much later would deliver the request after newer ones from the same caller.
-struct PendingCallGuard<'a, E: Env> {
-    rpc: &'a Rpc<E>,
+struct PendingCallGuard<'a> {
+    rpc: &'a Rpc,
     channel: Channel,
     address: &'a str,
     call: CallId,
 }
 
-impl<E: Env> PendingCallGuard<'_, E> {
+impl PendingCallGuard<'_> {
     /// Cancels the call if it is still pending. Returns `NotSent` if its request could be withdrawn, and `Lost`
     /// otherwise.
     fn cancel(&self) -> CallError {
@@ -98,20 +98,15 @@ impl<E: Env> PendingCallGuard<'_, E> {
     }
 }
 
-impl<E: Env> Drop for PendingCallGuard<'_, E> {
+impl Drop for PendingCallGuard<'_> {
     fn drop(&mut self) {
         self.cancel();
     }
 }
 
-impl<E: Env> Rpc<E> {
+impl Rpc {
     /// Creates an RPC client. Calls to `own_address`, this node's client address, go to `local` instead of the network.
-    pub fn new(
-        env: E,
-        network: RestrictedNetwork<E::Network>,
-        own_address: String,
-        local: mpsc::Sender<LocalCall>,
-    ) -> Rpc<E> {
+    pub fn new(env: Platform, network: Transport, own_address: String, local: mpsc::Sender<LocalCall>) -> Rpc {
         let (pending, next_call_id) = (Arc::default(), Arc::new(AtomicU64::new(1)));
         let (is_prophet_local, longest_round_trip) = Default::default();
         Rpc { env, network, own_address, local, is_prophet_local, pending, next_call_id, longest_round_trip }
@@ -148,11 +143,11 @@ impl<E: Env> Rpc<E> {
         request: Request,
         timeout: Duration,
     ) -> Result<Response, CallError> {
-        buggify!(E, Routing, "call-refused", return Err(CallError::NotSent));
-        buggify!(E, Routing, "call-postponed", |pause| return Err(self.postpone(pause, channel, address, request)));
+        buggify!(Routing, "call-refused", return Err(CallError::NotSent));
+        buggify!(Routing, "call-postponed", |pause| return Err(self.postpone(pause, channel, address, request)));
         let answer = self.call_until(channel, address, request, async { self.env.sleep(timeout).await }).await;
-        buggify!(E, Routing, "call-answer-lost", return Err(CallError::Lost));
-        buggify!(E, Routing, "call-answer-late", answer);
+        buggify!(Routing, "call-answer-lost", return Err(CallError::Lost));
+        buggify!(Routing, "call-answer-late", answer);
         answer
     }
 
@@ -164,8 +159,8 @@ impl<E: Env> Rpc<E> {
         request: Request,
         end: impl Future<Output = ()>,
     ) -> Result<Response, CallError> {
-        buggify!(E, Relay, "rpc-refused", return Err(CallError::NotSent));
-        buggify!(E, Retries, "rpc-postponed", |pause| return Err(self.postpone(pause, channel, address, request)));
+        buggify!(Relay, "rpc-refused", return Err(CallError::NotSent));
+        buggify!(Retries, "rpc-postponed", |pause| return Err(self.postpone(pause, channel, address, request)));
         let end = pin!(end);
         if self.is_local(channel, address) {
             let (reply, replied) = oneshot::channel();
@@ -281,7 +276,7 @@ mod tests {
         wire::{DataRequest, Op},
     };
 
-    async fn rpc() -> Rpc<RealEnv> {
+    async fn rpc() -> Rpc {
         let identity = Identity { node: NodeToken(1), incarnation: Incarnation(1), ..Identity::default() };
         let limits = NetworkLimits {
             queue_messages_max: 10,
@@ -290,10 +285,10 @@ mod tests {
             events_max: 10,
             connections_max: 1,
         };
-        let env = RealEnv::new();
+        let env = RealEnv::new().into_platform();
         let setup = NetworkSetup { identity: SharedIdentity::new(identity), listen: Vec::new(), limits };
-        let (network, _) = env.network(setup).await.unwrap();
-        Rpc::new(env, RestrictedNetwork::new(network), "own:1".into(), mpsc::channel(1).0)
+        let (network, _) = Transport::start(env.clone(), setup).await.unwrap();
+        Rpc::new(env, network, "own:1".into(), mpsc::channel(1).0)
     }
 
     /// The second write finds the send queue closed, which is reported only after the broken connection.

@@ -6,7 +6,6 @@ use futures_util::FutureExt;
 use super::{OpResult, PageRequest, RequestOrigin, RevisionNeed, Router};
 use crate::{
     budget::PAGE_BYTES_MAX,
-    env::Env,
     error::Error,
     planted,
     probe::probe,
@@ -51,7 +50,7 @@ pub(crate) struct ListedPage {
     pub span: Span,
 }
 
-impl<E: Env> Router<E> {
+impl Router {
     /// Lists the first rows of `range` with their versions, from a single shard.
     pub(crate) async fn list(&self, range: &KeyRange, rows_max: u32) -> Result<ListedPage, Error> {
         let op = RangeOp::List { range: range.clone(), rows_max, bytes_max: LIST_PAGE_BYTES.get() as u32 };

@@ -7,7 +7,6 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use super::{RequestOrigin, Router};
 use crate::{
-    env::Env,
     error::Error,
     log,
     mutex::lock,
@@ -94,7 +93,7 @@ pub(super) struct SlowRequestLog {
     recent: VecDeque<(u64, Instant, SlowAttempts)>,
 }
 
-impl<E: Env> Router<E> {
+impl Router {
     /// Returns the attempt summary of the latest slow request for `key`, if it finished at `since` or later.
     pub(crate) fn slow_request_attempts(&self, key: &[u8], since: Instant) -> Option<SlowAttempts> {
         let (hash, state) = (xxh3_64(key), lock(&self.state));

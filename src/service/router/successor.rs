@@ -6,7 +6,6 @@ use std::{collections::BTreeMap, time::Duration};
 
 use super::{Router, RouterState};
 use crate::{
-    env::Env,
     mutex::lock,
     types::{Instant, KeyRange, ShardId, ShardRoute, StoreId},
     wire::{DataReply, DataRequest, Forwarded, Op, RangeOp, Response},
@@ -54,7 +53,7 @@ pub(super) fn new_leader_knows_outcome(op: &Op) -> bool {
     }
 }
 
-impl<E: Env> Router<E> {
+impl Router {
     /// Waits until a store other than `old` is known to lead the shard of `key`.
     pub(super) async fn wait_for_new_leader(&self, key: &[u8], old: StoreId) {
         let leader = || {

@@ -18,7 +18,7 @@ use tokio::sync::Notify;
 
 use super::ReadinessCheck;
 use crate::{
-    env::{Env, within},
+    env::{Platform, within},
     mutex::lock,
 };
 
@@ -50,7 +50,7 @@ pub(crate) struct RejoinTracker {
 impl RejoinTracker {
     /// Returns the check that `/ready?strict=true` adds, or `None` unless the node `is_ready` according to the other
     /// checks.
-    pub async fn check(&self, env: &impl Env, is_ready: bool) -> Option<ReadinessCheck> {
+    pub async fn check(&self, env: &Platform, is_ready: bool) -> Option<ReadinessCheck> {
         self.is_out_of_service.store(!is_ready, Relaxed);
         if !is_ready {
             return None;

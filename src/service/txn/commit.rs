@@ -15,7 +15,7 @@ use super::{
 };
 use crate::{
     buggify::buggify,
-    env::{Env, within},
+    env::within,
     error::Error,
     invariant::invariant,
     mutex::lock,
@@ -76,7 +76,7 @@ pub(super) enum CommitOutcome {
     Unknown,
 }
 
-impl<E: Env> Transactions<E> {
+impl Transactions {
     /// Starts an attempt on the sorted `keys`. The key of its primary lock sorts directly after the key at index
     /// `place`, and is at most `primary_bytes_max` bytes long.
     pub(super) fn begin_attempt<T>(&self, keys: &[(Bytes, T)], index: usize, primary_bytes_max: usize) -> TxnAttempt {
@@ -155,7 +155,7 @@ impl<E: Env> Transactions<E> {
     /// Queries the outcome of an attempt whose commit response was lost. The query also prevents an uncommitted attempt
     /// from committing later.
     async fn query_outcome(&self, owner: &LockOwner, revision: u64, deadline: Instant) -> CommitOutcome {
-        buggify!(E, Transactions, "txn-inquiry-late");
+        buggify!(Transactions, "txn-inquiry-late");
         match self.router.send_txn_op(TxnOp::Inquire(owner.clone(), revision), deadline).await {
             Ok((TxnReply::Outcome(Some(true)), _)) => CommitOutcome::Committed,
             Ok((TxnReply::Outcome(Some(false)), _)) => CommitOutcome::Aborted,

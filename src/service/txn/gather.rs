@@ -19,7 +19,6 @@ use super::{Transactions, commit::TxnAttempt, settle::CONCURRENT_SHARDS_MAX, une
 use crate::{
     budget::Reservation,
     buggify::buggify,
-    env::Env,
     error::Error,
     invariant::invariant,
     planted,
@@ -102,7 +101,7 @@ struct GatherState<'a, T> {
     memory: Reservation,
 }
 
-impl<E: Env> Transactions<E> {
+impl Transactions {
     /// Reads sorted keys once, without locks. Fails if the values exceed `bytes_max` in total.
     pub(super) async fn read_unlocked(
         &self,
@@ -129,7 +128,7 @@ impl<E: Env> Transactions<E> {
     ) -> Result<Option<Vec<ObservedKey>>, Error> {
         let UnlockedRead { seen: first, is_atomic } =
             self.read_unlocked(keys, wants_time, usize::MAX, deadline).await?;
-        buggify!(E, Transactions, "txn-second-read-late");
+        buggify!(Transactions, "txn-second-read-late");
         let mut is_moment = !first.iter().any(|seen| seen.is_in_doubt);
         planted!(ReadOnce, return Ok(is_moment.then_some(first)));
         if is_moment && !is_atomic {

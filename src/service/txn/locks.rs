@@ -9,7 +9,6 @@ use super::{
     gather::{LockPlan, LockedAttempt},
 };
 use crate::{
-    env::Env,
     error::Error,
     types::Instant,
     wire::{Change, Effect, KeyUse, ObservedKey},
@@ -25,7 +24,7 @@ pub(crate) struct HeldLocks {
     locked_at: Instant,
 }
 
-impl<E: Env> Transactions<E> {
+impl Transactions {
     /// Locks and reads sorted keys, waiting for any that other transactions have locked.
     pub async fn lock(&self, uses: Vec<(Bytes, KeyUse)>, deadline: Instant) -> Result<HeldLocks, Error> {
         let may_grow = uses.iter().any(|(_, key_use)| key_use.may_write);

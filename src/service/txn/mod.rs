@@ -28,7 +28,6 @@ use bytes::Bytes;
 use crate::{
     budget::Pool,
     config::Limits,
-    env::Env,
     error::Error,
     metrics::Metrics,
     mutex::lock,
@@ -48,14 +47,14 @@ use self::{
 pub(crate) use self::{gather::UnlockedRead, locks::HeldLocks, strategy::CommitSizeLimit};
 
 /// A node's transaction coordinator. There must be exactly one per node, because it issues the transaction ids.
-pub(crate) struct Transactions<E: Env> {
-    router: Router<E>,
+pub(crate) struct Transactions {
+    router: Router,
     /// The attempts in progress. Shared with the settler, which removes each attempt after its cleanup.
     active: Arc<Mutex<ActiveAttempts>>,
-    settler: Arc<Settler<E>>,
+    settler: Arc<Settler>,
     overdue: Mutex<OverdueLocks>,
     hot_keys: Mutex<HotKeys>,
-    stalls: StallDetector<E>,
+    stalls: StallDetector,
     limits: Limits,
     /// The memory pool for responses, to which the values read by transactions are charged.
     response_pool: Pool,
@@ -94,8 +93,8 @@ impl PreparedTxn {
     }
 }
 
-impl<E: Env> Transactions<E> {
-    pub fn new(router: Router<E>, limits: &Limits, response_pool: Pool, metrics: Arc<Metrics>) -> Transactions<E> {
+impl Transactions {
+    pub fn new(router: Router, limits: &Limits, response_pool: Pool, metrics: Arc<Metrics>) -> Transactions {
         let active = Arc::<Mutex<ActiveAttempts>>::default();
         Transactions {
             settler: Arc::new(Settler::new(router.clone(), active.clone())),

@@ -13,7 +13,6 @@ use super::{
     unexpected_reply,
 };
 use crate::{
-    env::Env,
     error::Error,
     types::Instant,
     wire::{StepResult, TxnOp, TxnReply},
@@ -23,7 +22,7 @@ use crate::{
 /// the other shards if one is down.
 const GATHER_TIMEOUT: Duration = Duration::from_millis(750);
 
-impl<E: Env> Transactions<E> {
+impl Transactions {
     /// Reads sorted keys once, without locks. Fails if the values exceed `bytes_max` in total.
     pub async fn read_once(&self, keys: &[(Bytes, bool)], bytes_max: usize) -> Result<UnlockedRead, Error> {
         self.read_unlocked(keys, false, bytes_max, self.gather_deadline()).await

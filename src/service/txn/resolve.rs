@@ -7,7 +7,7 @@ use bytes::Bytes;
 use super::{Transactions, overdue::ResolverTarget};
 use crate::{
     buggify::buggify,
-    env::{Channel, Env},
+    env::Channel,
     mutex::lock,
     planted,
     probe::probe,
@@ -17,7 +17,7 @@ use crate::{
 /// How long a coordinator has to confirm that a transaction is still running.
 const COORDINATOR_TIMEOUT: Duration = Duration::from_millis(600);
 
-impl<E: Env> Transactions<E> {
+impl Transactions {
     /// Returns whether this node is still coordinating the attempt `id`.
     pub fn is_coordinating(&self, id: TxnId) -> bool {
         let store = self.router.store();
@@ -33,7 +33,7 @@ impl<E: Env> Transactions<E> {
             return None;
         }
         let works = self.is_active_on_coordinator(id).await;
-        buggify!(E, Transactions, "txn-resolution-late");
+        buggify!(Transactions, "txn-resolution-late");
         probe!(Transactions, works, "a resolver spares a coordinator that works");
         let is_committed = if works { None } else { self.resolve(&owner).await };
         lock(&self.overdue).end_resolving(id);
@@ -46,7 +46,7 @@ impl<E: Env> Transactions<E> {
         let address = self.router.address_book().stores.get(&id.store).map(|store| store.client_address.clone());
         planted!(ResolveWorking, let address = None);
         let Some(address) = address else { return false };
-        buggify!(E, Transactions, "txn-coordinator-check-refused", return false);
+        buggify!(Transactions, "txn-coordinator-check-refused", return false);
         let queued = self.router.env().now();
         let queue = lock(&self.overdue).queue(ResolverTarget::Coordinator(id.store));
         let _permit = queue.acquire().await;

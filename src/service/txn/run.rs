@@ -13,7 +13,6 @@ use super::{
 };
 use crate::{
     buggify::buggify,
-    env::Env,
     error::{Cause, Error},
     planted,
     probe::probe,
@@ -37,7 +36,7 @@ pub(super) enum FastPathOutcome {
     TooLong,
 }
 
-impl<E: Env> Transactions<E> {
+impl Transactions {
     /// Runs a program. If it has an id, a retry of the request has no further effect and returns the same results.
     pub async fn run(&self, run: &PreparedTxn) -> Result<ProgramResult, Error> {
         let deadline = self.deadline();
@@ -140,7 +139,7 @@ impl<E: Env> Transactions<E> {
         if !fits_fast_path(program, wanted.uses, found_bytes, run.commit_bytes_max) {
             return Ok(FastPathOutcome::TooLong);
         }
-        buggify!(E, Transactions, "txn-commit-late");
+        buggify!(Transactions, "txn-commit-late");
         let locked = others.into_iter().map(|(key, _)| key).zip(seen).collect();
         let mut program = program.clone();
         program.deduct_wait(self.millis_since_prepared(run));
@@ -261,7 +260,7 @@ impl<E: Env> Transactions<E> {
             bytes += key.len() + effect.as_ref().map_or(0, Effect::bytes);
         }
         self.check_write_size(bytes)?;
-        buggify!(E, Transactions, "txn-decision-late");
+        buggify!(Transactions, "txn-decision-late");
         self.send_decision(taken.attempt, settlements, taken.deadline).await
     }
 

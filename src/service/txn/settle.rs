@@ -23,7 +23,6 @@ use tokio::sync::{mpsc, oneshot};
 use super::{active::ActiveAttempts, unexpected_reply};
 use crate::{
     buggify::buggify,
-    env::Env,
     error::Error,
     invariant::invariant,
     mutex::lock,
@@ -67,8 +66,8 @@ pub(super) enum AttemptCleanup {
 pub(super) type CleanupSender = mpsc::UnboundedSender<(LockOwner, AttemptCleanup)>;
 
 /// Performs the cleanup of this node's transaction attempts in the background.
-pub(super) struct Settler<E: Env> {
-    router: Router<E>,
+pub(super) struct Settler {
+    router: Router,
     active: Arc<Mutex<ActiveAttempts>>,
     cleanup_sender: Mutex<Option<mpsc::WeakUnboundedSender<(LockOwner, AttemptCleanup)>>>,
     /// The fast-path transactions waiting to be settled in a batch, each with its first unsettled key.
@@ -77,8 +76,8 @@ pub(super) struct Settler<E: Env> {
     pending_primaries: Mutex<Vec<(Bytes, TxnId)>>,
 }
 
-impl<E: Env> Settler<E> {
-    pub fn new(router: Router<E>, active: Arc<Mutex<ActiveAttempts>>) -> Settler<E> {
+impl Settler {
+    pub fn new(router: Router, active: Arc<Mutex<ActiveAttempts>>) -> Settler {
         Settler {
             router,
             active,
@@ -148,7 +147,7 @@ impl<E: Env> Settler<E> {
     /// Waits briefly for the node's next request, then settles the queued fast-path transactions in batches per shard.
     async fn settle_pending(self: Arc<Self>) {
         self.router.piggyback().wait(self.router.env(), SETTLE_BATCH_DELAY).await;
-        buggify!(E, Transactions, "txn-secondaries-late");
+        buggify!(Transactions, "txn-secondaries-late");
         let mut all = std::mem::take(&mut *lock(&self.pending_settlements));
         all.sort_by(|(a, _), (b, _)| a.cmp(b));
         let (shards, mut all) = (self.router.group_by_shard(&all), all.into_iter().map(|(_, short)| short));
@@ -186,7 +185,7 @@ impl<E: Env> Settler<E> {
         let (deadline, op) = (self.router.env().now() + self.router.deadline(), &op);
         let release = |mut part: Range<usize>| async move {
             while !part.is_empty() {
-                buggify!(E, Transactions, "txn-release-late");
+                buggify!(Transactions, "txn-release-late");
                 let some = keys[part.clone()].iter().take(KEYS_MAX).cloned().collect();
                 match self.router.send_txn_op(op(some), deadline).await? {
                     (TxnReply::Settled(count), _) if (1..=part.len()).contains(&count) => part.start += count,
@@ -234,7 +233,7 @@ impl<E: Env> Settler<E> {
             return Ok(());
         }
         self.router.env().sleep(PRIMARY_REMOVAL_DELAY).await;
-        buggify!(E, Transactions, "txn-primary-removal-late");
+        buggify!(Transactions, "txn-primary-removal-late");
         let primaries = std::mem::take(&mut *lock(&self.pending_primaries));
         self.remove_primaries(primaries).await
     }

@@ -7,7 +7,7 @@ use std::{collections::BTreeMap, sync::Mutex, time::Duration};
 use bytes::Bytes;
 
 use crate::{
-    env::{Env, within},
+    env::within,
     error::Error,
     mutex::lock,
     router::Router,
@@ -29,14 +29,14 @@ const DOWN_MARK_TTL: Duration = Duration::from_secs(60);
 const DOWN_SHARDS_MAX: usize = 4096;
 
 /// Detects stalled lock requests, and tracks the shards that this node's transactions have found to be down.
-pub(super) struct StallDetector<E: Env> {
-    router: Router<E>,
+pub(super) struct StallDetector {
+    router: Router,
     /// The shards marked as down, each with the time at which a transaction last found it down.
     down_shards: Mutex<BTreeMap<ShardId, Instant>>,
 }
 
-impl<E: Env> StallDetector<E> {
-    pub(super) fn new(router: Router<E>) -> StallDetector<E> {
+impl StallDetector {
+    pub(super) fn new(router: Router) -> StallDetector {
         StallDetector { router, down_shards: Mutex::default() }
     }
 

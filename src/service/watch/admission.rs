@@ -9,7 +9,6 @@ use super::{Subscriber, Watches};
 use crate::{
     budget::{Pool, Reservation},
     config::Limits,
-    env::Env,
     error::{Cause, Error},
     router::LIST_PAGE_BYTES,
     types::KeyRange,
@@ -61,15 +60,15 @@ impl WatchPools {
 }
 
 /// Counts one watcher against the limits of its node and of its client address, until dropped.
-pub(super) struct WatcherPermit<E: Env> {
-    watches: Arc<Watches<E>>,
+pub(super) struct WatcherPermit {
+    watches: Arc<Watches>,
     client_watchers: Arc<AtomicUsize>,
     _watcher: Reservation,
     spans: Reservation,
 }
 
-impl<E: Env> WatcherPermit<E> {
-    pub fn acquire(watches: &Arc<Watches<E>>, subscriber: &Subscriber) -> Result<WatcherPermit<E>, Error> {
+impl WatcherPermit {
+    pub fn acquire(watches: &Arc<Watches>, subscriber: &Subscriber) -> Result<WatcherPermit, Error> {
         let Limits { watchers_max, connections_per_client_max: per_client_max, connections_max, .. } = watches.limits;
         let watcher = watches.pools.watchers.try_reserve(1).map_err(|_| {
             Error::new(
@@ -103,7 +102,7 @@ impl<E: Env> WatcherPermit<E> {
     }
 }
 
-impl<E: Env> Drop for WatcherPermit<E> {
+impl Drop for WatcherPermit {
     fn drop(&mut self) {
         self.client_watchers.fetch_sub(1, Relaxed);
         self.watches.metrics.watchers(-1);

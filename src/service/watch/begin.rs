@@ -16,7 +16,6 @@ use crate::{
     access::Caller,
     api::watch::{Event, RangeMap, Token},
     buggify::buggify,
-    env::Env,
     error::{Cause, Error},
     probe::probe,
     router::{overlaps_reserved, part_before_reserved, part_in_reserved},
@@ -24,14 +23,14 @@ use crate::{
     wire::Span,
 };
 
-impl<E: Env> Watches<E> {
+impl Watches {
     /// Starts a watch. Every write that is sent after this method returns produces an event.
     pub async fn begin(
         self: &Arc<Self>,
         subscriber: Subscriber,
         start: WatchStart,
         ids: TokenFormat,
-    ) -> Result<Watcher<E>, Error> {
+    ) -> Result<Watcher, Error> {
         self.router.require_registered()?;
         let caller = &subscriber.caller;
         let is_resumed = matches!(start, WatchStart::Resume(..));
@@ -53,7 +52,7 @@ impl<E: Env> Watches<E> {
         let mut place = WatcherPermit::acquire(self, &subscriber)?;
         let (subscription, now, fed) = self.feeds.subscribe(ranges).await?;
         place.reserve_spans(&whole, token.spans.boundaries().max(fed.len()))?;
-        buggify!(E, Watches, "watch-start-late");
+        buggify!(Watches, "watch-start-late");
         // Verify the old issuer before this node signs the token as its own. The client may disconnect after the first
         // event and resume from its `id`, which would then be trusted.
         if let Some(issuer) = issuer

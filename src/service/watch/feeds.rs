@@ -21,7 +21,6 @@ use super::{
 use crate::{
     buggify::buggify,
     config::Limits,
-    env::Env,
     error::Error,
     gauge::gauge,
     invariant::invariant,
@@ -49,9 +48,9 @@ const NO_LEADER_BACKOFF: Duration = Duration::from_millis(10);
 const NO_RESPONSE_BACKOFF: Duration = Duration::from_millis(100);
 
 /// A node's change feed: polls the stores on behalf of all its watchers.
-pub(crate) struct ChangeFeed<E: Env> {
-    router: Router<E>,
-    stores: WatchStoreClient<E>,
+pub(crate) struct ChangeFeed {
+    router: Router,
+    stores: WatchStoreClient,
     state: Mutex<FeedState>,
     pub memory: Arc<EventMemory>,
     /// Whether the feed's background task is running. Modified only while `hub` is locked.
@@ -63,28 +62,28 @@ pub(crate) struct ChangeFeed<E: Env> {
 }
 
 /// A watcher's registration with the feed. Dropping it unsubscribes.
-pub(crate) struct Subscription<E: Env> {
-    feeds: Arc<ChangeFeed<E>>,
+pub(crate) struct Subscription {
+    feeds: Arc<ChangeFeed>,
     id: u64,
     pub ranges: Vec<KeyRange>,
     pub queue: Arc<WatcherQueue>,
 }
 
-impl<E: Env> Subscription<E> {
+impl Subscription {
     /// Queues the feed's current position, after all changes up to that position.
     pub fn request_position(&self) {
         lock(&self.feeds.state).queue_position(&self.ranges, &self.queue);
     }
 }
 
-impl<E: Env> Drop for Subscription<E> {
+impl Drop for Subscription {
     fn drop(&mut self) {
         lock(&self.feeds.state).unsubscribe(&self.ranges, self.id);
     }
 }
 
-impl<E: Env> ChangeFeed<E> {
-    pub fn new(router: Router<E>, limits: &Limits) -> Arc<ChangeFeed<E>> {
+impl ChangeFeed {
+    pub fn new(router: Router, limits: &Limits) -> Arc<ChangeFeed> {
         let memory = Arc::new(EventMemory::new(limits));
         gauge("bytes of events", &memory, EventMemory::bytes);
         let feeds = Arc::new(ChangeFeed {
@@ -107,12 +106,12 @@ impl<E: Env> ChangeFeed<E> {
     pub async fn subscribe(
         self: &Arc<Self>,
         ranges: Vec<KeyRange>,
-    ) -> Result<(Subscription<E>, Vec<Span>, Vec<Span>), Error> {
+    ) -> Result<(Subscription, Vec<Span>, Vec<Span>), Error> {
         let mut now = Vec::new();
         for range in &ranges {
             now.extend(self.stores.current_positions(&self.widen_to_shard(range)).await?);
         }
-        buggify!(E, Watches, "watch-subscription-late");
+        buggify!(Watches, "watch-subscription-late");
         let id = self.next_id.fetch_add(1, Relaxed);
         let queue = Arc::new(WatcherQueue::new(self.memory.clone()));
         let mut hub = lock(&self.state);
@@ -183,8 +182,8 @@ enum FeedTaskResult {
 }
 
 /// The feed's background task, which runs the polls and searches. It exits when no keys are watched.
-struct FeedWorker<E: Env> {
-    feeds: Arc<ChangeFeed<E>>,
+struct FeedWorker {
+    feeds: Arc<ChangeFeed>,
     in_flight: FuturesUnordered<BoxFuture<'static, FeedTaskResult>>,
     /// Number of polls in flight that carry fewer than [`POLL_SPANS_MAX`] spans.
     partial_polls: usize,
@@ -192,8 +191,8 @@ struct FeedWorker<E: Env> {
     last_batch_at: Instant,
 }
 
-impl<E: Env> FeedWorker<E> {
-    fn new(feeds: Arc<ChangeFeed<E>>) -> FeedWorker<E> {
+impl FeedWorker {
+    fn new(feeds: Arc<ChangeFeed>) -> FeedWorker {
         FeedWorker { feeds, in_flight: FuturesUnordered::new(), partial_polls: 0, last_batch_at: Instant::default() }
     }
 
@@ -201,7 +200,7 @@ impl<E: Env> FeedWorker<E> {
         let feeds = self.feeds.clone();
         let mut done = None;
         loop {
-            buggify!(E, Watches, "watch-feed-late");
+            buggify!(Watches, "watch-feed-late");
             let is_gathering = {
                 let hub = &mut *lock(&feeds.state);
                 let busy = done.take().map(|done| self.handle_result(hub, done)).unwrap_or_default();
@@ -260,7 +259,7 @@ impl<E: Env> FeedWorker<E> {
         self.partial_polls += usize::from(spans.len() < POLL_SPANS_MAX.get());
         let poll = async move {
             let response = feeds.stores.poll(store, spans.clone(), LONG_POLL_WAIT, false).await;
-            buggify!(E, Watches, "watch-poll-answer-late", response);
+            buggify!(Watches, "watch-poll-answer-late", response);
             FeedTaskResult::Poll { id, store, spans, response }
         };
         self.in_flight.push(poll.boxed());

@@ -19,7 +19,6 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::Watches;
 use crate::{
-    env::Env,
     mutex::lock,
     types::{ClusterId, Incarnation, NodeToken, StoreId},
     wire::{Forwarded, Response},
@@ -91,7 +90,7 @@ impl IssuerRegistry {
     }
 }
 
-impl<E: Env> Watches<E> {
+impl Watches {
     /// Returns the `cluster` field for tokens that this node issues: its current incarnation's hash combined with the
     /// cluster id.
     pub(super) fn cluster_with_issuer(&self) -> u64 {

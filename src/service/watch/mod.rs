@@ -34,7 +34,7 @@ use crate::{
     access::{self, AccessControl, Caller},
     api::watch::Token,
     config::Limits,
-    env::{Env, Signal},
+    env::Signal,
     error::Error,
     metrics::Metrics,
     router::Router,
@@ -49,10 +49,10 @@ pub(crate) use self::{
 use self::{admission::WatchPools, feeds::ChangeFeed, stores::WatchStoreClient};
 
 /// The watch service of a node: starts watches, and owns the feed and the resource pools that they share.
-pub(crate) struct Watches<E: Env> {
-    router: Router<E>,
-    stores: WatchStoreClient<E>,
-    feeds: Arc<ChangeFeed<E>>,
+pub(crate) struct Watches {
+    router: Router,
+    stores: WatchStoreClient,
+    feeds: Arc<ChangeFeed>,
     pub issuers: IssuerRegistry,
     pools: WatchPools,
     access: Arc<AccessControl>,
@@ -99,9 +99,9 @@ pub(crate) enum TokenFormat {
     Bounded,
 }
 
-impl<E: Env> Watches<E> {
+impl Watches {
     pub fn new(
-        router: Router<E>,
+        router: Router,
         limits: &Limits,
         access: Arc<AccessControl>,
         metrics: Arc<Metrics>,

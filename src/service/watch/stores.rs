@@ -6,7 +6,6 @@ use futures_util::{StreamExt, TryStreamExt, stream};
 
 use crate::{
     buggify::buggify,
-    env::Env,
     error::Error,
     probe::probe,
     router::{LIST_PAGE_BYTES, ListedPage, Router},
@@ -26,12 +25,12 @@ const FOLLOWER_WAIT: Duration = Duration::from_millis(300);
 
 /// A client for the watch requests to stores.
 #[derive(Clone)]
-pub(super) struct WatchStoreClient<E: Env> {
-    router: Router<E>,
+pub(super) struct WatchStoreClient {
+    router: Router,
 }
 
-impl<E: Env> WatchStoreClient<E> {
-    pub fn new(router: Router<E>) -> WatchStoreClient<E> {
+impl WatchStoreClient {
+    pub fn new(router: Router) -> WatchStoreClient {
         WatchStoreClient { router }
     }
 
@@ -71,8 +70,8 @@ impl<E: Env> WatchStoreClient<E> {
         if !self.router.address_book().stores.contains_key(&store) {
             return None;
         }
-        buggify!(E, Watches, "watch-poll-refused", return None);
-        buggify!(E, Watches, "watch-poll-late");
+        buggify!(Watches, "watch-poll-refused", return None);
+        buggify!(Watches, "watch-poll-late");
         let poll = Poll { spans: spans.clone(), wait, bytes_max: LIST_PAGE_BYTES.get() as u32, allows_followers };
         let timeout = wait + self.router.tick_interval() + self.router.rpc().extend_timeout(POLL_RESPONSE_TIMEOUT);
         match self.router.call_store(store, Forwarded::Poll(Box::new(poll)), timeout).await {

@@ -18,7 +18,7 @@ use crate::{
     api::watch::{Code, Event},
     budget::Reservation,
     buggify::buggify,
-    env::{Env, within},
+    env::within,
     error::{Cause, Error},
     etcd_layer::rows::{RESERVED, is_reserved_key},
     planted,
@@ -42,12 +42,12 @@ const FETCH_PERMIT_TIMEOUT: Duration = Duration::from_millis(500);
 const CATCH_UP_RETRY_DELAY: Duration = Duration::from_millis(20);
 
 /// The server side of one open watch.
-pub(crate) struct Watcher<E: Env> {
-    watches: Arc<Watches<E>>,
+pub(crate) struct Watcher {
+    watches: Arc<Watches>,
     subscriber: Subscriber,
-    subscription: Subscription<E>,
+    subscription: Subscription,
     cursor: WatchCursor,
-    permit: WatcherPermit<E>,
+    permit: WatcherPermit,
     token_format: TokenFormat,
     /// Entries that the watcher fetched directly from the stores. They are sent before the entries in its queue.
     fetched: VecDeque<QueueEntry>,
@@ -93,15 +93,15 @@ impl From<Error> for WatchCloseReason {
     }
 }
 
-impl<E: Env> Watcher<E> {
+impl Watcher {
     pub(super) fn new(
-        watches: Arc<Watches<E>>,
+        watches: Arc<Watches>,
         subscriber: Subscriber,
-        subscription: Subscription<E>,
+        subscription: Subscription,
         cursor: WatchCursor,
-        permit: WatcherPermit<E>,
+        permit: WatcherPermit,
         token_format: TokenFormat,
-    ) -> Watcher<E> {
+    ) -> Watcher {
         Watcher {
             next_position_at: watches.router.env().now() + KEEP_ALIVE_INTERVAL,
             overlaps_etcd_range: overlaps_reserved(&subscription.ranges),
@@ -209,7 +209,7 @@ impl<E: Env> Watcher<E> {
                     self.subscription.queue.wait_for_change(),
                 )
                 .await;
-                buggify!(E, Watches, "watcher-late");
+                buggify!(Watches, "watcher-late");
             }
         }
     }
@@ -292,7 +292,7 @@ impl<E: Env> Watcher<E> {
     fn fetch_with_permit<F: Future>(
         &self,
         request: F,
-    ) -> impl Future<Output = (F::Output, Option<Reservation>)> + use<E, F> {
+    ) -> impl Future<Output = (F::Output, Option<Reservation>)> + use<F> {
         let watches = self.watches.clone();
         async move {
             let place = watches.pools.fetches.reserve(1).await;
@@ -339,7 +339,7 @@ impl<E: Env> Watcher<E> {
     async fn fetch_list_page(&mut self, range: KeyRange) -> Result<(), Error> {
         if let Some(mut reserved) = self.reserve_page().await {
             let (page, _place) = self.fetch_with_permit(self.watches.router.list(&range, PAGE_ROWS.get())).await;
-            buggify!(E, Watches, "watch-list-late", page);
+            buggify!(Watches, "watch-list-late", page);
             let ListedPage { rows, span } = page?;
             let has_reached =
                 has_reserved_boundary(&span.range) || rows.last().is_some_and(|(key, _)| is_reserved_key(key));
@@ -370,7 +370,7 @@ impl<E: Env> Watcher<E> {
         loop {
             let (news, place) =
                 self.fetch_with_permit(self.watches.stores.catch_up(self.cursor.catch_up_spans())).await;
-            buggify!(E, Watches, "watch-catch-up-late", news);
+            buggify!(Watches, "watch-catch-up-late", news);
             let news = news?;
             if !news.is_empty() {
                 let long_bytes = news.iter().map(|(_, part)| self.unshared_bytes(&part.outcome)).sum();

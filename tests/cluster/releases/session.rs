@@ -116,7 +116,7 @@ impl Session<'_> {
         let mut answer = Response::default();
         within(request, || {
             answer = self.runtime.block_on(async {
-                let env = RealEnv::new();
+                let env = RealEnv::new().into_platform();
                 let mut connection = Connection::open(&env, &address).await.unwrap().with_host(host.into());
                 connection.exchange(method, path, &headers, &body).await.unwrap()
             });

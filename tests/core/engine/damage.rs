@@ -6,7 +6,7 @@ use bytes::Bytes;
 use matrixkv::{
     config::Config,
     engine::{Batch, Engine, EngineError, LiveBytes, Reclaimer, Table, log_key},
-    env::{Disk, File, MemoryDisk, ReadFault},
+    env::{Disk, MemoryDisk, ReadFault},
     planted::{Bug, CAN_PLANT, plant},
     raft::{ApplyState, Group},
     shard::{Command, KvMachine, ProposalContext},

@@ -11,7 +11,7 @@ use bytes::Bytes;
 use matrixkv::env::MemoryDisk;
 use matrixkv::{
     engine::{Batch, Engine, EngineError, EngineOptions, FORMAT_VERSION, Table},
-    env::{Disk, File},
+    env::Disk,
 };
 use proptest::prelude::*;
 

@@ -5,7 +5,7 @@ use std::path::Path;
 use bytes::Bytes;
 use matrixkv::{
     engine::{Batch, Engine, EngineOptions, LiveBytes, Reclaimer, Table},
-    env::{Disk, File, MemoryDisk},
+    env::{Disk, MemoryDisk},
     planted::Bug,
 };
 

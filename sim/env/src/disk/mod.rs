@@ -34,7 +34,7 @@ use std::{
     time::Duration,
 };
 
-use matrixkv::env::{Disk, Lock, Space};
+use matrixkv::env::{Disk, File, Lock, Space};
 
 pub use file::SimFile;
 
@@ -468,32 +468,30 @@ impl SimDisk {
 }
 
 impl Disk for SimDisk {
-    type File = SimFile;
-
     fn create_dir(&self, folder: &Path) -> io::Result<()> {
         self.admitted()?.names.create_dir(folder);
         Ok(())
     }
 
-    fn open(&self, path: &Path) -> io::Result<SimFile> {
+    fn open(&self, path: &Path) -> io::Result<Box<dyn File>> {
         let file = self.admitted()?.names.get(path).cloned().ok_or_else(|| missing("open", path))?;
-        Ok(SimFile { disk: self.clone(), path: path.to_owned(), file })
+        Ok(Box::new(SimFile { disk: self.clone(), path: path.to_owned(), file }))
     }
 
-    fn create(&self, path: &Path) -> io::Result<SimFile> {
+    fn create(&self, path: &Path) -> io::Result<Box<dyn File>> {
         let existing = self.admitted()?.names.get(path).cloned();
         if let Some(file) = existing {
             // It keeps its place in the folder, and loses its bytes, which a power cut may bring back.
             let file = SimFile { disk: self.clone(), path: path.to_owned(), file };
-            matrixkv::env::File::set_len(&file, 0)?;
-            return Ok(file);
+            file.set_len(0)?;
+            return Ok(Box::new(file));
         }
         let mut machine = self.admitted()?;
         if !path.parent().is_some_and(|folder| machine.names.is_dir(folder)) {
             return Err(missing("create", path));
         }
         let file = machine.operate(Operation::Create, path, |names| Ok(names.create(path)))?;
-        Ok(SimFile { disk: self.clone(), path: path.to_owned(), file })
+        Ok(Box::new(SimFile { disk: self.clone(), path: path.to_owned(), file }))
     }
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
@@ -533,13 +531,15 @@ impl Disk for SimDisk {
         machine.locks.insert(path.to_owned(), self.generation);
         Ok(Box::new(SimLock { disk: self.clone(), path: path.to_owned() }))
     }
+}
 
-    /// Takes as long as its syncs do, one draw each, and one at the least. The work itself happens at one moment within
+impl SimDisk {
+    /// Runs blocking work. Takes as long as its syncs do, one draw each, and one at the least. The work itself happens at one moment within
     /// that time: power that is lost before finds it undone.
-    fn offload<T: Send + 'static>(
+    pub fn offload<T: Send + 'static, W: FnOnce() -> T + Send + 'static>(
         &self,
-        work: impl FnOnce() -> T + Send + 'static,
-    ) -> impl Future<Output = T> + Send + 'static {
+        work: W,
+    ) -> impl Future<Output = T> + Send + use<T, W> {
         let disk = self.clone();
         async move {
             let began = time::now().expect("offloaded work runs inside the runtime");
@@ -566,10 +566,10 @@ impl Disk for SimDisk {
     }
 
     /// Takes as long as its reads do. It takes no lock of the engine's flush, so it also runs while other work pauses.
-    fn offload_read<T: Send + 'static>(
+    pub fn offload_read<T: Send + 'static, W: FnOnce() -> T + Send + 'static>(
         &self,
-        work: impl FnOnce() -> T + Send + 'static,
-    ) -> impl Future<Output = T> + Send + 'static {
+        work: W,
+    ) -> impl Future<Output = T> + Send + use<T, W> {
         let disk = self.clone();
         async move {
             let now = || time::now().expect("offloaded work runs inside the runtime");

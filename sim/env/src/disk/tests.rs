@@ -160,7 +160,7 @@ fn offloaded_work_takes_the_time_of_its_syncs_and_stalls() {
         disk.set_latency(Duration::from_millis(3), Duration::from_millis(3));
         let mounted = disk.mount();
         let file = Arc::new(mounted.create(&path("a")).unwrap());
-        let twice = |file: Arc<SimFile>| move || (file.sync().unwrap(), file.sync().unwrap());
+        let twice = |file: Arc<Box<dyn File>>| move || (file.sync().unwrap(), file.sync().unwrap());
         let took = Instant::now();
         mounted.offload(twice(file.clone())).await;
         assert_eq!(took.elapsed().as_millis(), 6);

@@ -7,7 +7,7 @@ use std::{
     time::Duration,
 };
 
-use matrixkv::env::Listener;
+use matrixkv::env::{ByteStream, IoFuture, Listener};
 use tokio::{
     io::{AsyncRead, AsyncWrite, ReadBuf},
     sync::mpsc,
@@ -74,18 +74,20 @@ pub struct SimListener {
     accepted: mpsc::UnboundedReceiver<SimStream>,
 }
 
-impl Listener for SimListener {
-    type Stream = SimStream;
+impl ByteStream for SimStream {}
 
-    async fn accept(&mut self) -> io::Result<(SimStream, String)> {
-        match self.accepted.recv().await {
-            Some(stream) => {
-                let from = self.net.with(|fabric, _| fabric.other_node(stream.end));
-                Ok((stream, from.map_or_else(|| "a disconnected peer".into(), name)))
+impl Listener for SimListener {
+    fn accept(&mut self) -> IoFuture<'_, (Box<dyn ByteStream>, String)> {
+        Box::pin(async {
+            match self.accepted.recv().await {
+                Some(stream) => {
+                    let from = self.net.with(|fabric, _| fabric.other_node(stream.end));
+                    Ok((Box::new(stream) as _, from.map_or_else(|| "a disconnected peer".into(), name)))
+                }
+                // The process is being killed.
+                None => std::future::pending().await,
             }
-            // The process is being killed.
-            None => std::future::pending().await,
-        }
+        })
     }
 }
 

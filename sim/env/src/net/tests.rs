@@ -7,8 +7,8 @@ use madsim::{
 };
 use matrixkv::{
     env::{
-        Channel, Env, Identity, ListenAddress, Listener, Network, NetworkEvent, NetworkLimits, NetworkSetup,
-        PeerVerdict, SharedIdentity, failures,
+        Channel, Identity, ListenAddress, NetworkEvent, NetworkLimits, NetworkSetup, PeerVerdict, Platform, PortKind,
+        SharedIdentity, Transport, failures,
     },
     types::{CallId, ClusterId, Incarnation, NodeToken},
     wire::{Body, Request, Response},
@@ -19,7 +19,7 @@ use tokio::{
 };
 
 use super::*;
-use crate::{SimDisk, SimEnv, SimEnvSetup, TappedNetwork, run_seed};
+use crate::{HostSetup, SimDisk, run_seed};
 
 const SEED: u64 = 7;
 
@@ -32,7 +32,7 @@ struct World {
 
 /// A node whose events the test takes.
 struct TestNode {
-    network: TappedNetwork,
+    network: Transport,
     events: mpsc::Receiver<NetworkEvent>,
 }
 
@@ -46,14 +46,15 @@ impl World {
         World { net, trace, machines: (0..nodes).map(machine).collect() }
     }
 
-    fn env(&self, node: usize) -> SimEnv {
-        SimEnv::new(SimEnvSetup {
+    fn env(&self, node: usize) -> Platform {
+        HostSetup {
             node,
             seed: SEED,
             disk: SimDisk::new(SEED, node, self.trace.clone()),
             net: self.net.clone(),
             trace: self.trace.clone(),
-        })
+        }
+        .start_client(None)
     }
 
     fn machine(&self, node: usize) -> NodeHandle {
@@ -78,7 +79,7 @@ impl World {
                 connections_max: 10,
             };
             let identity = SharedIdentity::new(identity);
-            env.network(NetworkSetup { identity, listen, limits }).await.unwrap()
+            Transport::start(env.clone(), NetworkSetup { identity, listen, limits }).await.unwrap()
         });
         let (network, events) = start.await.unwrap();
         TestNode { network, events }
@@ -376,13 +377,13 @@ fn an_address_is_bound_once_and_only_on_its_own_node() {
     run_seed(SEED, || async {
         let world = World::new(2);
         let env = world.env(0);
-        let listener = env.listen("0.0.0.0:80").await.unwrap();
-        let error = env.listen("node0:80").await.err().unwrap();
+        let listener = env.listen("0.0.0.0:80", PortKind::Http).await.unwrap();
+        let error = env.listen("node0:80", PortKind::Http).await.err().unwrap();
         assert_eq!(error.kind(), io::ErrorKind::AddrInUse);
         assert!(error.to_string().starts_with("cannot listen on node0:80: "), "{error}");
-        assert_eq!(env.listen("node1:80").await.err().unwrap().kind(), io::ErrorKind::AddrNotAvailable);
+        assert_eq!(env.listen("node1:80", PortKind::Http).await.err().unwrap().kind(), io::ErrorKind::AddrNotAvailable);
         drop(listener);
-        env.listen("node0:80").await.unwrap();
+        env.listen("node0:80", PortKind::Http).await.unwrap();
         assert_eq!(env.connect("node1:80").await.err().unwrap().kind(), io::ErrorKind::ConnectionRefused);
     });
 }
@@ -394,7 +395,7 @@ fn a_stream_carries_bytes_in_order_through_bad_links_and_cuts() {
         let late_by = Duration::from_millis(300);
         world.net.set_default_policy(Policy { loss: 0.1, duplicate: 0.2, late: 0.2, late_by, ..Policy::GOOD });
         let (here, there) = (world.env(0), world.env(1));
-        let mut listener = there.listen("node1:80").await.unwrap();
+        let mut listener = there.listen("node1:80", PortKind::Http).await.unwrap();
         let sent: Vec<u8> = (0..3_000_000u32).map(|n| (n % 251) as u8).collect();
         let expected = sent.clone();
         let writer = madsim::task::spawn(async move {
@@ -430,7 +431,7 @@ fn a_writer_blocks_while_the_peer_does_not_read() {
     run_seed(SEED, || async {
         let world = World::new(2);
         let (here, there) = (world.env(0), world.env(1));
-        let mut listener = there.listen("node1:80").await.unwrap();
+        let mut listener = there.listen("node1:80", PortKind::Http).await.unwrap();
         let mut stream = here.connect("node1:80").await.unwrap();
         let much = vec![1; 3 << 20];
         assert!(timeout(Duration::from_secs(5), stream.write_all(&much)).await.is_err());
@@ -447,7 +448,7 @@ fn a_reset_comes_in_the_midst_of_what_was_written() {
     run_seed(SEED, || async {
         let world = World::new(2);
         let (here, there) = (world.env(0), world.env(1));
-        let mut listener = there.listen("node1:80").await.unwrap();
+        let mut listener = there.listen("node1:80", PortKind::Http).await.unwrap();
         let mut parts = 0;
         for _ in 0..20 {
             let mut stream = here.connect("node1:80").await.unwrap();

@@ -8,8 +8,6 @@ use std::{
     time::{Duration, Instant},
 };
 
-use matrixkv::env::{Disk, Env};
-
 use super::{Options, cluster::ProcessCluster, nemesis, proxies, proxies::CONNECTIONS, say};
 use crate::{
     cluster::Cluster,

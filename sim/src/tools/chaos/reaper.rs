@@ -64,6 +64,6 @@ impl Reaper {
     /// Kills all that is left, and waits until it is gone.
     pub async fn finish(mut self) {
         drop(self.input);
-        let _ = within(&RealEnv::new(), PATIENCE, self.child.wait()).await;
+        let _ = within(&RealEnv::new().into_platform(), PATIENCE, self.child.wait()).await;
     }
 }

@@ -6,7 +6,7 @@ use std::{collections::BTreeSet, time::Duration};
 use matrixkv::{
     client::http::Connection,
     env::{
-        real::RealEnv,
+        Platform,
         real::link_faults::{Command, Cut},
         within,
     },
@@ -44,7 +44,7 @@ impl Wires {
 }
 
 /// Sends commands to the hook of `node`. Whether it obeyed.
-pub async fn send_command(env: &RealEnv, places: &Places, node: usize, command: &Command) -> bool {
+pub async fn send_command(env: &Platform, places: &Places, node: usize, command: &Command) -> bool {
     let body = serde_json::to_vec(command).expect("a command is JSON");
     let asked = async {
         let mut connection = Connection::open(env, &places.address(node, HOOK)).await?;

@@ -22,7 +22,7 @@ use bytes::Bytes;
 use http::Response;
 use matrixkv::{
     client::http::{Answer, Connection, RequestError},
-    env::{Env, within},
+    env::{ByteStream, Platform, within},
 };
 
 use crate::{
@@ -89,7 +89,7 @@ pub struct Found {
 /// A client of the cluster.
 pub struct Client<G: Cluster> {
     pub cluster: G,
-    pub env: G::Env,
+    pub env: Platform,
     pub number: usize,
     pub process: u64,
     /// Process numbers that are used up.
@@ -102,13 +102,13 @@ pub struct Client<G: Cluster> {
     /// By node, with when each was used last.
     connections: BTreeMap<usize, (Connection, Duration)>,
     /// The same, for the Redis protocol. The lock only lets a task hold `&self` while it waits: streams are not `Sync`.
-    redis: Mutex<BTreeMap<usize, Used<G::Env>>>,
+    redis: Mutex<BTreeMap<usize, Used>>,
     /// The program that speaks with a store that is not MatrixKV.
     pub program: Option<Program>,
 }
 
 /// A connection for the Redis protocol, with when it was used last.
-type Used<E> = (resp::Connection<<E as Env>::Stream>, Duration);
+type Used = (resp::Connection<Box<dyn ByteStream>>, Duration);
 
 impl Observed {
     /// The outcome of a write over HTTP, and the reason if it was not done. 4xx and 503 mean that it did not happen.
@@ -173,7 +173,7 @@ impl<G: Cluster> Client<G> {
         }
     }
 
-    fn on_machine(env: G::Env, cluster: G, number: usize) -> Self {
+    fn on_machine(env: Platform, cluster: G, number: usize) -> Self {
         let process = number as u64;
         let (processes, connections) = (1, BTreeMap::new());
         Client {
@@ -245,13 +245,13 @@ impl<G: Cluster> Client<G> {
     }
 
     /// The connection to `node` for the Redis protocol, if there is one that can be used.
-    pub fn take_redis(&mut self, node: usize) -> Option<resp::Connection<<G::Env as Env>::Stream>> {
+    pub fn take_redis(&mut self, node: usize) -> Option<resp::Connection<Box<dyn ByteStream>>> {
         let kept = self.redis.get_mut().expect("it is never locked").remove(&node);
         kept.filter(|(_, used)| !self.may_be_broken(*used)).map(|(connection, _)| connection)
     }
 
     /// Keeps a connection that was used just now.
-    pub fn keep_redis(&mut self, node: usize, connection: resp::Connection<<G::Env as Env>::Stream>) {
+    pub fn keep_redis(&mut self, node: usize, connection: resp::Connection<Box<dyn ByteStream>>) {
         self.redis.get_mut().expect("it is never locked").insert(node, (connection, self.cluster.now()));
     }
 

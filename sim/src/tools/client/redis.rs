@@ -1,7 +1,7 @@
 //! Clients of registers that speak the Redis protocol.
 
 use bytes::Bytes;
-use matrixkv::{client::http::RequestError, env::Env};
+use matrixkv::{client::http::RequestError, env::ByteStream};
 use tokio::io::{AsyncRead, AsyncWrite};
 
 use super::{
@@ -99,7 +99,7 @@ async fn send<G: Cluster>(client: &mut Client<G>, node: usize, args: &[&[u8]]) -
 pub fn connect<G: Cluster>(
     client: &Client<G>,
     node: usize,
-) -> impl Future<Output = Result<Connection<<G::Env as Env>::Stream>, RequestError>> + use<G> {
+) -> impl Future<Output = Result<Connection<Box<dyn ByteStream>>, RequestError>> + use<G> {
     let (env, address) = (client.env.clone(), client.cluster.redis_address(node));
     let has_users = client.cluster.knobs().has_users;
     async move {

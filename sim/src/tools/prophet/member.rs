@@ -30,7 +30,7 @@ pub struct Member {
 
 impl Member {
     /// Founds a cluster whose key space is cut into shards at `cuts`.
-    pub fn found<D: Disk>(disk: &D, cuts: Vec<Vec<u8>>) -> Result<Member, String> {
+    pub fn found(disk: &dyn Disk, cuts: Vec<Vec<u8>>) -> Result<Member, String> {
         disk.create_dir(Path::new(FOLDER)).map_err(text)?;
         let engine = Engine::open(disk, &Path::new(FOLDER).join("prophet.redb")).map_err(text)?;
         let (config, mut batch) = (Config::default(), Batch::new(engine.view()));

@@ -59,7 +59,7 @@ struct Run {
 }
 
 /// Measures Prophet. Its metadata are on `disk`.
-pub fn measure<D: Disk>(disk: &D, options: Options) -> Result<Report, String> {
+pub fn measure(disk: &dyn Disk, options: Options) -> Result<Report, String> {
     let mut run = Run::begin(disk, options)?;
     let before = resident_bytes()?;
     run.calm_down()?;
@@ -86,7 +86,7 @@ pub fn measure<D: Disk>(disk: &D, options: Options) -> Result<Report, String> {
 }
 
 impl Run {
-    fn begin<D: Disk>(disk: &D, options: Options) -> Result<Run, String> {
+    fn begin(disk: &dyn Disk, options: Options) -> Result<Run, String> {
         let began = std::time::Instant::now();
         let cuts = (1..options.shards as u32).map(|n| n.to_be_bytes().to_vec());
         let (mut member, mut living) = (Member::found(disk, cuts.collect())?, BTreeMap::new());

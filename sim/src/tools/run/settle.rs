@@ -98,7 +98,7 @@ pub(super) fn recount(world: &World) {
 
 #[cfg(test)]
 mod tests {
-    use matrixkv::{env::Env, invariant::invariant};
+    use matrixkv::invariant::invariant;
 
     use super::*;
     use crate::{

@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use madsim::time::sleep;
-use matrixkv::env::Env;
 use serde_json::Value;
 
 use crate::{

@@ -5,7 +5,7 @@ use std::{path::Path, sync::Mutex};
 use bytes::Bytes;
 use matrixkv::{
     engine::{Batch, Engine, EngineOptions, Table, View},
-    env::{Disk as _, File, MemoryDisk},
+    env::{Disk as _, MemoryDisk},
 };
 
 /// Engines that no story uses. To open one takes longer than most stories do, so each is emptied and used again.

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use matrixkv::{
     config::Config,
     engine::{Engine, EngineError, Table},
-    env::{Disk, File},
+    env::Disk,
     migrate::format6::{DataFile, FileKind, migrate},
 };
 use matrixkv_sim::env::{SimDisk, Trace};

@@ -5,7 +5,7 @@ use std::path::Path;
 use bytes::Bytes;
 use matrixkv::{
     engine::{Batch, Engine, EngineOptions, LiveBytes, ShrinkJob, Table},
-    env::{Disk, File},
+    env::Disk,
     planted::{Bug, plant},
     types::Rng,
 };

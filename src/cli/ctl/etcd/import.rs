@@ -10,7 +10,6 @@ use crate::{
     backup::{Closed, Keyspace, Keyspaces},
     cli::{ctl::progress, out::print_line},
     client::Failure,
-    env::Env,
     etcd_layer::{
         REQUEST_BYTES,
         proto::{DELETE, Event, RangeResponse},
@@ -66,7 +65,7 @@ fn source_changed_error() -> Failure {
     Failure::NotNow("the source has changed during the import: stop its clients".into())
 }
 
-pub(super) async fn import<E: Env>(keyspaces: &Keyspaces<'_, E>, name: &str, from: Endpoint) -> Result<(), Failure> {
+pub(super) async fn import(keyspaces: &Keyspaces<'_>, name: &str, from: Endpoint) -> Result<(), Failure> {
     let source = Source::open(from).await?;
     let state = SourceState::read(&source).await?;
     // Read one key first, so that a user without access to all keys fails before the target keyspace is closed.
@@ -89,7 +88,7 @@ pub(super) async fn import<E: Env>(keyspaces: &Keyspaces<'_, E>, name: &str, fro
     Ok(())
 }
 
-async fn copy_leases<E: Env>(source: &Source, state: &SourceState, closed: &mut Closed<'_, E>) -> Result<(), Failure> {
+async fn copy_leases(source: &Source, state: &SourceState, closed: &mut Closed<'_>) -> Result<(), Failure> {
     let rows = &closed.rows;
     let row = |id: i64| async move {
         let ttl = source.granted_ttl(id).await?.unwrap_or(EXPIRED_TTL);
@@ -101,12 +100,12 @@ async fn copy_leases<E: Env>(source: &Source, state: &SourceState, closed: &mut 
 }
 
 /// Copies all keys and their lease attachments, page by page. Returns the number of keys.
-async fn copy_keys<E: Env>(
+async fn copy_keys(
     source: &Source,
     state: &SourceState,
-    keyspaces: &Keyspaces<'_, E>,
+    keyspaces: &Keyspaces<'_>,
     name: &str,
-    closed: &mut Closed<'_, E>,
+    closed: &mut Closed<'_>,
 ) -> Result<usize, Failure> {
     let bar = progress::spinner("importing");
     let (mut start, mut limit, mut keys, mut longest) = (UNBOUNDED, FIRST_PAGE_KEYS, 0, 0);

@@ -18,7 +18,7 @@ use crate::{
     backup::{Keyspace, Keyspaces},
     cli::out::{self, print_line},
     client::{Failure, tool::ToolClient},
-    env::Env,
+    env::Platform,
     text::printable,
 };
 
@@ -55,7 +55,7 @@ pub enum EtcdCommand {
     },
 }
 
-pub(super) async fn run<E: Env>(env: &E, nodes: &[String], command: EtcdCommand) -> CommandStatus {
+pub(super) async fn run(env: &Platform, nodes: &[String], command: EtcdCommand) -> CommandStatus {
     let tool = ToolClient::new(env, nodes, RETRY_TIMEOUT);
     if let Err(error) = tool.check_reachable().await {
         return super::report_no_response(&error);
@@ -99,7 +99,7 @@ pub(super) async fn run<E: Env>(env: &E, nodes: &[String], command: EtcdCommand)
 }
 
 /// Looks up the user `name`, and prints an error if it does not exist.
-async fn find_user<E: Env>(tool: &ToolClient<E>, name: &str) -> Result<Option<User>, Failure> {
+async fn find_user(tool: &ToolClient, name: &str) -> Result<Option<User>, Failure> {
     let Users { users, .. } = tool.get("/users").await.map_err(Failure::NotNow)?;
     let found = users.into_iter().find(|user| user.name == name);
     if found.is_none() {
@@ -109,7 +109,7 @@ async fn find_user<E: Env>(tool: &ToolClient<E>, name: &str) -> Result<Option<Us
 }
 
 /// Returns the name of the keyspace that the clients of `user` access. The default keyspace has an empty name.
-async fn keyspace_of<E: Env>(keyspaces: &Keyspaces<'_, E>, user: String) -> Result<String, Failure> {
+async fn keyspace_of(keyspaces: &Keyspaces<'_>, user: String) -> Result<String, Failure> {
     let inherits = keyspaces.default_owner().await?.as_ref() == Some(&user) && keyspaces.read(&user).await?.is_unused();
     Ok(if inherits || user == Keyspace::title_of("") { String::new() } else { user })
 }
@@ -126,7 +126,7 @@ fn state_name(keyspace: &Keyspace) -> &'static str {
 /// The columns of `etcd list` whose values come from `GET /keyspaces`.
 const STATS_COLUMNS: [&str; 6] = ["key-bytes", "history-bytes", "leases", "watchers", "lag", "sequencer"];
 
-async fn list<E: Env>(tool: &ToolClient<E>, keyspaces: &Keyspaces<'_, E>) -> Result<CommandStatus, Failure> {
+async fn list(tool: &ToolClient, keyspaces: &Keyspaces<'_>) -> Result<CommandStatus, Failure> {
     let (all, default_owner) = (keyspaces.list().await?, keyspaces.default_owner().await?);
     // Ignore errors, since the list is useful without the statistics.
     let measured = tool.get::<api::keyspaces::Keyspaces>("/keyspaces").await.unwrap_or_default().keyspaces;
@@ -160,7 +160,7 @@ async fn list<E: Env>(tool: &ToolClient<E>, keyspaces: &Keyspaces<'_, E>) -> Res
     Ok(CommandStatus::Done)
 }
 
-async fn delete<E: Env>(keyspaces: &Keyspaces<'_, E>, title: &str, is_sure: bool) -> Result<CommandStatus, Failure> {
+async fn delete(keyspaces: &Keyspaces<'_>, title: &str, is_sure: bool) -> Result<CommandStatus, Failure> {
     let Some(keyspace) = keyspaces.list().await?.into_iter().find(|keyspace| keyspace.title() == title) else {
         eprintln!("matrixkv: there is no keyspace {title:?}; `ctl etcd list` shows them");
         return Ok(CommandStatus::NotFound);

@@ -9,7 +9,7 @@ use crate::{
     cli::values,
     client::Failure,
     env::{
-        Env,
+        Platform,
         real::{RealEnv, Tls, TlsFiles},
         within,
     },
@@ -88,14 +88,14 @@ impl SourceArgs {
 /// A read-only connection to the source etcd.
 pub(super) struct Source {
     /// A separate environment, because the source uses different TLS certificates than the target cluster.
-    env: RealEnv,
+    env: Platform,
     address: String,
     connection: Connection,
 }
 
 impl Source {
     pub async fn open(Endpoint { address, tls, login }: Endpoint) -> Result<Source, Failure> {
-        let env = RealEnv::connected(None, tls);
+        let env = RealEnv::connected(None, tls).into_platform();
         let socket = env.connect(&address).await.map_err(|error| Failure::NotNow(error.to_string()))?;
         let of_tasks = env.clone();
         let spawner = Spawner(Arc::new(move |task| of_tasks.spawn("etcd client", task)));
@@ -103,7 +103,7 @@ impl Source {
         let connection = connection.map_err(|status| Failure::NotNow(format!("{address}: {status}")))?;
         let mut source = Source { env, address, connection };
         if let Some(login) = login {
-            if !source.env.has_tls() {
+            if !source.env.network().has_tls() {
                 source.check_plain_grpc().await?;
             }
             let AuthenticateResponse { token, .. } = source.call("Auth/Authenticate", &login).await?;

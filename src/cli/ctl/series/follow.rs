@@ -36,7 +36,7 @@ use crate::{
         out::print_line,
     },
     client::denials::DenialTracker,
-    env::{Backoff, Env, within},
+    env::{Backoff, Platform, within},
     http::export::BYTES_MAX,
     types::Instant,
 };
@@ -63,7 +63,7 @@ const LAST_POINT_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// Runs until a signal comes, unless its start fails or its token is refused. After the signal it makes a last point, so
 /// that the backup has every write that was acknowledged before.
-pub(in crate::cli::ctl) async fn follow<E: Env>(env: &E, nodes: &[String], args: &BackupArgs) -> CommandStatus {
+pub(in crate::cli::ctl) async fn follow(env: &Platform, nodes: &[String], args: &BackupArgs) -> CommandStatus {
     let (root, storages) = match place(&args.dir).and_then(|root| Ok((root, args.storages(env)?))) {
         Ok(both) => both,
         Err(why) => return usage_error(&why),
@@ -119,10 +119,10 @@ enum Stage {
 }
 
 /// The state of a command that leads.
-struct Continuous<'a, E: Env> {
-    following: &'a Following<E>,
+struct Continuous<'a> {
+    following: &'a Following,
     root: &'a Path,
-    recorder: Recorder<E>,
+    recorder: Recorder,
     /// `Some` if this command cannot read the points of an earlier one.
     saved_position: Option<SavedPosition>,
     folder: Option<Folder>,
@@ -137,9 +137,9 @@ struct Continuous<'a, E: Env> {
     backoff: Backoff,
 }
 
-impl<'a, E: Env> Continuous<'a, E> {
+impl<'a> Continuous<'a> {
     /// Goes on where the series ends.
-    fn resume(following: &'a Following<E>, root: &'a Path) -> Result<Self, String> {
+    fn resume(following: &'a Following, root: &'a Path) -> Result<Self, String> {
         let Following { env, nodes, storages, args } = following;
         let Restorable { members, catalog, last_bytes, .. } =
             Restorable::read_latest(storages, root).map_err(|error| error.to_string())?;
@@ -357,7 +357,7 @@ impl<'a, E: Env> Continuous<'a, E> {
         Ok(Folder { path: run.folder(), cluster, stage: Stage::Begun(run) })
     }
 
-    fn begin_full_backup(&mut self, snapshot: Snapshot<E>) {
+    fn begin_full_backup(&mut self, snapshot: Snapshot) {
         let Some(Folder { path, cluster, stage: Stage::Begun(run) }) = self.folder.take() else {
             unreachable!("only the first point of a folder is a root");
         };

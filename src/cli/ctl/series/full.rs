@@ -18,19 +18,19 @@ use crate::{
         backup::{BackupArgs, copy},
         storage::Storages,
     },
-    env::{Env, SignalSender},
+    env::{Platform, SignalSender},
 };
 
 /// The things that all parts of the command share.
 #[derive(Clone)]
-pub(super) struct Following<E> {
-    pub env: E,
+pub(super) struct Following {
+    pub env: Platform,
     pub nodes: Vec<String>,
     pub storages: Storages,
     pub args: BackupArgs,
 }
 
-impl<E: Env> Following<E> {
+impl Following {
     /// Removes the backups and the points that `--keep` allows to go.
     pub fn prune(&self, run: &Run, before: &Seen, cluster: u64) {
         let Some(keep) = self.args.keep else { return };
@@ -44,7 +44,7 @@ impl<E: Env> Following<E> {
         pruned.unwrap_or_else(|why| warn(&format!("pruning has failed: {why}")));
     }
 
-    async fn back_up(&self, run: &mut Run, snapshot: Snapshot<E>, bytes: &OnceLock<u64>) -> Result<(), String> {
+    async fn back_up(&self, run: &mut Run, snapshot: Snapshot, bytes: &OnceLock<u64>) -> Result<(), String> {
         let Following { env, nodes, storages, args } = self;
         let cluster = snapshot.position().cluster();
         run.find_copies(env, nodes, cluster).await;
@@ -83,7 +83,7 @@ pub(super) struct FullBackup {
 impl FullBackup {
     /// Copies `snapshot` into the folder of `run`, which has the point of that snapshot.
     #[allow(clippy::disallowed_methods, reason = "only `ctl` has storages that block, and no simulation")]
-    pub fn begin<E: Env>(following: Following<E>, mut run: Run, snapshot: Snapshot<E>) -> FullBackup {
+    pub fn begin(following: Following, mut run: Run, snapshot: Snapshot) -> FullBackup {
         let stop = SignalSender::new();
         let stopped = stop.signal();
         let bytes = Arc::new(OnceLock::new());

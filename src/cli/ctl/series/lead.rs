@@ -10,7 +10,7 @@ use std::{
 use crate::{
     backup::Storage,
     cli::ctl::{sidecars::FOLLOWING_DIR, storage::Storages},
-    env::Env,
+    env::Platform,
 };
 
 /// In S3 the file is written at this interval, and is that of a dead process at the second age. No points are made until
@@ -31,7 +31,7 @@ fn number_in(name: &str) -> Option<u64> {
 }
 
 impl Candidate {
-    pub fn new(env: &impl Env, storages: &Storages, root: &Path) -> io::Result<Candidate> {
+    pub fn new(env: &Platform, storages: &Storages, root: &Path) -> io::Result<Candidate> {
         let folder = root.join(FOLLOWING_DIR);
         let names = match storages.names(&folder) {
             Err(error) if error.kind() == ErrorKind::NotFound => Vec::new(),

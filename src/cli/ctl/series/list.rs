@@ -1,6 +1,6 @@
 //! `ctl backups`: lists the backups under a folder or URL, without reading their rows.
 
-use std::path::Path;
+use std::{path::Path, sync::Arc};
 
 use indicatif::BinaryBytes;
 use serde_json::json;
@@ -35,7 +35,7 @@ fn state(member: &Member, members: &[Member]) -> &'static str {
     }
 }
 
-pub(in crate::cli::ctl) fn list(disk: &impl Disk, root: &Path) -> CommandStatus {
+pub(in crate::cli::ctl) fn list(disk: Arc<dyn Disk>, root: &Path) -> CommandStatus {
     let root = match place(root) {
         Ok(root) => root,
         Err(why) => return usage_error(&why),

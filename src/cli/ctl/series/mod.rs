@@ -36,10 +36,10 @@ use super::{
     storage::{Storages, place},
     usage_error,
 };
-use crate::env::Env;
+use crate::env::Platform;
 
 /// Adds a backup to the series that `args` name, and keeps the last `keep`.
-pub(super) async fn add<E: Env>(env: &E, nodes: &[String], args: &BackupArgs, keep: u32) -> CommandStatus {
+pub(super) async fn add(env: &Platform, nodes: &[String], args: &BackupArgs, keep: u32) -> CommandStatus {
     let (root, storages) = match place(&args.dir).and_then(|root| Ok((root, args.storages(env)?))) {
         Ok(both) => both,
         Err(why) => return usage_error(&why),
@@ -49,7 +49,7 @@ pub(super) async fn add<E: Env>(env: &E, nodes: &[String], args: &BackupArgs, ke
 }
 
 /// Begins a run and takes it back, so that a job which waits for the night shows its mistakes at once.
-pub(super) fn try_place(env: &impl Env, args: &BackupArgs) -> Result<(), String> {
+pub(super) fn try_place(env: &Platform, args: &BackupArgs) -> Result<(), String> {
     let (storages, root) = (args.storages(env)?, place(&args.dir)?);
     match Run::next(env, &storages, &root).and_then(|mut run| run.begin()) {
         // The run itself may make room.
@@ -63,8 +63,8 @@ pub(super) fn time_of(storages: &Storages, folder: &Path) -> Option<Duration> {
     Some(Member::read(storages, folder.parent()?, folder.file_name()?.to_str()?)?.time)
 }
 
-async fn copy_and_prune<E: Env>(
-    env: &E,
+async fn copy_and_prune(
+    env: &Platform,
     nodes: &[String],
     storages: &Storages,
     root: &Path,

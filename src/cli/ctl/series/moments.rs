@@ -26,7 +26,7 @@ use crate::{
         storage::{Scratch, Storages, place},
         usage_error,
     },
-    env::Env,
+    env::Platform,
     types::ClusterId,
 };
 
@@ -195,7 +195,7 @@ impl Restorable {
 }
 
 /// The backup that shows the last point of `chain`. All its files are checked, and its moment is printed.
-pub(in crate::cli::ctl) fn open_chain(env: &impl Env, storages: &Storages, chain: &Chain) -> Result<Backup, String> {
+pub(in crate::cli::ctl) fn open_chain(env: &Platform, storages: &Storages, chain: &Chain) -> Result<Backup, String> {
     // Pruning knows nothing of the links between points, so each folder gets a mark. The first one keeps its own.
     let later = BTreeSet::from_iter(chain.points.iter().map(|point| &point.folder)).into_iter().skip(1);
     let mark = |folder: &PathBuf| Some(MarkingStorage::new(storages)).filter(|marking| marking.names(folder).is_ok());
@@ -232,7 +232,7 @@ fn first_pieces(storages: &Storages, points: &[Point]) -> Vec<Result<Vec<u8>, St
 }
 
 /// `ctl backup --verify --at`.
-pub(in crate::cli::ctl) fn verify_moment(env: &impl Env, args: &BackupArgs, moment: RestoreTime) -> CommandStatus {
+pub(in crate::cli::ctl) fn verify_moment(env: &Platform, args: &BackupArgs, moment: RestoreTime) -> CommandStatus {
     let (root, storages) = match place(&args.dir).and_then(|root| Ok((root, args.storages(env)?))) {
         Ok(both) => both,
         Err(why) => return usage_error(&why),

@@ -14,7 +14,7 @@ use crate::{
     api::{cluster::Prophet, status::Status},
     cli::ctl::send_request,
     client::{http::host_of, tool::parse},
-    env::{Env, within},
+    env::{Platform, within},
 };
 
 /// Addresses of each kind that are noted, so that the note stays small.
@@ -33,7 +33,7 @@ pub(super) struct Origin {
     last_backup: Option<u64>,
 }
 
-async fn get<T: DeserializeOwned, E: Env>(env: &E, nodes: &[String], path: &str) -> Option<T> {
+async fn get<T: DeserializeOwned>(env: &Platform, nodes: &[String], path: &str) -> Option<T> {
     parse(&send_request(env, nodes, "GET", path, &[]).await.ok()?).ok()
 }
 
@@ -43,17 +43,17 @@ fn addresses(prophet: Prophet) -> Vec<String> {
 
 impl Origin {
     /// `None` if Prophet does not answer.
-    pub async fn of<E: Env>(env: &E, nodes: &[String]) -> Option<Origin> {
-        let prophet = get::<Prophet, E>(env, nodes, "/prophet").await.filter(|prophet| prophet.fresh)?;
+    pub async fn of(env: &Platform, nodes: &[String]) -> Option<Origin> {
+        let prophet = get::<Prophet>(env, nodes, "/prophet").await.filter(|prophet| prophet.fresh)?;
         let Status { last_backup, .. } = get(env, nodes, "/status").await?;
         let nodes = nodes.iter().map(|node| host_of(node).to_owned()).take(ADDRESSES_MAX).collect();
         Some(Origin { nodes, members: addresses(prophet), last_backup })
     }
 
     /// The names of the backups that a copy of this `cluster` has made. `origins` has all with its id, the oldest first.
-    pub async fn backups_of_copies<E: Env>(
+    pub async fn backups_of_copies(
         &self,
-        env: &E,
+        env: &Platform,
         cluster: u64,
         origins: &[(&String, &Origin)],
     ) -> BTreeSet<String> {
@@ -75,7 +75,7 @@ impl Origin {
     }
 
     /// The address comes from a file, so the request has no token. A cluster with users refuses it, and may be a copy.
-    async fn has_copy_at<E: Env>(&self, env: &E, cluster: u64, node: &str) -> bool {
+    async fn has_copy_at(&self, env: &Platform, cluster: u64, node: &str) -> bool {
         let nodes = [host_of(node).to_owned()];
         let Some(Ok(answer)) = within(env, TIMEOUT, send_request(env, &nodes, "GET", "/prophet", &[])).await else {
             return false;

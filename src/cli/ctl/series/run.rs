@@ -25,7 +25,7 @@ use crate::{
         },
         out::print_line,
     },
-    env::Env,
+    env::Platform,
     text::printable,
 };
 
@@ -67,7 +67,7 @@ pub(super) fn recipient_of(args: &BackupArgs) -> Option<u64> {
 
 impl Run {
     /// The next run under `root`. It writes nothing yet.
-    pub fn next(env: &impl Env, storages: &Storages, root: &Path) -> io::Result<Run> {
+    pub fn next(env: &Platform, storages: &Storages, root: &Path) -> io::Result<Run> {
         let names = match storages.names(root) {
             Err(error) if error.kind() == ErrorKind::NotFound => Vec::new(),
             names => names?,
@@ -265,7 +265,7 @@ impl Run {
     }
 
     /// Finds the backups that a [copy](super::origin) of this `cluster` has made.
-    pub async fn find_copies<E: Env>(&mut self, env: &E, nodes: &[String], cluster: u64) {
+    pub async fn find_copies(&mut self, env: &Platform, nodes: &[String], cluster: u64) {
         if let Some(origin) = Origin::of(env, nodes).await
             && let Ok(seen) = self.look()
         {
@@ -277,7 +277,7 @@ impl Run {
     }
 
     /// Tells the cluster and the series that the backup of this run is `verified`.
-    pub async fn note_verified<E: Env>(&self, env: &E, nodes: &[String], verified: Verified) -> Result<(), String> {
+    pub async fn note_verified(&self, env: &Platform, nodes: &[String], verified: Verified) -> Result<(), String> {
         note_completion(env, nodes).await;
         let verified = Verified { origin: Origin::of(env, nodes).await, ..verified };
         write_sidecar(&self.storages, &self.folder().join(VERIFIED_FILE), &verified)

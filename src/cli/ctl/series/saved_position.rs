@@ -16,7 +16,7 @@ use crate::{
         points::{Point, Position},
     },
     cli::ctl::{sidecars::write_sidecar, storage::Storages},
-    env::{Disk, Env},
+    env::Platform,
 };
 
 #[derive(Serialize, Deserialize)]
@@ -47,7 +47,7 @@ impl SavedPosition {
     }
 
     /// `None` unless it is that of `point`.
-    pub fn read(&self, env: &impl Env, point: &Point) -> Option<Position> {
+    pub fn read(&self, env: &Platform, point: &Point) -> Option<Position> {
         let saved: Saved = serde_json::from_slice(&env.disk().read(self.path.as_ref()?).ok()?).ok()?;
         (saved.point == point.name()).then_some(saved.position)
     }

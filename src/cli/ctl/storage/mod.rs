@@ -54,13 +54,8 @@ pub(super) struct Storages {
 }
 
 impl Storages {
-    pub fn new(disk: &impl Disk, formats: Formats) -> Storages {
-        Storages {
-            disk: Arc::new(disk.clone()),
-            s3: Arc::default(),
-            formats: Arc::new(formats),
-            obstacle: Obstacle::default(),
-        }
+    pub fn new(disk: Arc<dyn Disk>, formats: Formats) -> Storages {
+        Storages { disk: Arc::new(disk), s3: Arc::default(), formats: Arc::new(formats), obstacle: Obstacle::default() }
     }
 
     fn of(&self, path: &Path) -> Arc<dyn Storage> {

@@ -12,7 +12,7 @@ use std::{
 
 use crate::{
     backup::{NewFile, Storage},
-    env::{Env, Lock},
+    env::{Lock, Platform},
 };
 
 /// Files in the folder of `TMPDIR`, by the paths that their writers gave them.
@@ -33,7 +33,7 @@ fn in_temporary_folder(error: io::Error) -> io::Error {
 }
 
 impl Scratch {
-    pub fn new(env: &impl Env) -> Scratch {
+    pub fn new(env: &Platform) -> Scratch {
         Scratch { files: Arc::default(), salt: env.rng().id() }
     }
 }

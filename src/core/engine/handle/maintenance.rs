@@ -1,5 +1,5 @@
 //! Background work that runs concurrently with commits: flushes, space reclamation, scrubs, repairs and format
-//! upgrades. Unless documented otherwise, each method blocks and must be called through [`Disk::offload`], and after it
+//! upgrades. Unless documented otherwise, each method blocks and must be called through `Platform::offload`, and after it
 //! returns an error all commits fail.
 //!
 //! A flush races with the commits. If the active WAL segment fills up before the other one is flushed, a commit has to
@@ -107,7 +107,7 @@ impl Engine {
 
     /// Upgrades this engine's file, located at `path`, to the full layout. Each step is durable on its own, so the next
     /// call resumes after a power failure. [`Self::build_index_step`] then indexes the existing rows.
-    pub fn upgrade_format<D: Disk>(&self, disk: &D, path: &Path) -> Result<(), EngineError> {
+    pub fn upgrade_format(&self, disk: &dyn Disk, path: &Path) -> Result<(), EngineError> {
         self.with_tree(|tree| {
             if tree.tables().value_log.is_none() {
                 tree.add_value_log(disk, path)?;
@@ -150,10 +150,10 @@ impl Engine {
     /// Returns the slack (reclaimable bytes) of this engine's file, located at `path`, and the shrink job that is due,
     /// if any. Without `live`, the used pages are counted instead, which is only suitable for a small file. Call this
     /// about once a second.
-    pub fn check_slack<D: Disk>(
+    pub fn check_slack(
         &self,
         reclaimer: &mut Reclaimer,
-        disk: &D,
+        disk: &dyn Disk,
         path: &Path,
         live: Option<LiveBytes>,
     ) -> Result<(u64, Option<ShrinkJob>), EngineError> {
@@ -175,7 +175,7 @@ impl Engine {
 
     /// Performs one step of `shrinking` on this engine's file, located at `path`, and returns the updated job. Does
     /// nothing while [`Self::must_flush`] is true.
-    pub fn shrink<D: Disk>(&self, disk: &D, path: &Path, mut shrinking: ShrinkJob) -> Result<ShrinkJob, EngineError> {
+    pub fn shrink(&self, disk: &dyn Disk, path: &Path, mut shrinking: ShrinkJob) -> Result<ShrinkJob, EngineError> {
         self.check()?;
         if self.must_flush() {
             return Ok(shrinking);
@@ -229,9 +229,9 @@ impl Engine {
 impl Engine {
     /// Reads about `bytes` of this engine's file, located at `path`, starting at `offset`, and verifies the block
     /// checksums.
-    pub fn verify_blocks<D: Disk>(
+    pub fn verify_blocks(
         &self,
-        disk: &D,
+        disk: &dyn Disk,
         path: &Path,
         offset: u64,
         bytes: u64,
@@ -254,9 +254,9 @@ impl Engine {
 
     /// Verifies blocks like [`Self::verify_blocks`], as one step of a scrub that started at offset zero. Returns the next
     /// offset if there is more to check. Later calls of [`Self::check_slack`] schedule any repair that is needed.
-    pub fn scrub_blocks<D: Disk>(
+    pub fn scrub_blocks(
         &self,
-        disk: &D,
+        disk: &dyn Disk,
         path: &Path,
         offset: u64,
         bytes: u64,

@@ -86,12 +86,12 @@ fn lock<T>(part: &Mutex<T>) -> MutexGuard<'_, T> {
 
 impl Engine {
     /// Opens the data file at `path` with the default sizes, creating it if necessary.
-    pub fn open<D: Disk>(disk: &D, path: &Path) -> Result<Engine, EngineError> {
+    pub fn open(disk: &dyn Disk, path: &Path) -> Result<Engine, EngineError> {
         Self::open_with(disk, path, &EngineOptions::default())
     }
 
     /// Opens the data file at `path` with the given `sizes`, creating it if necessary.
-    pub fn open_with<D: Disk>(disk: &D, path: &Path, sizes: &EngineOptions) -> Result<Engine, EngineError> {
+    pub fn open_with(disk: &dyn Disk, path: &Path, sizes: &EngineOptions) -> Result<Engine, EngineError> {
         let health = Arc::<DiskHealth>::default();
         // Prefer the first recorded disk error: redb may swallow it and report only a consequence.
         Self::open_files(disk, path, sizes, health.clone()).map_err(|error| match (error, health.error()) {
@@ -103,15 +103,15 @@ impl Engine {
         })
     }
 
-    fn open_files<D: Disk>(
-        disk: &D,
+    fn open_files(
+        disk: &dyn Disk,
         path: &Path,
         sizes: &EngineOptions,
         health: Arc<DiskHealth>,
     ) -> Result<Engine, EngineError> {
         prepare_files(disk, path, sizes.segment_bytes)?;
         let file = disk.open(path).map_err(EngineError::disk)?;
-        if backend::has_older_layout(&file).map_err(EngineError::disk)? {
+        if backend::has_older_layout(&*file).map_err(EngineError::disk)? {
             return Err(EngineError::UnsupportedFormat {
                 path: path.to_owned(),
                 found: old_layout::format_of(file, path)?,
@@ -259,7 +259,7 @@ impl Engine {
 }
 
 /// Creates the files of an engine at `path`, or cleans up after its previous run.
-fn prepare_files<D: Disk>(disk: &D, path: &Path, segment_bytes: usize) -> Result<(), EngineError> {
+fn prepare_files(disk: &dyn Disk, path: &Path, segment_bytes: usize) -> Result<(), EngineError> {
     let names = disk.list(parent_dir(path)).map_err(EngineError::disk)?;
     let is_there = |path: &Path| path.file_name().is_some_and(|name| names.iter().any(|other| *name == **other));
     if !is_there(path) {

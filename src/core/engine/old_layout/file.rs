@@ -53,7 +53,7 @@ pub(super) struct OldFile {
 }
 
 /// Returns the format version of a file that has an older block layout.
-pub(in crate::engine) fn format_of<F: File>(file: F, path: &Path) -> Result<u64, EngineError> {
+pub(in crate::engine) fn format_of(file: Box<dyn File>, path: &Path) -> Result<u64, EngineError> {
     open_database(file, path).map(|(_, format)| format)
 }
 
@@ -63,7 +63,7 @@ pub(super) fn wal_growth(segment_bytes: usize) -> u64 {
 }
 
 impl OldFile {
-    pub fn open<D: Disk>(disk: &D, path: &Path) -> Result<OldFile, EngineError> {
+    pub fn open(disk: &dyn Disk, path: &Path) -> Result<OldFile, EngineError> {
         let (database, found) = open_database(disk.open(path).map_err(EngineError::disk)?, path)?;
         if found != FORMAT {
             return Err(EngineError::UnsupportedFormat { path: path.to_owned(), found });
@@ -94,7 +94,7 @@ impl OldFile {
 
     /// Extends the WAL to two segments. The zeros are actually written, because a commit must never need to allocate
     /// disk space.
-    pub fn grow_wal<D: Disk>(&self, disk: &D, segment_bytes: usize) -> io::Result<()> {
+    pub fn grow_wal(&self, disk: &dyn Disk, segment_bytes: usize) -> io::Result<()> {
         let (wal, end) = (disk.open(&wal_path(&self.path))?, WAL_BYTES + wal_growth(segment_bytes));
         let zeros = vec![0; SEGMENT_BYTES];
         for at in (WAL_BYTES..end).step_by(zeros.len()) {
@@ -104,14 +104,14 @@ impl OldFile {
     }
 
     /// Truncates the WAL back to its length in format 6.
-    pub fn shrink_wal<D: Disk>(&self, disk: &D) -> io::Result<()> {
+    pub fn shrink_wal(&self, disk: &dyn Disk) -> io::Result<()> {
         disk.open(&wal_path(&self.path))?.set_len(WAL_BYTES)
     }
 }
 
 /// Reads the WAL, and returns the changes of the batches after `held` and the position of the last batch. In format 6,
 /// `held` has the checksum that seeds the start of the segment, so the segment may also contain batches up to `held`.
-fn read_wal<D: Disk>(disk: &D, path: &Path, held: WalPosition) -> Result<(Layer, WalPosition), EngineError> {
+fn read_wal(disk: &dyn Disk, path: &Path, held: WalPosition) -> Result<(Layer, WalPosition), EngineError> {
     let error = |why: &str| EngineError::Disk(format!("{}: {why}", path.display()));
     let mut bytes = vec![0; WAL_BYTES as usize];
     let read = disk.open(path).and_then(|file| file.read_at(0, &mut bytes));
@@ -132,7 +132,7 @@ fn read_wal<D: Disk>(disk: &D, path: &Path, held: WalPosition) -> Result<(Layer,
 }
 
 /// Opens the file with redb, and returns the database and its format version.
-fn open_database<F: File>(file: F, path: &Path) -> Result<(Database, u64), EngineError> {
+fn open_database(file: Box<dyn File>, path: &Path) -> Result<(Database, u64), EngineError> {
     let open = || {
         let blocks = ReadOnlyBackend::new(file).map_err(EngineError::disk)?;
         let database = Database::builder().set_cache_size(CACHE_BYTES).create_with_backend(blocks);
@@ -152,8 +152,8 @@ fn open_database<F: File>(file: F, path: &Path) -> Result<(Database, u64), Engin
 /// A redb storage backend for the older block layouts that never modifies the file. redb writes a few blocks when it
 /// opens and closes a database, and those writes are kept in memory.
 #[derive(Debug)]
-struct ReadOnlyBackend<F> {
-    file: F,
+struct ReadOnlyBackend {
+    file: Box<dyn File>,
     /// The size in bytes of the checksum before each block; zero if the file has no checksums.
     checksum_bytes: usize,
     changes: Mutex<WriteOverlay>,
@@ -168,8 +168,8 @@ struct WriteOverlay {
     written: BTreeMap<usize, Vec<u8>>,
 }
 
-impl<F: File> ReadOnlyBackend<F> {
-    fn new(file: F) -> io::Result<ReadOnlyBackend<F>> {
+impl ReadOnlyBackend {
+    fn new(file: Box<dyn File>) -> io::Result<ReadOnlyBackend> {
         let mut start = [0; REDB_MAGIC.len()];
         file.read_at(0, &mut start)?;
         let checksum_bytes = if start == REDB_MAGIC { 0 } else { CHECKSUM_BYTES };
@@ -204,7 +204,7 @@ impl<F: File> ReadOnlyBackend<F> {
     }
 }
 
-impl<F: File> StorageBackend for ReadOnlyBackend<F> {
+impl StorageBackend for ReadOnlyBackend {
     fn len(&self) -> Result<u64, BackendError> {
         Ok((self.changes().block_count * BLOCK_BYTES) as u64)
     }

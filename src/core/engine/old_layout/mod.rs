@@ -63,13 +63,13 @@ pub struct FileToMigrate<'a> {
 }
 
 /// Migrates each file of `parts` that exists in the data directory and has format 6. The caller must hold the
-/// directory's lock. This function blocks, so call it through [`Disk::offload`].
-pub fn copy_files<D: Disk>(disk: &D, data_dir: &Path, parts: &[FileToMigrate]) -> Result<(), EngineError> {
+/// directory's lock. This function blocks, so call it through `Platform::offload`.
+pub fn copy_files(disk: &dyn Disk, data_dir: &Path, parts: &[FileToMigrate]) -> Result<(), EngineError> {
     let names = disk.list(data_dir).map_err(EngineError::disk)?;
     let mut old = Vec::new();
     for part in parts.iter().filter(|part| names.iter().any(|name| name == part.name)) {
         let path = data_dir.join(part.name);
-        if has_older_layout(&disk.open(&path).map_err(EngineError::disk)?).map_err(EngineError::disk)? {
+        if has_older_layout(&*disk.open(&path).map_err(EngineError::disk)?).map_err(EngineError::disk)? {
             old.push((OldFile::open(disk, &path)?, part));
         }
     }
@@ -105,13 +105,13 @@ fn space_needed(old: &[(OldFile, &FileToMigrate)]) -> Result<(u64, u64), EngineE
 
 /// Frees the space used by an incomplete migration. Errors are ignored, because both the old and the new build can open
 /// the file without this cleanup.
-fn discard_partial_copy<D: Disk>(disk: &D, old: &OldFile) {
+fn discard_partial_copy(disk: &dyn Disk, old: &OldFile) {
     let _ = disk.remove(&temp_path(&old.path));
     let _ = old.shrink_wal(disk);
 }
 
 /// Writes the converted copy of a file and extends its WAL, so that only the rename remains.
-fn copy<D: Disk>(disk: &D, old: &OldFile, part: &FileToMigrate) -> Result<(), EngineError> {
+fn copy(disk: &dyn Disk, old: &OldFile, part: &FileToMigrate) -> Result<(), EngineError> {
     old.grow_wal(disk, part.segment_bytes).map_err(EngineError::disk)?;
     create_temp(disk, &old.path, |database| {
         for &table in Table::ALL {

@@ -99,10 +99,10 @@ impl Reclaimer {
 
     /// Measures the slack, and returns it with the shrink job that is due, if any. Implements
     /// [`Engine::check_slack`](super::Engine::check_slack).
-    pub(super) fn check_slack<D: Disk>(
+    pub(super) fn check_slack(
         &mut self,
         mut engine: EngineParts,
-        disk: &D,
+        disk: &dyn Disk,
         path: &Path,
         live: Option<LiveBytes>,
     ) -> Result<(u64, Option<ShrinkJob>), EngineError> {
@@ -126,10 +126,10 @@ impl Reclaimer {
         Ok((slack, for_scrub.map(|shrinking| shrinking.with_scrub_repair(remedy)).or(due)))
     }
 
-    fn decide<D: Disk>(
+    fn decide(
         &mut self,
         EngineParts { tree, backlog, count_deletions, health, .. }: &mut EngineParts,
-        (disk, path): (&D, &Path),
+        (disk, path): (&dyn Disk, &Path),
         live: Option<LiveBytes>,
         available: u64,
     ) -> Result<(u64, Option<ShrinkJob>), EngineError> {

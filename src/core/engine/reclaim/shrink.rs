@@ -117,10 +117,10 @@ impl ShrinkJob {
 
     /// Starts the job's next flush, or performs one step of the rewrite. Must not be called while a flush is in
     /// progress.
-    pub(in crate::engine) fn advance<D: Disk>(
+    pub(in crate::engine) fn advance(
         &mut self,
         tree: &mut Tree,
-        (disk, path): (&D, &Path),
+        (disk, path): (&dyn Disk, &Path),
         backlog: Backlog,
         remedies: &ScrubRepairs,
     ) -> Result<(), EngineError> {
@@ -150,10 +150,10 @@ impl ShrinkJob {
         );
     }
 
-    fn collect_garbage<D: Disk>(
+    fn collect_garbage(
         &self,
         tree: &mut Tree,
-        (disk, path): (&D, &Path),
+        (disk, path): (&dyn Disk, &Path),
         flush_at_start: FlushNumber,
         awaited: FlushNumber,
     ) -> Result<ShrinkStep, EngineError> {
@@ -176,10 +176,10 @@ impl ShrinkJob {
 
     /// Starts, continues or abandons the rewrite of the redb file. `space_needed_for_flush` is the free space that the next flush
     /// may need.
-    fn rewrite<D: Disk>(
+    fn rewrite(
         &self,
         tree: &mut Tree,
-        (disk, path): (&D, &Path),
+        (disk, path): (&dyn Disk, &Path),
         flush_bytes: u64,
         remedies: &ScrubRepairs,
     ) -> Result<ShrinkStep, EngineError> {

@@ -39,9 +39,9 @@ pub struct DiskUsage {
 
 impl DiskUsage {
     /// Estimates the disk usage of `tree`, whose redb file is at `path` and occupies `pages` bytes.
-    pub fn estimate<D: Disk>(
+    pub fn estimate(
         tree: &Tree,
-        disk: &D,
+        disk: &dyn Disk,
         path: &Path,
         live: LiveBytes,
         pages: u64,

@@ -35,7 +35,7 @@ pub struct BlockCheck {
 impl BlockCheck {
     /// Reads and verifies about `bytes` of the file at `path`, starting at `offset`. Any read error is returned in
     /// `fault`, whether or not it indicates corruption.
-    pub(in crate::engine) fn read<D: Disk>(disk: &D, path: &Path, offset: u64, bytes: u64) -> io::Result<BlockCheck> {
+    pub(in crate::engine) fn read(disk: &dyn Disk, path: &Path, offset: u64, bytes: u64) -> io::Result<BlockCheck> {
         let file = Backend::new(disk.open(path)?, Arc::default());
         let left = file.len()?.saturating_sub(offset);
         let mut blocks = vec![0; left.min(bytes.next_multiple_of(BLOCK_BYTES as u64)) as usize];

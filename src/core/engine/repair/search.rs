@@ -109,8 +109,8 @@ mod tests {
         file.write_at(0, &records).unwrap();
         let found = |head: &'static str, row: &[u8]| {
             let id = ValueId { key: "k".into(), hash: row_hash(b"k", row), header: head.into() };
-            let found = ValueSearch::new([id], |row| &row[..4]).find(&file, 0..100).unwrap();
-            Some([head.as_bytes(), &read(&file, found.first()?.1.clone()).unwrap()].concat())
+            let found = ValueSearch::new([id], |row| &row[..4]).find(&*file, 0..100).unwrap();
+            Some([head.as_bytes(), &read(&*file, found.first()?.1.clone()).unwrap()].concat())
         };
         assert_eq!(found("", b"old:value").unwrap(), b"old:value");
         assert_eq!(found("newer:", b"newer:value").unwrap(), b"newer:value");

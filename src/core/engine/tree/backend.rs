@@ -73,8 +73,8 @@ const REGION_LAYOUT_OFFSET: usize = 16;
 
 /// Adapts a [`File`] to redb's storage interface, adding a checksum to every block.
 #[derive(Debug)]
-pub struct Backend<F: File> {
-    file: F,
+pub struct Backend {
+    file: Box<dyn File>,
     health: Arc<DiskHealth>,
     /// Checksums that are not yet written, by file offset. redb writes its pages one at a time and in no particular
     /// order, so buffering lets adjacent checksums share one write.
@@ -83,7 +83,7 @@ pub struct Backend<F: File> {
 }
 
 /// Returns whether a non-empty file lacks the magic number of this layout, as files from before format 10 do.
-pub fn has_older_layout<F: File>(file: &F) -> io::Result<bool> {
+pub fn has_older_layout(file: &dyn File) -> io::Result<bool> {
     let (length, mut mark) = (file.len()?, [0; MAGIC.len()]);
     if length >= HEADER_AREA_BYTES as u64 {
         file.read_at(MAGIC_OFFSET as u64, &mut mark)?;
@@ -165,8 +165,8 @@ pub fn verify_checksums(first: usize, blocks: &[u8], sums: &[u8], unwritten: Unw
     Ok(())
 }
 
-impl<F: File> Backend<F> {
-    pub fn new(file: F, health: Arc<DiskHealth>) -> Backend<F> {
+impl Backend {
+    pub fn new(file: Box<dyn File>, health: Arc<DiskHealth>) -> Backend {
         file.advise_random_access();
         Backend { file, health, buffered_checksums: Mutex::default(), wide_reads: Mutex::default() }
     }
@@ -316,7 +316,7 @@ fn is_aligned(offset: u64, length: usize) -> bool {
     offset.is_multiple_of(BLOCK_BYTES as u64) && length.is_multiple_of(BLOCK_BYTES)
 }
 
-impl<F: File> StorageBackend for Backend<F> {
+impl StorageBackend for Backend {
     fn len(&self) -> Result<u64, BackendError> {
         Ok((self.record_error(self.block_count())? * BLOCK_BYTES) as u64)
     }
@@ -406,8 +406,16 @@ mod tests {
         }
     }
 
-    fn backend(count: u64) -> Backend<Memory> {
-        let backend = Backend::new(Memory::default(), Arc::default());
+    /// Changes the bytes of the file behind the backend's back.
+    fn edit_file(backend: &Backend, edit: impl FnOnce(&mut [u8])) {
+        let mut bytes = vec![0; backend.file.len().unwrap() as usize];
+        backend.file.read_at(0, &mut bytes).unwrap();
+        edit(&mut bytes);
+        backend.file.write_at(0, &bytes).unwrap();
+    }
+
+    fn backend(count: u64) -> Backend {
+        let backend = Backend::new(Box::new(Memory::default()), Arc::default());
         backend.set_len(count * BLOCK_BYTES as u64).unwrap();
         assert_eq!(backend.len().unwrap(), count * BLOCK_BYTES as u64);
         backend
@@ -424,7 +432,7 @@ mod tests {
         assert_eq!(read, b"\0abcdef\x03");
         // Flip a bit in the third block, and then one in the checksum of a block that was never written.
         for (at, block) in [(block_offsets(2).block + 100, 2), (block_offsets(3).checksum + 1, 3)] {
-            backend.file.0.lock().unwrap()[at] ^= 4;
+            edit_file(&backend, |file| file[at] ^= 4);
             let error = backend.read_blocks(block, &mut [0; BLOCK_BYTES], UnwrittenBlocks::Accept).unwrap_err();
             assert!(error.to_string().contains(&format!("block {block} of the file")), "{error}");
         }
@@ -447,10 +455,10 @@ mod tests {
         let backend = backend(3);
         backend.write(BLOCK_BYTES as u64, &[7; 2 * BLOCK_BYTES]).unwrap();
         backend.sync_data().unwrap();
-        let mut file = backend.file.0.lock().unwrap();
-        file.copy_within(block_offsets(1).block..block_offsets(2).block, block_offsets(2).block);
-        file.copy_within(block_offsets(1).checksum..block_offsets(2).checksum, block_offsets(2).checksum);
-        drop(file);
+        edit_file(&backend, |file| {
+            file.copy_within(block_offsets(1).block..block_offsets(2).block, block_offsets(2).block);
+            file.copy_within(block_offsets(1).checksum..block_offsets(2).checksum, block_offsets(2).checksum);
+        });
         assert!(backend.read(BLOCK_BYTES as u64, &mut [0; 16]).is_ok());
         assert!(backend.read(2 * BLOCK_BYTES as u64, &mut [0; 16]).is_err());
     }
@@ -485,7 +493,7 @@ mod tests {
                 let (kept, back) = read.split_at(left * BLOCK_BYTES);
                 assert!(kept == &data[..kept.len()] && back.iter().all(|byte| *byte == 0), "{left} of {count} blocks");
             }
-            assert!(!has_older_layout(&backend.file).unwrap());
+            assert!(!has_older_layout(&*backend.file).unwrap());
         }
     }
 }

@@ -17,31 +17,39 @@ use crate::{
 pub const CACHE_BYTES: usize = 16 << 20;
 
 /// Returns the disk space in bytes that the file at `path` occupies.
-pub fn occupied_bytes<D: Disk>(disk: &D, path: &Path) -> Result<u64, EngineError> {
+pub fn occupied_bytes(disk: &dyn Disk, path: &Path) -> Result<u64, EngineError> {
     disk.open(path).and_then(|file| file.allocated_bytes()).map_err(EngineError::disk)
 }
 
 /// Creates a redb database in the empty `file`. The first disk error is recorded in `health`.
-pub fn create_database<F: File>(file: F, cache_bytes: usize, health: Arc<DiskHealth>) -> Result<Database, EngineError> {
+pub fn create_database(
+    file: Box<dyn File>,
+    cache_bytes: usize,
+    health: Arc<DiskHealth>,
+) -> Result<Database, EngineError> {
     open_redb(Backend::new(file, health), cache_bytes)
 }
 
 /// Opens the redb database in an existing `file`, after checking that it is not truncated. redb would initialise an
 /// empty file as a new database, and panics on most other truncated files.
-pub fn open_database<F: File>(file: F, cache_bytes: usize, health: Arc<DiskHealth>) -> Result<Database, EngineError> {
+pub fn open_database(
+    file: Box<dyn File>,
+    cache_bytes: usize,
+    health: Arc<DiskHealth>,
+) -> Result<Database, EngineError> {
     let backend = Backend::new(file, health);
     backend.check_length().map_err(EngineError::disk)?;
     open_redb(backend, cache_bytes)
 }
 
-fn open_redb<F: File>(backend: Backend<F>, cache_bytes: usize) -> Result<Database, EngineError> {
+fn open_redb(backend: Backend, cache_bytes: usize) -> Result<Database, EngineError> {
     Database::builder().set_cache_size(cache_bytes).create_with_backend(backend).map_err(EngineError::disk)
 }
 
 /// Atomically creates a redb file at `path` with the content that `fill` writes. Any existing file stays in place until
 /// the new one is complete and durable.
-pub fn create_atomically<D: Disk>(
-    disk: &D,
+pub fn create_atomically(
+    disk: &dyn Disk,
     path: &Path,
     fill: impl FnOnce(&WriteTransaction) -> Result<(), EngineError>,
 ) -> Result<(), EngineError> {
@@ -55,8 +63,8 @@ pub fn create_atomically<D: Disk>(
 }
 
 /// Durably creates a temporary redb file with the content that `fill` commits. [`rename_temp`] then renames it to `path`.
-pub fn create_temp<D: Disk>(
-    disk: &D,
+pub fn create_temp(
+    disk: &dyn Disk,
     path: &Path,
     fill: impl FnOnce(&Database) -> Result<(), EngineError>,
 ) -> Result<(), EngineError> {
@@ -69,14 +77,14 @@ pub fn create_temp<D: Disk>(
 
 /// Closes `database` and syncs its file at `path`. redb writes when it is dropped and swallows any errors, so this also
 /// checks `health`.
-pub fn close<D: Disk>(disk: &D, path: &Path, database: Database, health: &Arc<DiskHealth>) -> Result<(), EngineError> {
+pub fn close(disk: &dyn Disk, path: &Path, database: Database, health: &Arc<DiskHealth>) -> Result<(), EngineError> {
     drop(database);
     health.check()?;
     disk.open(path).and_then(|file| file.sync()).map_err(EngineError::disk)
 }
 
 /// Durably renames the temporary file created by [`create_temp`] to `path`.
-pub fn rename_temp<D: Disk>(disk: &D, path: &Path) -> Result<(), EngineError> {
+pub fn rename_temp(disk: &dyn Disk, path: &Path) -> Result<(), EngineError> {
     disk.rename(&temp_path(path), path).map_err(EngineError::disk)?;
     disk.sync_dir(parent_dir(path)).map_err(EngineError::disk)
 }

@@ -49,7 +49,7 @@ use super::{
     wal::file::WalPosition,
 };
 use crate::{
-    env::{Disk, File},
+    env::Disk,
     log, planted,
     probe::probe,
     threshold::{Threshold, threshold},
@@ -130,7 +130,7 @@ impl Tree {
     }
 
     /// Opens the value log and loads the deferred rows of the redb file at `path`, which must have a value log.
-    pub fn open_value_log<D: Disk>(&mut self, disk: &D, path: &Path) -> Result<(), EngineError> {
+    pub fn open_value_log(&mut self, disk: &dyn Disk, path: &Path) -> Result<(), EngineError> {
         let path = value_log::value_log_path(path);
         let error = |why: &str| EngineError::Disk(format!("{}: {why}", path.display()));
         let file = disk.open(&path).map_err(|found| match found.kind() {
@@ -215,7 +215,7 @@ impl Tree {
     }
 
     /// Adds a value log to this tree's file, which is located at `path` and has the plain layout.
-    pub fn add_value_log<D: Disk>(&mut self, disk: &D, path: &Path) -> Result<(), EngineError> {
+    pub fn add_value_log(&mut self, disk: &dyn Disk, path: &Path) -> Result<(), EngineError> {
         // Abandon any rewrite or flush in progress. They restart in the new format.
         self.rewrite = None;
         self.flush = None;
@@ -431,7 +431,7 @@ impl Tree {
     }
 
     /// Starts a rewrite of this tree's file, which is located at `path`.
-    pub fn begin_rewrite<D: Disk>(&mut self, disk: &D, path: &Path) -> Result<(), EngineError> {
+    pub fn begin_rewrite(&mut self, disk: &dyn Disk, path: &Path) -> Result<(), EngineError> {
         self.rewrite = Some(Rewrite::begin(disk, path, self.sizes.copy_cache_bytes(), &self.health)?);
         Ok(())
     }
@@ -443,7 +443,7 @@ impl Tree {
 
     /// Copies the next portion of the file, which occupies `bytes` on disk. Returns true if the copy is complete and
     /// has replaced the file.
-    pub fn rewrite_step<D: Disk>(&mut self, disk: &D, path: &Path, bytes: u64) -> Result<bool, EngineError> {
+    pub fn rewrite_step(&mut self, disk: &dyn Disk, path: &Path, bytes: u64) -> Result<bool, EngineError> {
         assert!(!self.is_flushing(), "a copy would get half of a flush");
         let mut rewrite = self.rewrite.take().expect("a rewrite has begun");
         if rewrite.copy_step(&self.tables, (self.sizes.segment_bytes / REWRITE_STEPS_PER_SEGMENT).max(1))? {

@@ -43,8 +43,8 @@ pub struct Rewrite {
 
 impl Rewrite {
     /// Starts a rewrite of the file at `path` by creating the temporary file for its copy.
-    pub fn begin<D: Disk>(
-        disk: &D,
+    pub fn begin(
+        disk: &dyn Disk,
         path: &Path,
         cache_bytes: usize,
         health: &Arc<DiskHealth>,

@@ -179,8 +179,8 @@ pub struct ValueLog {
 }
 
 impl ValueLog {
-    pub fn new(file: impl File, path: PathBuf, health: Arc<DiskHealth>) -> ValueLog {
-        ValueLog { file: Box::new(file), path, health }
+    pub fn new(file: Box<dyn File>, path: PathBuf, health: Arc<DiskHealth>) -> ValueLog {
+        ValueLog { file, path, health }
     }
 
     /// Writes records encoded by [`put_record`] at `offset`, without a sync.

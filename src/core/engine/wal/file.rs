@@ -121,7 +121,7 @@ impl PendingRecords {
 
 impl WalFile {
     /// Durably creates an empty WAL file at `path`, replacing any existing one.
-    pub fn create<D: Disk>(disk: &D, path: &Path, segment_bytes: usize) -> Result<(), EngineError> {
+    pub fn create(disk: &dyn Disk, path: &Path, segment_bytes: usize) -> Result<(), EngineError> {
         let make = || {
             let file = disk.create(path)?;
             let mut bytes = encode_header(WalPosition::FIRST.number.0);
@@ -134,7 +134,7 @@ impl WalFile {
     }
 
     /// Returns whether a batch was ever committed to the WAL at `path`.
-    pub fn was_used<D: Disk>(disk: &D, path: &Path) -> Result<bool, EngineError> {
+    pub fn was_used(disk: &dyn Disk, path: &Path) -> Result<bool, EngineError> {
         let file = disk.open(path).map_err(EngineError::disk)?;
         let mut bytes = encode_header(0);
         // A file that is shorter than its header was left incomplete by a power failure.
@@ -147,8 +147,8 @@ impl WalFile {
 
     /// Opens the WAL at `path`, and returns it with the batches after `held`, the position up to which redb has them.
     /// The caller must checkpoint those batches or call [`Self::resume`] before it appends anything.
-    pub fn open<D: Disk>(
-        disk: &D,
+    pub fn open(
+        disk: &dyn Disk,
         path: &Path,
         held: WalPosition,
     ) -> Result<(WalFile, Vec<RecoveredSegment>), EngineError> {
@@ -161,8 +161,8 @@ impl WalFile {
 
     /// Reads the WAL like [`Self::open`], but stops at the first corrupt record instead of failing. The returned flag
     /// says whether all synced batches were found.
-    pub fn read<D: Disk>(
-        disk: &D,
+    pub fn read(
+        disk: &dyn Disk,
         path: &Path,
         held: WalPosition,
     ) -> Result<(WalFile, Vec<RecoveredSegment>, bool), EngineError> {
@@ -180,7 +180,7 @@ impl WalFile {
         let segment_bytes = segments.len() / 2;
         let durable = decode_header(head).unwrap_or(u64::MAX);
         let segments: [&[u8]; 2] = segments.split_at(segment_bytes).into();
-        let (file, offset, segment_limit) = (Arc::new(file), segment_bytes, segment_bytes);
+        let (file, offset, segment_limit) = (Arc::from(file), segment_bytes, segment_bytes);
         let (unwritten, spare_buffer) = Default::default();
         let mut wal = WalFile {
             file,

@@ -18,7 +18,7 @@ use crate::{
         pairs::{DELETED, cleared_line},
     },
     client::{Client, tool::parse},
-    env::Env,
+    env::Platform,
     http::rows::{escape, unescape},
     probe::probe,
     threshold::{Threshold, threshold},
@@ -70,8 +70,8 @@ fn invalid_answer() -> PointError {
 }
 
 /// The JSON of the answer to a request.
-pub(super) async fn ask<E: Env, T: DeserializeOwned>(
-    client: &Client<E>,
+pub(super) async fn ask<T: DeserializeOwned>(
+    client: &Client<Platform>,
     method: &str,
     path: &str,
     body: &[u8],
@@ -108,15 +108,15 @@ enum Part {
 }
 
 /// Reads from one cut.
-pub(super) struct Fetcher<'a, E: Env> {
-    pub client: &'a Client<E>,
+pub(super) struct Fetcher<'a> {
+    pub client: &'a Client<Platform>,
     pub cut: ConsistentSnapshotId,
     /// The position of the cut.
     pub position: &'a Position,
     pub page_bytes: u32,
 }
 
-impl<E: Env> Fetcher<'_, E> {
+impl Fetcher<'_> {
     /// Writes all changes since the cut that had the position `earlier`, or all rows if that is not known. False if these
     /// are too many for a point.
     pub async fn copy_changes(&self, earlier: Option<&Position>, writer: &mut PointWriter) -> Result<bool, PointError> {

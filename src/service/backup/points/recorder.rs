@@ -21,7 +21,7 @@ use crate::{
     },
     backup::{LOCK, keep_alive::keep_alive, storage::Storage},
     client::Client,
-    env::{Env, SignalSender},
+    env::{Platform, SignalSender},
     http::export::snapshot_parameter,
     probe::probe,
     types::ClusterId,
@@ -29,9 +29,9 @@ use crate::{
 };
 
 /// A cut with its position. The stores keep the cut until this is dropped.
-pub struct Snapshot<E: Env> {
-    env: E,
-    client: Client<E>,
+pub struct Snapshot {
+    env: Platform,
+    client: Client<Platform>,
     cut: ConsistentSnapshotId,
     /// The time since 1970, just after the cut.
     time: Duration,
@@ -40,7 +40,7 @@ pub struct Snapshot<E: Env> {
     _keep_alive: SignalSender,
 }
 
-impl<E: Env> Snapshot<E> {
+impl Snapshot {
     /// Its cut, for a full backup of the same moment.
     pub fn cut(&self) -> ConsistentSnapshotId {
         self.cut
@@ -57,7 +57,7 @@ impl<E: Env> Snapshot<E> {
     }
 }
 
-impl<E: Env> Drop for Snapshot<E> {
+impl Drop for Snapshot {
     /// A store keeps few cuts, so the next ones would be refused until this one has ended by itself.
     fn drop(&mut self) {
         let client = self.client.clone();
@@ -83,11 +83,11 @@ struct Last {
 }
 
 /// Writes a chain of points.
-pub struct Recorder<E: Env> {
-    env: E,
+pub struct Recorder {
+    env: Platform,
     /// The first one that can be reached is asked.
     nodes: Vec<String>,
-    client: Client<E>,
+    client: Client<Platform>,
     storage: Arc<dyn Storage>,
     page_bytes: u32,
     /// The least number of the next point.
@@ -99,9 +99,9 @@ pub struct Recorder<E: Env> {
     prepared: Option<PathBuf>,
 }
 
-impl<E: Env> Recorder<E> {
+impl Recorder {
     /// The recorder of a series without points. It reads pages of about `page_bytes`.
-    pub fn new(env: &E, nodes: &[String], storage: &(impl Storage + Clone), page_bytes: u32) -> Self {
+    pub fn new(env: &Platform, nodes: &[String], storage: &(impl Storage + Clone), page_bytes: u32) -> Self {
         Recorder {
             env: env.clone(),
             nodes: nodes.into(),
@@ -129,18 +129,13 @@ impl<E: Env> Recorder<E> {
     }
 
     /// Takes the cut for the next point.
-    pub async fn snapshot(&mut self) -> Result<Snapshot<E>, PointError> {
+    pub async fn snapshot(&mut self) -> Result<Snapshot, PointError> {
         self.try_snapshot().await.inspect_err(|_| self.turn_to_next_node())
     }
 
     /// Writes the point of `snapshot` beside the full backup in `folder`. `is_root` says that this backup will share the
     /// cut. After an error the next point has these changes too.
-    pub async fn record(
-        &mut self,
-        snapshot: &Snapshot<E>,
-        folder: &Path,
-        is_root: bool,
-    ) -> Result<Recorded, PointError> {
+    pub async fn record(&mut self, snapshot: &Snapshot, folder: &Path, is_root: bool) -> Result<Recorded, PointError> {
         self.try_record(snapshot, folder, is_root).await.inspect_err(|_| self.turn_to_next_node())
     }
 
@@ -149,7 +144,7 @@ impl<E: Env> Recorder<E> {
         self.client = Client::with_env(self.env.clone(), &self.nodes);
     }
 
-    async fn try_snapshot(&self) -> Result<Snapshot<E>, PointError> {
+    async fn try_snapshot(&self) -> Result<Snapshot, PointError> {
         let Cut { cut: name, .. } = ask(&self.client, "POST", "/cuts", &[]).await?;
         let mut snapshot = Snapshot {
             env: self.env.clone(),
@@ -169,12 +164,7 @@ impl<E: Env> Recorder<E> {
         Ok(snapshot)
     }
 
-    async fn try_record(
-        &mut self,
-        snapshot: &Snapshot<E>,
-        folder: &Path,
-        is_root: bool,
-    ) -> Result<Recorded, PointError> {
+    async fn try_record(&mut self, snapshot: &Snapshot, folder: &Path, is_root: bool) -> Result<Recorded, PointError> {
         let position = snapshot.position();
         let metadata = self.metadata_of(position.cluster()).await?;
         if self.prepared.as_deref() != Some(folder) {
@@ -223,7 +213,7 @@ impl<E: Env> Recorder<E> {
     /// The JSON of the users and settings. Points go on without Prophet, and then keep those that they have.
     async fn metadata_of(&self, cluster: u64) -> Result<String, PointError> {
         let known = self.metadata.clone().filter(|_| self.last.as_ref().is_some_and(|last| last.cluster == cluster));
-        let answer = ask::<E, ExportedMetadata>(&self.client, "GET", "/export/metadata", &[]).await;
+        let answer = ask::<ExportedMetadata>(&self.client, "GET", "/export/metadata", &[]).await;
         match (answer.map(|answer| answer.metadata), known) {
             (Ok(metadata), _) if metadata.cluster_id != cluster => {
                 Err(PointError::Nodes("the nodes belong to different clusters".into()))

@@ -4,7 +4,6 @@ use bytes::Bytes;
 
 use super::{ConsistentSnapshotCoordinator, STEP_TIMEOUT, expired_error};
 use crate::{
-    env::Env,
     error::{Cause, Error},
     probe::probe,
     types::{Incarnation, KeyRange, Order, StoreId},
@@ -24,7 +23,7 @@ pub(crate) struct ConsistentSnapshotRevisions {
     pub times: Vec<ShardViewTime>,
 }
 
-impl<E: Env> ConsistentSnapshotCoordinator<E> {
+impl ConsistentSnapshotCoordinator {
     /// Returns the revisions and locked keys of all shards in a consistent snapshot. Every queried store starts to
     /// retain the keys of its later changes, even if it holds no part of this snapshot.
     pub async fn revisions(&self, snapshot: ConsistentSnapshotId) -> Result<ConsistentSnapshotRevisions, Error> {

@@ -23,7 +23,7 @@ use futures_util::future::{BoxFuture, join_all};
 use crate::{
     buggify::buggify,
     config::Limits,
-    env::{Backoff, Env},
+    env::Backoff,
     error::{Cause, Error},
     mutex::lock,
     planted,
@@ -49,8 +49,8 @@ const RETRY_DELAY_MAX: Duration = Duration::from_secs(1);
 
 /// Takes and reads consistent snapshots for a node's clients. Cheap to clone.
 #[derive(Clone)]
-pub(crate) struct ConsistentSnapshotCoordinator<E: Env> {
-    router: Router<E>,
+pub(crate) struct ConsistentSnapshotCoordinator {
+    router: Router,
     cache: Arc<Mutex<ConsistentSnapshotCache>>,
     pacing: Arc<Mutex<PauseHistory>>,
     host_state: Arc<Mutex<SnapshotHostState>>,
@@ -60,8 +60,8 @@ pub(crate) struct ConsistentSnapshotCoordinator<E: Env> {
     pause_max: Duration,
 }
 
-impl<E: Env> ConsistentSnapshotCoordinator<E> {
-    pub fn new(router: Router<E>, limits: &Limits) -> ConsistentSnapshotCoordinator<E> {
+impl ConsistentSnapshotCoordinator {
+    pub fn new(router: Router, limits: &Limits) -> ConsistentSnapshotCoordinator {
         ConsistentSnapshotCoordinator {
             router,
             cache: Arc::default(),
@@ -79,8 +79,8 @@ impl<E: Env> ConsistentSnapshotCoordinator<E> {
         step: ConsistentSnapshotStep,
         timeout: Duration,
     ) -> Option<ConsistentSnapshotReply> {
-        buggify!(E, ConsistentSnapshots, "cut-step-refused", return None);
-        buggify!(E, ConsistentSnapshots, "cut-step-late");
+        buggify!(ConsistentSnapshots, "cut-step-refused", return None);
+        buggify!(ConsistentSnapshots, "cut-step-late");
         match self.router.call_while_responsive(address, Request::ConsistentSnapshot(snapshot, step), timeout).await {
             Ok(Response::ConsistentSnapshot(reply)) => Some(reply),
             _ => None,

@@ -8,7 +8,6 @@ use futures_util::{StreamExt, stream::FuturesUnordered};
 use super::{ConsistentSnapshotCoordinator, ShardViewLocations};
 use crate::{
     buggify::buggify,
-    env::Env,
     mutex::lock,
     planted,
     probe::probe,
@@ -63,7 +62,7 @@ impl SnapshotAttempt {
     }
 }
 
-impl<E: Env> ConsistentSnapshotCoordinator<E> {
+impl ConsistentSnapshotCoordinator {
     /// Returns the pause length for a cluster with fast disks. It allows time for the request to reach a leader, and
     /// two round trips for the writes in flight.
     pub(super) fn shortest_pause(&self) -> Duration {
@@ -129,7 +128,7 @@ impl<E: Env> ConsistentSnapshotCoordinator<E> {
         lock(&self.pacing).unresponsive_stores.clone_from(&unresponsive_stores);
         self.send_in_background(late, snapshot, ConsistentSnapshotStep::Release);
         let (shard_views, _) = self.gather_shard_views(&stores, snapshot, ConsistentSnapshotStep::Resume).await;
-        buggify!(E, ConsistentSnapshots, "cut-pieces-late", shard_views);
+        buggify!(ConsistentSnapshots, "cut-pieces-late", shard_views);
         Ok(SnapshotAttempt { shard_views, stores, unresponsive_stores, pause, slowest_response })
     }
 

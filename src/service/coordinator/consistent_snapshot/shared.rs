@@ -17,7 +17,7 @@ use super::{
     ConsistentSnapshotCoordinator, PauseRefusal, RETRY_DELAY_MAX, RETRY_DELAY_MIN, STEP_TIMEOUT, ShardViewLocations,
 };
 use crate::{
-    env::{Backoff, Env, within},
+    env::{Backoff, within},
     error::Error,
     mutex::lock,
     probe::probe,
@@ -60,14 +60,14 @@ pub(super) struct SnapshotHostState {
 }
 
 /// One reader's handle to a shared consistent snapshot, released on drop.
-pub(crate) struct SharedSnapshotHandle<E: Env> {
-    coordinator: ConsistentSnapshotCoordinator<E>,
+pub(crate) struct SharedSnapshotHandle {
+    coordinator: ConsistentSnapshotCoordinator,
     /// The address of the snapshot's host, or `None` for this node.
     host: Option<String>,
     pub id: ConsistentSnapshotId,
 }
 
-impl<E: Env> Drop for SharedSnapshotHandle<E> {
+impl Drop for SharedSnapshotHandle {
     fn drop(&mut self) {
         lock(&self.coordinator.cache).remove_reader(self.id);
         let Some(host) = self.host.take() else { return self.coordinator.release_shared(self.id) };
@@ -77,11 +77,11 @@ impl<E: Env> Drop for SharedSnapshotHandle<E> {
     }
 }
 
-impl<E: Env> ConsistentSnapshotCoordinator<E> {
+impl ConsistentSnapshotCoordinator {
     /// Waits for a shared snapshot that covers `needed` and starts after this call. Failed attempts are not retried
     /// after `deadline`. The wait for the stores' cooldown may exceed the deadline, because otherwise scans would fail
     /// in a healthy cluster with slow disks.
-    pub async fn acquire_shared(&self, needed: &KeyRange, deadline: Instant) -> Result<SharedSnapshotHandle<E>, Error> {
+    pub async fn acquire_shared(&self, needed: &KeyRange, deadline: Instant) -> Result<SharedSnapshotHandle, Error> {
         let mut backoff = Backoff::new(RETRY_DELAY_MIN, RETRY_DELAY_MAX);
         let mut host = self.choose_host();
         loop {
@@ -116,7 +116,7 @@ impl<E: Env> ConsistentSnapshotCoordinator<E> {
         host: Option<String>,
         needed: &KeyRange,
         deadline: Instant,
-    ) -> Result<SharedSnapshotHandle<E>, String> {
+    ) -> Result<SharedSnapshotHandle, String> {
         let (sender, receiver) = oneshot::channel();
         let (coordinator, needed) = (self.clone(), needed.clone());
         // Use a separate task, so that if the caller is cancelled, the handle is still created and dropped, which

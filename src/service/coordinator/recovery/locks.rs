@@ -11,7 +11,7 @@ use futures_util::future::join_all;
 use super::preview::{AtRiskKeys, RecoveryPreview};
 use crate::{
     api::recovery::Fate,
-    env::{Channel, Env},
+    env::Channel,
     router::Router,
     types::{ClusterVersion, Instant},
     wire::{DiskReply, DiskRequest, LockPage, Request, Response, StoreInfo},
@@ -24,8 +24,8 @@ const KEYS_PER_STORE_MAX: usize = 10_000;
 
 /// Searches all surviving stores in `preview` for locked keys whose primary lock is in a shard without a quorum.
 /// `version` is the cluster version.
-pub(super) async fn find_at_risk_keys<E: Env>(
-    router: &Router<E>,
+pub(super) async fn find_at_risk_keys(
+    router: &Router,
     version: ClusterVersion,
     preview: &RecoveryPreview,
 ) -> AtRiskKeys {
@@ -44,12 +44,7 @@ pub(super) async fn find_at_risk_keys<E: Env>(
     }
 }
 
-async fn search_store<E: Env>(
-    router: &Router<E>,
-    store: &StoreInfo,
-    preview: &RecoveryPreview,
-    deadline: Instant,
-) -> AtRiskKeys {
+async fn search_store(router: &Router, store: &StoreInfo, preview: &RecoveryPreview, deadline: Instant) -> AtRiskKeys {
     let mut found = AtRiskKeys::default();
     let mut from = Bytes::new();
     while found.keys.len() < KEYS_PER_STORE_MAX && router.env().now() < deadline {

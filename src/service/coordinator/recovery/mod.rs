@@ -10,7 +10,7 @@ use std::time::Duration;
 use futures_util::future::{BoxFuture, join_all, join3};
 
 use crate::{
-    env::{Channel, Env},
+    env::Channel,
     error::{Cause, Error},
     planted,
     router::Router,
@@ -26,12 +26,12 @@ const MEMBER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Runs the recovery steps that work without a Prophet leader. Each step collects a new inventory of the cluster, so
 /// any node can run it.
-pub(crate) struct RecoveryCoordinator<E: Env> {
-    router: Router<E>,
+pub(crate) struct RecoveryCoordinator {
+    router: Router,
 }
 
-impl<E: Env> RecoveryCoordinator<E> {
-    pub fn new(router: Router<E>) -> RecoveryCoordinator<E> {
+impl RecoveryCoordinator {
+    pub fn new(router: Router) -> RecoveryCoordinator {
         RecoveryCoordinator { router }
     }
 

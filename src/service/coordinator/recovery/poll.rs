@@ -8,7 +8,7 @@ use futures_util::future::{BoxFuture, join, join_all};
 
 use super::inventory::ClusterInventory;
 use crate::{
-    env::{Channel, Env},
+    env::Channel,
     error::{Cause, Error},
     router::Router,
     types::{KeyRange, ShardId, StoreId},
@@ -22,7 +22,7 @@ const POLL_TIMEOUT: Duration = Duration::from_millis(1500);
 const SHORT_POLL_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Collects and merges the inventories of all reachable nodes, following each newly discovered address.
-pub(super) fn collect_inventory<E: Env>(router: &Router<E>) -> BoxFuture<'_, Result<ClusterInventory, Error>> {
+pub(super) fn collect_inventory(router: &Router) -> BoxFuture<'_, Result<ClusterInventory, Error>> {
     Box::pin(async move {
         // Fail on a new node that knows no stores, which would wrongly conclude that no node has survived.
         if router.store_addresses().is_empty() {
@@ -52,8 +52,8 @@ pub(super) fn collect_inventory<E: Env>(router: &Router<E>) -> BoxFuture<'_, Res
 
 /// Adds each store's own health report to `census`, because a node that has just started may not list its replicas in
 /// its inventory yet. Returns the shards that have a leader.
-pub(super) fn collect_health_reports<'a, E: Env>(
-    router: &'a Router<E>,
+pub(super) fn collect_health_reports<'a>(
+    router: &'a Router,
     inventory: &'a mut ClusterInventory,
 ) -> BoxFuture<'a, BTreeSet<ShardId>> {
     Box::pin(async move {
@@ -74,7 +74,7 @@ pub(super) fn collect_health_reports<'a, E: Env>(
 }
 
 /// Fetches the orphaned ranges of the stores that responded; see [`ClusterInventory::orphaned_ranges`].
-async fn fetch_orphaned_ranges<E: Env>(router: &Router<E>, inventory: &ClusterInventory) -> Vec<(StoreId, KeyRange)> {
+async fn fetch_orphaned_ranges(router: &Router, inventory: &ClusterInventory) -> Vec<(StoreId, KeyRange)> {
     let stores = inventory.knowledge.stores.iter().filter(|store| inventory.replicas.contains_key(&store.id));
     let responses = stores.map(async |store| {
         let request = Request::Disk(DiskRequest::OrphanedRanges);
@@ -89,7 +89,7 @@ async fn fetch_orphaned_ranges<E: Env>(router: &Router<E>, inventory: &ClusterIn
 }
 
 /// Finds the missing stores whose nodes have quarantined their files; see [`ClusterInventory::with_quarantined_files`].
-async fn find_quarantined_stores<E: Env>(router: &Router<E>, inventory: &ClusterInventory) -> BTreeSet<StoreId> {
+async fn find_quarantined_stores(router: &Router, inventory: &ClusterInventory) -> BTreeSet<StoreId> {
     let is_missing =
         |store: &&StoreInfo| store.state != StoreState::Removed && !inventory.replicas.contains_key(&store.id);
     let responses = inventory.knowledge.stores.iter().filter(is_missing).map(async |store| {
@@ -107,12 +107,7 @@ async fn find_quarantined_stores<E: Env>(router: &Router<E>, inventory: &Cluster
 
 /// Polls `stores` and `members`, and merges their responses into `census`. Returns whether any store returned its
 /// inventory.
-async fn poll_nodes<E: Env>(
-    router: &Router<E>,
-    stores: &[String],
-    members: &[String],
-    inventory: &mut ClusterInventory,
-) -> bool {
+async fn poll_nodes(router: &Router, stores: &[String], members: &[String], inventory: &mut ClusterInventory) -> bool {
     let of_stores = stores.iter().map(|at| router.rpc().call(Channel::Client, at, Request::Inventory, POLL_TIMEOUT));
     let request = || Request::Prophet(ProphetRequest::Knowledge);
     let of_members = members.iter().map(|at| router.rpc().call(Channel::Prophet, at, request(), POLL_TIMEOUT));

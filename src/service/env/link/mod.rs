@@ -1,5 +1,5 @@
 //! The protocol between two nodes, as a state machine without I/O. A [`Link`] consumes received bytes and produces
-//! hellos, envelopes, or a [`CloseReason`] that closes the connection. [`super::stream_network`] does the I/O, over TCP or
+//! hellos, envelopes, or a [`CloseReason`] that closes the connection. [`super::transport`] does the I/O, over TCP or
 //! over the simulator's streams.
 //!
 //! Each side starts with a [`Hello`], the dialling side first, and envelopes follow. A side that rejects its peer sends

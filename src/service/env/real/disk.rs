@@ -2,18 +2,13 @@
 
 use std::{
     fs::{self, OpenOptions, TryLockError},
-    future::Future,
     io::{self, Read, Seek, SeekFrom},
     os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt, PermissionsExt},
     path::{Path, PathBuf},
-    sync::{LazyLock, Once},
+    sync::Once,
 };
 
 use rustix::io::Errno;
-use tokio::{
-    runtime::{Builder, Handle, Runtime},
-    task::JoinHandle,
-};
 
 use super::{cache_guess::CacheGuess, os};
 use crate::{
@@ -28,28 +23,11 @@ const WRITE_BYTES_MAX: usize = 64 << 10;
 /// The permission bits for group and others.
 const GROUP_AND_OTHER_BITS: u32 = 0o077;
 
-/// The size of the dedicated thread pool for short reads. Under many reads, tokio's blocking pool would grow to
-/// hundreds of threads, and the allocator retains megabytes for each. Capping that pool instead would let reads,
-/// scripts and DNS lookups delay a sync.
-const READ_THREADS_MAX: usize = 16;
-static READ_POOL: LazyLock<Runtime> = LazyLock::new(|| {
-    Builder::new_current_thread()
-        .max_blocking_threads(READ_THREADS_MAX)
-        .build()
-        .expect("it needs nothing of the system")
-});
-
 /// The local file system. Files that are opened for writing are made accessible to their owner only.
 #[derive(Clone, Debug)]
-pub struct RealDisk {
-    runtime: Handle,
-}
+pub struct RealDisk;
 
 impl RealDisk {
-    pub(super) fn new(runtime: Handle) -> Self {
-        Self { runtime }
-    }
-
     /// Opens a file for reading and writing, and restricts it to its owner. A file that an older build created, or that
     /// was copied, may still be accessible to others.
     fn open_private(&self, options: &mut OpenOptions, path: &Path) -> io::Result<RealFile> {
@@ -60,7 +38,7 @@ impl RealDisk {
 
     /// Copies the file at `path` to `copy` and syncs it. The copy has btrfs's copy-on-write disabled.
     fn copy_without_copy_on_write(&self, path: &Path, copy: &Path) -> io::Result<()> {
-        let file = self.create(copy)?;
+        let file = self.open_private(OpenOptions::new().create(true).truncate(true), copy)?;
         os::set_no_copy_on_write(&file.file)?;
         // Copy the bytes explicitly, since `fs::copy` would make both files share their blocks.
         file.write_at(0, &self.read(path)?)?;
@@ -84,8 +62,6 @@ struct RealLock {
 impl Lock for RealLock {}
 
 impl Disk for RealDisk {
-    type File = RealFile;
-
     fn create_dir(&self, dir: &Path) -> io::Result<()> {
         let new = dir.ancestors().take_while(|dir| !dir.exists()).count();
         fs::create_dir_all(dir).map_err(|error| path_error("create", dir, error))?;
@@ -112,8 +88,8 @@ impl Disk for RealDisk {
         }
     }
 
-    fn open(&self, path: &Path) -> io::Result<RealFile> {
-        self.open_private(&mut OpenOptions::new(), path)
+    fn open(&self, path: &Path) -> io::Result<Box<dyn File>> {
+        Ok(Box::new(self.open_private(&mut OpenOptions::new(), path)?))
     }
 
     fn read(&self, path: &Path) -> io::Result<Vec<u8>> {
@@ -131,8 +107,8 @@ impl Disk for RealDisk {
         read().map_err(|error| path_error("read", path, error))
     }
 
-    fn create(&self, path: &Path) -> io::Result<RealFile> {
-        self.open_private(OpenOptions::new().create(true).truncate(true), path)
+    fn create(&self, path: &Path) -> io::Result<Box<dyn File>> {
+        Ok(Box::new(self.open_private(OpenOptions::new().create(true).truncate(true), path)?))
     }
 
     /// Replaces the file with a copy that has copy-on-write disabled, since btrfs accepts the attribute only on an
@@ -204,40 +180,6 @@ impl Disk for RealDisk {
             }
             Err(TryLockError::Error(error)) => Err(path_error("lock", path, error)),
         }
-    }
-
-    async fn run_inline<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> T {
-        // Yield before blocking this thread, so that queued messages are sent first.
-        tokio::task::yield_now().await;
-        work()
-    }
-
-    fn offload<T: Send + 'static>(
-        &self,
-        work: impl FnOnce() -> T + Send + 'static,
-    ) -> impl Future<Output = T> + Send + 'static {
-        join_blocking(self.runtime.spawn_blocking(boxed(work)))
-    }
-
-    fn offload_read<T: Send + 'static>(
-        &self,
-        work: impl FnOnce() -> T + Send + 'static,
-    ) -> impl Future<Output = T> + Send + 'static {
-        join_blocking(READ_POOL.spawn_blocking(boxed(work)))
-    }
-}
-
-/// Boxes `work` to save compile time, since tokio's scheduling code is instantiated for each closure type.
-fn boxed<T>(work: impl FnOnce() -> T + Send + 'static) -> Box<dyn FnOnce() -> T + Send> {
-    Box::new(work)
-}
-
-async fn join_blocking<T>(work: JoinHandle<T>) -> T {
-    match work.await {
-        Ok(value) => value,
-        Err(error) if error.is_panic() => std::panic::resume_unwind(error.into_panic()),
-        // The work was cancelled because the runtime is shutting down, which will drop the caller too.
-        Err(_) => std::future::pending().await,
     }
 }
 
@@ -343,7 +285,7 @@ pub(super) fn path_error(verb: &str, path: &Path, error: io::Error) -> io::Error
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::env::{Env, real::RealEnv};
+    use crate::env::real::RealEnv;
 
     /// A temporary directory that is removed on drop.
     struct TempDir(PathBuf);
@@ -364,7 +306,7 @@ mod tests {
 
     #[tokio::test]
     async fn file_operations_round_trip() {
-        let (env, dir) = (RealEnv::new(), TempDir::new("write"));
+        let (env, dir) = (RealEnv::new().into_platform(), TempDir::new("write"));
         let disk = env.disk();
         let deep = dir.0.join("a/b");
         disk.create_dir(&deep).unwrap();
@@ -402,22 +344,22 @@ mod tests {
 
     #[tokio::test]
     async fn only_a_dir_without_foreign_files_becomes_private() {
-        let (env, dir) = (RealEnv::new(), TempDir::new("private"));
+        let (env, dir) = (RealEnv::new().into_platform(), TempDir::new("private"));
         let mode = |path: &Path| fs::metadata(path).unwrap().mode() & 0o777;
         let old = dir.0.join("old");
         fs::write(&old, "").unwrap();
         fs::set_permissions(&old, fs::Permissions::from_mode(0o644)).unwrap();
         fs::set_permissions(&dir.0, fs::Permissions::from_mode(0o755)).unwrap();
-        env.disk().create_private_dir(&dir.0, |_| false).unwrap();
+        env.disk().create_private_dir(&dir.0, &|_| false).unwrap();
         assert_eq!(mode(&dir.0), 0o755);
-        env.disk().create_private_dir(&dir.0, |name| name == "old").unwrap();
+        env.disk().create_private_dir(&dir.0, &|name| name == "old").unwrap();
         env.disk().open(&old).unwrap();
         assert_eq!((mode(&dir.0), mode(&old)), (0o700, 0o600));
     }
 
     #[tokio::test]
     async fn dir_lock_is_exclusive() {
-        let (env, dir) = (RealEnv::new(), TempDir::new("lock"));
+        let (env, dir) = (RealEnv::new().into_platform(), TempDir::new("lock"));
         let path = dir.0.join("lock");
         let held = env.disk().lock(&path).unwrap();
         let error = env.disk().lock(&path).err().unwrap();
@@ -425,26 +367,5 @@ mod tests {
         assert!(error.to_string().contains("another process holds it"), "{error}");
         drop(held);
         env.disk().lock(&path).unwrap();
-    }
-
-    #[tokio::test]
-    async fn offloaded_work_runs_on_another_thread() {
-        let here = std::thread::current().id();
-        let there = RealEnv::new().disk().offload(|| std::thread::current().id()).await;
-        assert_ne!(here, there);
-    }
-
-    #[tokio::test]
-    async fn stalled_reads_use_few_threads_and_delay_no_sync() {
-        static ANSWER: std::sync::OnceLock<()> = std::sync::OnceLock::new();
-        let disk = RealDisk::new(Handle::current());
-        let read = || {
-            ANSWER.wait();
-            std::thread::current().id()
-        };
-        let reads: Vec<_> = (0..8 * READ_THREADS_MAX).map(|_| disk.offload_read(read)).collect();
-        disk.offload(|| ANSWER.set(())).await.unwrap();
-        let threads: std::collections::HashSet<_> = futures_util::future::join_all(reads).await.into_iter().collect();
-        assert!(threads.len() <= READ_THREADS_MAX, "{} threads", threads.len());
     }
 }

@@ -12,7 +12,11 @@ use tokio::{
     time::timeout,
 };
 
-use crate::{api::ErrorCode, env::link::put_refusal, log};
+use crate::{
+    api::ErrorCode,
+    env::{PortKind, link::put_refusal},
+    log,
+};
 
 /// How long to wait for a rejected client's first bytes, and then again for it to read the reason and disconnect.
 const LINGER_TIMEOUT: Duration = Duration::from_secs(1);
@@ -20,15 +24,6 @@ const LINGER_TIMEOUT: Duration = Duration::from_secs(1);
 const LINGER_BYTES_MAX: u64 = 4 << 20;
 /// Limits how many rejected connections this process keeps open at a time, since each holds a file descriptor.
 static LINGER_PERMITS: Semaphore = Semaphore::const_new(16);
-
-/// The protocol that a port serves.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Protocol {
-    Http,
-    Redis,
-    Etcd,
-    Link,
-}
 
 /// Decides which IP addresses may connect. All addresses passed to it are in canonical form.
 pub trait CallerFilter: fmt::Debug + Send + Sync {
@@ -43,7 +38,7 @@ pub trait CallerFilter: fmt::Debug + Send + Sync {
 }
 
 /// Sends `reason` to the client and closes the connection, without blocking the caller.
-pub(super) fn refuse(mut stream: TcpStream, reason: &str, protocol: Protocol) {
+pub(super) fn refuse(mut stream: TcpStream, reason: &str, protocol: PortKind) {
     log::warn!("a connection is refused: {reason}");
     let refusal = protocol.refusal(reason);
     let Ok(permit) = LINGER_PERMITS.try_acquire() else {
@@ -67,17 +62,17 @@ pub(super) fn refuse(mut stream: TcpStream, reason: &str, protocol: Protocol) {
     });
 }
 
-impl Protocol {
+impl PortKind {
     fn refusal(self, reason: &str) -> Vec<u8> {
         match self {
-            Protocol::Http | Protocol::Etcd => {
+            PortKind::Http | PortKind::Monitor | PortKind::Etcd => {
                 let body = serde_json::json!({ "error": reason, "code": ErrorCode::Denied }).to_string();
                 let headers = "content-type: application/json\r\ncache-control: no-store\r\nconnection: close";
                 format!("HTTP/1.1 403 Forbidden\r\n{headers}\r\ncontent-length: {}\r\n\r\n{body}", body.len()).into()
             }
             // Redis uses the same error code in its protected mode.
-            Protocol::Redis => format!("-DENIED {reason}\r\n").into(),
-            Protocol::Link => {
+            PortKind::Redis => format!("-DENIED {reason}\r\n").into(),
+            PortKind::Peers => {
                 let mut frame = Vec::new();
                 put_refusal(&mut frame, reason);
                 frame

@@ -231,8 +231,8 @@ mod tests {
 
     use super::*;
     use crate::env::{
-        Env as _, Listener as _,
-        real::{RealEnv, RealStream},
+        ByteStream, Listener as _, Platform, PortKind,
+        real::{RealEnv, RealListener},
     };
 
     const TIMEOUT: Duration = Duration::from_secs(5);
@@ -241,8 +241,8 @@ mod tests {
     const DELIVERY_WAIT: Duration = Duration::from_millis(200);
 
     /// Opens a loopback connection. Returns the listen address, the dialling end and the accepting end.
-    async fn pair(env: &RealEnv) -> (String, RealStream, RealStream) {
-        let mut listener = env.listen("127.0.0.1:0").await.unwrap();
+    async fn pair(env: &Platform) -> (String, Box<dyn ByteStream>, Box<dyn ByteStream>) {
+        let mut listener = RealListener::bind("127.0.0.1:0", PortKind::Http, None, None).await.unwrap();
         let address = listener.local_address().unwrap();
         let (dialled, accepted) = tokio::join!(env.connect(&address), listener.accept());
         (address, dialled.unwrap(), accepted.unwrap().0)
@@ -252,7 +252,7 @@ mod tests {
         Command { number, cuts: BTreeMap::from([(address.to_owned(), cut)]), reset: Vec::new() }
     }
 
-    async fn receives_byte(stream: &mut RealStream) -> bool {
+    async fn receives_byte(stream: &mut Box<dyn ByteStream>) -> bool {
         let mut byte = [0];
         timeout(DELIVERY_WAIT, stream.read_exact(&mut byte)).await.is_ok_and(|read| read.is_ok())
     }
@@ -260,7 +260,7 @@ mod tests {
     #[tokio::test]
     async fn each_direction_stalls_independently_and_resumes_when_healed() {
         let links = LinkFaults::default();
-        let env = RealEnv::connected(Some(links.clone()), None);
+        let env = RealEnv::connected(Some(links.clone()), None).into_platform();
         let (address, mut dialled, mut accepted) = pair(&env).await;
         links.apply(&command(1, &address, Cut { out: true, inward: false })).unwrap();
         timeout(DELIVERY_WAIT, dialled.write_all(b"a")).await.expect_err("what is sent stands still");
@@ -279,7 +279,7 @@ mod tests {
     #[tokio::test]
     async fn reset_breaks_only_existing_connections() {
         let links = LinkFaults::default();
-        let env = RealEnv::connected(Some(links.clone()), None);
+        let env = RealEnv::connected(Some(links.clone()), None).into_platform();
         let (address, mut dialled, mut accepted) = pair(&env).await;
         let reset = Command { number: 1, reset: vec![address], ..Command::default() };
         let (mut byte, mut end) = ([0], [0]);
@@ -295,10 +295,10 @@ mod tests {
     #[tokio::test]
     async fn cut_link_blocks_new_connections_and_times_out_old_ones() {
         let links = LinkFaults::default();
-        let env = RealEnv::connected(Some(links.clone()), None);
+        let env = RealEnv::connected(Some(links.clone()), None).into_platform();
         let (address, mut dialled, _accepted) = pair(&env).await;
         links.apply(&command(1, &address, Cut { out: true, inward: false })).unwrap();
-        let error = env.connect(&address).await.unwrap_err();
+        let error = env.connect(&address).await.err().unwrap();
         assert_eq!(error.kind(), io::ErrorKind::TimedOut, "{error}");
         links.break_if_timed_out();
         timeout(DELIVERY_WAIT, dialled.write_all(b"a")).await.expect_err("it was not cut for so long");

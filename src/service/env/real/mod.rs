@@ -23,17 +23,17 @@ mod tls;
 use std::{
     future::Future,
     hash::{BuildHasher, RandomState},
-    io,
     net::SocketAddr,
     panic::AssertUnwindSafe,
-    sync::{Arc, OnceLock},
+    sync::{Arc, LazyLock, OnceLock},
     time::{Duration, SystemTime},
 };
 
-use futures_util::{FutureExt, future::BoxFuture};
+use futures_util::FutureExt;
+use rustix::time::{ClockId, clock_gettime};
 use tokio::{
-    runtime::{Builder, Handle},
-    sync::mpsc,
+    runtime::{Builder, Handle, Runtime},
+    task::JoinHandle,
 };
 
 pub use disk::{RealDisk, RealFile};
@@ -44,7 +44,6 @@ pub use read_only::{ReadOnlyDisk, ReadOnlyFile};
 #[cfg(feature = "server")]
 #[doc(hidden)]
 pub use signals::{exit_on_signal_as_init, keep_child_exit_status, stop_signal};
-pub use stream::RealStream;
 pub use tcp::RealListener;
 #[doc(hidden)]
 pub use tcp::bind_socket;
@@ -52,32 +51,55 @@ pub use tls::{Authorities, Tls, TlsFiles, is_valid_for_host};
 #[doc(hidden)]
 pub use tls::{IssueCertificate, read_pem};
 
-use filter::Protocol;
 use simulated::SimulatedNetwork;
 
-use super::{DnsCache, Env, NetworkEvent, NetworkSetup, SignalSender, stream_network::StreamNetwork};
+use super::{
+    BlockingPool, ByteStream, Clock, DnsCache, Env, Executor, IoFuture, Listener, Network, Platform, PlatformParts,
+    PortKind, Resource, SignalSender, Task,
+};
 use crate::types::{Instant, Rng};
+
+/// The size of the dedicated thread pool for short reads. Under many reads, tokio's blocking pool would grow to
+/// hundreds of threads, and the allocator retains megabytes for each. Capping that pool instead would let reads,
+/// scripts and DNS lookups delay a sync.
+const READ_THREADS_MAX: usize = 16;
+static READ_POOL: LazyLock<Runtime> = LazyLock::new(|| {
+    Builder::new_current_thread()
+        .max_blocking_threads(READ_THREADS_MAX)
+        .build()
+        .expect("it needs nothing of the system")
+});
 
 /// The production [`Env`], backed by tokio and the operating system.
 #[derive(Clone, Debug)]
 pub struct RealEnv {
-    inner: Arc<RealEnvState>,
+    platform: Platform,
+    first_panic: Arc<FirstPanic>,
 }
 
+/// Records the first task that panicked.
 #[derive(Debug)]
-struct RealEnvState {
+struct FirstPanic {
+    task: OnceLock<&'static str>,
+    signal: SignalSender,
+}
+
+struct RealClock {
     start: Duration,
+}
+
+struct RealExecutor {
     runtime: Handle,
-    disk: RealDisk,
+    first_panic: Arc<FirstPanic>,
+}
+
+struct RealNetwork {
     dns_cache: DnsCache<Vec<SocketAddr>>,
     links: Option<LinkFaults>,
     tls: Option<Tls>,
     filter: Option<Arc<dyn CallerFilter>>,
     /// The network that replaces TCP when a user's test runs under the simulator.
     simulated: Option<Arc<dyn SimulatedNetwork>>,
-    /// The name of the first task that panicked.
-    panicked: OnceLock<&'static str>,
-    has_panicked: SignalSender,
 }
 
 impl RealEnv {
@@ -104,47 +126,29 @@ impl RealEnv {
     /// from which addresses the ports accept connections.
     #[doc(hidden)]
     pub fn for_node(links: Option<LinkFaults>, tls: Option<Tls>, filter: Option<Arc<dyn CallerFilter>>) -> Self {
-        let runtime = Handle::current();
-        let (disk, start) = (RealDisk::new(runtime.clone()), uptime());
-        let (panicked, has_panicked) = (OnceLock::new(), SignalSender::new());
-        Self {
-            inner: Arc::new(RealEnvState {
-                start,
-                runtime,
-                disk,
-                dns_cache: DnsCache::default(),
-                links,
-                tls,
-                filter,
-                simulated: simulated::current(),
-                panicked,
-                has_panicked,
-            }),
-        }
+        let first_panic = Arc::new(FirstPanic { task: OnceLock::new(), signal: SignalSender::new() });
+        let network =
+            RealNetwork { dns_cache: DnsCache::default(), links, tls, filter, simulated: simulated::current() };
+        let platform = Platform::new(PlatformParts {
+            clock: Arc::new(RealClock { start: uptime() }),
+            executor: Arc::new(RealExecutor { runtime: Handle::current(), first_panic: first_panic.clone() }),
+            network: Arc::new(network),
+            disk: Arc::new(RealDisk),
+            simulator: None,
+        });
+        RealEnv { platform, first_panic }
     }
 
-    async fn bind(&self, address: &str, protocol: Protocol) -> io::Result<RealListener> {
-        RealListener::bind(address, protocol, self.inner.tls.clone(), self.inner.filter.clone()).await
-    }
-
-    /// Wraps `task` so that a panic is reported through [`Self::panicked`]. The task is boxed to save compile time,
-    /// since tokio's scheduling code is instantiated for each task type.
-    fn catch_panic(&self, name: &'static str, task: BoxFuture<'static, ()>) -> impl Future<Output = ()> + use<> {
-        let world = Arc::downgrade(&self.inner);
-        async move {
-            if AssertUnwindSafe(task).catch_unwind().await.is_err()
-                && let Some(world) = world.upgrade()
-            {
-                world.panicked.get_or_init(|| name);
-                world.has_panicked.raise();
-            }
-        }
+    /// Returns the handle that the node and the tools take.
+    #[doc(hidden)]
+    pub fn into_platform(self) -> Platform {
+        self.platform
     }
 
     /// Waits until a spawned task panics, and returns the name of that task.
     pub async fn panicked(&self) -> &'static str {
-        self.inner.has_panicked.signal().raised().await;
-        self.inner.panicked.get().copied().unwrap_or_default()
+        self.first_panic.signal.signal().raised().await;
+        self.first_panic.task.get().copied().unwrap_or_default()
     }
 }
 
@@ -155,40 +159,66 @@ impl Default for RealEnv {
 }
 
 impl Env for RealEnv {
-    type Network = StreamNetwork<RealEnv>;
-    type Disk = RealDisk;
-    type Stream = RealStream;
-    type Listener = RealListener;
-
-    const OBSERVES: bool = false;
-
-    /// Yields explicitly, because tokio runs the most recently woken task ahead of all others.
-    fn let_others_run(&self) -> impl Future<Output = ()> + Send {
-        tokio::task::yield_now()
+    fn platform(&self) -> &Platform {
+        &self.platform
     }
+}
 
+impl Clock for RealClock {
     fn now(&self) -> Instant {
-        Instant::default() + (uptime() - self.inner.start)
+        Instant::default() + (uptime() - self.start)
     }
 
     fn unix_time(&self) -> Duration {
         SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default()
     }
 
-    fn sleep(&self, duration: Duration) -> impl Future<Output = ()> + Send + 'static {
-        tokio::time::sleep(duration)
+    fn sleep(&self, duration: Duration) -> Task {
+        Box::pin(tokio::time::sleep(duration))
+    }
+}
+
+impl RealExecutor {
+    /// Wraps `task` so that a panic is reported through [`RealEnv::panicked`].
+    fn catch_panic(&self, name: &'static str, task: Task) -> impl Future<Output = ()> + use<> {
+        let first_panic = self.first_panic.clone();
+        async move {
+            if AssertUnwindSafe(task).catch_unwind().await.is_err() {
+                first_panic.task.get_or_init(|| name);
+                first_panic.signal.raise();
+            }
+        }
+    }
+}
+
+impl Executor for RealExecutor {
+    fn spawn(&self, name: &'static str, task: Task) {
+        self.runtime.spawn(self.catch_panic(name, task));
     }
 
-    fn spawn(&self, name: &'static str, task: impl Future<Output = ()> + Send + 'static) {
-        self.inner.runtime.spawn(self.catch_panic(name, Box::pin(task)));
-    }
-
-    fn spawn_apart(&self, name: &'static str, task: impl Future<Output = ()> + Send + 'static) {
-        let task = self.catch_panic(name, Box::pin(task));
+    fn spawn_isolated(&self, name: &'static str, task: Task) {
+        let task = self.catch_panic(name, task);
         std::thread::spawn(move || {
             let runtime = Builder::new_current_thread().enable_time().build().expect("the system has threads");
             runtime.block_on(task);
         });
+    }
+
+    fn run_blocking(&self, pool: BlockingPool, job: Box<dyn FnOnce() + Send>) -> Task {
+        match pool {
+            BlockingPool::General => Box::pin(join_blocking(self.runtime.spawn_blocking(job))),
+            BlockingPool::Reads => Box::pin(join_blocking(READ_POOL.spawn_blocking(job))),
+            BlockingPool::Inline => Box::pin(async {
+                // Yield before blocking this thread, so that queued messages are sent first.
+                tokio::task::yield_now().await;
+                job();
+            }),
+        }
+    }
+
+    /// Yields explicitly, because tokio runs the most recently woken task ahead of all others.
+    fn yield_now(&self) -> Task {
+        Box::pin(tokio::task::yield_now())
     }
 
     fn rng(&self) -> Rng {
@@ -198,91 +228,76 @@ impl Env for RealEnv {
         Rng::new(RandomState::new().hash_one("rng"))
     }
 
-    fn disk(&self) -> &RealDisk {
-        &self.inner.disk
-    }
-
-    fn memory(&self) -> u64 {
-        os::resident_bytes()
-    }
-
     fn workers(&self) -> usize {
-        self.inner.runtime.metrics().num_workers()
+        self.runtime.metrics().num_workers()
     }
 
-    fn thread_cpu_time(&self) -> Duration {
-        rustix::time::clock_gettime(rustix::time::ClockId::ThreadCPUTime).try_into().unwrap_or_default()
+    fn usage(&self, resource: Resource) -> u64 {
+        let nanos = |clock| Duration::try_from(clock_gettime(clock)).unwrap_or_default().as_nanos() as u64;
+        match resource {
+            Resource::ResidentBytes => os::resident_bytes(),
+            Resource::ThreadCpuNanos => nanos(ClockId::ThreadCPUTime),
+            Resource::ProcessCpuNanos => nanos(ClockId::ProcessCPUTime),
+        }
+    }
+}
+
+async fn join_blocking(job: JoinHandle<()>) {
+    match job.await {
+        Ok(()) => {}
+        Err(error) if error.is_panic() => std::panic::resume_unwind(error.into_panic()),
+        // The job was cancelled because the runtime is shutting down, which will drop the caller too.
+        Err(_) => std::future::pending().await,
+    }
+}
+
+impl Network for RealNetwork {
+    fn listen<'a>(&'a self, address: &'a str, kind: PortKind) -> IoFuture<'a, Box<dyn Listener>> {
+        let is_protected = kind != PortKind::Monitor;
+        let tls = self.tls.clone().filter(|_| is_protected);
+        let filter = self.filter.clone().filter(|_| is_protected);
+        Box::pin(async move { Ok(Box::new(RealListener::bind(address, kind, tls, filter).await?) as _) })
     }
 
-    fn process_cpu_time(&self) -> Duration {
-        rustix::time::clock_gettime(rustix::time::ClockId::ProcessCPUTime).try_into().unwrap_or_default()
+    fn connect<'a>(&'a self, platform: &'a Platform, address: &'a str) -> IoFuture<'a, Box<dyn ByteStream>> {
+        if let Some(network) = &self.simulated {
+            return network.connect(address);
+        }
+        Box::pin(async move {
+            let sockets = resolve::resolve(platform, &self.dns_cache, address);
+            Ok(Box::new(tcp::connect(address, sockets, self.links.as_ref(), self.tls.as_ref()).await?) as _)
+        })
     }
 
-    fn certificate_end(&self) -> Option<Duration> {
-        self.inner.tls.as_ref()?.expires_at()
-    }
-
-    async fn listen(&self, address: &str) -> io::Result<RealListener> {
-        self.bind(address, Protocol::Http).await
-    }
-
-    async fn listen_to_nodes(&self, address: &str) -> io::Result<RealListener> {
-        self.bind(address, Protocol::Link).await
-    }
-
-    async fn listen_to_redis(&self, address: &str) -> io::Result<RealListener> {
-        self.bind(address, Protocol::Redis).await
-    }
-
-    async fn listen_to_etcd(&self, address: &str) -> io::Result<RealListener> {
-        self.bind(address, Protocol::Etcd).await
-    }
-
-    async fn listen_without_tls(&self, address: &str) -> io::Result<RealListener> {
-        RealListener::bind(address, Protocol::Http, None, None).await
-    }
-
-    fn certified_name(stream: &RealStream) -> Option<String> {
-        stream.peer_common_name()
+    fn is_resolving(&self, address: &str) -> bool {
+        self.dns_cache.is_lookup_pending(address)
     }
 
     fn has_tls(&self) -> bool {
-        self.inner.tls.is_some()
+        self.tls.is_some()
     }
 
-    fn is_container(&self, caller: &str) -> bool {
-        let (Some(filter), Ok(caller)) = (&self.inner.filter, caller.parse()) else { return false };
-        filter.is_container(caller) && neighbours::is_neighbour(caller)
-    }
-
-    fn recent_refusals(&self) -> Option<String> {
-        self.inner.filter.as_ref()?.recent_refusals()
+    fn certificate_expiry(&self) -> Option<Duration> {
+        self.tls.as_ref()?.expires_at()
     }
 
     fn is_neighbour(&self, caller: &str) -> bool {
         caller.parse().is_ok_and(neighbours::is_neighbour)
     }
 
-    async fn connect(&self, address: &str) -> io::Result<Self::Stream> {
-        if let Some(network) = &self.inner.simulated {
-            return network.connect(address).await.map(RealStream::simulated);
-        }
-        let sockets = resolve::resolve(self, &self.inner.dns_cache, address);
-        tcp::connect(address, sockets, self.inner.links.as_ref(), self.inner.tls.as_ref()).await
+    fn is_container(&self, caller: &str) -> bool {
+        let (Some(filter), Ok(caller)) = (&self.filter, caller.parse()) else { return false };
+        filter.is_container(caller) && neighbours::is_neighbour(caller)
     }
 
-    fn awaits_name(&self, address: &str) -> bool {
-        self.inner.dns_cache.is_lookup_pending(address)
-    }
-
-    async fn network(&self, setup: NetworkSetup) -> io::Result<(Self::Network, mpsc::Receiver<NetworkEvent>)> {
-        StreamNetwork::start(self.clone(), setup).await
+    fn recent_refusals(&self) -> Option<String> {
+        self.filter.as_ref()?.recent_refusals()
     }
 }
 
 /// Reads a monotonic clock that, unlike the standard library's, keeps running while the machine is suspended.
 fn uptime() -> Duration {
-    rustix::time::clock_gettime(os::UPTIME_CLOCK).try_into().unwrap_or_default()
+    clock_gettime(os::UPTIME_CLOCK).try_into().unwrap_or_default()
 }
 
 #[cfg(test)]
@@ -308,11 +323,32 @@ mod tests {
 
     #[tokio::test]
     async fn bind_error_includes_the_address() {
-        let env = RealEnv::new();
+        let env = RealEnv::new().into_platform();
         let taken = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let address = taken.local_addr().unwrap().to_string();
-        let error = env.listen(&address).await.err().unwrap();
-        assert_eq!(error.kind(), io::ErrorKind::AddrInUse);
+        let error = env.listen(&address, PortKind::Http).await.err().unwrap();
+        assert_eq!(error.kind(), std::io::ErrorKind::AddrInUse);
         assert!(error.to_string().starts_with(&format!("cannot listen on {address}: ")), "{error}");
+    }
+
+    #[tokio::test]
+    async fn offloaded_work_runs_on_another_thread() {
+        let here = std::thread::current().id();
+        let there = RealEnv::new().into_platform().offload(|| std::thread::current().id()).await;
+        assert_ne!(here, there);
+    }
+
+    #[tokio::test]
+    async fn stalled_reads_use_few_threads_and_delay_no_sync() {
+        static ANSWER: std::sync::OnceLock<()> = std::sync::OnceLock::new();
+        let env = RealEnv::new().into_platform();
+        let read = || {
+            ANSWER.wait();
+            std::thread::current().id()
+        };
+        let reads: Vec<_> = (0..8 * READ_THREADS_MAX).map(|_| env.offload_to(BlockingPool::Reads, read)).collect();
+        env.offload(|| ANSWER.set(())).await.unwrap();
+        let threads: std::collections::HashSet<_> = futures_util::future::join_all(reads).await.into_iter().collect();
+        assert!(threads.len() <= READ_THREADS_MAX, "{} threads", threads.len());
     }
 }

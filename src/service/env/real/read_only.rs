@@ -4,7 +4,6 @@
 use std::{
     collections::BTreeMap,
     fs::{self, OpenOptions, TryLockError},
-    future::Future,
     io,
     path::{Path, PathBuf},
     sync::{Arc, Mutex, MutexGuard},
@@ -17,9 +16,8 @@ use crate::env::{Disk, File, Lock, Space};
 const PAGE_BYTES: u64 = 4096;
 
 /// A view of the local disk that keeps all modifications in memory.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub struct ReadOnlyDisk {
-    disk: RealDisk,
     /// The files that were opened or created through this disk. `None` marks a removed file.
     files: Arc<Mutex<BTreeMap<PathBuf, Option<SharedOverlay>>>>,
 }
@@ -49,9 +47,18 @@ impl Lock for ReadLock {}
 pub struct ReadOnlyFile(SharedOverlay);
 
 impl ReadOnlyDisk {
-    /// Wraps `disk` so that nothing is written to it.
-    pub fn new(disk: RealDisk) -> ReadOnlyDisk {
-        ReadOnlyDisk { disk, files: Arc::default() }
+    /// Returns the overlay of the file at `path`, and creates it if the file has not been opened before.
+    fn overlay(&self, path: &Path) -> io::Result<SharedOverlay> {
+        let mut files = self.files();
+        if let Some(known) = files.get(path) {
+            return known.clone().ok_or_else(|| io::ErrorKind::NotFound.into());
+        }
+        let below = open(OpenOptions::new().read(true), path)?;
+        let len = below.len()?;
+        let content =
+            Arc::new(Mutex::new(FileOverlay { base: Some(below), base_len: len, len, pages: BTreeMap::new() }));
+        files.insert(path.to_owned(), Some(content.clone()));
+        Ok(content)
     }
 
     fn files(&self) -> MutexGuard<'_, BTreeMap<PathBuf, Option<SharedOverlay>>> {
@@ -60,33 +67,22 @@ impl ReadOnlyDisk {
 }
 
 impl Disk for ReadOnlyDisk {
-    type File = ReadOnlyFile;
-
     fn create_dir(&self, _: &Path) -> io::Result<()> {
         Ok(())
     }
 
-    fn open(&self, path: &Path) -> io::Result<ReadOnlyFile> {
-        let mut files = self.files();
-        if let Some(known) = files.get(path) {
-            return known.clone().map(ReadOnlyFile).ok_or_else(|| io::ErrorKind::NotFound.into());
-        }
-        let below = open(OpenOptions::new().read(true), path)?;
-        let len = below.len()?;
-        let content =
-            Arc::new(Mutex::new(FileOverlay { base: Some(below), base_len: len, len, pages: BTreeMap::new() }));
-        files.insert(path.to_owned(), Some(content.clone()));
-        Ok(ReadOnlyFile(content))
+    fn open(&self, path: &Path) -> io::Result<Box<dyn File>> {
+        Ok(Box::new(ReadOnlyFile(self.overlay(path)?)))
     }
 
-    fn create(&self, path: &Path) -> io::Result<ReadOnlyFile> {
+    fn create(&self, path: &Path) -> io::Result<Box<dyn File>> {
         let content = SharedOverlay::default();
         self.files().insert(path.to_owned(), Some(content.clone()));
-        Ok(ReadOnlyFile(content))
+        Ok(Box::new(ReadOnlyFile(content)))
     }
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
-        let ReadOnlyFile(content) = self.open(from)?;
+        let content = self.overlay(from)?;
         self.files().extend([(from.to_owned(), None), (to.to_owned(), Some(content))]);
         Ok(())
     }
@@ -97,7 +93,7 @@ impl Disk for ReadOnlyDisk {
     }
 
     fn list(&self, dir: &Path) -> io::Result<Vec<String>> {
-        self.disk.list(dir)
+        RealDisk.list(dir)
     }
 
     fn sync_dir(&self, _: &Path) -> io::Result<()> {
@@ -105,7 +101,7 @@ impl Disk for ReadOnlyDisk {
     }
 
     fn space(&self, dir: &Path) -> io::Result<Space> {
-        self.disk.space(dir)
+        RealDisk.space(dir)
     }
 
     fn lock(&self, path: &Path) -> io::Result<Box<dyn Lock>> {
@@ -119,13 +115,6 @@ impl Disk for ReadOnlyDisk {
             Err(TryLockError::WouldBlock) => Err(io::ErrorKind::WouldBlock.into()),
             Err(TryLockError::Error(error)) => Err(path_error("lock", path, error)),
         }
-    }
-
-    fn offload<T: Send + 'static>(
-        &self,
-        work: impl FnOnce() -> T + Send + 'static,
-    ) -> impl Future<Output = T> + Send + 'static {
-        self.disk.offload(work)
     }
 }
 
@@ -229,7 +218,6 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::env::{Env, real::RealEnv};
 
     #[derive(Clone, Debug)]
     enum Step {
@@ -251,7 +239,7 @@ mod tests {
             let _inside = runtime.enter();
             let path = std::env::temp_dir().join(format!("matrixkv-read-only-{}", std::process::id()));
             fs::write(&path, &before).unwrap();
-            let file = ReadOnlyDisk::new(RealEnv::new().disk().clone()).open(&path).unwrap();
+            let file = ReadOnlyDisk::default().open(&path).unwrap();
             let mut copy = before.clone();
             for step in steps {
                 match step {

@@ -4,11 +4,11 @@ use std::{io, net::SocketAddr};
 
 use tokio::net::lookup_host;
 
-use crate::env::{DnsCache, Env};
+use crate::env::{DnsCache, Platform};
 
 /// Resolves `address` (`host:port`) to socket addresses.
-pub(super) async fn resolve<E: Env>(
-    env: &E,
+pub(super) async fn resolve(
+    env: &Platform,
     names: &DnsCache<Vec<SocketAddr>>,
     address: &str,
 ) -> io::Result<Vec<SocketAddr>> {

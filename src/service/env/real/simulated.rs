@@ -2,10 +2,9 @@
 //! part of [`RealEnv`](super::RealEnv) needs a hook: the simulator drives the program's tokio runtime, and replaces the
 //! C library's clock and random numbers.
 
-use std::{cell::RefCell, fmt, io, sync::Arc};
+use std::{cell::RefCell, sync::Arc};
 
-use futures_util::future::BoxFuture;
-use tokio::io::{AsyncRead, AsyncWrite};
+use crate::env::{ByteStream, IoFuture};
 
 thread_local! {
     static CURRENT: RefCell<Option<Arc<dyn SimulatedNetwork>>> = const { RefCell::new(None) };
@@ -14,13 +13,8 @@ thread_local! {
 /// A simulated network that replaces TCP and TLS for outbound connections.
 pub trait SimulatedNetwork: Send + Sync {
     /// Opens a byte stream to `address` (`host:port`).
-    fn connect<'a>(&'a self, address: &'a str) -> BoxFuture<'a, io::Result<Box<dyn SimulatedStream>>>;
+    fn connect<'a>(&'a self, address: &'a str) -> IoFuture<'a, Box<dyn ByteStream>>;
 }
-
-/// A connection of a [`SimulatedNetwork`].
-pub trait SimulatedStream: AsyncRead + AsyncWrite + Unpin + Send {}
-
-impl<T: AsyncRead + AsyncWrite + Unpin + Send> SimulatedStream for T {}
 
 /// Runs `work`. Every `RealEnv` that `work` creates on this thread connects through `network` for its whole lifetime.
 pub fn with_network<T>(network: Arc<dyn SimulatedNetwork>, work: impl FnOnce() -> T) -> T {
@@ -33,16 +27,4 @@ pub fn with_network<T>(network: Arc<dyn SimulatedNetwork>, work: impl FnOnce() -
 /// Returns the network of the enclosing [`with_network`] call, if there is one.
 pub(super) fn current() -> Option<Arc<dyn SimulatedNetwork>> {
     CURRENT.with_borrow(Clone::clone)
-}
-
-impl fmt::Debug for dyn SimulatedNetwork {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("SimulatedNetwork")
-    }
-}
-
-impl fmt::Debug for dyn SimulatedStream {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("SimulatedStream")
-    }
 }

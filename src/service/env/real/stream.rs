@@ -21,20 +21,19 @@ use tokio_rustls::{Accept, TlsStream};
 
 use super::{
     link_faults::{Direction, LinkHandle},
-    simulated::SimulatedStream,
     tls::{cause, optional::OptionalCertVerifier, subject},
 };
-use crate::log;
+use crate::{env::ByteStream, log};
 
 /// The timeout for the TLS handshake of an inbound connection.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a rejected client has to read the TLS alert and close the connection.
 const ALERT_READ_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// A connection of the production environment: plain TCP, TLS, or a simulated stream.
+/// A connection of the production environment: plain TCP or TLS.
 #[derive(Debug)]
 pub struct RealStream {
-    transport: Transport,
+    transport: StreamState,
     /// Whether nothing has been read yet. The first bytes reveal whether only one of the two sides uses TLS.
     is_unread: bool,
     /// `Some` on an outbound TLS stream until its first write, which holds back reads. Contains the waker of a blocked
@@ -46,11 +45,10 @@ pub struct RealStream {
 }
 
 #[derive(Debug)]
-enum Transport {
+enum StreamState {
     Plain(Tcp),
     Handshaking(TlsHandshake),
     Encrypted(Box<TlsStream<Tcp>>),
-    Simulated(Box<dyn SimulatedStream>),
     /// The TLS handshake failed, and its error has already been returned.
     Failed,
 }
@@ -114,33 +112,29 @@ trait Duplex: AsyncRead + AsyncWrite + Unpin {}
 impl<T: AsyncRead + AsyncWrite + Unpin> Duplex for T {}
 
 impl RealStream {
-    fn new(transport: Transport) -> Self {
+    fn new(transport: StreamState) -> Self {
         Self { transport, is_unread: true, early_reader: None, verifier: None }
     }
 
     pub(super) fn plain(tcp: Tcp) -> Self {
-        Self::new(Transport::Plain(tcp))
-    }
-
-    pub(super) fn simulated(stream: Box<dyn SimulatedStream>) -> Self {
-        Self::new(Transport::Simulated(stream))
+        Self::new(StreamState::Plain(tcp))
     }
 
     pub(super) fn accepted((accept, verifier): (Accept<Tcp>, Option<Arc<OptionalCertVerifier>>)) -> Self {
         let outcome = async move { timeout(HANDSHAKE_TIMEOUT, finish_handshake(accept)).await? };
         Self {
             verifier,
-            ..Self::new(Transport::Handshaking(TlsHandshake { outcome: Box::pin(outcome), waiting: Vec::new() }))
+            ..Self::new(StreamState::Handshaking(TlsHandshake { outcome: Box::pin(outcome), waiting: Vec::new() }))
         }
     }
 
     pub(super) fn dialled(stream: TlsStream<Tcp>) -> Self {
-        Self { early_reader: Some(None), ..Self::new(Transport::Encrypted(Box::new(stream))) }
+        Self { early_reader: Some(None), ..Self::new(StreamState::Encrypted(Box::new(stream))) }
     }
 
     /// Returns the common name in the peer's certificate, if the certificate is valid.
     pub(super) fn peer_common_name(&self) -> Option<String> {
-        let Transport::Encrypted(stream) = &self.transport else { return None };
+        let StreamState::Encrypted(stream) = &self.transport else { return None };
         let chain = stream.get_ref().1.peer_certificates()?;
         if self.verifier.as_ref().is_some_and(|verifier| !verifier.is_valid(chain)) {
             return None;
@@ -160,7 +154,7 @@ impl RealStream {
         let read = ready!(ready!(self.poll_open(context))?.poll_read(context, buffer));
         self.is_unread = false;
         Poll::Ready(match (read, &self.transport) {
-            (Ok(()), Transport::Plain(tcp)) => detect_tls_peer(tcp, &buffer.filled()[before..]),
+            (Ok(()), StreamState::Plain(tcp)) => detect_tls_peer(tcp, &buffer.filled()[before..]),
             (read, _) => read.map_err(|error| cause::certificate_rejection(&error).unwrap_or(error)),
         })
     }
@@ -174,25 +168,30 @@ impl RealStream {
 
     /// Drives a pending handshake, and returns the underlying stream once it is complete.
     fn poll_open(&mut self, context: &mut Context<'_>) -> Poll<io::Result<Pin<&mut dyn Duplex>>> {
-        if let Transport::Handshaking(TlsHandshake { outcome, waiting }) = &mut self.transport {
+        if let StreamState::Handshaking(TlsHandshake { outcome, waiting }) = &mut self.transport {
             if !waiting.iter().any(|waker| waker.will_wake(context.waker())) {
                 waiting.push(context.waker().clone());
             }
             let outcome = ready!(outcome.as_mut().poll(context));
             mem::take(waiting).into_iter().for_each(Waker::wake);
-            self.transport = Transport::Failed;
-            self.transport = Transport::Encrypted(Box::new(outcome?));
+            self.transport = StreamState::Failed;
+            self.transport = StreamState::Encrypted(Box::new(outcome?));
         }
         Poll::Ready(match &mut self.transport {
-            Transport::Plain(tcp) => Ok(Pin::new(tcp)),
-            Transport::Encrypted(stream) => Ok(Pin::new(&mut **stream)),
-            Transport::Simulated(stream) => Ok(Pin::new(stream)),
-            Transport::Handshaking(_) | Transport::Failed => Err(io::ErrorKind::NotConnected.into()),
+            StreamState::Plain(tcp) => Ok(Pin::new(tcp)),
+            StreamState::Encrypted(stream) => Ok(Pin::new(&mut **stream)),
+            StreamState::Handshaking(_) | StreamState::Failed => Err(io::ErrorKind::NotConnected.into()),
         })
     }
 
     fn is_open(&self) -> bool {
-        matches!(self.transport, Transport::Plain(_) | Transport::Encrypted(_) | Transport::Simulated(_))
+        matches!(self.transport, StreamState::Plain(_) | StreamState::Encrypted(_))
+    }
+}
+
+impl ByteStream for RealStream {
+    fn certified_name(&self) -> Option<String> {
+        self.peer_common_name()
     }
 }
 
@@ -224,7 +223,6 @@ impl AsyncWrite for RealStream {
 
     fn is_write_vectored(&self) -> bool {
         match &self.transport {
-            Transport::Simulated(stream) => stream.is_write_vectored(),
             _ => true,
         }
     }

@@ -14,12 +14,12 @@ use rustix::{io::Errno, net::sockopt};
 use tokio::net::{TcpListener, TcpSocket, TcpStream, lookup_host};
 
 use super::{
-    filter::{self, CallerFilter, Protocol},
+    filter::{self, CallerFilter},
     link_faults::{ACK_TIMEOUT, LinkFaults},
     stream::{RealStream, Tcp},
     tls::{CallerKind, Tls},
 };
-use crate::env::Listener;
+use crate::env::{ByteStream, IoFuture, Listener, PortKind};
 
 /// How long a connection is idle before TCP keep-alive probes start.
 const KEEPALIVE_IDLE: Duration = Duration::from_secs(3);
@@ -37,7 +37,7 @@ const BACKLOG: u32 = 128;
 #[derive(Debug)]
 pub struct RealListener {
     socket: TcpListener,
-    protocol: Protocol,
+    protocol: PortKind,
     tls: Option<Tls>,
     filter: Option<Arc<dyn CallerFilter>>,
 }
@@ -45,7 +45,7 @@ pub struct RealListener {
 impl RealListener {
     pub(super) async fn bind(
         address: &str,
-        protocol: Protocol,
+        protocol: PortKind,
         tls: Option<Tls>,
         filter: Option<Arc<dyn CallerFilter>>,
     ) -> io::Result<Self> {
@@ -64,7 +64,7 @@ impl RealListener {
             let Some(filter) = &self.filter else { return Ok((stream, from)) };
             // A socket that is bound to `[::]` sees IPv4 addresses as `::ffff:a.b.c.d`.
             let local = stream.local_addr()?.ip().to_canonical();
-            match filter.check(from.ip().to_canonical(), local, self.protocol == Protocol::Link) {
+            match filter.check(from.ip().to_canonical(), local, self.protocol == PortKind::Peers) {
                 Ok(()) => return Ok((stream, from)),
                 Err(reason) => filter::refuse(stream, &reason, self.protocol),
             }
@@ -72,27 +72,29 @@ impl RealListener {
     }
 
     /// Returns the local address that the listener is bound to.
+    #[cfg(test)]
     pub fn local_address(&self) -> io::Result<String> {
         self.socket.local_addr().map(|address| address.to_string())
     }
 }
 
 impl Listener for RealListener {
-    type Stream = RealStream;
-
-    async fn accept(&mut self) -> io::Result<(RealStream, String)> {
-        let (stream, from) = self.accept_allowed().await?;
-        let callers = match self.protocol {
-            Protocol::Link => CallerKind::Nodes,
-            Protocol::Etcd => CallerKind::Http2Clients,
-            Protocol::Http | Protocol::Redis => CallerKind::Clients,
-        };
-        set_socket_options(&stream, callers);
-        // Omit the source port. It differs for each connection, and the log deduplicates only identical lines.
-        let (tcp, from) = (Tcp::new(stream, None), from.ip().to_canonical().to_string());
-        Ok(match &self.tls {
-            Some(tls) => (RealStream::accepted(tls.accept(callers, tcp)), from),
-            None => (RealStream::plain(tcp), from),
+    fn accept(&mut self) -> IoFuture<'_, (Box<dyn ByteStream>, String)> {
+        Box::pin(async {
+            let (stream, from) = self.accept_allowed().await?;
+            let callers = match self.protocol {
+                PortKind::Peers => CallerKind::Nodes,
+                PortKind::Etcd => CallerKind::Http2Clients,
+                PortKind::Http | PortKind::Monitor | PortKind::Redis => CallerKind::Clients,
+            };
+            set_socket_options(&stream, callers);
+            // Omit the source port. It differs for each connection, and the log deduplicates only identical lines.
+            let (tcp, from) = (Tcp::new(stream, None), from.ip().to_canonical().to_string());
+            let stream = match &self.tls {
+                Some(tls) => RealStream::accepted(tls.accept(callers, tcp)),
+                None => RealStream::plain(tcp),
+            };
+            Ok((Box::new(stream) as _, from))
         })
     }
 }

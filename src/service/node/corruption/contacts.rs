@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use crate::{
     data_dir_lifecycle::POLL_INTERVAL,
-    env::{Env, Identity},
+    env::Identity,
     health::REDUNDANT_VOTERS_MIN,
     node::{
         NodeError,
@@ -15,7 +15,7 @@ use crate::{
 };
 
 /// Periodically writes or deletes `store.peers`, according to whether the cluster can survive the loss of this node.
-pub(in crate::node) async fn maintain_peers_file<E: Env>(context: Arc<Context<E>>) -> Result<(), NodeError> {
+pub(in crate::node) async fn maintain_peers_file(context: Arc<Context>) -> Result<(), NodeError> {
     let files = CorruptionFiles::new(&context.env, &context.config);
     let (mut has_file, mut saved) = (files.has_peers_file()?, files.contacts());
     loop {
@@ -37,7 +37,7 @@ pub(in crate::node) async fn maintain_peers_file<E: Env>(context: Arc<Context<E>
     }
 }
 
-fn current_contacts<E: Env>(context: &Context<E>) -> PeerContacts {
+fn current_contacts(context: &Context) -> PeerContacts {
     let Identity { cluster, store, .. } = context.identity.get();
     let book = context.address_book();
     let in_use = book.stores.values().filter(|store| !store.state.is_gone());
@@ -45,7 +45,7 @@ fn current_contacts<E: Env>(context: &Context<E>) -> PeerContacts {
 }
 
 /// Returns whether the cluster is built to survive the loss of this node, or `None` while its settings are unknown.
-fn can_be_refilled<E: Env>(context: &Context<E>) -> Option<bool> {
+fn can_be_refilled(context: &Context) -> Option<bool> {
     let (book, own) = (context.address_book(), context.identity.get().node);
     let replicas = book.settings.as_ref()?.max_replicas;
     let stores = book.stores.values().filter(|store| !store.state.is_gone()).count();

@@ -11,7 +11,7 @@ use super::{
 use crate::{
     buggify::buggify,
     engine::{CorruptValue, Engine, EngineError, Table, ValueId},
-    env::{Disk, Env},
+    env::BlockingPool,
     node::{
         context::Context,
         data::corruption_files::CorruptionFiles,
@@ -26,13 +26,13 @@ use crate::{
 
 /// Handles the [`DiskRequest`]s that this node receives.
 #[derive(Clone)]
-pub(in crate::node) struct DiskRequestHandler<E: Env> {
-    pub context: Arc<Context<E>>,
+pub(in crate::node) struct DiskRequestHandler {
+    pub context: Arc<Context>,
     pub disk_state: Arc<DiskState>,
-    pub store: StoreMailbox<E>,
+    pub store: StoreMailbox,
 }
 
-impl<E: Env> DiskRequestHandler<E> {
+impl DiskRequestHandler {
     /// Handles `request`, and sends the response to `reply_to`.
     pub fn handle_request(&self, reply_to: ReplyTo, request: DiskRequest) {
         let (state, ticket) = (&*self.disk_state, self.store.issue_ticket(reply_to));
@@ -84,8 +84,11 @@ impl<E: Env> DiskRequestHandler<E> {
     fn send_orphaned_ranges(self, ticket: u64) {
         self.context.env.clone().spawn("send the remnants", async move {
             let engine = self.context.engine.clone();
-            let orphaned_ranges =
-                self.context.env.disk().offload_read(move || store::stored_orphaned_ranges(&engine.view())).await;
+            let orphaned_ranges = self
+                .context
+                .env
+                .offload_to(BlockingPool::Reads, move || store::stored_orphaned_ranges(&engine.view()))
+                .await;
             self.respond(ticket, orphaned_ranges.map_or_else(|_| undecided_reply(), DiskReply::OrphanedRanges));
         });
     }
@@ -93,14 +96,18 @@ impl<E: Env> DiskRequestHandler<E> {
     fn send_locks(self, ticket: u64, from: Bytes) {
         self.context.env.clone().spawn("send the locks", async move {
             let engine = self.context.engine.clone();
-            let page = self.context.env.disk().offload_read(move || store::stored_locks(&engine.view(), &from)).await;
+            let page = self
+                .context
+                .env
+                .offload_to(BlockingPool::Reads, move || store::stored_locks(&engine.view(), &from))
+                .await;
             self.respond(ticket, page.map_or_else(|_| undecided_reply(), DiskReply::Locks));
         });
     }
 
     fn send_copy(self, ticket: u64, shard: ShardId, key: Bytes, hash: u64, start: Bytes) {
         self.context.env.clone().spawn("send a copy", async move {
-            buggify!(E, Corruption, "value-copy-late");
+            buggify!(Corruption, "value-copy-late");
             let engine = self.context.engine.clone();
             let id = ValueId { key: key.clone(), hash, header: Bytes::copy_from_slice(row_header_bytes(&start)) };
             // With a corrupt file, search the value log before the tree, because reading a corrupt page makes the node
@@ -121,7 +128,7 @@ impl<E: Env> DiskRequestHandler<E> {
             }
             let disk_state = self.disk_state.clone();
             let find = move || find_copy(&engine, &disk_state, shard, &key, hash, &start);
-            let found = self.context.env.disk().offload_read(find).await;
+            let found = self.context.env.offload_to(BlockingPool::Reads, find).await;
             let reply = match found {
                 Ok(copy @ DiskReply::Copy(_)) => copy,
                 Ok(none) => {

@@ -17,7 +17,7 @@ use crate::{
         POLL_INTERVAL,
     },
     engine::{EngineError, FailedRead},
-    env::{Disk, Env, Identity, SharedLock},
+    env::{Identity, Platform, SharedLock},
     node::{
         NodeError, StopSignal,
         context::Context,
@@ -32,24 +32,24 @@ use crate::{
 };
 
 /// Drives the data directory's lifecycle state machine, and performs the I/O that it requests.
-pub(in crate::node) struct DataDirKeeper<E: Env> {
-    env: E,
+pub(in crate::node) struct DataDirKeeper {
+    env: Platform,
     config: Config,
-    files: CorruptionFiles<E::Disk>,
+    files: CorruptionFiles,
     lifecycle: DataDirLifecycle,
     /// The data directory's status as of the last step.
     status: DataDirStatus,
 }
 
 /// Surveys and verifies the cluster on behalf of the data directory's store.
-struct ClusterSurveyor<E: Env> {
-    router: Router<E>,
+struct ClusterSurveyor {
+    router: Router,
     cluster: ClusterId,
     store: StoreId,
 }
 
-impl<E: Env> DataDirKeeper<E> {
-    pub fn new(env: &E, config: &Config) -> Self {
+impl DataDirKeeper {
+    pub fn new(env: &Platform, config: &Config) -> Self {
         let (files, lifecycle, status) =
             (CorruptionFiles::new(env, config), DataDirLifecycle::default(), DataDirStatus::default());
         DataDirKeeper { env: env.clone(), config: config.clone(), files, lifecycle, status }
@@ -89,7 +89,7 @@ impl<E: Env> DataDirKeeper<E> {
     /// delivers the first task error that indicates corruption.
     pub async fn run(
         mut self,
-        context: Arc<Context<E>>,
+        context: Arc<Context>,
         disk_state: Arc<DiskState>,
         failure: oneshot::Receiver<Event>,
     ) -> NodeError {
@@ -118,7 +118,7 @@ impl<E: Env> DataDirKeeper<E> {
     }
 
     /// Copies the data directory's state into the node's disk report.
-    pub fn publish(&self, context: &Context<E>, disk_state: &DiskState) {
+    pub fn publish(&self, context: &Context, disk_state: &DiskState) {
         let own = self.lifecycle.report();
         context.metrics.corrupt_files(own.corrupt_file.is_some());
         let mut report = disk_state.report();
@@ -149,7 +149,7 @@ impl<E: Env> DataDirKeeper<E> {
     }
 
     async fn change_files(&self, action: Action) -> Result<Event, NodeError> {
-        buggify!(E, Refills, "file-change-late");
+        buggify!(Refills, "file-change-late");
         match action {
             // If writing the marker fails, report the corruption as the cause of the exit rather than the write error.
             Action::SaveMarker(mark) => self
@@ -170,7 +170,7 @@ impl<E: Env> DataDirKeeper<E> {
     }
 
     /// Executes an action while the engines cannot be opened. `asker` caches the connections between calls.
-    async fn perform_unopened(&self, action: Action, surveyor: &mut Option<ClusterSurveyor<E>>) -> Event {
+    async fn perform_unopened(&self, action: Action, surveyor: &mut Option<ClusterSurveyor>) -> Event {
         if let Action::Sleep(pause) = action {
             self.env.sleep(pause).await;
             return Event::Done;
@@ -186,7 +186,7 @@ impl<E: Env> DataDirKeeper<E> {
         surveyor.perform(action).await
     }
 
-    async fn connect(&self) -> Result<ClusterSurveyor<E>, String> {
+    async fn connect(&self) -> Result<ClusterSurveyor, String> {
         let contacts = self.files.contacts().ok_or(
             "it cannot read the addresses of its peers either; if `ctl status` shows that all shards serve, move its data \
              folder away",
@@ -201,7 +201,7 @@ impl<E: Env> DataDirKeeper<E> {
     }
 
     /// Executes an action that changes no file while the node is running.
-    async fn perform(&self, action: Action, context: &Context<E>, disk_state: &DiskState) -> Event {
+    async fn perform(&self, action: Action, context: &Context, disk_state: &DiskState) -> Event {
         match action {
             Action::AwaitStore => disk_state.store_started.notified().await,
             Action::Idle => pending::<()>().await,
@@ -230,12 +230,12 @@ impl<E: Env> DataDirKeeper<E> {
     }
 }
 
-impl<E: Env> ClusterSurveyor<E> {
+impl ClusterSurveyor {
     async fn perform(&self, action: Action) -> Event {
         match action {
             Action::Survey => {
                 let diagnosis = HealthChecker::new(self.router.clone()).diagnose().await;
-                buggify!(E, Refills, "survey-answer-late", diagnosis);
+                buggify!(Refills, "survey-answer-late", diagnosis);
                 Event::Surveyed(ClusterSurvey::new(&diagnosis, self.cluster, self.store))
             }
             Action::Verify => Event::Verified(Verifier::new(self.router.clone()).verify_all().await),
@@ -246,8 +246,8 @@ impl<E: Env> ClusterSurveyor<E> {
 
 /// Converts a task's `error` to a lifecycle event if it indicates corruption. Any other error is returned unchanged,
 /// and makes the node exit.
-pub(in crate::node) fn corruption_event<E: Env>(
-    context: &Context<E>,
+pub(in crate::node) fn corruption_event(
+    context: &Context,
     disk_state: &DiskState,
     error: NodeError,
 ) -> Result<Event, NodeError> {

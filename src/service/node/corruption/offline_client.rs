@@ -14,7 +14,7 @@ use tokio::sync::mpsc;
 
 use crate::{
     config::Config,
-    env::{Channel, Env, Identity, NetworkEvent, NetworkSetup, RestrictedNetwork, SharedIdentity},
+    env::{Channel, Identity, NetworkEvent, NetworkSetup, Platform, SharedIdentity, Transport},
     router::{AddressBook, ProphetClient, Router, Rpc},
     types::{ClusterId, Incarnation, NodeToken, StoreId},
     wire::{Body, ClusterKnowledge, Request, Response},
@@ -24,32 +24,27 @@ use crate::{
 const PEER_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// An RPC client for a node that is not running.
-pub(super) struct OfflineClient<E: Env> {
-    env: E,
-    rpc: Rpc<E>,
+pub(super) struct OfflineClient {
+    env: Platform,
+    rpc: Rpc,
     identity: SharedIdentity,
 }
 
-impl<E: Env> OfflineClient<E> {
+impl OfflineClient {
     /// Creates a client with a new random node token.
-    pub async fn connect(env: &E, config: &Config, cluster: ClusterId) -> Result<Self, String> {
+    pub async fn connect(env: &Platform, config: &Config, cluster: ClusterId) -> Result<Self, String> {
         let (node, incarnation) = (NodeToken(env.rng().id() >> 11), Incarnation::NONE.next(env.rng().id()));
         Self::connect_as(env, config, Identity { cluster, node, store: StoreId::NONE, incarnation }).await
     }
 
     /// Creates a client with the node token and incarnation of `identity`, but without its store id. Peers remember
     /// versions by node token, so a request for a data directory's last version must carry that directory's token.
-    pub async fn connect_as(env: &E, config: &Config, identity: Identity) -> Result<Self, String> {
+    pub async fn connect_as(env: &Platform, config: &Config, identity: Identity) -> Result<Self, String> {
         let identity = SharedIdentity::new(Identity { store: StoreId::NONE, ..identity });
         let setup = NetworkSetup { identity: identity.clone(), listen: Vec::new(), limits: (&config.limits).into() };
-        let (network, mut events) = env.network(setup).await.map_err(|error| error.to_string())?;
+        let (network, mut events) = Transport::start(env.clone(), setup).await.map_err(|error| error.to_string())?;
         // Calls to the node's own address fail immediately, because the receiver of the local channel is dropped.
-        let rpc = Rpc::new(
-            env.clone(),
-            RestrictedNetwork::new(network),
-            config.addr_advertise_client.clone(),
-            mpsc::channel(1).0,
-        );
+        let rpc = Rpc::new(env.clone(), network, config.addr_advertise_client.clone(), mpsc::channel(1).0);
         let calls = rpc.clone();
         env.spawn("receive answers", async move {
             while let Some(event) = events.recv().await {
@@ -87,7 +82,7 @@ impl<E: Env> OfflineClient<E> {
     }
 
     /// Creates a router that sees the cluster as the node of `store` would.
-    pub fn router(&self, config: &Config, knowledge: ClusterKnowledge, store: StoreId) -> Router<E> {
+    pub fn router(&self, config: &Config, knowledge: ClusterKnowledge, store: StoreId) -> Router {
         let mut book = AddressBook { version: knowledge.version, ..AddressBook::default() };
         book.update_from_prophet(knowledge.stores, knowledge.members);
         let (env, rpc, book) = (self.env.clone(), self.rpc.clone(), Arc::new(Mutex::new(book)));

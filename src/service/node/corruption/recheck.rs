@@ -5,7 +5,7 @@ use std::sync::Arc;
 use super::disk_state::DiskState;
 use crate::{
     engine::{BlockCheck, Engine},
-    env::{Disk, Env, File, ReadFault},
+    env::ReadFault,
     node::{NodeError, context::Context},
 };
 
@@ -14,8 +14,8 @@ const STEP_BYTES: u64 = 1 << 20;
 
 /// Rereads the data files, and returns the first fault that persists. The reads bypass the engines, which would fail
 /// permanently on an error.
-pub(super) async fn find_remaining_fault<E: Env>(
-    context: &Context<E>,
+pub(super) async fn find_remaining_fault(
+    context: &Context,
     disk_state: &DiskState,
     counts_wrong_bytes: bool,
 ) -> Result<Option<ReadFault>, NodeError> {
@@ -30,16 +30,16 @@ pub(super) async fn find_remaining_fault<E: Env>(
     Ok(None)
 }
 
-async fn check_blocks<E: Env>(
-    context: &Context<E>,
+async fn check_blocks(
+    context: &Context,
     engine: &Engine,
     name: &str,
     counts_wrong_bytes: bool,
 ) -> Result<Option<ReadFault>, NodeError> {
     let mut offset = Some(0);
     while let Some(at) = offset {
-        let (engine, disk, path) = (engine.clone(), context.env.disk().clone(), context.config.dir_data.join(name));
-        let read = context.env.disk().offload(move || engine.verify_blocks(&disk, &path, at, STEP_BYTES));
+        let (engine, disk, path) = (engine.clone(), context.env.shared_disk(), context.config.dir_data.join(name));
+        let read = context.env.offload(move || engine.verify_blocks(&*disk, &path, at, STEP_BYTES));
         let BlockCheck { next_offset, fault } = read.await?;
         match fault.as_ref().and_then(ReadFault::from_error) {
             Some(ReadFault::WrongBytes) if !counts_wrong_bytes => {}
@@ -53,13 +53,14 @@ async fn check_blocks<E: Env>(
 
 /// Returns whether the value log of the engine `name` can be read without I/O errors. Wrong bytes are not checked,
 /// because corrupt values are repaired individually and need no marker.
-async fn are_values_readable<E: Env>(context: &Context<E>, name: &str) -> Result<bool, NodeError> {
+async fn are_values_readable(context: &Context, name: &str) -> Result<bool, NodeError> {
     let (disk, path) = (context.env.disk(), context.config.dir_data.join(name).with_extension("values"));
     let file = Arc::new(disk.open(&path).map_err(NodeError::disk)?);
     let length = file.len().map_err(NodeError::disk)?;
     for at in (0..length).step_by(STEP_BYTES as usize) {
         let file = file.clone();
-        let read = disk.offload(move || file.read_at(at, &mut vec![0; STEP_BYTES.min(length - at) as usize])).await;
+        let read =
+            context.env.offload(move || file.read_at(at, &mut vec![0; STEP_BYTES.min(length - at) as usize])).await;
         // Count only I/O errors. A flush may have truncated the file in the meantime, which causes a different error.
         if read.is_err_and(|error| ReadFault::from_error(&error) == Some(ReadFault::Unreadable)) {
             return Ok(false);

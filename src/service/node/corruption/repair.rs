@@ -19,7 +19,7 @@ use super::disk_state::{CopySearchOutcome, DiskState};
 use crate::{
     buggify::buggify,
     engine::{CorruptValue, Engine, EngineError, Table, View},
-    env::{Channel, Disk, Env, within},
+    env::{BlockingPool, Channel, within},
     log,
     node::{NodeError, context::Context, data::data_dir::put_meta, driver::mailbox::StoreMailbox},
     planted,
@@ -75,10 +75,10 @@ impl RowOwners {
     }
 }
 
-struct Repairer<E: Env> {
-    context: Arc<Context<E>>,
+struct Repairer {
+    context: Arc<Context>,
     disk_state: Arc<DiskState>,
-    store: StoreMailbox<E>,
+    store: StoreMailbox,
     /// The corrupt values that await repair, by their offset in the value log.
     pending: BTreeMap<u64, PendingRepair>,
     /// The list of corrupt values that was last sent to the store, or `None` if it must be sent again even without a
@@ -89,13 +89,13 @@ struct Repairer<E: Env> {
 }
 
 /// Runs the repair task, which repairs every value that the engine lists as corrupt.
-pub(in crate::node) async fn run<E: Env>(
-    context: Arc<Context<E>>,
+pub(in crate::node) async fn run(
+    context: Arc<Context>,
     disk_state: Arc<DiskState>,
-    store: StoreMailbox<E>,
+    store: StoreMailbox,
 ) -> Result<(), NodeError> {
     let engine = context.engine.clone();
-    let saved_keys = context.env.disk().offload(move || recheck_saved_keys(&engine)).await?;
+    let saved_keys = context.env.offload(move || recheck_saved_keys(&engine)).await?;
     let (pending, sent_to_store, published_at) = (BTreeMap::new(), Some(BTreeMap::new()), Instant::default());
     let mut repairer = Repairer {
         context: context.clone(),
@@ -143,7 +143,7 @@ fn recheck_saved_keys(engine: &Engine) -> Result<BTreeSet<Bytes>, EngineError> {
     Ok(saved)
 }
 
-impl<E: Env> Repairer<E> {
+impl Repairer {
     /// Synchronizes the pending repairs with the engine's list of corrupt values. Returns the offsets of the values
     /// that have been due longest.
     fn take_due(&mut self) -> Vec<u64> {
@@ -176,8 +176,8 @@ impl<E: Env> Repairer<E> {
             return Ok(());
         }
         let engine = self.context.engine.clone();
-        let owners = self.context.env.disk().offload(move || RowOwners::read(&engine.view())).await?;
-        buggify!(E, Corruption, "repair-late");
+        let owners = self.context.env.offload(move || RowOwners::read(&engine.view())).await?;
+        buggify!(Corruption, "repair-late");
         for offset in &offsets {
             let sought = self.pending.get_mut(offset).expect("it is due");
             let now = owners.owner_of(&sought.value.key).map(|owner| (owner.shard.id, owner.applied));
@@ -228,7 +228,7 @@ impl<E: Env> Repairer<E> {
             let others: Vec<_> =
                 owner.shard.peers.iter().map(|peer| peer.store).filter(|store| *store != own).collect();
             let replies = join_all(others.iter().map(|store| self.request_copy(*store, owner, value))).await;
-            buggify!(E, Corruption, "repair-answers-late", replies);
+            buggify!(Corruption, "repair-answers-late", replies);
             if self.repair_from(&replies, value).await? {
                 return Ok(None);
             }
@@ -270,7 +270,11 @@ impl<E: Env> Repairer<E> {
                 if is_superseded {
                     repair_state = RepairState::Superseded;
                 } else if is_undecided
-                    || !self.context.env.disk().offload_read(move || engine.is_corruption_confirmed(&damaged)).await
+                    || !self
+                        .context
+                        .env
+                        .offload_to(BlockingPool::Reads, move || engine.is_corruption_confirmed(&damaged))
+                        .await
                 {
                     repair_state = RepairState::Searching;
                 }
@@ -282,7 +286,7 @@ impl<E: Env> Repairer<E> {
         probe!(Corruption, is_arriving, "a damaged value waits for the rest of its snapshot");
         let (engine, damaged) = (self.context.engine.clone(), value.clone());
         let is_needed = owner.is_some() || is_arriving;
-        if is_needed && self.context.env.disk().offload(move || engine.is_current(&damaged)).await? {
+        if is_needed && self.context.env.offload(move || engine.is_current(&damaged)).await? {
             return Ok(Some(repair_state));
         }
         self.context.engine.forget_corrupt_value(value);
@@ -338,7 +342,7 @@ impl<E: Env> Repairer<E> {
     async fn repair(&self, value: &CorruptValue, copy: Option<Bytes>) -> Result<bool, EngineError> {
         planted!(NeverRepair, return Ok(false));
         let (engine, damaged) = (self.context.engine.clone(), value.clone());
-        let is_repaired = self.context.env.disk().offload(move || engine.repair(&damaged, copy)).await?;
+        let is_repaired = self.context.env.offload(move || engine.repair(&damaged, copy)).await?;
         if is_repaired {
             self.disk_state.searches().remove(&value.key);
             log::warn!(key = abbreviate_key(&value.key), "a value in store.values was damaged, and is repaired");
@@ -409,7 +413,7 @@ fn has_later_owner<'a>(routed: Option<Epoch>, own: Epoch, mut replies: impl Iter
 /// Deletes the key of a lost value that an administrator has discarded, unless a client has overwritten it since. If
 /// the row's version is unreadable too, the leader removes the row when the entry stalls at it, and the write's
 /// condition fails.
-fn delete_lost_key<E: Env>(context: &Context<E>, value: &CorruptValue) {
+fn delete_lost_key(context: &Context, value: &CorruptValue) {
     let when = When::Version(readable_version(value).unwrap_or(u64::MAX));
     let (router, write) = (context.router.clone(), Write { when, ..Write::plain(value.key.clone(), Edit::Remove) });
     // Ignore the result, because the deletion is retried for as long as the value is listed.

@@ -13,7 +13,7 @@ use crate::{
     buggify::buggify,
     data_dir_lifecycle::POLL_INTERVAL,
     engine::{CORRUPT_VALUES_MAX, Engine, EngineError, Table},
-    env::{Disk, Env, within},
+    env::within,
     node::{
         NodeError,
         context::Context,
@@ -57,24 +57,24 @@ struct ScrubPosition {
     due: Duration,
 }
 
-struct Scrubber<E: Env> {
-    context: Arc<Context<E>>,
+struct Scrubber {
+    context: Arc<Context>,
     disk_state: Arc<DiskState>,
-    store: StoreMailbox<E>,
+    store: StoreMailbox,
     data_dir: SharedDataDir,
     prophet: Option<Engine>,
 }
 
 /// Runs the background scrub and any requested verifications until the node stops.
-pub(in crate::node) async fn run<E: Env>(
-    context: Arc<Context<E>>,
+pub(in crate::node) async fn run(
+    context: Arc<Context>,
     disk_state: Arc<DiskState>,
-    store: StoreMailbox<E>,
+    store: StoreMailbox,
     data_dir: SharedDataDir,
 ) -> Result<(), NodeError> {
     let prophet = disk_state.prophet.clone();
     let (interval, engine) = (context.config.limits.scrub_interval, context.engine.clone());
-    let saved = context.env.disk().offload(move || engine.view().get(Table::Meta, POSITION_ROW)).await?;
+    let saved = context.env.offload(move || engine.view().get(Table::Meta, POSITION_ROW)).await?;
     let saved = saved.and_then(|row| decode::<ScrubPosition>(&row).ok());
     let scrubber = Scrubber { context: context.clone(), disk_state: disk_state.clone(), store, data_dir, prophet };
     let mut is_saved = saved.is_some();
@@ -92,7 +92,7 @@ pub(in crate::node) async fn run<E: Env>(
             }
         }
         if disk_state.must_verify.swap(false, Ordering::AcqRel) {
-            buggify!(E, Refills, "verification-late");
+            buggify!(Refills, "verification-late");
             scrubber.verify().await?;
         } else if !interval.is_zero() && position.due <= context.env.unix_time() {
             (position, is_saved) = (scrubber.scrub_next_replica(position.from, interval).await?, false);
@@ -105,7 +105,7 @@ pub(in crate::node) async fn run<E: Env>(
     }
 }
 
-impl<E: Env> Scrubber<E> {
+impl Scrubber {
     /// Scrubs the replica that starts at `from`, and after the last replica all remaining rows. Returns the position to
     /// continue from.
     async fn scrub_next_replica(&self, from: Vec<u8>, interval: Duration) -> Result<ScrubPosition, EngineError> {
@@ -114,7 +114,7 @@ impl<E: Env> Scrubber<E> {
         let due = began + interval / scrub.replicas.max(1) as u32;
         let (mut engine, mut next) = (&self.context.engine, self.prophet.as_ref());
         while !self.disk_state.must_verify.load(Ordering::Acquire) {
-            buggify!(E, Corruption, "scrub-late");
+            buggify!(Corruption, "scrub-late");
             let step_began = env.now();
             (scrub, _) = self.step(engine, scrub).await?;
             // Measure before the block check, which takes its own pauses.
@@ -203,8 +203,8 @@ impl<E: Env> Scrubber<E> {
             if self.disk_state.must_verify.load(Ordering::Acquire) {
                 return Ok(false);
             }
-            let (engine, disk, path, began) = (engine.clone(), env.disk().clone(), path.clone(), env.now());
-            next = env.disk().offload(move || engine.scrub_blocks(&disk, &path, offset, BLOCK_CHECK_BYTES)).await?;
+            let (engine, disk, path, began) = (engine.clone(), env.shared_disk(), path.clone(), env.now());
+            next = env.offload(move || engine.scrub_blocks(&*disk, &path, offset, BLOCK_CHECK_BYTES)).await?;
             if is_slow {
                 self.pause(env.now().since(began)).await;
             }
@@ -229,7 +229,7 @@ impl<E: Env> Scrubber<E> {
             let view = engine.view();
             Scrub::for_store(&view, from)?.with_incoming_snapshots(&view)
         };
-        self.context.env.disk().offload(begin).await
+        self.context.env.offload(begin).await
     }
 
     async fn step(&self, engine: &Engine, mut scrub: Scrub) -> Result<(Scrub, ScrubStep), EngineError> {
@@ -238,7 +238,7 @@ impl<E: Env> Scrubber<E> {
         }
         let engine = engine.clone();
         let step = move || scrub.step(engine.view(), STEP_BYTES.get()).map(|scrubbed| (scrub, scrubbed));
-        let (scrub, scrubbed) = self.context.env.disk().offload(step).await?;
+        let (scrub, scrubbed) = self.context.env.offload(step).await?;
         self.context.metrics.scrubbed(scrubbed.bytes);
         if self.context.engine.take_has_new_corruption() {
             self.disk_state.begin_repair();

@@ -18,7 +18,7 @@ use crate::{
     config::Config,
     data_dir_lifecycle::{Action, DataDirLifecycle, Event, PeerResponse, UnquarantineEvidence},
     engine::{Engine, EngineError},
-    env::{Disk, Env, Identity},
+    env::{Disk, Identity, Platform},
     node::data::{
         corruption_files::CorruptionFiles,
         data_dir::{self, Membership, PROPHET_FILE, STORE_FILE},
@@ -47,9 +47,9 @@ pub struct TakenBack {
 /// Puts the latest quarantined files of the node with `config` back into use, or fails with the reason why that is
 /// unsafe. Every other store must respond, unless its name is in `stopped`. `reader` must not pass writes through to
 /// the real files.
-pub async fn take_back<E: Env>(
-    env: &E,
-    reader: &impl Disk,
+pub async fn take_back(
+    env: &Platform,
+    reader: &dyn Disk,
     config: &Config,
     stopped: &[String],
 ) -> Result<TakenBack, String> {
@@ -115,7 +115,7 @@ fn missing_file_error(name: &str) -> String {
 }
 
 /// Opens the engine at `path`, or returns `None` if the file does not exist.
-fn open(reader: &impl Disk, path: &Path) -> Result<Option<Engine>, String> {
+fn open(reader: &dyn Disk, path: &Path) -> Result<Option<Engine>, String> {
     match reader.open(path) {
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(None),
         _ => Engine::open(reader, path).map(Some).map_err(error_text),
@@ -137,7 +137,7 @@ fn verify_all_rows(engine: &Engine, scrub: Result<Scrub, EngineError>) -> Result
 
 /// Describes the store or Prophet member that the node has become with the files that it created after the quarantine.
 /// Returns `None` if it has not rejoined.
-fn local_successor(reader: &impl Disk, folder: &Path) -> Result<Option<String>, String> {
+fn local_successor(reader: &dyn Disk, folder: &Path) -> Result<Option<String>, String> {
     let unknown = |why: String| format!("the node may have joined the cluster again with its present files: {why}");
     let Some(engine) = open(reader, &folder.join(STORE_FILE)).map_err(unknown)? else { return Ok(None) };
     match data_dir::read_metadata(&engine).map_err(|error| unknown(error_text(error)))?.0 {
@@ -149,8 +149,8 @@ fn local_successor(reader: &impl Disk, folder: &Path) -> Result<Option<String>, 
 
 /// Queries the other nodes about the store `own`, and records their responses in `inquiry`. Starts with the `known`
 /// nodes, which the quarantined files list.
-async fn query_peers<E: Env>(
-    env: &E,
+async fn query_peers(
+    env: &Platform,
     config: &Config,
     own: Identity,
     mut known: PeerNames,

@@ -18,7 +18,7 @@ use bytes::Bytes;
 use crate::{
     config::Config,
     engine::{ValueId, ValueSearch},
-    env::{Disk, Env, File},
+    env::{BlockingPool, File, Platform},
     log,
     node::data::{corruption_files::CorruptionFiles, data_dir::STORE_FILE},
     shard::row_header_bytes,
@@ -56,7 +56,7 @@ pub(super) struct ValueLogSearcher(Arc<Mutex<ValueSearcherState>>);
 impl ValueLogSearcher {
     /// Looks up a value in the quarantined files. Returns the result of an earlier search, or starts a search and
     /// returns [`ValueLookup::Undecided`].
-    pub async fn look_up_quarantined<E: Env>(&self, env: &E, config: &Config, id: ValueId) -> ValueLookup {
+    pub async fn look_up_quarantined(&self, env: &Platform, config: &Config, id: ValueId) -> ValueLookup {
         let Ok(paths) = CorruptionFiles::new(env, config).quarantined_value_logs() else {
             return ValueLookup::Undecided;
         };
@@ -65,7 +65,7 @@ impl ValueLogSearcher {
 
     /// Looks up a value in the live value log. Returns the result of an earlier search, or starts a search and returns
     /// [`ValueLookup::Undecided`].
-    pub async fn look_up_live<E: Env>(&self, env: &E, config: &Config, id: ValueId) -> ValueLookup {
+    pub async fn look_up_live(&self, env: &Platform, config: &Config, id: ValueId) -> ValueLookup {
         let path = config.dir_data.join(STORE_FILE).with_extension("values");
         let lookup = self.look_up_in(env, vec![path], id.clone()).await;
         if let ValueLookup::Found(_) = lookup {
@@ -76,17 +76,17 @@ impl ValueLogSearcher {
         lookup
     }
 
-    async fn look_up_in<E: Env>(&self, env: &E, paths: Vec<PathBuf>, id: ValueId) -> ValueLookup {
+    async fn look_up_in(&self, env: &Platform, paths: Vec<PathBuf>, id: ValueId) -> ValueLookup {
         if paths.is_empty() {
             return ValueLookup::Missing;
         }
         let known = self.state().results.get(&id).cloned();
         match known {
             Some(Some(Some((path, range)))) => {
-                let disk = env.disk().clone();
+                let disk = env.shared_disk();
                 let mut value = vec![0; (range.end - range.start) as usize];
                 let read = move || disk.open(&path)?.read_at(range.start, &mut value).map(|()| value);
-                env.disk().offload_read(read).await.map_or(ValueLookup::Undecided, |value| {
+                env.offload_to(BlockingPool::Reads, read).await.map_or(ValueLookup::Undecided, |value| {
                     ValueLookup::Found([&id.header[..], &value].concat().into())
                 })
             }
@@ -113,9 +113,9 @@ impl ValueLogSearcher {
         !std::mem::replace(&mut state.is_searching, true)
     }
 
-    async fn search_all<E: Env>(self, env: E, paths: Vec<PathBuf>) {
+    async fn search_all(self, env: Platform, paths: Vec<PathBuf>) {
         while let Some(wanted) = self.take_wanted() {
-            let found = search(env.disk(), &paths, ValueSearch::new(wanted.clone(), row_header_bytes)).await;
+            let found = search(&env, &paths, ValueSearch::new(wanted.clone(), row_header_bytes)).await;
             if let Err(error) = &found {
                 log::warn!(%error, "the files that were set aside cannot be searched for damaged values");
             }
@@ -141,17 +141,17 @@ impl ValueLogSearcher {
     }
 }
 
-async fn search<D: Disk>(
-    disk: &D,
+async fn search(
+    env: &Platform,
     paths: &[PathBuf],
     wanted: ValueSearch,
 ) -> io::Result<BTreeMap<ValueId, ValueLogLocation>> {
     let (wanted, mut found) = (Arc::new(wanted), BTreeMap::new());
     for path in paths {
-        let file = Arc::new(disk.open(path)?);
+        let file = Arc::<dyn File>::from(env.disk().open(path)?);
         for start in (0..file.len()?).step_by(CHUNK_BYTES as usize) {
             let (file, wanted) = (file.clone(), wanted.clone());
-            let in_piece = disk.offload(move || wanted.find(&*file, start..start + CHUNK_BYTES)).await?;
+            let in_piece = env.offload(move || wanted.find(&*file, start..start + CHUNK_BYTES)).await?;
             found.extend(in_piece.into_iter().map(|(id, range)| (id, (path.clone(), range))));
         }
     }

@@ -7,7 +7,7 @@ use tokio::sync::Mutex as AsyncMutex;
 use super::data_dir::{ADDRESS_BOOK_KEY, put_meta_rows};
 use crate::{
     engine::{Engine, EngineError, Table},
-    env::{Env, Identity},
+    env::{Identity, Platform},
     router::AddressBook,
     wire::{StoreInfo, decode, encode},
 };
@@ -32,9 +32,9 @@ impl SavedAddressBook {
 
     /// Takes the write lock, then calls `look` for the address book and persists the part of it that is
     /// [`persistable_part`]. The other `rows` are committed in the same batch.
-    pub async fn write<E: Env>(
+    pub async fn write(
         &self,
-        env: &E,
+        env: &Platform,
         engine: &Engine,
         mut rows: Vec<(&[u8], Vec<u8>)>,
         look: impl FnOnce() -> (AddressBook, Identity),

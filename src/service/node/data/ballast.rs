@@ -5,11 +5,7 @@
 
 use std::{io, path::Path};
 
-use crate::{
-    env::{Disk, File},
-    log,
-    types::Rng,
-};
+use crate::{env::Disk, log, types::Rng};
 
 const FILE_NAME: &str = "ballast";
 
@@ -39,7 +35,7 @@ pub(super) fn segment_rows(reserve: u64) -> usize {
 }
 
 /// Deletes the ballast file if the disk has no other space for a start.
-pub(super) fn remove_if_disk_full<D: Disk>(disk: &D, folder: &Path, reserve: u64) -> io::Result<()> {
+pub(super) fn remove_if_disk_full(disk: &dyn Disk, folder: &Path, reserve: u64) -> io::Result<()> {
     let available = disk.space(folder)?.available;
     if available >= file_length(reserve) || !disk.list(folder)?.iter().any(|name| name == FILE_NAME) {
         return Ok(());
@@ -50,7 +46,7 @@ pub(super) fn remove_if_disk_full<D: Disk>(disk: &D, folder: &Path, reserve: u64
 }
 
 /// Creates the ballast file if it is missing or too short, and the disk has room for it in addition to `reserve`.
-pub(in crate::node) fn ensure_exists<D: Disk>(disk: &D, folder: &Path, reserve: u64) -> io::Result<()> {
+pub(in crate::node) fn ensure_exists(disk: &dyn Disk, folder: &Path, reserve: u64) -> io::Result<()> {
     let (path, length) = (folder.join(FILE_NAME), file_length(reserve));
     let found = disk.open(&path).and_then(|file| file.len()).unwrap_or(0);
     if found >= length || disk.space(folder).map_or(0, |space| space.available) < reserve + length {
@@ -65,7 +61,7 @@ pub(in crate::node) fn ensure_exists<D: Disk>(disk: &D, folder: &Path, reserve: 
 }
 
 /// Fills the file with random bytes, because a compressing file system would not reserve space for compressible ones.
-fn fill<D: Disk>(disk: &D, path: &Path, length: u64) -> io::Result<()> {
+fn fill(disk: &dyn Disk, path: &Path, length: u64) -> io::Result<()> {
     let mut rng = Rng::new(length);
     let piece: Vec<u8> = (0..=CHUNK_BYTES.min(length) / 8).flat_map(|_| rng.id().to_le_bytes()).collect();
     let file = disk.create(path)?;

@@ -23,7 +23,7 @@ use crate::{
         AbandonFiles, ClearMarker, CorruptionMarker, DataDirStatus, FileFault, FilePermit, QuarantineFiles,
         RemoveQuarantined, UnquarantineFiles,
     },
-    env::{Disk, Env, File},
+    env::Platform,
     log,
     node::NodeError,
     probe::probe,
@@ -71,23 +71,23 @@ fn next_file_set_number(names: &[String], prefix: &str) -> u32 {
 
 /// Reads and writes the corruption markers and quarantined files of one data directory.
 #[derive(Clone)]
-pub(in crate::node) struct CorruptionFiles<D> {
-    disk: D,
+pub(in crate::node) struct CorruptionFiles {
+    env: Platform,
     data_dir: PathBuf,
 }
 
-impl<D: Disk> CorruptionFiles<D> {
-    pub fn new<E: Env<Disk = D>>(env: &E, config: &Config) -> Self {
-        CorruptionFiles { disk: env.disk().clone(), data_dir: config.dir_data.clone() }
+impl CorruptionFiles {
+    pub fn new(env: &Platform, config: &Config) -> Self {
+        CorruptionFiles { env: env.clone(), data_dir: config.dir_data.clone() }
     }
 
     fn has_file(&self, is_sought: impl Fn(&str) -> bool) -> Result<bool, NodeError> {
-        Ok(self.disk.list(&self.data_dir).map_err(NodeError::disk)?.iter().any(|name| is_sought(name)))
+        Ok(self.env.disk().list(&self.data_dir).map_err(NodeError::disk)?.iter().any(|name| is_sought(name)))
     }
 
     /// Returns the data directory's status as far as the file names show it. The remaining fields are `false`.
     pub fn status(&self) -> Result<DataDirStatus, NodeError> {
-        let names = self.disk.list(&self.data_dir).map_err(NodeError::disk)?;
+        let names = self.env.disk().list(&self.data_dir).map_err(NodeError::disk)?;
         Ok(DataDirStatus {
             is_abandoned: names.iter().any(|name| name == ABANDONED_FILE),
             has_peers: names.iter().any(|name| name == PEERS_FILE),
@@ -106,14 +106,14 @@ impl<D: Disk> CorruptionFiles<D> {
 
     /// Returns the paths of the quarantined value logs.
     pub fn quarantined_value_logs(&self) -> io::Result<Vec<PathBuf>> {
-        let names = self.disk.list(&self.data_dir)?.into_iter();
+        let names = self.env.disk().list(&self.data_dir)?.into_iter();
         let values = names.filter(|name| name.starts_with(QUARANTINE_PREFIX) && name.ends_with(".store.values"));
         Ok(values.map(|name| self.data_dir.join(name)).collect())
     }
 
     /// Returns the numbers of the quarantined file sets. Later sets have higher numbers.
     pub fn quarantined_sets(&self) -> Result<BTreeSet<u32>, NodeError> {
-        Ok(file_set_numbers(&self.disk.list(&self.data_dir).map_err(NodeError::disk)?, QUARANTINE_PREFIX))
+        Ok(file_set_numbers(&self.env.disk().list(&self.data_dir).map_err(NodeError::disk)?, QUARANTINE_PREFIX))
     }
 
     /// Returns the path of the file `name` in the quarantined set `number`.
@@ -123,17 +123,17 @@ impl<D: Disk> CorruptionFiles<D> {
 
     /// Reads the contacts from `store.peers`. Returns `None` if the file is missing, empty or unreadable.
     pub fn contacts(&self) -> Option<PeerContacts> {
-        serde_json::from_slice(&self.disk.read(&self.data_dir.join(PEERS_FILE)).ok()?).ok()
+        serde_json::from_slice(&self.env.disk().read(&self.data_dir.join(PEERS_FILE)).ok()?).ok()
     }
 
     /// Reads the contacts of the quarantined set `number`. Returns `None` if the file is missing, empty or unreadable.
     pub fn quarantined_contacts(&self, number: u32) -> Option<PeerContacts> {
-        serde_json::from_slice(&self.disk.read(&self.quarantined_path(number, PEERS_FILE)).ok()?).ok()
+        serde_json::from_slice(&self.env.disk().read(&self.quarantined_path(number, PEERS_FILE)).ok()?).ok()
     }
 
     /// Reads the corruption marker, which lists the errors of earlier runs that hit a bad page.
     pub fn read_marker(&self) -> Result<Option<CorruptionMarker>, NodeError> {
-        let read = || self.disk.read(&self.data_dir.join(MARKER_FILE)).map_err(NodeError::disk);
+        let read = || self.env.disk().read(&self.data_dir.join(MARKER_FILE)).map_err(NodeError::disk);
         let text = self.has_file(|name| name == MARKER_FILE)?.then(read).transpose()?;
         Ok(text.map(|text| String::from_utf8_lossy(&text).lines().map(FileFault::parse).collect()))
     }
@@ -144,12 +144,12 @@ impl<D: Disk> CorruptionFiles<D> {
         work: impl FnOnce(&Self) -> io::Result<()> + Send + 'static,
     ) -> Result<(), NodeError> {
         let files = self.clone();
-        let change = move || work(&files).and_then(|()| files.disk.sync_dir(&files.data_dir));
-        self.disk.offload(change).await.map_err(NodeError::disk)
+        let change = move || work(&files).and_then(|()| files.env.disk().sync_dir(&files.data_dir));
+        self.env.offload(change).await.map_err(NodeError::disk)
     }
 
     fn write(&self, name: &str, text: &str) -> io::Result<()> {
-        let file = self.disk.create(&self.data_dir.join(name))?;
+        let file = self.env.disk().create(&self.data_dir.join(name))?;
         // Tolerate a full disk: the file's existence is enough, even without its content.
         match file.write_at(0, text.as_bytes()) {
             Err(error) if error.kind() != io::ErrorKind::StorageFull => Err(error),
@@ -163,9 +163,9 @@ impl<D: Disk> CorruptionFiles<D> {
         let (text, has_file) = (serde_json::to_string(contacts).expect("it is JSON"), self.has_peers_file()?);
         self.change_and_sync(move |files| {
             let path = files.data_dir.join(PEERS_TEMP_FILE);
-            let file = files.disk.create(&path);
+            let file = files.env.disk().create(&path);
             match file.and_then(|file| file.write_at(0, text.as_bytes()).and_then(|()| file.sync())) {
-                Ok(()) => files.disk.rename(&path, &files.data_dir.join(PEERS_FILE)),
+                Ok(()) => files.env.disk().rename(&path, &files.data_dir.join(PEERS_FILE)),
                 Err(error) if error.kind() != io::ErrorKind::StorageFull => Err(error),
                 Err(_) if has_file => Ok(()),
                 Err(_) => files.write(PEERS_FILE, ""),
@@ -176,7 +176,7 @@ impl<D: Disk> CorruptionFiles<D> {
     }
 
     pub async fn remove_contacts(&self) -> Result<(), NodeError> {
-        self.change_and_sync(|files| files.disk.remove(&files.data_dir.join(PEERS_FILE))).await
+        self.change_and_sync(|files| files.env.disk().remove(&files.data_dir.join(PEERS_FILE))).await
     }
 
     pub async fn save_marker(&self, mark: &CorruptionMarker) -> Result<(), NodeError> {
@@ -185,11 +185,11 @@ impl<D: Disk> CorruptionFiles<D> {
     }
 
     pub async fn remove_marker(&self, _: FilePermit<ClearMarker>) -> Result<(), NodeError> {
-        self.change_and_sync(|files| files.disk.remove(&files.data_dir.join(MARKER_FILE))).await
+        self.change_and_sync(|files| files.env.disk().remove(&files.data_dir.join(MARKER_FILE))).await
     }
 
     fn rename(&self, from: &str, to: &str) -> io::Result<()> {
-        self.disk.rename(&self.data_dir.join(from), &self.data_dir.join(to))
+        self.env.disk().rename(&self.data_dir.join(from), &self.data_dir.join(to))
     }
 
     /// Abandons the data files by writing `store.given-up`, so that the next start quarantines them.
@@ -200,12 +200,12 @@ impl<D: Disk> CorruptionFiles<D> {
     /// Quarantines the abandoned files of both engines by renaming them to `damaged-N.*`.
     pub async fn quarantine(&self, _: FilePermit<QuarantineFiles>) -> Result<(), NodeError> {
         self.change_and_sync(|files| {
-            let names = files.disk.list(&files.data_dir)?;
+            let names = files.env.disk().list(&files.data_dir)?;
             let number = next_file_set_number(&names, QUARANTINE_PREFIX);
             for name in names.iter().filter(|name| is_engine_file(name)) {
                 files.rename(name, &format!("{QUARANTINE_PREFIX}{number}.{name}"))?;
             }
-            files.disk.sync_dir(&files.data_dir)?;
+            files.env.disk().sync_dir(&files.data_dir)?;
             probe!(Refills, "a node sets its damaged files aside");
             log::warn!(
                 "the damaged files are renamed to {QUARANTINE_PREFIX}{number}.*: this node returns as a new store"
@@ -220,7 +220,7 @@ impl<D: Disk> CorruptionFiles<D> {
     /// files again.
     pub async fn unquarantine(&self, proof: FilePermit<UnquarantineFiles>) -> Result<String, NodeError> {
         let number = proof.number;
-        let mut names = self.disk.list(&self.data_dir).map_err(NodeError::disk)?;
+        let mut names = self.env.disk().list(&self.data_dir).map_err(NodeError::disk)?;
         let (aside, displaced) = (
             format!("{QUARANTINE_PREFIX}{number}."),
             format!("{DISPLACED_PREFIX}{}.", next_file_set_number(&names, DISPLACED_PREFIX)),
@@ -231,7 +231,7 @@ impl<D: Disk> CorruptionFiles<D> {
         names.sort_by_key(|name| name != "store.redb");
         self.change_and_sync(move |files| {
             let rename =
-                |from: &str, to: &str| files.rename(from, to).and_then(|()| files.disk.sync_dir(&files.data_dir));
+                |from: &str, to: &str| files.rename(from, to).and_then(|()| files.env.disk().sync_dir(&files.data_dir));
             for name in names.iter().filter(|name| is_engine_file(name)) {
                 rename(name, &format!("{displaced}{name}"))?;
             }
@@ -260,13 +260,13 @@ impl<D: Disk> CorruptionFiles<D> {
     async fn remove_set(&self, number: u32) -> Result<(), NodeError> {
         self.change_and_sync(move |files| {
             let (prefix, peers) = (format!("{QUARANTINE_PREFIX}{number}."), files.quarantined_path(number, PEERS_FILE));
-            let names = files.disk.list(&files.data_dir)?;
+            let names = files.env.disk().list(&files.data_dir)?;
             let paths = names.iter().filter(|name| name.starts_with(&prefix)).map(|name| files.data_dir.join(name));
-            paths.filter(|path| *path != peers).try_for_each(|path| files.disk.remove(&path))?;
+            paths.filter(|path| *path != peers).try_for_each(|path| files.env.disk().remove(&path))?;
             // Delete the contacts file last, because it identifies the cluster. Without it, the next start would keep
             // any files left by a power failure.
-            files.disk.sync_dir(&files.data_dir)?;
-            files.disk.remove(&peers)
+            files.env.disk().sync_dir(&files.data_dir)?;
+            files.env.disk().remove(&peers)
         })
         .await
     }

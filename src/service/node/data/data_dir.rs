@@ -12,7 +12,7 @@ use super::{ballast, fencing_errors};
 use crate::{
     config::Config,
     engine::{Batch, Engine, EngineError, EngineOptions, Table},
-    env::{Disk, Env, Identity, Lock, SharedIdentity, SharedLock},
+    env::{Disk, Identity, Lock, Platform, SharedIdentity, SharedLock},
     fencing::{self, FenceReason, Fencing, LocalDataDir},
     log,
     migrate::{
@@ -111,8 +111,8 @@ pub(in crate::node) type SharedDataDir = Arc<AsyncMutex<DataDir>>;
 
 impl DataDir {
     /// Opens or creates the data directory, and starts a new incarnation. The caller must hold its [`lock`].
-    pub async fn open<E: Env>(
-        env: &E,
+    pub async fn open(
+        env: &Platform,
         config: &Config,
         build: ClusterVersion,
         lock: SharedLock,
@@ -156,8 +156,8 @@ impl DataDir {
         folder.save(env).await?;
         // Raise the file format only after saving the record, so that a release which cannot read the format rejects
         // the data directory by its cluster version.
-        let (engine, disk, path) = (folder.engine.clone(), env.disk().clone(), config.dir_data.join(STORE_FILE));
-        env.disk().offload(move || migrate::raise_format(&engine, &disk, &path)).await?;
+        let (engine, disk, path) = (folder.engine.clone(), env.shared_disk(), config.dir_data.join(STORE_FILE));
+        env.offload(move || migrate::raise_format(&engine, &*disk, &path)).await?;
         Ok(folder)
     }
 
@@ -178,7 +178,7 @@ impl DataDir {
     }
 
     /// Persists the node record.
-    pub async fn save<E: Env>(&mut self, env: &E) -> Result<(), EngineError> {
+    pub async fn save(&mut self, env: &Platform) -> Result<(), EngineError> {
         let batches =
             self.prophet.as_ref().map_or(0, |prophet| prophet.durable_batch_counter().load(Ordering::Acquire));
         self.record.prophet_batches = self.record.prophet_batches.max(batches);
@@ -246,13 +246,13 @@ fn check_migration(config: &Config, version: ClusterVersion, is_restore: bool) -
 }
 
 /// Deletes the ballast file if the disk has no other space for a start.
-pub(in crate::node) fn free_ballast_if_full<E: Env>(env: &E, config: &Config) -> Result<(), NodeError> {
+pub(in crate::node) fn free_ballast_if_full(env: &Platform, config: &Config) -> Result<(), NodeError> {
     ballast::remove_if_disk_full(env.disk(), &config.dir_data, config.limits.disk_reserve).map_err(NodeError::disk)
 }
 
 /// Opens or creates the engine with the data file `name`. If that file has format 6, migrates the data directory first.
-async fn open_engine<E: Env>(
-    env: &E,
+async fn open_engine(
+    env: &Platform,
     config: &Config,
     name: &'static str,
     lock: SharedLock,
@@ -266,17 +266,17 @@ async fn open_engine<E: Env>(
     Ok(open_current(env, config, name, lock).await?)
 }
 
-async fn migrate_format6<E: Env>(env: &E, config: &Config, lock: SharedLock) -> Result<(), EngineError> {
+async fn migrate_format6(env: &Platform, config: &Config, lock: SharedLock) -> Result<(), EngineError> {
     let parts = [(PROPHET_FILE, FileKind::prophet(&config.cluster)), (STORE_FILE, FileKind::Store)];
     let parts = parts.map(|(name, content)| DataFile { name, content, segment_bytes: segment_bytes(config, name) });
-    let (disk, folder, began) = (env.disk().clone(), config.dir_data.clone(), env.now());
+    let (disk, folder, began) = (env.shared_disk(), config.dir_data.clone(), env.now());
     log::info!("the data folder has format 6: migrating it, which copies all rows");
     let migrate = move || {
         // Hold the directory lock here, because the migration may outlive a node that is stopped.
         let _lock = lock;
-        format6::migrate(&disk, &folder, &parts)
+        format6::migrate(&*disk, &folder, &parts)
     };
-    env.disk().offload(migrate).await?;
+    env.offload(migrate).await?;
     log::info!(took = ?env.now().since(began), "migrated the data folder; no build of format 6 opens it any more");
     Ok(())
 }
@@ -288,13 +288,13 @@ fn segment_bytes(config: &Config, name: &str) -> usize {
 }
 
 /// Opens or creates an engine in the current file format.
-async fn open_current<E: Env>(
-    env: &E,
+async fn open_current(
+    env: &Platform,
     config: &Config,
     name: &'static str,
     lock: SharedLock,
 ) -> Result<Engine, EngineError> {
-    let (opener, path) = (env.disk().clone(), config.dir_data.join(name));
+    let (opener, path) = (env.shared_disk(), config.dir_data.join(name));
     let limits = &config.limits;
     let space = env.disk().space(&config.dir_data).map_err(|error| EngineError::Disk(error.to_string()))?;
     // Checkpoint while opening if the disk is nearly full, because the space that the ballast freed may be gone by the
@@ -316,25 +316,25 @@ async fn open_current<E: Env>(
             ..EngineOptions::default()
         },
     };
-    env.disk().offload(move || Engine::open_with(&opener, &path, &sizes).map(|engine| engine.with_lock(lock))).await
+    env.offload(move || Engine::open_with(&*opener, &path, &sizes).map(|engine| engine.with_lock(lock))).await
 }
 
 /// Records that the node has seen its cluster replicated, so that later starts do not wait for that again.
-pub(in crate::node) async fn end_forming<E: Env>(env: &E, engine: &Engine) -> Result<(), EngineError> {
+pub(in crate::node) async fn end_forming(env: &Platform, engine: &Engine) -> Result<(), EngineError> {
     let mut batch = Batch::new(engine.view());
     batch.delete(Table::Meta, FORMING_KEY.to_vec());
     let engine = engine.clone();
-    env.disk().offload(move || engine.commit(batch)).await
+    env.offload(move || engine.commit(batch)).await
 }
 
 /// Persists the policy and its users in one batch.
-pub(in crate::node) async fn save_policy<E: Env>(env: &E, engine: &Engine, policy: &Policy) -> Result<(), EngineError> {
+pub(in crate::node) async fn save_policy(env: &Platform, engine: &Engine, policy: &Policy) -> Result<(), EngineError> {
     put_meta_rows(env, engine, vec![(POLICY_KEY, encode(policy)), (USERS_KEY, encode(&policy.users))]).await
 }
 
 /// Commits one metadata row.
-pub(in crate::node) async fn put_meta<E: Env>(
-    env: &E,
+pub(in crate::node) async fn put_meta(
+    env: &Platform,
     engine: &Engine,
     key: &[u8],
     value: Vec<u8>,
@@ -342,15 +342,15 @@ pub(in crate::node) async fn put_meta<E: Env>(
     put_meta_rows(env, engine, vec![(key, value)]).await
 }
 
-pub(super) async fn put_meta_rows<E: Env>(
-    env: &E,
+pub(super) async fn put_meta_rows(
+    env: &Platform,
     engine: &Engine,
     rows: Vec<(&[u8], Vec<u8>)>,
 ) -> Result<(), EngineError> {
     let mut batch = Batch::new(engine.view());
     rows.into_iter().for_each(|(key, value)| batch.put(Table::Meta, key.to_vec(), value.into()));
     let engine = engine.clone();
-    env.disk().offload(move || engine.commit(batch)).await
+    env.offload(move || engine.commit(batch)).await
 }
 
 /// Returns whether a file called `name` in a data directory belongs to the node, as opposed to the user.
@@ -362,13 +362,13 @@ pub fn is_own_file(name: &str) -> bool {
 
 /// Checks whether a node with `config` would accept its data directory. The check opens the engines, so `disk` must not
 /// pass writes through to the real files.
-pub fn check_data_dir<E: Env>(env: &E, disk: &impl Disk, config: &Config) -> Result<(), NodeError> {
+pub fn check_data_dir(env: &Platform, disk: &dyn Disk, config: &Config) -> Result<(), NodeError> {
     data_dir_warning(env, disk, config).map(drop)
 }
 
 /// Checks the data directory like [`check_data_dir`], and also returns the warning that the node would log at startup, if
 /// any.
-pub fn data_dir_warning<E: Env>(env: &E, disk: &impl Disk, config: &Config) -> Result<Option<String>, NodeError> {
+pub fn data_dir_warning(env: &Platform, disk: &dyn Disk, config: &Config) -> Result<Option<String>, NodeError> {
     let open = |name: &str| match Engine::open(disk, &config.dir_data.join(name)) {
         // A file in format 6 is acceptable, because a start migrates it.
         Err(error) if format6::needs_migration(&error) => {
@@ -395,11 +395,11 @@ pub(in crate::node) fn unlisted_member_warning(config: &Config) -> Option<String
 }
 
 /// Creates the data directory if it is missing, and locks it against other processes.
-pub(in crate::node) fn lock<D: Disk>(disk: &D, folder: &Path) -> Result<Box<dyn Lock>, NodeError> {
+pub(in crate::node) fn lock(disk: &dyn Disk, folder: &Path) -> Result<Box<dyn Lock>, NodeError> {
     let start = |what: &str, error: std::io::Error| {
         NodeError::Start(format!("dir-data = {:?}: {what}: {error}", folder.display().to_string()))
     };
-    disk.create_private_dir(folder, is_own_file).map_err(|error| start("cannot be made", error))?;
+    disk.create_private_dir(folder, &is_own_file).map_err(|error| start("cannot be made", error))?;
     disk.lock(&folder.join("LOCK")).map_err(|error| match error.kind() {
         std::io::ErrorKind::WouldBlock => NodeError::Start(format!(
             "dir-data = {:?} is in use by another matrixkv process; stop it, or give this node a folder of its own",
@@ -424,8 +424,8 @@ pub(in crate::node) fn read_metadata(engine: &Engine) -> Result<NodeMetadata, En
 
 /// Checks the stored record `last_batch_at_open` against the configuration and the build, and returns it with the next incarnation.
 /// Creates a record if there is none.
-pub(in crate::node) fn record_for_start<E: Env>(
-    env: &E,
+pub(in crate::node) fn record_for_start(
+    env: &Platform,
     config: &Config,
     build: ClusterVersion,
     found: Option<NodeRecord>,
@@ -507,14 +507,14 @@ mod tests {
     use super::*;
     use crate::env::real::RealEnv;
 
-    async fn open(env: &RealEnv, config: &Config) -> DataDir {
+    async fn open(env: &Platform, config: &Config) -> DataDir {
         let lock = SharedLock::new(lock(env.disk(), &config.dir_data).unwrap());
         DataDir::open(env, config, ClusterVersion::BUILD, lock).await.unwrap()
     }
 
     #[tokio::test]
     async fn disown_incarnation_overrides_second_cluster_error() {
-        let env = RealEnv::new();
+        let env = RealEnv::new().into_platform();
         let mut config = Config::default();
         config.prophet.prophet_node = true;
         let first = record_for_start(&env, &config, ClusterVersion::BUILD, None).unwrap();
@@ -543,7 +543,7 @@ mod tests {
     /// A node that has left Prophet may delete Prophet's file without being mistaken for a stale copy.
     #[tokio::test]
     async fn former_member_may_delete_prophet_file() {
-        let env = RealEnv::new();
+        let env = RealEnv::new().into_platform();
         let dir_data = std::env::temp_dir().join(format!("matrixkv-former-{}", std::process::id()));
         let mut config = Config { dir_data: dir_data.clone(), ..Config::default() };
         config.prophet.prophet_node = true;
@@ -569,7 +569,7 @@ mod tests {
     /// tasks.
     #[tokio::test]
     async fn data_dir_is_locked_until_its_engine_is_closed() {
-        let env = RealEnv::new();
+        let env = RealEnv::new().into_platform();
         let dir_data = std::env::temp_dir().join(format!("matrixkv-locked-{}", std::process::id()));
         let config = Config { dir_data: dir_data.clone(), ..Config::default() };
         let engine = open(&env, &config).await.engine;
@@ -583,7 +583,7 @@ mod tests {
     /// The version must count Prophet's batches too, or a stale copy of a Prophet member could vote again.
     #[tokio::test]
     async fn a_version_counts_the_batches_of_both_files() {
-        let env = RealEnv::new();
+        let env = RealEnv::new().into_platform();
         let dir_data = std::env::temp_dir().join(format!("matrixkv-folder-{}", std::process::id()));
         let mut config = Config { dir_data: dir_data.clone(), ..Config::default() };
         config.prophet.prophet_node = true;

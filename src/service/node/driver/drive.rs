@@ -20,7 +20,7 @@ use super::{
 };
 use crate::{
     engine::{Batch, Engine, EngineError, FlushLag, LiveBytes, View, rows_scanned},
-    env::{CpuWork, Disk, Env, Space, within},
+    env::{BlockingPool, CpuWork, Platform, Space, within},
     invariant::invariant,
     metrics::Metrics,
     probe::probe,
@@ -130,8 +130,8 @@ pub(in crate::node) struct DriverSetup {
 
 /// Drives `machine` until the inbox closes or the state machine stops, then returns it. `deliver` sends its messages;
 /// for the store that is `Outbox::deliver` in [`crate::node::store_tasks`].
-pub(in crate::node) async fn drive<E: Env, M: DrivenMachine>(
-    env: E,
+pub(in crate::node) async fn drive<M: DrivenMachine>(
+    env: Platform,
     engine: Engine,
     machine: M,
     inbox: &mut Inbox<M::Input>,
@@ -163,8 +163,8 @@ pub(in crate::node) async fn drive<E: Env, M: DrivenMachine>(
     Ok(driver.machine)
 }
 
-struct Driver<E, M: DrivenMachine, D> {
-    env: E,
+struct Driver<M: DrivenMachine, D> {
+    env: Platform,
     engine: Engine,
     machine: M,
     setup: DriverSetup,
@@ -185,7 +185,7 @@ struct Driver<E, M: DrivenMachine, D> {
     work: CpuWork,
 }
 
-impl<E: Env, M: DrivenMachine, D: FnMut(&M, Vec<M::Send>) + Send> Driver<E, M, D> {
+impl<M: DrivenMachine, D: FnMut(&M, Vec<M::Send>) + Send> Driver<M, D> {
     /// Feeds one turn's inputs to the state machine. If it has no work, waits for an input, a tick or a completed sync.
     /// Returns `false` if the inbox is closed.
     async fn receive_inputs(&mut self, inbox: &mut Inbox<M::Input>) -> bool {
@@ -214,7 +214,7 @@ impl<E: Env, M: DrivenMachine, D: FnMut(&M, Vec<M::Send>) + Send> Driver<E, M, D
                     match within(&self.env, end.since(self.env.now()), select(input, synced)).await {
                         Some(Either::Left((next, _))) => {
                             // Let other tasks queue their inputs first, so that they share this turn.
-                            self.env.let_others_run().await;
+                            self.env.yield_now().await;
                             next
                         }
                         _ => break,
@@ -392,10 +392,10 @@ impl<E: Env, M: DrivenMachine, D: FnMut(&M, Vec<M::Send>) + Send> Driver<E, M, D
         let (began, must_sync) = (self.env.now(), batch.must_sync());
         let is_brief = self.engine.is_fast_commit(&batch);
         let writes_through = self.engine.forced_checkpoints();
-        let (committer, disk, folder) = (self.engine.clone(), self.env.disk().clone(), self.setup.data_dir.clone());
+        let (committer, disk, folder) = (self.engine.clone(), self.env.shared_disk(), self.setup.data_dir.clone());
         let work = move || committer.commit(batch).map(|()| disk.space(&folder).ok());
-        let disk = self.env.disk();
-        let space = if is_brief { disk.run_inline(work).await? } else { disk.offload(work).await? };
+        let pool = if is_brief { BlockingPool::Inline } else { BlockingPool::General };
+        let space = self.env.offload_to(pool, work).await?;
         self.setup.metrics.record_commit(self.env.now().since(began));
         if self.engine.forced_checkpoints() > writes_through {
             self.env.observe(&TraceEvent::Disk(DiskEvent::WroteThrough(self.setup.flusher.file)));
@@ -418,11 +418,7 @@ impl<E: Env, M: DrivenMachine, D: FnMut(&M, Vec<M::Send>) + Send> Driver<E, M, D
         let reserve = self.setup.disk_reserve;
         if (reserve / 2..reserve).contains(&space.available) && !self.engine.must_flush() {
             let (engine, _underway) = (self.engine.clone(), self.setup.watchdog.begin_turn());
-            self.env
-                .disk()
-                .offload(move || engine.close_segment())
-                .await
-                .inspect_err(|error| failed(&self.env, error))?;
+            self.env.offload(move || engine.close_segment()).await.inspect_err(|error| failed(&self.env, error))?;
             self.setup.flusher.start_if_needed(&self.env, &self.engine);
         }
         Ok(())
@@ -444,7 +440,7 @@ fn cpu_time_budget(work: &CpuWork) -> Duration {
     Duration::from_nanos(work.inputs * 50_000 + work.rows_scanned * 5_000 + work.bytes * 10)
 }
 
-fn failed<E: Env>(env: &E, error: &EngineError) {
+fn failed(env: &Platform, error: &EngineError) {
     env.observe(&TraceEvent::Disk(DiskEvent::Failed(error.to_string())));
 }
 
@@ -481,7 +477,7 @@ mod tests {
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn a_read_that_hangs_is_noticed() {
-        let (env, limit) = (RealEnv::new(), Duration::from_millis(80));
+        let (env, limit) = (RealEnv::new().into_platform(), Duration::from_millis(80));
         let folder = std::env::temp_dir().join(format!("matrixkv-drive-{}", std::process::id()));
         env.disk().create_dir(&folder).unwrap();
         let engine = Engine::open(env.disk(), &folder.join("hangs.redb")).unwrap();

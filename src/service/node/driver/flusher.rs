@@ -11,7 +11,7 @@ use crate::{
     buggify::buggify,
     config::Limits,
     engine::{Engine, EngineError, LiveBytes, Reclaimer, ShrinkJob},
-    env::{Disk, Env},
+    env::Platform,
     types::{DiskEvent, Instant, TraceEvent},
 };
 
@@ -83,7 +83,7 @@ impl Flusher {
     }
 
     /// Starts a flush if there is something to write and the background task is not already running.
-    pub fn start_if_needed<E: Env>(&self, env: &E, engine: &Engine) {
+    pub fn start_if_needed(&self, env: &Platform, engine: &Engine) {
         if engine.must_flush() {
             self.spawn(env, engine);
         }
@@ -96,7 +96,7 @@ impl Flusher {
 
     /// Periodically measures the slack (reusable bytes) in the files, and starts reclaiming space. Called on every
     /// tick. Returns each new measurement once.
-    pub fn poll_slack<E: Env>(&mut self, env: &E, engine: &Engine, live: Option<LiveBytes>) -> Option<u64> {
+    pub fn poll_slack(&mut self, env: &Platform, engine: &Engine, live: Option<LiveBytes>) -> Option<u64> {
         let mut state = lock(&self.state);
         if env.now().since(self.last_slack_check) >= SLACK_CHECK_INTERVAL {
             (self.last_slack_check, state.pending_slack_check) = (env.now(), Some(live));
@@ -109,7 +109,7 @@ impl Flusher {
         slack
     }
 
-    fn spawn<E: Env>(&self, env: &E, engine: &Engine) {
+    fn spawn(&self, env: &Platform, engine: &Engine) {
         if std::mem::replace(&mut lock(&self.state).is_running, true) {
             return;
         }
@@ -122,7 +122,7 @@ impl Flusher {
             state: self.state.clone(),
         };
         env.spawn("flush", async move {
-            buggify!(E, Engine, "flush-late");
+            buggify!(Engine, "flush-late");
             // The engine records any error, and the driver picks it up from there.
             let _ = work.run().await;
             lock(&work.state).is_running = false;
@@ -131,8 +131,8 @@ impl Flusher {
 }
 
 /// The background task of a [`Flusher`].
-struct FlushTask<E> {
-    env: E,
+struct FlushTask {
+    env: Platform,
     engine: Engine,
     file: &'static str,
     path: PathBuf,
@@ -141,10 +141,10 @@ struct FlushTask<E> {
     state: Arc<Mutex<FlusherState>>,
 }
 
-impl<E: Env> FlushTask<E> {
+impl FlushTask {
     async fn run(&self) -> Result<(), EngineError> {
         loop {
-            let (engine, disk, path) = (self.engine.clone(), self.env.disk().clone(), self.path.clone());
+            let (engine, disk, path) = (self.engine.clone(), self.env.shared_disk(), self.path.clone());
             let (look, shrinking, mut reclaimer) = {
                 let mut state = lock(&self.state);
                 state.is_writing =
@@ -154,25 +154,25 @@ impl<E: Env> FlushTask<E> {
             // Measure the slack first, because a busy engine always has something to flush and would starve the check.
             if let Some(live) = look {
                 let look =
-                    move || engine.check_slack(&mut reclaimer, &disk, &path, live).map(|found| (found, reclaimer));
-                let ((slack, due), reclaimer) = self.env.disk().offload(look).await?;
+                    move || engine.check_slack(&mut reclaimer, &*disk, &path, live).map(|found| (found, reclaimer));
+                let ((slack, due), reclaimer) = self.env.offload(look).await?;
                 let mut state = lock(&self.state);
                 (state.reclaimer, state.slack, state.shrinking) = (reclaimer, Some(slack), shrinking.or(due));
             } else if engine.must_flush() {
                 self.flush().await?;
             } else if let Some(shrinking) = shrinking {
-                buggify!(E, DiskSpace, "file-shrinking-late");
+                buggify!(DiskSpace, "file-shrinking-late");
                 let began = self.env.now();
-                let shrinking = self.env.disk().offload(move || engine.shrink(&disk, &path, shrinking)).await?;
+                let shrinking = self.env.offload(move || engine.shrink(&*disk, &path, shrinking)).await?;
                 lock(&self.state).advance(shrinking);
                 self.env.sleep(self.env.now().since(began).min(PAUSE_MIN)).await;
             } else if engine.must_index() && self.has_space() {
                 let began = self.env.now();
-                self.env.disk().offload(move || engine.build_index_step()).await?;
+                self.env.offload(move || engine.build_index_step()).await?;
                 self.env.sleep(self.env.now().since(began).min(PAUSE_MAX)).await;
             } else if engine.can_release_space() {
-                buggify!(E, Engine, "space-release-late");
-                self.env.disk().offload(move || engine.release_space()).await?;
+                buggify!(Engine, "space-release-late");
+                self.env.offload(move || engine.release_space()).await?;
             } else {
                 return Ok(());
             }
@@ -189,11 +189,11 @@ impl<E: Env> FlushTask<E> {
         let env = &self.env;
         env.observe(&TraceEvent::Disk(DiskEvent::Flushing(self.file)));
         loop {
-            buggify!(E, Engine, "flush-part-late");
+            buggify!(Engine, "flush-part-late");
             let began = env.now();
             let engine = self.engine.clone();
             let part = move || engine.flush().map(|has_more| (has_more, engine.is_flush_ahead()));
-            match env.disk().offload(part).await? {
+            match env.offload(part).await? {
                 (false, _) => {
                     env.observe(&TraceEvent::Disk(DiskEvent::Flushed(self.file)));
                     return Ok(());

@@ -13,7 +13,7 @@ use tokio::sync::oneshot;
 use super::inboxes::{Inbox, InboxSender, inbox};
 use crate::{
     config::Config,
-    env::{Env, Network, ReplyPath, RestrictedNetwork},
+    env::{ReplyPath, Transport},
     gauge::gauge,
     invariant::invariant,
     prophet, store,
@@ -28,21 +28,21 @@ pub(in crate::node) enum ReplyTo {
 }
 
 /// The store's mailbox, which is opened once the store has registered with Prophet.
-pub(in crate::node) type StoreMailbox<E> = Arc<Mailbox<E, store::Input>>;
+pub(in crate::node) type StoreMailbox = Arc<Mailbox<store::Input>>;
 /// Prophet's mailbox, which is opened only on a Prophet node.
-pub(in crate::node) type ProphetMailbox<E> = Arc<Mailbox<E, prophet::Input>>;
+pub(in crate::node) type ProphetMailbox = Arc<Mailbox<prophet::Input>>;
 
 /// Queues inputs of type `I` for a state machine, and routes its responses back to the requesters.
-pub(in crate::node) struct Mailbox<E: Env, I> {
+pub(in crate::node) struct Mailbox<I> {
     sender: OnceLock<InboxSender<I>>,
     /// The reply destinations of pending requests, by ticket. The state machines bound their number.
     pending: Mutex<BTreeMap<u64, ReplyTo>>,
     next_ticket: AtomicU64,
-    network: RestrictedNetwork<E::Network>,
+    network: Transport,
 }
 
-impl<E: Env, I: 'static> Mailbox<E, I> {
-    pub fn new(network: RestrictedNetwork<E::Network>) -> Arc<Self> {
+impl<I: 'static> Mailbox<I> {
+    pub fn new(network: Transport) -> Arc<Self> {
         let mailbox = Arc::new(Mailbox {
             sender: OnceLock::new(),
             pending: Mutex::default(),
@@ -93,7 +93,7 @@ impl<E: Env, I: 'static> Mailbox<E, I> {
     }
 }
 
-impl<E: Env> Mailbox<E, store::Input> {
+impl Mailbox<store::Input> {
     /// Queues `input` for the store. Returns `false` if the store has not started or its inbox is full.
     pub fn send(&self, input: store::Input) -> bool {
         self.sender.get().is_some_and(|sender| match input {
@@ -110,7 +110,7 @@ impl<E: Env> Mailbox<E, store::Input> {
     }
 }
 
-impl<E: Env> Mailbox<E, prophet::Input> {
+impl Mailbox<prophet::Input> {
     /// Queues `input` for Prophet. Returns `false` if this node is not a member or the inbox is full.
     pub fn send(&self, input: prophet::Input) -> bool {
         self.sender.get().is_some_and(|sender| sender.send(input.payload_bytes(), input))

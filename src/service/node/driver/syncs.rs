@@ -9,7 +9,7 @@ use futures_util::future::BoxFuture;
 
 use crate::{
     engine::{Engine, EngineError},
-    env::{Disk, Env, Space},
+    env::{Platform, Space},
     planted,
     types::{Instant, TraceEvent},
 };
@@ -59,13 +59,13 @@ impl<S> SyncQueue<S> {
 
     /// Starts a sync if one is needed and none is in flight. With `writes_all`, staged batches that need no sync are
     /// written out as well.
-    pub fn start_if_needed<E: Env>(&mut self, env: &E, engine: &Engine, folder: &Path, writes_all: bool) {
+    pub fn start_if_needed(&mut self, env: &Platform, engine: &Engine, folder: &Path, writes_all: bool) {
         let must_sync = self.needed_batch > self.durable_batch;
         if self.in_flight.is_some() || self.completed.is_some() || !(must_sync || writes_all && engine.has_staged()) {
             return;
         }
-        let (engine, disk, folder) = (engine.clone(), env.disk().clone(), folder.to_owned());
-        let work = env.disk().offload(move || engine.sync(must_sync).map(|()| disk.space(&folder).ok()));
+        let (engine, disk, folder) = (engine.clone(), env.shared_disk(), folder.to_owned());
+        let work = env.offload(move || engine.sync(must_sync).map(|()| disk.space(&folder).ok()));
         self.in_flight =
             Some(InFlightSync { work: Box::pin(work), started_at: env.now(), covered_batch: self.needed_batch });
     }

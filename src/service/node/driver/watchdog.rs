@@ -13,7 +13,7 @@ use std::{
     time::Duration,
 };
 
-use crate::{env::Env, node::NodeError};
+use crate::{env::Platform, node::NodeError};
 
 /// The number of checks per stall timeout. A hung disk is detected at most one check late.
 const CHECKS_PER_TIMEOUT: u32 = 8;
@@ -47,7 +47,7 @@ impl Watchdog {
 
     /// Fails once a turn has been running for longer than `limit`. Returns `Ok` when all other clones have been
     /// dropped.
-    pub async fn run<E: Env>(self, env: E, limit: Duration) -> Result<(), NodeError> {
+    pub async fn run(self, env: Platform, limit: Duration) -> Result<(), NodeError> {
         let (mut seen, mut looks) = (None, 0);
         let turns = Arc::downgrade(&self.0);
         drop(self);
@@ -77,7 +77,7 @@ mod tests {
 
     #[tokio::test]
     async fn reports_a_hung_turn_but_not_many_short_ones() {
-        let (env, watch, limit) = (RealEnv::new(), Watchdog::default(), Duration::from_millis(80));
+        let (env, watch, limit) = (RealEnv::new().into_platform(), Watchdog::default(), Duration::from_millis(80));
         let busy = async {
             loop {
                 let _turn = watch.begin_turn();

@@ -13,7 +13,7 @@ use super::{
 };
 use crate::{
     coordinator::consistent_snapshot::ConsistentSnapshotCoordinator,
-    env::{Channel, Env, EnvelopeSender, Identity, Network, NetworkEvent, ReplyPath},
+    env::{Channel, EnvelopeSender, Identity, NetworkEvent, ReplyPath},
     log,
     node::{
         context::Context,
@@ -49,30 +49,30 @@ fn may_newcomer_send(body: &Body) -> bool {
 }
 
 /// The task that receives all network events and local calls, and passes each to its handler.
-pub(in crate::node) struct Dispatcher<E: Env> {
-    pub context: Arc<Context<E>>,
-    pub store: StoreMailbox<E>,
-    pub prophet: ProphetMailbox<E>,
+pub(in crate::node) struct Dispatcher {
+    pub context: Arc<Context>,
+    pub store: StoreMailbox,
+    pub prophet: ProphetMailbox,
     pub peers: DialledPeers,
-    pub disk_requests: DiskRequestHandler<E>,
-    pub health_reporter: HealthReporter<E>,
-    pub users: Arc<PolicySync<E>>,
-    pub transactions: Arc<Transactions<E>>,
-    pub watches: Arc<Watches<E>>,
-    pub consistent_snapshots: ConsistentSnapshotCoordinator<E>,
+    pub disk_requests: DiskRequestHandler,
+    pub health_reporter: HealthReporter,
+    pub users: Arc<PolicySync>,
+    pub transactions: Arc<Transactions>,
+    pub watches: Arc<Watches>,
+    pub consistent_snapshots: ConsistentSnapshotCoordinator,
     pub cursors: Arc<ScanCursors>,
     pub cluster_contact: watch::Sender<Option<Identity>>,
-    pub fencing_gate: FencingGate<E>,
+    pub fencing_gate: FencingGate,
     pub seal: Seal,
     /// Detects duplicates of other nodes' requests, so that each request is executed or forwarded only once.
     pub dedup: Dedup,
-    pub forwarder: Forwarder<E>,
+    pub forwarder: Forwarder,
     pub etcd_layer: Arc<Layer>,
     /// Prophet's members and leader according to this node's replica of Prophet.
     pub discovered: watch::Receiver<DiscoveredMembers>,
 }
 
-impl<E: Env> Dispatcher<E> {
+impl Dispatcher {
     pub async fn run(mut self, mut events: mpsc::Receiver<NetworkEvent>, mut local: mpsc::Receiver<LocalCall>) {
         loop {
             tokio::select! {
@@ -89,7 +89,7 @@ impl<E: Env> Dispatcher<E> {
             // Let other tasks queue more work before waiting. Otherwise this task would be woken for every single
             // request.
             if events.is_empty() && local.is_empty() {
-                self.context.env.let_others_run().await;
+                self.context.env.yield_now().await;
             }
         }
     }

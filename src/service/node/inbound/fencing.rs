@@ -4,7 +4,7 @@
 use std::{collections::VecDeque, sync::Arc, time::Duration};
 
 use crate::{
-    env::{Channel, Env, EnvelopeSender, Identity, Network, ReplyPath},
+    env::{Channel, EnvelopeSender, Identity, ReplyPath},
     fencing::{Caller, CallerStatus, Disposition, FencingDecision},
     health::IGNORED_NODE_HELP,
     log,
@@ -32,15 +32,15 @@ pub(super) struct InboundMessage {
 }
 
 /// Applies the fencing decision for each incoming message: deliver it, hold it, drop it, or exit the node.
-pub(in crate::node) struct FencingGate<E: Env> {
-    context: Arc<Context<E>>,
+pub(in crate::node) struct FencingGate {
+    context: Arc<Context>,
     /// The known issuers of watch tokens. Every admitted incarnation is added, because its tokens outlive it.
     issuers: IssuerRegistry,
     held: HeldMessages,
 }
 
-impl<E: Env> FencingGate<E> {
-    pub fn new(context: Arc<Context<E>>, issuers: IssuerRegistry) -> FencingGate<E> {
+impl FencingGate {
+    pub fn new(context: Arc<Context>, issuers: IssuerRegistry) -> FencingGate {
         for (node, version) in &context.address_book().versions.data_dirs {
             issuers.record_peer(TokenIssuer::new(*node, version.incarnation));
         }

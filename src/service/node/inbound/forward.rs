@@ -11,7 +11,7 @@ use tokio::sync::Semaphore;
 use crate::{
     budget::semaphore,
     buggify::buggify,
-    env::{Channel, Env, Network, ReplyPath},
+    env::{Channel, ReplyPath},
     node::context::Context,
     router::CallError,
     types::{CallId, NodeToken},
@@ -24,13 +24,13 @@ const IN_FLIGHT_MAX: usize = 16_384;
 const TIMEOUT_MAX: Duration = Duration::from_secs(60);
 
 /// Relays requests on behalf of other nodes.
-pub(in crate::node) struct Forwarder<E: Env> {
-    context: Arc<Context<E>>,
+pub(in crate::node) struct Forwarder {
+    context: Arc<Context>,
     permits: Arc<Semaphore>,
 }
 
-impl<E: Env> Forwarder<E> {
-    pub fn new(context: Arc<Context<E>>) -> Self {
+impl Forwarder {
+    pub fn new(context: Arc<Context>) -> Self {
         Forwarder { context, permits: semaphore("forwarded requests", IN_FLIGHT_MAX) }
     }
 
@@ -48,7 +48,7 @@ impl<E: Env> Forwarder<E> {
         };
         let context = self.context.clone();
         self.context.env.spawn("forward", async move {
-            buggify!(E, Relay, "forwarding-late");
+            buggify!(Relay, "forwarding-late");
             let response = match context.router.rpc().call(channel, &address, request, timeout.min(TIMEOUT_MAX)).await {
                 Ok(response) => response,
                 Err(CallError::NotSent) => Response::NotForwarded,

@@ -27,7 +27,7 @@ use tokio::sync::watch;
 use crate::{
     config::{Config, host_port},
     engine::{Batch, EngineError, Table},
-    env::{AllowList, Disk, Env, Identity, Network, ReplyPath},
+    env::{AllowList, Identity, ReplyPath},
     log,
     node::{
         NodeError,
@@ -76,7 +76,7 @@ pub(in crate::node) struct DataDirFingerprint {
 }
 
 impl DataDirFingerprint {
-    pub fn new<E: Env>(context: &Context<E>) -> Result<DataDirFingerprint, EngineError> {
+    pub fn new(context: &Context) -> Result<DataDirFingerprint, EngineError> {
         let saved = context.engine.view().get(Table::Meta, FINGERPRINT_ROW)?.map(|row| decode(&row)).transpose()?;
         Ok(DataDirFingerprint { saved, current: context.env.disk().fingerprint(&context.config.dir_data) })
     }
@@ -86,7 +86,7 @@ impl DataDirFingerprint {
     }
 
     /// Persists the current fingerprint if it differs from the saved one.
-    pub async fn save_allow_list<E: Env>(&mut self, context: &Context<E>) -> Result<(), EngineError> {
+    pub async fn save_allow_list(&mut self, context: &Context) -> Result<(), EngineError> {
         let Some(present) = self.current else { return Ok(()) };
         if !self.is_unchanged() {
             put_meta(&context.env, &context.engine, FINGERPRINT_ROW, encode(&present)).await?;
@@ -104,8 +104,8 @@ pub(in crate::node) struct PendingMove {
 
 /// Sets up the allow-list if the node has moved, at this start or an earlier one. Returns a [`PendingMove`] to decide if the
 /// move is new. Must run before any task dials another node.
-pub(in crate::node) async fn restrict_if_moved<E: Env>(
-    context: &Context<E>,
+pub(in crate::node) async fn restrict_if_moved(
+    context: &Context,
     folder: &SharedDataDir,
 ) -> Result<Option<PendingMove>, EngineError> {
     planted!(TalkToCopies, return Ok(None));
@@ -129,7 +129,7 @@ pub(in crate::node) async fn restrict_if_moved<E: Env>(
 
 /// Returns whether this node's addresses as a Prophet member have changed. This check is needed because a member
 /// persists the other members' addresses before its store has registered.
-async fn has_member_moved<E: Env>(context: &Context<E>, folder: &SharedDataDir) -> Result<bool, EngineError> {
+async fn has_member_moved(context: &Context, folder: &SharedDataDir) -> Result<bool, EngineError> {
     let (config, node) = (&context.config, context.identity.get().node);
     Ok(known_members(context, folder).await?.iter().any(|member| {
         member.node == node
@@ -140,7 +140,7 @@ async fn has_member_moved<E: Env>(context: &Context<E>, folder: &SharedDataDir) 
 
 /// Sets the allow-list, or lifts the restriction for `None`. The addresses in the node's configuration are always
 /// allowed.
-fn set_allow_list<E: Env>(context: &Context<E>, list: Option<BTreeSet<String>>) {
+fn set_allow_list(context: &Context, list: Option<BTreeSet<String>>) {
     let (config, allowed) = (&context.config, context.network.allowed());
     allowed.set(list);
     allowed.add(own_addresses(config).into_iter().chain(configured_peers(config)));
@@ -169,7 +169,7 @@ fn is_member_allowed(allowed: &AllowList, member: &MemberInfo) -> bool {
 
 impl PendingMove {
     /// Decides which nodes this one may dial. Neither the store nor the Prophet member may start before this returns.
-    pub async fn decide<E: Env>(self, context: &Context<E>, folder: &SharedDataDir) -> Result<(), NodeError> {
+    pub async fn decide(self, context: &Context, folder: &SharedDataDir) -> Result<(), NodeError> {
         let (config, node) = (&context.config, context.identity.get().node);
         let (own, others): (Vec<_>, Vec<_>) =
             known_members(context, folder).await?.into_iter().partition(|member| member.node == node);
@@ -204,7 +204,7 @@ impl PendingMove {
 
 /// Returns Prophet's members with the addresses that the data directory records. Prefers the local replica of Prophet,
 /// because the address book lags behind by a few seconds.
-async fn known_members<E: Env>(context: &Context<E>, folder: &SharedDataDir) -> Result<Vec<MemberInfo>, EngineError> {
+async fn known_members(context: &Context, folder: &SharedDataDir) -> Result<Vec<MemberInfo>, EngineError> {
     let folder = folder.lock().await;
     if let (Membership::Member(_), Some(engine)) = (folder.record.membership, &folder.prophet) {
         let (env, config) = (&context.env, ProphetConfig::new(&context.config));
@@ -219,7 +219,7 @@ async fn known_members<E: Env>(context: &Context<E>, folder: &SharedDataDir) -> 
 
 /// Returns the token of the node of this cluster that runs at the member's old client URL, if any. The query uses HTTP,
 /// because a hello would make that node remember this incarnation.
-async fn node_at<E: Env>(context: &Context<E>, member: &MemberInfo) -> Option<NodeToken> {
+async fn node_at(context: &Context, member: &MemberInfo) -> Option<NodeToken> {
     let standing = fetch_bootstrap_status(&context.env, &member.client_url, RESPONSE_TIMEOUT).await.ok()?;
     let own = context.identity.get();
     // The old address may be an alias of this very process.
@@ -268,10 +268,7 @@ pub(in crate::node) fn allow_from_message(allowed: &AllowList, sender: &Identity
 
 /// Removes disallowed addresses from the member list that this node serves at its client URL. A new node has no
 /// allow-list yet, and dials every address that it finds there.
-pub(in crate::node) fn without_old_addresses<E: Env>(
-    context: &Context<E>,
-    mut discovery: DiscoveredMembers,
-) -> DiscoveredMembers {
+pub(in crate::node) fn without_old_addresses(context: &Context, mut discovery: DiscoveredMembers) -> DiscoveredMembers {
     let (config, allowed) = (&context.config, context.network.allowed());
     for member in discovery.members.iter_mut().filter(|member| !is_member_allowed(allowed, member)) {
         // Substitute this member's own new addresses. Without a quorum they never reach the metadata, but a recovery
@@ -288,15 +285,15 @@ pub(in crate::node) fn without_old_addresses<E: Env>(
 
 /// Tells a joining or registering node to keep an allow-list too, if this node has one. Must be called before sending
 /// the response, from which that node learns addresses.
-pub(in crate::node) fn propagate_allow_list<E: Env>(context: &Context<E>, via: &ReplyPath) {
+pub(in crate::node) fn propagate_allow_list(context: &Context, via: &ReplyPath) {
     if context.network.allowed().is_set() {
         context.network.reply(via, Body::RequestAddresses);
     }
 }
 
 /// Starts an allow-list on this node when a member has asked for one with [`propagate_allow_list`].
-pub(in crate::node) fn inherit_allow_list<E: Env>(
-    context: &Arc<Context<E>>,
+pub(in crate::node) fn inherit_allow_list(
+    context: &Arc<Context>,
     via: &ReplyPath,
     discovered: watch::Receiver<DiscoveredMembers>,
 ) {
@@ -308,7 +305,7 @@ pub(in crate::node) fn inherit_allow_list<E: Env>(
 }
 
 /// Persists the allow-list, if there is one.
-pub(in crate::node) async fn save_allow_list<E: Env>(context: &Context<E>) -> Result<(), EngineError> {
+pub(in crate::node) async fn save_allow_list(context: &Context) -> Result<(), EngineError> {
     let _turn = context.saved_address_book.write_lock.lock().await;
     let Some(allowed) = context.network.allowed().get() else { return Ok(()) };
     put_meta(
@@ -322,8 +319,8 @@ pub(in crate::node) async fn save_allow_list<E: Env>(context: &Context<E>) -> Re
 
 /// Extends and persists the allow-list until it is complete, and then drops it. `discovered` has the members according
 /// to this node's replica of Prophet.
-pub(in crate::node) async fn maintain_allow_list<E: Env>(
-    context: Arc<Context<E>>,
+pub(in crate::node) async fn maintain_allow_list(
+    context: Arc<Context>,
     discovered: watch::Receiver<DiscoveredMembers>,
 ) -> Result<(), NodeError> {
     let (env, allowed) = (&context.env, context.network.allowed());
@@ -367,7 +364,7 @@ pub(in crate::node) async fn maintain_allow_list<E: Env>(
 
 /// Fetches the member lists from the allowed client URLs, and allows the members in them. Otherwise two followers would
 /// never learn each other's addresses.
-async fn discover_members<E: Env>(context: &Context<E>, address_book: &AddressBook) {
+async fn discover_members(context: &Context, address_book: &AddressBook) {
     let allowed = context.network.allowed();
     let known = address_book.members.iter().map(|member| &member.client_url);
     let mut urls: BTreeSet<_> = known.chain(&context.config.prophet.external_etcd).collect();
@@ -383,14 +380,14 @@ async fn discover_members<E: Env>(context: &Context<E>, address_book: &AddressBo
 }
 
 /// Deletes the allow-list, and lifts the restriction on dialling.
-async fn remove_allow_list<E: Env>(context: &Context<E>) -> Result<(), EngineError> {
+async fn remove_allow_list(context: &Context) -> Result<(), EngineError> {
     // Persist the address book first, because a start without an allow-list relies on it.
     context.save_address_book().await?;
     let _turn = context.saved_address_book.write_lock.lock().await;
     let mut batch = Batch::new(context.engine.view());
     batch.delete(Table::Meta, ALLOW_LIST_ROW.to_vec());
     let engine = context.engine.clone();
-    context.env.disk().offload(move || engine.commit(batch)).await?;
+    context.env.offload(move || engine.commit(batch)).await?;
     context.network.allowed().set(None);
     log::info!("all nodes have been heard at their new addresses: the move is complete");
     Ok(())

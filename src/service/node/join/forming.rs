@@ -12,7 +12,6 @@ use futures_util::future::join_all;
 
 use super::peer_list::{self, RESPONSE_TIMEOUT_MIN};
 use crate::{
-    env::Env,
     health::REDUNDANT_VOTERS_MIN,
     log,
     node::{NodeError, context::Context, data::data_dir::end_forming},
@@ -29,7 +28,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 pub(in crate::node) const NOT_JOINED_REASON: &str = "this node has not joined it yet";
 
 /// Waits until the cluster is replicated or a peer reports that it once was, and then starts accepting writes.
-pub(in crate::node) async fn wait_until_formed<E: Env>(context: Arc<Context<E>>) -> Result<(), NodeError> {
+pub(in crate::node) async fn wait_until_formed(context: Arc<Context>) -> Result<(), NodeError> {
     // Run both checks concurrently, because an unreachable peer makes a poll slow and must not delay the check of the
     // cluster.
     tokio::select! {
@@ -43,7 +42,7 @@ pub(in crate::node) async fn wait_until_formed<E: Env>(context: Arc<Context<E>>)
     Ok(())
 }
 
-async fn wait_until_replicated<E: Env>(context: &Context<E>) {
+async fn wait_until_replicated(context: &Context) {
     loop {
         if let Some(settings) = context.router.known_settings().filter(|_| !context.router.store().is_none()) {
             let status = context.router.status().await;
@@ -57,7 +56,7 @@ async fn wait_until_replicated<E: Env>(context: &Context<E>) {
     }
 }
 
-async fn wait_for_serving_peer<E: Env>(context: &Context<E>) {
+async fn wait_for_serving_peer(context: &Context) {
     let mut rounds = peer_list::PeerPoller::new();
     loop {
         context.env.sleep(POLL_INTERVAL).await;

@@ -13,7 +13,7 @@ use super::{
 };
 use crate::{
     engine::{Batch, Engine, EngineError},
-    env::{Channel, Disk, Env, Identity, within},
+    env::{Channel, Identity, within},
     log,
     node::{
         NodeError,
@@ -50,7 +50,7 @@ enum JoinOutcome {
     },
 }
 
-impl<E: Env> ProphetTask<E> {
+impl ProphetTask {
     /// Joins a cluster or founds one. A node with other `peers` decides by the rule in [`peer_list`].
     pub(super) async fn join_or_found(&self, engine: &Engine, inbox: &mut Inbox<Input>) -> Result<(), NodeError> {
         let Context { env, config, .. } = &*self.context;
@@ -253,7 +253,7 @@ impl<E: Env> ProphetTask<E> {
 
     async fn commit(&self, engine: &Engine, batch: Batch) -> Result<(), EngineError> {
         let engine = engine.clone();
-        self.context.env.disk().offload(move || engine.commit(batch)).await
+        self.context.env.offload(move || engine.commit(batch)).await
     }
 
     /// Persists the membership in the node record, after the raft group's rows have been made durable. After a crash
@@ -274,7 +274,7 @@ impl<E: Env> ProphetTask<E> {
 }
 
 /// Describes this node as a new Prophet member, which has no replica id and no vote yet.
-pub(super) fn own_member_info<E: Env>(context: &Context<E>) -> MemberInfo {
+pub(super) fn own_member_info(context: &Context) -> MemberInfo {
     let config = &context.config;
     MemberInfo {
         id: ReplicaId::NONE,
@@ -300,7 +300,7 @@ fn founding_refused_error(peer: &Identity) -> NodeError {
     ))
 }
 
-async fn send_join_request<E: Env>(rpc: &Rpc<E>, address: &str, request: &JoinRequest) -> Option<JoinReply> {
+async fn send_join_request(rpc: &Rpc, address: &str, request: &JoinRequest) -> Option<JoinReply> {
     match rpc.call(Channel::Member, address, Request::Join(request.clone()), JOIN_TIMEOUT).await {
         Ok(Response::Join(reply)) => Some(reply),
         Ok(_) | Err(CallError::NotSent | CallError::Lost) => None,

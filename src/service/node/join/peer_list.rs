@@ -11,7 +11,6 @@ use futures_util::future::join_all;
 
 use crate::{
     config::Config,
-    env::Env,
     node::context::Context,
     planted,
     router::{BootstrapStatus, fetch_bootstrap_status},
@@ -42,7 +41,7 @@ pub(in crate::node) fn has_other_peers(config: &Config) -> bool {
 
 /// Returns the bootstrap status that this node reports to its peers. `had_cluster` says whether it has quarantined
 /// files.
-pub(in crate::node) fn own_bootstrap_status<E: Env>(context: &Context<E>, had_cluster: bool) -> BootstrapStatus {
+pub(in crate::node) fn own_bootstrap_status(context: &Context, had_cluster: bool) -> BootstrapStatus {
     let Config { host, peers, .. } = &context.config;
     let identity = context.identity.get();
     BootstrapStatus {
@@ -79,7 +78,7 @@ impl PeerPoller {
     }
 
     /// Queries all other peers concurrently.
-    pub async fn poll<E: Env>(&mut self, context: &Context<E>) -> Vec<PeerPollResult> {
+    pub async fn poll(&mut self, context: &Context) -> Vec<PeerPollResult> {
         let (began, timeout) = (context.env.now(), self.timeout);
         let answers = context.config.prophet.external_etcd.iter().map(async |url| {
             let answer = fetch_bootstrap_status(&context.env, url, timeout).await;

@@ -11,7 +11,7 @@ use std::{
 };
 
 use crate::{
-    env::{Channel, Env, Network, PeerVerdict},
+    env::{Channel, PeerVerdict, Platform, Transport},
     planted,
     probe::probe,
     router::AddressBook,
@@ -51,7 +51,7 @@ impl DialledPeers {
     }
 
     /// Periodically checks each connection against the address book, and reports the verdict to the network.
-    pub async fn watch<E: Env>(self, env: E, network: impl Network, address_book: Arc<Mutex<AddressBook>>) {
+    pub async fn watch(self, env: Platform, network: Transport, address_book: Arc<Mutex<AddressBook>>) {
         loop {
             planted!(KeepWrongPeer, return);
             env.sleep(CHECK_INTERVAL).await;

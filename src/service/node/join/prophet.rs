@@ -7,7 +7,7 @@ use tokio::sync::watch;
 use super::discovery::publish;
 use crate::{
     engine::{Batch, Engine, EngineError},
-    env::{Channel, Env, Identity, Network, Signal},
+    env::{Channel, Identity, Signal, Transport},
     log,
     node::{
         NodeError,
@@ -65,9 +65,9 @@ impl DrivenMachine for Prophet {
 }
 
 /// The task that runs this node's member of Prophet.
-pub(in crate::node) struct ProphetTask<E: Env> {
-    pub context: Arc<Context<E>>,
-    pub prophet: ProphetMailbox<E>,
+pub(in crate::node) struct ProphetTask {
+    pub context: Arc<Context>,
+    pub prophet: ProphetMailbox,
     pub data_dir: SharedDataDir,
     /// Raised once the startup checks have found no sign that the data directory is a stale copy.
     pub may_start: Signal,
@@ -77,7 +77,7 @@ pub(in crate::node) struct ProphetTask<E: Env> {
     pub watchdog: Watchdog,
 }
 
-impl<E: Env> ProphetTask<E> {
+impl ProphetTask {
     /// Joins or founds a cluster if this node is not a member yet, then drives Prophet until the inbox closes or the
     /// member is removed.
     pub async fn run(self, mut inbox: Inbox<Input>) -> Result<(), NodeError> {
@@ -185,7 +185,7 @@ pub(in crate::node) fn check_cluster(ours: ClusterId, theirs: ClusterId) -> Resu
     )))
 }
 
-fn deliver_message<E: Env>(network: &impl Network, mailbox: &ProphetMailbox<E>, send: Send) {
+fn deliver_message(network: &Transport, mailbox: &ProphetMailbox, send: Send) {
     match send {
         Send::Raft { address, from, message } => {
             network.send(Channel::Member, &address, Body::MemberRaft { from, message });

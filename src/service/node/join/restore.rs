@@ -7,7 +7,7 @@ use futures_util::future::join_all;
 use super::{address_change, founding::own_member_info};
 use crate::{
     engine::EngineError,
-    env::{Channel, Env},
+    env::Channel,
     log,
     node::{
         NodeError,
@@ -37,8 +37,8 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
 ///
 /// Returns the member list to serve at the client URL during the wait, so that stores at new addresses can find this
 /// node.
-pub(in crate::node) fn begin<E: Env>(
-    context: &Context<E>,
+pub(in crate::node) fn begin(
+    context: &Context,
     folder: &DataDir,
     store: StoreInfo,
 ) -> Result<DiscoveredMembers, EngineError> {
@@ -90,7 +90,7 @@ pub(in crate::node) fn begin<E: Env>(
 }
 
 /// Resolves when no restore is pending. Neither the store nor the Prophet member may start before then.
-pub(in crate::node) async fn wait<E: Env>(context: &Context<E>) -> Result<(), NodeError> {
+pub(in crate::node) async fn wait(context: &Context) -> Result<(), NodeError> {
     let mut logged = String::new();
     while let Some(answers) = poll_peers(context).await {
         let outcome = context.status().restore().wait.as_mut().and_then(|wait| wait.step(answers));
@@ -118,7 +118,7 @@ pub(in crate::node) async fn wait<E: Env>(context: &Context<E>) -> Result<(), No
 }
 
 /// Polls the other nodes once, and returns their responses. Returns `None` if no restore is pending.
-async fn poll_peers<E: Env>(context: &Context<E>) -> Option<Vec<RestoreQueryReply>> {
+async fn poll_peers(context: &Context) -> Option<Vec<RestoreQueryReply>> {
     let (question, stores, is_complete) = {
         let restore = context.status().restore();
         let wait = restore.wait.as_ref()?;
@@ -142,7 +142,7 @@ async fn poll_peers<E: Env>(context: &Context<E>) -> Option<Vec<RestoreQueryRepl
 
 /// Returns the peer addresses of the members in the configuration, through which nodes at new addresses find each
 /// other.
-async fn configured_members<E: Env>(context: &Context<E>) -> Vec<String> {
+async fn configured_members(context: &Context) -> Vec<String> {
     let Context { env, config, network, .. } = context;
     if config.prophet.prophet_node {
         return config.join_addresses();
@@ -153,7 +153,7 @@ async fn configured_members<E: Env>(context: &Context<E>) -> Vec<String> {
 }
 
 /// Persists the restore plan, and ends the wait.
-async fn apply_plan<E: Env>(context: &Context<E>, plan: RestorePlan) -> Result<(), EngineError> {
+async fn apply_plan(context: &Context, plan: RestorePlan) -> Result<(), EngineError> {
     probe!(Recovery, "a node takes part in a restore from snapshots");
     let stores = &plan.knowledge.stores;
     let in_use = stores.iter().filter(|store| !store.state.is_gone()).flat_map(store_addresses);

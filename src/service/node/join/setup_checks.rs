@@ -8,7 +8,7 @@ use futures_util::future::join_all;
 
 use super::peer_list;
 use crate::{
-    env::{Env, Signal},
+    env::Signal,
     health::MULTIPLE_CLUSTERS_HELP,
     log,
     node::{context::Context, data::data_dir::unlisted_member_warning, driver::mailbox::ProphetMailbox},
@@ -26,11 +26,7 @@ const MEMBERS_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// Polls the peers for setup mistakes until the node stops, because a peer may start later or with another data
 /// directory.
-pub(in crate::node) async fn watch_peers<E: Env>(
-    context: Arc<Context<E>>,
-    prophet: ProphetMailbox<E>,
-    may_start: Signal,
-) {
+pub(in crate::node) async fn watch_peers(context: Arc<Context>, prophet: ProphetMailbox, may_start: Signal) {
     let (mut rounds, mut heard) = (peer_list::PeerPoller::new(), PeerObservations::default());
     may_start.raised().await;
     loop {
@@ -58,7 +54,7 @@ pub(in crate::node) async fn watch_peers<E: Env>(
 }
 
 /// Returns the data directories that are registered in the cluster, each as an address and a node token.
-async fn registered_data_dirs<E: Env>(context: &Context<E>) -> Vec<(String, NodeToken)> {
+async fn registered_data_dirs(context: &Context) -> Vec<(String, NodeToken)> {
     // Query the members directly. The address book has only members that a leader has reported, and a stuck Prophet has
     // no leader.
     let config = &context.config.prophet;
@@ -84,7 +80,7 @@ fn has_other_data_dir(peer: &BootstrapStatus, folders: &[(String, NodeToken)]) -
 }
 
 /// Sets or clears the configuration warning for `topic` in the node's status, and logs a new warning.
-pub(in crate::node) fn set_warning<E: Env>(context: &Context<E>, topic: &'static str, doubt: Option<&str>) {
+pub(in crate::node) fn set_warning(context: &Context, topic: &'static str, doubt: Option<&str>) {
     if context.status().set_startup_warning(topic, doubt)
         && let Some(doubt) = doubt
     {

@@ -13,7 +13,7 @@ use super::peers::DialledPeers;
 use crate::{
     config::Config,
     engine::EngineError,
-    env::{Backoff, Channel, Env, Signal, SignalSender, within},
+    env::{Backoff, Channel, Platform, Signal, SignalSender, within},
     log,
     node::{
         NodeError,
@@ -35,8 +35,8 @@ const SAVE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Raises this start's incarnation above `disown-incarnation` if needed, because Prophet rejects a lower number than it
 /// has seen.
-pub(in crate::node) async fn skip_disowned_incarnations<E: Env>(
-    env: &E,
+pub(in crate::node) async fn skip_disowned_incarnations(
+    env: &Platform,
     config: &Config,
     folder: &mut DataDir,
 ) -> Result<(), EngineError> {
@@ -51,7 +51,7 @@ pub(in crate::node) async fn skip_disowned_incarnations<E: Env>(
 
 /// Persists the fencing reason if the node is exiting because it was fenced. The next start may not reach any node that
 /// would object again.
-pub(in crate::node) async fn save_fence_reason<E: Env>(context: &Context<E>, error: &NodeError) {
+pub(in crate::node) async fn save_fence_reason(context: &Context, error: &NodeError) {
     if error.is_store_removed() {
         context.fencing().fence_as_given_up();
     }
@@ -66,7 +66,7 @@ pub(in crate::node) async fn save_fence_reason<E: Env>(context: &Context<E>, err
 
 /// Persists the last known versions of the peers' data directories. Called in a graceful shutdown, after the last
 /// message.
-pub(in crate::node) async fn save_last_versions<E: Env>(context: &Context<E>) {
+pub(in crate::node) async fn save_last_versions(context: &Context) {
     let saved = within(&context.env, SAVE_TIMEOUT, context.save_fencing_state()).await;
     if !matches!(saved, Some(Ok(()))) {
         log::warn!(?saved, "the last versions of the other nodes' data folders are not saved");
@@ -76,11 +76,7 @@ pub(in crate::node) async fn save_last_versions<E: Env>(context: &Context<E>) {
 /// Queries all known stores, and raises `may_start` after the first attempts unless one of them fences this data
 /// directory. Stores that are discovered later are queried too, so that they also check and record this directory's
 /// version.
-pub(in crate::node) async fn check_with_peers<E: Env>(
-    context: Arc<Context<E>>,
-    peers: DialledPeers,
-    may_start: SignalSender,
-) {
+pub(in crate::node) async fn check_with_peers(context: Arc<Context>, peers: DialledPeers, may_start: SignalSender) {
     let (answer, mut answers) = mpsc::channel(COMPLETION_QUEUE_LEN);
     let mut asked = BTreeSet::from([context.config.addr_advertise_client.clone()]);
     let mut unanswered = None;
@@ -108,7 +104,7 @@ pub(in crate::node) async fn check_with_peers<E: Env>(
 }
 
 /// Returns the client addresses of the stores that have not been queried yet, and adds them to `asked`.
-fn unqueried_stores<E: Env>(context: &Context<E>, asked: &mut BTreeSet<String>) -> Vec<String> {
+fn unqueried_stores(context: &Context, asked: &mut BTreeSet<String>) -> Vec<String> {
     let address_book = context.address_book();
     let own = &context.config.addr_advertise_client;
     asked.retain(|address| address == own || address_book.nodes_at(Channel::Client, address).next().is_some());
@@ -118,8 +114,8 @@ fn unqueried_stores<E: Env>(context: &Context<E>, asked: &mut BTreeSet<String>) 
 
 /// Queries the node at `address` until it has checked and recorded this data directory's version, or has moved.
 /// `first_attempt` is notified after the first response or failure.
-async fn check_with_peer<E: Env>(
-    context: Arc<Context<E>>,
+async fn check_with_peer(
+    context: Arc<Context>,
     peers: DialledPeers,
     address: String,
     may_start: Signal,

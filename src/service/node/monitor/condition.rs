@@ -6,7 +6,6 @@ use std::{sync::Arc, time::Duration};
 use tokio::sync::mpsc;
 
 use crate::{
-    env::Env,
     metrics::DelaySamples,
     node::{context::Context, corruption::disk_state::DiskState},
     wire::{NodeCondition, ProphetReply, ProphetRequest},
@@ -19,8 +18,8 @@ const REPORT_INTERVAL: Duration = Duration::from_millis(700);
 
 /// Samples the node's delays periodically, and sends each result to `condition` if the channel has room. Never waits
 /// for Prophet.
-pub(in crate::node) async fn measure_delays<E: Env>(
-    context: Arc<Context<E>>,
+pub(in crate::node) async fn measure_delays(
+    context: Arc<Context>,
     disk_state: Arc<DiskState>,
     condition: mpsc::Sender<NodeCondition>,
 ) {
@@ -44,10 +43,7 @@ pub(in crate::node) async fn measure_delays<E: Env>(
 }
 
 /// Reports the measured `conditions` to Prophet, whose response says whether this node counts as slow.
-pub(in crate::node) async fn report_delays<E: Env>(
-    context: Arc<Context<E>>,
-    mut conditions: mpsc::Receiver<NodeCondition>,
-) {
+pub(in crate::node) async fn report_delays(context: Arc<Context>, mut conditions: mpsc::Receiver<NodeCondition>) {
     let (mut is_slow, mut next) = (false, context.env.now());
     while let Some(own) = conditions.recv().await {
         if context.env.now() < next || !(is_slow || own.should_report()) {

@@ -6,7 +6,7 @@ use tokio::sync::watch;
 
 use crate::{
     coordinator::health::HealthChecker,
-    env::{Env, LinkFailure, Network},
+    env::LinkFailure,
     node::{
         context::Context,
         data::fencing_errors,
@@ -24,13 +24,13 @@ const SURVEY_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Responds to requests for this node's health report and load statistics.
 #[derive(Clone)]
-pub(in crate::node) struct HealthReporter<E: Env> {
-    pub context: Arc<Context<E>>,
-    pub store: StoreMailbox<E>,
-    pub prophet: ProphetMailbox<E>,
+pub(in crate::node) struct HealthReporter {
+    pub context: Arc<Context>,
+    pub store: StoreMailbox,
+    pub prophet: ProphetMailbox,
 }
 
-impl<E: Env> HealthReporter<E> {
+impl HealthReporter {
     /// Requests the store's part of the health report. If the store hangs, the node does not respond either.
     pub fn handle_request(&self, reply_to: ReplyTo) {
         let ticket = self.store.issue_ticket(reply_to);
@@ -66,7 +66,8 @@ impl<E: Env> HealthReporter<E> {
             certificate_left: self
                 .context
                 .env
-                .certificate_end()
+                .network()
+                .certificate_expiry()
                 .map(|end| end.saturating_sub(self.context.env.unix_time())),
         };
         self.store.respond(ticket, Response::HealthReport(Box::new(health_report)));
@@ -76,7 +77,7 @@ impl<E: Env> HealthReporter<E> {
     /// be a client that is missing from `security.trusted-networks`.
     fn config_warnings(&self) -> Option<String> {
         let doubts = Vec::from_iter(
-            self.context.status().startup_warnings().into_iter().chain(self.context.env.recent_refusals()),
+            self.context.status().startup_warnings().into_iter().chain(self.context.env.network().recent_refusals()),
         );
         (!doubts.is_empty()).then(|| doubts.join("; "))
     }
@@ -117,8 +118,8 @@ impl<E: Env> HealthReporter<E> {
 }
 
 /// Periodically exports the cluster's health, as `ctl status` shows it, to the metrics while this node leads Prophet.
-pub(in crate::node) async fn export_cluster_health<E: Env>(
-    context: Arc<Context<E>>,
+pub(in crate::node) async fn export_cluster_health(
+    context: Arc<Context>,
     discovered: watch::Receiver<DiscoveredMembers>,
 ) {
     let checker = HealthChecker::new(context.router.clone());

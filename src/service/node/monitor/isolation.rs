@@ -5,10 +5,7 @@ use std::time::Duration;
 
 use futures_util::{StreamExt, stream::FuturesUnordered};
 
-use crate::{
-    env::{Env, within},
-    router::Router,
-};
+use crate::{env::within, router::Router};
 
 /// The interval between two checks for signs of an outage, and between the test reads that confirm one.
 const CHECK_INTERVAL: Duration = Duration::from_millis(200);
@@ -20,7 +17,7 @@ const CUT_OFF_ELECTION_TIMEOUTS: u32 = 5;
 const OUTAGE_MIN: Duration = Duration::from_secs(3);
 
 /// Keeps the cut-off flag in the node's status up to date.
-pub(in crate::node) async fn watch<E: Env>(router: Router<E>) {
+pub(in crate::node) async fn watch(router: Router) {
     let (env, status) = (router.env(), router.node_status());
     let timeout = OUTAGE_MIN.max(router.election_timeout() * CUT_OFF_ELECTION_TIMEOUTS);
     loop {
@@ -36,7 +33,7 @@ pub(in crate::node) async fn watch<E: Env>(router: Router<E>) {
 }
 
 /// Resolves once a client request or a test read of some shard succeeds.
-async fn wait_for_service<E: Env>(router: &Router<E>) {
+async fn wait_for_service(router: &Router) {
     // Overlap the reads, so that a lost one causes no delay. The timeout bounds how many are in flight.
     let mut reads = FuturesUnordered::new();
     while !router.node_status().take_success() {

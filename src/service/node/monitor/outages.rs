@@ -6,8 +6,7 @@
 use std::{sync::Arc, time::Duration};
 
 use crate::{
-    coordinator::health::HealthChecker, env::Env, health::OutageLog, node::context::Context, types::Instant,
-    wire::EventKind,
+    coordinator::health::HealthChecker, health::OutageLog, node::context::Context, types::Instant, wire::EventKind,
 };
 
 /// The interval between two checks for a sign of trouble.
@@ -17,7 +16,7 @@ const OUTAGE_MIN: Duration = Duration::from_secs(2);
 /// The interval between two diagnoses while the trouble lasts.
 const DIAGNOSIS_INTERVAL: Duration = Duration::from_secs(5);
 
-pub(super) async fn watch<E: Env>(context: Arc<Context<E>>) {
+pub(super) async fn watch(context: Arc<Context>) {
     let (env, checker) = (&context.env, HealthChecker::new(context.router.clone()));
     let mut log = OutageLog::default();
     let mut troubled_since: Option<Instant> = None;

@@ -6,7 +6,7 @@ use futures_util::future::join_all;
 
 use crate::{
     coordinator::health::HealthChecker,
-    env::{Channel, Env},
+    env::Channel,
     log,
     node::context::Context,
     status::RejoinStatus,
@@ -19,7 +19,7 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(300);
 const PING_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Checks whether this node has rejoined each time a request needs to know, until it has.
-pub(in crate::node) async fn watch<E: Env>(context: Arc<Context<E>>) {
+pub(in crate::node) async fn watch(context: Arc<Context>) {
     let (rejoin, checker) = (&context.status().rejoin, HealthChecker::new(context.router.clone()));
     loop {
         rejoin.evaluation_requested().await;
@@ -43,7 +43,7 @@ pub(in crate::node) async fn watch<E: Env>(context: Arc<Context<E>>) {
 
 /// Asks each of the `peers` to ping this node, and returns a message about the first that fails. A peer's list of
 /// failed connections is not enough, because it is empty until the peer has tried to connect.
-async fn find_peer_that_cannot_ping<E: Env>(context: &Context<E>, peers: Vec<&StoreInfo>) -> Option<String> {
+async fn find_peer_that_cannot_ping(context: &Context, peers: Vec<&StoreInfo>) -> Option<String> {
     let (address, timeout) = (context.router.rpc().own_address(), context.router.rpc().extend_timeout(PING_TIMEOUT));
     let pings = peers.into_iter().map(async |peer| {
         let ping = Request::Forward(Box::new(Forward { address: address.into(), timeout, request: Forwarded::Ping }));

@@ -5,7 +5,6 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use super::outages;
 use crate::{
     coordinator::health::HealthChecker,
-    env::Env,
     metrics::{RequestTotals, telemetry},
     node::context::Context,
     types::{Instant, StoreId},
@@ -21,14 +20,14 @@ const INITIAL_COPY_DELAYS: [Duration; 3] =
     [Duration::from_millis(200), Duration::from_millis(500), Duration::from_secs(1)];
 
 /// Returns the telemetry samples and events after `cursor`, which the requesting peer lacks.
-pub(in crate::node) fn telemetry_page<E: Env>(context: &Context<E>, cursor: &TelemetryCursor) -> Response {
+pub(in crate::node) fn telemetry_page(context: &Context, cursor: &TelemetryCursor) -> Response {
     let page = context.metrics.telemetry.page(context.env.now(), context.identity.get().store, cursor);
     Response::Telemetry(Box::new(page))
 }
 
 /// Starts the telemetry for this run of the node. Must be called before the drivers start, or their trace events would
 /// be dropped.
-pub(in crate::node) fn start<E: Env>(context: &Arc<Context<E>>) {
+pub(in crate::node) fn start(context: &Arc<Context>) {
     let identity = context.identity.get();
     let info = RunInfo {
         id: (identity.node, identity.incarnation),
@@ -42,7 +41,7 @@ pub(in crate::node) fn start<E: Env>(context: &Arc<Context<E>>) {
     context.env.spawn("look for outages", outages::watch(context.clone()));
 }
 
-async fn run<E: Env>(context: Arc<Context<E>>) {
+async fn run(context: Arc<Context>) {
     let (env, metrics) = (&context.env, &context.metrics);
     let checker = HealthChecker::new(context.router.clone());
     let read = || CounterReading { at: env.now(), cpu: env.process_cpu_time(), totals: metrics.request_totals() };
@@ -55,7 +54,8 @@ async fn run<E: Env>(context: Arc<Context<E>>) {
     loop {
         env.sleep((before.at + telemetry::SAMPLE_INTERVAL).since(env.now())).await;
         let reading = read();
-        let sample = LoadSample { memory: env.memory(), available: metrics.disk_available(), ..reading.since(&before) };
+        let sample =
+            LoadSample { memory: env.resident_bytes(), available: metrics.disk_available(), ..reading.since(&before) };
         metrics.telemetry.record_sample(reading.at, env.unix_time(), context.identity.get().store, sample);
         let answers = checker.copy_telemetry(&metrics.telemetry, TELEMETRY_NEIGHBOURS).await;
         silences.0.retain(|store, _| answers.iter().any(|(info, _)| info.id == *store));

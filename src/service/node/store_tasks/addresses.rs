@@ -4,7 +4,7 @@
 //! sends `Alive` messages to the older store, which then requests the addresses that it lacks.
 
 use crate::{
-    env::{Env, Identity, Network, ReplyPath},
+    env::{Identity, ReplyPath},
     node::{NodeError, context::Context},
     planted,
     probe::probe,
@@ -13,7 +13,7 @@ use crate::{
 
 /// Fetches and persists the addresses of all stores, which a new store must do before it participates. Returns `false`
 /// if Prophet does not respond, or if its leader does not list this store yet.
-pub(super) async fn fetch_and_save_all<E: Env>(context: &Context<E>) -> Result<bool, NodeError> {
+pub(super) async fn fetch_and_save_all(context: &Context) -> Result<bool, NodeError> {
     let Ok(ProphetReply::Cluster { stores, members, .. }) =
         context.router.prophet().call(ProphetRequest::Cluster).await
     else {
@@ -29,8 +29,8 @@ pub(super) async fn fetch_and_save_all<E: Env>(context: &Context<E>) -> Result<b
 /// store whether it is stale.
 ///
 /// Returns the orders that may be executed. Prophet repeats the others in a later heartbeat response.
-pub(super) async fn prepare_orders<E: Env>(
-    context: &Context<E>,
+pub(super) async fn prepare_orders(
+    context: &Context,
     mut orders: Vec<ShardOrder>,
 ) -> Result<Vec<ShardOrder>, NodeError> {
     planted!(SaveAddressesLate, return Ok(orders));
@@ -43,7 +43,7 @@ pub(super) async fn prepare_orders<E: Env>(
     }
     probe!(Fencing, "a replica is ordered for a store whose address may not be saved");
     fetch_and_save_all(context).await?;
-    if E::OBSERVES {
+    if context.env.is_simulated() {
         context.saved_address_book.assert_persisted(&context.engine);
     }
     planted!(AddWithoutAddress, return Ok(orders));
@@ -53,7 +53,7 @@ pub(super) async fn prepare_orders<E: Env>(
 
 /// Requests the addresses of a store that has sent `Alive`, if that store is unknown or has restarted, possibly at new
 /// addresses. If the request is lost, the next `Alive` triggers it again.
-pub(in crate::node) fn request_if_unknown<E: Env>(context: &Context<E>, sender: Identity, via: &ReplyPath) {
+pub(in crate::node) fn request_if_unknown(context: &Context, sender: Identity, via: &ReplyPath) {
     let address_book = context.address_book();
     let is_known = address_book.stores.get(&sender.store).is_some_and(|known| {
         known.incarnation >= sender.incarnation && context.network.allowed().allows(&known.raft_address)
@@ -67,7 +67,7 @@ pub(in crate::node) fn request_if_unknown<E: Env>(context: &Context<E>, sender: 
 
 /// Responds with the addresses of this node's store, once Prophet has accepted them. Addresses that only this node
 /// claims could belong to a stale copy of its data directory.
-pub(in crate::node) fn send_own<E: Env>(context: &Context<E>, via: &ReplyPath) {
+pub(in crate::node) fn send_own(context: &Context, via: &ReplyPath) {
     let own = context.address_book().stores.get(&context.identity.get().store).cloned();
     if let Some(own) = own {
         context.network.reply(via, Body::Addresses(Box::new(own)));
@@ -75,7 +75,7 @@ pub(in crate::node) fn send_own<E: Env>(context: &Context<E>, via: &ReplyPath) {
 }
 
 /// Adds the addresses that a store has sent about itself to the address book.
-pub(in crate::node) fn on_peer_addresses<E: Env>(context: &Context<E>, sender: Identity, store: StoreInfo) {
+pub(in crate::node) fn on_peer_addresses(context: &Context, sender: Identity, store: StoreInfo) {
     let mut address_book = context.address_book();
     let known = address_book.stores.get(&store.id);
     // Ignore an incarnation that is already known, because Prophet's information about its state and load may be newer.

@@ -8,7 +8,7 @@ use super::{addresses, users::PolicySync};
 use crate::{
     buggify::buggify,
     config::ClusterSettings,
-    env::{Channel, Disk, Env, Space},
+    env::{Channel, Space},
     etcd, log,
     node::{
         NodeError,
@@ -44,14 +44,14 @@ pub(super) enum ProphetQuery {
 
 /// The store's client for Prophet: registers the store, and sends its heartbeats and queries.
 #[derive(Clone)]
-pub(in crate::node) struct HeartbeatClient<E: Env> {
-    pub context: Arc<Context<E>>,
-    pub store: StoreMailbox<E>,
+pub(in crate::node) struct HeartbeatClient {
+    pub context: Arc<Context>,
+    pub store: StoreMailbox,
     pub data_dir: SharedDataDir,
-    pub users: Arc<PolicySync<E>>,
+    pub users: Arc<PolicySync>,
 }
 
-impl<E: Env> HeartbeatClient<E> {
+impl HeartbeatClient {
     /// Returns this store's cluster id and store id, first registering with Prophet if it has none. The data directory
     /// keeps both ids permanently.
     pub async fn register(&self) -> Result<(ClusterId, StoreId), NodeError> {
@@ -180,7 +180,7 @@ impl<E: Env> HeartbeatClient<E> {
             let info = self.store_info(self.context.identity.get().store, folder, &stats);
             let StoreStats { quarantined, leaderless, orphaned_ranges, without_data, .. } = stats;
             let heartbeat = StoreHeartbeat { info, quarantined, leaderless, missing_shards: without_data };
-            buggify!(E, Prophet, "store-heartbeat-late");
+            buggify!(Prophet, "store-heartbeat-late");
             let answer =
                 self.context.router.prophet().call(ProphetRequest::store_heartbeat(heartbeat, orphaned_ranges)).await;
             self.report_pending_calls();
@@ -203,7 +203,7 @@ impl<E: Env> HeartbeatClient<E> {
                     self.warn_overridden_settings(&orders.settings, &mut warned);
                     self.context.address_book().apply_heartbeat_response(&orders);
                     self.context.update_old_build_lockout();
-                    buggify!(E, Upgrades, "cluster-version-late");
+                    buggify!(Upgrades, "cluster-version-late");
                     self.save_version(orders.version).await?;
                     self.context.router.record_peer_liveness(&orders.stores);
                     if orders.stores.iter().any(etcd::is_served_by) {
@@ -263,7 +263,7 @@ impl<E: Env> HeartbeatClient<E> {
     /// Reports the number of pending outgoing and incoming calls to the simulator. Both kinds of heartbeat trigger a
     /// report, because the store heartbeat may always coincide with other calls.
     fn report_pending_calls(&self) {
-        if !E::OBSERVES {
+        if !self.context.env.is_simulated() {
             return;
         }
         let counts = [
@@ -286,13 +286,13 @@ impl<E: Env> HeartbeatClient<E> {
         while let Some(heartbeats) = heartbeats.recv().await {
             let store = self.context.identity.get().store;
             let request = ProphetRequest::ShardHeartbeats { store, heartbeats };
-            buggify!(E, Prophet, "shard-heartbeat-late");
+            buggify!(Prophet, "shard-heartbeat-late");
             if let Ok(ProphetReply::Shards { orders, report_all }) = self.context.router.prophet().call(request).await {
                 if report_all {
                     self.store.send(store::Input::ReportAllShards);
                 }
                 let orders = addresses::prepare_orders(&self.context, orders).await?;
-                buggify!(E, Membership, "shard-orders-late");
+                buggify!(Membership, "shard-orders-late");
                 self.store.send(store::Input::ShardOrders(orders));
             }
             self.report_pending_calls();
@@ -309,14 +309,14 @@ impl<E: Env> HeartbeatClient<E> {
                     let answer = self.context.router.prophet().call(ProphetRequest::Membership(asks)).await;
                     let Ok(ProphetReply::Removed(removals)) = answer else { continue };
                     for removal in removals {
-                        buggify!(E, Membership, "replica-removal-late");
+                        buggify!(Membership, "replica-removal-late");
                         self.store.send(store::Input::RemovedByProphet(removal));
                     }
                 }
                 ProphetQuery::Boundaries(activity) => {
                     let answer = self.context.router.prophet().call(ProphetRequest::Activity(activity)).await;
                     let Ok(ProphetReply::Boundaries(orders)) = answer else { continue };
-                    buggify!(E, SplitsAndMerges, "boundary-orders-late");
+                    buggify!(SplitsAndMerges, "boundary-orders-late");
                     self.store.send(store::Input::BoundaryOrders(orders));
                 }
                 ProphetQuery::SplitIds { shard, replicas } => {
@@ -325,7 +325,7 @@ impl<E: Env> HeartbeatClient<E> {
                         Ok(ProphetReply::SplitIds { shard, replicas }) => Some((shard, replicas)),
                         _ => None,
                     };
-                    buggify!(E, SplitsAndMerges, "split-ids-late");
+                    buggify!(SplitsAndMerges, "split-ids-late");
                     self.store.send(store::Input::SplitIds { shard, ids });
                 }
             }
@@ -336,22 +336,21 @@ impl<E: Env> HeartbeatClient<E> {
     /// maintains the ballast file, which reserves space for the next start.
     pub async fn watch_disk_space(self) -> Result<(), NodeError> {
         loop {
-            let (disk, folder) = (self.context.env.disk().clone(), self.context.config.dir_data.clone());
+            let (disk, folder) = (self.context.env.shared_disk(), self.context.config.dir_data.clone());
             let reserve = self.context.config.limits.disk_reserve;
-            let look = move || ballast::ensure_exists(&disk, &folder, reserve).map(|()| disk.space(&folder));
-            let space =
-                self.context.env.disk().offload(look).await.map_err(|error| NodeError::Disk(error.to_string()))?;
+            let look = move || ballast::ensure_exists(&*disk, &folder, reserve).map(|()| disk.space(&folder));
+            let space = self.context.env.offload(look).await.map_err(|error| NodeError::Disk(error.to_string()))?;
             if let Ok(Space { capacity, available }) = space {
                 self.store.send(store::Input::DiskSpace { capacity, available });
             }
             planted!(CheckSpaceOnce, return Ok(()));
             self.context.env.sleep(DISK_SPACE_INTERVAL).await;
-            buggify!(E, DiskSpace, "disk-space-check-late");
+            buggify!(DiskSpace, "disk-space-check-late");
         }
     }
 
     fn report_saved_versions(&self, written: &AddressBook) {
-        if E::OBSERVES {
+        if self.context.env.is_simulated() {
             self.context.env.observe(&TraceEvent::FencingPersisted {
                 own: self.context.identity.get().incarnation,
                 admitted: written.versions.data_dirs.values().map(|version| version.incarnation).collect(),
@@ -373,7 +372,7 @@ impl<E: Env> HeartbeatClient<E> {
             self.report_saved_versions(&written);
             fingerprint.save_allow_list(&self.context).await?;
             self.context.env.sleep(HOUSEKEEPING_INTERVAL).await;
-            buggify!(E, Fencing, "address-book-save-late");
+            buggify!(Fencing, "address-book-save-late");
         }
     }
 }

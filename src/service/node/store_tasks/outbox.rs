@@ -8,7 +8,7 @@ use super::{
     elections::LeaderChanges, heartbeat::ProphetQuery, ranges, readers::ReaderPool, scans::ScanRunner, transactions,
 };
 use crate::{
-    env::{Channel, Env, Network},
+    env::Channel,
     log,
     node::{
         context::Context,
@@ -33,22 +33,22 @@ const BATCH_MESSAGES_MAX: Threshold<usize> = threshold!("shared-envelope-message
 const BATCHED_MESSAGE_BYTES_MAX: Threshold<usize> = threshold!("shared-envelope-bytes", 8 << 10);
 
 /// Delivers the messages of a store.
-pub(super) struct Outbox<E: Env> {
-    pub context: Arc<Context<E>>,
-    pub store: StoreMailbox<E>,
-    pub disk_requests: DiskRequestHandler<E>,
-    pub health_reporter: HealthReporter<E>,
-    pub transactions: Arc<Transactions<E>>,
+pub(super) struct Outbox {
+    pub context: Arc<Context>,
+    pub store: StoreMailbox,
+    pub disk_requests: DiskRequestHandler,
+    pub health_reporter: HealthReporter,
+    pub transactions: Arc<Transactions>,
     pub disk_state: Arc<DiskState>,
     pub stats_sender: mpsc::Sender<StoreStats>,
     pub heartbeats: mpsc::Sender<Vec<ShardHeartbeat>>,
     pub queries: mpsc::Sender<ProphetQuery>,
     pub leader_changes: LeaderChanges,
-    pub readers: ReaderPool<E>,
-    pub scans: ScanRunner<E>,
+    pub readers: ReaderPool,
+    pub scans: ScanRunner,
 }
 
-impl<E: Env> Outbox<E> {
+impl Outbox {
     pub fn deliver(&mut self, sends: Vec<Send>) {
         // The turn may have read a corrupt value.
         if self.context.engine.take_has_new_corruption() {

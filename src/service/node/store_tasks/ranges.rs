@@ -6,7 +6,6 @@ use bytes::Bytes;
 
 use crate::{
     buggify::buggify,
-    env::Env,
     node::{
         context::Context,
         driver::mailbox::{ReplyTo, StoreMailbox},
@@ -19,9 +18,9 @@ use crate::{
 
 /// Spawns a task that sends the frozen shard `right` to its left neighbour, which owns the keys just before `start`,
 /// for merging. The response is passed back to the store.
-pub(super) fn spawn_merge<E: Env>(
-    context: &Arc<Context<E>>,
-    store: &StoreMailbox<E>,
+pub(super) fn spawn_merge(
+    context: &Arc<Context>,
+    store: &StoreMailbox,
     shard: ShardId,
     start: &[u8],
     right: FrozenShard,
@@ -30,7 +29,7 @@ pub(super) fn spawn_merge<E: Env>(
     let (own, store, mut via) = (context.clone(), store.clone(), key_before(start));
     let stamped = context.env.now();
     context.env.spawn("merge a shard", async move {
-        buggify!(E, SplitsAndMerges, "merge-late");
+        buggify!(SplitsAndMerges, "merge-late");
         let answer = loop {
             let mut op = RangeOp::Absorb { via, right: right.clone(), confirm_only }.into();
             deduct_wait(&mut op, own.env.now().since(stamped));
@@ -40,7 +39,7 @@ pub(super) fn spawn_merge<E: Env>(
                 Ok(_) | Err(_) => break None,
             }
         };
-        buggify!(E, SplitsAndMerges, "merge-answer-late", answer);
+        buggify!(SplitsAndMerges, "merge-answer-late", answer);
         store.send(Input::AbsorbResponse { shard, response: answer.map(Box::new) });
     });
 }
@@ -54,7 +53,7 @@ fn key_before(key: &[u8]) -> Bytes {
 }
 
 /// Passes a watch poll to the store, or responds with an error if the store cannot accept it.
-pub(in crate::node) fn queue_watch_poll<E: Env>(store: &StoreMailbox<E>, reply_to: ReplyTo, poll: Box<Poll>) {
+pub(in crate::node) fn queue_watch_poll(store: &StoreMailbox, reply_to: ReplyTo, poll: Box<Poll>) {
     let ticket = store.issue_ticket(reply_to);
     if !store.send(Input::Poll(Ticket(ticket), poll)) {
         let refusal = Err("the store has not started, or its inbox is full".into());

@@ -14,7 +14,7 @@ use tokio::sync::Semaphore;
 use crate::{
     budget::semaphore,
     buggify::buggify,
-    env::{Disk, Env},
+    env::BlockingPool,
     node::{
         context::Context,
         corruption::disk_state::DiskState,
@@ -34,9 +34,9 @@ const BULK_PAUSE_MAX: Duration = Duration::from_millis(100);
 
 /// Runs a store's disk reads in the background, with one queue per lane. The store bounds the queue lengths.
 #[derive(Clone)]
-pub(super) struct ReaderPool<E: Env> {
-    context: Arc<Context<E>>,
-    store: StoreMailbox<E>,
+pub(super) struct ReaderPool {
+    context: Arc<Context>,
+    store: StoreMailbox,
     disk_state: Arc<DiskState>,
     request_permits: Arc<Semaphore>,
     entry_permits: Arc<Semaphore>,
@@ -48,8 +48,8 @@ pub(super) struct ReaderPool<E: Env> {
     watchdog: Watchdog,
 }
 
-impl<E: Env> ReaderPool<E> {
-    pub fn new(context: Arc<Context<E>>, store: StoreMailbox<E>, disk_state: Arc<DiskState>) -> Self {
+impl ReaderPool {
+    pub fn new(context: Arc<Context>, store: StoreMailbox, disk_state: Arc<DiskState>) -> Self {
         ReaderPool {
             watchdog: context.start_watchdog("the disk of readers"),
             context,
@@ -70,8 +70,8 @@ impl<E: Env> ReaderPool<E> {
             let (env, lane) = (&own.context.env, job.queue);
             let _place = own.lane_permits(lane).acquire().await;
             match lane {
-                ReadQueue::Requests | ReadQueue::Entries => buggify!(E, Overload, "cold-read-late"),
-                ReadQueue::Bulk => buggify!(E, Snapshots, "snapshot-read-late"),
+                ReadQueue::Requests | ReadQueue::Entries => buggify!(Overload, "cold-read-late"),
+                ReadQueue::Bulk => buggify!(Snapshots, "snapshot-read-late"),
             }
             let (began, client_jobs) = (env.now(), own.client_jobs.load(Ordering::Relaxed));
             let result = own.offload(lane, move || job.run(began.since(queued))).await;
@@ -105,7 +105,7 @@ impl<E: Env> ReaderPool<E> {
     async fn offload<T: Send + 'static>(&self, lane: ReadQueue, read: impl FnOnce() -> T + Send + 'static) -> T {
         self.client_jobs.fetch_add(u64::from(lane != ReadQueue::Bulk), Ordering::Relaxed);
         let _underway = self.watchdog.begin_turn();
-        let result = self.context.env.disk().offload_read(read).await;
+        let result = self.context.env.offload_to(BlockingPool::Reads, read).await;
         if self.context.engine.take_has_new_corruption() {
             self.disk_state.begin_repair();
         }

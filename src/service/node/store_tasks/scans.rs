@@ -10,7 +10,7 @@ use crate::{
     budget::semaphore,
     buggify::buggify,
     engine::{BlockingMode, rows_scanned},
-    env::{CpuWork, Env},
+    env::CpuWork,
     node::{
         context::Context,
         corruption::disk_state::DiskState,
@@ -28,24 +28,24 @@ const RUNNING_MAX: u64 = 8;
 
 /// Runs long scans outside the driver, and limits how many are running or queued.
 #[derive(Clone)]
-pub(super) struct ScanRunner<E: Env> {
-    context: Arc<Context<E>>,
-    store: StoreMailbox<E>,
+pub(super) struct ScanRunner {
+    context: Arc<Context>,
+    store: StoreMailbox,
     disk_state: Arc<DiskState>,
-    readers: ReaderPool<E>,
+    readers: ReaderPool,
     pending_permits: Arc<Semaphore>,
     running_permits: Arc<Semaphore>,
     /// The watchdog for scans. They read on a runtime thread, where the disk can hang just as it can in a turn.
     watchdog: Watchdog,
 }
 
-impl<E: Env> ScanRunner<E> {
+impl ScanRunner {
     /// Creates a runner that accepts at most `waiting_max` scans at a time, counting both running and queued ones.
     pub fn new(
-        context: Arc<Context<E>>,
-        store: StoreMailbox<E>,
+        context: Arc<Context>,
+        store: StoreMailbox,
         disk_state: Arc<DiskState>,
-        readers: ReaderPool<E>,
+        readers: ReaderPool,
         waiting_max: usize,
     ) -> Self {
         let pages = context.config.limits.turn_response_bytes_max() / DetachedScan::bytes_max();
@@ -89,7 +89,7 @@ impl<E: Env> ScanRunner<E> {
         let ScanRunner { context, store, disk_state, readers, .. } = self;
         let ticket = scan.ticket;
         let mut running = self.running_permits.acquire().await;
-        buggify!(E, Reads, "scan-late");
+        buggify!(Reads, "scan-late");
         if context.env.now() >= until {
             return self.refuse(ticket, Refusal::deadline_exceeded());
         }
@@ -130,7 +130,7 @@ impl<E: Env> ScanRunner<E> {
         store.respond(ticket.0, Response::Data(DataReply::Done(page)));
         // No memory limit accounts for the page until its receiver takes it, so let that task run before the next scan
         // starts.
-        context.env.let_others_run().await;
+        context.env.yield_now().await;
         drop(running);
     }
 

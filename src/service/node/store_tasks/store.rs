@@ -11,7 +11,7 @@ use crate::{
     config::ClusterSettings,
     data_dir_lifecycle::CorruptionMarker,
     engine::{Batch, EngineError, FlushLag, LiveBytes},
-    env::{Env, Signal, Space},
+    env::{Signal, Space},
     node::{
         NodeError,
         context::Context,
@@ -34,11 +34,11 @@ const HEARTBEAT_QUEUE_LEN: usize = 8;
 const QUERY_QUEUE_LEN: usize = 256;
 
 /// The handles that the store and its tasks need.
-pub(in crate::node) struct StoreTask<E: Env> {
-    pub client: HeartbeatClient<E>,
-    pub disk_requests: DiskRequestHandler<E>,
-    pub health_reporter: HealthReporter<E>,
-    pub transactions: Arc<Transactions<E>>,
+pub(in crate::node) struct StoreTask {
+    pub client: HeartbeatClient,
+    pub disk_requests: DiskRequestHandler,
+    pub health_reporter: HealthReporter,
+    pub transactions: Arc<Transactions>,
     pub disk_state: Arc<DiskState>,
     /// The corruption marker, which lists the read errors that ended earlier runs.
     pub corruption_marker: Option<CorruptionMarker>,
@@ -47,7 +47,7 @@ pub(in crate::node) struct StoreTask<E: Env> {
 }
 
 /// Registers the store, opens its replicas and drives them.
-pub(in crate::node) async fn run_store<E: Env>(task: StoreTask<E>) -> Result<(), NodeError> {
+pub(in crate::node) async fn run_store(task: StoreTask) -> Result<(), NodeError> {
     let StoreTask { client, disk_requests, health_reporter, transactions, disk_state, corruption_marker, may_start } =
         task;
     let (context, mailbox) = (client.context.clone(), client.store.clone());
@@ -69,7 +69,7 @@ pub(in crate::node) async fn run_store<E: Env>(task: StoreTask<E>) -> Result<(),
         // could hit the corrupt page that the witnesses avoid.
         store.enable_readers();
     }
-    if !E::OBSERVES {
+    if !context.env.is_simulated() {
         store.disable_request_tracing();
     }
     store.record_cluster_version(context.address_book().version);
@@ -133,7 +133,7 @@ pub(in crate::node) async fn run_store<E: Env>(task: StoreTask<E>) -> Result<(),
 }
 
 /// Returns the last known cluster settings. If there are none, returns the configured ones with splits disabled.
-fn last_settings<E: Env>(context: &Context<E>) -> ClusterSettings {
+fn last_settings(context: &Context) -> ClusterSettings {
     let known = context.address_book().settings.clone();
     known.unwrap_or_else(|| ClusterSettings { shard_capacity: u64::MAX, ..context.config.cluster.clone() })
 }

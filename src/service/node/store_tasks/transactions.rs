@@ -3,7 +3,6 @@
 use std::sync::Arc;
 
 use crate::{
-    env::Env,
     node::{
         context::Context,
         driver::mailbox::{ReplyTo, StoreMailbox},
@@ -15,9 +14,9 @@ use crate::{
 
 /// Spawns a task that resolves a transaction with overdue locks in this store, unless its coordinator is still working
 /// on it.
-pub(super) fn resolve_overdue_txn<E: Env>(
-    context: &Context<E>,
-    transactions: &Arc<Transactions<E>>,
+pub(super) fn resolve_overdue_txn(
+    context: &Context,
+    transactions: &Arc<Transactions>,
     Overdue { lock, owner, keys }: Overdue,
 ) {
     let (transactions, metrics) = (transactions.clone(), context.metrics.clone());
@@ -30,9 +29,9 @@ pub(super) fn resolve_overdue_txn<E: Env>(
 
 /// Passes a step of a consistent snapshot to the store. For a pause, also starts a timer that notifies the store at the
 /// halfway point and at the end.
-pub(in crate::node) fn step_consistent_snapshot<E: Env>(
-    context: &Context<E>,
-    store: &StoreMailbox<E>,
+pub(in crate::node) fn step_consistent_snapshot(
+    context: &Context,
+    store: &StoreMailbox,
     reply_to: ReplyTo,
     snapshot: ConsistentSnapshotId,
     mut step: ConsistentSnapshotStep,

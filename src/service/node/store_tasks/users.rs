@@ -18,7 +18,7 @@ use tokio::sync::Mutex as AsyncMutex;
 use crate::{
     access::AccessControl,
     buggify::buggify,
-    env::{Env, within},
+    env::within,
     invariant::invariant,
     log,
     node::{NodeError, context::Context, data::data_dir::save_policy, join::setup_checks},
@@ -38,8 +38,8 @@ const UNTRUSTED_NETWORK_WARNING: &str = "the cluster has users and several nodes
     or set that key on all nodes";
 
 /// Fetches the cluster's users and settings from Prophet, persists them and puts them into effect.
-pub(in crate::node) struct PolicySync<E: Env> {
-    context: Arc<Context<E>>,
+pub(in crate::node) struct PolicySync {
+    context: Arc<Context>,
     access: Arc<AccessControl>,
     /// The policy (users and settings) that Prophet sent last.
     policy: Mutex<Option<Policy>>,
@@ -51,9 +51,9 @@ pub(in crate::node) struct PolicySync<E: Env> {
     fetch_lock: AsyncMutex<()>,
 }
 
-impl<E: Env> PolicySync<E> {
+impl PolicySync {
     /// Starts from `policy`, the policy that is stored in the data directory.
-    pub fn new(context: Arc<Context<E>>, access: Arc<AccessControl>, policy: Option<Policy>) -> Arc<Self> {
+    pub fn new(context: Arc<Context>, access: Arc<AccessControl>, policy: Option<Policy>) -> Arc<Self> {
         let stamp_in_use = AtomicU64::new(policy.as_ref().map_or(0, |policy| policy.stamp));
         Arc::new(PolicySync {
             context,
@@ -132,7 +132,7 @@ impl<E: Env> PolicySync<E> {
             Ok(ProphetReply::Policy(None)) => return Ok(true),
             _ => return Ok(false),
         };
-        buggify!(E, Users, "users-late");
+        buggify!(Users, "users-late");
         let hash = User::hash_all(&users);
         if known != Some(hash) {
             probe!(Users, known.is_some(), "a node learns that the users have changed");

@@ -8,7 +8,6 @@ use super::{
 };
 use crate::{
     budget::Reservation,
-    env::Env,
     error::{Cause, Error},
     planted,
     probe::probe,
@@ -35,7 +34,7 @@ impl GroupOutcome {
     }
 }
 
-impl<E: Env> CommandBatch<E> {
+impl CommandBatch {
     /// Chooses the next command group of `lane`, and attempts it once.
     pub(super) async fn try_next_group(&self, lane: &[&PipelinedCommand<'_>]) -> GroupOutcome {
         let group = CommandGroup::choose(

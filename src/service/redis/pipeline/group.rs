@@ -3,7 +3,6 @@
 use std::collections::BTreeSet;
 
 use crate::{
-    env::Env,
     gateway::Gateway,
     redis::{
         batch::CommandBatch,
@@ -37,10 +36,7 @@ pub(super) struct PipelinedCommand<'a> {
 }
 
 impl<'a> PipelinedCommand<'a> {
-    pub fn describe<E: Env>(
-        commands: &'a [(CommandName, PerKeyCommand)],
-        batch: &CommandBatch<E>,
-    ) -> Vec<PipelinedCommand<'a>> {
+    pub fn describe(commands: &'a [(CommandName, PerKeyCommand)], batch: &CommandBatch) -> Vec<PipelinedCommand<'a>> {
         let keys = commands.iter().flat_map(|(_, (parts, _))| parts).map(|(key, _)| key);
         let mut shards = batch.gateway.shards_of(keys).into_iter();
         let clock = batch.clock();
@@ -69,7 +65,7 @@ impl<'a> PipelinedCommand<'a> {
     }
 }
 
-fn is_accepted<E: Env>((parts, _): &PerKeyCommand, gateway: &Gateway<E>) -> bool {
+fn is_accepted((parts, _): &PerKeyCommand, gateway: &Gateway) -> bool {
     parts.iter().all(|(key, part)| gateway.may_batch(key, part.is_read()))
         && check_part_sizes(parts, &gateway.limits).is_ok()
 }
@@ -83,7 +79,7 @@ pub(super) enum RepeatedWriteSupport {
 }
 
 impl RepeatedWriteSupport {
-    pub fn for_cluster<E: Env>(gateway: &Gateway<E>) -> RepeatedWriteSupport {
+    pub fn for_cluster(gateway: &Gateway) -> RepeatedWriteSupport {
         if gateway.supports_version(ClusterVersion::SAFE_DEFAULTS) {
             RepeatedWriteSupport::Conditional
         } else {

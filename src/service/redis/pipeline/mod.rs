@@ -28,7 +28,7 @@ use super::{
     name::CommandName,
     socket::Socket,
 };
-use crate::{env::Env, error::Error};
+use crate::error::Error;
 
 /// Consecutive commands on keys that have arrived together.
 #[derive(Default)]
@@ -42,12 +42,7 @@ impl Pipeline {
     }
 
     /// Runs the commands, and writes their replies.
-    pub async fn run<E: Env>(
-        self,
-        batch: &mut CommandBatch<E>,
-        protocol: u8,
-        socket: &mut Socket<E>,
-    ) -> io::Result<()> {
+    pub async fn run(self, batch: &mut CommandBatch, protocol: u8, socket: &mut Socket) -> io::Result<()> {
         match &self.commands[..] {
             [] => Ok(()),
             [(name, command)] => {
@@ -62,12 +57,7 @@ impl Pipeline {
 
     /// Runs the commands in rounds. Each round attempts one command group per lane, and then writes the replies in
     /// order, up to the first that is still missing.
-    async fn run_in_groups<E: Env>(
-        self,
-        batch: &mut CommandBatch<E>,
-        protocol: u8,
-        socket: &mut Socket<E>,
-    ) -> io::Result<()> {
+    async fn run_in_groups(self, batch: &mut CommandBatch, protocol: u8, socket: &mut Socket) -> io::Result<()> {
         let commands = PipelinedCommand::describe(&self.commands, batch);
         let lanes = lanes::split_into_lanes(&commands, batch.pipeline_limits.order);
         let mut lanes: Vec<&[&PipelinedCommand]> = lanes.iter().map(Vec::as_slice).collect();
@@ -109,7 +99,7 @@ impl Pipeline {
 }
 
 /// Attempts the next command group of each lane concurrently. Returns the outcomes, each with the index of its lane.
-async fn try_lanes<E: Env>(lanes: &[&[&PipelinedCommand<'_>]], batch: &CommandBatch<E>) -> Vec<(usize, GroupOutcome)> {
+async fn try_lanes(lanes: &[&[&PipelinedCommand<'_>]], batch: &CommandBatch) -> Vec<(usize, GroupOutcome)> {
     if let [lane] = lanes {
         return vec![(0, batch.try_next_group(lane).await)];
     }
@@ -120,11 +110,7 @@ async fn try_lanes<E: Env>(lanes: &[&[&PipelinedCommand<'_>]], batch: &CommandBa
     running.collect().await
 }
 
-fn reply_to<E: Env>(
-    command: &PerKeyCommand,
-    result: Result<ReservedReply, Error>,
-    batch: &mut CommandBatch<E>,
-) -> ReservedReply {
+fn reply_to(command: &PerKeyCommand, result: Result<ReservedReply, Error>, batch: &mut CommandBatch) -> ReservedReply {
     result.unwrap_or_else(|failure| {
         if !is_read(command) {
             batch.record_failed_write(&failure);
@@ -133,13 +119,7 @@ fn reply_to<E: Env>(
     })
 }
 
-fn push_reply<E: Env>(
-    name: CommandName,
-    held: ReservedReply,
-    batch: &mut CommandBatch<E>,
-    protocol: u8,
-    socket: &mut Socket<E>,
-) {
+fn push_reply(name: CommandName, held: ReservedReply, batch: &mut CommandBatch, protocol: u8, socket: &mut Socket) {
     name.probe(held.reply.is_error());
     if matches!(name, CommandName::Get | CommandName::Mget) {
         batch.record_hits(&held.reply);

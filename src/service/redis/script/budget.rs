@@ -6,7 +6,6 @@ use std::{
 };
 
 use crate::{
-    env::Env,
     gateway::Gateway,
     types::{Instant, Rng},
 };
@@ -32,7 +31,7 @@ pub struct ScriptBudget {
 
 impl ScriptBudget {
     /// Creates a full budget, whose time limit starts now.
-    pub fn new<E: Env>(gateway: &Gateway<E>, rng: Rng) -> ScriptBudget {
+    pub fn new(gateway: &Gateway, rng: Rng) -> ScriptBudget {
         let env = gateway.env.clone();
         ScriptBudget {
             steps_left: Cell::new(STEPS_MAX),

@@ -16,7 +16,6 @@ use super::{
 use crate::{
     access::Caller,
     budget::semaphore,
-    env::{Disk, Env},
     redis::{
         batch::{CommandBatch, CommandError},
         empty_key,
@@ -90,9 +89,9 @@ impl ScriptCall {
 impl ScriptThreads {
     /// Waits for a permit, and runs `work` on a thread outside the async runtime. The permit is held until `work`
     /// returns, even if the client has disconnected.
-    pub async fn run<E: Env, T: Send + 'static>(
+    pub async fn run<T: Send + 'static>(
         &self,
-        batch: &CommandBatch<E>,
+        batch: &CommandBatch,
         work: impl FnOnce(ScriptBudget) -> T + Send + 'static,
     ) -> Result<T, CommandError> {
         let in_turn = async {
@@ -102,7 +101,7 @@ impl ScriptThreads {
                 let _turn = turn;
                 work(ScriptBudget::new(&gateway, rng))
             };
-            Ok::<_, CommandError>(batch.gateway.env.disk().offload(work).await)
+            Ok::<_, CommandError>(batch.gateway.env.offload(work).await)
         };
         batch.with_deadline(true, in_turn).await
     }
@@ -127,11 +126,11 @@ impl Scripts {
 
     /// Parses `EVAL`, `EVALSHA` or one of their read-only variants, and loads or looks up the script. The inner error
     /// is the message for the client.
-    pub async fn call<E: Env>(
+    pub async fn call(
         &self,
         name: CommandName,
         args: &[Bytes],
-        batch: &CommandBatch<E>,
+        batch: &CommandBatch,
     ) -> Result<Result<ScriptCall, String>, CommandError> {
         let (keys, rest) = match split_keys(&args[1], &args[2..]) {
             Ok(split) => split,
@@ -157,7 +156,7 @@ impl Scripts {
     }
 
     /// Handles `SCRIPT LOAD`, `SCRIPT EXISTS` and `SCRIPT FLUSH`.
-    pub async fn command<E: Env>(&self, args: &[Bytes], batch: &CommandBatch<E>) -> Result<Reply, CommandError> {
+    pub async fn command(&self, args: &[Bytes], batch: &CommandBatch) -> Result<Reply, CommandError> {
         let is_mode = |mode: &Bytes| matches!(&to_keyword(mode)[..], "SYNC" | "ASYNC");
         Ok(match (&to_keyword(&args[0])[..], &args[1..]) {
             ("LOAD", [source]) => self.load(source, true, batch).await?.map_or_else(Reply::Error, Reply::text),
@@ -181,11 +180,11 @@ impl Scripts {
     }
 
     /// Compiles a script, caches it, and returns its SHA-1. The inner error is the message for the client.
-    async fn load<E: Env>(
+    async fn load(
         &self,
         source: &Bytes,
         is_named: bool,
-        batch: &CommandBatch<E>,
+        batch: &CommandBatch,
     ) -> Result<Result<String, String>, CommandError> {
         if source.len() > SOURCE_BYTES_MAX {
             return Ok(Err(format!("ERR script: {} bytes; 0 to {SOURCE_BYTES_MAX} are valid", source.len())));

@@ -5,7 +5,6 @@ use std::{
     time::{Duration, Instant},
 };
 
-use matrixkv::env::Env;
 use rustix::process::Signal;
 
 use super::{GLANCE, ProcessCluster, lock};

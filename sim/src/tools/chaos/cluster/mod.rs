@@ -11,7 +11,7 @@ use std::{
 
 use matrixkv::{
     client::http::Answer,
-    env::{Env, real::RealEnv},
+    env::{Platform, real::RealEnv},
 };
 use rustix::process::Signal;
 
@@ -47,7 +47,7 @@ struct Inner {
     software: Software,
     places: Places,
     record: Record,
-    env: RealEnv,
+    env: Platform,
     began: OnceLock<Instant>,
     nodes: Mutex<Vec<Process>>,
     /// `None` once the run is over. It is locked after `nodes`.
@@ -72,7 +72,7 @@ impl ProcessCluster {
             software: software.clone(),
             places,
             record: Record::aloud(print),
-            env: RealEnv::new(),
+            env: RealEnv::new().into_platform(),
             began: OnceLock::new(),
             nodes: Mutex::new((0..knobs.nodes).map(|_| Process::new()).collect()),
             reaper: Mutex::new(Some(reaper)),
@@ -267,13 +267,11 @@ impl ProcessCluster {
 }
 
 impl Cluster for ProcessCluster {
-    type Env = RealEnv;
-
     fn may_tear_scans(&self) -> bool {
         self.knobs().old_builds
     }
 
-    fn client_env(&self, _number: usize) -> RealEnv {
+    fn client_env(&self, _number: usize) -> Platform {
         self.0.env.clone()
     }
 

@@ -9,7 +9,7 @@ use futures_util::future::{Either, select};
 use matrixkv::{
     backup::{Backup, Moments, Pace, Place, Progress, back_up_since, is_file_of_backup, points::Chain},
     client::{Client as Program, Failure},
-    env::{Disk, Env, SignalSender, within},
+    env::{Disk,  Platform, SignalSender, within},
     probe::Area,
     types::{KeyRange, Rng},
 };
@@ -24,7 +24,7 @@ use crate::{
     check::{Invariant, ledger::Key, reads::Read},
     client::{BACK_OFF, reserved::without_reserved},
     cluster::Cluster,
-    env::{SimDisk, SimEnv},
+    env::SimDisk,
     fault::InnerCalls,
     knobs::{READERS, pick, seeded_rng},
     show,
@@ -86,7 +86,8 @@ pub async fn back_up_under_faults(
     increments: usize,
     clocks: Clocks,
 ) -> Option<BackedUp> {
-    let (env, mut rng) = (world.watcher_env(), seeded_rng(world.knobs().seed, "backup"));
+    let (env, disk) = world.watcher_env_and_disk(None);
+    let mut rng = seeded_rng(world.knobs().seed, "backup");
     let mut at = rng.duration(heal_at / 4, heal_at * 3 / (3 + increments as u32));
     let has_transactions = world.knobs().has_transactions();
     let moments = if has_transactions || rng.chance(0.5) { Moments::One } else { Moments::PerShard };
@@ -106,7 +107,7 @@ pub async fn back_up_under_faults(
             world.sleep(rng.duration(Duration::ZERO, heal_at / 6)).await;
             keys.change(&world, &env, &mut rng, number).await;
             at = world.now();
-            match Backup::open(env.disk(), Path::new(BACKUP_FOLDERS[number - 1])) {
+            match Backup::open(&env.shared_disk(), Path::new(BACKUP_FOLDERS[number - 1])) {
                 Ok(backup) => base = Some(backup),
                 Err(why) => return wrong(&world, format!("cannot be opened: {why}")),
             }
@@ -129,14 +130,14 @@ pub async fn back_up_under_faults(
             return wrong(&world, why);
         }
     }
-    Some(BackedUp { disk: env.disk().clone(), content, source: Source::Increments(increments) })
+    Some(BackedUp { disk, content, source: Source::Increments(increments) })
 }
 
 /// Makes a backup in the folder, since the base if there is one. The first try is interrupted, at any time or
 /// after its first file.
 async fn copy(
     world: &World,
-    env: &SimEnv,
+    env: &Platform,
     rng: &mut Rng,
     (folder, base): (&str, Option<&Backup>),
     moments: Moments,
@@ -152,7 +153,7 @@ async fn copy(
                 file.raise();
             }
         };
-        let place = Place::new(env.disk(), Path::new(folder));
+        let place = Place::new(&env.shared_disk(), Path::new(folder));
         let copying = back_up_since(env, &nodes, place, base, BACKUP_PACE, moments, on_progress);
         let copying = with_failing_calls(world, copying);
         let copied = match patience.take() {
@@ -168,7 +169,7 @@ async fn copy(
             Some(Err(why)) if must_succeed(world, began) => return wrong(world, format!("fails: {why}")),
             Some(Err(_)) => world.sleep(BACK_OFF.1).await,
             // The interruption may come after the last file, while the cut is ended.
-            None => match Backup::open(env.disk(), Path::new(folder)) {
+            None => match Backup::open(&env.shared_disk(), Path::new(folder)) {
                 Ok(complete) => return Some(complete),
                 Err(_) => {
                     world.record().count("backups interrupted", 1);
@@ -256,7 +257,7 @@ pub struct OwnKeys {
 
 impl OwnKeys {
     /// Writes as many rows as are acknowledged by `until`.
-    pub async fn write(&mut self, world: &World, env: &SimEnv, rng: &mut Rng, until: Duration) {
+    pub async fn write(&mut self, world: &World, env: &Platform, rng: &mut Rng, until: Duration) {
         for (key, row) in awkward_rows() {
             while !self.written.contains_key(&key) && world.now() < until {
                 self.try_once(world, env, rng, &key, Some(&row)).await;
@@ -266,7 +267,7 @@ impl OwnKeys {
 
     /// Changes keys before the increment with this number: a deletion and a new value, or a renewed, a removed and a
     /// new TTL.
-    pub async fn change(&mut self, world: &World, env: &SimEnv, rng: &mut Rng, number: usize) {
+    pub async fn change(&mut self, world: &World, env: &Platform, rng: &mut Rng, number: usize) {
         let [timed, empty, zeros, long] =
             <[_; BACKUP_KEYS]>::try_from(Vec::from_iter(awkward_rows())).expect("they differ");
         let ones = vec![1; zeros.1.0.len()];
@@ -282,7 +283,7 @@ impl OwnKeys {
     }
 
     /// Whether a write of the `row`, or without one a deletion, is acknowledged.
-    async fn try_once(&mut self, world: &World, env: &SimEnv, rng: &mut Rng, key: &[u8], row: Option<&Row>) -> bool {
+    async fn try_once(&mut self, world: &World, env: &Platform, rng: &mut Rng, key: &[u8], row: Option<&Row>) -> bool {
         world.think(rng.duration(BACK_OFF.1, Duration::from_secs(1)) / world.knobs().load_factor).await;
         let nodes: Vec<_> = (0..world.knobs().nodes).collect();
         let program = Program::with_env(env.clone(), [world.client_address(pick(rng, &nodes))]);
@@ -305,7 +306,7 @@ impl OwnKeys {
 }
 
 /// All files of a backup, one after the other.
-pub fn text(disk: &SimDisk, folder: &Path) -> String {
+pub fn text(disk: &dyn Disk, folder: &Path) -> String {
     let names = disk.list(folder).expect("the backup is there");
     let files = names
         .iter()

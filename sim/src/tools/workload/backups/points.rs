@@ -17,7 +17,7 @@ use matrixkv::{
         points::{Catalog, Chain, Fold, POINTS, Point, PointError, Position, Recorder, Root, Snapshot},
     },
     client::Client as Program,
-    env::{Disk, Env, within},
+    env::{  Platform, within},
     types::{KeyRange, Rng},
     wire::ConsistentSnapshotId,
 };
@@ -30,13 +30,7 @@ use super::{
     },
     ttls::{self, Clocks},
 };
-use crate::{
-    cluster::Cluster,
-    env::{SimEnv, WallClock},
-    knobs::seeded_rng,
-    workload::transactions::Transactions,
-    world::World,
-};
+use crate::{cluster::Cluster, env::WallClock, knobs::seeded_rng, workload::transactions::Transactions, world::World};
 
 /// The pause between two points. It is shorter than the product's, since a run is.
 const PAUSE: RangeInclusive<Duration> = Duration::from_millis(50)..=Duration::from_millis(1500);
@@ -50,7 +44,7 @@ const CLOCK_STEP: i64 = 3_600_000;
 
 /// The points and the full backups so far.
 struct Series {
-    env: SimEnv,
+    env: Platform,
     /// The wall clock of the machine of `env`.
     wall_clock: WallClock,
     folders: Vec<PathBuf>,
@@ -90,18 +84,18 @@ impl Series {
     }
 
     /// A recorder that knows only the files.
-    fn recorder(&self, world: &World, rng: &mut Rng) -> Recorder<SimEnv> {
+    fn recorder(&self, world: &World, rng: &mut Rng) -> Recorder {
         let mut recorder =
-            Recorder::new(&self.env, &nodes_in_turn(world, rng), self.env.disk(), BACKUP_PACE.page_bytes);
+            Recorder::new(&self.env, &nodes_in_turn(world, rng), &self.env.shared_disk(), BACKUP_PACE.page_bytes);
         if let Some((newest, cluster)) = self.catalog().newest() {
             // An encrypted point cannot be read.
-            let position = Position::read(self.env.disk(), newest).ok().filter(|_| rng.chance(0.8));
+            let position = Position::read(&self.env.shared_disk(), newest).ok().filter(|_| rng.chance(0.8));
             recorder.resume(newest, cluster, position);
         }
         recorder
     }
 
-    fn begin_full_backup(&self, nodes: Vec<String>, folder: PathBuf, snapshot: Snapshot<SimEnv>) {
+    fn begin_full_backup(&self, nodes: Vec<String>, folder: PathBuf, snapshot: Snapshot) {
         self.full_backups().is_running = true;
         let env = self.env.clone();
         let full_backups = self.full_backups.clone();
@@ -224,8 +218,9 @@ pub async fn follow_under_faults(world: World, heal_at: Duration, clocks: Clocks
     let env = world.watcher_env();
     let mut rng = seeded_rng(world.knobs().seed, "points");
     let wall_clock = WallClock::new(&mut rng);
+    let (series_env, disk) = world.watcher_env_and_disk(Some(wall_clock.clone()));
     let mut series = Series {
-        env: world.watcher_env().with_wall_clock(wall_clock.clone()),
+        env: series_env,
         wall_clock,
         folders: Vec::new(),
         full_backups: Arc::default(),
@@ -245,16 +240,14 @@ pub async fn follow_under_faults(world: World, heal_at: Duration, clocks: Clocks
     };
     let ((), recorded) = join(changing, with_failing_calls(&world, series.record(&world, &mut rng, heal_at))).await;
     match recorded.and_then(|()| series.judge(&world, &mut rng, clocks)) {
-        Ok((chain, content)) => {
-            Some(BackedUp { disk: series.env.disk().clone(), content, source: Source::Point(chain) })
-        }
+        Ok((chain, content)) => Some(BackedUp { disk, content, source: Source::Point(chain) }),
         Err(why) => wrong(&world, why),
     }
 }
 
 /// The backup that shows the last point of `chain`.
-pub fn open_point(env: &SimEnv, chain: &Chain) -> Result<Backup, String> {
-    let disk = env.disk();
+pub fn open_point(env: &Platform, chain: &Chain) -> Result<Backup, String> {
+    let disk = &env.shared_disk();
     disk.create_dir(Path::new(SCRATCH)).map_err(|error| error.to_string())?;
     let mut fold =
         Fold::new(Backup::open(disk, &chain.points[0].folder)?, chain, Place::new(disk, Path::new(SCRATCH)))?;
@@ -264,7 +257,7 @@ pub fn open_point(env: &SimEnv, chain: &Chain) -> Result<Backup, String> {
     fold.finish()
 }
 
-fn content_of(env: &SimEnv, chain: &Chain) -> Result<Content, String> {
+fn content_of(env: &Platform, chain: &Chain) -> Result<Content, String> {
     let mut rows = Rows::new();
     open_point(env, chain)?
         .for_each_row(|key, entry| _ = rows.insert(key, (entry.value, entry.millis.map(Duration::from_millis))))?;

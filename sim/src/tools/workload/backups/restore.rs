@@ -6,7 +6,7 @@ use futures_util::future::{Either, select};
 use matrixkv::{
     backup::{self, Backup, Moments, RestoreOptions, Selection, Tries, back_up, back_up_since, restore},
     client::Client as Program,
-    env::{Disk, Env},
+    env::{  Platform},
     etcd_layer::rows::RESERVED,
     gateway::token_hash_hex,
     wire::Versioned,
@@ -26,7 +26,6 @@ use crate::{
         Cluster,
         login::{self, with_token},
     },
-    env::SimEnv,
     knobs::{HTTP_PORT, KeyShape, Knobs, pick, seeded_rng},
     workload::second,
     world::{FIRST_CLIENT, World, client_machine},
@@ -118,7 +117,7 @@ fn address(node: usize) -> String {
 }
 
 async fn judge(
-    env: &SimEnv,
+    env: &Platform,
     nodes: usize,
     mut saved: Content,
     has_owner: bool,
@@ -152,7 +151,7 @@ async fn judge(
     let saved = &saved;
     env.sleep(SKEW_MAX + TIME_AGE_MAX).await;
     let backup = match source {
-        Source::Increments(increments) => Backup::open(env.disk(), Path::new(BACKUP_FOLDERS[*increments]))?,
+        Source::Increments(increments) => Backup::open(&env.shared_disk(), Path::new(BACKUP_FOLDERS[*increments]))?,
         Source::Point(chain) => open_point(env, chain)?,
     };
     backup.verify()?;
@@ -186,7 +185,7 @@ async fn judge(
     let reader = restore_in_use(env, &reader, &backup, saved, tries).await?;
     if let Source::Increments(increments) = *source {
         demand_refusal(env, &reader, &backup).await?;
-        if increments > 0 && Backup::open(env.disk(), Path::new(BACKUP_FOLDERS[increments])).is_ok() {
+        if increments > 0 && Backup::open(&env.shared_disk(), Path::new(BACKUP_FOLDERS[increments])).is_ok() {
             return Err("an increment is opened although its full backup has changed".into());
         }
     }
@@ -194,7 +193,7 @@ async fn judge(
 }
 
 /// No restored key may have a version that the first cluster has handed out, or still could.
-async fn demand_new_versions(env: &SimEnv, node: &str, saved: &Content, unused_from: u64) -> Result<(), String> {
+async fn demand_new_versions(env: &Platform, node: &str, saved: &Content, unused_from: u64) -> Result<(), String> {
     let program = Program::with_env(env.clone(), [node]);
     for key in saved.rows.keys() {
         let found = program.get(key).await.map_err(|why| format!("the restored cluster cannot be read: {why}"))?;
@@ -209,7 +208,7 @@ async fn demand_new_versions(env: &SimEnv, node: &str, saved: &Content, unused_f
 }
 
 /// Resolves if a client without a token gets a key although the backup has users.
-async fn stranger_reads(env: &SimEnv, node: &str, saved: &Content) {
+async fn stranger_reads(env: &Platform, node: &str, saved: &Content) {
     while saved.users().is_empty() || !ask(env, node, "GET", "/scan?limit=1", "").await.is_ok_and(has_row) {
         env.sleep(GLANCE / 5).await;
     }
@@ -222,7 +221,7 @@ fn has_row(scan: Value) -> bool {
 /// A cluster with keys takes a restore only with `overwrite`, and the users that were removed since stay out. Gives the
 /// address with the token of the administrator that is left.
 async fn restore_in_use(
-    env: &SimEnv,
+    env: &Platform,
     node: &str,
     backup: &Backup,
     saved: &Content,
@@ -257,15 +256,15 @@ fn put_administrator(name: &str) -> String {
 
 /// The new cluster's keys must get into no increment since `last`. Then the full backup loses its last file, and must
 /// not be continued with them either.
-async fn demand_refusal(env: &SimEnv, node: &str, last: &Backup) -> Result<(), String> {
+async fn demand_refusal(env: &Platform, node: &str, last: &Backup) -> Result<(), String> {
     let nodes = [node.to_owned()];
-    let foreign = backup::Place::new(env.disk(), Path::new("/foreign"));
+    let foreign = backup::Place::new(&env.shared_disk(), Path::new("/foreign"));
     let increment = back_up_since(env, &nodes, foreign, Some(last), BACKUP_PACE, Moments::PerShard, |_| {}).await;
     if !increment.is_err_and(|why| why.contains("another cluster")) {
         return Err("an increment is made since the backup of another cluster".into());
     }
     let folder = Path::new(BACKUP_FOLDERS[0]);
-    let files = Backup::open(env.disk(), folder)?.shards();
+    let files = Backup::open(&env.shared_disk(), folder)?.shards();
     env.disk().remove(&folder.join(format!("{files:06}.rows"))).map_err(|error| error.to_string())?;
     match back_up(env, &nodes, folder, BACKUP_PACE, Moments::PerShard, |_| {}).await {
         Ok(_) if files == 1 => Ok(()),
@@ -276,7 +275,7 @@ async fn demand_refusal(env: &SimEnv, node: &str, last: &Backup) -> Result<(), S
 }
 
 /// The body of an answer with status 200.
-async fn ask(env: &SimEnv, node: &str, method: &str, path: &str, body: &str) -> Result<Value, String> {
+async fn ask(env: &Platform, node: &str, method: &str, path: &str, body: &str) -> Result<Value, String> {
     let program = Program::with_env(env.clone(), [node]);
     let answer = program.request(method, path, None, body.as_bytes()).await.map_err(|error| error.to_string())?;
     let json = serde_json::from_slice(&answer.body).ok().filter(|_| answer.status == 200);
@@ -284,7 +283,7 @@ async fn ask(env: &SimEnv, node: &str, method: &str, path: &str, body: &str) -> 
 }
 
 /// All that the cluster has.
-async fn read(env: &SimEnv, node: &str) -> Result<Content, String> {
+async fn read(env: &Platform, node: &str) -> Result<Content, String> {
     let rows = undo::read_rows(env, node).await?;
     Ok(Content { rows, metadata: ask(env, node, "GET", "/export/metadata", "").await?, stamp: None })
 }

@@ -5,7 +5,7 @@ use matrixkv::{
     backup::{Backup, Preview, Selection, Tries},
     client::{Client as Program, http::Connection, key_path},
     config::parse_duration,
-    env::Env,
+    env::{ Platform},
     types::Instant,
 };
 
@@ -13,7 +13,6 @@ use super::{
     content::{Content, Rows, has_rows},
     copy::BACKUP_PREFIX,
 };
-use crate::env::SimEnv;
 
 const TRIES: Tries = Tries { in_flight: 2, give_up: std::time::Duration::from_secs(30) };
 
@@ -22,7 +21,7 @@ const COPIES: &[u8] = b"\0\0copy/";
 
 /// `backup` has the `saved` content, and its restore through `node` `began` then.
 pub(super) async fn demand_undo(
-    env: &SimEnv,
+    env: &Platform,
     node: &str,
     backup: &Backup,
     saved: &Content,
@@ -65,7 +64,7 @@ pub(super) async fn demand_undo(
     demand_rows(env, node, &wanted, began).await
 }
 
-async fn demand_rows(env: &SimEnv, node: &str, wanted: &Rows, began: Instant) -> Result<(), String> {
+async fn demand_rows(env: &Platform, node: &str, wanted: &Rows, began: Instant) -> Result<(), String> {
     let found = read_rows(env, node).await?;
     if found.keys().any(|key| !wanted.contains_key(key)) {
         return Err("the restore of a prefix has written another key".into());
@@ -74,7 +73,7 @@ async fn demand_rows(env: &SimEnv, node: &str, wanted: &Rows, began: Instant) ->
 }
 
 /// All keys with their TTLs. They are read as a client does, and not by an export.
-pub(super) async fn read_rows(env: &SimEnv, node: &str) -> Result<Rows, String> {
+pub(super) async fn read_rows(env: &Platform, node: &str) -> Result<Rows, String> {
     let program = Program::with_env(env.clone(), [node]);
     let (mut rows, mut next) = (Rows::new(), Some(Default::default()));
     while let Some(start) = next {

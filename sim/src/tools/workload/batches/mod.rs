@@ -7,6 +7,7 @@ use bytes::Bytes;
 use futures_util::future::join_all;
 use matrixkv::{
     client::{Client, Failure, Versioned, When},
+    env::Platform,
     probe::Area,
     types::Rng,
 };
@@ -36,7 +37,7 @@ const RETRIES: Duration = Duration::from_secs(3);
 /// Ends of values that JSON carries as they are, with escapes, and in base64.
 const TAILS: [&[u8]; 3] = [b"", "\"é\n".as_bytes(), b"\xff"];
 
-type Program = Client<<World as Cluster>::Env>;
+type Program = Client<Platform>;
 
 /// The knobs of batches.
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]

@@ -4,6 +4,7 @@ use std::{fmt::Debug, sync::Arc, time::Duration};
 
 use matrixkv::{
     client::{Client, Failure},
+    env::Platform,
     wire::When,
 };
 
@@ -75,7 +76,7 @@ impl<G: Cluster> Lane<G> {
     }
 
     /// The client of an earlier turn, unless its connections may be broken, and whether it retries.
-    fn program(&mut self) -> (Arc<Client<G::Env>>, bool) {
+    fn program(&mut self) -> (Arc<Client<Platform>>, bool) {
         let kept = self.program.take().filter(|program| !self.client.may_be_broken(program.used));
         let Program { client, has_retries, .. } = kept.unwrap_or_else(|| self.draw_program());
         self.program = Some(Program { client: client.clone(), has_retries, used: self.now() });
@@ -83,7 +84,7 @@ impl<G: Cluster> Lane<G> {
     }
 
     /// A new client, which asks this turn's node first.
-    fn draw_program(&mut self) -> Program<G::Env> {
+    fn draw_program(&mut self) -> Program {
         let cluster = &self.client.cluster;
         let nodes = cluster.knobs().nodes;
         let addresses = (0..nodes).map(|step| cluster.client_address((self.node + step) % nodes));

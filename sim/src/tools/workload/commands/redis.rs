@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, time::Duration};
 use bytes::Bytes;
 use matrixkv::{
     client::http::RequestError,
-    env::{Env, within},
+    env::{ByteStream,  within},
 };
 
 use super::{
@@ -32,7 +32,7 @@ const PATIENCE: Duration = Duration::from_secs(6);
 /// The words of a command that a report shows.
 const WORDS_SHOWN: usize = 10;
 
-type Connection<G> = resp::Connection<<<G as Cluster>::Env as Env>::Stream>;
+type Connection = resp::Connection<Box<dyn ByteStream>>;
 
 /// How a batch reached the node.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -80,7 +80,7 @@ impl<G: Cluster> Lane<G> {
     }
 
     /// A connection to a node that serves this client, and that node's Unix time if it is wanted.
-    async fn open(&mut self, wants_time: bool) -> Result<(Connection<G>, Option<Duration>), String> {
+    async fn open(&mut self, wants_time: bool) -> Result<(Connection, Option<Duration>), String> {
         let kept = self.client.take_redis(self.node);
         let (client, node) = (&self.client, self.node);
         let opening = async {
@@ -100,7 +100,7 @@ impl<G: Cluster> Lane<G> {
     }
 
     /// Sends a batch and judges its replies. Whether the connection is in the state that later batches expect.
-    async fn exchange(&mut self, connection: &mut Connection<G>, batch: Batch, asked: Duration) -> bool {
+    async fn exchange(&mut self, connection: &mut Connection, batch: Batch, asked: Duration) -> bool {
         let requests: Vec<_> = batch.iter().flat_map(|line| resp::encode(&line.words)).collect();
         let env = self.client.env.clone();
         let (mut replies, mut arrival) = (Vec::new(), Arrival::InPieces);
@@ -202,7 +202,7 @@ impl<G: Cluster> Lane<G> {
     }
 
     /// Sends bytes after which the connection is of no use. None of them may write.
-    async fn end_connection(&mut self, mut connection: Connection<G>, keys: &Keys) {
+    async fn end_connection(&mut self, mut connection: Connection, keys: &Keys) {
         let (text, wanted, is_closed) = wrong::ending(&mut self.rng, &String::from_utf8_lossy(&keys[0].name));
         let (asked, mut replies) = (self.now(), Vec::new());
         let talk = async {
@@ -221,7 +221,7 @@ impl<G: Cluster> Lane<G> {
     }
 
     /// Lists this client's keys with `KEYS` or `SCAN`. Whether the connection can be used again.
-    async fn list_keys(&mut self, connection: &mut Connection<G>, keys: &Keys) -> bool {
+    async fn list_keys(&mut self, connection: &mut Connection, keys: &Keys) -> bool {
         let (asked, prefix) = (self.now(), &keys[0].prefix);
         let tail = pick(&mut self.rng, &["*", "?/*", "[0-9]*", "[^a-z]\\/*?", "[10]/*0*"]);
         let pattern = format!("{prefix}{tail}");

@@ -3,7 +3,12 @@
 use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use matrixkv::{client, env::Env, types::Rng, wire::When};
+use matrixkv::{
+    client,
+    env::{ Platform},
+    types::Rng,
+    wire::When,
+};
 
 use super::request::Write;
 use crate::{
@@ -110,8 +115,8 @@ pub(super) struct Ended {
 }
 
 /// The client for programs in Rust.
-pub(super) struct Program<E: Env> {
-    pub client: Arc<client::Client<E>>,
+pub(super) struct Program {
+    pub client: Arc<client::Client<Platform>>,
     /// Whether it sends its writes with ids, and retries them.
     pub has_retries: bool,
     /// When it was used last.
@@ -122,7 +127,7 @@ pub(super) struct Program<E: Env> {
 pub(super) struct Lane<G: Cluster> {
     pub client: Client<G>,
     pub rng: Rng,
-    pub program: Option<Program<G::Env>>,
+    pub program: Option<Program>,
     /// The node of this turn.
     pub node: usize,
     /// The slot of the key that this turn prefers.

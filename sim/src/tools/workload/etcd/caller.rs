@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use matrixkv::{
-    env::{Env, within},
+    env::{ Platform, within},
     etcd_layer::{
         Code, Message, Spawner, Status,
         client::{Connection, Requests, Responses},
@@ -21,7 +21,6 @@ use super::{
 };
 use crate::{
     cluster::login,
-    env::SimEnv,
     knobs::{etcd_address, millis, seeded_rng},
     world::World,
 };
@@ -32,7 +31,7 @@ const NARROW_WINDOW: u32 = 8 << 10;
 pub struct Caller {
     pub world: World,
     pub history: Shared,
-    pub env: SimEnv,
+    pub env: Platform,
     pub rng: Rng,
     pub name: String,
     /// The node of the last call.

@@ -4,7 +4,7 @@ use std::{path::Path, time::Duration};
 
 use matrixkv::{
     backup::{Backup, Moments, Pace, Tries, back_up, restore_keyspaces},
-    env::{Env, within},
+    env::{ within},
     etcd_layer::{
         Status,
         proto::{RangeRequest, RangeResponse},
@@ -85,7 +85,8 @@ pub async fn restore(caller: Caller, heal_at: Duration) {
     if first <= 1 || back_up(env, &nodes, Path::new(FOLDER), PACE, Moments::One, |_| {}).await.is_err() {
         return;
     }
-    let backup = Backup::open(env.disk(), Path::new(FOLDER)).expect("the disk of the administrator has no faults");
+    let backup =
+        Backup::open(&env.shared_disk(), Path::new(FOLDER)).expect("the disk of the administrator has no faults");
     // The backup has no revision beyond that of a read after it.
     let Ok(after) = caller.range(RangeRequest { count_only: true, ..all_keys() }).await else { return };
     let backed_up = first..=after.header.unwrap_or_default().revision;

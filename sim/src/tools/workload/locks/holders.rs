@@ -10,7 +10,7 @@ use std::{
 use futures_util::future::{join, join_all};
 use matrixkv::{
     client::{Client, Lock, Step, Txn},
-    env::within,
+    env::{Platform, within},
 };
 
 use super::has_lost_writes;
@@ -52,7 +52,7 @@ pub async fn compete(world: World, plan: Plan) {
 
 impl Contest {
     /// The first program knows all nodes. The others know one, and so are cut off with it.
-    fn client(&self, number: usize) -> Client<<World as Cluster>::Env> {
+    fn client(&self, number: usize) -> Client<Platform> {
         let nodes = 0..self.world.knobs().nodes;
         let known = nodes.filter(|node| number == 0 || *node == number % self.world.knobs().nodes);
         Client::with_env(self.world.watcher_env(), known.map(|node| self.world.client_address(node)))

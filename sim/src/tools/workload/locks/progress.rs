@@ -3,7 +3,10 @@
 
 use std::time::Duration;
 
-use matrixkv::{client::Client, env::within};
+use matrixkv::{
+    client::Client,
+    env::{Platform, within},
+};
 
 use super::has_lost_writes;
 use crate::{
@@ -14,7 +17,6 @@ use crate::{
         call::{Call, encoded},
         probe::eventually,
     },
-    env::SimEnv,
     world::World,
 };
 
@@ -30,7 +32,7 @@ const OUTAGE_AFTER: Duration = Duration::from_secs(4);
 const OUTAGE: Duration = Duration::from_secs(4);
 const TIMEOUT: Duration = Duration::from_secs(2);
 
-fn client(world: &World) -> Client<SimEnv> {
+fn client(world: &World) -> Client<Platform> {
     let addresses = (0..world.knobs().nodes).map(|node| world.client_address(node));
     Client::with_env(world.watcher_env(), addresses).with_retries(TIMEOUT)
 }

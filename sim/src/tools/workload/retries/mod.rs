@@ -7,6 +7,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use matrixkv::{
     client::{Client as Program, Failure},
+    env::Platform,
     probe::Area,
     types::Rng,
 };
@@ -21,7 +22,6 @@ use crate::{
     check::reads::Write,
     client::{BACK_OFF, Client, Observed, once, redis},
     cluster::Cluster,
-    env::SimEnv,
     history::Outcome,
     knobs::{READERS, pick, seeded_rng},
     plan::Plan,
@@ -76,7 +76,7 @@ async fn write_all(world: World, until: Duration) {
 
 struct Writer {
     client: Client<World>,
-    program: Program<SimEnv>,
+    program: Program<Platform>,
     rng: Rng,
     number: usize,
 }

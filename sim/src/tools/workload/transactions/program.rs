@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use matrixkv::{
     client::{Client, Failure, Transaction},
-    env::{Env, within},
+    env::{ Platform, within},
 };
 
 use super::{
@@ -23,7 +23,7 @@ const RETRIES: Duration = Duration::from_secs(2);
 const PATIENCE: Duration = Duration::from_secs(5);
 
 /// Does the steps on the keys with these names, and gives the results of the reads.
-async fn body<E: Env>(keys: Transaction<'_, E>, steps: &[(String, Step)]) -> Result<Vec<Content>, Failure> {
+async fn body(keys: Transaction<'_, Platform>, steps: &[(String, Step)]) -> Result<Vec<Content>, Failure> {
     let mut found = Vec::new();
     for (name, step) in steps {
         let old = keys.get(name).await?.map(|old| String::from_utf8_lossy(&old).into_owned());

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use matrixkv::{
     client::http::RequestError,
-    env::{Env, within},
+    env::{ByteStream,  within},
 };
 
 use super::{
@@ -50,7 +50,7 @@ const RENAMES: [(&str, &str); 8] = [
 /// How long a client waits for its replies.
 const PATIENCE: Duration = Duration::from_secs(6);
 
-type Connection<G> = resp::Connection<<<G as Cluster>::Env as Env>::Stream>;
+type Connection = resp::Connection<Box<dyn ByteStream>>;
 
 /// The words of a command.
 type Command = Vec<String>;
@@ -188,7 +188,7 @@ impl<G: Cluster> Teller<G> {
     /// Sends one command that does all steps.
     async fn send_alone(
         &mut self,
-        mut connection: Connection<G>,
+        mut connection: Connection,
         how: &'static str,
         steps: &[Step],
         command: &Command,
@@ -205,7 +205,7 @@ impl<G: Cluster> Teller<G> {
     }
 
     /// Sends the commands between `MULTI` and `EXEC`. Now and then the client vanishes before the `EXEC`.
-    async fn queue(&mut self, mut connection: Connection<G>, steps: &[Step], commands: Vec<Command>) -> bool {
+    async fn queue(&mut self, mut connection: Connection, steps: &[Step], commands: Vec<Command>) -> bool {
         let (commands, patience) = (between_multi_and_exec(commands), self.draw_patience(0.08));
         if self.rng.chance(0.04) {
             let sent = self.begin("MULTI without EXEC", steps);
@@ -224,7 +224,7 @@ impl<G: Cluster> Teller<G> {
     }
 
     /// Has [`SCRIPT`] do the steps, by its text or by its hash.
-    async fn evaluate(&mut self, mut connection: Connection<G>, steps: &[Step], commands: &[Command]) -> bool {
+    async fn evaluate(&mut self, mut connection: Connection, steps: &[Step], commands: &[Command]) -> bool {
         let (mut name, mut script) = ("EVAL".to_owned(), SCRIPT.to_owned());
         if self.rng.chance(0.4) {
             let asked = self.now();
@@ -246,7 +246,7 @@ impl<G: Cluster> Teller<G> {
 
     /// A connection to a node that serves this client. Otherwise it would refuse `MULTI`, and run the commands one by
     /// one if it learned of the user in between.
-    async fn open(&mut self) -> Option<Connection<G>> {
+    async fn open(&mut self) -> Option<Connection> {
         if let Some(kept) = self.client.take_redis(self.node) {
             return Some(kept);
         }
@@ -266,7 +266,7 @@ impl<G: Cluster> Teller<G> {
     }
 
     /// Keeps a connection that has no reply outstanding and watches no key.
-    fn keep(&mut self, connection: Connection<G>, end: &End) {
+    fn keep(&mut self, connection: Connection, end: &End) {
         if matches!(end, End::Done(_) | End::Unmet) {
             self.client.keep_redis(self.node, connection);
         }
@@ -274,11 +274,7 @@ impl<G: Cluster> Teller<G> {
 
     /// Sends `watch` and then `read`. Like many programs it goes on to `EXEC` after a refused `WATCH`, and that must run
     /// nothing.
-    async fn watch_carelessly(
-        &self,
-        connection: &mut Connection<G>,
-        [watch, read]: [Command; 2],
-    ) -> Result<Reply, End> {
+    async fn watch_carelessly(&self, connection: &mut Connection, [watch, read]: [Command; 2]) -> Result<Reply, End> {
         match self.exchange(connection, &[watch], None).await {
             Ok(_) => self.exchange(connection, &[read], None).await,
             Err(End::Refused(why)) => {
@@ -295,7 +291,7 @@ impl<G: Cluster> Teller<G> {
     /// hangs up after that time.
     async fn exchange(
         &self,
-        connection: &mut Connection<G>,
+        connection: &mut Connection,
         commands: &[Command],
         patience: Option<Duration>,
     ) -> Result<Reply, End> {

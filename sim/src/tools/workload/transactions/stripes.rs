@@ -12,7 +12,7 @@ use crate::{
     check::{Invariant, reads::Write},
     client::{Client, Observed, once, redis},
     cluster::{
-        Cluster,
+        
         call::{elements, encoded},
     },
     fault::split,

@@ -9,7 +9,7 @@ use std::{
 use flate2::read::GzDecoder;
 use matrixkv::{
     config::Config,
-    env::{Disk, File},
+    env::{Disk, },
     gateway::token_hash_hex,
 };
 

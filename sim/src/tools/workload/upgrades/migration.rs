@@ -7,7 +7,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use matrixkv::{
     client::{Client as Program, Keys},
-    env::Env,
+    env::{ Platform},
     types::Rng,
 };
 use serde_json::json;
@@ -16,7 +16,7 @@ use super::archives::{ARCHIVES, Archive, Rows};
 use crate::{
     check::{Invariant, Past},
     cluster::{Cluster, call::Call},
-    env::{KillKind, SimEnv},
+    env::KillKind,
     knobs::{Knobs, seeded_rng},
     workload::second,
     world::{State, World},
@@ -107,7 +107,7 @@ async fn demand_rows(world: &World, archive: &'static Archive, nodes: &[usize]) 
     }
 }
 
-async fn judge_rows(env: &SimEnv, archive: &Archive, nodes: &[usize]) -> Result<(), String> {
+async fn judge_rows(env: &Platform, archive: &Archive, nodes: &[usize]) -> Result<(), String> {
     let deadline = env.now() + PATIENCE;
     let mut first = None;
     for &node in nodes {
@@ -127,7 +127,7 @@ async fn judge_rows(env: &SimEnv, archive: &Archive, nodes: &[usize]) -> Result<
     Ok(())
 }
 
-async fn read(program: &Program<SimEnv>) -> Result<Rows, String> {
+async fn read(program: &Program<Platform>) -> Result<Rows, String> {
     let mut found = Rows::new();
     let mut rows = program.rows(Keys::prefix(""));
     while let Some((key, value)) = rows.row().await.map_err(|failure| failure.to_string())? {

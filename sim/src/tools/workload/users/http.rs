@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use base64::{Engine as _, prelude::BASE64_STANDARD};
 use matrixkv::{
     client::http::{Connection, RequestError},
-    env::within,
+    env::{Platform, within},
     types::Role,
 };
 use serde_json::json;
@@ -20,7 +20,6 @@ use crate::{
         PATIENCE,
         call::{Call, Called, elements, encoded},
     },
-    env::SimEnv,
     knobs::pick,
 };
 
@@ -62,7 +61,7 @@ const ROUTES: [(&str, &str, Role); 32] = [
 
 /// The open connections, by node.
 pub struct Http {
-    env: SimEnv,
+    env: Platform,
     open: BTreeMap<usize, Connection>,
 }
 
@@ -83,7 +82,7 @@ fn authorization(Login { token, name, .. }: &Login) -> String {
 }
 
 impl Http {
-    pub fn new(env: SimEnv) -> Self {
+    pub fn new(env: Platform) -> Self {
         Http { env, open: BTreeMap::new() }
     }
 

@@ -4,7 +4,7 @@
 use std::{collections::BTreeMap, io, time::Duration};
 
 use matrixkv::{
-    env::{Env, within},
+    env::{ByteStream,  Platform, within},
     types::Role,
 };
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
@@ -16,7 +16,6 @@ use super::{
 use crate::{
     check::register::Fate,
     cluster::{Cluster, PATIENCE},
-    env::SimEnv,
     knobs::pick,
 };
 
@@ -25,13 +24,13 @@ const QUEUED_MAX: Duration = Duration::from_millis(500);
 
 /// The open connections, by node.
 pub struct Redis {
-    env: SimEnv,
+    env: Platform,
     open: BTreeMap<usize, Session>,
 }
 
 struct Session {
-    env: SimEnv,
-    stream: BufReader<<SimEnv as Env>::Stream>,
+    env: Platform,
+    stream: BufReader<Box<dyn ByteStream>>,
     node: usize,
     /// The token that the node took last.
     login: Login,
@@ -56,7 +55,7 @@ fn without_token() -> Login {
 }
 
 impl Redis {
-    pub fn new(env: SimEnv) -> Self {
+    pub fn new(env: Platform) -> Self {
         Redis { env, open: BTreeMap::new() }
     }
 
@@ -72,7 +71,7 @@ impl Redis {
         }
     }
 
-    async fn connect(&self, tenant: &Tenant, node: usize) -> Option<Session> {
+    async fn connect(&mut self, tenant: &Tenant, node: usize) -> Option<Session> {
         let address = tenant.world().redis_address(node);
         let stream = within(&self.env, PATIENCE, self.env.connect(&address)).await?.ok()?;
         Some(Session {

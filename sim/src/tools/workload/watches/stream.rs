@@ -7,10 +7,10 @@ use hyper::{body::Incoming, client::conn::http1};
 use hyper_util::rt::TokioIo;
 use matrixkv::{
     api::watch::{Message, Parser},
-    env::Env,
+    env::{ Platform},
 };
 
-use crate::{cluster::call::Call, env::SimEnv};
+use crate::cluster::call::Call;
 
 /// The body of an answer with status 200.
 pub(super) struct Stream {
@@ -31,7 +31,7 @@ fn unanswered(error: impl ToString) -> Refusal {
 
 impl Stream {
     /// Sends `call` to `address`, which may begin with a user's token.
-    pub async fn open(env: &SimEnv, address: &str, call: Call) -> Result<Stream, Refusal> {
+    pub async fn open(env: &Platform, address: &str, call: Call) -> Result<Stream, Refusal> {
         let (token, host) = address.rsplit_once('@').map_or((None, address), |(token, host)| (Some(token), host));
         let socket = env.connect(host).await.map_err(unanswered)?;
         let (mut sender, connection) = http1::handshake(TokioIo::new(socket)).await.map_err(unanswered)?;

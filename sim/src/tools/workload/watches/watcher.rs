@@ -18,7 +18,7 @@ use madsim::task::JoinHandle;
 use matrixkv::{
     api::watch::{Code, Event, Message, Position},
     client::Client as Program,
-    env::within,
+    env::{Platform, within},
     types::{KeyRange, Rng},
 };
 
@@ -34,7 +34,6 @@ use crate::{
     },
     client::{BACK_OFF, reserved::without_reserved},
     cluster::Cluster,
-    env::SimEnv,
     knobs::{pick, seeded_rng},
     show,
     world::World,
@@ -70,7 +69,7 @@ pub struct Watchers {
 
 pub(super) struct Watcher {
     pub world: World,
-    pub env: SimEnv,
+    pub env: Platform,
     pub rng: Rng,
     pub due: Arc<OnceLock<Duration>>,
     stays: Arc<AtomicBool>,

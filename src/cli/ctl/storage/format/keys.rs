@@ -154,15 +154,12 @@ mod tests {
     use std::{fs, sync::Arc};
 
     use super::*;
-    use crate::{
-        backup::Storage,
-        env::{Env, real::RealEnv},
-    };
+    use crate::{backup::Storage, env::real::RealEnv};
 
     #[tokio::test]
     async fn a_read_can_begin_at_the_start_of_a_chunk_and_at_the_end_of_the_file() {
         let path = std::env::temp_dir().join(format!("matrixkv-keys-{}", std::process::id()));
-        let disk: Arc<dyn Storage> = Arc::new(RealEnv::new().disk().clone());
+        let disk: Arc<dyn Storage> = Arc::new(RealEnv::new().into_platform().shared_disk());
         let keys = Keys::read(Some(&x25519::Identity::generate().to_public().to_string()), None).unwrap();
         let text = Vec::from_iter((0..2 * CHUNK_BYTES).map(|place| (place % 251) as u8));
         let mut file = keys.encrypt(disk.begin_file(&path.with_extension("new"), &path).unwrap()).unwrap();

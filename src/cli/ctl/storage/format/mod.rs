@@ -176,7 +176,7 @@ mod tests {
     use std::fs;
 
     use super::{pieces::PIECE_BYTES, *};
-    use crate::env::{Env, real::RealEnv};
+    use crate::env::real::RealEnv;
 
     /// Bytes that deflate cannot shrink, so that they fill several chunks of `age` too.
     fn noise(bytes: usize) -> Vec<u8> {
@@ -187,7 +187,7 @@ mod tests {
     #[allow(deprecated, reason = "keys of X25519 are the usual ones")]
     async fn any_range_is_read_as_it_was_written() {
         let path = std::env::temp_dir().join(format!("matrixkv-formats-{}", std::process::id()));
-        let disk: Arc<dyn Storage> = Arc::new(RealEnv::new().disk().clone());
+        let disk: Arc<dyn Storage> = Arc::new(RealEnv::new().into_platform().shared_disk());
         let mut all = vec![Formats::default(), Formats::new(true, None, None).unwrap()];
         #[cfg(feature = "encryption")]
         for key in [

@@ -23,7 +23,7 @@ use super::{
 };
 use crate::{
     client::http::{Connection, RequestError},
-    env::{Env, real::RealEnv, within},
+    env::{Platform, real::RealEnv, within},
 };
 
 /// The time for which a request is repeated after its first failure. A server may restart within it.
@@ -76,7 +76,7 @@ fn timeout_for(bytes: usize) -> Duration {
 pub(super) struct Client {
     pub bucket: Bucket,
     credentials: Credentials,
-    env: RealEnv,
+    env: Platform,
     /// As many as there have been requests at once.
     idle: Mutex<Vec<Connection>>,
     was_answered: AtomicBool,
@@ -86,7 +86,7 @@ impl Client {
     pub fn new(account: Account, bucket: &str) -> Result<Client, String> {
         let bucket = account.bucket(bucket)?;
         let _inside = RUNTIME.enter();
-        let env = RealEnv::connected(None, account.tls);
+        let env = RealEnv::connected(None, account.tls).into_platform();
         Ok(Client { bucket, credentials: account.credentials, env, idle: Mutex::default(), was_answered: false.into() })
     }
 

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use matrixkv::{
-    env::{Env, within},
+    env::{ Platform, within},
     etcd_layer::{
         Spawner, Status,
         client::Connection,
@@ -15,7 +15,6 @@ use matrixkv::{
 use crate::{
     check::Invariant,
     cluster::{Cluster, PATIENCE, login},
-    env::SimEnv,
     knobs::{etcd_address, pick},
     workload::second::{eventually, fail},
     world::World,
@@ -53,7 +52,7 @@ async fn put(world: &World, rng: &mut Rng) -> Option<PutResponse> {
     eventually(world, try_any_node).await
 }
 
-async fn put_at(env: &SimEnv, address: String, has_users: bool) -> Result<PutResponse, Status> {
+async fn put_at(env: &Platform, address: String, has_users: bool) -> Result<PutResponse, Status> {
     let socket = env.connect(&address).await.map_err(Status::unavailable)?;
     let spawning = env.clone();
     let spawner = Spawner(Arc::new(move |task| spawning.spawn("etcd client", task)));

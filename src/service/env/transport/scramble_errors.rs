@@ -3,14 +3,13 @@
 
 use crate::{
     buggify::buggify,
-    env::Env,
     wire::{Body, ConsistentSnapshotReply, DataReply, JoinReply, ProphetReply, Response},
 };
 
 /// Scrambles the error messages in `body` if the fault injection site fires.
-pub(super) fn maybe_scramble_errors<E: Env>(body: &mut Body) {
+pub(super) fn maybe_scramble_errors(body: &mut Body) {
     let texts = error_messages(body);
-    buggify!(E, Upgrades, "refusal-reworded", !texts.is_empty(), return texts.into_iter().for_each(scramble));
+    buggify!(Upgrades, "refusal-reworded", !texts.is_empty(), return texts.into_iter().for_each(scramble));
 }
 
 fn error_messages(body: &mut Body) -> Vec<&mut String> {

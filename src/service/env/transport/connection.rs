@@ -8,7 +8,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt, ReadHalf, WriteHalf};
 use super::{HELLO_TIMEOUT, NetworkState, goodbye::WriteTracker, lock, outbox::Outbox};
 use crate::{
     env::{
-        Channel, Env, Identity, NetworkEvent, ReplyPath,
+        ByteStream, Channel, Identity, NetworkEvent, ReplyPath,
         failures::TIMED_OUT,
         link::{
             self, CloseReason, Hello, Link, LinkEvent,
@@ -65,16 +65,16 @@ fn timeout_error() -> ConnectionEnd {
 }
 
 /// A connection on which both sides have sent a hello.
-pub(super) struct Connection<E: Env> {
-    reader: ReadHalf<E::Stream>,
-    writer: FrameWriter<E>,
+pub(super) struct Connection {
+    reader: ReadHalf<Box<dyn ByteStream>>,
+    writer: FrameWriter,
     link: Link,
     peer: Identity,
 }
 
 /// The write half of a connection, which encodes and sends frames.
-struct FrameWriter<E: Env> {
-    stream: WriteHalf<E::Stream>,
+struct FrameWriter {
+    stream: WriteHalf<Box<dyn ByteStream>>,
     /// The last hello that this side sent.
     hello: Hello,
     frames: Vec<u8>,
@@ -82,11 +82,11 @@ struct FrameWriter<E: Env> {
     has_partial_frame: bool,
 }
 
-impl<E: Env> Connection<E> {
+impl Connection {
     /// Performs the handshake on an outbound stream for `channel`: sends a hello, then waits for the peer's.
     pub(super) async fn dialled(
-        shared: &NetworkState<E>,
-        stream: E::Stream,
+        shared: &NetworkState,
+        stream: Box<dyn ByteStream>,
         channel: Channel,
     ) -> Result<Self, ConnectionEnd> {
         let (mut reader, stream) = tokio::io::split(stream);
@@ -102,8 +102,8 @@ impl<E: Env> Connection<E> {
 
     /// Performs the handshake on an inbound stream: waits for the peer's hello, then sends ours.
     pub(super) async fn accepted(
-        shared: &NetworkState<E>,
-        stream: E::Stream,
+        shared: &NetworkState,
+        stream: Box<dyn ByteStream>,
         channels: &[Channel],
     ) -> Result<Self, ConnectionEnd> {
         let (mut reader, stream) = tokio::io::split(stream);
@@ -139,9 +139,9 @@ impl<E: Env> Connection<E> {
 
     /// Builds the connection if the handshake succeeded. Otherwise sends this side's refusal, if any, and fails.
     async fn finish_handshake(
-        shared: &NetworkState<E>,
-        mut reader: ReadHalf<E::Stream>,
-        writer: FrameWriter<E>,
+        shared: &NetworkState,
+        mut reader: ReadHalf<Box<dyn ByteStream>>,
+        writer: FrameWriter,
         link: Link,
         heard: Result<Identity, ConnectionEnd>,
     ) -> Result<Self, ConnectionEnd> {
@@ -163,7 +163,7 @@ impl<E: Env> Connection<E> {
     /// not block each other.
     pub(super) async fn run(
         self,
-        shared: &Arc<NetworkState<E>>,
+        shared: &Arc<NetworkState>,
         via: &ReplyPath,
         outbox: &Outbox,
         writes: &WriteTracker,
@@ -202,7 +202,7 @@ impl<E: Env> Connection<E> {
 
 /// Waits for the node to start shutting down, then stops accepting envelopes. After the last pending write has its
 /// response, or after a timeout, tells the writer to send the goodbye.
-async fn drain_on_shutdown<E: Env>(shared: &NetworkState<E>, writes: &WriteTracker, outbox: &Outbox) {
+async fn drain_on_shutdown(shared: &NetworkState, writes: &WriteTracker, outbox: &Outbox) {
     shared.shutting_down.signal().raised().await;
     writes.close();
     let answered = async {
@@ -215,9 +215,9 @@ async fn drain_on_shutdown<E: Env>(shared: &NetworkState<E>, writes: &WriteTrack
 }
 
 /// Reads until the peer's first hello arrives, and returns its identity and channel.
-async fn read_hello<E: Env>(
-    shared: &NetworkState<E>,
-    reader: &mut ReadHalf<E::Stream>,
+async fn read_hello(
+    shared: &NetworkState,
+    reader: &mut ReadHalf<Box<dyn ByteStream>>,
     link: &mut Link,
 ) -> Result<(Identity, Channel), ConnectionEnd> {
     loop {
@@ -232,10 +232,10 @@ async fn read_hello<E: Env>(
 /// Checks whether a foreign peer treats this node as a Prophet member. Sends a hello without a cluster id, so that the
 /// peer accepts it, and reads until a Prophet raft message arrives. No message is delivered to the node. Returns `None`
 /// if the connection closes first.
-async fn inspect_foreign_peer<E: Env>(
-    shared: &NetworkState<E>,
-    reader: &mut ReadHalf<E::Stream>,
-    writer: &mut FrameWriter<E>,
+async fn inspect_foreign_peer(
+    shared: &NetworkState,
+    reader: &mut ReadHalf<Box<dyn ByteStream>>,
+    writer: &mut FrameWriter,
 ) -> Option<()> {
     let ours = Identity { cluster: ClusterId::NONE, ..shared.identity.get() };
     writer.hello = Hello::new(ours, Channel::Member);
@@ -252,9 +252,9 @@ async fn inspect_foreign_peer<E: Env>(
 }
 
 /// Reads frames and reports them to the node until the connection closes.
-async fn read<E: Env>(
-    shared: &NetworkState<E>,
-    reader: &mut ReadHalf<E::Stream>,
+async fn read(
+    shared: &NetworkState,
+    reader: &mut ReadHalf<Box<dyn ByteStream>>,
     link: &mut Link,
     via: &ReplyPath,
     channel: Channel,
@@ -290,7 +290,7 @@ async fn fill_input<S: tokio::io::AsyncRead + Unpin>(reader: &mut S, link: &mut 
     }
 }
 
-impl<E: Env> NetworkState<E> {
+impl NetworkState {
     /// Decodes the next event of `link`, validating it against this node's current identity.
     fn next_event(&self, link: &mut Link) -> Result<Option<LinkEvent>, ConnectionEnd> {
         let event = link.next(&self.identity.get());
@@ -298,8 +298,8 @@ impl<E: Env> NetworkState<E> {
     }
 }
 
-impl<E: Env> FrameWriter<E> {
-    fn new(stream: WriteHalf<E::Stream>, hello: Hello) -> Self {
+impl FrameWriter {
+    fn new(stream: WriteHalf<Box<dyn ByteStream>>, hello: Hello) -> Self {
         Self { stream, hello, frames: Vec::new(), has_partial_frame: false }
     }
 
@@ -311,7 +311,7 @@ impl<E: Env> FrameWriter<E> {
     /// Writes queued envelopes until the connection closes.
     async fn run(
         &mut self,
-        shared: &NetworkState<E>,
+        shared: &NetworkState,
         peer: Identity,
         outbox: &Outbox,
         writes: &WriteTracker,
@@ -320,7 +320,7 @@ impl<E: Env> FrameWriter<E> {
             outbox.filled().await;
             // Yield so that more messages can join the batch. Otherwise each forwarded request would cost a system call
             // on both nodes.
-            shared.env.let_others_run().await;
+            shared.env.yield_now().await;
             let bodies = outbox.take(WRITE_BYTES.get() as u64);
             if bodies.is_empty() && outbox.is_close_requested() {
                 if let Some(goodbye) = writes.goodbye() {
@@ -340,7 +340,7 @@ impl<E: Env> FrameWriter<E> {
 
     /// Encodes `bodies` into the write buffer. A new hello precedes them if this node's cluster id, store id or
     /// protocol number has changed.
-    fn encode_envelopes(&mut self, shared: &NetworkState<E>, peer: Identity, bodies: Vec<Body>, writes: &WriteTracker) {
+    fn encode_envelopes(&mut self, shared: &NetworkState, peer: Identity, bodies: Vec<Body>, writes: &WriteTracker) {
         let hello = Hello::for_node(&shared.identity, self.hello.channel);
         let ours = hello.identity;
         let durable = shared.identity.durable();
@@ -368,7 +368,12 @@ impl<E: Env> FrameWriter<E> {
 
     /// If this side rejected the peer, sends the reason and gives the peer time to read it before the connection
     /// closes.
-    async fn send_refusal(mut self, shared: &NetworkState<E>, reader: &mut ReadHalf<E::Stream>, end: &ConnectionEnd) {
+    async fn send_refusal(
+        mut self,
+        shared: &NetworkState,
+        reader: &mut ReadHalf<Box<dyn ByteStream>>,
+        end: &ConnectionEnd,
+    ) {
         let ConnectionEnd::Verdict(_, CloseReason::RejectPeer(refusal)) = end else { return };
         if self.has_partial_frame {
             return;

@@ -49,15 +49,15 @@ use std::{
 use tokio::sync::mpsc;
 
 use super::{
-    Channel, Env, Identity, LinkFailure, Network, NetworkEvent, NetworkLimits, NetworkSetup, PeerVerdict, ReplyPath,
-    SharedIdentity, Signal, SignalSender,
+    AllowList, Channel, Identity, LinkFailure, NetworkEvent, NetworkLimits, NetworkSetup, PeerVerdict, Platform,
+    PortKind, ReplyPath, SharedIdentity, Signal, SignalSender,
     failures::FailureTable,
     link::{CloseReason, EnvelopeStamper},
 };
 use crate::{
     log,
     types::{CallId, ClusterId, ClusterVersion, FULL_STOP_ADVICE, NodeToken},
-    wire::Body,
+    wire::{Body, JoinReply, ProphetReply, Response},
 };
 use outbox::Outbox;
 
@@ -69,17 +69,18 @@ const HELLO_TIMEOUT: Duration = Duration::from_secs(2);
 /// How often a node that is shutting down checks whether its inbound request connections have closed.
 const SHUTDOWN_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
-/// A network over the byte streams of an [`Env`].
+/// Sends messages to other nodes and receives theirs, over the byte streams of a [`Platform`].
 #[derive(Clone)]
-pub struct StreamNetwork<E: Env> {
-    shared: Arc<NetworkState<E>>,
+pub struct Transport {
+    shared: Arc<NetworkState>,
+    allowed: AllowList,
     /// Held only by the network's handles. Dropping the last one stops all background tasks.
     _alive: Arc<SignalSender>,
 }
 
 /// The state that all tasks of a network share.
-struct NetworkState<E: Env> {
-    env: E,
+struct NetworkState {
+    env: Platform,
     identity: SharedIdentity,
     limits: NetworkLimits,
     stamper: EnvelopeStamper,
@@ -90,9 +91,9 @@ struct NetworkState<E: Env> {
     last_accepted_id: AtomicU64,
     /// The number of open inbound connections that may carry writes.
     write_connections: AtomicU64,
-    /// Raised by [`Network::leave`], when the node starts to shut down.
+    /// Raised by [`Transport::leave`], when the node starts to shut down.
     shutting_down: SignalSender,
-    /// The foreign cluster whose next connection is inspected before it is rejected, see [`Network::overhear`].
+    /// The foreign cluster whose next connection is inspected before it is rejected, see [`Transport::overhear`].
     cluster_to_inspect: Mutex<Option<ClusterId>>,
     failures: Mutex<FailureTable>,
     events: mpsc::Sender<NetworkEvent>,
@@ -102,15 +103,15 @@ struct NetworkState<E: Env> {
     stopped: Signal,
 }
 
-impl<E: Env> StreamNetwork<E> {
-    /// Starts the network, listening at every address in `setup`. Fails if an address cannot be bound.
+impl Transport {
+    /// Starts the transport, listening at every address in `setup`. Fails if an address cannot be bound.
     #[allow(clippy::disallowed_methods, reason = "it is the one place that opens the ports for other nodes")]
-    pub async fn start(env: E, setup: NetworkSetup) -> io::Result<(Self, mpsc::Receiver<NetworkEvent>)> {
+    pub async fn start(env: Platform, setup: NetworkSetup) -> io::Result<(Self, mpsc::Receiver<NetworkEvent>)> {
         let Identity { node, incarnation, .. } = setup.identity.get();
         assert!(!node.is_none() && !incarnation.is_none(), "a node without a name: no peer would take its hello");
         let mut listeners = Vec::new();
         for listen in &setup.listen {
-            listeners.push(env.listen_to_nodes(&listen.address).await?);
+            listeners.push(env.listen(&listen.address, PortKind::Peers).await?);
         }
         let (events, events_out) = mpsc::channel(setup.limits.events_max);
         let (dropped, dropped_out) = mpsc::channel(setup.limits.events_max);
@@ -135,27 +136,60 @@ impl<E: Env> StreamNetwork<E> {
         for (listener, listen) in listeners.into_iter().zip(setup.listen) {
             shared.spawn("accept", accept::accept(shared.clone(), listener, Arc::new(listen)));
         }
-        Ok((Self { shared, _alive: Arc::new(keep_alive) }, events_out))
+        let events = match shared.env.simulator() {
+            Some(simulator) => simulator.intercept(shared.identity.clone(), events_out),
+            None => events_out,
+        };
+        Ok((Self { shared, allowed: AllowList::default(), _alive: Arc::new(keep_alive) }, events))
     }
-}
 
-impl<E: Env> Network for StreamNetwork<E> {
-    fn send(&self, channel: Channel, address: &str, body: Body) {
+    /// Returns the list of addresses that this transport may dial. All addresses are allowed initially.
+    pub fn allowed(&self) -> &AllowList {
+        &self.allowed
+    }
+
+    /// Sends `body` to the node at `address`, over the outbound connection for `channel`. The transport connects and
+    /// reconnects automatically, and resolves the host name each time.
+    ///
+    /// A message to an address that is not [allowed](Self::allowed) is dropped silently, so a caller that expects a
+    /// response must check the list first.
+    pub fn send(&self, channel: Channel, address: &str, body: Body) {
+        if !self.allowed.allows(address) {
+            return;
+        }
+        if let Some(simulator) = self.shared.env.simulator() {
+            simulator.on_send(address, &body);
+        }
+        self.enqueue(channel, address, body);
+    }
+
+    fn enqueue(&self, channel: Channel, address: &str, body: Body) {
         if let Some(body) = self.shared.outbox(channel, address).push(body) {
             self.shared.try_report_dropped(channel, address, body);
         }
     }
 
-    fn withdraw(&self, channel: Channel, address: &str, call: CallId) -> bool {
+    /// Cancels the request `call`, which was passed to [`Self::send`] with the same channel and address. Returns true
+    /// if it was still queued. In that case it will never be sent, and no [`NetworkEvent::Dropped`] is reported.
+    pub fn withdraw(&self, channel: Channel, address: &str, call: CallId) -> bool {
         self.shared.existing_outbox(channel, address).is_some_and(|outbox| outbox.withdraw(call))
     }
 
-    fn reply(&self, via: &ReplyPath, mut body: Body) {
-        if E::BUGGIFY {
-            scramble_errors::maybe_scramble_errors::<E>(&mut body);
+    /// Sends `body` back to the sender of an envelope. The message is lost if that connection has closed.
+    pub fn reply(&self, via: &ReplyPath, mut body: Body) {
+        // Remove a leader hint that is not on the list. The receiver would follow the redirect, and Prophet's metadata
+        // may still contain the leader's old address.
+        if let Body::Response { response, .. } = &mut body
+            && let Response::Prophet(ProphetReply::NotLeader(leader)) | Response::Join(JoinReply::NotLeader(leader)) =
+                response
+        {
+            leader.take_if(|leader| !self.allowed.allows(leader));
+        }
+        if self.shared.env.is_simulated() {
+            scramble_errors::maybe_scramble_errors(&mut body);
         }
         match via {
-            ReplyPath::Dialled { channel, address } => self.send(*channel, address, body),
+            ReplyPath::Dialled { channel, address } => self.enqueue(*channel, address, body),
             ReplyPath::Accepted(number) => {
                 let outbox = lock(&self.shared.accepted).get(number).cloned();
                 if outbox.is_none_or(|outbox| outbox.push(body).is_some()) {
@@ -165,22 +199,29 @@ impl<E: Env> Network for StreamNetwork<E> {
         }
     }
 
-    async fn leave(&self) {
+    /// Stops accepting requests, and resolves once their senders have been told which ones were accepted. Raft messages
+    /// are still delivered, so that the last writes can commit.
+    pub async fn leave(&self) {
         self.shared.shutting_down.raise();
         while self.shared.write_connections.load(Ordering::Relaxed) > 0 {
             self.shared.env.sleep(SHUTDOWN_POLL_INTERVAL).await;
         }
     }
 
-    fn failures(&self) -> Vec<LinkFailure> {
+    /// Returns the addresses that this node is trying and failing to reach, ordered by channel and address.
+    pub fn failures(&self) -> Vec<LinkFailure> {
         lock(&self.shared.failures).list(self.shared.env.now())
     }
 
-    fn overhear(&self, cluster: ClusterId) {
+    /// Inspects the next [`Channel::Member`] connection from the foreign cluster `cluster` before rejecting it. If the
+    /// peer sends a raft message, [`NetworkEvent::ForeignRaftMessage`] is reported.
+    pub fn overhear(&self, cluster: ClusterId) {
         *lock(&self.shared.cluster_to_inspect) = Some(cluster);
     }
 
-    fn judge_peer(&self, channel: Channel, address: &str, node: NodeToken, verdict: PeerVerdict) {
+    /// Records whether `node`, which is at the other end of the outbound connection to `address`, is the expected peer.
+    /// If not, the connection is closed, so that the host name is resolved again for the next envelope.
+    pub fn judge_peer(&self, channel: Channel, address: &str, node: NodeToken, verdict: PeerVerdict) {
         let must_close =
             lock(&self.shared.failures).record_verdict(self.shared.env.now(), channel, address, node, verdict);
         if let Some(outbox) = self.shared.existing_outbox(channel, address).filter(|_| must_close) {
@@ -189,7 +230,7 @@ impl<E: Env> Network for StreamNetwork<E> {
     }
 }
 
-impl<E: Env> NetworkState<E> {
+impl NetworkState {
     /// Spawns `task`, and cancels it when the network shuts down.
     fn spawn(self: &Arc<Self>, name: &'static str, task: impl Future<Output = ()> + Send + 'static) {
         let (over, events) = (self.stopped.clone(), self.events.clone());
@@ -273,7 +314,7 @@ fn dropped(channel: Channel, address: &str, body: Body) -> Option<NetworkEvent> 
     }
 }
 
-async fn forward_dropped_events<E: Env>(shared: Arc<NetworkState<E>>, mut dropped: mpsc::Receiver<NetworkEvent>) {
+async fn forward_dropped_events(shared: Arc<NetworkState>, mut dropped: mpsc::Receiver<NetworkEvent>) {
     while let Some(event) = dropped.recv().await {
         shared.report(event).await;
     }

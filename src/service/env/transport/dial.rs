@@ -12,7 +12,7 @@ use super::{
 };
 use crate::{
     env::{
-        Backoff, Channel, Env, NetworkEvent, ReplyPath,
+        Backoff, Channel, NetworkEvent, ReplyPath,
         failures::{DNS_TIMED_OUT, TIMED_OUT, describe_connect_error},
         within,
     },
@@ -27,14 +27,14 @@ const BACKOFF_MAX: Duration = Duration::from_secs(1);
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The task that maintains the outbound connection to one address on one channel.
-pub(super) struct Dialer<E: Env> {
-    pub(super) shared: Arc<NetworkState<E>>,
+pub(super) struct Dialer {
+    pub(super) shared: Arc<NetworkState>,
     pub(super) channel: Channel,
     pub(super) address: String,
     pub(super) outbox: Arc<Outbox>,
 }
 
-impl<E: Env> Dialer<E> {
+impl Dialer {
     /// Connects whenever an envelope is queued, until the peer is removed for being idle. After losing a connection,
     /// reconnects even with an empty queue, to find out whether the peer is still running.
     pub(super) async fn run(self) {
@@ -97,9 +97,9 @@ impl<E: Env> Dialer<E> {
         true
     }
 
-    async fn connect(&self) -> Result<Connection<E>, ConnectionEnd> {
+    async fn connect(&self) -> Result<Connection, ConnectionEnd> {
         let connect = within(&self.shared.env, CONNECT_TIMEOUT, self.shared.env.connect(&self.address));
-        let too_slow = || if self.shared.env.awaits_name(&self.address) { DNS_TIMED_OUT } else { TIMED_OUT };
+        let too_slow = || if self.shared.env.network().is_resolving(&self.address) { DNS_TIMED_OUT } else { TIMED_OUT };
         let stream = connect.await.ok_or_else(|| ConnectionEnd::Broken(too_slow().into()))?;
         let stream = stream.map_err(|error| ConnectionEnd::Broken(describe_connect_error(&self.address, &error)))?;
         Connection::dialled(&self.shared, stream, self.channel).await
@@ -114,7 +114,7 @@ impl<E: Env> Dialer<E> {
     }
 
     /// Runs the connection until it closes. Returns true if it was lost, and false if this node closed it deliberately.
-    async fn serve(&self, connection: Connection<E>) -> bool {
+    async fn serve(&self, connection: Connection) -> bool {
         let (channel, address) = (self.channel, self.address.clone());
         let peer = connection.peer();
         lock(&self.shared.failures).record_connected(channel, &address, peer.node);

@@ -14,7 +14,7 @@ use super::{
     outbox::Outbox,
 };
 use crate::{
-    env::{Env, ListenAddress, Listener, ReplyPath},
+    env::{ByteStream, ListenAddress, Listener, ReplyPath},
     invariant::invariant,
     log,
 };
@@ -23,11 +23,7 @@ use crate::{
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// Accepts connections at one address. A port that carries writes is closed when the node starts to shut down.
-pub(super) async fn accept<E: Env>(
-    shared: Arc<NetworkState<E>>,
-    mut listener: E::Listener,
-    listen: Arc<ListenAddress>,
-) {
+pub(super) async fn accept(shared: Arc<NetworkState>, mut listener: Box<dyn Listener>, listen: Arc<ListenAddress>) {
     let leaving = shared.shutting_down.signal();
     loop {
         tokio::select! {
@@ -41,12 +37,12 @@ pub(super) async fn accept<E: Env>(
     }
 }
 
-async fn back_off<E: Env>(shared: &NetworkState<E>, listen: &ListenAddress, error: io::Error) {
+async fn back_off(shared: &NetworkState, listen: &ListenAddress, error: io::Error) {
     log::warn!(address = listen.address, %error, "cannot accept");
     shared.env.sleep(ACCEPT_RETRY_DELAY).await;
 }
 
-fn start<E: Env>(shared: &Arc<NetworkState<E>>, listen: &Arc<ListenAddress>, stream: E::Stream, from: String) {
+fn start(shared: &Arc<NetworkState>, listen: &Arc<ListenAddress>, stream: Box<dyn ByteStream>, from: String) {
     let Some(slot) = ConnectionSlot::acquire(shared, listen.carries_writes()) else {
         log::warn!(address = listen.address, from, "too many connections: one more is closed");
         return;
@@ -54,7 +50,7 @@ fn start<E: Env>(shared: &Arc<NetworkState<E>>, listen: &Arc<ListenAddress>, str
     shared.spawn("accepted", serve(slot, listen.clone(), stream, from));
 }
 
-async fn serve<E: Env>(slot: ConnectionSlot<E>, listen: Arc<ListenAddress>, stream: E::Stream, from: String) {
+async fn serve(slot: ConnectionSlot, listen: Arc<ListenAddress>, stream: Box<dyn ByteStream>, from: String) {
     let shared = &slot.shared;
     let end = match Connection::accepted(shared, stream, &listen.channels).await {
         Ok(connection) => {
@@ -73,15 +69,15 @@ async fn serve<E: Env>(slot: ConnectionSlot<E>, listen: Arc<ListenAddress>, stre
 }
 
 /// Registers an inbound connection and its response queue, and counts it against the connection limit until dropped.
-struct ConnectionSlot<E: Env> {
-    shared: Arc<NetworkState<E>>,
+struct ConnectionSlot {
+    shared: Arc<NetworkState>,
     number: u64,
     outbox: Arc<Outbox>,
     carries_writes: bool,
 }
 
-impl<E: Env> ConnectionSlot<E> {
-    fn acquire(shared: &Arc<NetworkState<E>>, carries_writes: bool) -> Option<Self> {
+impl ConnectionSlot {
+    fn acquire(shared: &Arc<NetworkState>, carries_writes: bool) -> Option<Self> {
         let mut accepted = lock(&shared.accepted);
         if accepted.len() >= shared.limits.connections_max {
             return None;
@@ -98,7 +94,7 @@ impl<E: Env> ConnectionSlot<E> {
     }
 }
 
-impl<E: Env> Drop for ConnectionSlot<E> {
+impl Drop for ConnectionSlot {
     fn drop(&mut self) {
         lock(&self.shared.accepted).remove(&self.number);
         self.shared.write_connections.fetch_sub(self.carries_writes.into(), Ordering::Relaxed);
