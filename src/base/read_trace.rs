@@ -37,7 +37,8 @@ pub enum ReadTrace {
     Read(ReadPosition, KeyRange, Vec<(Bytes, KeyState)>),
     /// A leader's scan for TTLs and locks found one at this key. A [`ReadTrace::TtlScanStep`] follows.
     TtlOrLockFound(Bytes),
-    /// A leader finished one step of its scan for TTLs and locks. The step covered a prefix of `remaining`, or all of it.
+    /// A leader finished one step of its scan for TTLs and locks. The step covered a prefix of `remaining`, or all of
+    /// it.
     TtlScanStep {
         /// The shard, epoch and applied index at which the scan step ran.
         as_of: ReadPosition,

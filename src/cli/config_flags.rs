@@ -19,7 +19,8 @@ pub struct ConfigFlags {
     /// The data folder [env: MATRIXKV_DATA]
     #[arg(long, value_name = "DIR")]
     data: Option<String>,
-    /// The file from `matrixkv secret`, which gives this node TLS and the cluster an administrator [env: MATRIXKV_SECRET]
+    /// The file from `matrixkv secret`, which gives this node TLS and the cluster an administrator [env:
+    /// MATRIXKV_SECRET]
     #[arg(long, value_name = "FILE")]
     secret: Option<String>,
     /// Keep an upgrade open for a rollback, until `ctl upgrade --finish` [env: MATRIXKV_HOLD_UPGRADE]

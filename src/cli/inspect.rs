@@ -30,8 +30,8 @@ pub struct InspectArgs {
     /// Fail also where rows of destroyed replicas are still to be swept
     #[arg(long)]
     pub swept: bool,
-    /// Print all rows with their TTLs instead, for `matrixkv ctl load`. Writes that stand only in a raft log are comments, and
-    /// so are the keys that cannot be read
+    /// Print all rows with their TTLs instead, for `matrixkv ctl load`. Writes that stand only in a raft log are
+    /// comments, and so are the keys that cannot be read
     #[arg(long, conflicts_with = "swept")]
     pub rows: bool,
 }

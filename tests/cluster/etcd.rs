@@ -6,7 +6,6 @@ use std::{fs, sync::Arc, time::Duration};
 use bytes::Bytes;
 use matrixkv::{
     env::{
-
         real::{RealEnv, Tls, TlsFiles},
         within as within_time,
     },

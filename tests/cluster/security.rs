@@ -10,10 +10,7 @@ use std::{
     time::Duration,
 };
 
-use matrixkv::env::{
-     as _,
-    real::{RealEnv, Tls, TlsFiles},
-};
+use matrixkv::env::real::{RealEnv, Tls, TlsFiles};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
 use crate::{

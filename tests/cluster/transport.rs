@@ -12,8 +12,8 @@ use std::{
 use bytes::Bytes;
 use matrixkv::{
     env::{
-        Channel, Identity, ListenAddress,  NetworkEvent, NetworkLimits, NetworkSetup, ReplyPath,
-        SharedIdentity, Transport,
+        Channel, Identity, ListenAddress, NetworkEvent, NetworkLimits, NetworkSetup, ReplyPath, SharedIdentity,
+        Transport,
         link::{self, Hello},
         real::RealEnv,
     },

@@ -49,7 +49,7 @@ const IN_STREAK: f64 = 0.4;
 /// and some only change the order of two tasks.
 const HALVINGS: [u64; 3] = [4, 10, 20];
 
-/// The site in `Env::let_others_run`. It stands for a busy thread, so its delays are short and it never rests.
+/// The site in `Platform::yield_now`. It stands for a busy thread, so its delays are short and it never rests.
 const YIELD: &str = "let-others-run";
 const YIELD_MAX: Duration = Duration::from_millis(2);
 

@@ -131,7 +131,8 @@ configuration! {
         /// old revisions of etcd's keys stay for this time at least, and for about twice as long at most; with "0s"
         /// only clients compact
         etcd_retention: Duration = "etcd.auto-compaction-retention", Value(r#""1h""#), Duration(0, 24 * 366 * HOUR);
-        /// store the time that leases have left, so that failovers and outages do not give them their full TTL each time
+        /// store the time that leases have left, so that failovers and outages do not give them their full TTL each
+        /// time
         etcd_lease_checkpoints: bool = "etcd.lease-checkpoints", Value("true"), Flag;
         /// the version of etcd that clients are told, for a program that demands a later one
         etcd_version: String = "etcd.reported-version", Value(r#""3.5.30""#), Name;

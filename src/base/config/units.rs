@@ -110,8 +110,8 @@ pub fn parse_user_duration(text: &str) -> Result<Duration, String> {
     duration.ok_or_else(|| format!("{text:?} is not a duration such as \"12s 500ms\": {why}"))
 }
 
-/// Parses a stored duration. Unlike [`parse_user_duration`], this accepts `M` as months, since a setting in Prophet's log may
-/// use it.
+/// Parses a stored duration. Unlike [`parse_user_duration`], this accepts `M` as months, since a setting in Prophet's
+/// log may use it.
 pub fn parse_duration(text: &str) -> Option<Duration> {
     let text = if has_capital_m(text) { text.to_owned() } else { text.to_ascii_lowercase() };
     // Sum the parts here, because humantime panics on some sums that overflow.

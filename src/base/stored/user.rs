@@ -60,8 +60,8 @@ impl User {
         backup.into_iter().chain(keyspace).chain(old_tokens)
     }
 
-    /// Returns the position of each of [`Self::marker_grants`] within the encoded `grants`. The result is empty if the markers
-    /// come last and in their default order.
+    /// Returns the position of each of [`Self::marker_grants`] within the encoded `grants`. The result is empty if the
+    /// markers come last and in their default order.
     fn find_marker_positions(&self, grants: &[Grant]) -> Vec<usize> {
         let places: Vec<_> =
             self.marker_grants().filter_map(|mark| grants.iter().position(|grant| *grant == mark)).collect();

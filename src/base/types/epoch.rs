@@ -4,7 +4,8 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-/// The number of low bits in an epoch counter. The bits above them count quorum losses; see [`Epoch::after_quorum_loss`].
+/// The number of low bits in an epoch counter. The bits above them count quorum losses; see
+/// [`Epoch::after_quorum_loss`].
 const QUORUM_LOSS_SHIFT: u32 = 32;
 
 /// The version of a shard's membership (`conf_ver`) and of its key range (`version`). Neither counter ever decreases.
@@ -45,8 +46,8 @@ impl Epoch {
         self.conf_ver >> QUORUM_LOSS_SHIFT
     }
 
-    /// Returns the number of quorum losses like [`Self::quorum_losses`], but also accounts for shards that were merged into
-    /// this one.
+    /// Returns the number of quorum losses like [`Self::quorum_losses`], but also accounts for shards that were merged
+    /// into this one.
     pub fn quorum_losses_with_merges(self) -> u64 {
         self.version >> QUORUM_LOSS_SHIFT
     }

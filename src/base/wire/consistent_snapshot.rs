@@ -160,11 +160,12 @@ pub enum ConsistentSnapshotReply {
     Revisions(StoreId, Incarnation, Vec<ShardViewRevision>),
     /// Response to [`ConsistentSnapshotStep::ChangedKeys`].
     ChangedKeys(ChangedKeys),
-    /// Response to [`ConsistentSnapshotStep::AnnounceShared`]: how long to wait before retrying, or zero if the store is ready to
-    /// pause.
+    /// Response to [`ConsistentSnapshotStep::AnnounceShared`]: how long to wait before retrying, or zero if the store
+    /// is ready to pause.
     RetryAfter(Duration),
-    /// Response to [`ConsistentSnapshotStep::Pause`]: all pauses are currently reserved for shared snapshots, so this snapshot must be
-    /// a [`ConsistentSnapshotStep::Copy`] of the next shared one. Sent only by a store that has received [`ConsistentSnapshotStep::AnnounceShared`].
+    /// Response to [`ConsistentSnapshotStep::Pause`]: all pauses are currently reserved for shared snapshots, so this
+    /// snapshot must be a [`ConsistentSnapshotStep::Copy`] of the next shared one. Sent only by a store that has
+    /// received [`ConsistentSnapshotStep::AnnounceShared`].
     UseShared,
     /// A [`Self::Page`] together with its [`ConsistentSnapshotPage::stamp`]. Shards have a timestamp only from
     /// [`crate::types::ClusterVersion::SAFE_DEFAULTS`] on, so an older build never receives this variant or
@@ -194,7 +195,8 @@ pub struct ShardViewRevision {
     /// The keys that are locked by a transaction. If the transaction commits in another shard, these keys change
     /// without a new revision in this one.
     pub locked: Vec<Bytes>,
-    /// If `locked` may be incomplete, the key from which [`ConsistentSnapshotStep::LockedKeys`] should look for further locks.
+    /// If `locked` may be incomplete, the key from which [`ConsistentSnapshotStep::LockedKeys`] should look for further
+    /// locks.
     pub more_locks_from: Option<Bytes>,
 }
 
@@ -205,7 +207,8 @@ pub struct ShardViewTime {
     pub shard: ShardId,
     /// The shard's time in the pinned view, in milliseconds.
     pub time: u64,
-    /// The Unix time in milliseconds from which the shard's remaining TTLs count, as in [`ConsistentSnapshotPage::stamp`].
+    /// The Unix time in milliseconds from which the shard's remaining TTLs count, as in
+    /// [`ConsistentSnapshotPage::stamp`].
     pub stamp: u64,
 }
 

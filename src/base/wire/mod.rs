@@ -306,8 +306,8 @@ pub enum Request {
     /// Makes a store's node include this range in the next consistent snapshot that it takes on behalf of all scans.
     /// Requires [`crate::types::ClusterVersion::SAFE_DEFAULTS`].
     AcquireSharedSnapshot(KeyRange),
-    /// Releases a snapshot obtained with [`Self::AcquireSharedSnapshot`] once the reader has finished. Sent to the store that served
-    /// that request. Requires [`crate::types::ClusterVersion::SAFE_DEFAULTS`].
+    /// Releases a snapshot obtained with [`Self::AcquireSharedSnapshot`] once the reader has finished. Sent to the
+    /// store that served that request. Requires [`crate::types::ClusterVersion::SAFE_DEFAULTS`].
     ReleaseSharedSnapshot(ConsistentSnapshotId),
 }
 
@@ -361,8 +361,8 @@ pub enum Response {
     /// Response to [`Request::GetDataDirVersion`]: the version of the requester's data directory that the responder had
     /// recorded. Also acknowledges [`Request::RecordDataDirVersion`], with `None`.
     DataDirVersion(Option<DataDirVersion>),
-    /// Response to [`Request::GetDataDirVersion`] if an administrator has declared the requester's store lost, and its shards
-    /// have continued without it.
+    /// Response to [`Request::GetDataDirVersion`] if an administrator has declared the requester's store lost, and its
+    /// shards have continued without it.
     GivenUp,
     /// Response to [`Request::HealthReport`].
     HealthReport(Box<HealthReport>),

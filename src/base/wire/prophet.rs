@@ -23,7 +23,8 @@ pub struct StoreHeartbeat {
     pub info: StoreInfo,
     /// The store's quarantined replicas, in ascending order. The replica id is zero if the replica's row is unreadable.
     pub quarantined: Vec<(ShardId, ReplicaId)>,
-    /// The store's replicas that have data but know no leader, sorted by shard and limited to [`LeaderlessReplica::MAX`].
+    /// The store's replicas that have data but know no leader, sorted by shard and limited to
+    /// [`LeaderlessReplica::MAX`].
     pub leaderless: Vec<LeaderlessReplica>,
     /// The shards that Prophet is seeking data for, and for which this store has none.
     pub missing_shards: Vec<ShardId>,
@@ -305,8 +306,8 @@ pub enum ProphetReply {
     HotKeys(Vec<HotKey>),
     /// Response to [`ProphetRequest::SlowStores`].
     SlowStores(Vec<super::SlowStore>),
-    /// Response to [`ProphetRequest::LastBackup`] and [`ProphetRequest::LastRestorePoint`]: the Unix time in seconds, if one
-    /// was recorded.
+    /// Response to [`ProphetRequest::LastBackup`] and [`ProphetRequest::LastRestorePoint`]: the Unix time in seconds,
+    /// if one was recorded.
     LastBackup(Option<u64>),
     /// Response to [`ProphetRequest::StoreHeartbeatWithOrphans`] if shards serve some keys of the orphaned ranges.
     StoreWithServedKeys(StoreOrders, Vec<ServedKeys>),

@@ -169,8 +169,8 @@ pub enum CtlCommand {
         #[command(flatten)]
         wait: WaitArgs,
     },
-    /// Follow a restore from snapshots of volumes, after all nodes were started with `restored = NAME`. Waits until every
-    /// shard is served, and fails if keys would be lost. For a backup, see `restore`
+    /// Follow a restore from snapshots of volumes, after all nodes were started with `restored = NAME`. Waits until
+    /// every shard is served, and fails if keys would be lost. For a backup, see `restore`
     Restored {
         /// Give up this store for good, since it has no snapshot
         #[arg(long, value_name = "STORE")]
@@ -202,9 +202,9 @@ pub enum CtlCommand {
         wait: u64,
     },
     /// Write and read random keys, and say how long that takes, also while shards are split. Leaves its keys behind.
-    /// With `-o json` each line has a `kind`. The kinds `reads`, `writes`, `writes-around-splits` and `other-writes` have
-    /// a `count`, and unless that is 0 `p50-ms`, `p99-ms`, `p999-ms` and `max-ms`. The `summary` has `clients`, `keys`,
-    /// `value-bytes`, `requests-per-second`, `seconds`, `retries`, `shards-before`, `shards-after` and `splits`
+    /// With `-o json` each line has a `kind`. The kinds `reads`, `writes`, `writes-around-splits` and `other-writes`
+    /// have a `count`, and unless that is 0 `p50-ms`, `p99-ms`, `p999-ms` and `max-ms`. The `summary` has `clients`,
+    /// `keys`, `value-bytes`, `requests-per-second`, `seconds`, `retries`, `shards-before`, `shards-after` and `splits`
     Bench {
         /// Number of concurrent clients, each with one request in flight
         #[arg(long, default_value_t = 16, value_parser = clap::value_parser!(u64).range(1..=4096))]

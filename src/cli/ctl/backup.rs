@@ -57,8 +57,8 @@ pub struct BackupArgs {
     /// Add a dated backup under DIR, verify it, and then remove those before the last N. `ctl backups` lists them
     #[arg(long, value_name = "N", group = "timed", conflicts_with_all = ["since", "verify"], value_parser = clap::value_parser!(u32).range(1..))]
     pub(super) keep: Option<u32>,
-    /// Keep running, and add the changes every five seconds, so that `restore --at` can bring back any of these moments. It
-    /// makes a full backup every day, and compresses. --keep N then keeps at least N of these, and N days
+    /// Keep running, and add the changes every five seconds, so that `restore --at` can bring back any of these
+    /// moments. It makes a full backup every day, and compresses. --keep N then keeps at least N of these, and N days
     #[arg(long, conflicts_with_all = ["per_shard", "since", "increments", "at", "verify"])]
     pub(super) follow: bool,
     /// With --keep, make up to M increments after each full backup
@@ -119,8 +119,8 @@ impl BackupArgs {
         }
     }
 
-    /// Refuses a directory that is lost with a container of our image. Other directories that will not last may be meant
-    /// as a step on the way, as in a CI job, and get a warning.
+    /// Refuses a directory that is lost with a container of our image. Other directories that will not last may be
+    /// meant as a step on the way, as in a CI job, and get a warning.
     pub(super) fn check_directory(&self) -> Result<(), String> {
         let directory = place(&self.dir)?;
         if self.verify || self.copy_out || directory.to_string_lossy().starts_with("s3://") {

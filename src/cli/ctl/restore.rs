@@ -42,8 +42,8 @@ pub struct RestoreArgs {
     /// name all, the oldest first
     #[arg(required = true, value_name = "DIR")]
     pub(super) dirs: Vec<PathBuf>,
-    /// The moment of a continuous backup to restore: `latest`, or a time with its zone, as 2027-01-04T12:50:00Z. It gives
-    /// the last point up to that time. `ctl backups` shows the periods that can be restored
+    /// The moment of a continuous backup to restore: `latest`, or a time with its zone, as 2027-01-04T12:50:00Z. It
+    /// gives the last point up to that time. `ctl backups` shows the periods that can be restored
     #[arg(long, value_name = "TIME", value_parser = parse_restore_time)]
     pub(super) at: Option<RestoreTime>,
     /// Accept a cluster that has keys. The backup's values replace those of the same keys; other keys stay
@@ -174,7 +174,8 @@ pub(super) async fn restore(env: &Platform, nodes: &[String], mut args: RestoreA
     restored.await.unwrap_or_else(|why: String| progress::failed(&why))
 }
 
-/// The cluster into which a backup is restored. It waits as the restore does, since that cluster may have just been started.
+/// The cluster into which a backup is restored. It waits as the restore does, since that cluster may have just been
+/// started.
 async fn cluster_behind(env: &Platform, nodes: &[String], give_up: Duration) -> Result<u64, String> {
     let tool = ToolClient::new(env, nodes, give_up);
     tool.check_reachable().await.map_err(|error| error.to_string())?;

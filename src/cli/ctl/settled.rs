@@ -252,7 +252,8 @@ impl PlacementSettings {
     }
 }
 
-/// Describes the first store whose replica or leader count is more than `tolerance_percent` percent off the average of its group.
+/// Describes the first store whose replica or leader count is more than `tolerance_percent` percent off the average of
+/// its group.
 fn check_balance(shards: &[Shard], stores: &[&Store], placement: &PlacementSettings, even: f64) -> Option<String> {
     let (mut held, mut led) = (BTreeMap::new(), BTreeMap::new());
     for replica in shards.iter().flat_map(|shard| &shard.replicas) {

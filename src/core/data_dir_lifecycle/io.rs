@@ -11,7 +11,8 @@ use crate::{
     types::{ClusterId, StoreId},
 };
 
-/// A single-use permission to rename or delete files. Only a [`DataDirLifecycle`](super::DataDirLifecycle) can create one.
+/// A single-use permission to rename or delete files. Only a [`DataDirLifecycle`](super::DataDirLifecycle) can create
+/// one.
 #[derive(Debug)]
 pub struct FilePermit<T>(pub(super) T);
 

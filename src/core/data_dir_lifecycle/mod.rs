@@ -2,8 +2,8 @@
 //!
 //! A node with a corrupt page or WAL cannot tell which rows, entries or votes it has lost, so it *abandons* (gives up)
 //! its files. The next start *quarantines* them by renaming, joins as a new store, and receives its replicas from the
-//! other nodes (a *refill*), as after a disk replacement. [`DataDirLifecycle`] makes all of these decisions. It is a plain
-//! state machine: one task feeds it events, and performs each [`Action`] that it returns.
+//! other nodes (a *refill*), as after a disk replacement. [`DataDirLifecycle`] makes all of these decisions. It is a
+//! plain state machine: one task feeds it events, and performs each [`Action`] that it returns.
 //!
 //! ```text
 //! Closed ─▶ Opening ─▶ Starting ─▶ Healthy      no corruption marker, and no quarantined files
@@ -23,8 +23,8 @@
 //! renaming or deleting a data file requires a [`FilePermit`], which only this module can create:
 //!
 //! - [`AbandonFiles`] requires a cluster that is built to survive the loss of a node ([`DataDirStatus::has_peers`], maintained by
-//!   `node::corruption::contacts`). A data directory that fails to open because of wrong bytes is then abandoned without
-//!   consulting the peers, since its node cannot run and so contributes to no quorum. All other cases require
+//!   `node::corruption::contacts`). A data directory that fails to open because of wrong bytes is then abandoned
+//!   without consulting the peers, since its node cannot run and so contributes to no quorum. All other cases require
 //!   persistent corruption, a quorum for every shard and for Prophet without this node, and a *verification*: every
 //!   other store that responds and knows of no corrupt file has read all its data, and has no corruption left.
 //! - [`QuarantineFiles`] follows at the next start.
@@ -35,10 +35,11 @@
 //!   are not compared with the cluster's, so an administrator who starts a quorum from stale copies of its data
 //!   directories loses the later writes.
 //! - [`UnquarantineFiles`] requires an administrator, and an [`UnquarantineEvidence`] showing that the store has no successor, was not given
-//!   up, and has all writes that the other nodes know of. `node::corruption::take_back` starts one only for intact files.
+//!   up, and has all writes that the other nodes know of. `node::corruption::take_back` starts one only for intact
+//!   files.
 //!
-//! Invariants, which `tests/core/data_dir_lifecycle.rs` checks for all interleavings of the steps and crashes of three nodes.
-//! In that test each survey is atomic and all corruption exists from the start; simulation seeds cover the rest.
+//! Invariants, which `tests/core/data_dir_lifecycle.rs` checks for all interleavings of the steps and crashes of three
+//! nodes. In that test each survey is atomic and all corruption exists from the start; simulation seeds cover the rest.
 //! - the last good copy is never abandoned. A data directory with wrong bytes is not a good copy;
 //! - no replica that a quorum needs is abandoned, even if two nodes want to leave at the same time;
 //! - quarantined files are kept while no good copy is in use, and after a recovery.
@@ -97,7 +98,8 @@ pub enum DataDirState {
     Starting,
     /// The files are healthy, and there is nothing to do.
     Healthy,
-    /// An earlier run left a corruption marker ([`CorruptionMarker`]). The node serves requests while it rechecks its files.
+    /// An earlier run left a corruption marker ([`CorruptionMarker`]). The node serves requests while it rechecks its
+    /// files.
     Suspect {
         /// The number of checks that have failed with a read error. Wrong bytes set it to the limit immediately.
         failed_checks: usize,

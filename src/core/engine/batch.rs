@@ -141,7 +141,8 @@ impl Batch {
         self.get_raw(table, key)
     }
 
-    /// Returns the row combined with its newer header, or `None` if it has no such header. See [`headers::read_with_header`].
+    /// Returns the row combined with its newer header, or `None` if it has no such header. See
+    /// [`headers::read_with_header`].
     fn get_with_header<T: FromStored>(&self, table: Table, key: &[u8]) -> Result<Option<T>, EngineError> {
         if table == Table::Data {
             headers::read_with_header(key, |table, key| self.get_raw(table, key))
@@ -171,16 +172,16 @@ impl Batch {
     }
 
     /// Declares that the following writes come from a command in the raft entry with this [`log_key`](super::log_key),
-    /// and that `bytes_after` bytes of the entry follow the command. The WAL then stores a reference to a value found in
-    /// that command, instead of a second copy.
+    /// and that `bytes_after` bytes of the entry follow the command. The WAL then stores a reference to a value found
+    /// in that command, instead of a second copy.
     pub fn set_source_command(&mut self, entry: [u8; 16], bytes_after: usize) {
         self.command_end =
             self.view.has_value_log().then_some(EntryPosition { entry, bytes_after: bytes_after as u32 });
         self.bytes_after_part = 0;
     }
 
-    /// Declares that the following writes come from a part of the current command. `bytes_after_part` is the number of bytes
-    /// of the command after that part, and may be a slight underestimate.
+    /// Declares that the following writes come from a part of the current command. `bytes_after_part` is the number of
+    /// bytes of the command after that part, and may be a slight underestimate.
     pub(crate) fn set_source_part(&mut self, later_bytes: usize) {
         self.bytes_after_part = later_bytes as u32;
     }
@@ -239,8 +240,8 @@ impl Batch {
         }
     }
 
-    /// Returns whether `key` may have a row in [`Table::Headers`]. A failed read counts as true, since deleting a header
-    /// that does not exist is harmless.
+    /// Returns whether `key` may have a row in [`Table::Headers`]. A failed read counts as true, since deleting a
+    /// header that does not exist is harmless.
     #[inline]
     fn may_have_header(&self, key: &[u8]) -> bool {
         self.may_have_headers && !matches!(self.get_raw::<Bytes>(Table::Headers, key), Ok(None))

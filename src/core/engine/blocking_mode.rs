@@ -1,5 +1,6 @@
 //! Controls whether a read may block on the disk. A single task drives all shards of a store, so its reads of user rows
-//! fail with [`EngineError::NotCached`] instead of blocking, and another thread [prefetches](super::Prefetcher) the rows.
+//! fail with [`EngineError::NotCached`] instead of blocking, and another thread [prefetches](super::Prefetcher) the
+//! rows.
 
 use std::cell::Cell;
 

@@ -34,7 +34,8 @@ pub enum EngineError {
     /// value](super::Engine::repair).
     #[error("store.values: the value of \"{}\" is not what was written there: {CORRUPTION_SUFFIX}", abbreviate_key(.0))]
     CorruptValue(Bytes),
-    /// A [non-blocking](super::BlockingMode::NonBlocking) read needs a row that is not cached. The engine keeps running.
+    /// A [non-blocking](super::BlockingMode::NonBlocking) read needs a row that is not cached. The engine keeps
+    /// running.
     #[error("a row is not in memory")]
     NotCached(Box<CacheMiss>),
 }

@@ -171,8 +171,8 @@ fn may_be_visible(table: Table, row: Option<&[u8]>) -> bool {
     row.is_some_and(|row| table == Table::Headers || !row.starts_with(&HOLLOW_ROW_PREFIX))
 }
 
-/// Observes a scan over [`View::ranges_outside_gaps`](super::View::ranges_outside_gaps), and reports long stretches of deleted keys as
-/// new gaps. The scan must pass it every row.
+/// Observes a scan over [`View::ranges_outside_gaps`](super::View::ranges_outside_gaps), and reports long stretches of
+/// deleted keys as new gaps. The scan must pass it every row.
 pub(crate) struct GapFinder<'a> {
     gaps: &'a Gaps,
     tables: &'a Arc<FlushedTables>,

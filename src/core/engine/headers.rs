@@ -1,6 +1,6 @@
 //! Updates the header of a long row without rewriting its value. Taking a lock or setting a TTL changes only the
-//! header, so the row stays as it is and the new header is stored in [`Table::Headers`] under the same key. Reads combine
-//! the two, so the split is invisible outside the engine.
+//! header, so the row stays as it is and the new header is stored in [`Table::Headers`] under the same key. Reads
+//! combine the two, so the split is invisible outside the engine.
 //!
 //! ```text
 //! format 13, for locks     length of the value, header

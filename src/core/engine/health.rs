@@ -41,8 +41,8 @@ impl DiskHealth {
         self.miss_countdown.store(PREFETCHES_AFTER_MISS, Ordering::Relaxed);
     }
 
-    /// Returns whether a page cache miss occurred recently, that is, within the last [`PREFETCHES_AFTER_MISS`] calls of this
-    /// method.
+    /// Returns whether a page cache miss occurred recently, that is, within the last [`PREFETCHES_AFTER_MISS`] calls of
+    /// this method.
     pub fn take_recent_miss(&self) -> bool {
         self.miss_countdown.try_update(Ordering::Relaxed, Ordering::Relaxed, |left| left.checked_sub(1)).is_ok()
     }

@@ -34,7 +34,8 @@ struct ViewInner {
     tables: Arc<FlushedTables>,
     /// The memtable layers on top of `tables`, oldest first.
     layers: Vec<Arc<Layer>>,
-    /// False if [`Table::Headers`] is empty, which is the common case. Reads and writes then skip a lookup in that table.
+    /// False if [`Table::Headers`] is empty, which is the common case. Reads and writes then skip a lookup in that
+    /// table.
     may_have_headers: bool,
     gaps: Gaps,
 }
@@ -106,7 +107,8 @@ impl View {
         self.get_raw(table, key)
     }
 
-    /// Returns the row combined with its newer header, or `None` if it has no such header. See [`heads::read_with_header`].
+    /// Returns the row combined with its newer header, or `None` if it has no such header. See
+    /// [`heads::read_with_header`].
     fn get_with_header<T: FromStored>(&self, table: Table, key: &[u8]) -> Result<Option<T>, EngineError> {
         if table == Table::Data {
             headers::read_with_header(key, |table, key| self.get_raw(table, key))

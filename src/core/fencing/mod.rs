@@ -4,8 +4,8 @@
 //!
 //! Each envelope carries the sender's incarnation and its number of durable batches, which together form a *version* of
 //! its data directory. In the handshake, a node sends a *challenge* with the last version that it remembers of the
-//! peer. The peer echoes that version as *proof* if its data directory [`contains_version`] it. Otherwise the challenge is an
-//! *objection* to the peer. The response "given up", which is sent to a store that was removed or given up, is an
+//! peer. The peer echoes that version as *proof* if its data directory [`contains_version`] it. Otherwise the challenge
+//! is an *objection* to the peer. The response "given up", which is sent to a store that was removed or given up, is an
 //! objection too.
 //!
 //! Ignoring a peer is always safe, and needs no evidence. Exiting requires an objection from a peer that has passed the
@@ -110,8 +110,8 @@ pub struct FencingDecision {
     pub is_admitted: bool,
     /// Handshake messages to send back over the connection on which the message arrived.
     pub replies: Vec<Body>,
-    /// The reason for ignoring the sender. Set only once, when the sender first appears in [`Fencing::ignored_stores`] for
-    /// that reason.
+    /// The reason for ignoring the sender. Set only once, when the sender first appears in [`Fencing::ignored_stores`]
+    /// for that reason.
     pub newly_ignored: Option<IgnoreReason>,
 }
 
@@ -198,8 +198,8 @@ pub struct Fencing {
 }
 
 impl Fencing {
-    /// Starts from the state that the previous run `saved`. `fence_reason` is that run's fencing reason, or `None` if there
-    /// was none or it is overridden.
+    /// Starts from the state that the previous run `saved`. `fence_reason` is that run's fencing reason, or `None` if
+    /// there was none or it is overridden.
     pub fn new(local: LocalDataDir, saved: &SavedVersions, refusal: Option<FenceReason>) -> Fencing {
         let incarnation = local.versions.last().expect("each run has a version").incarnation;
         Fencing { local, incarnation, state: FencingState::new(saved, refusal), handshakes: BTreeMap::new() }

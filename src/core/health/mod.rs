@@ -1,9 +1,9 @@
 //! Diagnoses a cluster for administrators. Lists the problems, most urgent first, each with its duration, what the
 //! cluster is doing about it, and what the administrator must do.
 //!
-//! The node that receives the request polls all other nodes ([`HealthPoll`]), because heartbeats are too stale to decide
-//! whether a node can be stopped safely. `ctl status`, `ctl settled`, the shard list, the console and the metrics all
-//! show this diagnosis.
+//! The node that receives the request polls all other nodes ([`HealthPoll`]), because heartbeats are too stale to
+//! decide whether a node can be stopped safely. `ctl status`, `ctl settled`, the shard list, the console and the
+//! metrics all show this diagnosis.
 
 mod diagnosis;
 mod disks;
@@ -265,7 +265,8 @@ impl ObservedCluster {
         // does not know yet.
         let is_given_up =
             |store| !matches!(self.leader, ProphetLeaderStatus::Unresponsive(_)) && !self.stores.contains_key(store);
-        // Check `new_data_dirs` too, because a node with a new data directory cannot register as a store without Prophet.
+        // Check `new_data_dirs` too, because a node with a new data directory cannot register as a store without
+        // Prophet.
         let has_new_folder = |store: &StoreId| self.successor(*store).is_some() || new_folders.contains(store);
         let procedure = self.disaster_procedure();
         let recover;

@@ -165,7 +165,8 @@ mod tests {
         wire::{HealthReport, StoreHealthReport},
     };
 
-    /// Builds a shard with voters on stores 1 to 3 and the given `learners`. The voters on `unhealthy_stores` are unhealthy.
+    /// Builds a shard with voters on stores 1 to 3 and the given `learners`. The voters on `unhealthy_stores` are
+    /// unhealthy.
     fn observed_shard(missing: &[u64], learners: &[u64]) -> ObservedShard {
         let peer = |id, role| Peer { replica: ReplicaId(id), store: StoreId(id), role };
         let learners = learners.iter().map(|id| peer(*id, PeerRole::Learner));

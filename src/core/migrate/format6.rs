@@ -6,7 +6,8 @@
 //!   its first byte ([`is_format6`]), and applies it as if the migration had run after that entry
 //!   (`Machine::apply_format6`);
 //! - format 6 kept the cluster settings in each node's configuration file. Each Prophet member starts with the settings
-//!   from its own file, and the row [`LOCAL_SETTINGS_MARKER`] makes the first leader replicate its settings to the others.
+//!   from its own file, and the row [`LOCAL_SETTINGS_MARKER`] makes the first leader replicate its settings to the
+//!   others.
 //!
 //! postcard encodes a struct as its fields in order, so tuples stand in for the types of higher modules here. The
 //! tuples stay valid because the fields of stored types never change.
@@ -96,8 +97,8 @@ pub fn needs_migration(error: &EngineError) -> bool {
     matches!(error, EngineError::UnsupportedFormat { found: old_layout::FORMAT, .. })
 }
 
-/// Migrates each of `files` in `data_dir_version` that exists and is in format 6. The caller must hold the data directory's lock.
-/// This function blocks, so call it through `Platform::offload`.
+/// Migrates each of `files` in `data_dir_version` that exists and is in format 6. The caller must hold the data
+/// directory's lock. This function blocks, so call it through `Platform::offload`.
 pub fn migrate(disk: &dyn Disk, data_dir: &Path, files: &[DataFile]) -> Result<(), EngineError> {
     let parts = files.iter().map(|file| FileToMigrate {
         name: file.name,

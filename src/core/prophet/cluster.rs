@@ -18,8 +18,8 @@ use crate::{
 /// their pages half empty.
 const SPACE_AMPLIFICATION: u64 = 3;
 
-/// A restore leaves `capacity / SPARED_PART` bytes free on top of a disk's reserve, so that the store still accepts
-/// writes.
+/// A restore leaves `capacity / RESTORE_HEADROOM_DIVISOR` bytes free on top of a disk's reserve, so that the store
+/// still accepts writes.
 const RESTORE_HEADROOM_DIVISOR: u64 = 100;
 
 /// Snapshots of replicas smaller than this many bytes do not count towards `max-snapshot-count`.
@@ -182,9 +182,9 @@ impl Cluster<'_> {
         self.space_level_with_free(store, free) == SpaceLevel::Full
     }
 
-    /// Returns the store's load in average-sized replicas, divided by its [share](ClusterView::capacity_share) of the capacity.
-    /// Replica count and bytes each make up half of the load. Incoming replicas are included, and outgoing ones
-    /// excluded.
+    /// Returns the store's load in average-sized replicas, divided by its [share](ClusterView::capacity_share) of the
+    /// capacity. Replica count and bytes each make up half of the load. Incoming replicas are included, and outgoing
+    /// ones excluded.
     pub fn load_score(&self, store: StoreId) -> f64 {
         let load = self.view.load(store);
         let held = (load.replicas as f64 + load.bytes as f64 / self.average_replica_bytes()) / 2.0;

@@ -85,8 +85,8 @@ pub enum Send {
         /// The raft message.
         message: RaftMessage,
     },
-    /// An address announcement of a member that knows no leader. Sent to a configured `join_addresses` address, or forwarded to
-    /// the leader.
+    /// An address announcement of a member that knows no leader. Sent to a configured `join_addresses` address, or
+    /// forwarded to the leader.
     Announce {
         /// The recipient's peer address.
         address: String,

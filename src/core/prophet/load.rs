@@ -30,8 +30,8 @@ const SPLIT_FRACTION_MIN: f64 = 0.25;
 /// margin allows for sampling error.
 const TARGET_LOAD_RATIO_MAX: f64 = 0.8;
 
-/// Returns the key that divides the requests most evenly, or `None` if one side would get less than `SPLIT_FRACTION_MIN` of
-/// `rate`.
+/// Returns the key that divides the requests most evenly, or `None` if one side would get less than
+/// `SPLIT_FRACTION_MIN` of `rate`.
 fn median_split_key(keys: &BTreeMap<Bytes, f64>, rate: f64) -> Option<Bytes> {
     let smaller_halves = keys.iter().scan(0.0, |before: &mut f64, (key, own)| {
         let smaller = before.min(rate - *before);

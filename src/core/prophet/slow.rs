@@ -1,5 +1,5 @@
-//! Connects [slow-store detection](super::slow_detector) to Prophet, so that leaders move off a slow store and stay away
-//! from it.
+//! Connects [slow-store detection](super::slow_detector) to Prophet, so that leaders move off a slow store and stay
+//! away from it.
 
 use std::time::Duration;
 

@@ -19,8 +19,8 @@ const REPORT_TTL: Duration = Duration::from_secs(4);
 /// How long a store must be suspected before it is marked slow. Peers that slow down at the same time have reported by
 /// then.
 const SUSPICION_PERIOD: Duration = Duration::from_secs(4);
-/// How long a slow store must be fast before the mark is cleared. Doubles with each relapse, up to `PROBATION_DOUBLINGS_MAX`
-/// times.
+/// How long a slow store must be fast before the mark is cleared. Doubles with each relapse, up to
+/// `PROBATION_DOUBLINGS_MAX` times.
 const PROBATION: Duration = Duration::from_secs(30);
 const PROBATION_DOUBLINGS_MAX: u32 = 6;
 /// A store's relapse count is reset after it has not been slow for this long.

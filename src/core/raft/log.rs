@@ -121,8 +121,8 @@ impl Log {
         })
     }
 
-    /// Writes the initial hard state of a new group; see [`super::INITIAL_LOG_INDEX`]. An uninitialised replica may already
-    /// have voted in a later term, in which case its term and vote are preserved.
+    /// Writes the initial hard state of a new group; see [`super::INITIAL_LOG_INDEX`]. An uninitialised replica may
+    /// already have voted in a later term, in which case its term and vote are preserved.
     pub fn write_initial_state(shard: ShardId, batch: &mut Batch) -> Result<(), EngineError> {
         let stored = batch.get(Table::Hard, &group_key(shard))?;
         planted!(LoseVoteOnSplit, let stored = None);

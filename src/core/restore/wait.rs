@@ -44,7 +44,8 @@ pub struct RestoreWait {
 }
 
 impl RestoreWait {
-    /// Starts waiting for the restore `name`. `own_report` describes this data directory, and `incarnations` lists its incarnations.
+    /// Starts waiting for the restore `name`. `own_report` describes this data directory, and `incarnations` lists its
+    /// incarnations.
     pub fn new(name: String, own_report: RestoreReport, incarnations: Vec<Incarnation>) -> RestoreWait {
         assert!(
             incarnations.contains(&own_report.store.incarnation) && !own_report.store.id.is_none(),
@@ -213,8 +214,8 @@ impl RestoreWait {
             let takes_part = plan.knowledge.stores.iter().any(|store| is_own_run(store) && !store.state.is_gone());
             return Some(if takes_part { WaitOutcome::Participate(plan) } else { WaitOutcome::Missed });
         }
-        // Trust "used" only from known stores. An unknown store may have been created with `restore_first_id` set just after
-        // the decision, and so lack the plan.
+        // Trust "used" only from known stores. An unknown store may have been created with `restore_first_id` set just
+        // after the decision, and so lack the plan.
         if self.missing().iter().any(|store| used_by.contains(&store.id)) {
             return Some(WaitOutcome::Missed);
         }

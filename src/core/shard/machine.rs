@@ -104,7 +104,8 @@ impl Machine for KvMachine {
             Command::Expire { .. } | Command::DeleteRange { .. } | Command::SweepTombstones => RowAccess::Copies,
             Command::Absorb { .. } => RowAccess::Imports,
             Command::Txn(op, _) if op.may_amplify() => RowAccess::Copies,
-            // The other transaction commands limit the bytes that they copy themselves, see `Reply::EntryBudgetExceeded`.
+            // The other transaction commands limit the bytes that they copy themselves, see
+            // `Reply::EntryBudgetExceeded`.
             Command::Txn(..) => RowAccess::Reads,
             _ => RowAccess::Replaces,
         }

@@ -154,8 +154,8 @@ impl TxnApplier<'_> {
         open.row.content.as_ref().map(|content| content.to_read_result(self.machine.time, needs_value))
     }
 
-    /// Evaluates a program and applies its writes, except to the keys in `locked_reply`, which the transaction has already
-    /// locked and read.
+    /// Evaluates a program and applies its writes, except to the keys in `locked_reply`, which the transaction has
+    /// already locked and read.
     fn run(
         &mut self,
         program: &Program,

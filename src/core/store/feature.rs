@@ -61,8 +61,8 @@ pub trait Feature {
     /// Called when the replica of `shard` was destroyed or quarantined.
     fn on_replica_gone(&mut self, _shard: ShardId, _cx: &mut Context) {}
 
-    /// Called after [`Self::on_replica_gone`] if the replica was quarantined. The rows of `shard` in pinned views may be
-    /// corrupt too, and must not be served.
+    /// Called after [`Self::on_replica_gone`] if the replica was quarantined. The rows of `shard` in pinned views may
+    /// be corrupt too, and must not be served.
     fn on_quarantine(&mut self, _shard: ShardId, _cx: &mut Context) {}
 
     /// Checks the consistency of the feature's state with `invariant!`. Only simulations call this, between turns.

@@ -105,8 +105,8 @@ impl History {
         is_known && self.changes_after(range, revision).next().is_none()
     }
 
-    /// Returns the first page of the keys in `range` that changed after revision `changes_after`, up to and including `until`.
-    /// Parts of `range` whose history is incomplete are reported as changed ranges.
+    /// Returns the first page of the keys in `range` that changed after revision `changes_after`, up to and including
+    /// `until`. Parts of `range` whose history is incomplete are reported as changed ranges.
     pub fn changed_keys(&self, range: &KeyRange, after: u64, until: u64) -> ChangedKeys {
         // Check the floors for every page, because the oldest changes may be evicted between two pages.
         let unknown = self.coverage(range, after).into_iter().filter(|(_, is_known)| !is_known);

@@ -114,7 +114,8 @@ pub struct Store {
     turn_state: TurnState,
     confirmations: confirm::Confirmations,
     copy_pacer: CopyPacer,
-    /// Whether to emit a trace event for each request, which only the simulator needs. See [`Store::disable_request_tracing`].
+    /// Whether to emit a trace event for each request, which only the simulator needs. See
+    /// [`Store::disable_request_tracing`].
     traces_requests: bool,
     readers: Readers,
     waiting: PendingDataRequests,

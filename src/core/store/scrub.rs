@@ -141,9 +141,9 @@ impl Scrub {
         Ok(Scrub { next_key: Some(from), tables: (tables, Vec::new()), bytes_total, replicas, ..Scrub::for_tables() })
     }
 
-    /// Adds the [`incoming_snapshot_ranges`] of `view` to the scrub. Otherwise, a snapshot that finishes after the scrub has
-    /// passed its keys would be missed. Snapshots that start later need no check, because their rows are freshly
-    /// written.
+    /// Adds the [`incoming_snapshot_ranges`] of `view` to the scrub. Otherwise, a snapshot that finishes after the
+    /// scrub has passed its keys would be missed. Snapshots that start later need no check, because their rows are
+    /// freshly written.
     pub fn with_incoming_snapshots(self, view: &View) -> Result<Scrub, EngineError> {
         Ok(Scrub { incoming_ranges: incoming_snapshot_ranges(view)?, ..self })
     }

@@ -481,8 +481,8 @@ impl Store {
         sends
     }
 
-    /// Advances like [`Self::advance`], for a batch whose sync the driver [need not wait for](Batch::must_wait_for_sync).
-    /// `batch` is the batch's number.
+    /// Advances like [`Self::advance`], for a batch whose sync the driver [need not wait
+    /// for](Batch::must_wait_for_sync). `batch` is the batch's number.
     ///
     /// The batch is visible in views, but is not durable until [`Self::synced`]. The caller must hold back the messages
     /// that depend on the commit until then.

@@ -154,8 +154,8 @@ impl<'a> RangeCursor<'a> {
     }
 }
 
-/// Prefetches the first page of a [`RangeCursor`], and the first page of keys to count, before the head is read. Returns
-/// their size in bytes.
+/// Prefetches the first page of a [`RangeCursor`], and the first page of keys to count, before the head is read.
+/// Returns their size in bytes.
 pub(super) async fn prefetch(view: &View<'_>, request: &RangeRequest) -> Result<usize, Error> {
     let Some(mut range) = key_range(&request.key, &request.range_end) else { return Ok(0) };
     let mut bytes = 0;

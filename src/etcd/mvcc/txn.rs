@@ -161,8 +161,8 @@ fn kv_matches(kv: &KeyValue, compare: &Compare) -> bool {
     }
 }
 
-/// Executes the selected branch of `txn`. `outcomes` holds the results of [`select_branches`] in reverse order, so that the next
-/// one can be popped.
+/// Executes the selected branch of `txn`. `outcomes` holds the results of [`select_branches`] in reverse order, so that
+/// the next one can be popped.
 fn execute<'a>(
     draft: &'a mut Draft<'_>,
     txn: &'a TxnRequest,

@@ -5,8 +5,8 @@
 //! event in that part of the log has not changed, so its row is correct. Any other key gets the contents after its last
 //! event up to the requested revision or, if there is none, the contents before its first later event.
 //!
-//! The rows usually come from this node's own replica, see [`super::marks`]. A request [prefetches](super::prefetched) them,
-//! so that one read of the head covers them all and the request needs only one round trip.
+//! The rows usually come from this node's own replica, see [`super::marks`]. A request [prefetches](super::prefetched)
+//! them, so that one read of the head covers them all and the request needs only one round trip.
 
 use std::{
     sync::{Mutex, MutexGuard, OnceLock},

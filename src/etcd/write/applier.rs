@@ -1,8 +1,8 @@
 //! Applies the log of a keyspace to its current rows and lease attachments, in the background.
 //!
 //! Invariants:
-//! - each write goes through a [`FencedWriter`]. The applied revision alone would not keep a predecessor's delayed write from
-//!   overwriting a newer row (test `a_late_write_of_an_applier_changes_no_row`);
+//! - each write goes through a [`FencedWriter`]. The applied revision alone would not keep a predecessor's delayed
+//!   write from overwriting a newer row (test `a_late_write_of_an_applier_changes_no_row`);
 //! - the applied revision advances only after all rows up to it are written, and a successor resumes at the applied
 //!   revision of the head. The successor may then write older contents to a row, which readers correct from the log
 //!   (asserted in `progress.rs`).

@@ -142,8 +142,8 @@ impl Leases {
         self.insert(id, Lease { ttl, deadline: now + seconds(ttl), was_extended: false, checkpoint_state });
     }
 
-    /// Starts the timer of a lease that a new sequencer has loaded. Any checkpoint in `row` must be valid. `remaining` is
-    /// the remaining time that the predecessor handed over, or `None` after a failover.
+    /// Starts the timer of a lease that a new sequencer has loaded. Any checkpoint in `row` must be valid. `remaining`
+    /// is the remaining time that the predecessor handed over, or `None` after a failover.
     pub fn start(&mut self, row: LeaseRow, left: Option<Duration>, now: Instant) {
         let by_checkpoint = row
             .checkpoint
@@ -259,7 +259,7 @@ impl Leases {
     }
 
     /// Creates up to `count_max` checkpoints that are due, marks their leases as [changing](Self::changing), and
-    /// returns the rows to write. `rollbacks` returns [`Checkpoint::rollbacks`] for a lease id.
+    /// returns the rows to write. `rollbacks` returns [`LeaseCheckpoint::rollbacks`] for a lease id.
     pub fn take_checkpoints(
         &mut self,
         now: Instant,
@@ -295,8 +295,8 @@ impl Leases {
         }
     }
 
-    /// Returns the earliest lease deadline. Returns `None` during an outage, because [`Self::record_available`] will then extend
-    /// all deadlines.
+    /// Returns the earliest lease deadline. Returns `None` during an outage, because [`Self::record_available`] will
+    /// then extend all deadlines.
     pub fn next_expiry(&self, now: Instant) -> Option<Instant> {
         self.by_deadline
             .first()

@@ -120,8 +120,8 @@ impl SequencerState {
         is_vacant
     }
 
-    /// Completes the takeover. The id `sequencer_id` must already be committed to the head, and `leases` must have been read
-    /// after that commit.
+    /// Completes the takeover. The id `sequencer_id` must already be committed to the head, and `leases` must have been
+    /// read after that commit.
     pub fn activate(&mut self, sequencer_id: u64, leases: Leases, now: Instant) {
         self.transition(Phase::TakingOver, Phase::Idle);
         self.last_progress = now;
@@ -166,8 +166,8 @@ impl SequencerState {
         }
     }
 
-    /// Makes the sequencer with the id `sequencer_id` stop acknowledging keep-alives, and returns the remaining time of each
-    /// lease. The map is empty if this node does not have that sequencer's timers.
+    /// Makes the sequencer with the id `sequencer_id` stop acknowledging keep-alives, and returns the remaining time of
+    /// each lease. The map is empty if this node does not have that sequencer's timers.
     pub fn resign(&mut self, sequencer_id: u64, now: Instant) -> BTreeMap<i64, Duration> {
         if self.sequencer_id != sequencer_id {
             return BTreeMap::new();
@@ -178,8 +178,8 @@ impl SequencerState {
         self.leases.hand_over(now)
     }
 
-    /// Returns the next value of [`crate::format::rows::Head::lease_time`], if the sequencer with the id `sequencer_id` is
-    /// active and uses lease checkpoints.
+    /// Returns the next value of [`crate::format::rows::Head::lease_time`], if the sequencer with the id `sequencer_id`
+    /// is active and uses lease checkpoints.
     pub fn lease_time(&self, sequencer_id: u64, now: Instant) -> Option<u64> {
         self.leases.clock_millis(now).filter(|_| self.is_active(sequencer_id))
     }

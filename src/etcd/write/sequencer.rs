@@ -38,8 +38,8 @@ use crate::{
 
 /// The interval at which an idle sequencer checks or updates the head.
 const TICK_INTERVAL: Duration = Duration::from_secs(1);
-/// The initial tick interval in a keyspace with leases. It doubles up to [`TICK_INTERVAL`], so that even a short-lived sequencer
-/// advances the stored lease clock.
+/// The initial tick interval in a keyspace with leases. It doubles up to [`TICK_INTERVAL`], so that even a short-lived
+/// sequencer advances the stored lease clock.
 const FIRST_TICK_INTERVAL: Duration = Duration::from_millis(250);
 /// The maximum number of lease checkpoints in one commit. A transaction is limited to 1,024 keys.
 const CHECKPOINTS_MAX: usize = 1000;

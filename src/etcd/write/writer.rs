@@ -1,5 +1,5 @@
-//! A node's handle to the write path of a keyspace. It guards the sequencer's [`SequencerState`] with a mutex, and wakes the
-//! tasks that wait for that state to change.
+//! A node's handle to the write path of a keyspace. It guards the sequencer's [`SequencerState`] with a mutex, and
+//! wakes the tasks that wait for that state to change.
 
 use std::{
     collections::{BTreeMap, VecDeque},

@@ -22,8 +22,8 @@ pub struct Timeline {
 pub struct TimelineEvent {
     /// The Unix time of the event in milliseconds, by the clock of the node that responds.
     pub at_ms: u64,
-    /// One of `outage`, `node`, `election`, `split`, `merge`, `repair`, `move`, `decision` and `command`. Later releases
-    /// may add kinds.
+    /// One of `outage`, `node`, `election`, `split`, `merge`, `repair`, `move`, `decision` and `command`. Later
+    /// releases may add kinds.
     pub kind: String,
     /// A description of the event. The wording may change with any release.
     pub what: String,

@@ -296,7 +296,8 @@ impl<'a, P: FnMut(Progress<'_>)> Copier<'a, P> {
         if tries.count == 1 && matches!(self.source, Source::NextCut) {
             (self.on_progress)(Progress::Note(&format!("the backup waits for a cut: {why}")));
         }
-        // A store may have refused because these copies pin all the views that it allows. They must not use up the tries.
+        // A store may have refused because these copies pin all the views that it allows. They must not use up the
+        // tries.
         self.ahead.finish_all().await;
         self.turn_to_next_node();
         self.env.sleep(PAUSE).await;

@@ -1,9 +1,9 @@
-//! The rows of a keyspace of the etcd layer that no restore needs. A restore compacts all revisions, so it needs the log
-//! only behind the mark (`Head::applied`), where the current rows may lack events. The history before the mark can be
-//! fifty times the keys.
+//! The rows of a keyspace of the etcd layer that no restore needs. A restore compacts all revisions, so it needs the
+//! log only behind the mark (`Head::applied`), where the current rows may lack events. The history before the mark can
+//! be fifty times the keys.
 //!
-//! Invariant: the mark is that of the head in the backup's own cut. The live head may have a later one, whose events the
-//! copied current rows lack (test `a_backup_keeps_the_log_behind_the_mark_of_its_own_snapshot`).
+//! Invariant: the mark is that of the head in the backup's own cut. The live head may have a later one, whose events
+//! the copied current rows lack (test `a_backup_keeps_the_log_behind_the_mark_of_its_own_snapshot`).
 
 use crate::{
     api::export::{Next, Page},

@@ -1,5 +1,5 @@
-//! Keeps a cut alive while a remote storage blocks the backup. A store ends a cut after ten seconds without a page, and the
-//! backup would then begin again at its first key.
+//! Keeps a cut alive while a remote storage blocks the backup. A store ends a cut after ten seconds without a page, and
+//! the backup would then begin again at its first key.
 
 use std::time::Duration;
 

@@ -321,8 +321,8 @@ impl Closed<'_> {
         let (all, head) = (self.rows.all(), self.rows.head());
         let mut start = Bytes::from(all.start.clone());
         loop {
-            // With values, since those end a page. A transaction reads the rows that it removes, and a thousand long ones
-            // would outlast its deadline.
+            // With values, since those end a page. A transaction reads the rows that it removes, and a thousand long
+            // ones would outlast its deadline.
             let Page { rows, next } = self.keyspaces.scan(&start, &format!("limit={BATCH_ROWS}")).await?;
             let own = rows.into_iter().map(|(key, _)| key).filter(|key| all.contains(key) && *key != head);
             self.write(&Vec::from_iter(own.map(|key| (key, None)))).await?;

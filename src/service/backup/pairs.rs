@@ -73,8 +73,8 @@ pub struct Entry {
     pub value: Vec<u8>,
     /// The milliseconds of the key's TTL, if it has one.
     pub millis: Option<u64>,
-    /// The Unix time in milliseconds from which `millis` count. It is a little after the moment at which they were read,
-    /// so that no key ends early. Without a stamp the key keeps all of `millis`.
+    /// The Unix time in milliseconds from which `millis` count. It is a little after the moment at which they were
+    /// read, so that no key ends early. Without a stamp the key keeps all of `millis`.
     pub stamp: Option<u64>,
 }
 

@@ -29,8 +29,8 @@ pub struct Rescued {
 }
 
 impl Rescued {
-    /// Removes the rows of the etcd layer from `pairs`, if their cluster had reserved the range. As plain keys they would
-    /// reserve the range halfway through the load, or be shown to clients.
+    /// Removes the rows of the etcd layer from `pairs`, if their cluster had reserved the range. As plain keys they
+    /// would reserve the range halfway through the load, or be shown to clients.
     pub fn take(pairs: &mut Pairs) -> Rescued {
         let first = pairs.range(rows::keyspaces_range().start..).next();
         let is_reserved = pairs.get(RESERVED).is_some_and(|entry| entry.value == RESERVATION_VALUE)

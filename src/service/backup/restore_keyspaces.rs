@@ -92,8 +92,8 @@ async fn give_default(keyspaces: &Keyspaces<'_>, owner: &str, is_copied: bool) -
     })
 }
 
-/// The keyspaces of a backup, which are closed in the cluster and wait for their rows. Otherwise a client would find its
-/// keyspace empty, and its first write would keep the restore out.
+/// The keyspaces of a backup, which are closed in the cluster and wait for their rows. Otherwise a client would find
+/// its keyspace empty, and its first write would keep the restore out.
 pub(super) struct Restoring<'a> {
     /// Ascending, each with its name and its head in the backup.
     closed: Vec<(String, Head, Closed<'a>)>,

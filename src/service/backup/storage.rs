@@ -10,8 +10,8 @@ use crate::env::{Disk, File, Lock};
 
 /// Folders with files that are written once, from their first byte to their last.
 pub trait Storage: Send + Sync + 'static {
-    /// Whether `folder` is in an object store. A call can then take many seconds, and a new file needs its name from the
-    /// start.
+    /// Whether `folder` is in an object store. A call can then take many seconds, and a new file needs its name from
+    /// the start.
     fn is_remote(&self, folder: &Path) -> bool;
 
     /// The names in `folder`, ascending.

@@ -52,8 +52,8 @@ impl BatchPart {
         request.path.starts_with(KEY_PATH) && request.key.is_some_and(is_short)
     }
 
-    /// Encodes a request that [can be batched](Self::is_batchable). Its query parameter and headers become JSON fields of the
-    /// same names.
+    /// Encodes a request that [can be batched](Self::is_batchable). Its query parameter and headers become JSON fields
+    /// of the same names.
     pub fn new(request: &Request<'_>) -> BatchPart {
         let mut line = Vec::with_capacity(request.body.len() + 256);
         line.extend_from_slice(match request.method {

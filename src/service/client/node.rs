@@ -173,8 +173,8 @@ impl NodeClient {
         }
     }
 
-    /// Sends a request that [can be batched](BatchPart::is_batchable). The request joins a batch only if others are in flight, so a
-    /// single caller pays nothing for batching.
+    /// Sends a request that [can be batched](BatchPart::is_batchable). The request joins a batch only if others are in
+    /// flight, so a single caller pays nothing for batching.
     pub async fn send_batchable(
         self: &Arc<Self>,
         env: &Platform,

@@ -5,8 +5,8 @@
 //! - once an attempt may have taken effect, a write either succeeds or fails with [`Failure::Unknown`] (test
 //!   `the_outcome_of_a_retried_write_covers_all_its_tries`);
 //! - a write gets a new sequence number only while none of its attempts may have taken effect (asserted);
-//! - no retry is sent later than [`RETRY_PERIOD_MAX`] after the first attempt, unless a [tool](super::tool) sets a longer
-//!   period (test `the_retry_period_is_capped_well_below_the_deduplication_window`).
+//! - no retry is sent later than [`RETRY_PERIOD_MAX`] after the first attempt, unless a [tool](super::tool) sets a
+//!   longer period (test `the_retry_period_is_capped_well_below_the_deduplication_window`).
 
 use std::{
     ops::RangeInclusive,

@@ -31,7 +31,8 @@ impl Admin {
         Ok(Admin(Viewer::new(gateway)?))
     }
 
-    /// Splits a shard so that `key` starts a new one. Unless `pins_boundary` is set, a later merge may remove the boundary.
+    /// Splits a shard so that `key` starts a new one. Unless `pins_boundary` is set, a later merge may remove the
+    /// boundary.
     pub async fn split(&self, key: Bytes, pins_boundary: bool) -> Result<(), Error> {
         let description = format!("split at {:?}", String::from_utf8_lossy(&key));
         let split = self.execute(Op::Split { key, pins_boundary });

@@ -49,8 +49,8 @@ impl Exporter {
         Ok(Exporter(gateway))
     }
 
-    /// Exports a page from the shard that contains `from`. Reads from the consistent snapshot `consistent_snapshot` if given, and
-    /// otherwise from a view of that one shard.
+    /// Exports a page from the shard that contains `from`. Reads from the consistent snapshot `consistent_snapshot` if
+    /// given, and otherwise from a view of that one shard.
     pub async fn export_page(
         &self,
         from: Bytes,

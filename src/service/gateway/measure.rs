@@ -84,8 +84,8 @@ impl Gateway {
         self.measure_with_key(kind, KeyAndSize::default(), |_| 0, request)
     }
 
-    /// Runs and measures `record_request` like [`Self::measure`], and also records its key and size. `bytes` computes the
-    /// size of the response.
+    /// Runs and measures `record_request` like [`Self::measure`], and also records its key and size. `bytes` computes
+    /// the size of the response.
     pub(super) fn measure_with_key<T>(
         &self,
         kind: &'static str,

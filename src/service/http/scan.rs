@@ -66,8 +66,8 @@ fn encode_page(
         json.base64_field_if_binary(r#","key-base64""#, key)?;
         json.push_raw("}");
     }
-    // The fallback in `next_key_as_text` works only for ascending scans. In a descending page, the keys after the last one
-    // have already been returned.
+    // The fallback in `next_key_as_text` works only for ascending scans. In a descending page, the keys after the last
+    // one have already been returned.
     let last = rows.last().filter(|_| order == Order::Ascending).map(|(key, _)| &key[..]);
     json.push_remaining_fields(START, &continuation_fields(next, last, cut));
     Ok(json.finish()?)

@@ -50,8 +50,8 @@ pub(super) async fn collect(gateway: &Admin) -> Top {
     all
 }
 
-/// Returns the entries that are among the top [`TOP_ENTRIES_MAX`] by request rate or by byte rate, sorted by request rate.
-/// Each value of `rates` is requests and bytes per second.
+/// Returns the entries that are among the top [`TOP_ENTRIES_MAX`] by request rate or by byte rate, sorted by request
+/// rate. Each value of `rates` is requests and bytes per second.
 fn busiest(rates: BTreeMap<Bytes, (f64, f64)>) -> Vec<Busy> {
     let mut all = Vec::from_iter(rates);
     all.sort_by(|(_, a), (_, b)| b.1.total_cmp(&a.1));

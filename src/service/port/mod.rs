@@ -87,8 +87,8 @@ impl Port {
         &self.address
     }
 
-    /// Spawns `serve` for each accepted connection until the node stops, and then waits up to [`SHUTDOWN_GRACE`] for the
-    /// connections to finish.
+    /// Spawns `serve` for each accepted connection until the node stops, and then waits up to [`SHUTDOWN_GRACE`] for
+    /// the connections to finish.
     pub async fn serve<F>(self, owner: &PortContext, serve: impl Fn(Connection) -> F)
     where
         F: Future<Output = ()> + Send + 'static,

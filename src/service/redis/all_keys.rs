@@ -75,8 +75,8 @@ pub(super) struct KeyspaceStats {
     pub mean_ttl_millis: u64,
 }
 
-/// Counts the keys and samples their TTLs. Returns `None` if the keys fill more than [`STATS_PAGES_MAX`] pages. The work
-/// is bounded because monitoring tools request it every few seconds.
+/// Counts the keys and samples their TTLs. Returns `None` if the keys fill more than [`STATS_PAGES_MAX`] pages. The
+/// work is bounded because monitoring tools request it every few seconds.
 pub(super) async fn keyspace_stats(gateway: &Gateway) -> Result<Option<KeyspaceStats>, Error> {
     let (mut count, mut next) = (0, Some(Bytes::new()));
     let (mut sample, mut stride) = (Vec::new(), 1);

@@ -23,8 +23,8 @@ pub(super) enum Command {
     OnKeys(CommandName, KeyCommand),
     /// A command on keys that has an invalid argument, with the error message.
     Invalid(String),
-    /// A command without key arguments, or a script or `WATCH`, with its arguments. For [`CommandName::Unknown`], the list
-    /// starts with the command name.
+    /// A command without key arguments, or a script or `WATCH`, with its arguments. For [`CommandName::Unknown`], the
+    /// list starts with the command name.
     Other(CommandName, Vec<Bytes>),
 }
 

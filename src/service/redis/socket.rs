@@ -98,7 +98,8 @@ impl Socket {
         matches!(self.read().now_or_never(), Some(Ok(true)))
     }
 
-    /// Reads into `input` even if the port is closing, and returns whether any bytes arrived within [`PIPELINE_GAP_MAX`].
+    /// Reads into `input` even if the port is closing, and returns whether any bytes arrived within
+    /// [`PIPELINE_GAP_MAX`].
     pub async fn read_with_short_timeout(&mut self) -> bool {
         assert!(self.read_ahead_chunks.is_empty(), "earlier bytes are taken first");
         self.input.reserve(READ_BYTES);
@@ -166,8 +167,8 @@ impl Socket {
     }
 }
 
-/// Reads some bytes into `read_ahead_chunks`, after reserving memory for them. Never completes once the client has closed its side
-/// of the connection.
+/// Reads some bytes into `read_ahead_chunks`, after reserving memory for them. Never completes once the client has
+/// closed its side of the connection.
 async fn read_ahead(
     gateway: &Gateway,
     from: &mut (impl AsyncRead + Unpin),

@@ -279,8 +279,8 @@ impl CommandBatch {
         }
     }
 
-    /// Evaluates the commands on the keys in `observed`, without committing. The replies are charged to `memory` now, since
-    /// a write could not be undone if memory ran out later.
+    /// Evaluates the commands on the keys in `observed`, without committing. The replies are charged to `memory` now,
+    /// since a write could not be undone if memory ran out later.
     async fn evaluate(
         &self,
         transaction: &Transaction,

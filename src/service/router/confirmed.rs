@@ -49,8 +49,8 @@ impl RouterState {
 }
 
 impl Router {
-    /// Records that the replica on `store` served `op`, which was sent after `read_started_at`. Only reads of the etcd layer's
-    /// keys on a local replica count.
+    /// Records that the replica on `store` served `op`, which was sent after `read_started_at`. Only reads of the etcd
+    /// layer's keys on a local replica count.
     #[inline]
     pub(super) fn record_confirmed_read(&self, op: &Op, route: &ShardRoute, store: StoreId, read_started_at: Instant) {
         if !op.allows_follower_read() || !is_reserved_key(op.key()) {

@@ -51,8 +51,8 @@ struct MemberJson {
     voter: bool,
 }
 
-/// A Prophet member's bootstrap status, as returned by `GET /founding`. Unlike [`DiscoveredMembers`], it is accurate as soon as
-/// the node starts.
+/// A Prophet member's bootstrap status, as returned by `GET /founding`. Unlike [`DiscoveredMembers`], it is accurate as
+/// soon as the node starts.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub struct BootstrapStatus {

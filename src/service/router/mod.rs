@@ -96,8 +96,8 @@ const FOLLOWER_BYPASS_TIME: Duration = Duration::from_secs(1);
 /// How long a write is retried while leadership moves away from a full disk. The Redis port times out soon afterwards,
 /// and could then no longer report that the write had no effect.
 const FULL_DISK_WAIT: Duration = Duration::from_millis(1500);
-/// Initial delay before a retry, doubled up to [`RETRY_DELAY_MAX`]. The delay starts short because a shard that was split or
-/// moved soon has a leader.
+/// Initial delay before a retry, doubled up to [`RETRY_DELAY_MAX`]. The delay starts short because a shard that was
+/// split or moved soon has a leader.
 const RETRY_DELAY_MIN: Duration = Duration::from_millis(5);
 const RETRY_DELAY_MAX: Duration = Duration::from_millis(160);
 /// One in this many attempts is followed by a backoff even if it returned a new route. Otherwise two stores that each

@@ -178,8 +178,8 @@ impl Router {
         store.is_some_and(|store| self.is_unresponsive(store))
     }
 
-    /// Pings up to [`PINGED_PEERS_MAX`] peers, and returns the lower median of their typical round-trip times. A high value
-    /// means that this node is the distant one.
+    /// Pings up to [`PINGED_PEERS_MAX`] peers, and returns the lower median of their typical round-trip times. A high
+    /// value means that this node is the distant one.
     pub(crate) fn measure_peers(&self) -> Duration {
         let (own, book) = (self.store(), self.address_book());
         let ring = book.stores.range(own..).chain(book.stores.range(..own)).map(|(_, info)| info);

@@ -190,9 +190,9 @@ impl Transactions {
         }
     }
 
-    /// Sends a program to the primary lock's shard, which evaluates and commits it. `locked_keys` has the state of the keys
-    /// that the attempt has already locked in other shards. Returns `None` if the command had no effect and another
-    /// attempt is needed.
+    /// Sends a program to the primary lock's shard, which evaluates and commits it. `locked_keys` has the state of the
+    /// keys that the attempt has already locked in other shards. Returns `None` if the command had no effect and
+    /// another attempt is needed.
     pub(super) async fn send_commit(
         &self,
         mut attempt: TxnAttempt,

@@ -121,8 +121,8 @@ impl Transactions {
     }
 
     /// Runs the fast path: locks all keys outside the index range `attempt`, then sends one command to the shard of the
-    /// keys in `attempt`, which evaluates and commits the program. This saves the lock request to that shard. `deadline`
-    /// applies to the commit command.
+    /// keys in `attempt`, which evaluates and commits the program. This saves the lock request to that shard.
+    /// `deadline` applies to the commit command.
     pub(super) async fn run_fast_path(
         &self,
         run: &PreparedTxn,

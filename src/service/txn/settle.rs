@@ -214,8 +214,8 @@ impl Settler {
         self.remove_primaries_after(self.settle(owner.id, settlements), primaries).await
     }
 
-    /// Awaits `writes` and, if they succeed, queues `pending_primaries` for removal. The first caller to queue a primary lock
-    /// removes the whole batch.
+    /// Awaits `writes` and, if they succeed, queues `pending_primaries` for removal. The first caller to queue a
+    /// primary lock removes the whole batch.
     async fn remove_primaries_after(
         &self,
         writes: impl Future<Output = Result<(), Error>>,

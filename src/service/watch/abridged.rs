@@ -4,8 +4,8 @@
 //! boundary with a fingerprint. If that is still too long, it groups adjacent spans and keeps one digest of their
 //! revisions. Such a group can resume only if its shards are still at those revisions.
 //!
-//! Invariant: expanding a token restores each key's exact position, or sets it to [`LOST_REVISION`], for which the watcher
-//! receives `read-again` (test `hundreds_of_shards_resume_exactly_unless_they_were_merged`).
+//! Invariant: expanding a token restores each key's exact position, or sets it to [`LOST_REVISION`], for which the
+//! watcher receives `read-again` (test `hundreds_of_shards_resume_exactly_unless_they_were_merged`).
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -35,8 +35,8 @@ use crate::{
 /// How long a store holds a poll open if it has no changes. An unresponsive store is detected after about twice this
 /// time.
 const LONG_POLL_WAIT: Duration = Duration::from_secs(1);
-/// Once this many partly filled polls are in flight, idle ranges are batched for one [`POLL_BATCH_INTERVAL`] before they are polled
-/// again.
+/// Once this many partly filled polls are in flight, idle ranges are batched for one [`POLL_BATCH_INTERVAL`] before
+/// they are polled again.
 const PARTIAL_POLLS_MAX: Threshold<usize> = threshold!("short-polls", 64);
 /// How long idle ranges are collected into one batch of polls when many polls are in flight.
 const POLL_BATCH_INTERVAL: Duration = Duration::from_millis(20);

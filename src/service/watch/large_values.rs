@@ -82,8 +82,8 @@ impl LargeValueCache {
     }
 }
 
-/// Writes the text of a [`LargeValue`] directly to `out`. This avoids the intermediate base64 copy that [`Event::lines`]
-/// makes of a binary value.
+/// Writes the text of a [`LargeValue`] directly to `out`. This avoids the intermediate base64 copy that
+/// [`Event::lines`] makes of a binary value.
 fn write_text(mut out: impl Write, key: &Bytes, version: u64, value: &[u8]) -> io::Result<()> {
     let empty = Event::Put { key: key.clone(), value: Bytes::new(), version, ttl_ms: None, listed: false };
     let fields = serde_json::to_vec(&Data { value: None, ..empty.data() })?;

@@ -305,8 +305,8 @@ impl Watcher {
         }
     }
 
-    /// Grows `reservation` to cover `bytes` of large values. Returns `false` if the pool lacks the memory, in which case
-    /// the caller must drop the page.
+    /// Grows `reservation` to cover `bytes` of large values. Returns `false` if the pool lacks the memory, in which
+    /// case the caller must drop the page.
     fn reserve_large_values(&mut self, reserved: &mut Reservation, bytes: usize) -> bool {
         let pool = &self.watches.pools.large_values;
         // Cap the reservation at half the pool, so that one slow watcher cannot block all others. Take the whole pool
@@ -319,8 +319,8 @@ impl Watcher {
         true
     }
 
-    /// Attaches `reservation` to the fetched large values that have no reservation yet, so that it is held until they are
-    /// dropped.
+    /// Attaches `reservation` to the fetched large values that have no reservation yet, so that it is held until they
+    /// are dropped.
     fn attach_reservation(&self, reserved: Reservation) {
         if reserved.size() == 0 {
             return;

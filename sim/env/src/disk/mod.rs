@@ -10,11 +10,11 @@
 //!   writing it, every process reads it, and only a power cut shows whether it reached the disk. (A folder's names are
 //!   written by the next sync of the folder);
 //! - when power is lost inside an operation, nothing that the machine does afterwards reaches another node: the
-//!   operation fails and so does everything after it, [`Disk::offload`] never resolves, and the network is notified at
+//!   operation fails and so does everything after it, [`SimDisk::offload`] never resolves, and the network is notified at
 //!   once. Its tasks may run on until the world kills them; their messages are dropped.
 //!
 //! Limits of the model: single writes take no time, and reads only on the quarter of all machines that has a small
-//! [page cache](cache). What is done inside [`Disk::offload`] takes time by those reads and by its syncs, which wait
+//! [page cache](cache). What is done inside [`SimDisk::offload`] takes time by those reads and by its syncs, which wait
 //! for all earlier writes where the disk has a bandwidth. Such work happens at one moment, unless
 //! [`SimDisk::interleave`] was called. Even then it interleaves only with tasks, and not with other such work.
 

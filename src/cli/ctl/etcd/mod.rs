@@ -28,7 +28,8 @@ const RETRY_TIMEOUT: Duration = Duration::from_secs(60);
 /// The commands about keyspaces.
 #[derive(Debug, Subcommand)]
 pub enum EtcdCommand {
-    /// Show the keyspaces with their revisions, sizes, leases, watchers and sequencers. The one that is used without users is called "default"
+    /// Show the keyspaces with their revisions, sizes, leases, watchers and sequencers. The one that is used without
+    /// users is called "default"
     List,
     /// Copy the keys and leases of an etcd into an unused keyspace, with their revisions. Stop its clients first: the
     /// import fails if they write meanwhile

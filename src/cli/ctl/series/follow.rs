@@ -61,8 +61,8 @@ const LAST_POINT_RETRIES: Duration = Duration::from_secs(4);
 /// After a signal, the last point must be stored within this time, which ends before [`interrupt::GRACE_PERIOD_MAX`].
 const LAST_POINT_TIMEOUT: Duration = Duration::from_secs(8);
 
-/// Runs until a signal comes, unless its start fails or its token is refused. After the signal it makes a last point, so
-/// that the backup has every write that was acknowledged before.
+/// Runs until a signal comes, unless its start fails or its token is refused. After the signal it makes a last point,
+/// so that the backup has every write that was acknowledged before.
 pub(in crate::cli::ctl) async fn follow(env: &Platform, nodes: &[String], args: &BackupArgs) -> CommandStatus {
     let (root, storages) = match place(&args.dir).and_then(|root| Ok((root, args.storages(env)?))) {
         Ok(both) => both,

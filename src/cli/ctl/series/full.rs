@@ -1,5 +1,5 @@
-//! A full backup of `ctl backup --follow`, and the pruning after it. They take hours and their storage blocks, so they run
-//! on a thread of their own while the points go on.
+//! A full backup of `ctl backup --follow`, and the pruning after it. They take hours and their storage blocks, so they
+//! run on a thread of their own while the points go on.
 
 use std::{
     sync::{Arc, OnceLock},

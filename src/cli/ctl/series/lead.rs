@@ -1,5 +1,6 @@
 //! Lets only one `ctl backup --follow` write to a series. Each holds a numbered file, and the one with the first number
-//! leads. Two may both believe so for a minute, as after a pause of the first. Their chains then fork, and both are sound.
+//! leads. Two may both believe so for a minute, as after a pause of the first. Their chains then fork, and both are
+//! sound.
 
 use std::{
     io::{self, ErrorKind},
@@ -13,8 +14,8 @@ use crate::{
     env::Platform,
 };
 
-/// In S3 the file is written at this interval, and is that of a dead process at the second age. No points are made until
-/// then, so this is far shorter than for the files that hold back the pruning.
+/// In S3 the file is written at this interval, and is that of a dead process at the second age. No points are made
+/// until then, so this is far shorter than for the files that hold back the pruning.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(4);
 const STALE_AFTER: Duration = Duration::from_secs(10);
 

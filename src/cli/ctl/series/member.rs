@@ -199,7 +199,8 @@ impl Member {
         self.is_increment && self.header.is_none() && self.error.is_some() && is_older
     }
 
-    /// Whether this backup may be an increment on `base`. A run that ended early has noted no digest, so the name counts too.
+    /// Whether this backup may be an increment on `base`. A run that ended early has noted no digest, so the name
+    /// counts too.
     pub fn needs(&self, base: &Member) -> bool {
         let link = self.header.as_ref().and_then(|header| header.since.as_ref());
         link.is_some_and(|link| self.builds_on(base) || Path::new(&link.folder).ends_with(&base.name))

@@ -125,7 +125,8 @@ async fn copy_and_prune(
 
     let verified = run.verify(&run.folder())?;
     if cluster.is_none() {
-        // The cluster has begun to answer during the copy. Its time of the last backup must not be that of this one yet.
+        // The cluster has begun to answer during the copy. Its time of the last backup must not be that of this one
+        // yet.
         run.find_copies(env, nodes, verified.cluster).await;
     }
     run.note_verified(env, nodes, verified.clone()).await?;

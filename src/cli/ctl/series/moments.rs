@@ -66,7 +66,8 @@ impl Restorable {
         Ok(Restorable::of(storages, root, members, 0))
     }
 
-    /// As [`Self::read`], with only the points from the last complete full backup on. A week has 120 pages of names in S3.
+    /// As [`Self::read`], with only the points from the last complete full backup on. A week has 120 pages of names in
+    /// S3.
     pub(super) fn read_latest(storages: &Storages, root: &Path) -> io::Result<Restorable> {
         let members = Survey::of(storages, root)?.members;
         let first = members.iter().rposition(|member| root_in(member, &members).is_some()).unwrap_or_default();
@@ -143,8 +144,8 @@ impl Restorable {
         Err(format!("{why}. Try again, or accept an earlier state with `--at {}`", last.date()))
     }
 
-    /// After a disaster the continuous backup goes on with the new cluster, which is empty or half restored. So the `latest`
-    /// point of a series with several clusters may not be the one that is wanted.
+    /// After a disaster the continuous backup goes on with the new cluster, which is empty or half restored. So the
+    /// `latest` point of a series with several clusters may not be the one that is wanted.
     fn wanted_by_latest(&self, mut latest: Chain, target: Option<Target>) -> Result<Chain, String> {
         let mut ends: BTreeMap<u64, Duration> =
             self.catalog.periods().iter().map(|period| (period.cluster, period.to)).collect();

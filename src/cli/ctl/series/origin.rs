@@ -1,6 +1,6 @@
-//! Tells the backups of a cluster from those of a copy of its folders, which has the same id. A cluster that has moved, or
-//! was restored from snapshots, differs from a copy only in that its original does not run any more. So a backup is a copy's
-//! if one of these holds:
+//! Tells the backups of a cluster from those of a copy of its folders, which has the same id. A cluster that has moved,
+//! or was restored from snapshots, differs from a copy only in that its original does not run any more. So a backup is
+//! a copy's if one of these holds:
 //!
 //! - Its cluster had other addresses, and still answers at them.
 //! - It was completed after the last backup of which this cluster knows. That finds a cloned machine with the same
@@ -50,7 +50,8 @@ impl Origin {
         Some(Origin { nodes, members: addresses(prophet), last_backup })
     }
 
-    /// The names of the backups that a copy of this `cluster` has made. `origins` has all with its id, the oldest first.
+    /// The names of the backups that a copy of this `cluster` has made. `origins` has all with its id, the oldest
+    /// first.
     pub async fn backups_of_copies(
         &self,
         env: &Platform,

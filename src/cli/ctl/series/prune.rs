@@ -1,7 +1,8 @@
 //! Chooses the backups that a run removes, and removes them.
 //!
-//! Invariant: a folder is removed only if a run has made it, it has no file of another cluster or of a copy, nobody reads it,
-//! N later backups count, and no backup that stays needs it (test `only_old_backups_of_runs_that_nothing_needs_are_pruned`).
+//! Invariant: a folder is removed only if a run has made it, it has no file of another cluster or of a copy, nobody
+//! reads it, N later backups count, and no backup that stays needs it (test
+//! `only_old_backups_of_runs_that_nothing_needs_are_pruned`).
 
 use std::{io, path::Path, time::Duration};
 
@@ -17,8 +18,8 @@ use crate::{
     },
 };
 
-/// The `members` that may go if the last `keep` of `cluster` stay. The latest comes first, so that no increment outlasts
-/// its base.
+/// The `members` that may go if the last `keep` of `cluster` stay. The latest comes first, so that no increment
+/// outlasts its base.
 pub(super) fn surplus(members: &[Member], cluster: u64, keep: usize) -> Result<Vec<&Member>, String> {
     let mut counted = members.iter().rev().filter(|member| member.counts(members, cluster));
     let Some(oldest_kept) = counted.nth(keep - 1) else { return Ok(Vec::new()) };
@@ -70,7 +71,8 @@ pub(super) fn warnings(members: &[Member], cluster: u64) -> Vec<String> {
     warnings
 }
 
-/// The number of backups to keep so that there are `keep`, and so that the points of the last `keep` days can be restored.
+/// The number of backups to keep so that there are `keep`, and so that the points of the last `keep` days can be
+/// restored.
 pub(super) fn count_for_days(members: &[Member], cluster: u64, keep: usize, now: Duration) -> usize {
     let since = now.saturating_sub(Duration::from_secs(keep as u64 * 86_400));
     let later = members.iter().filter(|member| member.counts(members, cluster) && member.time > since);

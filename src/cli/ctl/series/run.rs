@@ -135,7 +135,8 @@ impl Run {
             let is_held = |heartbeat| self.is_held(member, RUNNING_FILE, now.saturating_sub(heartbeat));
             member.sequence.is_some() && member.name != self.name && member.heartbeat.is_some_and(is_held)
         };
-        // A whole run may have passed before the first look of this one. A continuous backup has later folders of its own.
+        // A whole run may have passed before the first look of this one. A continuous backup has later folders of its
+        // own.
         let has_begun_since = |member: &Member| {
             self.follows.is_none() && member.name != self.name && member.sequence >= parse_sequence(&self.name)
         };
@@ -187,9 +188,9 @@ impl Run {
         }
     }
 
-    /// Deals with the folders of runs that have ended early, which take the room of the next backup. A complete backup is
-    /// verified. The others are removed, since no run continues them, and their `cluster` has just answered with its id.
-    /// True if there was such a run, whose pruning is then due.
+    /// Deals with the folders of runs that have ended early, which take the room of the next backup. A complete backup
+    /// is verified. The others are removed, since no run continues them, and their `cluster` has just answered with its
+    /// id. True if there was such a run, whose pruning is then due.
     pub fn clear_remains(&self, seen: &Seen, cluster: u64) -> bool {
         if seen.has_other_run {
             return false;

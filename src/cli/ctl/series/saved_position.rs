@@ -1,5 +1,5 @@
-//! A local copy of the position in the last point. A position names keys, so it is encrypted with its point, and a command
-//! without the private key could not go on after its own restart.
+//! A local copy of the position in the last point. A position names keys, so it is encrypted with its point, and a
+//! command without the private key could not go on after its own restart.
 
 use std::{
     io,

@@ -1,5 +1,5 @@
-//! The places of backups: folders of this machine, and paths in buckets of S3. A path that begins with `s3://` names the
-//! second kind, so the backups of one chain may lie in both.
+//! The places of backups: folders of this machine, and paths in buckets of S3. A path that begins with `s3://` names
+//! the second kind, so the backups of one chain may lie in both.
 
 #![allow(
     clippy::disallowed_methods,

@@ -1,5 +1,5 @@
-//! Remembers an error of a storage that says nothing about the files themselves. The code of backups passes only sentences
-//! on, and a caller must not take a read error for damage.
+//! Remembers an error of a storage that says nothing about the files themselves. The code of backups passes only
+//! sentences on, and a caller must not take a read error for damage.
 
 use std::{
     io::{self, ErrorKind},

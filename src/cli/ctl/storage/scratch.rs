@@ -1,5 +1,5 @@
-//! Temporary files for a restore. They have the plain text of a backup that may be encrypted, so only this user can read
-//! them, and they lose their names at once: no end of the process leaves them behind.
+//! Temporary files for a restore. They have the plain text of a backup that may be encrypted, so only this user can
+//! read them, and they lose their names at once: no end of the process leaves them behind.
 
 use std::{
     collections::BTreeMap,

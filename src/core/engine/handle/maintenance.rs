@@ -1,6 +1,6 @@
 //! Background work that runs concurrently with commits: flushes, space reclamation, scrubs, repairs and format
-//! upgrades. Unless documented otherwise, each method blocks and must be called through `Platform::offload`, and after it
-//! returns an error all commits fail.
+//! upgrades. Unless documented otherwise, each method blocks and must be called through `Platform::offload`, and after
+//! it returns an error all commits fail.
 //!
 //! A flush races with the commits. If the active WAL segment fills up before the other one is flushed, a commit has to
 //! write both segments to redb, and the store stalls until it finishes.
@@ -252,8 +252,8 @@ impl Engine {
         }
     }
 
-    /// Verifies blocks like [`Self::verify_blocks`], as one step of a scrub that started at offset zero. Returns the next
-    /// offset if there is more to check. Later calls of [`Self::check_slack`] schedule any repair that is needed.
+    /// Verifies blocks like [`Self::verify_blocks`], as one step of a scrub that started at offset zero. Returns the
+    /// next offset if there is more to check. Later calls of [`Self::check_slack`] schedule any repair that is needed.
     pub fn scrub_blocks(
         &self,
         disk: &dyn Disk,

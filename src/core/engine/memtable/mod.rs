@@ -145,8 +145,8 @@ impl Memtable {
         references::resolve_hints(hints, changes, |key| layers::find(layers, Table::Log, key))
     }
 
-    /// Freezes all current layers for the next flush. `wal_position` is the WAL position of the last batch, and all batches
-    /// must be synced.
+    /// Freezes all current layers for the next flush. `wal_position` is the WAL position of the last batch, and all
+    /// batches must be synced.
     pub fn freeze(&mut self, wal_position: WalPosition) {
         assert!(self.frozen.is_none(), "the last flush is not done");
         self.frozen = Some(FrozenLayers { layer_count: self.layers.len(), wal_position, flush_progress: 0.0 });

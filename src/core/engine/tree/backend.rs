@@ -118,8 +118,8 @@ fn block_offsets(block: usize) -> BlockOffsets {
     BlockOffsets { checksum: start + nth * CHECKSUM_BYTES, block: start + (1 + nth) * BLOCK_BYTES }
 }
 
-/// Splits `block_count` into ranges in which both the blocks and their checksums are contiguous on disk. The header block
-/// forms a range of its own.
+/// Splits `block_count` into ranges in which both the blocks and their checksums are contiguous on disk. The header
+/// block forms a range of its own.
 fn contiguous_ranges(blocks: Range<usize>) -> impl Iterator<Item = Range<usize>> {
     let mut next = blocks.start;
     std::iter::from_fn(move || {

@@ -27,8 +27,8 @@ use crate::{
     types::{KeyRange, Order},
 };
 
-/// Maximum number of page reads that [`PageLoader::prefetch`] has in flight. The page cache must retain these pages until
-/// the next round uses them.
+/// Maximum number of page reads that [`PageLoader::prefetch`] has in flight. The page cache must retain these pages
+/// until the next round uses them.
 const CONCURRENT_PAGE_READS: usize = 128;
 /// Maximum number of times that a prefetch waits for one group of pages: once per level of the B-tree, plus a margin
 /// for reads that complete out of order.
@@ -44,8 +44,8 @@ thread_local! {
     static ON_MISS: Cell<OnMiss> = const { Cell::new(OnMiss::Wait) };
     /// The direction in which a lookup through [`PageLoader`] records the neighbouring key in [`NEAREST_KEY`].
     static BOUND_DIRECTION: Cell<Order> = const { Cell::new(Order::Ascending) };
-    /// The nearest stored key in the direction [`BOUND_DIRECTION`] that the last lookup compared with. An equal key counts as
-    /// greater.
+    /// The nearest stored key in the direction [`BOUND_DIRECTION`] that the last lookup compared with. An equal key
+    /// counts as greater.
     static NEAREST_KEY: RefCell<Option<Vec<u8>>> = const { RefCell::new(None) };
 }
 

@@ -60,7 +60,8 @@ impl<'a> DeferredRow<'a> {
     }
 }
 
-/// A sorted run: the rows of one flush, encoded consecutively in ascending key order. [`DeferredRow::decode`] decodes them.
+/// A sorted run: the rows of one flush, encoded consecutively in ascending key order. [`DeferredRow::decode`] decodes
+/// them.
 #[derive(Default)]
 pub struct Run {
     flush: FlushNumber,

@@ -62,7 +62,8 @@ pub fn create_atomically(
     rename_temp(disk, path)
 }
 
-/// Durably creates a temporary redb file with the content that `fill` commits. [`rename_temp`] then renames it to `path`.
+/// Durably creates a temporary redb file with the content that `fill` commits. [`rename_temp`] then renames it to
+/// `path`.
 pub fn create_temp(
     disk: &dyn Disk,
     path: &Path,

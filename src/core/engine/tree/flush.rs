@@ -185,8 +185,8 @@ impl Flush {
         self.select_sparse_extents(tree, GC_LIVE_RATIO, FlushNumber::MAX);
     }
 
-    /// Selects extents for collection by this flush: those that predate flush `base_tables` and have a live fraction of at
-    /// most `share`. Returns whether any were selected.
+    /// Selects extents for collection by this flush: those that predate flush `base_tables` and have a live fraction of
+    /// at most `share`. Returns whether any were selected.
     pub fn select_sparse_extents(&mut self, tree: &Tree, share: f64, before: FlushNumber) -> bool {
         let before = self.base_tables.deferred.oldest_flush.unwrap_or(self.number).min(before);
         // Limit the selection so that the live values to relocate take at most one segment.

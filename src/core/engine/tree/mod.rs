@@ -67,8 +67,8 @@ const INDEX_STEPS_PER_SEGMENT: usize = 4;
 const VALUES_FORMAT: u64 = 12;
 const HEADERS_FORMAT: u64 = 13;
 const INDEX_FORMAT: u64 = 14;
-/// At startup, runs are loaded into memory up to this multiple of [`EngineOptions::deferred_bytes`], because flushes may
-/// overshoot that limit.
+/// At startup, runs are loaded into memory up to this multiple of [`EngineOptions::deferred_bytes`], because flushes
+/// may overshoot that limit.
 const STARTUP_RUN_MEMORY_FACTOR: Threshold<usize> = threshold!("runs-at-start", 2);
 
 /// The engine's data files, and any flush or rewrite that is in progress on them.
@@ -110,8 +110,8 @@ pub struct FlushProgress {
 }
 
 impl Tree {
-    /// Opens the parts of the tree that the plain layout has. [`Self::open_value_log`] adds the value log and the deferred
-    /// rows.
+    /// Opens the parts of the tree that the plain layout has. [`Self::open_value_log`] adds the value log and the
+    /// deferred rows.
     pub fn open_plain(database: Database, sizes: EngineOptions, health: Arc<DiskHealth>) -> Result<Tree, EngineError> {
         Ok(Tree {
             tables: FlushedTables::open(&database, Arc::default(), None)?,
@@ -208,7 +208,8 @@ impl Tree {
         Ok(())
     }
 
-    /// Increments the startup counter with [`wal_position::increment_start_count`], and installs a new version that pins no older pages.
+    /// Increments the startup counter with [`wal_position::increment_start_count`], and installs a new version that
+    /// pins no older pages.
     pub fn increment_start_count(&mut self) -> Result<u64, EngineError> {
         let start = wal_position::increment_start_count(&self.database).map_err(EngineError::disk)?;
         self.reopen_tables().map(|()| start)
@@ -294,8 +295,8 @@ impl Tree {
         self.flush.as_ref().map(Flush::progress)
     }
 
-    /// Starts a flush of `layers`, which must be ordered oldest first. `wal_position` is the WAL position of their last batch.
-    /// At most `tree_rows_max` rows are written to the B-tree.
+    /// Starts a flush of `layers`, which must be ordered oldest first. `wal_position` is the WAL position of their last
+    /// batch. At most `tree_rows_max` rows are written to the B-tree.
     pub fn begin_flush(&mut self, layers: &[Arc<Layer>], mark: WalPosition, tree_rows_max: usize) {
         assert!(!self.is_flushing(), "two flushes are under way");
         let mut flush = Flush::begin(self, layers.iter().map(|layer| &**layer), Some(mark));

@@ -70,7 +70,8 @@ impl Retired {
         self.files.iter().map(|file| file.bytes).sum()
     }
 
-    /// Returns the memory in bytes that old views pin for deferred rows, in addition to what the `current_version` rows use.
+    /// Returns the memory in bytes that old views pin for deferred rows, in addition to what the `current_version` rows
+    /// use.
     pub fn bytes_of_deferred(&self, present: &DeferredRows) -> usize {
         let (mut runs, mut slots) = (BTreeMap::new(), 0);
         for tables in self.versions.values().filter_map(Weak::upgrade) {
@@ -82,8 +83,8 @@ impl Retired {
         runs.values().sum::<usize>() + slots
     }
 
-    /// Returns whether any retired extent or file is no longer visible to a view, so that [`Self::take_unreferenced`] would
-    /// release it.
+    /// Returns whether any retired extent or file is no longer visible to a view, so that [`Self::take_unreferenced`]
+    /// would release it.
     pub fn has_unreferenced(&self) -> bool {
         let mut states = self.extents.values().chain(self.files.iter().map(|file| &file.versions));
         states.any(|states| !is_held_by_view(&self.versions, states))

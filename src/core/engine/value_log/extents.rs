@@ -3,8 +3,8 @@
 //!
 //! Invariants:
 //! - extents do not overlap (asserted);
-//! - `live_bytes` counts the records that redb points to, and is updated in the same transaction as the pointers (asserted in
-//!   `tree/audit.rs`);
+//! - `live_bytes` counts the records that redb points to, and is updated in the same transaction as the pointers
+//!   (asserted in `tree/audit.rs`);
 //! - [deferred](crate::engine::tree::deferred) rows are not counted, so an extent is kept while any rows of its flush
 //!   or of an earlier one are deferred (asserted in `tree/audit.rs`);
 //! - a freed extent is reused only after its removal is durable and no view can read it (test

@@ -112,7 +112,8 @@ fn pick_move_from(
     Some((shard.id, OperatorDraft { add, remove, ..OperatorDraft::new(OperatorKind::BalanceShards, reason) }))
 }
 
-/// Returns the best move for the shard's replica on `giver`. `other_stores` are the stores of the shard's other replicas.
+/// Returns the best move for the shard's replica on `giver`. `other_stores` are the stores of the shard's other
+/// replicas.
 fn best_move(
     cluster: &Cluster,
     heartbeat: &ShardHeartbeat,

@@ -18,8 +18,8 @@ pub(super) enum LogPrefetch {
 }
 
 impl<M: Machine> Group<M> {
-    /// Enables deferral of entries that need an uncached row. Such an entry then waits for [`Self::retry_after_prefetch`] instead
-    /// of blocking on the disk.
+    /// Enables deferral of entries that need an uncached row. Such an entry then waits for
+    /// [`Self::retry_after_prefetch`] instead of blocking on the disk.
     #[inline]
     pub(crate) fn enable_cold_deferral(&mut self) {
         self.unapplied.enable_cold_deferral();

@@ -4,8 +4,8 @@
 //! Ongaro's dissertation (section 6.2) requires a heartbeat round to succeed within an election timeout. raft-rs
 //! instead counts any message, even the response to a very old heartbeat. A leader with a slow machine or slow links
 //! would thus hear from all followers late, and stay leader forever without serving a request. Here each round is
-//! identified by a ReadIndex context ([`Reads::start_round`]). A leader without reads starts a round once per election timeout,
-//! unless its group is quiesced.
+//! identified by a ReadIndex context ([`Reads::start_round`]). A leader without reads starts a round once per election
+//! timeout, unless its group is quiesced.
 //!
 //! A leader steps down after two election timeouts without a successful round. (If all replicas are that slow, no
 //! candidate could win either.) A follower that takes longer than one timeout is *slow*: it does not count as caught
@@ -32,7 +32,8 @@ const STABLE_PEER_TIMEOUTS: u64 = 3;
 pub(super) struct QuorumCheck {
     /// The start time of the last heartbeat round.
     pub last_round_at: Instant,
-    /// Whether this replica has stepped down because of slow rounds since the last call of [`Group::take_stepped_down`].
+    /// Whether this replica has stepped down because of slow rounds since the last call of
+    /// [`Group::take_stepped_down`].
     pub stepped_down: bool,
 }
 
@@ -52,8 +53,8 @@ impl<M: Machine> Group<M> {
         self.peers.round_latency(id).is_some_and(|took| took > self.election_timeout())
     }
 
-    /// Transfers leadership like [`Self::transfer_leadership`], unless `to` was silent until recently. Its links may be flapping,
-    /// and as leader it would be available only part of the time.
+    /// Transfers leadership like [`Self::transfer_leadership`], unless `to` was silent until recently. Its links may be
+    /// flapping, and as leader it would be available only part of the time.
     pub fn transfer_if_stable(&mut self, to: ReplicaId) {
         // Wake first, because a quiesced group does not count ticks.
         self.wake();

@@ -309,8 +309,8 @@ impl<M: Machine> Group<M> {
         leads.then_some(last)
     }
 
-    /// Reports that the log is durable up to the position that [`Self::on_written_unsynced`] returned. Returns whether the commit
-    /// index advanced.
+    /// Reports that the log is durable up to the position that [`Self::on_written_unsynced`] returned. Returns whether
+    /// the commit index advanced.
     pub(crate) fn on_synced(&mut self, (term, index): (u64, u64)) -> bool {
         let leads = self.is_leader() && self.raft.term == term;
         probe!(

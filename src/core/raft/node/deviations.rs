@@ -24,8 +24,8 @@
 //! - during a recovery the persisted commit index stays at the applied index, so that a restart cancels the recovery.
 //!
 //! Some decisions are made outside of raft-rs. Each module's documentation argues why that is safe:
-//! - `group::direct_reads` confirms most reads with its own ReadIndex protocol. The requesting follower counts towards the
-//!   quorum, so with three voters the leader responds without a heartbeat round;
+//! - `group::direct_reads` confirms most reads with its own ReadIndex protocol. The requesting follower counts towards
+//!   the quorum, so with three voters the leader responds without a heartbeat round;
 //! - `group::rounds` makes a leader step down if its quorum responds too late. raft-rs would consider that quorum live;
 //! - `group::apply` does not pass a membership change to raft-rs if the state machine rejects it. All replicas reject
 //!   the same changes;
@@ -277,8 +277,8 @@ impl Node {
     ///
     /// An entry is still applied only once it is committed, and its rows follow it in the same WAL, so a crash cannot
     /// leave the rows without the entry. raft-rs counts the leader towards the quorum for entries of its term only when
-    /// it advances `persisted` itself, so the leader does not count until [`Self::record_log_persisted`]. A new leader does
-    /// count for its older entries, but those commit only together with an entry of its term. A follower's
+    /// it advances `persisted` itself, so the leader does not count until [`Self::record_log_persisted`]. A new leader
+    /// does count for its older entries, but those commit only together with an entry of its term. A follower's
     /// acknowledgement waits for the sync in any case.
     pub fn allow_applying_unsynced(&mut self) {
         let log = &mut self.raw.raft.raft_log;

@@ -57,8 +57,8 @@ enum SplitStage {
     IdsAllocated(SplitIds),
     /// Waiting for the outcome of the `PrepareSplit` proposal.
     Preparing(SplitIds),
-    /// Computing the stats of the rows left of the split key. The `ShardStats` are the changes between `PrepareSplit` and the
-    /// scanned view, which must be subtracted.
+    /// Computing the stats of the rows left of the split key. The `ShardStats` are the changes between `PrepareSplit`
+    /// and the scanned view, which must be subtracted.
     Counting(SplitIds, Option<(SplitScan, ShardStats)>),
     /// Waiting for the outcome of the `Split` proposal, which creates the given shard.
     Splitting(ShardId),
@@ -217,8 +217,8 @@ impl Splits {
         }
     }
 
-    /// Starts splitting `shard` at `key`, for the administrator with `ticket` or for Prophet. If `is_pinned` is set, the
-    /// boundary is exactly `key`. Otherwise it is adjusted to [a legal boundary](valid_split_key).
+    /// Starts splitting `shard` at `key`, for the administrator with `ticket` or for Prophet. If `is_pinned` is set,
+    /// the boundary is exactly `key`. Otherwise it is adjusted to [a legal boundary](valid_split_key).
     pub fn split_at(
         &mut self,
         ticket: Option<Ticket>,

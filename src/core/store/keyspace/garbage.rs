@@ -3,8 +3,8 @@
 //! it is empty, so that a new replica cannot mistake old rows for its own.
 //!
 //! If the key range of a destroyed replica is unreadable, all rows without an owner are eventually deleted. The same
-//! happens to the rows that a replica loses when a snapshot skips a split, but those are [spared](Garbage::add_with_grace_period) for a
-//! grace period first.
+//! happens to the rows that a replica loses when a snapshot skips a split, but those are
+//! [spared](Garbage::add_with_grace_period) for a grace period first.
 //!
 //! Invariant: a range becomes garbage in the batch that removes its owner. The range of an unfinished snapshot is
 //! marked as garbage on disk from its first row on (check R).
@@ -69,8 +69,8 @@ impl Garbage {
         batch.put(Table::Garbage, key(shard, GarbageOrigin::UnfinishedSnapshot), encode(range).into());
     }
 
-    /// Clears the mark of [`Self::mark_snapshot_unfinished`], in the batch that records the installation of the completed
-    /// snapshot.
+    /// Clears the mark of [`Self::mark_snapshot_unfinished`], in the batch that records the installation of the
+    /// completed snapshot.
     pub fn mark_snapshot_finished(shard: ShardId, batch: &mut Batch) {
         batch.delete(Table::Garbage, key(shard, GarbageOrigin::UnfinishedSnapshot));
     }

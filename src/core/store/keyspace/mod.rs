@@ -2,8 +2,8 @@
 //! - a replica **holds** the keys of its shard;
 //! - an incoming snapshot **reserves** its keys, so that no other replica takes them;
 //! - the rows of destroyed replicas are **garbage** until they are deleted;
-//! - if no other copy of such rows is known, they form an [**orphaned range**](orphaned_ranges) instead, which yields to any
-//!   newer owner.
+//! - if no other copy of such rows is known, they form an [**orphaned range**](orphaned_ranges) instead, which yields
+//!   to any newer owner.
 //!
 //! Invariant: the ranges of different shards never overlap (asserted).
 

@@ -91,7 +91,8 @@ impl OrphanedRanges {
         self.by_start.values().map(OrphanedRange::range)
     }
 
-    /// Returns descriptions of the first [`LeaderlessReplica::MAX`] orphaned ranges, for Prophet and for administrators.
+    /// Returns descriptions of the first [`LeaderlessReplica::MAX`] orphaned ranges, for Prophet and for
+    /// administrators.
     pub fn reports(&self) -> Vec<LeaderlessReplica> {
         self.by_start.values().take(LeaderlessReplica::MAX).map(|orphan| orphan.report.clone()).collect()
     }

@@ -3,9 +3,9 @@
 //!
 //! - A page of a consistent snapshot or an export, and a chunk of a raft snapshot, depend only on a pinned view. The
 //!   job performs the whole read.
-//! - All other work needs the current state of the store, so it runs in a turn with [`BlockingMode::NonBlocking`]. On a cold row
-//!   the work fails without changing anything, a job [prefetches](prefetch) the rows, and the work is retried. No
-//!   result from another thread can therefore be stale. Work that keeps missing eventually blocks on the disk, since
+//! - All other work needs the current state of the store, so it runs in a turn with [`BlockingMode::NonBlocking`]. On a
+//!   cold row the work fails without changing anything, a job [prefetches](prefetch) the rows, and the work is retried.
+//!   No result from another thread can therefore be stale. Work that keeps missing eventually blocks on the disk, since
 //!   the caches are evidently too small.
 //!
 //! Without reader threads, as in stories and after a corrupt page was found, a store does all reads in its turns.

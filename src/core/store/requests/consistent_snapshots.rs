@@ -224,8 +224,8 @@ impl ConsistentSnapshots {
         ConsistentSnapshotReply::StampedRevisions(cx.id, cx.incarnation, pieces.collect(), times)
     }
 
-    /// Builds the response to [`ConsistentSnapshotStep::ChangedKeys`]. The replica has advanced since the snapshot, and may have lost
-    /// keys or history. Such ranges are reported as changed.
+    /// Builds the response to [`ConsistentSnapshotStep::ChangedKeys`]. The replica has advanced since the snapshot, and
+    /// may have lost keys or history. Such ranges are reported as changed.
     pub fn changed_keys(
         &self,
         id: ConsistentSnapshotId,
@@ -319,8 +319,8 @@ impl ConsistentSnapshots {
         });
     }
 
-    /// Handles the timer that fires halfway through the write pause for `snapshot_id`, and again at its end. Returns whether
-    /// the pause must end.
+    /// Handles the timer that fires halfway through the write pause for `snapshot_id`, and again at its end. Returns
+    /// whether the pause must end.
     pub fn on_pause_timer(&mut self, cut: ConsistentSnapshotId, is_over: bool) -> bool {
         let Some(pause) = self.pause.as_mut().filter(|pause| pause.snapshot_id == cut) else { return false };
         probe!(ConsistentSnapshots, is_over, "a store resumes its writes by itself");
@@ -483,8 +483,8 @@ impl ConsistentSnapshots {
         Some((asked, view))
     }
 
-    /// Creates the read job for a request from [`Self::next_page_request`]. If the snapshot no longer serves the key, rejects
-    /// the request and returns `None`.
+    /// Creates the read job for a request from [`Self::next_page_request`]. If the snapshot no longer serves the key,
+    /// rejects the request and returns `None`.
     pub fn begin_page(
         &self,
         asked: QueuedPageRequest,

@@ -81,8 +81,8 @@ pub enum Code {
     Unavailable,
 }
 
-/// The `data` of an event of a watch. In a key, bytes that are not UTF-8 are shown as replacement characters, and the key
-/// comes in base64 too.
+/// The `data` of an event of a watch. In a key, bytes that are not UTF-8 are shown as replacement characters, and the
+/// key comes in base64 too.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "kebab-case")]

@@ -1,5 +1,5 @@
-//! The points of a series and their links, as the names of their files show them. So a listing tells the restorable periods,
-//! without a key and without a download.
+//! The points of a series and their links, as the names of their files show them. So a listing tells the restorable
+//! periods, without a key and without a download.
 
 use std::{
     collections::BTreeMap,
@@ -21,8 +21,8 @@ const GAP_MAX: Duration = Duration::from_secs(30);
 pub struct Point {
     /// The folder of the full backup beside which it lies.
     pub folder: PathBuf,
-    /// Its seconds since 1970, or more if that is needed to exceed the number of the point before. So the numbers order the
-    /// points of a chain through any jump of the clock, and those of two writers by their times.
+    /// Its seconds since 1970, or more if that is needed to exceed the number of the point before. So the numbers order
+    /// the points of a chain through any jump of the clock, and those of two writers by their times.
     pub number: u64,
     /// Whole seconds since 1970, not before its cut.
     pub time: Duration,
@@ -172,7 +172,8 @@ impl Catalog {
         all.filter_map(|(place, (point, restorable))| Some((place, point, restorable.as_ref()?.cluster)))
     }
 
-    /// In the order in which they were recorded. A clock that was set back begins a new period, and so does a missing point.
+    /// In the order in which they were recorded. A clock that was set back begins a new period, and so does a missing
+    /// point.
     pub fn periods(&self) -> Vec<Period> {
         let mut periods: Vec<Period> = Vec::new();
         for (place, &Point { time, .. }, cluster) in self.restorable() {
@@ -230,7 +231,8 @@ impl Catalog {
 mod tests {
     use super::*;
 
-    /// Each point has a folder, a number, a time, a cut, and the cut before it or zero. `roots` have a folder and a cut.
+    /// Each point has a folder, a number, a time, a cut, and the cut before it or zero. `roots` have a folder and a
+    /// cut.
     fn catalog(points: &[(&str, u64, u64, u64, u64)], roots: &[(&str, u64)]) -> Catalog {
         let points = points.iter().map(|&(folder, number, time, cut, since)| Point {
             folder: folder.into(),

@@ -117,8 +117,8 @@ pub(super) struct Fetcher<'a> {
 }
 
 impl Fetcher<'_> {
-    /// Writes all changes since the cut that had the position `earlier`, or all rows if that is not known. False if these
-    /// are too many for a point.
+    /// Writes all changes since the cut that had the position `earlier`, or all rows if that is not known. False if
+    /// these are too many for a point.
     pub async fn copy_changes(&self, earlier: Option<&Position>, writer: &mut PointWriter) -> Result<bool, PointError> {
         let Changed { keys, ranges } = self.changed_since(earlier).await?;
         let ranges = KeyRange::union(ranges);

@@ -1,9 +1,9 @@
-//! Lays a chain of points over its full backup. A day has too many points to read them side by side, so they are folded in
-//! memory, one after the other. Each time that is full it becomes a run: a sorted temporary file, which is read as an
-//! increment is.
+//! Lays a chain of points over its full backup. A day has too many points to read them side by side, so they are folded
+//! in memory, one after the other. Each time that is full it becomes a run: a sorted temporary file, which is read as
+//! an increment is.
 //!
-//! Each point says by how much unchanged keys have aged since the one before. The fold sums that up, and subtracts it when
-//! it writes a run. It drops no key by its TTL, since a later point has the deletion of each key that has expired.
+//! Each point says by how much unchanged keys have aged since the one before. The fold sums that up, and subtracts it
+//! when it writes a run. It drops no key by its TTL, since a later point has the deletion of each key that has expired.
 
 use std::{
     collections::BTreeMap,

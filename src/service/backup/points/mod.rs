@@ -1,6 +1,7 @@
-//! Continuous backups. A [`Recorder`] takes a cut every few seconds, and writes the rows that have changed since its last
-//! one into a file, a point. Now and then a full backup shares the cut of a point. A [`Catalog`] follows the links between
-//! the points, and a [`Fold`] lays them over their full backup, which gives a [`Backup`](super::Backup) like any other.
+//! Continuous backups. A [`Recorder`] takes a cut every few seconds, and writes the rows that have changed since its
+//! last one into a file, a point. Now and then a full backup shares the cut of a point. A [`Catalog`] follows the links
+//! between the points, and a [`Fold`] lays them over their full backup, which gives a [`Backup`](super::Backup) like
+//! any other.
 //!
 //! Invariants:
 //! - a chain of points gives exactly the keys and values of its last cut (workload `backups`);

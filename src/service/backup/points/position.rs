@@ -10,8 +10,8 @@ use super::{
 };
 use crate::{api::export::Revisions, backup::storage::Storage, http::rows::unescape, types::KeyRange, wire::Span};
 
-/// The revisions and the locked keys of a cut. Each key has the revision of its shard, and that only grows through splits
-/// and merges. Its JSON is that of `POST /export/revisions`.
+/// The revisions and the locked keys of a cut. Each key has the revision of its shard, and that only grows through
+/// splits and merges. Its JSON is that of `POST /export/revisions`.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(try_from = "Revisions", into = "Revisions")]
 pub struct Position {
@@ -64,8 +64,8 @@ impl Position {
         self.revisions.cluster_id
     }
 
-    /// The milliseconds by which unchanged keys have aged since `earlier`: the least advance of a shard's time. A key may
-    /// have moved to another shard, and no wall clock can be trusted. `None` if either position has no times.
+    /// The milliseconds by which unchanged keys have aged since `earlier`: the least advance of a shard's time. A key
+    /// may have moved to another shard, and no wall clock can be trusted. `None` if either position has no times.
     pub(super) fn elapsed_since(&self, earlier: &Position) -> Option<u64> {
         let now = &self.revisions.times;
         let before = &earlier.revisions.times;

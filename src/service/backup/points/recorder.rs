@@ -115,7 +115,8 @@ impl Recorder {
         }
     }
 
-    /// Goes on after the `newest` point of the series. The next point links to it if it is known to be of this `cluster`.
+    /// Goes on after the `newest` point of the series. The next point links to it if it is known to be of this
+    /// `cluster`.
     pub fn resume(&mut self, newest: &Point, cluster: Option<u64>, position: Option<Position>) {
         probe!(Backups, position.is_some(), "a continuous backup goes on from its last point");
         self.next_number = newest.number + 1;
@@ -133,8 +134,8 @@ impl Recorder {
         self.try_snapshot().await.inspect_err(|_| self.turn_to_next_node())
     }
 
-    /// Writes the point of `snapshot` beside the full backup in `folder`. `is_root` says that this backup will share the
-    /// cut. After an error the next point has these changes too.
+    /// Writes the point of `snapshot` beside the full backup in `folder`. `is_root` says that this backup will share
+    /// the cut. After an error the next point has these changes too.
     pub async fn record(&mut self, snapshot: &Snapshot, folder: &Path, is_root: bool) -> Result<Recorded, PointError> {
         self.try_record(snapshot, folder, is_root).await.inspect_err(|_| self.turn_to_next_node())
     }

@@ -139,8 +139,8 @@ impl RecoveryCoordinator {
     }
 }
 
-/// Returns Prophet's members according to `census`. Fails unless the inventory confirms that only the specified nodes
-/// and stores are lost.
+/// Returns Prophet's members according to `inventory`. Fails unless the inventory confirms that only the specified
+/// nodes and stores are lost.
 fn checked_members(
     inventory: &ClusterInventory,
     lost: &[String],

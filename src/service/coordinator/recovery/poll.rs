@@ -50,8 +50,8 @@ pub(super) fn collect_inventory(router: &Router) -> BoxFuture<'_, Result<Cluster
     })
 }
 
-/// Adds each store's own health report to `census`, because a node that has just started may not list its replicas in
-/// its inventory yet. Returns the shards that have a leader.
+/// Adds each store's own health report to `inventory`, because a node that has just started may not list its replicas
+/// in its inventory yet. Returns the shards that have a leader.
 pub(super) fn collect_health_reports<'a>(
     router: &'a Router,
     inventory: &'a mut ClusterInventory,
@@ -105,7 +105,7 @@ async fn find_quarantined_stores(router: &Router, inventory: &ClusterInventory) 
     join_all(responses).await.into_iter().flatten().collect()
 }
 
-/// Polls `stores` and `members`, and merges their responses into `census`. Returns whether any store returned its
+/// Polls `stores` and `members`, and merges their responses into `inventory`. Returns whether any store returned its
 /// inventory.
 async fn poll_nodes(router: &Router, stores: &[String], members: &[String], inventory: &mut ClusterInventory) -> bool {
     let of_stores = stores.iter().map(|at| router.rpc().call(Channel::Client, at, Request::Inventory, POLL_TIMEOUT));

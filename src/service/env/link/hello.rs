@@ -1,6 +1,6 @@
-//! The handshake at the start of a connection. Each side sends a [`Hello`], and [`check_hello`] decides whether to accept the
-//! peer. A peer that runs on a stale copy of a data directory is accepted here, so that fencing can tell it that it is
-//! stale.
+//! The handshake at the start of a connection. Each side sends a [`Hello`], and [`check_hello`] decides whether to
+//! accept the peer. A peer that runs on a stale copy of a data directory is accepted here, so that fencing can tell it
+//! that it is stale.
 
 use serde::{Deserialize, Serialize};
 

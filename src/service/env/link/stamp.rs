@@ -17,8 +17,8 @@ pub struct EnvelopeStamper {
 }
 
 impl EnvelopeStamper {
-    /// Wraps `body` in an envelope for the receiver's incarnation `to`. Sequence numbers start at 1. `durable_batch` is the
-    /// durable batch count that the sender announces.
+    /// Wraps `body` in an envelope for the receiver's incarnation `to`. Sequence numbers start at 1. `durable_batch` is
+    /// the durable batch count that the sender announces.
     pub fn envelope(&self, ours: &Identity, durable_batch: u64, to: Incarnation, body: Body) -> Envelope {
         assert!(!ours.node.is_none() && !ours.incarnation.is_none(), "a node without a name sends");
         let seq = self.last_seq.fetch_add(1, Ordering::Relaxed) + 1;

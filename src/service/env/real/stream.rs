@@ -1,5 +1,5 @@
-//! The byte streams of the production environment: TCP, with optional [fault injection](super::link_faults) and optional
-//! [TLS](super::tls).
+//! The byte streams of the production environment: TCP, with optional [fault injection](super::link_faults) and
+//! optional [TLS](super::tls).
 
 use std::{
     fmt,

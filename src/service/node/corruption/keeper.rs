@@ -85,8 +85,8 @@ impl DataDirKeeper {
         }
     }
 
-    /// Drives the lifecycle while the node runs, and returns only with the error that makes the node exit. `corruption_event`
-    /// delivers the first task error that indicates corruption.
+    /// Drives the lifecycle while the node runs, and returns only with the error that makes the node exit.
+    /// `corruption_event` delivers the first task error that indicates corruption.
     pub async fn run(
         mut self,
         context: Arc<Context>,

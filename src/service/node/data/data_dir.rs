@@ -366,8 +366,8 @@ pub fn check_data_dir(env: &Platform, disk: &dyn Disk, config: &Config) -> Resul
     data_dir_warning(env, disk, config).map(drop)
 }
 
-/// Checks the data directory like [`check_data_dir`], and also returns the warning that the node would log at startup, if
-/// any.
+/// Checks the data directory like [`check_data_dir`], and also returns the warning that the node would log at startup,
+/// if any.
 pub fn data_dir_warning(env: &Platform, disk: &dyn Disk, config: &Config) -> Result<Option<String>, NodeError> {
     let open = |name: &str| match Engine::open(disk, &config.dir_data.join(name)) {
         // A file in format 6 is acceptable, because a start migrates it.
@@ -422,8 +422,8 @@ pub(in crate::node) fn read_metadata(engine: &Engine) -> Result<NodeMetadata, En
     Ok((record, address_book, users, policy))
 }
 
-/// Checks the stored record `last_batch_at_open` against the configuration and the build, and returns it with the next incarnation.
-/// Creates a record if there is none.
+/// Checks the stored record `last_batch_at_open` against the configuration and the build, and returns it with the next
+/// incarnation. Creates a record if there is none.
 pub(in crate::node) fn record_for_start(
     env: &Platform,
     config: &Config,

@@ -83,8 +83,8 @@ pub(in crate::node) fn describe_ignored(name: &str, why: IgnoreReason) -> String
     }
 }
 
-/// Appends a warning to a fencing `fenced_error` if this node would found a new cluster. The error advises restarting with an
-/// empty data directory, which would make the first member do just that.
+/// Appends a warning to a fencing `fenced_error` if this node would found a new cluster. The error advises restarting
+/// with an empty data directory, which would make the first member do just that.
 pub(in crate::node) fn add_founding_warning(config: &Config, error: NodeError) -> NodeError {
     // No separate check of `peers` is needed, because other peers imply join addresses.
     let would_found = config.prophet.prophet_node

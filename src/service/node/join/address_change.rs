@@ -7,9 +7,9 @@
 //!   nodes;
 //! - if they include none, the whole cluster has moved or was copied, and the two cases look the same. The node keeps
 //!   an allow-list of its configured peers and the addresses at which nodes have been seen since the move;
-//! - the first member's configuration may list no peers at all. That node has moved alone if its [`DataDirFingerprint`] proves
-//!   that the data directory is not a copy. An old address that does not respond proves nothing, because the original
-//!   may start at any time.
+//! - the first member's configuration may list no peers at all. That node has moved alone if its [`DataDirFingerprint`]
+//!   proves that the data directory is not a copy. An old address that does not respond proves nothing, because the
+//!   original may start at any time.
 //!
 //! The allow-list is persisted, because Prophet keeps reporting the old addresses of nodes that were not copied. For
 //! the same reason, a new node inherits the restriction from the member that admits it. The list is dropped once it
@@ -102,8 +102,8 @@ pub(in crate::node) struct PendingMove {
     previous_allow_list: Option<BTreeSet<String>>,
 }
 
-/// Sets up the allow-list if the node has moved, at this start or an earlier one. Returns a [`PendingMove`] to decide if the
-/// move is new. Must run before any task dials another node.
+/// Sets up the allow-list if the node has moved, at this start or an earlier one. Returns a [`PendingMove`] to decide
+/// if the move is new. Must run before any task dials another node.
 pub(in crate::node) async fn restrict_if_moved(
     context: &Context,
     folder: &SharedDataDir,

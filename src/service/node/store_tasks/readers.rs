@@ -1,5 +1,5 @@
-//! Runs the reads that would make a turn of the store wait for the disk; see `store::readers`. Each [`ReadQueue`] has its
-//! own queue, so thousands of uncached gets do not delay log entries, and a backup delays neither.
+//! Runs the reads that would make a turn of the store wait for the disk; see `store::readers`. Each [`ReadQueue`] has
+//! its own queue, so thousands of uncached gets do not delay log entries, and a backup delays neither.
 
 use std::{
     sync::{

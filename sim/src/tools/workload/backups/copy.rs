@@ -9,7 +9,7 @@ use futures_util::future::{Either, select};
 use matrixkv::{
     backup::{Backup, Moments, Pace, Place, Progress, back_up_since, is_file_of_backup, points::Chain},
     client::{Client as Program, Failure},
-    env::{Disk,  Platform, SignalSender, within},
+    env::{Disk, Platform, SignalSender, within},
     probe::Area,
     types::{KeyRange, Rng},
 };

@@ -17,7 +17,7 @@ use matrixkv::{
         points::{Catalog, Chain, Fold, POINTS, Point, PointError, Position, Recorder, Root, Snapshot},
     },
     client::Client as Program,
-    env::{  Platform, within},
+    env::{Platform, within},
     types::{KeyRange, Rng},
     wire::ConsistentSnapshotId,
 };

@@ -6,7 +6,7 @@ use futures_util::future::{Either, select};
 use matrixkv::{
     backup::{self, Backup, Moments, RestoreOptions, Selection, Tries, back_up, back_up_since, restore},
     client::Client as Program,
-    env::{  Platform},
+    env::Platform,
     etcd_layer::rows::RESERVED,
     gateway::token_hash_hex,
     wire::Versioned,

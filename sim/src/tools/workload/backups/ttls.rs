@@ -3,7 +3,7 @@
 
 use std::{ops::RangeInclusive, time::Duration};
 
-use matrixkv::{ types::ClusterVersion};
+use matrixkv::types::ClusterVersion;
 
 use super::{
     content::{Content, name},

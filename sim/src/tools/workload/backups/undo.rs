@@ -5,7 +5,7 @@ use matrixkv::{
     backup::{Backup, Preview, Selection, Tries},
     client::{Client as Program, http::Connection, key_path},
     config::parse_duration,
-    env::{ Platform},
+    env::Platform,
     types::Instant,
 };
 

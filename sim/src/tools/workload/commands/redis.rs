@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, time::Duration};
 use bytes::Bytes;
 use matrixkv::{
     client::http::RequestError,
-    env::{ByteStream,  within},
+    env::{ByteStream, within},
 };
 
 use super::{

@@ -3,12 +3,7 @@
 use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use matrixkv::{
-    client,
-    env::{ Platform},
-    types::Rng,
-    wire::When,
-};
+use matrixkv::{client, env::Platform, types::Rng, wire::When};
 
 use super::request::Write;
 use crate::{

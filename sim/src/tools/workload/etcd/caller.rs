@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use matrixkv::{
-    env::{ Platform, within},
+    env::{Platform, within},
     etcd_layer::{
         Code, Message, Spawner, Status,
         client::{Connection, Requests, Responses},

@@ -4,7 +4,7 @@ use std::{path::Path, time::Duration};
 
 use matrixkv::{
     backup::{Backup, Moments, Pace, Tries, back_up, restore_keyspaces},
-    env::{ within},
+    env::within,
     etcd_layer::{
         Status,
         proto::{RangeRequest, RangeResponse},

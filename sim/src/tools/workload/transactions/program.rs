@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use matrixkv::{
     client::{Client, Failure, Transaction},
-    env::{ Platform, within},
+    env::{Platform, within},
 };
 
 use super::{

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use matrixkv::{
     client::http::RequestError,
-    env::{ByteStream,  within},
+    env::{ByteStream, within},
 };
 
 use super::{

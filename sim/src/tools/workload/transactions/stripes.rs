@@ -11,10 +11,7 @@ use serde_json::{Value, json};
 use crate::{
     check::{Invariant, reads::Write},
     client::{Client, Observed, once, redis},
-    cluster::{
-        
-        call::{elements, encoded},
-    },
+    cluster::call::{elements, encoded},
     fault::split,
     knobs::{READERS, pick, seeded_rng},
     plan::Plan,

@@ -7,11 +7,7 @@ use std::{
 };
 
 use flate2::read::GzDecoder;
-use matrixkv::{
-    config::Config,
-    env::{Disk, },
-    gateway::token_hash_hex,
-};
+use matrixkv::{config::Config, env::Disk, gateway::token_hash_hex};
 
 use crate::env::SimDisk;
 

@@ -7,7 +7,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use matrixkv::{
     client::{Client as Program, Keys},
-    env::{ Platform},
+    env::Platform,
     types::Rng,
 };
 use serde_json::json;

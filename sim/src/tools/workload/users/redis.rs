@@ -4,7 +4,7 @@
 use std::{collections::BTreeMap, io, time::Duration};
 
 use matrixkv::{
-    env::{ByteStream,  Platform, within},
+    env::{ByteStream, Platform, within},
     types::Role,
 };
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};

@@ -7,7 +7,7 @@ use hyper::{body::Incoming, client::conn::http1};
 use hyper_util::rt::TokioIo;
 use matrixkv::{
     api::watch::{Message, Parser},
-    env::{ Platform},
+    env::Platform,
 };
 
 use crate::cluster::call::Call;

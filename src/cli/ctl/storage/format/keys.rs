@@ -1,7 +1,8 @@
-//! Encrypts and decrypts files in the format of `age`. No error quotes a key, since a private one may be in the wrong place.
+//! Encrypts and decrypts files in the format of `age`. No error quotes a key, since a private one may be in the wrong
+//! place.
 //!
-//! A file is also encrypted for a key that exists only in the memory of this process. So a command that has only the public
-//! key can read back and verify the files that it has written, and no others.
+//! A file is also encrypted for a key that exists only in the memory of this process. So a command that has only the
+//! public key can read back and verify the files that it has written, and no others.
 
 #![expect(deprecated, reason = "`age-keygen` makes keys of X25519 unless it is told otherwise")]
 

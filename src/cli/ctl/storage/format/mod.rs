@@ -1,5 +1,5 @@
-//! Compressed and encrypted files of backups. They keep their names, and their first bytes show their format, so the code
-//! that makes and restores backups sees only plain text. An encrypted file is always compressed inside.
+//! Compressed and encrypted files of backups. They keep their names, and their first bytes show their format, so the
+//! code that makes and restores backups sees only plain text. An encrypted file is always compressed inside.
 
 #[cfg_attr(not(feature = "encryption"), path = "no_keys.rs")]
 mod keys;

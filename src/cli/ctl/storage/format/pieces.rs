@@ -1,5 +1,6 @@
-//! A compressed file is a row of gzip members, so `gunzip` reads it. Each but the last has the same amount of text, and needs
-//! no other, so a read can begin at any of them. The file has no index: its first reader notes where the members begin.
+//! A compressed file is a row of gzip members, so `gunzip` reads it. Each but the last has the same amount of text, and
+//! needs no other, so a read can begin at any of them. The file has no index: its first reader notes where the members
+//! begin.
 
 use std::{
     io::{self, BufRead, BufReader, ErrorKind, Read, Write},

@@ -1,5 +1,5 @@
-//! The credentials, the region and the endpoint, from the variables of AWS's own tools. No file of theirs is read, and no
-//! metadata service is asked.
+//! The credentials, the region and the endpoint, from the variables of AWS's own tools. No file of theirs is read, and
+//! no metadata service is asked.
 //!
 //! Invariant: no error has the value of a variable (test `a_refusal_of_s3_is_not_repeated_and_shows_no_setting`).
 

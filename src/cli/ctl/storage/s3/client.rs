@@ -1,4 +1,5 @@
-//! Sends signed requests to one bucket, and repeats those that may succeed later. Its calls block, as those of a disk do.
+//! Sends signed requests to one bucket, and repeats those that may succeed later. Its calls block, as those of a disk
+//! do.
 
 use std::{
     sync::{
@@ -131,7 +132,8 @@ impl Client {
         let host_header = if url.port().is_some() { address.clone() } else { host.into() };
         let kept = self.idle.lock().expect("no holder panics").pop().filter(|connection| !connection.is_closed());
         let timeout = request.timeout;
-        // A bucket with Object Lock refuses a write without a checksum. Unlike the newer kinds, all servers know this one.
+        // A bucket with Object Lock refuses a write without a checksum. Unlike the newer kinds, all servers know this
+        // one.
         let checksum = (method == "PUT").then(|| BASE64_STANDARD.encode(Md5::digest(&request.body)));
         let env = self.env.clone();
         let dialled = address.clone();

@@ -1,5 +1,5 @@
-//! The ways in which a request to S3 fails. Of an error's XML only the code is shown, since the rest can repeat the access
-//! key, the region and the endpoint.
+//! The ways in which a request to S3 fails. Of an error's XML only the code is shown, since the rest can repeat the
+//! access key, the region and the endpoint.
 
 use std::fmt;
 
@@ -40,7 +40,8 @@ impl Failure {
         match self {
             Failure::Unanswered(_) => true,
             // The end of an upload sends its status before its work, and so can fail with 200.
-            // A redirect is not followed, since it would send the data to another host. Proxies answer with 520 and above.
+            // A redirect is not followed, since it would send the data to another host. Proxies answer with 520 and
+            // above.
             Failure::Refused { status: 200 | 307 | 408 | 429 | 500 | 502..=504 | 520..=524, .. } => true,
             Failure::Refused { code, .. } => {
                 matches!(code.as_str(), "RequestTimeout" | "SlowDown" | CONFLICT | "OperationAborted")

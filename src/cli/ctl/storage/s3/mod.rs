@@ -1,5 +1,5 @@
-//! The files of backups as objects of S3. They have the names and the bytes of the files in a folder, so any tool can copy
-//! a backup between the two.
+//! The files of backups as objects of S3. They have the names and the bytes of the files in a folder, so any tool can
+//! copy a backup between the two.
 
 mod account;
 mod client;
@@ -38,8 +38,8 @@ pub(super) const STALE_AFTER: Duration = Duration::from_secs(180);
 /// The kind of the error for a file that S3 has dropped, and takes if it is written again from its start.
 pub(in crate::cli::ctl) const MUST_WRITE_AGAIN: ErrorKind = ErrorKind::ResourceBusy;
 
-/// The XML of an answer, with Amazon's namespace on its `root` element. `rusty_s3` demands that one, while Google has its own
-/// and other servers have none.
+/// The XML of an answer, with Amazon's namespace on its `root` element. `rusty_s3` demands that one, while Google has
+/// its own and other servers have none.
 fn in_amazons_namespace(body: &[u8], root: &str) -> String {
     let xml = String::from_utf8_lossy(body);
     let tag = xml.split_once(&format!("<{root}")).and_then(|(before, rest)| Some((before, rest.split_once('>')?)));

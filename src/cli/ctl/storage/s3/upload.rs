@@ -119,7 +119,8 @@ fn create<'a>(client: &Client, action: &impl S3Action<'a>, request: Request) -> 
 }
 
 impl Drop for Upload {
-    /// S3 charges for the parts of an upload until it is aborted. After a failure only a rule of the bucket removes them.
+    /// S3 charges for the parts of an upload until it is aborted. After a failure only a rule of the bucket removes
+    /// them.
     fn drop(&mut self) {
         let Object { client, key, .. } = &self.object;
         if let Some(id) = &self.id {

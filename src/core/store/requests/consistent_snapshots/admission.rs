@@ -67,8 +67,8 @@ impl ConsistentSnapshots {
         self.require_slot(purpose, cx)
     }
 
-    /// Handles [`crate::wire::ConsistentSnapshotStep::AnnounceShared`]: reserves the next write pause for a shared snapshot, and
-    /// returns how long the coordinator should wait for it.
+    /// Handles [`crate::wire::ConsistentSnapshotStep::AnnounceShared`]: reserves the next write pause for a shared
+    /// snapshot, and returns how long the coordinator should wait for it.
     pub fn announce_shared(&mut self, cx: &mut Context) -> ConsistentSnapshotReply {
         self.shared_until = self.cooldown_until.max(cx.now) + SHARED_RESERVATION_TIMEOUT;
         if cx.now < self.cooldown_until {

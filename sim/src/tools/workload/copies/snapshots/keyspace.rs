@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use matrixkv::{
-    env::{ Platform, within},
+    env::{Platform, within},
     etcd_layer::{
         Spawner, Status,
         client::Connection,
