@@ -53,8 +53,8 @@ pub struct Batch {
     command_end: Option<EntryPosition>,
     /// The number of bytes of the current command that follow the part being applied, see [`Batch::set_source_part`].
     bytes_after_part: u32,
-    /// For each long row, the end position of the command that wrote it. The commit uses these hints to find the value
-    /// in its raft entry, so that the WAL stores it only once.
+    /// For each long row, the position in its raft entry at which the command that wrote it ends. The commit uses these
+    /// hints to find the value in that entry, so that the WAL stores it only once.
     reference_hints: References,
     /// False only if [`Table::Headers`] is empty in both the view and this batch, which lets reads skip that table.
     may_have_headers: bool,
@@ -180,8 +180,8 @@ impl Batch {
         self.bytes_after_part = 0;
     }
 
-    /// Declares that the following writes come from a part of the current command. `bytes_after_part` is the number of
-    /// bytes of the command after that part, and may be a slight underestimate.
+    /// Declares that the following writes come from a part of the command given to [`Self::set_source_command`].
+    /// `later_bytes` is the number of bytes of the command after that part, and may be a slight underestimate.
     pub(crate) fn set_source_part(&mut self, later_bytes: usize) {
         self.bytes_after_part = later_bytes as u32;
     }
@@ -218,8 +218,9 @@ impl Batch {
     /// indefinitely, such as a new TTL.
     pub fn put_long_lived_header(&mut self, key: &[u8], row: Bytes, value_bytes: usize) {
         let stored = self.get_raw::<RowPreview>(Table::Data, key).ok().flatten();
-        // A raft snapshot delivers the value under the new header, so replicas may store it under different headers.
-        // They can repair each other only if the whole header fits in the value pointer.
+        // A raft snapshot delivers the value joined with the new header, so replicas may store the same value under
+        // different headers. One can repair the other's value only if the whole header fits in the value pointer, where
+        // corruption of the value log does not affect it.
         let is_short = |row_bytes: usize| row_bytes <= value_bytes + PREFIX_BYTES;
         let are_short = is_short(row.len()) && stored.as_ref().is_some_and(|stored| is_short(stored.bytes()));
         if are_short && self.view.has_full_layout() && !is_same_row(stored, key, &row) {
@@ -370,7 +371,8 @@ impl Batch {
     }
 }
 
-/// Returns whether the `get_raw` row of `key` equals `row`. A row in the value log is compared by length and hash.
+/// Returns whether `stored`, the current row of `key`, equals `row`. A row in the value log is compared by length and
+/// hash.
 fn is_same_row(stored: Option<RowPreview>, key: &[u8], row: &Bytes) -> bool {
     match stored {
         Some(RowPreview::Whole(stored)) => stored == row,

@@ -26,10 +26,11 @@ use crate::{
     types::{KeyRange, Order},
 };
 
-/// The number of consecutive hollow rows at which a scan reports a gap. A seek costs about as much as reading this
-/// many.
+/// The number of consecutive hollow rows (deleted keys that only keep write ids) at which a scan reports their range,
+/// so that later scans seek past it. A seek costs about as much as reading this many rows.
 const GAP_ROWS_MIN: Threshold<usize> = threshold!("gap-rows", 16);
-/// Maximum number of gaps that an engine keeps, and of reports that wait to be applied to the next view.
+/// Maximum number of gaps (ranges of deleted keys that scans skip) that an engine keeps, and of newly reported gaps
+/// that wait to be added to the next view.
 const GAPS_MAX: Threshold<usize> = threshold!("gaps", 1024);
 
 /// The prefix of a hollow row: a shard's row that has write ids, but neither a value nor a lock.
@@ -179,7 +180,7 @@ pub(crate) struct GapFinder<'a> {
     order: Order,
     /// The scan position just past the last row that was not hollow, or the position at which the scan began.
     from: Vec<u8>,
-    /// The first hollow key seen since `from`. `last` is the latest one, and `hollow_rows` is their count.
+    /// The first hollow key seen since `from`. `last_hollow_key` is the latest one, and `hollow_rows` is their count.
     first_hollow_key: Vec<u8>,
     last_hollow_key: Vec<u8>,
     hollow_rows: usize,
@@ -223,7 +224,8 @@ impl<'a> GapFinder<'a> {
     }
 
     /// Reports the current stretch of hollow rows as a gap, if it is long enough. The gap also covers the known gaps
-    /// that the scan skipped on the way, but no keys beyond them: new jobs of a queue would keep splitting it there.
+    /// that the scan skipped on the way, but not the unused keys beyond them: a queue writes its new jobs there, and
+    /// each would split the gap.
     #[inline]
     fn report(&mut self) {
         if std::mem::take(&mut self.hollow_rows) < GAP_ROWS_MIN.get() {

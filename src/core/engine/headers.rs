@@ -7,11 +7,11 @@
 //! format 15                length of the value with HAS_HASH, hash of the combined row, header
 //! ```
 //!
-//! A header written for a TTL is *lasting*: it may stay indefinitely. It includes the hash of the combined row, so that
-//! writes, sweeps and key-only scans still need not read the value.
+//! A header written for a TTL is *long-lived*: it may stay indefinitely. It includes the hash of the combined row, so
+//! that writes, TTL sweeps and key-only scans still need not read the value.
 //!
-//! Invariant: every row in `heads` has a row in `data`, and is deleted by any batch that changes that row (test
-//! `rows_read_as_they_were_written_over_flushes_and_starts`).
+//! Invariant: every row in [`Table::Headers`] has a row in [`Table::Data`], and is deleted by any batch that changes
+//! that row (test `rows_read_as_they_were_written_over_flushes_and_starts`).
 
 use bytes::Bytes;
 
@@ -21,8 +21,8 @@ use crate::threshold::{Threshold, threshold};
 /// Minimum value size for which a changed header is stored separately. Rewriting a shorter value costs less than a
 /// second row.
 pub(super) const VALUE_BYTES_MIN: Threshold<usize> = threshold!("head-value-bytes", 128);
-/// Minimum value size for which a long-lived header, such as a new TTL, is stored separately. Headers bypass the sorted
-/// runs, so each may dirty its own B-tree page.
+/// Minimum value size for which a long-lived header, such as a new TTL, is stored separately. A flush writes headers
+/// straight to the B-tree instead of deferring them in a sorted run, so each may dirty its own page.
 pub(crate) const LONG_LIVED_VALUE_BYTES_MIN: Threshold<usize> = threshold!("lasting-head-value-bytes", 2048);
 
 /// Flag set in the encoded value length if a hash follows it.

@@ -13,8 +13,8 @@ use bytes::Bytes;
 
 use super::{EngineError, value_log::pointer::ValuePointer};
 
-/// The number of times that a flush prefetches after a cache miss. Once is not enough, because the flush also writes
-/// small tables that are mostly cached.
+/// The number of times that a flush prefetches B-tree leaves after a cache miss. Once is not enough: the flush also
+/// writes small tables that are mostly cached, and would stop prefetching because they cause no miss.
 const PREFETCHES_AFTER_MISS: u64 = 32;
 
 /// The first disk error of an engine, and what its reads have observed: cache misses, deleted rows and corrupt values.
@@ -54,8 +54,8 @@ impl DiskHealth {
 
     /// Records `error`, unless an earlier error is already recorded.
     pub fn record_error(&self, error: EngineError) {
-        // Turn everything but a bad file into a disk error: callers would mistake a corrupt row or value for a
-        // recoverable error.
+        // Turn everything but a corrupt file into a disk error. The recorded error is fatal, and callers would mistake
+        // a corrupt row or value for a recoverable error.
         self.error.get_or_init(|| match error {
             EngineError::CorruptFile(..) => error,
             other => EngineError::Disk(other.to_string()),

@@ -1,10 +1,11 @@
 //! The storage engine, and the only module that uses redb. An [`Engine`] is one file of ordered tables. State machines
 //! read it through a [`View`] and change it through a [`Batch`].
 //!
-//! The driver commits one batch per turn. A commit appends a record to the [write-ahead log](wal) (WAL), syncs at most
-//! once, and adds the rows to the [`memtable`]. When a WAL segment is full, a flush writes its rows to the [`tree`] and
-//! the [`value_log`], concurrently with later commits. [`reclaim`] returns unused space to the file system, and
-//! [`repair`] handles corruption. These components never lock each other: only [`handle`] coordinates them.
+//! The driver commits one batch per turn of its event loop. A commit appends a record to the [write-ahead log](wal)
+//! (WAL), syncs at most once, and adds the rows to the [`memtable`]. When a WAL segment is full, a flush writes its
+//! rows to the [`tree`] and the [`value_log`], concurrently with later commits. [`reclaim`] returns unused space to the
+//! file system, and [`repair`] handles corruption. These components never lock each other: only [`handle`] coordinates
+//! them.
 //!
 //! Invariants:
 //! - a power failure leaves a batch either complete or absent. An unsynced batch becomes durable with the next synced

@@ -17,7 +17,8 @@ macro_rules! numbers {
 numbers! {
     /// The sequence number of a batch in the write-ahead log.
     BatchNumber,
-    /// The sequence number of a flush. Runs and extents persist it, so numbering continues after a restart.
+    /// The sequence number of a flush. Sorted runs and value log extents persist it, so numbering continues after a
+    /// restart.
     FlushNumber,
     /// The version number of the flushed state that a view reads. It is not persisted, and restarts from zero when the
     /// engine is opened.

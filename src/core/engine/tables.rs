@@ -25,7 +25,7 @@ pub enum Table {
     Data,
     /// The node's own records, such as the format version, its identity and peer addresses.
     Meta,
-    /// Updated headers of long rows in `Data`, in the full layout. Internal to the engine, see `engine::heads`.
+    /// Updated headers of long rows in `Data`, in the full layout. Internal to the engine, see `engine::headers`.
     #[doc(hidden)]
     Headers,
 }

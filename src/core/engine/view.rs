@@ -108,7 +108,7 @@ impl View {
     }
 
     /// Returns the row combined with its newer header, or `None` if it has no such header. See
-    /// [`heads::read_with_header`].
+    /// [`headers::read_with_header`].
     fn get_with_header<T: FromStored>(&self, table: Table, key: &[u8]) -> Result<Option<T>, EngineError> {
         if table == Table::Data {
             headers::read_with_header(key, |table, key| self.get_raw(table, key))

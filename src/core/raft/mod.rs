@@ -15,7 +15,6 @@
 //! - every proposal and read gets a result, at the latest when the role or term changes;
 //! - a group starts with a truncated log and a durable membership. A new replica therefore starts from a snapshot, and
 //!   never replays entries without knowing the membership.
-//!   replays a membership that it does not know.
 
 mod group;
 mod log;

@@ -86,8 +86,8 @@ pub(super) struct Reads {
     pub queued: Vec<Token>,
     /// In-flight ReadIndex rounds by context, oldest first. Each has its start time and its reads.
     pub in_flight: BTreeMap<Vec<u8>, (Instant, Vec<Token>)>,
-    /// Reads that a quorum has confirmed, by the read index that must be applied first. Each group has the start time
-    /// of its oldest round.
+    /// Reads that a quorum has confirmed, by the read index that must be applied first. Each index also has the start
+    /// time of the oldest round that confirmed it.
     confirmed: BTreeMap<u64, (Instant, Vec<Token>)>,
     /// Confirmed reads that are waiting for their rows to be read from disk.
     pub parked: BTreeSet<Token>,

@@ -17,8 +17,8 @@ use crate::{
 pub struct ApplyState {
     /// The id of this store's replica.
     pub replica: ReplicaId,
-    /// The `conf_ver` of the leader or candidate whose message created this replica. Only a later membership that
-    /// excludes the replica may remove it.
+    /// The membership version (`conf_ver`) of the leader or candidate whose message created this replica. Only a later
+    /// membership that excludes the replica may remove it.
     pub first_conf_ver: u64,
     /// The index of the last applied entry, or zero before the first snapshot.
     pub applied: u64,

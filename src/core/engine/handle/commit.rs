@@ -35,7 +35,7 @@ impl Drop for Inner {
 
 impl Engine {
     /// Commits `batch`, and makes it durable unless it skips its sync. After a failed commit, all later commits fail.
-    /// This method blocks, so call it through `Platform::offload`(crate::env::Disk::offload).
+    /// This method blocks, so call it through `Platform::offload`.
     pub fn commit(&self, batch: Batch) -> Result<(), EngineError> {
         self.with_wal_file(|wal| {
             if self.write(wal, batch)? {

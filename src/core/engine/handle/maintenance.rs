@@ -23,8 +23,9 @@ use crate::{
 
 /// A flush is paced to finish by the time this fraction of the active WAL segment is full.
 const FLUSH_DONE_AT_FILL: f64 = 0.7;
-/// The fill levels of the active WAL segment above which a flush is late, at the start and at the end of the flush. The
-/// remaining space is for entries that are in flight, and for those from leaders on other nodes.
+/// The fill levels of the active WAL segment above which a flush is late, at the start and at the end of the flush.
+/// Local leaders then delay new writes. The remaining space is for raft entries that are already in flight, and for
+/// those from leaders on other nodes.
 const FLUSH_LATE_AT_FILL: (f64, f64) = (0.35, 0.85);
 /// The fill levels of the active WAL segment above which a flush is overdue, at the start and at the end of the flush.
 /// This second limit is needed because leaders on other nodes do not slow down for a late flush.
@@ -50,12 +51,13 @@ impl Engine {
         self.with_tree(|tree| {
             let frozen = self.memtable().frozen();
             if let Some((layers, mark)) = frozen.filter(|_| !tree.is_flushing()) {
-                // The segment was allowed to grow while the disk had more free space. Limit the rows that go to the
-                // B-tree.
+                // The segment may hold extra rows, because its limit was raised while the disk had more free space. Cap
+                // the rows that go to the B-tree, since each may need a new page.
                 let is_too_large = self.memtable().frozen_rows() > 2 * self.0.sizes.segment_rows;
                 tree.begin_flush(&layers, mark, if is_too_large { self.0.sizes.segment_rows } else { usize::MAX });
             }
-            // The flush that just finished may have been one without batches, so the segment may still be waiting.
+            // The flush that just finished may have only moved deferred rows or collected garbage, in which case the
+            // full WAL segment is still waiting.
             Ok(self.flush_step(tree)? || self.must_flush())
         })
     }
@@ -122,12 +124,14 @@ impl Engine {
         })
     }
 
-    /// Returns whether the index still lacks rows that were written before [`Self::upgrade_format`]. Never blocks.
+    /// Returns whether the index of rows with locks and TTLs still lacks rows that were written before
+    /// [`Self::upgrade_format`]. Never blocks.
     pub fn must_index(&self) -> bool {
         self.memtable().tables().index.as_ref().is_some_and(|index| !index.is_complete())
     }
 
-    /// Indexes the next portion of the rows that predate the index. Does nothing while a flush is in progress.
+    /// Adds the next portion of older rows to the index of rows with locks and TTLs, see [`Self::must_index`]. Does
+    /// nothing while a flush is in progress.
     pub fn build_index_step(&self) -> Result<(), EngineError> {
         self.with_tree(|tree| {
             if !tree.is_flushing() {
@@ -138,8 +142,9 @@ impl Engine {
         })
     }
 
-    /// Recomputes the extents, live bytes, runs and index from the files, and panics on a mismatch. Intended for tests.
-    /// Does nothing while a flush is in progress.
+    /// Checks the in-memory bookkeeping against the files (value log extents and their live bytes, deferred rows, and
+    /// the index of rows with locks and TTLs), and panics on a mismatch. Intended for tests. Does nothing while a flush
+    /// is in progress.
     pub fn audit(&self) -> Result<(), EngineError> {
         self.with_tree(|tree| tree.audit())
     }
@@ -148,8 +153,8 @@ impl Engine {
 /// Space reclamation.
 impl Engine {
     /// Returns the slack (reclaimable bytes) of this engine's file, located at `path`, and the shrink job that is due,
-    /// if any. Without `live`, the used pages are counted instead, which is only suitable for a small file. Call this
-    /// about once a second.
+    /// if any. `live` is the size of the live data. If it is `None`, redb's used pages are counted instead, which reads
+    /// them all and so suits only a small file. Call this about once a second.
     pub fn check_slack(
         &self,
         reclaimer: &mut Reclaimer,
@@ -198,12 +203,13 @@ impl Engine {
         Ok(shrinking)
     }
 
-    /// Returns whether [`Self::release`] would free any space. Never blocks.
+    /// Returns whether [`Self::release_space`] would free any space. Never blocks.
     pub fn can_release_space(&self) -> bool {
         self.0.tree.try_lock().is_ok_and(|tree| tree.can_release())
     }
 
-    /// Frees the extents and replaced files that only old views needed, once those views have been dropped.
+    /// Frees the value log extents and the replaced redb files that only old views needed, once those views have been
+    /// dropped.
     pub fn release_space(&self) -> Result<(), EngineError> {
         self.with_tree(Tree::release)
     }

@@ -49,8 +49,9 @@ use crate::{
     probe::probe,
 };
 
-/// Startup resumes an interrupted flush only if the active WAL segment is less full than this fraction. Otherwise
-/// commits would soon block on that flush, with the watchdog running.
+/// Startup resumes an interrupted flush in the background only if the active WAL segment is less full than this
+/// fraction. Otherwise the segment would fill up first, and commits would block on that flush while the node's watchdog
+/// is timing them.
 const RESUME_FILL_MAX: f64 = 0.75;
 
 /// A handle to an open storage engine: a data file of ordered tables, and its WAL. Cheap to clone.
@@ -63,7 +64,8 @@ struct Inner {
     wal_write_lock: Mutex<()>,
     /// The flushed state. This lock is held across disk I/O, during a step of a flush or other work on the files.
     tree: Mutex<Tree>,
-    /// The WAL. This lock and that of `memtable` are held only briefly, so a turn can take them without stalling.
+    /// The WAL. This lock and that of `memtable` are held only briefly, so the store's event loop can take them without
+    /// stalling.
     wal: Mutex<WalState>,
     memtable: Mutex<Memtable>,
     health: Arc<DiskHealth>,

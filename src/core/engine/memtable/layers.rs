@@ -81,8 +81,9 @@ pub fn bytes(layer: &Layer) -> usize {
     layer.values().flat_map(Changes::iter).map(|(key, value)| row_bytes(key, value)).sum()
 }
 
-/// Returns how many user keys count as one row in [`rows`], before any [growth factor](crate::engine::reclaim::growth)
-/// is applied.
+/// Returns how many user keys count as one row in [`weighted_rows`], before any [growth
+/// factor](crate::engine::reclaim::growth) is applied. `are_deferred` says whether flushes can defer keys in sorted
+/// runs, which requires a value log.
 pub fn keys_per_row(are_deferred: bool) -> usize {
     if are_deferred { 2 } else { 1 }
 }

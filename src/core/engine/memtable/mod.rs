@@ -29,8 +29,8 @@ pub struct Memtable {
     frozen: Option<FrozenLayers>,
     /// The size in bytes of the changes in the layers that are not frozen.
     bytes: usize,
-    /// The multiplier on the number of user keys that a segment may hold, see
-    /// [`growth_factor`](crate::engine::reclaim::growth).
+    /// The multiplier on the number of user keys that a WAL segment may hold, see
+    /// [`growth`](crate::engine::reclaim::growth).
     growth_factor: usize,
     gaps: Gaps,
 }
@@ -112,12 +112,12 @@ impl Memtable {
         self.unfrozen().iter().map(|layer| self.weighted_rows_of(layer)).sum()
     }
 
-    /// Returns how much `changes` would add to [`Self::rows`].
+    /// Returns how much `changes` would add to [`Self::weighted_rows`].
     pub fn weighted_rows_of(&self, changes: &BatchChanges) -> usize {
         layers::weighted_rows(changes, self.growth_factor * layers::keys_per_row(self.tables.value_log.is_some()))
     }
 
-    /// Returns the weighted number of rows in the frozen layers, counted as in [`Self::rows`].
+    /// Returns the weighted number of rows in the frozen layers, counted as in [`Self::weighted_rows`].
     pub fn frozen_rows(&self) -> usize {
         self.layers[..self.frozen.map_or(0, |frozen| frozen.layer_count)]
             .iter()

@@ -109,8 +109,9 @@ impl OldFile {
     }
 }
 
-/// Reads the WAL, and returns the changes of the batches after `held` and the position of the last batch. In format 6,
-/// `held` has the checksum that seeds the start of the segment, so the segment may also contain batches up to `held`.
+/// Reads the WAL, and returns the changes of the batches after `held`, the last batch that the redb file contains, and
+/// the position of the last batch. In format 6, the checksum in `held` seeds the start of the segment, so the segment
+/// may also contain batches up to `held`.
 fn read_wal(disk: &dyn Disk, path: &Path, held: WalPosition) -> Result<(Layer, WalPosition), EngineError> {
     let error = |why: &str| EngineError::Disk(format!("{}: {why}", path.display()));
     let mut bytes = vec![0; WAL_BYTES as usize];

@@ -29,15 +29,16 @@ use crate::{
     threshold::{Threshold, threshold},
 };
 
-/// A shrink job garbage-collects the extents whose live fraction is at most this.
+/// A shrink job garbage-collects the value log extents whose live fraction is at most this.
 const GC_LIVE_RATIO: f64 = 0.75;
 /// The files are shrunk again only after the slack has grown by their size divided by this number.
 const SLACK_GROWTH_DIVISOR: u64 = 16;
 /// A bulk deletion is assumed to be in progress if the live bytes fall by more than one part in this many between two
-/// checks.
+/// calls of [`Reclaimer::check_slack`].
 const BULK_DELETE_DIVISOR: u64 = 256;
-/// The number of consecutive checks without a flush after which an engine counts as lightly loaded. After as many
-/// checks without a change in the backlog, it counts as idle.
+/// The number of consecutive calls of [`Reclaimer::check_slack`] without a flush after which an engine counts as
+/// lightly loaded. After as many calls without a change in the number of rows that wait to reach the B-tree, it counts
+/// as idle.
 const IDLE_CHECKS: u32 = 3;
 /// The number of pending deletions that justifies flushing an idle engine. Scans have to skip them until they reach the
 /// B-tree.
@@ -60,17 +61,20 @@ pub struct EngineParts<'a> {
 pub struct Reclaimer {
     slack_bytes_max: u64,
     reserve: u64,
-    /// The lowest slack in bytes seen since the last shrink job. Another job could not reclaim this much either.
+    /// The lowest slack (reclaimable bytes) seen since the last shrink job. That job left this much behind, so only
+    /// slack above it justifies another one.
     slack_floor: u64,
-    /// The number of the last flush, and the number of checks since it changed.
+    /// The number of the last flush, and the number of [slack checks](Self::check_slack) since it changed.
     last_flush: (u64, u32),
-    /// The backlog in rows at the last check, and the number of checks since it changed.
+    /// The number of rows that waited to reach the B-tree at the last [slack check](Self::check_slack), and the number
+    /// of checks since it changed.
     last_rows: (u64, u32),
-    /// The live size that the last shrink job was based on. The next check consumes it.
+    /// The size of the live data that the last shrink job was based on. The next [slack check](Self::check_slack) takes
+    /// it to compute `slack_floor`.
     live_at_last_shrink: Option<LiveBytes>,
     /// Whether the last shrink job postponed its rewrite of the file.
     is_rewrite_postponed: bool,
-    /// The live size at the last check.
+    /// The size of the live data at the last [slack check](Self::check_slack).
     last_live: LiveBytes,
     /// The current multiplier on the user keys per flush, see [`growth`].
     growth_factor: usize,
@@ -151,8 +155,8 @@ impl Reclaimer {
             // leaves none.
             calibrate_size_ratio(tree, *backlog, live, pages)?;
         }
-        // Compute the floor from the live size that the last job used, so that rows deleted during that job count as
-        // new slack and can trigger another one.
+        // Compute the slack floor from the live size that the last shrink job used, so that rows deleted during that
+        // job count as new slack and can trigger another one.
         if let Some(earlier) = self.live_at_last_shrink.take() {
             self.slack_floor = DiskUsage::estimate(tree, disk, path, earlier, pages)?.slack;
         }
@@ -162,15 +166,15 @@ impl Reclaimer {
         let is_idle = count_unchanged(&mut self.last_rows, backlog.rows) == IDLE_CHECKS;
         let shrinking = |live_share| Some(ShrinkJob::new(live, self.slack_bytes_max, self.reserve, live_share));
         let growth = slack - self.slack_floor;
-        // With less than half of the reserve free, deletions arrive only in raft snapshots. So only new slack is worth
-        // the space that a flush needs.
+        // With less than half of the disk reserve free, the store accepts no log entries, so deletions arrive only in
+        // raft snapshots. A shrink job, whose flush needs space itself, is then worthwhile only if the slack has grown.
         if is_short {
             let has_gain = available >= self.reserve / 2
                 || available >= space_needed_for_flush(*backlog, self.reserve) && growth > 0;
             return Ok((slack, shrinking(LOW_SPACE_GC_LIVE_RATIO).filter(|_| has_gain)));
         }
-        // Check a postponed rewrite separately. The floor includes the slack that it would reclaim, so the growth test
-        // below might never fire.
+        // Check a postponed rewrite separately. The space that it would reclaim is part of `slack_floor`, so it does
+        // not count as growth, and the test below might never fire.
         if self.is_rewrite_postponed && !may_postpone(tree, pages, available, self.reserve) {
             return Ok((slack, shrinking(GC_LIVE_RATIO)));
         }

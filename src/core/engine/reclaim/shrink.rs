@@ -30,9 +30,9 @@ use crate::{
 /// A file is rewritten only if its wasted space exceeds the estimated size of the copy divided by this number.
 const WASTED_SPACE_DIVISOR: u64 = 3;
 
-/// Returns whether the rewrite of a file that occupies `pages` bytes can wait until previously replaced files are
-/// closed. The disk must keep room for the copy while the file grows, and stay well above 1.25 times the reserve, where
-/// a store drops its views.
+/// Returns whether the rewrite of a file that occupies `pages` bytes can wait until the files that earlier rewrites
+/// replaced are closed. The disk must keep room for the copy while the file grows. Its free space must also stay well
+/// above 1.25 times the reserve, below which a store drops its long-lived views.
 pub(super) fn may_postpone(tree: &Tree, pages: u64, available: u64, reserve: u64) -> bool {
     tree.bytes_of_old_files() > 0 && available / 2 > reserve.saturating_add(pages)
 }
@@ -44,7 +44,8 @@ pub struct ShrinkJob {
     pub(super) live: LiveBytes,
     slack_bytes_max: u64,
     reserve: u64,
-    /// The job garbage-collects the extents whose live fraction is at most this. `None` if the job only flushes.
+    /// The job garbage-collects the value log extents whose live fraction is at most this. `None` if the job only
+    /// flushes.
     gc_live_ratio: Option<f64>,
     scrub_repair: ScrubRepair,
     step: ShrinkStep,
@@ -67,8 +68,9 @@ enum ShrinkStep {
 }
 
 impl ShrinkJob {
-    /// Creates a job that garbage-collects the extents whose live fraction is at most `gc_live_ratio`. It then rewrites
-    /// the redb file if that frees more than `slack_bytes_max`, and if half of `reserve` stays free alongside the copy.
+    /// Creates a job that garbage-collects the value log extents whose live fraction is at most `live_share`. It then
+    /// rewrites the redb file if that frees more than `slack_bytes_max`, and if half of `reserve` stays free alongside
+    /// the copy.
     pub fn new(live: LiveBytes, slack_bytes_max: u64, reserve: u64, live_share: f64) -> ShrinkJob {
         ShrinkJob {
             live,
@@ -174,8 +176,8 @@ impl ShrinkJob {
         Ok(ShrinkStep::CollectGarbage { flush_at_start, awaited_flush })
     }
 
-    /// Starts, continues or abandons the rewrite of the redb file. `space_needed_for_flush` is the free space that the
-    /// next flush may need.
+    /// Starts, continues or abandons the rewrite of the redb file. `flush_bytes` is the free space that the next flush
+    /// may need.
     fn rewrite(
         &self,
         tree: &mut Tree,

@@ -18,7 +18,7 @@ use crate::{
 
 /// The pages that a flush writes for redb's own metadata, in addition to at most one page per row.
 const FLUSH_PAGES_MIN: u64 = 32;
-/// When the disk is low on space, extents whose live fraction is at most this are garbage-collected.
+/// When the disk is low on space, value log extents whose live fraction is at most this are garbage-collected.
 pub const LOW_SPACE_GC_LIVE_RATIO: f64 = 0.9375;
 
 /// The size of the live data, as reported by the engine's owner. The owner knows of deletions long before they are

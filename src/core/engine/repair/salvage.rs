@@ -25,7 +25,7 @@ use crate::{
     types::KeyRange,
 };
 
-/// The chunks of the stored runs, by flush number and chunk number.
+/// The chunks of the sorted [runs] that redb stores, by flush number and chunk number.
 type RunChunks = BTreeMap<(u64, u32), Vec<u8>>;
 
 /// The rows that can still be read from an engine's corrupt files.

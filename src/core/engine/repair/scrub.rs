@@ -1,8 +1,8 @@
 //! Finds corruption that ordinary reads would not detect. redb serves reads from its cache, and the WAL is read only at
 //! startup, so such corruption would stay hidden until a restart, when other nodes may be corrupt too. A scrub
 //! therefore verifies every block of the redb file, and requests a [rewrite](crate::engine::tree::rewrite) if one is
-//! corrupt. The rewrite repairs a block that is cached or free, and runs into any other corrupt block. A scrub also
-//! requests a flush, so that no restart depends on old WAL records.
+//! corrupt. The rewrite repairs a block that is cached or free. It fails on any other corrupt block, which exposes the
+//! corruption. A scrub also requests a flush, so that no restart depends on old WAL records.
 
 use std::{
     io,

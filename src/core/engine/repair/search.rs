@@ -28,7 +28,7 @@ pub struct ValueId {
     /// The hash of the key and the row, see [`row_hash`].
     pub hash: u64,
     /// The row's header, or empty if it is unknown. The file may hold the same value under [a different
-    /// header](crate::engine::heads).
+    /// header](crate::engine::headers).
     pub header: Bytes,
 }
 

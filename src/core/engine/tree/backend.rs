@@ -118,8 +118,8 @@ fn block_offsets(block: usize) -> BlockOffsets {
     BlockOffsets { checksum: start + nth * CHECKSUM_BYTES, block: start + (1 + nth) * BLOCK_BYTES }
 }
 
-/// Splits `block_count` into ranges in which both the blocks and their checksums are contiguous on disk. The header
-/// block forms a range of its own.
+/// Splits `blocks` into ranges in which both the blocks and their checksums are contiguous on disk. The header block
+/// forms a range of its own.
 fn contiguous_ranges(blocks: Range<usize>) -> impl Iterator<Item = Range<usize>> {
     let mut next = blocks.start;
     std::iter::from_fn(move || {
@@ -136,7 +136,7 @@ fn checksum(block: usize, bytes: &[u8]) -> u64 {
     xxh3_64_with_seed(bytes, block as u64).max(1)
 }
 
-/// Returns the concatenated checksums of `block_count`, the first of which has the block number `first`.
+/// Returns the concatenated checksums of `blocks`, the first of which has the block number `first`.
 fn checksums(first: usize, blocks: &[u8]) -> Vec<u8> {
     let blocks = blocks.as_chunks::<BLOCK_BYTES>().0.iter().enumerate();
     blocks.flat_map(|(nth, bytes)| checksum(first + nth, bytes).to_le_bytes()).collect()
@@ -149,7 +149,7 @@ pub enum UnwrittenBlocks {
     Reject,
 }
 
-/// Verifies `block_count` against their checksums. `first` is the number of the first block.
+/// Verifies `blocks` against their checksums in `sums`. `first` is the number of the first block.
 pub fn verify_checksums(first: usize, blocks: &[u8], sums: &[u8], unwritten: UnwrittenBlocks) -> io::Result<()> {
     let (sums, _) = sums.as_chunks::<CHECKSUM_BYTES>();
     for (nth, (bytes, found)) in blocks.as_chunks::<BLOCK_BYTES>().0.iter().zip(sums).enumerate() {

@@ -28,7 +28,7 @@ use crate::{
 };
 
 /// Maximum number of page reads that [`PageLoader::prefetch`] has in flight. The page cache must retain these pages
-/// until the next round uses them.
+/// until the prefetch repeats its lookups to descend to the next B-tree level.
 const CONCURRENT_PAGE_READS: usize = 128;
 /// Maximum number of times that a prefetch waits for one group of pages: once per level of the B-tree, plus a margin
 /// for reads that complete out of order.

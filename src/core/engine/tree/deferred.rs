@@ -24,14 +24,14 @@ use crate::{
     threshold::{Threshold, threshold},
 };
 
-/// The first and last key of a contiguous part of a slice. A slice that wraps around the end of the key space has two
-/// spans.
+/// The first and last key of a contiguous part of a [`Slice`], the deferred rows that one flush moves into the B-tree.
+/// A slice that wraps around the end of the key space has two spans.
 pub type Span = (Key, Key);
 
 /// The value length that marks a deletion.
 const DELETED_LENGTH: u32 = u32::MAX;
-/// The interval in rows between fence keys. A search starts with the fence keys, which are few enough to stay in the
-/// CPU cache.
+/// The interval in rows between fence keys, which form a sparse index over the sorted deferred rows. A search starts
+/// with the fence keys, which are few enough to stay in the CPU cache.
 const FENCE_ROWS: Threshold<usize> = threshold!("fence-rows", 32);
 
 /// A row that has been flushed to a sorted run, but not yet merged into the B-tree.
@@ -137,8 +137,8 @@ impl Slot {
 /// All rows that are flushed but not yet merged into the B-tree, sorted by key.
 #[derive(Default)]
 pub struct DeferredRows {
-    /// All runs, starting with the one that holds the oldest deferred row. They also contain rows that have since been
-    /// merged or overwritten.
+    /// All sorted runs (one per flush), starting with the one that holds the oldest deferred row. They also contain
+    /// rows that have since been merged into the B-tree or overwritten.
     runs: Vec<Arc<Run>>,
     /// The number of the first run in `runs`. Runs are numbered consecutively, starting from zero at each startup.
     first_run: u32,
@@ -222,8 +222,8 @@ impl DeferredRows {
         self.runs.iter().flat_map(move |run| run.keys_from(first).take_while(move |key| *key <= last))
     }
 
-    /// Returns the memory in bytes used by the slots and fence keys. Unlike the runs, these are not shared between
-    /// versions.
+    /// Returns the memory in bytes used by the slots and fence keys. Unlike the runs, these are rebuilt by each flush,
+    /// so old views do not share them with the current state.
     pub fn bytes_of_slots(&self) -> usize {
         size_of_val(&self.slots[..]) + size_of_val(&self.fences[..])
     }

@@ -49,16 +49,17 @@ const CHUNK_BYTES_MAX: usize = 120 << 10;
 /// divided by [`INLINE_VALUE_DIVISOR`].
 const INLINE_VALUE_BYTES_MAX: usize = 256;
 const INLINE_VALUE_DIVISOR: usize = 1024;
-/// A flush garbage-collects the extents whose live fraction is at most this. A higher value saves space, but costs more
-/// writes.
+/// A flush garbage-collects the value log extents whose live fraction is at most this. A higher value saves space, but
+/// costs more writes.
 const GC_LIVE_RATIO: f64 = 0.375;
-/// The target ratio of keys in the B-tree to deferred keys. At this ratio, a slice writes more than ten rows to each
-/// page. Deferring more rows would save writes, but would delay the discovery that their old values are garbage.
+/// The target ratio of keys in the B-tree to [deferred](super::deferred) keys. At this ratio, the deferred rows that a
+/// flush moves into the B-tree number more than ten per page. Deferring more rows would save writes, but would delay
+/// the discovery that their old values are garbage.
 const KEYS_PER_DEFERRED: f64 = 6.0;
 /// The number of flushes whose rows may be deferred, however small the B-tree is.
 const DEFERRED_FLUSHES_MIN: f64 = 3.0;
-/// Limit on the value log space that deferred rows may pin: this many segments, plus half of the live bytes. Beyond it,
-/// flushes take larger slices.
+/// Limit on the value log space that deferred rows may pin: this many WAL segments, plus half of the live bytes. Beyond
+/// it, each flush moves more deferred rows into the B-tree.
 const PINNED_SEGMENTS_MAX: u64 = 8;
 /// The approximate ratio of the file size to the size of redb's allocator state, which every durable commit writes.
 const ALLOCATOR_STATE_DIVISOR: u64 = 8192;
@@ -83,8 +84,8 @@ pub struct Flush {
     gc_extents: Vec<(u64, u64)>,
     /// Minimum number of deferred rows to move into the B-tree.
     pub(super) slice_rows_min: usize,
-    /// Maximum number of rows to write to redb, each of which may need a new page. The slice of deferred rows is
-    /// shortened to fit.
+    /// Maximum number of rows to write to redb, each of which may need a new page. The flush moves fewer deferred rows
+    /// into the B-tree to stay within it.
     pub(super) tree_rows_max: usize,
     /// A rough upper bound on the bytes of the pages that this flush has replaced so far.
     replaced_bytes: usize,
@@ -98,8 +99,8 @@ enum FlushPhase {
     CollectGarbage(usize),
     /// Writing long values to a new extent. Holds the extent's offset, and the end of what has been written.
     WriteValues(u64, u64),
-    /// Writing rows to redb. Holds this flush's run, the key spans of its slice, and the rows that remain deferred
-    /// afterwards.
+    /// Writing rows to redb. Holds the sorted run of the rows that this flush defers, the key spans of the deferred
+    /// rows that it moves into the B-tree, and the rows that remain deferred afterwards.
     WriteTree(Arc<Run>, Vec<Span>, Arc<DeferredRows>),
 }
 
@@ -123,8 +124,8 @@ impl Flush {
         };
         tree.last_flush = tree.last_flush.next();
         let segment_bytes = tree.sizes.segment_bytes;
-        // Force a larger slice if deferred rows pin too much of the value log. A flush with few keys would otherwise
-        // take a short slice, however long its values are.
+        // Move more deferred rows into the B-tree if they pin too much of the value log. A flush with few keys would
+        // otherwise move only a few rows, however long its values are.
         let kept_max = PINNED_SEGMENTS_MAX * segment_bytes as u64 + tree.extents.bytes().1 / 2;
         let must_hurry = tree.bytes_pinned_by_deferred() > kept_max;
         planted!(DeferForLong, let must_hurry = false);
@@ -185,8 +186,8 @@ impl Flush {
         self.select_sparse_extents(tree, GC_LIVE_RATIO, FlushNumber::MAX);
     }
 
-    /// Selects extents for collection by this flush: those that predate flush `base_tables` and have a live fraction of
-    /// at most `share`. Returns whether any were selected.
+    /// Selects value log extents for garbage collection by this flush: those that predate flush `before` and have a
+    /// live fraction of at most `share`. Returns whether any were selected.
     pub fn select_sparse_extents(&mut self, tree: &Tree, share: f64, before: FlushNumber) -> bool {
         let before = self.base_tables.deferred.oldest_flush.unwrap_or(self.number).min(before);
         // Limit the selection so that the live values to relocate take at most one segment.
@@ -201,8 +202,8 @@ impl Flush {
         Ok(())
     }
 
-    /// Performs one step. Returns true if it was the last, in which case `tree` has its new version. Unless
-    /// `is_divided` is set, all rows are written to redb in one step.
+    /// Performs one step. Returns true if it was the last, in which case [`Tree::tables`] includes the flushed rows.
+    /// Unless `is_divided` is set, all rows are written to redb in one step.
     pub fn step(&mut self, tree: &mut Tree, is_divided: bool) -> Result<bool, EngineError> {
         self.steps_done_and_total.0 += 1;
         if let Some(values) = self.base_tables.value_log.clone() {
@@ -320,10 +321,11 @@ impl Flush {
         let rows = scattered.map(|((_, key, value), _)| (&key[..], value.as_deref()));
         let run = Arc::new(Run::new(self.number, rows));
         let by_rows = keys.len() as f64 * KEYS_PER_DEFERRED / self.base_tables.keys_in_tree()?.max(1) as f64;
-        // The factor is two because a run stays in memory for a whole round, while a row waits half a round on average.
+        // The factor is two because a run stays in memory until the slices have swept the whole key space, while a row
+        // waits only half that long on average.
         let mut by_bytes = 2.0 * run.encoded().len() as f64 / bytes_max as f64;
-        // If most writes overwrite deferred rows, a round takes longer than estimated and the runs exceed their limit.
-        // Double the slice to catch up.
+        // If most writes overwrite deferred rows, a sweep of the key space takes longer than estimated and the runs
+        // exceed their limit. Double the slice to catch up.
         if self.base_tables.deferred.bytes_of_runs() > bytes_max {
             by_bytes *= 2.0;
         }

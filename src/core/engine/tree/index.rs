@@ -134,13 +134,13 @@ impl FlaggedKeys {
         }
     }
 
-    /// Returns the key at which the search of the next source must stop.
+    /// Returns the key at which the search of the next source, such as a memtable layer or the index, must stop.
     pub(in crate::engine) fn end(&self) -> &[u8] {
         self.next_key.as_deref().unwrap_or(&self.end)
     }
 
-    /// Adds the flagged keys from one source, examining at most `rows_max` rows. `rows` must be sorted and end before
-    /// [`Self::end`].
+    /// Adds the flagged keys from one source, such as a memtable layer, examining at most `self.rows_max` rows. `rows`
+    /// must be sorted and end before [`Self::end`].
     pub(in crate::engine) fn add<'a>(&mut self, rows: impl Iterator<Item = (&'a [u8], bool)>) {
         for (nth, (key, is_flagged)) in rows.enumerate() {
             if !self.examine_row(nth, key, is_flagged) {

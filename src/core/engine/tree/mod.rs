@@ -67,8 +67,8 @@ const INDEX_STEPS_PER_SEGMENT: usize = 4;
 const VALUES_FORMAT: u64 = 12;
 const HEADERS_FORMAT: u64 = 13;
 const INDEX_FORMAT: u64 = 14;
-/// At startup, runs are loaded into memory up to this multiple of [`EngineOptions::deferred_bytes`], because flushes
-/// may overshoot that limit.
+/// At startup, the sorted runs of deferred rows are loaded into memory up to this multiple of
+/// [`EngineOptions::deferred_bytes`], because flushes may overshoot that limit.
 const STARTUP_RUN_MEMORY_FACTOR: Threshold<usize> = threshold!("runs-at-start", 2);
 
 /// The engine's data files, and any flush or rewrite that is in progress on them.
@@ -91,7 +91,7 @@ pub struct Tree {
     health: Arc<DiskHealth>,
 }
 
-/// The reason for a checkpoint.
+/// The reason for a checkpoint, which writes all unflushed batches to redb in a single transaction.
 pub enum CheckpointReason {
     /// A checkpoint at startup. It writes at most `tree_rows_max` rows to the B-tree, because each may split a full
     /// page.
@@ -195,12 +195,13 @@ impl Tree {
         &self.tables
     }
 
-    /// Installs `tables` as the next version, and retires the `extents` that it no longer needs.
+    /// Installs `tables` as the next version of the flushed state, and retires the value log `extents` that it no
+    /// longer needs.
     fn install_version(&mut self, tables: Arc<FlushedTables>, extents: Vec<(u64, TreeVersion)>) {
         self.retired.retire_version(&std::mem::replace(&mut self.tables, tables), extents);
     }
 
-    /// Installs a new version that reflects redb's last commit and has the same deferred rows.
+    /// Reopens the flushed tables so that they reflect redb's last commit. The deferred rows stay the same.
     fn reopen_tables(&mut self) -> Result<(), EngineError> {
         assert!(!self.is_flushing(), "a state would show half of a flush");
         let tables = FlushedTables::open(&self.database, self.tables.deferred.clone(), self.tables.value_log.clone())?;
@@ -208,8 +209,8 @@ impl Tree {
         Ok(())
     }
 
-    /// Increments the startup counter with [`wal_position::increment_start_count`], and installs a new version that
-    /// pins no older pages.
+    /// Increments the startup counter with [`wal_position::increment_start_count`], and reopens the flushed tables so
+    /// that they pin no pages of earlier commits.
     pub fn increment_start_count(&mut self) -> Result<u64, EngineError> {
         let start = wal_position::increment_start_count(&self.database).map_err(EngineError::disk)?;
         self.reopen_tables().map(|()| start)
@@ -264,7 +265,7 @@ impl Tree {
         self.reopen_tables()
     }
 
-    /// Adds the next portion of rows to the index, if it is incomplete.
+    /// Adds the next portion of rows to the [`index`] of rows with locks and TTLs, if it is incomplete.
     pub fn build_index_step(&mut self) -> Result<(), EngineError> {
         let Some(index) = self.tables.index.as_ref().filter(|index| !index.is_complete()) else { return Ok(()) };
         probe!(Engine, "rows from before format 14 are added to the index");
@@ -295,8 +296,8 @@ impl Tree {
         self.flush.as_ref().map(Flush::progress)
     }
 
-    /// Starts a flush of `layers`, which must be ordered oldest first. `wal_position` is the WAL position of their last
-    /// batch. At most `tree_rows_max` rows are written to the B-tree.
+    /// Starts a flush of `layers`, which must be ordered oldest first. `mark` is the WAL position of their last batch.
+    /// At most `tree_rows_max` rows are written to the B-tree.
     pub fn begin_flush(&mut self, layers: &[Arc<Layer>], mark: WalPosition, tree_rows_max: usize) {
         assert!(!self.is_flushing(), "two flushes are under way");
         let mut flush = Flush::begin(self, layers.iter().map(|layer| &**layer), Some(mark));
@@ -310,8 +311,9 @@ impl Tree {
         self.flush = Some(self.flush_without_batches());
     }
 
-    /// Starts a flush that garbage-collects extents which predate flush `before` and have a live fraction of at most
-    /// `gc_live_ratio`. Returns false, and starts nothing, if there are no such extents.
+    /// Starts a flush that garbage-collects the value log extents which predate flush `before` and have a live fraction
+    /// of at most `live_share`. Returns false, and starts nothing, if there are no such extents or `live_share` is
+    /// `None`.
     pub fn begin_garbage_collection(&mut self, live_share: Option<f64>, before: FlushNumber) -> bool {
         let mut flush = self.flush_without_batches();
         if live_share.is_some_and(|share| flush.select_sparse_extents(self, share, before)) {
@@ -338,7 +340,7 @@ impl Tree {
         Ok(Some(FlushProgress { has_batches, fraction_done: self.flush_progress() }))
     }
 
-    /// Durably writes the rows of `layers` in a single transaction, and records `wal_position` as their WAL position.
+    /// Durably writes the rows of `layers` in a single transaction, and records `mark` as their WAL position.
     pub fn checkpoint<'a>(
         &mut self,
         layers: impl IntoIterator<Item = &'a Layer>,

@@ -17,7 +17,8 @@ use crate::{
     planted,
 };
 
-/// The extents and files that are no longer in use, but cannot be released until older views are dropped.
+/// The value log extents and redb files that are no longer in use, but cannot be released until older views are
+/// dropped.
 #[derive(Default)]
 pub struct Retired {
     /// The current version of the tree. Each flush creates a new one.
@@ -70,8 +71,8 @@ impl Retired {
         self.files.iter().map(|file| file.bytes).sum()
     }
 
-    /// Returns the memory in bytes that old views pin for deferred rows, in addition to what the `current_version` rows
-    /// use.
+    /// Returns the memory in bytes that old views pin for deferred rows, in addition to what `present`, the current
+    /// deferred rows, use.
     pub fn bytes_of_deferred(&self, present: &DeferredRows) -> usize {
         let (mut runs, mut slots) = (BTreeMap::new(), 0);
         for tables in self.versions.values().filter_map(Weak::upgrade) {

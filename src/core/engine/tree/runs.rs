@@ -31,8 +31,8 @@ use crate::{
 
 /// The redb table that holds the runs in chunks, keyed by flush number and chunk number.
 pub const RUNS: TableDefinition<(u64, u32), &[u8]> = TableDefinition::new("runs");
-/// The redb table that maps each flush number to the round in progress after that flush, and to the key spans of its
-/// slice.
+/// The redb table that maps each flush number to the flush that started the current sweep over the deferred rows
+/// ([`DeferredRows::round_start`]), and to the key spans of the deferred rows that it moved into the B-tree.
 pub const SLICES: TableDefinition<u64, (u64, Vec<Keys>)> = TableDefinition::new("slices");
 
 type Keys = (&'static [u8], &'static [u8]);
@@ -40,7 +40,8 @@ type Keys = (&'static [u8], &'static [u8]);
 /// The size in bytes of a stored chunk of a run. It is slightly below a power of two, because redb rounds a page up to
 /// one.
 const CHUNK_BYTES: Threshold<usize> = threshold!("run-piece-bytes", (64 << 10) - 64);
-/// The chunk number of an empty end marker, which records that the flush has also saved its slice.
+/// The chunk number of the empty chunk that ends a stored run. Its presence records that the flush has also saved its
+/// row in [`SLICES`].
 pub const END_MARKER_CHUNK: u32 = u32::MAX;
 /// The number of chunks that are read ahead when a run is loaded.
 const READ_AHEAD_CHUNKS: u32 = 32;
@@ -167,8 +168,8 @@ impl RunMerger {
     }
 }
 
-/// Saves the run and the slice of `flush`. Must be called in the transaction that finishes writing the slice to the
-/// B-tree.
+/// Saves the sorted run of `flush`, and the key spans of its slice (the deferred rows that it moves into the B-tree).
+/// Must be called in the transaction that finishes writing those rows.
 pub fn save(
     FlushNumber(flush): FlushNumber,
     run: &Run,

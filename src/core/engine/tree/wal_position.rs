@@ -12,7 +12,7 @@ pub const WAL_POSITION: TableDefinition<(), (u64, u64)> = TableDefinition::new("
 /// The redb table that counts startups, so that each one can resume the WAL with a unique record.
 pub const START_COUNT: TableDefinition<(), u64> = TableDefinition::new("starts");
 
-/// Initialises a new file with its tables, the WAL position `read_wal_position` and the plain format.
+/// Initialises a new file with its tables, the WAL position `mark` and the plain format.
 pub fn initialise(transaction: &WriteTransaction, mark: WalPosition) -> Result<(), EngineError> {
     for table in Table::ALL {
         transaction.open_table(table.definition()).map_err(EngineError::disk)?;

@@ -208,8 +208,8 @@ impl ValueLog {
             read => read.map(drop),
         };
         let is_readable = match read {
-            // A staged value cannot be repaired, so reporting corruption would discard its replica. A read error that
-            // may be transient is not enough evidence for that.
+            // A value of an incoming raft snapshot (`Table::Stage`) cannot be repaired, so reporting corruption would
+            // discard its replica. A read error that may be transient is not enough evidence for that.
             Err(error) if table != Table::Data && ReadFault::from_error(&error) != Some(ReadFault::WrongBytes) => {
                 return Err(self.record_fatal_error(error));
             }

@@ -220,8 +220,8 @@ impl WalFile {
         Ok((wal, found, is_whole))
     }
 
-    /// Resumes appending after the `valid_records` records by writing `first`, which must differ from what any earlier
-    /// startup wrote. All records are durable when this returns.
+    /// Resumes appending after the recovered records in `found` by writing `first`, which must differ from what any
+    /// earlier startup wrote. All records are durable when this returns.
     pub fn resume(&mut self, found: &[RecoveredSegment], first: &BatchChanges) -> io::Result<()> {
         // Rewrite the unsynced records. After a failed sync, Linux still serves them from the page cache, but never
         // persists them unless they are written again.
@@ -235,7 +235,7 @@ impl WalFile {
         self.write(true)
     }
 
-    /// Converts the offset `offset` in the active segment to a file offset.
+    /// Converts the offset `at` in the active segment to a file offset.
     fn file_offset(&self, at: usize) -> usize {
         HEADER_BYTES + self.segment * self.segment_bytes + at
     }

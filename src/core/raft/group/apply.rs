@@ -24,8 +24,9 @@ impl<M: Machine> Group<M> {
         while let Some(entry) = entries.next() {
             assert_eq!(entry.index, self.apply_state.applied + 1, "{}: applied out of order", self.shard);
             let (savepoint, outcomes, facts) = (batch.savepoint(), out.outcomes.len(), out.trace_events.len());
-            // Block on the disk if the entry cannot be deferred: a granted claim and the retry of a stall are valid for
-            // one attempt only, and a recovery applies its whole log in one turn.
+            // Block on the disk if the entry cannot be deferred. The grant of a claimed key range and the retry after a
+            // corrupt value are valid for one attempt only, and a recovery from quorum loss applies its whole log in
+            // one turn.
             let is_only_try = is_granted || stall.is_some() || self.has_left;
             let patience = if is_only_try { BlockingMode::Blocking } else { self.unapplied.blocking_mode() };
             let applied = patience.run(|| {
@@ -60,13 +61,14 @@ impl<M: Machine> Group<M> {
         Ok(true)
     }
 
-    /// Defers committed entries to the next turn.
+    /// Defers committed entries to the group's next turn, that is, the next call of [`Self::ready`].
     #[cold]
     fn defer_entries(&mut self, entries: Vec<Entry>) {
         self.unapplied.defer(entries, self.config.compact_bytes.min(APPLY_BYTES_MAX.get()));
     }
 
-    /// Applies one entry, unless it claims a key range that has not been granted.
+    /// Applies one entry, unless it [claims](Machine::claimed_shard) another shard's key range, as a merge does, and
+    /// the store has not granted that claim.
     fn apply_entry(
         &mut self,
         entry: &Entry,
@@ -129,7 +131,8 @@ impl<M: Machine> Group<M> {
             out.outcomes.extend(tokens.next().map(|token| (token, Outcome::Applied(reply))));
         }
         self.proposals.finish_entry(entry.index, entry.term, &mut out.outcomes);
-        // Do not charge the entry's own size, so that a follower applies plain writes as fast as it receives them.
+        // Do not count the entry's own size against the turn's budget for reading rows, so that a follower applies
+        // plain writes as fast as it receives them.
         let beyond = machine.take_bytes_read().saturating_sub(entry.data.len() as u64);
         self.unapplied.count_row_reads(beyond);
         if machine.take_has_timestamp() {

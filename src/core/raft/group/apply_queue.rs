@@ -1,6 +1,6 @@
-//! The queue of committed entries that are not applied yet. Entries wait when the turn has used up its budget for
-//! reading rows, or when the next entry [claims](crate::raft::Machine::claimed_shard) a key range, needs an [uncached
-//! row](super::row_prefetch), or needs a [corrupt value](super::stall).
+//! The queue of committed entries that are not applied yet. Entries wait when the turn (one call of `Group::ready`) has
+//! used up its budget for reading rows, or when the next entry [claims](crate::raft::Machine::claimed_shard) a key
+//! range, needs an [uncached row](super::cold), or needs a [corrupt value](super::stall).
 
 use bytes::Bytes;
 use raft::eraftpb::{Entry, EntryType};
@@ -24,9 +24,11 @@ pub(super) struct ApplyQueue {
     row_bytes_left: u64,
     /// Whether the last turn deferred so many entries that a follower must stop accepting new ones.
     has_backlog: bool,
-    /// The shard whose key range the next entry claims, while the claim is not granted.
+    /// The shard whose key range the next entry would take over, as in a merge, until the store confirms that the range
+    /// is free.
     claim: Option<Box<Shard>>,
-    /// Whether the next entry's claim is granted for the next turn.
+    /// Whether the store has confirmed that the key range which the next entry takes over is free. Valid for the
+    /// group's next turn only.
     is_claim_granted: bool,
     stall: Option<Box<Stall>>,
     /// Whether entries that need uncached rows are deferred while the store prefetches them. Otherwise applying blocks
@@ -52,7 +54,7 @@ pub(crate) enum PrefetchOutcome {
 /// The state of the prefetch of uncached rows for the next entry.
 enum RowPrefetch {
     Idle,
-    /// The entry had this cache miss, which the store has not taken yet.
+    /// The next entry had this cache miss, which the store has not taken for prefetching yet.
     Missed(Box<CacheMiss>),
     Reading,
 }
@@ -60,7 +62,7 @@ enum RowPrefetch {
 /// The state of a replica that cannot apply its next committed entry, because the value of `key` is corrupt.
 pub(super) struct Stall {
     key: Bytes,
-    /// Whether the next turn retries the entry.
+    /// Whether the group's next turn retries the entry that needs the corrupt value.
     may_retry: bool,
     /// Whether the replica is waiting for a snapshot instead of a repaired value. Its log must then not grow, or no
     /// snapshot would cover it.
@@ -134,7 +136,8 @@ impl ApplyQueue {
         std::mem::take(&mut self.entries)
     }
 
-    /// Starts a turn, and returns whether the first entry's claim is granted. A grant is valid for one turn only.
+    /// Starts a turn of the group, and returns whether the store has granted the key range that the first entry
+    /// [claims](crate::raft::Machine::claimed_shard). A grant is valid for one turn only.
     #[inline]
     pub fn begin_turn(&mut self) -> bool {
         self.has_backlog = false;

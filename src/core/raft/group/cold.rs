@@ -75,9 +75,9 @@ impl<M: Machine> Group<M> {
         }
     }
 
-    /// Parks a read that this turn returned, until [`Self::resume_read`] or a role change. Returns false on a
-    /// candidate, which can hold a [local read](Self::read_applied) but does not return parked reads during an
-    /// election.
+    /// Parks a read that [`Self::ready`] has just returned, while its rows are read from disk. It stays parked until
+    /// [`Self::resume_read`] or a role change. Returns false on a candidate, which can hold a [local
+    /// read](Self::read_applied) but does not return parked reads during an election.
     pub(crate) fn park_read(&mut self, token: Token) -> bool {
         matches!(self.raft.state, StateRole::Leader | StateRole::Follower) && self.reads.parked.insert(token)
     }

@@ -32,7 +32,8 @@ impl<M: Machine> Group<M> {
             to = waited_for.chain(held).fold(to, u64::min);
         }
         if log.bytes() > budget {
-            // The store's budget takes precedence: a follower that needs these entries gets a snapshot instead.
+            // The store's budget for the size of its raft logs takes precedence: a follower that needs these entries
+            // gets a snapshot instead.
             to = to.max(log.truncation_index_for(budget).min(applied).min(held.unwrap_or(u64::MAX)));
         }
         let keep = self.config.compact_threshold.max(1);
@@ -58,7 +59,7 @@ impl<M: Machine> Group<M> {
         self.raft.store().bytes()
     }
 
-    /// Makes the next turn remove applied entries until the log is at most `bytes` long.
+    /// Makes the next call of [`Self::ready`] remove applied entries until the log is at most `bytes` long.
     pub(crate) fn compact_log_to(&mut self, bytes: u64) {
         self.log_bytes_max = bytes;
     }

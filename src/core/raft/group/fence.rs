@@ -11,7 +11,7 @@ use crate::probe::probe;
 pub(super) struct ReadFence {
     /// The minimum read index in this term.
     pub index: u64,
-    /// Whether the next turn must advance `index` to the end of the log.
+    /// Whether the next call of [`Group::ready`] must advance `index` to the end of the log.
     pub needs_advance: bool,
     /// ReadIndex responses to followers, each held until its index is committed. raft-rs treats a read index as a
     /// commit index, so sending one earlier would be unsafe.
@@ -29,16 +29,16 @@ impl<M: Machine> Group<M> {
         }
     }
 
-    /// Advances the fence to the end of the log, if that was requested. Call this after all queued proposals have been
-    /// appended.
+    /// Raises the minimum read index to the end of the log, if [`Self::fence_reads`] requested that. Call this after
+    /// all queued proposals have been appended.
     pub(super) fn advance_fence(&mut self) {
         if std::mem::take(&mut self.fence.needs_advance) {
             self.fence.index = self.raft.raft_log.last_index();
         }
     }
 
-    /// Raises the index in a ReadIndex response to the fence. Returns the response if that index is committed, and
-    /// holds it back otherwise.
+    /// Raises the index in a ReadIndex response to the minimum set by [`Self::fence_reads`]. Returns the response if
+    /// that index is committed, and holds it back otherwise.
     pub(super) fn apply_fence(&mut self, mut response: Message) -> Option<Message> {
         response.index = response.index.max(self.fence.index);
         if response.index <= self.raft.raft_log.committed {

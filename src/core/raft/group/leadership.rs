@@ -86,7 +86,8 @@ impl<M: Machine> Group<M> {
             return;
         }
         let voters = self.voters();
-        // Let a candidate wait for one full cycle, because the votes of its first election may still be in flight.
+        // Let a candidate wait until every voter has had its chance to campaign, because the votes of its first
+        // election may still be in flight.
         let may_ask = self.raft.state != StateRole::Candidate || waited as usize > voters.len();
         if voters[waited as usize % voters.len()] == self.replica() && may_ask {
             probe!(Raft, "fast failover: the first election fails, and a voter asks again in its turn");
@@ -192,8 +193,8 @@ impl<M: Machine> Group<M> {
         }
     }
 
-    /// Transfers leadership like [`Self::hand_over`], for a node that calls this repeatedly while it shuts down.
-    /// Returns whether a transfer started. From the first call on, this replica ignores transfers to itself.
+    /// Transfers leadership like [`Self::transfer_to_best_voter`], for a node that calls this repeatedly while it shuts
+    /// down. Returns whether a transfer started. From the first call on, this replica ignores transfers to itself.
     pub fn transfer_for_shutdown(&mut self) -> bool {
         let may_transfer = self.leader_change.begin_shutdown();
         // Do not pick a second successor, which would split the vote with the first.

@@ -12,7 +12,8 @@ impl<M: Machine> Group<M> {
     }
 
     /// Processes a snapshot message whose rows are already stored. Unlike [`Self::step`], this also works on a replica
-    /// that has left its group, because its old rows, which matched its log, are gone.
+    /// that has [left](Self::leave) its group. Its old rows are already replaced, so its log must follow the snapshot
+    /// to match the data again.
     pub fn step_installed_snapshot(&mut self, snapshot: RaftMessage) {
         let had_left = std::mem::take(&mut self.has_left);
         self.step(snapshot);
@@ -159,8 +160,9 @@ impl<M: Machine> Group<M> {
         self.abort_transfer_to(replica);
     }
 
-    /// Converts raft-rs messages and adds them to `to`. Holds back appends that exceed the send window, fenced read
-    /// indexes, and snapshots that are not filled yet.
+    /// Converts raft-rs messages and adds them to `to`. Holds back appends that exceed the send window, ReadIndex
+    /// responses whose index is not committed yet (see [`Self::fence_reads`]), and placeholder snapshots that are not
+    /// filled in yet.
     pub(super) fn collect_messages(&mut self, messages: Vec<Message>, to: &mut Vec<Outgoing>) {
         for mut message in messages {
             match message.get_msg_type() {

@@ -84,12 +84,12 @@ pub struct Outgoing {
     pub message: RaftMessage,
     /// Whether to send the message over the bulk channel.
     pub bulk: bool,
-    /// Whether the message announces a snapshot. If so, the group's owner must read the snapshot's rows from this
-    /// turn's view.
+    /// Whether the message announces a snapshot. If so, the group's owner must read the snapshot's rows from the view
+    /// of the batch that it passed to [`Group::ready`].
     pub is_snapshot: bool,
 }
 
-/// The output of one turn of a group.
+/// The output of one turn of a group, that is, one call of [`Group::ready`].
 ///
 /// `send_before_commit`, `reads` and `refused_reads` may be handled before the batch is committed, and so may
 /// `outcomes` if there are no events. Everything else must wait for the commit, which is durable unless the batch
@@ -177,13 +177,13 @@ pub struct Group<M: Machine> {
     unapplied: ApplyQueue,
     log_prefetch: LogPrefetch,
     hashes: RecentHashes,
-    /// The size in bytes to which the next turn must compact the log to meet the store's budget. `u64::MAX` means no
-    /// limit.
+    /// The size in bytes to which the next call of [`Self::ready`] must compact the log, to meet the store's budget for
+    /// all its raft logs. `u64::MAX` means no limit.
     log_bytes_max: u64,
     /// The raft-rs `Ready` between `ready` and `advance`. Boxed because it makes up a third of a group's size and is
     /// needed only during a turn.
     pending_ready: Option<Box<raft::Ready>>,
-    /// Output produced between turns, which the next turn returns.
+    /// Output produced between calls of [`Self::ready`], which the next call returns.
     next_ready: GroupReady<M::Reply, M::Event>,
     /// Senders that are not in the local descriptor. Their stores are remembered so that this replica can respond, even
     /// if it has no descriptor yet.
@@ -220,7 +220,7 @@ pub struct Group<M: Machine> {
     peers: Peers,
     fence: ReadFence,
     fork_check: fork::ForkCheck,
-    /// Placeholder snapshot messages, which the next turn fills from its view.
+    /// Placeholder snapshot messages, which the next call of [`Self::ready`] fills in from its batch's view.
     unfilled_snapshots: Vec<Message>,
     quorum_check: QuorumCheck,
     quiescence: Quiescence,
@@ -259,13 +259,13 @@ impl<M: Machine> Group<M> {
         Ok(())
     }
 
-    /// Limits the bytes of log entries that the next turn reads from disk for a lagging follower.
+    /// Limits the bytes of log entries that the next call of [`Self::ready`] reads from disk for a lagging follower.
     pub fn limit_log_reads(&mut self, bytes: u64) {
         self.read_bytes_max = bytes;
     }
 
-    /// Limits the bytes of existing rows that the next turn reads while applying entries. The last entry may exceed the
-    /// limit.
+    /// Limits the bytes of existing rows that the next call of [`Self::ready`] reads while applying entries. The last
+    /// entry may exceed the limit.
     pub(crate) fn limit_row_reads(&mut self, bytes: u64) {
         self.unapplied.limit_row_reads(bytes);
     }
@@ -275,13 +275,13 @@ impl<M: Machine> Group<M> {
         self.unapplied.row_bytes_left()
     }
 
-    /// Returns the `conf_ver` of the leader or candidate whose message created this replica.
+    /// Returns the membership version (`conf_ver`) of the leader or candidate whose message created this replica.
     pub fn first_conf_ver(&self) -> u64 {
         self.apply_state.first_conf_ver
     }
 
-    /// Returns the newest `conf_ver` known to include this replica. Only a newer membership that excludes the replica
-    /// may remove it.
+    /// Returns the newest membership version (`conf_ver`) known to include this replica. Only a newer membership that
+    /// excludes the replica may remove it.
     pub fn conf_ver(&self) -> u64 {
         let first = self.apply_state.first_conf_ver;
         let Some(machine) = &self.machine else { return first };
@@ -294,7 +294,8 @@ impl<M: Machine> Group<M> {
         self.proposals.len() + self.reads.len()
     }
 
-    /// Returns the number of pending proposals and reads, plus the results that the next turn has yet to report.
+    /// Returns the number of pending proposals and reads, plus the results that the next call of [`Self::ready`] has
+    /// yet to report.
     pub fn unreported_count(&self) -> usize {
         self.pending_count() + self.next_ready.outcomes.len() + self.next_ready.refused_reads.len()
     }
@@ -395,15 +396,15 @@ impl<M: Machine> Group<M> {
         self.machine.as_mut()
     }
 
-    /// Returns the shard whose key range the next committed entry claims. The replica applies nothing until the claim
-    /// is granted.
+    /// Returns the shard whose key range the next committed entry would take over, as in a merge. The replica applies
+    /// nothing until the store calls [`Self::grant_claim`].
     pub(crate) fn pending_claim(&self) -> Option<&Shard> {
         // If raft-rs has just accepted a snapshot, it covers that entry, and its rows already occupy the range.
         self.unapplied.claim().filter(|_| self.raft.snap().is_none())
     }
 
-    /// Allows the next turn to apply the entry that claims a key range. The caller guarantees that the range is free
-    /// during that turn.
+    /// Allows the next call of [`Self::ready`] to apply the entry that takes over the key range of
+    /// [`Self::pending_claim`]. The caller guarantees that the range is free during that call.
     pub(crate) fn grant_claim(&mut self) {
         self.unapplied.grant_claim();
     }

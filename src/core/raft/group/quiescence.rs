@@ -4,9 +4,9 @@
 //! heartbeat announces this, and followers whose log ends at the same committed entry quiesce too. A follower that
 //! missed the heartbeat keeps ticking and eventually campaigns, which wakes the group.
 //!
-//! A group wakes on a proposal, on a read that is not [confirmed directly](super::direct), and on any message that is
-//! not stale. Stores monitor each other on behalf of their groups ([`crate::store`]). When a store is lost, the groups
-//! that it led wake up, and so do the leaders that have a follower on it.
+//! A group wakes on a proposal, on a read that is not [confirmed directly](super::direct_reads), and on any message
+//! that is not stale. Stores monitor each other on behalf of their groups ([`crate::store`]). When a store is lost, the
+//! groups that it led wake up, and so do the leaders that have a follower on it.
 //!
 //! Safety does not depend on quiescence. A quiesced replica behaves like one whose clock has stopped.
 

@@ -51,8 +51,8 @@ impl<M: Machine> Group<M> {
         if message.term < raft.term || self.is_leader() || !is_member {
             return SnapshotVerdict::Outdated;
         }
-        // A witness with data must not install a snapshot. Installing reads the old rows to delete them, so every
-        // restart would resume the installation and hit the corrupt page again.
+        // A witness with data has a corrupt page among its rows, and must not install a snapshot. Installing reads the
+        // old rows to delete them, so every restart would resume the installation and hit that page again.
         let needed =
             if self.is_witness && self.machine.is_some() { SnapshotVerdict::Outdated } else { SnapshotVerdict::Needed };
         if self.unapplied.needs_snapshot() && self.is_log_covered_by(metadata.index) {

@@ -20,7 +20,8 @@ impl<M: Machine> Group<M> {
         self.unapplied.stalled_key().filter(|_| self.raft.snap().is_none())
     }
 
-    /// Makes the next turn retry the stalled entry, because the corrupt value may have been repaired.
+    /// Makes the next call of [`Self::ready`] retry the entry that needs a corrupt value, because the value may have
+    /// been repaired.
     pub(crate) fn retry_stalled(&mut self) {
         self.unapplied.retry();
     }
@@ -62,7 +63,8 @@ impl<M: Machine> Group<M> {
         }
     }
 
-    /// Removes the corrupt row if [`Self::discard`] requested it. Runs just before the stalled entry is retried.
+    /// Removes the corrupt row if [`Self::discard_lost_value`] requested it. Runs just before the entry that needs the
+    /// row is retried.
     #[inline]
     pub(super) fn discard_row(&mut self, stall: Option<&Stall>, batch: &mut Batch) -> Result<(), EngineError> {
         let Some(key) = stall.and_then(Stall::key_to_discard) else { return Ok(()) };

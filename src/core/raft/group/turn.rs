@@ -7,8 +7,8 @@ use super::*;
 use crate::probe::probe;
 
 impl<M: Machine> Group<M> {
-    /// Queues a command to be appended in the next turn. A membership change is appended immediately. A later turn
-    /// reports the outcome under `token`.
+    /// Queues a command, which the next call of [`Self::ready`] appends to the log. A membership change is appended
+    /// immediately. A later call of `ready` reports the outcome under `token`.
     pub fn propose(&mut self, token: Token, command: &M::Command) -> Result<(), Refused> {
         // Wake even if the proposal is rejected: the router may have picked a follower because the leader is down.
         self.wake_for_request();
@@ -190,9 +190,9 @@ impl<M: Machine> Group<M> {
         if ready.hs().is_none() && (has_applied || has_compacted || has_unapplied_conf_change) {
             self.raft.store().write_hard_state(batch);
         }
-        // A recovery treats the whole log as committed, but may stop applying before a merge. A restart cancels the
-        // recovery, so that commit index must not be persisted. Otherwise the merge would be applied after the restart,
-        // and take rows that the recovery order then discards.
+        // A recovery from quorum loss treats the whole log as committed, but may stop applying before a merge. A
+        // restart cancels the recovery, so that commit index must not be persisted. Otherwise the merge would be
+        // applied after the restart, and take over rows that are then discarded when the recovery is carried out.
         if self.has_left {
             self.raft.store().write_hard_state_up_to(self.apply_state.applied, batch);
         }

@@ -21,8 +21,8 @@ impl<M: Machine> Group<M> {
     }
 
     /// Returns whether this replica is a witness that must leave its committed entries unapplied. A witness does try to
-    /// apply if it is the source of a recovery. So does a leader once a quorum has its log, because another replica can
-    /// then be elected if this node exits.
+    /// apply if it has left its group for a recovery from quorum loss. So does a witness that leads, once a quorum has
+    /// its log, because another replica can then be elected if this node exits.
     #[inline]
     pub(super) fn withholds_entries(&self) -> bool {
         planted!(WitnessServesReads if self.reads.len() > 0, return false);
