@@ -50,8 +50,8 @@ pub async fn address_warning(config: &Config) -> Option<String> {
             ));
         }
     }
-    // A peer's name may not resolve yet. Such a peer counts as remote only if this node binds Debian's placeholder
-    // address.
+    // A peer's name may not resolve yet. Such a peer counts as remote only if this node binds 127.0.1.1, which Debian
+    // assigns to the machine's own host name.
     let is_distant =
         |ips: &Vec<IpAddr>| if ips.is_empty() { bound.contains(&DEBIAN_HOSTNAME_IP.into()) } else { !is_loopback(ips) };
     (is_loopback(&bound) && found.iter().any(is_distant)).then(|| {

@@ -121,8 +121,8 @@ fn collide(one: SocketAddr, other: SocketAddr) -> bool {
     one.port() == other.port() && one.ip().to_canonical() == other.ip().to_canonical()
 }
 
-/// Tests for write access by creating and removing an empty directory in `check_data_dir`, or in its nearest existing
-/// ancestor. Permission bits do not reveal what root may do, or whether the file system allows new directories.
+/// Tests for write access by creating and removing an empty directory in `dir`, or in its nearest existing ancestor.
+/// Permission bits do not reveal what root may do, or whether the file system allows new directories.
 fn try_writing(dir: &Path) -> io::Result<()> {
     let dir = std::path::absolute(dir)?;
     let is_missing = |path: &&Path| path.symlink_metadata().is_err_and(|error| error.kind() == io::ErrorKind::NotFound);

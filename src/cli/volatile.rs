@@ -69,8 +69,8 @@ impl Mounts {
     pub fn volatility(&self, directory: &Path) -> Option<Volatility> {
         let directory = resolved(directory)?;
         let (mount, top) = (self.mount_of(&directory)?, self.mount_of(Path::new("/"))?);
-        // The marker file is not enough: a machine that was built from a container image has it too, but its root is a
-        // whole disk.
+        // A file of `CONTAINER_MARKERS` does not prove that this is a container: a machine that was built from a
+        // container image has it too, but its root is a whole disk.
         let is_container =
             top.fs_type.contains("overlay") || self.has_container_marker && (top.root != "/" || top.fs_type == "zfs");
         let tmp = Path::new("/tmp");
@@ -101,7 +101,7 @@ impl Mounts {
     }
 }
 
-/// Makes `folder` absolute, and resolves the symbolic links in the part of the path that exists.
+/// Makes `dir` absolute, and resolves the symbolic links in the part of the path that exists.
 fn resolved(dir: &Path) -> Option<PathBuf> {
     let dir = path::absolute(dir).ok()?;
     dir.ancestors().find_map(|above| Some(above.canonicalize().ok()?.join(dir.strip_prefix(above).ok()?)))

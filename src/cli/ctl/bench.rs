@@ -101,8 +101,8 @@ pub(super) async fn bench(env: &Platform, nodes: &[String], load: BenchOptions) 
     report(&results, load, tried_again, &splits, [before, after], env.now().since(began))
 }
 
-/// Polls for splits until `finished_at`, then waits for all clients to finish. Returns the time and number of the
-/// splits that each poll found, and the final shard count, which also reflects merges.
+/// Polls for splits until `end`, then waits for all clients to finish. Returns the time and number of the splits that
+/// each poll found, and the final shard count, which also reflects merges.
 async fn poll_splits(
     env: &Platform,
     nodes: &[String],

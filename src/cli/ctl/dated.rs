@@ -52,7 +52,7 @@ pub(super) fn format_timestamp(time: Duration) -> String {
     humantime::format_rfc3339_seconds(SystemTime::UNIX_EPOCH + time.min(LAST)).to_string()
 }
 
-/// Fails if `folder` holds a series of backups, where the caller expects a single backup.
+/// Fails if `dir` holds a series of backups, where the caller expects a single backup.
 pub(super) fn ensure_not_series(storages: &impl Storage, dir: &Path) -> Result<(), String> {
     let names = match storages.names(dir) {
         // Return an S3 error now, so that the rejected request is not repeated. Ignore local errors: the directory may

@@ -73,12 +73,12 @@ pub(super) async fn lock(env: &Platform, client: &Client<Platform>, options: Loc
     let (was_held, ended, grace) = (lock.is_held(), env.now(), options.ttl / GRACE_TTL_DIVISOR);
     let released = tokio::select! {
         biased;
-        // Waiting longer is pointless, since the key expires by then.
+        // Limit the wait for the unlock: the lock's key expires by itself within about this time.
         released = within(env, if was_held { options.ttl } else { grace }, lock.unlock()) => released,
         Some(_) = signals.next() => None,
     };
-    // If the key is already gone this soon, it cannot have expired. Another client deleted it, possibly while the
-    // command was running.
+    // If the lock's key is gone this soon after the command exited, its TTL cannot have expired yet. So another client
+    // deleted it, possibly while the command was running.
     let was_taken_away = released == Some(Ok(false)) && env.now().since(ended) < grace;
     if !was_held || was_taken_away {
         report(format!("the lock {} was lost while the command ran", printable(&options.name)));

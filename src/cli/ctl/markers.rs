@@ -61,8 +61,8 @@ impl MarkingStorage {
 
 impl Drop for ReadMarker {
     fn drop(&mut self) {
-        // Release the hold first, or its heartbeat would recreate the file. If the removal fails, the file soon counts
-        // as stale.
+        // Stop the periodic refresh of the marker file first, or it would recreate the file. If the removal fails, the
+        // file soon counts as stale.
         self.hold = None;
         let _ = self.storages.remove_file(&self.path);
     }

@@ -218,7 +218,8 @@ fn tls_files(args: &CtlArgs) -> Result<Option<TlsFiles>, String> {
 }
 
 /// Returns the token from `--token`, or else the one in the secret. The secret's token is not used if an address in
-/// `--node` has its own token, nor for health checks, because it expires at its first rotation.
+/// `--node` has its own token, nor for health checks, which need none and must keep working after that token has been
+/// rotated.
 fn token(args: &CtlArgs) -> Result<Option<String>, String> {
     if let Some(given) = &args.token {
         return values::token(given).map(Some);

@@ -33,8 +33,8 @@ pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// The number of consecutive failed polls after which a command gives up.
 const FAILURES_MAX: u32 = 25;
 
-/// How long to wait for Prophet to start an operator for a command. After that, the command is assumed to be lost or
-/// forgotten.
+/// How long to wait for Prophet to start an operator (its unit of scheduling work on a shard) for a command. After
+/// that, the command is assumed to be lost or forgotten.
 const OPERATOR_START_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Whether Prophet has received a command, judging by the response.
@@ -118,7 +118,7 @@ impl AdminClient<'_> {
         }
     }
 
-    /// Sends `run_command` to `POST /operators`, then waits until `goal` is reached.
+    /// Sends `command` to `POST /operators`, then waits until `goal` is reached.
     async fn run_command(&self, command: Admin, goal: Goal) -> CommandStatus {
         let (body, deadline) = (json(command), self.env.now() + self.timeout);
         let mut progress = ProgressReporter::new(self.env.now());
@@ -354,7 +354,8 @@ impl AdminClient<'_> {
                 let goal = Goal::StoreInState { store: store.clone(), state: StoreState::Draining };
                 self.is_reached(&goal).await
             }
-            // The caller tracks these commands through their operators.
+            // Assume progress: Prophet runs an operator for each of these commands, and the caller checks that
+            // operator.
             Goal::IsLeader { .. } | Goal::HasVoter { .. } | Goal::HasNoReplica { .. } => true,
             Goal::SplitAt { .. }
             | Goal::MergedAt { .. }

@@ -106,8 +106,8 @@ fn stat_field(pid: Pid, place: usize) -> Option<i32> {
     String::from_utf8_lossy(&stat).rsplit_once(')')?.1.split_whitespace().nth(place)?.parse().ok()
 }
 
-/// Returns the descendants of this process, excluding `preexisting` and their descendants. Parents come first, so that
-/// a shell is signalled before it can start its next command.
+/// Returns the descendants of this process, excluding the processes in `others` and their descendants. Parents come
+/// first, so that a shell is signalled before it can start its next command.
 fn descendants(others: &BTreeSet<i32>) -> Vec<Pid> {
     let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
     let pids = entries.filter_map(|entry| Pid::from_raw(entry.file_name().to_str()?.parse().ok()?));

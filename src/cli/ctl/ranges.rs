@@ -13,9 +13,10 @@ use crate::{
     env::Platform,
 };
 
-/// The number of keys after which counting stops, as it does after [`COUNTED_BYTES_MAX`]. Counting costs time per key,
-/// whereas the deletion does not.
+/// The maximum number of keys that are counted before a range is deleted. Counting also stops after
+/// [`COUNTED_BYTES_MAX`]. Counting costs time per key, whereas the deletion does not.
 const COUNTED_KEYS_MAX: u64 = PAGE_ROWS_MAX;
+/// The number of bytes after which the count of the keys to delete stops.
 const COUNTED_BYTES_MAX: usize = 16 << 20;
 
 /// The keys to delete.

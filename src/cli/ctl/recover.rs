@@ -26,7 +26,7 @@ use crate::{
     types::KeyRange,
 };
 
-/// How long to wait for lagging replicas to catch up, if the preview depends on them.
+/// How long to wait for lagging replicas to catch up, if they affect the preview of what a recovery would lose.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The effect of a recovery: the shards, classified by what remains of them without the lost stores.
@@ -300,7 +300,8 @@ fn print_quarantined_files(preview: &Recovery, impact: &RecoveryImpact) {
     impact.recovered.iter().for_each(|keys| {
         print_line!("  they may have the only copy of acknowledged writes to the keys {}", describe_range(keys));
     });
-    // If Prophet keeps its quorum, such a node has already registered a new store, which rules out `take-back`.
+    // If Prophet keeps its quorum, a node that quarantined its files has already registered a new store. `take-back`
+    // cannot put the old store's files back after that.
     if !preview.prophet_keeps_majority {
         print_line!(
             "  if they are whole, `matrixkv take-back` on a stopped node loses no write; not after this recovery"

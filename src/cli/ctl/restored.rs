@@ -23,7 +23,8 @@ use crate::{
 const START_TIMEOUT: Duration = Duration::from_secs(10);
 
 impl AdminClient<'_> {
-    /// Waits until the restore is decided, and then until every shard is available.
+    /// Waits until the nodes have decided how to restore the cluster from its volume snapshots, and then until every
+    /// shard is available.
     pub async fn restored(&self, without: Vec<String>, accept_loss: bool) -> CommandStatus {
         let started_by = self.env.now() + START_TIMEOUT.min(self.timeout);
         while let Err(error) = send_request(self.env, self.nodes, "GET", "/restored", &[]).await {

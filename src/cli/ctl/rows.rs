@@ -168,6 +168,7 @@ struct RowParser<'a> {
     reader: PairReader,
     record: CsvRecord,
     warnings: Warnings,
+    /// The number of lines parsed so far.
     line: usize,
     /// The number of the line on which the current row starts.
     row_line: usize,
@@ -175,10 +176,11 @@ struct RowParser<'a> {
     /// The line number of the first row, if that row has no value and is the only row so far. Such a row may be a
     /// title.
     bare_first_row: Option<usize>,
-    /// Whether the file has had escaped rows. This stays set after a closing line, since `scan` prints later pages
-    /// without escapes where it can.
+    /// Whether the file has had escaped rows. This stays set after the line that closes a block of such rows, since
+    /// `ctl scan` prints later pages without escapes where it can.
     has_escaped_rows: bool,
-    /// The line number of a `scan` header whose closing line has not been seen yet.
+    /// The line number of the header with which `ctl scan` opened a block of escaped rows, until the line that closes
+    /// the block is seen.
     unclosed_header: Option<usize>,
 }
 
@@ -220,7 +222,7 @@ impl<'a> RowParser<'a> {
         Ok(())
     }
 
-    /// Detects the file's layout from `line`, which is the first line of `parse_chunk`.
+    /// Detects the file's layout from `line`, which is the first line of `chunk`.
     fn detect_layout(&mut self, line: &str, chunk: &str) -> Result<Layout, String> {
         self.row_line = self.line + 1;
         let RowsFile { format, separator, .. } = *self.options;
@@ -261,7 +263,8 @@ impl<'a> RowParser<'a> {
         let line = line.strip_suffix('\r').unwrap_or(line);
         let row = self.reader.row(line);
         self.has_escaped_rows |= self.reader.is_escaped;
-        // Only `scan` writes this exact header and a closing line. Other tools write a longer header and no such line.
+        // Only `ctl scan` writes this exact header, and it ends the block of rows with a closing line. Other tools
+        // write a longer header and no such line.
         if line == FIRST_LINE {
             self.unclosed_header.get_or_insert(self.row_line);
         } else if !self.reader.is_escaped {

@@ -169,8 +169,8 @@ impl ScanPager {
     }
 
     /// Reads the next page of an output of up to `rows_max` rows. A single response is consistent by itself, so this
-    /// first tries without a consistent snapshot, whose slots are scarce. If the output needs more than one page, the
-    /// scan restarts in a snapshot.
+    /// first tries without a consistent snapshot, since a store keeps only a few of those. If the output needs more
+    /// than one page, the scan restarts in a snapshot.
     async fn read_output(&mut self, client: &Client<Platform>, rows_max: u64) -> Result<(Page, Bytes), CommandStatus> {
         let limit = rows_max.min(PAGE_ROWS_MAX);
         if self.consistent.is_none() {

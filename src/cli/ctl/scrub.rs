@@ -44,7 +44,8 @@ async fn check_replication(client: &Client<Platform>) -> Result<CommandStatus, C
 
 async fn run(env: &Platform, client: &Client<Platform>, delete_lost: bool) -> Result<Verified, CommandStatus> {
     request_verify(client, Some(Verify::default())).await?;
-    // A report lists only the first lost keys, so with more of them the wait ends by timeout.
+    // A store is settled once all its remaining corruption is in keys that cannot be repaired. Its report lists only
+    // the first such keys, so with more of them the wait ends by timeout.
     let is_settled = |store: &VerifiedStore| store.damaged == store.lost_keys.len() as u64;
     let verified = wait(env, client, is_settled).await?;
     if !delete_lost || verified.stores.iter().all(|store| store.lost_keys.is_empty()) {
@@ -57,8 +58,8 @@ async fn run(env: &Platform, client: &Client<Platform>, delete_lost: bool) -> Re
     wait(env, client, |store| store.damaged == 0).await
 }
 
-/// Repeats the comparison until every shard has been compared in at least one response. In a busy cluster, each
-/// response may skip a different shard.
+/// Repeats the comparison of each shard's replicas until every shard has been compared in at least one response. In a
+/// busy cluster, each response may skip a different shard.
 async fn compare_laggards(
     env: &Platform,
     client: &Client<Platform>,

@@ -46,7 +46,7 @@ pub(super) struct SettleOptions {
     pub tolerance_percent: f64,
     /// The length of the quiet period, during which nothing may move.
     pub quiet_period: Duration,
-    /// How long to wait for the quiet period to begin.
+    /// How long to wait for the start of the period in which nothing moves.
     pub timeout: Duration,
 }
 
@@ -60,7 +60,7 @@ struct ClusterSample {
     unmet_condition: Option<String>,
 }
 
-/// The start of the current quiet period, with the operator and shard counts at that time.
+/// The start of the current period in which no replica has moved, with the operator and shard counts at that time.
 struct QuietPeriod {
     since: Instant,
     operators_started: u64,
@@ -204,14 +204,15 @@ impl PlacementSettings {
         }
     }
 
-    /// Returns how many of the space ratios the store's disk usage exceeds.
+    /// Returns how many of the thresholds `high-space-ratio` and `low-space-ratio` the store's disk usage exceeds.
     fn space_ratios_exceeded(&self, store: &Store) -> usize {
         let used = store.capacity.saturating_sub(store.available) as f64;
         self.space_ratios.iter().filter(|ratio| used > **ratio * store.capacity as f64).count()
     }
 
     /// Groups `stores` by similar disk capacity, since Prophet fills stores in proportion to capacity. A store that
-    /// exceeds more space ratios than the emptiest of `all` holds only what fits, and is left out.
+    /// exceeds more disk usage thresholds than the emptiest of `all` is left out, since its free space limits what it
+    /// holds.
     fn group_by_capacity<'a>(&self, stores: &[&'a Store], all: &[&Store]) -> Vec<Vec<&'a Store>> {
         let least = all.iter().map(|store| self.space_ratios_exceeded(store)).min();
         let mut stores =
@@ -252,8 +253,8 @@ impl PlacementSettings {
     }
 }
 
-/// Describes the first store whose replica or leader count is more than `tolerance_percent` percent off the average of
-/// its group.
+/// Describes the first store whose replica or leader count is more than `even` percent off the average of the stores
+/// that should hold as many.
 fn check_balance(shards: &[Shard], stores: &[&Store], placement: &PlacementSettings, even: f64) -> Option<String> {
     let (mut held, mut led) = (BTreeMap::new(), BTreeMap::new());
     for replica in shards.iter().flat_map(|shard| &shard.replicas) {

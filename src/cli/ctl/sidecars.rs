@@ -30,7 +30,8 @@ pub(super) const VERIFIED_FILE: &str = "verified.json";
 pub(super) const HEADER_FILE: &str = "header.json";
 /// The directory, next to the backups of a series, in which each running `ctl backup --follow` holds a file.
 pub(super) const FOLLOWING_DIR: &str = "following";
-/// The file name prefix of a reader's [marker](super::marks).
+/// The file name prefix of the [marker file](super::markers) that protects a backup from pruning while a command reads
+/// it.
 pub(super) const READING_PREFIX: &str = "reading-";
 
 /// Writes a metadata file atomically, as JSON.

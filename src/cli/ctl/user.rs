@@ -179,8 +179,8 @@ pub(super) async fn run(env: &Platform, nodes: &[String], command: UserCommand) 
             let done = format!("{name} is removed");
             print_done(send(env, nodes, Change::Remove { name }).await, done)
         }
-        // Reject the reserved name: Prophet exempts it from the rule for the first user, and the next restore would
-        // remove it.
+        // Reject the name of a restore's temporary administrator. Prophet skips its safety checks for a first user of
+        // that name, and the next restore would remove it.
         UserCommand::Add { name, .. } if name == crate::types::User::RESTORE_ADMIN => {
             usage_error(&format!("the name {name} is reserved for `ctl restore`; choose another one"))
         }
@@ -222,8 +222,8 @@ async fn add(env: &Platform, nodes: &[String], user: User) -> CommandStatus {
         warn_of_empty_keyspace(env, nodes, &name, keyspace.as_deref()).await;
     }
     let before = find(env, nodes, &name).await;
-    // Send the field although it is the default, so that a node of an older build rejects the request instead of
-    // granting the whole keyspace.
+    // Send `prefixes_apply` although it is the default. A node of an older build then rejects the unknown field,
+    // instead of granting the whole etcd keyspace.
     let prefixes_apply = user.prefixes_apply.then_some(true);
     let put = |token_hash| Change::Put { name, token_hash, role, read, write, keyspace, prefixes_apply, backup };
     let end = issue_token(env, nodes, &user.name, put).await;

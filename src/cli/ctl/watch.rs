@@ -137,8 +137,8 @@ async fn exit_on_closed_pipe() {
     pending().await
 }
 
-/// Returns whether `event` counts toward `--count`. `read-again` does, or a script would wait for a change that it has
-/// missed.
+/// Returns whether `event` counts toward `--count`. A `read-again` event, which reports missed changes, counts too.
+/// Otherwise a script could wait forever for one of those changes.
 fn is_change(event: &Event) -> bool {
     !matches!(event, Event::Put { is_listed: true, .. } | Event::Listed | Event::Position | Event::Interrupted(_))
 }

@@ -168,7 +168,7 @@ impl BatchQueue {
 }
 
 impl BatchTicket<'_> {
-    /// Waits for the part's outcome.
+    /// Waits for the outcome of this ticket's request.
     pub async fn outcome(&mut self) -> PartOutcome {
         let outcome = (&mut self.outcome).await;
         self.number = None;

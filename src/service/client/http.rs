@@ -1,5 +1,5 @@
-//! A minimal HTTP/1.1 client on top of `Env` streams, used by `ctl`, discovery and simulated clients. Its errors state
-//! whether the request may have reached the server.
+//! A minimal HTTP/1.1 client on top of a [`Platform`]'s streams, used by `ctl`, discovery and simulated clients. Its
+//! errors state whether the request may have reached the server.
 
 use std::{error::Error, io, iter::successors, time::Duration};
 
@@ -120,7 +120,7 @@ impl Connection {
     async fn connect(env: &Platform, address: &str) -> Result<Connection, RequestError> {
         let not_sent = |error: String| RequestError::NotSent(format!("{address}: {error}"));
         let stream = env.connect(address).await.map_err(|error| {
-            // Strip the address from the inner error, because `injected_not_sent` already adds it.
+            // Strip the address from the inner error, because `not_sent` already adds it.
             not_sent(error.to_string().replace(&format!("cannot connect to {address}"), "cannot connect"))
         })?;
         let (sender, connection) =

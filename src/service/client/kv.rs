@@ -193,8 +193,8 @@ impl<E: Env> Client<E> {
         self.scan_page(start.as_ref(), b"", rows_max).await
     }
 
-    /// Returns up to `rows_max` rows of a range or prefix, in descending key order. To get the next page, use `next` as
-    /// the end of `keys`. Each page is read at a single point in time.
+    /// Returns up to `rows_max` rows of a range or prefix, in descending key order. To get the next page, use
+    /// [`Page::next`] as the end of `keys`. Each page is read at a single point in time.
     ///
     /// ```no_run
     /// # use matrixkv_service as matrixkv;
@@ -268,7 +268,7 @@ impl<E: Env> Client<E> {
         self.send_write(request, write_result).await
     }
 
-    /// Sends a write, with retries if they are enabled. `judge` converts the response of each attempt into a result.
+    /// Sends a write, with retries if they are enabled. `classify` converts the response of each attempt into a result.
     pub(super) async fn send_write<T>(
         &self,
         request: Request<'_>,

@@ -54,7 +54,7 @@ pub(super) struct NodeClient {
     queue: BatchQueue,
 }
 
-/// Counts one in-flight request in [`NodeClient::open`] until it is dropped.
+/// Counts one in-flight request in [`NodeClient::batchable_in_flight`] until it is dropped.
 struct InFlightGuard<'a>(&'a AtomicUsize);
 
 impl Drop for InFlightGuard<'_> {
@@ -70,7 +70,8 @@ type HintedResponse = (Answer, Option<RouteHint>);
 struct NodeClientState {
     /// Idle connections with the time of their last use, oldest first.
     idle: VecDeque<(Instant, Connection)>,
-    /// The time from which the node is ranked as silent. Any response clears it.
+    /// The time from which the node counts as unresponsive, so that requests prefer other nodes. Any response clears
+    /// it.
     silent_from: Option<Instant>,
     /// The time of the node's last response, if that response said that it is unavailable.
     unavailable_at: Option<Instant>,

@@ -96,7 +96,7 @@ impl Retries {
         std::mem::take(&mut self.counts())
     }
 
-    /// Sends a write in a session, and retries it until its outcome is known or the period expires. `judge` converts
+    /// Sends a write in a session, and retries it until its outcome is known or the period expires. `classify` converts
     /// the response of each attempt into a result.
     pub async fn write<T>(
         &self,

@@ -75,8 +75,9 @@ impl SessionPool {
     /// Leases a session for one write, with a sequence number of `at_least` or higher.
     pub fn lease(&self, unix_time: Duration, at_least: u64) -> SessionLease<'_> {
         let mut state = self.state();
-        // A shard rejects numbers that expired sessions have already reached. Deriving numbers from the clock keeps
-        // them above those. A wrong clock costs only one rejection, from which the client learns the offset.
+        // A shard cannot tell a new session from an expired one, so it rejects sequence numbers that expired sessions
+        // have reached. Numbers derived from the clock stay above those. A wrong clock costs only one rejection, from
+        // which the client learns the offset.
         let micros = unix_time.as_micros() as u64;
         state.clock_offset_micros = state.clock_offset_micros.max(at_least.saturating_sub(micros));
         state.last_number = micros.saturating_add(state.clock_offset_micros).max(state.last_number.saturating_add(1));

@@ -43,8 +43,8 @@ impl ToolClient {
     /// Creates a client that retries each request for up to `timeout`.
     pub fn new(env: &Platform, addresses: &[String], timeout: Duration) -> Self {
         let mut retries = Retries::new(timeout, env.rng());
-        // Bypass the usual cap, which keeps retries within the lifetime of an `Idempotency-Key`. A session has no such
-        // limit.
+        // Bypass the usual cap on the retry period, which keeps retries within the lifetime of an `Idempotency-Key`. A
+        // session has no such limit.
         retries.period = timeout;
         // Use round-robin instead of route hints. A bulk load has sorted keys, so hints would send all its requests to
         // one leader at a time.

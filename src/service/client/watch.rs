@@ -78,8 +78,8 @@ pub enum Event {
     /// Changes in this range were missed, so the application must discard what it has cached for it. A watch with
     /// [`Start::List`] lists the range again. Any other watch continues from the current state.
     ReadAgain(Keys),
-    /// A keep-alive from the node. The token may have advanced, so an application that saves its token should do so on
-    /// this event too.
+    /// A keep-alive from the node. The [resume token](Watch::token) may have advanced, so an application that saves its
+    /// token should do so on this event too.
     Position,
     /// No node can serve the watch, or a shard is unreachable, for the given reason. The watch resumes without a gap as
     /// soon as it can.
@@ -324,7 +324,7 @@ impl NodeEventStream {
         })
     }
 
-    /// Returns the next message. Fails if the stream breaks, or if no data arrives for `patience`.
+    /// Returns the next message. Fails if the stream breaks, or if no data arrives for `timeout`.
     async fn next_message(&mut self, env: &Platform, timeout: Duration) -> Result<Message, String> {
         loop {
             if let Some(message) = self.parser.next_message()? {

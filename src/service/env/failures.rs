@@ -1,5 +1,6 @@
-//! Tracks the addresses that a network cannot reach, and why. A log line is written when a failure begins, when its
-//! cause changes and when it ends. If a host fails on several channels for the same reason, only one line is logged.
+//! Tracks the addresses that a node's transport cannot reach, and why. A log line is written when a failure begins,
+//! when its cause changes and when it ends. If a host fails on several channels for the same reason, only one line is
+//! logged.
 
 use std::{collections::BTreeMap, io, time::Duration};
 
@@ -14,13 +15,13 @@ pub const TIMED_OUT: &str = "timed out";
 /// The failure message for a connection attempt that timed out while still waiting for DNS.
 pub const DNS_TIMED_OUT: &str = "the name does not resolve in time: a name server is slow or dead";
 
-/// How long a failure stays listed after the last attempt. While there is traffic for the address, the next failed
-/// attempt comes sooner than this.
+/// How long a failure stays in the list of unreachable addresses after the last connection attempt. While there is
+/// traffic for the address, the next failed attempt comes sooner than this.
 const LISTING_WINDOW: Duration = Duration::from_secs(5);
 /// How long a failure is remembered after the last attempt, so that infrequent messages do not log it repeatedly.
 const FAILURE_RETENTION: Duration = Duration::from_secs(120);
 
-/// The connection failures of a network, by channel and address.
+/// The connection failures of a node's transport, by channel and address.
 #[derive(Debug, Default)]
 pub struct FailureTable(BTreeMap<(Channel, String), FailureRecord>);
 

@@ -1,4 +1,5 @@
-//! The [`Network`] trait, which carries envelopes between nodes, and the events that it reports to the node.
+//! The types that a node exchanges with its [`Transport`](super::Transport), which carries envelopes between nodes:
+//! identities, channels, limits and events.
 
 use std::{
     collections::BTreeSet,
@@ -56,15 +57,15 @@ pub struct Identity {
     pub incarnation: Incarnation,
 }
 
-/// This node's identity, shared between the node and its network. It is mutable because a new node learns its cluster
+/// This node's identity, shared between the node and its transport. It is mutable because a new node learns its cluster
 /// and store ids only after it has started.
 #[derive(Clone, Debug, Default)]
 pub struct SharedIdentity {
     identity: Arc<Mutex<Identity>>,
-    /// The number of the last durable batch, for each engine file in the data directory.
+    /// The number of the last durable write batch, for each engine file in the data directory.
     durable: Vec<Arc<AtomicU64>>,
-    /// The trailing batches that envelopes do not announce. While the batch count equals `end`, envelopes announce
-    /// `start`.
+    /// The latest write batches that are left out of the count that envelopes announce, see [`Self::hide_batch_after`].
+    /// While the batch count equals `end`, envelopes announce `start`.
     hidden_batches: Arc<Mutex<std::ops::Range<u64>>>,
     /// Whether this node sends a hello that builds below [`crate::types::ClusterVersion::OLDEST`] reject.
     locks_out_old_builds: Arc<AtomicBool>,
@@ -87,21 +88,23 @@ impl SharedIdentity {
         *self.identity.lock().expect("no holder panics")
     }
 
-    /// Returns the total number of durable batches in the data directory.
+    /// Returns the total number of durable write batches in the data directory.
     pub(crate) fn durable_batch_count(&self) -> u64 {
         self.durable.iter().map(|durable| durable.load(Ordering::Acquire)).sum()
     }
 
-    /// Returns the batch count to announce in envelopes: all durable batches, except trailing ones that were hidden
-    /// with [`Self::hide_batch_after`].
+    /// Returns the count of write batches that envelopes announce, from which peers detect a stale copy of this data
+    /// directory. It includes all durable batches, except trailing ones that were hidden with
+    /// [`Self::hide_batch_after`].
     pub fn durable(&self) -> u64 {
         let batches = self.durable_batch_count();
         let hidden = self.hidden_batches.lock().expect("no holder panics");
         if batches == hidden.end { hidden.start } else { batches }
     }
 
-    /// Omits the batch that the caller just committed from the announced count. Peers persist every count that they
-    /// receive, so idle nodes would otherwise keep each other writing.
+    /// Omits the write batch that the caller just committed from the batch count that envelopes announce. A peer
+    /// persists every count that it receives, which raises its own count, so idle nodes would otherwise keep each other
+    /// writing.
     ///
     /// `before` is the count before that commit, and no peer may depend on the batch being durable. As soon as any
     /// other batch is committed, all batches are announced.
@@ -111,13 +114,13 @@ impl SharedIdentity {
         *hidden = start..before + 1;
     }
 
-    /// Returns whether a node of the cluster may still run a pre-migration build, which must not receive messages from
-    /// this one.
+    /// Returns whether a node of the cluster may still run a release before 0.1.7, which must not receive messages from
+    /// this build.
     pub(crate) fn locks_out_old_builds(&self) -> bool {
         self.locks_out_old_builds.load(Ordering::Relaxed)
     }
 
-    /// Sets whether this node sends a hello that pre-migration builds reject.
+    /// Sets whether this node sends a hello that releases before 0.1.7 reject.
     pub fn set_lock_out_old_builds(&self, shuts_out: bool) {
         self.locks_out_old_builds.store(shuts_out, Ordering::Relaxed);
     }
@@ -137,7 +140,7 @@ impl SharedIdentity {
     }
 }
 
-/// An address at which the network listens, and the channels that it serves there.
+/// An address at which the transport listens, and the channels that it serves there.
 #[derive(Clone, Debug)]
 pub struct ListenAddress {
     /// The address to bind, as `host:port`.
@@ -152,7 +155,7 @@ impl ListenAddress {
     }
 }
 
-/// The queue, frame and connection limits of a network, taken from the configuration.
+/// The queue, frame and connection limits of a node's transport, taken from the configuration.
 #[derive(Clone, Copy, Debug)]
 pub struct NetworkLimits {
     /// The maximum number of queued envelopes per peer and channel. Further ones are dropped and reported.
@@ -179,7 +182,7 @@ impl From<&Limits> for NetworkLimits {
     }
 }
 
-/// The parameters for starting a network.
+/// The parameters for starting a [`Transport`](super::Transport).
 #[derive(Clone, Debug)]
 pub struct NetworkSetup {
     /// The identity of this node.
@@ -197,7 +200,8 @@ pub struct EnvelopeSender {
     pub identity: Identity,
     /// The envelope's sequence number, which is unique within the sender's incarnation.
     pub seq: u64,
-    /// The number of durable batches in the sender's data directory.
+    /// The number of durable write batches in the sender's data directory, from which a stale copy of that directory is
+    /// detected.
     pub durable_batch: u64,
 }
 
@@ -216,7 +220,7 @@ pub enum ReplyPath {
 }
 
 /// Whether an outbound connection leads to the intended node. The node decides this from its address book, which the
-/// network cannot see.
+/// transport cannot see.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum PeerVerdict {
     /// The connected node is the one that is registered at the address.
@@ -270,7 +274,7 @@ impl SentWrites {
     }
 }
 
-/// An incoming message or a change of connectivity, which the network reports to the node.
+/// An incoming message or a change of connectivity, which the transport reports to the node.
 #[derive(Debug)]
 pub enum NetworkEvent {
     /// An envelope arrived and passed the version, checksum, cluster and incarnation checks.

@@ -26,8 +26,8 @@ pub struct PlatformParts {
 
 /// A cheaply cloned handle to the clock, executor, network and disk of one node or client.
 ///
-/// The parts are trait objects, so no code is generic over its world, and the same machine code runs on tokio and in
-/// the simulator.
+/// The parts are trait objects, so a node's code needs no type parameter for them, and the same machine code runs on
+/// tokio and in the simulator.
 #[derive(Clone)]
 pub struct Platform(Arc<PlatformParts>);
 
@@ -128,7 +128,7 @@ impl Platform {
         self.0.disk.clone()
     }
 
-    /// Returns the network, for questions about TLS and about callers.
+    /// Returns the network, which reports the state of TLS and classifies the addresses of callers.
     pub fn network(&self) -> &dyn Network {
         &*self.0.network
     }
@@ -149,7 +149,8 @@ impl Platform {
         self.0.simulator.as_deref()
     }
 
-    /// Returns whether this is a simulated machine. Only there are the trace events of each request of any use.
+    /// Returns whether this is a simulated machine. A real node can skip work that only the simulator's checks need,
+    /// such as building trace events.
     pub fn is_simulated(&self) -> bool {
         self.0.simulator.is_some()
     }
@@ -175,10 +176,10 @@ impl fmt::Debug for Platform {
     }
 }
 
-/// The bound for a user's program that runs both on a real machine, with [`RealEnv`](super::real::RealEnv), and in the
-/// simulator, with `matrixkv_sim::testing::TestEnv`.
+/// The environment of a user's program. A program that is generic over this trait runs both on a real machine, with
+/// [`RealEnv`](super::real::RealEnv), and in the simulator, with `matrixkv_sim::testing::TestEnv`.
 pub trait Env: Clone + Send + Sync + 'static {
-    /// Returns the handle that does the work.
+    /// Returns the [`Platform`] to which the other methods delegate.
     #[doc(hidden)]
     fn platform(&self) -> &Platform;
 

@@ -1,5 +1,5 @@
-//! The traits that a world implements. [`real`](super::real) implements them with tokio, and the simulator with madsim.
-//! The fourth part of a world, [`Disk`](super::Disk), is defined in `matrixkv-base`, since the engine needs it too.
+//! The traits for the parts of a [`Platform`]. [`real`](super::real) implements them with tokio, and the simulator with
+//! madsim. The fourth part, [`Disk`](super::Disk), is defined in `matrixkv-base`, since the engine needs it too.
 
 use std::{io, time::Duration};
 
@@ -157,7 +157,8 @@ pub trait ByteStream: AsyncRead + AsyncWrite + Unpin + Send {
     }
 }
 
-/// The amount of work in one turn of a state machine.
+/// The amount of work in one iteration of a state machine's event loop, for which the simulator charges virtual CPU
+/// time.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct CpuWork {
     /// The number of requests and messages processed.
@@ -176,7 +177,7 @@ pub trait Simulator: Send + Sync {
     /// Returns a future that resolves when a CPU would have finished `work`.
     fn compute(&self, work: CpuWork) -> BoxFuture<'_, ()>;
 
-    /// Sees a message for `address` before it is queued.
+    /// Shows the simulator a message for `address`, before the transport queues it.
     fn on_send(&self, address: &str, body: &Body);
 
     /// Returns the events that a node receives in place of `events`, with some messages lost, delayed or duplicated.

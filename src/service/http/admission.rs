@@ -46,7 +46,7 @@ async fn serve_scan_page(gateway: &Gateway, app: &App, request: Request) -> Resu
     Ok(call(app, request).await)
 }
 
-/// Serves a cluster status request, and charges the response to `status_responses` until the client has read it.
+/// Serves a cluster status request, and charges the response to the memory pool `views` until the client has read it.
 async fn serve_cluster_status(views: &Pool, app: &App, request: Request) -> Result<Response, PoolExhausted> {
     let collecting = views.try_reserve_capped(STATUS_RESERVATION_BYTES)?;
     let response = call(app, request).await;

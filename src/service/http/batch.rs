@@ -1,5 +1,6 @@
 //! `POST /batch`: independent gets, sets and deletes in one request. Each operation is called a part. The parts run
-//! concurrently, like the commands of a Redis pipeline, so they share turns, raft entries and disk syncs.
+//! concurrently, like the commands of a Redis pipeline, so they share iterations of the store's event loop, raft
+//! entries and disk syncs.
 //!
 //! Invariants:
 //! - each part goes through [`Gateway::execute`] separately, with its own permission check, in-flight permit, deadline
@@ -40,11 +41,11 @@ use crate::{
     wire::{ConditionResult, Found, Op, OpResult, ReadDetail},
 };
 
-/// Bytes of each batch response that are not charged to the budget, so that small batches still work while other
-/// clients have exhausted it.
+/// Bytes of each batch response that are not charged to the node's memory budget, so that small batches still work
+/// while other clients have exhausted it.
 const UNCHARGED_BYTES: usize = 16 << 10;
-/// Bytes charged for each response line, excluding its value and route hint. They are reserved before any part starts,
-/// so that lack of memory cannot lose the outcome of a write.
+/// Bytes charged for each response line, excluding its value and route hint. They are reserved before any operation of
+/// the batch starts, so that lack of memory cannot lose the outcome of a write.
 const LINE_OVERHEAD_BYTES: usize = 256;
 /// Target size of a response chunk, in bytes. A chunk ends with the first line that reaches this size.
 const CHUNK_BYTES: usize = 64 << 10;

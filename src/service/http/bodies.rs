@@ -82,7 +82,8 @@ pub(super) async fn read_body(gateway: &Gateway, body: Body) -> Result<RequestBo
     read_body_limited(gateway, body, gateway.limits.body_bytes_max, || body_too_long(&gateway.limits)).await
 }
 
-/// Reads and parses the JSON body of an admin command. `mistake` is the prefix of the error message for invalid JSON.
+/// Reads and parses the JSON body of an admin command. `error_prefix` is the prefix of the error message for invalid
+/// JSON.
 pub(super) async fn read_json<T: DeserializeOwned>(
     gateway: &Gateway,
     body: Body,

@@ -58,8 +58,9 @@ impl From<&User> for ExportedUser {
     }
 }
 
-/// Returns the request path for the export page that starts at the escaped key `from`. `view` comes from the previous
-/// page, and is `None` only for the first page and for pages of a consistent snapshot.
+/// Returns the request path for the export page that starts at the escaped key `from`. `view` identifies the
+/// point-in-time view that a store keeps pinned between pages. It comes from the previous page, and is `None` only for
+/// the first page and for pages of a consistent snapshot.
 pub fn path(from: &str, view: Option<&str>, bytes_max: u32) -> String {
     format!("{}&from={}", path_without_key(view, bytes_max), utf8_percent_encode(from, NON_ALPHANUMERIC))
 }
@@ -128,8 +129,8 @@ async fn export_page(gateway: &Exporter, asked: Result<ExportParams, ApiError>) 
     write_page(gateway, page, snapshot.is_some()).unwrap_or_else(|full| error_response(&ApiError::for_key("", full)))
 }
 
-/// Encodes an export page as a JSON response. Pages of a consistent snapshot omit the view, since the snapshot
-/// identifies it.
+/// Encodes an export page as a JSON response. Pages of a consistent snapshot omit the id of the store's pinned view,
+/// since the snapshot's id already selects that view.
 pub(super) fn write_page(
     gateway: &Gateway,
     mut page: Exported,
@@ -229,7 +230,7 @@ fn parse_export_params(uri: &Uri, mut from: Bytes, gateway: &Gateway) -> Result<
     Ok(ExportParams { from, view, snapshot, bytes_max })
 }
 
-/// Parses the `view` parameter, which has the form `STORE.INCARNATION.NUMBER`.
+/// Parses the query parameter `view`, which has the form `STORE.INCARNATION.NUMBER`.
 fn parse_view(text: &str) -> Option<HeldView> {
     let numbers: Result<Vec<u64>, _> = text.split('.').map(str::parse).collect();
     let [store, incarnation, number] = numbers.ok()?[..] else { return None };

@@ -45,8 +45,8 @@ pub(super) enum StringEncoding {
 /// Builds a JSON response incrementally, and reserves memory for it as it grows.
 pub(super) struct JsonBuilder<'a> {
     pool: &'a Pool,
-    /// How many more bytes may be charged to the pool. The cap lets a response larger than the pool succeed when the
-    /// pool is otherwise unused.
+    /// How many more bytes may be charged to the memory pool for responses. The cap lets a response larger than the
+    /// pool succeed when the pool is otherwise unused.
     chargeable_bytes_left: usize,
     /// Upper bound on the escaped bytes that a connection buffers at any time.
     buffered_bytes_max: usize,
@@ -153,7 +153,7 @@ impl JsonBuilder<'_> {
         Ok(json_body(StatusCode::OK, Body::new(body)))
     }
 
-    /// Charges `tail` to the pool and moves it into `parts`.
+    /// Charges `tail` to the memory pool for responses and moves it into `parts`.
     fn flush_tail(&mut self) -> Result<(), PoolExhausted> {
         self.reserve(self.tail.len())?;
         self.length += self.tail.len();

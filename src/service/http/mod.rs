@@ -6,8 +6,8 @@
 //!   L, check `answer`);
 //! - every header or parameter that would change the meaning of a request is either honoured or rejected, never ignored
 //!   (test `writes_refuse_headers_that_they_cannot_obey`);
-//! - this module limits the memory of cluster status responses, and [`crate::front`] limits that of request bodies and
-//!   all other responses (test `long_heads_and_open_consoles_are_bounded`).
+//! - this module limits the memory of cluster status responses, and [`crate::gateway`] limits that of request bodies
+//!   and all other responses (test `long_heads_and_open_consoles_are_bounded`).
 
 mod admission;
 mod api;

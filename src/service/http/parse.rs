@@ -71,7 +71,7 @@ pub(super) fn idempotency_key(headers: &HeaderMap) -> Result<Option<HeaderValue>
     Ok(name.cloned())
 }
 
-/// Parses the value of the `snapshot_id` parameter, the id of a consistent snapshot.
+/// Parses the value of the query parameter `cut`, the id of a consistent snapshot.
 pub(super) fn snapshot_id(value: &str) -> Result<ConsistentSnapshotId, ApiError> {
     value.parse().map_err(|_| ApiError::bad_request("", format!("cut={value}: the cut of an earlier answer is valid")))
 }

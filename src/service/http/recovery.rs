@@ -71,7 +71,7 @@ pub(super) async fn preview(gateway: Viewer, uri: Uri) -> Response {
     }
 }
 
-/// Returns the node names in the repeated query parameter `parse_lost_nodes`.
+/// Returns the node names in the repeated query parameter `lost`.
 fn parse_lost_nodes(uri: &Uri) -> Result<Vec<String>, ApiError> {
     let value = |(name, value): (String, String)| match name.as_str() {
         "lost" => Ok(value),

@@ -26,7 +26,8 @@ const PATHS_WITH_PARAMETERS: [&str; 8] =
 const EMPTY_BODY_BYTES_MAX: u64 = 4;
 
 /// Builds a router with the state type `$state` from a table of paths, methods and handlers. Each route also declares a
-/// probe whose name starts with `$title`. GET handlers serve HEAD too, and axum drops the body.
+/// coverage probe for the simulator, whose name starts with `$title`. GET handlers serve HEAD too, and axum drops the
+/// body.
 macro_rules! routes {
     ($title:literal, $state:ty, $($path:literal: $($method:ident $handler:expr),+;)+) => {{
         use axum::{handler::Handler, http::Method};
@@ -48,7 +49,7 @@ pub(super) use routes;
 pub(super) struct Endpoint<S> {
     pub method: Method,
     pub handler: fn(Request, S) -> BoxFuture<'static, Response>,
-    /// Fires the route's probe if the response shows that the request was served.
+    /// Fires the route's coverage probe if the response shows that the request was served.
     pub probe: fn(&Response),
 }
 

@@ -73,7 +73,8 @@ fn encode_page(
     Ok(json.finish()?)
 }
 
-/// Decodes a [`TimedValue`], and appends its value, remaining TTL and stamp to `json`.
+/// Decodes a [`TimedValue`], and appends to `json` its value, its remaining TTL, and the Unix time from which that TTL
+/// counts.
 fn write_timed(json: &mut JsonBuilder<'_>, row: &Bytes) -> Result<(), Error> {
     let TimedValue { value, millis_left, stamp } = decode(row).map_err(|_| Error::unexpected_reply("a scan"))?;
     json.value(&value)?;
@@ -179,8 +180,8 @@ fn parameters(uri: &Uri, limits: &Limits) -> Result<ScanParams, ApiError> {
             "start" => range.start = value.into_bytes(),
             "start-base64" => {
                 let start = base64(&name, &value)?;
-                // The map is sorted, so `start` is already parsed. A client may send both forms of the previous page's
-                // `next`, and they can differ, see `next_key_as_text`.
+                // Parameters are visited in alphabetical order, so `start` was parsed before `start-base64`. A client
+                // may send both forms of the previous page's `next`, and they can differ, see `next_key_as_text`.
                 let is_next = range.start.ends_with(&[0]) && range.start < start;
                 if !(range.start.is_empty() || start.is_empty() || range.start == start || is_next) {
                     return Err(ApiError::bad_request("", "start and start-base64 name different keys"));
@@ -192,7 +193,7 @@ fn parameters(uri: &Uri, limits: &Limits) -> Result<ScanParams, ApiError> {
             "end" => range.end = value.into_bytes(),
             "end-base64" => {
                 let end = base64(&name, &value)?;
-                // The map is sorted, so `end` is already parsed.
+                // Parameters are visited in alphabetical order, so `end` was parsed before `end-base64`.
                 if !(range.end.is_empty() || end.is_empty() || range.end == end) {
                     return Err(ApiError::bad_request("", "end and end-base64 name different keys"));
                 }

@@ -34,7 +34,7 @@ pub(super) async fn txn(gateway: &Gateway, head: &Parts, body: Body) -> Result<R
     let program = program(&std::mem::take(&mut body.bytes), &gateway.limits)?;
     let Program { conditions, then, otherwise } = &program;
     let entries = conditions.len() + then.len() + otherwise.len();
-    // Cap the charge at what is left of the pool's size, so that any request succeeds when the pool is otherwise
+    // Cap the charge at what is left of the memory pool's size, so that any request succeeds when the pool is otherwise
     // unused.
     let counted = spare.min(entries * ENTRY_OVERHEAD_BYTES);
     let _entries = gateway.budget.requests.try_reserve(counted).map_err(|full| ApiError::for_key("", full))?;

@@ -24,8 +24,8 @@ pub(super) async fn finish(gateway: Admin, body: Body) -> Response {
         let UpgradeCommand::Finish {} = read_json_object(&gateway, body).await?;
         let status = gateway.cluster_status().await;
         let mut upgrade = versions(&gateway, &status)?;
-        // Check before releasing the holds. If a node still ran an older build, upgrading it later would finalize the
-        // upgrade without anyone confirming it.
+        // Check the nodes' builds before telling them to stop holding the upgrade open. If a node still ran an older
+        // build, upgrading it later would finalize the upgrade without anyone confirming it.
         require_newest_builds(&status.stores, upgrade.newest_version)?;
         if upgrade.cluster_version < upgrade.newest_version {
             gateway.finish_upgrade();

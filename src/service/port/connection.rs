@@ -30,7 +30,7 @@ pub(crate) struct Connection {
 pub(super) struct CloseSignals {
     pub closing: Signal,
     /// Raised when a newer connection needs this one's slot. Set only on a spare connection, which was accepted beyond
-    /// the limits.
+    /// the port's connection limits to serve health probes.
     pub evicted: Option<Signal>,
 }
 

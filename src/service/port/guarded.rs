@@ -67,8 +67,8 @@ impl RequestProgress {
         self.connection_waker.wake();
     }
 
-    /// Records that the protocol is waiting for input. `has_partial_frame` is whether it has already buffered part of
-    /// the next request, in which case the stall timeout applies.
+    /// Records that the protocol is waiting for input. `has_part` is whether it has already buffered part of the next
+    /// request, in which case the stall timeout applies.
     pub fn await_request(&self, has_part: bool) {
         if self.is_in_request() || !has_part {
             self.end_request();

@@ -22,8 +22,8 @@ pub(crate) trait Handler: Send + Sync + 'static {
     /// Returns the response to `request`.
     fn handle(&self, request: Request) -> impl Future<Output = Response> + Send;
 
-    /// Returns the response that rejects `request` with `error` on a connection beyond the limits, or `None` if it is a
-    /// health probe, which is served anyway.
+    /// Returns the response that rejects `request` with `error` on a connection beyond the port's connection limits, or
+    /// `None` if it is a health probe, which is served anyway.
     fn refuse_unless_probe(&self, request: &Request, error: Error) -> Option<Response>;
 
     /// Returns whether the client whose request begins with these bytes retries after a closed connection, but not
@@ -63,7 +63,7 @@ pub(crate) trait DynHandler: Send + Sync + 'static {
     fn close_requested(&self) -> BoxFuture<'_, ()>;
 }
 
-/// Adapts an [`DynHandler`] to the [`Handler`] trait.
+/// Adapts a [`DynHandler`] to the [`Handler`] trait.
 pub(super) struct ErasedHandler(pub Arc<dyn DynHandler>);
 
 impl Handler for ErasedHandler {
@@ -84,7 +84,8 @@ impl Handler for ErasedHandler {
     }
 }
 
-/// Serves the routes of a tool port. All of them are cheap, so all are treated as health probes.
+/// Serves the routes of an auxiliary port, such as Prophet's client URL. All of them are cheap, so all are treated as
+/// health probes.
 impl DynHandler for Router {
     fn handle(self: Arc<Self>, request: Request) -> BoxFuture<'static, Response> {
         TowerToHyperService::new(Router::clone(&self)).call(request).map(|Ok(answer)| answer).boxed()

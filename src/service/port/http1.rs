@@ -1,4 +1,5 @@
-//! Serves HTTP/1.1 on a connection. hyper runs on the `Env`'s streams and clock, so the simulator exercises it too.
+//! Serves HTTP/1.1 on a connection. hyper runs on the [`Platform`]'s streams and clock, so the simulator exercises it
+//! too.
 
 use std::{
     convert::Infallible,

@@ -1,5 +1,4 @@
-//! Serves HTTP/2 on a connection. Nothing here is generic over `Env`, so it is compiled once for both the server and
-//! the simulator.
+//! Serves HTTP/2 on a connection.
 
 use std::{
     convert::Infallible,

@@ -1,4 +1,4 @@
-//! Implements hyper's timer with the `Env`'s clock, so that its timeouts also work in simulations.
+//! Implements hyper's timer with the [`Platform`]'s clock, so that its timeouts also work in simulations.
 
 use std::{
     future::Future,
@@ -12,7 +12,7 @@ use hyper::rt::{Sleep, Timer};
 
 use crate::env::Platform;
 
-/// A hyper timer that sleeps on the `Env`'s clock. Its `Instant`s need not match that clock, because hyper only
+/// A hyper timer that sleeps on the [`Platform`]'s clock. Its `Instant`s need not match that clock, because hyper only
 /// compares them with each other.
 #[derive(Clone)]
 pub(super) struct EnvTimer(pub Platform);

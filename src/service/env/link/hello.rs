@@ -16,8 +16,8 @@ pub(super) const MAGIC: [u8; 8] = *b"MATRIXKV";
 /// The protocol number in a normal hello. Releases up to 0.1.7 send this number and reject any other.
 pub const PROTOCOL: u32 = protocol(ClusterVersion::FIRST);
 
-/// The protocol number that a migrated node sends to lock out older builds. They reject this hello, and cannot send an
-/// envelope before they have accepted one.
+/// The protocol number that a node sends after it has migrated the data of a release before 0.1.7, to lock out nodes
+/// that still run such a release. They reject this hello, and cannot send an envelope before they have accepted one.
 const PROTOCOL_AFTER_MIGRATION: u32 = protocol(ClusterVersion::OLDEST);
 
 /// Builds a protocol number. The upper bits hold the cluster version that the peer must support, and the low byte holds

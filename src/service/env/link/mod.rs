@@ -11,7 +11,7 @@
 //! - a frame is decoded only when it is complete and its checksum matches (test `a_flipped_bit_never_passes`);
 //! - a frame's declared length is checked against the limit first, and memory grows only with the bytes received
 //!   (test `an_announced_length_allocates_nothing`);
-//! - a verdict closes the link permanently (test `a_flipped_bit_never_passes`).
+//! - a link that has returned a [`CloseReason`] stays closed (test `a_flipped_bit_never_passes`).
 //!
 //! The link sends no keep-alives. Raft heartbeats detect an unresponsive peer, and [`super::real`] relies on the kernel
 //! to close dead connections.

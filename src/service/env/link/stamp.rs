@@ -1,4 +1,4 @@
-//! The header fields of an envelope, which the sending network fills in and the receiving network verifies.
+//! The header fields of an envelope, which the sender's transport fills in and the receiver's transport verifies.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -18,7 +18,7 @@ pub struct EnvelopeStamper {
 
 impl EnvelopeStamper {
     /// Wraps `body` in an envelope for the receiver's incarnation `to`. Sequence numbers start at 1. `durable_batch` is
-    /// the durable batch count that the sender announces.
+    /// the number of durable write batches in the sender's data directory, from which peers detect a stale copy of it.
     pub fn envelope(&self, ours: &Identity, durable_batch: u64, to: Incarnation, body: Body) -> Envelope {
         assert!(!ours.node.is_none() && !ours.incarnation.is_none(), "a node without a name sends");
         let seq = self.last_seq.fetch_add(1, Ordering::Relaxed) + 1;

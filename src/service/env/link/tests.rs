@@ -54,7 +54,7 @@ fn link() -> Link {
     Link::new(&[Channel::Client], BYTES_MAX)
 }
 
-/// Feeds `chunks` to `link`. Returns the decoded events, and the verdict if the link closed.
+/// Feeds `chunks` to `link`. Returns the decoded events, and the reason if the link closed.
 fn feed<'a>(link: &mut Link, chunks: impl IntoIterator<Item = &'a [u8]>) -> (Vec<LinkEvent>, Option<CloseReason>) {
     let mut heard = Vec::new();
     for chunk in chunks {

@@ -24,7 +24,7 @@ impl CacheGuess {
         self.is_enabled.load(Relaxed)
     }
 
-    /// Enables the estimate, once the file system turns out not to support non-blocking reads.
+    /// Enables latency-based guessing, once the file system turns out not to support non-blocking reads.
     pub fn enable(&self) {
         self.is_enabled.store(true, Relaxed);
     }
@@ -33,7 +33,7 @@ impl CacheGuess {
         self.fast_reads_needed.load(Relaxed) > 0
     }
 
-    /// Runs `read`, which reads `bytes` bytes, and records its latency if the estimate is enabled.
+    /// Runs `read`, which reads `bytes` bytes, and records its latency if latency-based guessing is enabled.
     #[allow(clippy::disallowed_methods, reason = "it measures a system call of the real disk")]
     pub fn timed<T>(&self, bytes: usize, read: impl FnOnce() -> T) -> T {
         if !self.is_enabled() {

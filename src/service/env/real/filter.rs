@@ -42,8 +42,8 @@ pub(super) fn refuse(mut stream: TcpStream, reason: &str, protocol: PortKind) {
     log::warn!("a connection is refused: {reason}");
     let refusal = protocol.refusal(reason);
     let Ok(permit) = LINGER_PERMITS.try_acquire() else {
-        // Too many rejections are pending, so write without waiting. The socket is non-blocking, and the whole refusal
-        // fits into its empty send buffer.
+        // Too many rejected connections are still open, so write the reason and close without waiting. The socket is
+        // non-blocking, and the whole refusal fits into its empty send buffer.
         let _ = stream.into_std().and_then(|mut stream| stream.write_all(&refusal));
         return;
     };

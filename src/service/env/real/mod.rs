@@ -1,5 +1,5 @@
 //! The production environment: tokio's timers, tasks and TCP, and the operating system's files and randomness. All
-//! other modules access these through an [`Env`].
+//! other modules access these through a [`Platform`].
 
 #![allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "this is the real world")]
 
@@ -85,6 +85,7 @@ struct FirstPanic {
 }
 
 struct RealClock {
+    /// The machine's uptime when this clock was created, from which its instants count.
     start: Duration,
 }
 
@@ -95,6 +96,7 @@ struct RealExecutor {
 
 struct RealNetwork {
     dns_cache: DnsCache<Vec<SocketAddr>>,
+    /// The faults that a chaos test injects into outbound connections, if the process has a fault hook.
     links: Option<LinkFaults>,
     tls: Option<Tls>,
     filter: Option<Arc<dyn CallerFilter>>,
@@ -139,7 +141,7 @@ impl RealEnv {
         RealEnv { platform, first_panic }
     }
 
-    /// Returns the handle that the node and the tools take.
+    /// Returns this environment's [`Platform`], on which a node or a command-line tool runs.
     #[doc(hidden)]
     pub fn into_platform(self) -> Platform {
         self.platform

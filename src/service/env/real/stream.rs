@@ -36,8 +36,8 @@ pub struct RealStream {
     transport: StreamState,
     /// Whether nothing has been read yet. The first bytes reveal whether only one of the two sides uses TLS.
     is_unread: bool,
-    /// `Some` on an outbound TLS stream until its first write, which holds back reads. Contains the waker of a blocked
-    /// reader, if any.
+    /// `Some` on an outbound TLS stream until its first write. Reads wait until then, see [`Self::poll_first_read`].
+    /// Contains the waker of a blocked reader, if any.
     early_reader: Option<Option<Waker>>,
     /// Set if the handshake accepts any client certificate. The certificate then identifies a user only if this
     /// verifier reports it as valid.

@@ -136,7 +136,7 @@ fn lacks_ipv6(error: &io::Error) -> bool {
     )
 }
 
-/// Connects to `address`, which resolves to `sockets`. Applies the injected faults of `link_faults` and performs a TLS
+/// Connects to `address`, which resolves to `sockets`. Applies the injected faults of `links` and performs a TLS
 /// handshake, if those are set.
 pub(super) async fn connect(
     address: &str,

@@ -40,8 +40,8 @@ const LINGER_BYTES_MAX: u64 = 1 << 20;
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(2);
 
-/// How long a connection from a foreign cluster is inspected. A Prophet member without a leader requests votes within
-/// this time.
+/// How long a connection from a foreign cluster is read before it is rejected, to see whether that cluster treats this
+/// node as a Prophet member. A Prophet member without a leader requests votes within this time.
 const INSPECT_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The reason why a connection closed or could not be established.
@@ -131,7 +131,8 @@ impl Connection {
                 shared.report(NetworkEvent::ForeignRaftMessage { peer: *peer }).await;
             }
             writer.send_refusal(shared, &mut reader, end).await;
-            // Do not report a refusal, or the node would go on to inspect every connection from that cluster.
+            // Do not report a refusal. The node reacts to one by requesting another inspection, so every connection
+            // from that cluster would be inspected.
             return Err(ConnectionEnd::Broken("it is of another cluster".into()));
         }
         Self::finish_handshake(shared, reader, writer, link, heard).await
@@ -201,7 +202,7 @@ impl Connection {
 }
 
 /// Waits for the node to start shutting down, then stops accepting envelopes. After the last pending write has its
-/// response, or after a timeout, tells the writer to send the goodbye.
+/// response, or after a timeout, tells the writer to send the [goodbye frame](super::goodbye).
 async fn drain_on_shutdown(shared: &NetworkState, writes: &WriteTracker, outbox: &Outbox) {
     shared.shutting_down.signal().raised().await;
     writes.close();

@@ -86,7 +86,7 @@ impl Dialer {
         }
     }
 
-    /// Closes the queue and removes this peer from the network. Returns false, and does neither, if an envelope has
+    /// Closes the queue and removes this peer from the transport. Returns false, and does neither, if an envelope has
     /// been queued in the meantime.
     fn remove_if_idle(&self) -> bool {
         let mut dialled = lock(&self.shared.dialled);

@@ -82,7 +82,8 @@ impl WriteTracker {
         lock(&self.0).pending.is_empty()
     }
 
-    /// Returns the goodbye to send, or `None` if [`Self::close`] has not been called.
+    /// Returns the goodbye frame, which tells the peer the last envelope that was accepted, or `None` if
+    /// [`Self::close`] has not been called.
     pub fn goodbye(&self) -> Option<Goodbye> {
         let state = lock(&self.0);
         state.is_closed.then_some(Goodbye { last_accepted_seq: state.last_accepted_seq })

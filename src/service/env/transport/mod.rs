@@ -1,5 +1,5 @@
-//! Implements [`Network`] over byte streams. The server runs this code over TCP, and the simulator runs it over
-//! simulated streams.
+//! [`Transport`] carries messages between nodes over byte streams. The server runs this code over TCP, and the
+//! simulator runs it over simulated streams.
 //!
 //! A node dials one connection for each channel and address that it sends to, and responds on the connection on which a
 //! request arrived. A connection is dialled on demand. It stays open until it fails, or until the node finds that it
@@ -8,8 +8,8 @@
 //! An envelope is queued while its peer is being dialled. A request is reported as [`NetworkEvent::Dropped`] if
 //! dialling fails, if the connection breaks before the request is written, or if the queue is full. Raft messages and
 //! responses are dropped silently, since no caller waits for them. Once an envelope has been written, its delivery is
-//! unknown. [`NetworkEvent::PeerLost`] reports this when the connection breaks, unless the peer settles it with a
-//! [`goodbye`].
+//! unknown. [`NetworkEvent::PeerLost`] reports this when the connection breaks, unless the peer says in a [`goodbye`]
+//! which requests it accepted.
 //!
 //! Invariants:
 //! - `send` and `reply` never block, so no caller can be part of a deadlock (by construction);
@@ -74,11 +74,11 @@ const SHUTDOWN_POLL_INTERVAL: Duration = Duration::from_millis(5);
 pub struct Transport {
     shared: Arc<NetworkState>,
     allowed: AllowList,
-    /// Held only by the network's handles. Dropping the last one stops all background tasks.
+    /// Held only by the clones of this transport. Dropping the last one stops all background tasks.
     _alive: Arc<SignalSender>,
 }
 
-/// The state that all tasks of a network share.
+/// The state that all tasks of a [`Transport`] share.
 struct NetworkState {
     env: Platform,
     identity: SharedIdentity,
@@ -99,7 +99,7 @@ struct NetworkState {
     events: mpsc::Sender<NetworkEvent>,
     /// Buffers `Dropped` events for a task that forwards them to `events`, since `send` must not block on that queue.
     dropped: mpsc::Sender<NetworkEvent>,
-    /// Raised when the last handle of the network is dropped.
+    /// Raised when the last clone of the [`Transport`] is dropped.
     stopped: Signal,
 }
 
@@ -177,8 +177,8 @@ impl Transport {
 
     /// Sends `body` back to the sender of an envelope. The message is lost if that connection has closed.
     pub fn reply(&self, via: &ReplyPath, mut body: Body) {
-        // Remove a leader hint that is not on the list. The receiver would follow the redirect, and Prophet's metadata
-        // may still contain the leader's old address.
+        // Remove a leader hint that is not on the [allow list](Self::allowed). The receiver would follow the redirect,
+        // and Prophet's metadata may still contain the leader's old address.
         if let Body::Response { response, .. } = &mut body
             && let Response::Prophet(ProphetReply::NotLeader(leader)) | Response::Join(JoinReply::NotLeader(leader)) =
                 response
@@ -231,13 +231,13 @@ impl Transport {
 }
 
 impl NetworkState {
-    /// Spawns `task`, and cancels it when the network shuts down.
+    /// Spawns `task`, and cancels it when the transport shuts down.
     fn spawn(self: &Arc<Self>, name: &'static str, task: impl Future<Output = ()> + Send + 'static) {
         let (over, events) = (self.stopped.clone(), self.events.clone());
         self.env.spawn(name, async move {
             tokio::select! {
                 biased;
-                // `stopped` is raised when the last handle of the network is dropped.
+                // `stopped` is raised when the last clone of the transport is dropped.
                 () = over.raised() => {}
                 () = events.closed() => {}
                 () = task => {}
@@ -292,7 +292,7 @@ impl NetworkState {
         self.report(NetworkEvent::Refused { peer, address, channels, reason }).await;
     }
 
-    /// Formats `verdict` for the log. A pre-migration build that rejects our hello cannot suggest a fix, so this side
+    /// Formats `verdict` for the log. A release before 0.1.7 that rejects our hello cannot suggest a fix, so this side
     /// appends the upgrade instructions.
     fn explain(&self, verdict: &CloseReason) -> String {
         if matches!(verdict, CloseReason::RejectedByPeer(_)) && self.identity.locks_out_old_builds() {

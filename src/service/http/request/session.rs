@@ -11,9 +11,9 @@ pub const CLIENT_SESSION: HeaderName = HeaderName::from_static("client-session")
 
 const NAME_BYTES_MAX: usize = 255;
 
-/// How far a sequence number may exceed the Unix time in microseconds (142 years). Other sessions must be able to go
-/// above the number of an expired session, so with a fixed maximum, one request could block all session writes
-/// permanently.
+/// How far a sequence number may exceed the Unix time in microseconds (142 years). A shard requires new sessions to
+/// exceed the numbers of expired ones. The limit grows with time, because one request that reached a fixed maximum
+/// could block all session writes permanently.
 const SEQUENCE_AHEAD_MAX: u64 = 1 << 52;
 
 /// A parsed `Client-Session` header: the session's name and the write's sequence number.

@@ -95,7 +95,7 @@ pub struct Tls {
 /// The TLS configuration built by the most recent load of the certificate files.
 #[derive(Debug)]
 struct TlsState {
-    /// The stamps of the files at load time, for detecting changes.
+    /// The metadata of the certificate files at load time, for detecting changes.
     file_stamps: Vec<Option<FileStamp>>,
     /// The wall-clock time at which the files were loaded.
     read_at: SystemTime,
