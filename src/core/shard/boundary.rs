@@ -18,7 +18,8 @@ pub(crate) fn valid_split_key(view: &View, range: &KeyRange, wanted: &[u8]) -> R
     let is_legal = |key: &Vec<u8>| *key > range.start && range.contains(key) && !is_etcd_head(key);
     for key in WriteId::keys_separated_by(wanted).filter(|key| range.contains(key)) {
         // If the key has no buckets yet, avoid only the resume positions that scans return (the key plus zero bytes).
-        // Clients may store any number of their own keys in the bucket range, and such a shard must still split.
+        // Clients may store any number of their own keys where the buckets would sort, and such a shard must still
+        // split.
         let is_position = wanted[key.len()..].iter().all(|byte| *byte == 0) && RowHeader::read(view, wanted)?.is_none();
         let needs_buckets = |head: RowHeader| is_position || head.row.writes.has_spilled();
         if WriteId::is_bucket(wanted) || RowHeader::read(view, key)?.is_some_and(needs_buckets) {

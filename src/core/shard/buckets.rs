@@ -26,8 +26,8 @@ use crate::{
 /// the key copies them.
 const INLINE_WRITE_IDS_MAX: Threshold<usize> = threshold!("row-write-ids", 16);
 
-/// The retry delay in milliseconds for a write whose id has no name, when the key's buckets can only be searched by
-/// name.
+/// The retry delay in milliseconds for a write whose id lacks its idempotency key (its *name*), when the written key's
+/// buckets can only be searched by name.
 const UNNAMED_ID_RETRY_MILLIS: u64 = 1000;
 
 /// A decoded bucket row, which holds write ids that have spilled from a busy key.
@@ -64,7 +64,8 @@ impl KvMachine {
         let mut wait = writes.millis_until_room(time);
         let mut wait_for_lookup = None;
         let own = BucketSelector::for_id(id);
-        // Search both kinds of buckets: an attempt from before the upgrade to cluster version 18 had no name.
+        // Search both kinds of buckets: an attempt from before the upgrade to cluster version 18 was stored by its
+        // request hash, since its id did not include the idempotency key.
         for (by, form) in [(BucketSelector::Name, id), (BucketSelector::Hash, id.without_name())] {
             let spilled_for = writes.spill_millis_left(by, time);
             let spills = by == own && self.should_spill(id, writes);
@@ -72,8 +73,8 @@ impl KvMachine {
                 continue;
             }
             if BucketSelector::for_id(form) != by {
-                // The sending node has not learned of the upgrade yet. It will soon send ids with names, so let it
-                // retry.
+                // The sending node has not learned of the upgrade to cluster version 18 yet. Its write ids will soon
+                // include the idempotency key, so let it retry.
                 wait_for_lookup = Some(UNNAMED_ID_RETRY_MILLIS);
                 continue;
             }
@@ -227,7 +228,7 @@ mod tests {
         let mut rig = Fixture::with_writes(100, true);
         (0..200).for_each(|number| assert_eq!(rig.write_named(number, "v"), Some(number + 1)));
         (0..200).for_each(|number| assert_eq!(rig.write_named(number, "v"), Some(number + 1)));
-        // These retries come through a node that has not learned of the upgrade.
+        // These retries come through a node that has not learned of the upgrade to cluster version 18.
         (0..100).for_each(|number| assert_eq!(rig.write(number, true), Ok(number + 1)));
         for number in 100..200 {
             let retried = rig.write(number, true);

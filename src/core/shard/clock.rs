@@ -92,7 +92,8 @@ impl KvMachine {
         }
     }
 
-    /// Merges in the `earliest_offset` wall-clock offset of the absorbed shard `right`, converted to this shard's time.
+    /// Raises this shard's `earliest_offset` to that of the absorbed shard `right`, if that is higher once it is
+    /// converted to this shard's time.
     pub(super) fn absorb_clock(&mut self, right: &KvMachine) {
         if let Some(clock) = &mut self.clock {
             let low = right.clock.and_then(|clock| clock.earliest_offset);

@@ -77,7 +77,7 @@ pub enum Command {
     Freeze {
         /// The shard's epoch version at proposal time.
         epoch_version: u64,
-        /// The stats that the proposer found small enough to merge. The command is a no-op if they have changed.
+        /// The shard stats that the proposer found small enough to merge. The command is a no-op if they have changed.
         sums: ShardStats,
     },
     /// Take over the keys of the frozen right neighbour.

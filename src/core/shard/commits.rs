@@ -15,15 +15,16 @@ use crate::{
 /// How long a commit is retained, in milliseconds of the shard's service time. The transaction's coordinator has given
 /// up by then.
 const RETENTION_MILLIS: u64 = 10_000;
-/// The maximum number of blocks retained. On a hot shard, each block holds up to 64 commits.
+/// The maximum number of commit bitmaps retained. On a hot shard, each bitmap holds up to 64 commits.
 const BLOCKS_MAX: Threshold<usize> = threshold!("commit-blocks", 2048);
-/// How many of the newest blocks are searched when a commit is recorded. A miss only wastes space on a duplicate block.
+/// How many of the newest commit bitmaps are searched for the one that covers a new commit. A miss only wastes space on
+/// a duplicate bitmap.
 const BLOCKS_SEARCHED: Threshold<usize> = threshold!("commit-blocks-searched", 16);
 
 /// The recent commits of a shard.
 #[derive(Clone, Debug, Default)]
 pub(super) struct RecentCommits {
-    /// The blocks of commits, oldest first.
+    /// The bitmaps of committed transactions, oldest first.
     blocks: VecDeque<CommitBitmap>,
     /// An upper bound for the shard's revision after any commit that is not tracked.
     floor: u64,
@@ -32,11 +33,12 @@ pub(super) struct RecentCommits {
 /// A bitmap of which of 64 consecutive transaction ids of one coordinator have committed.
 #[derive(Clone, Debug)]
 struct CommitBitmap {
+    /// The first of the 64 transaction ids that the bitmap covers.
     first: TxnId,
     bits: u64,
-    /// The shard's revision after the last commit in this block.
+    /// The shard's revision after the last commit in this bitmap.
     revision: u64,
-    /// The shard's service time at the last commit in this block, in milliseconds.
+    /// The shard's service time at the last commit in this bitmap, in milliseconds.
     time: u64,
 }
 
@@ -49,7 +51,7 @@ impl PartialEq for RecentCommits {
 
 impl Eq for RecentCommits {}
 
-/// Returns the first id of the block that contains `id`, and the bit mask for `id` in that block.
+/// Returns the first id of the [`CommitBitmap`] that covers `id`, and the bit mask for `id` in that bitmap.
 fn bitmap_position(id: TxnId) -> (TxnId, u64) {
     let bit = id.number % u64::from(u64::BITS);
     (TxnId { number: id.number - bit, ..id }, 1 << bit)

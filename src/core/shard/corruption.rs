@@ -36,7 +36,8 @@ impl KvMachine {
         let (old, cause) =
             (RowSummary::with_stats(ShardStats::default(), Some(&old)), ChangeCause::Write { id: None, is_done: true });
         self.replace_row(Bytes::copy_from_slice(key), old, &Row::default(), cause, batch);
-        // The row's contribution to the stats is unknown, so recompute them, and abandon any prepared split.
+        // The discarded row's contribution to the shard stats is unknown, so recompute them. Abandon any prepared split
+        // too, since it tracks the stats of its left half incrementally.
         self.prepared_split = None;
         self.stats = KvMachine::stats_of_readable_rows(&self.shard.range, batch)?;
         Ok(())

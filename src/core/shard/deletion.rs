@@ -18,13 +18,13 @@ use crate::{
     wire::{ChangeEvent, ChangeKind},
 };
 
-/// The maximum number of range tombstones in a shard. They are part of the machine's row, which is written in every
-/// turn and must stay small.
+/// The maximum number of range tombstones in a shard. They are stored in the state machine's metadata row, which is
+/// rewritten whenever entries are applied and must stay small.
 const TOMBSTONES_MAX: Threshold<usize> = threshold!("unswept-ranges", 16);
-/// The maximum number of rows, and of bytes, that one `Sweep` command processes.
+/// The maximum number of rows, and of bytes, that one `SweepTombstones` command processes.
 const SWEEP_LIMITS: (Threshold<usize>, usize) = (threshold!("sweep-rows", 2048), 1 << 20);
-/// The row and byte limits for the sweep that `DeleteRange` itself performs, so that a small range needs no `Sweep`
-/// command.
+/// The row and byte limits for the deleted rows that `DeleteRange` itself removes, so that a small range needs no
+/// `SweepTombstones` command.
 const FIRST_SWEEP_LIMITS: (Threshold<usize>, usize) = (threshold!("first-sweep-rows", 4), 16 << 10);
 
 impl KvMachine {
@@ -101,7 +101,7 @@ impl KvMachine {
         Ok(Reply::RangeDeleted { is_at_boundary: end == self.shard.range.end, end })
     }
 
-    /// Applies `Sweep`: removes the next batch of rows that a range tombstone hides.
+    /// Applies `SweepTombstones`: removes the next batch of rows that a range tombstone hides.
     pub(super) fn sweep(&mut self, batch: &mut Batch) -> Result<Reply, EngineError> {
         probe!(RangeDeletions, self.has_deleted_ranges(), "the rows of a deleted range are swept in slices");
         self.sweep_newest_tombstone(SWEEP_LIMITS, batch).map(|()| Reply::Done)

@@ -1,8 +1,8 @@
 //! The checks that every read applies to stored rows. `src/core/shard/README.md` lists each read path against each
 //! guard.
 //!
-//! A [`ShardView`] returns rows only if the shard serves them, and only as [`GuardedRow`] rows. Their fields are
-//! private to this file, so a read must get the value through one of three methods, each of which handles locks and
+//! A [`ShardView`] returns rows only if the shard serves them, and only wrapped in a [`GuardedRow`]. That type's fields
+//! are private to this file, so a read must get the value through one of three methods, each of which handles locks and
 //! TTLs: [`GuardedRow::current`], [`GuardedRow::pinned`] and [`GuardedRow::for_txn_read`]. The `tidy` test forbids
 //! reading the data table directly.
 //!

@@ -23,8 +23,8 @@ pub(crate) struct RowHeader {
 }
 
 impl RowHeader {
-    /// Decodes a row header from `get_preview`. Calls `whole` to read the full row if the header is longer than the
-    /// available prefix.
+    /// Decodes a row header from `glimpse`, the result of [`View::get_preview`]. Calls `whole` to read the full row if
+    /// the header is longer than the available prefix.
     #[inline]
     pub(super) fn new(
         key: &[u8],
@@ -68,7 +68,7 @@ impl RowHeader {
             .transpose()
     }
 
-    /// Scans the row headers from `prefix` to `end` in ascending order, like [`View::scan`].
+    /// Scans the row headers from `start` to `end` in ascending order, like [`View::scan`].
     pub fn scan<'a>(
         view: &'a View,
         start: &[u8],
@@ -77,7 +77,7 @@ impl RowHeader {
         RowHeader::scan_in(Order::Ascending, view, start, end)
     }
 
-    /// Scans the row headers from `prefix` to `end` in `order`, like [`View::scan_in`].
+    /// Scans the row headers from `start` to `end` in `order`, like [`View::scan_in`].
     pub fn scan_in<'a>(
         order: Order,
         view: &'a View,

@@ -211,7 +211,7 @@ impl KvMachine {
         self.removals.last_removal_revision(key)
     }
 
-    /// Returns this machine with the transaction fence of `other`, so that it rejects the same primary locks.
+    /// Returns this machine with the `txn_fence` of `other`, so that it denies a primary lock to the same transactions.
     pub(crate) fn with_txn_fence_from(self, other: &KvMachine) -> KvMachine {
         KvMachine { txn_fence: other.txn_fence, ..self }
     }

@@ -1,6 +1,6 @@
 //! Applies shard merges, which take three commands. `Freeze` stops the right shard from serving. `Absorb` carries its
-//! state machine and rows into the left shard's log. `Confirm` records that all members of the left shard have applied
-//! the `Absorb`. A merge is never rolled back.
+//! state machine and rows into the left shard's log. `ConfirmMerge` records that all members of the left shard have
+//! applied the `Absorb`. A merge is never rolled back.
 //!
 //! Invariants:
 //! - a frozen shard changes only its membership and its clock, so every copy of its rows is final;
@@ -126,7 +126,7 @@ impl KvMachine {
         Ok(Reply::Range(self.absorbed_response()))
     }
 
-    /// Applies `Confirm`: records that all members have applied the merge that produced `epoch_version`.
+    /// Applies `ConfirmMerge`: records that all members have applied the merge that produced `epoch_version`.
     pub(super) fn confirm_merge(&mut self, epoch_version: u64) -> Reply {
         planted!(ConfirmAnyVersion, let epoch_version = self.shard.epoch.version);
         if epoch_version == self.shard.epoch.version {

@@ -248,8 +248,9 @@ fn current_page<T>(
     Ok(match obstacle {
         Some((key, CurrentValue::Locked(owner))) => Err(ReadObstacle::Locked(Box::new(BlockingLock(key, owner)))),
         Some(_) => Err(expired_keys(shard, range, order, bytes_max, since, detail)?),
-        // If the page read past a newer lock, its value is older than the view. Without `next`, the page would look
-        // atomic, although it lacks keys that were removed after that transaction.
+        // If the page read past a lock taken after the scan began, its value may be older than the view. Set `next`, or
+        // the page would look like an atomic read of the whole range, although it lacks keys that were removed after
+        // the locking transaction.
         None => {
             let next = next.or_else(|| passed.map(|key| position_after_only_row(key, range, order)));
             Ok((Page { rows, next, end }, lock))

@@ -40,9 +40,9 @@ impl BucketSelector {
 }
 
 impl Entry {
-    /// Returns the kind of buckets that this entry marks as in use, if it is a spill marker. For buckets that are
-    /// selected by idempotency key, the marker is a copy of the last spilled id. No other stored id keeps its
-    /// `may_spill` flag.
+    /// Returns the kind of buckets that this entry marks as in use, if it is a *spill marker*: an entry which records
+    /// that the key has moved write ids into [buckets](super::buckets). For buckets that are selected by idempotency
+    /// key, the marker is a copy of the last spilled id. No other stored id keeps its `may_spill` flag.
     fn spill_marker(&self) -> Option<BucketSelector> {
         match self.write {
             RecentWrite::Spill => Some(BucketSelector::Hash),

@@ -120,8 +120,8 @@ impl ReplaySummary {
         }
         let mut found =
             ReplayTable::read(shard, &replay_key(id.bytes(), 0), &replay_key(id.bytes(), u64::MAX), batch)?.0;
-        // For an `Idempotency-Key`, the key's row has already identified the user. Only a session also tries the
-        // anonymous user.
+        // For an `Idempotency-Key`, the write id found in the key's row has already identified the user. Only a write
+        // in a client session also tries the anonymous user.
         let anonymous = id.sequence().map(|sequence| sequence.anonymous().user);
         let own =
             [user_of(id)].into_iter().chain(anonymous).find_map(|user| found.remove(&replay_key(id.bytes(), user)));

@@ -16,7 +16,7 @@ use crate::{
 
 impl KvMachine {
     /// Looks up an earlier attempt of the write `id`. Returns that attempt's id and result, `None` if the write should
-    /// be executed, or a rejection. `recent_writes` are the write ids in the row of `key`.
+    /// be executed, or a rejection. `writes` are the recent write ids in the row of `key`.
     pub(super) fn find_earlier_attempt(
         &mut self,
         key: &[u8],

@@ -154,8 +154,8 @@ impl TxnApplier<'_> {
         open.row.content.as_ref().map(|content| content.to_read_result(self.machine.time, needs_value))
     }
 
-    /// Evaluates a program and applies its writes, except to the keys in `locked_reply`, which the transaction has
-    /// already locked and read.
+    /// Evaluates a program and applies its writes, except to the keys in `locked`, which the transaction has already
+    /// locked and read.
     fn run(
         &mut self,
         program: &Program,
@@ -266,7 +266,7 @@ impl TxnApplier<'_> {
     }
 
     /// Applies [`TxnOp::Commit`], which combines [`Self::lock`], for the primary lock and the keys that are not in
-    /// `locked_reply`, with [`Self::decide`].
+    /// `locked`, with [`Self::decide`].
     fn commit(
         &mut self,
         owner: LockOwner,
@@ -397,7 +397,8 @@ impl TxnApplier<'_> {
 
     fn inquire(&mut self, owner: LockOwner, revision: u64) -> Result<TxnReply, EngineError> {
         let remembered = self.machine.commits.outcome(owner.id, revision);
-        // Resolving raises the fence, so that a commit that is still in flight cannot contradict the response.
+        // Resolving aborts an uncommitted transaction and bars it from taking its primary lock again, so that a commit
+        // that is still in flight cannot contradict the response.
         let has_primary = matches!(self.resolve(owner)?, TxnReply::Committed(_));
         Ok(TxnReply::Outcome(if has_primary { Some(true) } else { remembered }))
     }

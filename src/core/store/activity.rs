@@ -26,6 +26,7 @@ const REPORT_LOAD_DIVISOR: u64 = 16;
 
 /// Measures the load on a store since its last report to Prophet: counts requests, samples keys and finds idle shards.
 pub struct LoadMeter {
+    /// When the current measurement period began. `None` until the first call of [`Self::report`].
     window_start: Option<Instant>,
     requests: u64,
     samples: Vec<(ShardId, Bytes)>,

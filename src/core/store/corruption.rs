@@ -93,7 +93,8 @@ impl CorruptionTracker {
         if self.values.is_empty() || op.is_read() {
             return Ok(());
         }
-        // Allow a plain write to a discarded value. Its entry stalls on purpose, because the stall removes the row.
+        // Allow a plain write to a lost value that an administrator has discarded. Applying the write stalls the
+        // replica on purpose: `resume_stalled` then removes the unreadable row.
         let needs = |key: &[u8], is_plain: bool| {
             let corrupt = self.values.get(key);
             corrupt.is_some_and(|corrupt| {
@@ -138,8 +139,8 @@ impl Store {
         self.resume_stalled(false);
     }
 
-    /// Retries each stalled replica according to the repair status of the value that blocks it. If `may_ask` is set,
-    /// replicas that need a snapshot request one.
+    /// Retries each stalled replica according to the repair status of the value that blocks it. If
+    /// `may_request_snapshot` is set, replicas that need a snapshot request one.
     pub(super) fn resume_stalled(&mut self, may_request_snapshot: bool) {
         for shard in std::mem::take(&mut self.corruption.stalled) {
             let Some(key) = self.replicas.active(shard).and_then(Group::stalled_key) else { continue };
@@ -157,7 +158,7 @@ impl Store {
                 }
                 Some(RepairState::Superseded) if may_request_snapshot => group.catch_up_by_snapshot(),
                 Some(RepairState::Discarded) => group.discard_lost_value(),
-                // The store that seemed to have a newer row did not. Stop waiting for a snapshot, because no leader can
+                // No replica has an intact or newer row after all. Stop waiting for a snapshot, because no leader can
                 // commit until this replica appends again.
                 Some(RepairState::Lost) => group.cancel_snapshot_wait(),
                 Some(RepairState::Searching | RepairState::Superseded) => {}

@@ -40,7 +40,8 @@ use crate::{
 const SNAPSHOT_REQUEST_ELECTIONS: u64 = 3;
 /// How many times the rows of a snapshot are written to disk: to the WAL, to the staging table, and to the data table.
 const SNAPSHOT_COPIES: u64 = 3;
-/// A snapshot counts as tiny up to the reserve divided by this value, and an append up to the free space divided by it.
+/// A snapshot counts as tiny up to the disk reserve divided by this value, and a raft append up to the free space
+/// divided by it. Tiny ones are accepted on a fuller disk than others.
 const TINY_SIZE_DIVISOR: u64 = 256;
 /// An append that changes the membership is accepted on any disk up to this many bytes, because the WAL has already
 /// allocated the space.
@@ -59,8 +60,8 @@ pub(super) struct DiskSpace {
     available: u64,
     /// Reusable bytes inside the data files.
     slack: u64,
-    /// The minimum slack since the last time that no view was pinned. Any slack above this is attributed to pinned
-    /// views.
+    /// The minimum of `slack` since the last time that no view was pinned. Any slack above this is attributed to pinned
+    /// views, which prevent its reuse.
     slack_without_views: u64,
     live: LiveBytes,
     /// The free bytes that the next flush may need, or `None` until the driver reports them.
@@ -263,8 +264,8 @@ impl Store {
         let Some((own, new)) = own.zip(new.as_ref().map(KvMachine::bytes)) else { return false };
         // A snapshot in progress already has part of its rows on disk, so do not require that space again.
         let needed = if self.features.incoming_snapshots.has(head.shard) { 0 } else { SNAPSHOT_COPIES * new };
-        // If the file system cannot punch holes, the space of these rows may never be returned. So only a tiny snapshot
-        // may use the last free space, which an empty snapshot would need.
+        // If the file system cannot punch holes, the space that the snapshot's rows take may never be returned. So only
+        // a tiny snapshot may use the last free space, without which not even an empty snapshot could be installed.
         let (reserve, is_tiny) = (self.config.disk_reserve, new <= self.config.disk_reserve / TINY_SIZE_DIVISOR);
         planted!(SnapshotTakesLastSpace, let is_tiny = true);
         // A flush may need a quarter of the reserve. Keep more than that free, or the next few writes would make

@@ -17,8 +17,10 @@ pub struct Context<'a> {
     pub now: Instant,
     pub config: &'a StoreConfig,
     pub replicas: &'a Replicas,
+    /// The owner of each key range on the store.
     pub keys: &'a mut KeySpace,
     pub waiting: &'a mut PendingDataRequests,
+    /// The messages and trace events that the store will hand to the driver.
     pub out: &'a mut StoreReady,
 }
 
@@ -53,7 +55,8 @@ pub struct WorkConditions<'a> {
 
 /// The hooks that the store calls on each feature in [`super::features::Features`].
 pub trait Feature {
-    /// Returns whether the feature needs a turn. That turn must make progress, or the store will busy-loop.
+    /// Returns whether the feature needs a turn, that is, a call of `Store::ready`. That turn must make progress, or
+    /// the store will busy-loop.
     fn has_work(&self, _when: &WorkConditions) -> bool {
         false
     }
@@ -61,8 +64,8 @@ pub trait Feature {
     /// Called when the replica of `shard` was destroyed or quarantined.
     fn on_replica_gone(&mut self, _shard: ShardId, _cx: &mut Context) {}
 
-    /// Called after [`Self::on_replica_gone`] if the replica was quarantined. The rows of `shard` in pinned views may
-    /// be corrupt too, and must not be served.
+    /// Called after [`Self::on_replica_gone`] if the replica was quarantined. The shard's rows in pinned views may be
+    /// corrupt too, and must not be served.
     fn on_quarantine(&mut self, _shard: ShardId, _cx: &mut Context) {}
 
     /// Checks the consistency of the feature's state with `invariant!`. Only simulations call this, between turns.

@@ -33,7 +33,8 @@ use crate::{
 
 /// The approximate memory overhead of one change in bytes, excluding its key and value.
 const CHANGE_OVERHEAD_BYTES: usize = 2 * size_of::<ChangeEvent>();
-/// The maximum number of per-range floor revisions in one history. Each merge adds one.
+/// The maximum number of key ranges in one history that have their own *floor*, the revision above which their history
+/// is complete. Each merge adds one.
 const FLOORS_MAX: Threshold<usize> = threshold!("history-floors", 256);
 /// An extra cap, in bytes, on the backup histories, which only simulations lower. In production, only the configured
 /// limit applies.
@@ -105,10 +106,11 @@ impl History {
         is_known && self.changes_after(range, revision).next().is_none()
     }
 
-    /// Returns the first page of the keys in `range` that changed after revision `changes_after`, up to and including
-    /// `until`. Parts of `range` whose history is incomplete are reported as changed ranges.
+    /// Returns the first page of the keys in `range` that changed after revision `after`, up to and including `until`.
+    /// Parts of `range` whose history is incomplete are reported as changed ranges.
     pub fn changed_keys(&self, range: &KeyRange, after: u64, until: u64) -> ChangedKeys {
-        // Check the floors for every page, because the oldest changes may be evicted between two pages.
+        // Check for every page which parts of the history are complete, because the oldest changes may be evicted
+        // between two pages.
         let unknown = self.coverage(range, after).into_iter().filter(|(_, is_known)| !is_known);
         let mut ranges = Vec::from_iter(unknown.map(|(part, _)| part));
         probe!(Backups, !ranges.is_empty(), "a store has forgotten changes that a continuous backup asks for");

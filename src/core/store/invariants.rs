@@ -11,8 +11,8 @@ use crate::{
     types::{Shard, ShardId},
 };
 
-/// The interval between recounts, in ticks. A wrong count stays wrong, so recounting in every turn would only slow
-/// simulations down.
+/// The interval, in ticks, at which simulations recompute the store's counters to verify them. A wrong count stays
+/// wrong, so recounting in every turn would only slow simulations down.
 const RECOUNT_TICKS: u64 = 4;
 
 impl Store {

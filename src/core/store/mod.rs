@@ -99,7 +99,8 @@ pub struct Store {
     throttle: Throttle,
     /// For each shard whose replica was destroyed here, the lowest replica id that may still be created.
     min_replica_ids: BTreeMap<ShardId, ReplicaId>,
-    /// Whether a range deletion, or a sweep of its rows, was applied, so that the next sweep should be proposed.
+    /// Whether a range deletion, or the removal of a batch of its rows, was applied, so that the next `SweepTombstones`
+    /// should be proposed.
     is_sweep_due: bool,
     /// Shards whose leader may still have to finish a merge or a range deletion.
     unsettled_shards: BTreeSet<ShardId>,
@@ -135,6 +136,7 @@ pub struct Store {
     status: status::ReportedStatus,
     peers: peer_stores::PeerStores,
     full_peers: full_peers::FullPeers,
+    /// The flow control window for the bytes in flight to each other store.
     windows: crate::raft::SendWindows,
 }
 

@@ -29,6 +29,7 @@ pub(super) struct PeerStores {
     alive_senders: BTreeSet<StoreId>,
     /// Stores that were sent this node's wall clock since the last tick.
     wall_clock_sent_to: BTreeSet<StoreId>,
+    /// The tick at which each peer store last sent a message, or at which it became a peer.
     last_contact: BTreeMap<StoreId, u64>,
     /// New peer stores from which no message has arrived yet.
     awaiting_first_contact: BTreeSet<StoreId>,

@@ -10,6 +10,7 @@ const TICKS_MAX: u64 = 18_000;
 /// An engine view that is held across turns, with its age and idle time in ticks.
 pub struct PinnedView {
     view: View,
+    /// The ticks since the view was pinned.
     ticks: u64,
     idle_ticks: u64,
 }

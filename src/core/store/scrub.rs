@@ -133,7 +133,7 @@ pub struct ScrubStep {
 }
 
 impl Scrub {
-    /// Creates a scrub of the replicas in `view` starting at the key `next_key`, followed by all other tables.
+    /// Creates a scrub of the replicas in `view` starting at the key `from`, followed by all other tables.
     pub fn for_store(view: &View, from: Vec<u8>) -> Result<Scrub, EngineError> {
         let tables = Table::ALL.iter().copied().filter(|table| *table != Table::Data).collect();
         let all = stored_replicas(view)?;
@@ -237,7 +237,7 @@ impl Scrub {
     }
 }
 
-/// Reads about `bytes_left` bytes from the start of `unread`, advances `unread`, and adds the rows' stats to `found`.
+/// Reads about `bytes_left` bytes from the start of `rest`, advances `rest`, and adds the rows' stats to `found`.
 /// Returns the bytes read, and whether the end of the range was reached.
 fn read_rows(
     view: &View,

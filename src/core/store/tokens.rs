@@ -18,6 +18,7 @@ pub enum Proposer {
 
 /// Issues unique tokens for proposals and reads, and tracks which feature made each internal proposal.
 pub struct Tokens {
+    /// The most recently issued token.
     last: u64,
     proposers: BTreeMap<u64, (ShardId, Proposer)>,
 }

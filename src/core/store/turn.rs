@@ -239,7 +239,8 @@ impl Store {
             self.execute_order(order);
         }
         self.work_on_ttls(&view)?;
-        // Confirm reads only after expired keys have fenced them, so that no read index precedes an overdue removal.
+        // Confirm reads only after the removal of overdue keys is proposed, so that no read index precedes such a
+        // removal.
         self.process_confirmations();
 
         // 3. Prepare the rows that raft groups are waiting for. When a snapshot finishes installing, or a merge is
@@ -415,7 +416,7 @@ impl Store {
 
     /// Serves reads whose read index is confirmed. Returns the error message if a row is corrupt.
     ///
-    /// `is_as_in_view` means that the replica has applied nothing in this batch, so its metadata need not be decoded
+    /// `is_view_current` means that the replica has applied nothing in this batch, so its metadata need not be decoded
     /// from the view.
     fn serve_reads(
         &mut self,

@@ -72,8 +72,8 @@ impl SessionSummary {
             probe!(Retries, "a retry in a session meets the result of its first try");
             return Ok(Ok(Some(judged)));
         }
-        // Floors also apply to a session that has an entry: an absorbed shard may have expired a later number of that
-        // session.
+        // A floor (the highest sequence number of expired sessions) also applies to a session that has an entry: an
+        // absorbed shard may have expired that session at a later number.
         let used = entries.iter().map(|entry| entry.number).fold(self.floor, u64::max);
         if sequence.number <= used {
             probe!(Retries, "a shard refuses an old number of a session");

@@ -14,14 +14,16 @@ pub(super) const IDLE_TIMEOUT_MILLIS: u64 = 10 * 60_000;
 pub(super) const ENTRIES_MAX: u32 = 4096;
 /// The maximum number of sessions left after pruning. The gap to [`ENTRIES_MAX`] amortizes pruning over many writes.
 pub(super) const SESSIONS_KEPT: usize = 3072;
-/// The maximum number of per-user floors left after pruning.
+/// The maximum number of per-user floors left after pruning. A floor is the highest sequence number of a user's expired
+/// sessions.
 const FLOORS_KEPT: usize = 512;
 
 /// The key of an entry in the session table: a user and a session.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(super) struct SessionKey {
     pub user: u64,
-    /// The session id, or zero for the entry that holds the user's floor.
+    /// The session id, or zero for the entry that holds the user's floor: the highest sequence number of their expired
+    /// sessions.
     pub session: u64,
 }
 
@@ -30,7 +32,8 @@ impl SessionKey {
         SessionKey { user: sequence.user, session: sequence.session.get() }
     }
 
-    /// Returns the key of the entry that holds this user's floor.
+    /// Returns the key of the entry that holds this user's floor: the highest sequence number of their expired
+    /// sessions.
     pub fn floor_key(self) -> SessionKey {
         SessionKey { session: 0, ..self }
     }
@@ -47,7 +50,8 @@ pub(super) struct Entry {
     pub result: Option<([u8; 16], ConditionResult)>,
 }
 
-/// The sessions and the floors of all users.
+/// The last write of each client session in a shard, and for each user the highest sequence number of their expired
+/// sessions.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(in crate::shard) struct SessionTable(pub(super) BTreeMap<SessionKey, Entry>);
 

@@ -29,7 +29,8 @@ use crate::{
 /// Tracks the replicas of a store that are the left shard of a merge in progress.
 #[derive(Default)]
 pub struct Absorptions {
-    /// Shards whose replica is waiting for the keys of a merge, each with the frozen shard that was last traced for it.
+    /// Shards whose replica is waiting for this store to free the keys of the right shard that it absorbs. The value is
+    /// the right shard for which a trace event was last emitted.
     claims: BTreeMap<ShardId, Option<ShardId>>,
     /// For each locally led shard with an unconfirmed merge, the highest epoch version seen in each member's messages.
     member_versions: BTreeMap<ShardId, BTreeMap<ReplicaId, u64>>,
@@ -53,7 +54,8 @@ impl Absorptions {
         self.member_versions.remove(&shard);
     }
 
-    /// Records that the replica of `shard` has paused before an `Absorb` entry, and is waiting for the keys.
+    /// Records that the replica of `shard` has paused before an `Absorb` entry, and is waiting for this store to free
+    /// the absorbed shard's keys.
     pub fn record_claim(&mut self, shard: ShardId) {
         self.claims.entry(shard).or_default();
     }

@@ -34,8 +34,8 @@ impl Store {
                 break;
             }
             // Do not split a shard with a corrupt value. A replica that misses the split needs a snapshot of the new
-            // shard, which cannot be sent while a value is lost. This includes values under repair: they may be lost
-            // too, and another node may already have said so.
+            // shard, which cannot be sent while a value is lost. This includes values under repair: they may turn out
+            // to be lost too, and another node may already have reported them as lost.
             let range = self.replicas.descriptor(shard).map(|shard| &shard.range);
             if let Some((key, _)) =
                 range.and_then(|range| self.corruption.values_in(range).max_by_key(|(_, fate)| *fate))

@@ -43,11 +43,11 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 const RETRY_DELAY: Duration = Duration::from_millis(300);
 
 enum MergeStage {
-    /// The next turn checks that the shard is small enough to merge.
+    /// The store's next turn checks that the shard is small enough to merge.
     CheckingSize,
     /// Waiting for the outcome of the `Freeze` proposal with this token.
     Freezing(u64),
-    /// The next turn sends the frozen shard to its left neighbour.
+    /// The store's next turn sends the frozen shard to its left neighbour.
     Sending,
     /// Waiting for the left neighbour's response.
     Sent,

@@ -301,8 +301,8 @@ impl Store {
         Ok(())
     }
 
-    /// Creates the only replica of the target shard, over the part of `rows` that lies in its range.
-    /// `term_and_applied_index` is the last term and index of the raft group that held the rows.
+    /// Creates the only replica of the target shard, over the part of `rows` that lies in its range. `end` is the last
+    /// term and index of the raft group that held the rows.
     fn create_successor(
         &mut self,
         rows: &OrphanedRange,

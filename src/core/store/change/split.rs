@@ -49,11 +49,12 @@ type SplitIds = (ShardId, Vec<ReplicaId>);
 enum SplitStage {
     /// Scanning the shard for a split key near the middle of its data.
     Searching(Option<SplitScan>),
-    /// Prophet or a bulk load supplied the key. The next turn adjusts it to a legal boundary.
+    /// Prophet or a bulk load supplied the split key. The store's next turn adjusts it to a legal boundary.
     KeyChosen,
     /// Waiting for Prophet to allocate ids.
     AwaitingIds,
-    /// The ids have arrived. The next turn proposes `PrepareSplit`, unless a consistent snapshot has paused writes.
+    /// Prophet has allocated the ids of the new shard and its replicas. The store's next turn proposes `PrepareSplit`,
+    /// unless a consistent snapshot has paused writes.
     IdsAllocated(SplitIds),
     /// Waiting for the outcome of the `PrepareSplit` proposal.
     Preparing(SplitIds),
@@ -67,8 +68,10 @@ enum SplitStage {
 /// The state of one split, on the leader of the shard.
 struct SplitJob {
     epoch: Epoch,
+    /// The split key, or `None` while the job is still searching for one.
     key: Option<Bytes>,
     stage: SplitStage,
+    /// The time from which [`STAGE_TIMEOUT`] counts.
     since: Instant,
     /// The administrator's request to respond to, or `None` for an automatic split by size or load.
     ticket: Option<Ticket>,

@@ -124,8 +124,8 @@ impl Garbage {
         self.ranges.contains_key(&(shard, GarbageOrigin::Replica(replica)))
     }
 
-    /// Restarts the grace period, if any rows are being spared. After a restart, the other nodes may need that time to
-    /// start too.
+    /// Restarts the grace period, if the deletion of any unowned rows is being deferred. After this node restarts, the
+    /// other nodes may need that time to start too.
     pub fn restart_grace_period(&mut self, election_ticks: u64) {
         if self.ranges.keys().any(|(_, origin)| *origin == GarbageOrigin::Spared) {
             self.grace_ticks = GRACE_PERIOD_ELECTIONS * GRACE_WAITING_FACTOR * election_ticks;

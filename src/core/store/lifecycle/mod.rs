@@ -195,7 +195,7 @@ impl Store {
         *installing
     }
 
-    /// Quarantines the replica of `shard` for the reason `reason`. Does nothing unless the replica is open.
+    /// Quarantines the replica of `shard`, recording `reason`. Does nothing unless the replica is open.
     pub(super) fn quarantine(&mut self, shard: ShardId, reason: String) {
         let Some(group) = self.replicas.group(shard) else { return };
         let quarantined = Quarantined {
@@ -249,7 +249,7 @@ impl Store {
             // Keep a replica whose rows a recovery still needs, even if it has applied its own removal.
             let stays = self.recoveries.has(shard);
             planted!(ReadAfterRemoval, let stays = {
-                // The bug: keep the replica, and let it serve reads, until a newer one replaces it.
+                // The planted bug: keep the replica, and let it serve reads, until a newer one replaces it.
                 stays
                     || self.replicas.group(shard).map(Group::replica).is_some_and(|replica| {
                         let is_new = !self.was_destroyed(shard, replica);

@@ -67,6 +67,7 @@ pub struct OpenReplica {
 /// The persisted record of a snapshot installation in progress, from which it resumes after a crash.
 #[derive(Clone, Serialize, Deserialize)]
 pub struct Installing {
+    /// The raft snapshot message, which is passed to raft once all rows are in place.
     pub header: RaftMessage,
     pub id: SnapshotId,
     /// The id under which the snapshot's rows are stored in the staging table.
@@ -76,7 +77,8 @@ pub struct Installing {
     /// The key ranges that still have to be cleared: the replica's old range, and the snapshot's range.
     #[serde(skip)]
     pub to_clear: Vec<KeyRange>,
-    /// The key of the next staged row to move. `None` starts at the first remaining one.
+    /// The key of the next row to move from the staging table to the data table. `None` starts at the first remaining
+    /// one.
     #[serde(skip)]
     pub next_key: Option<Vec<u8>>,
 }

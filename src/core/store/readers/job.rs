@@ -32,6 +32,7 @@ pub enum BackgroundWork {
     Merges,
     /// A new leader's scan for locks and TTLs.
     LeaderScans,
+    /// A leader's scan of its rows before it removes a voter that may hold the last intact copy of a value.
     LastCopies,
     Garbage,
     /// The deletion of the staged rows of aborted snapshots.

@@ -102,7 +102,7 @@ impl Readers {
         None
     }
 
-    /// Returns whether background work of the kind `background_work` is waiting for a prefetch.
+    /// Returns whether background work of the kind `slice` is waiting for a prefetch.
     #[inline]
     pub fn is_prefetching(&self, slice: BackgroundWork) -> bool {
         !self.misses.is_empty() && self.misses.get(&slice).is_some_and(|missed| missed.is_prefetching)

@@ -49,7 +49,8 @@ use crate::{
 
 /// A consistent snapshot is released after it has received no request for this long.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
-/// The idle timeout of a consistent snapshot that has not received its `Resume` yet.
+/// The idle timeout of a consistent snapshot whose coordinator has not sent the `Resume` step yet, which ends the write
+/// pause.
 const RESUME_TIMEOUT: Duration = Duration::from_secs(1);
 /// After a write pause, no new pause starts for this multiple of its length.
 const COOLDOWN_FACTOR: u32 = 9;
@@ -116,7 +117,8 @@ struct PinnedSnapshot {
     purpose: SnapshotPurpose,
     /// When this store pinned the view.
     since: Instant,
-    /// The shards that may join the snapshot. `None` after `Resume`.
+    /// The shards that may join the snapshot, if their logs stay unchanged. `None` once the coordinator's `Resume` step
+    /// has taken them.
     candidates: Option<Vec<SnapshotShardView>>,
     /// The shards whose leadership is being confirmed, keyed by the token of the confirming read.
     confirming: BTreeMap<u64, SnapshotShardView>,
@@ -151,7 +153,8 @@ pub struct ConsistentSnapshots {
     /// An administrator's latest snapshot attempt, unless it was resumed, and the time until which other users'
     /// snapshots are rejected.
     admin_reservation: Option<(ConsistentSnapshotId, Instant)>,
-    /// Until this time, all write pauses are reserved for shared snapshots.
+    /// Until this time, all write pauses are reserved for the consistent snapshots that scans share
+    /// ([`SnapshotPurpose::Shared`]).
     shared_until: Instant,
     held: BTreeMap<ConsistentSnapshotId, PinnedSnapshot>,
     /// The queued requests for rows, which the next turn serves.
@@ -176,7 +179,8 @@ impl ConsistentSnapshots {
         true
     }
 
-    /// Removes and returns the orders that were deferred during the write pause for `snapshot_id`.
+    /// Removes and returns Prophet's orders that were deferred during the write pause for the consistent snapshot
+    /// `cut`.
     pub fn take_orders(&mut self, cut: ConsistentSnapshotId) -> BTreeMap<ShardId, ShardOrder> {
         let pause = self.pause.as_mut().filter(|pause| pause.snapshot_id == cut);
         pause.map(|pause| std::mem::take(&mut pause.orders)).unwrap_or_default()
@@ -286,7 +290,7 @@ impl ConsistentSnapshots {
     fn hold(&mut self, id: ConsistentSnapshotId, cut: PinnedSnapshot, cx: &Context) {
         let before = self.held.insert(id, cut);
         assert!(before.is_none(), "cut {id} has two views");
-        // The limit is one higher than configured, because shared snapshots have a reserved slot.
+        // The limit is one higher than configured, because the snapshots that scans share have a reserved slot.
         invariant!(self.held.len() <= cx.config.snapshots_max.max(2) + 1, "{} cuts pin a view", self.held.len());
     }
 
@@ -319,8 +323,8 @@ impl ConsistentSnapshots {
         });
     }
 
-    /// Handles the timer that fires halfway through the write pause for `snapshot_id`, and again at its end. Returns
-    /// whether the pause must end.
+    /// Handles the timer that fires halfway through the write pause for the consistent snapshot `cut`, and again at its
+    /// end. Returns whether the pause must end.
     pub fn on_pause_timer(&mut self, cut: ConsistentSnapshotId, is_over: bool) -> bool {
         let Some(pause) = self.pause.as_mut().filter(|pause| pause.snapshot_id == cut) else { return false };
         probe!(ConsistentSnapshots, is_over, "a store resumes its writes by itself");
@@ -334,7 +338,7 @@ impl ConsistentSnapshots {
         self.pause.as_ref().filter(|pause| pause.until <= now).map(|pause| pause.snapshot_id)
     }
 
-    /// Ends the write pause for `snapshot_id`, and returns the deferred writes.
+    /// Ends the write pause for the consistent snapshot `cut`, and returns the deferred writes.
     #[must_use]
     pub fn end_pause(
         &mut self,

@@ -36,7 +36,8 @@ impl Store {
                 let is_lock = matches!(&write.op, Op::Txn(op) if matches!(**op, TxnOp::Lock(_)));
                 let (ticket, before) = (write.ticket, self.waiting.count_of(shard));
                 self.restart_request(write);
-                // The count rises only if the write was proposed, and neither refused nor queued for another key.
+                // The shard's count of pending requests rises only if the write was proposed, and neither refused nor
+                // queued for another key.
                 if is_lock && self.waiting.count_of(shard) > before {
                     self.features.locks.block_queue_on(shard, &key, ticket);
                 }

@@ -42,6 +42,7 @@ const LOCK_REPORT_INTERVAL: Duration = Duration::from_millis(400);
 /// The leader's record of a lock on a key.
 struct KnownLock {
     owner: LockOwner,
+    /// When this leader learned of the lock.
     since: Instant,
     /// When the lock is next reported as overdue.
     report_at: Instant,
@@ -55,6 +56,7 @@ struct LockQueue {
     lock: Option<KnownLock>,
     /// The dequeued request that is about to lock the key. The queue is blocked until that request has a result.
     in_flight: Option<Ticket>,
+    /// The waiting writes, ordered by deadline.
     writes: BTreeMap<(Instant, Ticket), PendingDataRequest>,
     reads: Vec<PendingDataRequest>,
 }

@@ -77,7 +77,8 @@ impl Store {
         }
         check_limits(&op, &self.config)?;
         planted!(ResumeLostExport, let op = {
-            // If the view for a later page is lost, treat the request as the first page of a new export.
+            // If the pinned view of an export is no longer held, treat a request for a later page as the first page of
+            // a new export.
             let mut op = op;
             if let Op::Export { view, .. } = &mut op {
                 *view = view.filter(|held| self.features.exports.has_view(*held, &context!(self)));

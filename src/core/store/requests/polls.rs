@@ -253,7 +253,7 @@ impl<'a> PollSources<'a> {
     }
 
     /// Collects the changes for all parts of a poll. A part that this replica can no longer serve gets no changes, and
-    /// the next poll learns the reason.
+    /// the watcher learns the reason from its next poll.
     fn collect_changes(
         &self,
         PendingPoll { mut parts, bytes_max, allows_followers, .. }: PendingPoll,

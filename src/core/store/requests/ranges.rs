@@ -18,8 +18,8 @@ use crate::{
     wire::{Op, RangeOp, RangeReply, TxnOp},
 };
 
-/// The maximum number of shards that sweep concurrently. One turn may apply a batch for each, which delays other
-/// requests.
+/// The maximum number of shards that concurrently remove the rows under their range tombstones. One turn may apply a
+/// batch for each, which delays other requests.
 const SWEEPS_MAX: Threshold<usize> = threshold!("sweeps", 2);
 
 /// The part of a range that one command may delete.

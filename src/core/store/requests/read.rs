@@ -141,7 +141,7 @@ fn read_key(
     Ok(Ok(DataReply::Done(OpResult::Found(found, read.detail))))
 }
 
-/// Reads one page of an export from `shard`. If there are more rows, the page refers to the view `export_view`. If
+/// Reads one page of an export from `shard`. If there are more rows, the page refers to the pinned view `held`. If
 /// `time`, the shard time in that view, is given, the page includes the remaining TTLs.
 pub fn read_export_page(
     shard: &ShardView,

@@ -18,8 +18,8 @@ use crate::{
     wire::{DataRequest, Op, OpResult},
 };
 
-/// The minimum row limit at which a scan is detached. Reading a smaller page costs less than handing it to another
-/// task.
+/// The minimum row limit at which a scan is *detached*: handed to the node, to be read outside the store's loop.
+/// Reading a smaller page costs less than handing it to another task.
 const DETACH_ROWS_MIN: Threshold<u32> = threshold!("detached-scan-rows", 16);
 /// The maximum number of memtable layers at which scans are still detached. While any view is held, each commit adds a
 /// layer, and every read searches all layers. Above this limit the store runs scans itself, so that views are released

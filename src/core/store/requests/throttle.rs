@@ -29,8 +29,8 @@ const TIMEOUT_DIVISOR: u32 = 4;
 /// The maximum bytes of throttled writes released in one turn, plus one write. Releasing all of them together could
 /// fill the WAL.
 const RELEASE_BYTES: Threshold<usize> = threshold!("throttle-release-bytes", 1 << 20);
-/// The release budget for appends is [`RELEASE_BYTES`] divided by this. Appends are not bounded by the clients'
-/// requests in flight, and are written a second time as rows.
+/// The bytes of throttled raft appends released in one turn are limited to [`RELEASE_BYTES`] divided by this. The limit
+/// is lower because appends are not bounded by the clients' requests in flight, and are written a second time as rows.
 const APPEND_RELEASE_DIVISOR: usize = 8;
 
 /// The writes and raft appends that are delayed until the engine's flush catches up.

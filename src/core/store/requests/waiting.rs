@@ -97,7 +97,7 @@ impl PendingDataRequests {
         self.by_token.values()
     }
 
-    /// Asserts that the counters match the tracked requests, and the requests in `parked` that are parked elsewhere.
+    /// Asserts that the counters match the tracked requests, and the requests in `aside`, which are parked elsewhere.
     pub fn check(&self, aside: Vec<&PendingDataRequest>) {
         invariant!(aside.len() == self.parked, "{} requests wait aside, and {} are counted", aside.len(), self.parked);
         let bytes: usize = self.in_raft_groups().chain(aside).map(|request| write_bytes(&request.op)).sum();

@@ -83,7 +83,7 @@ impl Store {
         }
     }
 
-    /// Stages as many received chunks as the turn's budget allows, and starts installing each snapshot that is
+    /// Writes as many received snapshot chunks as the turn's budget allows, and starts installing each snapshot that is
     /// complete.
     pub(in crate::store) fn stage_incoming_snapshots(&mut self, batch: &mut Batch) -> Result<SyncMode, EngineError> {
         let mut commit = SyncMode::Deferred;
@@ -118,7 +118,8 @@ impl Store {
             let shard = shard_of(&key)?;
             let read = decode(&row).ok().filter(|installing: &Installing| installing.header.shard == shard);
             let Some(mut installing) = read else {
-                // Without the record, there is no way to tell which of the replica's rows were already deleted.
+                // Without the installation record, there is no way to tell which of the replica's rows were already
+                // deleted.
                 self.quarantine(shard, "the installation record cannot be decoded".into());
                 continue;
             };
@@ -175,7 +176,8 @@ impl Store {
     /// Preserves the rows outside `range` that the replica of `shard` loses by installing a snapshot from after a
     /// split. The snapshot contains no copy of those rows.
     fn keep_split_off_rows(&mut self, shard: ShardId, range: &KeyRange, batch: &mut Batch) {
-        // If the shard already has spared rows, the same sweep covers these too, and has to start over.
+        // Defer the deletion of these rows. If the shard already has rows whose deletion is deferred, the same sweep of
+        // unowned keys covers both, and has to start over.
         probe!(Snapshots, "a replica that skips a split spares the rows of the other half");
         self.keys.garbage.add_with_grace_period(shard, self.config.group.election_ticks as u64, batch);
         planted!(SweepSkippedHalf, return);

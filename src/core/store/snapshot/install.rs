@@ -85,8 +85,8 @@ pub fn skips_split(head: &RaftMessage, replicas: &Replicas) -> bool {
     head.range.as_ref().zip(replicas.descriptor(head.shard)).is_some_and(|(new, old)| !new.covers(&old.range))
 }
 
-/// Returns the ranges to clear before installing a snapshot: the snapshot's range, and the replica's old range unless
-/// its rows are spared.
+/// Returns the ranges to clear before installing a snapshot: the snapshot's range, and the replica's old range. The old
+/// range is omitted if the replica has skipped a split, and the deletion of the split-off rows is deferred.
 pub fn ranges_to_clear(head: &RaftMessage, replicas: &Replicas, garbage: &Garbage) -> Vec<KeyRange> {
     let old = replicas.descriptor(head.shard).filter(|_| !garbage.has_deferred_rows(head.shard));
     head.range.iter().chain(old.map(|old| &old.range)).cloned().collect()

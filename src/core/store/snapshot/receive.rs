@@ -45,13 +45,14 @@ pub struct IncomingSnapshot {
     /// The raft snapshot message, which is passed to raft once all rows are in place.
     pub header: RaftMessage,
     pub id: SnapshotId,
+    /// The raft term of the leader that sends the snapshot.
     term: u64,
     /// The id under which the snapshot's rows are stored in the staging table.
     pub stage_id: u64,
     /// Whether the rows are written directly to [`Table::Data`] instead of being staged. Decided at the first chunk.
     pub is_in_place: bool,
     next_chunk: u32,
-    /// Received chunks that are not staged yet, by chunk number, from `next` on.
+    /// Received chunks that are not written yet, by chunk number, from `next_chunk` on.
     buffered: BTreeMap<u32, SnapshotChunk>,
     /// The stats of all rows staged so far, to be verified against the sender's.
     pub stats: ShardStats,

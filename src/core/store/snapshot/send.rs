@@ -55,10 +55,13 @@ struct OutgoingSnapshot {
     chunk_sizes: BTreeMap<u32, (u64, u64)>,
     /// The flow control window of the receiving store in bytes, as of the last tick.
     window: u64,
+    /// The number of chunks that the receiver has acknowledged.
     acknowledged: u32,
+    /// The number of the next chunk to send.
     next: u32,
     /// The total number of chunks, known once the last one has been read.
     chunk_count: Option<u32>,
+    /// Whether the receiver has acknowledged nothing new since the last resend.
     is_stalled: bool,
     read_ahead: ChunkReadState,
 }
@@ -83,7 +86,7 @@ impl OutgoingSnapshot {
         self.chunk_sizes.range(self.acknowledged..self.next).map(|(_, (_, bytes))| bytes).sum()
     }
 
-    /// Returns the size limit for the next chunk, at most `most` bytes. A resent chunk reuses its original limit.
+    /// Returns the size limit for the next chunk, at most `maximum` bytes. A resent chunk reuses its original limit.
     fn chunk_bytes(&self, maximum: u64) -> u64 {
         self.chunk_sizes
             .get(&self.next)

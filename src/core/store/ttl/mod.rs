@@ -78,7 +78,7 @@ struct ExpiryState {
     /// The shard time at the last call of [`Ttls::expiries`].
     time: u64,
     queue: ExpiryQueue,
-    /// The capacity of `known`, in keys.
+    /// The capacity of `queue`, in keys.
     queue_capacity: usize,
     /// Whether the TTL scan still has to start. It waits until all entries of earlier leaders are applied.
     must_scan: bool,
@@ -278,7 +278,7 @@ impl Ttls {
         self.scans.get(&shard).map(Vec::as_slice)
     }
 
-    /// Records that the value or the write ids of `key` expire at shard time `next_expiry`.
+    /// Records that the value or the write ids of `key` expire at shard time `due`.
     pub fn record_expiry(&mut self, shard: ShardId, key: Bytes, due: u64, cx: &Context) {
         if let Some((expiries, _)) = self.expiries(shard, cx) {
             expiries.queue.insert(key, due, expiries.queue_capacity);
@@ -303,7 +303,7 @@ impl Ttls {
         let Some((expiries, machine)) = self.expiries(shard, cx) else { return Ok(()) };
         let end = &machine.shard().range.end;
         if !end.is_empty() && from >= *end {
-            // The rest was split off.
+            // The keys that remained to be scanned were split off into another shard.
             return Ok(());
         }
         let must_pause = budget.is_exhausted() || expiries.is_full_of_expired();
@@ -353,7 +353,7 @@ impl Ttls {
         self.expiries.values_mut().for_each(|expiries| expiries.must_log_time = true);
     }
 
-    /// Decides which keys of `shard` to remove next, and dequeues them. `has_new_follower` says whether a replica has
+    /// Decides which keys of `shard` to remove next, and dequeues them. `has_newcomer` says whether a replica has
     /// joined or returned, and is `None` while the shard may not propose.
     fn plan_removal(&mut self, shard: ShardId, has_newcomer: Option<bool>, cx: &Context) -> Option<RemovalPlan> {
         let is_walking = self.scans.contains_key(&shard);

@@ -22,13 +22,14 @@ use crate::{
     types::ShardId,
 };
 
-/// How long a leader with a clock gap waits for a majority of wall clocks that agree. Voters send their clocks with
-/// their votes, so it rarely waits at all. After the timeout, it counts only the downtime that the available clocks
-/// prove.
+/// How long a leader whose shard clock may have missed downtime waits for a majority of wall clocks that agree. Voters
+/// send their clocks with their votes, so it rarely waits at all. After the timeout, it counts only the downtime that
+/// the available clocks prove.
 const WALL_CLOCK_WAIT: Duration = Duration::from_secs(1);
 
 impl Ttls {
-    /// Closes the gap in the clock of `shard` if this store leads it and has applied all entries of earlier leaders.
+    /// Advances the clock of `shard` by the downtime that it may have missed (its *gap*), if this store leads the shard
+    /// and has applied all entries of earlier leaders.
     #[inline]
     pub fn close_clock_gap(&mut self, shard: ShardId, cx: &Context) {
         if !self.has_gap(shard) || !cx.replicas.group(shard).is_some_and(Group::has_applied_own_term) {

@@ -107,7 +107,8 @@ impl Ttls {
         let leader_time = leader_time();
         let leads = replicas.group(shard).is_some_and(Group::is_leader);
         if clock.has_gap && leader_time.is_none() {
-            // Any key with a TTL may have expired during the clock's gap, so a read that finds one must be retried.
+            // Any key with a TTL may have expired during downtime that the shard's clock has not counted yet, so a read
+            // that finds one must be retried.
             let logged_time_min = if matches!(read.op, Op::Export { .. }) { u64::MAX } else { 0 };
             return ReadTimes { now: None, expiry_cutoff: u64::MAX, logged_time_min };
         }

@@ -17,7 +17,8 @@ use crate::{
 /// second.
 const ADMIN_RESERVATION_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// How long after the cooldown the next write pause stays reserved for an announced shared snapshot.
+/// How long the next write pause stays reserved for a snapshot that scans will share, once its coordinator has
+/// announced it. Counts from the end of the cooldown that follows each pause.
 const SHARED_RESERVATION_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The age at which a shared snapshot is evicted if the next one has no free slot. Its reader may have disappeared.
