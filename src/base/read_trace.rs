@@ -1,8 +1,8 @@
 //! Read traces report which rows a store saw at the moment when it acted on them. The simulator immediately compares
 //! each trace with its model, so it detects a wrong read even if no client notices it.
 //!
-//! Unlike a [trace event](crate::types::Fact), a read trace is reported directly where the read happens, so no code
-//! path can omit it. A production server has no listener, and never builds one.
+//! Unlike a [trace event](crate::types::TraceEvent), a read trace is reported directly where the read happens, so no
+//! code path can omit it. A production server has no listener, and never builds one.
 
 use std::cell::Cell;
 

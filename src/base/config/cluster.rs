@@ -11,11 +11,12 @@ use super::{
     units::TB,
 };
 
-/// The lower bound on the heartbeat interval when a short down-time reduces it. With a shorter interval, a store would
-/// do little but send heartbeats.
+/// The lower bound on the heartbeat interval when a short [down-time](ClusterSettings::down_time) reduces it. With a
+/// shorter interval, a store would do little but send heartbeats.
 const HEARTBEAT_MIN: Duration = Duration::from_millis(100);
 
-/// The minimum number of heartbeats within the down-time, so that one lost message is not mistaken for a failure.
+/// The minimum number of heartbeats within the [down-time](ClusterSettings::down_time), after which a silent replica is
+/// replaced, so that one lost message is not mistaken for a failure.
 pub const HEARTBEATS_IN_DOWN_TIME: u32 = 5;
 
 /// The maximum length of a key or value in [`ClusterSettings::set`]. Every heartbeat response carries all settings, so
@@ -187,7 +188,8 @@ impl ClusterSettings {
         if self.location_labels.is_empty() && all_have_zone { &*ZONE } else { &self.location_labels }
     }
 
-    /// Returns how long a replica may be unreachable before it is replaced, which is the shorter of the two down-times.
+    /// Returns how long a replica may be unreachable before it is replaced: the shorter of the configured down-times
+    /// for a replica and for a store.
     pub fn down_time(&self) -> Duration {
         self.max_peer_down_time.min(self.max_store_down_time)
     }

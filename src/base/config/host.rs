@@ -34,10 +34,12 @@ pub(super) const ALL_INTERFACES: &str = "[::]";
 /// The circumstances of a node's start that affect which defaults are derived.
 #[derive(Clone, Copy, Default)]
 pub(super) struct StartContext {
+    /// Whether the node starts without a configuration file.
     pub lacks_file: bool,
     /// Whether the configuration file sets some key and caused no warning. An empty file or a misspelled role must not
     /// bootstrap a cluster.
     pub has_clean_file: bool,
+    /// Whether the node runs in MatrixKV's container image.
     pub is_in_image: bool,
 }
 

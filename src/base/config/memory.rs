@@ -12,12 +12,13 @@ const DEFAULT_MEMORY_BYTES: u64 = 256 << 20;
 const CACHE_MIN: u64 = 4 << 20;
 /// A cap on the page cache for simulations. In production only the memory limit applies.
 const CACHE_MAX: Threshold<u64> = threshold!("page-cache-bytes", u64::MAX);
-/// The maximum size of the deferred rows, in WAL segments. A node has to read all of them at startup.
+/// The maximum size of the [deferred rows](Limits::deferred_bytes), in WAL segments. A node has to read all of them at
+/// startup.
 const DEFERRED_SEGMENTS_MAX: usize = 32;
 /// The size in bytes below which a small `disk-reserve` does not shrink a WAL segment.
 const SEGMENT_MIN: u64 = 1 << 20;
-/// The maximum number of concurrent snapshots, regardless of memory. Each pins a view, which keeps the data file from
-/// reusing pages.
+/// The maximum number of raft snapshots that a store sends concurrently, regardless of memory. Each pins a read view of
+/// the engine, which keeps the data file from reusing pages.
 const SNAPSHOTS_MAX: usize = 64;
 
 impl Limits {
@@ -43,8 +44,8 @@ impl Limits {
         usize::try_from(self.memory() / 12).unwrap_or(usize::MAX)
     }
 
-    /// Returns how many bytes the reads in one turn of a store may return, which they can exceed by one value. These
-    /// bytes are not yet charged to the budget for responses.
+    /// Returns how many bytes the reads in one turn of a store's event loop may return, which they can exceed by one
+    /// value. These bytes are not yet charged to the budget for responses.
     pub fn turn_response_bytes_max(&self) -> u64 {
         self.memory() / 32
     }

@@ -67,8 +67,8 @@ bugs! {
     RoundSavedVersions = "round-saved-versions",
     /// A follower keeps running and serving reads although its committed entries conflict with its leader's log.
     IgnoreForkedLog = "ignore-forked-log",
-    /// A restore destroys a merged shard's replica as soon as the absorbing shard serves, although it has the last log
-    /// for keys that were split off earlier.
+    /// A restore destroys a merged shard's replica as soon as the absorbing shard serves, although that replica has the
+    /// newest log for keys that were split off earlier.
     RestoreAbsorberFirst = "restore-absorber-first",
     /// After a restore, shards regain their replicas only on stores that are within `low-space-ratio`.
     RestoreOneReplica = "restore-one-replica",
@@ -266,7 +266,8 @@ bugs! {
     AgreeInAnyTerm = "agree-in-any-term",
     /// A leader treats itself and the requesting follower as a quorum, regardless of the number of voters.
     AskerIsMajority = "asker-is-majority",
-    /// A leader confirms reads on the direct path before it has committed an entry in its term.
+    /// A leader confirms reads with `Confirmation` messages, which bypass raft-rs, before it has committed an entry in
+    /// its term.
     ConfirmTooSoon = "confirm-too-soon",
     /// The response to an earlier round of read confirmation also confirms the reads of the latest round.
     ConfirmLaterReads = "confirm-later-reads",
@@ -281,9 +282,10 @@ bugs! {
     ForgetRemoval = "forget-removal",
     /// After a restart, a row is assumed to be absent from redb, although an interrupted flush may have written it.
     NewAfterStart = "new-after-start",
-    /// The runs written by earlier flushes are deleted while their deferred rows have not been moved into the tree.
+    /// The batches of deferred rows (flushed rows that are not in redb's B-tree yet) are deleted from disk before those
+    /// rows have been moved into the tree.
     ForgetRuns = "forget-runs",
-    /// A value log extent is freed while deferred rows still point into it.
+    /// A value log extent is freed while deferred rows (flushed, but not in redb's B-tree yet) still point into it.
     FreeDeferred = "free-deferred",
     /// The space of a value log extent is released while an open view can still read it.
     ReleaseUnderView = "release-under-view",
@@ -428,15 +430,17 @@ bugs! {
     SkipForgotten = "skip-forgotten",
     /// A watch continues after its user has lost the permission to read the keys.
     KeepStreamWithoutRights = "keep-stream-without-rights",
-    /// Deferred rows are not moved into the tree sooner, however many value log extents they keep from being freed.
+    /// Deferred rows (flushed, but not in redb's B-tree yet) are not moved into the tree sooner, however many value log
+    /// extents they keep from being freed.
     DeferForLong = "defer-for-long",
     /// The receiver of a snapshot sends no progress responses until the installation is complete.
     InstallSilently = "install-silently",
     /// The shard stats count a row's header as part of its value if the row is in the value log.
     CountHeadOfLong = "count-head-of-long",
-    /// After a restart, rows that earlier flushes moved into the tree are treated as deferred again.
+    /// After a restart, rows that earlier flushes moved into redb's B-tree are treated as still waiting to be moved.
     ForgetSlices = "forget-slices",
-    /// After a restart, a deferred row is treated as moved into the tree by a flush that preceded the row.
+    /// After a restart, a row that waits to be moved into redb's B-tree is treated as moved by a flush that preceded
+    /// the row.
     SliceCoversLater = "slice-covers-later",
     /// A leader does not throttle writes while its flush is falling behind.
     OutrunFlush = "outrun-flush",
@@ -466,7 +470,8 @@ bugs! {
     RemoveNeededStore = "remove-needed-store",
     /// The store that replaces a draining store on the same node accepts replicas again.
     RefillEndsDrain = "refill-ends-drain",
-    /// A witness replica requests a read index, and applies entries in order to serve the read.
+    /// A witness replica, which must not apply entries because of a corrupt page, requests a read index, and applies
+    /// entries in order to serve the read.
     WitnessServesReads = "witness-serves-reads",
     /// A node that runs on a copied data directory contacts the nodes of the original cluster.
     TalkToCopies = "talk-to-copies",
@@ -566,7 +571,8 @@ bugs! {
     /// A node with an empty data directory passes the strict readiness check while shards still have voters on its old
     /// store.
     ReadyBeforeRefill = "ready-before-refill",
-    /// The etcd layer's sequencer commits without checking that the head row is unchanged.
+    /// The etcd layer's sequencer, which orders a keyspace's writes, commits without checking that the keyspace's head
+    /// row is unchanged.
     EtcdCommitOnAnyHead = "etcd-commit-on-any-head",
     /// A read in the etcd layer returns the current rows without using the log to correct them to its revision.
     EtcdReadWithoutLog = "etcd-read-without-log",

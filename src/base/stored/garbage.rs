@@ -13,8 +13,8 @@ pub enum GarbageOrigin {
     Replica(ReplicaId),
     /// An incoming raft snapshot is writing the rows in place, or was doing so until it was aborted.
     UnfinishedSnapshot,
-    /// The rows no longer belong to a replica that still exists, or their keys must not be marked as occupied. After a
-    /// restart, their deletion is postponed for a grace period.
+    /// The rows lost their owner, for example when their replica skipped a split, and do not reserve their key range.
+    /// They are left to the store's sweep of all unowned keys, which waits for a grace period after a restart.
     Spared,
 }
 

@@ -14,7 +14,7 @@ const REQUEST_CHALLENGE: CallId = CallId(u64::MAX - 1);
 /// A message of the fencing handshake, in which a node proves that its data directory is not a stale copy.
 #[derive(Clone, Copy)]
 pub enum HandshakeMessage {
-    /// The sender requests a challenge, to be sent as the response to this call.
+    /// The sender requests a [`Self::Challenge`], to be sent as the response to this call.
     RequestChallenge(CallId),
     /// Challenges the receiver with the latest version of its data directory that the sender remembers.
     Challenge {
@@ -25,7 +25,8 @@ pub enum HandshakeMessage {
     },
     /// Sent instead of a challenge if the receiver's store was removed from the cluster or abandoned.
     StoreRemoved,
-    /// The reply to a challenge: the sender's data directory contains this version.
+    /// The reply to a [`Self::Challenge`]: the sender's data directory contains this version, so it is not a stale
+    /// copy.
     Proof(Option<DataDirVersion>),
     /// A handshake message meant for another data directory that previously had this node's address.
     Misdirected,

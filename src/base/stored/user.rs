@@ -50,7 +50,8 @@ impl User {
         Ok(edited)
     }
 
-    /// Returns the marker grants that encode the backup permission, the keyspace and the old tokens.
+    /// Returns the marker grants: the pseudo-grants with reserved prefixes that encode the backup permission, the
+    /// keyspace and the old tokens.
     fn marker_grants(&self) -> impl Iterator<Item = Grant> {
         let backup = self.may_back_up.then(|| marker_grant(&[BACKUP]));
         let keyspace = self.keyspace.as_ref().map(|name| marker_grant(&[KEYSPACE, name.as_bytes()]));

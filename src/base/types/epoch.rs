@@ -34,7 +34,7 @@ impl Epoch {
         Epoch { conf_ver: ahead(self.conf_ver), version: ahead(self.version) }
     }
 
-    /// Returns this epoch, advanced as if the shard had recovered from at least `quorum_losses` quorum losses.
+    /// Returns this epoch, advanced as if the shard had recovered from at least `losses` quorum losses.
     pub fn with_min_quorum_losses(self, losses: u64) -> Epoch {
         let least = losses << QUORUM_LOSS_SHIFT;
         Epoch { conf_ver: self.conf_ver.max(least), version: self.version.max(least) }

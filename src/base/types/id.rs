@@ -114,8 +114,8 @@ impl Incarnation {
         self.0 as u32
     }
 
-    /// Returns whether a data directory that was last seen at incarnation `heard` can have reached this one, which must
-    /// be the same or a later incarnation. A different incarnation with the same counter belongs to a copy of the
+    /// Returns whether a data directory that was at incarnation `last_seen` can have reached this one, which must be
+    /// the same or a later incarnation. A different incarnation with the same counter belongs to a copy of the
     /// directory.
     pub fn may_follow(self, last_seen: Incarnation) -> bool {
         self == last_seen || self.number() > last_seen.number()

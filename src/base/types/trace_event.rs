@@ -129,7 +129,8 @@ pub enum TraceEvent {
         replica: ReplicaId,
         /// The new descriptor.
         shard: Shard,
-        /// The voters according to raft-rs, or `None` if the membership changed again in the same turn.
+        /// The voters according to raft-rs, or `None` if the membership changed again in the same turn of the store's
+        /// event loop.
         voters: Option<Vec<ReplicaId>>,
     },
     /// A leader proposed a split of its shard.
@@ -213,7 +214,7 @@ pub enum TraceEvent {
         index: u64,
         /// The term of the last entry.
         term: u64,
-        /// Whether the entry was written by this turn's batch, as opposed to found on disk when the replica was opened.
+        /// Whether the entry was just written, as opposed to found on disk when the replica was opened.
         is_new: bool,
     },
     /// A leader advanced its commit index to an entry of its own term, so the proposers get their responses.
@@ -290,10 +291,10 @@ pub enum TraceEvent {
     },
     /// Prophet acknowledged an administrator's command.
     PolicyDecided {
-        /// Every policy with this stamp or a higher one reflects the command.
+        /// Every [policy](crate::wire::Policy) with this version stamp or a higher one reflects the command.
         stamp: u64,
     },
-    /// A node has persisted a policy from Prophet.
+    /// A node has persisted a [policy](crate::wire::Policy) from Prophet, which holds the users, settings and drains.
     PolicyPersisted {
         /// The stamp of the policy. A policy with a higher stamp is never older.
         stamp: u64,
@@ -431,8 +432,8 @@ pub struct RowState {
 }
 
 impl TraceEvent {
-    /// Returns whether the event takes effect before its turn's batch is committed. Messages that are sent ahead of the
-    /// commit can already reveal such an event.
+    /// Returns whether the event takes effect before the store commits the write batch of the current event-loop turn.
+    /// Messages that are sent ahead of the commit can already reveal such an event.
     pub fn precedes_commit(&self) -> bool {
         matches!(
             self,

@@ -9,7 +9,7 @@ use crate::types::StoreId;
 /// The reason why a node is slow. CPU comes first, because a CPU-starved node also measures a slow disk and network.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum SlowCause {
-    /// The node's timers and driver turns run late.
+    /// The node's timers and the turns of its event loop run late.
     Cpu,
     /// The node's disk syncs are slow.
     Disk,

@@ -50,8 +50,9 @@ impl FromStr for ConsistentSnapshotId {
 /// A request to one store to take, read or release its part of a consistent snapshot.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ConsistentSnapshotStep {
-    /// Pauses writes for at most the given duration. The store pins a view once its logs are applied, or after half of
-    /// the duration. The flag is set for an administrator, for whom a store reserves its last snapshot slot.
+    /// Pauses writes for at most the given duration. The store pins a read view once its raft logs are applied, or
+    /// after half of the duration. A store holds a limited number of snapshots, and reserves the last slot for an
+    /// administrator, for whom the flag is set.
     Pause(Duration, bool),
     /// Resumes writes, and confirms leadership of the shards whose logs have not changed since the view was pinned.
     /// These shards become the store's parts of the snapshot.
@@ -112,7 +113,7 @@ pub enum ConsistentSnapshotStep {
     Copy {
         /// The shared snapshot to copy.
         shared: ConsistentSnapshotId,
-        /// Whether the requester is an administrator, for whom a store reserves its last snapshot slot.
+        /// Whether the requester is an administrator, for whom a store reserves the last of its limited snapshot slots.
         is_admin: bool,
     },
     /// Reads a page of keys without their values, in either order. Requires
@@ -148,7 +149,8 @@ pub enum ConsistentSnapshotReply {
     ShardViews(Vec<KeyRange>),
     /// A page of rows from the snapshot.
     Page(ConsistentSnapshotPage),
-    /// The effects stored in the primary lock. Empty unless the transaction is committed as of the snapshot.
+    /// The writes stored in the transaction's primary lock. Empty unless the transaction is committed as of the
+    /// snapshot.
     Effects(Settlements),
     /// The store cannot execute the step at the moment, for the given reason.
     RetryLater(String),

@@ -171,7 +171,9 @@ enum OpForm<'a> {
     Txn(Cow<'a, TxnOp>),
     Range(Cow<'a, Box<RangeOp>>),
     ScanKeys(Cow<'a, KeyRange>, u32, u32),
+    /// A scan that returns only the number of keys.
     Count(Cow<'a, KeyRange>, u32, u32),
+    /// A split that does not pin the new boundary, so Prophet may merge the two shards again.
     Presplit(Key<'a>),
     Size(Cow<'a, KeyRange>, u32, u32),
     ReverseScan(Cow<'a, KeyRange>, u32, u32, ScanDetail),

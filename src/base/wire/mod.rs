@@ -163,8 +163,9 @@ pub enum Body {
     RaftBatch(Vec<RaftMessage>),
     /// Requests a store's addresses over a connection that the store has dialled.
     ///
-    /// When sent to a node that is joining or registering, the message instead signals that the cluster has moved. That
-    /// node must then keep an allow-list, and connect only to addresses that it has learned from the cluster.
+    /// When sent to a node that is joining or registering, the message instead signals that the cluster's addresses
+    /// have changed. That node must then keep an allow-list, and connect only to addresses that it has learned from the
+    /// cluster.
     RequestAddresses,
     /// The response to [`Self::RequestAddresses`]: Prophet's latest record of the sending store.
     Addresses(Box<StoreInfo>),
@@ -255,7 +256,7 @@ pub enum Request {
     /// Requests the last version of the sender's data directory that the receiver has seen. Sent by a starting node.
     GetDataDirVersion,
     /// Makes the receiver record the current version of the sender's data directory. Sent once the node has verified
-    /// that its directory descends from the version returned by [`Self::LastVersion`].
+    /// that its directory descends from the version returned by [`Self::GetDataDirVersion`].
     RecordDataDirVersion,
     /// Requests the current health report of any node.
     HealthReport,

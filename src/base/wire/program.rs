@@ -226,7 +226,7 @@ impl Program {
     }
 
     /// Returns, for each of the sorted `keys`, how many bytes of the encoded program follow the last write to that key.
-    /// `conditions_held` selects the branch that ran.
+    /// `is_then` is true if the `then` branch ran, and false for `otherwise`.
     pub fn bytes_after(&self, is_then: bool, keys: &[(&Bytes, KeyUse)]) -> SmallVec<usize, 8> {
         let (steps, mut later) =
             if is_then { (&self.then, encoded_bytes(&self.otherwise)) } else { (&self.otherwise, 0) };

@@ -26,7 +26,7 @@ pub struct StoreHeartbeat {
     /// The store's replicas that have data but know no leader, sorted by shard and limited to
     /// [`LeaderlessReplica::MAX`].
     pub leaderless: Vec<LeaderlessReplica>,
-    /// The shards that Prophet is seeking data for, and for which this store has none.
+    /// The shards in [`StoreOrders::sought_shards`], which have lost their quorum, for which this store has no data.
     pub missing_shards: Vec<ShardId>,
 }
 
@@ -150,7 +150,7 @@ pub enum ProphetRequest {
     HealthView,
     /// Requests the current [`Policy`]. The response omits it if the sender's copy is current.
     Policy {
-        /// The stamp of the sender's policy, or zero if it has none.
+        /// The version ([`Policy::stamp`]) of the sender's policy, or zero if it has none.
         known: u64,
     },
     /// Requests any member's metadata, along with the stores that have contacted that member in search of a leader.

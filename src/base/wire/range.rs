@@ -29,11 +29,12 @@ pub enum RangeOp {
         via: Bytes,
         /// The frozen shard to absorb.
         right: FrozenShard,
-        /// Whether the request only checks that the merge is confirmed. `right` then has no rows.
+        /// Whether the request only checks that all replicas of the left shard have applied the merge. `right` then has
+        /// no rows.
         confirm_only: bool,
     },
-    /// Makes all future key versions in a shard belong to this generation or a later one. The response contains the
-    /// start of the next shard. Requires [`crate::types::ClusterVersion::SAFE_DEFAULTS`].
+    /// Makes all future key versions in a shard belong to this generation (the high bits of a version) or a later one.
+    /// The response contains the start of the next shard. Requires [`crate::types::ClusterVersion::SAFE_DEFAULTS`].
     RaiseGeneration {
         /// Any key in the shard, by which the request is routed.
         key: Bytes,
@@ -66,8 +67,8 @@ impl FrozenShard {
 }
 
 impl RangeOp {
-    /// The highest generation that a restore may set. As many generations remain above it for recoveries before
-    /// versions need 64 bits.
+    /// The highest generation (the high bits of a key's version) that a restore may set. Each recovery from quorum loss
+    /// starts a new generation, and as many remain above this one before versions need 64 bits.
     pub const GENERATION_MAX: u64 = 1 << 18;
 
     /// Returns the key by which the operation is routed.

@@ -10,7 +10,7 @@ use crate::types::{Incarnation, NodeToken, StoreId};
 /// Identifies one run of a node's process, from its start to its exit.
 pub type RunId = (NodeToken, Incarnation);
 
-/// The sequence number of the last record that a reader has, for each run of a node.
+/// The sequence number of the last telemetry record that a reader has, for each run of a node's process ([`RunId`]).
 pub type TelemetryCursor = BTreeMap<RunId, u64>;
 
 /// A page of the records that follow a [`TelemetryCursor`].
@@ -21,7 +21,7 @@ pub struct TelemetryPage {
     /// The sender's monotonic clock, in milliseconds. All times in the page use this clock, and are negative if they
     /// precede its start. The receiver converts them to its own clock, so the nodes' wall clocks need not agree.
     pub now: i64,
-    /// The runs that have new records, each with its records in ascending order of sequence number.
+    /// The runs of node processes that have new records, each with its records in ascending order of sequence number.
     pub runs: Vec<(RunInfo, Vec<Record>)>,
 }
 
@@ -43,7 +43,7 @@ pub struct RunInfo {
 /// A telemetry record: one load sample or event from a node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Record {
-    /// The record's sequence number within the run, starting at 1.
+    /// The record's sequence number since the node's process started, beginning at 1.
     pub number: u64,
     /// The time of the event or the end of the sample, in milliseconds on the clock of [`TelemetryPage::now`].
     pub at: i64,

@@ -299,7 +299,8 @@ pub enum TxnReply {
     Conflict,
     /// The request had no effect, because its keys cannot be handled by a single command in this shard.
     DoesNotFit,
-    /// The request had no effect, because the shard rejects primary locks of transactions numbered up to this fence.
+    /// The request had no effect, because the shard rejects primary locks of transactions whose [`TxnId::number`] is at
+    /// most this value. That keeps an aborted transaction from taking its primary lock again.
     Fenced(u64),
     /// The transaction is committed.
     Decided {
@@ -314,8 +315,8 @@ pub enum TxnReply {
     Committed(Settlements),
     /// The primary lock does not exist and can no longer be created: the transaction has been aborted or has finished.
     NoPrimaryLock,
-    /// The program was evaluated and committed, and the coordinator must still settle the previously locked keys. A
-    /// primary lock exists if any of those keys has an effect.
+    /// The program was evaluated and committed, and the coordinator must still write and unlock the previously locked
+    /// keys. A primary lock exists if any of those keys has an effect.
     Concluded(ProgramResult, Settlements),
     /// Whether the transaction has committed, or `None` if the leader no longer knows. The transaction cannot commit
     /// after this response.

@@ -24,7 +24,7 @@ impl<T> Deref for FilePermit<T> {
     }
 }
 
-/// The permission to abandon the data files by writing `store.given-up`.
+/// The permission to abandon the data files by writing `store.given-up`, which makes the next start quarantine them.
 #[derive(Debug)]
 pub struct AbandonFiles {
     /// The message of the error that revealed the corruption.
@@ -42,7 +42,8 @@ pub struct ClearMarker;
 /// The permission to delete quarantined files.
 #[derive(Debug)]
 pub struct RemoveQuarantined {
-    /// The cluster that has all data of the quarantined files. Files that do not carry this id must be kept.
+    /// The id of the cluster that has all data of the quarantined files. Files that belong to any other cluster must be
+    /// kept.
     pub cluster: ClusterId,
 }
 
@@ -63,7 +64,7 @@ pub enum Action {
     AwaitStore,
     /// Do nothing until a read fails, which is reported as [`Event::ReadFailed`].
     Idle,
-    /// Wait for about [`LOOK_EVERY`](super::LOOK_EVERY). The delay is jittered, so that two nodes do not act in
+    /// Wait for about [`POLL_INTERVAL`](super::POLL_INTERVAL). The delay is jittered, so that two nodes do not act in
     /// lockstep.
     WaitPollInterval,
     /// Wait for the given duration.
@@ -87,7 +88,7 @@ pub enum Action {
     QuarantineFiles(FilePermit<QuarantineFiles>),
     /// Delete the quarantined files.
     RemoveQuarantined(FilePermit<RemoveQuarantined>),
-    /// End this run of the node.
+    /// Stop the node, which then exits or restarts as the [`Exit`] specifies.
     Exit(Exit),
 }
 
@@ -106,7 +107,7 @@ impl Action {
     }
 }
 
-/// How a run of the node ends. Each variant carries the error message to log.
+/// Whether a node that stops because of its files exits or restarts. Each variant carries the error message to log.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Exit {
     /// The node exits with a disk error from which it cannot recover by itself.
@@ -137,14 +138,15 @@ pub enum Event {
         fault: ReadFault,
         /// The error message.
         message: String,
-        /// The error as an entry for the corruption marker.
+        /// The error as an entry for the [`CorruptionMarker`] file.
         line: FileFault,
     },
-    /// The recheck has finished. Carries the fault that it found, or `None` if the files are healthy.
+    /// [`Action::Recheck`] has reread the data files. Carries the fault that it found, or `None` if the files are
+    /// healthy.
     Rechecked(Option<ReadFault>),
     /// The health poll has finished with this survey of the cluster.
     Surveyed(ClusterSurvey),
-    /// The verification has finished. Carries the stores that read all their data and have no corruption left, or the
+    /// [`Action::Verify`] has finished. Carries the stores that read all their data and have no corruption left, or the
     /// reason why a store failed.
     Verified(Result<BTreeSet<StoreId>, String>),
 }
@@ -152,13 +154,14 @@ pub enum Event {
 /// The node's local view of its data directory at the time of an event.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct DataDirStatus {
-    /// Whether `store.given-up` exists, which means that the files are abandoned.
+    /// Whether `store.given-up` exists, which means that the data files are abandoned, and are to be quarantined at
+    /// startup.
     pub is_abandoned: bool,
     /// Whether `store.peers` exists, which means that the cluster is built to survive the loss of this node.
     pub has_peers: bool,
     /// Whether quarantined files (`damaged-N.*`) exist.
     pub has_quarantined_files: bool,
-    /// Whether an engine has hit an error in this run.
+    /// Whether a storage engine has hit an error since the node started.
     pub has_failed_engine: bool,
     /// Whether the disk has little free space beyond its reserve.
     pub is_short_of_space: bool,
@@ -171,6 +174,6 @@ pub struct DataDirReport {
     pub corrupt_file: Option<String>,
     /// The reason why the node is keeping its corrupt or quarantined files.
     pub keep_reason: Option<String>,
-    /// Whether the node is about to abandon its files.
+    /// Whether the node is about to abandon its data files, and rejoin as a new, empty store.
     pub is_leaving: bool,
 }

@@ -8,14 +8,14 @@ use crate::{
     types::ShardId,
 };
 
-/// The number of runs or file checks that must hit a read error before it counts as persistent.
+/// The number of node starts or file checks that must hit a read error before it counts as persistent.
 pub(super) const PERSISTENT_ERROR_COUNT: usize = 3;
 /// The maximum number of errors that a corruption marker keeps.
 const ERRORS_MAX: usize = 256;
 /// The factor by which [`CorruptionMarker::witness_radius`] grows with each additional affected shard.
 const WITNESS_RADIUS_GROWTH: usize = 8;
 
-/// A read error that ended a run of the node, stored as one line of `store.damaged`.
+/// A read error that made the node exit or restart, stored as one line of the corruption marker file `store.damaged`.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct FileFault {
     /// The error message.
@@ -24,7 +24,7 @@ pub struct FileFault {
     pub fault: ReadFault,
     /// Whether the failed block contained only zeros.
     pub is_zeroed: bool,
-    /// The shard whose turn hit the error, if any.
+    /// The shard that the store was processing when it hit the error, if any.
     pub shard: Option<ShardId>,
 }
 
@@ -58,8 +58,8 @@ impl FileFault {
     }
 }
 
-/// The corruption marker in `store.damaged`. It lists the errors that ended runs of the node, one per line, newest
-/// first.
+/// The contents of the corruption marker file `store.damaged`: the read errors that made the node exit or restart, one
+/// per line, newest first.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct CorruptionMarker(Vec<FileFault>);
 
@@ -81,44 +81,46 @@ impl CorruptionMarker {
         self.0.first().map_or(CORRUPTION_SUFFIX, |fault| &fault.message)
     }
 
-    /// Returns this marker extended by `last`, the error that ended another run.
+    /// Returns this marker extended by `last`, the newest error that makes the node exit or restart.
     pub(super) fn with_error(&self, last: FileFault) -> CorruptionMarker {
-        // Keep a few repeats, which count as runs, but not so many that they evict the errors of other shards.
+        // Keep a few repeats of an error, since their number shows that it is persistent, but not so many that they
+        // evict the errors of other shards.
         let (same, others): (Vec<_>, Vec<_>) = std::iter::once(&last).chain(&self.0).partition(|fault| **fault == last);
         same.into_iter().take(PERSISTENT_ERROR_COUNT).chain(others).take(ERRORS_MAX).cloned().collect()
     }
 
-    /// Returns the number of recorded runs that ended with an error.
+    /// Returns how many times the node has exited or restarted because of a read error, as far as the marker records.
     pub(super) fn failed_runs(&self) -> usize {
         self.0.len()
     }
 
-    /// Returns whether corruption is proven, meaning that a run has read wrong bytes and not only hit I/O errors. An
+    /// Returns whether corruption is proven, meaning that the node has read wrong bytes and not only hit I/O errors. An
     /// empty marker counts as proof.
     pub(super) fn proves_corruption(&self) -> bool {
         self.0.is_empty() || self.0.iter().any(|line| line.fault == ReadFault::WrongBytes)
     }
 
-    /// Returns the shards whose turns hit the recorded errors.
+    /// Returns the shards that the store was processing when it hit the recorded errors.
     pub fn shards(&self) -> impl Iterator<Item = ShardId> {
         self.0.iter().filter_map(|fault| fault.shard)
     }
 
-    /// Returns how many replicas on each side of an affected shard must also stop applying entries. A page can hold the
-    /// rows of many adjacent shards, and discovering them one by one would cost a restart each.
+    /// Returns how many of the store's replicas on each side of a corrupt shard, in key order, must also stop applying
+    /// entries. A page can hold the rows of many adjacent shards, and discovering them one by one would cost a restart
+    /// each.
     pub fn witness_radius(&self) -> usize {
         let proven = self.0.iter().filter(|line| line.fault == ReadFault::WrongBytes);
         let shards: BTreeSet<_> = proven.filter_map(|line| line.shard).collect();
         WITNESS_RADIUS_GROWTH.saturating_pow(shards.len().saturating_sub(1) as u32) - 1
     }
 
-    /// Returns whether the affected replicas must become witnesses, which stop applying entries. A single I/O error is
-    /// not enough: it may have hit all replicas of a shard, and then none of them would serve requests.
+    /// Returns whether the replicas that hit the errors must become witnesses, which stop applying entries. A single
+    /// I/O error is not enough: it may have hit all replicas of a shard, and then none of them would serve requests.
     pub fn needs_witnesses(&self) -> bool {
         self.proves_corruption() || self.failed_runs() > 1
     }
 
-    /// Returns whether any run has hit a zeroed block.
+    /// Returns whether any recorded error was caused by a block that contains only zeros.
     pub(super) fn has_zeroed_block(&self) -> bool {
         self.0.iter().any(|fault| fault.is_zeroed)
     }

@@ -98,15 +98,15 @@ pub enum DataDirState {
     Starting,
     /// The files are healthy, and there is nothing to do.
     Healthy,
-    /// An earlier run left a corruption marker ([`CorruptionMarker`]). The node serves requests while it rechecks its
-    /// files.
+    /// The node left a [`CorruptionMarker`] file before its restart. It serves requests while it rereads its data files
+    /// to see whether the error persists.
     Suspect {
         /// The number of checks that have failed with a read error. Wrong bytes set it to the limit immediately.
         failed_checks: usize,
     },
-    /// The recheck passed, and the corruption marker is being removed.
+    /// The data files were reread without an error, and the corruption marker file is being removed.
     ClearingMarker,
-    /// A read has failed in this run, and the corruption marker is being written.
+    /// A read has failed since the node started, and the corruption marker file is being written.
     Corrupt(ReadFault),
     /// The node waits for a read error to clear, and then restarts.
     Restarting,
@@ -127,9 +127,9 @@ pub enum DataDirState {
 pub enum AbandonCause {
     /// The files cannot be opened because of I/O errors, so the node is not running.
     Unreadable,
-    /// A recheck has confirmed the corruption marker of an earlier run.
+    /// Rereading the data files has confirmed the errors that the corruption marker file recorded before the restart.
     MarkerConfirmed,
-    /// An engine has failed in this run.
+    /// A storage engine has failed since the node started.
     EngineFailed {
         /// The remaining attempts to abandon the files before the node restarts.
         attempts_left: usize,
@@ -141,17 +141,18 @@ pub enum AbandonCause {
 pub enum RedundancyCheckPhase {
     /// The node waits before the next attempt.
     Waiting,
-    /// A cheap first survey of the cluster shows whether a verification is worth its cost.
+    /// A cheap first health poll of the cluster shows whether it is worth having all stores read all their data.
     Surveying,
     /// All stores read all their data to check it for corruption.
     Verifying,
-    /// A second survey confirms the result, because the cluster may have changed during the verification.
+    /// A second health poll confirms the first, because the cluster may have changed while the stores read their data.
     Confirming,
 }
 
 /// The backoff schedule for an operation that reads a lot of data.
 #[derive(Clone, Debug)]
 struct RetrySchedule {
+    /// The earliest time of the next attempt.
     due: Instant,
     backoff: Backoff,
 }
@@ -179,9 +180,11 @@ pub struct DataDirLifecycle {
     error_message: String,
     /// The reason why the node is keeping its corrupt or quarantined files.
     keep_reason: Option<String>,
-    /// The stores that read all their data in the last verification.
+    /// The stores that read all their data in the last [`Action::Verify`].
     verified: BTreeSet<StoreId>,
+    /// When this node may next reread its own files ([`Action::Recheck`]).
     recheck_retry: RetrySchedule,
+    /// When this node may next have all stores read their data ([`Action::Verify`]).
     verification_retry: RetrySchedule,
 }
 
@@ -334,14 +337,15 @@ impl DataDirLifecycle {
         if !local.has_peers {
             return Action::Exit(Exit::DiskError(why));
         }
-        // Write the marker before anything else, because the next start must know which page to avoid.
+        // Write the corruption marker file before anything else, because the next start must know which page to avoid.
         let mark = self.marker.take().unwrap_or_default().with_error(line);
         (self.state, self.marker, self.error_message, self.keep_reason) =
             (DataDirState::Corrupt(fault), Some(mark.clone()), why, None);
         Action::SaveMarker(mark)
     }
 
-    /// Decides whether to restart or to abandon the files, once the marker with this run's error is durable.
+    /// Decides whether to restart or to abandon the files, once the corruption marker file with the new error is
+    /// durable.
     fn on_marker_saved(&mut self, fault: ReadFault) -> Action {
         let runs = self.marker.as_ref().expect("it was just saved").failed_runs();
         planted!(ReadErrorIsDamage, let fault = ReadFault::WrongBytes);
@@ -374,13 +378,13 @@ impl DataDirLifecycle {
             return self.leave_if_corrupt(now, failed_checks, local);
         }
         let mark = self.marker.as_ref().expect("only a mark makes a folder suspect");
-        // Only the engine can distinguish a zeroed block from one that was never written, so a recheck could not clear
-        // the marker.
+        // Only the engine can distinguish a zeroed block from one that was never written. Rereading the files would
+        // miss the corruption, so treat it as confirmed.
         if mark.has_zeroed_block() {
             return self.on_rechecked(now, failed_checks, Some(ReadFault::WrongBytes), local);
         }
-        // A run that exits during a flush leaves free blocks without valid checksums. Wrong bytes therefore count only
-        // if an engine has encountered some.
+        // A node that exits during a flush leaves free blocks without valid checksums, which are harmless. Wrong bytes
+        // therefore count only if an engine has encountered some.
         Action::Recheck { counts_wrong_bytes: mark.proves_corruption() }
     }
 
@@ -393,7 +397,7 @@ impl DataDirLifecycle {
     ) -> Action {
         planted!(KeepDamageMark, let fault = Some(ReadFault::WrongBytes));
         let failed_checks = match fault {
-            // An engine failed during the check, and its error is about to be added to the marker.
+            // An engine failed during the check, and its error is about to be added to the corruption marker file.
             None if local.has_failed_engine => return Action::WaitPollInterval,
             None => {
                 log::warn!(
@@ -557,8 +561,9 @@ impl DataDirLifecycle {
         action
     }
 
-    /// Deletes the quarantined files, unless the cluster has ever been recovered. `survey` was taken after the
-    /// verification, so it also reveals a recovery that happened in the meantime.
+    /// Deletes the quarantined files, unless the cluster has ever been recovered from a quorum loss, since they may
+    /// then hold the only copy of lost writes. `survey` was taken after [`Action::Verify`], so it also reveals a
+    /// recovery that happened in the meantime.
     fn remove_quarantined(&mut self, survey: &ClusterSurvey, local: &DataDirStatus) -> Action {
         planted!(RemoveFilesAfterRecovery, let survey = &ClusterSurvey { was_recovered: false, ..survey.clone() });
         if survey.was_recovered {

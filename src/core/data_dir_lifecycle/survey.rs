@@ -81,8 +81,8 @@ impl ClusterSurvey {
         self.incomplete_reason.is_none() && self.serves_all_keys && (self.is_healthy || needs_space)
     }
 
-    /// Checks that every store that this survey considers healthy is in `verified`. A verification skips stores that
-    /// are down when it starts, and such a store may have returned since.
+    /// Checks that every store that this survey considers healthy is in `verified`, the stores that have read all their
+    /// data. That check skips stores that are down when it starts, and such a store may have returned since.
     pub(super) fn ensure_all_verified(&self, verified: &BTreeSet<StoreId>) -> Result<(), String> {
         let mut sound = self.other_disks.iter().filter(|other| other.corrupt_file.is_none());
         match sound.find(|other| !verified.contains(&other.store)) {

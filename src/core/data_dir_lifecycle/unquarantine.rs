@@ -27,9 +27,9 @@ pub enum PeerResponse {
     Unreachable,
     /// The node does not respond, but the administrator has confirmed that it knows of no recovery.
     Stopped,
-    /// The node is running, but has not yet reported which version of the files it remembers.
+    /// The node is running, but has not yet reported which [`DataDirVersion`] of the quarantined files it remembers.
     Pending,
-    /// The node reported the last version of the files that it remembers, if any.
+    /// The node reported the last version of the quarantined files that it remembers, if any.
     LastVersion(Option<DataDirVersion>),
 }
 

@@ -58,9 +58,11 @@ const HANDSHAKES_MAX: usize = 4096;
 pub struct LocalDataDir {
     /// The token that identifies the data directory.
     pub node: NodeToken,
-    /// The data directory's versions, oldest first. The last one belongs to the current run.
+    /// The data directory's versions, oldest first: one for each start of the node, with the number of batches stored
+    /// by then. The last one belongs to the running incarnation.
     pub versions: Vec<DataDirVersion>,
-    /// The value of the setting `disown-incarnation`. Objections about incarnations up to this number are overridden.
+    /// The value of the setting `disown-incarnation`. If a peer remembers an incarnation up to this number that the
+    /// data directory lacks, the node does not treat its directory as a stale copy.
     pub disown_incarnation: u64,
 }
 
@@ -118,7 +120,8 @@ pub struct FencingDecision {
 /// The reason why this node ignores a peer that keeps sending messages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum IgnoreReason {
-    /// The peer objects to this node's data directory, but is not trusted enough to make this node exit.
+    /// The peer claims that this node's data directory is a stale copy or was given up, but is not trusted enough to
+    /// make this node exit.
     Objects,
     /// The peer's store was removed or given up.
     IsGone,
@@ -127,7 +130,8 @@ pub enum IgnoreReason {
     Unproven,
 }
 
-/// A peer incarnation's verdict on this node's data directory.
+/// Whether one incarnation of a peer lets this node's data directory take part in the cluster, or objects to it as
+/// stale or given up.
 #[derive(Clone, Copy, Default, PartialEq)]
 enum HandshakeVerdict {
     #[default]
@@ -137,8 +141,8 @@ enum HandshakeVerdict {
 }
 
 impl HandshakeVerdict {
-    /// Records an acceptance, unless the peer has objected. An objection is final, because the acceptance may be a
-    /// delayed message.
+    /// Records that the peer accepts this node's data directory, unless the peer has objected to it. An objection is
+    /// final, because the acceptance may be a delayed message.
     fn accept(&mut self) {
         if *self == HandshakeVerdict::Unknown {
             *self = HandshakeVerdict::Accepts;
@@ -151,14 +155,16 @@ impl HandshakeVerdict {
 struct HandshakeState {
     store: StoreId,
     verdict: HandshakeVerdict,
-    /// The last version that the peer has proved it holds.
+    /// The last version of its own data directory that the peer has proved it holds, in response to a challenge.
     proven_version: Option<DataDirVersion>,
     /// When the peer started waiting for admission, which restarts after a long silence. `None` while the peer is
     /// admitted.
     waits_since: Option<Instant>,
     /// The arrival time of the peer's last message that went through [`Fencing::step`].
     heard_at: Instant,
+    /// When this node last sent handshake messages to the peer, for rate limiting.
     last_handshake_at: Option<Instant>,
+    /// The reason for ignoring the peer that was last reported in [`FencingDecision::newly_ignored`].
     reported: Option<IgnoreReason>,
 }
 
@@ -198,8 +204,8 @@ pub struct Fencing {
 }
 
 impl Fencing {
-    /// Starts from the state that the previous run `saved`. `fence_reason` is that run's fencing reason, or `None` if
-    /// there was none or it is overridden.
+    /// Starts from the state that the node `saved` before its restart. `refusal` is the reason why it was fenced then,
+    /// or `None` if it was not, or if `disown-incarnation` overrides that reason.
     pub fn new(local: LocalDataDir, saved: &SavedVersions, refusal: Option<FenceReason>) -> Fencing {
         let incarnation = local.versions.last().expect("each run has a version").incarnation;
         Fencing { local, incarnation, state: FencingState::new(saved, refusal), handshakes: BTreeMap::new() }
@@ -357,13 +363,14 @@ impl Fencing {
         (caller.node, caller.incarnation) == (self.local.node, self.incarnation)
     }
 
-    /// Returns whether this node has no objection to the caller.
+    /// Returns whether this node has no objection to the caller: its store is not gone, and its data directory has
+    /// everything that this node remembers of it.
     fn trusts(&self, caller: &Caller, status: &CallerStatus, contact: &HandshakeState) -> bool {
         self.is_self(caller) || !status.is_gone && self.state.trusts(caller, contact.proven_version)
     }
 
-    /// Returns whether this node's data directory lacks the version `heard`, unless an administrator has overridden
-    /// that with `disown-incarnation`.
+    /// Returns whether this node's data directory lacks batches of `heard`, the version of it that a peer remembers,
+    /// unless an administrator has overridden that with `disown-incarnation`.
     fn lacks_version(&self, heard: DataDirVersion) -> bool {
         if contains_version(&self.local.versions, heard) {
             return false;
@@ -391,21 +398,23 @@ impl Fencing {
         self.state.fence_reason.get_or_insert(FenceReason::GivenUp(self.incarnation));
     }
 
-    /// Returns the state to persist for the next run, including the fencing reason.
+    /// Returns the state to persist across a restart: the last known version of each peer's data directory, and the
+    /// reason why this node is fenced.
     pub fn to_saved(&self) -> SavedVersions {
         self.state.to_saved()
     }
 
-    /// Clears the remembered versions and the fencing reason. This is safe only once a [restore](crate::restore) has
-    /// been decided, which voids the promises of all data directories.
+    /// Forgets the versions of the peers' data directories, and the reason why this node is fenced. This is safe only
+    /// once a [restore](crate::restore) has been decided, after which no raft group relies on earlier votes or
+    /// acknowledgements.
     pub fn reset(&mut self) {
         self.state = FencingState::default();
         self.handshakes.clear();
     }
 }
 
-/// Returns whether an objection from this peer makes the node exit. A single peer is enough, because a lone survivor
-/// must be able to stop two nodes that were given up.
+/// Returns whether this node must exit if `objector` reports its data directory as stale or given up. A single peer is
+/// enough, because a lone survivor must be able to stop two nodes that were given up.
 fn must_obey_objection(objector: &CallerStatus, is_trusted: bool) -> bool {
     objector.is_known && !objector.is_gone && is_trusted
 }

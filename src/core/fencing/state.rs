@@ -24,8 +24,8 @@ pub enum FenceReason {
 }
 
 impl FenceReason {
-    /// Returns the fencing reason that an earlier run persisted, if any. `last_run` is the data directory's last
-    /// incarnation.
+    /// Returns the reason why the node was fenced before its restart, if it persisted one. `last_run` is the data
+    /// directory's last incarnation.
     pub fn from_saved(versions: &SavedVersions, last_run: Incarnation) -> Option<FenceReason> {
         Some(match versions.refusal? {
             SavedRefusal::StaleCopy(incarnation) => FenceReason::StaleCopy(incarnation),
@@ -51,7 +51,8 @@ impl FenceReason {
 /// The fencing state that is persisted across restarts.
 #[derive(Default)]
 pub(super) struct FencingState {
-    /// The last version at which each peer's data directory took part in the cluster.
+    /// The last version (incarnation and number of durable batches) at which each peer's data directory took part in
+    /// the cluster.
     last_versions: BTreeMap<NodeToken, DataDirVersion>,
     pub fence_reason: Option<FenceReason>,
 }
@@ -86,7 +87,8 @@ impl FencingState {
         true
     }
 
-    /// Records the caller's current version. The caller must be admitted and [trusted](Self::trusts).
+    /// Records the current version of the caller's data directory. The caller must be admitted and
+    /// [trusted](Self::trusts).
     pub fn remember(&mut self, caller: &Caller) {
         // Do not add callers without a store, because their number is unbounded.
         let is_kept = !caller.store.is_none() || self.last_versions.contains_key(&caller.node);

@@ -16,8 +16,9 @@ pub fn contains_version(versions: &[DataDirVersion], heard: DataDirVersion) -> b
     position.is_some_and(|at| versions.get(at + 1).is_none_or(|next| heard.batch <= next.batch))
 }
 
-/// Appends a version to a data directory's history. A full history evicts the run with the fewest batches from its
-/// older half. That run is a failed start that no peer remembers, whereas the run before a crash loop must be kept.
+/// Appends a version to a data directory's history. A full history evicts the incarnation that wrote the fewest
+/// batches, from its older half. That is a failed start, which no peer remembers. Evicting the oldest instead would let
+/// a crash loop push out the last incarnation that the peers do remember.
 pub fn append_version(versions: &mut Vec<DataDirVersion>, version: DataDirVersion) {
     versions.push(version);
     if versions.len() <= VERSIONS_MAX {

@@ -97,8 +97,8 @@ pub fn needs_migration(error: &EngineError) -> bool {
     matches!(error, EngineError::UnsupportedFormat { found: old_layout::FORMAT, .. })
 }
 
-/// Migrates each of `files` in `data_dir_version` that exists and is in format 6. The caller must hold the data
-/// directory's lock. This function blocks, so call it through `Platform::offload`.
+/// Migrates each of `files` in `data_dir` that exists and is in format 6. The caller must hold the data directory's
+/// lock. This function blocks, so call it through `Platform::offload`.
 pub fn migrate(disk: &dyn Disk, data_dir: &Path, files: &[DataFile]) -> Result<(), EngineError> {
     let parts = files.iter().map(|file| FileToMigrate {
         name: file.name,
@@ -238,6 +238,7 @@ impl Convert for FileKind {
 /// Converts the rows of one file.
 #[derive(Clone, Copy)]
 struct Converter<'a> {
+    /// A view of the file in format 6.
     old: &'a View,
     content: &'a FileKind,
 }

@@ -33,7 +33,8 @@ use crate::{
     wire::StoreInfo,
 };
 
-/// The first cluster version in which every change of Prophet's policy allocates an id as its stamp.
+/// The first cluster version in which every change of Prophet's policy (users, settings and drains) allocates an id,
+/// which serves as the policy's version stamp.
 const POLICY_STAMPS_SINCE: ClusterVersion = ClusterVersion(7);
 /// The first cluster version whose data directories support a restore from volume snapshots.
 const VOLUME_RESTORE_SINCE: ClusterVersion = ClusterVersion(16);
@@ -85,7 +86,7 @@ pub fn raise_format(engine: &Engine, disk: &dyn Disk, path: &Path) -> Result<(),
 }
 
 /// Returns whether any of `stores` may still run a pre-migration build. Such a build would quarantine its replicas on
-/// entries that it cannot decode, so this node must send a hello that the build rejects.
+/// entries that it cannot decode, so this node must open its connections with a hello message that the build rejects.
 ///
 /// The check uses each store's build rather than its data directory version, which a new store reports only in its
 /// first heartbeat.

@@ -5,7 +5,7 @@
 //!    They run neither their stores nor Prophet, and modify nothing.
 //! 2. Once every store is waiting or given up, and an administrator has accepted every loss, the node with Prophet's
 //!    most up-to-date log decides on a plan. Each node persists the plan, and only then clears the fencing state of
-//!    [`crate::admission`].
+//!    [`crate::fencing`].
 //! 3. The deciding member of Prophet continues alone, with ids beyond all earlier ones (`prophet::survivor`). The other
 //!    members rejoin.
 //! 4. Replicas with a lower id no longer participate, so every shard has lost its quorum. `prophet::recovery` recovers

@@ -19,7 +19,8 @@ use crate::{
 /// The number of ids that a restore skips. It exceeds what Prophet allocates between two volume snapshots, even with a
 /// recovery in between.
 const IDS_SKIPPED: u64 = 1 << 33;
-/// The maximum number of remembered callers, which matches the maximum number of stores in a cluster.
+/// The maximum number of querying stores that a waiting node remembers, which matches the maximum number of stores in a
+/// cluster.
 const CALLERS_MAX: usize = 1024;
 
 /// The result of waiting for a restore plan.
@@ -27,7 +28,7 @@ const CALLERS_MAX: usize = 1024;
 pub enum WaitOutcome {
     /// The node must persist this plan and follow it.
     Participate(Box<RestorePlan>),
-    /// The restore took place without this data directory. The node starts as if `restore_first_id` were not set.
+    /// The restore took place without this data directory. The node starts as if `restored` were not set.
     Missed,
 }
 
@@ -37,9 +38,10 @@ pub struct RestoreWait {
     own_report: RestoreReport,
     /// All incarnations of this data directory.
     incarnations: Vec<Incarnation>,
-    /// The reports of the other nodes that were waiting in the last round.
+    /// The reports of the other nodes that were waiting for this restore in the last round of polling.
     peer_reports: BTreeMap<StoreId, RestoreReport>,
-    /// The stores that were running without this restore name in the last round. `None` before the first round.
+    /// The stores that were running without this restore name in the last round of polling. `None` before the first
+    /// round.
     not_waiting: Option<BTreeSet<StoreId>>,
 }
 
@@ -54,7 +56,7 @@ impl RestoreWait {
         RestoreWait { name, own_report, incarnations, peer_reports: BTreeMap::new(), not_waiting: None }
     }
 
-    /// Returns the name of the restore, which is the value of the setting `restore_first_id`.
+    /// Returns the name of the restore, which is the value of the setting `restored`.
     pub fn name(&self) -> &str {
         &self.name
     }
@@ -106,8 +108,8 @@ impl RestoreWait {
             if self.own_report.given_up.contains(&store.id) {
                 store.state = StoreState::Lost;
             } else if let Some(report) = self.reports().find(|report| report.store.id == store.id) {
-                // Use the store's own report. A newer snapshot may know a later incarnation, which would make Prophet
-                // reject the running one.
+                // Use the store's own report. Another node's newer volume snapshot may know a later incarnation of the
+                // store, which would make Prophet reject the running one.
                 *store = report.store.clone();
             }
         }
@@ -136,8 +138,8 @@ impl RestoreWait {
         self.knowledge().stores.into_iter().filter(|store| self.own_report.given_up.contains(&store.id)).collect()
     }
 
-    /// Returns the key ranges that may lack writes from before the oldest snapshot. The result is empty while any store
-    /// is missing, because the losses are not known yet.
+    /// Returns the key ranges that may lack writes from before the oldest volume snapshot. The result is empty while
+    /// any store is missing, because the losses are not known yet.
     pub fn losses(&self) -> Vec<RestoreLoss> {
         if self.missing().is_empty() { find_losses(&self.participants()) } else { Vec::new() }
     }
@@ -191,7 +193,7 @@ impl RestoreWait {
         format!("the restore {:?} waits: {why}", self.name)
     }
 
-    /// Processes all responses of one round. Returns `None` if the node must keep waiting.
+    /// Processes the responses from one round of polling the other nodes. Returns `None` if the node must keep waiting.
     pub fn step(&mut self, answers: Vec<RestoreQueryReply>) -> Option<WaitOutcome> {
         let mut not_waiting = BTreeSet::new();
         let mut used_by = Vec::new();
@@ -214,8 +216,8 @@ impl RestoreWait {
             let takes_part = plan.knowledge.stores.iter().any(|store| is_own_run(store) && !store.state.is_gone());
             return Some(if takes_part { WaitOutcome::Participate(plan) } else { WaitOutcome::Missed });
         }
-        // Trust "used" only from known stores. An unknown store may have been created with `restore_first_id` set just
-        // after the decision, and so lack the plan.
+        // Trust `NameAlreadyUsed` only from known stores. An unknown store may have been created with `restored` set
+        // just after the plan was decided, and so have used the name without having the plan.
         if self.missing().iter().any(|store| used_by.contains(&store.id)) {
             return Some(WaitOutcome::Missed);
         }
@@ -260,8 +262,8 @@ impl RestoreWait {
         if self.not_waiting.is_none() {
             return Err("this node has not asked the others yet; try again".into());
         }
-        // The caller was authenticated only against this snapshot's users, so refuse if a newer snapshot has different
-        // ones.
+        // The administrator was authenticated only against the users in this node's volume snapshot, so refuse if a
+        // newer snapshot has different ones.
         let users =
             |report: &RestoreReport| report.knowledge.policy.clone().map(|policy| policy.users).unwrap_or_default();
         let newest = self.reports().max_by_key(|report| report.knowledge.stamp());
