@@ -20,7 +20,8 @@ use crate::{
     mvcc::Shared,
 };
 
-/// The time within which a client must read a response. The other ports use the same timeout.
+/// The time within which a client must read a response, or its connection is closed. The node's other client ports use
+/// the same timeout.
 const UNREAD_TIMEOUT: Duration = Duration::from_secs(60);
 /// The time within which a client must read a response while other calls are waiting for memory.
 const SHORTAGE_UNREAD_TIMEOUT: Duration = Duration::from_secs(3);

@@ -51,8 +51,8 @@ struct Candidate {
     /// The revision at which this call wrote the key. A later call with the same lease takes the key over by writing it
     /// again.
     written_revision: i64,
-    /// Whether it is certain that no earlier call was told that the key leads. That holds if this call created the key,
-    /// or saw it waiting behind another candidate.
+    /// Whether it is certain that no earlier call with the same lease was told that this candidate is the leader. That
+    /// holds if this call created the candidate's key, or saw it waiting behind another candidate.
     is_first_to_lead: bool,
 }
 
@@ -261,8 +261,9 @@ impl Session {
         }
     }
 
-    /// Rewrites the key of a candidate that has become the leader, after a later call has taken the key over. Otherwise
-    /// that call could still give up and delete the key.
+    /// Rewrites the key of a candidate that has become the leader, after a later call with the same lease has
+    /// overwritten the key. A call that gives up deletes the key only if its own write is still the latest, so the
+    /// rewrite keeps that later call from deleting it.
     async fn claim(&self, candidate: &Candidate) -> Result<i64, Status> {
         let LeaderKey { key, rev, lease, .. } = &candidate.leader_key;
         let put = PutRequest { key: key.clone(), lease: *lease, ignore_value: true, ..PutRequest::default() };
@@ -300,7 +301,8 @@ impl Session {
         }
         let withdrawal = only_if(vec![is_written_at(&leader_key.key, *written_revision)], remove);
         probe!(Etcd, "a candidate for an etcd lock leaves the queue");
-        // The condition makes retries safe. Retry on a full disk or a memory shortage too, because both are temporary.
+        // A retry is safe, because the deletion applies only while the key still has this call's write. Retry on a full
+        // disk or a memory shortage too, because both are temporary.
         let may_pass = |why: Status| matches!(why.code, Code::UNAVAILABLE | Code::RESOURCE_EXHAUSTED);
         while self.run(withdrawal.clone()).await.is_err_and(may_pass) {
             self.mirror().host().sleep(RETRY_DELAY).await;

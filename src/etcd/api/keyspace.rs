@@ -9,6 +9,7 @@ use crate::{
     write::{Writer, follower},
 };
 
+/// A node's handle to one keyspace: its cache for reads, its write path, and its background task.
 pub(crate) struct Keyspace {
     writer: Arc<Writer>,
     /// Ensures that the background task which [follows](follower::follow) the keyspace is started only once.

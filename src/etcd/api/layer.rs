@@ -30,13 +30,13 @@ const SUPERVISE_INTERVAL: Duration = Duration::from_millis(500);
 /// etcd client.
 const LEASE_SCAN_INTERVAL: Duration = Duration::from_secs(20);
 
-/// The etcd layer of a node. Every node has one, even without an etcd port, because any node may become the leader of
-/// the shard with a keyspace's head.
+/// The etcd layer of a node. Every node has one, even without an etcd port, because a keyspace's writes and leases are
+/// handled by whichever node leads the shard that stores the keyspace's head row.
 pub struct Layer {
     pub(crate) shared: Arc<Shared>,
     keyspaces: Mutex<BTreeMap<String, Arc<Keyspace>>>,
     /// The size meters by keyspace name. They are separate from `keyspaces`, because each entry there takes a share of
-    /// the cache memory.
+    /// the cache memory, which a keyspace that is only measured does not need.
     meters: Mutex<BTreeMap<String, Arc<SizeMeter>>>,
     pub(crate) members: Members,
 }

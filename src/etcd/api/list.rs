@@ -36,6 +36,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(100);
 pub(crate) struct StreamedRange {
     /// The request, pinned to the revision at which the response was measured.
     request: RangeRequest,
+    /// The keyspace's generation when the response was measured. It changes if an admin tool replaces the contents.
     generation: u64,
     keys: usize,
     /// The encoded size of all key-value pairs in the response.
@@ -55,8 +56,8 @@ pub(crate) async fn read(
     let mut budget = Some(Budget::new(mirror.host(), Pool::Lists, BUFFERED_PAGES_MAX * mirror.limits().part_bytes));
     let (mut keys, mut bytes) = (0, 0);
     loop {
-        // On a memory shortage, drop the buffered pages and switch to streaming. Reads that held them while waiting
-        // could deadlock.
+        // On a memory shortage, drop the buffered pages and switch to streaming. Range reads that kept their pages
+        // while waiting for more memory could deadlock each other.
         let make_long = || (budget, response.kvs) = (None, Vec::new());
         let Some(page) = next_page(mirror, &mut listing, make_long).await? else { break };
         for kv in page {

@@ -30,6 +30,7 @@ pub struct KeyspaceSizes {
     pub leases: u64,
 }
 
+/// The last result of a [`SizeMeter`], and when its next measurement is due.
 #[derive(Default)]
 struct State {
     last: Option<KeyspaceSizes>,

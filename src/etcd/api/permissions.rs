@@ -113,7 +113,7 @@ impl Session {
     }
 
     /// Rejects the use of a lease that is attached to a key which the caller may not write. This node reads the keys
-    /// itself, so that a keep-alive does not have to wait for a round of the sequencer.
+    /// itself, so that a keep-alive does not have to queue behind writes at the keyspace's sequencer.
     pub async fn require_lease(&self, lease: i64) -> Result<(), Status> {
         // Skip the lease id zero, which would match all keys without a lease.
         let Some(prefixes) = self.writable_prefixes().filter(|_| lease != 0) else { return Ok(()) };

@@ -114,7 +114,7 @@ impl Connection {
         let answer = pin!(self.dispatch(headers, route, requests, options));
         let Some(timeout) = timeout else { return answer.await };
         // Never fail a write with `DEADLINE_EXCEEDED`: etcd's Go client retries on that code if its own timer has not
-        // expired yet.
+        // expired yet, so the write could be applied twice.
         let late = if route.method.may_write() { Status::TIMED_OUT } else { Status::DEADLINE_EXCEEDED };
         host.with_timeout(timeout, answer).await.unwrap_or(Err(late))
     }

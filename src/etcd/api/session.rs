@@ -40,7 +40,8 @@ impl Session {
         self.caller.measure(kind, key.clone(), key.len(), Box::pin(async { Ok(Bytes::new()) })).await.map(drop)
     }
 
-    /// Reads the head, and records that read in the metrics as a request of the given `kind`.
+    /// Reads the keyspace's head row linearizably, and records that read in the metrics as a request of the given
+    /// `kind`.
     pub async fn measured_sync(&self, kind: &'static str, key: &Bytes) -> Result<Head, Status> {
         let mut head = None;
         let sync = async {

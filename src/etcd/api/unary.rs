@@ -70,7 +70,8 @@ impl Session {
         Err(Error::unavailable("compactions overtake this read; ask for fewer keys"))
     }
 
-    /// Returns an empty draft with the rows for the read-only transaction `txn` prefetched.
+    /// Returns a [`Draft`] without changes on which to run the read-only transaction `txn`, with the rows that `txn`
+    /// needs prefetched.
     async fn draft_for(&self, txn: &TxnRequest) -> Result<Draft<'_>, Error> {
         let view = View::new(self.mirror(), self.memory_timeout);
         prefetch(&view, txn).await?;
@@ -223,8 +224,9 @@ impl Session {
         });
         let mut chunks = Box::pin(requests.ready_chunks(CONCURRENT_RENEWALS_MAX));
         while let Some(requests) = chunks.next().await {
-            // Finish all renewals before sending. A renewal suspended while the stream waits for its client could block
-            // the read of the head that all requests share.
+            // Finish all renewals before sending any response. Concurrent requests share one read of the keyspace's
+            // head row, so a renewal that was suspended in that read while the stream waits for its client would block
+            // them all.
             for response in join_all(requests.into_iter().map(|request| self.renew(request))).await {
                 out.send(response?).await?;
             }

@@ -15,7 +15,7 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// The delay before retrying after a failed read, or while there is no memory for events.
 const RETRY_DELAY: Duration = Duration::from_millis(200);
 /// The maximum number of already received watch requests that are handled as a batch, which shares one read of the
-/// head.
+/// keyspace's current revision.
 const REQUEST_BATCH_MAX: usize = 256;
 /// etcd's cancel reason for a watch on keys that the user may not read. Clients match on this text.
 const PERMISSION_DENIED_REASON: &str = "rpc error: code = PermissionDenied desc = etcdserver: permission denied";
@@ -68,8 +68,8 @@ async fn handle_requests(
         let Some(next) = requests.next().now_or_never() else { break };
         has_more = next.map(|next| next.map(|request| arrived.push(request)).is_some());
     }
-    // All requests of the batch arrived before the first read of the head begins, so that one read is valid for all of
-    // them.
+    // Read the keyspace's head row only once for all new watchers. Every request of the batch arrived before that read
+    // begins, so it is linearizable for each of them.
     let mut is_synced = false;
     for request in arrived {
         match (request.create_request, request.cancel_request, request.progress_request) {
@@ -87,8 +87,8 @@ async fn handle_requests(
                 }
             }
             (None, Some(cancel), None) => stream.remove(cancel.watch_id),
-            // Sync first: Kubernetes reads a revision, and then requests progress to learn whether its cache has
-            // reached it.
+            // Read the latest revision from the cluster rather than from the cache: Kubernetes reads a revision, and
+            // then requests progress to learn whether its own cache has reached it.
             (None, None, Some(_)) => stream.request_progress(session.mirror().sync().await?.revision),
             _ => return Err(Status::invalid("a watch request must create, cancel or ask for progress")),
         }

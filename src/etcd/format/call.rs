@@ -59,7 +59,7 @@ pub(crate) enum Command {
     /// A batch of forwarded writes.
     #[prost(message, tag = 15)]
     Writes(Writes),
-    /// Tells a node to start [the repair](crate::mvcc::restore) after a restore from volume snapshots.
+    /// Tells a node to start [repairing the keyspaces](crate::mvcc::restore) after a restore from volume snapshots.
     #[prost(message, tag = 16)]
     Repair(Empty),
     /// Revokes a lease for a user who is limited to key prefixes. Requires

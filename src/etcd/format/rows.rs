@@ -32,7 +32,8 @@ pub const RESERVED: &[u8] = &[0xff; 17];
 /// The value stored under the key [`RESERVED`] once the range has been reserved.
 pub const RESERVATION_VALUE: &[u8] = b"reserved for the etcd layer, format 1";
 
-/// The number of fence rows per keyspace, and thus the number of shards that an applier can write concurrently.
+/// The number of *lanes* per keyspace, and thus the number of shards to which the applier can write concurrently. Each
+/// lane has a *fence row* with a fencing token, on which the lane's transactions are conditional.
 const FENCE_LANES: u8 = 32;
 
 /// The amount by which a restore raises the revision, so that no client mistakes its cache for up to date.
@@ -51,8 +52,8 @@ pub fn default_owner_key() -> Bytes {
 }
 
 /// Returns the key of the restore row, which holds the number of the last restore from volume snapshots for which all
-/// keyspaces were repaired. During a repair it holds a zero followed by a random claim. The row is absent if the
-/// cluster was never restored.
+/// keyspaces were repaired. During a repair it holds a zero followed by a random number that identifies the repair
+/// attempt. The row is absent if the cluster was never restored.
 pub fn restore_row_key() -> Bytes {
     [RESERVED, b"r"].concat().into()
 }
@@ -62,8 +63,8 @@ pub fn keyspaces_range() -> KeyRange {
     KeyRange::of_prefix(&[RESERVED, b"s"].concat())
 }
 
-/// Returns whether `key` and `value` form a valid row of some keyspace. Such a row proves that the range is reserved,
-/// even if a recovery or a rescue has lost the reservation row.
+/// Returns whether `key` and `value` form a valid row of some keyspace. Such a row proves that the etcd layer's key
+/// range is reserved, even if a recovery or a rescue has lost the row at [`RESERVED`] that records the reservation.
 pub fn is_keyspace_row(key: &[u8], value: &[u8]) -> bool {
     let Some(name) = RowKeys::keyspace_of(key) else { return false };
     let Some((kind, rest)) = key[RowKeys::for_keyspace(name).prefix.len()..].split_first() else { return false };
@@ -88,8 +89,9 @@ pub struct Head {
     /// The compacted revision. Earlier revisions cannot be read.
     #[prost(int64, tag = 2)]
     pub compacted: i64,
-    /// The applied revision, also called the *mark*. The current row and the lease attachment of a key are up to date
-    /// unless the key has an event after this revision.
+    /// The applied revision, also called the *mark*, up to which the log has been copied to the per-key rows. The rows
+    /// with a key's current contents and lease attachment are up to date unless the key has an event after this
+    /// revision.
     #[prost(int64, tag = 3)]
     pub applied: i64,
     /// The random id of the current sequencer, or zero if there is none.
@@ -101,7 +103,7 @@ pub struct Head {
     /// The revision up to which the next automatic compaction will compact.
     #[prost(int64, tag = 6)]
     pub next_compaction: i64,
-    /// The time since `checkpoint` was the latest revision, in milliseconds, as measured by the sequencers.
+    /// The time since `next_compaction` was the latest revision, in milliseconds, as measured by the sequencers.
     #[prost(uint64, tag = 7)]
     pub next_compaction_age_ms: u64,
     /// Whether a restore, an import or a deletion of the keyspace is in progress. A closed keyspace serves no requests.
@@ -211,19 +213,21 @@ pub struct LogRow {
     /// The last revision of this row.
     #[prost(int64, tag = 2)]
     pub last: i64,
-    /// The events in order, each with the previous contents of its key. They come after the events in the staged parts.
+    /// The events in order, each with the previous contents of its key. They come after any events that were stored in
+    /// separate rows, see [`Self::parts`].
     #[prost(message, repeated, tag = 3)]
     pub events: Vec<Event>,
     /// The key bounds of each staged part. Events are staged in separate part rows if they do not fit into one log row.
     #[prost(message, repeated, tag = 4)]
     pub parts: Vec<PartBounds>,
-    /// The value of [`Head::commits`] before this commit. The keys of the staged parts include it, so they cannot
-    /// collide with those of another commit attempt.
+    /// The value of [`Head::commits`] before this commit. The row keys of this commit's [`Self::parts`] include it, so
+    /// they cannot collide with those of another commit attempt.
     #[prost(uint64, tag = 5)]
     pub commits: u64,
 }
 
-/// A key range that contains all keys of a staged part.
+/// A key range that contains all keys of a *staged part*: a separate row with some of the events of a commit that is
+/// too large for one log row.
 #[derive(Clone, PartialEq, Message)]
 pub struct PartBounds {
     /// The inclusive start of the range.
@@ -312,7 +316,7 @@ impl RowKeys {
         KeyRange { start: self.prefix.to_vec(), end: self.log(0).into() }
     }
 
-    /// Returns the key ranges of the log rows and of the staged parts.
+    /// Returns the key ranges of the log rows and of the [staged parts](LogRow::parts) of large commits.
     pub(crate) fn history_ranges(&self) -> [KeyRange; 2] {
         b"lp".map(|kind| KeyRange::of_prefix(&self.key(kind, &[], &[])))
     }
@@ -327,19 +331,20 @@ impl RowKeys {
         self.key(b'o', &[], &[])
     }
 
-    /// Returns the key of the single fence row that appliers used before there were lanes. It is also the prefix of the
-    /// lanes' keys.
+    /// Returns the key of the single row in which older releases stored the applier's fencing token. It is also the
+    /// prefix of the keys of [`Self::lane_fences`], which replace it.
     pub fn legacy_fence(&self) -> Bytes {
         self.key(b'q', &[], &[])
     }
 
-    /// Returns the keys of the applier's fence rows, one for each lane.
+    /// Returns the keys of the rows that hold the applier's fencing token. There is one for each *lane*, that is, for
+    /// each transaction that the applier may run concurrently.
     pub fn lane_fences(&self) -> impl Iterator<Item = Bytes> {
         (0..FENCE_LANES).map(|lane| self.key(b'q', &[], &[lane]))
     }
 
-    /// Returns the key of the staged part `number` of a commit attempt. `revision` and `commits` are those of the head
-    /// on which the attempt is based.
+    /// Returns the key of the [staged part](LogRow::parts) `number` of a commit attempt. `revision` and `commits` are
+    /// those of the head on which the attempt is based.
     pub fn part(&self, revision: i64, commits: u64, number: usize) -> Bytes {
         self.key(b'p', &[revision as u64, commits, number as u64], &[])
     }

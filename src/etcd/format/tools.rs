@@ -1,4 +1,5 @@
-//! Adapts the transactions of admin tools to fence rows that an older release of the tool may not know about.
+//! Adds the removal of a keyspace's fencing tokens to the transactions of admin tools, because an older release of a
+//! tool may not know about the rows that hold them.
 
 use matrixkv_base::wire::{Edit, Program, Step, Ttl};
 
@@ -6,9 +7,10 @@ use super::rows::RowKeys;
 
 /// Extends an admin tool's `program` so that it fences off all running appliers.
 ///
-/// A tool closes a keyspace by removing its applier row. Writes in a lane are not conditional on that row, so the
-/// lanes' fence rows must be removed in the same transaction. Fence rows are also never restored from a backup, because
-/// an old token would let a delayed write from that time succeed.
+/// A tool closes a keyspace by removing its [applier row](RowKeys::applier). The applier's writes are conditional not
+/// on that row but on the tokens in its [fence rows](RowKeys::lane_fences), so those must be removed in the same
+/// transaction. Fence rows are also never restored from a backup, because an old token would let a delayed write from
+/// that time succeed.
 pub fn fence_appliers(mut program: Program) -> Program {
     let mut lanes = Vec::new();
     for step in &mut program.then {

@@ -11,7 +11,7 @@ use matrixkv_base::{
 const PART_BYTES: Threshold<usize> = threshold!("etcd-part-bytes", 2 << 20);
 /// The maximum number of rows in one page of a scan.
 pub(crate) const PAGE_ROWS: Threshold<usize> = threshold!("etcd-page-rows", 1000);
-/// The maximum size of the log tails that a node keeps in memory, summed over all keyspaces.
+/// The maximum size of the latest log rows that a node caches in memory, summed over all keyspaces.
 const TAIL_BYTES: Threshold<usize> = threshold!("etcd-tail-bytes", 32 << 20);
 /// etcd's default limit for the size of a write request.
 pub const REQUEST_BYTES: usize = 3 << 19;
@@ -32,9 +32,10 @@ pub(crate) struct Limits {
     pub lease_checkpoints: bool,
     /// The maximum length of a row key.
     pub key_bytes: usize,
-    /// The maximum size of a write request. It ensures that the event, including the previous value, fits into one row.
+    /// The maximum size of a write request. It ensures that the write's event, which also holds the key's previous
+    /// value, fits into one log row.
     pub request_bytes: usize,
-    /// The size limit for the events of one log row or staged part, and for one page of rows.
+    /// The size limit in bytes for the events that are stored in one row, and for one page of a scan.
     pub part_bytes: usize,
     /// The memory for the cached log tails of all keyspaces together.
     pub tail_bytes: usize,
@@ -68,8 +69,8 @@ impl Limits {
             part_bytes: PART_BYTES.get().min(row_bytes / 2).min(memory / 64),
             tail_bytes: TAIL_BYTES.get().min(memory / 16),
             cache_bytes: TAIL_BYTES.get().min(memory / 32),
-            // Even with its copies in the raft log and the WAL, this stays well below the half of the reserve that a
-            // compaction needs.
+            // Let deletions use a sixteenth of `limits.disk-reserve`. Even with their copies in the raft log and the
+            // WAL, that stays well below half of the disk reserve, beyond which a compaction would be rejected too.
             reserve_bytes: usize::try_from(limits.disk_reserve / 16).unwrap_or(usize::MAX),
             response_bytes: limits.bodies_bytes_max(),
             write_response_bytes: limits.bodies_bytes_max().min(limits.queue_bytes_max() as usize / 2),

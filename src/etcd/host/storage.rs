@@ -54,7 +54,7 @@ pub struct Freshness {
 pub struct StaleRead<T> {
     /// The rows that were read.
     pub rows: T,
-    /// The rows reflect every write that was committed before this time. `Bypass` if the read was linearizable.
+    /// The rows reflect every write that was committed before this time. `None` if the read was linearizable.
     pub as_of: Option<Instant>,
 }
 
@@ -96,12 +96,13 @@ pub trait Storage: Send + Sync + 'static {
     fn group_by_shard(&self, rows: &[(Bytes, Edit)]) -> Vec<Range<usize>>;
 }
 
-/// The disk space that a transaction may use. A transaction that only removes rows may always use the reserve.
+/// The disk space that a transaction may use. A transaction that only removes rows may always use the space that
+/// `limits.disk-reserve` holds back.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum SpacePolicy {
     /// Only the free space beyond `limits.disk-reserve`.
     Free,
-    /// The free space and half of the reserve. Used for writes that eventually free space: deletions, and everything
-    /// that a compaction depends on.
+    /// The free space and half of `limits.disk-reserve`. Used for writes that eventually free space: deletions, and
+    /// everything that a compaction depends on.
     Reserve,
 }

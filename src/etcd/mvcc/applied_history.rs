@@ -24,6 +24,7 @@ pub(super) struct AppliedHistory(VecDeque<(Instant, i64)>);
 /// The range of applied revisions that a read from the local replica may use, as of the start of the read.
 #[derive(Clone, Copy)]
 pub(super) struct AppliedSpan {
+    /// How recently the local replica must have served a linearizable read.
     pub recency: Freshness,
     /// The oldest usable applied revision, which the node saw at [`Freshness::required`].
     pub oldest: i64,

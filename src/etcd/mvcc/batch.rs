@@ -12,11 +12,11 @@ use crate::format::{
     rows::{LogRow, PartBounds},
 };
 
-/// The number of key bytes kept in the bounds of a staged part. Truncating keys lets one log row list thousands of
-/// parts.
+/// The number of key bytes kept in the key bounds of a [staged part](LogRow::parts). Truncating keys lets one log row
+/// list thousands of parts.
 const BOUND_BYTES: usize = 64;
 
-/// A decoded log row or staged part, with an index of its events by key.
+/// A decoded log row or [staged part](LogRow::parts), with an index of its events by key.
 pub(crate) struct LogBatch {
     pub row: LogRow,
     /// The indexes of the row's events, sorted by key and then by log order.
@@ -47,7 +47,8 @@ impl LogBatch {
         if rest.first().is_some_and(is_inside) { &rest[..rest.partition_point(is_inside)] } else { &[] }
     }
 
-    /// Returns the events in `range` in log order, excluding those in staged parts.
+    /// Returns this row's events in `range` in log order, excluding those stored in separate [part
+    /// rows](LogRow::parts).
     pub fn events_in(&self, range: &KeyRange) -> impl Iterator<Item = &Event> + use<'_> {
         let mut places = self.indexes_in(range).to_vec();
         places.sort_unstable();
@@ -66,13 +67,14 @@ impl LogBatch {
         first?.prev_kv.as_ref()
     }
 
-    /// Returns key ranges that together cover all events, including those in staged parts.
+    /// Returns key ranges that together cover all events, including those stored in separate [part
+    /// rows](LogRow::parts).
     pub fn ranges(&self) -> impl Iterator<Item = KeyRange> {
         let of_parts = self.row.parts.iter().map(|part| KeyRange { start: part.start.clone(), end: part.end.clone() });
         self.row.events.iter().map(|event| KeyRange::of_key(&event.key_value().key)).chain(of_parts)
     }
 
-    /// Returns the numbers of the staged parts that may have events in `range`.
+    /// Returns the numbers of the [part rows](LogRow::parts) that may have events in `range`.
     pub fn parts_in(&self, range: &KeyRange) -> Vec<usize> {
         let overlaps =
             |part: &PartBounds| range.overlaps(&KeyRange { start: part.start.clone(), end: part.end.clone() });

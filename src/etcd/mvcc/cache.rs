@@ -37,7 +37,8 @@ impl KeyCache {
 
     /// Applies the events of the next log row to the cache.
     pub fn apply_batch(&mut self, batch: &LogBatch, bytes_max: usize) {
-        // The row does not contain the events of its staged parts, so any cached key may have changed.
+        // A large commit stores some events in separate part rows, which are not read here, so any cached key may have
+        // changed.
         if !batch.row.parts.is_empty() {
             *self = KeyCache::default();
         }

@@ -21,9 +21,10 @@ const HISTORY_IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The cached head of a keyspace, and the caches that depend on it.
 #[derive(Default)]
 pub(super) struct CachedState {
-    /// The latest head seen, or `None` before the first sync.
+    /// The latest head seen, or `None` until this node has first read the keyspace's head row.
     head: Option<Head>,
     pub tail: LogTail,
+    /// The recent applied revisions, which determine how stale a read from the local replica may be.
     pub marks: AppliedHistory,
     pub history: HistoryCache,
     pub overlays: OverlayCache,
@@ -87,8 +88,9 @@ impl CachedState {
         }
         let follows =
             before.is_some_and(|before| before.generation == head.generation && before.commits <= head.commits);
-        // Check for a contradiction too: a node that was idle since a recovery has not seen the commit count drop. Its
-        // subscriptions would stay ahead of its head, and its watch streams could never park.
+        // Also check that the revision and the commit count agree with the cached head. A recovery from quorum loss can
+        // lose commits, and a node that has been idle since may not see the count drop. Its subscriptions would then
+        // stay ahead of its head, and its watch streams could never go to sleep.
         if follows && !self.head().is_some_and(|known| known.contradicts(head)) { Lineage::Same } else { Lineage::New }
     }
 

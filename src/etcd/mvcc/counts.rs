@@ -14,6 +14,7 @@ const COUNTS_MAX: usize = 64;
 #[derive(Default)]
 pub(crate) struct CountCache(Mutex<VecDeque<RangeCount>>);
 
+/// The number of keys that a range had at one revision.
 #[derive(Clone)]
 pub(crate) struct RangeCount {
     /// The keyspace's generation and the revision at which the keys were counted.

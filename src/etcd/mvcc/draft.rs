@@ -1,5 +1,5 @@
-//! The revisions that a sequencer has evaluated but not yet committed, layered on top of its view. Read-only requests
-//! use a draft that stays empty.
+//! A *draft* holds the revisions that a sequencer has evaluated but not yet committed, layered on top of its [`View`]
+//! of the keyspace. Read-only requests use a draft that stays empty.
 
 use std::{collections::BTreeSet, mem, ops::Bound};
 
@@ -32,9 +32,11 @@ pub(crate) struct Draft<'a> {
     /// The contents of the keys that were changed or prefetched. They take precedence over `deleted`.
     overrides: Changes,
     deleted: Vec<KeyRange>,
-    /// The events that have not been staged. They come after the events in `parts`.
+    /// The draft's events that are still in memory. They come after the events already written to the rows in `parts`.
     events: Vec<Event>,
     event_bytes: usize,
+    /// The key bounds of each *staged part*: a row with events that were written ahead of the commit, because they do
+    /// not fit into one log row.
     parts: Vec<PartBounds>,
     /// The number of concurrent reads that the next [`Self::get_batch`] starts.
     concurrent_reads: usize,
@@ -76,13 +78,14 @@ impl<'a> Draft<'a> {
         self.revisions > 0
     }
 
-    /// Returns whether the draft may have written staged parts to storage.
+    /// Returns whether the draft has outgrown one log row, and so may have written some of its events to storage in
+    /// separate [part rows](LogRow::parts).
     pub fn has_parts(&self) -> bool {
         !self.parts.is_empty()
     }
 
-    /// Returns whether further requests must wait for the next draft. The threshold leaves enough room that an ordinary
-    /// request needs no staged part.
+    /// Returns whether further requests must wait for the next commit. The threshold leaves enough room that the events
+    /// of one more ordinary request still fit into the commit's log row.
     pub fn is_full(&self) -> bool {
         self.has_parts() || self.event_bytes > self.view.mirror.limits().part_bytes / 2
     }
@@ -195,7 +198,8 @@ impl<'a> Draft<'a> {
 
     /// Deletes a key because its lease is being revoked.
     pub async fn delete_leased(&mut self, kv: KeyValue) -> Result<(), Error> {
-        // A draft with staged parts is full, so no later request will read the key and there is no need to remember it.
+        // Do not remember the deletion once the draft has outgrown one log row. It then accepts no further request, so
+        // none will read the key.
         if !self.has_parts() {
             self.overrides.insert(kv.key.clone(), None);
         }

@@ -1,4 +1,4 @@
-//! Lists the keys attached to a lease, as seen by a draft.
+//! Lists the keys attached to a lease, including the uncommitted changes of a [`Draft`].
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -58,7 +58,7 @@ impl LeasedKeys {
     }
 
     /// Starts listing the keys of each of `leases`, and prefetches their first keys concurrently. A key has only one
-    /// lease, so the lists stay correct while the leases are revoked one after another.
+    /// lease, so revoking one of the leases does not change the lists of the others.
     pub async fn prefetch(draft: &mut Draft<'_>, leases: &[i64]) -> Result<Vec<LeasedKeys>, Error> {
         let mirror = draft.view.mirror;
         let mut lists = LeasedKeys::for_leases(draft, leases).await?;

@@ -19,8 +19,8 @@ pub(crate) struct HistoryCache {
     batches: BTreeMap<i64, Arc<LogBatch>>,
     /// The keys of `batches` in the order in which they were read, for eviction.
     order: VecDeque<i64>,
-    /// The most recently read staged parts, with their row keys. Reading any key within a part's bounds needs the whole
-    /// part.
+    /// The most recently read [staged parts](crate::format::rows::LogRow::parts) of large commits, with their row keys.
+    /// They are cached because reading any key within a part's bounds needs the whole part.
     parts: VecDeque<(Bytes, Arc<LogBatch>)>,
     bytes: usize,
     /// Incremented when the cache is cleared, so that a read which began earlier cannot insert stale rows.
@@ -44,8 +44,8 @@ impl HistoryCache {
         }
     }
 
-    /// Caches a staged part if its read began in the current `epoch`, and evicts the earliest parts to stay within
-    /// `bytes_max`.
+    /// Caches a [staged part](crate::format::rows::LogRow::parts) of a large commit, unless the cache was cleared since
+    /// its read began in `epoch`. Evicts the earliest parts to stay within `bytes_max`.
     pub fn add_part(&mut self, epoch: u64, key: Bytes, part: Arc<LogBatch>, bytes_max: usize) {
         if epoch == self.epoch {
             self.parts.push_front((key, part));

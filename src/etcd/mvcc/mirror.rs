@@ -39,7 +39,7 @@ use crate::{
     host::{Host, Limits, PAGE_ROWS, Scan, ScanQueue, SpacePolicy, Storage},
 };
 
-/// The maximum number of log pages that one sync reads. Readers fetch the remaining rows on demand.
+/// The maximum number of log pages that one [`KeyspaceMirror::sync`] reads. Readers fetch the remaining rows on demand.
 const SYNC_PAGES_MAX: usize = 8;
 
 /// A node's cache of one keyspace: its head, recent log rows and recently used keys. A *sync* refreshes the cache by
@@ -52,7 +52,7 @@ pub(crate) struct KeyspaceMirror {
     /// Notified when the cached head advances to a later revision or changes its generation.
     advanced: Notify,
     syncs_begun: AtomicU64,
-    /// The sequence number and the result of the last sync.
+    /// The sequence number and the result of the last read of the head by [`Self::sync`].
     last_sync: AsyncMutex<(u64, Result<Head, Error>)>,
     subscriptions: Subscriptions,
     counts: CountCache,
@@ -228,8 +228,9 @@ impl KeyspaceMirror {
                 None if has_all => None,
                 None => self.storage().get(head_key.clone()).await?,
             };
-            // The node may learn of a restore only through the read above. Each restore starts a new process, so only
-            // the first head that a node reads can predate the repair.
+            // Wait for the repair of the keyspaces if the cluster was restored from volume snapshots, and then read the
+            // head again. The node may learn of the restore only through the read above. A restore starts new
+            // processes, so only the first head that a node reads can predate the repair.
             if before.is_none() && !is_repaired && self.host().restore_number() != 0 {
                 Box::pin(restore::wait_for_repair(&self.shared)).await?;
                 is_repaired = true;
@@ -276,8 +277,8 @@ impl KeyspaceMirror {
         known.has_generation_of(head) && !known.tail.rows_after(revision, 1).is_empty()
     }
 
-    /// Calls `work` with the cached overlays. They are evicted together with the cache of older log rows, so this
-    /// counts as a use of that cache.
+    /// Calls `work` with the cached log replays of recent range reads. They are evicted together with the cache of
+    /// older log rows, so this counts as a use of that cache.
     pub fn with_overlays<T>(&self, work: impl FnOnce(&mut OverlayCache) -> T) -> T {
         let (now, mut known) = (self.host().now(), self.lock());
         known.history.used_at = now;
@@ -342,7 +343,8 @@ impl KeyspaceMirror {
         self.lock().evict_unused_history(now);
     }
 
-    /// Returns the staged part `number` of `batch`, from the cache or from the cluster.
+    /// Returns the [staged part](crate::format::rows::LogRow::parts) `number` of the large commit `batch`, from the
+    /// cache or from the cluster.
     pub async fn read_part(&self, batch: &LogBatch, number: usize) -> Result<Arc<LogBatch>, Error> {
         let key = self.rows.part(batch.row.after, batch.row.commits, number);
         let _reading = self.read_queues.acquire_log_read().await;

@@ -1,5 +1,5 @@
-//! Prefetches the rows that a request will probably need, before the head is read. A wrong guess only costs an extra
-//! round trip.
+//! Prefetches the rows that a request will probably need. Rows are validated by reading the keyspace's head afterwards,
+//! so fetching them all first lets one read of the head cover them. A wrong guess only costs an extra round trip.
 
 use std::{borrow::Cow, collections::BTreeMap};
 

@@ -26,7 +26,7 @@ pub(super) struct StoredPage {
 }
 
 impl StoredPage {
-    /// Reads the first rows of `range`. `latest_before` must be a head that was read before this call.
+    /// Reads the first rows of `range`. `before` must be a head that was read before this call.
     pub async fn read(
         mirror: &KeyspaceMirror,
         range: &KeyRange,

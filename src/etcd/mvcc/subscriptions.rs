@@ -35,6 +35,7 @@ struct Table {
     revision: i64,
 }
 
+/// The part of a [`Subscription`] that is stored in the index by key range.
 struct Entry {
     id: i64,
     wakeup: Arc<Wakeup>,
@@ -55,7 +56,8 @@ pub(crate) struct Listener {
     wakeup: Arc<Wakeup>,
 }
 
-/// A registration for the events in a key range, which lasts until it is dropped. A new subscription is not parked.
+/// A registration for the events in a key range, which lasts until it is dropped. It wakes its listener only while it
+/// is *parked*, that is, waiting for its next event after [`Self::try_park`]. A new subscription is not parked.
 pub(crate) struct Subscription {
     subscriptions: Subscriptions,
     pub range: KeyRange,

@@ -5,8 +5,9 @@
 //! event in that part of the log has not changed, so its row is correct. Any other key gets the contents after its last
 //! event up to the requested revision or, if there is none, the contents before its first later event.
 //!
-//! The rows usually come from this node's own replica, see [`super::marks`]. A request [prefetches](super::prefetched)
-//! them, so that one read of the head covers them all and the request needs only one round trip.
+//! The rows usually come from this node's own replica, see [`super::applied_history`]. A request
+//! [prefetches](super::prefetch()) them, so that one read of the head covers them all and the request needs only one
+//! round trip.
 
 use std::{
     sync::{Mutex, MutexGuard, OnceLock},
@@ -30,7 +31,8 @@ use crate::{
 /// The maximum number of attempts of a read. A read is retried if the log is trimmed while it runs.
 const READ_ATTEMPTS: usize = 4;
 
-/// Is notified of each step of a sequencer's work, so that a long round is not mistaken for a hung one.
+/// Is notified of each step of a sequencer's work, so that a sequencer with a long batch of writes is not mistaken for
+/// a hung one.
 pub(crate) trait ProgressObserver: Sync {
     fn record_progress(&self);
 }
@@ -38,10 +40,11 @@ pub(crate) trait ProgressObserver: Sync {
 /// A consistent, read-only view of a keyspace at one revision.
 pub(crate) struct View<'a> {
     pub mirror: &'a KeyspaceMirror,
-    /// The head that fixes the view's revision. The first read sets it lazily, so that this read needs only one sync.
+    /// The keyspace head that fixes the view's revision. It is set lazily, because the first read of rows must be
+    /// followed by a read of the head anyway, which then serves both purposes.
     head: OnceLock<Head>,
-    /// Set if the view belongs to a sequencer. Such a view never syncs, because the sequencer's commit verifies that
-    /// the head is unchanged.
+    /// Set if the view belongs to a sequencer. Such a view never reads the head from the cluster, because the
+    /// sequencer's commit verifies that the head is unchanged.
     sequencer: Option<&'a dyn ProgressObserver>,
     /// The maximum time to wait for the memory for a page.
     memory_timeout: Duration,
@@ -79,7 +82,8 @@ impl<'a> View<'a> {
         self.sequencer.is_some()
     }
 
-    /// Tells the sequencer, if any, that a read or the write of a staged part has completed.
+    /// Tells the sequencer that owns this view, if any, that a storage access has completed, so that it does not count
+    /// as stalled.
     pub(super) fn record_progress(&self) {
         self.sequencer.iter().for_each(|sequencer| sequencer.record_progress());
     }
@@ -94,8 +98,8 @@ impl<'a> View<'a> {
 
     /// Returns the contents of `key` at the view's revision.
     pub async fn get(&self, key: &[u8]) -> Result<Option<KeyValue>, Error> {
-        // Check the cache before reading the head. An uncached key's row must be read first, or the read would need two
-        // syncs.
+        // Read the head first only if the key is cached. A stored row must be followed by a read of the head, so for an
+        // uncached key the head would be read twice.
         if self.mirror.has_cached(key)
             && let Some(kv) = self.mirror.cached_key(key, self.head().await?)
         {
@@ -145,8 +149,8 @@ impl<'a> View<'a> {
         Some(if want == PageSpec::Key { ahead[place].stored.clone() } else { ahead.remove(place).stored })
     }
 
-    /// Reads the stored rows of a page, and charges them to the memory for responses. The sync that follows may be
-    /// slow, and other reads keep fetching pages in the meantime.
+    /// Reads the stored rows of a page, and charges them to the memory for responses. They are held during the read of
+    /// the head that follows, which may be slow while other reads keep fetching pages.
     async fn read_rows(
         &self,
         range: &KeyRange,

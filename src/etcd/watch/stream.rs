@@ -29,7 +29,8 @@ use crate::{
 const NO_WATCHER: i64 = -1;
 /// The interval of the progress notifications for idle watchers that have set `progress_notify`.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
-/// The response size after which a round stops serving watchers, so that the stream first waits for its client to read.
+/// The response size after which [`WatchStream::run_round`] stops serving further watchers, so that the stream first
+/// waits for its client to read.
 const ROUND_BYTES: usize = 1 << 20;
 
 /// The server side of one watch stream. Each *round* produces the responses for a stretch of the log.
@@ -37,7 +38,8 @@ pub(crate) struct WatchStream<'a> {
     mirror: &'a KeyspaceMirror,
     listener: Listener,
     watchers: BTreeMap<i64, Watcher>,
-    /// The ids of the watchers whose subscriptions are not parked. A round looks for events only for these.
+    /// The ids of the watchers that may have undelivered events. [`Self::run_round`] looks for events only for these.
+    /// The others sleep until their subscriptions wake them.
     awake: BTreeSet<i64>,
     next_id: i64,
     generation: u64,
@@ -45,12 +47,12 @@ pub(crate) struct WatchStream<'a> {
     progress_request: Option<i64>,
     /// The time of the next periodic progress notification for idle watchers.
     next_progress: Instant,
-    /// Whether the last round served the watchers that are furthest behind.
+    /// Whether the last call of [`Self::run_round`] served the watchers that are furthest behind.
     serves_oldest: bool,
     outbox: Vec<Bytes>,
 }
 
-/// When a watch stream should run its next round.
+/// When [`WatchStream::run_round`] should be called next.
 #[derive(Clone, Copy)]
 pub(crate) enum NextRound {
     Now,
@@ -86,7 +88,7 @@ impl<'a> WatchStream<'a> {
         !self.watchers.is_empty()
     }
 
-    /// Resolves when a parked watcher may have a new event.
+    /// Resolves when a watcher that was up to date may have a new event.
     pub async fn woken(&self) {
         self.listener.woken().await;
     }
@@ -257,8 +259,8 @@ impl<'a> WatchStream<'a> {
                     if !(first..=last).contains(&watcher.next_revision) {
                         continue;
                     }
-                    // The size of the rows is bounded, but that of their staged parts is not, so reserve memory before
-                    // reading the parts.
+                    // A large commit stores its events in any number of separate part rows, so reserve memory before
+                    // reading them. The size of the log rows themselves is bounded.
                     let staged = watcher.staged_bytes(mirror, &batches);
                     let granted = (staged > 0).then(|| mirror.shared.reserve_memory(Pool::Events, staged));
                     if matches!(granted, Some(None)) {

@@ -44,8 +44,9 @@ pub(crate) struct ResponseBuilder {
     /// The revision of the last event that was added.
     revision: i64,
     revision_bytes: usize,
-    /// The previous contents of the keys that were put in earlier staged parts, by revision and key. A later part of
-    /// the same revision may delete such a key, and that event needs them as its `prev_kv`.
+    /// The previous contents of the keys that were put in earlier [parts](crate::format::rows::LogRow::parts) of a
+    /// large commit, by revision and key. A later part of the same revision may delete such a key, and that event needs
+    /// them as its `prev_kv`.
     prev_kvs_in_parts: BTreeMap<(i64, Bytes), Option<KeyValue>>,
 }
 
@@ -57,7 +58,8 @@ pub(crate) struct DeliveryError {
 }
 
 impl Watcher {
-    /// Returns an upper bound for the bytes that the staged parts of `batches` add to this watcher's responses.
+    /// Returns an upper bound for the bytes that this watcher's responses need for the events of `batches` that are
+    /// stored in separate [part rows](crate::format::rows::LogRow::parts).
     pub fn staged_bytes(&self, mirror: &KeyspaceMirror, batches: &[Arc<LogBatch>]) -> usize {
         let unseen = batches.iter().filter(|batch| batch.row.last >= self.next_revision);
         let limits = mirror.limits();

@@ -33,6 +33,7 @@ const BATCH_DELAY: Duration = Duration::from_millis(100);
 /// The delay before a failed pass over the log is retried.
 const RETRY_DELAY: Duration = Duration::from_millis(200);
 
+/// The sequencer's background task that copies committed events from the log to the per-key rows.
 pub(crate) struct Applier<'a> {
     writer: &'a Writer,
     mirror: &'a KeyspaceMirror,
@@ -78,9 +79,9 @@ impl<'a> Applier<'a> {
         let head = self.progress.head();
         let mut has_more = false;
         if self.progress.applied() < head.revision {
-            // The backlog could use more than half of the disk reserve, after which even a compaction is rejected. So
-            // use the reserve only once all trimmable history is gone, and only if applying the backlog makes more
-            // history trimmable.
+            // Applying the whole backlog could use more than half of the disk reserve, after which even a compaction is
+            // rejected. So use the reserve only once all compacted log rows that can be removed are gone, and only if
+            // applying the backlog allows more of them to be removed.
             let applied = self.progress.applied();
             let frees_space = head.compacted > applied && self.progress.trimmed() >= applied;
             self.space = if frees_space { SpacePolicy::Reserve } else { SpacePolicy::Free };
@@ -100,8 +101,8 @@ impl<'a> Applier<'a> {
         Ok(has_more)
     }
 
-    /// Runs one pass over the log and returns the last applied revision. A pass covers at most half of the allowed lag,
-    /// so that writes can continue meanwhile.
+    /// Applies one stretch of the log and returns the last applied revision. A stretch is about half of the backlog at
+    /// which writes must wait, so that they can continue meanwhile.
     async fn apply_pass(&mut self, head: &Head) -> Result<i64, Error> {
         let mut writes = PendingWrites::default();
         let mut done = self.progress.applied();
@@ -128,8 +129,8 @@ impl<'a> Applier<'a> {
             let key = &event.key_value().key;
             let old_lease = event.prev_kv.as_ref().map_or(0, |kv| kv.lease);
             let lease = event.new_contents().map_or(0, |kv| kv.lease);
-            // A predecessor may have written the attachment of any of these events, so even a short-lived attachment
-            // must be removed explicitly.
+            // Remove the attachment to the old lease explicitly, even if this same pass has only just added it. An
+            // earlier sequencer's applier may have written that row already.
             if old_lease != lease && old_lease != 0 {
                 writes.insert(rows.attachment(old_lease, key), Edit::Remove, 0);
             }

@@ -55,8 +55,8 @@ impl<'a> Committer<'a> {
         let host = mirror.host();
         let head_row = mirror.storage().get(mirror.rows.head()).await?;
         let head = Head::decode_row(head_row.as_ref())?.ensure_open()?;
-        // A third sequencer has taken over in the meantime. It may have acknowledged keep-alives that the predecessor's
-        // timers do not reflect.
+        // Give up if a third sequencer has taken over in the meantime. It may have acknowledged keep-alives that the
+        // lease timers received from the predecessor do not reflect.
         if head.sequencer != predecessor {
             return Err(Cause::Deposed.into());
         }
@@ -87,7 +87,7 @@ impl<'a> Committer<'a> {
     }
 
     /// Does the periodic work of an idle sequencer: publishes the applied revision, runs automatic compaction, and
-    /// detects a takeover. `active_sequencer` is the time since this sequencer took over.
+    /// detects a takeover. `active_for` is the time since this sequencer took over.
     pub async fn tick(&mut self, active_for: Duration) -> Result<(), Error> {
         self.retention = self.mirror.shared.retention();
         let next = self.next_head();
@@ -104,8 +104,9 @@ impl<'a> Committer<'a> {
         }
     }
 
-    /// Discards a draft. If it has staged parts, an empty commit advances the commit count, so that the next attempt
-    /// does not reuse their keys.
+    /// Discards evaluated changes that will not be committed. If some of their events were already written to [part
+    /// rows](crate::format::rows::LogRow::parts), an empty commit advances the commit count. The keys of part rows
+    /// include that count, so the next attempt does not reuse them.
     pub async fn abandon_draft(&mut self, has_parts: bool) -> Result<(), Error> {
         if !has_parts {
             return self.confirm_head().await;
@@ -125,7 +126,8 @@ impl<'a> Committer<'a> {
         next.lease_time = self.writer.state().lease_time(self.head.sequencer, now).unwrap_or(next.lease_time);
         let is_due =
             |retention: Duration| !retention.is_zero() && Duration::from_millis(next_compaction_age_ms) >= retention;
-        // Check the current retention too. The cached one is refreshed by ticks, which a busy sequencer skips.
+        // Check the current retention period too. The cached one is refreshed only by `tick`, which a busy sequencer
+        // skips.
         if is_due(self.retention) && is_due(self.mirror.shared.retention()) {
             probe!(Etcd, next.next_compaction > next.compacted, "an etcd keyspace is compacted by its retention");
             next.compacted = next.compacted.max(next.next_compaction);

@@ -92,7 +92,8 @@ impl<'a> FencedWriter<'a> {
             }
             Ok(())
         };
-        // Wait for all lanes even after an error, so that every transaction with an unknown outcome is seen.
+        // Wait for all concurrent transactions even after an error. If any of them has an unknown outcome, the fencing
+        // token must be replaced.
         let failures =
             Vec::from_iter(join_all(fences.map(lane)).await.into_iter().filter_map(Result::<(), Error>::err));
         if failures.iter().any(|why| why.may_have_happened() || why.is(Cause::Deposed)) {
@@ -154,7 +155,8 @@ impl<'a> FencedWriter<'a> {
         space: SpacePolicy,
     ) -> Result<(), Error> {
         let mut program = self.mirror.fenced_program(self.sequencer_id, rows);
-        // Check the token instead of the applier row, because all lanes would contend for the lock on that row.
+        // Make the transaction conditional on the token in its own fence row. If all concurrent transactions checked
+        // the single applier row, they would contend for its lock.
         program.conditions = vec![(fence.clone(), Test::Value(number_value(token)))];
         probe!(Etcd, "an etcd applier sends a transaction");
         let ran = self.mirror.storage().transact(program, space).await?;

@@ -22,7 +22,8 @@ pub(crate) async fn follow(writer: Arc<Writer>) {
     loop {
         mirror.evict_unused_history();
         if mirror.may_be_replaced() {
-            // Streams on a replaced keyspace end once the owner is cached. After an error, the next iteration retries.
+            // Check whether this keyspace's user has inherited the default keyspace. Caching that ends the streams on
+            // this one. After an error, the next iteration retries.
             let _ = mirror.shared.read_default_owner().await;
         }
         let before = mirror.known();
@@ -63,7 +64,8 @@ pub(crate) async fn follow(writer: Arc<Writer>) {
             }
             _ => false,
         };
-        // A node that could not read the head keeps rejecting requests until a sync succeeds, so force one.
+        // A node that could not read the keyspace's head keeps rejecting requests until such a read succeeds, so force
+        // one.
         let must_sync = !is_current || mirror.unreachable_for() > FOLLOW_TIMEOUT;
         if must_sync && mirror.sync().await.is_err() || has_failed {
             host.sleep(RETRY_DELAY).await;

@@ -21,15 +21,16 @@ use crate::{
     mvcc::KeyspaceMirror,
 };
 
-/// The timeout for a response from the predecessor's node. A failover from an unresponsive node is delayed by this
-/// much.
+/// How long a new sequencer waits for a response from the node of the sequencer that it replaces. A failover from an
+/// unresponsive node is delayed by this much.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
-/// How long a node that is asked to resign waits for its sequencer to finish the current round.
+/// How long a node waits for its sequencer to finish the current batch of commands, after being asked to make it
+/// resign.
 pub(super) const ROUND_TIMEOUT: Duration = Duration::from_millis(300);
 /// The minimum time without progress after which a sequencer counts as stalled, assuming low network latency.
 const STALL_TIMEOUT: Duration = Duration::from_millis(800);
-/// How long a stopping node tries to hand over a sequencer. It keeps trying beyond that only while a round is in
-/// progress.
+/// How long a stopping node tries to hand over a sequencer. It keeps trying beyond that only while the sequencer is
+/// working on a batch of commands.
 const HANDOVER_TIMEOUT: Duration = Duration::from_secs(2);
 /// The delay between two handover attempts of a stopping node.
 const HANDOVER_POLL_INTERVAL: Duration = Duration::from_millis(20);
@@ -49,8 +50,8 @@ pub(super) async fn request_resignation(
     if head.node == 0 {
         return Ok(BTreeMap::new());
     }
-    // Require proof of leadership. A node with a hung disk still believes that it is the leader, and would keep taking
-    // the sequencer back.
+    // Require proof that this node has led the head's shard since the takeover began. A node with a hung disk still
+    // believes that it is the leader, and would keep taking the sequencer back.
     if !host.has_led_since(&mirror.rows.head(), began) {
         return Err(Cause::NoLeader.into());
     }

@@ -34,11 +34,11 @@ impl Job {
 /// that they can still be failed afterwards.
 #[derive(Default)]
 pub(super) struct Jobs {
-    /// The jobs that are waiting for a later round.
+    /// The jobs that are waiting for a later batch.
     pub queue: VecDeque<Job>,
-    /// The jobs of the current round.
+    /// The jobs that the sequencer is evaluating and committing together.
     pub batch: VecDeque<Job>,
-    /// Whether the commit of the current round has been sent, so that it may take effect.
+    /// Whether the commit of `batch` has been sent, so that it may take effect.
     pub is_commit_sent: bool,
 }
 
@@ -58,8 +58,8 @@ impl Jobs {
     }
 }
 
-/// Removes and returns a request for the sequencer `name` to resign, if its sender is still waiting. Other such
-/// requests that it passes are rejected.
+/// Removes and returns a request that tells the sequencer with the id `name` to resign, if its sender is still waiting.
+/// Any other requests to resign that are queued before it are rejected.
 pub(crate) fn take_resign_request(jobs: &mut VecDeque<Job>, name: u64) -> Option<Job> {
     while let Some(place) = jobs.iter().position(|job| matches!(job.command, Command::Resign(_))) {
         let job = jobs.remove(place).expect("it was found");

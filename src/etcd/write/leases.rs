@@ -39,6 +39,7 @@ const OUTAGE_THRESHOLD: Duration = Duration::from_millis(1200);
 /// for this time or for half its TTL, whichever is shorter.
 const LONG_LEASE_SECONDS: Threshold<i64> = threshold!("etcd-long-lease-seconds", 10);
 
+/// The timer of one lease.
 #[derive(Clone, Copy)]
 pub(crate) struct Lease {
     /// The granted TTL, in seconds.
@@ -75,7 +76,7 @@ pub(super) struct LeaseClock {
 pub(super) enum TimerRestart {
     /// The timer was restarted with the given TTL. The TTL is zero if the lease does not exist.
     Done(i64),
-    /// The keep-alive must wait, because the current round may grant, revoke or checkpoint the lease.
+    /// The keep-alive must wait, because the sequencer's pending commit may grant, revoke or checkpoint the lease.
     Changing,
     /// The checkpoint in the given lease row must be cleared first.
     Blocked(LeaseRow),
@@ -90,7 +91,7 @@ pub(crate) struct Leases {
     by_due: BTreeSet<(Instant, i64)>,
     /// The number of leases that have a checkpoint.
     checkpoints: usize,
-    /// The leases that the current round may grant, revoke or checkpoint. Their keep-alives wait for the round's
+    /// The leases that the sequencer's pending commit may grant, revoke or checkpoint. Their keep-alives wait for its
     /// outcome.
     changing: BTreeSet<i64>,
     /// The last time at which a keep-alive could have been acknowledged.
@@ -115,7 +116,7 @@ impl LeaseClock {
     }
 
     /// Returns the remaining time of a lease with this `checkpoint` after a failover or an outage. The lease gets the
-    /// [`grace_period`] period only once, because otherwise frequent failovers would keep it alive forever.
+    /// [`grace_period`] only once, because otherwise frequent failovers would keep it alive forever.
     fn remaining(self, checkpoint: LeaseCheckpoint, now: Instant) -> Duration {
         let (deadline, time) = (Duration::from_millis(checkpoint.deadline), Duration::from_millis(self.millis_at(now)));
         (time + grace_period()).clamp(deadline, deadline + grace_period()).saturating_sub(time)
@@ -142,16 +143,16 @@ impl Leases {
         self.insert(id, Lease { ttl, deadline: now + seconds(ttl), was_extended: false, checkpoint_state });
     }
 
-    /// Starts the timer of a lease that a new sequencer has loaded. Any checkpoint in `row` must be valid. `remaining`
-    /// is the remaining time that the predecessor handed over, or `None` after a failover.
+    /// Starts the timer of a lease that a new sequencer has loaded. Any checkpoint in `row` must be valid. `left` is
+    /// the remaining time that the previous sequencer handed over, or `None` after a failover.
     pub fn start(&mut self, row: LeaseRow, left: Option<Duration>, now: Instant) {
         let by_checkpoint = row
             .checkpoint
             .zip(self.clock)
             .map(|(checkpoint, clock)| clock.remaining(checkpoint, now).min(seconds(row.ttl)));
         let deadline = now + left.or(by_checkpoint).unwrap_or(seconds(row.ttl));
-        // After a failover, write a checkpoint immediately. Otherwise frequent failovers would keep the lease alive
-        // forever.
+        // After a failover, store the expiry time in a checkpoint immediately. Each failover resets a lease without one
+        // to its full TTL, so frequent failovers would keep it alive forever.
         let checkpoint_state = match row.checkpoint {
             Some(checkpoint) => CheckpointState::Written(checkpoint),
             None if left.is_none() && self.clock.is_some() => CheckpointState::Due(now),
@@ -190,7 +191,8 @@ impl Leases {
         }
     }
 
-    /// Restarts the timer of a lease, unless it has a checkpoint.
+    /// Restarts the timer of a lease, unless its row has a checkpoint, that is, a stored expiry time that must be
+    /// cleared first.
     pub(super) fn renew(&mut self, id: i64, now: Instant) -> TimerRestart {
         let restart = match self.get(id) {
             None => TimerRestart::Done(0),
@@ -315,18 +317,19 @@ impl Leases {
         expired
     }
 
-    /// Marks leases that the current round may grant or revoke, so that their keep-alives wait.
+    /// Marks leases that the sequencer's pending commit may grant or revoke, so that their keep-alives wait.
     pub fn mark_changing(&mut self, ids: impl IntoIterator<Item = i64>) {
         self.changing.extend(ids);
     }
 
-    /// Clears the set of changing leases at the end of a round. Returns whether there were any.
+    /// Clears the set of changing leases, once the outcome of the sequencer's commit is known. Returns whether there
+    /// were any.
     pub fn clear_changing(&mut self) -> bool {
         !mem::take(&mut self.changing).is_empty()
     }
 
-    /// Returns the remaining time of each lease, for a successor. Leases that an unfinished round is changing are
-    /// omitted, because the round may have replaced them.
+    /// Returns the remaining time of each lease, for the next sequencer. Leases that a pending commit is changing are
+    /// omitted, because that commit may have replaced them.
     pub fn hand_over(&mut self, now: Instant) -> BTreeMap<i64, Duration> {
         // Account for an ongoing outage first, so that it does not count against the leases.
         self.record_available(now);

@@ -1,5 +1,5 @@
-//! Serves keep-alives independently of the sequencer's rounds, so that a busy sequencer neither delays them nor looks
-//! like an outage.
+//! Serves lease keep-alives outside the sequencer's queue of writes, so that a busy sequencer neither delays them nor
+//! looks like an outage.
 //!
 //! Invariant: a keep-alive is acknowledged only if the head still has the sequencer's id after the timer has restarted.
 //! A successor's timers start later than that, because it loads the leases after writing its own id
@@ -74,8 +74,8 @@ pub(super) async fn load_leases(
         let id = row.id;
         row.checkpoint.take_if(|stored| stored.clock != head.lease_clock);
         if row.checkpoint.is_some() {
-            // Fail rather than guess. Keep-alives do not clear a checkpoint that is considered void, so a successor
-            // must never find it valid again.
+            // Fail if the rollback count is unknown, rather than treat the checkpoint as void. Keep-alives do not clear
+            // a void checkpoint, so a later sequencer that found it valid would expire the lease early.
             let rollbacks =
                 rollback_count(mirror, id).ok_or_else(|| Error::unavailable("the shard of a lease is not known"))?;
             row.checkpoint.take_if(|stored| stored.rollbacks != rollbacks);
@@ -117,8 +117,8 @@ pub(super) async fn keep_alive(writer: &Writer, id: i64) -> Result<Reply, Error>
     }
 }
 
-/// Removes the checkpoint from a lease row, and renews the lease. A row without a checkpoint is always safe, so this
-/// write bypasses the sequencer's rounds and is harmless if delayed.
+/// Removes the checkpoint from a lease row, and renews the lease. A missing checkpoint can only extend a lease, so this
+/// write bypasses the sequencer's commits and is harmless if delayed.
 async fn clear_checkpoint(writer: &Writer, row: LeaseRow) -> Result<(), Error> {
     probe!(Etcd, "an etcd keep-alive clears the checkpoint of its lease");
     let key = writer.mirror.rows.lease(row.id);
@@ -131,8 +131,8 @@ async fn clear_checkpoint(writer: &Writer, row: LeaseRow) -> Result<(), Error> {
     let now = writer.host().now();
     let mut state = writer.state();
     state.leases.forget_checkpoint(row, now);
-    // Renew under the same lock. Otherwise a round could store the same checkpoint again, and a concurrent keep-alive
-    // would consider it cleared.
+    // Renew under the same lock. Otherwise the sequencer could store the same checkpoint again, and a concurrent
+    // keep-alive would consider it cleared.
     state.renew(row.id, now);
     Ok(())
 }

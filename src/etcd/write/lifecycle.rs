@@ -23,6 +23,7 @@ const COMMIT_TIME_SMOOTHING: u32 = 8;
 /// during that time.
 const DISK_FULL_BACKOFF: Duration = Duration::from_millis(300);
 
+/// The stage of its lifecycle that a keyspace's sequencer has reached on this node.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 enum Phase {
     /// No sequencer runs on this node.
@@ -53,8 +54,8 @@ pub(super) enum WriteCapacity {
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(super) enum Renewal {
     NoSequencer,
-    /// The keep-alive must wait, because the leases are not loaded yet or the current round may grant or revoke this
-    /// lease.
+    /// The keep-alive must wait, because the leases are not loaded yet or the sequencer's pending commit may grant or
+    /// revoke this lease.
     Undecided,
     /// The checkpoint in the given lease row must be cleared first.
     Blocked(LeaseRow),
@@ -74,8 +75,9 @@ pub(super) struct SequencerState {
     /// successor can take them over.
     sequencer_id: u64,
     pub leases: Leases,
-    /// The time at which the sequencer last completed a read, a staged part or a commit, or checked for jobs.
+    /// The time at which the sequencer last completed a storage access or checked for jobs.
     last_progress: Instant,
+    /// The moving average of the commit latency.
     commit_time: Duration,
     /// The time until which the disks are assumed to be full.
     full_until: Instant,
@@ -133,7 +135,8 @@ impl SequencerState {
         self.transition(Phase::Idle, Phase::InRound);
     }
 
-    /// Ends a round whose outcome is known. Returns whether keep-alives may be waiting for it.
+    /// Ends a round, the evaluation and commit of one batch of jobs, once its outcome is known. Returns whether
+    /// keep-alives may be waiting for that outcome.
     pub fn end_round(&mut self) -> bool {
         self.transition(Phase::InRound, Phase::Idle);
         self.leases.clear_changing()
@@ -149,7 +152,7 @@ impl SequencerState {
         self.last_progress = now;
     }
 
-    /// Returns whether the sequencer has made no progress for longer than `patience` plus a multiple of its average
+    /// Returns whether the sequencer has made no progress for longer than `timeout` plus a multiple of its average
     /// commit latency.
     pub fn is_stalled(&self, timeout: Duration, now: Instant) -> bool {
         now.since(self.last_progress) > timeout + self.commit_time * STALL_COMMIT_FACTOR

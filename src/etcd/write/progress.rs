@@ -26,6 +26,7 @@ pub(crate) struct ApplyProgress {
     part_bytes: usize,
 }
 
+/// The mutable part of an [`ApplyProgress`].
 struct State {
     /// The last committed head.
     head: Head,
@@ -35,7 +36,8 @@ struct State {
     lag: usize,
     /// The revision before which the log has been removed.
     trimmed: i64,
-    /// The failed commit attempts whose staged parts must be removed, because no log row can refer to them anymore.
+    /// The failed commit attempts whose [staged parts](crate::format::rows::LogRow::parts) must be removed, because no
+    /// log row can refer to them anymore.
     abandoned: Vec<AbandonedAttempts>,
 }
 
@@ -95,8 +97,9 @@ impl ApplyProgress {
         progress
     }
 
-    /// Returns how many bytes `batch` adds to the lag. Staged parts take no room in the cached tail, so their share is
-    /// capped: one revision of any size does not block writes, but two such revisions do.
+    /// Returns how many bytes `batch` adds to the applier's backlog. The separate part rows of a large commit take no
+    /// room in the cached log tail, so their share is capped: one revision of any size does not block writes, but two
+    /// such revisions do.
     fn lag_of(&self, batch: &LogBatch) -> usize {
         batch.bytes + (batch.row.parts.len() * self.part_bytes).min(self.lag_max / 2)
     }
@@ -146,14 +149,16 @@ impl ApplyProgress {
         self.committed.notify_one();
     }
 
-    /// Schedules the removal of the staged parts of all earlier commit attempts at the revision of `head`. Those
-    /// attempts have failed, because `head` succeeded a head with the same revision.
+    /// Schedules the removal of the [part rows](crate::format::rows::LogRow::parts) that earlier commit attempts wrote
+    /// at the revision of `head`. Those attempts have failed, because `head` was committed after them and still has the
+    /// same revision.
     pub fn abandon_parts(&self, head: &Head) {
         self.lock().abandoned.push(AbandonedAttempts { revision: head.revision, commits: head.commits });
         self.has_garbage.notify_one();
     }
 
-    /// Returns the oldest failed commit attempts whose staged parts still have to be removed.
+    /// Returns the oldest failed commit attempts whose [part rows](crate::format::rows::LogRow::parts) still have to be
+    /// removed.
     pub fn abandoned(&self) -> Option<AbandonedAttempts> {
         self.lock().abandoned.first().copied()
     }
@@ -176,7 +181,7 @@ impl ApplyProgress {
         self.lock().trimmed = bound;
     }
 
-    /// Resolves when more of the log may be trimmed, or when staged parts were abandoned.
+    /// Resolves when more of the log may be trimmed, or when a failed commit attempt may have left rows to remove.
     pub async fn wait_for_garbage(&self) {
         self.has_garbage.notified().await;
     }

@@ -24,8 +24,8 @@ use crate::{
     mvcc::{Draft, LeasedKeys, View, txn},
 };
 
-/// The maximum number of leases that expire in one commit. Their reads are batched, so a round takes only a few round
-/// trips however many leases expire.
+/// The maximum number of leases that expire in one commit. Their reads are batched, so preparing the commit takes only
+/// a few round trips however many leases expire.
 const EXPIRIES_MAX: usize = 100;
 
 /// The changes that the sequencer has evaluated for its next commit.
@@ -49,8 +49,8 @@ impl<'a> Proposal<'a> {
         Proposal { writer, draft, lease_changes: BTreeMap::new(), compacted: head.compacted }
     }
 
-    /// Evaluates a prefix of `batch` and returns one result per evaluated job. Stops early if the draft is full, if a
-    /// job fails with a transient error, or if a job fails halfway through its revision.
+    /// Evaluates a prefix of `batch` and returns one result per evaluated job. Stops early if the commit has reached
+    /// its size limit, if a job fails with a transient error, or if a job fails after making some of its changes.
     pub async fn evaluate(&mut self, batch: &VecDeque<Job>) -> Vec<Result<Reply, Error>> {
         let mut keys = BTreeSet::new();
         let mut done = Vec::new();
@@ -97,8 +97,8 @@ impl<'a> Proposal<'a> {
         Ok(())
     }
 
-    /// Executes one command on the draft. A failed command has changed nothing, unless it leaves the draft's revision
-    /// open.
+    /// Executes one command, adding its changes to the next commit. A failed command has changed nothing, unless
+    /// [`Draft::is_revision_open`] holds afterwards.
     async fn execute(&mut self, command: &Command) -> Result<Reply, Error> {
         let mut reply = Reply::default();
         match command {

@@ -64,7 +64,7 @@ impl SequencerLocator {
         self.failed_sequencer.is_some()
     }
 
-    /// Sends `command` to `target` once, and updates the search with the result.
+    /// Sends `command` to `target` once, and records the result for the next choice of [`Self::target`].
     pub async fn send(
         &mut self,
         writer: &Arc<Writer>,

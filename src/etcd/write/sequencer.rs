@@ -73,7 +73,7 @@ async fn run(writer: Arc<Writer>) {
             let name = sequencer.committer.head().sequencer;
             tokio::select! {
                 biased;
-                // Poll this branch first, so that no round continues after the handover.
+                // Poll this branch first, so that the sequencer does no further work once it has resigned.
                 () = writer.resigned() => Cause::Deposed.into(),
                 why = sequencer.serve(&mut jobs) => why,
                 never = lessor::watch_for_outages(&writer, name) => match never {},
@@ -88,11 +88,12 @@ async fn run(writer: Arc<Writer>) {
     jobs.fail(why);
 }
 
+/// The task that orders, evaluates and commits the writes of a keyspace.
 struct Sequencer<'a> {
     writer: &'a Writer,
     committer: Committer<'a>,
-    /// Whether lease expiries filled the last round and left no room for any job. If so, the next round is reserved for
-    /// jobs.
+    /// Whether lease expiries filled the last commit and left no room for any job. If so, the next commit is reserved
+    /// for jobs.
     were_jobs_crowded_out: bool,
 }
 
@@ -147,8 +148,8 @@ impl<'a> Sequencer<'a> {
             let compacted = self.committer.head().compacted;
             let outcome = if !jobs.batch.is_empty() || expiry.is_some_and(|expiry| expiry <= now) {
                 self.writer.state().begin_round();
-                // Do not end a failed round: its commit may still take effect, so keep-alives must wait until this
-                // sequencer has exited.
+                // Call `end_round` only on success, because it unblocks keep-alives. A failed commit may still take
+                // effect, so they must wait until this sequencer has exited.
                 self.run_round(jobs, room, now).await.map(|()| self.writer.end_round())
             } else if now >= next_tick {
                 next_tick = now + now.since(began).min(TICK_INTERVAL);
@@ -216,8 +217,8 @@ impl<'a> Sequencer<'a> {
             return self.committer.abandon_draft(has_parts).await;
         }
         if adds_rows && is_no_space(&outcome) {
-            // Requeue all jobs, because their results come from a discarded draft. The next round rejects the writes
-            // and reruns the other jobs.
+            // Requeue all jobs, because their results rest on changes that were not committed. The next batch rejects
+            // the writes and reruns the other jobs.
             jobs.requeue_from(0);
             return self.abandon_on_full_disk(has_parts).await;
         }
@@ -227,11 +228,12 @@ impl<'a> Sequencer<'a> {
         outcome
     }
 
-    /// Commits the lease checkpoints that are due, in a separate round.
+    /// Writes the lease checkpoints that are due, in a commit of their own.
     async fn store_checkpoints(&mut self, now: Instant) -> Result<(), Error> {
         let mirror = &self.writer.mirror;
         self.writer.state().begin_round();
-        // If the route is unknown, store a rollback count that no successor will accept, which voids the checkpoint.
+        // If the route of a shard is unknown, store a rollback count that no later sequencer will accept, which voids
+        // the checkpoint.
         let rollbacks = |id| lessor::rollback_count(mirror, id).unwrap_or(u64::MAX);
         let rows = self.writer.state().leases.take_checkpoints(now, CHECKPOINTS_MAX, rollbacks);
         let writes = rows.iter().map(|row| (mirror.rows.lease(row.id), Edit::Put(row.encode_to_vec().into())));
@@ -257,7 +259,8 @@ impl<'a> Sequencer<'a> {
         fits
     }
 
-    /// Discards a draft that was rejected because the disk is full, and records that the disk is full.
+    /// Discards the evaluated changes after their commit was rejected on a full disk, and records that the disk is
+    /// full.
     async fn abandon_on_full_disk(&mut self, has_parts: bool) -> Result<(), Error> {
         probe!(Etcd, "a full disk refuses the commit of an etcd sequencer");
         self.committer.abandon_draft(has_parts).await?;

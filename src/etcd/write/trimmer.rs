@@ -1,5 +1,5 @@
-//! Removes compacted log rows, and the staged parts of failed commit attempts. The trimmer runs concurrently with the
-//! applier, so writes never wait for it.
+//! Removes compacted log rows, and the [part rows](crate::format::rows::LogRow::parts) that failed commit attempts have
+//! left behind. The trimmer runs concurrently with the applier, so writes never wait for it.
 //!
 //! Invariants:
 //! - a log row is removed only if it lies below both the applied and the compacted revision. The events of the
@@ -29,12 +29,14 @@ const RETRY_DELAY: Duration = Duration::from_millis(200);
 /// How long log rows are kept after their compaction, so that watchers that are keeping up still receive their events.
 const TRIM_DELAY: Duration = Duration::from_secs(3);
 
+/// The sequencer's background task that removes the rows of compacted history.
 pub(super) struct Trimmer<'a> {
     mirror: &'a KeyspaceMirror,
     progress: &'a ApplyProgress,
     /// The id of the sequencer that this trimmer belongs to.
     sequencer_id: u64,
-    /// The revision before which all staged parts have been removed.
+    /// The revision before which all [part rows](crate::format::rows::LogRow::parts) of large commits have been
+    /// removed.
     parts_trimmed_to: i64,
     /// The number of rows to remove in the next transaction. It doubles after a fast removal, and shrinks after a slow
     /// or failed one.
@@ -67,7 +69,7 @@ impl<'a> Trimmer<'a> {
         }
     }
 
-    /// Removes the log rows and staged parts before the revision `bound`.
+    /// Removes the log rows before the revision `bound`, along with their part rows.
     async fn trim(&mut self, bound: i64) {
         let rows = &self.mirror.rows;
         self.mirror.host().sleep(TRIM_DELAY).await;
@@ -78,8 +80,8 @@ impl<'a> Trimmer<'a> {
         self.progress.record_trimmed(bound);
     }
 
-    /// Returns the lowest revision whose staged parts must be kept when trimming to `bound`. Parts are keyed by the
-    /// revision that precedes their log row.
+    /// Returns the lowest revision whose [part rows](crate::format::rows::LogRow::parts) must be kept when trimming the
+    /// log to `bound`. It is below `bound`, because parts are keyed by the revision that precedes their log row.
     async fn parts_trim_bound(&self, bound: i64, head: &Head) -> i64 {
         loop {
             match self.mirror.read_log(bound - 1, head).await {

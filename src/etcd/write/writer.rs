@@ -20,11 +20,11 @@ pub(crate) struct Writer {
     pub mirror: Arc<KeyspaceMirror>,
     state: Mutex<SequencerState>,
     /// The jobs that the sequencer has not picked up yet, bounded by the limit on in-flight requests. Pushes hold the
-    /// lock on `life`, so that no job is stranded when a sequencer exits.
+    /// lock on `state`, so that no job is stranded when a sequencer exits.
     inbox: Mutex<VecDeque<Job>>,
     /// Notified when a job arrives, and when the applier has made progress.
     work_available: Notify,
-    /// Notified when a sequencer takes over, resigns or exits, and after a round that has changed leases.
+    /// Notified when a sequencer takes over, resigns or exits, and after a commit that has changed leases.
     changed: Notify,
     pub(super) outbox: Outbox,
 }
@@ -92,8 +92,8 @@ impl Writer {
         }
     }
 
-    /// Makes the sequencer `name` resign, wakes the waiting tasks, and returns the remaining lease times. See
-    /// [`SequencerState::resign`].
+    /// Makes the sequencer with the id `name` resign, wakes the waiting tasks, and returns the remaining lease times.
+    /// See [`SequencerState::resign`].
     pub(super) fn resign(&self, name: u64) -> BTreeMap<i64, Duration> {
         let now = self.host().now();
         let remaining = self.state().resign(name, now);
@@ -121,7 +121,7 @@ impl Writer {
         self.changed.notify_waiters();
     }
 
-    /// Resolves at the next state change that may unblock a keep-alive. Call this before checking [`Self::life`], so
+    /// Resolves at the next state change that may unblock a keep-alive. Call this before checking [`Self::state`], so
     /// that no change is missed.
     pub(super) fn changed(&self) -> impl Future<Output = ()> {
         self.changed.notified()

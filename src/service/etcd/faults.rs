@@ -20,7 +20,7 @@ pub(super) fn inject_read_faults<'a, T: Send + 'a>(call: Pending<'a, T>) -> Pend
     call
 }
 
-/// Injects faults into the transaction that `inject_call_faults` starts.
+/// Injects faults into the transaction that `call` starts.
 pub(super) fn inject_write_faults<H: Host + Clone>(
     host: &H,
     call: impl FnOnce(&H) -> Pending<'_, ProgramResult> + Send + 'static,
@@ -34,7 +34,7 @@ pub(super) fn inject_write_faults<H: Host + Clone>(
     call(host)
 }
 
-/// Injects faults into the request to another node that `inject_call_faults` starts.
+/// Injects faults into the request to another node that `call` starts.
 pub(super) fn inject_call_faults<H: Host + Clone>(
     host: &H,
     call: impl FnOnce(&H) -> Pending<'_, Bytes> + Send + 'static,
@@ -63,7 +63,7 @@ fn lose_response<'a, T: 'a>(call: Pending<'a, T>) -> Pending<'a, T> {
     call.map(|_| Err(Error::UNKNOWN)).boxed()
 }
 
-/// Fails immediately with an unknown outcome, and starts `inject_call_faults` in the background after `pause`.
+/// Fails immediately with an unknown outcome, and starts `call` in the background after `pause`.
 fn postpone<H: Host + Clone, T: Send + 'static>(
     pause: Pause,
     host: &H,

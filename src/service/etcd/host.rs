@@ -15,6 +15,7 @@ use crate::{
     wire::{EtcdMessage, EtcdPort, Forwarded, Response, StoreInfo},
 };
 
+/// The node's gateway and router, through which the etcd layer uses the node and the cluster's storage.
 #[derive(Clone)]
 pub(super) struct NodeHost {
     pub front: Gateway,

@@ -24,7 +24,7 @@ const COMMIT_TIME_RESERVE: Duration = Duration::from_millis(150);
 /// How long the replies of a pipeline may stay buffered, not counting the command in progress. A client that receives
 /// nothing within its timeout resends the whole pipeline.
 const FLUSH_AFTER: Duration = Duration::from_millis(200);
-/// The maximum number of pipeline lanes that a connection runs concurrently.
+/// The maximum number of *lanes*, the independent command sequences of a pipeline, that a connection runs concurrently.
 pub(super) const CONCURRENT_LANES_MAX: Threshold<usize> = threshold!("redis-keys-at-once", 64);
 /// The bytes of requests, and likewise of replies, that each connection may hold without reserving memory. This keeps
 /// small commands working while other clients exhaust the memory.
@@ -35,7 +35,8 @@ const RETRY_DELAY: Duration = Duration::from_millis(5);
 /// The execution context shared by the commands that arrived together on a connection.
 pub(super) struct CommandBatch {
     pub gateway: Gateway,
-    /// The number of pipeline lanes that are currently running. They share the [`UNCHARGED_BYTES`] allowance.
+    /// The number of lanes (independent command sequences of the pipeline) that are running concurrently. They share
+    /// the [`UNCHARGED_BYTES`] allowance.
     pub running_lanes: usize,
     /// The connection's adaptive pipeline limits, which are carried over to its next batch.
     pub pipeline_limits: PipelineLimits,
@@ -252,8 +253,8 @@ impl CommandBatch {
     pub fn try_reserve_reply(&self, memory: &mut Reservation, bytes: usize) -> Result<(), CommandError> {
         let counted = if self.needs_reservation(bytes) { bytes } else { 0 };
         let more = counted.saturating_sub(memory.size());
-        // Leave room in the pool while lanes run concurrently. This reply may have to wait for an earlier one from
-        // another lane, which still needs memory.
+        // Leave half of the pool free while pipeline lanes run concurrently. Replies are sent in order, so this one may
+        // hold its memory until an earlier command in another lane has got memory for its own reply.
         if self.running_lanes > 1 && more > 0 && !self.gateway.budget.responses.leaves_half_free(more) {
             return Err(CommandError::NeedsMemory(bytes));
         }

@@ -193,8 +193,9 @@ async fn serve_requests(session: &mut Session, socket: &mut Socket) -> Result<()
                 0 => socket.read().await?,
                 _ => within(&gateway.env, IDLE_TIMEOUT, socket.read()).await.ok_or(DisconnectReason::IdleTimeout)??,
             };
-            // After a script with an unknown outcome, keep the connection open briefly: the fallback of django-redis
-            // can only be rejected if it arrives here.
+            // After a script with an unknown outcome, keep the connection open briefly. django-redis then repeats the
+            // increment with plain commands, which `Session::reject_script_fallback` can reject only if they arrive on
+            // this connection.
             let expects_more = is_pipeline || session.is_script_in_doubt();
             if !(is_open || expects_more && socket.read_with_short_timeout().await) {
                 return Ok(());

@@ -15,8 +15,8 @@ use crate::{gateway::Gateway, mutex::lock, types::StoreId};
 
 /// The maximum number of cursors in the table. A new cursor evicts a stale one if possible, and otherwise the oldest.
 const CURSORS_MAX: usize = 16_384;
-/// The number of later cursors that a connection must receive before one of its cursors is stale. A long scan therefore
-/// evicts its own cursors first.
+/// The number of later cursors that a connection must receive before one of its cursors is stale. Stale cursors are
+/// evicted first, so a long scan evicts its own old cursors rather than those of other connections.
 const RECENT_MAX: usize = 8;
 /// The maximum total size in bytes of the keys in the cursor table.
 const BYTES_MAX: usize = 4 << 20;
@@ -36,7 +36,7 @@ struct CursorParts {
     restarts: u64,
     /// The low bits of the issuing store's id.
     issuer: u64,
-    /// The cursor's key in the issuer's table.
+    /// The serial number under which the issuing node has stored the key at which the scan resumes.
     serial: u64,
 }
 

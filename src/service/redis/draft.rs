@@ -31,7 +31,7 @@ pub(super) enum ReplyCombiner {
 }
 
 impl ReplyCombiner {
-    /// Combines the per-key `merge` into the command's reply.
+    /// Combines the per-key `replies` into the command's reply.
     pub fn merge(self, mut replies: Vec<Reply>) -> Reply {
         let number = |reply: &Reply| if let Reply::Number(number) = reply { *number } else { 0 };
         match self {

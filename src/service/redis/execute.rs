@@ -76,8 +76,8 @@ impl CommandBatch {
         let found = plain_read(&self.gateway, &write.key).await?.found;
         let (version, old) = found.map(|found| (found.version, found.value)).unzip();
         let reply = Reply::text_or_nil(old);
-        // Take memory only if no other lane is running. Earlier commands might need it, and this reply cannot be sent,
-        // and freed, before theirs.
+        // Take memory only if no other part of the pipeline is running concurrently. Earlier commands might need it,
+        // and this reply cannot be sent, and freed, before theirs.
         let may_take = self.running_lanes == 1;
         if !may_take && self.needs_reservation(reply.bytes()) {
             return Err(CommandError::NeedsMemory(reply.bytes()));

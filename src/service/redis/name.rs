@@ -167,7 +167,7 @@ impl CommandName {
         }
     }
 
-    /// Counts the command as served, unless its reply is an error.
+    /// Records in the simulator's coverage probes that this command was served, unless its reply is an error.
     pub fn probe(self, is_error: bool) {
         probe_each!(!is_error, "Redis serves", self, CommandName::iter());
     }

@@ -11,11 +11,11 @@ use super::{
 };
 use crate::wire::parse_integer;
 
-/// The maximum number of arguments that a request may announce. A higher count is a protocol error, so the request is
-/// not even skipped.
+/// The maximum number of arguments that a request may announce. A higher count is a protocol error that closes the
+/// connection, whereas a request that only exceeds its [`RequestLimits`] is skipped.
 const ARGS_MAX: i64 = 1 << 20;
-/// The maximum length in bytes that an argument may announce. A greater length is a protocol error, so the request is
-/// not even skipped.
+/// The maximum length in bytes that an argument may announce. A greater length is a protocol error that closes the
+/// connection, whereas a request that only exceeds its [`RequestLimits`] is skipped.
 const ARG_BYTES_MAX: i64 = 512 << 20;
 /// The maximum length in bytes of a line, such as a length header or an inline command.
 const LINE_BYTES_MAX: usize = 64 << 10;
@@ -204,7 +204,7 @@ impl RequestParser {
         Ok(self.arg_bytes_left.is_none())
     }
 
-    /// Appends `bytes` to the current argument, which still lacks `missing_args` bytes. The buffer grows only as data
+    /// Appends `bytes` to the current argument, which still lacks `missing` bytes. The buffer grows only as data
     /// arrives, and never beyond the argument's length.
     fn append_to_arg(&mut self, bytes: &[u8], missing: usize) {
         if self.partial_arg.len() + bytes.len() > self.partial_arg.capacity() {

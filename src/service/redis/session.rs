@@ -181,8 +181,8 @@ impl Session {
     pub fn record_failure(&mut self, name: CommandName, failure: &Error) {
         match name {
             CommandName::Watch => self.watch.fail(),
-            // Close the connection. The node may be ready a moment later, and would then run the transaction's commands
-            // individually.
+            // Close the connection after a failed `MULTI`. The node may be ready a moment later, and would then run the
+            // transaction's already pipelined commands individually.
             CommandName::Multi if failure.is_transient() => self.should_close = true,
             // The client considers the transaction finished, so its commands must not run as part of the next one.
             CommandName::Exec | CommandName::Discard if self.is_queueing() => {
@@ -281,8 +281,8 @@ impl Session {
         }
     }
 
-    /// Converts a command without key arguments into a job. A script is looked up for later execution, and any other
-    /// command is executed immediately.
+    /// Converts a command without key arguments into a [`TxnCommand`]. A script is looked up for later execution, and
+    /// any other command is executed immediately.
     async fn prepare_job(
         &mut self,
         name: CommandName,
@@ -378,8 +378,8 @@ impl Session {
         result
     }
 
-    /// Converts the commands queued by `MULTI` into jobs. Commands without keys are executed here, ahead of the others,
-    /// so that no reply has to be built after the commit. Their replies are charged to `memory`.
+    /// Converts the commands queued by `MULTI` into [`TxnCommand`]s. Commands without keys are executed here, ahead of
+    /// the others, so that no reply has to be built after the commit. Their replies are charged to `memory`.
     async fn prepare_jobs(
         &mut self,
         commands: Vec<Command>,

@@ -167,8 +167,8 @@ impl Socket {
     }
 }
 
-/// Reads some bytes into `read_ahead_chunks`, after reserving memory for them. Never completes once the client has
-/// closed its side of the connection.
+/// Reads some bytes into `ahead`, after reserving memory for them. Never completes once the client has closed its side
+/// of the connection.
 async fn read_ahead(
     gateway: &Gateway,
     from: &mut (impl AsyncRead + Unpin),

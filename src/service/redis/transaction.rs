@@ -127,7 +127,7 @@ impl CommandBatch {
         Ok(ReservedReply { reply: replies.map_or(Reply::NilList, Reply::List), memory })
     }
 
-    /// Rejects a transaction with `try_reserve_reply` distinct keys if that is more than can be committed atomically.
+    /// Rejects a transaction with `count` distinct keys if that is more than can be committed atomically.
     pub fn check_key_count(&self, count: usize) -> Result<(), Error> {
         let max = self.gateway.large_transaction_keys_max();
         if count <= max {
@@ -175,8 +175,8 @@ impl CommandBatch {
                     continue;
                 }
                 let write = write_of(key, change);
-                // Use a swap for scripts, since its outcome can be recovered after a lost response. Clients handle an
-                // unknown outcome badly, see `Session::reject_script_fallback`.
+                // Use `compare_and_swap` for scripts, since its outcome can be recovered after a lost response. Clients
+                // handle an unknown outcome badly, see `Session::reject_script_fallback`.
                 let is_done = if transaction.script_calls().next().is_some() {
                     self.with_deadline(false, Box::pin(self.gateway.compare_and_swap(version, revision, write))).await?
                 } else {
@@ -279,8 +279,8 @@ impl CommandBatch {
         }
     }
 
-    /// Evaluates the commands on the keys in `observed`, without committing. The replies are charged to `memory` now,
-    /// since a write could not be undone if memory ran out later.
+    /// Evaluates the commands on the keys in `seen`, without committing. The replies are charged to `memory` now, since
+    /// a write could not be undone if memory ran out later.
     async fn evaluate(
         &self,
         transaction: &Transaction,

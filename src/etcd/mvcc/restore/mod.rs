@@ -38,8 +38,9 @@ const CALL_TIMEOUT: Duration = Duration::from_millis(500);
 /// The delay before a failed repair may be retried.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// Waits until the keyspaces are repaired, if the cluster was restored. The caller must already have read that the
-/// range is reserved, because a node may not learn of the restore until it has reached a shard.
+/// Waits until the keyspaces are repaired, if the cluster was restored from volume snapshots. A node may not learn of
+/// the restore until it has reached a shard, so the caller must already have read one, by checking that the layer's key
+/// range is reserved.
 pub(crate) async fn wait_for_repair(shared: &Arc<Shared>) -> Result<(), Error> {
     let host = &*shared.host;
     let restore = host.restore_number();
@@ -64,8 +65,9 @@ pub(crate) async fn wait_for_repair(shared: &Arc<Shared>) -> Result<(), Error> {
     Ok(())
 }
 
-/// Starts the repair, if this node leads the shard of the restore row. If any node could start it, the nodes would keep
-/// stealing the claim from each other.
+/// Starts repairing the keyspaces, if this node leads the shard of the [restore row](rows::restore_row_key). Each
+/// repair overwrites that row, which aborts any earlier one, so nodes would keep aborting each other if all could start
+/// one.
 pub(crate) fn start_repair(shared: &Arc<Shared>) {
     let host = &shared.host;
     let leads = host.leader_of(&rows::restore_row_key(), 0) == Some(host.identity().1);

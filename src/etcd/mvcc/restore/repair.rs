@@ -29,6 +29,7 @@ const BATCH_ROWS: usize = 128;
 /// The TTL, in seconds, of a lease that has keys but whose row was lost. It gives the holder time to reconnect.
 const LOST_LEASE_TTL: i64 = 60;
 
+/// The repair of one keyspace after a restore from volume snapshots.
 pub(super) struct Repair<'a> {
     shared: &'a Shared,
     fence: &'a RepairFence<'a>,
@@ -59,8 +60,8 @@ impl<'a> Repair<'a> {
     /// never be raised.
     pub async fn run(mut self, restore: u64) -> Result<(), Error> {
         let head = Head::decode_row(self.shared.storage.get(self.rows.head()).await?.as_ref())?;
-        // Skip a keyspace that is already repaired or closed. The admin tool that reopens it will replace all of its
-        // rows.
+        // Skip a keyspace that is already repaired. Skip a closed one too, because the admin tool that reopens it will
+        // replace all of its rows.
         if head.is_closed || head.generation == restore {
             return Ok(());
         }
@@ -76,8 +77,8 @@ impl<'a> Repair<'a> {
         let (raised, _) = head.with_bumped_revision(0);
         let revision = raised.revision;
         let raised = Head { applied: revision, generation: restore, ..raised };
-        // A watch that starts at the new revision needs this row. The gap before it keeps a later repair from replaying
-        // the old log.
+        // Write an empty log row, which a watch that starts at the new revision needs. The row leaves a gap in the log
+        // before it, which keeps a later repair from replaying the old events.
         let row = LogRow { after: revision - 1, last: revision, ..LogRow::default() };
         let writes = vec![
             (self.rows.log(revision), Edit::Put(row.encode_to_vec().into())),
@@ -128,7 +129,8 @@ impl<'a> Repair<'a> {
                 let Ok(batch) = LogBatch::decode(row) else { continue };
                 let row = &batch.row;
                 self.revision = self.revision.max(row.last);
-                // Skip a row that has lost a staged part, because replaying the rest would apply half a transaction.
+                // Skip a large commit that has lost one of its part rows, because replaying the rest would apply half a
+                // transaction.
                 if !self.has_all_parts(row).await? {
                     continue;
                 }

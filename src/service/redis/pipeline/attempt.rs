@@ -57,8 +57,9 @@ impl CommandBatch {
         GroupOutcome { group, results }
     }
 
-    /// Runs one command by itself. Returns `None` if it lacks memory for its reply while other lanes are running. It
-    /// must not wait in that case, since those lanes keep the memory of their replies.
+    /// Runs one command by itself. Returns `None` if it lacks memory for its reply while other lanes of the pipeline
+    /// are running. Waiting would not help in that case, since those lanes hold the memory of their replies until this
+    /// one has returned.
     async fn run_alone(&self, command: &PerKeyCommand) -> Option<Result<ReservedReply, Error>> {
         if self.running_lanes == 1 {
             return Some(self.retry_until_memory(|| self.run_per_key_command(command)).await);

@@ -122,8 +122,8 @@ impl CommandGroup {
             has_multi_key_write |= parts.len() > 1 && !is_read(command.per_key);
             are_all_plain &= command.is_plain_write;
             let can_run = if longer.is_one_shard {
-                // A shard runs repeated writes to a key step by step and may stop after any step, which would break the
-                // atomicity of an `MSET`.
+                // Keep multi-key writes out of a group that writes a key twice. A shard runs such a group step by step
+                // and may stop after any step, which would break the atomicity of an `MSET`.
                 let is_supported = supported == RepeatedWriteSupport::Conditional || are_all_plain;
                 !longer.has_repeated_writes || is_supported && !has_multi_key_write
             } else {

@@ -2,9 +2,9 @@
 //! a *command group*, which shares its requests to the shards. The protocol is described in
 //! src/service/redis/README.md.
 //!
-//! [`group`] chooses the next commands, within the limits that [`super::pipeline_limits`] adapts. [`plan`] compiles them into a
-//! program, and [`attempt`] sends it. With `redis.pipeline-order = "shard"`, [`lanes`] splits the pipeline so that
-//! shards proceed in parallel.
+//! [`group`] chooses the next commands, within the limits that [`super::group_limits`] adapts. [`plan`] compiles them
+//! into a program, and [`attempt`] sends it. With `redis.pipeline-order = "shard"`, [`lanes`] splits the pipeline so
+//! that shards proceed in parallel.
 //!
 //! Invariants:
 //! - a group takes effect atomically, and the next group of its lane starts only after its response (workload

@@ -22,7 +22,7 @@ use crate::{
 /// The maximum size in bytes of the values that a command group reads, and of its replies.
 pub(super) const REPLIES_BYTES_MAX: Threshold<usize> = threshold!("pipeline-reply-bytes", 4 << 20);
 
-/// Returns the sorted keys that must be read before `command_count` run, each with whether its value is needed.
+/// Returns the sorted keys that must be read before `commands` run, each with whether its value is needed.
 pub(super) fn keys_to_read(commands: &[&PipelinedCommand]) -> Vec<(Bytes, bool)> {
     let parts_of = |is_plain| {
         commands.iter().filter(move |command| command.is_plain_write == is_plain).flat_map(|command| &command.per_key.0)
@@ -70,7 +70,7 @@ pub(super) struct GroupPlan {
 }
 
 impl GroupPlan {
-    /// Plans `command_count`, stopping before the first one that cannot be included. `keys` is the result of
+    /// Plans `commands`, stopping before the first one that cannot be included. `keys` is the result of
     /// [`keys_to_read`], and `seen` has the state of each of those keys.
     pub fn new(
         commands: &[&PipelinedCommand],
@@ -176,7 +176,7 @@ impl GroupPlan {
         commands
     }
 
-    /// Builds the replies to `command_count`, a prefix of the planned commands, from the `results` of their steps.
+    /// Builds the replies to `commands`, a prefix of the planned commands, from the `results` of their steps.
     pub fn into_replies(self, commands: &[&PipelinedCommand], results: Vec<StepResult>) -> Vec<Reply> {
         let mut planned = self.parts.into_iter();
         let mut results = results.into_iter();

@@ -97,8 +97,8 @@ fn evaluate(script: &Script, draft: &mut TxnDraft, budget: &Rc<ScriptBudget>) ->
         lua.set_hook(HookTriggers::new().every_nth_instruction(HOOK_STEPS), count)?;
         runner.call(load_function(&lua, &script.source)?)
     })?;
-    // Check the time limit here too: the hook never fires for a very short script, and a transaction may have thousands
-    // of those.
+    // Check the time limit here too. The hook above runs only every `HOOK_STEPS` instructions, so never for a very
+    // short script, and a transaction may have thousands of those.
     budget.spend(0)?;
     let (false, Value::Table(error)) = (is_done, &result) else { return replier.reply(&result, 0) };
     let why = replier.string_field(error, "err")?.unwrap_or_else(|| "ERR unknown error".into());
@@ -141,7 +141,7 @@ fn host(lua: &Lua, script: &Script, budget: &Rc<ScriptBudget>) -> mlua::Result<T
         Err(error) => (false, error.to_string()).into_lua_multi(lua),
     })?;
     functions.add("log", |_, _, text: LuaString| {
-        // At a higher level any client could fill the log.
+        // Log at debug level only. At a higher level, any client could fill the node's log.
         log::debug!(text = printable_prefix(&text.as_bytes(), QUOTED_BYTES_MAX), "a script logs");
         Ok(())
     })?;
