@@ -1,7 +1,7 @@
 //! Caches the contents of recently read or written keys, so that a get, or the compare of an update, needs no row read.
 //!
 //! Invariant: each cached key has had its cached contents from its `mod_revision` up to the end of the
-//! [tail](super::log::LogTail). The tail owns the cache and applies each log row to it, so a gap in the log discards both
+//! [tail](super::log::LogTail). The tail owns the cache and applies each log row to it, so a gap discards both
 //! (test `a_cached_key_does_not_hide_a_write_on_another_node`).
 
 use std::{collections::BTreeMap, ops::Bound};
