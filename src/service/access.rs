@@ -32,8 +32,8 @@ pub struct AccessControl {
     requires_tokens: bool,
     /// Whether every client has full access while the cluster has no users.
     is_open_without_users: bool,
-    /// Whether the node's secret contains the first administrator's token, in which case an empty user list is only
-    /// temporary.
+    /// Whether the node's configured cluster secret contains the first administrator's token. Prophet will then add
+    /// that user, so an empty user list is only temporary.
     expects_admin: bool,
     /// The cluster's users. `None` until the node has learned them.
     known: RwLock<Option<Arc<UserIndex>>>,
@@ -45,6 +45,7 @@ pub struct AccessControl {
     pub users_stale: Notify,
 }
 
+/// The cluster's users, indexed by name and by token.
 struct UserIndex {
     by_name: BTreeMap<String, Arc<User>>,
     /// Users by token hash. The entry of a rotated token also holds its expiry time.

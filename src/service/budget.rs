@@ -12,8 +12,8 @@ use crate::{
     invariant::invariant,
 };
 
-/// Responses smaller than this many bytes are not charged to a pool, since their connection already takes more memory.
-/// Requests up to this size count as short.
+/// Responses smaller than this many bytes are not charged to a memory pool, since their connection already takes more
+/// memory. Requests up to this size may also use the extra pool for short requests.
 pub const CHARGED_BYTES_MIN: u64 = 4 << 10;
 /// Maximum size of one page of a scan or an export, in bytes.
 pub(crate) const PAGE_BYTES_MAX: u32 = 1 << 20;

@@ -159,8 +159,8 @@ impl Error {
     #[must_use]
     pub fn mark_not_done(self) -> Error {
         match (self.outcome, self.is_permanent()) {
-            // The first attempt may itself have caused the rejection of the retry. Report a transient error, since the
-            // client's own retry can still succeed.
+            // The first attempt may have been applied, and so may itself have caused the permanent rejection of the
+            // router's retry. Report a transient error, since the client's own retry can still succeed.
             (Outcome::Unknown, true) => Error::new(Cause::Unavailable, self.text),
             _ => Error { outcome: Outcome::NotDone, ..self },
         }

@@ -22,7 +22,8 @@ use crate::{
 const PROPHET_TIMEOUT: Duration = Duration::from_millis(3500);
 /// Timeout for another node's response.
 const PEER_TIMEOUT: Duration = Duration::from_secs(1);
-/// Delays before each recheck of shards that appear unhealthy. A leader transfer or a split finishes within this time.
+/// Delays before each repeated poll of the stores whose shards appear unhealthy. A leader transfer or a split finishes
+/// within this time, and so is not reported as a problem.
 const RECHECK_DELAYS: [Duration; 3] =
     [Duration::from_millis(20), Duration::from_millis(80), Duration::from_millis(200)];
 
@@ -192,8 +193,8 @@ impl HealthChecker {
         })
     }
 
-    /// Returns the other active stores in id order, starting after this node's and wrapping around. Empty if this node
-    /// has no store, because it may not query peers then.
+    /// Returns the other active stores in id order, starting after this node's and wrapping around. Empty until this
+    /// node has registered its store, because it may not query peers before then.
     fn other_stores(&self) -> Vec<StoreInfo> {
         let own = self.router.store();
         let mut stores: Vec<StoreInfo> = self.router.address_book().stores.values().cloned().collect();
@@ -309,8 +310,8 @@ impl HealthChecker {
     }
 
     async fn poll_stores(&self, stores: Vec<StoreInfo>) -> Vec<(StoreInfo, PollResponse)> {
-        // A node that restarted with an empty data directory is a new store at the old address, so only the last store
-        // there counts as present.
+        // A node that restarted with an empty data directory is a new store at the old address. A response without a
+        // report therefore counts only for the last store listed at that address.
         let last: BTreeMap<String, StoreId> =
             stores.iter().map(|info| (info.client_address.clone(), info.id)).collect();
         let responses = stores.into_iter().map(async |info| {
@@ -363,7 +364,8 @@ impl ExpectedCluster {
         ExpectedCluster { leader, settings: Some(settings), routes, stores, members, silent_members: silent_members }
     }
 
-    /// Builds the roster from this node's address book, because Prophet has not responded for the duration `silence`.
+    /// Builds the expected cluster from this node's address book, because Prophet has not responded for the duration
+    /// `silence`.
     fn from_address_book(known: AddressBook, routes: Vec<ShardRoute>, silence: Option<Duration>) -> ExpectedCluster {
         let AddressBook { settings, stores, members, .. } = known;
         let stores = stores.into_values().map(|store| StoreInfo { heartbeat_age_ms: None, ..store }).collect();

@@ -233,7 +233,7 @@ mod tests {
     /// One poll's results. Each replica is given as its shard, its store, and its pairs of log index and hash.
     type HashPoll<'a> = &'a [(u64, u64, &'a [(u64, u64)])];
 
-    /// Runs a comparison over `looks`, with stores 1 and 2 as the voters of every shard.
+    /// Runs a comparison over `polls`, with stores 1 and 2 as the voters of every shard.
     fn compare(polls: &[HashPoll]) -> ReplicaComparison {
         let voters = VotersByShard::from([1, 2, 3].map(|shard| (ShardId(shard), [StoreId(1), StoreId(2)].into())));
         let (mut found, mut earlier) = (ReplicaComparison::default(), HashHistory::new());

@@ -25,7 +25,7 @@ impl Deref for Admin {
 }
 
 impl Admin {
-    /// Wraps `front`, or fails if its caller lacks the admin role.
+    /// Wraps `gateway`, or fails if its caller lacks the admin role.
     pub fn new(gateway: Gateway) -> Result<Admin, Error> {
         gateway.caller.require_role(Role::Admin)?;
         Ok(Admin(Viewer::new(gateway)?))
@@ -60,8 +60,8 @@ impl Admin {
             self.router.require_writable()?;
         }
         let command = self.router.send_prophet_command(ProphetRequest::Admin(request));
-        // `ctl recover` repeats the request for all its stores if one is refused, so even a successful request may
-        // recur.
+        // Keep one timeline event even after a success: `ctl recover` repeats the request for all its stores if one is
+        // refused, so a successful request may recur.
         if matches!(request, AdminRequest::GiveUp(_)) {
             self.audit_repeated(&request, &describe_command(request));
             return command.await;
@@ -73,7 +73,8 @@ impl Admin {
         let description = format!("set {key} to {value}");
         let command = self.router.send_prophet_command(ProphetRequest::SetSetting { key, value });
         self.audit_retried(&description, &description, command).await?;
-        // Refresh this node's copy of the policy, so that the change survives a recovery of Prophet.
+        // Refresh this node's copy of the policy (users and settings), so that the change survives a recovery of
+        // Prophet.
         self.access.users_stale.notify_one();
         Ok(())
     }
@@ -98,7 +99,7 @@ impl Admin {
         }
     }
 
-    /// Releases the upgrade hold on all nodes, so that the cluster version can rise.
+    /// Ends the `hold-upgrade` setting's effect on all nodes, so that the cluster version can rise.
     pub fn finish_upgrade(&self) {
         let description = "finish the upgrade";
         self.audit_repeated(&description, description);

@@ -26,13 +26,14 @@ use crate::{
     wire::{ConsistentSnapshotId, ScanDetail, Span},
 };
 
-/// Maximum number of read-and-check rounds before a scan falls back to a consistent snapshot.
+/// Maximum number of rounds in which an atomic scan reads its pages and checks them for changes, before it falls back
+/// to a consistent snapshot.
 const ROUNDS_MAX: Threshold<usize> = threshold!("scan-rounds", 3);
 /// Maximum number of locked keys that a scan waits for before it falls back to a consistent snapshot. Each wait takes
 /// about one or two commits.
 const LOCK_WAITS_MAX: usize = 3;
-/// A scan starts no new round once its rounds have taken the request deadline divided by this, as can happen on slow
-/// disks.
+/// An atomic scan stops rereading changed pages once that has taken the request deadline divided by this, as can happen
+/// on slow disks. It then falls back to a consistent snapshot.
 const ROUNDS_DEADLINE_DIVISOR: u32 = 10;
 /// Maximum number of concurrent change checks for one scan.
 const CONCURRENT_CHECKS_MAX: usize = 128;
@@ -80,7 +81,7 @@ impl<'a> ScanSelection<'a> {
         Some(PageRequest { range, order: self.order, rows_max, bytes_max, detail: self.detail })
     }
 
-    /// Filters a page and appends it to `new_collector`. Returns the number of rows kept.
+    /// Filters a page's `rows` and appends them to the collector `join`. Returns the number of rows kept.
     fn push(
         &self,
         join: &mut PageCollector,
@@ -103,7 +104,7 @@ impl<'a> ScanSelection<'a> {
     }
 }
 
-/// A scan part whose rows were added to the response, with what is needed to check it for changes.
+/// One shard's page (a *part*) whose rows were added to a scan's response, with what is needed to check it for changes.
 struct CollectedPart {
     /// The key range that the part covers, including keys that do not exist.
     range: KeyRange,
@@ -112,13 +113,13 @@ struct CollectedPart {
     is_atomic: bool,
 }
 
-/// The keys and values of one scan part.
+/// The keys and values of one shard's page in a scan.
 type PartRows = Vec<(Bytes, Bytes)>;
 
 /// The state that an atomic scan carries from one read-and-check round to the next.
 #[derive(Default)]
 struct ScanRounds {
-    /// The parts that passed their last check and can be reused, by start key.
+    /// The per-shard pages that were unchanged at their last check and need not be read again, by start key.
     unchanged: BTreeMap<Vec<u8>, (CollectedPart, PartRows)>,
     lock_waits: usize,
 }
@@ -183,8 +184,8 @@ impl Gateway {
         }
     }
 
-    /// Reads all parts and checks them for changes, in up to [`ROUNDS_MAX`] rounds. Returns `None` if the keys keep
-    /// changing.
+    /// Reads a page from each shard and then checks all pages for changes, in up to [`ROUNDS_MAX`] rounds. Returns
+    /// `None` if the keys keep changing.
     async fn read_and_check(
         &self,
         ranges: &[KeyRange],
@@ -222,8 +223,8 @@ impl Gateway {
         Ok(None)
     }
 
-    /// Builds a full response from the unchanged parts and newly read ones. Returns `None` if the scan hits too many
-    /// locks.
+    /// Builds a full response from per-shard pages (parts), reusing the unchanged ones in `rounds` and reading the
+    /// others. Returns `None` if the scan hits too many locks.
     async fn collect_parts(
         &self,
         ranges: &[KeyRange],
@@ -237,7 +238,8 @@ impl Gateway {
             let part = match rounds.reuse(&mut request) {
                 Some(part) => part,
                 None => {
-                    // The first part needs no revision if it turns out to be the only one.
+                    // The first part needs no revision if it turns out to be the only one, because a single atomic page
+                    // is not checked for changes.
                     let is_optional = is_first_round && parts.is_empty();
                     let proof = if is_optional { RevisionNeed::IfFree } else { RevisionNeed::Needed };
                     self.router.read_part(self.origin(), request.clone(), proof).await?

@@ -21,15 +21,15 @@ impl Gateway {
         self.log_command(command);
     }
 
-    /// Audits a request that a tool sends many times for one command, even after a success. The timeline gets a single
-    /// event, with the description `words`.
+    /// Audits a request that a tool sends many times for one command, even after a success. The console's timeline gets
+    /// a single event, with the text `description`.
     pub(super) fn audit_repeated(&self, command: &dyn Debug, description: &str) {
         self.metrics.telemetry.open_command(self.env.now(), &self.timeline_message(description));
         self.log_command(command);
     }
 
-    /// Audits and runs a `request` that a tool retries until it has a definite result. The timeline gets a single event
-    /// for all retries, with the description `words`.
+    /// Audits and runs a `request` that a tool retries until it has a definite result. The console's timeline gets a
+    /// single event for all retries, with the text `description`.
     pub(super) async fn audit_retried<T>(
         &self,
         command: &(dyn Debug + Sync),
@@ -44,8 +44,8 @@ impl Gateway {
         result
     }
 
-    /// Audits a range deletion, which any user with write access can request. The event is recorded as a command,
-    /// because only administrators see those.
+    /// Audits a range deletion, which any user with write access can request. The timeline event contains keys, so it
+    /// is recorded as [`EventKind::Command`], which only administrators see.
     pub(super) fn audit_deletion(&self, range: &KeyRange) {
         let (start, end) = (abbreviate_key(&range.start), abbreviate_key(&range.end));
         let keys = match (start.is_empty(), end.is_empty()) {

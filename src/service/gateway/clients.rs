@@ -48,8 +48,8 @@ impl ClientTable {
         clients.values().map(|client| counter(client).load(Relaxed)).fold(0, usize::saturating_add)
     }
 
-    /// Returns the entry for `address`, creating it if needed. Once the table has `most` entries, those without a
-    /// connection are evicted.
+    /// Returns the counters for `address`, creating them if needed. Once the table has `capacity` entries, those
+    /// without a connection are evicted.
     pub fn get_or_insert(&self, address: &str, capacity: usize) -> Arc<ClientCounters> {
         let mut clients = self.0.lock().expect("no holder panics");
         if clients.len() >= capacity {

@@ -15,7 +15,8 @@ use crate::{
     },
 };
 
-/// Placeholder view for export pages from a consistent snapshot, which need no view of their own.
+/// Placeholder for the [`HeldView`] in an export page's continuation. An export from a consistent snapshot needs no
+/// such view, because the snapshot already fixes its rows.
 const NO_VIEW: HeldView = HeldView { store: StoreId::NONE, incarnation: Incarnation(0), number: 0 };
 
 impl Gateway {
@@ -47,8 +48,8 @@ impl Gateway {
         self.caller.require_role(Role::Client)?;
         let name = self.caller.name();
         if !snapshot.is_owned_by(name) && self.caller.require_role(Role::Admin).is_err() {
-            // Succeed if the snapshot has already expired, but do not send `End`: an unreachable store may still hold
-            // it.
+            // Succeed if the snapshot appears to have expired, but do not release it: an unreachable store may still
+            // hold it for its owner.
             if self.snapshots.is_expired(snapshot).await {
                 return Ok(());
             }
@@ -58,7 +59,7 @@ impl Gateway {
         Ok(())
     }
 
-    /// Scans `range` like [`Self::scan`], but reads from the consistent snapshot `take_consistent_snapshot`.
+    /// Scans `range` like [`Self::scan`], but reads from the consistent snapshot `snapshot`.
     pub async fn scan_snapshot(
         &self,
         snapshot: ConsistentSnapshotId,
@@ -174,8 +175,8 @@ impl Gateway {
         self.measure_with_key("scan", KeyAndSize::default(), |(page, _)| page.bytes(), scan).await
     }
 
-    /// Exports a page with TTLs from the shard that contains `from` in a consistent snapshot. The page's `next` refers
-    /// to no view.
+    /// Exports a page with TTLs from the shard that contains `from` in a consistent snapshot. The page's `next` carries
+    /// the placeholder [`NO_VIEW`].
     pub(super) async fn export_from_snapshot(
         &self,
         snapshot: ConsistentSnapshotId,

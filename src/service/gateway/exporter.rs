@@ -17,8 +17,9 @@ use crate::{
 /// How long a metadata export waits for Prophet before it falls back to this node's cached users and settings.
 const PROPHET_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Number of version generations that a restored cluster skips past its backup. Each recovery starts a new generation,
-/// and the source cluster may have been recovered since the backup, or may be later.
+/// Number of key version generations that a restored cluster skips past its backup, so that it reuses no version of the
+/// source cluster. Each recovery starts a new generation, and the source cluster may have been recovered since the
+/// backup, or may be recovered in the future.
 const GENERATIONS_SKIPPED: u64 = 16;
 
 /// A gateway whose caller has permission to make backups.
@@ -36,21 +37,21 @@ impl Deref for Exporter {
 pub(crate) struct ClusterMetadata {
     pub users: Vec<User>,
     pub settings: ClusterSettings,
-    /// The highest generation of any shard's versions.
+    /// The highest generation of key versions in any shard. Each recovery from quorum loss starts a new generation.
     pub generation: u64,
     /// Whether the users and settings came from Prophet just now, rather than from this node's cache.
     pub is_fresh: bool,
 }
 
 impl Exporter {
-    /// Wraps `front`, or fails if its caller may not make backups.
+    /// Wraps `gateway`, or fails if its caller may not make backups.
     pub fn new(gateway: Gateway) -> Result<Exporter, Error> {
         gateway.caller.require_backup_access()?;
         Ok(Exporter(gateway))
     }
 
-    /// Exports a page from the shard that contains `from`. Reads from the consistent snapshot `consistent_snapshot` if
-    /// given, and otherwise from a view of that one shard.
+    /// Exports a page from the shard that contains `from`. Reads from the consistent `snapshot` if given, and otherwise
+    /// from a point-in-time view of that one shard.
     pub async fn export_page(
         &self,
         from: Bytes,
@@ -131,7 +132,8 @@ impl Exporter {
         }
         self.audit(&format!("skip the versions of generation {generation}, for a restore"));
         self.router.raise_generation(generation + GENERATIONS_SKIPPED).await?;
-        // Refresh this node's copy of the policy, so that the change survives a recovery of Prophet.
+        // Refresh this node's copy of the policy (users and settings), so that the change survives a recovery of
+        // Prophet.
         self.access.users_stale.notify_one();
         Ok(())
     }
@@ -142,7 +144,8 @@ impl Exporter {
         self.audit(&"note a complete backup");
         let time = self.env.unix_time().as_secs();
         self.router.send_prophet_command(ProphetRequest::RecordBackup(time)).await?;
-        // Update the metric right away. Prophet's leader exports the new time only after its next survey.
+        // Update the metric right away. Prophet's leader exports the new time only after its next periodic health
+        // check.
         self.metrics.last_backup(time);
         Ok(())
     }

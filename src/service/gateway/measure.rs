@@ -75,7 +75,7 @@ impl Drop for RequestTimer<'_> {
 }
 
 impl Gateway {
-    /// Runs `record_request`, and records its latency and outcome under the label `kind`.
+    /// Runs `request`, and records its latency and outcome under the label `kind`.
     pub fn measure<T>(
         &self,
         kind: &'static str,
@@ -84,8 +84,8 @@ impl Gateway {
         self.measure_with_key(kind, KeyAndSize::default(), |_| 0, request)
     }
 
-    /// Runs and measures `record_request` like [`Self::measure`], and also records its key and size. `bytes` computes
-    /// the size of the response.
+    /// Runs and measures `request` like [`Self::measure`], and also records its key and size. `bytes` computes the size
+    /// of the response.
     pub(super) fn measure_with_key<T>(
         &self,
         kind: &'static str,
@@ -104,7 +104,7 @@ impl Gateway {
             outcome: "abandoned",
             may_indicate_outage: true,
         };
-        // Use combinators, because the future of an `async fn` would reserve space for `record_request` twice.
+        // Use combinators, because the future of an `async fn` would reserve space for `request` twice.
         let request = match self.router.require_serving() {
             Ok(()) => request.left_future(),
             Err(error) => std::future::ready(Err(error)).right_future(),

@@ -76,7 +76,8 @@ impl Gateway {
         if is_strict {
             checks.extend(self.status.rejoin.check(&self.env, is_ready(&checks)).await);
         }
-        // Add the startup warnings, unless the reason for waiting, which includes them, was added above.
+        // Add the startup warnings, unless the node has not joined its cluster: the message of `why_not_joined`, added
+        // above, already includes them.
         if let Some(doubts) = self.status.startup_warnings().filter(|_| self.access.why_not_joined().is_none()) {
             match checks.iter_mut().filter(|check| check.is_required).find_map(|check| check.problem.as_mut()) {
                 Some(trouble) => *trouble += &format!("; {doubts}"),

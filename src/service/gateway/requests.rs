@@ -296,8 +296,8 @@ impl Gateway {
     /// Scopes a write `id` to the caller, so that different users can use the same `Idempotency-Key`. `key_bytes` is
     /// the length of the request's longest key.
     pub(super) fn scope_write_id(&self, id: WriteId, key_bytes: usize) -> WriteId {
-        // Allow an overflow bucket only if its key fits the key length limit. A scan page may end at a bucket, and the
-        // client then sends that key back.
+        // Let the id spill into an overflow bucket, an extra row with a longer key, only if that key fits the key
+        // length limit. A scan page may end at a bucket, and the client then sends that key back.
         let fits = key_bytes + WriteId::BUCKET_BYTES <= self.limits.key_bytes_max;
         let mut id = id.spilling(fits);
         if id.has_name() && !self.router.supports_version(ClusterVersion::SAFE_DEFAULTS) {

@@ -56,8 +56,9 @@ impl Gateway {
         is_reserved_key(key) && (self.has_etcd_access || self.router.is_known_reserved())
     }
 
-    /// Returns whether `page` must be discarded because it may reveal the reserved range. `needs_reserved_check` is the
-    /// result of [`Self::needs_reserved_check`]. A repeated scan then stops before that range.
+    /// Returns whether `page` must be discarded because it may reveal the etcd layer's reserved range. `is_exposed` is
+    /// the result of [`Self::needs_reserved_check`] for the scan. The caller repeats the scan, which then stops before
+    /// that range.
     pub(super) async fn must_discard_page(&self, is_exposed: bool, page: &ScanPage) -> Result<bool, Error> {
         if is_exposed && may_reveal_reserved(page) { Box::pin(self.router.is_reserved()).await } else { Ok(false) }
     }

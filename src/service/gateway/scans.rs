@@ -53,7 +53,7 @@ impl Gateway {
         self.scan_readable(ScanIsolation::Atomic, range, ScanSelection::new(detail, order, rows_max, bytes_max))
     }
 
-    /// Returns all keys in `range` that the caller may read and that `sieve` keeps, as of a single moment during this
+    /// Returns all keys in `range` that the caller may read and that `filter` keeps, as of a single moment during this
     /// call.
     pub(crate) async fn all_keys(&self, range: KeyRange, filter: &dyn KeyFilter) -> Result<Vec<Bytes>, Error> {
         loop {
@@ -106,8 +106,8 @@ impl Gateway {
         let Some(first) = order.next(&mut ranges) else {
             return Ok(ScanPage::default());
         };
-        // A descending scan continues at this range's start: a prefix is usually valid text, whereas the end of the
-        // next prefix often is not.
+        // A descending scan's `next` is this range's start, rather than the end of the following range. The ranges are
+        // the user's prefixes, and a prefix is usually valid text, whereas its end key often is not.
         let start = Bytes::from(first.start.clone());
         let subject = KeyAndSize(start.clone(), 0);
         let origin = self.origin();

@@ -78,8 +78,8 @@ impl Gateway {
 
     /// Runs a tool's program on the rows of the etcd layer.
     async fn transact_for_tool(&self, program: Program, id: Option<WriteId>) -> Result<ProgramResult, Error> {
-        // Let small programs use the disk reserve. To free a full disk, a tool must write a keyspace's head before it
-        // can delete the keyspace.
+        // Let small programs use the disk's reserved space. To free a full disk, a tool must write an etcd keyspace's
+        // head row before it can delete the keyspace.
         let may_use_reserve = program.bytes() <= RESERVE_TXN_BYTES_MAX;
         let steps = program.then.len();
         let program = fence_appliers(program);
@@ -196,7 +196,7 @@ impl Gateway {
 
 impl LockedKeys {
     /// Returns the state of the keys at the time they were locked. It must not be shown to a client until
-    /// [`Self::commit`] has succeeded.
+    /// [`Self::commit`] has succeeded, because only that proves that the locks were held throughout.
     pub fn observed(&self) -> &BTreeMap<Bytes, ObservedKey> {
         &self.locks.seen
     }

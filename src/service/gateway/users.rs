@@ -85,7 +85,8 @@ impl Admin {
         join_all(answers).await
     }
 
-    /// Waits until the node at `address` has the policy with this `stamp`. Returns false if the node is down.
+    /// Waits until the node at `address` has the version of the users and settings that `stamp` identifies. Returns
+    /// false if the node is down.
     async fn await_policy(&self, store: StoreId, address: &str, stamp: u64) -> bool {
         let rpc = self.router.rpc();
         loop {

@@ -31,7 +31,7 @@ impl Deref for Viewer {
 }
 
 impl Viewer {
-    /// Wraps `front`, or fails if its caller lacks the viewer role.
+    /// Wraps `gateway`, or fails if its caller lacks the viewer role.
     pub fn new(gateway: Gateway) -> Result<Viewer, Error> {
         gateway.caller.require_role(Role::Viewer)?;
         Ok(Viewer(gateway))

@@ -36,12 +36,12 @@ const TEXT_BYTES_MAX: usize = 300;
 const PAGE_RECORDS_MAX: usize = 4000;
 /// A shift between the wall clock and the monotonic clock of more than this means that the wall clock was set.
 const CLOCK_STEP_MS: u64 = 1000;
-/// A command with the same text as an open command counts as its retry if it arrives within this time of the previous
-/// attempt.
+/// An administrator's command counts as a retry if an unfinished command with the same text was attempted within this
+/// time.
 const COMMAND_RETRY_WINDOW_MS: i64 = 60_000;
 const OPEN_COMMANDS_MAX: usize = 64;
 
-/// Returns how many events of `kind` a node records between two samples. Further ones are only counted.
+/// Returns how many timeline events of `kind` a node records between two load samples. Further ones are only counted.
 fn burst_max(kind: EventKind) -> u64 {
     match kind {
         // Operators that start together usually have the same reason, so a few examples are enough.
@@ -69,10 +69,10 @@ struct RunRecords {
 
 #[derive(Default)]
 struct TelemetryState {
-    /// The id of this node's current run. `None` until the node has started.
+    /// The id of this node's current incarnation. `None` until the node has started.
     own_run_id: Option<RunId>,
     runs: BTreeMap<RunId, RunRecords>,
-    /// For each tally, the time of its latest event and its count since the last sample.
+    /// For each class of counted events, the time of its latest event and its count since the last load sample.
     tallies: BTreeMap<Tally, (i64, u64)>,
     /// Shards that splits created on this node since the last sample. Their first election is not reported separately.
     new_split_shards: BTreeSet<ShardId>,
@@ -105,7 +105,7 @@ impl Telemetry {
         self.0.lock().expect("no holder panics")
     }
 
-    /// Starts this node's run, and records its start as an event.
+    /// Starts recording for this incarnation of the node, and records its start as an event.
     pub fn begin(&self, info: RunInfo, unix_time: Duration) {
         let mut state = self.lock();
         let started = info.started;
@@ -124,8 +124,9 @@ impl Telemetry {
         }
     }
 
-    /// Records an administrator's command, unless it is a retry of one that is still open. A tool retries a command
-    /// until the cluster can execute it, and those retries would displace all other commands.
+    /// Records an administrator's command on the timeline, unless it is a retry of one that [`Self::close_command`] has
+    /// not finished yet. A tool retries a command until the cluster can execute it, and those retries would displace
+    /// all other commands.
     pub fn open_command(&self, at: Instant, text: &str) {
         let mut state = self.lock();
         let open = &mut state.open_commands;
@@ -226,7 +227,7 @@ impl Telemetry {
         state.trim(now);
     }
 
-    /// Returns the sequence number of the last record that this node has of each run.
+    /// Returns, for each node incarnation, the sequence number of the last record that this node has.
     pub fn cursor(&self) -> TelemetryCursor {
         self.lock().runs.iter().map(|(id, run)| (*id, run.last_number)).collect()
     }
@@ -236,7 +237,7 @@ impl Telemetry {
         TelemetryPage { store, now: millis(now), runs: self.records_after(cursor, PAGE_RECORDS_MAX) }
     }
 
-    /// Returns at most `limit` records after `cursor`, grouped by run.
+    /// Returns at most `limit` records after `cursor`, grouped by the node incarnation that made them.
     pub fn records_after(&self, cursor: &TelemetryCursor, mut limit: usize) -> Vec<(RunInfo, Vec<Record>)> {
         let mut runs = Vec::new();
         for (id, run) in &self.lock().runs {
@@ -348,7 +349,7 @@ impl TelemetryState {
         let own = self.own_run_id;
         self.runs.retain(|id, run| {
             run.records.retain(|record| dropped.get(&kind_of(record)).is_none_or(|until| record.at > *until));
-            // Release spare capacity, since the run of a dead node may be kept for a single event.
+            // Release spare capacity, since the buffer of a dead node may be kept for a single event.
             run.records.shrink_to(2 * run.records.len());
             !run.records.is_empty() || own == Some(*id)
         });

@@ -32,11 +32,12 @@ const EXACT_REQUESTS: u64 = 1024;
 const SAMPLING_STRIDE_MAX: u64 = 128;
 /// Requests of at least this many bytes are always counted, never sampled.
 const LARGE_REQUEST_BYTES: u64 = 64 << 10;
-/// When a table reaches this many names, it is pruned to its busiest ones.
+/// When a [`UsageTable`] reaches this many names (users, addresses or keys), it is pruned to its busiest ones.
 const NAMES_MAX: usize = 1024;
-/// A pruned table keeps this many of the busiest names by request count, and as many by bytes.
+/// A pruned [`UsageTable`] keeps this many of the busiest names by request count, and as many by bytes.
 const NAMES_KEPT: usize = 128;
-/// A report lists this many of the busiest names by request count, as many by bytes, and as many slow requests.
+/// A `ctl top` report lists this many of the busiest users, addresses and keys by request count, as many by bytes, and
+/// as many slow requests.
 const NAMES_REPORTED: usize = 32;
 const NAME_BYTES_MAX: usize = 128;
 const SLOW_REQUESTS_MAX: usize = 128;

@@ -27,7 +27,7 @@ use crate::{
 /// Maximum bytes of costly requests that a node has in flight to one nearby store. Reads and writes each have this
 /// budget.
 const IN_FLIGHT_BYTES_MAX: Threshold<u64> = threshold!("admitted-bytes", 2 << 20);
-/// A request is costly if it exceeds [`IN_FLIGHT_BYTES_MAX`] divided by this.
+/// A request is costly, and must pass the admission queue, if its bytes exceed [`IN_FLIGHT_BYTES_MAX`] divided by this.
 const COSTLY_REQUEST_DIVISOR: u64 = 64;
 /// A distant store's budget grows by [`IN_FLIGHT_BYTES_MAX`] for each multiple of this in its round-trip time.
 const ROUND_TRIP_STEP: Duration = Duration::from_millis(5);
@@ -133,7 +133,8 @@ impl AdmissionControl {
                 queue.budget
             );
             invariant!(queue.in_flight_bytes > 0 || queue.waiting.is_empty(), "costly requests wait in an idle lane");
-            // Drop finish tags that the clock has passed, because such an origin is treated like a new one anyway.
+            // Drop the finish tags that `virtual_time` has passed. Such an origin's next request starts at
+            // `virtual_time`, exactly like that of a new origin.
             if queue.finish_tags.len() > 2 * queue.waiting.len() {
                 queue.finish_tags.retain(|_, end| *end > queue.virtual_time);
             }

@@ -100,8 +100,8 @@ impl Router {
             if let Ok(Response::Routes { routes, stores }) = response {
                 lock(&self.state).has_cluster_contact = true;
                 lock(&self.address_book).update_from_peer(stores);
-                // Do not stop for routes with a known term: a peer that is equally stale only repeats the leader that
-                // was just cleared.
+                // Continue with the next peer unless this one had a new descriptor or term. A peer that is equally
+                // stale only repeats the leader that this node has just cleared from its cache.
                 let is_known = |route: &ShardRoute| lock(&self.state).cache.has_same_shard_and_term(route);
                 let (known, others): (Vec<_>, Vec<_>) = routes.into_iter().partition(is_known);
                 self.update_routes(&known);
@@ -195,7 +195,8 @@ impl Router {
         }
     }
 
-    /// Marks the unconfirmed stores in the address book as confirmed if they share a shard with this node.
+    /// Confirms the stores that only a peer has reported (see `AddressBook::unconfirmed`) if they share a shard with
+    /// this node.
     pub(crate) fn confirm_neighbours(&self) {
         let unconfirmed = lock(&self.address_book).unconfirmed.clone();
         for store in unconfirmed {

@@ -21,8 +21,10 @@ use crate::{
 #[derive(Default)]
 pub(super) struct ReadConfirmations(BTreeMap<ShardId, ReadConfirmation>);
 
+/// A linearizable read that a local replica served, which proves that the replica had everything committed before it.
 struct ReadConfirmation {
-    /// Epoch version at the read. A merge adds keys that the read did not cover.
+    /// The shard's epoch version at the read. A later version voids the confirmation, because a merge adds keys that
+    /// the read did not cover.
     epoch_version: u64,
     read_started_at: Instant,
     /// When the confirmation was last renewed, or a background read to renew it was started.
@@ -89,8 +91,8 @@ impl Router {
         Ok(StaleRead { rows: Box::pin(self.send_with_origin(origin, op)).await?, as_of: None })
     }
 
-    /// Returns the local voter for `op` with its route, address and confirmation time, if it satisfies `recency`.
-    /// Starts a background read to renew the confirmation when that is due.
+    /// Returns this node's voter for `op` if its last linearizable read is recent enough for `recency`, with its route,
+    /// its address and the start time of that read. Starts another such read in the background when one is due.
     fn recent_replica(&self, op: &Op, recency: Freshness) -> Option<(Arc<ShardRoute>, Peer, String, Instant)> {
         let now = self.env.now();
         let mut state = lock(&self.state);
@@ -115,7 +117,8 @@ impl Router {
                 order: Order::Ascending,
                 is_part: false,
             };
-            // Ignore a failure: the confirmation then ages until reads fall back to being linearizable.
+            // Ignore a failure: the replica's last linearizable read then becomes too old, and later reads are
+            // linearizable instead of local.
             self.env.spawn("confirm a replica", async move { drop(router.send(read).await) });
         }
         let address = lock(&self.address_book).stores.get(&peer.store)?.client_address.clone();

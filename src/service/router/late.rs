@@ -25,7 +25,8 @@ use crate::{
 /// being hedged.
 const HEDGED_ATTEMPTS_MAX: u8 = 3;
 
-/// How long the reads of all shards avoid a store after a hedged read beat it, as happens when its disk hangs.
+/// How long the reads of all shards avoid a store after another replica served a read that was still pending there, as
+/// happens when the store's disk hangs.
 const SLOW_STORE_AVOID_TIME: Duration = Duration::from_secs(5);
 
 /// An attempt that is in flight and whose response is late.
@@ -50,7 +51,8 @@ impl RetryState {
 }
 
 impl RouterState {
-    /// Returns the store that reads currently avoid, because a hedged read recently beat it.
+    /// Returns the store that reads currently avoid, because another replica recently served a read that was still
+    /// pending there.
     #[inline]
     pub(super) fn slow_store(&self, now: Instant) -> Option<StoreId> {
         self.slow_read_store.filter(|(_, until)| now < *until).map(|(store, _)| store)
@@ -136,8 +138,8 @@ impl Router {
             };
             match select(pin!(by_time), pin!(by_successor)).await {
                 Either::Left((beside, _)) => beside,
-                // Only the store with an export's view can serve its pages, so the caller must restart the export of
-                // this shard.
+                // Only the store that holds an export's point-in-time view can serve its later pages, so the caller
+                // must restart the export of this shard.
                 Either::Right(_) if op.view_holder().is_some() => {
                     Some(AttemptOutcome::Failed(self.on_no_response(route, store)))
                 }

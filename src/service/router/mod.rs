@@ -103,8 +103,8 @@ const RETRY_DELAY_MAX: Duration = Duration::from_millis(160);
 /// One in this many attempts is followed by a backoff even if it returned a new route. Otherwise two stores that each
 /// report the other as leader would cause a busy loop.
 const ATTEMPTS_PER_BACKOFF: u32 = 4;
-/// Number of attempts to read an export page from a store that holds the export's view but no longer has a replica.
-/// That store may be dead, so later attempts go to a replica, which reports that the export has expired.
+/// Number of attempts to read an export page from a store that holds the export's point-in-time view but no longer has
+/// a replica. That store may be dead, so later attempts go to a replica, which reports that the export has expired.
 const FORMER_VIEW_HOLDER_ATTEMPTS: u32 = 2;
 
 const NOT_REGISTERED: &str = "this node is not registered with Prophet yet";
@@ -473,8 +473,9 @@ impl Router {
         let has_listed = matches!(next, AttemptOutcome::Done(OpResult::Range(RangeReply::Listed { .. })));
         planted!(ForgetListingLeader, let has_listed = false);
         if has_listed {
-            // Only a leader serves a list, and watches rely on that to find the leader. If lists and polls both rotated
-            // through the replicas, every list could reach the leader and every poll miss it.
+            // Cache the replica as leader, because only a leader serves a list, and watches rely on that to find it. If
+            // a watch's lists and polls both rotated through the replicas, every list could reach the leader and every
+            // poll miss it.
             lock(&self.state).cache.record_leader(route.shard.id, peer.replica);
         }
         let is_refused = matches!(next, AttemptOutcome::RetryNow(_) | AttemptOutcome::RetryAfterBackoff(_));
@@ -509,6 +510,7 @@ impl Router {
         left.min(READ_TIMEOUT_MAX).min(self.deadline / READ_ATTEMPTS_MIN)
     }
 
+    /// Sends `op` to `peer` once, after admission control, and classifies the response.
     async fn try_peer(
         &self,
         op: &Op,
@@ -530,8 +532,8 @@ impl Router {
                 Err(why) => return AttemptOutcome::Failed(Error::new(Cause::Overloaded, why)),
             }
         }
-        // A retried write would queue behind the original, so the attempt gets all remaining time as long as its store
-        // is the leader.
+        // A write's attempt gets all remaining time as long as its store is the leader, because a retry would only
+        // queue behind it.
         let read_timeout = self.read_timeout(left);
         let timeout = if op.is_read() && !tries.may_hedge(op) { read_timeout } else { left };
         let is_local = tries.is_local;

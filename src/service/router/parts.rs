@@ -24,7 +24,7 @@ pub(crate) struct PageRequest {
     pub detail: ScanDetail,
 }
 
-/// Whether a scan part must carry a revision, which is needed to check it for changes later.
+/// Whether a scan's page must carry its shard's revision, which is needed to check the page for changes later.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum RevisionNeed {
     None,
@@ -77,7 +77,8 @@ impl Router {
                     ScanPart { rows, next, revision, is_atomic: revision.is_some(), ends_at_lock }
                 }
                 OpResult::Rows { rows, next } => {
-                    // A page that continued past a lock contains only that key, and always has a `next` position.
+                    // Infer atomicity from the page's shape. A page whose read waited for a locked key contains only
+                    // that key, and always has a `next` position.
                     let is_atomic = next.is_none() || rows.len() > 1;
                     ScanPart { rows, next, revision, is_atomic, ends_at_lock: false }
                 }

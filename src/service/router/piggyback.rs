@@ -1,4 +1,4 @@
-//! Lets background writes wait for the node's next request, so that both share one sync.
+//! Lets background writes wait for the node's next request, so that both share one disk sync.
 
 use std::{
     sync::atomic::{AtomicBool, Ordering},
@@ -9,8 +9,8 @@ use tokio::sync::Notify;
 
 use crate::env::{Platform, within};
 
-/// Wakes a background writer when the node's next request starts, so that both share one sync. Only one task may wait
-/// at a time.
+/// Wakes a background writer when the node's next request starts, so that both share one disk sync. Only one task may
+/// wait at a time.
 #[derive(Default)]
 pub(crate) struct Piggyback {
     awaits_request: AtomicBool,

@@ -45,7 +45,8 @@ impl Router {
         self.call_prophet(ProphetRequest::Users { known: None }, pick).await
     }
 
-    /// Fetches the stamp of Prophet's current policy, which includes all changes committed before this call.
+    /// Fetches the stamp that identifies Prophet's current policy (its users and settings). That policy includes all
+    /// changes committed before this call.
     pub(crate) async fn policy_stamp(&self) -> Result<u64, Error> {
         let pick = |reply| if let ProphetReply::Policy(Some(policy)) = reply { Some(policy.stamp) } else { None };
         self.call_prophet(ProphetRequest::Policy { known: 0 }, pick).await

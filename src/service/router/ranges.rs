@@ -80,8 +80,8 @@ impl Router {
     /// Ensures that all future key versions in the cluster belong to `generation` or a later one. Idempotent.
     pub(crate) async fn raise_generation(&self, generation: u64) -> Result<(), Error> {
         self.require_version(ClusterVersion::SAFE_DEFAULTS)?;
-        // Update Prophet first. Otherwise, recovering a shard that was already raised would move its versions
-        // backwards.
+        // Update Prophet first, because it chooses the generation of a recovered shard. Otherwise, recovering a shard
+        // that was already raised would move its versions backwards.
         self.send_prophet_command(ProphetRequest::RaiseGeneration(generation)).await?;
         let shard_ranges = lock(&self.state).cache.split_at_boundaries(&KeyRange::all());
         let results = stream::iter(shard_ranges).map(|range| self.raise_generation_in(range, generation));

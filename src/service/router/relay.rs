@@ -28,18 +28,19 @@ use crate::{
     wire::{Forward, Forwarded, Request, Response},
 };
 
-/// How long a search waits for the direct ping before it sends relayed pings.
+/// How long a search for a relay waits for its direct ping to the unreachable address, before it pings through other
+/// stores.
 const DIRECT_PING_HEAD_START: Duration = Duration::from_millis(100);
 /// Timeout for a ping that is relayed through another store.
 const RELAY_PING_TIMEOUT: Duration = Duration::from_secs(1);
-/// Delay between two rounds of pings.
+/// Delay between two rounds of pings in a search for a relay.
 const PING_ROUND_INTERVAL: Duration = Duration::from_millis(500);
 /// Number of candidate relays to ping per round, in addition to the current relay.
 const RELAYS_PER_ROUND: usize = 3;
-/// How long after the last failed call a search continues if it finds no relay.
+/// How long a search for a relay continues without finding one, after the last failed call to its address.
 const SEARCH_IDLE_TIMEOUT: Duration = Duration::from_secs(2);
-/// Number of successful rounds after which relaying is logged. Brief relaying is normal while reconnecting to a
-/// restarted node.
+/// Number of ping rounds that must find a relay before the relaying is logged. Brief relaying is normal while
+/// reconnecting to a restarted node.
 const LOG_AFTER_ROUNDS: u32 = 4;
 
 /// Makes calls on one channel, and relays them through another store if the direct link is down. Cheap to clone.
@@ -74,7 +75,7 @@ impl RelayClient {
         self.call_until(address, request, timeout, async { self.0.env.sleep(timeout).await }).await
     }
 
-    /// Makes a call like [`Self::call`], but times out when `end` resolves. `end` must resolve within `patience`.
+    /// Makes a call like [`Self::call`], but times out when `end` resolves. `end` must resolve within `timeout`.
     pub async fn call_until(
         &self,
         address: &str,

@@ -135,7 +135,7 @@ impl Rpc {
         address == self.own_address
     }
 
-    /// Sends `request` to the node at `address`, and waits up to `extend_timeout` for the response.
+    /// Sends `request` to the node at `address`, and waits up to `timeout` for the response.
     pub async fn call(
         &self,
         channel: Channel,

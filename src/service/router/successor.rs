@@ -13,8 +13,8 @@ use crate::{
 
 /// How long a request waits for a response before it starts looking for a new leader.
 pub(super) const LEADER_SEARCH_DELAY: Duration = Duration::from_millis(300);
-/// Interval at which a waiting request checks for a new leader. Also the minimum time between a node's leader queries
-/// for one shard.
+/// Interval at which a waiting request checks for a new leader. Also the minimum time between two queries in which a
+/// node asks a shard's replicas for their leader.
 pub(super) const LEADER_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Timeout for a replica's response to a leader query.
 const LEADER_QUERY_TIMEOUT: Duration = Duration::from_millis(400);

@@ -75,8 +75,8 @@ pub(crate) struct NodeStatus {
     /// Whether `why_writes_refused` is set. Every write checks this flag, which avoids taking the lock.
     is_starting: AtomicBool,
     why_writes_refused: Mutex<Option<String>>,
-    /// The node's start time, set only if it has a role file and a new data directory. Such a node rejects reads for as
-    /// long as it rejects writes.
+    /// The node's start time, set by [`Self::refuse_reads_too`] only if the node was started with a role file and a new
+    /// data directory. Such a node rejects reads for as long as it rejects writes.
     role_file_start_time: OnceLock<Instant>,
     is_isolated: AtomicBool,
     /// Wakes the ports when `is_isolated` changes.

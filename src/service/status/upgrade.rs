@@ -9,7 +9,8 @@ use std::sync::Mutex;
 
 use crate::{log, mutex::lock, planted, probe::probe, types::ClusterVersion, wire::StoreInfo};
 
-/// Whether this node holds an upgrade open or is finishing it. Not persisted: a restart reads the configuration again.
+/// Whether this node keeps the cluster version from rising (`hold-upgrade`), or is asking all nodes to let it rise. Not
+/// persisted: a restart reads the configuration again.
 #[derive(Default)]
 pub(crate) struct UpgradeHold(Mutex<UpgradeHoldState>);
 
@@ -26,7 +27,7 @@ enum UpgradeHoldPhase {
     NotHolding,
     /// The node reports the current cluster version as its build, which keeps Prophet from raising the version.
     Holding,
-    /// The node reports its real build, and asks the other nodes to release their holds.
+    /// The node reports its real build, and asks the nodes with `hold-upgrade` to report theirs too.
     Finishing,
 }
 

@@ -37,8 +37,8 @@ impl ActiveAttempts {
         owner
     }
 
-    /// Issues a transaction id and a key for its primary lock. That key sorts directly after the key at index `place`,
-    /// and differs from all of `keys`.
+    /// Issues a transaction id and a key for its primary lock. That key sorts directly after `keys[index]`, and differs
+    /// from all of `keys`.
     pub fn issue<T>(
         &mut self,
         store: StoreId,
@@ -62,7 +62,8 @@ impl ActiveAttempts {
         }
     }
 
-    /// Ensures that later attempts get numbers above `fence`.
+    /// Ensures that later attempts get numbers above `fence`, the number up to which a shard rejects this node's
+    /// primary locks.
     pub fn advance_past_fence(&mut self, fence: u64) {
         self.last_number = self.last_number.max(fence);
     }

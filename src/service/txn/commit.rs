@@ -35,7 +35,8 @@ pub(super) struct TxnAttempt {
     pub revision: u64,
     /// Whether a commit command was sent and its outcome is unknown.
     may_have_committed: bool,
-    /// The channel to the settler, or `None` once the attempt has been handed over for cleanup.
+    /// The channel to the background task that releases the attempt's locks, or `None` once the attempt has been handed
+    /// over to it.
     cleanup_sender: Option<CleanupSender>,
 }
 
@@ -70,15 +71,15 @@ impl Drop for TxnAttempt {
 /// The outcome of a commit command.
 pub(super) enum CommitOutcome {
     Committed,
-    /// Another node has aborted the attempt, or a swap did not apply.
+    /// Another node has aborted the attempt, or a compare-and-swap did not apply.
     Aborted,
     /// The outcome is unknown: the attempt was either aborted, or committed and its shard no longer remembers that.
     Unknown,
 }
 
 impl Transactions {
-    /// Starts an attempt on the sorted `keys`. The key of its primary lock sorts directly after the key at index
-    /// `place`, and is at most `primary_bytes_max` bytes long.
+    /// Starts an attempt on the sorted `keys`. The key of its primary lock sorts directly after `keys[index]`, and is
+    /// at most `primary_bytes_max` bytes long.
     pub(super) fn begin_attempt<T>(&self, keys: &[(Bytes, T)], index: usize, primary_bytes_max: usize) -> TxnAttempt {
         let store = self.router.store();
         let owner = lock(&self.active).begin(store, keys, index, primary_bytes_max);
@@ -138,9 +139,9 @@ impl Transactions {
         }
     }
 
-    /// Hands a committed attempt to the settler, and waits for its secondary keys to be written. A TTL starts when its
-    /// shard applies the write, so if the client got its response earlier, the key would live longer than the client
-    /// expects.
+    /// Hands a committed attempt to the background cleanup task, and waits for its secondary keys to be written. A TTL
+    /// starts when its shard applies the write, so if the client got its response earlier, the key would live longer
+    /// than the client expects.
     async fn await_secondaries(&self, mut attempt: TxnAttempt, settlements: Settlements, deadline: Instant) {
         probe!(Transactions, "the answer to a transaction waits for a secondary key's TTL to start");
         let (waiter, written) = oneshot::channel();
@@ -190,9 +191,9 @@ impl Transactions {
         }
     }
 
-    /// Sends a program to the primary lock's shard, which evaluates and commits it. `locked_keys` has the state of the
-    /// keys that the attempt has already locked in other shards. Returns `None` if the command had no effect and
-    /// another attempt is needed.
+    /// Sends a program to the primary lock's shard, which evaluates and commits it. `locked` has the state of the keys
+    /// that the attempt has already locked in other shards. Returns `None` if the command had no effect and another
+    /// attempt is needed.
     pub(super) async fn send_commit(
         &self,
         mut attempt: TxnAttempt,

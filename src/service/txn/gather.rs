@@ -141,7 +141,7 @@ impl Transactions {
         Ok(is_moment.then_some(first))
     }
 
-    /// Locks and reads all keys like [`Self::take`], for a transaction without a write id, which cannot be a retry.
+    /// Locks and reads all keys like [`Self::lock_all`], for a transaction without a write id, which cannot be a retry.
     pub(super) async fn lock_all_without_id(
         &self,
         wanted: LockPlan<'_>,
@@ -206,8 +206,9 @@ impl Transactions {
         }
     }
 
-    /// Locks and reads the keys in `others` for the fast path. Does not create the primary lock, whose key sorts
-    /// directly after the key at index `place`. Returns `None` if the keys could not be locked, as after a conflict.
+    /// Locks and reads the keys in `others`, which lie outside the shard that commits on the fast path. Does not create
+    /// the primary lock, whose key sorts directly after `wanted.uses[index]`. Returns `None` if the keys could not be
+    /// locked, as after a conflict.
     pub(super) async fn lock_secondary_keys(
         &self,
         wanted: LockPlan<'_>,
@@ -308,9 +309,9 @@ impl Transactions {
         }
     }
 
-    /// Sends `op` to each shard for its keys, and collects the responses. Calls `note` with an index range and whether
-    /// a request may have locked those keys. After an error or a response without keys, still waits for the requests in
-    /// flight, so that a later unlock cannot overtake them.
+    /// Sends `op` to each shard for its keys, and collects the responses. Calls `mark_locked` with an index range and
+    /// whether a request may have locked those keys. After an error or a response without keys, still waits for the
+    /// requests in flight, so that a later unlock cannot overtake them.
     async fn gather<T: Clone>(
         &self,
         gathering: &mut GatherState<'_, T>,

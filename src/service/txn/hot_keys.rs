@@ -19,8 +19,8 @@ const HALF_LIFE_USES: usize = 1024;
 /// this margin, nodes with slightly different counts would commit identical transactions in different shards, and those
 /// would all conflict.
 const HOT_KEY_FACTOR: Threshold<u32> = threshold!("hot-key-factor", 2);
-/// The number of accesses added to the count of the preferred shard, so that random variation at low counts does not
-/// make another key look hot.
+/// The number of accesses added to the count of the shard chosen so far to commit, before a later shard is compared
+/// with it. Random variation at low counts then does not make another key look hot.
 const PREFERRED_SHARD_BIAS: u32 = 2;
 
 /// Approximate counts of recent key accesses by this node's multi-shard transactions.

@@ -18,7 +18,8 @@ use crate::{
 pub(crate) struct HeldLocks {
     locked: LockedAttempt,
     uses: Vec<(Bytes, KeyUse)>,
-    /// The state of the keys when they were locked. It must not be revealed to a client until the commit has succeeded.
+    /// The state of the keys when they were locked. It must not be revealed to a client until the commit has succeeded,
+    /// because only that proves that the locks were held throughout.
     pub seen: BTreeMap<Bytes, ObservedKey>,
     /// When the last key was locked.
     locked_at: Instant,

@@ -6,7 +6,7 @@
 //! [`resolve`] cleans up transactions that their coordinators have abandoned. [`once`] makes a single attempt, without
 //! retries or fallbacks.
 //!
-//! This module does not check permissions. [`crate::front`] checks them for all keys before any key is locked.
+//! This module does not check permissions. [`crate::gateway`] checks them for all keys before any key is locked.
 
 mod active;
 mod commit;
@@ -49,7 +49,7 @@ pub(crate) use self::{gather::UnlockedRead, locks::HeldLocks, strategy::CommitSi
 /// A node's transaction coordinator. There must be exactly one per node, because it issues the transaction ids.
 pub(crate) struct Transactions {
     router: Router,
-    /// The attempts in progress. Shared with the settler, which removes each attempt after its cleanup.
+    /// The attempts in progress. Shared with the [`Settler`], which removes each attempt after releasing its locks.
     active: Arc<Mutex<ActiveAttempts>>,
     settler: Arc<Settler>,
     overdue: Mutex<OverdueLocks>,

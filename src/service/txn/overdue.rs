@@ -22,7 +22,8 @@ const RESOLVING_MAX: usize = 8192;
 const REQUESTS_PER_TARGET_MAX: Threshold<usize> = threshold!("overdue-questions", 256);
 /// The age at which a lock is reported to health checks. By then, requests waiting for its key would fail.
 const LONG_LOCK_AGE: Duration = Duration::from_secs(5);
-/// How long a report stays valid. A lock that the store has not reported again by then is assumed to be released.
+/// How long the store's report of an overdue lock stays valid. A lock that the store has not reported again by then is
+/// assumed to be released.
 const REPORT_TTL: Duration = Duration::from_secs(1);
 /// The maximum number of long-held locks that a node remembers.
 const LONG_LOCKS_MAX: usize = 256;
@@ -68,7 +69,7 @@ impl OverdueLocks {
         is_new
     }
 
-    /// Returns the keys reported for a claimed transaction, in sorted order.
+    /// Returns the keys reported for a transaction that [`Self::begin_resolving`] has claimed, in sorted order.
     pub fn keys_of(&self, id: TxnId) -> Vec<Bytes> {
         self.resolving[&id].iter().cloned().collect()
     }

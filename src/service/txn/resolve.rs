@@ -65,7 +65,8 @@ impl Transactions {
         response == Ok(Response::IsTxnActive(true))
     }
 
-    /// Resolves a claimed transaction. Returns whether it has committed, or `None` on an error.
+    /// Finishes or aborts an abandoned transaction that this task has claimed with `begin_resolving`. Returns whether
+    /// it has committed, or `None` on an error.
     async fn resolve(&self, owner: &LockOwner) -> Option<bool> {
         let target = ResolverTarget::PrimaryLock(self.router.shard_of(&owner.primary));
         let queue = lock(&self.overdue).queue(target);

@@ -23,7 +23,7 @@ use crate::{
     },
 };
 
-/// The bytes allowed for a `Decide` command in addition to its settlements and its primary key.
+/// The bytes allowed for a `Decide` command in addition to its per-key writes and its primary lock's key.
 const DECIDE_OVERHEAD_BYTES: usize = 128;
 
 /// The outcome of an attempt on the fast path, where one shard evaluates and commits the program. Only `Done` has any
@@ -120,9 +120,9 @@ impl Transactions {
         }
     }
 
-    /// Runs the fast path: locks all keys outside the index range `attempt`, then sends one command to the shard of the
-    /// keys in `attempt`, which evaluates and commits the program. This saves the lock request to that shard.
-    /// `deadline` applies to the commit command.
+    /// Runs the fast path: locks all keys outside the index range `own`, then sends one command to the shard of the
+    /// keys in `own`, which evaluates and commits the program. This saves the lock request to that shard. `deadline`
+    /// applies to the commit command.
     pub(super) async fn run_fast_path(
         &self,
         run: &PreparedTxn,

@@ -38,7 +38,7 @@ pub(super) const CONCURRENT_SHARDS_MAX: Threshold<usize> = threshold!("transacti
 /// How long the secondary writes of fast-path transactions wait for the node's next request, in order to share its disk
 /// sync. If they were sent immediately, that request would have to wait for their sync.
 const SETTLE_BATCH_DELAY: Duration = Duration::from_millis(1);
-/// The maximum size in bytes of a command that settles several transactions.
+/// The maximum size in bytes of a command that writes and unlocks the keys of several committed transactions.
 const SETTLE_BATCH_BYTES_MAX: Threshold<u64> = threshold!("shared-command-bytes", 64 << 10);
 /// How long the primary locks of finished transactions are collected before one command removes them. No request waits
 /// for their removal.
@@ -50,8 +50,8 @@ pub(super) enum AttemptCleanup {
     Release(Vec<Bytes>),
     /// The outcome is unknown, so resolve these keys through the primary lock.
     Resolve(Vec<Bytes>),
-    /// The transaction has committed, so settle these keys. The flag is set if the primary lock still has to be
-    /// removed.
+    /// The transaction has committed, so write and unlock these keys. The flag is set if the primary lock still has to
+    /// be removed.
     Settle(Settlements, bool),
     /// The transaction has committed on the fast path, by [`TxnOp::Commit`]. Settling these keys may be batched with
     /// other transactions.
@@ -70,9 +70,10 @@ pub(super) struct Settler {
     router: Router,
     active: Arc<Mutex<ActiveAttempts>>,
     cleanup_sender: Mutex<Option<mpsc::WeakUnboundedSender<(LockOwner, AttemptCleanup)>>>,
-    /// The fast-path transactions waiting to be settled in a batch, each with its first unsettled key.
+    /// The committed fast-path transactions whose secondary keys wait to be written in a batch, each with its first
+    /// such key.
     pending_settlements: Mutex<Vec<(Bytes, (LockOwner, Settlements))>>,
-    /// The primary locks waiting to be removed, whose transactions have been fully settled.
+    /// The primary locks waiting to be removed, whose transactions have written and unlocked all other keys.
     pending_primaries: Mutex<Vec<(Bytes, TxnId)>>,
 }
 
@@ -144,7 +145,8 @@ impl Settler {
         lock(&self.active).end(owner.id.number);
     }
 
-    /// Waits briefly for the node's next request, then settles the queued fast-path transactions in batches per shard.
+    /// Waits briefly for the node's next request, in order to share its disk sync. Then writes and unlocks the
+    /// secondary keys of the queued fast-path transactions, in batches per shard.
     async fn settle_pending(self: Arc<Self>) {
         self.router.piggyback().wait(self.router.env(), SETTLE_BATCH_DELAY).await;
         buggify!(Transactions, "txn-secondaries-late");
@@ -214,8 +216,8 @@ impl Settler {
         self.remove_primaries_after(self.settle(owner.id, settlements), primaries).await
     }
 
-    /// Awaits `writes` and, if they succeed, queues `pending_primaries` for removal. The first caller to queue a
-    /// primary lock removes the whole batch.
+    /// Awaits `writes` and, if they succeed, queues `primaries` for removal. The first caller to queue a primary lock
+    /// removes the whole batch.
     async fn remove_primaries_after(
         &self,
         writes: impl Future<Output = Result<(), Error>>,

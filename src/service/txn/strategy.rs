@@ -31,7 +31,7 @@ pub(super) enum CommitStrategy {
     LockAll,
 }
 
-/// Selects the size limit up to which a program may use the fast path.
+/// Selects the size limit up to which a program may use [`CommitStrategy::FastPath`].
 #[derive(Clone, Copy)]
 pub(crate) enum CommitSizeLimit {
     /// A small limit, since the program is sent again after each conflict.
@@ -78,8 +78,8 @@ impl CommitStrategy {
         if situation.is_one_shard {
             return CommitStrategy::OneShard;
         }
-        // A program with a write id is evaluated by the coordinator, because every request of that protocol can be
-        // retried.
+        // A program with a write id uses two-phase commit, because every request of that protocol can safely be
+        // retried, as the id promises.
         if situation.has_id || program.may_copy() || !fits_fast_path(program, uses, 0, situation.commit_bytes_max) {
             return CommitStrategy::LockAll;
         }

@@ -25,12 +25,14 @@ pub(super) const ID_BYTES_MAX: usize = 7 << 10;
 const KEYS_BYTES_MAX: usize = 2 << 10;
 /// The format byte that begins an abridged token.
 const FORMAT: u8 = 2;
-/// Sentinel revision for keys that still have to be listed.
+/// Sentinel revision in an abridged token for keys that the watch's initial list has not reached yet.
 const UNLISTED_REVISION: u64 = LOST_REVISION - 1;
 /// Sentinel revision for a group of spans whose revisions are summarized by the next entry of `digests`.
 const DIGESTED_REVISION: u64 = LOST_REVISION - 2;
 
+/// The revision that a watcher has reached for each key range, or `None` for keys that still have to be listed.
 type Spans = RangeMap<Option<u64>>;
+/// A short hash of a boundary key.
 type Fingerprint = [u8; 4];
 
 /// A predicate that returns whether a shard begins at a key.
@@ -55,6 +57,7 @@ pub(crate) struct AbridgedToken {
     keys: Vec<Vec<u8>>,
     /// The revision of each group, as a delta from the previous group.
     revisions: Vec<i64>,
+    /// A hash of the spans and revisions of each group that has more than one span.
     digests: Vec<[u8; 8]>,
 }
 
@@ -163,8 +166,8 @@ impl AbridgedToken {
                 _ => spans.set(start, end, Some(revision)),
             }
         }
-        // Restore the unwatched ranges only if the user's permissions are unchanged. Otherwise keys in a lost group may
-        // have been watched, so they must pass the permission check.
+        // Mark the unreadable ranges as unwatched only if the user's permissions are unchanged. Otherwise some of those
+        // keys may have been watched, so they keep their position and must pass the permission check.
         if self.unwatched == digest(unwatched(&present, &token.start, &token.end)) {
             unwatched(&present, &token.start, &token.end).for_each(|(start, end, own)| spans.set(start, end, own));
         }

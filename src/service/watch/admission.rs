@@ -14,11 +14,13 @@ use crate::{
     types::KeyRange,
 };
 
-/// Estimated memory of one span in bytes, excluding its boundary keys.
+/// Estimated memory in bytes of one span (a key range with its revision) of a resume token, excluding its boundary
+/// keys.
 const SPAN_BYTES: usize = 80;
-/// Number of copies of each span that a watcher holds in memory.
+/// Number of copies of each resume token span that a watcher holds in memory.
 const SPAN_COPIES: usize = 3;
-/// Bytes of spans that each watcher may use without being charged. `limits.watchers-max` already bounds this memory.
+/// Bytes of resume token spans that each watcher may use without being charged. `limits.watchers-max` already bounds
+/// this memory.
 const UNCHARGED_SPAN_BYTES: usize = 2 << 10;
 
 /// Approximate factor by which a page of rows grows when it is encoded as events.
@@ -29,7 +31,7 @@ const VALUE_COPIES_PER_FETCH: usize = 2;
 /// The permit and memory pools that all watchers of a node share.
 pub(super) struct WatchPools {
     watchers: Pool,
-    /// Bytes of position spans, which matter for watchers that cover many shards.
+    /// Bytes of the spans in resume tokens, which matter for watchers that cover many shards.
     spans: Pool,
     /// One permit for each page that a watcher has fetched directly and not yet written to its connection.
     pub pages: Pool,

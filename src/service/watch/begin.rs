@@ -1,4 +1,4 @@
-//! Starts a watch: determines its initial position, and subscribes it to the feed.
+//! Starts a watch: determines its initial position, and subscribes it to the node's change feed.
 
 use std::sync::Arc;
 
@@ -53,8 +53,9 @@ impl Watches {
         let (subscription, now, fed) = self.feeds.subscribe(ranges).await?;
         place.reserve_spans(&whole, token.spans.boundaries().max(fed.len()))?;
         buggify!(Watches, "watch-start-late");
-        // Verify the old issuer before this node signs the token as its own. The client may disconnect after the first
-        // event and resume from its `id`, which would then be trusted.
+        // Check that the token's issuer, a node incarnation, is still known before this node makes itself the issuer.
+        // The client may disconnect after the first event and resume from its `id`, which would then be trusted
+        // unchecked.
         if let Some(issuer) = issuer
             && !self.find_issuer(issuer).await
         {
@@ -83,8 +84,8 @@ impl Watches {
         Ok(Watcher::new(self.clone(), subscriber, subscription, cursor, place, ids))
     }
 
-    /// Makes this node the issuer of the cursor's tokens, and enables abridging if `ids` requires it. Returns whether
-    /// the token changed.
+    /// Marks the cursor's resume tokens as issued by this incarnation of the node, and enables shortening them if `ids`
+    /// requires it. Returns whether the token changed.
     pub(super) fn set_issuer(&self, cursor: &mut WatchCursor, ids: TokenFormat) -> bool {
         let cluster = self.cluster_with_issuer();
         if ids == TokenFormat::Bounded && cursor.is_boundary.is_none() {
@@ -94,7 +95,8 @@ impl Watches {
         std::mem::replace(&mut cursor.token.cluster, cluster) != cluster
     }
 
-    /// Returns the token at which a watch starts and, for a resumed watch, the issuer of the client's token.
+    /// Returns the token at which a watch starts and, for a resumed watch, the node incarnation that issued the
+    /// client's token.
     async fn initial_token(&self, caller: &Caller, start: WatchStart) -> Result<(Token, Option<TokenIssuer>), Error> {
         let cluster = self.router.cluster();
         if cluster.is_none() {

@@ -138,7 +138,8 @@ impl WatchCursor {
         !self.catch_up_targets.is_empty()
     }
 
-    /// Returns the watcher's positions in all ranges where it is behind its catch-up targets.
+    /// Returns the watcher's positions in all ranges where it is behind the start of its queue, and so must fetch
+    /// changes from the stores.
     pub fn catch_up_spans(&self) -> impl Iterator<Item = Span> {
         self.catch_up_targets.iter().rev().flat_map(|target| {
             self.token.spans.within(&target.range.start, &target.range.end).filter_map(|(start, end, own)| {
@@ -148,8 +149,8 @@ impl WatchCursor {
         })
     }
 
-    /// Returns the gaps between revision `from` and the catch-up targets in `range`, for use when those changes are
-    /// lost.
+    /// Returns the gaps in `range` between revision `from` and the positions at which the watcher's queue begins, for
+    /// use when those changes are lost.
     pub fn gaps(&self, range: &KeyRange, from: u64) -> impl Iterator<Item = Gap> {
         let targets = self.catch_up_targets.iter().rev().filter(move |target| target.revision > from);
         targets.filter_map(move |Span { range: keys, revision }| {
@@ -298,8 +299,8 @@ impl WatchCursor {
         }
     }
 
-    /// Sends `event` with the full token, for clients that read only the `id` field. A long token that has not changed
-    /// is omitted, unless `has_moved` forces it, as it must for the last event of a stream.
+    /// Sends `event` with the full resume token, for clients that read only the `id` field. A long token that has not
+    /// changed is omitted, unless `has_moved` forces it, as it must for the last event of a stream.
     pub fn send_with_token(&mut self, event: &Event, has_moved: bool) {
         self.changed_ranges.take_if(|changed| has_moved || !changed.is_empty());
         self.send(event);

@@ -15,8 +15,8 @@ use crate::{
     wire::{ChangeEvent, Span},
 };
 
-/// Once a shard has this many separately watched spans, the feed follows the whole shard, so that poll requests stay
-/// small.
+/// Once a shard has this many separately watched key ranges, the node's change feed polls the whole shard instead, so
+/// that poll requests stay small.
 const SHARD_SPANS_MAX: Threshold<usize> = threshold!("shard-spans", 8);
 
 /// The feed task that is currently responsible for fetching the changes to a key range.
@@ -129,7 +129,7 @@ impl FeedState {
         self.assignments.set(&range.start, &range.end, task);
     }
 
-    /// Unassigns and returns the parts of `range` that are still assigned to `errand`.
+    /// Unassigns and returns the parts of `range` that are still assigned to `task`.
     pub fn release(&mut self, range: &KeyRange, task: AssignedTask) -> Vec<KeyRange> {
         let own = matching_ranges(&self.assignments, range, |other| other == task);
         own.iter().for_each(|range| self.assign(range, AssignedTask::None));

@@ -40,7 +40,8 @@ const LONG_POLL_WAIT: Duration = Duration::from_secs(1);
 const PARTIAL_POLLS_MAX: Threshold<usize> = threshold!("short-polls", 64);
 /// How long idle ranges are collected into one batch of polls when many polls are in flight.
 const POLL_BATCH_INTERVAL: Duration = Duration::from_millis(20);
-/// Maximum number of concurrent searches for a leader or for history. A failed store may have led thousands of shards.
+/// Maximum number of concurrent searches for a shard's leader, or for a replica that still has older changes. A failed
+/// store may have led thousands of shards.
 const SEARCHES_MAX: Threshold<usize> = threshold!("leader-searches", 64);
 /// Minimum duration of a leader search when no leader is known. It paces the retries.
 const NO_LEADER_BACKOFF: Duration = Duration::from_millis(10);
@@ -53,7 +54,7 @@ pub(crate) struct ChangeFeed {
     stores: WatchStoreClient,
     state: Mutex<FeedState>,
     pub memory: Arc<EventMemory>,
-    /// Whether the feed's background task is running. Modified only while `hub` is locked.
+    /// Whether the feed's background task is running. Modified only while `state` is locked.
     is_running: AtomicBool,
     has_work: Notify,
     searches: Semaphore,
@@ -187,7 +188,7 @@ struct FeedWorker {
     in_flight: FuturesUnordered<BoxFuture<'static, FeedTaskResult>>,
     /// Number of polls in flight that carry fewer than [`POLL_SPANS_MAX`] spans.
     partial_polls: usize,
-    /// When the due ranges were last polled.
+    /// When the ranges in `FeedState::due_ranges` were last polled.
     last_batch_at: Instant,
 }
 
@@ -222,7 +223,8 @@ impl FeedWorker {
         }
     }
 
-    /// Sends polls for the `busy` ranges. Also polls the due ranges, unless they are being held back for batching.
+    /// Sends polls for the `busy` ranges, whose last poll returned changes. Also polls the idle ranges in `due_ranges`,
+    /// unless they are being held back for batching.
     fn send_polls(&mut self, hub: &mut FeedState, mut busy: Vec<KeyRange>) {
         let router = self.feeds.router.clone();
         let now = router.env().now();

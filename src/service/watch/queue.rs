@@ -218,9 +218,9 @@ impl WatcherQueue {
         WatcherQueue { state: Mutex::default(), changed: Notify::new(), memory }
     }
 
-    /// Appends an entry, or evicts the watcher if its backlog from earlier rounds exceeds the limit. A round is one
-    /// store response. The limit is not checked within a round, because even the fastest watcher receives a whole
-    /// response at once.
+    /// Appends an entry, or evicts the watcher if its backlog from earlier store responses exceeds the limit. `round`
+    /// is the sequence number of the response that produced `entry`. The limit is not checked within one response,
+    /// because even the fastest watcher receives a whole response at once.
     pub(super) fn push(&self, entry: QueueEntry, round: u64) {
         let mut state = lock(&self.state);
         let is_first = std::mem::replace(&mut state.response_seq, round) != round;

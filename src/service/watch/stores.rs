@@ -14,7 +14,8 @@ use crate::{
     wire::{Forwarded, Poll, PollOutcome, Response, Span, SpanUpdate},
 };
 
-/// Approximate maximum number of spans in one poll. Kept small, because all of them are sent again after each response.
+/// Approximate maximum number of spans (key ranges with a revision) in one poll for changes. Kept small, because all of
+/// them are sent again after each response.
 pub(super) const POLL_SPANS_MAX: Threshold<usize> = threshold!("poll-spans", 64);
 /// Maximum number of shards whose current revisions one watch requests concurrently.
 const CONCURRENT_SHARDS_MAX: Threshold<usize> = threshold!("watch-shards", 16);
@@ -115,9 +116,9 @@ impl WatchStoreClient {
         lost.unwrap_or_default()
     }
 
-    /// Fetches the next changes for the first few `spans` without long-polling, for a watcher that is behind the feed.
-    /// Each part is returned with the revision that it continues from. A part that is reported as forgotten is lost.
-    /// The result is empty while leadership is changing.
+    /// Fetches the next changes for the first few `spans` without long-polling, for a watcher that is behind the node's
+    /// change feed. Each update is returned with the revision that it continues from. [`PollOutcome::Compacted`] means
+    /// that those changes are lost. The result is empty while leadership is changing.
     pub async fn catch_up(&self, spans: impl Iterator<Item = Span>) -> Result<Vec<(u64, SpanUpdate)>, Error> {
         let pieces = spans.flat_map(|Span { range, revision }| {
             let pieces = self.router.routes().split_at_boundaries(&range);

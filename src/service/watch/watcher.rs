@@ -35,8 +35,8 @@ const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(4);
 const WRITE_BATCH_BYTES: Threshold<usize> = threshold!("watch-output-bytes", 16 << 10);
 /// Maximum number of rows in one page of a watch's initial list.
 const PAGE_ROWS: Threshold<u32> = threshold!("list-page-rows", 1000);
-/// A page fetch that takes longer than this releases its permit, so that an unavailable shard does not block watchers
-/// of other shards.
+/// A page fetch that takes longer than this releases its permit from [`WatchPools::fetches`], so that an unavailable
+/// shard does not block watchers of other shards.
 const FETCH_PERMIT_TIMEOUT: Duration = Duration::from_millis(500);
 /// Delay before a watcher retries a catch-up poll that returned nothing.
 const CATCH_UP_RETRY_DELAY: Duration = Duration::from_millis(20);
@@ -305,8 +305,8 @@ impl Watcher {
         }
     }
 
-    /// Grows `reservation` to cover `bytes` of large values. Returns `false` if the pool lacks the memory, in which
-    /// case the caller must drop the page.
+    /// Grows `reserved` to cover `bytes` of large values. Returns `false` if the pool lacks the memory, in which case
+    /// the caller must drop the page that it has fetched.
     fn reserve_large_values(&mut self, reserved: &mut Reservation, bytes: usize) -> bool {
         let pool = &self.watches.pools.large_values;
         // Cap the reservation at half the pool, so that one slow watcher cannot block all others. Take the whole pool
@@ -319,8 +319,8 @@ impl Watcher {
         true
     }
 
-    /// Attaches `reservation` to the fetched large values that have no reservation yet, so that it is held until they
-    /// are dropped.
+    /// Attaches `reserved` to the fetched large values that have no memory reservation yet, so that it is held until
+    /// they are dropped.
     fn attach_reservation(&self, reserved: Reservation) {
         if reserved.size() == 0 {
             return;

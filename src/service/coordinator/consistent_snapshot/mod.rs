@@ -52,6 +52,7 @@ const RETRY_DELAY_MAX: Duration = Duration::from_secs(1);
 pub(crate) struct ConsistentSnapshotCoordinator {
     router: Router,
     cache: Arc<Mutex<ConsistentSnapshotCache>>,
+    /// The results of earlier write pauses, which determine the length of the next one.
     pacing: Arc<Mutex<PauseHistory>>,
     host_state: Arc<Mutex<SnapshotHostState>>,
     /// The length of a write pause in a fast cluster: this node's `limits.cut-pause-max`.
@@ -154,6 +155,7 @@ impl ConsistentSnapshotCoordinator {
         Ok(())
     }
 
+    /// Makes one attempt at a consistent snapshot that covers `needed`. The error explains why the attempt failed.
     async fn try_snapshot(
         &self,
         needed: &KeyRange,
@@ -198,8 +200,8 @@ impl ConsistentSnapshotCoordinator {
         self.send_in_background(self.router.store_addresses(), snapshot, ConsistentSnapshotStep::Release);
     }
 
-    /// Returns the address of the store that holds `key` in the consistent snapshot. Also keeps the snapshot alive on
-    /// all stores.
+    /// Returns the address of the store that holds `key` in the consistent snapshot. Also sends a keep-alive to all
+    /// stores if one is due, so that the snapshot does not expire while it is being read.
     async fn locate_key(&self, snapshot: ConsistentSnapshotId, key: &[u8]) -> Result<String, Error> {
         let known = lock(&self.cache).touch(snapshot, key, self.router.env().now());
         if let Some((address, is_due)) = known {
@@ -268,8 +270,9 @@ impl ConsistentSnapshotCoordinator {
                 return Err(Error::unexpected_reply("a cut"));
             };
             if order == Order::Descending && *part.start < *page.end && part.reaches_beyond(&page.end) {
-                // The range extends into a later shard that this node did not know. Continue there; the shard views are
-                // cached by now, unless their stores did not respond.
+                // The range extends into a later shard that this node did not know, and a descending scan must start in
+                // the last shard. Retry from that shard's start. The request above has cached the locations of all
+                // shard views, except those whose stores did not respond.
                 part.start = page.end.into();
                 continue;
             }

@@ -14,8 +14,9 @@ use crate::{
     wire::{ConsistentSnapshotId, ConsistentSnapshotReply, ConsistentSnapshotStep},
 };
 
-/// Factor by which a write pause grows after it was too short. It is large because the cooldown after each pause leaves
-/// time for few attempts. A successful pause does not shrink below this multiple of the slowest store's response time.
+/// Factor by which a consistent snapshot's write pause grows after it was too short. The factor is large because a
+/// store refuses further pauses for a cooldown after each one, which leaves time for few attempts. A successful pause
+/// does not shrink below this multiple of the slowest store's response time.
 const PAUSE_GROWTH_FACTOR: u32 = 4;
 
 /// What this node has learned about write pauses from its earlier consistent snapshots.
@@ -30,7 +31,8 @@ pub(super) struct PauseHistory {
 /// Why a store refused to pause its writes.
 pub(super) enum PauseRefusal {
     RetryLater(String),
-    /// All pauses are reserved for shared snapshots; see [`ConsistentSnapshotReply::UseShared`].
+    /// The store currently pauses only for the snapshots that scans share, so the caller must copy one of those; see
+    /// [`ConsistentSnapshotReply::UseShared`].
     UseShared,
 }
 
@@ -46,9 +48,9 @@ pub(super) struct SnapshotAttempt {
 }
 
 impl SnapshotAttempt {
-    /// Returns whether a longer pause might capture more shards. Halfway through its pause, a store responds without
-    /// the shards that still have writes in flight. The threshold is 40%, because the store's clock may run slightly
-    /// faster than this node's.
+    /// Returns whether a longer write pause might capture more shards. Halfway through its pause, a store stops waiting
+    /// and responds without the shards that still have writes in flight, so a response that late suggests missing
+    /// shards. The threshold is 40% instead of 50%, because the store's clock may run slightly faster than this node's.
     fn was_pause_too_short(&self) -> bool {
         self.slowest_response >= self.pause * 4 / 10
     }
@@ -78,7 +80,8 @@ impl ConsistentSnapshotCoordinator {
     }
 
     /// Returns the addresses of the stores to include in a snapshot, and those of the unresponsive stores to skip.
-    /// Waiting for an unresponsive store would prolong the others' pause, and their much longer cooldown with it.
+    /// Waiting for an unresponsive store would prolong the other stores' write pause, and with it the cooldown in which
+    /// they refuse the next pause.
     pub(super) fn stores_to_pause_and_skip(&self) -> (Vec<String>, Vec<String>) {
         let silent = lock(&self.pacing).unresponsive_stores.clone();
         let is_present = |address: &String| !(silent.contains(address) && self.router.is_unresponsive_at(address));
@@ -110,8 +113,8 @@ impl ConsistentSnapshotCoordinator {
                 Some(ConsistentSnapshotReply::UseShared) => Some(PauseRefusal::UseShared),
                 _ => None,
             };
-            // Abort without waiting for the other replies. A store that completed its pause would be in its cooldown
-            // when the refusing store is ready.
+            // Abort without waiting for the other replies. A store that completed its pause would refuse another one
+            // for a cooldown, and so would fail the retry just when the refusing store is ready.
             if let Some(refused) = refused {
                 self.send_in_background(present.clone(), snapshot, ConsistentSnapshotStep::Release);
                 return Err(refused);

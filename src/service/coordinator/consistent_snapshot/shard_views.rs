@@ -114,8 +114,8 @@ impl ConsistentSnapshotCache {
             .extend(pieces.into_iter().map(|shard_view| (shard_view.0.start.clone(), shard_view)));
     }
 
-    /// Unregisters a scan from a shared snapshot, and removes the entry after the last one. Shared snapshots are so
-    /// frequent that they would otherwise evict all others.
+    /// Unregisters a scan from a shared snapshot, and removes the snapshot from the cache after its last scan. Shared
+    /// snapshots are so frequent that they would otherwise evict all others.
     pub fn remove_reader(&mut self, snapshot: ConsistentSnapshotId) {
         match self.0.get_mut(&snapshot) {
             Some(known) if known.reader_count > 1 => known.reader_count -= 1,

@@ -1,5 +1,5 @@
-//! Consistent snapshots that scans share. After each write pause a store has a cooldown, so one snapshot per scan would
-//! serve only a few scans.
+//! Consistent snapshots that scans share. Each snapshot pauses the stores' writes, and a store then refuses further
+//! pauses for a *cooldown*, so one snapshot per scan would serve only a few scans.
 //!
 //! The *host* is the responsive node with the lowest address. As soon as the cooldowns end, it takes one snapshot for
 //! all waiting scans, and releases it when all of them have finished. If nodes disagree about the host, they merely
@@ -25,15 +25,16 @@ use crate::{
     wire::{ConsistentSnapshotId, ConsistentSnapshotReply, ConsistentSnapshotStep, Request, Response, SharedSnapshot},
 };
 
-/// Maximum number of scans that can wait for a shared snapshot at one host.
+/// Maximum number of scans that can wait at one node for its next shared snapshot.
 const WAITING_SCANS_MAX: usize = 1 << 16;
 /// Maximum number of shared snapshots for which a host counts readers. If a release is lost, the stores expire the
 /// snapshot themselves.
 const TRACKED_SNAPSHOTS_MAX: usize = 64;
-/// The interval between two write pauses, as a multiple of the pause length. A store's cooldown is nine times as long
-/// as its pause.
+/// The interval between the starts of two write pauses, as a multiple of the pause length. After a pause, a store
+/// refuses the next one for nine times as long (its cooldown).
 const PAUSE_INTERVAL_FACTOR: u32 = 10;
-/// Retry delay after a store refuses a pause although it announced no cooldown, as happens when two hosts compete.
+/// Retry delay after a store refuses a write pause although it had reported being ready, as happens when two nodes take
+/// shared snapshots at the same time.
 const REFUSED_PAUSE_RETRY_DELAY: Duration = Duration::from_millis(5);
 
 /// A scan that is waiting for the next shared snapshot.
@@ -49,7 +50,7 @@ struct TrackedSnapshot {
     stores: Vec<String>,
 }
 
-/// A node's state as the host of shared consistent snapshots.
+/// The state of a node that takes (hosts) shared consistent snapshots for the scans of all nodes.
 #[derive(Default)]
 pub(super) struct SnapshotHostState {
     waiting: Vec<WaitingScan>,
@@ -62,7 +63,7 @@ pub(super) struct SnapshotHostState {
 /// One reader's handle to a shared consistent snapshot, released on drop.
 pub(crate) struct SharedSnapshotHandle {
     coordinator: ConsistentSnapshotCoordinator,
-    /// The address of the snapshot's host, or `None` for this node.
+    /// The address of the node that took the snapshot and counts its readers, or `None` for this node.
     host: Option<String>,
     pub id: ConsistentSnapshotId,
 }
@@ -79,8 +80,8 @@ impl Drop for SharedSnapshotHandle {
 
 impl ConsistentSnapshotCoordinator {
     /// Waits for a shared snapshot that covers `needed` and starts after this call. Failed attempts are not retried
-    /// after `deadline`. The wait for the stores' cooldown may exceed the deadline, because otherwise scans would fail
-    /// in a healthy cluster with slow disks.
+    /// after `deadline`. The wait for the stores to allow their next write pause may exceed the deadline, because
+    /// otherwise scans would fail in a healthy cluster with slow disks.
     pub async fn acquire_shared(&self, needed: &KeyRange, deadline: Instant) -> Result<SharedSnapshotHandle, Error> {
         let mut backoff = Backoff::new(RETRY_DELAY_MIN, RETRY_DELAY_MAX);
         let mut host = self.choose_host();
@@ -215,6 +216,8 @@ impl ConsistentSnapshotCoordinator {
         }
     }
 
+    /// Drops the cancelled scans, and returns whether any scan is still waiting. If not, records that the host loop has
+    /// stopped.
     fn keep_serving(&self) -> bool {
         let mut hosting = lock(&self.host_state);
         hosting.waiting.retain(|waiter| !waiter.reply.is_closed());
@@ -222,8 +225,8 @@ impl ConsistentSnapshotCoordinator {
         hosting.is_serving
     }
 
-    /// Announces a shared snapshot, and returns the time until all stores are ready to pause. Without this step, one
-    /// store's refusal would waste the pauses of all others.
+    /// Announces the shared snapshot `id` to the stores, and returns the time until all of them can pause their writes.
+    /// Without this step, one store's refusal would waste the pauses of all others.
     async fn announce(&self, id: ConsistentSnapshotId) -> Duration {
         let (stores, _) = self.stores_to_pause_and_skip();
         let replies = self.call_stores(&stores, id, ConsistentSnapshotStep::AnnounceShared, self.next_pause()).await;

@@ -1,4 +1,5 @@
-//! The cluster's inventory for a recovery: the replicas and knowledge of all surviving nodes.
+//! The cluster's inventory for a recovery: the replicas on all surviving nodes, and the stores, shards and Prophet
+//! members that those nodes know of.
 
 use std::collections::{BTreeMap, BTreeSet};
 

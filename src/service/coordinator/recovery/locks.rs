@@ -17,7 +17,8 @@ use crate::{
     wire::{DiskReply, DiskRequest, LockPage, Request, Response, StoreInfo},
 };
 
-/// Total timeout for reading the locks of all stores. The preview must respond before `ctl` times out.
+/// Total timeout for reading the locks of all stores. A recovery preview waits for this search, and must respond before
+/// `ctl` times out.
 const LOCK_SEARCH_TIMEOUT: Duration = Duration::from_secs(2);
 /// No further page is requested from a store that has reported this many keys.
 const KEYS_PER_STORE_MAX: usize = 10_000;

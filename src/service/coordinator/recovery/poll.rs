@@ -17,8 +17,8 @@ use crate::{
 
 /// Timeout for a node's response. All known nodes are polled concurrently.
 const POLL_TIMEOUT: Duration = Duration::from_millis(1500);
-/// Short timeout for a second request to the address of a missing store. If a node runs there at all, it has already
-/// responded once.
+/// Timeout for asking the node at a missing store's address whether it has quarantined files. It is short because a
+/// node that runs there has already responded to the inventory poll.
 const SHORT_POLL_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Collects and merges the inventories of all reachable nodes, following each newly discovered address.

@@ -157,7 +157,8 @@ impl SurvivingReplicas<'_> {
         evicted
     }
 
-    /// Predicts the outcome for each key range, treating the `find_force_recovered` shards as having no quorum.
+    /// Predicts the outcome for each key range, treating the `evicted` shards as having no quorum; see
+    /// [`Self::find_force_recovered`].
     fn predict_with_forced(
         &self,
         Layout { shards, gaps }: &Layout,
@@ -228,7 +229,9 @@ impl SurvivingReplicas<'_> {
             self.replicas.values().any(|replicas| replicas.contains_key(&shard.id))
                 || shard.peers.iter().any(|peer| self.unresponsive.contains(&peer.store))
         });
-        // A member of a shard that keeps its quorum cannot supply rows until it has applied or skipped the split.
+        // Find the replicas that could supply rows for `range`. A member of a shard that keeps its quorum overlaps
+        // `range` only because it lags behind a split, and cannot supply rows until it has applied or skipped that
+        // split.
         let (mut lagging, mut sources) = (Vec::new(), self.orphaned_ranges.clone());
         for (store, replicas) in &self.replicas {
             for other in replicas.values().filter(|other| other.range.overlaps(range)) {
