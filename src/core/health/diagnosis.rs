@@ -32,7 +32,7 @@ pub struct Diagnosis {
     pub last_backup: Option<u64>,
     /// The latest restore point of a continuous backup, in Unix seconds, if Prophet reported one.
     pub last_restore_point: Option<u64>,
-    /// The orphaned ranges that each store has kept from former replicas.
+    /// The orphaned ranges (rows kept from former replicas) of each store.
     pub orphaned_ranges: Vec<(StoreInfo, Vec<LeaderlessReplica>)>,
 }
 
@@ -52,8 +52,8 @@ impl HealthPoll {
 }
 
 impl Diagnosis {
-    /// Returns the stores to poll again, if some shard's problem may be transient. The shard may have been in the
-    /// middle of a leader transfer, a split or a merge.
+    /// Returns the stores to poll again, or none if no shard has a problem that may be transient. A healthy shard can
+    /// look unhealthy to a poll that catches it in the middle of a leader transfer, a split or a merge.
     pub fn stores_to_repoll(&self) -> Vec<StoreInfo> {
         let has_checkup = |store: &StoreId| self.poll.store_report(*store).is_some();
         let may_pass = |seen: &ObservedShard| !seen.has_leader || seen.unhealthy_stores.iter().any(has_checkup);
@@ -139,8 +139,8 @@ impl Diagnosis {
         })
     }
 
-    /// Reports the orphaned ranges whose keys no shard serves. Other orphaned ranges are omitted, since most are
-    /// deleted within seconds.
+    /// Reports the orphaned ranges (rows kept from former replicas) whose keys no shard serves, since they may be the
+    /// last copy. Other orphaned ranges are omitted, because most are deleted within seconds.
     fn orphaned_range_problems(&self) -> Vec<Problem> {
         let unserved = self.unavailable_shards();
         let served = self.shards.values().filter(|seen| !unserved.contains(&seen.shard.id));
@@ -277,6 +277,7 @@ impl Diagnosis {
         Some(obstacles)
     }
 
+    /// Summarises the poll as the state of each store and Prophet member, and the counts of troubled shards.
     fn observed(&self) -> ObservedCluster {
         let HealthPoll { leader, settings, .. } = &self.poll;
         let mut shards = ShardCounts::new(settings.as_ref().map_or(0, |settings| settings.max_replicas));

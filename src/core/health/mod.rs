@@ -110,6 +110,7 @@ struct PollFindings {
     new_data_dirs: BTreeSet<StoreId>,
     /// The reason why Prophet does not respond.
     prophet_error: Option<String>,
+    /// The problems that only a poll reveals, such as broken links, corrupt files and expiring certificates.
     problems: Vec<Problem>,
 }
 
@@ -117,8 +118,9 @@ struct PollFindings {
 #[derive(Default)]
 struct AffectedShards {
     count: usize,
+    /// The first affected shard, which messages give as an example.
     first: Option<ShardId>,
-    /// The stores of the missing replicas.
+    /// The stores on which these shards have a voter that is down or unhealthy.
     missing_stores: BTreeSet<StoreId>,
 }
 
@@ -162,7 +164,8 @@ impl ShardCounts {
         let missing = shard.voters().filter(|peer| !(runs(peer) && (is_unavailable || follows(peer))));
         let missing: Vec<StoreId> = missing.map(|peer| peer.store).collect();
         let serving = voters - missing.len();
-        // A shard can have enough healthy voters and still not tolerate a failure, such as with three out of four.
+        // A shard can have enough healthy voters and still not tolerate a failure: with three healthy voters out of
+        // four, one more failure leaves no majority.
         let is_fragile = self.wanted_replicas >= REDUNDANT_VOTERS_MIN && 2 * serving <= voters + 2;
         let troubled = if is_unavailable {
             &mut self.unavailable
@@ -261,12 +264,12 @@ impl ObservedCluster {
             self.shards.total,
             self.store_names(missing_stores)
         );
-        // An unknown store was declared lost only if Prophet responds. Otherwise it may be a new store that this node
-        // does not know yet.
+        // A store that is missing from `self.stores` was declared lost, provided that the list came from Prophet.
+        // Without Prophet, it may just be a new store that this node does not know yet.
         let is_given_up =
             |store| !matches!(self.leader, ProphetLeaderStatus::Unresponsive(_)) && !self.stores.contains_key(store);
-        // Check `new_data_dirs` too, because a node with a new data directory cannot register as a store without
-        // Prophet.
+        // Check `new_folders` too: without Prophet, a node with a new data directory cannot register as a store, so
+        // `successor` would not find it.
         let has_new_folder = |store: &StoreId| self.successor(*store).is_some() || new_folders.contains(store);
         let procedure = self.disaster_procedure();
         let recover;
@@ -464,8 +467,8 @@ impl ObservedCluster {
         if store.replicas == 0 {
             return remove;
         }
-        // A drain waits until the store's replicas are replaced, which requires a store without a replica of the same
-        // shard.
+        // A drain waits until the store's replicas are replaced, and each replacement needs a store that has no replica
+        // of that shard yet. With too few stores, a node must be added first.
         let add = if self.usable_stores().count() < self.shards.wanted_replicas {
             "add a node as in docs/operations.md, "
         } else {
@@ -476,7 +479,7 @@ impl ObservedCluster {
 
     fn member_problem(&self, name: &str, contact: Responsiveness) -> Option<Problem> {
         let Responsiveness::Unresponsive(silence) = contact else { return None };
-        // If Prophet has no leader, that problem already lists the unresponsive members.
+        // If Prophet has no leader, `prophet_problem` already lists the unresponsive members.
         if matches!(self.leader, ProphetLeaderStatus::Unresponsive(_)) {
             return None;
         }

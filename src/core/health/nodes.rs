@@ -25,6 +25,7 @@ fn problem(code: ProblemCode, severity: Severity, what: String, remedy: &str) ->
 }
 
 impl HealthPoll {
+    /// Collects the problems and connection errors that the nodes' health and disk reports reveal.
     pub(super) fn findings(&self, shards: &BTreeMap<ShardId, ObservedShard>) -> PollFindings {
         let nodes = self.node_reports();
         let mut problems = self.unreachable_problems(&nodes);
@@ -72,8 +73,8 @@ impl HealthPoll {
         let members = self.members.iter().filter(|(_, answer, _)| *answer != MemberPollStatus::NoResponse);
         let members =
             members.flat_map(|(info, ..)| [(&info.name, &info.peer_address), (&info.name, &info.rpc_address)]);
-        // Skip nodes with a new data directory: other nodes reject them until their own next heartbeat tells them of
-        // the change.
+        // Skip a node that has returned with a new data directory. Its failed connections are expected, because each
+        // other node rejects it until a heartbeat response from Prophet lists the new store.
         let is_renewed = |name: &String| self.stores.values().filter(|(info, _)| info.name == *name).count() > 1;
         let unreached = stores.chain(members).filter(|(name, _)| !is_renewed(name)).filter_map(|(name, address)| {
             let (callers, why) = callers.get(address.as_str())?;
@@ -88,8 +89,8 @@ impl HealthPoll {
         unreached.collect()
     }
 
-    /// Reports running stores that share a shard but receive no messages from each other. Two such stores cannot elect
-    /// a leader without a third.
+    /// Reports running stores that share a shard but receive no messages from each other. The shard is at risk, because
+    /// those two voters cannot elect a leader if the third one fails.
     fn broken_link_problems(&self, shards: &BTreeMap<ShardId, ObservedShard>) -> impl Iterator<Item = Problem> {
         // Check the latest poll too. `shards` has each shard as of the first poll that found it healthy, and replicas
         // may have moved since, so that a different shard needs the link.

@@ -70,8 +70,8 @@ impl HealthPoll {
     /// Returns the most votes that any one of `stores` could get from the others: the number of stores, itself
     /// included, with which it has two-way contact.
     ///
-    /// If `share_a_shard` is set, a link counts only if both stores have reported contact over it. Right after a
-    /// replica move the stores have not tried their link yet, so neither would report it as broken.
+    /// If `share_a_shard` is set, a link counts only if both stores have reported contact over it. The absence of an
+    /// error is not enough, because right after a replica move the stores have not tried their link yet.
     pub(super) fn max_reachable_votes(&self, stores: &[StoreId], share_a_shard: bool) -> usize {
         let misses = |one: StoreId, other: StoreId| {
             let address = &self.stores[&other].0.raft_address;

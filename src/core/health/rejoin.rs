@@ -33,9 +33,9 @@ impl Diagnosis {
         self.stores().filter(|info| info.id != store && self.poll.has_responded(info.id)).collect()
     }
 
-    /// Whether the node of `store` should serve although it has not rejoined, because no other node has either. Only
-    /// one node does so, and only while another is known to be out of service, so a disruption budget still allows no
-    /// eviction.
+    /// Whether the node of `store` should report ready although it has not rejoined, because otherwise no node would
+    /// serve clients. Only one node does so, and only while another is known to be out of service, so a Kubernetes
+    /// disruption budget still allows no eviction.
     pub fn must_serve_before_rejoin(&self, store: StoreId) -> bool {
         let Some((own, _)) = self.poll.stores.get(&store) else { return false };
         let nodes = self.poll.node_reports();
@@ -53,6 +53,7 @@ impl Diagnosis {
         self.poll.stores.values().map(|(info, _)| info)
     }
 
+    /// Returns the reason why the shard `seen` lacks a healthy replica because of the node of `own`, if it does.
     fn shard_blocker(&self, seen: &ObservedShard, own: &StoreInfo) -> Option<&'static str> {
         // Match by name or by address, since a restarted container may have changed either one.
         let was_here = |info: &StoreInfo| info.name == own.name || info.raft_address == own.raft_address;
@@ -81,6 +82,7 @@ impl Diagnosis {
         self.poll.node_reports().into_iter().find(|node| node.node == own.node)
     }
 
+    /// Returns a reason if the node of `own` runs Prophet, but is not yet a voter in contact with its leader.
     fn prophet_blocker(&self, own: &StoreInfo) -> Option<String> {
         let is_wanted =
             self.own_report(own)?.runs_prophet && !matches!(self.poll.leader, ProphetLeaderStatus::Unresponsive(_));
@@ -90,6 +92,7 @@ impl Diagnosis {
         (is_wanted && !takes_part).then(|| "this node does not vote in Prophet yet".into())
     }
 
+    /// Returns a reason if a running peer cannot reach the node of `own`, or has not responded to it.
     fn connectivity_blocker(&self, own: &StoreInfo) -> Option<String> {
         let member = self.poll.members.iter().map(|(member, ..)| member).find(|member| member.node == own.node);
         let of_member = member.into_iter().flat_map(|member| [&member.peer_address, &member.rpc_address]);
@@ -100,7 +103,7 @@ impl Diagnosis {
             }
         }
         // A peer whose heartbeats reach Prophet is running, even if this node cannot reach it. A new Prophet leader has
-        // no heartbeats yet, so reachability decides then.
+        // no heartbeats yet, so until then a peer counts as dead if this node cannot connect to it.
         let is_dead = |info: &StoreInfo| {
             let is_unreachable = self.poll.unreachable.iter().any(|(address, _)| *address == info.client_address);
             let has_successor =

@@ -143,8 +143,8 @@ impl HealthPoll {
     }
 }
 
-/// Returns the shards whose first key lies in a shard with a higher version. First keys never change, so those shards
-/// were merged away.
+/// Returns the shards that were merged away: those whose first key lies in another shard with a higher epoch version. A
+/// split never takes a shard's first key, so only a merge can have moved it.
 fn merged_away(mut shards: Vec<&Shard>) -> Vec<ShardId> {
     shards.sort_by_key(|shard| (&shard.range.start, Reverse(shard.epoch.version)));
     let mut around: Vec<&Shard> = Vec::new();
@@ -165,7 +165,7 @@ mod tests {
         wire::{HealthReport, StoreHealthReport},
     };
 
-    /// Builds a shard with voters on stores 1 to 3 and the given `learners`. The voters on `unhealthy_stores` are
+    /// Builds a shard with voters on stores 1 to 3 and the given `learners`. The voters on the stores in `missing` are
     /// unhealthy.
     fn observed_shard(missing: &[u64], learners: &[u64]) -> ObservedShard {
         let peer = |id, role| Peer { replica: ReplicaId(id), store: StoreId(id), role };

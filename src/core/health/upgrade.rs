@@ -12,8 +12,8 @@ impl ObservedCluster {
         // A node that became unresponsive right after its upgrade has not persisted the new version, so it also blocks
         // the upgrade.
         let is_behind = |store: &&ObservedStore| {
-            // A store first reports its data directory's version in a heartbeat, not at registration. A nonzero
-            // capacity shows that it has sent one.
+            // A store first reports its data directory's cluster version in a heartbeat, not at registration. Only a
+            // heartbeat carries the disk capacity, so a nonzero capacity shows that the version is known.
             let has_old_folder =
                 store.info.data_dir_version < newest && store.info.capacity > 0 && !holds_upgrade(store);
             store.info.true_build() < newest || store.responsiveness != Responsiveness::Responsive && has_old_folder

@@ -5,9 +5,9 @@
 //! add users or more nodes, but not both. Removing the last user would make all keys public, so that is rejected too. A
 //! restore is exempt from both rules, through [`User::RESTORE_ADMIN`].
 //!
-//! The rules are checked before proposing rather than on apply, because commands from released builds must keep their
-//! effect. A check is valid only if the log has no conflicting unapplied command, so the leader postpones the request
-//! until that holds.
+//! The rules are checked before proposing rather than on apply, because a command that an earlier release logged must
+//! keep its effect when it is applied again. Such a check sees only the applied state, so the leader tells the client
+//! to retry while the log may hold a conflicting unapplied command.
 //!
 //! Invariants:
 //! - of concurrent requests for a first user and for an unknown node, at most one is accepted (workload `users`);
@@ -88,9 +88,10 @@ impl Prophet {
     /// Removes a user. Returns `None` if the response is deferred until the proposal completes.
     pub(super) fn remove_user(&mut self, ticket: Ticket, name: String) -> Option<ProphetReply> {
         let users = self.meta()?.users();
-        // A restore that fails early must be able to remove its temporary user, whose token nobody has. The exception
-        // does not apply if a first administrator is configured: the restore then needs no such user, and an empty user
-        // list would bring back the secret's token after it was rotated.
+        // A restore that fails early must be able to remove its temporary user, whose token nobody has, even if that is
+        // the last user. The exception does not apply if a first administrator is configured: the restore then needs no
+        // temporary user, and with an empty user list Prophet would recreate that administrator with its original
+        // token, undoing any rotation.
         if name != User::RESTORE_ADMIN || self.config.first_admin.is_some() {
             let pending = self.pending_user_changes();
             if !self.group.has_applied_own_term() || pending > 0 && users.len() <= pending + 1 {

@@ -17,8 +17,9 @@ const HOT_KEYS_MAX: usize = 16;
 pub(super) struct Traffic {
     /// The latest report of each store that has samples, with its arrival time.
     pub reports: BTreeMap<StoreId, (Activity, Instant)>,
+    /// When the reports are next evaluated. Each evaluation is one round of load-based scheduling.
     pub next_round: Instant,
-    /// Requests per second of each busy shard.
+    /// Requests per second of each busy shard, which is one whose rate reaches a fixed fraction of `split-load`.
     pub busy_rates: BTreeMap<ShardId, f64>,
     /// When each shard was last busy.
     pub last_busy_at: BTreeMap<ShardId, Instant>,
@@ -37,7 +38,8 @@ pub(super) struct SplitCandidate {
     /// The shard's epoch version when the key was chosen.
     pub version: u64,
     pub chosen_at: Instant,
-    /// Consecutive rounds in which the shard exceeded `split-load`, including the round that chose the key.
+    /// Consecutive rounds of load-based scheduling in which the shard exceeded `split-load`, including the round that
+    /// chose the key.
     pub hot_rounds: u32,
 }
 
@@ -93,13 +95,14 @@ pub(super) struct MergeTracker {
     pub ordered: BTreeMap<ShardId, (ShardId, Instant)>,
     /// The merged shards that this leader has proposed to drop from the metadata, with the time of the proposal.
     pub dropping: BTreeMap<ShardId, Instant>,
-    /// Dropped shards that still have a leader, with their key range and the time of their last heartbeat.
+    /// Shards that were dropped from the metadata as merged, but whose leader still sends heartbeats. Each has its key
+    /// range and the time of its last heartbeat.
     pub dropped_with_leader: BTreeMap<ShardId, (KeyRange, Instant)>,
 }
 
 impl MergeTracker {
-    /// Whether a dropped shard that overlaps `range` has sent a heartbeat since `since`. Such a shard is still offering
-    /// its keys to its neighbour.
+    /// Whether a shard that was dropped as merged, and that overlaps `range`, has sent a heartbeat since `since`. Such
+    /// a shard still has its rows, and is trying to merge them into its neighbour.
     pub fn has_dropped_leader_in(&self, range: &KeyRange, since: Instant) -> bool {
         self.dropped_with_leader.values().any(|(own, heard)| *heard >= since && own.overlaps(range))
     }

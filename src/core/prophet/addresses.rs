@@ -1,7 +1,7 @@
 //! Tracks the addresses of Prophet's members.
 //!
 //! Each raft message carries its sender's addresses, and the receiver uses the latest ones. The leader persists changes
-//! in the metadata. A member that knows no leader also announces itself to the `join_addresses` addresses. Otherwise,
+//! in the metadata. A member that knows no leader also announces itself to the configured `join_addresses`. Otherwise,
 //! members that all changed their addresses at the same time would never find each other.
 
 use std::collections::BTreeMap;
@@ -62,8 +62,8 @@ impl Prophet {
         }
     }
 
-    /// Announces this member's addresses to the `join_addresses` addresses, once per election timeout while it knows no
-    /// leader.
+    /// Announces this member's addresses to the configured `join_addresses`, once per election timeout while it knows
+    /// no leader.
     pub(super) fn announce_if_leaderless(&mut self) {
         let is_time = self.ticks.is_multiple_of(self.config.group.election_ticks as u64);
         if !is_time || !self.group.status().leader.is_none() {

@@ -106,13 +106,15 @@ impl Prophet {
             TransferLeader(shard, store) | RemoveReplica(shard, store) => self.is_being_added(shard, store),
             AddReplica(shard, store) => self.could_host_replica(shard, store),
             RemoveStore(store) => self.known_store_state(store) == Ok(StoreState::Draining),
-            // Never retry `GiveUp`: a retry would succeed as soon as a live store pauses.
+            // Never make the client retry `GiveUp`. It is rejected because the store is alive, and a retry would
+            // declare that store lost as soon as it pauses.
             Drain(_) | Undrain(_) | GiveUp(_) | RemoveMember(_) => false,
         };
         if is_transient { ProphetReply::RetryLater(why) } else { ProphetReply::Refused(why) }
     }
 
-    /// Records that a split may create `shard`.
+    /// Records that the id `shard` was allocated for a split, so that an admin command for that shard is retried rather
+    /// than rejected until the shard reports.
     pub(super) fn expect_shard(&mut self, shard: ShardId) {
         self.leader.view_mut().split_ids.insert(shard, self.now);
         if self.leader.view().split_ids.len() > SPLIT_IDS_MAX {
@@ -237,7 +239,8 @@ impl Prophet {
         if peer.role == PeerRole::Voter && known.voters().count() == 1 {
             return Err(format!("the replica on {store} is the last voter of {shard}"));
         }
-        // Voters that only lag do not refuse the command. Its order waits for them.
+        // Count lagging voters towards the quorum, so that they do not get the command rejected. The removal is sent to
+        // the shard only once enough of them have caught up.
         if !self
             .scheduling_view()
             .is_some_and(|cluster| cluster.keeps_quorum_without(heartbeat, peer, Liveness::Lagging))

@@ -25,9 +25,9 @@ const RESTORE_HEADROOM_DIVISOR: u64 = 100;
 /// Snapshots of replicas smaller than this many bytes do not count towards `max-snapshot-count`.
 const SMALL_SNAPSHOT_BYTES: u64 = 1 << 20;
 
-/// How long a busy store may go without completing any incoming replica before placement stops waiting for it. This
-/// limits lack of progress rather than the total wait, because a limit on the wait would put most shards of a long
-/// drain into other zones.
+/// How long a store that is busy receiving replicas may go without completing one, before placement stops waiting for
+/// it and picks a store in a worse location. This limits lack of progress rather than the total wait, because a limit
+/// on the wait would put most shards of a long drain into other zones.
 const STUCK_STORE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// How full a store's disk is, from best to worst.
@@ -37,6 +37,7 @@ pub(super) enum SpaceLevel {
     Ample,
     /// Usage is above `high-space-ratio`, and at most `low-space-ratio`.
     Tight,
+    /// Usage is above `low-space-ratio`.
     Full,
 }
 
@@ -52,6 +53,7 @@ pub(super) enum LeaderPenalty {
     Avoided,
     /// The store has a corrupt file. A read that hits a corrupt page would make the node exit.
     Corrupt,
+    /// The store has no free space above its reserve, and rejects writes.
     Full,
 }
 
@@ -175,8 +177,8 @@ impl Cluster<'_> {
     pub(super) fn must_shed_replicas(&self, store: StoreId) -> bool {
         let free = |heard: &ReportedStore, available: u64| {
             let going = self.view.operators.outgoing_shards(store).map(|shard| self.view.shard_size(shard));
-            // Several disks may fill up together. Ignore the most recent growth, so that target stores have one
-            // heartbeat to report that they are full too.
+            // Count the growth since the previous heartbeat as free. Several disks may fill up together, and this delay
+            // gives the target stores one heartbeat to report that they are full too.
             going.chain([heard.reclaimable.bytes, heard.newly_used_bytes]).fold(available, u64::saturating_add)
         };
         self.space_level_with_free(store, free) == SpaceLevel::Full
@@ -195,8 +197,8 @@ impl Cluster<'_> {
         (held + coming - going) / self.view.capacity_share(store)
     }
 
-    /// Returns the store's score after adding a replica of the given weight. A tiny disk scores high even if it is
-    /// empty.
+    /// Returns the store's [load score](Self::load_score) after adding a replica of the given weight. The score is
+    /// relative to capacity, so a tiny disk scores high even if it is empty now.
     pub(super) fn load_score_after_add(&self, store: StoreId, weight: f64) -> f64 {
         self.load_score(store) + weight / self.view.capacity_share(store)
     }
@@ -212,7 +214,8 @@ impl Cluster<'_> {
     }
 
     /// Returns the labels that define failure domains for replica placement. If `location-labels` is unset, this is the
-    /// zone label, provided that all Up stores have it. Only then does `places` have more than one element.
+    /// zone label, provided that all Up stores have it. Only if there is a label does `location_counts` have more than
+    /// one element.
     pub fn location_labels(&self) -> &[String] {
         self.settings.placement_labels(self.location_counts.len() > 1)
     }
@@ -322,7 +325,7 @@ impl Cluster<'_> {
         }
     }
 
-    /// Returns the reason why balancing must not move a leader from `giver` to `taker`, if any.
+    /// Returns the reason why balancing must not move a leader from `source` to `target`, if any.
     pub(super) fn leader_move_blocker(&self, source: StoreId, target: StoreId) -> Option<LeaderPenalty> {
         match self.leader_penalty(target) {
             handicap if handicap > self.leader_penalty(source) || handicap >= LeaderPenalty::Corrupt => Some(handicap),

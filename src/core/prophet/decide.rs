@@ -24,12 +24,12 @@ const WARMUP_FRACTION: f64 = 0.8;
 /// Minimum time that a new replica gets to catch up. Long enough to send the snapshot of a large shard over a slow
 /// link.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(600);
-/// Maximum number of shards that the patrol (the periodic check of all shards) visits in one turn.
+/// Maximum number of shards that the patrol (the periodic check of all shards) visits in one scheduling round.
 const PATROL_BATCH_SIZE: Threshold<usize> = threshold!("patrolled-shards", 4096);
-/// Maximum number of blocked shards to recheck when a store reports operator progress. The periodic patrol handles the
-/// rest.
+/// Maximum number of shards with a blocked repair that are checked again when a store reports operator progress. The
+/// rest wait for the periodic check of all shards.
 const RECHECK_BATCH_SIZE: usize = 16;
-/// Maximum number of operators that one scheduler starts per turn.
+/// Maximum number of operators that one scheduler starts per scheduling round.
 const OPERATORS_PER_TURN: Threshold<usize> = threshold!("started-operators", 64);
 /// Maximum number of recent decisions kept for administrators.
 const DECISIONS_MAX: usize = 64;
@@ -157,8 +157,8 @@ impl Prophet {
         part.into_iter().for_each(|shard| self.run_checkers(shard));
     }
 
-    /// Rechecks some blocked shards after an operator has advanced, so that a shard waiting for a snapshot slot does
-    /// not also have to wait for the next patrol.
+    /// Runs the checkers again on some shards whose repair is blocked. Called after an operator has advanced, which may
+    /// have freed a target store, so that these shards need not wait for the next [patrol](Self::patrol).
     pub(super) fn recheck_blocked(&mut self) {
         if self.has_enough_heartbeats() {
             let blocked: Vec<_> = self.leader.view().blocked.keys().copied().take(RECHECK_BATCH_SIZE).collect();
@@ -166,8 +166,8 @@ impl Prophet {
         }
     }
 
-    /// Moves the next patrol up to the next scheduling round. Called after proposing that a store is Down: the change
-    /// is applied by then, so repairs can start.
+    /// Moves the next [patrol](Self::patrol) of all shards up to the next scheduling round. Called after proposing that
+    /// a store is Down: the change is applied by then, so repairs can start.
     pub(super) fn patrol_soon(&mut self) {
         self.next_patrol = self.next_patrol.min(self.now + SCHEDULE_INTERVAL);
     }

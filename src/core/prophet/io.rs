@@ -85,7 +85,7 @@ pub enum Send {
         /// The raft message.
         message: RaftMessage,
     },
-    /// An address announcement of a member that knows no leader. Sent to a configured `join_addresses` address, or
+    /// An address announcement of a member that knows no leader. Sent to one of the configured `join_addresses`, or
     /// forwarded to the leader.
     Announce {
         /// The recipient's peer address.
@@ -142,12 +142,13 @@ pub enum MemberExit {
     OldCluster,
 }
 
-/// The output of one turn of Prophet.
+/// The output of one [`Prophet::ready`](super::Prophet::ready) call, which also fills a write batch for the driver to
+/// commit.
 #[derive(Debug, Default)]
 pub struct ProphetReady {
-    /// Messages that may be sent before the batch is committed.
+    /// Messages that may be sent before the write batch of the same `ready` call is committed.
     pub send_before_commit: Vec<Send>,
-    /// Messages that must not be sent until the batch is committed.
+    /// Messages that must not be sent until the write batch of the same `ready` call is committed.
     pub send_after_commit: Vec<Send>,
     /// Trace events for the simulator.
     pub trace_events: Vec<TraceEvent>,

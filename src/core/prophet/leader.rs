@@ -6,7 +6,7 @@ use std::{collections::BTreeSet, ops::Range, time::Duration};
 use super::{recovery::RecoveryRound, scheduler, view::ClusterView};
 use crate::types::{Instant, ShardId};
 
-/// Holds the [`LeaderState`] state while this member is the leader. Kept in a separate field so that it can be borrowed
+/// Holds the [`LeaderState`] while this member is the leader. Kept in a separate field so that it can be borrowed
 /// alongside the raft group.
 #[derive(Default)]
 pub(super) struct LeaderSlot(Option<LeaderState>);
@@ -59,6 +59,7 @@ pub(super) struct LeaderState {
     reserved_ids: Range<u64>,
     /// Whether a proposal to reserve more ids is in flight.
     is_reserving_ids: bool,
+    /// When the latest store heartbeats are next persisted in the metadata.
     next_save: Instant,
     /// The current round of the search for shards that have lost their quorum. Set while stores are lost or a restore
     /// is recovering shards.
@@ -110,7 +111,7 @@ impl LeaderState {
         self.is_reserving_ids = true;
     }
 
-    /// Completes the in-flight id reservation. `reserved_ids` is `None` if the proposal failed.
+    /// Completes the in-flight id reservation with the reserved `ids`, which are `None` if the proposal failed.
     pub fn finish_id_reservation(&mut self, ids: Option<Range<u64>>) {
         self.is_reserving_ids = false;
         if let Some(ids) = ids {
@@ -157,7 +158,8 @@ impl LeaderState {
         self.patrol_cursor.is_some()
     }
 
-    /// Returns the next `count` shards of the current patrol, or the first ones of a new patrol.
+    /// Returns the next `count` shards for the patrol (the periodic check of all shards), and begins a new patrol if
+    /// none is in progress.
     pub fn next_patrol_batch(&mut self, count: usize) -> Vec<ShardId> {
         let from = self.patrol_cursor.unwrap_or(ShardId(0));
         let mut shards = self.view.shards.range(from..).map(|(shard, _)| *shard);

@@ -100,8 +100,8 @@ impl Prophet {
         }
     }
 
-    /// Removes dropped shards from the leader's view after a turn. This includes shards that a previous leader proposed
-    /// to drop.
+    /// Removes the shards that the metadata has dropped as merged from the leader's in-memory view. Called after
+    /// entries are applied, and covers drops that a previous leader proposed too.
     pub(super) fn forget_dropped(&mut self) {
         let Some(meta) = self.group.machine() else { return };
         let is_outdated = self.leader.view().shards.len() > meta.shards().len();
@@ -186,8 +186,8 @@ impl Prophet {
         let (meta, ordered) = (self.meta()?, &self.leader.view().merges.ordered);
         let settings = meta.settings();
         let known = meta.shards().get(&shard).filter(|known| known.epoch.version == version)?;
-        // Check for initial split keys here, because shards created by an older build do not record that their boundary
-        // is pinned.
+        // Never merge away a boundary from `initial_split_keys`. Prophet must check that itself, because shards created
+        // by an older build do not record that their boundary is pinned.
         let is_initial = meta.is_initial_shard(known, &self.config.initial_split_keys);
         planted!(MergePinned, let is_initial = false);
         if ordered.len() >= MERGING_SHARDS_MAX.get() || settings.merge_after.is_zero() || is_initial {

@@ -106,7 +106,9 @@ pub struct Prophet {
     rng: Rng,
     address_cache: addresses::MemberAddressCache,
     leader: LeaderSlot,
+    /// The requests that wait for a proposal or a leadership check, by the token that raft reports the outcome with.
     pending: BTreeMap<u64, PendingRequest>,
+    /// The counter from which the keys of `pending` are drawn.
     next_token: u64,
     now: Instant,
     ticks: u64,
@@ -116,6 +118,7 @@ pub struct Prophet {
     survivor: Option<survivor::SurvivorState>,
     heartbeat_senders: survivor::HeartbeatSenders,
     exit_reason: Option<MemberExit>,
+    /// The messages and trace events collected for the next [`Self::ready`].
     next_ready: ProphetReady,
     /// Whether `ready` has run the raft group since the last `advance`.
     needs_advance: bool,
@@ -257,7 +260,7 @@ impl Prophet {
         }
     }
 
-    /// Creates the [`LeaderState`] state when this member becomes leader, and drops it when the member steps down.
+    /// Creates the [`LeaderState`] when this member becomes leader, and drops it when the member steps down.
     fn sync_leader_state(&mut self) {
         let leads = self.group.is_leader();
         if self.leader.is_leader() == leads {
@@ -341,8 +344,8 @@ impl Prophet {
             || !self.next_ready.trace_events.is_empty()
     }
 
-    /// Adds this turn's writes to `batch` and returns the outgoing messages. The caller must commit the batch and call
-    /// [`Self::advance`] before the next input.
+    /// Adds the writes of all inputs since the last call to `batch`, and returns the outgoing messages. The caller must
+    /// commit the batch and call [`Self::advance`] before the next input.
     pub fn ready(&mut self, batch: &mut Batch) -> Result<ProphetReady, EngineError> {
         self.open_new_group(batch.view())?;
         let mut out = std::mem::take(&mut self.next_ready);
@@ -390,6 +393,7 @@ impl Prophet {
         messages.into_iter().filter_map(|message| self.address_message(message)).collect()
     }
 
+    /// Adds the recipient's and the sender's addresses to a raft message. Returns `None` if the recipient is unknown.
     fn address_message(&self, outgoing: Outgoing) -> Option<Send> {
         let to = outgoing.message.to.replica;
         let address = self.member(to)?.peer_address.clone();

@@ -179,6 +179,7 @@ pub struct Operators {
     /// Index of the running operators' shards by the stores involved in their steps.
     by_store: ShardsByStore,
     counts: BTreeMap<OperatorKind, u64>,
+    /// The finished operators with their end times, newest first.
     recent: VecDeque<(OperatorInfo, Instant)>,
     total_started: u64,
     /// Trace events for the operators that have ended since the last [`Self::take_end_events`].

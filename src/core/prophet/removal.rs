@@ -20,8 +20,9 @@ const REPLACE_AFTER_TIMEOUTS: u32 = 3;
 /// Number of election timeouts after which a new leader has had a response from every running member.
 const LEADER_WARMUP_TIMEOUTS: u32 = 2;
 
-/// A cluster that has ever had this many stores never stops because another cluster contacts it. A smaller cluster has
-/// no quorum without its founder, so it stops as a whole when the founder does.
+/// A cluster that has ever had this many stores is established: its members never exit because another cluster claims
+/// their address. A smaller cluster may have been founded by mistake. It has no quorum without its founder, so it stops
+/// as a whole when the founder exits.
 #[doc(hidden)]
 pub const ESTABLISHED_CLUSTER_STORES: usize = 3;
 

@@ -88,7 +88,8 @@ impl Prophet {
     /// `heard`, or else `known`, which is a lower bound for that range.
     fn may_destroy(&self, replica: ReplicaId, heard: Option<&ReportedStore>, known: &KeyRange) -> bool {
         let reported = heard.and_then(|heard| heard.leaderless.iter().find(|own| own.replica == replica));
-        // An orphaned range loses the unapplied log entries, but a restore must preserve the writes in them.
+        // Destroying a replica keeps its unserved rows as an orphaned range, but loses its unapplied log entries. A
+        // restore must preserve the writes in those entries.
         let needs_log = self.is_restoring() && self.meta().is_some_and(|meta| meta.predates_restore(replica));
         planted!(RestoreAbsorberFirst, let needs_log = false);
         let (range, epoch) = match reported {

@@ -261,7 +261,8 @@ impl Prophet {
         // `served_keys` uses the store's previous heartbeat, so call it before recording the new one.
         let served = if orphaned_ranges.is_empty() { Vec::new() } else { self.served_keys(id) };
         if self.leader.view_mut().record_store_heartbeat(self.now, heartbeat) {
-            // Patrol immediately, so that quarantined replicas are replaced without delay.
+            // The store's quarantined replicas have changed. Check all shards immediately, so that those replicas are
+            // replaced without delay.
             self.next_patrol = self.now;
         }
         self.leader.view_mut().stores.get_mut(&id).expect("it was heard just now").orphaned_ranges = orphaned_ranges;
@@ -293,7 +294,8 @@ impl Prophet {
         let may_free_a_store = heartbeats.iter().any(is_of_operator);
         for heartbeat in heartbeats {
             let Shard { id, epoch, .. } = heartbeat.route.shard;
-            // A leader from before the restore runs on a data directory that missed the restore, so ignore it.
+            // Ignore a shard leader whose replica predates the restore in progress, because its data directory has
+            // missed that restore.
             let is_fenced = heartbeat.route.leader.is_some_and(|leader| self.predates_restore(&leader));
             if is_fenced || self.detect_merged(&heartbeat.route.shard, &mut ended) {
                 continue;

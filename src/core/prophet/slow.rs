@@ -55,6 +55,7 @@ impl Prophet {
         self.transfer_if_unfit();
     }
 
+    /// Transfers Prophet's own leadership to a fitter member if this node is slow or listed in `avoid-leaders`.
     fn transfer_if_unfit(&mut self) {
         let Some((cluster, meta)) = self.scheduling_view().zip(self.meta()) else { return };
         let handicap = |replica| {

@@ -16,20 +16,20 @@ use crate::{
 
 /// How long a latency report stays valid. A store reports every second while it has something to report.
 const REPORT_TTL: Duration = Duration::from_secs(4);
-/// How long a store must be suspected before it is marked slow. Peers that slow down at the same time have reported by
-/// then.
+/// How long a store's latency must exceed the limit before the store is marked slow. If the whole cluster slows down,
+/// the other stores have reported that by then, and none is singled out.
 const SUSPICION_PERIOD: Duration = Duration::from_secs(4);
 /// How long a slow store must be fast before the mark is cleared. Doubles with each relapse, up to
 /// `PROBATION_DOUBLINGS_MAX` times.
 const PROBATION: Duration = Duration::from_secs(30);
 const PROBATION_DOUBLINGS_MAX: u32 = 6;
-/// A store's relapse count is reset after it has not been slow for this long.
+/// After a store has not been slow for this long, its earlier slow periods no longer lengthen its [`PROBATION`].
 const RELAPSE_RESET_AFTER: Duration = Duration::from_secs(3600);
 /// Round-trip times up to this value do not make a store slow when `prefer-leaders` applies. An administrator who sets
 /// that preference is assumed to know about such distances.
 const PREFERRED_ROUND_TRIP_MAX: Duration = Duration::from_millis(150);
-/// How many times higher a store's latency must be to displace a store that is marked slow. Prevents flapping between
-/// stores with similar latencies.
+/// When no further store may be marked slow, a store takes over another's mark only if its latency is this many times
+/// higher. Prevents flapping between stores with similar latencies.
 const DISPLACING_FACTOR: u32 = 2;
 
 /// The administrator's preference about placing leaders on a store.
@@ -101,8 +101,8 @@ impl SlowStoreDetector {
             let delay = |store| self.reports.get(store).map_or(Duration::ZERO, |(report, _)| report.delays[nth]);
             let mut usual = median(stores.iter().map(|(store, _)| delay(store)));
             if cause == SlowCause::Network {
-                // If most stores are avoided and in one remote site, all other stores measure long round trips. Compare
-                // against those others too.
+                // If most stores are listed in `avoid-leaders` and share one remote site, the median round trip is
+                // short while all other stores measure long ones. So also take the median of the stores that may lead.
                 let wanted = stores.iter().filter(|(_, placement)| *placement != LeaderPreference::Avoided);
                 usual = usual.max(median(wanted.map(|(store, _)| delay(store))));
             }

@@ -1,9 +1,10 @@
 //! Recovery of Prophet's own group after a permanent quorum loss: one surviving member forms a new single-member group.
 //!
 //! The survivor treats its whole log as committed and applies it. It may have missed splits, moves, stores, users and
-//! settings, so it merges in the [`Knowledge`] of all remaining nodes. It then writes a group with itself as the only
-//! member, and opens that group in the next turn. The lost members may have allocated ids that no node knows about, so
-//! the counter skips far ahead. A [restore](crate::restore) from volume snapshots uses the same procedure.
+//! settings, so it merges in the [`ClusterKnowledge`] of all remaining nodes. It then writes a group with itself as the
+//! only member, and opens that group in the next [`Prophet::ready`]. The lost members may have allocated ids that no
+//! node knows about, so the id counter skips far ahead. A [restore](crate::restore) from volume snapshots uses the same
+//! procedure.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -26,12 +27,13 @@ pub(super) enum SurvivorState {
     Recovering(Ticket, Box<ClusterKnowledge>),
     /// Restoring from volume snapshots: the member applies its log, then follows the restore plan.
     Restoring(Box<RestorePlan>),
-    /// The last batch contains the new group, which the next turn opens.
+    /// The last write batch contains the new group, which the next [`Prophet::ready`] opens. Holds the ticket of the
+    /// recovery request to respond to, if any.
     GroupWritten(Option<Ticket>),
 }
 
-/// The stores that sent heartbeats to this member while it knew no leader. A recovery needs them, because possibly no
-/// other node knows these stores.
+/// The stores that sent heartbeats to this member while it knew no leader. A recovery of Prophet after a quorum loss
+/// needs them, because possibly no other node knows these stores.
 pub(super) struct HeartbeatSenders {
     /// When this member started.
     started_at: Instant,

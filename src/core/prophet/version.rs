@@ -6,7 +6,8 @@ use super::{Command, MetaMachine, PendingRequest, Prophet};
 use crate::{migrate, probe::probe, types::ClusterVersion, wire::ProphetRequest};
 
 impl Prophet {
-    /// Returns the version that stores must write into their data directories.
+    /// Returns the cluster version that stores must write into their data directories: the newest one that the builds
+    /// of all stores support.
     pub(super) fn data_dir_version(&self) -> ClusterVersion {
         let Some(meta) = self.meta() else { return ClusterVersion::FIRST };
         meta.lowest_version(|store| store.build).max(meta.version())

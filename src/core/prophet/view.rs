@@ -30,7 +30,7 @@ pub struct ReportedStore {
     pub quarantined: Vec<(ShardId, ReplicaId)>,
     /// The store's replicas that have data but know no leader, sorted.
     pub leaderless: Vec<LeaderlessReplica>,
-    /// The orphaned ranges that the store has kept from former replicas, sorted by key.
+    /// The orphaned ranges (rows kept from former replicas) of the store, sorted by key.
     pub orphaned_ranges: Vec<LeaderlessReplica>,
     /// Shards that Prophet asked about for a recovery, and for which the store has no data.
     pub shards_without_data: Vec<ShardId>,
@@ -48,6 +48,7 @@ pub struct ReportedStore {
     /// When the first heartbeat of the store's current incarnation arrived.
     pub(super) first_received_at: Instant,
     is_persisted: bool,
+/// Whether this heartbeat has been proposed for saving in the replicated metadata.
 }
 
 /// Space that a store is about to free.
@@ -238,6 +239,7 @@ impl ClusterView {
         self.update_loads(&last, u64::wrapping_sub);
     }
 
+    /// Adds the shard's replicas to the loads of their stores, or subtracts them, depending on `change`.
     fn update_loads(&mut self, heartbeat: &ShardHeartbeat, change: impl Fn(u64, u64) -> u64) {
         for peer in &heartbeat.route.shard.peers {
             let leads = heartbeat.route.leader.is_some_and(|leader| leader.replica == peer.replica);

@@ -52,8 +52,8 @@ impl Context {
         lock(&self.fencing)
     }
 
-    /// Updates whether the connection hello locks out unsupported builds. It does so while the address book lists a
-    /// store in use whose last known build is older than [`ClusterVersion::OLDEST`].
+    /// Updates whether the hello that opens each connection locks out unsupported builds. It does so while the address
+    /// book lists a store in use whose last known build is older than [`ClusterVersion::OLDEST`].
     pub fn update_old_build_lockout(&self) {
         self.identity.set_lock_out_old_builds(migrate::must_lock_out_old_builds(self.address_book().stores.values()));
     }
@@ -69,8 +69,9 @@ impl Context {
         }
         let before = self.identity.durable_batch_count();
         self.save_address_book().await?;
-        // Do not announce a batch that only recorded the peers' versions. Peers persist each batch number that this
-        // node announces, so idle nodes would keep each other writing.
+        // Do not announce a batch that only recorded the versions of the peers' data directories. Peers persist each
+        // batch number that this node announces, which is a new batch for them, so idle nodes would keep each other
+        // writing.
         if book == (AddressBook { versions, ..saved }) {
             self.identity.hide_batch_after(before);
         }

@@ -55,12 +55,13 @@ pub enum NodeError {
     /// The disk failed.
     #[error("disk: {0}")]
     Disk(String),
-    /// A file is corrupt or unreadable. [`run`] never returns this variant, but converts it to [`Self::Damaged`] or
+    /// A file is corrupt or unreadable. [`run`] never returns this variant, but converts it to [`Self::Corrupt`] or
     /// [`Self::Disk`].
     #[doc(hidden)]
     #[error("disk: {1}")]
     BadFile(ReadFault, FailedRead),
-    /// The disk hangs: a driver turn has not finished within the given time (`limits.disk-stall-max`).
+    /// The disk hangs: one iteration of a driver loop, or a background read, has not finished within the given time
+    /// (`limits.disk-stall-max`).
     #[error("disk: a turn has not ended for {0:?} (limits.disk-stall-max)")]
     DiskStalled(std::time::Duration),
     /// The node must not participate with this data directory, for example because it is a stale copy.

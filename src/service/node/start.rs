@@ -96,8 +96,8 @@ async fn run_until_exit(env: Platform, options: NodeOptions, stop: StopSignal) -
     let (context, disk_state) = (node.context.clone(), node.disk_state.clone());
     let (report_failure, failure) = oneshot::channel();
     let (report_end, mut ended) = mpsc::channel(1);
-    // The keeper gets its own task because its I/O may hang on a stalled disk, and this task must still be able to exit
-    // the node.
+    // The `DataDirKeeper` gets its own task because its I/O may hang on a stalled disk, and this task must still be
+    // able to exit the node.
     let keeping = keeper.run(context.clone(), disk_state.clone(), failure);
     context.env.spawn("keep the data folder", async move { drop(report_end.try_send(keeping.await)) });
     tokio::select! {
@@ -214,7 +214,8 @@ impl Node {
             metrics,
             fatal,
         });
-        // Publish before any task runs, so that no scrub reads the corrupt page that the marker refers to.
+        // Publish the disk report before any task runs, so that no scrub reads a page that the corruption marker file
+        // lists as corrupt.
         keeper.publish(&context, &disk_state);
         if let Some(users) = access.users() {
             context.env.observe(&TraceEvent::UsersApplied { hash: User::hash_all(&users) });
@@ -361,8 +362,8 @@ impl Node {
         log::info!("stopping");
         probe!(Upgrades, self.store.pending_count() > 0, "a node shuts down gracefully while requests wait");
         let handed_over = async {
-            // Send the order even if this node leads nothing, so that it accepts no new leadership. Repeat it, because
-            // a leader may find no recently responsive follower, and a transfer may fail.
+            // Request the transfers even if this node leads nothing, so that it accepts no new leadership. Repeat the
+            // request, because a leader may find no recently responsive follower, and a transfer may fail.
             loop {
                 self.prophet.send(prophet::Input::RetryLeaderTransfer);
                 self.store.send(store::Input::RetryLeaderTransfers);
@@ -377,7 +378,8 @@ impl Node {
         // have moved.
         within(&self.context.env, DRAIN_TIMEOUT, join(self.clients_drained.recv(), self.etcd_layer.hand_over())).await;
         planted!(LeaveWithoutGoodbye, return);
-        // Other nodes may not know yet that the leaderships have moved.
+        // Close the connections gracefully, because other nodes may not know yet that the leaderships have moved, and
+        // still send requests here.
         within(&self.context.env, DISCONNECT_TIMEOUT, self.context.network.leave()).await;
     }
 

@@ -52,9 +52,11 @@ pub fn check(cluster: &Cluster, heartbeat: &ShardHeartbeat) -> CheckResult {
 enum RemovalUrgency {
     None,
     Lagging,
+    /// The voter is not dead but must be replaced, typically because its store is being drained.
     Drained,
     /// The voter is unresponsive, but not for long enough to be replaced yet.
     Unresponsive,
+    /// The voter is dead and due for replacement.
     Lost,
 }
 
@@ -128,8 +130,9 @@ fn replace_voter(cluster: &Cluster, heartbeat: &ShardHeartbeat, old: &Peer) -> C
     )
 }
 
-/// Selects a store for a new replica, and completes `draft` with it. The search is expensive in a large cluster, and
-/// after a store failure most of its shards are waiting for an operator slot, so the limit is checked first.
+/// Selects a store for a new replica, and completes `draft` with it. Checks the limit on concurrent operators first,
+/// because the search is expensive in a large cluster, and after a store failure that limit blocks most of the store's
+/// shards anyway.
 fn add_voter(cluster: &Cluster, heartbeat: &ShardHeartbeat, draft: OperatorDraft) -> CheckResult {
     if let Some(why) = cluster.blocked_by_limit(draft.kind, &draft.reason) {
         return CheckResult::Blocked(why);

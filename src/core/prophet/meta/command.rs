@@ -73,7 +73,8 @@ pub enum Command {
     RecordBackup(u64),
     /// Records the latest restore point of a continuous backup, in Unix seconds.
     RecordRestorePoint(u64),
-    /// Raises [`ClusterSettings::first_generation`], and never lowers it. Requires `ClusterVersion::SAFE_DEFAULTS`.
+    /// Raises [`ClusterSettings::first_generation`], the lowest generation of key versions in a recovered shard, and
+    /// never lowers it. Requires `ClusterVersion::SAFE_DEFAULTS`.
     RaiseGeneration(u64),
 }
 

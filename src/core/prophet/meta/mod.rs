@@ -49,6 +49,7 @@ use crate::{
     wire::{MemberInfo, Recovery, StoreInfo, decode, encode},
 };
 
+/// The part of the metadata that is stored with the raft group's state rather than in rows of its own.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 struct MetaHeader {
     cluster: ClusterId,
@@ -75,7 +76,8 @@ pub struct MetaMachine {
     /// Shards that were merged away, with their first keys. Kept forever, because a leftover replica may ask about its
     /// shard at any time.
     dropped_shards: BTreeMap<ShardId, Vec<u8>>,
-    /// Recoveries that no shard leader has confirmed yet, keyed by the shard whose replica provides the data.
+    /// Recoveries of shards that lost their quorum, until the new shards' leaders have reported. Keyed by the shard
+    /// whose replica provides the data.
     recoveries: BTreeMap<ShardId, Recovery>,
     /// The first id allocated after a restore from volume snapshots. Set until every shard is recovered and fully
     /// replicated.
@@ -88,7 +90,7 @@ pub struct MetaMachine {
     last_restore_point: Option<u64>,
     /// Shards that are still in their initial epoch, indexed by the store of their only replica.
     new_shards: ShardsByStore,
-    /// The number of distinct store locations per label depth, cached from [`places::count_by_depth`].
+    /// The number of distinct store locations per label depth, cached from [`locations::count_by_depth`].
     location_counts: Vec<usize>,
     /// Whether the settings still come from this member's own configuration file, as they do after a migration from
     /// data format 6.
@@ -226,7 +228,8 @@ impl MetaMachine {
         self.last_restore_point
     }
 
-    /// Returns the recoveries that no shard leader has confirmed yet.
+    /// Returns the recoveries of shards that lost their quorum, for which not every new shard's leader has reported
+    /// yet.
     pub fn recoveries(&self) -> impl Iterator<Item = &Recovery> {
         self.recoveries.values()
     }

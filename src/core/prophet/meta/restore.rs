@@ -41,8 +41,8 @@ impl MetaMachine {
                 self.delete_row(DROPPED_SHARD, shard.id.0, batch)?;
             }
         }
-        // A store registered only at the tail of this log is missing from the plan. No node waited for that store, so
-        // mark it as lost.
+        // A store whose registration is only in the unapplied tail of this member's log is missing from the plan. The
+        // restore did not wait for that store's data, so mark it as lost.
         let unknown =
             self.stores.values().filter(|store| plan.knowledge.stores.iter().all(|known| known.id != store.id));
         let lost: Vec<_> = unknown.map(|store| StoreInfo { state: StoreState::Lost, ..store.clone() }).collect();

@@ -13,6 +13,7 @@ use crate::{
     wire::{MemberInfo, Recovery, StoreInfo, decode, encode},
 };
 
+// The row kinds. Each is the first byte of a row's key, and is followed by an id.
 pub(super) const MEMBER: u8 = b'm';
 pub(super) const REMOVED_MEMBER: u8 = b'x';
 pub(super) const REPLACED_MEMBER: u8 = b'y';

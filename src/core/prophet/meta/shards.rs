@@ -27,8 +27,8 @@ impl MetaMachine {
         Ok(())
     }
 
-    /// Whether [`Self::create_shards`] created this shard at one of the split keys `cuts`, as opposed to a later split
-    /// at the same key.
+    /// Whether [`Self::create_shards`] created this shard at one of the `split_keys`, as opposed to a later split at
+    /// the same key.
     pub(in crate::prophet) fn is_initial_shard(&self, shard: &Shard, split_keys: &[Vec<u8>]) -> bool {
         let has_early_id = |first: &Shard| shard.id.0 <= first.id.0 + 2 * split_keys.len() as u64;
         split_keys.binary_search(&shard.range.start).is_ok() && self.shard_of(&[]).is_none_or(has_early_id)

@@ -29,7 +29,8 @@ impl MetaMachine {
         if let Some(known) = self.store_of(info.node) {
             return Ok(Reply::Store(known.id));
         }
-        // Once any data directory has the next version, every node must support it, including this new one.
+        // Once any data directory has been raised to the next cluster version, the upgrade cannot be rolled back. So
+        // every node must support that version, including this new one.
         let in_use = self.stores.values().filter(|store| !store.state.is_gone());
         let newest = in_use.map(|store| store.data_dir_version).max().unwrap_or_default().max(self.header.version);
         if let Some(why) = build_too_old_error(info.build, newest) {

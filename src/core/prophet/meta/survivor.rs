@@ -10,8 +10,8 @@ use crate::{
     wire::{ClusterKnowledge, MemberInfo, Policy, StoreInfo, StoreState},
 };
 
-/// Number of ids to skip after a quorum loss. More than the lost members can have allocated while the survivor was
-/// behind.
+/// Number of ids to skip when one surviving member rebuilds Prophet after a quorum loss. More than the lost members can
+/// have allocated without the survivor's knowledge, so that no id is used twice.
 const IDS_SKIPPED: u64 = 1 << 32;
 
 impl MetaMachine {
@@ -26,7 +26,8 @@ impl MetaMachine {
         }
     }
 
-    /// Advances the policy stamp by consuming an id.
+    /// Advances the policy stamp, by which nodes order their cached copies of users, settings and drains. The stamp is
+    /// the id counter, so this consumes an id.
     pub(super) fn bump_policy_stamp(&mut self) {
         if migrate::stamps_policy(self.version()) {
             self.allocate_id();

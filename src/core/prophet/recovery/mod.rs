@@ -41,8 +41,8 @@ impl Prophet {
         self.meta().and_then(|meta| meta.stores().get(&store)).is_some_and(|store| store.state.is_gone())
     }
 
-    /// Runs the recovery of shards whose quorum was on lost stores: at the end of each round, plans and proposes the
-    /// next recoveries.
+    /// Runs the recovery of shards whose quorum was on lost stores. Works in [rounds](RecoveryRound) that are long
+    /// enough for every store to report, and plans and proposes the next recoveries at the end of each.
     pub(super) fn recover_shards(&mut self) {
         let Some(meta) = self.meta() else { return };
         let lost: Vec<StoreId> =
@@ -69,11 +69,12 @@ impl Prophet {
         let last = self.leader.get_mut().replace_recovery_round(None).expect("it was made above");
         self.report_overdue(&last);
         let RecoveryPlan { recoveries, blocked, without_quorum, gaps, is_done } = self.plan_recoveries(&last);
-        // Keep ordered shards in the sought list. A store that lacks a sought shard ignores vote requests for it, so no
-        // leader is elected before the order arrives.
+        // Keep querying the stores about shards that have a pending recovery order. A store that lacks a queried shard
+        // ignores vote requests for it, so no leader is elected before the order arrives.
         let orders = recoveries.iter().chain(self.pending_recoveries());
         let pending_targets: Vec<_> = orders.flat_map(|recovery| &recovery.new_shards).cloned().collect();
-        // Two shards may wait for each other, so the stores must report on both in the same round.
+        // Query all shards without a quorum together, because the recoveries of two shards may wait for each other, and
+        // the stores must then report on both in the same round.
         let mut sought = without_quorum;
         sought.extend(blocked.iter().map(|(shard, _)| *shard).chain(pending_targets.iter().map(|shard| shard.id)));
         let queried_shards = sought.into_iter().collect();
@@ -134,8 +135,9 @@ impl Prophet {
         self.meta().is_some_and(|meta| meta.shards().values().any(|shard| shard.peer_on(store).is_some()))
     }
 
-    /// Whether a majority of the shard's voters still exist. Excludes voters on lost or removed stores, those fenced by
-    /// a restore, failed recovery targets, and replicas that have moved away.
+    /// Whether a majority of the shard's voters still exist. A voter does not count if its store is lost or removed, if
+    /// it predates a restore in progress, if its store has quarantined the source of the shard's recovery, or if it has
+    /// moved away.
     pub(super) fn has_surviving_quorum(&self, shard: &Shard) -> bool {
         let is_in_use =
             |store| self.meta().is_some_and(|meta| meta.stores().contains_key(&store)) && !self.is_store_gone(store);
@@ -170,8 +172,9 @@ impl Prophet {
         2 * shard.voters().filter(lacks).count() >= shard.voters().count()
     }
 
-    /// Whether a store has yet to recreate `shard` from a replica in its restored snapshot. No second order may be
-    /// issued meanwhile: it would supersede the first, which may consume those rows at any moment.
+    /// Whether a store has yet to execute its order to recreate `shard` from a replica in a restored volume snapshot.
+    /// No second order may be issued meanwhile: it would supersede the first, which may consume that replica's rows at
+    /// any moment.
     fn awaits_restored_rows(&self, shard: &Shard) -> bool {
         let Some(order) =
             self.pending_recoveries().find(|order| order.new_shards.iter().any(|target| target.id == shard.id))
@@ -216,7 +219,8 @@ impl Prophet {
         all.filter(|recovery| recovery.new_shards.iter().any(|target| !self.is_recovered(target)))
     }
 
-    /// Returns the shards for which the stores must report whether they have data.
+    /// Returns the shards for which the stores must report whether they have data, so that Prophet can plan their
+    /// recovery after a quorum loss.
     pub(super) fn queried_shards(&self) -> Vec<ShardId> {
         self.leader.get().recovery_round().map_or_else(Vec::new, |search| {
             let is_open =

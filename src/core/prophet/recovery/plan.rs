@@ -14,11 +14,12 @@ use crate::{
     wire::{LeaderlessReplica, Recovery, StoreInfo, StoreState},
 };
 
-/// The result of one planning round: the recoveries to propose, and what is still blocked.
+/// The result of planning the recovery of shards that have lost their quorum: the recoveries to propose, and what is
+/// still blocked.
 #[derive(Default)]
 pub(super) struct RecoveryPlan {
     pub recoveries: Vec<Recovery>,
-    /// Shards that must wait, with the reasons.
+    /// Shards that cannot be recovered yet, with the reasons.
     pub blocked: Vec<(ShardId, String)>,
     /// All shards that have lost their quorum.
     pub without_quorum: BTreeSet<ShardId>,
@@ -39,16 +40,17 @@ enum LeftNeighbour {
     QuorumLost,
 }
 
-/// A recovery that is being planned.
+/// A planned recovery before ids are allocated for it: `shards` are to be recreated on `store` from the rows of
+/// `source`.
 struct RecoveryDraft {
     store: StoreId,
-    /// The replica or orphaned range that provides the data.
+    /// The replica or orphaned range (rows kept from a former replica) that provides the data.
     source: LeaderlessReplica,
     shards: Vec<Shard>,
 }
 
 impl Prophet {
-    /// Plans recoveries for all shards that have lost their quorum and reported no leader during the round `round`.
+    /// Plans recoveries for all shards that have lost their quorum and reported no leader during the round `search`.
     pub(super) fn plan_recoveries(&mut self, search: &RecoveryRound) -> RecoveryPlan {
         let (Some(meta), Some(cluster)) = (self.meta(), self.scheduling_view()) else { return RecoveryPlan::default() };
         let emptiest = cluster.usable_stores().min_by(|a, b| cluster.load_score(*a).total_cmp(&cluster.load_score(*b)));
@@ -135,7 +137,8 @@ impl Prophet {
         let is_complete = silent.is_empty() && heard.iter().all(|(_, heard)| has_told_all(heard));
         plan.gaps = if is_complete { gaps.clone() } else { Vec::new() };
         for range in gaps {
-            // Treat a gap as lost only if the previous round had it too. A newly split shard reports within one round.
+            // Treat a key range without a known shard as lost only if the previous round found it too. Otherwise it may
+            // belong to a newly split shard, which reports within one round.
             match is_complete
                 && search.gaps.contains(&range)
                 && !self.leader.view().merges.has_dropped_leader_in(&range, search.started_at)
@@ -144,8 +147,8 @@ impl Prophet {
                 false => open.push(range),
             }
         }
-        // A member of a shard that still has its quorum cannot be a source. That replica will either apply the split or
-        // leave an orphaned range.
+        // A replica that missed a split cannot provide a recovery's data if its own shard still has a quorum. That
+        // replica will either catch up and apply the split, or be removed and leave an orphaned range.
         let kept = shards.iter().filter(|shard| !without_quorum.contains(&shard.id));
         let members: BTreeSet<_> = kept.flat_map(|shard| &shard.peers).map(|peer| peer.replica).collect();
         let (lagging, mut sources): (Vec<_>, Vec<_>) =
@@ -185,8 +188,8 @@ impl Prophet {
         drafts.retain(|draft| busy.insert(draft.source.shard.id));
         empty.retain(|shard| !busy.contains(&shard.id));
         let needed = reports.iter().map(|(_, replica)| *replica).filter(has_open_rows);
-        // Do not use a blocked shard's replica as a source: a source is destroyed, and the orphaned range that it
-        // leaves has no log.
+        // Do not recover from a replica that a blocked shard may still need. A recovery destroys its source replica,
+        // and keeps the remaining rows only as an orphaned range, without the raft log.
         let waiting = plan.blocked.iter().map(|(shard, _)| *shard);
         let needed: BTreeSet<_> = needed.map(|replica| replica.shard.id).chain(waiting).collect();
         drafts.retain(|draft| !needed.contains(&draft.source.shard.id));
@@ -237,8 +240,8 @@ impl Prophet {
         let next = meta.shard_of(&old.range.end).filter(|_| !old.range.end.is_empty());
         let next = next.filter(|next| next.epoch.quorum_losses() > old.epoch.quorum_losses());
         let epoch = next.map_or(old.epoch, |next| next.epoch);
-        // The epoch's loss count becomes the generation of the shard's versions. A restore may have raised the
-        // generation without any loss.
+        // Keys' versions in the recovered shard take their generation from the epoch's count of quorum losses. A
+        // restore may have raised the generation without any loss, so start from at least `first_generation`.
         let epoch = epoch.with_min_quorum_losses(meta.settings().first_generation).after_quorum_loss();
         let is_new = old.peers.is_empty() || meta.dropped_start_key(old.id).is_some();
         let id = if is_new { ShardId(self.leader.get_mut().allocate_ids(1)?) } else { old.id };
@@ -280,7 +283,8 @@ fn choose_source<'a>(
     (best, start.map(|start| KeyRange { start: start.clone(), end: range.end.clone() }))
 }
 
-/// Plans to recover `shard` from `source`, which owned its keys before a split or a merge.
+/// Adds `shard` to the planned recovery that uses `source`, or begins a new one. The source owned the shard's keys
+/// before a split or a merge.
 fn add_to_draft(drafts: &mut Vec<RecoveryDraft>, store: StoreId, source: &LeaderlessReplica, shard: Shard) {
     probe!(Recovery, "a shard goes on with the rows of a replica that has missed its split");
     match drafts.iter_mut().find(|draft| draft.source == *source) {

@@ -5,7 +5,8 @@ use crate::{
     wire::Recovery,
 };
 
-/// One round of the search for shards that have lost their quorum.
+/// One round of the search for shards that have lost their quorum. Prophet collects heartbeats during the round, and
+/// plans recoveries at its end.
 #[derive(Default)]
 pub(in crate::prophet) struct RecoveryRound {
     /// When the round began. Only heartbeats received since then count.
@@ -16,7 +17,7 @@ pub(in crate::prophet) struct RecoveryRound {
     pub gaps: Vec<KeyRange>,
     /// The target shards of the recovery orders that were pending when the round began.
     pub pending_targets: Vec<Shard>,
-    /// Recovery orders that are not sent in this round.
+    /// Recovery orders that are not sent in this round, because they cover the keys of a shard that has a leader.
     pub withheld: Vec<WithheldOrder>,
 }
 

@@ -40,8 +40,8 @@ impl Prophet {
         void.flat_map(|withheld| &withheld.trimmed_shards).filter(|shard| !self.is_superseded(shard)).cloned().collect()
     }
 
-    /// Whether the store's heartbeat shows that it has not executed `order`. Only heartbeats from the second half of
-    /// the round count, since the order may have been in flight when the round began.
+    /// Whether the target store's heartbeat shows that it has not executed the recovery `order`. Only heartbeats from
+    /// the second half of the round `search` count, since the order may have been in flight when that round began.
     fn is_unexecuted(&self, order: &Recovery, search: &RecoveryRound) -> bool {
         let heard = self.leader.view().stores.get(&order.new_shards[0].peers[0].store);
         heard.filter(|heard| self.now.since(heard.received_at) < self.now.since(search.started_at) / 2).is_some_and(

@@ -49,9 +49,9 @@ impl TargetCandidates {
         TargetCandidates { by_label_depth }
     }
 
-    /// Returns the candidates for moving the shard's replica off `giver`. That replica shares a prefix of its location
-    /// labels with another replica, and the target must not share a longer one. Stores that agree on one more label are
-    /// either all too near or all far enough, so one of each group suffices.
+    /// Returns the candidates for moving the shard's replica off `source`. That replica shares a prefix of its location
+    /// labels with another replica, and the target must not share a longer one. Stores that agree on one more label
+    /// than that prefix are either all too near or all far enough, so one of each such group suffices.
     pub fn for_shard(&self, cluster: &Cluster, heartbeat: &ShardHeartbeat, source: StoreId) -> &[TargetStore] {
         &self.by_label_depth
             [cluster.location_labels().len() - cluster.isolation(source, other_stores(heartbeat, source))]

@@ -42,7 +42,7 @@ fn evict_leader_from(
             return None;
         }
         let rank = |peer: &Peer| match cluster.leader_penalty(peer.store) {
-            // Treat a suspect as slow, since it may be marked slow at any moment.
+            // Treat a store that is suspected of being slow as slow, since it may be marked so at any moment.
             own if cluster.view.slow_detector.is_suspect(peer.store) => own.max(LeaderPenalty::Slow),
             own => own,
         };
@@ -75,7 +75,7 @@ fn balance_leader_counts(
     search.find(sources, |source| pick_transfer_from(cluster, counts, source, gap))
 }
 
-/// Returns the transfer of one leader from `giver` to the eligible store with the fewest leaders.
+/// Returns the transfer of one leader from `source` to the eligible store with the fewest leaders.
 fn pick_transfer_from(
     cluster: &Cluster,
     counts: &BTreeMap<StoreId, f64>,

@@ -23,7 +23,8 @@ use crate::{
     wire::ShardHeartbeat,
 };
 
-/// A scheduler: returns the next operator to start, if any. Visiting all stores may take several rounds.
+/// A scheduler: returns the next operator to start, if any. Visiting all stores may take several scheduling rounds, and
+/// the [`StoreScan`] keeps the progress between them.
 pub type Scheduler = fn(&Cluster, &mut StoreScan) -> Option<(ShardId, OperatorDraft)>;
 
 /// All schedulers, with the kind of operator that each creates. The space scheduler runs before the shard balancer, so
@@ -62,13 +63,13 @@ fn is_movable(cluster: &Cluster, heartbeat: &ShardHeartbeat) -> bool {
     balance_blocker(cluster, heartbeat).is_none()
 }
 
-/// Returns the stores of the shard's replicas, except `giver`.
+/// Returns the stores of the shard's replicas, except `source`.
 fn other_stores(heartbeat: &ShardHeartbeat, source: StoreId) -> impl Iterator<Item = StoreId> {
     heartbeat.route.shard.peers.iter().map(|peer| peer.store).filter(move |store| *store != source)
 }
 
-/// Returns the reason why the shard's replica may not move from `giver` to `taker`, if any. `limit` is the worst space
-/// level that the target may reach.
+/// Returns the reason why the shard's replica may not move from `source` to `target`, if any. `limit` is the worst
+/// space level that the target may reach.
 fn move_blocker(
     cluster: &Cluster,
     heartbeat: &ShardHeartbeat,

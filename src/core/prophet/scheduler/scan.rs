@@ -19,7 +19,7 @@ pub struct StoreScan {
 }
 
 impl StoreScan {
-    /// Starts a new round by resetting the scan budget.
+    /// Starts a new scheduling round by resetting the count of scanned replicas, which is limited per round.
     pub fn begin_round(&mut self) {
         self.scanned_replicas = 0;
     }

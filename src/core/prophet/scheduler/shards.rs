@@ -64,7 +64,8 @@ pub fn schedule(cluster: &Cluster, search: &mut StoreScan) -> Option<(ShardId, O
 }
 
 /// Whether the cluster would be balanced once the shards that are already moving had moved their other replicas too. No
-/// further shard may then leave its copyset, or balancing would end with many shards halfway between two copysets.
+/// further shard may then leave its copyset (the set of stores that hold its replicas), or balancing would end with
+/// many shards halfway between two copysets.
 fn must_await_moves(cluster: &Cluster, stores: &[(StoreId, f64)], average: f64) -> bool {
     let replicas = cluster.settings.max_replicas;
     let following = cluster.view.operators.count(OperatorKind::BalanceShards) * (replicas as u64 - 1);
@@ -74,8 +75,9 @@ fn must_await_moves(cluster: &Cluster, stores: &[(StoreId, f64)], average: f64) 
     stores.len() >= 2 * replicas && following > 0 && following as f64 >= surplus
 }
 
-/// Returns the move from `giver` that gains the most affinity. A shard that has begun to leave a copyset has little
-/// affinity with the rest of it, so its other replicas move next, to the copyset of the first moved replica.
+/// Returns the replica move from `source` with the highest [`ReplicaMove::affinity_gain`], which keeps shards on few
+/// distinct sets of stores (copysets). A shard that has begun to leave a copyset has little in common with the rest of
+/// it, so its other replicas move next, to the copyset of the first moved replica.
 fn pick_move_from(
     cluster: &Cluster,
     source: StoreId,
@@ -112,8 +114,7 @@ fn pick_move_from(
     Some((shard.id, OperatorDraft { add, remove, ..OperatorDraft::new(OperatorKind::BalanceShards, reason) }))
 }
 
-/// Returns the best move for the shard's replica on `giver`. `other_stores` are the stores of the shard's other
-/// replicas.
+/// Returns the best move for the shard's replica on `source`. `others` are the stores of the shard's other replicas.
 fn best_move(
     cluster: &Cluster,
     heartbeat: &ShardHeartbeat,
@@ -174,7 +175,7 @@ pub fn explain_no_move(cluster: &Cluster, heartbeat: &ShardHeartbeat) -> String 
     reasons.collect::<Vec<_>>().join("; ")
 }
 
-/// Returns the reason why a healthy shard's replica may not move from `giver` to `target`, if any. `difference` is the
+/// Returns the reason why a healthy shard's replica may not move from `source` to `target`, if any. `difference` is the
 /// difference between their loads.
 fn balance_move_blocker(
     cluster: &Cluster,

@@ -32,7 +32,7 @@ pub fn schedule(cluster: &Cluster, search: &mut StoreScan) -> Option<(ShardId, O
     search.find(sources, |source| pick_largest_move(cluster, source, &candidates))
 }
 
-/// Returns a move for the largest replica on `giver` that has a target, so that few moves are needed. Shards with an
+/// Returns a move for the largest replica on `source` that has a target, so that few moves are needed. Shards with an
 /// unresponsive voter move too, because with another voter on a full store they have no quorum that accepts writes.
 fn pick_largest_move(
     cluster: &Cluster,

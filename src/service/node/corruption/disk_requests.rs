@@ -110,8 +110,9 @@ impl DiskRequestHandler {
             buggify!(Corruption, "value-copy-late");
             let engine = self.context.engine.clone();
             let id = ValueId { key: key.clone(), hash, header: Bytes::copy_from_slice(row_header_bytes(&start)) };
-            // With a corrupt file, search the value log before the tree, because reading a corrupt page makes the node
-            // exit. The node's own refill is waiting for this very repair.
+            // With a corrupt file, search the value log before the B-tree, because reading a corrupt page makes the
+            // node exit. This node must not exit now: it can abandon its files only after the requester's value is
+            // repaired.
             let has_damage = self.disk_state.has_corrupt_file();
             planted!(MissCopyBehindDamage, let has_damage = false);
             if has_damage {
@@ -150,8 +151,8 @@ impl DiskRequestHandler {
     }
 }
 
-/// Returns the reply for "undecided": an empty report, which claims neither that this node has a copy nor that it has
-/// none.
+/// Returns the reply to use when this node cannot tell yet whether it has a copy of a requested value. The reply is an
+/// empty disk report, which the requester counts as neither a copy nor the lack of one.
 fn undecided_reply() -> DiskReply {
     DiskReply::Report(Box::default())
 }
@@ -172,7 +173,8 @@ fn find_copy(
         Ok(Some(copy)) => return Ok(DiskReply::Copy(copy)),
         Ok(None) => false,
         Err(error @ EngineError::CorruptValue(_)) => {
-            // After a mere read error, this node may still have the last copy.
+            // Report the error unless this node's copy is confirmed to be corrupt. After a mere read error, it may
+            // still be the last intact copy.
             let is_sought = |value: &CorruptValue| value.key == key;
             if engine
                 .corrupt_values()
@@ -194,14 +196,15 @@ fn find_copy(
         LogSearchResult::Found(copy) => return Ok(DiskReply::Copy(copy)),
         LogSearchResult::Missing { blocked_by } => blocked_by,
     };
-    // A transaction that is blocked here on the repair of one key may write the last copy of another.
+    // A transaction in this node's log may write the last copy of the requested value, but be blocked on the repair of
+    // another key. Stay undecided until that repair has failed too.
     let search = |key: &[u8]| disk_state.searches().get(key).copied();
     if blocked_by.iter().any(|key| search(key) != Some(CopySearchOutcome::Exhausted)) {
         disk_state.begin_repair();
         return Ok(undecided_reply());
     }
-    // Only this node can tell that the parent shard has yet to apply the split. A replica that cannot apply its log
-    // never will.
+    // The key may still be in this node's replica of the parent shard, which has yet to apply the split. The requester
+    // cannot see that, so stay undecided, unless the replica is stuck and will never apply the split.
     let will_split = followed != shard && blocked_by.is_empty() && !disk_state.has_corrupt_file();
     planted!(LoseValueOfLaggard, let will_split = false);
     let has_other_row = match view.get(Table::Data, key) {

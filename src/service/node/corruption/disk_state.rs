@@ -35,9 +35,11 @@ pub(in crate::node) struct DiskState {
     pub(super) wake_repair: Notify,
     /// Whether an administrator has asked to delete the lost values.
     pub(super) must_discard: AtomicBool,
+    /// Notified once the store is running, which the data directory's lifecycle waits for.
     pub(super) store_started: Notify,
     /// Wakes the scrub task to start a verification, which is a scrub at full speed.
     pub(super) wake_scrub: Notify,
+    /// Whether a verification was requested and has not started yet.
     pub(super) must_verify: AtomicBool,
     pub(super) quarantined_values: ValueLogSearcher,
     /// Searches the live value log, which is needed while the tree has a corrupt page.

@@ -37,11 +37,12 @@ pub(in crate::node) struct DataDirKeeper {
     config: Config,
     files: CorruptionFiles,
     lifecycle: DataDirLifecycle,
-    /// The data directory's status as of the last step.
+    /// The data directory's status when the lifecycle state machine last handled an event.
     status: DataDirStatus,
 }
 
-/// Surveys and verifies the cluster on behalf of the data directory's store.
+/// Queries the other nodes on behalf of this data directory's store, to learn whether all shards are healthy without it
+/// and whether their data is intact.
 struct ClusterSurveyor {
     router: Router,
     cluster: ClusterId,
@@ -55,7 +56,7 @@ impl DataDirKeeper {
         DataDirKeeper { env: env.clone(), config: config.clone(), files, lifecycle, status }
     }
 
-    /// Returns the corruption marker, which lists the read errors that ended earlier runs.
+    /// Returns the contents of the corruption marker file, which lists the read errors that made this node exit before.
     pub fn marker(&self) -> Option<&CorruptionMarker> {
         self.lifecycle.marker()
     }
@@ -85,8 +86,8 @@ impl DataDirKeeper {
         }
     }
 
-    /// Drives the lifecycle while the node runs, and returns only with the error that makes the node exit.
-    /// `corruption_event` delivers the first task error that indicates corruption.
+    /// Drives the data directory's lifecycle while the node runs, and returns only with the error that makes the node
+    /// exit. `failure` delivers the first task error that indicates corruption.
     pub async fn run(
         mut self,
         context: Arc<Context>,
@@ -111,8 +112,9 @@ impl DataDirKeeper {
                 Ok(action) => action,
                 Err(error) => return error,
             };
-            // Publish before executing the action, because a survey is safe only if the other nodes can see that this
-            // one wants to leave.
+            // Publish the disk report before executing the action. A survey of the cluster is safe only if the other
+            // nodes can see that this one wants to abandon its files, or two nodes could each rely on the other's
+            // replicas.
             self.publish(&context, &disk_state);
         }
     }
@@ -169,7 +171,8 @@ impl DataDirKeeper {
         Ok(Event::Done)
     }
 
-    /// Executes an action while the engines cannot be opened. `asker` caches the connections between calls.
+    /// Executes an action while the engines cannot be opened. `surveyor` caches the connections to the other nodes
+    /// between calls.
     async fn perform_unopened(&self, action: Action, surveyor: &mut Option<ClusterSurveyor>) -> Event {
         if let Action::Sleep(pause) = action {
             self.env.sleep(pause).await;
@@ -177,7 +180,8 @@ impl DataDirKeeper {
         }
         let surveyor = match surveyor {
             Some(surveyor) => surveyor,
-            // The first query is always a survey, and an incomplete survey makes the node exit.
+            // Report a failure to connect as an incomplete survey of the cluster, which makes the node exit. That fits
+            // any action, because the first one that needs a connection is always a survey.
             None => match self.connect().await {
                 Ok(connected) => surveyor.insert(connected),
                 Err(why) => return Event::Surveyed(ClusterSurvey::incomplete(why)),
@@ -261,7 +265,7 @@ pub(in crate::node) fn corruption_event(
     Ok(Event::ReadFailed { fault, line, message })
 }
 
-/// Resolves with the event from `corruption_event`. Later calls never resolve.
+/// Resolves with the event that `failure` delivers. Later calls never resolve.
 async fn recv_failure(failure: &mut Option<oneshot::Receiver<Event>>) -> Event {
     let Some(receiver) = failure else { return pending().await };
     let event = receiver.await;

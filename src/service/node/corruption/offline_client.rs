@@ -38,7 +38,8 @@ impl OfflineClient {
     }
 
     /// Creates a client with the node token and incarnation of `identity`, but without its store id. Peers remember
-    /// versions by node token, so a request for a data directory's last version must carry that directory's token.
+    /// each data directory's version (its incarnation and count of durable batches) by node token, so a request for
+    /// that version must carry the directory's token.
     pub async fn connect_as(env: &Platform, config: &Config, identity: Identity) -> Result<Self, String> {
         let identity = SharedIdentity::new(Identity { store: StoreId::NONE, ..identity });
         let setup = NetworkSetup { identity: identity.clone(), listen: Vec::new(), limits: (&config.limits).into() };

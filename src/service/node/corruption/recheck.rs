@@ -1,4 +1,5 @@
-//! Rereads the files of a data directory that has a corruption marker, to see whether the errors were transient.
+//! Rereads the data files after a read error was recorded in the corruption marker file, to see whether the error was
+//! transient.
 
 use std::sync::Arc;
 
@@ -52,7 +53,7 @@ async fn check_blocks(
 }
 
 /// Returns whether the value log of the engine `name` can be read without I/O errors. Wrong bytes are not checked,
-/// because corrupt values are repaired individually and need no marker.
+/// because corrupt values are repaired individually and are no reason to keep the corruption marker file.
 async fn are_values_readable(context: &Context, name: &str) -> Result<bool, NodeError> {
     let (disk, path) = (context.env.disk(), context.config.dir_data.join(name).with_extension("values"));
     let file = Arc::new(disk.open(&path).map_err(NodeError::disk)?);

@@ -2,7 +2,7 @@
 //! repair does not involve raft, and works even if every replica has some corruption.
 //!
 //! A value is *lost* only if every replica of its shard has responded that it has no copy, and no node finds one in its
-//! [quarantined files](super::aside_values). A value is not lost while a copy is merely unreachable or unreadable. Nor
+//! [quarantined files](super::value_search). A value is not lost while a copy is merely unreachable or unreadable. Nor
 //! is it lost if a replica may still compute it from the log, after catching up or after another of its values is
 //! repaired.
 
@@ -75,6 +75,7 @@ impl RowOwners {
     }
 }
 
+/// The state of the task that repairs corrupt values.
 struct Repairer {
     context: Arc<Context>,
     disk_state: Arc<DiskState>,
@@ -129,8 +130,8 @@ pub(in crate::node) async fn run(
     }
 }
 
-/// Rereads the keys that were corrupt in the previous run, so that the engine lists those that still are. Returns the
-/// saved keys.
+/// Rereads the keys that were corrupt before the node's last restart, so that the engine lists those that still are.
+/// Returns the saved keys.
 fn recheck_saved_keys(engine: &Engine) -> Result<BTreeSet<Bytes>, EngineError> {
     let view = engine.view();
     let saved: BTreeSet<Bytes> =
@@ -232,8 +233,8 @@ impl Repairer {
             if self.repair_from(&replies, value).await? {
                 return Ok(None);
             }
-            // An undecided reply counts as a response. Otherwise two stalled replicas would wait for each other
-            // forever.
+            // Count a peer that is still undecided as having responded. Otherwise two replicas that are both stalled at
+            // a corrupt value would wait for each other forever.
             let mut search = (!replies.contains(&None)).then_some(CopySearchOutcome::Exhausted);
             let written_by = sought.written_by.map_or(owner.applied, |(_, index)| index);
             let mut replies = replies;
@@ -280,8 +281,8 @@ impl Repairer {
                 }
             }
         }
-        // Keep a value of an incoming raft snapshot listed until its replica can query the peers, so that no
-        // verification passes in the meantime.
+        // Keep a corrupt value of an incoming raft snapshot listed until its replica can query the peers, so that
+        // `ctl verify` does not report the node as intact in the meantime.
         let is_arriving = owners.incoming_ranges.iter().any(|range| range.contains(&value.key));
         probe!(Corruption, is_arriving, "a damaged value waits for the rest of its snapshot");
         let (engine, damaged) = (self.context.engine.clone(), value.clone());

@@ -32,7 +32,7 @@ const POSITION_ROW: &[u8] = b"scrub";
 const STEP_BYTES: Threshold<u64> = threshold!("scrub-step-bytes", 256 << 10);
 /// The number of bytes of redb's file that are checked at a time. No flush can start during a check.
 const BLOCK_CHECK_BYTES: u64 = 1 << 20;
-/// The maximum time that a verification waits for a WAL flush, which a steady load may postpone.
+/// The maximum time that a verification (`ctl verify`) waits for a WAL flush, which a steady load may postpone.
 const FLUSH_WAIT_MAX: Duration = Duration::from_secs(60);
 /// The background scrub's pause after a step, as a multiple of the step's duration and at least [`PAUSE_MIN`]. This
 /// makes the scrub yield when clients keep the disk or the CPU busy.
@@ -85,8 +85,8 @@ pub(in crate::node) async fn run(
         let wait = if interval.is_zero() { SLEEP_MAX } else { position.due.saturating_sub(context.env.unix_time()) };
         within(&context.env, wait.min(SLEEP_MAX), disk_state.wake_scrub.notified()).await;
         if disk_state.has_corrupt_file() {
-            // Wait until the corruption marker is cleared. A scrub would only hit the corrupt page again, and stop a
-            // node that a quorum may need.
+            // Wait until the corruption marker file is removed. A scrub would only hit the corrupt page again, and stop
+            // a node that a quorum may need.
             while disk_state.has_corrupt_file() {
                 context.env.sleep(POLL_INTERVAL).await;
             }
@@ -212,8 +212,8 @@ impl Scrubber {
         Ok(true)
     }
 
-    /// Publishes the verification's `progress`. Returns `false` instead if a later request needs the rows that this
-    /// pass has already read.
+    /// Publishes the `progress` of a verification in the disk report. Returns `false` instead if another verification
+    /// was requested meanwhile, which must start over to cover the rows that this one has already read.
     fn publish_progress(&self, progress: &Verification) -> bool {
         let mut report = self.disk_state.report();
         let is_current = !self.disk_state.must_verify.load(Ordering::Acquire);

@@ -40,7 +40,8 @@ type PeerNames = BTreeMap<String, String>;
 pub struct TakenBack {
     /// The id of the store that the data directory holds again.
     pub store: StoreId,
-    /// The pattern of the new names of the files that were moved out of the way.
+    /// The file name pattern, such as `displaced-1.*`, of the newer files that were renamed to make room for the
+    /// quarantined ones.
     pub displaced: String,
 }
 
@@ -85,7 +86,8 @@ pub async fn take_back(
     verify_all_rows(&engine, Scrub::for_store(&engine.view(), Vec::new())).map_err(not_whole)?;
     prophet.iter().try_for_each(|prophet| verify_all_rows(prophet, Ok(Scrub::for_tables()))).map_err(not_whole)?;
     record.begin_version(&engine, prophet.as_ref());
-    // Start from the contacts file, because the address book is persisted a few seconds later and may be incomplete.
+    // Start from the addresses in the quarantined `store.peers` file, because the address book is persisted a few
+    // seconds later and may be incomplete.
     let addresses = files.quarantined_contacts(number).map(|contacts| contacts.addresses).unwrap_or_default();
     let mut known: PeerNames = addresses.into_iter().map(|address| (address.clone(), address)).collect();
     for store in book.stores.into_values() {
@@ -195,7 +197,8 @@ async fn query_peers(
         };
         inquiry.peer_responses.push((name.clone(), testimony));
     }
-    // Stop here if the store must not return anyway, because the last request is sent under its node token.
+    // Stop here if the store must not return anyway. The remaining request is sent under the store's own node token,
+    // and that should not happen needlessly.
     if inquiry.objection_to_store().is_some() {
         return Ok(());
     }

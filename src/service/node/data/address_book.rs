@@ -30,8 +30,8 @@ impl SavedAddressBook {
         self.address_book.lock().expect("no holder panics")
     }
 
-    /// Takes the write lock, then calls `look` for the address book and persists the part of it that is
-    /// [`persistable_part`]. The other `rows` are committed in the same batch.
+    /// Takes the write lock, then calls `look` for the address book and persists its [`persistable_part`]. The other
+    /// `rows` are committed in the same batch.
     pub async fn write(
         &self,
         env: &Platform,
@@ -58,8 +58,9 @@ impl SavedAddressBook {
     }
 }
 
-/// Returns the part of `address_book` that may be persisted. Without its own addresses, a copy of the data directory
-/// could not tell that it has moved, so it must not find the other nodes' addresses either.
+/// Returns the part of `address_book` that may be persisted: no other node's addresses until the book has this node's
+/// own. A copy of the data directory detects that it has moved by its own saved addresses, so without them it would
+/// dial the original's cluster.
 fn persistable_part(mut address_book: AddressBook, own: Identity) -> AddressBook {
     if own.store.is_none() && saved_addresses(&address_book, own).is_none() {
         address_book.stores.clear();

@@ -12,8 +12,8 @@ const FILE_NAME: &str = "ballast";
 /// The maximum size of the ballast file, which is roughly the number of bytes that a start writes.
 const BYTES_MAX: u64 = 128 << 20;
 
-/// The bytes that a start writes per row of segment capacity: one redb page for a row in each of the two WAL segments,
-/// plus 50% for everything else.
+/// The bytes that a node's start writes per row that a WAL segment can hold: one redb page for a row in each of the two
+/// WAL segments, plus 50% for everything else.
 const ROW_BYTES: u64 = 3 * 4096;
 /// The minimum row capacity of a WAL segment, no matter how little space is reserved.
 const ROWS_MIN: u64 = 2048;

@@ -132,7 +132,7 @@ impl CorruptionFiles {
         serde_json::from_slice(&self.env.disk().read(&self.quarantined_path(number, PEERS_FILE)).ok()?).ok()
     }
 
-    /// Reads the corruption marker, which lists the errors of earlier runs that hit a bad page.
+    /// Reads the corruption marker file, which lists the read errors that made this node exit before.
     pub fn read_marker(&self) -> Result<Option<CorruptionMarker>, NodeError> {
         let read = || self.env.disk().read(&self.data_dir.join(MARKER_FILE)).map_err(NodeError::disk);
         let text = self.has_file(|name| name == MARKER_FILE)?.then(read).transpose()?;
@@ -264,8 +264,8 @@ impl CorruptionFiles {
             let names = files.env.disk().list(&files.data_dir)?;
             let paths = names.iter().filter(|name| name.starts_with(&prefix)).map(|name| files.data_dir.join(name));
             paths.filter(|path| *path != peers).try_for_each(|path| files.env.disk().remove(&path))?;
-            // Delete the contacts file last, because it identifies the cluster. Without it, the next start would keep
-            // any files left by a power failure.
+            // Delete the set's `store.peers` file last, because it records the cluster id. A set of an unknown cluster
+            // is never deleted, so files left by a power failure would otherwise stay forever.
             files.env.disk().sync_dir(&files.data_dir)?;
             files.env.disk().remove(&peers)
         })

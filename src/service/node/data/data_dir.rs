@@ -49,8 +49,8 @@ const PROPHET_SEGMENT_BYTES: usize = 1 << 20;
 pub(in crate::node) struct NodeRecord {
     pub node: NodeToken,
     pub incarnation: Incarnation,
-    /// The most recent versions of this data directory, which fencing uses to detect stale copies. The current version
-    /// is last.
+    /// The data directory's version (incarnation and count of durable batches) at each recent start, with the current
+    /// one last. Fencing uses these to detect stale copies.
     pub versions: Vec<DataDirVersion>,
     pub cluster: ClusterId,
     pub store: StoreId,
@@ -58,7 +58,8 @@ pub(in crate::node) struct NodeRecord {
     pub name: Option<String>,
     pub membership: Membership,
     /// The number of durable batches in Prophet's file when this record was last saved, such as at a start or on
-    /// leaving Prophet. It keeps the version from going back if a former member's file is deleted.
+    /// leaving Prophet. The data directory's version counts the batches of both files, and this keeps it from going
+    /// back if a former member's file is deleted.
     pub prophet_batches: u64,
     /// The data directory's cluster version. A build that does not support it refuses to open the directory.
     pub version: ClusterVersion,
@@ -101,7 +102,8 @@ pub(in crate::node) struct DataDir {
     pub is_forming: bool,
     /// The restores that this data directory has been through, as of this start.
     pub restores: RestoreRecord,
-    /// The reason why an earlier run was fenced. A fenced data directory opens only to wait for a restore.
+    /// The reason why this data directory was fenced (barred from the cluster, for example as a stale copy) before this
+    /// start. A fenced directory opens only to wait for a restore.
     fence_reason: Option<FenceReason>,
     users: Option<Vec<User>>,
 }
@@ -215,13 +217,14 @@ fn read_restores(engine: &Engine) -> Result<RestoreRecord, EngineError> {
     Ok(engine.view().get(Table::Meta, RESTORE_KEY)?.map(|row| decode(&row)).transpose()?.unwrap_or_default())
 }
 
-/// Returns the restore name from the `restored` key, unless this data directory has already used that name.
+/// Returns the restore name from the `restored` configuration key, unless this data directory has already used that
+/// name.
 pub(in crate::node) fn pending_restore_name<'a>(config: &'a Config, restores: &RestoreRecord) -> Option<&'a String> {
     config.restored.as_ref().filter(|name| !restores.used_names.contains(name))
 }
 
-/// Fails if the data directory cannot be migrated, or if an earlier run was fenced. A fenced directory may still open
-/// to wait for a restore, in which case the fencing reason is returned.
+/// Fails if the data directory cannot be migrated, or if it was [fenced](crate::fencing) before this start. A fenced
+/// directory may still open to wait for a restore, in which case the fencing reason is returned.
 fn check_not_fenced(
     config: &Config,
     record: Option<&NodeRecord>,
@@ -422,8 +425,8 @@ pub(in crate::node) fn read_metadata(engine: &Engine) -> Result<NodeMetadata, En
     Ok((record, address_book, users, policy))
 }
 
-/// Checks the stored record `last_batch_at_open` against the configuration and the build, and returns it with the next
-/// incarnation. Creates a record if there is none.
+/// Checks the stored record `found` against the configuration and the build, and returns it with the next incarnation.
+/// Creates a record if there is none.
 pub(in crate::node) fn record_for_start(
     env: &Platform,
     config: &Config,
@@ -526,8 +529,8 @@ mod tests {
         assert_matches!(record.membership, Membership::Member(_));
     }
 
-    /// Announcing hidden batches would keep idle nodes writing. Hiding the next batch too would let a copy that lacks
-    /// it pass fencing.
+    /// A batch that only records the peers' versions is not announced to them, or idle nodes would keep each other
+    /// writing. The next batch must be announced, or a copy of the data directory that lacks it would pass fencing.
     #[test]
     fn hidden_batches_are_announced_only_with_the_next_one() {
         let batches = Arc::new(std::sync::atomic::AtomicU64::new(10));
@@ -580,7 +583,8 @@ mod tests {
         files.iter().for_each(|file| env.disk().remove(&dir_data.join(file)).unwrap());
     }
 
-    /// The version must count Prophet's batches too, or a stale copy of a Prophet member could vote again.
+    /// The data directory's version must count Prophet's batches too, or a stale copy of a Prophet member could vote
+    /// again.
     #[tokio::test]
     async fn a_version_counts_the_batches_of_both_files() {
         let env = RealEnv::new().into_platform();

@@ -25,8 +25,8 @@ pub(in crate::node) fn is_disowned(config: &Config, incarnation: Incarnation) ->
     u64::from(incarnation.number()) <= config.disown_incarnation
 }
 
-/// Returns the reason why an earlier run was fenced, unless an administrator has overridden it. `last_run` is the data
-/// directory's last incarnation.
+/// Returns the saved reason why the data directory was fenced (barred from the cluster) before this start, unless an
+/// administrator has overridden it. `last_run` is the directory's last incarnation.
 pub(in crate::node) fn saved_fence_reason(
     config: &Config,
     address_book: &AddressBook,
@@ -36,12 +36,13 @@ pub(in crate::node) fn saved_fence_reason(
         .filter(|refusal| config.disown_incarnation < refusal.disown_threshold())
 }
 
-/// Fails with the exit error if there is a [`saved_fence_reason`] fencing reason.
+/// Fails with the node's exit error if `saved`, the result of [`saved_fence_reason`], has a reason.
 pub(in crate::node) fn ensure_not_fenced(config: &Config, saved: Option<FenceReason>) -> Result<(), NodeError> {
     saved.map_or(Ok(()), |refusal| Err(fenced_error(config, refusal, "a node that refused an earlier start")))
 }
 
-/// Returns the exit error for the fencing reason `refusal`. `witness` describes the node that objected.
+/// Returns the exit error for the fencing reason `refusal`. `witness` describes the peer that reported this data
+/// directory as a stale copy, or its store as removed.
 pub(in crate::node) fn fenced_error(config: &Config, refusal: FenceReason, witness: &str) -> NodeError {
     let folder = config.dir_data.display().to_string();
     let number = refusal.disown_threshold();
@@ -83,8 +84,8 @@ pub(in crate::node) fn describe_ignored(name: &str, why: IgnoreReason) -> String
     }
 }
 
-/// Appends a warning to a fencing `fenced_error` if this node would found a new cluster. The error advises restarting
-/// with an empty data directory, which would make the first member do just that.
+/// Appends a warning to a fencing `error` if this node would found a new cluster. The error advises restarting with an
+/// empty data directory, which would make the cluster's first member do just that.
 pub(in crate::node) fn add_founding_warning(config: &Config, error: NodeError) -> NodeError {
     // No separate check of `peers` is needed, because other peers imply join addresses.
     let would_found = config.prophet.prophet_node

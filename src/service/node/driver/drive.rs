@@ -29,10 +29,11 @@ use crate::{
     types::{DiskEvent, Instant, SteadyClock, TraceEvent},
 };
 
-/// The maximum number of inputs per turn. This bounds the size of the batch, and how long a tick can be delayed.
+/// The maximum number of inputs per turn (one iteration of the driver loop). This bounds the size of the turn's write
+/// batch, and how long a tick can be delayed.
 const INPUTS_PER_TURN: Threshold<usize> = threshold!("turn-inputs", 1024);
-/// The input bytes after which a turn accepts no more inputs. The turn's batch and messages hold several copies of
-/// these bytes.
+/// The input bytes after which a turn of the driver loop accepts no more inputs. The turn's write batch and messages
+/// hold several copies of these bytes.
 const BYTES_PER_TURN: Threshold<usize> = threshold!("turn-input-bytes", 4 << 20);
 /// The lower bound for the per-turn byte limit, which shrinks below [`BYTES_PER_TURN`] if WAL segments are small.
 const BYTES_PER_TURN_MIN: usize = 128 << 10;
@@ -64,25 +65,27 @@ pub(in crate::node) trait DrivenMachine: Send + 'static {
     }
     /// Subtracts the time that the input has spent in the inbox, up to `clock`, from the input's timeout.
     fn deduct_queue_time(_: &mut Self::Input, _clock: Instant) {}
-    /// Reports that the wall clock reads `unix_time` at `now`. `stall` is the length of a pause that was just excluded
-    /// from the state machine's time.
+    /// Reports that the wall clock reads `_unix_time` at `_now`. `_stall` is the length of a pause of the process that
+    /// was just excluded from the state machine's time.
     fn set_clocks(&mut self, _now: Instant, _unix_time: Duration, _stall: Duration) {}
     fn step(&mut self, now: Instant, input: Self::Input);
     fn has_work(&self) -> bool;
     fn ready(&mut self, batch: &mut Batch) -> Result<Turn<Self::Send>, EngineError>;
     fn advance(&mut self) -> Vec<Self::Send>;
-    /// Replaces [`Self::advance`] for a turn whose batch was staged under the number `batch` and is not durable yet.
+    /// Replaces [`Self::advance`] after a write batch was staged, which means that it is synced in the background and
+    /// not durable yet. `_batch` is its number.
     fn advance_staged(&mut self, _batch: u64) -> Vec<Self::Send> {
         unreachable!("its batches are not staged")
     }
-    /// Reports that all batches up to and including `batch` are durable.
+    /// Reports that all write batches up to and including the number `_batch` are durable.
     fn synced(&mut self, _batch: u64) {}
     /// Pauses or resumes write-heavy background work that no client waits for. Returns whether any such work is held
     /// back.
     fn pause_copying(&mut self, _is_paused: bool) -> bool {
         false
     }
-    /// Returns whether the next turn will do a slice of background copying while clients are using the state machine.
+    /// Returns whether the next [`Self::ready`] will do a slice of background work, such as copying snapshot rows,
+    /// while clients are using the state machine.
     fn is_copying_under_load(&self) -> bool {
         false
     }
@@ -103,7 +106,7 @@ pub(in crate::node) trait DrivenMachine: Send + 'static {
     fn set_slack(&mut self, _bytes: u64, _flush_bytes: u64) {}
 }
 
-/// The output of a turn.
+/// The output of one turn of the driver loop, as returned by [`DrivenMachine::ready`].
 pub(in crate::node) struct Turn<S> {
     pub send_before_commit: Vec<S>,
     pub send_after_commit: Vec<S>,
@@ -114,7 +117,7 @@ pub(in crate::node) struct Turn<S> {
 #[derive(Clone)]
 pub(in crate::node) struct DriverSetup {
     pub tick_interval: Duration,
-    /// The watchdog that detects turns which hang.
+    /// The watchdog that exits the node if a turn of the driver loop hangs on the disk.
     pub watchdog: Watchdog,
     /// The time of the driver's last tick, which tells the rest of the node that the driver is alive.
     pub last_tick: LastTick,
@@ -173,15 +176,16 @@ struct Driver<M: DrivenMachine, D> {
     next_tick: Instant,
     /// The last tick at which the flusher was writing.
     last_flushing_at: Instant,
-    /// The deadline for a sync to count as backlog: a sync that starts by then carries the entries that piled up while
-    /// the previous sync waited for a flush.
+    /// A sync that starts by this time carries the entries that piled up while the previous sync waited for a flush. It
+    /// may therefore be slow without counting as a stalled disk.
     backlog_sync_deadline: Instant,
     /// A cached view of the engine, to reuse in the next turn. It stays valid because other tasks commit only rows of
     /// [`Table::Meta`](crate::engine::Table::Meta), which no state machine reads.
     view: Option<View>,
     syncs: SyncQueue<M::Send>,
     pacer: BackgroundPacer,
-    /// The inputs, bytes and scanned rows accumulated for the next turn.
+    /// The inputs, bytes and scanned rows accumulated for the next turn of the driver loop, from which its CPU time is
+    /// estimated.
     work: CpuWork,
 }
 
@@ -311,6 +315,7 @@ impl<M: DrivenMachine, D: FnMut(&M, Vec<M::Send>) + Send> Driver<M, D> {
         Ok(())
     }
 
+    /// Runs one turn: collects the state machine's writes, commits or stages them, and sends its messages.
     async fn turn(&mut self) -> Result<(), EngineError> {
         // The state machine reads rows on this thread, and a read can hang on the disk just like a commit.
         let watch = self.setup.watchdog.clone();

@@ -15,8 +15,8 @@ use crate::{
     types::{DiskEvent, Instant, TraceEvent},
 };
 
-/// The bounds for the pause between two parts of a flush. A flush that is ahead of the commits pauses for twice the
-/// duration of its last part, to leave disk and CPU to requests.
+/// The bounds for the pause between two parts of a flush. A flush that is progressing faster than commits fill the WAL
+/// pauses for twice the duration of its last part, to leave disk and CPU to requests.
 const PAUSE_MIN: Duration = Duration::from_millis(25);
 const PAUSE_MAX: Duration = Duration::from_millis(250);
 

@@ -7,7 +7,8 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 
 use crate::budget::semaphore;
 
-/// Every n-th input is taken from the request lane if possible, so that a flood of other inputs cannot starve clients.
+/// Every n-th input is taken from the queue of client requests if possible, so that a flood of other inputs cannot
+/// starve clients.
 const REQUEST_EVERY: u32 = 4;
 /// A request counts as small if its size is at most the inbox's byte limit divided by this number.
 const SMALL_REQUEST_DIVISOR: usize = 1024;
@@ -30,7 +31,8 @@ pub(in crate::node) struct Inbox<I> {
     received_count: u32,
 }
 
-/// Creates an inbox that holds up to `inputs_max` inputs per lane, and up to `bytes_max` bytes in both lanes together.
+/// Creates an inbox with two queues, for client requests and for all other inputs. Each holds up to `inputs_max`
+/// inputs, and both together up to `bytes_max` bytes.
 pub(super) fn inbox<I>(inputs_max: usize, bytes_max: usize) -> (InboxSender<I>, Inbox<I>) {
     let bytes_max = bytes_max.min(u32::MAX as usize);
     let ((queue, queued), (requests, requested)) = (mpsc::channel(inputs_max), mpsc::channel(inputs_max));

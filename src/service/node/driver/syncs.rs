@@ -17,7 +17,7 @@ use crate::{
 /// The result of a sync, with the free disk space measured afterwards.
 pub(super) type SyncResult = Result<Option<Space>, EngineError>;
 
-/// The output of a turn, held back until `batch` is durable.
+/// The output of one turn of the driver loop, held back until the write batch with the number `batch` is durable.
 pub(super) struct HeldOutput<S> {
     pub batch: u64,
     pub sends: Vec<S>,
@@ -33,7 +33,7 @@ struct InFlightSync {
 
 /// A driver's background syncs, and the output that waits for them. At most one sync is in flight.
 pub(super) struct SyncQueue<S> {
-    /// The last staged batch that needs a sync.
+    /// The number of the last staged (written but not yet durable) batch that needs a sync.
     needed_batch: u64,
     /// The last batch that has been synced.
     pub durable_batch: u64,

@@ -18,7 +18,8 @@ use crate::{env::Platform, node::NodeError};
 /// The number of checks per stall timeout. A hung disk is detected at most one check late.
 const CHECKS_PER_TIMEOUT: u32 = 8;
 
-/// Tracks the running turns or reads of one task, to detect one that hangs. Cheap to clone; all clones share one state.
+/// Tracks the running disk operations ("turns") of one task, to detect one that hangs. Cheap to clone; all clones share
+/// one state.
 #[derive(Clone, Debug, Default)]
 pub(in crate::node) struct Watchdog(Arc<TurnCounters>);
 
@@ -28,11 +29,12 @@ struct TurnCounters {
     finished: AtomicU64,
 }
 
-/// A guard that marks a turn as running until it is dropped.
+/// A guard that marks a disk operation as running for the [`Watchdog`] until it is dropped.
 pub(in crate::node) struct TurnGuard<'a>(&'a TurnCounters);
 
 impl Watchdog {
-    /// Marks the start of a turn, which lasts until the returned guard is dropped.
+    /// Marks the start of a turn, which here is any operation that may hang on the disk. It lasts until the returned
+    /// guard is dropped.
     pub fn begin_turn(&self) -> TurnGuard<'_> {
         self.0.started.fetch_add(1, Ordering::Relaxed);
         TurnGuard(&self.0)

@@ -120,8 +120,8 @@ impl Dispatcher {
             NetworkEvent::Refused { peer, address, channels, reason } => {
                 let name = peer.and_then(|peer| self.name_of(peer.node));
                 log::warn!(name, ?peer, address, reason, "a connection was refused");
-                // A node with other `peers` must not exit as a second cluster. It reports not ready instead, and keeps
-                // running so that its keys can be backed up.
+                // A node whose `peers` key lists other hosts must not exit as a mistakenly founded second cluster. It
+                // reports not ready instead, and keeps running so that its keys can be backed up.
                 let may_end = channels == [Channel::Member] && !has_other_peers(&self.context.config);
                 if let Some(peer) = peer.filter(|_| may_end && self.may_be_second_cluster()) {
                     self.context.network.overhear(peer.cluster);
@@ -167,8 +167,8 @@ impl Dispatcher {
         if sender.identity.cluster.is_none() && !may_newcomer_send(&body) {
             return self.refuse(&via, body, "the asking node is in no cluster yet: it may only join and register");
         }
-        // A sealed node never calls itself over the network, so this sender is an impostor. Reject it before fencing,
-        // which would obey its order to exit.
+        // A sealed node (a single node with users but no TLS) never calls itself over the network, so this sender is an
+        // impostor. Reject it before fencing, which would obey its order to exit.
         if sender.identity.node == self.seal.node && matches!(via, ReplyPath::Accepted(_)) && self.seal.is_sealed() {
             return self.refuse(&via, body, SEALED_MESSAGE);
         }
@@ -207,7 +207,7 @@ impl Dispatcher {
 
     /// Routes a message that has passed fencing to its handler.
     fn deliver(&mut self, channel: Channel, sender: EnvelopeSender, via: ReplyPath, body: Body) {
-        // Check the seal only after fencing, which must still tell a store that was given up to exit.
+        // Reject messages to a sealed node only after fencing, which must still tell a store that was given up to exit.
         if !may_newcomer_send(&body) && self.seal.is_sealed() {
             return self.refuse(&via, body, SEALED_MESSAGE);
         }
@@ -361,7 +361,8 @@ impl Dispatcher {
             (Channel::Prophet, Request::Ping) => {
                 self.context.network.reply(&via, Body::Response { call, response: Response::Pong });
             }
-            // Fencing has already recorded the sender's version, as it does for every ordinary message that it accepts.
+            // Fencing has already recorded the version of the sender's data directory, as it does for every ordinary
+            // message that it accepts.
             (Channel::Client, Request::RecordDataDirVersion) => {
                 self.context.network.reply(&via, Body::Response { call, response: Response::DataDirVersion(None) });
             }
@@ -415,7 +416,8 @@ impl Dispatcher {
                 self.context.network.reply(&via, Body::Response { call, response });
             }
             (Channel::Client, Request::ConsistentSnapshot(cut, step)) => {
-                // Late duplicates of a pause and of its end would create shard views from a different point in time.
+                // Late duplicates of a write pause and of its end would recreate the snapshot's shard views at a
+                // different point in time.
                 if self.is_new(&sender) {
                     transactions::step_consistent_snapshot(&self.context, &self.store, reply_to, cut, step);
                 }

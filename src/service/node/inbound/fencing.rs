@@ -17,8 +17,8 @@ use crate::{
     wire::{Body, Request, Response, encoded_bytes},
 };
 
-/// Limits on the count, bytes and age of held messages. A handshake takes one round trip, so older messages are treated
-/// as lost.
+/// Limits on the count, bytes and age of the messages that are held until the fencing handshake with their sender
+/// completes. A handshake takes one round trip, so older messages are treated as lost.
 const HELD_MAX: usize = 1024;
 const HELD_BYTES_MAX: usize = 4 << 20;
 const HOLD_TIMEOUT: Duration = Duration::from_secs(1);
@@ -34,7 +34,8 @@ pub(super) struct InboundMessage {
 /// Applies the fencing decision for each incoming message: deliver it, hold it, drop it, or exit the node.
 pub(in crate::node) struct FencingGate {
     context: Arc<Context>,
-    /// The known issuers of watch tokens. Every admitted incarnation is added, because its tokens outlive it.
+    /// The known issuers of watch tokens. Every incarnation that passes fencing is added, because its tokens outlive
+    /// it.
     issuers: IssuerRegistry,
     held: HeldMessages,
 }
@@ -47,8 +48,8 @@ impl FencingGate {
         FencingGate { context, issuers, held: HeldMessages::default() }
     }
 
-    /// Returns whether the message can take the fast path, as nearly all do. Any other message must go to
-    /// [`Self::admit`].
+    /// Returns whether the message can be delivered without further fencing checks, as nearly all can. Any other
+    /// message must go to [`Self::admit`].
     pub(super) fn accepts_on_fast_path(&self, sender: &EnvelopeSender, body: &Body) -> bool {
         let is_gone = is_gone(&self.context.address_book(), &sender.identity);
         !is_gone && self.context.fencing().accepts_on_fast_path(&caller(sender), body)
@@ -57,8 +58,9 @@ impl FencingGate {
     /// Runs `message` through fencing. Returns the messages that may now be delivered, including earlier held ones, in
     /// arrival order.
     pub(super) fn admit(&mut self, message: InboundMessage) -> Vec<InboundMessage> {
-        // Restore messages bypass fencing, because volume snapshots from different times would object to each other.
-        // These messages promise nothing, and do not advance the remembered versions.
+        // Restore messages bypass fencing, because volume snapshots from different times would reject each other as
+        // stale copies. These messages promise nothing, and do not advance the recorded versions of the peers' data
+        // directories.
         if matches!(
             message.body,
             Body::Request { request: Request::Restore(_), .. } | Body::Response { response: Response::Restore(_), .. }
@@ -82,7 +84,8 @@ impl FencingGate {
         let mut passing = Vec::new();
         if decision.is_admitted {
             passing = self.held.release(now, &from);
-            // Run each released message through fencing again, since each advances the sender's remembered version.
+            // Run each released message through fencing again, since each advances the recorded version of the sender's
+            // data directory.
             passing.retain(|held| self.step(now, held).disposition == Disposition::Deliver);
             if !from.store.is_none() {
                 self.issuers.record_peer(TokenIssuer::new(from.node, from.incarnation));
@@ -141,7 +144,7 @@ struct HeldMessage {
     arrived_at: Instant,
 }
 
-/// The messages whose senders are not admitted yet, in arrival order.
+/// The messages whose senders have not completed the fencing handshake yet, in arrival order.
 #[derive(Default)]
 struct HeldMessages {
     queue: VecDeque<HeldMessage>,
@@ -154,8 +157,8 @@ impl HeldMessages {
         let bytes = encoded_bytes(&message.body);
         self.bytes += bytes;
         self.queue.push_back(HeldMessage { message, bytes, arrived_at: now });
-        // Evict the oldest messages without a rejection, because a duplicate of an evicted request may still be
-        // delivered.
+        // Evict the oldest messages silently. A rejection would tell the sender that its request had no effect, but a
+        // duplicate of that request may still be delivered.
         while self.queue.len() > HELD_MAX || self.bytes > HELD_BYTES_MAX {
             self.bytes -= self.queue.pop_front().expect("it is over a limit").bytes;
         }

@@ -51,7 +51,8 @@ const FINGERPRINT_ROW: &[u8] = b"fingerprint";
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// The timeout for a request to a member's client URL.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(4);
-/// The time for which a complete allow-list is kept, so that Prophet's members can persist the new addresses.
+/// The time for which the allow-list is kept after it covers all known nodes, so that Prophet's members can persist the
+/// new addresses.
 const KEEP_COMPLETE_FOR: Duration = Duration::from_secs(60);
 /// The time after which a node logs the stores that its allow-list excludes. The warning repeats every
 /// [`WARNING_INTERVAL`].
@@ -60,7 +61,7 @@ const WARNING_INTERVAL: Duration = Duration::from_secs(600);
 /// The placeholder for the addresses of a member that has not been seen since the move.
 const NO_ADDRESS: &str = "0.0.0.0:0";
 
-/// The persisted form of the allow-list.
+/// The persisted form of the allow-list, which holds the only addresses that a node may dial after it has moved.
 #[derive(Serialize, Deserialize)]
 struct SavedAllowList {
     /// The node's own raft and client addresses at the time that the list was saved.
@@ -218,7 +219,7 @@ async fn known_members(context: &Context, folder: &SharedDataDir) -> Result<Vec<
 }
 
 /// Returns the token of the node of this cluster that runs at the member's old client URL, if any. The query uses HTTP,
-/// because a hello would make that node remember this incarnation.
+/// because a connection between nodes would make that node remember this incarnation, although this node may be a copy.
 async fn node_at(context: &Context, member: &MemberInfo) -> Option<NodeToken> {
     let standing = fetch_bootstrap_status(&context.env, &member.client_url, RESPONSE_TIMEOUT).await.ok()?;
     let own = context.identity.get();
@@ -236,8 +237,8 @@ fn original_running_error(config: &Config, original: &MemberInfo) -> NodeError {
     ))
 }
 
-/// Adds to the allow-list the addresses at which, according to this message, a node has run since the move. The message
-/// can be trusted, because only nodes on this side of the move know where to send it.
+/// Adds to the allow-list the addresses at which, according to this message, a node has run since this node moved. The
+/// message can be trusted, because the nodes of an original cluster never learn the new addresses of a copy.
 pub(in crate::node) fn allow_from_message(allowed: &AllowList, sender: &Identity, via: &ReplyPath, body: &Body) {
     match body {
         Body::MemberRaft { from: Some(from), .. } | Body::MemberAnnouncement { from, .. } if allowed.is_set() => {
@@ -259,7 +260,8 @@ pub(in crate::node) fn allow_from_message(allowed: &AllowList, sender: &Identity
                 }
                 _ => return,
             };
-            // Heartbeat times are never persisted, so a store that has one has been seen since the move.
+            // Heartbeat times are never persisted, so a store that has one has been seen since this node moved to its
+            // new addresses.
             allowed.add(stores.iter().filter(|store| store.heartbeat_age_ms.is_some()).flat_map(store_addresses));
         }
         _ => {}

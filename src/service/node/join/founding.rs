@@ -106,7 +106,8 @@ impl ProphetTask {
         let wait = config.prophet.founding_wait;
         let contact = *self.cluster_contact.borrow();
         planted!(FoundTwice, let contact = None);
-        // Never found a cluster next to quarantined files: it would report all keys of the old cluster as missing.
+        // Never found a cluster in a data directory with quarantined files: they show that a cluster exists, and the
+        // new one would report all of its keys as missing.
         Ok(if CorruptionFiles::new(&self.context.env, config).has_quarantined_files()? {
             Some("it has set damaged files aside, and waits for its old cluster, see docs/disasters.md".into())
         } else if config.prophet.embed_etcd.initial_cluster_state == "existing" {

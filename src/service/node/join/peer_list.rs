@@ -40,7 +40,7 @@ pub(in crate::node) fn has_other_peers(config: &Config) -> bool {
 }
 
 /// Returns the bootstrap status that this node reports to its peers. `had_cluster` says whether it has quarantined
-/// files.
+/// files, which show that it once belonged to a cluster.
 pub(in crate::node) fn own_bootstrap_status(context: &Context, had_cluster: bool) -> BootstrapStatus {
     let Config { host, peers, .. } = &context.config;
     let identity = context.identity.get();

@@ -32,8 +32,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(300);
 /// The timeout for a restore response, which contains the descriptors of all replicas of a store.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Puts the node into the restore wait if its configuration specifies a new restore. Must run before any message from
-/// another node reaches fencing. `store` describes the node's own store.
+/// Makes the node wait for a restore from volume snapshots if its configuration specifies a new one. Must run before
+/// any message from another node reaches fencing. `store` describes the node's own store.
 ///
 /// Returns the member list to serve at the client URL during the wait, so that stores at new addresses can find this
 /// node.
@@ -152,7 +152,7 @@ async fn configured_members(context: &Context) -> Vec<String> {
     found.into_iter().flatten().flat_map(|found| found.members).map(|member| member.peer_address).collect()
 }
 
-/// Persists the restore plan, and ends the wait.
+/// Persists the restore plan, and lets the node stop waiting for the restore.
 async fn apply_plan(context: &Context, plan: RestorePlan) -> Result<(), EngineError> {
     probe!(Recovery, "a node takes part in a restore from snapshots");
     let stores = &plan.knowledge.stores;

@@ -49,8 +49,8 @@ pub(in crate::node) async fn skip_disowned_incarnations(
     folder.save(env).await
 }
 
-/// Persists the fencing reason if the node is exiting because it was fenced. The next start may not reach any node that
-/// would object again.
+/// Persists the fencing reason if the node is exiting because its data directory is a stale copy or its store was
+/// removed. The next start may not reach any peer that knows this.
 pub(in crate::node) async fn save_fence_reason(context: &Context, error: &NodeError) {
     if error.is_store_removed() {
         context.fencing().fence_as_given_up();
@@ -64,8 +64,8 @@ pub(in crate::node) async fn save_fence_reason(context: &Context, error: &NodeEr
     }
 }
 
-/// Persists the last known versions of the peers' data directories. Called in a graceful shutdown, after the last
-/// message.
+/// Persists the last known version (incarnation and count of durable batches) of each peer's data directory, so that
+/// this node can later detect stale copies of them. Called in a graceful shutdown, after the last message.
 pub(in crate::node) async fn save_last_versions(context: &Context) {
     let saved = within(&context.env, SAVE_TIMEOUT, context.save_fencing_state()).await;
     if !matches!(saved, Some(Ok(()))) {
@@ -112,8 +112,8 @@ fn unqueried_stores(context: &Context, asked: &mut BTreeSet<String>) -> Vec<Stri
     stores.map(|store| &store.client_address).filter(|address| asked.insert((*address).clone())).cloned().collect()
 }
 
-/// Queries the node at `address` until it has checked and recorded this data directory's version, or has moved.
-/// `first_attempt` is notified after the first response or failure.
+/// Queries the node at `address` until it has checked and recorded this data directory's version (its incarnation and
+/// count of durable batches), or has moved. `first_try` is notified after the first response or failure.
 async fn check_with_peer(
     context: Arc<Context>,
     peers: DialledPeers,
@@ -125,7 +125,8 @@ async fn check_with_peer(
     let timeout = config.raft.tick_interval * config.raft.election_timeout_ticks as u32;
     let mut backoff = Backoff::new(RETRY_BACKOFF.0, RETRY_BACKOFF.1);
     loop {
-        // Fencing delivers the response only if this data directory contains the version in it.
+        // The response carries the last version of this data directory that the peer has seen. Fencing delivers it only
+        // if the directory has reached that version.
         let answer = rpc.call(Channel::Client, &address, Request::GetDataDirVersion, timeout).await;
         if let Some(first_try) = first_try.take() {
             // The receiver is gone if the node has exited.

@@ -98,6 +98,7 @@ impl CounterReading {
 enum UnresponsiveState {
     /// The neighbour has missed only one request, at the given time. That can happen to a busy node.
     Suspected(Instant),
+    /// The neighbour has missed several requests in a row, and the timeline has an event for that.
     Reported,
 }
 

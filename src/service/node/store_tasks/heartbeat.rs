@@ -74,7 +74,8 @@ impl HeartbeatClient {
             }
             match answer {
                 Ok(ProphetReply::Registered { cluster, store, version }) => {
-                    // Only the reply tells the version, so the old cluster has a row for this store by now.
+                    // Only the response reveals that the cluster's version is too old, and by then the cluster has
+                    // registered this store. The error therefore says how to remove it.
                     version.ensure_supported().map_err(|old| {
                         let id = store.0;
                         NodeError::Start(format!(

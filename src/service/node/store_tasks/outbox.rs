@@ -24,7 +24,7 @@ use crate::{
     wire::{Body, DataReply, RaftMessage, Response, ShardHeartbeat},
 };
 
-/// The number of outgoing messages in a turn from which raft messages to the same store are batched into shared
+/// If the store emits at least this many messages at once, its raft messages to the same store are batched into shared
 /// envelopes.
 const BATCHING_THRESHOLD: Threshold<usize> = threshold!("shared-envelope-from", 8);
 /// The maximum number of raft messages per shared envelope, and the maximum size in bytes of each. A full envelope fits
@@ -50,7 +50,7 @@ pub(super) struct Outbox {
 
 impl Outbox {
     pub fn deliver(&mut self, sends: Vec<Send>) {
-        // The turn may have read a corrupt value.
+        // The store may have read a corrupt value while it produced these messages.
         if self.context.engine.take_has_new_corruption() {
             self.disk_state.begin_repair();
         }

@@ -1,5 +1,5 @@
-//! Runs the reads that would make a turn of the store wait for the disk; see `store::readers`. Each [`ReadQueue`] has
-//! its own queue, so thousands of uncached gets do not delay log entries, and a backup delays neither.
+//! Runs the reads that would make the store's event loop wait for the disk; see `store::readers`. Each [`ReadQueue`]
+//! has its own queue, so thousands of uncached gets do not delay log entries, and a backup delays neither.
 
 use std::{
     sync::{
@@ -32,7 +32,8 @@ const BULK_JOBS_MAX: usize = 4;
 /// the job took.
 const BULK_PAUSE_MAX: Duration = Duration::from_millis(100);
 
-/// Runs a store's disk reads in the background, with one queue per lane. The store bounds the queue lengths.
+/// Runs a store's disk reads in the background, with separate permits for each [`ReadQueue`]. The store bounds the
+/// queue lengths.
 #[derive(Clone)]
 pub(super) struct ReaderPool {
     context: Arc<Context>,

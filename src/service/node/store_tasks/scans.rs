@@ -35,7 +35,8 @@ pub(super) struct ScanRunner {
     readers: ReaderPool,
     pending_permits: Arc<Semaphore>,
     running_permits: Arc<Semaphore>,
-    /// The watchdog for scans. They read on a runtime thread, where the disk can hang just as it can in a turn.
+    /// The watchdog for scans. They read on a runtime thread, where the disk can hang just as it can in the store's
+    /// driver.
     watchdog: Watchdog,
 }
 

@@ -40,7 +40,7 @@ pub(in crate::node) struct StoreTask {
     pub health_reporter: HealthReporter,
     pub transactions: Arc<Transactions>,
     pub disk_state: Arc<DiskState>,
-    /// The corruption marker, which lists the read errors that ended earlier runs.
+    /// The contents of the corruption marker file, which lists the read errors that made this node exit before.
     pub corruption_marker: Option<CorruptionMarker>,
     /// Raised once the startup checks have found no sign that the data directory is a stale copy.
     pub may_start: Signal,
@@ -65,8 +65,8 @@ pub(in crate::node) async fn run_store(task: StoreTask) -> Result<(), NodeError>
     if let Some(mark) = corruption_marker.filter(CorruptionMarker::needs_witnesses) {
         store.avoid_corrupt_pages(mark.shards(), mark.witness_radius());
     } else {
-        // Use reader threads only if there are no witnesses. A prefetch also reads neighbouring shards' rows, so it
-        // could hit the corrupt page that the witnesses avoid.
+        // Use reader threads only if no replica has become a witness, which stops applying entries to avoid a corrupt
+        // page. A prefetch also reads neighbouring shards' rows, so it could hit that page.
         store.enable_readers();
     }
     if !context.env.is_simulated() {

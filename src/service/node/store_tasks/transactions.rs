@@ -27,8 +27,8 @@ pub(super) fn resolve_overdue_txn(
     });
 }
 
-/// Passes a step of a consistent snapshot to the store. For a pause, also starts a timer that notifies the store at the
-/// halfway point and at the end.
+/// Passes a step of a consistent snapshot to the store. If the step pauses writes, also starts a timer that notifies
+/// the store halfway through the pause and at its end.
 pub(in crate::node) fn step_consistent_snapshot(
     context: &Context,
     store: &StoreMailbox,

@@ -43,8 +43,8 @@ pub(in crate::node) struct PolicySync {
     access: Arc<AccessControl>,
     /// The policy (users and settings) that Prophet sent last.
     policy: Mutex<Option<Policy>>,
-    /// The stamp of the policy whose users currently authorize requests. It catches up with the stamp of `policy` once
-    /// that policy is durable.
+    /// The stamp (version number) of the policy whose users currently authorize requests. It catches up with the stamp
+    /// of `policy` once that policy is durable.
     stamp_in_use: AtomicU64,
     /// Held from the start of a policy fetch until the result is in effect, so that older users never overwrite newer
     /// ones.
@@ -64,8 +64,8 @@ impl PolicySync {
         })
     }
 
-    /// Returns whether the policy with this `stamp`, or a later one, is in effect on this node. If not, triggers an
-    /// immediate fetch from Prophet.
+    /// Returns whether the users and settings with the version number `stamp`, or later ones, are in effect on this
+    /// node. If not, triggers an immediate fetch from Prophet.
     pub fn knows_policy(&self, stamp: u64) -> bool {
         let knows = self.stamp_in_use.load(Ordering::Acquire) >= stamp;
         if !knows {
@@ -146,8 +146,8 @@ impl PolicySync {
     /// Persists `policy`, and returns its users.
     async fn persist_policy(&self, policy: Policy) -> Result<Vec<User>, NodeError> {
         invariant!(self.policy().is_none_or(|known| known.stamp <= policy.stamp), "users and settings go back");
-        // Store the policy in memory before the write. This node is about to enforce it, so an inventory taken during
-        // the write must include it.
+        // Store the policy in memory before the write. This node is about to enforce it, so a recovery of Prophet that
+        // queries the node during the write must receive it.
         *self.policy.lock().expect("no holder panics") = Some(policy.clone());
         save_policy(&self.context.env, &self.context.engine, &policy).await?;
         self.context.env.observe(&TraceEvent::PolicyPersisted { stamp: policy.stamp });
