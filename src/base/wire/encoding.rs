@@ -363,7 +363,7 @@ impl ReplyForm<'_> {
     }
 
     fn of_txn(answer: &TxnReply) -> ReplyForm<'_> {
-        if let TxnReply::ObservedKey(seen) = answer
+        if let TxnReply::Observed(seen) = answer
             && let Some(unix_time) = seen.first().and_then(|seen| seen.unix_time)
         {
             return ReplyForm::TxnAt(Borrowed(answer), unix_time);

@@ -292,7 +292,7 @@ pub enum TxnReply {
     /// The program was evaluated, with this result.
     Evaluated(ProgramResult),
     /// The state of a prefix of the requested keys. For [`TxnOp::Lock`], these are the keys that were locked.
-    ObservedKey(Vec<ObservedKey>),
+    Observed(Vec<ObservedKey>),
     /// An earlier request with the same id was already executed, with this result. No key was locked.
     Remembered(ConditionResult),
     /// The request had no effect, because another transaction holds a lock on one of the keys.
@@ -329,7 +329,7 @@ pub enum TxnReply {
 impl TxnReply {
     /// Sets the shard's Unix time on each observed key in the response.
     pub fn set_unix_time(&mut self, unix_time: u64) {
-        if let TxnReply::ObservedKey(keys) = self {
+        if let TxnReply::Observed(keys) = self {
             for seen in keys {
                 seen.unix_time = Some(unix_time);
             }

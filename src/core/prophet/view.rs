@@ -47,8 +47,8 @@ pub struct ReportedStore {
     pub received_at: Instant,
     /// When the first heartbeat of the store's current incarnation arrived.
     pub(super) first_received_at: Instant,
+    /// Whether this heartbeat has been proposed for saving in the replicated metadata.
     is_persisted: bool,
-/// Whether this heartbeat has been proposed for saving in the replicated metadata.
 }
 
 /// Space that a store is about to free.

@@ -361,7 +361,7 @@ impl TxnApplier<'_> {
                 unix_time: None,
             });
         }
-        Ok(Ok(TxnReply::ObservedKey(seen)))
+        Ok(Ok(TxnReply::Observed(seen)))
     }
 
     fn decide(&mut self, owner: LockOwner, settlements: Settlements) -> Result<TxnReply, EngineError> {

@@ -51,7 +51,7 @@ use crate::{
 pub struct Client<E: Env = RealEnv> {
     pub(super) nodes: NodePool,
     pub(super) retries: Option<Arc<Retries>>,
-    /// Only the type of the environment is kept. The nodes are reached through its [`Platform`].
+    /// Only the type of the environment is kept. The nodes are reached through its `Platform`.
     pub(super) env: PhantomData<E>,
 }
 

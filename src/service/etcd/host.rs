@@ -18,31 +18,31 @@ use crate::{
 /// The node's gateway and router, through which the etcd layer uses the node and the cluster's storage.
 #[derive(Clone)]
 pub(super) struct NodeHost {
-    pub front: Gateway,
+    pub gateway: Gateway,
     pub router: Router,
 }
 
 impl NodeHost {
     pub fn new(gateway: Gateway, router: Router) -> Self {
-        NodeHost { front: gateway, router }
+        NodeHost { gateway, router }
     }
 }
 
 impl Host for NodeHost {
     fn now(&self) -> Instant {
-        self.front.env.now()
+        self.gateway.env.now()
     }
 
     fn sleep(&self, duration: Duration) -> BoxFuture<'static, ()> {
-        self.front.env.sleep(duration).boxed()
+        self.gateway.env.sleep(duration).boxed()
     }
 
     fn spawn(&self, name: &'static str, task: BoxFuture<'static, ()>) {
-        self.front.env.spawn(name, task);
+        self.gateway.env.spawn(name, task);
     }
 
     fn yield_now(&self) -> BoxFuture<'_, ()> {
-        self.front.env.yield_now().boxed()
+        self.gateway.env.yield_now().boxed()
     }
 
     fn random(&self) -> u64 {
@@ -50,11 +50,11 @@ impl Host for NodeHost {
     }
 
     fn stopped(&self) -> BoxFuture<'_, ()> {
-        self.front.stop.raised().boxed()
+        self.gateway.stop.raised().boxed()
     }
 
     fn is_isolated(&self) -> bool {
-        self.front.status.is_isolated()
+        self.gateway.status.is_isolated()
     }
 
     fn is_quorum_stalled(&self, key: &[u8], period: Duration) -> bool {
@@ -62,7 +62,7 @@ impl Host for NodeHost {
     }
 
     fn is_stopping(&self) -> bool {
-        self.front.status.is_stopping()
+        self.gateway.status.is_stopping()
     }
 
     fn readiness(&self) -> Pending<'_, ()> {
@@ -74,21 +74,21 @@ impl Host for NodeHost {
             Some(trouble) => Err(Error::unavailable(trouble)),
             None => Ok(()),
         };
-        self.front.readiness(false).map(to_result).boxed()
+        self.gateway.readiness(false).map(to_result).boxed()
     }
 
     fn reserve_memory(&self, pool: Pool, bytes: usize) -> Option<Permit<'static>> {
         let pool = match pool {
-            Pool::Requests => &self.front.budget.requests,
-            Pool::Lists if !self.front.budget.responses.leaves_quarter_free(bytes) => return None,
-            Pool::Responses | Pool::Lists => &self.front.budget.responses,
-            Pool::Events => &self.front.budget.pipelines,
+            Pool::Requests => &self.gateway.budget.requests,
+            Pool::Lists if !self.gateway.budget.responses.leaves_quarter_free(bytes) => return None,
+            Pool::Responses | Pool::Lists => &self.gateway.budget.responses,
+            Pool::Events => &self.gateway.budget.pipelines,
         };
         Some(Box::new(pool.try_reserve_capped(bytes).ok()?))
     }
 
     fn record_watch_metrics(&self, watchers: i64, events: u64) {
-        self.front.record_watch_metrics(watchers, events);
+        self.gateway.record_watch_metrics(watchers, events);
     }
 
     fn require_registered(&self) -> Result<(), Error> {
@@ -110,7 +110,7 @@ impl Host for NodeHost {
     fn reserve_range(&self) -> Pending<'_, ()> {
         // The reservation precedes the client's write, so that write has certainly not happened, whatever the
         // reservation's outcome.
-        async move { self.front.reserve_range().await.map_err(|error| to_layer_error(error.mark_not_done())) }.boxed()
+        async move { self.gateway.reserve_range().await.map_err(|error| to_layer_error(error.mark_not_done())) }.boxed()
     }
 
     fn full_nodes(&self) -> Vec<u64> {

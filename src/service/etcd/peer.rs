@@ -20,7 +20,7 @@ use crate::{
 
 /// The client of one connection to the etcd port.
 pub(super) struct Client {
-    front: Gateway,
+    gateway: Gateway,
     /// The common name in the client's TLS certificate, if it has one.
     certified_name: Option<String>,
     /// Whether this connection has already asked Prophet if the cluster has users, on behalf of its certificate.
@@ -29,7 +29,7 @@ pub(super) struct Client {
 
 /// The authenticated sender of an etcd request.
 struct EtcdCaller {
-    front: Gateway,
+    gateway: Gateway,
     /// The user, if it is restricted to key prefixes. It is refreshed when grants change, because a client can add
     /// watches to an open stream.
     restricted_user: Option<Mutex<Arc<User>>>,
@@ -41,14 +41,14 @@ impl EtcdCaller {
             Caller::User(user) if user.prefixes_apply => Some(Mutex::new(user.clone())),
             _ => None,
         };
-        EtcdCaller { front: gateway, restricted_user }
+        EtcdCaller { gateway, restricted_user }
     }
 
     /// Refreshes the permissions of a user who is restricted to key prefixes. Returns false if the user has lost access
     /// to any key, because a stream may still be watching it.
     fn refresh_grants(&self) -> bool {
         let Some(limited) = &self.restricted_user else { return true };
-        let Caller::User(now) = self.front.current_caller() else { return false };
+        let Caller::User(now) = self.gateway.current_caller() else { return false };
         let mut known = lock(limited);
         if !Arc::ptr_eq(&now, &known) && !now.covers_keys_of(&known) {
             return false;
@@ -60,7 +60,7 @@ impl EtcdCaller {
 
 impl Client {
     pub fn new(gateway: Gateway, certified_name: Option<String>) -> Client {
-        Client { front: gateway, certified_name, has_checked_users: AtomicBool::new(false) }
+        Client { gateway, certified_name, has_checked_users: AtomicBool::new(false) }
     }
 
     /// Asks Prophet whether the cluster has users. A node can take seconds to learn of the first users, and until then
@@ -69,7 +69,7 @@ impl Client {
         if !has_password && self.has_checked_users.load(Relaxed) {
             return Ok(());
         }
-        match self.front.sync_first_users().await {
+        match self.gateway.sync_first_users().await {
             UserSyncResult::UpToDate => self.has_checked_users.store(true, Relaxed),
             UserSyncResult::TimedOut => {
                 return Err(Status::unavailable("this node has not got the users of its cluster yet"));
@@ -93,10 +93,10 @@ impl Peer for Client {
         async move {
             let token = login.map(|(name, secret)| Token::new(secret, Some(name.to_owned())));
             let token = token.or_else(|| self.certified_name.clone().map(Token::from_certificate));
-            let mut gateway = self.front.for_login(token.as_ref());
+            let mut gateway = self.gateway.for_login(token.as_ref());
             if token.is_some() && matches!(gateway.caller(), Caller::Anonymous) {
                 Box::pin(self.sync_first_users(login.is_some_and(|(name, _)| !name.is_empty()))).await?;
-                gateway = self.front.for_login(token.as_ref());
+                gateway = self.gateway.for_login(token.as_ref());
             }
             match gateway.caller() {
                 Caller::Anonymous | Caller::User(_) => {
@@ -117,11 +117,11 @@ impl Peer for Client {
 
 impl matrixkv_etcd::Caller for EtcdCaller {
     fn user(&self) -> &str {
-        self.front.user()
+        self.gateway.user()
     }
 
     fn keyspace(&self) -> &str {
-        let Caller::User(user) = self.front.caller() else { return "" };
+        let Caller::User(user) = self.gateway.caller() else { return "" };
         match user.keyspace.as_deref() {
             Some(Keyspace::DEFAULT) => "",
             shared => shared.unwrap_or(&user.name),
@@ -129,7 +129,7 @@ impl matrixkv_etcd::Caller for EtcdCaller {
     }
 
     fn may_write(&self) -> bool {
-        self.front.caller().restrict_to_writable().is_ok()
+        self.gateway.caller().restrict_to_writable().is_ok()
     }
 
     fn restricted_user(&self) -> Option<Arc<User>> {
@@ -138,11 +138,11 @@ impl matrixkv_etcd::Caller for EtcdCaller {
     }
 
     fn is_still_valid(&self) -> bool {
-        self.front.is_login_current() && self.refresh_grants()
+        self.gateway.is_login_current() && self.refresh_grants()
     }
 
     fn admit(&self, kind: &'static str) -> Result<Permit<'_>, Status> {
-        Ok(Box::new(self.front.admit(kind).map_err(|_| Status::TOO_MANY_REQUESTS)?))
+        Ok(Box::new(self.gateway.admit(kind).map_err(|_| Status::TOO_MANY_REQUESTS)?))
     }
 
     fn measure<'a>(
@@ -155,7 +155,7 @@ impl matrixkv_etcd::Caller for EtcdCaller {
         async move {
             let mut failed = None;
             let call = call.map(|outcome| outcome.map_err(|status| metrics_error(failed.insert(status))));
-            let outcome = self.front.measure_encoded(kind, key, bytes, call).await;
+            let outcome = self.gateway.measure_encoded(kind, key, bytes, call).await;
             // If `failed` is not set, the gateway itself rejected the call, because the node is not serving keys.
             outcome.map_err(|error| failed.unwrap_or_else(|| super::error::to_layer_error(error).into()))
         }

@@ -84,7 +84,7 @@ impl Storage for NodeHost {
 
     fn transact(&self, program: Program, space: SpacePolicy) -> Pending<'_, ProgramResult> {
         faults::inject_write_faults::<_>(self, move |host| {
-            host.front.transact_for_etcd(program, space).map(|ran| ran.map_err(to_layer_error)).boxed()
+            host.gateway.transact_for_etcd(program, space).map(|ran| ran.map_err(to_layer_error)).boxed()
         })
     }
 

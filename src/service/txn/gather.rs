@@ -343,7 +343,7 @@ impl Transactions {
                 answered
             };
             let end = match answer {
-                Ok(Some((TxnReply::ObservedKey(seen), _))) if (1..=part.len()).contains(&seen.len()) => {
+                Ok(Some((TxnReply::Observed(seen), _))) if (1..=part.len()).contains(&seen.len()) => {
                     let rest = part.start + seen.len()..part.end;
                     (!rest.is_empty()).then(|| gathering.pending_ranges.push_front(rest));
                     bytes += seen.iter().map(ObservedKey::bytes).sum::<usize>();

@@ -131,7 +131,7 @@ impl Call<'_> {
     /// The content of `key`, if this call has locked it for the transaction of `decision`.
     fn locked_for(&self, decision: &Call, key: &str) -> Option<Content> {
         let (TxnOp::Lock(take), TxnOp::Decide(owner, _)) = (self.txn()?, decision.txn()?) else { return None };
-        let OpResult::Txn(TxnReply::ObservedKey(seen)) = self.answer.filter(|_| take.owner == *owner)?.1 else {
+        let OpResult::Txn(TxnReply::Observed(seen)) = self.answer.filter(|_| take.owner == *owner)?.1 else {
             return None;
         };
         let (_, seen) = take.keys.iter().zip(seen).find(|((locked, _), _)| locked == key)?;
@@ -371,7 +371,7 @@ impl History {
                     }
                 }
             }
-            (_, TxnReply::ObservedKey(seen)) => {
+            (_, TxnReply::Observed(seen)) => {
                 op.keys().zip(seen).filter(|(_, seen)| !seen.is_in_doubt).for_each(|(key, seen)| add(key, &seen.found));
             }
             _ => {}

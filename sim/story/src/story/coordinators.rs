@@ -53,7 +53,7 @@ impl Coordinator {
     fn take_answer(&mut self, answer: &TxnReply) {
         self.tickets.clear();
         match (self.requests.pop_front().expect("it has sent this request"), answer) {
-            (TxnOp::Lock(take), TxnReply::ObservedKey(seen)) => self.note_lock(&take.keys[0].0, &seen[0]),
+            (TxnOp::Lock(take), TxnReply::Observed(seen)) => self.note_lock(&take.keys[0].0, &seen[0]),
             (TxnOp::Lock(_), _) => self.requests = [TxnOp::Resolve(self.owner.clone())].into(),
             (_, TxnReply::Decided { settled, has_primary }) => {
                 let mut rest = self.effects.clone();

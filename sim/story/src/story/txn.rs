@@ -77,7 +77,7 @@ fn settlements<'a>(owner: &LockOwner, words: impl Iterator<Item = &'a str>, earl
 
 /// The version that this request has reserved for the transaction's write of `key`.
 fn reserved(request: &Request, owner: &LockOwner, key: &str) -> Option<u64> {
-    let (Op::Txn(op), Some((_, DataReply::Done(OpResult::Txn(TxnReply::ObservedKey(seen)))))) =
+    let (Op::Txn(op), Some((_, DataReply::Done(OpResult::Txn(TxnReply::Observed(seen)))))) =
         (&request.op, &request.answer)
     else {
         return None;

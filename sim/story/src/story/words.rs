@@ -151,7 +151,7 @@ fn transacted(answer: &TxnReply) -> String {
             };
             show::list(results.iter().flatten().map(result))
         }
-        TxnReply::ObservedKey(seen) => {
+        TxnReply::Observed(seen) => {
             let one = |ObservedKey { found, revision, last_removal, is_in_doubt, .. }: &ObservedKey| {
                 let removed =
                     if found.is_none() { format!(" (not removed after {last_removal})") } else { String::new() };

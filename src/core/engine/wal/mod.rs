@@ -1,4 +1,4 @@
-//! The write-ahead log (WAL). [`file`] manages its file, a [`record`] encodes one batch, and [`references`] avoid
+//! The write-ahead log (WAL). [`file`](mod@file) manages its file, a [`record`] encodes one batch, and [`references`] avoid
 //! storing a long value in it twice.
 
 pub mod file;

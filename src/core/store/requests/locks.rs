@@ -316,7 +316,7 @@ impl LockTable {
         cx: &mut Context,
     ) {
         let shard = request.shard;
-        if let (Op::Txn(op), TxnReply::ObservedKey(seen)) = (&request.op, answer)
+        if let (Op::Txn(op), TxnReply::Observed(seen)) = (&request.op, answer)
             && let TxnOp::Lock(take) = &**op
         {
             take.keys

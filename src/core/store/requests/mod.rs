@@ -366,7 +366,7 @@ impl Store {
 
     /// Adds the shard's Unix time to a response with keys that a transaction has read, for use by its scripts.
     fn add_unix_time(&mut self, shard: ShardId, answer: &mut TxnReply) {
-        if self.cluster_version >= ClusterVersion::SAFE_DEFAULTS && matches!(answer, TxnReply::ObservedKey(_)) {
+        if self.cluster_version >= ClusterVersion::SAFE_DEFAULTS && matches!(answer, TxnReply::Observed(_)) {
             let unix_time = self.features.ttls.wall_time(shard, &context!(self));
             if unix_time > 0 {
                 answer.set_unix_time(unix_time);

@@ -81,7 +81,7 @@ pub fn read(shard: &ShardView, op: &Op, reader: &ReadContext) -> Result<Result<D
             let has_ttl = |seen: &ObservedKey| seen.found.as_ref().is_some_and(|found| found.millis_left.is_some());
             match shard::read_for_txn(shard, keys, newest, (time, times.expiry_cutoff))? {
                 Ok(seen) if times.now.is_none() && seen.iter().any(has_ttl) => Err(ReadObstacle::NoLeaderTime),
-                seen => seen.map(|seen| TxnReply::ObservedKey(seen).into()),
+                seen => seen.map(|seen| TxnReply::Observed(seen).into()),
             }
         }
         Op::Range(op) if let RangeOp::Check(span) = &**op => {
@@ -168,7 +168,7 @@ pub fn response_bytes(reply: &DataReply) -> u64 {
             | OpResult::Range(RangeReply::Part { rows, .. })
             | OpResult::Exported(Exported { rows, .. }),
         ) => rows.iter().map(|(key, value)| (key.len() + value.len()) as u64).sum(),
-        DataReply::Done(OpResult::Txn(TxnReply::ObservedKey(seen))) => {
+        DataReply::Done(OpResult::Txn(TxnReply::Observed(seen))) => {
             seen.iter().filter_map(|seen| Some(seen.found.as_ref()?.value.len() as u64)).sum()
         }
         DataReply::Done(OpResult::Range(RangeReply::Listed { rows, .. })) => {

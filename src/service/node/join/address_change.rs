@@ -70,7 +70,7 @@ struct SavedAllowList {
 }
 
 /// Detects whether the node runs on the same data directory as in its last run, rather than on a copy. See
-/// [`Disk::fingerprint`].
+/// `Disk::fingerprint`.
 pub(in crate::node) struct DataDirFingerprint {
     saved: Option<u64>,
     current: Option<u64>,
@@ -87,7 +87,7 @@ impl DataDirFingerprint {
     }
 
     /// Persists the current fingerprint if it differs from the saved one.
-    pub async fn save_allow_list(&mut self, context: &Context) -> Result<(), EngineError> {
+    pub async fn save(&mut self, context: &Context) -> Result<(), EngineError> {
         let Some(present) = self.current else { return Ok(()) };
         if !self.is_unchanged() {
             put_meta(&context.env, &context.engine, FINGERPRINT_ROW, encode(&present)).await?;

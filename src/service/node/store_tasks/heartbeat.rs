@@ -173,10 +173,10 @@ impl HeartbeatClient {
     }
 
     /// Sends the store's heartbeats and applies the responses. Fails if Prophet rejects this store.
-    pub async fn send_store_heartbeats(self, mut stats_sender: mpsc::Receiver<StoreStats>) -> Result<(), NodeError> {
+    pub async fn send_store_heartbeats(self, mut stats_inbox: mpsc::Receiver<StoreStats>) -> Result<(), NodeError> {
         let mut is_answered = true;
         let mut warned = BTreeSet::new();
-        while let Some(stats) = stats_sender.recv().await {
+        while let Some(stats) = stats_inbox.recv().await {
             self.report_pending_calls();
             let folder = self.data_dir.lock().await.record.version;
             let info = self.store_info(self.context.identity.get().store, folder, &stats);
@@ -372,7 +372,7 @@ impl HeartbeatClient {
             self.context.save_fencing_state().await?;
             let written = self.context.saved_address_book.address_book().clone();
             self.report_saved_versions(&written);
-            fingerprint.save_allow_list(&self.context).await?;
+            fingerprint.save(&self.context).await?;
             self.context.env.sleep(HOUSEKEEPING_INTERVAL).await;
             buggify!(Fencing, "address-book-save-late");
         }
