@@ -240,16 +240,14 @@ fn a_backup_goes_on_in_a_cut_that_still_lasts() {
 }
 
 #[test]
-fn a_node_without_cuts_gives_a_backup_per_shard() {
+fn the_files_of_a_backup_per_shard_do_not_join_those_of_a_cut() {
     let folder = Folder::new();
     let node = two_shards(&folder);
     let backup = folder.0.join("backup");
     write_both(&node, "1");
-    let error = back_up_through(&proxy(&node, |request| request.replace(" /cuts", " /unknown")), &backup);
-    assert!(error.contains("has no cuts") && error.contains("is per shard"), "{error}");
+    done(&node, &["backup", backup.to_str().unwrap(), "--per-shard"]);
     assert_eq!(saved(&backup), ["1", "1"]);
 
-    // After the upgrade, the files of such a backup do not join those of a cut.
     fs::remove_file(backup.join("000002.rows")).unwrap();
     write_both(&node, "2");
     assert!(back_up_through(&node.plan.address(), &backup).contains("begins again"));

@@ -9,7 +9,7 @@ const RAW_ACCESS: [&str; 5] =
     ["Table::Data", "RowHeader::scan(", "RowHeader::scan_in(", "RowHeader::read(", "Row::decode("];
 
 /// The files that may have such code. None of them but the guard answers a read.
-const UNGUARDED: [&str; 26] = [
+const UNGUARDED: [&str; 27] = [
     "shard/guard.rs",
     // They apply commands.
     "shard/corruption.rs",
@@ -41,6 +41,8 @@ const UNGUARDED: [&str; 26] = [
     "store/inspect/gaps.rs",
     "store/inspect/mod.rs",
     "store/inspect/rescue.rs",
+    // Its `LogRow` is a row of an etcd keyspace, from a backup.
+    "backup/rescued.rs",
 ];
 
 /// The files of the product in `folders` whose code has one of `parts`.

@@ -64,7 +64,7 @@ fn only_migrate_names_an_old_version() {
                 wrong.push(format!("{}: ClusterVersion({number})", path.display()));
             }
         }
-        if code.contains("old_layout") && !is_within(&path, &["src/core/engine"]) {
+        if code.to_lowercase().contains("old_layout") && !is_within(&path, &["src/core/engine"]) {
             wrong.push(format!("{}: old_layout", path.display()));
         }
     }

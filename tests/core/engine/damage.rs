@@ -122,7 +122,8 @@ fn a_damaged_value_of_a_locked_row_is_swept() {
         let disk = MemoryDisk::default();
         let engine = with_damaged_value(&disk);
         let mut batch = Batch::new(engine.view());
-        batch.put_header(&key(5), row(4000).into(), 4000);
+        // A header of format 13 has only the length of the value and no hash, so even a scan for keys reads the value.
+        batch.put(Table::Headers, key(5).to_vec(), 4000_u32.to_le_bytes().to_vec().into());
         // The rows of a destroyed replica, by its shard and its id.
         batch.put(Table::Garbage, vec![1; 16], encode(&KeyRange::all()).into());
         engine.commit(batch).unwrap();
