@@ -207,7 +207,7 @@ impl Restore<'_> {
         let (bar, began) = (progress::bar(*keys, "restoring"), env.now());
         let options =
             RestoreOptions { overwrite: args.overwrite, tries: retry_options(args.in_flight, args.give_up), token };
-        let restored = backup::restore(*env, nodes, backup, options, progress::progress_callback(&bar)).await;
+        let restored = backup::restore(env, nodes, backup, options, progress::progress_callback(&bar)).await;
         bar.finish_and_clear();
         let Restored { sums, notes, refused } = restored?;
         notes.iter().chain(&refused).for_each(|note| eprintln!("matrixkv: {note}"));
@@ -220,7 +220,7 @@ impl Restore<'_> {
         let (bar, began, tries) =
             (progress::bar(*keys, "restoring"), env.now(), retry_options(args.in_flight, args.give_up));
         let sums =
-            selection.restore(*env, nodes, backup, args.overwrite, tries, progress::progress_callback(&bar)).await;
+            selection.restore(env, nodes, backup, args.overwrite, tries, progress::progress_callback(&bar)).await;
         bar.finish_and_clear();
         let sums = sums?;
         if sums.kept > 0 {
@@ -236,11 +236,11 @@ impl Restore<'_> {
         let Restore { env, nodes, backup, keys, args } = self;
         let (is_whole, tries) = (selection.is_none(), retry_options(args.in_flight, args.give_up));
         if !is_whole {
-            Selection::check_cluster(*env, nodes, backup, tries).await?;
+            Selection::check_cluster(env, nodes, backup, tries).await?;
         }
         let bar = progress::bar(*keys, "comparing");
         let preview =
-            selection.unwrap_or_default().preview(*env, nodes, backup, tries, progress::progress_callback(&bar)).await;
+            selection.unwrap_or_default().preview(env, nodes, backup, tries, progress::progress_callback(&bar)).await;
         bar.finish_and_clear();
         let Preview { missing, different, equal, ended } = preview?;
         if out::is_json() {

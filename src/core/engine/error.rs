@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use bytes::Bytes;
 
-use super::{FORMAT_VERSION, PLAIN_FORMAT, Table, old_layout};
+use super::{FORMAT_VERSION, OLD_LAYOUT_FORMAT, PLAIN_FORMAT, Table};
 use crate::{
     env::{CORRUPTION_SUFFIX, ReadFault, ZeroedBlock},
     types::{ShardId, abbreviate_key},
@@ -69,7 +69,7 @@ pub struct CacheMiss {
 /// Returns advice for an administrator whose data directory has the unsupported format `found`.
 fn format_advice(found: u64) -> &'static str {
     match found {
-        old_layout::FORMAT => "A node of this build migrates the folder when it starts; stop all older nodes first",
+        OLD_LAYOUT_FORMAT => "A node of this build migrates the folder when it starts; stop all older nodes first",
         FORMAT_VERSION.. => "A newer build wrote the folder; use that build or a later one",
         _ => {
             "No release wrote this format, and it cannot be migrated. Start the build that wrote it, read the keys with \

@@ -77,6 +77,9 @@ pub const FORMAT_VERSION: u64 = 15;
 /// stored in redb's tables.
 const PLAIN_FORMAT: u64 = 11;
 
+/// The only format with an older block layout that a release has written. `migrate` copies such a file.
+pub(crate) const OLD_LAYOUT_FORMAT: u64 = 6;
+
 /// The default size of a WAL segment, in bytes.
 const SEGMENT_BYTES: usize = 1 << 20;
 

@@ -26,7 +26,7 @@ use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 use crate::{
     config::{ClusterSettings, MERGE_AFTER_IF_MISSING, SPLIT_LOAD_IF_MISSING},
     engine::{
-        EngineError, Table, View, group_key,
+        EngineError, OLD_LAYOUT_FORMAT, Table, View, group_key,
         old_layout::{self, Convert, FileToMigrate, Rows},
         stage_key,
     },
@@ -94,7 +94,7 @@ pub struct DataFile {
 
 /// Returns whether `error` means that a file could not be opened only because it is in format 6.
 pub fn needs_migration(error: &EngineError) -> bool {
-    matches!(error, EngineError::UnsupportedFormat { found: old_layout::FORMAT, .. })
+    matches!(error, EngineError::UnsupportedFormat { found: OLD_LAYOUT_FORMAT, .. })
 }
 
 /// Migrates each of `files` in `data_dir` that exists and is in format 6. The caller must hold the data directory's

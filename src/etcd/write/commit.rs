@@ -3,7 +3,7 @@
 //!
 //! Invariants:
 //! - any number of sequencers may run, but only the one whose id is in the head can commit
-//! (test `a_late_commit_of_a_replaced_sequencer_changes_nothing`);
+//!   (test `a_late_commit_of_a_replaced_sequencer_changes_nothing`);
 //! - each commit increases the commit count, and never decreases the revision or the applied revision (asserted).
 
 use std::{sync::Arc, time::Duration};

@@ -8,7 +8,7 @@
 //!   is a full disk, where the commit has certainly not happened (workload `etcd`);
 //! - a commit that adds no row may use the reserve of a full disk, so compaction always works. Deletions may use a
 //!   small part of the reserve between two compactions, so that keys can be removed too
-//! (test `a_compaction_cures_a_full_disk`).
+//!   (test `a_compaction_cures_a_full_disk`).
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 

@@ -361,7 +361,7 @@ impl ExpectedCluster {
         let ProphetHealthView { routes, stores, members, silent_members, settings, repairs, blocked } = oversight;
         let leader =
             repairs.map_or(ProphetLeaderStatus::WarmingUp, |repairs| ProphetLeaderStatus::Active { repairs, blocked });
-        ExpectedCluster { leader, settings: Some(settings), routes, stores, members, silent_members: silent_members }
+        ExpectedCluster { leader, settings: Some(settings), routes, stores, members, silent_members }
     }
 
     /// Builds the expected cluster from this node's address book, because Prophet has not responded for the duration

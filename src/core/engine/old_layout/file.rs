@@ -15,10 +15,9 @@ use std::{
 
 use redb::{BackendError, Database, ReadableDatabase as _, StorageBackend, TableDefinition};
 
-use super::FORMAT;
 use crate::{
     engine::{
-        EngineError, Table, View,
+        EngineError, OLD_LAYOUT_FORMAT, Table, View,
         memtable::layers::{self, Layer},
         numbers::BatchNumber,
         tree::{
@@ -65,7 +64,7 @@ pub(super) fn wal_growth(segment_bytes: usize) -> u64 {
 impl OldFile {
     pub fn open(disk: &dyn Disk, path: &Path) -> Result<OldFile, EngineError> {
         let (database, found) = open_database(disk.open(path).map_err(EngineError::disk)?, path)?;
-        if found != FORMAT {
+        if found != OLD_LAYOUT_FORMAT {
             return Err(EngineError::UnsupportedFormat { path: path.to_owned(), found });
         }
         let held = read_wal_position(&database.begin_read().map_err(EngineError::disk)?)?;

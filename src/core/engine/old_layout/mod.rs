@@ -22,7 +22,7 @@ use redb::Database;
 use self::file::OldFile;
 pub(super) use self::file::format_of;
 use super::{
-    EngineError, Table, View,
+    EngineError, OLD_LAYOUT_FORMAT, Table, View,
     tree::{
         backend::has_older_layout,
         files::{create_temp, rename_temp, temp_path},
@@ -30,9 +30,6 @@ use super::{
     },
 };
 use crate::env::Disk;
-
-/// The only released format version that has an older block layout.
-pub const FORMAT: u64 = 6;
 
 /// Bytes of rows copied per transaction. This bounds memory, because redb keeps a list of each transaction's pages.
 const TRANSACTION_BYTES: usize = 64 << 20;
@@ -84,7 +81,7 @@ pub fn copy_files(disk: &dyn Disk, data_dir: &Path, parts: &[FileToMigrate]) -> 
     if let Err(why) = copied {
         old.iter().for_each(|(file, _)| discard_partial_copy(disk, file));
         return Err(EngineError::Disk(format!(
-            "{} cannot be migrated from data format {FORMAT}: {why}. Its data are unchanged. The migration needs up to \
+            "{} cannot be migrated from data format {OLD_LAYOUT_FORMAT}: {why}. Its data are unchanged. The migration needs up to \
              {} of free space, and the disk has {}; when that is free and the disk works, start the node again",
             data_dir.display(),
             BinaryBytes(most),

@@ -77,7 +77,7 @@ impl<M: Machine> Group<M> {
 
     /// Queues a linearizable read. A later call of [`Self::ready`] returns `token` once the read can be served. A
     /// follower accepts the read only if `may_ask_leader` lets it request a read index. A follower that is a
-    /// [witness](super::witness) rejects the read, because it would never apply up to that index.
+    /// [witness] rejects the read, because it would never apply up to that index.
     pub fn read(&mut self, token: Token, may_ask_leader: bool) -> Result<(), Refused> {
         let asks_leader = may_ask_leader && !self.is_witness;
         planted!(WitnessServesReads, let asks_leader = may_ask_leader);

@@ -81,7 +81,7 @@ fn put_with(out: &mut Vec<u8>, kind: u8, append_content: impl FnOnce(&mut Vec<u8
     header.copy_from_slice([length, checksum(length, payload).to_le_bytes()].as_flattened());
 }
 
-/// Removes and decodes the first frame of a connection. An invalid frame is reported as `NotAPeer`, since
+/// Removes and decodes the first frame of a connection. An invalid frame is reported as [`LinkRefusal::NotAPeer`], since
 /// the sender probably speaks another protocol.
 pub fn take_first_frame(input: &mut BytesMut) -> Result<Option<Frame>, LinkRefusal> {
     match take_frame(input, FIRST_FRAME_BYTES_MAX) {

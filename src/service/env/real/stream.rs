@@ -222,9 +222,7 @@ impl AsyncWrite for RealStream {
     }
 
     fn is_write_vectored(&self) -> bool {
-        match &self.transport {
-            _ => true,
-        }
+        true
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
