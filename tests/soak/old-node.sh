@@ -9,7 +9,7 @@ git cat-file -e "$release^{commit}" 2>/dev/null || { echo "this checkout lacks t
 # shellcheck source=tests/support/nodes.sh
 . tests/support/nodes.sh
 write_unicode_pairs
-new=$binary old=${1:-}
+old=${1:-}
 if [ -z "$old" ]; then
     mkdir "$work/release"
     git archive "$release" | tar -x -C "$work/release"

@@ -437,12 +437,12 @@ fn the_calls_that_only_linux_has_are_in_one_file() {
 #[test]
 fn clippy_guards_each_way_to_listen() {
     let rules = fs::read_to_string(Path::new(ROOT).join("clippy.toml")).unwrap();
-    for (owner, file) in [("Platform", "platform.rs"), ("Network", "traits.rs")] {
-        let code = code(&Path::new(ROOT).join("src/service/env").join(file));
-        let functions = code.split("fn ").filter_map(|rest| words(rest).next());
-        let ways: Vec<_> = functions.filter(|name| name.starts_with("listen")).collect();
-        assert!(!ways.is_empty(), "`{owner}` has moved");
-        for name in ways {
+    let platform = code(&Path::new(ROOT).join("src/service/env/platform.rs"));
+    let functions = platform.split("fn ").filter_map(|rest| words(rest).next());
+    let ways: Vec<_> = functions.filter(|name| name.starts_with("listen")).collect();
+    assert!(!ways.is_empty(), "`Platform` has moved");
+    for name in ways {
+        for owner in ["Platform", "Network"] {
             assert!(rules.contains(&format!("::{owner}::{name}\"")), "clippy.toml lacks {owner}::{name}");
         }
     }

@@ -5,12 +5,12 @@ use std::time::Duration;
 
 use matrixkv::{
     client::{Client, Failure, Step, Txn, When},
-    env::{Env, Platform},
+    env::Env,
 };
 use matrixkv_sim::testing::{Sim, Test};
 
 /// Books a payment of 10, and retries until it has an answer. It is generic over `Env`, so production runs it too.
-async fn pay(env: &Platform, client: &Client<Platform>, order: u64, keeps_receipt: bool) {
+async fn pay<E: Env>(env: &E, client: &Client<E>, order: u64, keeps_receipt: bool) {
     let mut txn = Txn::new().then(Step::add("balance", 10));
     if keeps_receipt {
         let receipt = format!("receipt/{order}");

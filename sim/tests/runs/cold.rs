@@ -320,14 +320,16 @@ fn an_election_does_not_wait_for_the_long_values_of_rows_with_write_ids() {
 #[test]
 fn a_split_whose_slices_exceed_the_cache_does_not_prefetch_one_for_each_row() {
     const ROWS: u64 = 4000;
-    // With an index, a new leader looks up the rows that have write ids one by one, instead of scanning all rows.
-    for (has_index, pages_per_row) in [(false, 8), (true, 16)] {
+    for has_index in [false, true] {
         let mut node = Node::start(powered(1, Trace::new()), 1);
+        // The new index of a file that has a row already is incomplete, until it is built.
+        node.ask([Op::set("0".into(), "short".into())]);
+        node.engine.close_segment().unwrap();
+        while node.engine.flush().unwrap() {}
+        node.engine.upgrade_format(&node.disk.mount(), &path()).unwrap();
         let put = |number| Op::Write(Write::plain(key(number), Edit::Put(vec![0; 1000].into())).once(b"id"));
         for first in (0..ROWS).step_by(500) {
             node.ask((first..first + 500).map(put));
-            // The file has rows by now, so its new index is incomplete.
-            node.engine.upgrade_format(&node.disk.mount(), &path()).unwrap();
         }
         while has_index && node.engine.must_index() {
             node.engine.build_index_step().unwrap();
@@ -336,7 +338,7 @@ fn a_split_whose_slices_exceed_the_cache_does_not_prefetch_one_for_each_row() {
         node.cost = Cost::default();
         node.disk.set_page_cache(16, Duration::ZERO);
         node.ask([Op::Split { key: "f".into(), pins_boundary: false }]);
-        assert!((ROWS / 8..pages_per_row * ROWS).contains(&node.cost.pages), "{:?}", node.cost);
+        assert!((ROWS / 8..8 * ROWS).contains(&node.cost.pages), "{:?}", node.cost);
         assert_eq!(node.store.find_stats_mismatches(&node.engine.view()).unwrap(), []);
     }
 }

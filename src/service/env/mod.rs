@@ -32,11 +32,10 @@ pub use network::{
     Channel, EnvelopeSender, Identity, LinkFailure, ListenAddress, NetworkEvent, NetworkLimits, NetworkSetup,
     PeerVerdict, ReplyPath, SentWrites, SharedIdentity,
 };
-pub use platform::{Env, Platform, PlatformParts};
+pub use platform::{Env, Network, Platform, PlatformParts};
 pub use signal::{Signal, SignalSender};
 pub use traits::{
-    BlockingPool, ByteStream, Clock, CpuWork, Executor, IoFuture, Listener, Network, PortKind, Resource, Simulator,
-    Task,
+    BlockingPool, ByteStream, Clock, CpuWork, Executor, IoFuture, Listener, PortKind, Resource, Simulator, Task,
 };
 pub use transport::Transport;
 pub use within::within;

@@ -5,10 +5,50 @@ use std::{fmt, sync::Arc, time::Duration};
 use tokio::sync::oneshot;
 
 use super::{
-    BlockingPool, ByteStream, Clock, CpuWork, Disk, Executor, IoFuture, Listener, Network, PortKind, Resource,
-    Simulator, Task,
+    BlockingPool, ByteStream, Clock, CpuWork, Disk, Executor, IoFuture, Listener, PortKind, Resource, Simulator, Task,
 };
 use crate::types::{Instant, Rng, TraceEvent};
+
+/// Opens and accepts byte streams. [`Transport`](super::Transport) sends the messages between nodes over these streams.
+pub trait Network: Send + Sync {
+    /// Starts to accept streams at `address` (`host:port`).
+    fn listen<'a>(&'a self, address: &'a str, kind: PortKind) -> IoFuture<'a, Box<dyn Listener>>;
+
+    /// Opens a stream to `address` (`host:port`). The name is resolved on each call, since containers change their
+    /// addresses. The lookup runs as a task on `platform`.
+    fn connect<'a>(&'a self, platform: &'a Platform, address: &'a str) -> IoFuture<'a, Box<dyn ByteStream>>;
+
+    /// Returns whether a connection attempt to `address` is still waiting for a name server.
+    fn is_resolving(&self, _address: &str) -> bool {
+        false
+    }
+
+    /// Returns whether the streams are encrypted.
+    fn has_tls(&self) -> bool {
+        false
+    }
+
+    /// Returns when the first certificate in this node's chain expires, as the time since the Unix epoch, or `None`
+    /// without TLS.
+    fn certificate_expiry(&self) -> Option<Duration> {
+        None
+    }
+
+    /// Returns whether the IP address `caller` is in a subnet of this machine, and is not that of a gateway.
+    fn is_neighbour(&self, _caller: &str) -> bool {
+        false
+    }
+
+    /// Returns whether `caller` is another container in a network of the container in which this node runs.
+    fn is_container(&self, _caller: &str) -> bool {
+        false
+    }
+
+    /// Describes the callers that the ports have recently rejected because of their addresses.
+    fn recent_refusals(&self) -> Option<String> {
+        None
+    }
+}
 
 /// The implementations that a [`Platform`] consists of.
 pub struct PlatformParts {
