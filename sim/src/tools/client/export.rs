@@ -159,7 +159,7 @@ mod tests {
     #[test]
     fn a_key_is_compared_with_the_bytes_of_a_bound() {
         let added = |end: &[u8]| {
-            let page = serde_json::json!({ "rows": "🦀\tvalue\n", "end": escape(end), "error": "" });
+            let page = serde_json::json!({ "ttls": [], "cluster-id": 1, "rows": "🦀\tvalue\n", "end": escape(end), "error": "" });
             let page: Page = serde_json::from_value(page).unwrap();
             add(&mut Rows::new(), b"", &page, &page.end).is_ok()
         };
