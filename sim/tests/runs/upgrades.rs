@@ -68,6 +68,15 @@ fn killed_clusters_of_all_releases_are_migrated_under_power_cuts() {
     assert!(counters.get("power cuts around a migration") >= 16);
 }
 
+/// One replica in the archive of version 16 has applied a sweep that another one applies after its migration.
+#[test]
+fn a_tiny_threshold_does_not_change_the_entries_of_a_release() {
+    let text =
+        "heal-at = '1s'\nend-at = '2s'\n[knobs]\nseed = 1799463344542\nmigrates = true\nthresholds.sweep-rows = 1";
+    let PlanFile { knobs, plan, .. } = PlanFile::parse(text).unwrap();
+    assert_eq!(must_hold(knobs, plan).counters.get("clusters migrated"), 1);
+}
+
 #[test]
 #[ignore = "long: run by `.ci/run`"]
 fn upgrades_of_seeds_begin_with_the_previous_release_and_use_what_it_serves() {

@@ -8,6 +8,7 @@ use futures_util::future::join_all;
 use matrixkv::{
     client::{Client as Program, Keys},
     env::Platform,
+    threshold,
     types::Rng,
 };
 use serde_json::json;
@@ -30,6 +31,20 @@ const UPTIME_MAX: Duration = Duration::from_secs(3);
 const PATIENCE: Duration = Duration::from_secs(30);
 const GLANCE: Duration = Duration::from_millis(100);
 
+/// The thresholds that decide what a shard's command does. Some replicas of an archive have applied an entry with the
+/// release's values, so the others must apply it with the same ones.
+const THRESHOLDS_OF_COMMANDS: [&str; 9] = [
+    "command-row-bytes",
+    "commit-blocks",
+    "commit-blocks-searched",
+    "first-sweep-rows",
+    "remembered-removals",
+    "replay-bytes",
+    "row-write-ids",
+    "sweep-rows",
+    "unswept-ranges",
+];
+
 /// Migrates the archive that the seed picks, and reports each key that is lost.
 pub(super) async fn demand_whole_migration(first: &World) {
     let seed = first.knobs().seed;
@@ -39,7 +54,9 @@ pub(super) async fn demand_whole_migration(first: &World) {
     // The journal's two segments are shorter than the old one, or longer.
     let journal_bytes_max = if rng.chance(0.5) { 64_000 } else { 640_000 };
     let plain = second::knobs(first.knobs(), archive.nodes);
-    let knobs = Knobs { journal_bytes_max, has_users: false, has_peers: false, zones: 0, shards: 1, ..plain };
+    let mut knobs = Knobs { journal_bytes_max, has_users: false, has_peers: false, zones: 0, shards: 1, ..plain };
+    knobs.thresholds.retain(|name, _| !THRESHOLDS_OF_COMMANDS.contains(&name.as_str()));
+    threshold::set_overrides(knobs.thresholds.clone());
     let story = async |world: World| {
         world.intend(|intents| intents.past = Past::Skewed);
         let mut present = second::all(&world);
@@ -61,6 +78,7 @@ pub(super) async fn demand_whole_migration(first: &World) {
     if second::run(first, &format!("the cluster that is migrated from {}", archive.name), knobs, story).await {
         first.record().count("clusters migrated", 1);
     }
+    threshold::set_overrides(first.knobs().thresholds.clone());
 }
 
 /// Starts `node` until a start has no power cut.
