@@ -1,4 +1,4 @@
-//! One incarnation of a simulated machine, which implements the traits behind a [`Platform`].
+//! Implements, for one incarnation of a simulated machine, the traits behind a [`Platform`].
 
 use std::{
     cell::RefCell,

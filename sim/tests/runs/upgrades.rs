@@ -68,7 +68,7 @@ fn killed_clusters_of_all_releases_are_migrated_under_power_cuts() {
     assert!(counters.get("power cuts around a migration") >= 16);
 }
 
-/// One replica in the archive of version 16 has applied a sweep that another one applies after its migration.
+/// The archive of version 16 has a sweep that one replica applied before the migration, and another applies after it.
 #[test]
 fn a_tiny_threshold_does_not_change_the_entries_of_a_release() {
     let text =

@@ -14,7 +14,7 @@ pub enum GarbageOrigin {
     /// An incoming raft snapshot is writing the rows in place, or was doing so until it was aborted.
     UnfinishedSnapshot,
     /// The rows lost their owner, for example when their replica skipped a split, and do not reserve their key range.
-    /// They are left to the store's sweep of all unowned keys, which waits for a grace period after a restart.
+    /// The rows are left to the store's sweep of all unowned keys, which waits for a grace period after a restart.
     Spared,
 }
 

@@ -1,6 +1,6 @@
 //! The encodings that released builds use, and their conversions to and from the in-memory types.
 //!
-//! Those builds could not add fields to a row or a message, so they encoded new information as sentinel values, such as
+//! Old releases could not add fields to a row or a message, so they encoded new information as sentinel values, such as
 //! a grant with an impossible prefix. These encodings exist on disk and the previous release expects them, so they are
 //! still written. No other code may know about the sentinels (`tests/tidy/stored.rs`).
 //!
