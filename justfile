@@ -46,7 +46,7 @@ mutants *more:
 
 # The tables of docs/testing/evidence.md, measured here and written there: `just evidence blind path/to/patched/matrixkv-sim`
 evidence table="reversals" sim="target/debug/matrixkv-sim" *more:
-    cargo build -p matrixkv-sim --features planted
+    cargo build --profile test -p matrixkv-sim --features planted
     python3 tests/bench/evidence.py {{table}} {{sim}} {{more}}
 
 # Accept what the stories say now; read the diff before it is committed

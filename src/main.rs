@@ -4,10 +4,11 @@ use std::process::ExitCode;
 
 use clap::{CommandFactory, Parser};
 use matrixkv::cli::{
-    Cli, Command, ConfigCommand, cert, config, ctl, demo, inspect,
+    Cli, Command, ConfigCommand, cert, config, demo, inspect,
     log::{Format, Log},
     serve, take_back,
 };
+use matrixkv_ctl as ctl;
 
 // The engine unwinds out of redb when a read hits a page that is not cached. Only the binary enforces this, not the
 // libraries, because a program that only uses the client must compile with any panic strategy.
@@ -46,7 +47,7 @@ fn main() -> ExitCode {
     if matches!(cli.command, Some(Command::Ctl(_) | Command::Demo(_))) {
         matrixkv::env::real::keep_child_exit_status();
     }
-    if let Err(error) = matrixkv::planted::plant_from_environment() {
+    if let Err(error) = matrixkv_base::planted::plant_from_environment() {
         eprintln!("matrixkv: {error}");
         return ExitCode::from(2);
     }

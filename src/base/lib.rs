@@ -44,6 +44,7 @@ pub mod disk;
 pub mod gauge;
 pub mod invariant;
 pub mod log;
+pub mod mutex;
 pub mod planted;
 pub mod probe;
 pub mod read_trace;

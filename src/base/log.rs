@@ -1,12 +1,13 @@
 //! Wrappers around the `tracing` macros that set the log targets which administrators filter by.
 //!
-//! `MATRIXKV_LOG` and the JSON field `target` identify a module by its public path, such as `matrixkv::store`. By
-//! default `tracing` would use the name of the internal crate instead: `matrixkv_core::store`.
+//! `MATRIXKV_LOG` and the JSON field `target` identify a module by a path below `matrixkv`, so that one filter matches
+//! all of our crates. `matrixkv_env::transport` becomes `matrixkv::env::transport`. The modules of the core have no
+//! prefix: `matrixkv_core::store` becomes `matrixkv::store`.
 
 #[doc(hidden)]
 pub use tracing;
 
-const PUBLIC_CRATE: &[u8] = b"matrixkv";
+const PUBLIC_CRATE: &[u8] = b"matrixkv::";
 
 /// Logs an event at the given level, with the public path of the calling module as its target.
 #[doc(hidden)]
@@ -45,15 +46,12 @@ macro_rules! log_debug {
 
 pub use crate::{log_debug as debug, log_error as error, log_info as info, log_warn as warn};
 
-/// Strips the crate name from a module path, leaving a suffix such as `::store`.
+/// Returns the part of a module's path that follows `matrixkv::` in its target.
 const fn strip_crate_name(path: &[u8]) -> &[u8] {
-    let mut rest = path;
-    while let [first, others @ ..] = rest
-        && *first != b':'
-    {
-        rest = others;
+    match path.split_at(b"matrixkv_".len()).1 {
+        [b'c', b'o', b'r', b'e', b':', b':', module @ ..] => module,
+        crate_and_module => crate_and_module,
     }
-    rest
 }
 
 #[doc(hidden)]
@@ -91,7 +89,7 @@ mod tests {
     #[test]
     fn a_target_is_the_public_path_of_its_module() {
         assert_eq!(target_of!("matrixkv_core::store::snapshot::send"), "matrixkv::store::snapshot::send");
-        assert_eq!(target_of!("matrixkv_service::node::start"), "matrixkv::node::start");
-        assert_eq!(target_of!("matrixkv_service::node::corruption::scrub"), "matrixkv::node::corruption::scrub");
+        assert_eq!(target_of!("matrixkv_node::corruption::scrub"), "matrixkv::node::corruption::scrub");
+        assert_eq!(target_of!("matrixkv_env"), "matrixkv::env");
     }
 }

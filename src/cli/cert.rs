@@ -9,16 +9,14 @@ use std::{
 };
 
 use clap::{Args, Subcommand};
+use matrixkv_base::text::expand_home;
+use matrixkv_env::real::{Authorities, TlsFiles};
 use rcgen::KeyPair;
 use time::{Duration, OffsetDateTime};
 
 use super::security::{
     authority::{self, AUTHORITY_NAME, IssuedCertificate, Subject},
     secret::{self, Secret},
-};
-use crate::{
-    env::real::{Authorities, TlsFiles},
-    text::expand_home,
 };
 
 /// How far a new certificate is backdated, to tolerate clock skew.
@@ -122,7 +120,7 @@ fn issue_certificate(dir: &Path, days: u32, subject: &Subject, secret: Option<Pa
 
 fn read_authority_key(dir: &Path) -> Result<KeyPair, String> {
     let path = dir.join("ca.key");
-    let read = crate::text::read(&path);
+    let read = matrixkv_base::text::read(&path);
     let pem = read.map_err(|error| format!("{}: {error}; `matrixkv cert ca` makes it", path.display()))?;
     KeyPair::from_pem(&pem).map_err(|error| format!("{}: {error}", path.display()))
 }

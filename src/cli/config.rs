@@ -1,12 +1,13 @@
 //! `matrixkv config`: checks or prints a configuration file without starting a node.
 
-use std::io::Write;
-use std::path::PathBuf;
-use std::process::ExitCode;
+use std::{io::Write, path::PathBuf, process::ExitCode};
+
+use matrixkv_base::{
+    config::{LoadedConfig, SourcedValue, Warning, default_toml},
+    text::printable,
+};
 
 use super::{ConfigFlags, preflight::preflight, run_as};
-use crate::config::{LoadedConfig, SourcedValue, Warning, default_toml};
-use crate::text::printable;
 
 /// Runs `config check`, which prints the errors that would prevent a node from starting, and all warnings. A warning
 /// fails the check only if it points to a likely mistake. The source of each value is listed if the values do not all

@@ -3,9 +3,9 @@
 use std::path::PathBuf;
 
 use clap::Args;
+use matrixkv_base::config::{LoadedConfig, Sources, Warning};
 
 use super::data_dir;
-use crate::config::{LoadedConfig, Sources, Warning};
 
 /// The flags that set keys. clap does not read their variables, so that `config check` can tell the two apart.
 #[derive(Debug, Clone, Default, Args)]

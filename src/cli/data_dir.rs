@@ -3,8 +3,9 @@
 
 use std::path::{Path, PathBuf};
 
+use matrixkv_base::config::{IMAGE_DATA_DIR, has_data};
+
 use super::volatile::{Mounts, Volatility};
-use crate::config::{IMAGE_DATA_DIR, has_data};
 
 /// The default data directory of releases up to 0.1.7, which the tutorial's configuration files also use.
 const OLD_DEFAULT: &str = "/tmp/matrixkv";

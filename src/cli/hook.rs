@@ -16,15 +16,12 @@ use axum::{
     http::StatusCode,
     routing::{get, post},
 };
-
-use crate::{
-    config::Config,
-    env::{
-        Platform,
-        real::link_faults::{Command, LinkFaults},
-    },
-    node::StopSignal,
+use matrixkv_base::config::Config;
+use matrixkv_env::{
+    Platform,
+    real::link_faults::{Command, LinkFaults},
 };
+use matrixkv_node::StopSignal;
 
 /// The interval of the check that breaks connections whose link has been cut for too long.
 const LINK_CHECK_INTERVAL: Duration = Duration::from_millis(200);
@@ -54,7 +51,7 @@ pub async fn open(
     let hook = Hook { links: links.clone(), last: Arc::default() };
     let app = Router::new().route("/cuts", get(last_command).post(apply_command)).with_state(hook);
     let app = app.route("/panic", post(panic).with_state(env.clone()));
-    let serving = crate::port::serve_tool(&env, &address.to_string(), app, config, stop).await?;
+    let serving = matrixkv_node::port::serve_tool(&env, &address.to_string(), Arc::new(app), config, stop).await?;
     tracing::warn!(%address, "a fault hook is open: any process that connects to it may cut this node off");
     env.spawn("fault hook", serving);
     let timer = env.clone();

@@ -9,16 +9,16 @@ use std::{
 
 use clap::Args;
 use indicatif::BinaryBytes;
+use matrixkv_backup::TtlLines;
+use matrixkv_base::types::KeyRange;
+use matrixkv_client::row_format::FIRST_LINE;
+use matrixkv_core::{
+    engine::{Engine, EngineError, Salvage, View},
+    store::{self, Inspection, RescuedItem, RescuedTtl},
+};
+use matrixkv_env::{Disk, real::ReadOnlyDisk};
 
 use super::out::escape;
-use crate::{
-    backup::TtlLines,
-    engine::{Engine, EngineError, Salvage, View},
-    env::{Disk, real::ReadOnlyDisk},
-    http::rows::FIRST_LINE,
-    store::{self, Inspection, RescuedItem, RescuedTtl},
-    types::KeyRange,
-};
 
 /// The options of `inspect`.
 #[derive(Debug, Args)]

@@ -9,46 +9,34 @@
 /// Shadows the standard macro in this module and its submodules, to escape control characters. A message may quote a
 /// key, a file or a node's response, and a terminal must not interpret those.
 macro_rules! eprintln {
-    ($($message:tt)+) => { std::eprintln!("{}", crate::text::printable_lines(&format!($($message)+))) };
+    ($($message:tt)+) => { std::eprintln!("{}", matrixkv_base::text::printable_lines(&format!($($message)+))) };
 }
 
 pub mod cert;
 pub mod config;
 mod config_flags;
-pub mod ctl;
 mod data_dir;
 pub mod demo;
 mod hook;
 pub mod inspect;
 pub mod log;
-mod memory;
-mod out;
 mod own_address;
 mod own_node;
 mod preflight;
+#[cfg(test)]
+mod reference;
 mod run_as;
 mod security;
 pub mod serve;
 pub mod take_back;
-mod values;
-mod volatile;
 
 use std::path::PathBuf;
 
 use clap::{Args, Parser, Subcommand};
+use matrixkv_base::config::LoadedConfig;
+use matrixkv_ctl::{self as ctl, is_in_image, memory, out, runtime, values, volatile};
 
 pub use self::config_flags::ConfigFlags;
-use crate::config::LoadedConfig;
-
-/// Creates a tokio runtime with one thread per core. More threads would only add wakeups.
-fn runtime() -> tokio::runtime::Runtime {
-    tokio::runtime::Runtime::new().expect("the system has threads")
-}
-
-/// Returns whether this process runs in the MatrixKV container image.
-fn is_in_image() -> bool {
-    std::env::var(crate::config::IN_IMAGE).is_ok_and(|value| value == "true")
-}
 
 /// A distributed, strongly consistent key-value store.
 ///

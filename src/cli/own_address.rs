@@ -3,9 +3,8 @@
 use std::{net::IpAddr, time::Duration};
 
 use futures_util::future::{join, join_all};
+use matrixkv_base::config::{Config, host_port};
 use tokio::{net::lookup_host, time::timeout};
-
-use crate::config::{Config, host_port};
 
 /// The timeout of a DNS lookup.
 const DNS_TIMEOUT: Duration = Duration::from_secs(2);

@@ -3,7 +3,8 @@
 
 use std::{fs, path::Path};
 
-use crate::{config::Config, env::real::TlsFiles};
+use matrixkv_base::config::Config;
+use matrixkv_env::real::TlsFiles;
 
 /// Returns the arguments of each `matrixkv` process in the container, in PID order.
 pub fn command_lines() -> Vec<Vec<String>> {

@@ -7,20 +7,18 @@
 use std::{fs, io, net::SocketAddr, path::Path, time::Duration};
 
 use futures_util::future::join_all;
+use matrixkv_base::config::Config;
+use matrixkv_env::{
+    Disk,
+    real::{ReadOnlyDisk, RealEnv, bind_socket},
+};
+use matrixkv_node as node;
 use tokio::time::timeout;
 
 use super::{
     own_address, run_as,
     security::{self, PortSecurity},
     volatile::Mounts,
-};
-use crate::{
-    config::Config,
-    env::{
-        Disk,
-        real::{ReadOnlyDisk, RealEnv, bind_socket},
-    },
-    node,
 };
 
 /// The timeout for resolving and binding an address.

@@ -17,7 +17,8 @@ use std::{
     process::Command,
 };
 
-use crate::{env::real::RealEnv, node::is_own_file};
+use matrixkv_env::real::RealEnv;
+use matrixkv_node::is_own_file;
 
 const VARIABLE: &str = "MATRIXKV_RUN_AS";
 /// The sticky bit, which marks a directory that all users share, such as `/tmp`.

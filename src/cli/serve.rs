@@ -9,6 +9,15 @@ use std::{
 };
 
 use futures_util::FutureExt;
+use matrixkv_base::{
+    config::{Config, LoadedConfig},
+    types::ClusterVersion,
+};
+use matrixkv_env::{
+    SignalSender,
+    real::{RealEnv, link_faults::LinkFaults, os},
+};
+use matrixkv_node::{NodeError, NodeOptions, port::DescriptorLimits};
 use rustix::process::{Resource, Rlimit};
 use tokio::signal::unix::{SignalKind, signal};
 
@@ -18,16 +27,6 @@ use super::{
     memory, own_address, run_as,
     security::{self, PortSecurity},
     volatile::Mounts,
-};
-use crate::{
-    config::{Config, LoadedConfig},
-    env::{
-        SignalSender,
-        real::{RealEnv, link_faults::LinkFaults, os},
-    },
-    node::{NodeError, NodeOptions},
-    port::DescriptorLimits,
-    types::ClusterVersion,
 };
 
 /// How long to wait for the runtime's remaining tasks when the node exits.
@@ -58,7 +57,7 @@ pub fn serve(args: NodeArgs, log: &Log) -> ExitCode {
     log.set_node_name(&config.prophet.name);
     as_root.iter().for_each(|warning| tracing::warn!("{warning}"));
     warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
-    if let Err(error) = crate::config::host_port(&format!("http://{http_address}")) {
+    if let Err(error) = matrixkv_base::config::host_port(&format!("http://{http_address}")) {
         eprintln!("matrixkv: --addr = {http_address:?}: {error}");
         return ExitCode::from(2);
     }
@@ -204,7 +203,7 @@ async fn run(
     }
     // Run this on the main thread, which none of the node's system calls can block.
     let running =
-        AssertUnwindSafe(crate::node::run(env.clone().into_platform(), options, stopped.clone())).catch_unwind();
+        AssertUnwindSafe(matrixkv_server::run(env.clone().into_platform(), options, stopped.clone())).catch_unwind();
     let panicked = tokio::select! {
         biased;
         outcome = running => match outcome {
@@ -236,7 +235,7 @@ fn ignore_sighup() {
 
 /// Resolves at the next SIGTERM or SIGINT.
 pub(super) async fn next_signal() {
-    crate::env::real::stop_signal().await;
+    matrixkv_env::real::stop_signal().await;
 }
 
 #[cfg(test)]

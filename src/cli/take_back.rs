@@ -3,12 +3,10 @@
 use std::{path::PathBuf, process::ExitCode};
 
 use clap::Args;
+use matrixkv_env::real::{ReadOnlyDisk, RealEnv};
+use matrixkv_node::TakenBack;
 
 use super::{ConfigFlags, security};
-use crate::{
-    env::real::{ReadOnlyDisk, RealEnv},
-    node::TakenBack,
-};
 
 /// The options of `take-back`.
 #[derive(Debug, Args)]
@@ -46,7 +44,7 @@ fn run(args: TakeBackArgs) -> Result<TakenBack, String> {
     let runtime = super::runtime();
     let taken = runtime.block_on(async {
         let env = RealEnv::connected(None, security::read_tls(&mut config.clone())?).into_platform();
-        crate::node::take_back(&env, &ReadOnlyDisk::default(), &config, &args.stopped).await
+        matrixkv_node::take_back(&env, &ReadOnlyDisk::default(), &config, &args.stopped).await
     });
     // Do not wait for the runtime's threads: one may still be blocked in a DNS lookup.
     runtime.shutdown_background();

@@ -10,7 +10,7 @@ set -euo pipefail
 # Cargo runs this file in place of rustc for the crates of the workspace alone, so no dependency is built again or slowed.
 if [ -n "${COVERAGE_WRAPS_RUSTC:-}" ]; then
     # The linker drops a unit that the simulator does not use, and its lines would not count. So each crate is one unit.
-    [[ ! ${CARGO_CRATE_NAME:-} =~ ^matrixkv_(base|core|service)$ ]] || set -- "$@" -C codegen-units=1
+    [[ ! ${CARGO_CRATE_NAME:-} =~ ^matrixkv_(backup|base|client|core|env|http|node|redis|server)$ ]] || set -- "$@" -C codegen-units=1
     exec "$@" -C instrument-coverage
 fi
 
@@ -35,7 +35,7 @@ llvm=$(rustc -vV | sed -n 's/^LLVM version: \([0-9]*\).*/\1/p')
 mkdir -p "$out"
 sim=${SIMULATOR:-$out/matrixkv-sim}
 if [ -z "${SIMULATOR:-}" ]; then
-    COVERAGE_WRAPS_RUSTC=1 RUSTC_WORKSPACE_WRAPPER=$PWD/tests/bench/coverage.sh CARGO_INCREMENTAL=0 cargo build -p matrixkv-sim
+    COVERAGE_WRAPS_RUSTC=1 RUSTC_WORKSPACE_WRAPPER=$PWD/tests/bench/coverage.sh CARGO_INCREMENTAL=0 cargo build --profile test -p matrixkv-sim
     # Other scripts must not find an instrumented simulator in the usual place.
     mv "${CARGO_TARGET_DIR:-target}/debug/matrixkv-sim" "$sim"
 fi

@@ -12,8 +12,8 @@ use futures_util::future::join_all;
 use matrixkv::{
     client::Client,
     env::{Env, real::RealEnv},
-    types::Instant,
 };
+use matrixkv_base::types::Instant;
 
 use crate::load::{is_value_of, key, report, value};
 

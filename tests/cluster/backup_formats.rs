@@ -64,7 +64,6 @@ fn a_compressed_backup_is_gzip_and_is_read_without_an_option() {
     assert!(done(&new, &["scan", "--all"]) == done(&old, &["scan", "--all"]));
 }
 
-#[cfg(feature = "encryption")]
 #[expect(deprecated, reason = "keys of X25519 are the usual ones")]
 pub mod encrypted {
     use age::{secrecy::ExposeSecret, x25519::Identity};

@@ -4,14 +4,12 @@ use std::{fs, path::Path, thread};
 
 use base64::{Engine as _, prelude::BASE64_STANDARD};
 use bytes::Bytes;
-use matrixkv::{
-    client::key_path,
-    etcd_layer::{
-        Message,
-        proto::{Event, KeyValue},
-        rows::{Head, LogRow, PartBounds, RESERVED, RowKeys, current_value},
-    },
-    http::rows::unescape,
+use matrixkv::client::key_path;
+use matrixkv_client::row_format::unescape;
+use matrixkv_etcd::{
+    Message,
+    proto::{Event, KeyValue},
+    rows::{Head, LogRow, PartBounds, RESERVED, RowKeys, current_value},
 };
 use serde_json::{Value, json};
 

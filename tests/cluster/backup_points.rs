@@ -209,7 +209,6 @@ fn points_count_only_behind_a_full_backup() {
     verify(&sound, 0);
 }
 
-#[cfg(feature = "encryption")]
 #[test]
 #[ignore = "long: run by `.ci/run`"]
 fn an_encrypted_backup_goes_on_without_its_private_key() {

@@ -3,7 +3,7 @@
 use std::{io::Write, thread::sleep, time::Duration};
 
 use base64::{Engine as _, prelude::BASE64_STANDARD};
-use matrixkv::http::rows::escape;
+use matrixkv_client::row_format::escape;
 
 use crate::{
     conditions::ask,

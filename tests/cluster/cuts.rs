@@ -14,10 +14,8 @@ use std::{
     time::Duration,
 };
 
-use matrixkv::{
-    client::{Client, Failure, Step, Txn},
-    types::Rng,
-};
+use matrixkv::client::{Client, Failure, Step, Txn};
+use matrixkv_base::types::Rng;
 use serde_json::{Value, json};
 
 use crate::{

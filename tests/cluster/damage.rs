@@ -8,7 +8,7 @@ use std::{
     thread,
 };
 
-use matrixkv::types::Rng;
+use matrixkv_base::types::Rng;
 
 use crate::{
     members::three_with,

@@ -3,7 +3,7 @@
 
 use std::thread;
 
-use matrixkv::etcd_layer::{Status, proto::*};
+use matrixkv_etcd::{Status, proto::*};
 use serde_json::json;
 
 use crate::{

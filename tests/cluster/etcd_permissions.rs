@@ -3,10 +3,8 @@
 use std::fs;
 
 use bytes::Bytes;
-use matrixkv::{
-    etcd_layer::{Message, Status, proto::*},
-    gateway::token_hash_hex,
-};
+use matrixkv_client::token_hash_hex;
+use matrixkv_etcd::{Message, Status, proto::*};
 use serde_json::json;
 
 use crate::{

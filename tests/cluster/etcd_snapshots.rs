@@ -4,7 +4,7 @@ use std::{collections::BTreeSet, fs, net::TcpStream, process::Command};
 
 use base64::{Engine as _, prelude::BASE64_STANDARD};
 use bytes::Bytes;
-use matrixkv::etcd_layer::{
+use matrixkv_etcd::{
     Code, Message, Status,
     proto::*,
     rows::{self, Head, LogRow, PartBounds, RESTORE_REVISION_BUMP, RowKeys},

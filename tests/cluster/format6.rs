@@ -8,12 +8,12 @@ use std::{
     process::Command,
 };
 
-use matrixkv::{
+use matrixkv::env::real::ReadOnlyDisk;
+use matrixkv_base::types::ShardId;
+use matrixkv_core::{
     engine::{Engine, Table, shard_of},
-    env::real::ReadOnlyDisk,
     raft::ApplyState,
     store,
-    types::ShardId,
 };
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 

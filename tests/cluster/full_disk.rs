@@ -8,10 +8,8 @@ use std::{
     process::Command,
 };
 
-use matrixkv::{
-    client::{Client, Step, Txn},
-    etcd_layer::Status,
-};
+use matrixkv::client::{Client, Step, Txn};
+use matrixkv_etcd::Status;
 use serde_json::{Value, json};
 
 use crate::{

@@ -8,7 +8,7 @@ use std::{
 };
 
 use base64::{Engine as _, prelude::BASE64_STANDARD};
-use matrixkv::etcd_layer::proto::WatchResponse;
+use matrixkv_etcd::proto::WatchResponse;
 use serde_json::{Value, json};
 
 use crate::{

@@ -15,10 +15,8 @@ use std::{
 };
 
 use futures_util::future::join_all;
-use matrixkv::{
-    client::{Client, Failure, Step, Txn},
-    planted::plant_from_environment,
-};
+use matrixkv::client::{Client, Failure, Step, Txn};
+use matrixkv_base::planted::plant_from_environment;
 
 use crate::{
     stores::cluster,

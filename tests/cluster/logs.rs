@@ -3,10 +3,12 @@
 
 use std::{fs, io::Write};
 
-use matrixkv::planted::CAN_PLANT;
+use matrixkv_base::planted::CAN_PLANT;
 
-use crate::skipped::skipped;
-use crate::support::{Folder, Node, Plan, next_host, signal, single, within};
+use crate::{
+    skipped::skipped,
+    support::{Folder, Node, Plan, next_host, signal, single, within},
+};
 
 fn plan(folder: &Folder) -> Plan {
     Plan::member(&folder.0, &next_host(), "", "")
@@ -100,7 +102,7 @@ fn slow_requests_are_logged_in_json() {
 /// have the level `info`. `matrixkv::raft` and `matrixkv::shard` log nothing.
 const NODE: (&str, &str) = ("matrixkv::node", "a new cluster is founded");
 const PROPHET: (&str, &str) = ("matrixkv::prophet", "this node leads Prophet");
-const ROUTER: (&str, &str) = ("matrixkv::router", "a store is known");
+const ROUTER: (&str, &str) = ("matrixkv::node::router", "a store is known");
 const STORE: (&str, &str) = ("matrixkv::store", "the disk is full");
 
 /// Runs a new node with `MATRIXKV_LOG=filter` until it has logged the expected messages, and returns its log.

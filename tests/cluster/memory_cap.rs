@@ -8,7 +8,7 @@ use std::{
     time::Duration,
 };
 
-use matrixkv::types::Rng;
+use matrixkv_base::types::Rng;
 
 use crate::{
     memory::{MB, peak},

@@ -4,7 +4,7 @@ mod schema;
 
 use std::{collections::BTreeSet, fs};
 
-use matrixkv::probe;
+use matrixkv_base::probe;
 use serde_json::{Value, json};
 
 use self::schema::{entries, fit, list, resolve};
@@ -14,7 +14,7 @@ use crate::support::{Answer, Folder, Line, Node, asked, done, single, within};
 const ROLES: [&str; 3] = ["client", "viewer", "admin"];
 
 fn description() -> Value {
-    serde_json::from_slice(&fs::read(concat!(env!("CARGO_MANIFEST_DIR"), "/src/service/api/openapi.json")).unwrap())
+    serde_json::from_slice(&fs::read(concat!(env!("CARGO_MANIFEST_DIR"), "/src/client/api/openapi.json")).unwrap())
         .unwrap()
 }
 
@@ -35,7 +35,7 @@ fn the_described_routes_are_the_served_ones() {
     let served: BTreeSet<String> = probe::all_probes().into_iter().filter_map(route).collect();
     let described: BTreeSet<_> = routes(&description()).map(|(method, path, _)| format!("{method} {path}")).collect();
     let different: Vec<_> = served.symmetric_difference(&described).collect();
-    assert!(different.is_empty(), "the node and src/service/api/reference/routes.rs differ in {different:?}");
+    assert!(different.is_empty(), "the node and src/client/api/reference/routes.rs differ in {different:?}");
 }
 
 /// `tests/soak/generated-client.sh` tries a real generator.
@@ -148,7 +148,7 @@ fn each_example_is_served_to_the_described_role() {
     let root = serde_json::from_str::<Value>(&added).unwrap()["token"].as_str().unwrap().to_owned();
     let header = |token: &str| format!("authorization: Bearer {token}\r\n");
     for role in ROLES {
-        let hash = matrixkv::gateway::token_hash_hex(role.as_bytes());
+        let hash = matrixkv_client::token_hash_hex(role.as_bytes());
         let put = json!({ "command": "put", "name": role, "role": role, "token-sha256": hash, "write": [""] });
         let put = Request::new("POST", "/users", &header(&root), put.to_string().as_bytes());
         assert_eq!(described.ask(&put).status, 200);

@@ -9,10 +9,8 @@ use std::{
     time::Duration,
 };
 
-use matrixkv::{
-    client::{Client, Failure, When},
-    wire::StaleNumber,
-};
+use matrixkv::client::{Client, Failure, When};
+use matrixkv_base::wire::StaleNumber;
 use tokio::{runtime::Runtime, time::timeout};
 
 use crate::support::{Folder, Line, PATIENCE, signal, single, within};

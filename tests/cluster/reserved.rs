@@ -3,10 +3,8 @@
 use std::{fs, thread};
 
 use base64::{Engine as _, prelude::BASE64_STANDARD};
-use matrixkv::{
-    client::key_path,
-    etcd_layer::rows::{RESERVED, RowKeys},
-};
+use matrixkv::client::key_path;
+use matrixkv_etcd::rows::{RESERVED, RowKeys};
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::{Value, json};
 

@@ -212,7 +212,7 @@ fn rubbish_instead_of_tls_harms_no_node() {
     needs_linux!();
     let folder = Folder::new();
     let (member, _store, dir) = cluster(&folder);
-    let mut rng = matrixkv::types::Rng::new(1);
+    let mut rng = matrixkv_base::types::Rng::new(1);
     // The beginning of a handshake of 512 bytes, and anything.
     for start in [&[0x16, 3, 1, 2, 0, 1][..], &[0x16, 3, 3, 0xff, 0xff], &[0x17, 3, 3, 0, 1], &[0x80], &[]] {
         for port in [8080, 20001, 10001] {

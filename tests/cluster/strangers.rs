@@ -7,15 +7,15 @@ use std::{
 };
 
 use bytes::BytesMut;
-use matrixkv::{
-    env::{
-        Channel, Identity,
-        link::{
-            Hello,
-            frame::{Frame, take_first_frame, take_frame},
-            put_envelope, put_hello,
-        },
+use matrixkv::env::{
+    Channel, Identity,
+    link::{
+        Hello,
+        frame::{Frame, take_first_frame, take_frame},
+        put_envelope, put_hello,
     },
+};
+use matrixkv_base::{
     types::{
         CallId, ClusterId, Epoch, Incarnation, KeyRange, NodeToken, Peer, PeerRole, ReplicaId, Role, Shard, ShardId,
         ShardRoute, StoreId, User,

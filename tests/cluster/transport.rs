@@ -10,13 +10,12 @@ use std::{
 };
 
 use bytes::Bytes;
-use matrixkv::{
-    env::{
-        Channel, Identity, ListenAddress, NetworkEvent, NetworkLimits, NetworkSetup, ReplyPath, SharedIdentity,
-        Transport,
-        link::{self, Hello},
-        real::RealEnv,
-    },
+use matrixkv::env::{
+    Channel, Identity, ListenAddress, NetworkEvent, NetworkLimits, NetworkSetup, ReplyPath, SharedIdentity, Transport,
+    link::{self, Hello},
+    real::RealEnv,
+};
+use matrixkv_base::{
     types::{CallId, ClusterId, Epoch, Incarnation, NodeToken, Peer, PeerRole, ReplicaId, ShardId, StoreId},
     wire::{Body, DataRequest, Op, RaftMessage, Request, Response},
 };
@@ -401,11 +400,11 @@ async fn a_body_too_large_for_a_frame_is_dropped() {
     let small = NetworkLimits { frame_bytes_max: 100, ..limits() };
     let mut a = Node::start_at(identity(1, 9, 1), free_address(), small).await;
     let key = Bytes::from(vec![0; 100]);
-    let request = Request::Data(matrixkv::wire::DataRequest::new(
+    let request = Request::Data(matrixkv_base::wire::DataRequest::new(
         ShardId(1),
         Default::default(),
         Default::default(),
-        matrixkv::wire::Op::get(key),
+        matrixkv_base::wire::Op::get(key),
     ));
     let body = Body::Request { call: CallId(1), request };
     a.network.send(Channel::Client, &free_address(), body.clone());

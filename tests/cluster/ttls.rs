@@ -5,7 +5,8 @@ use std::{
     time::{Duration, Instant},
 };
 
-use matrixkv::{api::watch::Event, config::parse_duration};
+use matrixkv::config::parse_duration;
+use matrixkv_client::api::watch::Event;
 
 use crate::{
     redis,

@@ -213,7 +213,7 @@ fn every_node_knows_the_users_and_remembers_them() {
 /// Adds the user of a restore as a restore does, since `ctl user add` refuses its name. Returns its token.
 fn add_restorer(admin: &str, node: &Node) -> String {
     let token = "token-of-the-restore";
-    let hash = matrixkv::gateway::token_hash_hex(token.as_bytes());
+    let hash = matrixkv_client::token_hash_hex(token.as_bytes());
     let put =
         serde_json::json!({ "command": "put", "name": "matrixkv-restore", "role": "admin", "token-sha256": hash });
     let head = format!("authorization: Bearer {admin}\r\n");

@@ -6,7 +6,7 @@ use std::{
     net::{SocketAddr, TcpStream},
 };
 
-use matrixkv::api::watch::{Code, Event, Message, Parser, Position, Token};
+use matrixkv_client::api::watch::{Code, Event, Message, Parser, Position, Token};
 use rustix::net::{self, AddressFamily, SocketType};
 use serde_json::json;
 

@@ -21,7 +21,7 @@ unset RUSTFLAGS
 export CARGO_TARGET_DIR=${CARGO_TARGET_DIR:-$work/target}
 install=(cargo install --quiet --locked "$@")
 flag='--cfg madsim'
-grep -qF "RUSTFLAGS='$flag' cargo install --locked --git" source/README.md || fail "the README has another install line"
+grep -qF "RUSTFLAGS='$flag' cargo install --locked --git" source/docs/install.md || fail "the manual has another install line"
 
 # demo_serves ROOT
 demo_serves() {
@@ -45,13 +45,14 @@ simulator_works() {
     say "$1: run, check and chaos"
 }
 
-RUSTFLAGS=$flag "${install[@]}" --root from-git --git "file://$work/source" matrixkv matrixkv-sim
+"${install[@]}" --root from-git --git "file://$work/source" matrixkv
+RUSTFLAGS=$flag "${install[@]}" --root from-git --git "file://$work/source" matrixkv-sim
 demo_serves from-git
 simulator_works from-git
 
 (cd source && cargo package --quiet --locked --workspace --no-verify --target-dir "$work/packed")
 patches=()
-for package in matrixkv matrixkv-{base,core,etcd,service,real,checker,story,sim-env,etcd-sim,sim}; do
+for package in matrixkv matrixkv-{backup,base,client,core,ctl,env,etcd,http,node,redis,server,checker,story,sim-env,etcd-sim,sim}; do
     mkdir "$package"
     tar -xzf packed/package/"$package"-[0-9]*.crate --strip-components=1 -C "$package"
     # The packages are in no registry, so cargo is told where they find each other.

@@ -19,7 +19,7 @@ if [ -z "$old" ]; then
     mkdir "$folder/before"
     git archive "$release" | tar -x -C "$folder/before"
     echo "building $release"
-    (cd "$folder/before" && cargo build --quiet --bin matrixkv --target-dir "$folder/target")
+    (cd "$folder/before" && cargo build --quiet --profile test --bin matrixkv --target-dir "$folder/target")
     old=$folder/target/debug/matrixkv
 fi
 
@@ -30,7 +30,7 @@ swaps=$(grep -c '"type":"ok","f":"cas"' "$folder/history.jsonl" || true)
 echo "$swaps writes with a condition were done"
 [ "$swaps" -gt 0 ]
 
-if git cat-file -e "$release:src/etcd" 2>/dev/null; then MATRIXKV=$server bash tests/soak/etcd/upgrade.sh "$old"; fi
+if git cat-file -e "$release:docs/etcd.md" 2>/dev/null; then MATRIXKV=$server bash tests/soak/etcd/upgrade.sh "$old"; fi
 
 version='pub const BUILD: ClusterVersion'
 [ "$(git grep -h "$version" "$release" -- '*.rs')" != "$(git grep -h "$version" -- '*.rs')" ] || exit 0

@@ -18,6 +18,5 @@ use_conda_rust() {
     PATH=$prefix/bin:$PATH
 }
 
-# The options of the cheapest build. The level of a package that Cargo.toml names is overridden only by that name.
-unoptimized=(--config profile.dev.opt-level=0 --config build.incremental=false)
-for package in matrixkv{,-base,-core,-etcd,-service,-real}; do unoptimized+=(--config "profile.dev.package.$package.opt-level=0"); done
+# The options of the cheapest build.
+cheapest=(--config build.incremental=false)

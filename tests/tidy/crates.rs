@@ -41,6 +41,23 @@ fn the_server_depends_on_no_simulator() {
     assert!(!dependencies("matrixkv").contains("madsim"));
 }
 
+#[test]
+fn the_kernel_depends_on_none_of_its_users() {
+    let kernel = dependencies("matrixkv-node");
+    for user in ["matrixkv-http", "matrixkv-redis", "matrixkv-etcd", "matrixkv-backup", "mlua"] {
+        assert!(dependencies("matrixkv").contains(user) && !kernel.contains(user), "the node depends on {user}");
+    }
+}
+
+/// A protocol with the router could skip the gateway's checks of permissions and limits.
+#[test]
+fn only_the_etcd_adapter_takes_the_router() {
+    let takes_router = |line: &str| line.contains("unchecked_router");
+    assert!(!wrong_lines(&["src/server/etcd"], takes_router).is_empty(), "the method has another name");
+    let wrong = wrong_lines(&["src/protocols"], takes_router);
+    assert!(wrong.is_empty(), "use the `Gateway`:\n{}", wrong.join("\n"));
+}
+
 /// The `protobuf-build` of the registry runs `protoc`.
 #[test]
 fn the_messages_of_raft_are_generated_without_protoc() {
@@ -50,16 +67,29 @@ fn the_messages_of_raft_are_generated_without_protoc() {
 /// The macros of `tracing` would name the inner crate, which no filter in `MATRIXKV_LOG` does.
 #[test]
 fn inner_crates_log_under_their_public_paths() {
-    let wrong = wrong_lines(&["src/core", "src/etcd", "src/service"], |line| {
-        comment(line).is_none() && line.replace("tracing::field", "").contains("tracing::")
-    });
+    let wrong = wrong_lines(
+        &["src/core", "src/backup", "src/client", "src/env", "src/node", "src/protocols", "src/server"],
+        |line| comment(line).is_none() && line.replace("tracing::field", "").contains("tracing::"),
+    );
     assert!(wrong.is_empty(), "use the macros of `crate::log`:\n{}", wrong.join("\n"));
 }
 
 /// Cargo.toml turns debug assertions off for these crates, so one there would never run.
 #[test]
 fn only_the_core_has_debug_assertions() {
-    let folders = ["src/etcd", "src/service", "sim", "tests/core", "tests/stories"];
+    let folders = [
+        "src/cli",
+        "src/ctl",
+        "src/backup",
+        "src/client",
+        "src/env",
+        "src/node",
+        "src/protocols",
+        "src/server",
+        "sim",
+        "tests/core",
+        "tests/stories",
+    ];
     let wrong = wrong_lines(&folders, |line| line.contains("debug_assert"));
     assert!(wrong.is_empty(), "use `assert!`:\n{}", wrong.join("\n"));
 }
@@ -67,7 +97,8 @@ fn only_the_core_has_debug_assertions() {
 /// A caller that compared the text of a status would miss the other errors with the same cause.
 #[test]
 fn only_the_edges_of_the_etcd_layer_see_a_status() {
-    let folders = ["src/etcd/host", "src/etcd/mvcc", "src/etcd/write", "src/etcd/watch"];
+    let folders =
+        ["src/protocols/etcd/host", "src/protocols/etcd/mvcc", "src/protocols/etcd/write", "src/protocols/etcd/watch"];
     let wrong = wrong_lines(&folders, |line| super::words(line).any(|word| word == "Status"));
     assert!(wrong.is_empty(), "use `Error` and its `Cause`:\n{}", wrong.join("\n"));
 }

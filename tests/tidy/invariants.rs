@@ -4,7 +4,16 @@ use std::{fs, path::Path};
 
 use super::{ROOT, code, files};
 
-const FOLDERS: [&str; 4] = ["src/etcd", "src/service", "src/core/store", "src/core/engine"];
+const FOLDERS: [&str; 8] = [
+    "src/backup",
+    "src/client",
+    "src/env",
+    "src/node",
+    "src/protocols",
+    "src/server",
+    "src/core/store",
+    "src/core/engine",
+];
 
 /// The paragraph after `Invariant:`, or the items after `Invariants:`, each as one line.
 fn stated(source: &str) -> Vec<String> {

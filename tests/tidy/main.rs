@@ -17,13 +17,24 @@ use std::{
 
 const ROOT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../..");
 
-/// The folder of each package, and its files and folders with code.
-const PACKAGES: [(&str, &[&str]); 10] = [
-    ("", &["src/lib.rs", "src/main.rs", "src/cli", "tests/cluster"]),
-    ("src/base", &["src/base"]),
-    ("src/core", &["src/core"]),
-    ("src/etcd", &["src/etcd"]),
-    ("src/service", &["src/service"]),
+/// The crates below `src`.
+const PRODUCT: [&str; 11] = [
+    "src/backup",
+    "src/base",
+    "src/client",
+    "src/core",
+    "src/ctl",
+    "src/env",
+    "src/node",
+    "src/protocols/etcd",
+    "src/protocols/http",
+    "src/protocols/redis",
+    "src/server",
+];
+
+/// The folders of the other packages, each with its files and folders of code.
+const OTHER_PACKAGES: [(&str, &[&str]); 6] = [
+    ("", &["src/lib.rs", "src/main.rs", "src/cli", "tests/cluster", "tests/bench"]),
     ("sim", &["sim/src", "sim/tests"]),
     ("sim/checker", &["sim/checker"]),
     ("sim/env", &["sim/env"]),
@@ -55,6 +66,7 @@ const LAYERS: [(&str, &[&str]); 7] = [
         "src/base",
         &[
             "log",
+            "mutex",
             "gauge",
             "invariant",
             "planted",
@@ -88,50 +100,34 @@ const LAYERS: [(&str, &[&str]); 7] = [
             "prophet",
         ],
     ),
-    ("src/etcd", &["format", "host", "mvcc", "write", "watch", "api"]),
-    // With the modules of the crates below, since `api` and `env` may not import all of those.
+    ("src/protocols/etcd", &["format", "host", "mvcc", "write", "watch", "api"]),
     (
-        "src/service",
+        "src/node",
         &[
-            "buggify",
-            "threshold",
-            "mutex",
-            "api",
-            "planted",
-            "probe",
-            "types",
-            "text",
-            "config",
-            "wire",
-            "stored",
-            "health",
             "metrics",
-            "env",
-            "fencing",
-            "restore",
-            "engine",
-            "migrate",
-            "data_dir_lifecycle",
-            "raft",
-            "shard",
-            "store",
-            "prophet",
-            "client",
             "error",
             "status",
             "budget",
             "access",
+            "keyspaces",
             "router",
             "coordinator",
             "txn",
             "watch",
             "gateway",
             "port",
-            "http",
-            "redis",
-            "etcd",
-            "backup",
-            "node",
+            "protocol",
+            "accept_delay",
+            "data",
+            "driver",
+            "context",
+            "discovery",
+            "store_tasks",
+            "monitor",
+            "join",
+            "corruption",
+            "inbound",
+            "start",
         ],
     ),
     ("sim/story/src", &["show", "span", "invariant", "bugs", "check", "panic", "story"]),
@@ -282,9 +278,7 @@ fn modules_import_only_those_below_them() {
                 continue;
             }
             let own = height(module).unwrap_or_else(|| panic!("{root}/{module} has no place in LAYERS"));
-            // A hidden re-export keeps the old path of an item that has moved up, and is no use of it.
-            let code = code(&path).replace("#[doc(hidden)]pub use crate::", "");
-            for other in paths_after(&code, "crate::") {
+            for other in paths_after(&code(&path), "crate::") {
                 let other = other.iter().next().unwrap().to_str().unwrap();
                 let is_below = height(other).is_none_or(|height| height <= own);
                 assert!(is_below, "{root}/{}: {module} imports {other}, which is above it", name.display());
@@ -328,9 +322,9 @@ fn imports(root: &str) -> BTreeMap<PathBuf, BTreeSet<PathBuf>> {
 /// Files that import each other want another one below them. The simulator may have pairs.
 #[test]
 fn files_import_each_other_in_no_circle() {
-    let product = ["src", "src/base", "src/core", "src/etcd", "src/service"].map(|root| (root, 1));
+    let product = PRODUCT.into_iter().chain(["src"]).map(|root| (root, 1));
     let simulator = ["sim/src", "sim/checker/src", "sim/env/src", "sim/story/src"].map(|root| (root, 2));
-    for (root, files_max) in product.into_iter().chain(simulator) {
+    for (root, files_max) in product.chain(simulator) {
         let mut reached = imports(root);
         for via in reached.keys().cloned().collect::<Vec<_>>() {
             let further = reached[&via].clone();
@@ -366,7 +360,8 @@ fn each_skipped_test_runs_elsewhere() {
 
 #[test]
 fn each_dependency_is_used() {
-    for (package, sources) in PACKAGES {
+    let product = PRODUCT.iter().map(|package| (*package, std::slice::from_ref(package)));
+    for (package, sources) in product.chain(OTHER_PACKAGES) {
         let manifest = fs::read_to_string(Path::new(ROOT).join(package).join("Cargo.toml")).unwrap();
         let manifest: toml::Table = manifest.parse().unwrap();
         let text: String = sources
@@ -387,11 +382,9 @@ fn each_dependency_is_used() {
 /// `cargo install` of a package has the package's folder alone.
 #[test]
 fn packages_include_only_their_own_files() {
-    for source in
-        ["src", "src/base", "src/core", "src/service", "sim/src", "sim/checker/src", "sim/env/src", "sim/story/src"]
-    {
+    for source in PRODUCT.into_iter().chain(["src", "sim/src", "sim/checker/src", "sim/env/src", "sim/story/src"]) {
         // Only tests compile the generators of the reference.
-        let is_generator = |path: &PathBuf| path.ends_with("ctl/reference.rs") || path.ends_with("reference/mod.rs");
+        let is_generator = |path: &PathBuf| path.ends_with("cli/reference.rs") || path.ends_with("reference/mod.rs");
         for path in files(source, "rs").into_iter().filter(|path| !is_generator(path)) {
             let depth = path.strip_prefix(Path::new(ROOT).join(source)).unwrap().components().count();
             // The server's packages leave out the folders beside their code.
@@ -429,7 +422,7 @@ fn each_public_item_is_used() {
 fn the_calls_that_only_linux_has_are_in_one_file() {
     let marks = ["target_os", "os::linux", "preadv2", "fallocate(", "fadvise(", "tcp_user_timeout", "death_signal"];
     let mut wrong = wrong_lines(&["src", "sim"], |line| marks.iter().any(|mark| line.contains(mark)));
-    wrong.retain(|line| !line.starts_with("src/service/env/real/os.rs:"));
+    wrong.retain(|line| !line.starts_with("src/env/real/os.rs:"));
     assert!(wrong.is_empty(), "{}", wrong.join("\n"));
 }
 
@@ -437,7 +430,7 @@ fn the_calls_that_only_linux_has_are_in_one_file() {
 #[test]
 fn clippy_guards_each_way_to_listen() {
     let rules = fs::read_to_string(Path::new(ROOT).join("clippy.toml")).unwrap();
-    let platform = code(&Path::new(ROOT).join("src/service/env/platform.rs"));
+    let platform = code(&Path::new(ROOT).join("src/env/platform.rs"));
     let functions = platform.split("fn ").filter_map(|rest| words(rest).next());
     let ways: Vec<_> = functions.filter(|name| name.starts_with("listen")).collect();
     assert!(!ways.is_empty(), "`Platform` has moved");

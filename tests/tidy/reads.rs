@@ -57,7 +57,10 @@ fn files_with(folders: &[&str], parts: &[&str]) -> Vec<PathBuf> {
 
 #[test]
 fn rows_are_read_through_the_guard() {
-    let mut raw = files_with(&["src/core/shard", "src/core/store", "src/service"], &RAW_ACCESS);
+    let mut raw = files_with(
+        &["src/core/shard", "src/core/store", "src/node", "src/protocols/http", "src/protocols/redis", "src/server"],
+        &RAW_ACCESS,
+    );
     for name in UNGUARDED {
         let place = raw.iter().position(|path| path.ends_with(name));
         raw.remove(place.unwrap_or_else(|| panic!("{name} needs its exception no more")));

@@ -10,7 +10,7 @@ pub const TOKEN: &str = "the-token-of-all-clients";
 
 /// The body of `POST /users` that adds this user.
 pub(crate) fn put_user() -> String {
-    let digits = matrixkv::gateway::token_hash_hex(TOKEN.as_bytes());
+    let digits = matrixkv::client::token_hash_hex(TOKEN.as_bytes());
     serde_json::json!({ "command": "put", "name": NAME, "role": "admin", "token-sha256": digits }).to_string()
 }
 

@@ -83,7 +83,7 @@ impl World {
         let (incarnation, stop) = self.nodes()[node].incarnation();
         let options = self.options(node);
         self.intend(|intents| intents.builds.insert(node, options.build));
-        let outcome = matrixkv::node::run(self.server_env(node), options, stop).await;
+        let outcome = matrixkv::run(self.server_env(node), options, stop).await;
         self.end_incarnation(node, incarnation, outcome);
         // Its remaining tasks end too, from outside.
         let world = self.clone();

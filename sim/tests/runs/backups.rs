@@ -2,10 +2,8 @@
 
 use std::path::Path;
 
-use matrixkv::{
-    backup::{Moments, Pace, back_up},
-    env::Env,
-};
+use matrixkv::env::Env;
+use matrixkv_backup::{Moments, Pace, back_up};
 use matrixkv_sim::{
     fault::{Configure, Kill},
     knobs::Knobs,

@@ -33,7 +33,9 @@ fn each_situation_is_declared_once() {
 fn each_probe_of_the_sources_is_declared() {
     let declared = all_probes();
     let root = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap();
-    let mut paths = vec![root.join("src/core"), root.join("src/service")];
+    let mut paths = Vec::from(
+        ["backup", "client", "core", "env", "node", "protocols", "server"].map(|name| root.join("src").join(name)),
+    );
     let mut count = 0;
     while let Some(path) = paths.pop() {
         if path.is_dir() {

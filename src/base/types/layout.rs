@@ -16,15 +16,6 @@ pub fn newest_descriptors<'a>(all: impl IntoIterator<Item = &'a Shard>) -> Vec<&
     newest.into_values().collect()
 }
 
-/// Returns whether `key` is the head row of an etcd keyspace. Every commit writes the head and a new row directly
-/// before it. A shard boundary between the two would double the round trips of every commit, for as long as the
-/// keyspace is busy.
-#[doc(hidden)]
-pub fn is_etcd_head(key: &[u8]) -> bool {
-    let Some(rest) = key.strip_prefix(&[0xff; 17]).and_then(|rest| rest.strip_prefix(b"s")) else { return false };
-    rest.strip_suffix(b"\0m").is_some_and(|name| !name.contains(&0))
-}
-
 /// A partition of the key space into non-overlapping shards, and the gaps between them.
 #[derive(Debug)]
 pub struct Layout {

@@ -2,11 +2,13 @@
 
 mod attempts;
 mod epoch;
+mod freshness;
 mod id;
 mod layout;
 mod order;
 mod range;
 mod range_index;
+pub mod reserved;
 mod rng;
 mod shard;
 mod sort_key;
@@ -18,13 +20,15 @@ mod version;
 
 pub use attempts::Attempts;
 pub use epoch::Epoch;
+pub use freshness::{Freshness, StaleRead};
 pub use id::{CallId, ClusterId, DataDirVersion, Incarnation, NodeToken, ReplicaId, ShardId, StoreId};
-pub use layout::{Layout, is_etcd_head, newest_descriptors};
+pub use layout::{Layout, newest_descriptors};
 #[doc(hidden)]
 pub use order::Order;
 pub use range::{KeyRange, abbreviate_key};
 #[doc(hidden)]
 pub use range_index::{RangeIndex, WatchedRange};
+pub use reserved::is_etcd_head;
 pub use rng::Rng;
 pub use shard::{Peer, PeerRole, Shard, ShardRoute};
 pub use sort_key::SortKey;

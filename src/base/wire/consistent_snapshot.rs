@@ -1,5 +1,5 @@
 //! The requests with which a coordinator takes and reads a consistent snapshot, which shows all shards at one moment.
-//! See src/service/txn/README.md.
+//! See src/node/txn/README.md.
 
 use std::{fmt, str::FromStr, time::Duration};
 

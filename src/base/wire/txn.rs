@@ -1,4 +1,4 @@
-//! The requests that transaction coordinators send to shards. See src/service/txn/README.md.
+//! The requests that transaction coordinators send to shards. See src/node/txn/README.md.
 //!
 //! The keys of a request are sorted, and the request is routed to the shard of the first key. The shard processes as
 //! many keys as it owns and as fit into one command, and reports how many. Senders therefore do not need exact routes.

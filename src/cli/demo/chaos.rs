@@ -7,16 +7,16 @@ use std::{
     time::{Duration, Instant},
 };
 
+use matrixkv_base::types::Rng;
+use matrixkv_client::{
+    api::keys::{Pair, Read},
+    http::{Answer, Connection, RequestError, ask_one},
+};
+use matrixkv_ctl::get_path;
+use matrixkv_env::{Platform, real::RealEnv};
 use serde_json::json;
 
 use super::{HTTP_PORT, NODES, Node, find_etcd_port, wait_until_ready};
-use crate::{
-    api::keys::{Pair, Read},
-    cli::ctl::get_path,
-    client::http::{Answer, Connection, RequestError, ask_one},
-    env::{Platform, real::RealEnv},
-    types::Rng,
-};
 
 /// The number of distinct keys. It is small, to keep the number of shards low.
 const KEYS: usize = 50;

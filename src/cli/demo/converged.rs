@@ -1,12 +1,11 @@
 //! The readiness checks that must pass before the demo invites the user to kill a node.
 
-use serde::de::{DeserializeOwned, IgnoredAny};
-
-use crate::{
+use matrixkv_client::{
     api::cluster::{Prophet, Shards},
-    client::http::{Connection, RequestError},
-    env::Platform,
+    http::{Connection, RequestError},
 };
+use matrixkv_env::Platform;
+use serde::de::{DeserializeOwned, IgnoredAny};
 
 /// Succeeds if the node at `address` is ready, and otherwise returns the reason.
 pub(super) async fn check_ready(env: &Platform, address: &str) -> Result<(), String> {

@@ -10,10 +10,10 @@ use std::{
 };
 
 use clap::Args;
+use matrixkv_env::real::RealEnv;
 use tokio::process::{Child, Command};
 
 use super::serve::next_signal;
-use crate::env::real::RealEnv;
 
 mod chaos;
 mod converged;
@@ -51,7 +51,7 @@ pub struct DemoArgs {
 
 /// Runs the demo until Ctrl-C or SIGTERM.
 pub fn demo(args: DemoArgs) -> ExitCode {
-    let runtime = crate::cli::runtime();
+    let runtime = matrixkv_ctl::runtime();
     match runtime.block_on(run(args)) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
@@ -126,7 +126,7 @@ impl Node {
         let arguments =
             [format!("--addr={address}"), format!("--cfg={}", config.display()), "--shard-capacity=1024".to_owned()];
         let mut command = Command::new(&program);
-        for variable in crate::config::variables() {
+        for variable in matrixkv_base::config::variables() {
             command.env_remove(variable);
         }
         let child = command

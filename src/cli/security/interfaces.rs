@@ -4,14 +4,13 @@
 use std::{io, os::fd::OwnedFd};
 
 use ipnet::IpNet;
+use matrixkv_env::real::os::route_socket;
 use netlink_packet_core::{Emitable, NLM_F_DUMP, NLM_F_REQUEST, NetlinkHeader, NetlinkMessage, NetlinkPayload};
 use netlink_packet_route::{
     RouteNetlinkMessage,
     address::{AddressAttribute, AddressMessage},
     link::{InfoKind, LinkAttribute, LinkInfo, LinkMessage},
 };
-
-use crate::env::real::os::route_socket;
 
 /// The size of the receive buffer. The kernel puts at most 32 kB of a dump into one datagram.
 const DATAGRAM_BYTES: usize = 64 << 10;

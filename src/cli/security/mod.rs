@@ -2,22 +2,22 @@
 //! from trusted addresses. `docs/security.md` has the full table, and `tests/cluster/admitted.rs` tests each of its
 //! cells.
 
-pub mod authority;
 mod interfaces;
-pub mod secret;
 mod trust;
 
 use std::{net::IpAddr, sync::Arc};
 
 use futures_util::future::join_all;
+use matrixkv_base::config::{Config, SecurityConfig};
+pub use matrixkv_ctl::security::{
+    authority::{self, Subject},
+    secret::{self, Secret},
+};
+use matrixkv_env::real::{CallerFilter, Tls, TlsFiles};
 use ring::digest::{SHA256, digest};
 
-use self::{authority::Subject, secret::Secret, trust::TrustedCallers};
+use self::trust::TrustedCallers;
 use super::own_address::resolve;
-use crate::{
-    config::{Config, SecurityConfig},
-    env::real::{CallerFilter, Tls, TlsFiles},
-};
 
 const CREDENTIALS_HINT: &str = "Start all nodes with --secret FILE, or set security.trusted-networks. `matrixkv secret FILE` \
                         writes a secret. A trusted network, as in MATRIXKV_SECURITY_TRUSTED_NETWORKS=10.0.0.0/24, lets \

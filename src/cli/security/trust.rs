@@ -9,9 +9,9 @@ use std::{
 };
 
 use ipnet::IpNet;
+use matrixkv_env::real::CallerFilter;
 
 use super::interfaces::{self, InterfaceAddress};
-use crate::env::real::CallerFilter;
 
 /// The source address that Docker Desktop uses when it forwards a connection to a published port.
 const DOCKER_DESKTOP_GATEWAY: IpAddr = IpAddr::V4(Ipv4Addr::new(192, 168, 65, 1));

@@ -5,8 +5,11 @@ use std::{
     net::Shutdown,
 };
 
-use base64::{Engine, prelude::BASE64_STANDARD, prelude::BASE64_URL_SAFE_NO_PAD};
-use matrixkv::etcd_layer::{
+use base64::{
+    Engine,
+    prelude::{BASE64_STANDARD, BASE64_URL_SAFE_NO_PAD},
+};
+use matrixkv_etcd::{
     Code, Message, Status,
     proto::{PutRequest, RangeRequest},
 };

@@ -9,7 +9,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use matrixkv::etcd_layer::{
+use matrixkv_etcd::{
     REQUEST_BYTES,
     proto::{LeaseId, RangeRequest, WatchRequest},
 };

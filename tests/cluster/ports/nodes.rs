@@ -3,8 +3,8 @@
 use std::{io::Read, net::TcpStream, sync::Barrier, thread};
 
 use base64::{Engine, prelude::BASE64_STANDARD};
-use matrixkv::api::watch::Event;
-use matrixkv::etcd_layer::{
+use matrixkv_client::api::watch::Event;
+use matrixkv_etcd::{
     Status,
     proto::{Empty, LeaseId, LeaseResponse, StatusResponse, WatchCreateRequest, WatchRequest, WatchResponse},
 };

@@ -16,15 +16,13 @@ use std::{
     process::Command,
 };
 
-use matrixkv::{
-    env::{
-        Channel, Identity,
-        link::{Hello, put_hello},
-    },
-    etcd_layer::rows::RowKeys,
-    http::rows::escape,
-    types::{Incarnation, NodeToken},
+use matrixkv::env::{
+    Channel, Identity,
+    link::{Hello, put_hello},
 };
+use matrixkv_base::types::{Incarnation, NodeToken};
+use matrixkv_client::row_format::escape;
+use matrixkv_etcd::rows::RowKeys;
 
 use self::session::{replay, runtime};
 use crate::{
@@ -39,7 +37,7 @@ use crate::{
 const RELEASE: &str = "39e3a0cc";
 
 /// The releases 0.1.1 to 0.1.7 send this number in their hello, and refuse any other.
-const RELEASED_PROTOCOL: u32 = 0x100 | matrixkv::wire::VERSION as u32;
+const RELEASED_PROTOCOL: u32 = 0x100 | matrixkv_base::wire::VERSION as u32;
 
 fn file(name: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/releases").join(name)

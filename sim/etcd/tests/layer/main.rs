@@ -1,4 +1,4 @@
-//! The rules of `src/etcd/README.md`, each in a situation that needs it. The oracle of the double judges each test too.
+//! The rules of `src/protocols/etcd/README.md`, each in a situation that needs it. The oracle of the double judges each test too.
 
 mod distance;
 mod failovers;

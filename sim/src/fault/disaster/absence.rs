@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use matrixkv::{gateway::token_hash_hex, types::ShardId};
+use matrixkv::{client::token_hash_hex, types::ShardId};
 use serde_json::json;
 
 use super::{AGAIN, BOUNDS, Disaster, GLANCE, PATIENCE};

@@ -4,9 +4,9 @@
 use std::{ops::Range, time::Duration};
 
 use matrixkv::{
-    http::{
-        export::{Next, Page, path},
-        rows::{escape, unescape},
+    client::{
+        api::export::{Next, Page, path},
+        row_format::{escape, unescape},
     },
     types::KeyRange,
 };

@@ -1,6 +1,6 @@
 //! Writes with an id. Copies of one arrive at several nodes, and change nothing after the first that did.
 
-use matrixkv::{http::kv, types::ClusterVersion};
+use matrixkv::types::ClusterVersion;
 
 use super::{Ask, BACK_OFF, Client, Observed};
 use crate::{check::Invariant, cluster::Cluster};
@@ -53,7 +53,7 @@ async fn demand_refusal_of_change(client: &mut Client<impl Cluster>, node: usize
     let name = ask.id.as_deref().expect("the write has an id");
     let headers = [("idempotency-key", name), ("if-match", "\"0\"")];
     let body = ask.value.as_deref().unwrap_or_default().as_bytes();
-    let answer = client.request(node, "PUT", &kv::path(ask.key.as_bytes()), &headers, body).await;
+    let answer = client.request(node, "PUT", &matrixkv::client::key_path(ask.key.as_bytes()), &headers, body).await;
     match answer.and_then(Result::ok).map(|answer| answer.status().as_u16()) {
         Some(422) => client.cluster.record().count("changed retries refused", 1),
         // A recovery or a jump of a clock may have made the key forget the write. Then the name belongs to the changed

@@ -5,7 +5,6 @@
 //! write is unknown. Then the client goes on under another process number, since the old operation may still be under
 //! way.
 
-use matrixkv::http::kv;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 
 use super::{Ask, Client, Observed, foreign, once, redis, ttl};
@@ -82,14 +81,19 @@ impl Ask {
                 None => ("if-none-match", "*".into()),
             };
             let body = self.value.clone().unwrap_or_default().into_bytes();
-            return ("PUT", kv::path(self.key.as_bytes()), Some(condition), body);
+            return ("PUT", matrixkv::client::key_path(self.key.as_bytes()), Some(condition), body);
         }
         if let Some(id) = &self.id {
             let body = self.value.clone().unwrap_or_default().into_bytes();
-            return ("PUT", kv::path(self.key.as_bytes()), Some((once::header_of(id), id.clone())), body);
+            return (
+                "PUT",
+                matrixkv::client::key_path(self.key.as_bytes()),
+                Some((once::header_of(id), id.clone())),
+                body,
+            );
         }
         if let Some(ttl) = self.ttl {
-            let path = format!("{}?ttl={}ms", kv::path(self.key.as_bytes()), ttl.as_millis());
+            let path = format!("{}?ttl={}ms", matrixkv::client::key_path(self.key.as_bytes()), ttl.as_millis());
             return ("PUT", path, None, self.value.clone().unwrap_or_default().into_bytes());
         }
         let (method, path, body) = self.plain_request();

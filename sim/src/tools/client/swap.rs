@@ -1,6 +1,6 @@
 //! Replaces the value of a register, if no other client has written to it since the client read it.
 
-use matrixkv::http::kv::path;
+use matrixkv::client::key_path as path;
 
 use super::{Ask, Client, Found, Observed, foreign};
 use crate::{

@@ -1,7 +1,7 @@
 //! Requests of an administrator that are wrong, or that ask for nothing. Each has the status of docs/api.md, says why,
 //! and changes nothing: all other checks go on as if it had not been sent.
 
-use matrixkv::gateway::token_hash_hex;
+use matrixkv::client::token_hash_hex;
 use serde_json::{Value, json};
 
 use crate::{cluster::call::Call, world::World};

@@ -7,8 +7,8 @@ use std::{
 };
 
 use matrixkv::{
+    client::row_format::unescape,
     etcd_layer::rows::{self, Head},
-    http::rows::unescape,
     types::KeyRange,
 };
 use serde_json::Value;

@@ -7,12 +7,12 @@ use std::{collections::BTreeSet, ops::RangeInclusive, path::Path, pin::pin, time
 
 use futures_util::future::{Either, select};
 use matrixkv::{
-    backup::{Backup, Moments, Pace, Place, Progress, back_up_since, is_file_of_backup, points::Chain},
     client::{Client as Program, Failure},
     env::{Disk, Platform, SignalSender, within},
     probe::Area,
     types::{KeyRange, Rng},
 };
+use matrixkv_backup::{Backup, Moments, Pace, Place, Progress, back_up_since, is_file_of_backup, points::Chain};
 use serde_json::{Value, json};
 
 use super::{

@@ -12,14 +12,14 @@ use std::{
 
 use futures_util::future::join;
 use matrixkv::{
-    backup::{
-        Backup, Moments, Place, back_up,
-        points::{Catalog, Chain, Fold, POINTS, Point, PointError, Position, Recorder, Root, Snapshot},
-    },
     client::Client as Program,
     env::{Platform, within},
     types::{KeyRange, Rng},
     wire::ConsistentSnapshotId,
+};
+use matrixkv_backup::{
+    Backup, Moments, Place, back_up,
+    points::{Catalog, Chain, Fold, POINTS, Point, PointError, Position, Recorder, Root, Snapshot},
 };
 
 use super::{

@@ -4,12 +4,13 @@ use std::{path::Path, pin::pin, time::Duration};
 
 use futures_util::future::{Either, select};
 use matrixkv::{
-    backup::{self, Backup, Moments, RestoreOptions, Selection, Tries, back_up, back_up_since, restore},
-    client::Client as Program,
+    client::{Client as Program, token_hash_hex},
     env::Platform,
     etcd_layer::rows::RESERVED,
-    gateway::token_hash_hex,
     wire::Versioned,
+};
+use matrixkv_backup::{
+    self as backup, Backup, Moments, RestoreOptions, Selection, Tries, back_up, back_up_since, restore,
 };
 use serde_json::{Value, json};
 

@@ -2,12 +2,12 @@
 //! No key outside the prefix may change.
 
 use matrixkv::{
-    backup::{Backup, Preview, Selection, Tries},
     client::{Client as Program, http::Connection, key_path},
     config::parse_duration,
     env::Platform,
     types::Instant,
 };
+use matrixkv_backup::{Backup, Preview, Selection, Tries};
 
 use super::{
     content::{Content, Rows, has_rows},

@@ -5,7 +5,11 @@ use std::time::Duration;
 use base64::{Engine as _, prelude::BASE64_STANDARD};
 use bytes::Bytes;
 use http::Response;
-use matrixkv::{client::http::RequestError, http::kv::path, types::Rng, wire::When};
+use matrixkv::{
+    client::{http::RequestError, key_path as path},
+    types::Rng,
+    wire::When,
+};
 use percent_encoding::{NON_ALPHANUMERIC, percent_encode};
 use serde_json::{Value, json};
 

@@ -3,14 +3,14 @@
 use std::{path::Path, time::Duration};
 
 use matrixkv::{
-    backup::{Backup, Moments, Pace, Tries, back_up, restore_keyspaces},
+    client::token_hash_hex,
     env::within,
     etcd_layer::{
         Status,
         proto::{RangeRequest, RangeResponse},
     },
-    gateway::token_hash_hex,
 };
+use matrixkv_backup::{Backup, Moments, Pace, Tries, back_up, restore_keyspaces};
 use serde_json::{Value, json};
 
 use super::{

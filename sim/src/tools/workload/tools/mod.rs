@@ -5,12 +5,8 @@
 use std::{sync::Arc, time::Duration};
 
 use futures_util::future::join;
-use matrixkv::{
-    backup::{Entry, Pairs, Sums, Tries, load},
-    env::SignalSender,
-    probe::Area,
-    types::Rng,
-};
+use matrixkv::{env::SignalSender, probe::Area, types::Rng};
+use matrixkv_backup::{Entry, Pairs, Sums, Tries, load};
 use serde::{Deserialize, Serialize};
 
 use super::{

@@ -5,7 +5,6 @@ use std::time::Duration;
 use matrixkv::{
     client::http::{Answer, RequestError},
     env::within,
-    http::kv,
 };
 use serde_json::{Value, json};
 
@@ -158,12 +157,13 @@ impl<G: Cluster> Teller<G> {
 
     async fn get(&mut self, key: Key) -> bool {
         let sent = self.begin("GET /kv", &reads(&[key]));
-        let end = match self.ask(self.node, "GET", &kv::path(self.name(key).as_bytes()), None, "").await {
-            Ok(Answer { status: 200, body, .. }) => End::Done(vec![Some(String::from_utf8_lossy(&body).into())]),
-            Ok(Answer { status: 404, .. }) => End::Done(vec![None]),
-            Ok(answer) => End::Wrong(words(&answer)),
-            Err(end) => end,
-        };
+        let end =
+            match self.ask(self.node, "GET", &matrixkv::client::key_path(self.name(key).as_bytes()), None, "").await {
+                Ok(Answer { status: 200, body, .. }) => End::Done(vec![Some(String::from_utf8_lossy(&body).into())]),
+                Ok(Answer { status: 404, .. }) => End::Done(vec![None]),
+                Ok(answer) => End::Wrong(words(&answer)),
+                Err(end) => end,
+            };
         self.finish(sent, end)
     }
 

@@ -7,7 +7,7 @@ use std::{
 };
 
 use flate2::read::GzDecoder;
-use matrixkv::{config::Config, env::Disk, gateway::token_hash_hex};
+use matrixkv::{client::token_hash_hex, config::Config, env::Disk};
 
 use crate::env::SimDisk;
 

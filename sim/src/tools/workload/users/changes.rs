@@ -8,7 +8,7 @@ use std::{
 
 use futures_util::future::{join, join_all};
 use matrixkv::{
-    gateway::token_hash_hex,
+    client::token_hash_hex,
     types::{Rng, Role},
 };
 use serde_json::{Value, json};

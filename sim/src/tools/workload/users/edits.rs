@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use matrixkv::{
-    gateway::token_hash_hex,
+    client::token_hash_hex,
     types::{Rng, Role},
 };
 use serde_json::json;

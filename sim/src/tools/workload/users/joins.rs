@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use matrixkv::{gateway::token_hash_hex, types::Rng};
+use matrixkv::{client::token_hash_hex, types::Rng};
 use serde_json::json;
 
 use super::changes::remove;

@@ -1,0 +1,156 @@
+//! The file of a point. Its rows, deletions and TTLs are written as in an increment.
+//!
+//! ```text
+//! # matrixkv point NAME    its own name, so that a renamed file is noticed
+//! # position JSON          the revisions of its cut
+//! # stamp MILLIS           the stamp of its TTLs, if a shard has one
+//! # elapsed MILLISms       the time by which unchanged keys have aged since the point before, if the shards tell it
+//! # metadata JSON          the users and settings, if they have changed or a full backup shares the cut
+//! # cleared START END      no earlier key of this range is left; a TAB is between the two keys
+//! ...                      the rows of these ranges, and the other changed keys
+//! # end CHECKSUM
+//! ```
+
+use std::{io, path::Path};
+
+use matrixkv_base::types::KeyRange;
+use matrixkv_client::{
+    api::export::{Metadata, Revisions},
+    row_format::unescape,
+};
+
+use super::{UNFINISHED, catalog::Point};
+use crate::{
+    lines::Lines,
+    pairs::{CLEARED, DELETED, Entry, PairReader, STAMP, cleared_range, stamp_line},
+    parts::{LAST_LINE, METADATA},
+    storage::{NewFile, Storage},
+};
+
+const FIRST_LINE: &str = "# matrixkv point ";
+const POSITION: &str = "# position ";
+const ELAPSED: &str = "# elapsed ";
+
+/// Bytes of one read. Most points need only one.
+pub(super) const PIECE_BYTES: usize = 2 << 20;
+
+/// A point that is being written.
+pub(super) struct PointWriter {
+    file: Box<dyn NewFile>,
+    sum: crc32fast::Hasher,
+    bytes: u64,
+}
+
+impl PointWriter {
+    /// `elapsed` is [`super::Position::elapsed_since`] the point before, and `metadata` is JSON.
+    pub fn new(
+        storage: &dyn Storage,
+        point: &Point,
+        revisions: &Revisions,
+        elapsed: Option<u64>,
+        metadata: Option<&str>,
+    ) -> io::Result<Self> {
+        let path = point.path();
+        let file = storage.begin_file(&path.with_file_name(UNFINISHED), &path)?;
+        let mut writer = PointWriter { file, sum: crc32fast::Hasher::new(), bytes: 0 };
+        writer.write(&format!("{FIRST_LINE}{}\n{POSITION}{}\n", point.name(), serde_json::to_string(revisions)?))?;
+        if let stamp @ Some(_) = revisions.stamp {
+            writer.write(&stamp_line(stamp))?;
+        }
+        if let Some(millis) = elapsed {
+            writer.write(&format!("{ELAPSED}{millis}ms\n"))?;
+        }
+        if let Some(json) = metadata {
+            writer.write(&format!("{METADATA}{json}\n"))?;
+        }
+        Ok(writer)
+    }
+
+    pub fn write(&mut self, lines: &str) -> io::Result<()> {
+        self.sum.update(lines.as_bytes());
+        self.bytes += lines.len() as u64;
+        self.file.append(lines.as_bytes())
+    }
+
+    /// Makes the point durable, and gives its length.
+    pub fn finish(mut self, point: &Point) -> io::Result<u64> {
+        self.write(&format!("{LAST_LINE} {:08x}\n", self.sum.clone().finalize()))?;
+        self.file.finish(&point.path())?;
+        Ok(self.bytes)
+    }
+}
+
+/// A line of a point.
+pub(super) enum Item<'a> {
+    /// The JSON of a [`super::Position`]. A restore does not need it, so it is not parsed.
+    Position(&'a str),
+    Stamp(u64),
+    /// In milliseconds. It comes before all rows.
+    Elapsed(u64),
+    Metadata(Metadata),
+    Cleared(KeyRange),
+    /// `None` for a key that is deleted.
+    Row(Vec<u8>, Option<Entry>),
+}
+
+fn damaged(path: &Path) -> String {
+    format!("{} is damaged", path.display())
+}
+
+/// Gives each line of `point` to `take`. The checksum comes last, so these lines count only if the call succeeds.
+/// `first_piece` is the result of reading [`PIECE_BYTES`], if the caller has done that.
+pub(super) fn read_point(
+    storage: &dyn Storage,
+    point: &Point,
+    first_piece: Option<Vec<u8>>,
+    mut take: impl FnMut(Item<'_>) -> Result<(), String>,
+) -> Result<(), String> {
+    let path = point.path();
+    let mut lines = Lines::new(storage, &path, PIECE_BYTES);
+    if let Some(piece) = first_piece {
+        lines.begin_with(piece);
+    }
+    let mut next_line =
+        || String::from_utf8(lines.next().map_err(|error| error.to_string())?).map_err(|_| damaged(&path));
+    let mut sum = crc32fast::Hasher::new();
+    let mut reader = PairReader::escaped();
+    let mut line = next_line()?;
+    if line != format!("{FIRST_LINE}{}\n", point.name()) {
+        return Err(format!("{}, or had another name", damaged(&path)));
+    }
+    loop {
+        sum.update(line.as_bytes());
+        line = next_line()?;
+        if let Some(stored) = line.strip_prefix(LAST_LINE) {
+            let is_sound = stored.trim() == format!("{:08x}", sum.finalize()) && next_line()?.trim().is_empty();
+            return if is_sound { Ok(()) } else { Err(damaged(&path)) };
+        }
+        let item = line.strip_suffix('\n').and_then(|line| parse(line, &mut reader)).ok_or_else(|| damaged(&path))?;
+        if let Some(item) = item {
+            take(item)?;
+        }
+    }
+}
+
+/// The item of `line`, if it has one. `None` if the line is not valid.
+fn parse<'a>(line: &'a str, reader: &mut PairReader) -> Option<Option<Item<'a>>> {
+    let item = if let Some(json) = line.strip_prefix(POSITION) {
+        Item::Position(json)
+    } else if let Some(digits) = line.strip_prefix(STAMP) {
+        Item::Stamp(digits.parse().ok()?)
+    } else if let Some(millis) = line.strip_prefix(ELAPSED) {
+        Item::Elapsed(millis.strip_suffix("ms")?.parse().ok()?)
+    } else if let Some(json) = line.strip_prefix(METADATA) {
+        Item::Metadata(serde_json::from_str(json).ok()?)
+    } else if let Some(ends) = line.strip_prefix(CLEARED) {
+        Item::Cleared(cleared_range(ends)?)
+    } else if let Some(key) = line.strip_prefix(DELETED) {
+        Item::Row(unescape(key)?, None)
+    } else if let Some((key, value)) = reader.row(line).ok()? {
+        let (key, entry) = reader.entry(key, value).ok()?;
+        Item::Row(key, Some(entry))
+    } else {
+        return Some(None);
+    };
+    Some(Some(item))
+}

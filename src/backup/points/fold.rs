@@ -1,0 +1,181 @@
+//! Lays a chain of points over its full backup. A day has too many points to read them side by side, so they are folded
+//! in memory, one after the other. Each time that is full it becomes a run: a sorted temporary file, which is read as
+//! an increment is.
+//!
+//! Each point says by how much unchanged keys have aged since the one before. The fold sums that up, and subtracts it
+//! when it writes a run. It drops no key by its TTL, since a later point has the deletion of each key that has expired.
+
+use std::{
+    collections::BTreeMap,
+    io,
+    ops::Bound,
+    path::{Path, PathBuf},
+    time::Duration,
+};
+
+use matrixkv_base::{
+    planted,
+    probe::probe,
+    threshold::{Threshold, threshold},
+    types::KeyRange,
+};
+use matrixkv_client::{api::export::Metadata, row_format::escape};
+
+use super::{
+    catalog::{Chain, Point},
+    file::{Item, PIECE_BYTES, read_point},
+};
+use crate::{
+    changes::add_row,
+    pairs::{AGED, DELETED, Entry, cleared_line},
+    parts::Backup,
+    storage::{Place, Storage},
+};
+
+/// Bytes of rows that are folded in memory. Each key of a restore is looked for in all runs.
+const RUN_BYTES: Threshold<usize> = threshold!("point-run-bytes", 256 << 20);
+/// Bytes that count for a row or a range in memory, beside its keys and its value.
+const ROW_BYTES: usize = 128;
+/// Bytes of one write to a run.
+const WRITE_BYTES: usize = 1 << 20;
+
+/// A full backup with the points that were added so far.
+pub struct Fold {
+    /// The full backup, and then the runs.
+    levels: Vec<Backup>,
+    scratch: Place,
+    /// The time in the name of the last point that was added, and its stamp.
+    time: Option<Duration>,
+    stamp: Option<u64>,
+    /// The milliseconds from the last run, or from the full backup, to that point.
+    age: u64,
+    metadata: Option<Metadata>,
+    /// The changes since the last run. The rows are later than the ranges that have them. Their TTLs count from that
+    /// run too, so they are longer by `age`.
+    cleared: Vec<KeyRange>,
+    rows: BTreeMap<Vec<u8>, Option<Entry>>,
+    bytes: usize,
+}
+
+fn bytes_of(key: &[u8], entry: &Option<Entry>) -> usize {
+    ROW_BYTES + key.len() + entry.as_ref().map_or(0, |entry| entry.value.len())
+}
+
+impl Fold {
+    /// Begins with the `full` backup of `chain`. The runs go into the folder `scratch`, and are needed as long as the
+    /// result is.
+    pub fn new(full: Backup, chain: &Chain, scratch: Place) -> Result<Fold, String> {
+        let root = &chain.points[0];
+        if full.cut() != Some(root.cut) || full.cluster != Some(chain.cluster) || full.since.is_some() {
+            return Err(format!("{} has another backup than the one on which its points build", full.folder.display()));
+        }
+        Ok(Fold {
+            levels: vec![full],
+            scratch,
+            time: None,
+            stamp: None,
+            age: 0,
+            metadata: None,
+            cleared: Vec::new(),
+            rows: BTreeMap::new(),
+            bytes: 0,
+        })
+    }
+
+    /// The start of a point, for [`Self::add`]. The points of a remote storage are best read by several threads.
+    pub fn first_piece(storage: &dyn Storage, point: &Point) -> Result<Vec<u8>, String> {
+        storage.read_piece(&point.path(), 0, PIECE_BYTES).map_err(|error| error.to_string())
+    }
+
+    /// Adds the next point of the chain, from its first one on.
+    pub fn add(&mut self, storage: &dyn Storage, point: &Point, first_piece: Vec<u8>) -> Result<(), String> {
+        // The first point shows the moment of the full backup, so no key ages by it.
+        let is_root = self.time.is_none();
+        // A point from before cluster version 18 has only the wall clock of the machine that made it.
+        let by_wall_clock = point.time.saturating_sub(self.time.unwrap_or(point.time)).as_millis() as u64;
+        let age_before = self.age;
+        self.age += by_wall_clock;
+        self.time = Some(point.time);
+        self.stamp = None;
+        read_point(storage, point, Some(first_piece), |item| {
+            planted!(AgePointsByWallClock if matches!(item, Item::Elapsed(_)), return Ok(()));
+            match item {
+                Item::Position(_) => {}
+                Item::Stamp(stamp) => self.stamp = Some(stamp),
+                Item::Elapsed(_) if is_root => {}
+                Item::Elapsed(millis) => self.age = age_before + millis,
+                Item::Metadata(metadata) => self.metadata = Some(metadata),
+                Item::Cleared(range) => self.clear(range),
+                Item::Row(key, mut entry) => {
+                    if let Some(Entry { millis: Some(millis), .. }) = &mut entry {
+                        *millis = millis.saturating_add(self.age);
+                    }
+                    self.bytes += bytes_of(&key, &entry);
+                    self.bytes -= self.rows.get(&key).map_or(0, |earlier| bytes_of(&key, earlier));
+                    self.rows.insert(key, entry);
+                }
+            }
+            if self.bytes > RUN_BYTES.get() {
+                probe!(Backups, "the points of a restore need several runs");
+                self.write_run()?;
+            }
+            Ok(())
+        })
+    }
+
+    /// The backup that shows the cut of the last point.
+    pub fn finish(mut self) -> Result<Backup, String> {
+        self.write_run()?;
+        let mut backup = self.levels.pop().expect("a run was written just now");
+        backup.earlier = self.levels;
+        backup.stamp = self.stamp;
+        backup.metadata = Some(self.metadata.ok_or("no point of the chain has the users and settings")?);
+        backup.count_rows()?;
+        Ok(backup)
+    }
+
+    fn clear(&mut self, range: KeyRange) {
+        let end = if range.end.is_empty() { Bound::Unbounded } else { Bound::Excluded(&range.end) };
+        for (key, entry) in self.rows.extract_if((Bound::Included(&range.start), end), |_, _| true) {
+            self.bytes -= bytes_of(&key, &entry);
+        }
+        self.bytes += ROW_BYTES + range.start.len() + range.end.len();
+        self.cleared.push(range);
+    }
+
+    fn write_run(&mut self) -> Result<(), String> {
+        let path: PathBuf = self.scratch.folder.join(format!("{:06}.run", self.levels.len()));
+        self.write_rows(&path)
+            .map_err(|error| format!("a temporary file for the points cannot be written: {error}"))?;
+        let run = self.levels[0].run_on(self.scratch.storage.clone(), path);
+        self.levels.push(run);
+        self.bytes = 0;
+        self.age = 0;
+        Ok(())
+    }
+
+    fn write_rows(&mut self, path: &Path) -> io::Result<()> {
+        let mut file = self.scratch.storage.begin_file(&path.with_extension("new"), path)?;
+        let mut text = format!("{AGED}{}ms \n", self.age);
+        let mut cleared = KeyRange::union(std::mem::take(&mut self.cleared)).into_iter().peekable();
+        for (key, entry) in std::mem::take(&mut self.rows) {
+            while let Some(range) = cleared.next_if(|range| range.start <= key) {
+                text.push_str(&cleared_line(&range));
+            }
+            match entry {
+                Some(Entry { value, millis, .. }) => {
+                    // The key was still there at the last point, even if it was overdue.
+                    let millis = millis.map(|millis| millis.saturating_sub(self.age).max(1));
+                    add_row(&mut text, &format!("{}\t{}", escape(&key), escape(&value)), millis)
+                }
+                None => text.extend([DELETED, &escape(&key), "\n"]),
+            }
+            if text.len() > WRITE_BYTES {
+                file.append(std::mem::take(&mut text).as_bytes())?;
+            }
+        }
+        text.extend(cleared.map(|range| cleared_line(&range)));
+        file.append(text.as_bytes())?;
+        file.finish(path)
+    }
+}

@@ -1,0 +1,226 @@
+//! Reads the pages of one shard into a file of a backup, at the rate that all readers of the backup share.
+
+use std::{io, sync::Mutex, time::Duration};
+
+use matrixkv_base::{buggify::buggify, types::Instant};
+use matrixkv_client::{
+    Client,
+    api::{
+        ErrorCode,
+        export::{self, ETCD_ROWS_HEADER, Next, Page},
+    },
+    http::{Answer, ErrorFields, RequestError, reason},
+    row_format::{escape, unescape},
+    tool::parse,
+};
+use matrixkv_env::Platform;
+use matrixkv_etcd::rows::{Head, RESERVATION_VALUE, RESERVED, RowKeys};
+use serde::de::DeserializeOwned;
+
+use super::{
+    PATH_BYTES_MAX,
+    ahead::SHARDS_AT_ONCE,
+    changes::{Changes, all_rows},
+    history::{DeadRows, remove_rows, reserved_rows},
+    parts::{Backup, Writer},
+};
+
+const MB: u64 = 1 << 20;
+/// A store waits ten seconds for the next question.
+const REST_MAX: Duration = Duration::from_secs(5);
+
+/// How fast a backup reads.
+#[derive(Clone, Copy)]
+pub struct Pace {
+    /// Megabytes a second at the most.
+    pub rate: Option<u64>,
+    /// Bytes of a page, up to [`export::BYTES_MAX`].
+    pub page_bytes: u32,
+}
+
+impl Pace {
+    /// A low rate allows only the pages of one second at once. Each reader would otherwise have to rest for longer than
+    /// [`REST_MAX`].
+    pub(super) fn shards_at_once(self) -> usize {
+        let pages_a_second = self.rate.map_or(u64::MAX, |rate| rate * MB / u64::from(self.page_bytes.max(1)));
+        pages_a_second.clamp(1, SHARDS_AT_ONCE as u64) as usize
+    }
+}
+
+/// Why a step was not done.
+pub(super) enum Trouble {
+    /// Another try may do.
+    Nodes(String),
+    /// The node does not accept the token, or its user may not back up.
+    Denied(String),
+    /// The nodes do not have the cut any more.
+    CutIsOver(String),
+    /// No replica can read a value, or the earlier backup cannot be read.
+    Lost(String),
+    /// The folder takes no more: another try would fail as well.
+    Disk(io::Error),
+    /// The node is of this cluster, and the files are of another one.
+    Cluster(u64),
+    /// Likewise for the earlier backup, which is in this folder and of the second cluster.
+    ForeignBase(u64, String, u64),
+}
+
+impl From<RequestError> for Trouble {
+    fn from(error: RequestError) -> Trouble {
+        Trouble::Nodes(error.to_string())
+    }
+}
+
+/// The JSON of `answer`, if it has succeeded.
+pub(super) fn accepted<T: DeserializeOwned>(answer: &Answer) -> Result<T, Trouble> {
+    let is_lost =
+        || ErrorFields::parse(answer).and_then(|refused| refused.code).as_deref() == Some(ErrorCode::ValueLost.into());
+    parse(answer).map_err(|why| match answer.status {
+        401 | 403 => Trouble::Denied(why),
+        _ if is_lost() => Trouble::Lost(why),
+        _ => Trouble::Nodes(why),
+    })
+}
+
+/// The bytes that all readers of a backup have read, and the time at which the rate allows the next page.
+pub(super) struct Meter {
+    pub bytes: u64,
+    pub due: Instant,
+}
+
+impl Meter {
+    /// Counts a page. Gives the time for which its reader must rest, if there is a rate.
+    fn count(&mut self, bytes: usize, pace: Pace, now: Instant) -> Option<Duration> {
+        self.bytes += bytes as u64;
+        self.due = self.due.max(now) + Duration::from_secs_f64(bytes as f64 / (pace.rate? * MB) as f64);
+        Some(self.due.since(now).min(REST_MAX))
+    }
+}
+
+/// Reads pages from one node, in one cut or without any.
+#[derive(Clone)]
+pub(super) struct Reader<'a> {
+    pub env: &'a Platform,
+    pub client: Client<Platform>,
+    pub cut: Option<String>,
+    pub pace: Pace,
+    pub meter: &'a Mutex<Meter>,
+}
+
+impl<'a> Reader<'a> {
+    /// One try to copy the shard that begins where `before` ends, into the unfinished file `slot`.
+    pub async fn copy_ahead(
+        self,
+        before: Backup,
+        slot: usize,
+        cluster: u64,
+        base: Option<&'a Backup>,
+    ) -> Result<Writer, Trouble> {
+        let page = self.page(&before.end, None).await?;
+        if page.cluster_id != cluster {
+            return Err(Trouble::Nodes("the node does not name the cluster of the backup any more".into()));
+        }
+        let writer = Writer::in_slot(slot, &before, cluster, self.cut.as_deref(), &page.end);
+        let mut changes = base.map(Changes::new);
+        self.copy_pages(&before.end, page, writer.map_err(Trouble::Disk)?, changes.as_mut()).await
+    }
+
+    /// Writes `page`, which begins at the escaped key `from`, and all further pages of its shard.
+    pub async fn copy_pages(
+        &self,
+        from: &str,
+        mut page: Page,
+        mut writer: Writer,
+        mut changes: Option<&mut Changes<'a>>,
+    ) -> Result<Writer, Trouble> {
+        if let Some(changes) = &mut changes {
+            changes.begin_file(from).map_err(Trouble::Lost)?;
+        }
+        // All pages of a shard show one moment, and so have the same stamp.
+        if let Some(stamp) = page.stamp {
+            writer.add_stamp(stamp).map_err(Trouble::Disk)?;
+        }
+        let mut dead = None;
+        loop {
+            if self.cut.is_some() {
+                self.drop_dead_rows(&mut page, &mut dead).await?;
+            }
+            let lines = match &mut changes {
+                Some(changes) => changes.of_page(&page).map_err(Trouble::Lost)?,
+                None => all_rows(&page),
+            };
+            let keys = page.rows.bytes().filter(|byte| *byte == b'\n').count();
+            writer.add(&lines, keys).map_err(Trouble::Disk)?;
+            writer.count_etcd_rows(&page.rows);
+            let Some(Next { from, view }) = page.next else { return Ok(writer) };
+            buggify!(Backups, "backup-page-refused", return Err(Trouble::Nodes("a simulated refusal".into())));
+            page = self.page(&from, Some(&view)).await?;
+        }
+    }
+
+    /// Removes the [dead rows](super::history) from a page of a cut. `known` has those of the last keyspace.
+    async fn drop_dead_rows(&self, page: &mut Page, known: &mut Option<DeadRows>) -> Result<(), Trouble> {
+        let mut places = Vec::new();
+        for (place, key) in reserved_rows(page) {
+            let Some(name) = RowKeys::keyspace_of(&key) else { continue };
+            if !known.as_ref().is_some_and(|dead| dead.judges(&key)) {
+                *known = Some(self.dead_rows(&RowKeys::for_keyspace(name)).await?);
+            }
+            if known.as_ref().is_some_and(|dead| dead.contains(&key)) {
+                places.push(place);
+            }
+        }
+        remove_rows(page, &places);
+        if let Some(dead) = known {
+            dead.skip_after(page);
+        }
+        Ok(())
+    }
+
+    /// The head lies behind the log, so it is read out of turn.
+    async fn dead_rows(&self, rows: &RowKeys) -> Result<DeadRows, Trouble> {
+        // Without the reservation these are the keys of a client.
+        if self.value(RESERVED).await?.is_none_or(|value| value != RESERVATION_VALUE) {
+            return Ok(DeadRows::none(rows));
+        }
+        let head = Head::decode_row(self.value(&rows.head()).await?.map(Into::into).as_ref());
+        Ok(head.map_or_else(|_| DeadRows::none(rows), |head| DeadRows::of(rows, &head)))
+    }
+
+    /// The value of `key` in the cut.
+    async fn value(&self, key: &[u8]) -> Result<Option<Vec<u8>>, Trouble> {
+        let key = escape(key);
+        let page = Reader { pace: Pace { page_bytes: 1, ..self.pace }, ..self.clone() }.page(&key, None).await?;
+        let first = page.rows.split_terminator('\n').next().and_then(|line| line.split_once('\t'));
+        Ok(first.filter(|(found, _)| *found == key).and_then(|(_, value)| unescape(value)))
+    }
+
+    /// Asks for a page. `cut` is empty, or the parameter that names a cut.
+    async fn export(&self, from: &str, view: Option<&str>, cut: &str) -> Result<Answer, RequestError> {
+        let bytes_max = self.pace.page_bytes;
+        // The rows of a keyspace fit together only if they are of one moment.
+        let header = (!cut.is_empty()).then_some(ETCD_ROWS_HEADER);
+        let path = export::path(from, view, bytes_max) + cut;
+        if path.len() > PATH_BYTES_MAX {
+            let path = export::path_without_key(view, bytes_max) + cut;
+            return self.client.request("POST", &path, header, &unescape(from).unwrap_or_default()).await;
+        }
+        self.client.request("GET", &path, header, &[]).await
+    }
+
+    /// Reads a page, and waits as long as the rate demands.
+    pub async fn page(&self, from: &str, view: Option<&str>) -> Result<Page, Trouble> {
+        let cut = self.cut.as_deref().map_or_else(String::new, |cut| format!("&{}", export::snapshot_parameter(cut)));
+        let view = view.filter(|_| cut.is_empty());
+        let answer = self.export(from, view, &cut).await?;
+        if answer.status == 400 && !cut.is_empty() {
+            return Err(Trouble::CutIsOver(reason(answer.status, &answer.body)));
+        }
+        let page: Page = accepted(&answer)?;
+        let rest = self.meter.lock().expect("no holder panics").count(page.rows.len(), self.pace, self.env.now());
+        if let Some(rest) = rest {
+            self.env.sleep(rest).await;
+        }
+        Ok(page)
+    }
+}

@@ -1,0 +1,21 @@
+//! Bounds on the staleness of reads from a local replica.
+
+use super::Instant;
+
+/// The staleness bound for a read from the local replica. Once a replica has served a linearizable read, it has every
+/// write that was committed before that read began.
+#[derive(Clone, Copy)]
+pub struct Freshness {
+    /// The replica's last linearizable read must have begun after this time.
+    pub required: Instant,
+    /// If the replica's last linearizable read did not begin after this time, a new one is started in the background.
+    pub preferred: Instant,
+}
+
+/// The result of a read that may be stale, along with a bound on its staleness.
+pub struct StaleRead<T> {
+    /// The rows that were read.
+    pub rows: T,
+    /// The rows reflect every write that was committed before this time. `None` if the read was linearizable.
+    pub as_of: Option<Instant>,
+}

@@ -1,0 +1,297 @@
+//! The JSON types of the export routes, on which backups are built.
+
+use std::collections::BTreeMap;
+
+use matrixkv_base::{
+    types::KeyRange,
+    wire::{Exported, HeldView},
+};
+use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
+use serde::{Deserialize, Serialize};
+
+use super::users::Role;
+use crate::row_format::{escape, unescape};
+
+/// The header that gives `/export`, and an administrator's `/scan` and `/txn`, access to the rows of the etcd layer. A
+/// write with this header first reserves the key range of those rows.
+pub const ETCD_ROWS_HEADER: (&str, &str) = ("etcd-rows", "true");
+
+/// A page of the rows of one shard. Its keys and values are escaped as in the files of a backup.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[serde(rename_all = "kebab-case")]
+pub struct Page {
+    /// The rows, one per line, with a TAB between key and value.
+    pub rows: String,
+    /// The key at which the next shard begins; empty if no other shard follows.
+    pub end: String,
+    /// The parameters of the next page, which shows the same moment; null at the end of the shard.
+    pub next: Option<Next>,
+    /// For each row with a TTL: its line number, counted from 0, and its remaining TTL in milliseconds.
+    pub ttls: Vec<(usize, u64)>,
+    /// The Unix time in milliseconds from which the TTLs count. It is about a second after the page's moment, so that
+    /// no key expires early. It is absent if the shard never had a TTL, and before cluster version 18.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub stamp: Option<u64>,
+    /// The id of the cluster.
+    pub cluster_id: u64,
+    /// The error message, which is empty on success.
+    pub error: String,
+}
+
+/// The parameters with which to request the next page of an export.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+pub struct Next {
+    /// The first key of the next page.
+    pub from: String,
+    /// The id of the view from which all pages of the export are read. It is empty if the export uses a cut.
+    pub view: String,
+}
+
+/// The wall clock of a cluster. A restore subtracts the time since the `stamp` of its rows from their TTLs.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[serde(rename_all = "kebab-case")]
+pub struct ClusterTime {
+    /// The highest Unix time in milliseconds that the clocks of a majority of the nodes have reached.
+    pub unix_ms: u64,
+    /// The error message, which is empty on success.
+    pub error: String,
+}
+
+/// The users and settings of a cluster.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+pub struct ExportedMetadata {
+    /// The metadata that a backup stores.
+    #[serde(flatten)]
+    pub metadata: Metadata,
+    /// The error message, which is empty on success.
+    pub error: String,
+}
+
+/// The users and settings of a cluster. The last file of a backup has this JSON too.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[serde(rename_all = "kebab-case")]
+pub struct Metadata {
+    /// The id of the cluster.
+    pub cluster_id: u64,
+    /// False if Prophet did not respond. The response then shows the last state that the node received.
+    pub fresh: bool,
+    /// All users.
+    pub users: Vec<ExportedUser>,
+    /// All settings by their names, with values as `POST /config` takes them.
+    pub settings: BTreeMap<String, String>,
+    /// The highest generation that occurs in key versions. Each recovery and each restore from a backup raises it.
+    #[serde(default)]
+    pub generation: u64,
+}
+
+/// A user, with the fields of the command `put` of `POST /users`.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+pub struct ExportedUser {
+    /// The name of the user.
+    pub name: String,
+    /// The SHA-256 hash of the user's token, in hexadecimal.
+    #[serde(rename = "token-sha256")]
+    pub token_hash: String,
+    /// The user's role, which grants rights beyond access to keys.
+    pub role: Role,
+    /// The key prefixes that the user may read.
+    pub read: Vec<String>,
+    /// The key prefixes that the user may read and write.
+    pub write: Vec<String>,
+    /// The etcd keyspace that the user accesses instead of its own: the name of the owning user, or `default`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub keyspace: Option<String>,
+    /// Replaces `keyspace` for a user whose `read` and `write` prefixes also apply within that keyspace. A `ctl` that
+    /// does not know this field drops the keyspace with it, and so cannot accidentally grant access to the whole
+    /// keyspace.
+    #[serde(default, rename = "limited-keyspace", skip_serializing_if = "Option::is_none")]
+    pub limited_keyspace: Option<String>,
+    /// Whether the user may take backups.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub backup: bool,
+}
+
+/// A notification about a backup or a restore.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[serde(tag = "command", rename_all = "kebab-case", deny_unknown_fields)]
+pub enum BackupCommand {
+    /// A backup has just been completed.
+    Done {},
+    /// A continuous backup has saved a new point in time that can be restored.
+    #[serde(rename_all = "kebab-case")]
+    Point {
+        /// The age of the point: milliseconds since its cut was taken.
+        age_ms: u64,
+    },
+    /// A backup of another cluster is about to be restored. All later key versions will be higher than those of that
+    /// cluster. This command needs the role `admin`.
+    Restore {
+        /// The `generation` in the backup's metadata.
+        generation: u64,
+    },
+}
+
+/// A request for the revisions of all shards in a cut.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[serde(deny_unknown_fields)]
+pub struct RevisionsRequest {
+    /// The id of a cut from `POST /cuts`.
+    pub cut: String,
+}
+
+/// The revisions of all shards in a cut. A continuous backup uses them to find the changes up to its next cut.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[serde(rename_all = "kebab-case")]
+pub struct Revisions {
+    /// The id of the cluster.
+    pub cluster_id: u64,
+    /// The names of the stores that hold the cut. A store gets a new name at each start. The revisions of two cuts are
+    /// comparable only if these lists share a name, since copies of the data folders reuse revisions.
+    pub stores: Vec<String>,
+    /// All shards, ascending. Each ends where the next one begins.
+    pub shards: Vec<ShardRevision>,
+    /// For each shard that has a stamp: its id, and the time in milliseconds on the shard's clock, by which its TTLs
+    /// are measured.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub times: Vec<(u64, u64)>,
+    /// The highest `stamp` of the shards in `times`, with the same meaning as in a page of `/export`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub stamp: Option<u64>,
+    /// The error message, which is empty on success.
+    pub error: String,
+}
+
+/// A shard in a cut. Its keys are escaped as in the files of a backup.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+pub struct ShardRevision {
+    /// The first key of the shard.
+    pub start: String,
+    /// The revision of the shard in the cut.
+    pub revision: u64,
+    /// The keys that transactions have locked, which may change without a new revision. The field is absent if there
+    /// are none.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub locked: Vec<String>,
+}
+
+/// A range of keys, escaped as in the files of a backup.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[serde(deny_unknown_fields)]
+pub struct EscapedRange {
+    /// The first key of the range.
+    pub start: String,
+    /// The exclusive end of the range; empty if the range has no upper bound.
+    pub end: String,
+}
+
+/// A request for the keys that changed between an earlier revision and a cut.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[serde(deny_unknown_fields)]
+pub struct ChangesRequest {
+    /// The id of a cut from `POST /cuts`.
+    pub cut: String,
+    /// A key range within one shard of the cut.
+    pub range: EscapedRange,
+    /// The revision that the range had in an earlier cut, or the `next` of the previous page.
+    pub after: u64,
+}
+
+/// A page of changed keys.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+pub struct ChangesPage {
+    /// The keys, escaped as in the files of a backup.
+    pub keys: Vec<String>,
+    /// Ranges in which any key may have changed, because the range was deleted or the store no longer has its change
+    /// history.
+    pub ranges: Vec<EscapedRange>,
+    /// The `after` of the next page; null if this page reaches the cut.
+    pub next: Option<u64>,
+    /// The error message, which is empty on success.
+    pub error: String,
+}
+
+/// A request for selected rows of a cut. It has either `keys` or `range`.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[serde(deny_unknown_fields)]
+pub struct RowsRequest {
+    /// The id of a cut from `POST /cuts`.
+    pub cut: String,
+    /// The keys to read, in ascending order and escaped as in the files of a backup. A key before `next` that is not in
+    /// the page does not exist.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub keys: Vec<String>,
+    /// A range whose keys are all read.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub range: Option<EscapedRange>,
+    /// The approximate size of the page's keys and values, in bytes. The default and maximum is 1 MB.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub bytes: Option<u32>,
+}
+
+/// Approximate maximum size of the keys and values in one export page, in bytes.
+pub const BYTES_MAX: u32 = 1 << 20;
+
+impl From<&KeyRange> for EscapedRange {
+    fn from(range: &KeyRange) -> EscapedRange {
+        EscapedRange { start: escape(&range.start), end: escape(&range.end) }
+    }
+}
+
+impl EscapedRange {
+    /// Decodes the range. Returns `None` if a bound has an unknown escape sequence, or if the range is empty.
+    pub fn unescaped(&self) -> Option<KeyRange> {
+        let range = KeyRange { start: unescape(&self.start)?, end: unescape(&self.end)? };
+        range.contains(&range.start).then_some(range)
+    }
+}
+
+/// Returns the request path for the export page that starts at the escaped key `from`. `view` identifies the
+/// point-in-time view that a store keeps pinned between pages. It comes from the previous page, and is `None` only for
+/// the first page and for pages of a consistent snapshot.
+pub fn path(from: &str, view: Option<&str>, bytes_max: u32) -> String {
+    format!("{}&from={}", path_without_key(view, bytes_max), utf8_percent_encode(from, NON_ALPHANUMERIC))
+}
+
+/// Returns the request path for `POST /export`, which takes the page's first key in the body instead of the URL.
+pub fn path_without_key(view: Option<&str>, bytes_max: u32) -> String {
+    let view = view.map_or_else(String::new, |view| format!("&view={view}"));
+    format!("/export?bytes={bytes_max}{view}")
+}
+
+/// Returns the URL-encoded query parameter that selects the consistent snapshot `cut`.
+pub fn snapshot_parameter(cut: &str) -> String {
+    format!("cut={}", utf8_percent_encode(cut, NON_ALPHANUMERIC))
+}
+
+impl From<Exported> for Page {
+    fn from(Exported { rows, end, next, stamp, .. }: Exported) -> Page {
+        let lines = rows.iter().map(|(key, value)| format!("{}\t{}\n", escape(key), escape(value)));
+        let next = next.map(|(from, HeldView { store, incarnation, number })| Next {
+            from: escape(&from),
+            view: format!("{}.{}.{number}", store.0, incarnation.0),
+        });
+        Page {
+            rows: lines.collect(),
+            end: escape(&end),
+            next,
+            ttls: Vec::new(),
+            stamp,
+            cluster_id: 0,
+            error: String::new(),
+        }
+    }
+}

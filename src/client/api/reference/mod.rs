@@ -1,0 +1,29 @@
+//! Generates `openapi.json` and `tests/snapshots/admin-api.md` from the API types. This module is only compiled for
+//! tests, so the server embeds the description but not the generator. `BLESS=1 cargo test --lib reference` rewrites the
+//! files.
+
+#[path = "../../../../tests/support/generated.rs"]
+mod generated;
+mod openapi;
+mod page;
+mod routes;
+
+use generated::{cell, keep_current};
+
+#[test]
+fn the_description_is_current() {
+    keep_current("src/client/api/openapi.json", &format!("{:#}\n", routes::describe()));
+}
+
+#[test]
+fn the_manual_explains_each_error_code() {
+    let page = include_str!("../../../../docs/reference/http.md");
+    for code in <super::ErrorCode as strum::VariantNames>::VARIANTS {
+        assert!(page.contains(&format!("`{code}`")), "docs/reference/http.md lacks {code}");
+    }
+}
+
+#[test]
+fn the_page_of_the_admin_api_is_current() {
+    keep_current("tests/snapshots/admin-api.md", &page::page(&routes::describe()));
+}

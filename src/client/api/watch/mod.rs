@@ -1,0 +1,51 @@
+//! The watch API: the request, its server-sent events, and the token from which a watch resumes.
+//!
+//! A client feeds the response bytes to a [`Parser`], and applies each [`Message`] to a [`Position`]. If the stream
+//! breaks, that position's token resumes it without gaps or duplicates.
+
+mod event;
+mod range_map;
+mod token;
+
+pub use event::{Code, Data, Event, Message, Parser};
+pub use range_map::RangeMap;
+use serde::{Deserialize, Serialize};
+pub use token::{BadToken, Position, Token, seal, unseal};
+
+/// The keys to watch, and where to begin. The request specifies a key, a prefix or a range. Without any of these it
+/// watches all keys, or those of its token.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[serde(rename_all = "kebab-case", deny_unknown_fields)]
+pub struct Watch {
+    /// A single key to watch.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub key: Option<String>,
+    /// The single key in base64.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub key_base64: Option<String>,
+    /// The prefix of the keys to watch.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub prefix: Option<String>,
+    /// The prefix in base64.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub prefix_base64: Option<String>,
+    /// The first key of a range.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub start: Option<String>,
+    /// The first key in base64.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub start_base64: Option<String>,
+    /// The exclusive end of the range; empty if the range has no upper bound.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub end: Option<String>,
+    /// The end in base64.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub end_base64: Option<String>,
+    /// Whether to send the existing keys before any changes. A token remembers this choice.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub list: Option<bool>,
+    /// The `id` of the last event that was received. The watch resumes after that event.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub token: Option<String>,
+}

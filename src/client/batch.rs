@@ -1,0 +1,255 @@
+//! Combines concurrent key requests to one node into batches, as TiKV's client does. Each request in a batch is called
+//! a part.
+//!
+//! Batching uses no timer. The first request that finds the queue empty spawns a task, which sends everything queued by
+//! the time it runs. Batches do not wait for each other, and each caller resumes as soon as its own response line
+//! arrives.
+//!
+//! Invariant: a part is reported as not sent only while it is still queued, or after its whole batch was rejected
+//! (workload `batches`).
+
+use std::{
+    collections::BTreeMap,
+    sync::{Mutex, MutexGuard},
+    time::Duration,
+};
+
+use base64::{Engine as _, prelude::BASE64_STANDARD};
+use bytes::Bytes;
+use http_body_util::BodyExt;
+use hyper::body::Incoming;
+use matrixkv_base::threshold::{Threshold, threshold};
+use tokio::sync::oneshot;
+
+use super::{
+    http::{Answer, RESPONSE_BYTES_MAX, RequestError},
+    request::{KEY_PATH, Request},
+    route_hint::{RouteHint, WANT_ROUTE_HINT},
+};
+use crate::api::batch::{PartResponse, Text, append_field};
+
+/// Maximum number of parts in a batch. Batches are kept small, because a node starts on one only after receiving all of
+/// it.
+const BATCH_PARTS_MAX: Threshold<usize> = threshold!("client-batch-parts", 256);
+/// Body size, in bytes, at which no more parts are added to a batch.
+const BATCH_BYTES_MAX: usize = 256 << 10;
+/// Maximum size of a batched request's key and value, in bytes. A larger write is sent on its own, since its HTTP
+/// headers are cheap compared with its value.
+const PART_BYTES_MAX: usize = 16 << 10;
+
+/// A key request, encoded as one JSON line of a batch.
+pub(super) struct BatchPart {
+    line: Vec<u8>,
+    wants_hint: bool,
+}
+
+impl BatchPart {
+    /// Returns whether `request` can be batched: it must be for `/kv/KEY`, and small enough.
+    pub fn is_batchable(request: &Request<'_>) -> bool {
+        let is_short = |key: &[u8]| key.len() + request.body.len() <= PART_BYTES_MAX;
+        request.path.starts_with(KEY_PATH) && request.key.is_some_and(is_short)
+    }
+
+    /// Encodes a request that [can be batched](Self::is_batchable). Its query parameter and headers become JSON fields
+    /// of the same names.
+    pub fn new(request: &Request<'_>) -> BatchPart {
+        let mut line = Vec::with_capacity(request.body.len() + 256);
+        line.extend_from_slice(match request.method {
+            "GET" => br#"{"op":"get""#,
+            "PUT" => br#"{"op":"set""#,
+            "DELETE" => br#"{"op":"delete""#,
+            other => unreachable!("the client sends no {other} for a key"),
+        });
+        append_field(&mut line, "key", request.key.expect("only requests for keys fit"));
+        if request.method == "PUT" {
+            append_field(&mut line, "value", request.body);
+        }
+        let parameter = request.path.split_once('?').and_then(|(_, query)| query.split_once('='));
+        let mut wants_hint = false;
+        for (name, value) in request.headers.iter().copied().chain(parameter) {
+            if name == WANT_ROUTE_HINT {
+                wants_hint = true;
+            } else {
+                append_field(&mut line, name, value.as_bytes());
+            }
+        }
+        line.extend_from_slice(b"}\n");
+        BatchPart { line, wants_hint }
+    }
+}
+
+/// The outcome of one part of a batch.
+#[derive(Clone)]
+pub(super) enum PartOutcome {
+    Responded(Answer, Option<RouteHint>),
+    Failed(RequestError),
+    /// The node or a proxy does not accept batches, and the part was not executed. The caller must send its request
+    /// separately.
+    SendUnbatched,
+}
+
+/// A queued part, with the channel to the caller that waits for it.
+struct QueuedPart {
+    part: BatchPart,
+    /// How long the caller waits for this part's outcome.
+    timeout: Duration,
+    caller: oneshot::Sender<PartOutcome>,
+}
+
+/// The parts that are waiting to be sent to one node.
+#[derive(Default)]
+pub(super) struct BatchQueue(Mutex<BatchQueueState>);
+
+#[derive(Default)]
+struct BatchQueueState {
+    /// The queued parts, keyed by arrival order.
+    parts: BTreeMap<u64, QueuedPart>,
+    /// Number of parts queued so far, which is also the key of the latest one.
+    arrivals: u64,
+    /// Whether a task has been spawned that will send the queued parts.
+    has_sender: bool,
+}
+
+/// A caller's handle to its queued part. Dropping the ticket removes the part from the queue if it has not been sent
+/// yet.
+pub(super) struct BatchTicket<'a> {
+    queue: &'a BatchQueue,
+    /// The part's key in the queue. `None` once the part is known to have left the queue.
+    number: Option<u64>,
+    outcome: oneshot::Receiver<PartOutcome>,
+}
+
+impl BatchQueue {
+    /// Queues `part`. If the returned flag is `true`, the caller must spawn a task that [takes](Self::take) and sends
+    /// it.
+    pub fn push(&self, part: BatchPart, timeout: Duration) -> (BatchTicket<'_>, bool) {
+        let (caller, outcome) = oneshot::channel();
+        let mut state = self.state();
+        state.arrivals += 1;
+        let number = state.arrivals;
+        state.parts.insert(number, QueuedPart { part, timeout, caller });
+        (BatchTicket { queue: self, number: Some(number), outcome }, !std::mem::replace(&mut state.has_sender, true))
+    }
+
+    /// Removes the oldest parts from the queue, as one batch. If the returned flag is `true`, parts remain and the
+    /// caller must spawn another task for them.
+    pub fn take(&self) -> (OutgoingBatch, bool) {
+        let (mut batch, mut state) = (OutgoingBatch::default(), self.state());
+        let queued_bytes: usize =
+            state.parts.values().take(BATCH_PARTS_MAX.get()).map(|queued| queued.part.line.len()).sum();
+        batch.body.reserve(queued_bytes.min(2 * BATCH_BYTES_MAX));
+        while batch.callers.len() < BATCH_PARTS_MAX.get()
+            && batch.body.len() < BATCH_BYTES_MAX
+            && let Some((_, QueuedPart { part, timeout, caller })) = state.parts.pop_first()
+        {
+            batch.body.extend_from_slice(&part.line);
+            batch.callers.push(Some(caller));
+            batch.wants_hints |= part.wants_hint;
+            batch.timeout = batch.timeout.max(timeout);
+        }
+        state.has_sender = !state.parts.is_empty();
+        (batch, state.has_sender)
+    }
+
+    /// Fails all queued parts with `error`. Called when no connection to the node could be opened.
+    pub fn fail_all(&self, error: &RequestError) {
+        let mut state = self.state();
+        state.has_sender = false;
+        for QueuedPart { caller, .. } in std::mem::take(&mut state.parts).into_values() {
+            let _ = caller.send(PartOutcome::Failed(error.clone()));
+        }
+    }
+
+    fn state(&self) -> MutexGuard<'_, BatchQueueState> {
+        self.0.lock().expect("no holder panics")
+    }
+}
+
+impl BatchTicket<'_> {
+    /// Waits for the outcome of this ticket's request.
+    pub async fn outcome(&mut self) -> PartOutcome {
+        let outcome = (&mut self.outcome).await;
+        self.number = None;
+        outcome.unwrap_or_else(|_| PartOutcome::Failed(RequestError::Lost("the task of its batch has ended".into())))
+    }
+
+    /// Removes the part from the queue. Returns `false` if it was no longer queued, and so may have been sent.
+    pub fn withdraw(&mut self) -> bool {
+        self.number.take().is_some_and(|number| self.queue.state().parts.remove(&number).is_some())
+    }
+}
+
+impl Drop for BatchTicket<'_> {
+    fn drop(&mut self) {
+        self.withdraw();
+    }
+}
+
+/// Parts that were taken from the queue to be sent in one `POST /batch`.
+#[derive(Default)]
+pub(super) struct OutgoingBatch {
+    pub body: Vec<u8>,
+    pub wants_hints: bool,
+    /// The longest timeout of any caller in the batch.
+    pub timeout: Duration,
+    /// Each part's channel to its caller, by part index. `None` once the outcome has been delivered.
+    callers: Vec<Option<oneshot::Sender<PartOutcome>>>,
+}
+
+impl OutgoingBatch {
+    pub fn len(&self) -> usize {
+        self.callers.len()
+    }
+
+    /// Reads the response body, and delivers each line to the caller of its part. `own_hint` is the route hint for keys
+    /// that the responding node leads itself.
+    pub async fn deliver(&mut self, mut body: Incoming, own_hint: Option<RouteHint>) -> Result<(), RequestError> {
+        let mut begun = Vec::new();
+        while let Some(frame) = body.frame().await {
+            let Ok(chunk) = frame.map_err(|error| RequestError::Lost(error.to_string()))?.into_data() else { continue };
+            // Parse only complete lines. A chunk may end in the middle of a line, and even of a UTF-8 character.
+            let (lines, rest) = chunk.split_at(chunk.iter().rposition(|byte| *byte == b'\n').map_or(0, |end| end + 1));
+            if begun.is_empty() {
+                self.deliver_lines(lines, own_hint.as_ref())?;
+            } else if !lines.is_empty() {
+                begun.extend_from_slice(lines);
+                self.deliver_lines(&std::mem::take(&mut begun), own_hint.as_ref())?;
+            }
+            begun.extend_from_slice(rest);
+            if begun.len() > RESPONSE_BYTES_MAX {
+                return Err(malformed());
+            }
+        }
+        if self.callers.iter().any(Option::is_some) { Err(malformed()) } else { Ok(()) }
+    }
+
+    fn deliver_lines(&mut self, lines: &[u8], own_hint: Option<&RouteHint>) -> Result<(), RequestError> {
+        for line in str::from_utf8(lines).map_err(|_| malformed())?.lines() {
+            let PartResponse { part, status, version, value, value_base64, route_hint } =
+                serde_json::from_str(line).map_err(|_| malformed())?;
+            // Rebuild the body that `/kv/KEY` would have returned: the value, or JSON with an `error` field.
+            let body = match (value, value_base64) {
+                (Some(Text(text)), _) => text.into_owned().into(),
+                (None, Some(Text(base64))) => BASE64_STANDARD.decode(&*base64).map_err(|_| malformed())?.into(),
+                (None, None) if status == 200 => Bytes::new(),
+                (None, None) => Bytes::copy_from_slice(line.as_bytes()),
+            };
+            let response = Answer { status, tag: version.map(|Text(version)| format!("\"{version}\"")), body };
+            let hint = route_hint.and_then(|Text(hint)| RouteHint::parse(&hint)).or_else(|| own_hint.cloned());
+            let caller = self.callers.get_mut(part).and_then(Option::take).ok_or_else(malformed)?;
+            let _ = caller.send(PartOutcome::Responded(response, hint));
+        }
+        Ok(())
+    }
+
+    /// Delivers `outcome` to every part that has no outcome yet.
+    pub fn complete_remaining(&mut self, outcome: &PartOutcome) {
+        for caller in self.callers.iter_mut().filter_map(Option::take) {
+            let _ = caller.send(outcome.clone());
+        }
+    }
+}
+
+fn malformed() -> RequestError {
+    RequestError::Lost("the answer to a batch is incomplete or malformed".into())
+}

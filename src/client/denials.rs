@@ -1,0 +1,49 @@
+//! Distinguishes a permanent 401 or 403 from a temporary one, sent by a node that has not yet learned of a new user or
+//! permission.
+
+use std::time::Duration;
+
+use matrixkv_base::types::Instant;
+use matrixkv_env::Platform;
+use serde_json::Value;
+
+use super::{Client, http::host_of};
+
+/// How long a node that can reach Prophet may take to learn the current users. It polls every five seconds, and a poll
+/// sent during an outage may have to time out first.
+const USER_PROPAGATION_DELAY: Duration = Duration::from_secs(8);
+
+/// Tracks how long a tool has been getting only 401 and 403 responses.
+#[derive(Default)]
+pub struct DenialTracker {
+    /// Start of the current unbroken series of denials by a node that can reach Prophet.
+    since: Option<Instant>,
+}
+
+impl DenialTracker {
+    /// Records whether the latest request to `nodes` was denied. Returns `true` once the denials have lasted so long
+    /// that retrying is pointless.
+    pub async fn is_permanent(&mut self, env: &Platform, nodes: &[String], is_denied: bool) -> bool {
+        if !is_denied || cannot_reach_prophet(env, nodes).await {
+            self.since = None;
+            return false;
+        }
+        let now = env.now();
+        now.since(*self.since.get_or_insert(now)) >= USER_PROPAGATION_DELAY
+    }
+}
+
+/// Returns whether the first responsive node in `nodes`, which is the one that receives the requests, cannot reach
+/// Prophet. Also returns `true` if no node responds.
+async fn cannot_reach_prophet(env: &Platform, nodes: &[String]) -> bool {
+    // Use a separate client for each node, because a client of all nodes would skip one that is not ready.
+    for node in nodes {
+        let client = Client::with_env(env.clone(), [host_of(node)]);
+        if let Ok(response) = client.request("GET", "/ready?verbose", None, &[]).await {
+            let ready: Value = serde_json::from_slice(&response.body).unwrap_or_default();
+            let mut checks = ready["checks"].as_array().into_iter().flatten();
+            return checks.any(|check| check["name"] == "prophet" && check["ok"] == false);
+        }
+    }
+    true
+}

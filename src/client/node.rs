@@ -1,0 +1,343 @@
+//! The client's state for one node: idle connections, queued [batches](super::batch), and the node's recent health.
+//!
+//! The kernel of a paused node still accepts connections and requests, so a pause shows only as silence. A node is
+//! therefore ranked as silent while a request to it is still pending, without waiting for the timeout. This also works
+//! for callers that cancel their requests after a timeout of their own.
+
+use std::{
+    cmp::Reverse,
+    collections::VecDeque,
+    sync::{
+        Arc, Mutex, MutexGuard,
+        atomic::{AtomicUsize, Ordering::Relaxed},
+    },
+    time::Duration,
+};
+
+use hyper::{Response, body::Incoming};
+use matrixkv_base::{buggify::buggify, probe::probe, types::Instant};
+use matrixkv_env::{Platform, within};
+
+use super::{
+    batch::{BatchPart, BatchQueue, OutgoingBatch, PartOutcome},
+    faults::{injected_lost_response, injected_not_sent, postpone},
+    http::{Answer, Connection, RequestError, host_of, read_full_response},
+    request::Request,
+    route_hint::{NodeName, ROUTE_HINT, RouteHint, WANT_ROUTE_HINT},
+};
+use crate::api::batch::{MEDIA_TYPE, PATH};
+
+/// Maximum number of idle connections kept per node. Route hints may send all of a program's tasks to the same node, so
+/// each node may need as many connections as there are tasks.
+const IDLE_CONNECTIONS_MAX: usize = 1024;
+
+/// How long the client keeps an idle connection. Shorter than the node's idle timeout, because a write sent just as the
+/// node closes the connection would have an unknown outcome.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// How long a node may leave all requests unanswered before new requests prefer other nodes.
+pub(super) const SILENCE_MAX: Duration = Duration::from_secs(1);
+
+/// How long the client sends only single requests to a node after a batch was rejected, for example by a proxy.
+const BATCH_RETRY_DELAY: Duration = Duration::from_secs(10);
+
+/// One node as the client sees it: its address, connections and recent health.
+pub(super) struct NodeClient {
+    address: String,
+    state: Mutex<NodeClientState>,
+    /// Number of batchable requests in flight to this node.
+    batchable_in_flight: AtomicUsize,
+    queue: BatchQueue,
+}
+
+/// Counts one in-flight request in [`NodeClient::batchable_in_flight`] until it is dropped.
+struct InFlightGuard<'a>(&'a AtomicUsize);
+
+impl Drop for InFlightGuard<'_> {
+    fn drop(&mut self) {
+        self.0.fetch_sub(1, Relaxed);
+    }
+}
+
+/// A response together with its route hint, if any.
+type HintedResponse = (Answer, Option<RouteHint>);
+
+#[derive(Default)]
+struct NodeClientState {
+    /// Idle connections with the time of their last use, oldest first.
+    idle: VecDeque<(Instant, Connection)>,
+    /// The time from which the node counts as unresponsive, so that requests prefer other nodes. Any response clears
+    /// it.
+    silent_from: Option<Instant>,
+    /// The time of the node's last response, if that response said that it is unavailable.
+    unavailable_at: Option<Instant>,
+    /// The earliest time for the next readiness check.
+    next_check: Instant,
+    /// The time before which no batches are sent to the node.
+    unbatched_until: Instant,
+    /// The name that the node reported in its latest route hint, and the time of that response.
+    reported_name: Option<(NodeName, Instant)>,
+}
+
+/// A node's priority for new requests. Nodes with a lower rank are tried first.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum NodeRank {
+    Serving,
+    /// The node reported at this time that it is unavailable. The oldest report sorts first, so such nodes are tried in
+    /// rotation.
+    Unavailable(Instant),
+    /// The node has been unresponsive since this time. The shortest silence sorts first, because that node may only be
+    /// waiting for an election.
+    Silent(Reverse<Instant>),
+}
+
+impl NodeClient {
+    pub fn new(address: String) -> NodeClient {
+        NodeClient {
+            address,
+            state: Mutex::default(),
+            batchable_in_flight: AtomicUsize::new(0),
+            queue: BatchQueue::default(),
+        }
+    }
+
+    /// Returns the name that the node reported in its latest route hint, and the time of that response.
+    pub fn reported_name(&self) -> Option<(NodeName, Instant)> {
+        self.state().reported_name
+    }
+
+    /// Returns whether a readiness check is due. If so, the next one becomes due only after `pause`.
+    pub fn begin_check(&self, now: Instant, pause: Duration) -> bool {
+        let mut state = self.state();
+        let is_due = now >= state.next_check;
+        if is_due {
+            state.next_check = now + pause;
+        }
+        is_due
+    }
+
+    pub fn rank(&self, now: Instant) -> NodeRank {
+        let state = self.state();
+        match state.silent_from {
+            Some(from) if from <= now => NodeRank::Silent(Reverse(from)),
+            _ => state.unavailable_at.map_or(NodeRank::Serving, NodeRank::Unavailable),
+        }
+    }
+
+    /// Sends `request` once, without batching, and updates the node's health from the result.
+    pub async fn send(
+        &self,
+        env: &Platform,
+        timeout: Duration,
+        request: Request<'_>,
+    ) -> Result<HintedResponse, RequestError> {
+        let kept = self.begin_request(env.now());
+        let mut is_connected = false;
+        let asking = async {
+            buggify!(Client, "client-request-refused", return Err(injected_not_sent()));
+            let mut connection = match kept {
+                Some(connection) => connection,
+                None => Connection::open(env, &self.address).await?,
+            };
+            is_connected = true;
+            buggify!(Client, "client-request-postponed", |pause| return Err(postpone(env, pause, connection, request)));
+            let response = connection.exchange(request.method, request.path, request.headers, request.body).await?;
+            buggify!(Client, "client-answer-lost", return Err(injected_lost_response()));
+            buggify!(Client, "client-answer-late", response);
+            let hint = parse_route_hint(&response);
+            Ok((connection, Answer::from(response), hint))
+        };
+        let result = within(env, timeout, asking).await;
+        let error = match result {
+            Some(Ok((connection, response, hint))) => {
+                let (now, mut state) = (env.now(), self.state());
+                state.record_response(now, response.status, hint.as_ref());
+                state.put_idle(now, connection);
+                return Ok((response, hint));
+            }
+            Some(Err(error)) => error,
+            None => self.timeout_error(timeout, is_connected),
+        };
+        self.record_failure(env.now());
+        Err(error)
+    }
+
+    fn timeout_error(&self, timeout: Duration, was_sent: bool) -> RequestError {
+        let host = self.host();
+        match was_sent {
+            true => RequestError::Lost(format!("{host}: no answer within {timeout:?}")),
+            false => RequestError::NotSent(format!("{host}: no connection within {timeout:?}")),
+        }
+    }
+
+    /// Sends a request that [can be batched](BatchPart::is_batchable). The request joins a batch only if others are in
+    /// flight, so a single caller pays nothing for batching.
+    pub async fn send_batchable(
+        self: &Arc<Self>,
+        env: &Platform,
+        mut timeout: Duration,
+        request: Request<'_>,
+    ) -> Result<HintedResponse, RequestError> {
+        let has_others_in_flight = self.batchable_in_flight.fetch_add(1, Relaxed) > 0;
+        let _open = InFlightGuard(&self.batchable_in_flight);
+        if has_others_in_flight {
+            let began = env.now();
+            match self.send_in_batch(env, began, timeout, request).await {
+                PartOutcome::Responded(response, hint) => {
+                    self.state().record_response(env.now(), response.status, hint.as_ref());
+                    return Ok((response, hint));
+                }
+                PartOutcome::Failed(error) => {
+                    self.record_failure(env.now());
+                    return Err(error);
+                }
+                PartOutcome::SendUnbatched => timeout = timeout.saturating_sub(env.now().since(began)),
+            }
+        }
+        // Box this future to keep the enclosing one small. Under load, most requests are batched and never get here.
+        Box::pin(self.send(env, timeout, request)).await
+    }
+
+    async fn send_in_batch(
+        self: &Arc<Self>,
+        env: &Platform,
+        now: Instant,
+        timeout: Duration,
+        request: Request<'_>,
+    ) -> PartOutcome {
+        {
+            let mut state = self.state();
+            if now < state.unbatched_until {
+                return PartOutcome::SendUnbatched;
+            }
+            state.silent_from.get_or_insert(now + SILENCE_MAX);
+        }
+        let (mut ticket, needs_sender) = self.queue.push(BatchPart::new(&request), timeout);
+        if needs_sender {
+            self.clone().start_sender(env, timeout);
+        }
+        let outcome = within(env, timeout, ticket.outcome()).await;
+        outcome.unwrap_or_else(|| PartOutcome::Failed(self.timeout_error(timeout, !ticket.withdraw())))
+    }
+
+    /// Spawns a task that sends the next batch. No caller can send it, because any of them may be cancelled.
+    fn start_sender(self: Arc<Self>, env: &Platform, connect_timeout: Duration) {
+        let own_env = env.clone();
+        env.spawn("send a batch", async move { self.send_batch(&own_env, connect_timeout).await });
+    }
+
+    async fn send_batch(self: Arc<Self>, env: &Platform, connect_timeout: Duration) {
+        // Yield first, so that the callers woken by the previous response can add their next requests to this batch.
+        env.yield_now().await;
+        let kept = self.state().take_idle(env.now());
+        let opened = match kept {
+            Some(connection) => Some(Ok(connection)),
+            None => within(env, connect_timeout, Connection::open(env, &self.address)).await,
+        };
+        let mut connection = match opened.unwrap_or_else(|| Err(self.timeout_error(connect_timeout, false))) {
+            Ok(connection) => connection,
+            Err(error) => return self.queue.fail_all(&error),
+        };
+        buggify!(Client, "client-batch-late");
+        let (mut batch, has_more) = self.queue.take();
+        if has_more {
+            self.clone().start_sender(env, connect_timeout);
+        }
+        probe!(Client, batch.len() > 1, "the Rust client gathers calls into a batch");
+        if batch.len() > 0 {
+            let exchanged = within(env, batch.timeout, self.exchange(env, &mut connection, &mut batch)).await;
+            if let Err(error) = exchanged.unwrap_or_else(|| Err(self.timeout_error(batch.timeout, true))) {
+                return batch.complete_remaining(&PartOutcome::Failed(error));
+            }
+        }
+        self.state().put_idle(env.now(), connection);
+    }
+
+    /// Sends `batch` and delivers each part's outcome. On error, the caller must fail the remaining parts.
+    async fn exchange(
+        &self,
+        env: &Platform,
+        connection: &mut Connection,
+        batch: &mut OutgoingBatch,
+    ) -> Result<(), RequestError> {
+        let headers = [("content-type", MEDIA_TYPE), (WANT_ROUTE_HINT, if batch.wants_hints { "1" } else { "0" })];
+        let response = connection.send_owned("POST", PATH, &headers, std::mem::take(&mut batch.body).into()).await?;
+        buggify!(Client, "client-batch-answer-lost", return Err(injected_lost_response()));
+        match response.status().as_u16() {
+            200 => {
+                let own_hint = parse_route_hint(&response);
+                return batch.deliver(response.into_body(), own_hint).await;
+            }
+            // A proxy may block the route or a body of this size. No part was executed, so each can be resent on its
+            // own.
+            status @ 300..500 if !matches!(status, 401 | 408 | 429) => {
+                self.state().unbatched_until = env.now() + BATCH_RETRY_DELAY;
+                batch.complete_remaining(&PartOutcome::SendUnbatched);
+                read_full_response(response).await?;
+            }
+            _ => batch.complete_remaining(&PartOutcome::Responded(read_full_response(response).await?.into(), None)),
+        }
+        Ok(())
+    }
+
+    /// Sends a request with a streaming response on a new connection, and returns once the response headers arrive.
+    pub async fn open_stream(&self, env: &Platform, request: Request<'_>) -> Result<Response<Incoming>, RequestError> {
+        let mut connection = Connection::open(env, &self.address).await?;
+        connection.send(request.method, request.path, request.headers, request.body).await
+    }
+
+    /// Returns the node's `host:port`.
+    pub fn host(&self) -> &str {
+        host_of(&self.address)
+    }
+
+    /// Records that the node rejected or ended a watch stream, which lowers its rank.
+    pub fn record_unavailable(&self, now: Instant) {
+        self.state().unavailable_at = Some(now);
+    }
+
+    /// Records the start of a request, and returns an idle connection for it if there is one.
+    fn begin_request(&self, now: Instant) -> Option<Connection> {
+        let mut state = self.state();
+        state.silent_from.get_or_insert(now + SILENCE_MAX);
+        state.take_idle(now)
+    }
+
+    /// Records a failed request, and ranks the node as silent. Also drops the idle connections: if they are dead too,
+    /// each would leave another write with an unknown outcome.
+    pub fn record_failure(&self, now: Instant) {
+        let mut state = self.state();
+        state.silent_from = Some(state.silent_from.map_or(now, |from| from.min(now)));
+        state.idle.clear();
+    }
+
+    fn state(&self) -> MutexGuard<'_, NodeClientState> {
+        self.state.lock().expect("no holder panics")
+    }
+}
+
+impl NodeClientState {
+    /// Takes the most recently used idle connection that is still open, and drops expired ones.
+    fn take_idle(&mut self, now: Instant) -> Option<Connection> {
+        while self.idle.pop_front_if(|(used, _)| now.since(*used) >= IDLE_TIMEOUT).is_some() {}
+        std::iter::from_fn(|| self.idle.pop_back()).map(|(_, connection)| connection).find(|kept| !kept.is_closed())
+    }
+
+    /// Returns `connection` to the idle pool, and evicts the oldest one if the pool is full.
+    fn put_idle(&mut self, now: Instant, connection: Connection) {
+        if self.idle.len() == IDLE_CONNECTIONS_MAX {
+            self.idle.pop_front();
+        }
+        self.idle.push_back((now, connection));
+    }
+
+    fn record_response(&mut self, now: Instant, status: u16, hint: Option<&RouteHint>) {
+        self.reported_name = hint.map(|hint| (hint.node, now)).or(self.reported_name);
+        self.silent_from = None;
+        self.unavailable_at = matches!(status, 503 | 504).then_some(now);
+    }
+}
+
+fn parse_route_hint<T>(response: &Response<T>) -> Option<RouteHint> {
+    RouteHint::parse(response.headers().get(ROUTE_HINT)?.to_str().ok()?)
+}

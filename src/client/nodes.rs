@@ -1,0 +1,155 @@
+//! The client's list of nodes, and the order in which it tries them.
+//!
+//! A key request goes first to the node that [leads the key](super::leaders), if that node has responded recently.
+//!
+//! Invariant: a request that may modify data fails over to another node only if it was never sent (test
+//! `without_retries_a_write_is_sent_once_and_the_next_one_goes_elsewhere`).
+
+use std::{
+    sync::{
+        Arc, Mutex, MutexGuard,
+        atomic::{AtomicUsize, Ordering::Relaxed},
+    },
+    time::Duration,
+};
+
+use matrixkv_base::{probe::probe, types::Instant};
+use matrixkv_env::Platform;
+
+use super::{
+    batch::BatchPart,
+    http::{Answer, DEFAULT_TIMEOUT, RequestError},
+    leaders::LeaderCache,
+    node::{NodeClient, NodeRank, SILENCE_MAX},
+    request::Request,
+    route_hint::WANT_ROUTE_HINT,
+};
+
+/// The nodes that a client sends requests to, in the order in which the application listed them.
+#[derive(Clone)]
+pub(super) struct NodePool {
+    pub env: Platform,
+    /// Timeout for connecting to one node and receiving its response.
+    pub timeout: Duration,
+    /// Whether the client requests route hints and follows them.
+    pub follows_hints: bool,
+    /// Whether concurrent key requests are combined into batches.
+    pub is_batching_enabled: bool,
+    /// Counts key requests in order to rotate through the serving nodes. `None` unless round-robin is enabled.
+    round_robin_counter: Option<Arc<AtomicUsize>>,
+    all: Vec<Arc<NodeClient>>,
+    leaders: Arc<Mutex<LeaderCache>>,
+}
+
+impl NodePool {
+    pub fn new(env: Platform, addresses: impl Iterator<Item = String>) -> Self {
+        let all: Vec<_> = addresses.map(|address| Arc::new(NodeClient::new(address))).collect();
+        NodePool {
+            env,
+            timeout: DEFAULT_TIMEOUT,
+            follows_hints: all.len() > 1,
+            is_batching_enabled: true,
+            round_robin_counter: None,
+            all,
+            leaders: Arc::default(),
+        }
+    }
+
+    /// Distributes key requests round-robin over the serving nodes, instead of following route hints.
+    pub fn round_robin(self) -> Self {
+        NodePool { follows_hints: false, round_robin_counter: Some(Arc::default()), ..self }
+    }
+
+    /// Sends `request` to one node after another until one responds, trying each at most once. A request other than a
+    /// read does not fail over once it may have been sent.
+    pub async fn send(&self, request: Request<'_>) -> Result<Answer, RequestError> {
+        let mut last = RequestError::NotSent("no node is given".into());
+        let mut nodes = self.by_rank();
+        if let (Some(turn), Some(_)) = (&self.round_robin_counter, request.key) {
+            let now = self.env.now();
+            let serving = nodes.iter().take_while(|node| node.rank(now) == NodeRank::Serving).count();
+            nodes[..serving].rotate_left(turn.fetch_add(1, Relaxed) % serving.max(1));
+        }
+        let key = request.key.filter(|_| self.follows_hints);
+        let headers = key.map(|_| [request.headers, &[(WANT_ROUTE_HINT, "1")]].concat());
+        let request = Request { headers: headers.as_deref().unwrap_or(request.headers), ..request };
+        if let Some(place) = key.and_then(|key| self.leader_index(key, &nodes)) {
+            probe!(Client, place > 0, "the Rust client follows a hint");
+            nodes[..=place].rotate_right(1);
+        }
+        let may_gather = self.is_batching_enabled && BatchPart::is_batchable(&request);
+        for node in nodes {
+            let was_sent = matches!(last, RequestError::Lost(_));
+            probe!(Client, was_sent, "the Rust client repeats a read on another node");
+            let response = match may_gather {
+                true => node.send_batchable(&self.env, self.timeout, request).await,
+                false => node.send(&self.env, self.timeout, request).await,
+            };
+            match response {
+                Err(RequestError::NotSent(_)) if was_sent => {}
+                Err(error @ RequestError::NotSent(_)) => last = error,
+                Err(error) if matches!(request.method, "GET" | "HEAD") => last = error,
+                Err(error) => return Err(error),
+                Ok((response, hint)) => {
+                    if let Some((key, hint)) = key.zip(hint) {
+                        self.leaders().apply_hint(key, hint);
+                    }
+                    return Ok(response);
+                }
+            }
+        }
+        Err(last)
+    }
+
+    /// Returns the index in `nodes` of the cached leader of `key`, if that node is serving and has responded recently.
+    /// Otherwise starts readiness checks to find or refresh the leader.
+    fn leader_index(&self, key: &[u8], nodes: &[&Arc<NodeClient>]) -> Option<usize> {
+        let (leader, now) = (self.leaders().leader_of(key)?, self.env.now());
+        let answered_as_leader =
+            |node: &NodeClient| node.reported_name().filter(|(name, _)| *name == leader).map(|(_, at)| at);
+        // A node that has not responded recently may be paused and no longer the leader. A write sent to it would have
+        // an unknown outcome, although any other node could serve it.
+        let is_fresh = |node: &NodeClient| answered_as_leader(node).is_some_and(|at| now.since(at) < SILENCE_MAX);
+        let place = nodes.iter().position(|node| is_fresh(node) && node.rank(now) == NodeRank::Serving);
+        if place.is_none() {
+            // If no node is known by the leader's name, check them all: a node gets a new name with a new data
+            // directory, so any of them may be the leader.
+            let is_known = nodes.iter().any(|node| answered_as_leader(node).is_some());
+            for node in nodes.iter().skip(1).filter(|node| !is_known || answered_as_leader(node).is_some()) {
+                self.check_readiness(node, now);
+            }
+        }
+        place
+    }
+
+    fn leaders(&self) -> MutexGuard<'_, LeaderCache> {
+        self.leaders.lock().expect("no holder panics")
+    }
+
+    /// Returns the nodes, best rank first. Starts a readiness check on each demoted node, so that it can regain its
+    /// rank.
+    pub fn by_rank(&self) -> Vec<&Arc<NodeClient>> {
+        let now = self.env.now();
+        let mut ranked: Vec<_> = self.all.iter().map(|node| (node.rank(now), node)).collect();
+        ranked.sort_by_key(|(rank, _)| *rank);
+        for (_, node) in ranked.iter().skip(1).filter(|(rank, _)| *rank != NodeRank::Serving) {
+            self.check_readiness(node, now);
+        }
+        ranked.into_iter().map(|(_, node)| node).collect()
+    }
+
+    /// Sends a readiness check to `node` in the background, at most once per timeout period. No application request
+    /// waits for it.
+    fn check_readiness(&self, node: &Arc<NodeClient>, now: Instant) {
+        if !node.begin_check(now, self.timeout) {
+            return;
+        }
+        let (env, timeout, node) = (self.env.clone(), self.timeout, node.clone());
+        self.env.spawn("check a node", async move {
+            let request = Request { headers: &[(WANT_ROUTE_HINT, "1")], ..Request::get("/ready") };
+            let was_serving = node.rank(env.now()) == NodeRank::Serving;
+            let is_ready = node.send(&env, timeout, request).await.is_ok_and(|(response, _)| response.status == 200);
+            probe!(Client, is_ready && !was_serving, "the Rust client finds a node ready again");
+        });
+    }
+}

@@ -1,0 +1,226 @@
+//! Retries requests for clients that have retries enabled. All attempts of a write carry the same session and sequence
+//! number, so that the shard can deduplicate them.
+//!
+//! Invariants:
+//! - once an attempt may have taken effect, a write either succeeds or fails with [`Failure::Unknown`] (test
+//!   `the_outcome_of_a_retried_write_covers_all_its_tries`);
+//! - a write gets a new sequence number only while none of its attempts may have taken effect (asserted);
+//! - no retry is sent later than [`RETRY_PERIOD_MAX`] after the first attempt, unless a [tool](super::tool) sets a
+//!   longer period (test `the_retry_period_is_capped_well_below_the_deduplication_window`).
+
+use std::{
+    ops::RangeInclusive,
+    sync::{Mutex, MutexGuard},
+    time::Duration,
+};
+
+use matrixkv_base::{
+    invariant::invariant,
+    probe::probe,
+    types::{Attempts, Rng},
+    wire::StaleNumber,
+};
+use matrixkv_env::{Backoff, Platform, within};
+
+use super::{
+    Failure,
+    http::{Answer, ErrorFields, RequestError},
+    nodes::NodePool,
+    request::Request,
+    sessions::{SessionLease, SessionPool},
+};
+
+/// Maximum retry period: half of the ten minutes for which a shard remembers a write. The other half allows for the
+/// last attempt being delayed in transit.
+const RETRY_PERIOD_MAX: Duration = Duration::from_secs(5 * 60);
+
+/// Initial delay between attempts. The delay doubles after each attempt, up to [`BACKOFF_MAX`].
+pub(super) const BACKOFF_MIN: Duration = Duration::from_millis(20);
+pub(super) const BACKOFF_MAX: Duration = Duration::from_secs(1);
+
+/// How many times a write with a stale sequence number is resent immediately with a new number, before it backs off.
+const RENUMBERINGS_MAX: u32 = 2;
+
+/// A client's retry policy, with its sessions and retry counters.
+pub(super) struct Retries {
+    /// How long after the first attempt a retry may still start.
+    pub period: Duration,
+    /// The minimum and maximum backoff between attempts.
+    pub backoff_range: RangeInclusive<Duration>,
+    pub sessions: SessionPool,
+    rng: Mutex<Rng>,
+    counts: Mutex<RetryCounts>,
+}
+
+/// Counters of retried requests, by the outcome of the preceding attempt.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct RetryCounts {
+    /// Retries after an attempt that had no effect.
+    pub after_refusal: u64,
+    /// Retries after an attempt with an unknown outcome.
+    pub after_unknown: u64,
+}
+
+/// The state shared by all attempts of one write.
+#[derive(Default)]
+struct InFlightWrite<'a> {
+    lease: Option<SessionLease<'a>>,
+    attempts: Attempts,
+}
+
+impl InFlightWrite<'_> {
+    async fn send(&self, nodes: &NodePool, request: Request<'_>, key: &str) -> Result<Answer, RequestError> {
+        let mut headers = request.headers.to_vec();
+        // Send an idempotency key as well as the session, in case a proxy drops the unfamiliar `Client-Session` header.
+        headers.push(("idempotency-key", key));
+        if let Some(lease) = &self.lease {
+            headers.push(("client-session", &lease.header));
+        }
+        nodes.send(Request { headers: &headers, ..request }).await
+    }
+}
+
+impl Retries {
+    pub fn new(period: Duration, mut rng: Rng) -> Retries {
+        let sessions = SessionPool::new(random_name(&mut rng));
+        Retries {
+            period: period.min(RETRY_PERIOD_MAX),
+            backoff_range: BACKOFF_MIN..=BACKOFF_MAX,
+            rng: Mutex::new(rng),
+            sessions,
+            counts: Mutex::default(),
+        }
+    }
+
+    /// Returns the retry counters, and resets them to zero.
+    pub fn take_retry_counts(&self) -> RetryCounts {
+        std::mem::take(&mut self.counts())
+    }
+
+    /// Sends a write in a session, and retries it until its outcome is known or the period expires. `classify` converts
+    /// the response of each attempt into a result.
+    pub async fn write<T>(
+        &self,
+        nodes: &NodePool,
+        request: Request<'_>,
+        classify: impl Fn(Result<Answer, RequestError>) -> Result<T, Failure>,
+    ) -> Result<T, Failure> {
+        let key = random_name(&mut self.rng());
+        let open = tokio::sync::Mutex::new(InFlightWrite::default());
+        let try_once = || async {
+            let mut open = open.lock().await;
+            if open.lease.is_none() {
+                self.sessions.cluster_version(nodes).await?;
+                open.lease = Some(self.sessions.lease(nodes.env.unix_time(), 0));
+            }
+            let mut response = open.send(nodes, request, &key).await;
+            let mut renumbered = 0;
+            while let Some(stale) =
+                response.as_ref().ok().and_then(stale_number).filter(|_| !open.attempts.may_have_happened())
+            {
+                if renumbered == RENUMBERINGS_MAX {
+                    return Err(Failure::NotNow(stale.to_string()));
+                }
+                renumbered += 1;
+                invariant!(!open.attempts.may_have_happened(), "a write that may have happened gets a new number");
+                // Drop the old lease first, so that the new one reuses the same session.
+                open.lease = None;
+                open.lease = Some(self.sessions.lease(nodes.env.unix_time(), stale.next));
+                response = open.send(nodes, request, &key).await;
+            }
+            let result = classify(response);
+            open.attempts.record(matches!(result, Err(Failure::Unknown(_))));
+            result
+        };
+        self.run(&nodes.env, try_once).await
+    }
+
+    /// Calls `try_once` until it succeeds, fails permanently, or the retry period expires.
+    pub async fn run<T, F>(&self, env: &Platform, try_once: impl Fn() -> F) -> Result<T, Failure>
+    where
+        F: Future<Output = Result<T, Failure>>,
+    {
+        let began = env.now();
+        let began_by_wall = env.unix_time();
+        // Check the wall clock too. The monotonic clock stops while this machine is suspended, but the cluster's record
+        // of the write still expires.
+        let elapsed = || env.now().since(began).max(env.unix_time().saturating_sub(began_by_wall));
+        let mut attempts = Attempts::default();
+        let mut backoff = Backoff::new(*self.backoff_range.start(), *self.backoff_range.end());
+        let mut result = try_once().await;
+        loop {
+            probe!(
+                Client,
+                attempts.may_have_happened() && result.is_ok(),
+                "the Rust client learns the outcome of a write from a copy"
+            );
+            let Err(failure) = result else { return result };
+            let is_unknown = matches!(failure, Failure::Unknown(_));
+            let may_pass = is_unknown || matches!(failure, Failure::NotNow(_));
+            let failure = if attempts.may_have_happened() { into_unknown(failure) } else { failure };
+            attempts.record(is_unknown);
+            if !may_pass {
+                return Err(failure);
+            }
+            let jittered = self.rng().jitter(backoff.next_delay());
+            env.sleep(jittered.min(self.period.saturating_sub(elapsed()))).await;
+            let spent = elapsed();
+            if spent >= self.period {
+                return Err(failure);
+            }
+            if is_unknown {
+                self.counts().after_unknown += 1;
+            } else {
+                self.counts().after_refusal += 1;
+            }
+            // Bound the retry of a write that may have happened. With a long timeout, it could otherwise wait for a
+            // connection until the shard has forgotten the first attempt.
+            result = match attempts.may_have_happened() {
+                true => {
+                    within(env, RETRY_PERIOD_MAX.max(self.period) - spent, try_once()).await.unwrap_or(Err(failure))
+                }
+                false => try_once().await,
+            };
+        }
+    }
+
+    fn counts(&self) -> MutexGuard<'_, RetryCounts> {
+        self.counts.lock().expect("no holder panics")
+    }
+
+    fn rng(&self) -> MutexGuard<'_, Rng> {
+        self.rng.lock().expect("no holder panics")
+    }
+}
+
+/// Returns a random name of 32 hex digits that is unique in practice, to identify a write, client or lock holder.
+pub(super) fn random_name(rng: &mut Rng) -> String {
+    format!("{:016x}{:016x}", rng.id(), rng.id())
+}
+
+fn stale_number(response: &Answer) -> Option<StaleNumber> {
+    if response.status != 409 {
+        return None;
+    }
+    Some(StaleNumber { next: ErrorFields::parse(response)?.next_number? })
+}
+
+/// Converts `failure` to [`Failure::Unknown`]. A rejected retry does not prove that the earlier attempts had no effect.
+fn into_unknown(failure: Failure) -> Failure {
+    match failure {
+        Failure::Unknown(_) => failure,
+        refusal => {
+            Failure::Unknown(format!("an earlier try may have happened, and the last one has failed: {refusal}"))
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_retry_period_is_capped_well_below_the_deduplication_window() {
+        assert_eq!(Retries::new(Duration::MAX, Rng::new(1)).period, Duration::from_secs(300));
+    }
+}

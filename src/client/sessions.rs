@@ -1,0 +1,131 @@
+//! The session pool of a client with retries. A session allows one write in flight at a time, so each concurrent write
+//! leases its own session. A slow write therefore never delays the acknowledgement of the others.
+
+use std::{
+    sync::{Mutex, MutexGuard},
+    time::Duration,
+};
+
+use matrixkv_base::{invariant::invariant, types::ClusterVersion};
+
+use super::{
+    Failure,
+    http::{Answer, reason},
+    nodes::NodePool,
+    request::Request,
+};
+
+/// The pool of all sessions of one client.
+pub(super) struct SessionPool {
+    /// The client's random name. A session's name is this name followed by the session's slot number.
+    client_name: String,
+    state: Mutex<SessionPoolState>,
+}
+
+#[derive(Default)]
+struct SessionPoolState {
+    /// The cluster version, cached once a node has reported one that this build supports. A cluster's version never
+    /// decreases.
+    version: Option<ClusterVersion>,
+    /// Number of sessions created so far.
+    slots: usize,
+    /// The slots of idle sessions. Reused in LIFO order, so that surplus sessions expire when concurrency drops.
+    free_slots: Vec<usize>,
+    last_number: u64,
+    /// Microseconds added to this machine's clock to derive sequence numbers. Raised when a shard rejects a number as
+    /// stale.
+    clock_offset_micros: u64,
+}
+
+/// A session that is leased to one write. Dropping the lease frees the session, whose next write implicitly
+/// acknowledges this one.
+pub(super) struct SessionLease<'a> {
+    sessions: &'a SessionPool,
+    slot: usize,
+    /// The value of the write's `Client-Session` header.
+    pub header: String,
+}
+
+impl SessionPool {
+    pub fn new(client_name: String) -> SessionPool {
+        SessionPool { client_name, state: Mutex::default() }
+    }
+
+    /// Returns the cluster version, fetched on the first call and then cached. Fails if the cluster is too old for this
+    /// build, because it might ignore the session header and apply every retry.
+    pub async fn cluster_version(&self, nodes: &NodePool) -> Result<ClusterVersion, Failure> {
+        if let Some(version) = self.state().version {
+            return Ok(version);
+        }
+        let mut last = "no node is given".to_owned();
+        for node in nodes.by_rank() {
+            let response = node.send(&nodes.env, nodes.timeout, Request::get("/version")).await;
+            match response.map_err(|error| error.to_string()).and_then(|(response, _)| parse_cluster_version(&response))
+            {
+                Ok(version) => {
+                    version.ensure_supported().map_err(|old| Failure::Invalid(old.to_string()))?;
+                    self.state().version = Some(version);
+                    return Ok(version);
+                }
+                Err(why) => last = why,
+            }
+        }
+        Err(Failure::NotNow(last))
+    }
+
+    /// Leases a session for one write, with a sequence number of `at_least` or higher.
+    pub fn lease(&self, unix_time: Duration, at_least: u64) -> SessionLease<'_> {
+        let mut state = self.state();
+        // A shard cannot tell a new session from an expired one, so it rejects sequence numbers that expired sessions
+        // have reached. Numbers derived from the clock stay above those. A wrong clock costs only one rejection, from
+        // which the client learns the offset.
+        let micros = unix_time.as_micros() as u64;
+        state.clock_offset_micros = state.clock_offset_micros.max(at_least.saturating_sub(micros));
+        state.last_number = micros.saturating_add(state.clock_offset_micros).max(state.last_number.saturating_add(1));
+        let slot = state.free_slots.pop().unwrap_or(state.slots);
+        state.slots = state.slots.max(slot + 1);
+        SessionLease { sessions: self, slot, header: format!("{}-{slot} {}", self.client_name, state.last_number) }
+    }
+
+    fn state(&self) -> MutexGuard<'_, SessionPoolState> {
+        self.state.lock().expect("no holder panics")
+    }
+}
+
+/// Parses the cluster version from a `GET /version` response. An error is transient: another node, or a retry, may
+/// succeed.
+pub fn parse_cluster_version(response: &Answer) -> Result<ClusterVersion, String> {
+    let build: serde_json::Value = serde_json::from_slice(&response.body).unwrap_or_default();
+    match (response.status, build["cluster-version"].as_u64()) {
+        (408 | 429 | 500.., _) => Err(reason(response.status, &response.body)),
+        (_, Some(0)) => Err("the node is not registered with Prophet yet".into()),
+        (_, Some(version)) => Ok(ClusterVersion(version.try_into().unwrap_or(u16::MAX))),
+        // The earliest releases report their wire version, but no cluster version.
+        (200, None) if build["wire"].is_u64() => Ok(ClusterVersion::FIRST),
+        // A proxy may not forward `/version`. Assume the oldest supported version.
+        (_, None) => Ok(ClusterVersion::OLDEST),
+    }
+}
+
+impl Drop for SessionLease<'_> {
+    fn drop(&mut self) {
+        invariant!(!self.sessions.state().free_slots.contains(&self.slot), "two open writes have shared a session");
+        self.sessions.state().free_slots.push(self.slot);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn open_writes_share_no_session_and_numbers_grow_when_the_clock_goes_back() {
+        let sessions = SessionPool::new("c".into());
+        let lease = |micros, at_least| sessions.lease(Duration::from_micros(micros), at_least);
+        let open = lease(50, 0);
+        assert_eq!(open.header, "c-0 50");
+        assert_eq!(lease(10, 0).header, "c-1 51");
+        assert_eq!(lease(10, 900).header, "c-1 900");
+        assert_eq!(lease(30, 0).header, "c-1 920");
+    }
+}

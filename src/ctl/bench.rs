@@ -1,0 +1,256 @@
+//! `ctl bench`: writes and reads random keys for a given time and reports latencies, with separate figures for writes
+//! during shard splits.
+//!
+//! A rejected request is retried immediately. A write with an unknown outcome is retried too, within its client
+//! session. Latency is measured from a request's scheduled start to its success, so a leaderless shard shows up as one
+//! slow write, or as many if the rate is fixed. `/shards` reports a split with some delay, so a write is attributed to
+//! a split if it was in flight during the second before the split was observed.
+
+use std::{
+    sync::{
+        Arc, Mutex,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::Duration,
+};
+
+use matrixkv_base::types::{Instant, Rng};
+use matrixkv_client::{
+    Failure,
+    api::cluster::Shards,
+    http::{Answer, reason},
+    key_path,
+    tool::{self, ToolClient},
+};
+use matrixkv_env::Platform;
+use serde::de::IgnoredAny;
+use serde_json::json;
+
+use super::{CommandStatus, decode, send_request};
+use crate::out;
+
+/// The interval at which `/shards` is polled for splits.
+const SPLIT_POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// How long a split may take to show up in `/shards`.
+const SPLIT_DETECTION_DELAY: Duration = Duration::from_secs(1);
+/// How long a request is retried before the benchmark fails.
+const RETRY_TIMEOUT: Duration = Duration::from_secs(5 * 60);
+
+/// The options of a benchmark run.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct BenchOptions {
+    pub clients: usize,
+    pub keys: u64,
+    pub value_bytes: usize,
+    pub duration: Duration,
+    /// The total requests per second of all clients, or `None` to send as fast as possible.
+    pub rate: Option<u64>,
+    /// The percentage of requests that are reads.
+    pub read_percent: u64,
+}
+
+impl BenchOptions {
+    /// Returns the time between two requests of one client, or zero if the rate is unlimited.
+    fn interval(&self) -> Duration {
+        self.rate.map_or(Duration::ZERO, |rate| Duration::from_secs_f64(self.clients as f64 / rate as f64))
+    }
+}
+
+/// The completion time and latency of a successful request.
+#[derive(Clone, Copy)]
+struct LatencySample {
+    finished_at: Instant,
+    latency: Duration,
+}
+
+/// The results that all clients of a benchmark collect.
+#[derive(Default)]
+struct BenchResults {
+    writes: Mutex<Vec<LatencySample>>,
+    reads: Mutex<Vec<LatencySample>>,
+    failures: Mutex<Vec<Failure>>,
+    /// Set when a client fails, to stop the others.
+    is_aborted: AtomicBool,
+}
+
+pub(super) async fn bench(env: &Platform, nodes: &[String], load: BenchOptions) -> CommandStatus {
+    let before = match count_shards(env, nodes).await {
+        Ok(shards) => shards,
+        Err(why) => {
+            eprintln!("matrixkv: {why}");
+            return CommandStatus::Failed;
+        }
+    };
+    let tool = Arc::new(ToolClient::for_bench(env, nodes, RETRY_TIMEOUT));
+    let (results, began) = (Arc::new(BenchResults::default()), env.now());
+    let (done, mut finished) = tokio::sync::mpsc::channel::<()>(1);
+    for client in 0..load.clients {
+        let (results, done) = (results.clone(), done.clone());
+        let writer = BenchClient { env: env.clone(), tool: tool.clone(), index: client, rng: env.rng() };
+        env.spawn("bench", async move {
+            writer.run(load, began + load.duration, &results).await;
+            drop(done);
+        });
+    }
+    drop(done);
+    let (splits, after) = poll_splits(env, nodes, before, began + load.duration, &mut finished).await;
+    let retried = tool.take_retry_counts();
+    let tried_again = retried.after_refusal + retried.after_unknown;
+    report(&results, load, tried_again, &splits, [before, after], env.now().since(began))
+}
+
+/// Polls for splits until `end`, then waits for all clients to finish. Returns the time and number of the splits that
+/// each poll found, and the final shard count, which also reflects merges.
+async fn poll_splits(
+    env: &Platform,
+    nodes: &[String],
+    mut known: usize,
+    end: Instant,
+    finished: &mut tokio::sync::mpsc::Receiver<()>,
+) -> (Vec<(Instant, usize)>, usize) {
+    let mut splits = Vec::new();
+    while env.now() < end {
+        let current = count_shards(env, nodes).await.unwrap_or(known);
+        if current > known {
+            splits.push((env.now(), current - known));
+        }
+        known = current;
+        env.sleep(SPLIT_POLL_INTERVAL).await;
+    }
+    // `recv` returns once every client has dropped its sender.
+    let _ = finished.recv().await;
+    (splits, known)
+}
+
+async fn count_shards(env: &Platform, nodes: &[String]) -> Result<usize, String> {
+    match send_request(env, nodes, "GET", "/shards", &[]).await {
+        // Skip decoding the shards: only their count matters, and the work would distort the clients' latencies.
+        Ok(Answer { status: 200, body, .. }) => Ok(decode::<Shards<IgnoredAny>>(&body)?.all().len()),
+        Ok(Answer { status, .. }) => Err(format!("/shards is answered with {status}")),
+        Err(error) => Err(error.to_string()),
+    }
+}
+
+/// One benchmark client, with one request in flight at a time.
+struct BenchClient {
+    env: Platform,
+    tool: Arc<ToolClient>,
+    /// The index of this client, from 0.
+    index: usize,
+    rng: Rng,
+}
+
+impl BenchClient {
+    async fn run(mut self, load: BenchOptions, end: Instant, results: &BenchResults) {
+        let value = "v".repeat(load.value_bytes);
+        let (mut writes, mut reads) = (Vec::new(), Vec::new());
+        // Stagger the clients, so that their requests are spread evenly over the interval.
+        let mut due = self.env.now() + load.interval().mul_f64(self.index as f64 / load.clients as f64);
+        while self.env.now() < end && !results.is_aborted.load(Ordering::Relaxed) {
+            due = if load.rate.is_some() { due + load.interval() } else { self.env.now() };
+            // Avoid a zero-length sleep, which would still last until the timer's next millisecond tick.
+            if due > self.env.now() {
+                self.env.sleep(due.since(self.env.now())).await;
+            }
+            let key = format!("bench{:09}", self.rng.below(load.keys));
+            let is_read = self.rng.below(100) < load.read_percent;
+            if let Err(failure) = self.send(&key, (!is_read).then_some(&value)).await {
+                results.is_aborted.store(true, Ordering::Relaxed);
+                results.failures.lock().expect("no holder panics").push(failure);
+                return;
+            }
+            let finished_at = self.env.now();
+            let requests = if is_read { &mut reads } else { &mut writes };
+            requests.push(LatencySample { finished_at, latency: finished_at.since(due) });
+        }
+        results.writes.lock().expect("no holder panics").extend(writes);
+        results.reads.lock().expect("no holder panics").extend(reads);
+    }
+
+    /// Writes `value` to `key`, or reads `key` if `value` is `None`.
+    async fn send(&self, key: &str, value: Option<&str>) -> Result<(), Failure> {
+        // Setting `key` allows the client to batch this request with others.
+        let path = key_path(key.as_bytes());
+        let get = tool::Request { key: Some(key.as_bytes()), ..tool::Request::get(&path) };
+        let answer = match value {
+            Some(value) => self.tool.write(tool::Request { method: "PUT", body: value.as_bytes(), ..get }).await?,
+            None => self.tool.read(get).await?,
+        };
+        let is_done = answer.status == 200 || answer.status == 404 && value.is_none();
+        if is_done { Ok(()) } else { Err(Failure::Invalid(reason(answer.status, &answer.body))) }
+    }
+}
+
+fn report(
+    results: &BenchResults,
+    load: BenchOptions,
+    tried_again: u64,
+    splits: &[(Instant, usize)],
+    [before, after]: [usize; 2],
+    took: Duration,
+) -> CommandStatus {
+    let failures = results.failures.lock().expect("no holder panics");
+    if let Some(unknown) = failures.iter().find(|failure| matches!(failure, Failure::Unknown(_))) {
+        eprintln!("matrixkv: a write has an unknown outcome, and may still take effect: {unknown}");
+        return CommandStatus::Unknown;
+    }
+    if let Some(failure) = failures.first() {
+        eprintln!("matrixkv: {failure}");
+        return CommandStatus::Failed;
+    }
+    let writes = results.writes.lock().expect("no holder panics");
+    let reads = results.reads.lock().expect("no holder panics");
+    let is_near = |write: &&LatencySample| {
+        let began = Instant(write.finished_at.0.saturating_sub(write.latency.as_nanos() as u64));
+        splits.iter().any(|(seen, _)| began <= *seen && write.finished_at + SPLIT_DETECTION_DELAY >= *seen)
+    };
+    let (near, far): (Vec<LatencySample>, Vec<LatencySample>) = {
+        let (near, far): (Vec<&LatencySample>, Vec<&LatencySample>) = writes.iter().partition(is_near);
+        (near.into_iter().copied().collect(), far.into_iter().copied().collect())
+    };
+    let split = splits.iter().map(|(_, count)| count).sum::<usize>();
+    let rate = (writes.len() + reads.len()) as f64 / took.as_secs_f64().max(0.001);
+    let BenchOptions { clients, keys, value_bytes, .. } = load;
+    let message = format!(
+        "{clients} clients, {keys} keys, values of {value_bytes} bytes: {rate:.0} requests a second for {took:.0?}; \
+         tried again {tried_again}; {before} shards, then {after}"
+    );
+    if out::is_json() {
+        out::print(json!({
+            "message": message, "kind": "summary", "clients": clients, "keys": keys, "value-bytes": value_bytes,
+            "requests-per-second": rate, "seconds": took.as_secs_f64(), "retries": tried_again,
+            "shards-before": before, "shards-after": after, "splits": split,
+        }));
+    } else {
+        out::print(message);
+    }
+    if !reads.is_empty() {
+        print_latencies("reads", "all reads          ", &reads);
+    }
+    print_latencies("writes", "all writes         ", &writes);
+    print_latencies("writes-around-splits", &format!("around {split:>4} splits  "), &near);
+    print_latencies("other-writes", "otherwise          ", &far);
+    CommandStatus::Done
+}
+
+/// Prints the latency percentiles of `requests`: as a line that starts with `label`, or as a JSON object of this
+/// `kind`.
+fn print_latencies(kind: &str, label: &str, requests: &[LatencySample]) {
+    let mut times: Vec<Duration> = requests.iter().map(|request| request.latency).collect();
+    times.sort();
+    let count = times.len();
+    let (text, object) = if count == 0 {
+        let text = format!("{label}none");
+        (text.clone(), json!({ "message": text, "kind": kind, "count": count }))
+    } else {
+        let at = |part: f64| times[((count - 1) as f64 * part) as usize].as_micros() as f64 / 1000.0;
+        let [p50, p99, p999, max] = [0.5, 0.99, 0.999, 1.0].map(at);
+        let text =
+            format!("{label}{count:>7}: p50 {p50:.1} ms, p99 {p99:.1} ms, p99.9 {p999:.1} ms, the longest {max:.1} ms");
+        let object = json!({
+            "message": text, "kind": kind, "count": count, "p50-ms": p50, "p99-ms": p99, "p999-ms": p999, "max-ms": max,
+        });
+        (text, object)
+    };
+    if out::is_json() { out::print(object) } else { out::print(text) }
+}

@@ -1,0 +1,149 @@
+//! `ctl etcd import`: copies the keys and leases of an etcd cluster, without its history.
+
+use std::collections::BTreeSet;
+
+use bytes::Bytes;
+use futures_util::{StreamExt, TryStreamExt, stream};
+use matrixkv_backup::{Closed, Keyspace, Keyspaces};
+use matrixkv_base::types::abbreviate_key;
+use matrixkv_client::Failure;
+use matrixkv_etcd::{
+    REQUEST_BYTES,
+    proto::{DELETE, Event, RangeResponse},
+    rows::{Head, current_value, lease_value},
+};
+
+use super::source::{Endpoint, Source, UNBOUNDED};
+use crate::{out::print_line, progress};
+
+/// The number of keys in the first page. etcd cannot limit a page by bytes, so each later limit is derived from the
+/// size of the previous page.
+const FIRST_PAGE_KEYS: usize = 16;
+const PAGE_KEYS_MAX: usize = 2000;
+/// The target size of a page.
+const PAGE_BYTES: usize = 8 << 20;
+/// The number of lease TTLs that are requested concurrently.
+const LEASE_CONCURRENCY: usize = 32;
+
+/// The TTL, in seconds, for a lease that expired at the source during the import. The copy then expires too, together
+/// with its keys.
+const EXPIRED_TTL: i64 = 2;
+
+/// The revision and leases of the source at the start of the import. Leases are tracked separately, because granting
+/// one does not raise the revision.
+struct SourceState {
+    revision: i64,
+    leases: BTreeSet<i64>,
+}
+
+impl SourceState {
+    async fn read(source: &Source) -> Result<SourceState, Failure> {
+        // Read the leases first, so that the list includes every lease that still has keys at the revision.
+        let leases = source.leases().await?;
+        Ok(SourceState { revision: source.revision().await?, leases })
+    }
+
+    /// Returns the leases that have expired or been revoked at the source since this state was read. Fails if the
+    /// source has changed in any other way.
+    async fn removed_leases(&self, source: &Source) -> Result<Vec<i64>, Failure> {
+        // Read the revision first, so that every lease that was removed by then is absent from the list.
+        let (revision, leases) = (source.revision().await?, source.leases().await?);
+        let is_expiry = |event: &Event| {
+            let lease = event.prev_kv.as_ref().map_or(0, |kv| kv.lease);
+            event.kind == DELETE && self.leases.contains(&lease) && !leases.contains(&lease)
+        };
+        if !leases.is_subset(&self.leases) || !source.all_events_match(self.revision, revision, is_expiry).await? {
+            return Err(source_changed_error());
+        }
+        Ok(self.leases.difference(&leases).copied().collect())
+    }
+}
+
+fn source_changed_error() -> Failure {
+    Failure::NotNow("the source has changed during the import: stop its clients".into())
+}
+
+pub(super) async fn import(keyspaces: &Keyspaces<'_>, name: &str, from: Endpoint) -> Result<(), Failure> {
+    let source = Source::open(from).await?;
+    let state = SourceState::read(&source).await?;
+    // Read one key first, so that a user without access to all keys fails before the target keyspace is closed.
+    source.page(UNBOUNDED, 1, state.revision).await?;
+    let mut closed = keyspaces.close(name).await?;
+    let (title, revision) = (Keyspace::title_of(name), state.revision);
+    let copied = async {
+        copy_leases(&source, &state, &mut closed).await?;
+        let keys = copy_keys(&source, &state, keyspaces, name, &mut closed).await?;
+        let expire = |id| (closed.rows.lease(id), Some(lease_value(id, EXPIRED_TTL)));
+        let expired = Vec::from_iter(state.removed_leases(&source).await?.into_iter().map(expire));
+        closed.write(&expired).await?;
+        closed.open(Head { revision, compacted: revision, applied: revision, ..Head::default() }, Vec::new()).await?;
+        Ok(keys)
+    };
+    let keys = copied.await.inspect_err(|_| {
+        eprintln!("matrixkv: the keyspace {title} serves nothing until an import is complete, or `ctl etcd delete`");
+    })?;
+    print_line!("{keys} keys and {} leases are in the keyspace {title}, at revision {revision}", state.leases.len());
+    Ok(())
+}
+
+async fn copy_leases(source: &Source, state: &SourceState, closed: &mut Closed<'_>) -> Result<(), Failure> {
+    let rows = &closed.rows;
+    let row = |id: i64| async move {
+        let ttl = source.granted_ttl(id).await?.unwrap_or(EXPIRED_TTL);
+        Ok::<_, Failure>((rows.lease(id), Some(lease_value(id, ttl))))
+    };
+    let changes: Vec<_> =
+        stream::iter(state.leases.iter().copied()).map(row).buffered(LEASE_CONCURRENCY).try_collect().await?;
+    closed.write(&changes).await
+}
+
+/// Copies all keys and their lease attachments, page by page. Returns the number of keys.
+async fn copy_keys(
+    source: &Source,
+    state: &SourceState,
+    keyspaces: &Keyspaces<'_>,
+    name: &str,
+    closed: &mut Closed<'_>,
+) -> Result<usize, Failure> {
+    let bar = progress::spinner("importing");
+    let (mut start, mut limit, mut keys, mut longest) = (UNBOUNDED, FIRST_PAGE_KEYS, 0, 0);
+    loop {
+        let RangeResponse { kvs, more, .. } = source.page(start, limit as i64, state.revision).await?;
+        let (mut changes, mut bytes) = (Vec::new(), 1);
+        for kv in &kvs {
+            if kv.key.len() > longest {
+                keyspaces.check_length(name, &kv.key).await?;
+                longest = kv.key.len();
+            }
+            let pair_bytes = kv.key.len() + kv.value.len();
+            // The etcd layer rejects larger writes, so a client could never update such a key.
+            if pair_bytes > REQUEST_BYTES {
+                let why = format!(
+                    "{} has {pair_bytes} bytes with its value; {REQUEST_BYTES} are valid",
+                    abbreviate_key(&kv.key)
+                );
+                return Err(Failure::Invalid(format!("the key {why}")));
+            }
+            bytes += pair_bytes;
+            changes.push((closed.rows.current(&kv.key), Some(current_value(kv))));
+        }
+        for kv in kvs.iter().filter(|kv| kv.lease != 0) {
+            if !state.leases.contains(&kv.lease) {
+                return Err(source_changed_error());
+            }
+            changes.push((closed.rows.attachment(kv.lease, &kv.key), Some(Bytes::new())));
+        }
+        closed.write(&changes).await?;
+        keys += kvs.len();
+        bar.set_message(format!("{keys} keys are imported"));
+        bar.tick();
+        if !more {
+            bar.finish_and_clear();
+            return Ok(keys);
+        }
+        let last =
+            kvs.last().ok_or_else(|| Failure::NotNow("the source has sent an empty page before the last".into()))?;
+        start = [&last.key[..], b"\0"].concat().into();
+        limit = (kvs.len() * PAGE_BYTES / bytes).clamp(1, PAGE_KEYS_MAX.min(2 * limit));
+    }
+}

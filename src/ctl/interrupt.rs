@@ -1,0 +1,65 @@
+//! Handles SIGINT and SIGTERM, so that a backup can abort its upload and remove its marker files before the process
+//! exits.
+
+use std::{io, process, sync::OnceLock, time::Duration};
+
+use matrixkv_env::{self as env, Platform, SignalSender, real::stop_signal};
+use rustix::process::{Signal, getpid};
+
+use super::CommandStatus;
+
+/// How long cleanup may take after a signal. The process then exits even if it is blocked on backup storage.
+const GRACE_PERIOD: Duration = Duration::from_secs(5);
+/// The grace period for a command that still has work to do after the signal. Docker sends SIGKILL after ten seconds.
+pub(super) const GRACE_PERIOD_MAX: Duration = Duration::from_secs(9);
+
+static CAUGHT_SIGNAL: OnceLock<Signal> = OnceLock::new();
+
+/// Fails if a signal has been caught. A backup verification has no `await` at which it could be cancelled, so it calls
+/// this on each read.
+pub(super) fn check() -> io::Result<()> {
+    CAUGHT_SIGNAL.get().map_or(Ok(()), |_| Err(io::Error::other("the command is interrupted")))
+}
+
+/// Runs `work`. If a signal arrives, cancels the work and then terminates the process with that signal.
+pub(super) async fn until_signal(env: &Platform, work: impl Future<Output = CommandStatus>) -> CommandStatus {
+    let stopped = catch(env, GRACE_PERIOD);
+    let end = tokio::select! {
+        () = stopped.raised() => CommandStatus::Failed,
+        end = work => end,
+    };
+    exit_if_caught();
+    end
+}
+
+/// Installs a handler for SIGINT and SIGTERM, and returns a flag that is raised at the first one. The process is
+/// terminated `grace` later.
+pub(super) fn catch(env: &Platform, grace: Duration) -> env::Signal {
+    let stop = SignalSender::new();
+    let stopped = stop.signal();
+    let signal = stop_signal();
+    let clock = env.clone();
+    env.spawn("wait for a signal", async move {
+        let signal = signal.await;
+        CAUGHT_SIGNAL.get_or_init(|| signal);
+        stop.raise();
+        clock.sleep(grace).await;
+        exit_with_signal(signal);
+    });
+    stopped
+}
+
+/// Terminates the process with the caught signal, if there is one.
+pub(super) fn exit_if_caught() {
+    if let Some(signal) = CAUGHT_SIGNAL.get() {
+        exit_with_signal(*signal);
+    }
+}
+
+fn exit_with_signal(signal: Signal) {
+    // The default action of a signal does not terminate PID 1 of a container, which must exit explicitly.
+    if !getpid().is_init() {
+        let _ = signal_hook::low_level::emulate_default_handler(signal.as_raw());
+    }
+    process::exit(128 + signal.as_raw());
+}

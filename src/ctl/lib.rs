@@ -1,0 +1,534 @@
+//! `matrixkv ctl`: the command-line client, which talks to a cluster over HTTP.
+//!
+//! Exit codes: 0 done, 1 not done (or `verify` found differences), 2 the command line is wrong, 3 the outcome of a
+//! write is unknown, 4 the key, shard, store or member does not exist, 5 the cluster is not healthy, 6 no node can be
+//! reached, 7 a lock was lost.
+
+#![allow(
+    clippy::disallowed_methods,
+    clippy::disallowed_types,
+    reason = "the command line is at the edge: its own clock, files and processes"
+)]
+
+/// Shadows the standard macro in this module and its submodules, to escape control characters. A message may quote a
+/// key, a file or a node's response, and a terminal must not interpret those.
+macro_rules! eprintln {
+    ($($message:tt)+) => { std::eprintln!("{}", matrixkv_base::text::printable_lines(&format!($($message)+))) };
+}
+
+mod args;
+mod backup;
+mod bench;
+mod csv;
+mod daily;
+mod dated;
+mod etcd;
+mod goal;
+mod help;
+mod interrupt;
+mod keys;
+mod load;
+mod lock;
+mod markers;
+pub mod memory;
+mod operate;
+pub mod out;
+mod process_tree;
+mod progress;
+mod ranges;
+mod recover;
+mod restore;
+mod restored;
+mod rows;
+mod scan;
+mod scrub;
+pub mod security;
+mod series;
+mod settled;
+mod show;
+mod sidecars;
+mod storage;
+mod timeline;
+mod top;
+mod txn;
+mod upgrade;
+mod user;
+pub mod values;
+mod verify;
+pub mod volatile;
+mod waiting;
+mod watch;
+
+use std::{process::ExitCode, time::Duration};
+
+use futures_util::{StreamExt, stream::FuturesUnordered};
+use matrixkv_backup::Tries;
+use matrixkv_base::text::expand_home;
+use matrixkv_client::{
+    Client, Failure,
+    api::{
+        cluster::{Shards, StoreState},
+        operators::Admin,
+    },
+    http::{Answer, Connection, RequestError, host_of, reason},
+    parse_cluster_version,
+};
+use matrixkv_env::{
+    Platform,
+    real::{RealEnv, Tls, TlsFiles},
+    within,
+};
+use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
+use serde::de::{DeserializeOwned, IgnoredAny};
+use serde_json::Value;
+
+pub use self::{
+    args::{ConfigCommand, CtlArgs, CtlCommand, Output, ProphetChange, WaitArgs},
+    backup::BackupArgs,
+    keys::{Condition, KeyCommand, LoadArgs},
+    lock::LockArgs,
+    restore::RestoreArgs,
+    rows::RowsFile,
+    scan::ScanArgs,
+    txn::TxnArgs,
+    watch::WatchArgs,
+};
+use self::{
+    backup::At,
+    goal::{AdminClient, Goal, StoreRef},
+    security::{authority::Subject, secret::Secret},
+    show::{NodeNames, RenderedOutput},
+    values::PORT,
+};
+
+/// How long `ctl` waits for any node to report its cluster version. The full timeout elapses only if all nodes hang.
+const VERSION_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The result of a `ctl` command, which determines the process's exit code.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum CommandStatus {
+    Done,
+    Failed,
+    Usage,
+    Unknown,
+    NotFound,
+    Unhealthy,
+    Unreachable,
+    /// `ctl lock` lost its lock.
+    LockLost,
+    /// The exit code of the command that `ctl lock` ran.
+    ChildExit(u8),
+}
+
+/// Runs a `ctl` command, and returns its exit code.
+pub fn ctl(args: CtlArgs) -> ExitCode {
+    if args.output == Output::Json {
+        out::use_json();
+    }
+    let end = connect_and_run(args).unwrap_or_else(|why| usage_error(&why));
+    ExitCode::from(match end {
+        CommandStatus::Done => 0,
+        CommandStatus::Failed => 1,
+        CommandStatus::Usage => 2,
+        CommandStatus::Unknown => 3,
+        CommandStatus::NotFound => 4,
+        CommandStatus::Unhealthy => 5,
+        CommandStatus::Unreachable => 6,
+        CommandStatus::LockLost => 7,
+        CommandStatus::ChildExit(code) => code,
+    })
+}
+
+/// Sets up TLS, the token and the node addresses, and runs the command. An `Err` is a usage error.
+fn connect_and_run(args: CtlArgs) -> Result<CommandStatus, String> {
+    let tls_files = tls_files(&args)?;
+    let tls = match tls_files.clone() {
+        Some(files) if args.secret.is_some() => Some(Tls::issue(files.ca, Box::new(Subject::ctl()))?),
+        Some(files) => Some(Tls::read(files, true)?),
+        None => None,
+    };
+    if let CtlCommand::Backup(backup) = &args.command {
+        backup.check_at()?;
+        backup.check_directory()?;
+    }
+    // Read the token only after waiting for the time of day, since its file may be replaced in the meantime.
+    if let CtlCommand::Backup(backup @ BackupArgs { at: Some(At::Daily(time)), .. }) = &args.command {
+        let tried = crate::runtime()
+            .block_on(async { series::try_place(&RealEnv::connected(None, None).into_platform(), backup) });
+        if let Err(why) = tried {
+            return Ok(progress::failed(&why));
+        }
+        daily::wait_until(*time);
+    }
+    let token = token(&args)?;
+    // A cluster without users accepts an empty token, so mention an empty token file only if the command fails.
+    let empty_file =
+        args.token.as_deref().and_then(|given| given.strip_prefix("file:")).filter(|_| token.as_deref() == Some(""));
+    // Allow a trailing comma, but reject an empty list. Otherwise an unset shell variable would select the node on this
+    // machine.
+    let given = args.node.iter().enumerate().filter(|(place, node)| *place == 0 || !node.trim().is_empty());
+    let given = given.map(|(_, node)| values::node(node, tls.is_some())).collect::<Result<Vec<_>, _>>()?;
+    if let CtlCommand::User { command } = &args.command
+        && let Err(why) = command.save_ca(tls_files.as_ref())
+    {
+        return Ok(progress::failed(&why));
+    }
+    let end = crate::runtime().block_on(async move {
+        let env = RealEnv::connected(None, tls).into_platform();
+        let needs_node =
+            !matches!(args.command, CtlCommand::Backup(BackupArgs { verify: true, .. }) | CtlCommand::Backups { .. });
+        let mut nodes = if given.is_empty() && needs_node { vec![local_node_address(&env).await] } else { given };
+        if let Some(token) = token {
+            nodes.iter_mut().for_each(|node| node.insert_str(0, &format!("{token}@")));
+        }
+        let waits_for_nodes = matches!(
+            args.command,
+            CtlCommand::Settled { .. }
+                | CtlCommand::Backup(_)
+                | CtlCommand::Restored { .. }
+                | CtlCommand::Keys(KeyCommand::Load(_))
+        );
+        if needs_node
+            && waits_for_nodes
+            && let Some(why) = waiting::tls_handshake_error(&env, &nodes).await
+        {
+            return operate::report_error(&why);
+        }
+        // Skip the version check for a health check, which concerns one node and must stay a single cheap request.
+        let needs_cluster = needs_node && !matches!(args.command, CtlCommand::Health { .. });
+        if needs_cluster && let Err(why) = check_version(&env, &nodes).await {
+            return operate::report_error(&why);
+        }
+        if args.secret.is_some() && matches!(args.command, CtlCommand::User { command: user::UserCommand::Add { .. } })
+        {
+            user::wait_for_cluster(&env, &nodes).await;
+        }
+        // Box the future. The runtime polls it from several places, and each would otherwise inline its own copy of all
+        // commands.
+        let command: std::pin::Pin<Box<dyn Future<Output = CommandStatus>>> = Box::pin(run(&env, &nodes, args.command));
+        command.await
+    });
+    if let Some(path) = empty_file.filter(|_| end == CommandStatus::Failed) {
+        eprintln!("matrixkv: no token was sent, since the file {path} is empty");
+    }
+    Ok(end)
+}
+
+/// Returns the TLS files that the options specify. With `--secret`, the secret file serves as the CA file.
+fn tls_files(args: &CtlArgs) -> Result<Option<TlsFiles>, String> {
+    let paths = [&args.secret, &args.ca, &args.cert, &args.private_key];
+    match paths.map(|path| path.as_deref().map(expand_home)) {
+        [None, None, None, None] => Ok(None),
+        [Some(ca), None, None, None] | [None, Some(ca), None, None] => Ok(Some(TlsFiles { ca, own: None })),
+        [None, Some(ca), Some(cert), Some(key)] => Ok(Some(TlsFiles { ca, own: Some((cert, key)) })),
+        [Some(_), ..] => Err("--secret excludes --ca, --cert and --key; each may also come from its variable".into()),
+        [None, ..] => Err("--cert and --key belong together, and to --ca".into()),
+    }
+}
+
+/// Returns the token from `--token`, or else the one in the secret. The secret's token is not used if an address in
+/// `--node` has its own token, nor for health checks, which need none and must keep working after that token has been
+/// rotated.
+fn token(args: &CtlArgs) -> Result<Option<String>, String> {
+    if let Some(given) = &args.token {
+        return values::token(given).map(Some);
+    }
+    let is_health_check = matches!(args.command, CtlCommand::Health { .. });
+    match &args.secret {
+        Some(path) if !is_health_check && !args.node.iter().any(|node| node.contains('@')) => {
+            Ok(Secret::read(&expand_home(path))?.token)
+        }
+        _ => Ok(None),
+    }
+}
+
+/// Fails if a node reports a cluster version that is too old for this build. Other errors are ignored: the command runs
+/// into them too, and decides for itself whether to wait or fail.
+async fn check_version(env: &Platform, nodes: &[String]) -> Result<(), String> {
+    let ask =
+        async |node: &[String]| (host_of(&node[0]).to_owned(), send_request(env, node, "GET", "/version", &[]).await);
+    let mut responses: FuturesUnordered<_> = nodes.chunks(1).map(ask).collect();
+    let first_version = async {
+        while let Some((host, response)) = responses.next().await {
+            if let Ok(Ok(version)) = response.as_ref().map(parse_cluster_version) {
+                return version.ensure_supported().map_err(|old| {
+                    format!(
+                        "{host}: {old}. Until then, use the ctl of the cluster's own release. If the other nodes are \
+                         upgraded already, restart only this one"
+                    )
+                });
+            }
+        }
+        Ok(())
+    };
+    within(env, VERSION_TIMEOUT, first_version).await.unwrap_or(Ok(()))
+}
+
+/// Finds the address of the node on this machine. In a container the node may listen only on the container's host name,
+/// so that is tried after loopback.
+async fn local_node_address(env: &Platform) -> String {
+    let local = format!("127.0.0.1:{PORT}");
+    let names = ["MATRIXKV_HOST", "HOSTNAME"].into_iter().filter_map(|variable| std::env::var(variable).ok());
+    for address in std::iter::once(local.clone()).chain(names.map(|name| format!("{name}:{PORT}"))) {
+        if Connection::open(env, &address).await.is_ok() {
+            return address;
+        }
+    }
+    local
+}
+
+async fn run(env: &Platform, nodes: &[String], command: CtlCommand) -> CommandStatus {
+    let get = async |path: &str| send_request(env, nodes, "GET", path, &[]).await;
+    match command {
+        CtlCommand::Status { can_stop: None } => {
+            print_response(get("/status").await, |status| show::status(status, env.unix_time()))
+        }
+        CtlCommand::Status { can_stop: Some(node) } => {
+            let response = get(&format!("/status?can-stop={}", utf8_percent_encode(&node, NON_ALPHANUMERIC))).await;
+            let is_missing = matches!(response, Ok(Answer { status: 404, .. }));
+            let end = print_response(response, |status| show::can_stop(status, &node));
+            if is_missing { CommandStatus::NotFound } else { end }
+        }
+        CtlCommand::Keys(command) => keys::run(env, nodes, command).await,
+        CtlCommand::Shards { local } => {
+            let (path, names) =
+                (if local { "/shards?local=true" } else { "/shards" }, fetch_node_names(env, nodes).await);
+            print_response(get(path).await, |shards| show::shards(shards, &names))
+        }
+        CtlCommand::Where { key } => {
+            let names = fetch_node_names(env, nodes).await;
+            print_response(get("/shards").await, |shards| show::shard_for_key(shards, &key, &names))
+        }
+        CtlCommand::Shard { id, explain } => {
+            let names = fetch_node_names(env, nodes).await;
+            match print_response(get("/shards").await, |shards| show::shard(shards, id, &names)) {
+                CommandStatus::Done if explain => {
+                    print_response(get(&format!("/explain?shard={id}")).await, |lines| show::explanation(lines, &names))
+                }
+                end => end,
+            }
+        }
+        CtlCommand::Split { key, wait } => wait.admin_client(env, nodes).split(&key).await,
+        CtlCommand::Merge { key, wait } => wait.admin_client(env, nodes).merge(&key).await,
+        CtlCommand::TransferLeader { shard, store, wait } => {
+            let order =
+                |store: StoreRef| (Admin::TransferLeader { shard, store: store.id }, Goal::IsLeader { shard, store });
+            wait.admin_client(env, nodes).run_replica_command(shard, &store, order).await
+        }
+        CtlCommand::AddReplica { shard, store, wait } => {
+            let order =
+                |store: StoreRef| (Admin::AddReplica { shard, store: store.id }, Goal::HasVoter { shard, store });
+            wait.admin_client(env, nodes).run_replica_command(shard, &store, order).await
+        }
+        CtlCommand::RemoveReplica { shard, store, wait } => {
+            let order = |store: StoreRef| {
+                (Admin::RemoveReplica { shard, store: store.id }, Goal::HasNoReplica { shard, store })
+            };
+            wait.admin_client(env, nodes).run_replica_command(shard, &store, order).await
+        }
+        CtlCommand::Drain { store, wait } => {
+            let order = |store: StoreRef| (Admin::Drain { store: store.id }, Goal::StoreEmpty { store });
+            let end = wait.admin_client(env, nodes).run_store_command(&store, order).await;
+            if let (CommandStatus::Done, Ok(status)) = (&end, waiting::fetch_json(env, nodes, "/status").await) {
+                show::zone_notices(&status).for_each(|notice| eprintln!("{notice}"));
+            }
+            end
+        }
+        CtlCommand::Undrain { store, wait } => {
+            let state = StoreState::Up;
+            let order = |store: StoreRef| (Admin::Undrain { store: store.id }, Goal::StoreInState { store, state });
+            wait.admin_client(env, nodes).run_store_command(&store, order).await
+        }
+        CtlCommand::RemoveStore { store, wait } => {
+            let state = StoreState::Removed;
+            let order = |store: StoreRef| (Admin::RemoveStore { store: store.id }, Goal::StoreInState { store, state });
+            wait.admin_client(env, nodes).run_store_command(&store, order).await
+        }
+        CtlCommand::Recover { stores, yes, wait } => wait.admin_client(env, nodes).recover(&stores, yes).await,
+        CtlCommand::Restored { without, accept_loss, wait } => {
+            wait.admin_client(env, nodes).restored(without, accept_loss).await
+        }
+        CtlCommand::Bench { clients, keys, value_bytes, seconds, rate, reads: read_percent } => {
+            let (clients, value_bytes) = (clients as usize, value_bytes as usize);
+            let duration = Duration::from_secs(seconds);
+            let load = bench::BenchOptions { clients, keys, value_bytes, duration, rate, read_percent };
+            bench::bench(env, nodes, load).await
+        }
+        CtlCommand::Settled { replicas, stores, even: tolerance_percent, calm, wait } => {
+            let (quiet_period, timeout) = (Duration::from_secs(calm), Duration::from_secs(wait));
+            let demand = settled::SettleOptions {
+                replicas: (replicas > 0).then_some(replicas as usize),
+                stores,
+                tolerance_percent,
+                quiet_period,
+                timeout,
+            };
+            settled::settled(env, nodes, demand).await
+        }
+        CtlCommand::Config { command: ConfigCommand::Show } => print_response(get("/config").await, show::settings),
+        CtlCommand::Config { command: ConfigCommand::Set { key, value, wait } } => {
+            wait.admin_client(env, nodes).set_setting(&key, &value).await
+        }
+        CtlCommand::Operators => {
+            let names = fetch_node_names(env, nodes).await;
+            print_response(get("/operators").await, |operators| show::operators(operators, &names))
+        }
+        CtlCommand::Timeline => {
+            let names = fetch_node_names(env, nodes).await;
+            print_response(get("/timeline").await, |timeline| timeline::show(timeline, &names))
+        }
+        CtlCommand::User { command } => user::run(env, nodes, command).await,
+        CtlCommand::Etcd { command } => etcd::run(env, nodes, command).await,
+        CtlCommand::Top { once } => top::top(env, nodes, once).await,
+        CtlCommand::Upgrade { finish: false, .. } => upgrade::show(env, nodes).await,
+        CtlCommand::Upgrade { wait, .. } => upgrade::finish(env, nodes, Duration::from_secs(wait.seconds)).await,
+        CtlCommand::Stores => print_response(get("/stores").await, show::stores),
+        CtlCommand::Prophet { change: Some(ProphetChange::Remove { member, wait }) } => {
+            wait.admin_client(env, nodes).remove_member(&member).await
+        }
+        CtlCommand::Prophet { change: None } => print_response(get("/prophet").await, show::prophet),
+        CtlCommand::Health { strict: true, .. } => {
+            print_done(get("/ready?strict=true").await, "the node is ready".to_owned())
+        }
+        CtlCommand::Health { ready, .. } => {
+            let (path, output) = if ready { ("/ready", "ready") } else { ("/health", "alive") };
+            print_done(get(path).await, format!("the node is {output}"))
+        }
+        CtlCommand::Backup(args @ BackupArgs { follow: true, .. }) => series::follow(env, nodes, &args).await,
+        CtlCommand::Backup(args @ BackupArgs { at: Some(At::Moment(moment)), .. }) => {
+            interrupt::until_signal(env, async { series::verify_moment(env, &args, moment) }).await
+        }
+        CtlCommand::Backup(args @ BackupArgs { keep: Some(keep), .. }) => {
+            interrupt::until_signal(env, series::add(env, nodes, &args, keep)).await
+        }
+        CtlCommand::Backup(args) => interrupt::until_signal(env, backup::backup(env, nodes, args)).await,
+        CtlCommand::Backups { dir } => series::list(env.shared_disk(), &dir),
+        CtlCommand::Restore(args) => restore::restore(env, nodes, args).await,
+    }
+}
+
+fn retry_options(in_flight: u64, give_up_seconds: u64) -> Tries {
+    Tries { in_flight: in_flight as usize, give_up: Duration::from_secs(give_up_seconds) }
+}
+
+impl WaitArgs {
+    fn admin_client<'a>(&self, env: &'a Platform, nodes: &'a [String]) -> AdminClient<'a> {
+        AdminClient { env, nodes, timeout: Duration::from_secs(self.seconds) }
+    }
+}
+
+/// Fetches the node names of all stores. Returns an empty map if the request fails.
+async fn fetch_node_names(env: &Platform, nodes: &[String]) -> NodeNames {
+    let response = send_request(env, nodes, "GET", "/stores", &[]).await;
+    NodeNames::new(response.ok().and_then(|response| decode(&response.body).ok()).unwrap_or_default())
+}
+
+/// Prints a response, rendered by `show`, or the reason why the request failed. JSON output is passed through as the
+/// node sent it, including fields that this build does not know.
+fn print_response<T: DeserializeOwned>(
+    response: Result<Answer, RequestError>,
+    show: impl FnOnce(T) -> RenderedOutput,
+) -> CommandStatus {
+    let body = match require_ok(response) {
+        Ok(response) => response.body,
+        Err(end) => return end,
+    };
+    let RenderedOutput { lines, status, shard_index } = match decode(&body) {
+        Ok(response) => show(response),
+        Err(why) => {
+            if out::is_json() && decode::<Value>(&body).is_ok() {
+                out::print(String::from_utf8_lossy(&body));
+            }
+            return operate::report_error(&why);
+        }
+    };
+    if let Some(place) = shard_index.filter(|_| out::is_json()) {
+        out::print(&decode::<Shards<Value>>(&body).expect("the shards were decoded before").all()[place]);
+    } else if out::is_json() && status != CommandStatus::NotFound {
+        out::print(String::from_utf8_lossy(&body));
+    } else if status == CommandStatus::NotFound {
+        lines.iter().for_each(|line| eprintln!("matrixkv: {line}"));
+    } else {
+        lines.iter().for_each(out::print);
+    }
+    status
+}
+
+/// Prints `lines` if the request succeeded, and otherwise the error. For responses whose status code is all that
+/// matters.
+fn print_done(response: Result<Answer, RequestError>, lines: impl Into<RenderedOutput>) -> CommandStatus {
+    print_response(response, |_: IgnoredAny| lines.into())
+}
+
+fn decode<T: DeserializeOwned>(body: &[u8]) -> Result<T, String> {
+    serde_json::from_slice(body).map_err(|error| format!("this build cannot read the answer: {error}"))
+}
+
+/// The hint that is appended to an authentication error.
+const TOKEN_HINT: &str = "give a token with --token or MATRIXKV_TOKEN";
+
+/// Returns the response if its status is 200. Otherwise prints the error, and returns the status with which the command
+/// should exit.
+fn require_ok(response: Result<Answer, RequestError>) -> Result<Answer, CommandStatus> {
+    let (why, end) = match response {
+        Ok(response @ Answer { status: 200, .. }) => return Ok(response),
+        Ok(Answer { status: 504, body, .. }) => (reason(504, &body), CommandStatus::Unknown),
+        Ok(Answer { status: 401, body, .. }) => {
+            (format!("{}; {TOKEN_HINT}", reason(401, &body)), CommandStatus::Failed)
+        }
+        Ok(Answer { status, body, .. }) => (reason(status, &body), CommandStatus::Failed),
+        Err(error @ RequestError::NotSent(_)) => (error.to_string(), CommandStatus::Unreachable),
+        Err(error @ RequestError::Lost(_)) => {
+            (format!("{error}; if it was a write, it may or may not have happened"), CommandStatus::Unknown)
+        }
+    };
+    eprintln!("matrixkv: {why}");
+    Err(end)
+}
+
+/// Prints the error of a failed client call, with a hint if a token is missing.
+fn report_failure(failure: &Failure) -> CommandStatus {
+    match failure {
+        Failure::Unauthenticated(_) => eprintln!("matrixkv: {failure}; {TOKEN_HINT}"),
+        _ => eprintln!("matrixkv: {failure}"),
+    }
+    CommandStatus::Failed
+}
+
+/// Prints why a command's first request got no response from any node.
+fn report_no_response(error: &RequestError) -> CommandStatus {
+    eprintln!("matrixkv: {error}");
+    if matches!(error, RequestError::NotSent(_)) { CommandStatus::Unreachable } else { CommandStatus::Failed }
+}
+
+/// Prints a usage error.
+fn usage_error(why: &str) -> CommandStatus {
+    eprintln!("matrixkv: {why}");
+    CommandStatus::Usage
+}
+
+/// Sends a request to the first reachable node.
+async fn send_request(
+    env: &Platform,
+    nodes: &[String],
+    method: &str,
+    path: &str,
+    body: &[u8],
+) -> Result<Answer, RequestError> {
+    Client::with_env(env.clone(), nodes).request(method, path, None, body).await
+}
+
+/// Returns the path `/get?key=...`, with `key` percent-encoded.
+pub fn get_path(key: &str) -> String {
+    format!("/get?key={}", utf8_percent_encode(key, NON_ALPHANUMERIC))
+}
+
+/// Creates a tokio runtime with one thread per core. More threads would only add wakeups.
+pub fn runtime() -> tokio::runtime::Runtime {
+    tokio::runtime::Runtime::new().expect("the system has threads")
+}
+
+/// Returns whether this process runs in the MatrixKV container image.
+pub fn is_in_image() -> bool {
+    std::env::var(matrixkv_base::config::IN_IMAGE).is_ok_and(|value| value == "true")
+}

@@ -1,0 +1,87 @@
+//! `ctl load`: writes the key-value pairs of a file, using all given nodes.
+
+use std::time::Duration;
+
+use matrixkv_backup::{self as backup, Pairs, Sums, Tries};
+use matrixkv_env::Platform;
+
+use super::{CommandStatus, progress};
+use crate::out::print_line;
+
+/// The maximum number of rejected writes that are printed.
+const REJECTIONS_SHOWN_MAX: usize = 20;
+
+/// The hint that is printed when keys are skipped because their TTL has expired.
+pub(super) const KEEP_TTLS_HINT: &str = "--keep-ttls gives each key the TTL that it had left when it was saved";
+
+pub(super) async fn load(
+    env: &Platform,
+    nodes: &[String],
+    mut pairs: Pairs,
+    keep_ttls: bool,
+    tries: Tries,
+) -> CommandStatus {
+    if keep_ttls {
+        for entry in pairs.values_mut() {
+            entry.stamp = None;
+        }
+    }
+    let keyspaces = backup::Rescued::take(&mut pairs);
+    let total = pairs.len();
+    let plain = async {
+        let (bar, began) = (progress::bar(total, "loading"), env.now());
+        let sums = backup::load(env, nodes, pairs, tries, Sums::default(), progress::progress_callback(&bar)).await;
+        bar.finish_and_clear();
+        report(&sums, total, env.now().since(began))
+    };
+    let (end, outcomes) = keyspaces.load_after(env, nodes, tries, plain).await;
+    if outcomes.iter().any(Result::is_ok) {
+        eprintln!(
+            "matrixkv: warning: a keyspace has only the keys that were in this file. If other files have more of them, \
+             save what clients have written since with `ctl backup`, run `ctl etcd delete`, join the files with `cat`, and \
+             load the result"
+        );
+    }
+    let of_keyspaces = report_keyspaces(outcomes);
+    if end == CommandStatus::Done { of_keyspaces } else { end }
+}
+
+/// Prints a summary of a load of `total` keys. The command succeeds only if every unexpired key was written.
+pub(super) fn report(sums: &Sums, total: usize, took: Duration) -> CommandStatus {
+    if sums.ended > 0 {
+        print_line!("{} of {total} keys are skipped, since their TTL has ended; {KEEP_TTLS_HINT}", sums.ended);
+    }
+    if sums.has_kept_ttls {
+        eprintln!(
+            "matrixkv: warning: each key gets the TTL that it had left in the file, since some nodes run an older build or \
+             hold the upgrade open"
+        );
+    }
+    let total = total - sums.ended as usize;
+    let rate = sums.done as f64 / took.as_secs_f64().max(0.001);
+    print_line!(
+        "{} of {total} keys are in after {took:.1?} ({rate:.0} a second); refused for good {}, tried again {}, repeated \
+         after an unknown outcome {}",
+        sums.done,
+        sums.refused.len(),
+        sums.tried_again,
+        sums.repeated
+    );
+    sums.refused.iter().take(REJECTIONS_SHOWN_MAX).for_each(|why| eprintln!("  {why}"));
+    if sums.unknown > 0 {
+        eprintln!("matrixkv: the writes of {} keys have an unknown outcome, and may still take effect", sums.unknown);
+    }
+    if sums.done == total as u64 { CommandStatus::Done } else { CommandStatus::Failed }
+}
+
+/// Prints the outcome of loading each etcd keyspace. The command fails if any outcome is an error.
+pub(super) fn report_keyspaces(outcomes: Vec<Result<String, String>>) -> CommandStatus {
+    let mut end = CommandStatus::Done;
+    for outcome in outcomes {
+        match outcome {
+            Ok(done) => print_line!("{done}"),
+            Err(why) => end = progress::failed(&why),
+        }
+    }
+    end
+}

@@ -1,0 +1,214 @@
+//! `ctl lock`: runs a command while holding a distributed lock.
+
+use std::{
+    ffi::OsString,
+    io::{ErrorKind, Write, stderr},
+    time::Duration,
+};
+
+use clap::Args;
+use futures_util::{Stream, StreamExt};
+use matrixkv_base::text::printable;
+use matrixkv_client::{Client, Failure, Lock, http::RequestError};
+use matrixkv_env::{Platform, within};
+use rustix::process::Signal;
+
+use super::{
+    CommandStatus,
+    process_tree::{ProcessTree, catch_signals},
+    report_failure, require_ok,
+};
+use crate::values;
+
+/// The command gets the TTL divided by this value to exit after SIGTERM. The client considers a lock lost a tenth of
+/// its TTL before it expires, so this is half of that margin.
+const GRACE_TTL_DIVISOR: u32 = 20;
+/// The timeout of the initial connectivity check, and of the first read before a lock attempt.
+const CONNECT_CHECK_TIMEOUT: Duration = Duration::from_secs(2);
+/// The minimum timeout of the first lock attempt. It applies even under a shorter `--wait`, so that a failover does not
+/// fail the attempt.
+const FIRST_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(5);
+/// The upper bound for the timeout of the read that precedes each lock attempt.
+const READ_TIMEOUT_MAX: Duration = Duration::from_secs(8);
+/// The delay between two lock attempts during an outage.
+const OUTAGE_RETRY_DELAY: Duration = Duration::from_millis(250);
+
+/// The options of `lock`.
+#[derive(Debug, Args)]
+pub struct LockArgs {
+    /// The key of the lock
+    name: String,
+    /// Time after which the lock is released if its holder dies; a plain number is seconds
+    #[arg(long, value_name = "DURATION", default_value = "10s", value_parser = ttl)]
+    ttl: Duration,
+    /// Exit with 1 if another program holds the lock, or the cluster is out of service, for this long; 0 does not wait.
+    /// The cluster has at least 5s for its first answer. Without it there is no limit
+    #[arg(long, value_name = "DURATION", value_parser = values::duration)]
+    wait: Option<Duration>,
+    /// The command and its arguments. It gets the fencing token in MATRIXKV_LOCK_TOKEN, and the value of the key in
+    /// MATRIXKV_LOCK_HOLDER
+    #[arg(last = true, required = true)]
+    command: Vec<OsString>,
+}
+
+fn ttl(text: &str) -> Result<Duration, String> {
+    let ttl = values::duration(text)?;
+    if ttl < Duration::from_secs(1) { Err("at least 1s is valid".into()) } else { Ok(ttl) }
+}
+
+pub(super) async fn lock(env: &Platform, client: &Client<Platform>, options: LockArgs) -> CommandStatus {
+    let mut signals = catch_signals();
+    let taken = tokio::select! {
+        biased;
+        Some(signal) = signals.next() => return CommandStatus::ChildExit(128 + signal.as_raw() as u8),
+        taken = acquire(env, client, &options) => taken,
+    };
+    let lock = match taken {
+        Ok(lock) => lock,
+        Err(end) => return end,
+    };
+    let end = run_command(env, &lock, &options, &mut signals).await;
+    let (was_held, ended, grace) = (lock.is_held(), env.now(), options.ttl / GRACE_TTL_DIVISOR);
+    let released = tokio::select! {
+        biased;
+        // Limit the wait for the unlock: the lock's key expires by itself within about this time.
+        released = within(env, if was_held { options.ttl } else { grace }, lock.unlock()) => released,
+        Some(_) = signals.next() => None,
+    };
+    // If the lock's key is gone this soon after the command exited, its TTL cannot have expired yet. So another client
+    // deleted it, possibly while the command was running.
+    let was_taken_away = released == Some(Ok(false)) && env.now().since(ended) < grace;
+    if !was_held || was_taken_away {
+        report(format!("the lock {} was lost while the command ran", printable(&options.name)));
+        return CommandStatus::LockLost;
+    }
+    if !matches!(released, Some(Ok(_))) {
+        report("warning: the lock could not be released, so it stays until its TTL is over".into());
+    }
+    end
+}
+
+/// Acquires the lock, waiting for at most `--wait`. Prints the reason if that fails.
+async fn acquire(
+    env: &Platform,
+    client: &Client<Platform>,
+    LockArgs { name, ttl, wait, .. }: &LockArgs,
+) -> Result<Lock, CommandStatus> {
+    let began = env.now();
+    let left = |least: Duration| wait.map(|wait| wait.max(least).saturating_sub(env.now().since(began)));
+    // Check connectivity with a short timeout first, since retries would hide a wrong address for a long time.
+    let hasty = client.clone().with_timeout(CONNECT_CHECK_TIMEOUT);
+    match within_limit(env, left(FIRST_ATTEMPT_TIMEOUT), hasty.request("GET", "/health", None, &[])).await {
+        Some(reached @ Err(RequestError::NotSent(_))) => {
+            return Err(require_ok(reached).err().unwrap_or(CommandStatus::Unreachable));
+        }
+        Some(_) => {}
+        None => {
+            report("no node has answered in time, so the command did not run".into());
+            return Err(CommandStatus::Unreachable);
+        }
+    }
+    let first = retry_during_outage(env, client, name, || client.try_lock(name, *ttl));
+    let Some(first) = within_limit(env, left(FIRST_ATTEMPT_TIMEOUT), first).await else {
+        let why = "the cluster has not answered in time, so the command did not run";
+        report(format!("{why}; a late request may still take the lock {} for one TTL", printable(name)));
+        return Err(CommandStatus::Failed);
+    };
+    if let Some(lock) = first? {
+        return Ok(lock);
+    }
+    let waiting = retry_during_outage(env, client, name, || client.lock(name, *ttl));
+    within_limit(env, left(Duration::ZERO), waiting).await.unwrap_or_else(|| {
+        report(format!("another program holds the lock {}, so the command did not run", printable(name)));
+        Err(CommandStatus::Failed)
+    })
+}
+
+/// Runs `task` with an optional timeout, like [`within`]. With a zero timeout the task is not started.
+async fn within_limit<T>(env: &Platform, limit: Option<Duration>, task: impl Future<Output = T>) -> Option<T> {
+    match limit {
+        None => Some(task.await),
+        Some(Duration::ZERO) => None,
+        Some(limit) => within(env, limit, task).await,
+    }
+}
+
+/// Retries `attempt` on the lock `name` until it succeeds or fails permanently. Each attempt uses a new holder ID, so
+/// one with an unknown outcome can at worst delay the next by a TTL.
+async fn retry_during_outage<T, F: Future<Output = Result<T, Failure>>>(
+    env: &Platform,
+    client: &Client<Platform>,
+    name: &str,
+    attempt: impl Fn() -> F,
+) -> Result<T, CommandStatus> {
+    let mut is_reported = false;
+    // Start with a short timeout to move on quickly from a partitioned node, and increase it to reach a distant
+    // cluster.
+    let mut timeout = CONNECT_CHECK_TIMEOUT;
+    loop {
+        // A write sent during an outage may commit later, when nobody is left to release the lock. So first confirm
+        // with a read that the shard has a quorum.
+        let result = match client.clone().with_timeout(timeout).get(name).await {
+            Err(failure @ (Failure::NotNow(_) | Failure::Unknown(_))) => Err(failure),
+            _ => attempt().await,
+        };
+        match result {
+            Err(Failure::NotNow(why) | Failure::Unknown(why)) => {
+                if !std::mem::replace(&mut is_reported, true) {
+                    report(format!("{}; trying again", printable(&why)));
+                }
+                timeout = READ_TIMEOUT_MAX.min(2 * timeout);
+                env.sleep(OUTAGE_RETRY_DELAY).await;
+            }
+            result => return result.map_err(|failure| report_failure(&failure)),
+        }
+    }
+}
+
+/// Runs the user's command under `lock`. Returns when the command and all its descendants have exited.
+async fn run_command(
+    env: &Platform,
+    lock: &Lock,
+    options: &LockArgs,
+    signals: &mut (impl Stream<Item = Signal> + Unpin),
+) -> CommandStatus {
+    let (token, holder) = (lock.token().to_string(), String::from_utf8_lossy(lock.holder()));
+    let variables = [("MATRIXKV_LOCK_TOKEN", &token[..]), ("MATRIXKV_LOCK_HOLDER", &holder)];
+    let tree = match ProcessTree::start(&options.command, variables) {
+        Ok(tree) => tree,
+        Err(error) => {
+            report(format!("{}: {error}", printable(&options.command[0].to_string_lossy())));
+            // Use a shell's exit codes: 127 if the command is not found, and 126 if it cannot be executed.
+            return CommandStatus::ChildExit(if error.kind() == ErrorKind::NotFound { 127 } else { 126 });
+        }
+    };
+    let end = loop {
+        tokio::select! {
+            biased;
+            () = lock.lost() => break CommandStatus::LockLost,
+            code = tree.exit_code(env) => break CommandStatus::ChildExit(code),
+            Some(signal) = signals.next() => tree.forward_signal(signal),
+        }
+    };
+    // Terminate any processes that the command left behind, which would otherwise keep running without the lock.
+    let grace = options.ttl / GRACE_TTL_DIVISOR;
+    let is_over = async {
+        within(env, options.ttl, lock.lost()).await;
+        env.sleep(grace).await;
+    };
+    tokio::select! {
+        biased;
+        () = tree.terminate(env, Signal::TERM) => return end,
+        () = is_over => {}
+    }
+    if within(env, options.ttl, tree.terminate(env, Signal::KILL)).await.is_none() {
+        report("warning: a process of the command cannot be killed".into());
+    }
+    end
+}
+
+/// Prints to standard error, ignoring failures. A full or closed stream must not crash this process while it supervises
+/// the command.
+fn report(message: String) {
+    let _ = writeln!(stderr(), "matrixkv: {message}");
+}

@@ -1,0 +1,387 @@
+//! The administrative commands of `ctl`. Each sends a request, then waits until the cluster shows the effect or reports
+//! why it does not.
+
+use std::time::Duration;
+
+use matrixkv_base::{planted, text::printable, types::Instant, wire::OperatorOutcome};
+use matrixkv_client::{
+    api::{
+        cluster::{self, Prophet, Shards, StoreState, Stores},
+        keys::Key,
+        operators::{Admin, Explained, Operators},
+        settings,
+    },
+    denials::DenialTracker,
+    http::{Answer, RequestError},
+};
+
+use super::{
+    CommandStatus,
+    goal::{AdminClient, Goal, StoreRef},
+    print_done, reason, send_request,
+    show::json,
+    waiting::{FetchError, ProgressReporter},
+};
+use crate::out::print_line;
+
+/// The interval at which the cluster's state is polled.
+pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// The number of consecutive failed polls after which a command gives up.
+const FAILURES_MAX: u32 = 25;
+
+/// How long to wait for Prophet to start an operator (its unit of scheduling work on a shard) for a command. After
+/// that, the command is assumed to be lost or forgotten.
+const OPERATOR_START_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// Whether Prophet has received a command, judging by the response.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Delivery {
+    Accepted,
+    NotSent,
+    /// The request may be stuck in a paused node and arrive at any time. It must not be resent: the second copy would
+    /// let `ctl` succeed, and the first could then undo a later command.
+    Unknown,
+}
+
+/// The state of the operator that Prophet runs for a command.
+enum OperatorLookup {
+    /// The operator is running, Prophet did not respond, or this kind of command has no operator.
+    Pending,
+    /// Prophet has no running or recent operator for the command.
+    Absent,
+    /// The operator has finished, with this outcome and its description.
+    Finished(OperatorOutcome, String),
+}
+
+/// Parses the outcome of `operator`. An unknown outcome from a later release is treated as a cancellation.
+fn parse_outcome(operator: &matrixkv_client::api::operators::Operator) -> OperatorOutcome {
+    operator.end.parse().unwrap_or(OperatorOutcome::Cancelled)
+}
+
+/// The result of waiting for a command to take effect.
+enum GoalWaitResult {
+    Finished(CommandStatus),
+    /// The shard changed before the command was carried out, so the command should be sent again.
+    Overtaken,
+}
+
+impl AdminClient<'_> {
+    /// Runs a command on the replica of `shard` on `store`. `order` builds the command and its goal from the resolved
+    /// store.
+    pub async fn run_replica_command(
+        &self,
+        shard: u64,
+        store: &str,
+        order: impl FnOnce(StoreRef) -> (Admin, Goal),
+    ) -> CommandStatus {
+        let store = match self.find_store(store).await {
+            Ok(store) => store,
+            Err(end) => return end,
+        };
+        if self.get::<Shards>("/shards").await.is_ok_and(|known| known.find(shard).is_none()) {
+            return report_not_found(&format!("there is no shard {shard}"));
+        }
+        let (command, goal) = order(store);
+        self.run_command(command, goal).await
+    }
+
+    /// Runs a command on `store`. `order` builds the command and its goal from the resolved store.
+    pub async fn run_store_command(&self, store: &str, order: impl FnOnce(StoreRef) -> (Admin, Goal)) -> CommandStatus {
+        match self.find_store(store).await.map(order) {
+            Ok((command, goal)) => self.run_command(command, goal).await,
+            Err(end) => end,
+        }
+    }
+
+    /// Resolves `wanted`, a node name or a store ID, to a store. Prints an error if there is no unique match.
+    pub async fn find_store(&self, wanted: &str) -> Result<StoreRef, CommandStatus> {
+        let Stores { stores, .. } = self.get("/stores").await.map_err(|why| report_error(&why))?;
+        let store = |info: &cluster::Store| StoreRef { id: info.store_id, name: info.name.clone() };
+        let named: Vec<StoreRef> =
+            stores.iter().filter(|info| info.name == wanted && info.state != StoreState::Removed).map(store).collect();
+        let number = wanted.strip_prefix("store-").unwrap_or(wanted).parse::<u64>().ok();
+        match &named[..] {
+            [one] => Ok(one.clone()),
+            [] => stores.iter().map(store).find(|store| Some(store.id) == number).ok_or_else(|| {
+                report_not_found(&format!(
+                    "there is no store {wanted}; `matrixkv ctl stores` shows their names and numbers"
+                ))
+            }),
+            several => {
+                let all = several.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ");
+                Err(report_error(&format!("several stores have this name, so give the number: {all}")))
+            }
+        }
+    }
+
+    /// Sends `command` to `POST /operators`, then waits until `goal` is reached.
+    async fn run_command(&self, command: Admin, goal: Goal) -> CommandStatus {
+        let (body, deadline) = (json(command), self.env.now() + self.timeout);
+        let mut progress = ProgressReporter::new(self.env.now());
+        loop {
+            let was_reached = self.is_reached(&goal).await;
+            let began = self.env.now();
+            let response = send_request(self.env, self.nodes, "POST", "/operators", body.as_bytes()).await;
+            let delivery = match response {
+                Ok(Answer { status: 200, .. }) => Delivery::Accepted,
+                // Prophet has no leader, or its new leader has not received enough heartbeats yet.
+                Ok(Answer { status: 503, body, .. }) if began < deadline => {
+                    progress.report(self.env.now(), &reason(503, &body));
+                    self.env.sleep(POLL_INTERVAL).await;
+                    continue;
+                }
+                // The goal was already met before the request, so polling cannot tell whether the command is still in
+                // flight.
+                Ok(Answer { status: 504, .. }) | Err(RequestError::Lost(_)) if was_reached => {
+                    return print_done(response, Vec::new());
+                }
+                // The outcome is unknown. Polling for the effect will show whether Prophet accepted the command.
+                Ok(Answer { status: 504, body, .. }) => {
+                    eprintln!("matrixkv: {}; checking whether the command took effect", reason(504, &body));
+                    Delivery::Unknown
+                }
+                Ok(Answer { status, body, .. }) => return report_error(&reason(status, &body)),
+                Err(error) => {
+                    eprintln!("matrixkv: {error}; checking whether the command took effect");
+                    if matches!(error, RequestError::NotSent(_)) { Delivery::NotSent } else { Delivery::Unknown }
+                }
+            };
+            planted!(RestoreWithoutSession, let delivery = Delivery::NotSent);
+            match self.poll_goal(&goal, began, deadline, delivery).await {
+                GoalWaitResult::Finished(end) => return end,
+                // The command was based on a stale state of the shard, so send it again.
+                GoalWaitResult::Overtaken if self.env.now() < deadline => self.env.sleep(POLL_INTERVAL).await,
+                GoalWaitResult::Overtaken => return report_error("not done: the shard keeps changing"),
+            }
+        }
+    }
+
+    async fn is_reached(&self, goal: &Goal) -> bool {
+        matches!(self.check_goal(goal).await, Ok(None))
+    }
+
+    /// Waits until `goal` is reached, without sending a command.
+    pub async fn wait_for(&self, goal: Goal) -> CommandStatus {
+        let began = self.env.now();
+        match self.poll_goal(&goal, began, began + self.timeout, Delivery::Accepted).await {
+            GoalWaitResult::Finished(end) => end,
+            GoalWaitResult::Overtaken => unreachable!("Prophet runs no operator for it"),
+        }
+    }
+
+    /// Changes a setting with `POST /config`, retrying while Prophet has no leader that can accept the change.
+    pub async fn set_setting(&self, key: &str, value: &str) -> CommandStatus {
+        let body = json(settings::Change { key: key.into(), value: value.into() });
+        let deadline = self.env.now() + self.timeout;
+        let mut progress = ProgressReporter::new(self.env.now());
+        loop {
+            match send_request(self.env, self.nodes, "POST", "/config", body.as_bytes()).await {
+                Ok(Answer { status: 503, body, .. }) if self.env.now() < deadline => {
+                    progress.report(self.env.now(), &reason(503, &body));
+                    self.env.sleep(POLL_INTERVAL).await;
+                }
+                answer => return print_done(answer, format!("{key} is {value}")),
+            }
+        }
+    }
+
+    /// Removes a member from Prophet's raft group. `member` is its name or its ID.
+    pub async fn remove_member(&self, member: &str) -> CommandStatus {
+        let members = match self.get("/prophet").await {
+            Ok(Prophet { members, .. }) => members,
+            Err(why) => return report_error(&why),
+        };
+        let named = members.iter().find(|known| known.name == member);
+        let numbered = || members.iter().find(|known| member.parse() == Ok(known.id));
+        let Some(found) = named.or_else(numbered) else {
+            return report_not_found(&format!("Prophet has no member {member:?}"));
+        };
+        let goal = Goal::MemberRemoved { member: found.id, name: found.name.clone() };
+        self.run_command(Admin::RemoveMember { member: found.id }, goal).await
+    }
+
+    /// Splits a shard with `POST /split`, then waits until Prophet knows the new shard, which cannot be moved before
+    /// that.
+    pub async fn split(&self, key: &str) -> CommandStatus {
+        let body = json(Key { key });
+        let response = send_request(self.env, self.nodes, "POST", "/split", body.as_bytes()).await;
+        if !matches!(response, Ok(Answer { status: 200, .. })) {
+            return print_done(response, Vec::new());
+        }
+        self.wait_for(Goal::SplitAt { key: key.to_owned() }).await
+    }
+
+    /// Merges two shards with `POST /merge`, retrying while either is not ready. Then waits until `/shards` shows the
+    /// merge.
+    pub async fn merge(&self, key: &str) -> CommandStatus {
+        let (body, deadline) = (json(Key { key }), self.env.now() + self.timeout);
+        let goal = Goal::MergedAt { key: key.to_owned() };
+        let was_reached = self.is_reached(&goal).await;
+        let mut last_reason = String::new();
+        loop {
+            match send_request(self.env, self.nodes, "POST", "/merge", body.as_bytes()).await {
+                Ok(Answer { status: 200, .. }) => return self.wait_for(goal).await,
+                Ok(Answer { status: 503, body, .. }) if self.env.now() < deadline => {
+                    let why = reason(503, &body);
+                    if std::mem::replace(&mut last_reason, why.clone()) != why {
+                        eprintln!("matrixkv: {why}; trying again");
+                    }
+                    self.env.sleep(POLL_INTERVAL).await;
+                }
+                // Do not retry: a merge that has started completes by itself, and a second request could undo a later
+                // split.
+                Ok(Answer { status: 504, body, .. }) if !was_reached => {
+                    eprintln!("matrixkv: {}; checking whether the command took effect", reason(504, &body));
+                    return if self.wait_for(goal).await == CommandStatus::Done {
+                        CommandStatus::Done
+                    } else {
+                        CommandStatus::Unknown
+                    };
+                }
+                refusal => return print_done(refusal, Vec::new()),
+            }
+        }
+    }
+
+    /// Polls until `goal` is reached, the command turns out to have failed or been superseded, or `deadline` passes.
+    async fn poll_goal(&self, goal: &Goal, began: Instant, deadline: Instant, delivery: Delivery) -> GoalWaitResult {
+        let mut failures = 0;
+        let mut progress = ProgressReporter::new(began);
+        let mut denials = DenialTracker::default();
+        loop {
+            let reached = self.check_goal(goal).await;
+            let is_final = denials
+                .is_permanent(self.env, self.nodes, reached.as_ref().is_err_and(|unseen| unseen.is_denied))
+                .await;
+            let why = match reached {
+                Ok(None) => {
+                    print_line!("{goal}");
+                    return GoalWaitResult::Finished(CommandStatus::Done);
+                }
+                Ok(Some(why)) => {
+                    failures = 0;
+                    match self.find_operator(goal, began).await {
+                        OperatorLookup::Absent
+                            if delivery == Delivery::Unknown
+                                && self.env.now().since(began) > OPERATOR_START_TIMEOUT =>
+                        {
+                            eprintln!("matrixkv: {why}; the command may still take effect");
+                            return GoalWaitResult::Finished(CommandStatus::Unknown);
+                        }
+                        // Prophet considered the command done already, since its view lags by a heartbeat, or it has
+                        // forgotten the command, since a new leader starts without operators.
+                        OperatorLookup::Absent if self.env.now().since(began) > OPERATOR_START_TIMEOUT => {
+                            return GoalWaitResult::Overtaken;
+                        }
+                        // A store command has no operator that would show whether Prophet accepted it. Resending it
+                        // could undo a later command from another administrator.
+                        OperatorLookup::Pending
+                            if delivery != Delivery::Accepted
+                                && self.env.now().since(began) > OPERATOR_START_TIMEOUT
+                                && !self.is_in_progress(goal).await =>
+                        {
+                            eprintln!("matrixkv: {why}; the command may have taken effect");
+                            return GoalWaitResult::Finished(CommandStatus::Unknown);
+                        }
+                        OperatorLookup::Pending | OperatorLookup::Absent => why,
+                        OperatorLookup::Finished(end, outcome) => match end {
+                            OperatorOutcome::Done => {
+                                print_line!("done; Prophet has changed the shard again since: {why}");
+                                return GoalWaitResult::Finished(CommandStatus::Done);
+                            }
+                            OperatorOutcome::Overtaken => return GoalWaitResult::Overtaken,
+                            _ => return GoalWaitResult::Finished(report_error(&format!("{why}: {outcome}"))),
+                        },
+                    }
+                }
+                Err(FetchError { message, .. }) if is_final => {
+                    eprintln!("matrixkv: the command may take effect, but its progress cannot be seen: {message}");
+                    return GoalWaitResult::Finished(CommandStatus::Unknown);
+                }
+                // Do not count a denial as a failure, or the wait would end before the node can learn a new token.
+                Err(FetchError { message, is_denied: true }) => message,
+                Err(FetchError { message, .. }) => {
+                    if let Some(shard) = goal.shard()
+                        && self.is_merged_away(shard).await
+                    {
+                        return GoalWaitResult::Finished(report_not_found(&format!(
+                            "shard {shard} was merged into the one before it"
+                        )));
+                    }
+                    failures += 1;
+                    message
+                }
+            };
+            if self.env.now() >= deadline || failures > FAILURES_MAX {
+                eprintln!("matrixkv: not done after {}s: {why}", self.env.now().since(began).as_secs());
+                self.print_reason(goal).await;
+                return GoalWaitResult::Finished(CommandStatus::Failed);
+            }
+            progress.report(self.env.now(), &why);
+            self.env.sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    /// Looks up Prophet's operator for this command. Checking the goal is not enough, because the effect may be
+    /// short-lived: Prophet immediately corrects a shard with too many or too few replicas.
+    async fn find_operator(&self, goal: &Goal, began: Instant) -> OperatorLookup {
+        let Some(shard) = goal.shard() else { return OperatorLookup::Pending };
+        let Ok(Operators { running, recent, .. }) = self.get("/operators").await else {
+            return OperatorLookup::Pending;
+        };
+        if running.iter().any(|operator| operator.shard == shard) {
+            return OperatorLookup::Pending;
+        }
+        let age_max = self.env.now().since(began).as_millis() as u64;
+        let ours = recent.into_iter().find(|operator| {
+            // A replaced operator belongs to an earlier command, which the current one superseded.
+            let is_earlier = parse_outcome(operator) == OperatorOutcome::Replaced;
+            operator.age_ms <= age_max && !is_earlier && operator.kind == "admin" && operator.shard == shard
+        });
+        ours.map_or(OperatorLookup::Absent, |operator| {
+            OperatorLookup::Finished(parse_outcome(&operator), operator.outcome)
+        })
+    }
+
+    /// Returns whether the command appears to be in progress although its response was lost.
+    async fn is_in_progress(&self, goal: &Goal) -> bool {
+        match goal {
+            Goal::StoreEmpty { store } => {
+                let goal = Goal::StoreInState { store: store.clone(), state: StoreState::Draining };
+                self.is_reached(&goal).await
+            }
+            // Assume progress: Prophet runs an operator for each of these commands, and the caller checks that
+            // operator.
+            Goal::IsLeader { .. } | Goal::HasVoter { .. } | Goal::HasNoReplica { .. } => true,
+            Goal::SplitAt { .. }
+            | Goal::MergedAt { .. }
+            | Goal::StoreInState { .. }
+            | Goal::AllShardsAvailable
+            | Goal::MemberRemoved { .. } => false,
+        }
+    }
+
+    /// Prints Prophet's explanation of why the goal is not reached. For a store that is being drained, the first
+    /// remaining shard stands in for all.
+    async fn print_reason(&self, goal: &Goal) {
+        let shard = match goal {
+            Goal::StoreEmpty { store } => self.shards_on(store).await.ok().and_then(|shards| shards.first().copied()),
+            Goal::AllShardsAvailable => self.first_leaderless_shard().await.ok().flatten(),
+            _ => goal.shard(),
+        };
+        let Some(shard) = shard else { return };
+        if let Ok(Explained { explanation, .. }) = self.get(&format!("/explain?shard={shard}")).await {
+            explanation.iter().for_each(|line| eprintln!("  {}", printable(line)));
+        }
+    }
+}
+
+fn report_not_found(why: &str) -> CommandStatus {
+    eprintln!("matrixkv: {}", printable(why));
+    CommandStatus::NotFound
+}
+
+pub(super) fn report_error(why: &str) -> CommandStatus {
+    eprintln!("matrixkv: {}", printable(why));
+    CommandStatus::Failed
+}

@@ -1,0 +1,327 @@
+//! `ctl recover`: gives up stores whose data are permanently lost, so that their shards can continue without them.
+//! First prints what each shard would lose.
+
+use std::{collections::BTreeSet, time::Duration};
+
+use matrixkv_base::{text::printable, types::KeyRange};
+use matrixkv_client::{
+    api::{
+        cluster::{self, Range, StoreState, Stores},
+        operators::Admin,
+        recovery::{Fate, Lost, Outlook, Recovery},
+        status::Status,
+    },
+    http::Answer,
+};
+use matrixkv_etcd::rows::RESERVED;
+use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
+
+use super::{
+    CommandStatus, decode,
+    goal::{AdminClient, Goal, StoreRef},
+    operate::{POLL_INTERVAL, report_error},
+    reason, send_request,
+    show::json,
+};
+use crate::out::print_line;
+
+/// How long to wait for lagging replicas to catch up, if they affect the preview of what a recovery would lose.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The effect of a recovery: the shards, classified by what remains of them without the lost stores.
+#[derive(Debug, Default, PartialEq)]
+struct RecoveryImpact {
+    /// The number of shards that keep their quorum.
+    shards_with_quorum: usize,
+    /// The formatted key ranges of the shards that lose their quorum but keep a replica.
+    ranges_without_quorum: Vec<String>,
+    /// The formatted key ranges of the shards that lose all replicas.
+    ranges_without_replica: Vec<String>,
+    /// The ranges of all shards that lose their quorum, with adjacent ranges merged.
+    recovered: Vec<KeyRange>,
+}
+
+impl RecoveryImpact {
+    fn from_preview(preview: &Recovery) -> RecoveryImpact {
+        let mut impact = RecoveryImpact::default();
+        preview.shards.iter().for_each(|shard| impact.add(&shard.range, shard.fate));
+        impact
+    }
+
+    fn add(&mut self, range: &Range, fate: Fate) {
+        let keys = to_key_range(range);
+        match fate {
+            Fate::Kept => return self.shards_with_quorum += 1,
+            Fate::OneReplica => self.ranges_without_quorum.push(describe_range(&keys)),
+            Fate::Empty => self.ranges_without_replica.push(describe_range(&keys)),
+        }
+        match self.recovered.last_mut() {
+            Some(last) if last.end == keys.start => last.end = keys.end,
+            _ => self.recovered.push(keys),
+        }
+    }
+
+    fn print(&self) {
+        print_line!("{} shards keep a majority", self.shards_with_quorum);
+        print_line!(
+            "{} shards go on with the data of one replica, which may lack their last writes",
+            self.ranges_without_quorum.len()
+        );
+        self.ranges_without_quorum.iter().for_each(|range| print_line!("  the keys {range}"));
+        print_line!(
+            "{} shards have no replica left, and begin empty unless another shard has their rows",
+            self.ranges_without_replica.len()
+        );
+        self.ranges_without_replica.iter().for_each(|range| print_line!("  all keys {range}"));
+        if self.recovered.is_empty() {
+            return print_line!("no transaction is torn");
+        }
+        // Reads count too, because the commit record is stored in the shard of a transaction's first key, even if that
+        // key is only read.
+        print_line!("these transactions may be torn, so that only some of their writes remain, also on other keys:");
+        self.recovered.iter().for_each(|keys| print_line!("  those that read or wrote a key {}", describe_range(keys)));
+        print_line!(
+            "an Idempotency-Key is lost with the first key that its request writes, so a retry may be applied twice, also \
+             to other keys"
+        );
+        if self.overlaps_etcd_range() {
+            print_line!("if etcd's API is in use, its keyspaces may be torn and their revisions go back:");
+            print_line!("  `ctl etcd list` shows them, and `ctl restore DIR --keyspace NAME --overwrite` replaces one");
+        }
+    }
+
+    /// Returns whether a recovered shard overlaps the key range that is reserved for the etcd layer.
+    fn overlaps_etcd_range(&self) -> bool {
+        self.recovered.iter().any(|keys| keys.end.is_empty() || *keys.end > *RESERVED)
+    }
+}
+
+impl AdminClient<'_> {
+    /// Previews the loss of the stores in `wanted`. If `is_sure` is set, gives them up and waits until every shard is
+    /// available.
+    pub async fn recover(&self, wanted: &[String], is_sure: bool) -> CommandStatus {
+        // Fetch the preview first. The node queries all other nodes for it, so its `/stores` is complete afterwards.
+        let preview = match self.preview(wanted).await {
+            Ok(preview) => preview,
+            Err(why) => return report_error(&why),
+        };
+        let stores = match self.get("/stores").await {
+            Ok(Stores { stores, .. }) => stores,
+            Err(why) => return report_error(&why),
+        };
+        let is_gone = |store: &cluster::Store| matches!(store.state, StoreState::Lost | StoreState::Removed);
+        let (mut lost, mut names): (Vec<StoreRef>, Vec<String>) = Default::default();
+        for name in wanted {
+            let mut named = stores.iter().filter(|store| store.name == *name).peekable();
+            if named.peek().is_some() && named.all(is_gone) {
+                print_line!("{name} is given up already");
+                names.push(name.clone());
+                continue;
+            }
+            match self.find_store(name).await {
+                Ok(store) => {
+                    names.push(store.name.clone());
+                    lost.push(store);
+                }
+                Err(end) => return end,
+            }
+        }
+        let running = lost.iter().find(|store| preview.running.iter().any(|other| other.store_id == store.id));
+        lost.iter().for_each(|store| print_line!("to be given up: {store}"));
+        let gone = stores.iter().filter(|store| is_gone(store)).map(|store| store.store_id);
+        let gone: BTreeSet<_> = gone.chain(lost.iter().map(|store| store.id)).collect();
+        let to_prophet = Lost { lost: names, stores: Some(gone.into_iter().collect()) };
+        print_preview(&preview);
+        // Reject a live store up front. Prophet would reject it too, but only after giving up the stores listed before
+        // it.
+        if let Some(store) = running {
+            return report_error(&format!("{store} still answers, so no store is given up; drain it if it lives"));
+        }
+        if !is_sure {
+            let why = "nothing is changed yet; with --yes the stores are given up for good, so make sure that their nodes \
+                       never run again with their present data";
+            return report_error(why);
+        }
+        if let Err(why) = self.give_up(&lost, to_prophet).await {
+            return report_error(&why);
+        }
+        let end = self.wait_for(Goal::AllShardsAvailable).await;
+        // Print the locked keys again: the recovery releases the locks, so no later command can list them.
+        print_locked_keys(&preview, "may have lost");
+        end
+    }
+
+    /// Fetches the preview of giving up `wanted`, which the node computes from all remaining nodes.
+    async fn preview(&self, wanted: &[String]) -> Result<Recovery, String> {
+        let lost = wanted.iter().map(|name| format!("lost={}", utf8_percent_encode(name, NON_ALPHANUMERIC)));
+        let path = format!("/recovery?{}", lost.collect::<Vec<_>>().join("&"));
+        let (deadline, mut reported) = (self.env.now() + self.timeout, String::new());
+        let mut first_at = None;
+        loop {
+            let Answer { status, body, .. } =
+                send_request(self.env, self.nodes, "GET", &path, &[]).await.map_err(|error| error.to_string())?;
+            match status {
+                200 => {
+                    let preview = decode(&body)?;
+                    let now = self.env.now();
+                    if provisional_shards(&preview).next().is_none()
+                        || now >= *first_at.get_or_insert(now) + CATCH_UP_TIMEOUT
+                    {
+                        return Ok(preview);
+                    }
+                }
+                503 if self.env.now() < deadline => report_once(reason(status, &body), &mut reported),
+                _ => return Err(reason(status, &body)),
+            }
+            self.env.sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    /// Tells Prophet to give up the `lost` stores, and retries until it has accepted. If Prophet lost its own quorum
+    /// with the nodes in `to_prophet`, a surviving member first continues alone.
+    async fn give_up(&self, lost: &[StoreRef], to_prophet: Lost) -> Result<(), String> {
+        let mut commands = vec![("/prophet", json(to_prophet), None)];
+        commands.extend(lost.iter().map(|store| ("/operators", json(Admin::GiveUp { store: store.id }), Some(store))));
+        let deadline = self.env.now() + self.timeout;
+        let (mut next, mut reported) = (0, String::new());
+        while let Some((path, body, store)) = commands.get(next) {
+            let why = match send_request(self.env, self.nodes, "POST", path, body.as_bytes()).await {
+                Ok(Answer { status: 200, .. }) => {
+                    next += 1;
+                    continue;
+                }
+                Ok(Answer { status: status @ (503 | 504), body, .. }) => reason(status, &body),
+                // Retry, because Prophet detects a dead store a few heartbeats later than `ctl status` does.
+                Ok(Answer { status: 400, body, .. }) if self.is_unresponsive(*store).await => reason(400, &body),
+                Ok(Answer { status, body, .. }) => return Err(reason(status, &body)),
+                Err(error) => error.to_string(),
+            };
+            if self.env.now() >= deadline {
+                return Err(why);
+            }
+            report_once(why, &mut reported);
+            self.env.sleep(POLL_INTERVAL).await;
+            // Start over, since Prophet's leader may have lost its quorum in the meantime. The commands are idempotent.
+            next = 0;
+        }
+        lost.iter().for_each(|store| print_line!("{store} is given up"));
+        Ok(())
+    }
+
+    /// Returns whether `store` is given and currently does not respond.
+    async fn is_unresponsive(&self, store: Option<&StoreRef>) -> bool {
+        let Some(store) = store else { return false };
+        self.get::<Status>("/status").await.is_ok_and(|status| status.silent_store_ids.contains(&store.id))
+    }
+}
+
+/// Prints the reason for a retry, unless it equals the last one that was `reported`.
+fn report_once(why: String, reported: &mut String) {
+    if why != *reported {
+        eprintln!("matrixkv: {why}; trying again");
+        *reported = why;
+    }
+}
+
+pub(super) fn to_key_range(range: &Range) -> KeyRange {
+    KeyRange { start: range.start_key(), end: range.end_key() }
+}
+
+/// Describes a key range in words.
+pub(super) fn describe_range(keys: &KeyRange) -> String {
+    let [start, end] = [&keys.start, &keys.end].map(|key| json(String::from_utf8_lossy(key)));
+    match (keys.start.is_empty(), keys.end.is_empty()) {
+        (true, true) => "from the first to the last".into(),
+        (true, false) => format!("before {end}"),
+        (false, true) => format!("from {start} on"),
+        (false, false) => format!("from {start} to {end}"),
+    }
+}
+
+fn print_unresponsive(name: &str) {
+    print_line!("{} does not answer either: start it first, or give it up as well", json(name));
+}
+
+/// Returns the shards whose outcome may still improve as a replica catches up.
+fn provisional_shards(preview: &Recovery) -> impl Iterator<Item = &Outlook> {
+    preview.shards.iter().filter(|shard| !shard.is_final)
+}
+
+fn print_preview(preview: &Recovery) {
+    let left: Vec<_> = preview.left.iter().map(|store| store.name.as_str()).collect();
+    print_line!("the nodes that are left: {}", left.join(", "));
+    preview.silent.iter().for_each(|store| print_unresponsive(&store.name));
+    let impact = RecoveryImpact::from_preview(preview);
+    impact.print();
+    print_locked_keys(preview, "may lose");
+    print_quarantined_files(preview, &impact);
+    for shard in provisional_shards(preview) {
+        print_line!(
+            "the keys {} fare better if a replica catches up first",
+            describe_range(&to_key_range(&shard.range))
+        );
+    }
+    if !preview.prophet_keeps_majority {
+        print_line!(
+            "Prophet goes on with one member, and with the shards, stores, users and settings that these nodes know"
+        );
+        if preview.users == 0 {
+            print_line!("they know no users, so no request will need a token");
+        }
+    }
+}
+
+/// Prints the keys in healthy shards that are locked by a transaction whose commit record is in a recovered shard.
+fn print_locked_keys(preview: &Recovery, verb: &str) {
+    if !preview.locked_keys.is_empty() {
+        print_line!(
+            "{} keys of shards with a majority {verb} an acknowledged write, since their transactions committed in a lost \
+             shard:",
+            preview.locked_keys.len()
+        );
+        preview.locked_keys.iter().for_each(|key| print_line!("  {}", printable(key)));
+    }
+    if !preview.locked_keys_complete && preview.shards.iter().any(|shard| shard.fate != Fate::Kept) {
+        print_line!(
+            "not all locks could be read, so keys that are not listed {verb} an acknowledged write, also in shards with a \
+             majority"
+        );
+    }
+}
+
+/// Prints what can be rescued from the quarantined files of the lost stores.
+fn print_quarantined_files(preview: &Recovery, impact: &RecoveryImpact) {
+    if preview.files_aside.is_empty() || impact.recovered.is_empty() {
+        return;
+    }
+    let names: BTreeSet<_> = preview.files_aside.iter().map(|store| store.name.as_str()).collect();
+    print_line!("these nodes have files that they set aside as damaged: {}", Vec::from_iter(names).join(", "));
+    impact.recovered.iter().for_each(|keys| {
+        print_line!("  they may have the only copy of acknowledged writes to the keys {}", describe_range(keys));
+    });
+    // If Prophet keeps its quorum, a node that quarantined its files has already registered a new store. `take-back`
+    // cannot put the old store's files back after that.
+    if !preview.prophet_keeps_majority {
+        print_line!(
+            "  if they are whole, `matrixkv take-back` on a stopped node loses no write; not after this recovery"
+        );
+    }
+    print_line!("  `matrixkv inspect DIR/damaged-N.store.redb --rows` rescues the rows that can be read");
+    print_line!("  the files stay until you remove them");
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn recovered_ranges_exclude_shards_that_keep_their_quorum() {
+        let mut impact = RecoveryImpact::default();
+        // Both boundaries of the surviving shard render as the same lossy UTF-8 text.
+        let keys: [&[u8]; 5] = [b"", b"b", b"c\x80", b"c\x81", b""];
+        let fates = [Fate::Empty, Fate::OneReplica, Fate::Kept, Fate::Empty];
+        keys.windows(2).zip(fates).for_each(|(pair, fate)| impact.add(&Range::new(pair[0], pair[1]), fate));
+        let range = |start: &[u8], end: &[u8]| KeyRange { start: start.into(), end: end.into() };
+        assert_eq!(impact.recovered, [range(b"", b"c\x80"), range(b"c\x81", b"")]);
+    }
+}

@@ -1,0 +1,269 @@
+//! `ctl restore`: writes a backup into a cluster, or some of its keys.
+
+use std::{path::PathBuf, time::Duration};
+
+use clap::{ArgGroup, Args};
+use matrixkv_backup::{self as backup, Backup, Preview, RestoreOptions, Restored, Selection};
+use matrixkv_base::types::KeyRange;
+use matrixkv_client::{api::cluster::Prophet, tool::ToolClient};
+use matrixkv_env::Platform;
+use serde_json::json;
+
+use super::{
+    CommandStatus,
+    backup::{open, resolve},
+    dated::{RestoreTime, format_timestamp, parse_restore_time},
+    load,
+    markers::MarkingStorage,
+    progress, retry_options,
+    series::{Restorable, Target, open_chain, time_of},
+    storage::{Formats, Storages},
+    usage_error,
+    user::new_token,
+};
+use crate::{
+    out::{self, print_line},
+    values,
+};
+
+const LOCKED_OUT: &str = "the restore brings back the backup's users, and none of them has your token, so this token will \
+    stop working. To keep access, run `ctl user add NAME --role admin` before the restore, and use that user's token. \
+    Afterwards only a token from the time of the backup helps, or \"If all administrator tokens are lost\" in \
+    docs/security.md";
+
+/// The options of `restore`.
+#[derive(Debug, Default, Args)]
+#[command(group = ArgGroup::new("selection").multiple(true))]
+pub struct RestoreArgs {
+    /// The folder, or s3://BUCKET/PATH. An increment finds the backups on which it builds; if they were renamed,
+    /// name all, the oldest first
+    #[arg(required = true, value_name = "DIR")]
+    pub(super) dirs: Vec<PathBuf>,
+    /// The moment of a continuous backup to restore: `latest`, or a time with its zone, as 2027-01-04T12:50:00Z. It
+    /// gives the last point up to that time. `ctl backups` shows the periods that can be restored
+    #[arg(long, value_name = "TIME", value_parser = parse_restore_time)]
+    pub(super) at: Option<RestoreTime>,
+    /// Accept a cluster that has keys. The backup's values replace those of the same keys; other keys stay
+    #[arg(long)]
+    pub(super) overwrite: bool,
+    /// Only the keys that begin with PREFIX. Without --overwrite, only those of them that the cluster lacks
+    #[arg(long, group = "selection", conflicts_with_all = ["start", "end"])]
+    pub(super) prefix: Option<String>,
+    /// Like --prefix, for the keys from START on
+    #[arg(long, group = "selection")]
+    pub(super) start: Option<String>,
+    /// Like --prefix, for the keys before END
+    #[arg(long, group = "selection")]
+    pub(super) end: Option<String>,
+    /// Write the keys with NEW in place of PREFIX, or with NEW in front of the keys of a range
+    #[arg(long, value_name = "NEW", requires = "selection")]
+    pub(super) to_prefix: Option<String>,
+    /// Restore only this keyspace of etcd's API, as `etcd list` names it; can be repeated. With --overwrite the
+    /// keyspace may be in use, and loses its present keys
+    #[arg(long, value_name = "NAME", conflicts_with_all = ["selection", "dry_run"])]
+    pub(super) keyspace: Vec<String>,
+    /// Give each key the TTL that it had left in the backup. Without it, the time since then is subtracted, and keys
+    /// whose TTL has ended are skipped
+    #[arg(long)]
+    pub(super) keep_ttls: bool,
+    /// Count the keys that are missing in the cluster or have another value there, and change nothing
+    #[arg(long)]
+    pub(super) dry_run: bool,
+    /// The file with the private key of `age`, for an encrypted backup
+    #[arg(long, value_name = "FILE")]
+    pub(super) identity: Option<PathBuf>,
+    /// Number of concurrent requests
+    #[arg(long, default_value_t = 64, value_parser = clap::value_parser!(u64).range(1..=4096))]
+    pub(super) in_flight: u64,
+    /// Seconds for which the write of a key is retried
+    #[arg(long, default_value_t = 60, value_parser = values::seconds)]
+    pub(super) give_up: u64,
+}
+
+impl RestoreArgs {
+    /// The selected keys; `None` for a whole restore.
+    fn selection(&self) -> Result<Option<Selection>, &'static str> {
+        // A variable that is not set must not widen the selection, or put the keys into another place.
+        if [&self.prefix, &self.start, &self.end, &self.to_prefix].iter().any(|given| given.as_deref() == Some("")) {
+            return Err("--prefix, --start, --end and --to-prefix must not be empty");
+        }
+        let bytes = |key: &Option<String>| key.clone().unwrap_or_default().into_bytes();
+        let selection = match (&self.prefix, &self.start, &self.end) {
+            (Some(prefix), ..) => Selection::prefix(prefix.as_bytes()),
+            (None, None, None) => return Ok(None),
+            (None, Some(start), Some(end)) if end <= start => return Err("--start must come before --end"),
+            (None, start, end) => Selection::range(KeyRange { start: bytes(start), end: bytes(end) }),
+        };
+        Ok(Some(match &self.to_prefix {
+            Some(prefix) => selection.moved_to(prefix.as_bytes()),
+            None => selection,
+        }))
+    }
+}
+
+/// Writes the backup through all nodes.
+pub(super) async fn restore(env: &Platform, nodes: &[String], mut args: RestoreArgs) -> CommandStatus {
+    if let Err(why) = resolve(&mut args.dirs) {
+        return usage_error(&why);
+    }
+    let selection = match args.selection() {
+        Ok(selection) => selection,
+        Err(why) => return usage_error(why),
+    };
+    if args.at.is_some() && args.dirs.len() > 1 {
+        return usage_error("--at takes one folder or URL: the one that `backup --follow` was given");
+    }
+    let storages = match Formats::new(false, None, args.identity.as_deref()) {
+        Ok(formats) => Storages::new(env.shared_disk(), formats),
+        Err(why) => return usage_error(&why),
+    };
+    let restored = async {
+        let mut backup = match args.at {
+            Some(moment) => {
+                let restorable = Restorable::read(&storages, &args.dirs[0])?;
+                let is_whole = selection.is_none() && args.keyspace.is_empty();
+                let mut target = None;
+                if is_whole && moment == RestoreTime::Latest {
+                    let cluster = cluster_behind(env, nodes, Duration::from_secs(args.give_up)).await?;
+                    target = Some(Target { cluster, may_have_keys: args.overwrite });
+                }
+                open_chain(env, &storages, &restorable.chain(moment, target)?)?
+            }
+            None => {
+                open(&MarkingStorage::new(&storages), &args.dirs).inspect(|backup| note_age(env, &storages, backup))?
+            }
+        };
+        if args.keep_ttls {
+            backup.keep_ttls();
+        }
+        backup.gaps().iter().for_each(|gap| eprintln!("matrixkv: {gap}"));
+        if !args.keyspace.is_empty() {
+            let tries = retry_options(args.in_flight, args.give_up);
+            let outcomes =
+                backup::restore_keyspaces(env, nodes, &backup, &args.keyspace, args.overwrite, tries).await?;
+            return Ok(load::report_keyspaces(outcomes));
+        }
+        let keys = selection.as_ref().map_or(Ok(backup.keys()), |selection| selection.count(&backup))?;
+        if backup.has_keyspaces() && (selection.is_some() || args.dry_run) {
+            eprintln!(
+                "matrixkv: the keyspaces of etcd's API are left out; only a whole restore or --keyspace brings them back"
+            );
+        }
+        if selection.is_some() && keys > 0 {
+            eprintln!("matrixkv: the keys come back with their old values, also those that were deleted on purpose");
+        }
+        if selection.is_none()
+            && backup::locks_out(env, nodes, &backup, retry_options(args.in_flight, args.give_up)).await
+        {
+            eprintln!("matrixkv: warning: {LOCKED_OUT}");
+        }
+        let restore = Restore { env, nodes, backup, keys, args };
+        match selection {
+            Some(_) if keys == 0 => {
+                eprintln!("matrixkv: none of the {} keys of the backup is selected", restore.backup.keys());
+                Ok(CommandStatus::NotFound)
+            }
+            selection if restore.args.dry_run => restore.preview(selection).await,
+            Some(selection) => restore.some(&selection).await,
+            None => restore.all().await,
+        }
+    };
+    restored.await.unwrap_or_else(|why: String| progress::failed(&why))
+}
+
+/// The cluster into which a backup is restored. It waits as the restore does, since that cluster may have just been
+/// started.
+async fn cluster_behind(env: &Platform, nodes: &[String], give_up: Duration) -> Result<u64, String> {
+    let tool = ToolClient::new(env, nodes, give_up);
+    tool.check_reachable().await.map_err(|error| error.to_string())?;
+    Ok(tool.get::<Prophet>("/prophet").await?.cluster_id)
+}
+
+/// Says how far a restore goes back in time.
+fn note_age(env: &Platform, storages: &Storages, backup: &Backup) {
+    let Some(time) = backup.folders().pop().and_then(|folder| time_of(storages, folder)) else { return };
+    let minutes = env.unix_time().saturating_sub(time).as_secs() / 60;
+    let age = humantime::format_duration(Duration::from_secs(60 * minutes));
+    let age = if minutes == 0 { "less than a minute".into() } else { age.to_string() };
+    eprintln!("matrixkv: the backup is of {}, {age} ago", format_timestamp(time));
+}
+
+struct Restore<'a> {
+    env: &'a Platform,
+    nodes: &'a [String],
+    backup: Backup,
+    /// The number of keys to restore.
+    keys: usize,
+    args: RestoreArgs,
+}
+
+impl Restore<'_> {
+    async fn all(&self) -> Result<CommandStatus, String> {
+        let Restore { env, nodes, backup, keys, args } = self;
+        let token = new_token().ok_or("the system gives no random numbers")?;
+        let (bar, began) = (progress::bar(*keys, "restoring"), env.now());
+        let options =
+            RestoreOptions { overwrite: args.overwrite, tries: retry_options(args.in_flight, args.give_up), token };
+        let restored = backup::restore(env, nodes, backup, options, progress::progress_callback(&bar)).await;
+        bar.finish_and_clear();
+        let Restored { sums, notes, refused } = restored?;
+        notes.iter().chain(&refused).for_each(|note| eprintln!("matrixkv: {note}"));
+        let end = load::report(&sums, *keys, env.now().since(began));
+        Ok(if refused.is_empty() { end } else { CommandStatus::Failed })
+    }
+
+    async fn some(&self, selection: &Selection) -> Result<CommandStatus, String> {
+        let Restore { env, nodes, backup, keys, args } = self;
+        let (bar, began, tries) =
+            (progress::bar(*keys, "restoring"), env.now(), retry_options(args.in_flight, args.give_up));
+        let sums =
+            selection.restore(env, nodes, backup, args.overwrite, tries, progress::progress_callback(&bar)).await;
+        bar.finish_and_clear();
+        let sums = sums?;
+        if sums.kept > 0 {
+            print_line!(
+                "{} of {keys} keys are in the cluster, and stay as they are; --overwrite replaces them",
+                sums.kept
+            );
+        }
+        Ok(load::report(&sums, keys - sums.kept as usize, env.now().since(began)))
+    }
+
+    async fn preview(&self, selection: Option<Selection>) -> Result<CommandStatus, String> {
+        let Restore { env, nodes, backup, keys, args } = self;
+        let (is_whole, tries) = (selection.is_none(), retry_options(args.in_flight, args.give_up));
+        if !is_whole {
+            Selection::check_cluster(env, nodes, backup, tries).await?;
+        }
+        let bar = progress::bar(*keys, "comparing");
+        let preview =
+            selection.unwrap_or_default().preview(env, nodes, backup, tries, progress::progress_callback(&bar)).await;
+        bar.finish_and_clear();
+        let Preview { missing, different, equal, ended } = preview?;
+        if out::is_json() {
+            out::print(
+                json!({ "keys": keys, "missing": missing, "different": different, "equal": equal, "ended": ended }),
+            );
+            return Ok(CommandStatus::Done);
+        }
+        if ended > 0 {
+            print_line!(
+                "a restore would skip {ended} of {keys} keys, since their TTL has ended; {}",
+                load::KEEP_TTLS_HINT
+            );
+        }
+        let keys = keys - ended as usize;
+        let effect = match args.overwrite {
+            true => {
+                format!("A restore would add {missing}, replace {different} values, and set all TTLs as in the backup")
+            }
+            false if is_whole => "Without --overwrite a restore writes them only if the cluster is empty".into(),
+            false => format!("A restore would add {missing}, and replace values only with --overwrite"),
+        };
+        print_line!(
+            "nothing was changed. Of {keys} keys, {missing} are missing in the cluster, {different} have another value, \
+             and {equal} the same. {effect}"
+        );
+        Ok(CommandStatus::Done)
+    }
+}

@@ -1,0 +1,107 @@
+//! `ctl restored`: monitors a restore from volume snapshots, and submits the administrator's decisions that it waits
+//! for.
+
+use std::time::Duration;
+
+use matrixkv_base::text::printable;
+use matrixkv_client::{
+    api::restored::{ConfirmRestore, RestoreState, Restored},
+    http::Answer,
+};
+
+use super::{
+    CommandStatus, decode,
+    goal::{AdminClient, Goal},
+    operate::{POLL_INTERVAL, report_error},
+    reason,
+    recover::{describe_range, to_key_range},
+    send_request,
+    show::json,
+};
+use crate::out::print_line;
+
+/// How long to wait for a node that has just been started to open its port.
+const START_TIMEOUT: Duration = Duration::from_secs(10);
+
+impl AdminClient<'_> {
+    /// Waits until the nodes have decided how to restore the cluster from its volume snapshots, and then until every
+    /// shard is available.
+    pub async fn restored(&self, without: Vec<String>, accept_loss: bool) -> CommandStatus {
+        let started_by = self.env.now() + START_TIMEOUT.min(self.timeout);
+        while let Err(error) = send_request(self.env, self.nodes, "GET", "/restored", &[]).await {
+            if self.env.now() >= started_by {
+                eprintln!("matrixkv: {error}");
+                return CommandStatus::Unreachable;
+            }
+            self.env.sleep(POLL_INTERVAL).await;
+        }
+        match self.await_decision(without, accept_loss).await {
+            Ok(restore) => {
+                print_losses(&restore);
+                print_line!("the restore {} is decided: each shard continues from its latest log", json(&restore.name));
+                print_line!("if a node is lost for good meanwhile, begin again with a new name, see docs/snapshots.md");
+                self.wait_for(Goal::AllShardsAvailable).await
+            }
+            Err(why) => report_error(&why),
+        }
+    }
+
+    async fn await_decision(&self, without: Vec<String>, accept_loss: bool) -> Result<Restored, String> {
+        let deadline = self.env.now() + self.timeout;
+        let mut restore: Restored = self.get("/restored").await?;
+        // Stay idempotent: a script may rerun the command after the restore is decided.
+        let is_given_up = |name: &String| {
+            restore.given_up.iter().any(|store| store.name == *name || store.store_id.to_string() == *name)
+        };
+        let is_done = restore.state == RestoreState::Decided && without.iter().all(is_given_up);
+        if restore.state != RestoreState::None && !is_done && (accept_loss || !without.is_empty()) {
+            let command = json(ConfirmRestore { name: restore.name, without, accept_loss });
+            restore = match send_request(self.env, self.nodes, "POST", "/restored", command.as_bytes()).await {
+                Ok(Answer { status: 200, body, .. }) => decode(&body)?,
+                Ok(Answer { status, body, .. }) => return Err(reason(status, &body)),
+                Err(error) => return Err(error.to_string()),
+            };
+        }
+        let mut reported = String::new();
+        while restore.state == RestoreState::Waiting {
+            if !restore.losses.is_empty() && !accept_loss {
+                print_losses(&restore);
+                return Err(
+                    "no data are changed yet. Stop all nodes and bring other snapshots, or go on with --accept-loss"
+                        .into(),
+                );
+            }
+            if self.env.now() >= deadline {
+                return Err(restore.why);
+            }
+            if restore.why != reported {
+                eprintln!("matrixkv: {}", printable(&restore.why));
+                reported = restore.why;
+            }
+            self.env.sleep(POLL_INTERVAL).await;
+            restore = self.get("/restored").await?;
+        }
+        if restore.state == RestoreState::None {
+            return Err(
+                "this node takes part in no restore from snapshots: it has no `restored`, a used name, or a new data \
+                        folder. See docs/snapshots.md; for a backup use `matrixkv ctl restore DIR`"
+                    .into(),
+            );
+        }
+        if restore.why.is_empty() { Ok(restore) } else { Err(restore.why) }
+    }
+}
+
+fn print_losses(restore: &Restored) {
+    for store in &restore.given_up {
+        print_line!("given up: {} (store {})", printable(&store.name), store.store_id);
+    }
+    for loss in &restore.losses {
+        let fate = if loss.is_empty {
+            "are in no folder, and begin empty"
+        } else {
+            "may lack writes from before the oldest snapshot"
+        };
+        print_line!("the keys {} {fate}", describe_range(&to_key_range(&loss.range)));
+    }
+}

@@ -1,0 +1,517 @@
+//! Parses the key-value files of `load` and `verify`: TSV, TSV with escapes, or CSV.
+//!
+//! Invariants:
+//! - a file whose first row has a TAB is read literally, unless an option or the header of escaped rows says otherwise.
+//!   Ambiguous input is rejected, and the error lists the options that resolve the ambiguity;
+//! - the whole file is read before a key is written, so a file with a bad line writes nothing;
+//! - a file with escaped rows comes from our own tools, which terminate every line. If its last line is unterminated,
+//!   the file is rejected as truncated (test `a_truncated_export_never_yields_a_partial_value`).
+
+use std::{
+    collections::BTreeMap,
+    io::{self, ErrorKind, Read},
+    path::{Path, PathBuf},
+    sync::LazyLock,
+};
+
+use clap::{Args, ValueEnum};
+use matrixkv_backup::{END_OF_ESCAPES, INCREMENT, PairReader, Pairs};
+use matrixkv_base::text::{self, BYTE_ORDER_MARK};
+use matrixkv_client::row_format::FIRST_LINE;
+
+use super::csv::{self, CsvRecord};
+use crate::memory;
+
+/// Common names for the key column in a header row.
+const KEY_NAMES: [&str; 4] = ["key", "keys", "id", "name"];
+const VALUE_NAMES: [&str; 4] = ["value", "values", "val", "data"];
+
+/// The approximate memory overhead of one row, in bytes, on top of its key and value.
+const ROW_OVERHEAD_BYTES: u64 = 200;
+
+/// The last line on which a header row is detected. A header may come below a title.
+const HEADER_LINE_MAX: usize = 10;
+
+const HEADER_BELOW_TITLE_ERROR: &str = "this looks like a header row below a title; remove the rows above it and give --header, or give \
+                     --no-header to load them all as keys";
+const TITLE_ERROR: &str = "this first row has no value and looks like a title; --header skips it, --no-header loads it";
+const HEADER_ERROR: &str = "this looks like a header row; --header skips it, --no-header loads it";
+const SWAPPED_COLUMNS_ERROR: &str = "this header row has the value before the key; swap the columns, or give --no-header to load \
+                       this row and the others as they are";
+const QUOTED_FIELD_ERROR: &str =
+    "a field is in quotes; --format csv removes those of a spreadsheet, --format tsv keeps them";
+const EXTRA_COLUMN_ERROR: &str = "the row has a further TAB; --format csv drops empty columns, --format tsv makes the TAB and \
+                            all behind it part of the value";
+const PADDED_KEY_ERROR: &str = "the key begins or ends with a space; remove it, or give --format tsv to keep it";
+const CONTROL_CHAR_ERROR: &str =
+    "the row has a CR or a zero byte within it; --format tsv makes that part of the key or the value";
+const PADDED_SEPARATOR_ERROR: &str =
+    "a space stands beside the separator; remove it, or give --format csv to make it part of the key or the value";
+
+const HEADER_SKIPPED: &str = "the header row is skipped; --no-header makes a key of it";
+const UNCLOSED_WARNING: &str =
+    "the escaped rows that begin here have no closing line, so the file may have been cut off";
+
+const TOO_LARGE: &str =
+    "the rows may take a third of the memory of this process; use a larger machine, or smaller files";
+
+/// The advice for a file that was truncated in the middle of a line.
+const TRUNCATION_HINT: &str =
+    "load or verify the whole lines, remove the last one, as in `sed '$d' FILE | matrixkv ctl load -`";
+
+/// A file of rows and its layout.
+#[derive(Clone, Debug, Default, Args)]
+pub struct RowsFile {
+    /// The file, in UTF-8, or in UTF-16 with a byte order mark; - is standard input
+    file: PathBuf,
+    /// Without it, a file whose first row has a TAB is tsv, and any other one csv
+    #[arg(long, value_enum)]
+    format: Option<Format>,
+    /// Read CSV with this character between key and value; `tab` is a TAB
+    #[arg(long, value_name = "CHARACTER", value_parser = separator)]
+    separator: Option<char>,
+    /// Skip the first row, which names the columns
+    #[arg(long)]
+    header: bool,
+    /// The first row is a key, whatever it looks like
+    #[arg(long, conflicts_with = "header")]
+    no_header: bool,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+enum Format {
+    /// KEY TAB VALUE, each as it stands
+    Tsv,
+    /// As spreadsheets write it: with quotes, and a comma, a semicolon or a TAB
+    Csv,
+}
+
+fn separator(text: &str) -> Result<char, String> {
+    let letter = if matches!(text, "tab" | "\\t") { Some('\t') } else { text.parse().ok() };
+    letter.filter(|letter| !"\"\r\n".contains(*letter)).ok_or_else(|| "expected one character, or `tab`".into())
+}
+
+/// Each warning, mapped to the number of the first line that caused it.
+type Warnings = BTreeMap<&'static str, usize>;
+
+impl RowsFile {
+    /// Reads all key-value pairs from the file, and prints any warnings. An error includes the line number.
+    pub(super) fn read(&self) -> Result<Pairs, String> {
+        let input = text::open_limited(&self.file, memory_max()).map_err(|error| self.describe_io_error(&error))?;
+        let (pairs, warnings) = self.parse(input)?;
+        for (warning, line) in warnings {
+            eprintln!("matrixkv: warning: {}:{line}: {warning}", self.name());
+        }
+        Ok(pairs)
+    }
+
+    fn name(&self) -> String {
+        if self.file == Path::new("-") { "standard input".into() } else { self.file.display().to_string() }
+    }
+
+    fn describe_io_error(&self, error: &io::Error) -> String {
+        let advice = if error.kind() == ErrorKind::FileTooLarge { format!(": {TOO_LARGE}") } else { String::new() };
+        format!("{}: {error}{advice}", self.name())
+    }
+
+    pub(super) fn parse(&self, input: impl Read) -> Result<(Pairs, Warnings), String> {
+        if self.format == Some(Format::Tsv) && self.separator.is_some() {
+            return Err("--separator is for CSV, and --format tsv has TABs".into());
+        }
+        let unreadable = |error| self.describe_io_error(&error);
+        let mut rows = RowParser::new(self);
+        let mut bytes = 0;
+        let memory_max = memory_max();
+        for (place, chunk) in text::lines(input).enumerate() {
+            // Invalid UTF-8 may mean that the file was truncated in the middle of a character.
+            let chunk =
+                chunk.map_err(|error| match rows.has_escaped_rows && error.kind() == ErrorKind::InvalidData {
+                    true => format!("{}. Or it was cut off in that line: to {TRUNCATION_HINT}", unreadable(error)),
+                    false => unreadable(error),
+                })?;
+            rows.parse_chunk(&chunk, place == 0).map_err(|why| format!("{}:{}: {why}", self.name(), rows.row_line))?;
+            bytes += chunk.len() as u64;
+            if bytes + ROW_OVERHEAD_BYTES * rows.reader.pairs.len() as u64 > memory_max {
+                return Err(format!("{}:{}: too many rows: {TOO_LARGE}", self.name(), rows.row_line));
+            }
+        }
+        if rows.record.has_open_quote() {
+            return Err(format!("{}:{}: a quote is never closed", self.name(), rows.row_line));
+        }
+        if let Some(line) = rows.unclosed_header {
+            rows.warnings.insert(UNCLOSED_WARNING, line);
+        }
+        Ok((rows.reader.pairs, rows.warnings))
+    }
+}
+
+/// Returns the limit, in bytes, for both the file's size and the memory of its rows. The limit is a third of the usable
+/// memory, because all rows are held at the same time and a load needs more on top.
+fn memory_max() -> u64 {
+    static FOUND: LazyLock<u64> = LazyLock::new(|| memory::usable().map_or(u64::MAX, |bytes| bytes / 3));
+    *FOUND
+}
+
+#[derive(Clone, Copy)]
+enum Layout {
+    Tsv,
+    Csv(char),
+}
+
+/// The state of parsing one file.
+struct RowParser<'a> {
+    options: &'a RowsFile,
+    /// The file's layout, detected from the first non-blank line.
+    layout: Option<Layout>,
+    reader: PairReader,
+    record: CsvRecord,
+    warnings: Warnings,
+    /// The number of lines parsed so far.
+    line: usize,
+    /// The number of the line on which the current row starts.
+    row_line: usize,
+    has_rows: bool,
+    /// The line number of the first row, if that row has no value and is the only row so far. Such a row may be a
+    /// title.
+    bare_first_row: Option<usize>,
+    /// Whether the file has had escaped rows. This stays set after the line that closes a block of such rows, since
+    /// `ctl scan` prints later pages without escapes where it can.
+    has_escaped_rows: bool,
+    /// The line number of the header with which `ctl scan` opened a block of escaped rows, until the line that closes
+    /// the block is seen.
+    unclosed_header: Option<usize>,
+}
+
+impl<'a> RowParser<'a> {
+    fn new(options: &'a RowsFile) -> Self {
+        let (reader, record, warnings) = Default::default();
+        RowParser {
+            options,
+            layout: None,
+            reader,
+            record,
+            warnings,
+            line: 0,
+            row_line: 0,
+            has_rows: false,
+            bare_first_row: None,
+            has_escaped_rows: false,
+            unclosed_header: None,
+        }
+    }
+
+    /// Parses the input up to and including the next LF. A CR terminates a line in CSV and in a file without any LF.
+    /// Elsewhere it is data.
+    fn parse_chunk(&mut self, chunk: &str, is_first: bool) -> Result<(), String> {
+        let has_cr_ends = is_first && !chunk.ends_with('\n');
+        let mut rest = chunk;
+        while !rest.is_empty() {
+            let first_line = &rest[..line_length(rest)];
+            if self.layout.is_none() && !first_line.trim().is_empty() {
+                self.layout = Some(self.detect_layout(first_line, rest)?);
+            }
+            // In a file with a single row, a CR may be part of the value.
+            let is_one_row = rest.len() == chunk.len() && !rest[first_line.len()..].contains(['\t', '\r']);
+            let is_data = matches!(self.layout, Some(Layout::Tsv)) && (!has_cr_ends || is_one_row);
+            let (line, others) = rest.split_at(if is_data { rest.len() } else { first_line.len() });
+            self.line(line)?;
+            rest = others;
+        }
+        Ok(())
+    }
+
+    /// Detects the file's layout from `line`, which is the first line of `chunk`.
+    fn detect_layout(&mut self, line: &str, chunk: &str) -> Result<Layout, String> {
+        self.row_line = self.line + 1;
+        let RowsFile { format, separator, .. } = *self.options;
+        let has_tab = if chunk.ends_with('\n') { chunk } else { line }.contains('\t');
+        if line.trim_end() == INCREMENT {
+            return Err(
+                "this file has only the changes of an incremental backup; `ctl restore` takes its folder".into()
+            );
+        }
+        if PairReader::is_header(line) || format == Some(Format::Tsv) {
+            return Ok(Layout::Tsv);
+        }
+        if let Some(separator) = separator.or_else(|| announced_separator(line)) {
+            return Ok(Layout::Csv(separator));
+        }
+        match (format, &csv::unquoted_separators(line, &['\t', ',', ';'])[..]) {
+            (None, _) if has_tab => Ok(Layout::Tsv),
+            (_, [separator] | [separator @ '\t', ..]) => Ok(Layout::Csv(*separator)),
+            (_, []) => Err("no TAB between key and value, and no comma or semicolon either".into()),
+            _ => Err("a comma or a semicolon may be between key and value; give --separator".into()),
+        }
+    }
+
+    fn line(&mut self, line: &str) -> Result<(), String> {
+        self.line += 1;
+        if self.record.has_open_quote() {
+            return self.csv_line(line);
+        }
+        self.row_line = self.line;
+        // Strip byte order marks on any line, since `cat` keeps those of the files that it joins.
+        let line = if self.reader.is_escaped { line } else { line.trim_start_matches(BYTE_ORDER_MARK) };
+        if matches!(self.layout, Some(Layout::Csv(_))) { self.csv_line(line) } else { self.tsv_line(line) }
+    }
+
+    fn tsv_line(&mut self, line: &str) -> Result<(), String> {
+        let has_end = line.ends_with(['\n', '\r']);
+        let line = line.strip_suffix('\n').unwrap_or(line);
+        let line = line.strip_suffix('\r').unwrap_or(line);
+        let row = self.reader.row(line);
+        self.has_escaped_rows |= self.reader.is_escaped;
+        // Only `ctl scan` writes this exact header, and it ends the block of rows with a closing line. Other tools
+        // write a longer header and no such line.
+        if line == FIRST_LINE {
+            self.unclosed_header.get_or_insert(self.row_line);
+        } else if !self.reader.is_escaped {
+            self.unclosed_header = None;
+        }
+        // Report truncation before the line's own parse error, which truncation may have caused. An unterminated
+        // closing line is fine: a shell's `$(...)` strips the final newline, and all rows are complete.
+        if self.has_escaped_rows && !has_end && line != END_OF_ESCAPES {
+            return Err(format!(
+                "the last line has no line end, so the file seems to be cut off. To {TRUNCATION_HINT}. If that line is whole, \
+                 add its line end"
+            ));
+        }
+        let Some((key, value)) = row? else { return Ok(()) };
+        if self.should_skip_row(key, value, false)? {
+            return Ok(());
+        }
+        if self.options.format.is_none() && !self.reader.is_escaped {
+            refuse_if(is_quoted(key) || is_quoted(value), QUOTED_FIELD_ERROR)?;
+            refuse_if(line.contains(['\r', '\0']), CONTROL_CHAR_ERROR)?;
+            refuse_if(value.contains('\t'), EXTRA_COLUMN_ERROR)?;
+            refuse_if(is_padded(key), PADDED_KEY_ERROR)?;
+        }
+        self.reader.insert(key, value)
+    }
+
+    fn csv_line(&mut self, line: &str) -> Result<(), String> {
+        let Some(Layout::Csv(separator)) = self.layout else { unreachable!("only CSV has records") };
+        let is_announcement = !self.has_rows && announced_separator(line).is_some();
+        let Some(fields) = self.record.push(line, separator)? else { return Ok(()) };
+        match &fields[..] {
+            _ if is_announcement => Ok(()),
+            [first, others @ ..] if others.is_empty() && first.trim().is_empty() => Ok(()),
+            _ if fields.iter().all(String::is_empty) => Ok(()),
+            [key, value, others @ ..] if others.iter().all(String::is_empty) => {
+                if self.should_skip_row(key, value, true)? {
+                    return Ok(());
+                }
+                let has_spaces = key.ends_with(' ') || value.starts_with(' ');
+                refuse_if(has_spaces && self.options.format.is_none(), PADDED_SEPARATOR_ERROR)?;
+                self.reader.insert(key, value)
+            }
+            _ => Err(format!(
+                "expected a key and a value with {separator:?} between them, and found {} field(s); a field with a \
+                 {separator:?} needs quotes",
+                fields.len()
+            )),
+        }
+    }
+
+    /// Returns whether this row is a header that must be skipped. A CSV row `key,value` counts as one even without
+    /// `--header`. Any other row that looks like a header or a title is an error, unless an option says how to treat
+    /// it.
+    fn should_skip_row(&mut self, key: &str, value: &str, is_csv: bool) -> Result<bool, String> {
+        let is_first = !std::mem::replace(&mut self.has_rows, true);
+        let is_skipped = is_first && self.options.header;
+        let is_far_down = !is_first && self.row_line > HEADER_LINE_MAX;
+        if self.options.no_header || self.reader.is_escaped || is_far_down {
+            return Ok(is_skipped);
+        }
+        let names = [key, value].map(column_name);
+        refuse_if(
+            is_first && VALUE_NAMES.contains(&&*names[0]) && KEY_NAMES.contains(&&*names[1]),
+            SWAPPED_COLUMNS_ERROR,
+        )?;
+        let is_header = is_header(key, value);
+        // A spreadsheet saves a title as a row with empty cells next to it. In a list of keys without values, by
+        // contrast, the next row has no value either.
+        let title = self.bare_first_row.take();
+        if is_first && value.trim_matches('\t').is_empty() {
+            self.bare_first_row = Some(self.row_line);
+        }
+        if self.options.header {
+            refuse_if(is_header && title.is_some(), HEADER_BELOW_TITLE_ERROR)?;
+            return Ok(is_skipped);
+        }
+        if is_first && is_csv && names == ["key", "value"] {
+            self.warnings.insert(HEADER_SKIPPED, self.row_line);
+            return Ok(true);
+        }
+        refuse_if(is_header, if is_first { HEADER_ERROR } else { HEADER_BELOW_TITLE_ERROR })?;
+        if let Some(line) = title.filter(|_| !value.is_empty()) {
+            self.row_line = line;
+            return Err(TITLE_ERROR.into());
+        }
+        Ok(false)
+    }
+}
+
+fn refuse_if(is_ambiguous: bool, why: &str) -> Result<(), String> {
+    if is_ambiguous { Err(why.into()) } else { Ok(()) }
+}
+
+fn is_padded(key: &str) -> bool {
+    key.starts_with(' ') || key.ends_with(' ')
+}
+
+fn column_name(field: &str) -> String {
+    field.trim().trim_matches('"').to_lowercase()
+}
+
+fn is_header(key: &str, value: &str) -> bool {
+    let is_name = |name: String| KEY_NAMES.contains(&&*name) || VALUE_NAMES.contains(&&*name);
+    is_name(column_name(key)) && is_name(column_name(value))
+}
+
+/// Returns whether `load` might reject this row as ambiguous if it were written without escapes.
+pub(super) fn is_ambiguous(key: &str, value: &str) -> bool {
+    is_quoted(key) || is_quoted(value) || is_padded(key) || is_header(key, value)
+}
+
+/// Returns the length in bytes of the first line, including its terminator: LF, CR or CRLF.
+fn line_length(text: &str) -> usize {
+    text.find(['\r', '\n']).map_or(text.len(), |end| end + if text[end..].starts_with("\r\n") { 2 } else { 1 })
+}
+
+/// Parses the separator from an Excel-style first line such as `sep=;`.
+fn announced_separator(line: &str) -> Option<char> {
+    line.trim_end_matches(['\r', '\n']).strip_prefix("sep=")?.parse().ok().filter(|separator| *separator != '\t')
+}
+
+/// Returns whether `field` looks as if a spreadsheet had quoted it.
+fn is_quoted(field: &str) -> bool {
+    let inner = field.strip_prefix('"').and_then(|rest| rest.strip_suffix('"'));
+    inner.is_some_and(|inner| !inner.replace("\"\"", "").contains('"'))
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::Parser;
+
+    use super::*;
+
+    #[derive(Parser)]
+    struct Line {
+        #[command(flatten)]
+        file: RowsFile,
+    }
+
+    /// Parses `text`, and returns the rows as `key=value` joined by `|`, together with the warnings.
+    fn parse(options: &str, text: &str) -> Result<(String, Vec<&'static str>), String> {
+        let file = Line::parse_from(["load", "rows"].into_iter().chain(options.split_whitespace())).file;
+        let (pairs, warnings) = file.parse(text.as_bytes())?;
+        let rows: Vec<_> = pairs.into_iter().map(|(key, entry)| [key, entry.value].join(&b'=')).collect();
+        Ok((String::from_utf8(rows.join(&b'|')).unwrap(), warnings.into_keys().collect()))
+    }
+
+    #[test]
+    fn every_layout_parses_to_the_same_rows() {
+        for (options, text) in [
+            ("", "a\t1\nb\t2"),
+            ("", "\u{feff}a\t1\r\n\u{feff}b\t2\r\n"),
+            ("", "a\t1\rb\t2\r"),
+            ("", "\ra\t1\r\rb\t2"),
+            ("", "\n  \na\t1\n\t\n\r\nb\t2\n\n"),
+            ("", "a,1\nb,2\n"),
+            ("", "a;1;;\r;;\r\"b\";\"2\"\r"),
+            ("", "sep=|\r\na|1\r\n\r\nb|2\r\n"),
+            ("", "\u{feff}# matrixkv rows\t\t\r\n# a comment\r\n\r\n\\x61\t1\r\nb\t2\r\n"),
+            ("--header", "\nfirst\tsecond\na\t1\nb\t2\n"),
+            ("--header", "first;second\na;1\nb;2\n"),
+            ("--format csv", "\"a\"\t1\nb\t\"2\"\n"),
+            ("--separator :", "a:1\nb:2\n"),
+        ] {
+            assert_eq!(parse(options, text), Ok(("a=1|b=2".into(), vec![])), "{options} {text:?}");
+        }
+    }
+
+    #[test]
+    fn quoted_csv_fields_may_contain_separators_quotes_and_newlines() {
+        let rows = parse("", "\"a;,\",\"x\"\"y\r\n\n\u{feff}z\"\nb,5\" disk\nc,\n").unwrap().0;
+        assert_eq!(rows, "a;,=x\"y\r\n\n\u{feff}z|b=5\" disk|c=");
+        assert_eq!(parse("--separator ;", "a;1,5\n").unwrap().0, "a=1,5");
+        assert_eq!(parse("--format csv", "a\t\"[\"\"x\"\"]\"\n").unwrap().0, "a=[\"x\"]");
+    }
+
+    #[test]
+    fn tsv_rows_are_read_literally() {
+        for (text, rows) in [("#a\tC:\\new,1;2\n", "#a=C:\\new,1;2"), ("a\t\nb\t\n", "a=|b=")] {
+            assert_eq!(parse("", text), Ok((rows.into(), vec![])), "{text:?}");
+        }
+    }
+
+    #[test]
+    fn an_ambiguous_file_is_refused_until_an_option_settles_it() {
+        for (text, line, why, options, rows) in [
+            ("key\tvalue\na\t1\n", 1, HEADER_ERROR, "--header", "a=1"),
+            ("key\tvalue\na\t1\n", 1, HEADER_ERROR, "--no-header", "a=1|key=value"),
+            ("id, name\nname,data\n", 1, HEADER_ERROR, "--header", "name=data"),
+            ("value,key\n1,a\n", 1, SWAPPED_COLUMNS_ERROR, "--no-header", "1=a|value=key"),
+            ("title,\nkey,value\n", 2, HEADER_BELOW_TITLE_ERROR, "--no-header", "key=value|title="),
+            ("Report\t\n\t\na\t1\n", 1, TITLE_ERROR, "--header", "a=1"),
+            ("\"a\"\t\"1\"\n", 1, QUOTED_FIELD_ERROR, "--format csv", "a=1"),
+            ("a\t\"[\"\"x\"\"]\"\n", 1, QUOTED_FIELD_ERROR, "--format tsv", "a=\"[\"\"x\"\"]\""),
+            ("a\t1\t2\n", 1, EXTRA_COLUMN_ERROR, "--format tsv", "a=1\t2"),
+            ("a\r1\t2\nb\t3\r4\n", 1, CONTROL_CHAR_ERROR, "--format tsv", "a\r1=2|b=3\r4"),
+            ("a\t1\r2", 1, CONTROL_CHAR_ERROR, "--format tsv", "a=1\r2"),
+            ("a\t1\nb\t\0\n", 2, CONTROL_CHAR_ERROR, "--format tsv", "a=1|b=\0"),
+            ("a\t1\t\n", 1, EXTRA_COLUMN_ERROR, "--format csv", "a=1"),
+            ("a\t1\n \t \n", 2, PADDED_KEY_ERROR, "--format tsv", " = |a=1"),
+            ("a,1\nb, 2\n", 2, PADDED_SEPARATOR_ERROR, "--format csv", "a=1|b= 2"),
+        ] {
+            assert_eq!(parse("", text), Err(format!("rows:{line}: {why}")), "{text:?}");
+            assert_eq!(parse(options, text), Ok((rows.into(), vec![])), "{options} {text:?}");
+        }
+        assert_eq!(parse("--header", "value,key\n1,a\n"), Err(format!("rows:1: {SWAPPED_COLUMNS_ERROR}")));
+        assert_eq!(parse("--header", "title,\nkey,value\n"), Err(format!("rows:2: {HEADER_BELOW_TITLE_ERROR}")));
+    }
+
+    #[test]
+    fn the_usual_header_of_csv_is_skipped_with_a_warning() {
+        assert_eq!(parse("", "Key;Value\na;1,5\n"), Ok(("a=1,5".into(), vec![HEADER_SKIPPED])));
+        assert_eq!(parse("--no-header", "key,value\n"), Ok(("key=value".into(), vec![])));
+    }
+
+    #[test]
+    fn a_truncated_export_never_yields_a_partial_value() {
+        let scan = "# matrixkv rows\na\t25\\né\nb\t\\x41\n# end of escaped rows\nc\t300\n";
+        let backup = "# matrixkv rows\t\t\n# ttl 50ms\na\t25\n# end 1 0a1b2c3d\n";
+        for text in [scan, backup, "# matrixkv rows of data\na\t25\n"] {
+            let read = |length: usize| RowsFile::default().parse(&text.as_bytes()[..length]).map(|(pairs, _)| pairs);
+            let whole = read(text.len()).unwrap();
+            for length in FIRST_LINE.len()..text.len() {
+                let kept = &text.as_bytes()[..length];
+                if kept.ends_with(b"\n") || kept.ends_with(END_OF_ESCAPES.as_bytes()) {
+                    assert!(read(length).unwrap().iter().all(|(key, entry)| whole[key] == *entry));
+                } else {
+                    assert!(read(length).unwrap_err().contains(TRUNCATION_HINT), "{length} bytes of {text:?}");
+                }
+            }
+        }
+        assert_eq!(parse("", "# matrixkv rows\na\t1\n"), Ok(("a=1".into(), vec![UNCLOSED_WARNING])));
+        assert_eq!(parse("", "# matrixkv rows of data\na\t1\n"), Ok(("a=1".into(), vec![])));
+        assert_eq!(parse("", "# matrixkv rows\ra\t1\r# end of escaped rows"), Ok(("a=1".into(), vec![])));
+    }
+
+    #[test]
+    fn a_bad_row_is_refused_with_its_line() {
+        for (text, error) in [
+            ("\ntitle\na\t1\n", "rows:2: no TAB between key and value"),
+            ("a\t1\rb\r", "rows:2: no TAB between key and value"),
+            ("a\t1\n\t2\n", "rows:2: a key of 0 bytes"),
+            ("a,1\nb,\"2\nc,3\n", "rows:2: a quote is never closed"),
+            ("a,\"1\n2\"\nb,2,3\n", "rows:3: expected a key and a value"),
+            ("a,\"1\"2\n", "rows:1: text follows a closing quote"),
+            ("a;1,5\n", "rows:1: a comma or a semicolon may be"),
+        ] {
+            let found = parse("", text).unwrap_err();
+            assert!(found.starts_with(error), "{text:?}: {found}");
+        }
+    }
+}

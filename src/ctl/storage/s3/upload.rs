@@ -1,0 +1,131 @@
+//! Writes one object, with one part of it in memory. S3 shows an object only when it is whole, so an interrupted upload
+//! leaves no file. It never replaces an object, since that would be the file of another backup into the same place.
+
+use std::{io, path::Path, sync::Arc, time::Duration};
+
+use matrixkv_backup::NewFile;
+use rusty_s3::{S3Action, actions::CreateMultipartUpload};
+
+use super::{
+    MUST_WRITE_AGAIN, Object,
+    client::{Client, Request},
+    failure::{CONFLICT, Failure},
+    in_amazons_namespace,
+};
+
+/// Bytes of a part. S3 takes no shorter one before the last.
+const PART_BYTES: usize = 5 << 20;
+/// S3's limit, which lets a file have 48 GB.
+const PARTS_MAX: usize = 10_000;
+/// S3 may take minutes to join the parts.
+const COMPLETE_TIMEOUT: Duration = Duration::from_secs(300);
+/// Bytes at the end of a file by which it is recognised. They have its checksum.
+const TAIL_BYTES: usize = 256;
+
+pub(super) struct Upload {
+    object: Object,
+    /// The bytes that no part has yet.
+    buffer: Vec<u8>,
+    /// The id of the multipart upload, from its first part until it is complete.
+    id: Option<String>,
+    /// The `ETag` of each part.
+    tags: Vec<String>,
+}
+
+impl Upload {
+    pub fn new(object: Object) -> Upload {
+        Upload { object, buffer: Vec::new(), id: None, tags: Vec::new() }
+    }
+
+    fn send_part(&mut self, part: Vec<u8>) -> io::Result<()> {
+        let Object { client, key, .. } = &self.object;
+        let failed = |why: &dyn std::fmt::Display| self.object.error("write", why);
+        if self.tags.len() == PARTS_MAX {
+            return Err(failed(&"the shard is too large for an object"));
+        }
+        if self.id.is_none() {
+            let action = client.bucket.create_multipart_upload(client.signer(), key);
+            let answer = client.call(&action, &Request::empty()).map_err(|failure| failed(&failure))?;
+            let created = CreateMultipartUpload::parse_response(&in_amazons_namespace(
+                answer.body(),
+                "InitiateMultipartUploadResult",
+            ));
+            self.id = Some(created.map_err(|_| failed(&"the answer names no upload"))?.upload_id().into());
+        }
+        let id = self.id.as_deref().expect("set just now");
+        let action = client.bucket.upload_part(client.signer(), key, self.tags.len() as u16 + 1, id);
+        let answer = client.call(&action, &Request::with_body(part.into())).map_err(|failure| failed(&failure))?;
+        let tag = answer.headers().get("etag").and_then(|tag| tag.to_str().ok());
+        self.tags.push(tag.ok_or_else(|| failed(&"the answer for a part has no ETag"))?.into());
+        Ok(())
+    }
+}
+
+impl NewFile for Upload {
+    fn append(&mut self, bytes: &[u8]) -> io::Result<()> {
+        self.buffer.extend_from_slice(bytes);
+        // Some servers demand parts of one size. The last part must not be empty.
+        while self.buffer.len() > PART_BYTES {
+            let rest = self.buffer.split_off(PART_BYTES);
+            let part = std::mem::replace(&mut self.buffer, rest);
+            self.send_part(part)?;
+        }
+        Ok(())
+    }
+
+    fn finish(mut self: Box<Self>, path: &Path) -> io::Result<()> {
+        assert!(path == self.object.path, "an object cannot get another name");
+        let last = std::mem::take(&mut self.buffer);
+        let tail = last[last.len().saturating_sub(TAIL_BYTES)..].to_vec();
+        let tail_offset = (self.tags.len() * PART_BYTES + last.len() - tail.len()) as u64;
+        let client = Arc::clone(&self.object.client);
+        let key = self.object.key.clone();
+        let created = if let Some(id) = self.id.clone() {
+            self.send_part(last)?;
+            let tags = self.tags.iter().map(String::as_str);
+            let action = client.bucket.complete_multipart_upload(client.signer(), &key, &id, tags);
+            let body = action.clone().body().map_err(|error| self.object.error("write", &error))?;
+            create(&client, &action, Request { timeout: COMPLETE_TIMEOUT, ..Request::with_body(body.into()) })
+        } else {
+            create(&client, &client.bucket.put_object(client.signer(), &key), Request::with_body(last.into()))
+        };
+        let Err(failure) = created else {
+            self.id = None;
+            return Ok(());
+        };
+        // A try whose answer was lost may have made the object. A retry then finds the name taken, or the upload gone.
+        let may_exist = failure.has_status(412) || failure.has_status(404);
+        if may_exist && self.object.read(tail_offset, tail.len() + 1).is_ok_and(|found| found == tail) {
+            Ok(())
+        } else if failure.has_status(412) {
+            Err(self.object.error("write", &"another backup into the same place has written it"))
+        } else if failure.has_code(CONFLICT) {
+            Err(io::Error::new(MUST_WRITE_AGAIN, self.object.error("write", &failure)))
+        } else {
+            Err(self.object.error("write", &failure))
+        }
+    }
+}
+
+/// Makes the object, unless it exists.
+fn create<'a>(client: &Client, action: &impl S3Action<'a>, request: Request) -> Result<(), Failure> {
+    match client.call(action, &Request { header: Some(("if-none-match", "*".into())), ..request.clone() }) {
+        // This server has no conditional writes.
+        Err(failure) if failure.has_status(501) || failure.has_code("NotImplemented") => {
+            client.call(action, &request).map(drop)
+        }
+        outcome => outcome.map(drop),
+    }
+}
+
+impl Drop for Upload {
+    /// S3 charges for the parts of an upload until it is aborted. After a failure only a rule of the bucket removes
+    /// them.
+    fn drop(&mut self) {
+        let Object { client, key, .. } = &self.object;
+        if let Some(id) = &self.id {
+            let action = client.bucket.abort_multipart_upload(client.signer(), key, id);
+            let _ = client.call(&action, &Request { is_repeated: false, ..Request::empty() });
+        }
+    }
+}

@@ -1,0 +1,112 @@
+//! Resolves host names in the background. If the first name server is down, every lookup takes seconds, which is longer
+//! than any caller waits for a connection. A lookup therefore continues after its caller has timed out, and the next
+//! caller uses its result.
+//!
+//! Invariants:
+//! - every call starts a lookup, unless one is already in flight for that host: there is at most one per host
+//!   (asserted);
+//! - a cached result is used only while the new lookup is slow (test `the_first_name_server_is_dead`);
+//! - a cached result older than a minute is evicted before a lookup starts (asserted).
+
+use std::{
+    collections::BTreeMap,
+    io,
+    sync::{Arc, Mutex, MutexGuard},
+    time::Duration,
+};
+
+use matrixkv_base::{invariant::invariant, planted, probe::probe, types::Instant};
+
+use super::{Platform, Signal, SignalSender, within};
+
+/// How long a caller waits for a fresh lookup before it falls back to the cached result.
+const FRESH_LOOKUP_TIMEOUT: Duration = Duration::from_millis(200);
+/// The age at which a cached result is evicted.
+const CACHE_TTL: Duration = Duration::from_secs(60);
+
+/// The DNS lookups of a process, with their cached results of type `T`. Clones are cheap and share the same state.
+#[derive(Clone, Debug, Default)]
+pub struct DnsCache<T>(Arc<Mutex<BTreeMap<String, HostEntry<T>>>>);
+
+#[derive(Debug)]
+struct HostEntry<T> {
+    /// The result of the last completed lookup, and when it completed.
+    result: Option<(Instant, Result<T, String>)>,
+    /// Raised when the most recently started lookup completes.
+    lookup_done: Signal,
+}
+
+/// Returns the host part of `address` (`host:port`).
+pub(super) fn host(address: &str) -> &str {
+    address.rsplit_once(':').map_or(address, |(host, _)| host)
+}
+
+impl<T: Clone + Send + 'static> DnsCache<T> {
+    /// Resolves `host` with the DNS query `look_up`. Returns the cached result if there is one and the query is slow.
+    pub async fn resolve(
+        &self,
+        env: &Platform,
+        host: &str,
+        look_up: impl Future<Output = io::Result<T>> + Send + 'static,
+    ) -> io::Result<T> {
+        planted!(WaitForSlowName, return look_up.await);
+        let looked_up = self.start_lookup(env, host, look_up);
+        if self.cached_result(host).is_some() {
+            let is_late = within(env, FRESH_LOOKUP_TIMEOUT, looked_up.raised()).await.is_none();
+            probe!(Routing, is_late, "the last answer for a name is used while a name server is slow");
+        } else {
+            looked_up.raised().await;
+        }
+        let answer = self.cached_result(host).unwrap_or_else(|| Err("the look-up was given up".into()));
+        // Docker and Kubernetes remove the DNS name of a stopped container, so a stopped node is more likely than a
+        // wrong name.
+        let cause = |why| format!("the name does not resolve: {why} (its container may be stopped)");
+        answer.map_err(|why| io::Error::new(io::ErrorKind::NotFound, cause(why)))
+    }
+
+    /// Returns whether a lookup is in flight for the host of `address` (`host:port`), with no cached result available.
+    pub fn is_lookup_pending(&self, address: &str) -> bool {
+        self.lock().get(host(address)).is_some_and(|known| known.result.is_none())
+    }
+
+    /// Starts a lookup unless one is already in flight. Returns a signal that is raised when the lookup completes.
+    fn start_lookup(
+        &self,
+        env: &Platform,
+        host: &str,
+        look_up: impl Future<Output = io::Result<T>> + Send + 'static,
+    ) -> Signal {
+        let now = env.now();
+        let mut hosts = self.lock();
+        hosts.retain(|_, known| {
+            known.result.take_if(|(at, _)| now.since(*at) > CACHE_TTL);
+            known.result.is_some() || !known.lookup_done.is_raised()
+        });
+        if let Some(known) = hosts.get(host).filter(|known| !known.lookup_done.is_raised()) {
+            return known.lookup_done.clone();
+        }
+        let over = SignalSender::new();
+        let looked_up = over.signal();
+        let earlier = hosts.remove(host);
+        invariant!(earlier.as_ref().is_none_or(|known| known.lookup_done.is_raised()), "{host} has two look-ups");
+        let result = earlier.and_then(|known| known.result);
+        invariant!(result.as_ref().is_none_or(|(at, _)| now.since(*at) <= CACHE_TTL), "{host} keeps an old answer");
+        hosts.insert(host.to_owned(), HostEntry { result, lookup_done: looked_up.clone() });
+        drop(hosts);
+        let (names, clock, host) = (self.clone(), env.clone(), host.to_owned());
+        env.spawn("look up a name", async move {
+            let answer = look_up.await.map_err(|error| error.to_string());
+            names.lock().entry(host).and_modify(|known| known.result = Some((clock.now(), answer)));
+            over.raise();
+        });
+        looked_up
+    }
+
+    fn cached_result(&self, host: &str) -> Option<Result<T, String>> {
+        self.lock().get(host)?.result.as_ref().map(|(_, answer)| answer.clone())
+    }
+
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<String, HostEntry<T>>> {
+        self.0.lock().expect("no holder panics")
+    }
+}

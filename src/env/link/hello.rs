@@ -1,0 +1,142 @@
+//! The handshake at the start of a connection. Each side sends a [`Hello`], and [`check_hello`] decides whether to
+//! accept the peer. A peer that runs on a stale copy of a data directory is accepted here, so that fencing can tell it
+//! that it is stale.
+
+use matrixkv_base::{
+    types::{ClusterId, ClusterVersion, Incarnation, NodeToken},
+    wire,
+};
+use serde::{Deserialize, Serialize};
+
+use crate::{Channel, Identity, SharedIdentity};
+
+/// The first bytes of every hello.
+pub(super) const MAGIC: [u8; 8] = *b"MATRIXKV";
+
+/// The protocol number in a normal hello. Releases up to 0.1.7 send this number and reject any other.
+pub const PROTOCOL: u32 = protocol(ClusterVersion::FIRST);
+
+/// The protocol number that a node sends after it has migrated the data of a release before 0.1.7, to lock out nodes
+/// that still run such a release. They reject this hello, and cannot send an envelope before they have accepted one.
+const PROTOCOL_AFTER_MIGRATION: u32 = protocol(ClusterVersion::OLDEST);
+
+/// Builds a protocol number. The upper bits hold the cluster version that the peer must support, and the low byte holds
+/// the version of the message encoding.
+const fn protocol(needed: ClusterVersion) -> u32 {
+    ((needed.0 as u32) << 8) | wire::VERSION as u32
+}
+
+/// Fails unless this build supports the protocol number `theirs` from a peer's hello.
+pub(super) fn check_protocol(theirs: u32) -> Result<(), LinkRefusal> {
+    let mut known = (ClusterVersion::FIRST.0..=ClusterVersion::BUILD.0).map(ClusterVersion).map(protocol);
+    if known.any(|protocol| protocol == theirs) { Ok(()) } else { Err(LinkRefusal::Protocol { theirs }) }
+}
+
+/// The first frame that each side sends on a connection, to identify itself.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Hello {
+    /// The sender's protocol number, usually [`PROTOCOL`].
+    pub protocol: u32,
+    /// The sender's identity.
+    pub identity: Identity,
+    /// The channel of the connection.
+    pub channel: Channel,
+}
+
+impl Hello {
+    /// Creates a hello with the normal protocol number.
+    pub fn new(identity: Identity, channel: Channel) -> Self {
+        Self { protocol: PROTOCOL, identity, channel }
+    }
+
+    /// Creates a hello from this node's current identity, with the protocol number that locks out older builds if
+    /// needed.
+    pub fn for_node(own: &SharedIdentity, channel: Channel) -> Self {
+        let protocol = if own.locks_out_old_builds() { PROTOCOL_AFTER_MIGRATION } else { PROTOCOL };
+        Self { protocol, identity: own.get(), channel }
+    }
+
+    /// Returns whether this hello may follow `before` on the same connection. Only the cluster and store ids may
+    /// change, and only from unset to set.
+    pub(super) fn may_follow(&self, before: &Hello) -> bool {
+        let (new, old) = (&self.identity, &before.identity);
+        self.channel == before.channel
+            && (new.node, new.incarnation) == (old.node, old.incarnation)
+            && (old.cluster.is_none() || old.cluster == new.cluster)
+            && (old.store.is_none() || old.store == new.store)
+    }
+}
+
+/// The reason why this node rejects a peer or one of its frames.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[allow(missing_docs, reason = "the messages say it")]
+pub enum LinkRefusal {
+    #[error("the sender is not a MatrixKV peer")]
+    NotAPeer,
+    #[error("protocol versions {theirs:#x} and {PROTOCOL:#x} do not mix: the nodes run different releases")]
+    Protocol { theirs: u32 },
+    #[error("the hello names no data folder or no incarnation")]
+    MissingIdentity,
+    #[error("{theirs} and {ours} do not mix: an address points into another cluster")]
+    Cluster { ours: ClusterId, theirs: ClusterId },
+    #[error(
+        "{node} came as {incarnation} after {highest} was seen: an old copy of its data folder, or a late connection"
+    )]
+    OldIncarnation { node: NodeToken, incarnation: Incarnation, highest: Incarnation },
+    #[error("{node} connected to itself as {newer} and {incarnation}: the lower one is an old copy of the data folder")]
+    Superseded { node: NodeToken, incarnation: Incarnation, newer: Incarnation },
+    #[error("this socket does not serve {0:?} connections: an address and its use do not match")]
+    Channel(Channel),
+    #[error("an envelope came before the hello")]
+    NoHello,
+    #[error("a later hello contradicts the first one")]
+    InconsistentHello,
+    #[error(
+        "an envelope from {from} {from_incarnation} to {to_incarnation} came over a connection between other incarnations"
+    )]
+    MisdirectedEnvelope { from: NodeToken, from_incarnation: Incarnation, to_incarnation: Incarnation },
+    #[error("a frame of {bytes} bytes; at most {bytes_max} are taken")]
+    TooLong { bytes: u64, bytes_max: u64 },
+    #[error("a frame was damaged on its way")]
+    ChecksumMismatch,
+    #[error("a frame does not decode: {0}")]
+    Malformed(String),
+}
+
+/// Validates the peer's hello, for a connection that may carry one of `channels`.
+pub fn check_hello(ours: &Identity, theirs: &Hello, channels: &[Channel]) -> Result<(), LinkRefusal> {
+    let Hello { protocol, identity, channel } = theirs;
+    check_protocol(*protocol)?;
+    if identity.node.is_none() || identity.incarnation.is_none() {
+        return Err(LinkRefusal::MissingIdentity);
+    }
+    check_same_cluster(ours, identity)?;
+    if !channels.contains(channel) {
+        return Err(LinkRefusal::Channel(*channel));
+    }
+    check_not_own_copy(ours, identity)
+}
+
+/// Fails if the two nodes belong to different clusters. A node without a cluster may connect to any cluster in order to
+/// join it.
+pub(super) fn check_same_cluster(ours: &Identity, theirs: &Identity) -> Result<(), LinkRefusal> {
+    if ours.cluster.is_none() || theirs.cluster.is_none() || ours.cluster == theirs.cluster {
+        return Ok(());
+    }
+    Err(LinkRefusal::Cluster { ours: ours.cluster, theirs: theirs.cluster })
+}
+
+/// Fails if the peer has this node's token but a different incarnation, which means that the lower incarnation runs on
+/// a copy of the data directory. A node may connect to itself.
+fn check_not_own_copy(ours: &Identity, theirs: &Identity) -> Result<(), LinkRefusal> {
+    let Identity { node, incarnation, .. } = *theirs;
+    match ours.node == node {
+        true if incarnation < ours.incarnation => {
+            Err(LinkRefusal::OldIncarnation { node, incarnation, highest: ours.incarnation })
+        }
+        true if incarnation > ours.incarnation => {
+            Err(LinkRefusal::Superseded { node, incarnation: ours.incarnation, newer: incarnation })
+        }
+        _ => Ok(()),
+    }
+}

@@ -1,0 +1,266 @@
+//! Tests that a link either returns exactly what was sent or closes, however the bytes are corrupted.
+
+use std::{assert_matches, time::Duration};
+
+use matrixkv_base::{
+    types::{CallId, ClusterId, Epoch, Incarnation, NodeToken, ShardId, StoreId},
+    wire::{DataRequest, Op, Request},
+};
+use proptest::prelude::*;
+
+use super::*;
+
+const BYTES_MAX: u64 = 1 << 16;
+
+const OURS: Identity = identity(1, 9, 4);
+const THEIRS: Identity = identity(2, 9, 7);
+
+const fn identity(node: u64, cluster: u64, incarnation: u64) -> Identity {
+    Identity {
+        cluster: ClusterId(cluster),
+        node: NodeToken(node),
+        store: StoreId(node),
+        incarnation: Incarnation(incarnation),
+    }
+}
+
+fn body(call: u64, value: &[u8]) -> Body {
+    let op = Op::set(BytesMut::from("key").freeze(), value.to_vec().into());
+    let (epoch, timeout) = (Epoch { conf_ver: 1, version: 2 }, Duration::from_millis(5));
+    let request = Request::Data(DataRequest::new(ShardId(3), epoch, timeout, op));
+    Body::Request { call: CallId(call), request }
+}
+
+/// Encodes what the peer [`THEIRS`] would send: a hello, then one write request for each of `values`.
+fn peer_bytes(values: &[Vec<u8>]) -> Vec<u8> {
+    let stamp = EnvelopeStamper::default();
+    let mut out = Vec::new();
+    put_hello(&mut out, &Hello::new(THEIRS, Channel::Client));
+    for (call, value) in values.iter().enumerate() {
+        put_envelope(&mut out, &stamp.envelope(&THEIRS, 0, OURS.incarnation, body(call as u64, value)));
+    }
+    out
+}
+
+/// Returns the events expected from the uncorrupted bytes of [`peer_bytes`].
+fn expected_events(values: &[Vec<u8>]) -> Vec<LinkEvent> {
+    let sent = values.iter().zip(1..).map(|(value, seq)| {
+        LinkEvent::Envelope(EnvelopeSender { identity: THEIRS, seq, durable_batch: 0 }, body(seq - 1, value))
+    });
+    [LinkEvent::Hello(THEIRS, Channel::Client)].into_iter().chain(sent).collect()
+}
+
+fn link() -> Link {
+    Link::new(&[Channel::Client], BYTES_MAX)
+}
+
+/// Feeds `chunks` to `link`. Returns the decoded events, and the reason if the link closed.
+fn feed<'a>(link: &mut Link, chunks: impl IntoIterator<Item = &'a [u8]>) -> (Vec<LinkEvent>, Option<CloseReason>) {
+    let mut heard = Vec::new();
+    for chunk in chunks {
+        link.input().extend_from_slice(chunk);
+        loop {
+            match link.next(&OURS) {
+                Ok(Some(event)) => heard.push(event),
+                Ok(None) => break,
+                Err(verdict) => {
+                    assert_eq!(link.next(&OURS), Err(verdict.clone()), "a verdict ends the link for good");
+                    return (heard, Some(verdict));
+                }
+            }
+        }
+    }
+    (heard, None)
+}
+
+fn refusal(bytes: &[u8]) -> LinkRefusal {
+    match feed(&mut link(), [bytes]).1 {
+        Some(CloseReason::RejectPeer(refusal)) => refusal,
+        other => panic!("not refused: {other:?}"),
+    }
+}
+
+fn values() -> impl Strategy<Value = Vec<Vec<u8>>> {
+    prop::collection::vec(prop::collection::vec(any::<u8>(), 0..200), 0..8)
+}
+
+proptest! {
+    #[test]
+    fn decoding_is_independent_of_chunking(values in values(), cuts in prop::collection::vec(1usize..50, 1..100)) {
+        let bytes = peer_bytes(&values);
+        let (mut chunks, mut rest) = (Vec::new(), bytes.as_slice());
+        for cut in cuts.iter().cycle() {
+            if rest.is_empty() { break }
+            let (chunk, more) = rest.split_at((*cut).min(rest.len()));
+            chunks.push(chunk);
+            rest = more;
+        }
+        prop_assert_eq!(feed(&mut link(), chunks), (expected_events(&values), None));
+    }
+
+    #[test]
+    fn a_flipped_bit_never_passes(values in values(), at in any::<prop::sample::Index>(), bit in 0u8..8) {
+        let mut bytes = peer_bytes(&values);
+        let at = at.index(bytes.len());
+        bytes[at] ^= 1u8 << bit;
+        let complete = expected_events(&values);
+        let mut link = link();
+        let (heard, verdict) = feed(&mut link, [bytes.as_slice()]);
+        prop_assert!(heard.len() < complete.len() && complete.starts_with(&heard));
+        // The link stays open only if the flip increased a length. It then waits for more bytes, and the checksum will
+        // fail.
+        prop_assert!(verdict.is_some() || !link.input.is_empty());
+    }
+
+    #[test]
+    fn truncated_frames_are_not_decoded(values in values(), at in any::<prop::sample::Index>()) {
+        let bytes = peer_bytes(&values);
+        let cut = at.index(bytes.len());
+        let complete = expected_events(&values);
+        let (heard, verdict) = feed(&mut link(), [&bytes[..cut]]);
+        prop_assert!(heard.len() < complete.len() && complete.starts_with(&heard));
+        prop_assert_eq!(verdict, None);
+    }
+
+    #[test]
+    fn random_bytes_produce_no_event(bytes in prop::collection::vec(any::<u8>(), 0..3000)) {
+        prop_assert_eq!(feed(&mut link(), [bytes.as_slice()]).0, []);
+    }
+
+    #[test]
+    fn random_payload_in_a_valid_frame_closes_the_link(kind in 0u8..5, noise in prop::collection::vec(any::<u8>(), 0..200)) {
+        let mut bytes = peer_bytes(&[]);
+        frame::put(&mut bytes, kind, &noise);
+        let (heard, verdict) = feed(&mut link(), [bytes.as_slice()]);
+        prop_assert!(verdict.is_some() && heard.len() == 1);
+    }
+
+    #[test]
+    fn the_bytes_of_a_body_are_counted_exactly(value in prop::collection::vec(any::<u8>(), 0..300), call: u64) {
+        let body = body(call, &value);
+        prop_assert_eq!(body_bytes(&body), matrixkv_base::wire::encode(&body).len() as u64 - 1);
+    }
+}
+
+#[test]
+fn largest_envelope_header_fits_the_overhead() {
+    let most =
+        Identity { node: NodeToken(u64::MAX), store: StoreId(u64::MAX), incarnation: Incarnation(u64::MAX), ..OURS };
+    let body = body(1, b"value");
+    let mut envelope = EnvelopeStamper::default().envelope(&most, u64::MAX, Incarnation(u64::MAX), body.clone());
+    envelope.seq = u64::MAX;
+    let mut out = Vec::new();
+    put_envelope(&mut out, &envelope);
+    assert_eq!(out.len() as u64, 8 + ENVELOPE_OVERHEAD_BYTES_MAX + body_bytes(&body));
+}
+
+#[test]
+fn an_announced_length_allocates_nothing() {
+    let mut link = link();
+    let mut bytes = peer_bytes(&[]);
+    bytes.extend((BYTES_MAX as u32).to_le_bytes());
+    bytes.extend([0; 4]);
+    assert_eq!(feed(&mut link, [bytes.as_slice()]), (expected_events(&[]), None));
+    assert!(link.input.capacity() < 1000);
+
+    bytes = peer_bytes(&[]);
+    bytes.extend((BYTES_MAX as u32 + 1).to_le_bytes());
+    bytes.extend([0; 4]);
+    assert_eq!(refusal(&bytes), LinkRefusal::TooLong { bytes: BYTES_MAX + 1, bytes_max: BYTES_MAX });
+}
+
+#[test]
+fn another_protocol_is_refused() {
+    assert_eq!(refusal(b"GET / HTTP/1.1\r\n\r\n"), LinkRefusal::NotAPeer);
+    assert_eq!(refusal(&[0; 8]), LinkRefusal::NotAPeer);
+    let mut other_magic = Vec::new();
+    frame::put(&mut other_magic, 1, b"MATRIXKW and so on");
+    assert_eq!(refusal(&other_magic), LinkRefusal::NotAPeer);
+
+    let mut other_protocol = Vec::new();
+    put_hello(&mut other_protocol, &Hello { protocol: 77, ..Hello::new(THEIRS, Channel::Client) });
+    assert_eq!(refusal(&other_protocol), LinkRefusal::Protocol { theirs: 77 });
+}
+
+#[test]
+fn nothing_comes_before_the_hello() {
+    let mut bytes = Vec::new();
+    put_envelope(&mut bytes, &EnvelopeStamper::default().envelope(&THEIRS, 0, OURS.incarnation, body(1, b"")));
+    assert_eq!(refusal(&bytes), LinkRefusal::NoHello);
+}
+
+#[test]
+fn envelope_of_another_incarnation_is_rejected() {
+    let (hello, stamp) = (peer_bytes(&[]), EnvelopeStamper::default());
+    let next = Identity { incarnation: Incarnation(THEIRS.incarnation.0 + 1), ..THEIRS };
+    let other_store = Identity { store: StoreId(77), ..THEIRS };
+    for envelope in [
+        stamp.envelope(&THEIRS, 0, Incarnation(OURS.incarnation.0 - 1), body(1, b"")),
+        stamp.envelope(&next, 0, OURS.incarnation, body(1, b"")),
+        stamp.envelope(&other_store, 0, OURS.incarnation, body(1, b"")),
+        stamp.envelope(&identity(3, 9, 1), 0, OURS.incarnation, body(1, b"")),
+    ] {
+        let mut bytes = hello.clone();
+        put_envelope(&mut bytes, &envelope);
+        assert_matches!(refusal(&bytes), LinkRefusal::MisdirectedEnvelope { .. }, "{envelope:?}");
+    }
+}
+
+#[test]
+fn second_hello_may_only_fill_in_missing_ids() {
+    let young = Identity { cluster: ClusterId::NONE, store: StoreId::NONE, ..THEIRS };
+    let send = |hellos: &[Identity]| {
+        let mut bytes = Vec::new();
+        hellos.iter().for_each(|identity| put_hello(&mut bytes, &Hello::new(*identity, Channel::Client)));
+        bytes
+    };
+    assert_eq!(feed(&mut link(), [send(&[young, THEIRS]).as_slice()]).1, None);
+    assert_eq!(refusal(&send(&[THEIRS, young])), LinkRefusal::InconsistentHello);
+    assert_eq!(
+        refusal(&send(&[young, Identity { incarnation: Incarnation(8), ..young }])),
+        LinkRefusal::InconsistentHello
+    );
+    assert_eq!(refusal(&send(&[young, identity(3, 9, 7)])), LinkRefusal::InconsistentHello);
+    let foreign = Identity { cluster: ClusterId(5), ..THEIRS };
+    assert_eq!(refusal(&send(&[young, foreign])), LinkRefusal::Cluster { ours: OURS.cluster, theirs: ClusterId(5) });
+}
+
+#[test]
+fn long_refusal_is_truncated_and_delivered() {
+    let mut bytes = Vec::new();
+    put_refusal(&mut bytes, &"ä".repeat(1000));
+    assert_eq!(feed(&mut link(), [bytes.as_slice()]), (vec![], Some(CloseReason::RejectedByPeer("ä".repeat(256)))));
+}
+
+#[test]
+fn the_hello_decides_whether_a_peer_is_accepted() {
+    let judge = |ours: Identity, theirs: Identity| {
+        super::check_hello(&ours, &Hello::new(theirs, Channel::Client), &[Channel::Client])
+    };
+    assert_eq!(judge(OURS, THEIRS), Ok(()));
+    assert_eq!(judge(OURS, THEIRS), Ok(()));
+    let foreign = identity(3, 5, 1);
+    assert_eq!(judge(OURS, foreign), Err(LinkRefusal::Cluster { ours: ClusterId(9), theirs: ClusterId(5) }));
+    assert_eq!(judge(identity(1, 0, 4), foreign), Ok(()));
+    assert_eq!(judge(OURS, identity(4, 0, 1)), Ok(()));
+    assert_eq!(judge(OURS, identity(0, 9, 1)), Err(LinkRefusal::MissingIdentity));
+    assert_eq!(judge(OURS, identity(4, 9, 0)), Err(LinkRefusal::MissingIdentity));
+    assert_eq!(judge(OURS, identity(2, 9, 6)), Ok(()), "admission must see an old copy");
+    assert_eq!(judge(OURS, identity(2, 9, 8)), Ok(()));
+
+    assert_eq!(judge(OURS, OURS), Ok(()));
+    let newer = LinkRefusal::Superseded { node: NodeToken(1), incarnation: Incarnation(4), newer: Incarnation(5) };
+    assert_eq!(judge(OURS, identity(1, 9, 5)), Err(newer));
+    assert_matches!(judge(OURS, identity(1, 9, 3)), Err(LinkRefusal::OldIncarnation { .. }));
+    let hello = Hello::new(THEIRS, Channel::Raft);
+    let refused = super::check_hello(&OURS, &hello, &[Channel::Client]);
+    assert_eq!(refused, Err(LinkRefusal::Channel(Channel::Raft)));
+}
+
+#[test]
+fn a_goodbye_arrives() {
+    let goodbye = matrixkv_base::wire::Goodbye { last_accepted_seq: 12 };
+    let mut bytes = Vec::new();
+    frame::put_goodbye(&mut bytes, goodbye);
+    assert_eq!(feed(&mut link(), [bytes.as_slice()]), (vec![], Some(CloseReason::PeerShutdown(goodbye))));
+}

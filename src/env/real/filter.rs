@@ -1,0 +1,79 @@
+//! Filters inbound connections by source address, on nodes that run without TLS.
+//!
+//! The listener itself rejects the connection, so none of its bytes reach a parser, and it does not count against any
+//! connection limit. The client receives the reason in the port's protocol.
+
+use std::{fmt, io::Write, net::IpAddr, time::Duration};
+
+use matrixkv_base::log;
+use tokio::{
+    io::{AsyncReadExt, AsyncWriteExt, copy, sink},
+    net::TcpStream,
+    sync::Semaphore,
+    time::timeout,
+};
+
+use crate::{PortKind, link::put_refusal};
+
+/// How long to wait for a rejected client's first bytes, and then again for it to read the reason and disconnect.
+const LINGER_TIMEOUT: Duration = Duration::from_secs(1);
+/// The maximum number of bytes that are read and discarded from a rejected client.
+const LINGER_BYTES_MAX: u64 = 4 << 20;
+/// Limits how many rejected connections this process keeps open at a time, since each holds a file descriptor.
+static LINGER_PERMITS: Semaphore = Semaphore::const_new(16);
+
+/// Decides which IP addresses may connect. All addresses passed to it are in canonical form.
+pub trait CallerFilter: fmt::Debug + Send + Sync {
+    /// Checks whether `caller` may connect to this node's address `local`. The error is the message sent to the caller.
+    fn check(&self, caller: IpAddr, local: IpAddr, is_peer_port: bool) -> Result<(), String>;
+
+    /// Returns whether `caller` is on one of the networks of this node's container, and is not that network's host.
+    fn is_container(&self, caller: IpAddr) -> bool;
+
+    /// Returns a message for `ctl status` that describes the recently rejected connections, if any.
+    fn recent_refusals(&self) -> Option<String>;
+}
+
+/// Sends `reason` to the client and closes the connection, without blocking the caller.
+pub(super) fn refuse(mut stream: TcpStream, reason: &str, protocol: PortKind) {
+    log::warn!("a connection is refused: {reason}");
+    let refusal = protocol.refusal(reason);
+    let Ok(permit) = LINGER_PERMITS.try_acquire() else {
+        // Too many rejected connections are still open, so write the reason and close without waiting. The socket is
+        // non-blocking, and the whole refusal fits into its empty send buffer.
+        let _ = stream.into_std().and_then(|mut stream| stream.write_all(&refusal));
+        return;
+    };
+    tokio::spawn(async move {
+        // Wait for the request first, since HTTP clients discard a response that arrives before they have sent it.
+        let _ = timeout(LINGER_TIMEOUT, stream.read(&mut [0])).await;
+        let farewell = async {
+            stream.write_all(&refusal).await?;
+            stream.shutdown().await?;
+            // Drain the socket. Closing it with unread data sends a TCP reset, which could make the client lose the
+            // refusal.
+            copy(&mut stream.take(LINGER_BYTES_MAX), &mut sink()).await
+        };
+        let _ = timeout(LINGER_TIMEOUT, farewell).await;
+        drop(permit);
+    });
+}
+
+impl PortKind {
+    fn refusal(self, reason: &str) -> Vec<u8> {
+        match self {
+            PortKind::Http | PortKind::Monitor | PortKind::Etcd => {
+                let body = serde_json::json!({ "error": reason, "code": "denied" }).to_string();
+                let headers = "content-type: application/json\r\ncache-control: no-store\r\nconnection: close";
+                format!("HTTP/1.1 403 Forbidden\r\n{headers}\r\ncontent-length: {}\r\n\r\n{body}", body.len()).into()
+            }
+            // Redis uses the same error code in its protected mode.
+            PortKind::Redis => format!("-DENIED {reason}\r\n").into(),
+            PortKind::Peers => {
+                let mut frame = Vec::new();
+                put_refusal(&mut frame, reason);
+                frame
+            }
+        }
+    }
+}

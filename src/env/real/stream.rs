@@ -1,0 +1,303 @@
+//! The byte streams of the production environment: TCP, with optional [fault injection](super::link_faults) and
+//! optional [TLS](super::tls).
+
+use std::{
+    fmt,
+    future::Future,
+    io::{self, IoSlice},
+    mem,
+    pin::Pin,
+    sync::Arc,
+    task::{Context, Poll, Waker, ready},
+    time::Duration,
+};
+
+use matrixkv_base::log;
+use tokio::{
+    io::{AsyncRead, AsyncWrite, ReadBuf, copy, sink},
+    net::TcpStream,
+    time::timeout,
+};
+use tokio_rustls::{Accept, TlsStream};
+
+use super::{
+    link_faults::{Direction, LinkHandle},
+    tls::{cause, optional::OptionalCertVerifier, subject},
+};
+use crate::ByteStream;
+
+/// The timeout for the TLS handshake of an inbound connection.
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long a rejected client has to read the TLS alert and close the connection.
+const ALERT_READ_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// A connection of the production environment: plain TCP or TLS.
+#[derive(Debug)]
+pub struct RealStream {
+    transport: StreamState,
+    /// Whether nothing has been read yet. The first bytes reveal whether only one of the two sides uses TLS.
+    is_unread: bool,
+    /// `Some` on an outbound TLS stream until its first write. Reads wait until then, see [`Self::poll_first_read`].
+    /// Contains the waker of a blocked reader, if any.
+    early_reader: Option<Option<Waker>>,
+    /// Set if the handshake accepts any client certificate. The certificate then identifies a user only if this
+    /// verifier reports it as valid.
+    verifier: Option<Arc<OptionalCertVerifier>>,
+}
+
+#[derive(Debug)]
+enum StreamState {
+    Plain(Tcp),
+    Handshaking(TlsHandshake),
+    Encrypted(Box<TlsStream<Tcp>>),
+    /// The TLS handshake failed, and its error has already been returned.
+    Failed,
+}
+
+/// A server-side TLS handshake in progress. It is driven by reads and writes on the stream rather than by `accept`, so
+/// that a slow client does not delay the next one.
+struct TlsHandshake {
+    outcome: Pin<Box<dyn Future<Output = io::Result<TlsStream<Tcp>>> + Send>>,
+    /// The wakers of the reading and writing tasks. Both are kept because the socket wakes only the task that polled
+    /// last.
+    waiting: Vec<Waker>,
+}
+
+impl fmt::Debug for TlsHandshake {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Handshake").finish_non_exhaustive()
+    }
+}
+
+/// Completes the server handshake. On failure, waits for the client to close the connection after the alert, because a
+/// browser does not show the reason if the server closes first.
+async fn finish_handshake(accept: Accept<Tcp>) -> io::Result<TlsStream<Tcp>> {
+    let from = accept.get_ref().map(Tcp::peer).unwrap_or_default();
+    match accept.into_fallible().await {
+        Ok(stream) => Ok(stream.into()),
+        Err((error, mut tcp)) => {
+            // Log only TLS errors. A client that just connects and disconnects is a health check.
+            if let Some(cause) = cause::describe_tls_error(&error) {
+                log::warn!(from, "the TLS handshake of a caller fails: {cause}");
+            }
+            let _ = timeout(ALERT_READ_TIMEOUT, copy(&mut tcp, &mut sink())).await;
+            Err(error)
+        }
+    }
+}
+
+/// Detects a TLS peer from the first bytes read on a plaintext stream. A TLS server sends an alert record, which is an
+/// error. A TLS client sends a handshake record, which is only logged, since the port's protocol will reject it.
+fn detect_tls_peer(tcp: &Tcp, first: &[u8]) -> io::Result<()> {
+    const ALERT: u8 = 21;
+    const HANDSHAKE: u8 = 22;
+    match first {
+        [ALERT, 3, 1..=4, ..] => Err(io::Error::new(
+            io::ErrorKind::PermissionDenied,
+            "the other side speaks TLS, and this side does not: `ctl` needs --ca or --secret, and a node needs \
+             --secret or certificates",
+        )),
+        [HANDSHAKE, 3, 1..=4, ..] => {
+            log::warn!(
+                from = tcp.peer(),
+                "a caller speaks TLS, and this node has no certificates in [security] and no --secret"
+            );
+            Ok(())
+        }
+        _ => Ok(()),
+    }
+}
+
+trait Duplex: AsyncRead + AsyncWrite + Unpin {}
+
+impl<T: AsyncRead + AsyncWrite + Unpin> Duplex for T {}
+
+impl RealStream {
+    fn new(transport: StreamState) -> Self {
+        Self { transport, is_unread: true, early_reader: None, verifier: None }
+    }
+
+    pub(super) fn plain(tcp: Tcp) -> Self {
+        Self::new(StreamState::Plain(tcp))
+    }
+
+    pub(super) fn accepted((accept, verifier): (Accept<Tcp>, Option<Arc<OptionalCertVerifier>>)) -> Self {
+        let outcome = async move { timeout(HANDSHAKE_TIMEOUT, finish_handshake(accept)).await? };
+        Self {
+            verifier,
+            ..Self::new(StreamState::Handshaking(TlsHandshake { outcome: Box::pin(outcome), waiting: Vec::new() }))
+        }
+    }
+
+    pub(super) fn dialled(stream: TlsStream<Tcp>) -> Self {
+        Self { early_reader: Some(None), ..Self::new(StreamState::Encrypted(Box::new(stream))) }
+    }
+
+    /// Returns the common name in the peer's certificate, if the certificate is valid.
+    pub(super) fn peer_common_name(&self) -> Option<String> {
+        let StreamState::Encrypted(stream) = &self.transport else { return None };
+        let chain = stream.get_ref().1.peer_certificates()?;
+        if self.verifier.as_ref().is_some_and(|verifier| !verifier.is_valid(chain)) {
+            return None;
+        }
+        subject::common_name(chain.first()?)
+    }
+
+    /// Performs the first read, and explains a TLS mismatch or a rejected certificate. An outbound TLS stream does not
+    /// read before its first write, because hyper would discard a rejection that precedes its request and report only a
+    /// closed connection.
+    fn poll_first_read(&mut self, context: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        if let Some(reader) = &mut self.early_reader {
+            *reader = Some(context.waker().clone());
+            return Poll::Pending;
+        }
+        let before = buffer.filled().len();
+        let read = ready!(ready!(self.poll_open(context))?.poll_read(context, buffer));
+        self.is_unread = false;
+        Poll::Ready(match (read, &self.transport) {
+            (Ok(()), StreamState::Plain(tcp)) => detect_tls_peer(tcp, &buffer.filled()[before..]),
+            (read, _) => read.map_err(|error| cause::certificate_rejection(&error).unwrap_or(error)),
+        })
+    }
+
+    /// Returns the stream for writing once its handshake is complete, and wakes a reader that waited for the first
+    /// write.
+    fn poll_writable(&mut self, context: &mut Context<'_>) -> Poll<io::Result<Pin<&mut dyn Duplex>>> {
+        self.early_reader.take().flatten().into_iter().for_each(Waker::wake);
+        self.poll_open(context)
+    }
+
+    /// Drives a pending handshake, and returns the underlying stream once it is complete.
+    fn poll_open(&mut self, context: &mut Context<'_>) -> Poll<io::Result<Pin<&mut dyn Duplex>>> {
+        if let StreamState::Handshaking(TlsHandshake { outcome, waiting }) = &mut self.transport {
+            if !waiting.iter().any(|waker| waker.will_wake(context.waker())) {
+                waiting.push(context.waker().clone());
+            }
+            let outcome = ready!(outcome.as_mut().poll(context));
+            mem::take(waiting).into_iter().for_each(Waker::wake);
+            self.transport = StreamState::Failed;
+            self.transport = StreamState::Encrypted(Box::new(outcome?));
+        }
+        Poll::Ready(match &mut self.transport {
+            StreamState::Plain(tcp) => Ok(Pin::new(tcp)),
+            StreamState::Encrypted(stream) => Ok(Pin::new(&mut **stream)),
+            StreamState::Handshaking(_) | StreamState::Failed => Err(io::ErrorKind::NotConnected.into()),
+        })
+    }
+
+    fn is_open(&self) -> bool {
+        matches!(self.transport, StreamState::Plain(_) | StreamState::Encrypted(_))
+    }
+}
+
+impl ByteStream for RealStream {
+    fn certified_name(&self) -> Option<String> {
+        self.peer_common_name()
+    }
+}
+
+impl AsyncRead for RealStream {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        if self.is_unread {
+            return self.poll_first_read(context, buffer);
+        }
+        ready!(self.poll_open(context))?.poll_read(context, buffer)
+    }
+}
+
+impl AsyncWrite for RealStream {
+    fn poll_write(mut self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+        ready!(self.poll_writable(context))?.poll_write(context, bytes)
+    }
+
+    fn poll_write_vectored(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        slices: &[IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        ready!(self.poll_writable(context))?.poll_write_vectored(context, slices)
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        true
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        if !self.is_open() {
+            return Poll::Ready(Ok(()));
+        }
+        ready!(self.poll_open(context))?.poll_flush(context)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        if !self.is_open() {
+            return Poll::Ready(Ok(()));
+        }
+        ready!(self.poll_open(context))?.poll_shutdown(context)
+    }
+}
+
+/// A TCP stream that a [`super::link_faults::Command`] can cut.
+#[derive(Debug)]
+pub(super) struct Tcp {
+    tcp: TcpStream,
+    link: Option<LinkHandle>,
+}
+
+impl Tcp {
+    pub fn new(tcp: TcpStream, link: Option<LinkHandle>) -> Self {
+        Self { tcp, link }
+    }
+
+    /// Returns the peer's IP address, for logging.
+    fn peer(&self) -> String {
+        self.tcp.peer_addr().map(|address| address.ip().to_canonical().to_string()).unwrap_or_default()
+    }
+
+    fn poll_unblocked(&self, context: &Context<'_>, way: Direction) -> Poll<io::Result<()>> {
+        self.link.as_ref().map_or(Poll::Ready(Ok(())), |link| link.poll_unblocked(context, way))
+    }
+}
+
+impl AsyncRead for Tcp {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        ready!(self.poll_unblocked(context, Direction::In))?;
+        Pin::new(&mut self.tcp).poll_read(context, buffer)
+    }
+}
+
+impl AsyncWrite for Tcp {
+    fn poll_write(mut self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+        ready!(self.poll_unblocked(context, Direction::Out))?;
+        Pin::new(&mut self.tcp).poll_write(context, bytes)
+    }
+
+    fn poll_write_vectored(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        slices: &[IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        ready!(self.poll_unblocked(context, Direction::Out))?;
+        Pin::new(&mut self.tcp).poll_write_vectored(context, slices)
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        self.tcp.is_write_vectored()
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.tcp).poll_flush(context)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.tcp).poll_shutdown(context)
+    }
+}

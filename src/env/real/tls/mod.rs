@@ -1,0 +1,428 @@
+//! TLS for all connections of a process. Both sides present a certificate signed by the same CA.
+//!
+//! A node's certificate is valid for both server and client authentication, a client's only for the latter. The peer
+//! ports accept only certificates that are valid for server authentication, so a client cannot impersonate a node.
+//!
+//! A process either reads its certificate from files, or issues it in memory from the cluster secret. It reloads when a
+//! file changes, and renews an issued certificate daily. Open connections keep their original certificates. Session
+//! resumption is disabled: a resumed session presents no certificate, so it would admit one that has since expired.
+
+pub(super) mod cause;
+mod chain;
+pub(super) mod optional;
+mod pem_file;
+mod self_signed;
+pub(super) mod subject;
+
+use std::{
+    fs, io,
+    os::unix::fs::MetadataExt,
+    path::{Path, PathBuf},
+    sync::{Arc, RwLock},
+    time::{Duration, SystemTime},
+};
+
+use matrixkv_base::log;
+use rustls::{
+    ClientConfig, Error, ServerConfig,
+    client::Resumption,
+    pki_types::{CertificateDer, PrivateKeyDer, ServerName},
+    server::{NoClientAuth, NoServerSessionStorage, ResolvesServerCert, danger::ClientCertVerifier},
+    sign::{CertifiedKey, SingleCertAndKey},
+};
+use tokio_rustls::{Accept, TlsAcceptor, TlsConnector, TlsStream};
+
+pub use self::{
+    chain::{Authorities, is_valid_for_host},
+    pem_file::read_pem,
+};
+use self::{
+    optional::OptionalCertVerifier,
+    pem_file::{certificates, private_key, with_path},
+    self_signed::SelfSignedVerifier,
+};
+use super::stream::Tcp;
+
+/// How often the certificate files are checked for changes.
+const RELOAD_CHECK_INTERVAL: Duration = Duration::from_secs(2);
+/// An issued certificate is renewed when the wall clock has moved this far, in either direction.
+const RENEW_AFTER: Duration = Duration::from_hours(24);
+
+/// The paths of the PEM files that configure TLS.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct TlsFiles {
+    /// The CA certificate file. It may contain several certificates during a CA rotation.
+    pub ca: PathBuf,
+    /// The certificate chain file and the private key file of this process. Optional for a client.
+    pub own: Option<(PathBuf, PathBuf)>,
+}
+
+/// Issues the certificate of a process from the cluster's secret.
+pub trait IssueCertificate: std::fmt::Debug + Send + Sync {
+    /// Issues a new certificate and private key, signed with the CA key that the file `secret` currently contains.
+    fn issue(&self, secret: &Path) -> Result<(CertificateDer<'static>, PrivateKeyDer<'static>), String>;
+}
+
+/// The source of a process's certificates.
+#[derive(Debug)]
+struct CertificateSource {
+    files: TlsFiles,
+    /// Issues certificates in memory. If set, `files.ca` is the cluster secret file, and `files.own` is `None`.
+    issuer: Option<Box<dyn IssueCertificate>>,
+}
+
+/// The kind of peer that a port accepts, which selects its TLS configuration.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum CallerKind {
+    Nodes,
+    Clients,
+    /// gRPC clients, which require HTTP/2 to be negotiated through ALPN.
+    Http2Clients,
+}
+
+/// The TLS configuration of a process, which can be reloaded from its files. Cheap to clone.
+#[derive(Clone, Debug)]
+pub struct Tls {
+    source: Arc<CertificateSource>,
+    clients_need_certificate: bool,
+    /// Whether servers may present a trusted self-signed certificate, see [`Self::accepting_self_signed`].
+    accepts_self_signed: bool,
+    /// The host names at which other nodes dial this node. `None` on a client.
+    hosts: Option<Arc<[String]>>,
+    state: Arc<RwLock<TlsState>>,
+}
+
+/// The TLS configuration built by the most recent load of the certificate files.
+#[derive(Debug)]
+struct TlsState {
+    /// The metadata of the certificate files at load time, for detecting changes.
+    file_stamps: Vec<Option<FileStamp>>,
+    /// The wall-clock time at which the files were loaded.
+    read_at: SystemTime,
+    authorities: Arc<Authorities>,
+    client_config: Arc<ClientConfig>,
+    server_configs: Option<ServerConfigs>,
+    /// The earliest expiry in the certificate chain, as time since the Unix epoch. `None` on a client.
+    expires_at: Option<Duration>,
+    /// The host names of this node that its certificate does not cover. Empty on a client.
+    uncovered_hosts: Vec<String>,
+}
+
+#[derive(Debug)]
+struct ServerConfigs {
+    for_nodes: Arc<ServerConfig>,
+    for_clients: Arc<ServerConfig>,
+    for_http2_clients: Arc<ServerConfig>,
+}
+
+/// The file metadata used to detect that a file has changed. The modification time is unsuitable, since `cp -p` and
+/// image builders set it explicitly.
+#[derive(Debug, PartialEq, Eq)]
+struct FileStamp {
+    inode: u64,
+    bytes: u64,
+    /// The inode's change time (`ctime`) in seconds and nanoseconds, which programs cannot set.
+    ctime: (i64, i64),
+}
+
+impl Tls {
+    /// Loads the TLS configuration from `files`. An error identifies the file that is invalid. If
+    /// `clients_need_certificate` is set, every port requires a client certificate. Otherwise only the ports between
+    /// nodes do.
+    pub fn read(files: TlsFiles, clients_need_certificate: bool) -> Result<Tls, String> {
+        Tls::with_hosts(CertificateSource { files, issuer: None }, clients_need_certificate, None)
+    }
+
+    /// Loads the TLS configuration of a node that is reachable at `addresses`. Fails if other nodes would reject its
+    /// certificate chain. A host name that the certificate does not cover is only logged, since that address may never
+    /// be dialled.
+    pub fn read_for_node(files: TlsFiles, clients_need_certificate: bool, addresses: &[&str]) -> Result<Tls, String> {
+        let mut hosts: Vec<_> = addresses.iter().map(|address| host_of(address).to_owned()).collect();
+        hosts.sort();
+        hosts.dedup();
+        let tls =
+            Tls::with_hosts(CertificateSource { files, issuer: None }, clients_need_certificate, Some(hosts.into()))?;
+        tls.state().uncovered_hosts.iter().for_each(|host| log::warn!("{}", tls.uncovered_host_message(host)));
+        Ok(tls)
+    }
+
+    /// Creates a client's TLS configuration, with a certificate issued from the cluster `secret`.
+    #[doc(hidden)]
+    pub fn issue(secret: PathBuf, issuer: Box<dyn IssueCertificate>) -> Result<Tls, String> {
+        Tls::with_hosts(CertificateSource::secret(secret, issuer), true, None)
+    }
+
+    /// Creates a node's TLS configuration, with a certificate issued from the cluster `secret`. The `issuer` must
+    /// include the node's host names in the certificate.
+    #[doc(hidden)]
+    pub fn issue_for_node(
+        secret: PathBuf,
+        issuer: Box<dyn IssueCertificate>,
+        clients_need_certificate: bool,
+    ) -> Result<Tls, String> {
+        Tls::with_hosts(CertificateSource::secret(secret, issuer), clients_need_certificate, Some(Arc::default()))
+    }
+
+    fn with_hosts(
+        source: CertificateSource,
+        clients_need_certificate: bool,
+        hosts: Option<Arc<[String]>>,
+    ) -> Result<Tls, String> {
+        let present = TlsState::read(&source, clients_need_certificate, hosts.as_deref())?;
+        let state = Arc::new(RwLock::new(present));
+        Ok(Tls { source: Arc::new(source), clients_need_certificate, accepts_self_signed: false, hosts, state })
+    }
+
+    /// Also accepts a server that presents one of the trusted CA certificates as its own, as S3 clients do.
+    #[doc(hidden)]
+    pub fn accepting_self_signed(self) -> Tls {
+        self.state.write().expect("no holder panics").accept_self_signed();
+        Tls { accepts_self_signed: true, ..self }
+    }
+
+    /// Requests HTTP/2 through ALPN on outbound connections, as gRPC servers require.
+    #[doc(hidden)]
+    pub fn for_http2(self) -> Tls {
+        Arc::make_mut(&mut self.state.write().expect("no holder panics").client_config).alpn_protocols =
+            vec![b"h2".into()];
+        self
+    }
+
+    /// Reloads the certificates whenever their files change, and logs an error when one expires. Never returns.
+    pub async fn run_reload_loop(self) {
+        let mut reported_end = None;
+        loop {
+            tokio::time::sleep(RELOAD_CHECK_INTERVAL).await;
+            self.reload_if_changed();
+            let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
+            if let Some(end) = self.expires_at().filter(|end| *end < now && reported_end != Some(*end)) {
+                reported_end = Some(end);
+                let date = cause::format_date(end);
+                log::error!("a certificate of this node's chain has expired at {date}: replace its file");
+            }
+        }
+    }
+
+    fn reload_if_changed(&self) {
+        let clock_moved = self.state().read_at.elapsed().unwrap_or_else(|back| back.duration());
+        let is_due = self.source.issuer.is_some() && clock_moved >= RENEW_AFTER;
+        if !is_due && changed(&self.source.files) == self.state().file_stamps {
+            return;
+        }
+        match self.reload() {
+            Ok(mut new) => {
+                let mut present = self.state.write().expect("no holder panics");
+                Arc::make_mut(&mut new.client_config).alpn_protocols.clone_from(&present.client_config.alpn_protocols);
+                *present = new;
+                log::info!(ca = %self.source.files.ca.display(), "new connections use the new certificate");
+            }
+            // The files may be partly written or not valid yet, so the next check tries again.
+            Err(error) => log::warn!("the old certificate stays in use: {error}"),
+        }
+    }
+
+    fn reload(&self) -> Result<TlsState, String> {
+        let mut new = TlsState::read(&self.source, self.clients_need_certificate, self.hosts.as_deref())?;
+        if self.accepts_self_signed {
+            new.accept_self_signed();
+        }
+        let lost = new.uncovered_hosts.iter().find(|host| !self.state().uncovered_hosts.contains(host));
+        lost.map(|host| self.uncovered_host_message(host)).map_or(Ok(new), Err)
+    }
+
+    /// Returns the message for a certificate that does not cover `host`.
+    fn uncovered_host_message(&self, host: &str) -> String {
+        with_path(
+            self.source.paths().0,
+            format!("the certificate does not name {host}, so nodes that dial this node there refuse it"),
+        )
+    }
+
+    /// Returns the earliest expiry in the current certificate chain, as time since the Unix epoch. `None` on a client.
+    pub(super) fn expires_at(&self) -> Option<Duration> {
+        self.state().expires_at
+    }
+
+    /// Performs the client handshake on `tcp`. The server's certificate must be valid for the host of `address`.
+    pub(super) async fn connect(&self, address: &str, tcp: Tcp) -> io::Result<TlsStream<Tcp>> {
+        // A client has no background task that reloads its files, so check here. This is cheap, since clients reuse
+        // their connections.
+        if self.hosts.is_none() {
+            self.reload_if_changed();
+        }
+        let host = host_of(address);
+        let unfit = |_| io::Error::other(format!("{host:?} is no name that a TLS certificate can have"));
+        let name = ServerName::try_from(host.to_owned()).map_err(unfit)?;
+        let connector = TlsConnector::from(self.state().client_config.clone());
+        Ok(connector.connect(name, tcp).await.map_err(cause::handshake_error)?.into())
+    }
+
+    /// Returns whether this process has its own certificate, which it needs in order to accept connections.
+    pub(super) fn can_serve(&self) -> bool {
+        self.state().server_configs.is_some()
+    }
+
+    /// Starts the server handshake on `tcp`. If the port accepts any client certificate, also returns the verifier,
+    /// which can later tell whether the certificate was valid.
+    pub(super) fn accept(&self, callers: CallerKind, tcp: Tcp) -> (Accept<Tcp>, Option<Arc<OptionalCertVerifier>>) {
+        let present = self.state();
+        let serve = present.server_configs.as_ref().expect("a port is opened with a certificate only");
+        let config = match callers {
+            CallerKind::Nodes => &serve.for_nodes,
+            CallerKind::Clients => &serve.for_clients,
+            CallerKind::Http2Clients => &serve.for_http2_clients,
+        };
+        if callers != CallerKind::Http2Clients || self.clients_need_certificate {
+            return (TlsAcceptor::from(config.clone()).accept(tcp), None);
+        }
+        // Create a verifier per connection, since rustls does not tell a verifier which connection it is checking.
+        let verifier = OptionalCertVerifier::new(present.authorities.clone());
+        let mut optional = server_config(&present.authorities, verifier.clone(), config.cert_resolver.clone());
+        optional.alpn_protocols.clone_from(&config.alpn_protocols);
+        (TlsAcceptor::from(Arc::new(optional)).accept(tcp), Some(verifier))
+    }
+
+    fn state(&self) -> std::sync::RwLockReadGuard<'_, TlsState> {
+        self.state.read().expect("no holder panics")
+    }
+}
+
+impl CertificateSource {
+    fn secret(secret: PathBuf, issuer: Box<dyn IssueCertificate>) -> CertificateSource {
+        CertificateSource { files: TlsFiles { ca: secret, own: None }, issuer: Some(issuer) }
+    }
+
+    /// Returns the paths to cite in errors about this process's certificate and key, in that order.
+    fn paths(&self) -> (&Path, &Path) {
+        self.files.own.as_ref().map_or((&self.files.ca, &self.files.ca), |(cert, key)| (cert, key))
+    }
+
+    /// Reads or issues this process's certificate chain and private key. Returns `None` if it has no certificate.
+    fn own_certificate(&self) -> Result<Option<(Vec<CertificateDer<'static>>, PrivateKeyDer<'static>)>, String> {
+        if let Some(issuer) = &self.issuer {
+            let (certificate, key) = issuer.issue(&self.files.ca)?;
+            return Ok(Some((vec![certificate], key)));
+        }
+        let Some((cert, key)) = &self.files.own else { return Ok(None) };
+        Ok(Some((certificates(cert)?, private_key(key)?)))
+    }
+}
+
+fn changed(files: &TlsFiles) -> Vec<Option<FileStamp>> {
+    let stamp = |data: fs::Metadata| FileStamp {
+        inode: data.ino(),
+        bytes: data.len(),
+        ctime: (data.ctime(), data.ctime_nsec()),
+    };
+    let own = files.own.iter().flat_map(|(cert, key)| [cert, key]);
+    own.chain([&files.ca]).map(|path| fs::metadata(path).ok().map(stamp)).collect()
+}
+
+fn host_of(address: &str) -> &str {
+    address.rsplit_once(':').map_or(address, |(host, _)| host).trim_matches(['[', ']'])
+}
+
+impl TlsState {
+    /// Loads the certificates and builds the rustls configurations. `hosts` is set on a node, whose own chain is then
+    /// verified. A client's chain is not verified, since the nodes may trust other CAs.
+    fn read(
+        source: &CertificateSource,
+        clients_need_certificate: bool,
+        hosts: Option<&[String]>,
+    ) -> Result<TlsState, String> {
+        let files = &source.files;
+        let file_stamps = changed(files);
+        let read_at = SystemTime::now();
+        let authorities = Arc::new(Authorities::read(&files.ca)?);
+        let dial = ClientConfig::builder_with_provider(authorities.provider.clone())
+            .with_safe_default_protocol_versions()
+            .map_err(|error| with_path(&files.ca, error))?
+            .with_root_certificates(authorities.roots.clone());
+        let Some((chain, key)) = source.own_certificate()? else {
+            let client_config = without_resumption(dial.with_no_client_auth());
+            return Ok(TlsState {
+                file_stamps,
+                read_at,
+                authorities,
+                client_config,
+                server_configs: None,
+                expires_at: None,
+                uncovered_hosts: Vec::new(),
+            });
+        };
+        let (cert, key_path) = source.paths();
+        let expires_at =
+            hosts.map(|_| authorities.check_node(&chain)).transpose().map_err(|why| with_path(cert, why))?;
+        let uncovered_hosts =
+            hosts.into_iter().flatten().filter(|host| !is_valid_for_host(&chain[0], host)).cloned().collect();
+        let of_pair = |error: Error| match error {
+            Error::InconsistentKeys(_) => with_path(cert, format!("the key {} does not fit it", key_path.display())),
+            Error::InvalidCertificate(error) => {
+                with_path(cert, format!("the certificate {}", cause::describe_certificate_error(&error)))
+            }
+            other => with_path(key_path, other),
+        };
+        let client_config =
+            without_resumption(dial.with_client_auth_cert(chain.clone(), key.clone_key()).map_err(of_pair)?);
+        let own = CertifiedKey::from_der(chain, key, &authorities.provider).map_err(of_pair)?;
+        let own = Arc::new(SingleCertAndKey::from(own));
+        let serve =
+            |verifier: Arc<dyn ClientCertVerifier>| Arc::new(server_config(&authorities, verifier, own.clone()));
+        let clients =
+            if clients_need_certificate { authorities.client_verifier.clone() } else { Arc::new(NoClientAuth) };
+        let for_clients = serve(clients);
+        let mut with_http2 = ServerConfig::clone(&for_clients);
+        with_http2.alpn_protocols = vec![b"h2".into(), b"http/1.1".into()];
+        let server_configs = Some(ServerConfigs {
+            for_nodes: serve(authorities.clone()),
+            for_clients,
+            for_http2_clients: with_http2.into(),
+        });
+        Ok(TlsState { file_stamps, read_at, authorities, client_config, server_configs, expires_at, uncovered_hosts })
+    }
+
+    fn accept_self_signed(&mut self) {
+        let verifier = Arc::new(SelfSignedVerifier::new(self.authorities.clone()));
+        Arc::make_mut(&mut self.client_config).dangerous().set_certificate_verifier(verifier);
+    }
+}
+
+fn server_config(
+    authorities: &Authorities,
+    verifier: Arc<dyn ClientCertVerifier>,
+    own: Arc<dyn ResolvesServerCert>,
+) -> ServerConfig {
+    let mut config = ServerConfig::builder_with_provider(authorities.provider.clone())
+        .with_safe_default_protocol_versions()
+        .expect("the configuration for dialling has the same provider and versions")
+        .with_client_cert_verifier(verifier)
+        .with_cert_resolver(own);
+    config.session_storage = Arc::new(NoServerSessionStorage {});
+    config.send_tls13_tickets = 0;
+    config
+}
+
+/// Disables session resumption. A resumed session would skip verifying the certificate, which may have been replaced.
+fn without_resumption(mut config: ClientConfig) -> Arc<ClientConfig> {
+    config.resumption = Resumption::disabled();
+    Arc::new(config)
+}
+
+impl TlsFiles {
+    /// Returns the certificates in the `ca` file as PEM, omitting any keys and tokens in that file.
+    #[doc(hidden)]
+    pub fn ca_pem(&self) -> Result<String, String> {
+        let sections = certificates(&self.ca)?.into_iter().map(|der| pem::Pem::new("CERTIFICATE", der.to_vec()));
+        Ok(pem::encode_many_config(
+            &Vec::from_iter(sections),
+            pem::EncodeConfig::new().set_line_ending(pem::LineEnding::LF),
+        ))
+    }
+}
+
+impl Authorities {
+    /// Reads the CA certificates from a PEM file. An error includes the path.
+    pub fn read(path: &Path) -> Result<Authorities, String> {
+        Authorities::new(certificates(path)?).map_err(|why| with_path(path, why))
+    }
+}

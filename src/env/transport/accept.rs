@@ -1,0 +1,100 @@
+//! Inbound connections. Each listen address has an accept task, and each connection has a task of its own.
+
+use std::{
+    io,
+    sync::{Arc, atomic::Ordering},
+    time::Duration,
+};
+
+use matrixkv_base::{invariant::invariant, log};
+
+use super::{
+    NetworkState,
+    connection::{Connection, ConnectionEnd},
+    goodbye::WriteTracker,
+    lock,
+    outbox::Outbox,
+};
+use crate::{ByteStream, ListenAddress, Listener, ReplyPath};
+
+/// The delay after a failed accept, for example when the process is out of file descriptors.
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
+
+/// Accepts connections at one address. A port that carries writes is closed when the node starts to shut down.
+pub(super) async fn accept(shared: Arc<NetworkState>, mut listener: Box<dyn Listener>, listen: Arc<ListenAddress>) {
+    let leaving = shared.shutting_down.signal();
+    loop {
+        tokio::select! {
+            biased;
+            () = leaving.raised(), if listen.carries_writes() => return,
+            accepted = listener.accept() => match accepted {
+                Ok((stream, from)) => start(&shared, &listen, stream, from),
+                Err(error) => back_off(&shared, &listen, error).await,
+            },
+        }
+    }
+}
+
+async fn back_off(shared: &NetworkState, listen: &ListenAddress, error: io::Error) {
+    log::warn!(address = listen.address, %error, "cannot accept");
+    shared.env.sleep(ACCEPT_RETRY_DELAY).await;
+}
+
+fn start(shared: &Arc<NetworkState>, listen: &Arc<ListenAddress>, stream: Box<dyn ByteStream>, from: String) {
+    let Some(slot) = ConnectionSlot::acquire(shared, listen.carries_writes()) else {
+        log::warn!(address = listen.address, from, "too many connections: one more is closed");
+        return;
+    };
+    shared.spawn("accepted", serve(slot, listen.clone(), stream, from));
+}
+
+async fn serve(slot: ConnectionSlot, listen: Arc<ListenAddress>, stream: Box<dyn ByteStream>, from: String) {
+    let shared = &slot.shared;
+    let end = match Connection::accepted(shared, stream, &listen.channels).await {
+        Ok(connection) => {
+            shared.report_contact(connection.peer()).await;
+            connection.run(shared, &ReplyPath::Accepted(slot.number), &slot.outbox, &WriteTracker::default()).await
+        }
+        Err(end) => end,
+    };
+    match end {
+        ConnectionEnd::Verdict(peer, verdict) => {
+            let address = format!("{}, from {from}", listen.address);
+            shared.report_refused(peer, &address, &listen.channels, &verdict).await;
+        }
+        ConnectionEnd::Broken(why) => log::debug!(address = listen.address, from, why, "an accepted connection ended"),
+    }
+}
+
+/// Registers an inbound connection and its response queue, and counts it against the connection limit until dropped.
+struct ConnectionSlot {
+    shared: Arc<NetworkState>,
+    number: u64,
+    outbox: Arc<Outbox>,
+    carries_writes: bool,
+}
+
+impl ConnectionSlot {
+    fn acquire(shared: &Arc<NetworkState>, carries_writes: bool) -> Option<Self> {
+        let mut accepted = lock(&shared.accepted);
+        if accepted.len() >= shared.limits.connections_max {
+            return None;
+        }
+        let number = shared.last_accepted_id.fetch_add(1, Ordering::Relaxed) + 1;
+        let outbox = Arc::new(Outbox::new(shared.limits));
+        accepted.insert(number, outbox.clone());
+        shared.write_connections.fetch_add(carries_writes.into(), Ordering::Relaxed);
+        invariant!(
+            shared.write_connections.load(Ordering::Relaxed) <= accepted.len() as u64,
+            "closed connections count as writers"
+        );
+        Some(Self { shared: shared.clone(), number, outbox, carries_writes })
+    }
+}
+
+impl Drop for ConnectionSlot {
+    fn drop(&mut self) {
+        lock(&self.shared.accepted).remove(&self.number);
+        self.shared.write_connections.fetch_sub(self.carries_writes.into(), Ordering::Relaxed);
+    }
+}

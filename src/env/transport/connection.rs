@@ -1,0 +1,393 @@
+//! The I/O of one connection between two nodes: the exchange of hellos, then envelopes in both directions.
+
+use std::{future::pending, io, pin::pin, sync::Arc, time::Duration};
+
+use bytes::BytesMut;
+use matrixkv_base::{
+    log,
+    probe::probe,
+    threshold::{Threshold, threshold},
+    types::ClusterId,
+    wire::{Body, Envelope},
+};
+use tokio::io::{AsyncReadExt, AsyncWriteExt, ReadHalf, WriteHalf};
+
+use super::{HELLO_TIMEOUT, NetworkState, goodbye::WriteTracker, lock, outbox::Outbox};
+use crate::{
+    ByteStream, Channel, Identity, NetworkEvent, ReplyPath,
+    failures::TIMED_OUT,
+    link::{
+        self, CloseReason, Hello, Link, LinkEvent,
+        frame::{self, Frame},
+    },
+    within,
+};
+
+/// The buffer space in bytes that is reserved for each read.
+const READ_BYTES: usize = 64 << 10;
+
+/// The target size in bytes of one batched write. Frames are never split, so the last one may exceed it.
+const WRITE_BYTES: Threshold<usize> = threshold!("link-write-bytes", 256 << 10);
+
+/// How long this side keeps reading after it has sent a refusal, waiting for the peer to close. Closing a socket with
+/// unread data sends a TCP reset, which could make the peer lose the refusal.
+const LINGER_TIMEOUT: Duration = Duration::from_secs(1);
+/// The maximum number of bytes that are read and discarded after sending a refusal.
+const LINGER_BYTES_MAX: u64 = 1 << 20;
+
+/// How long a stopping node waits for the responses to the writes that it has accepted. This is the default request
+/// deadline, after which the caller has given up. The caller's later requests are stalled in the meantime.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
+const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(2);
+
+/// How long a connection from a foreign cluster is read before it is rejected, to see whether that cluster treats this
+/// node as a Prophet member. A Prophet member without a leader requests votes within this time.
+const INSPECT_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// The reason why a connection closed or could not be established.
+pub(super) enum ConnectionEnd {
+    /// The link protocol closed the connection, usually because one side rejected the other. Includes the peer's
+    /// identity, if known.
+    Verdict(Option<Identity>, CloseReason),
+    /// The connection could not be established or was lost, for the given reason.
+    Broken(String),
+}
+
+impl From<io::Error> for ConnectionEnd {
+    fn from(error: io::Error) -> Self {
+        ConnectionEnd::Broken(error.to_string())
+    }
+}
+
+/// Returns the error for a handshake that timed out.
+fn timeout_error() -> ConnectionEnd {
+    ConnectionEnd::Broken(TIMED_OUT.into())
+}
+
+/// A connection on which both sides have sent a hello.
+pub(super) struct Connection {
+    reader: ReadHalf<Box<dyn ByteStream>>,
+    writer: FrameWriter,
+    link: Link,
+    peer: Identity,
+}
+
+/// The write half of a connection, which encodes and sends frames.
+struct FrameWriter {
+    stream: WriteHalf<Box<dyn ByteStream>>,
+    /// The last hello that this side sent.
+    hello: Hello,
+    frames: Vec<u8>,
+    /// Whether a write was started but not completed. The peer could not parse another frame after the partial one.
+    has_partial_frame: bool,
+}
+
+impl Connection {
+    /// Performs the handshake on an outbound stream for `channel`: sends a hello, then waits for the peer's.
+    pub(super) async fn dialled(
+        shared: &NetworkState,
+        stream: Box<dyn ByteStream>,
+        channel: Channel,
+    ) -> Result<Self, ConnectionEnd> {
+        let (mut reader, stream) = tokio::io::split(stream);
+        let mut writer = FrameWriter::new(stream, Hello::for_node(&shared.identity, channel));
+        let mut link = Link::new(&[channel], shared.limits.frame_bytes_max);
+        let hear = async {
+            writer.send_hello().await?;
+            read_hello(shared, &mut reader, &mut link).await
+        };
+        let heard = within(&shared.env, HELLO_TIMEOUT, hear).await.unwrap_or_else(|| Err(timeout_error()));
+        Self::finish_handshake(shared, reader, writer, link, heard.map(|(peer, _)| peer)).await
+    }
+
+    /// Performs the handshake on an inbound stream: waits for the peer's hello, then sends ours.
+    pub(super) async fn accepted(
+        shared: &NetworkState,
+        stream: Box<dyn ByteStream>,
+        channels: &[Channel],
+    ) -> Result<Self, ConnectionEnd> {
+        let (mut reader, stream) = tokio::io::split(stream);
+        // The channel is a placeholder. This hello is replaced, before it is sent, once the peer has chosen the
+        // channel.
+        let mut writer = FrameWriter::new(stream, Hello::for_node(&shared.identity, Channel::Raft));
+        let mut link = Link::new(channels, shared.limits.frame_bytes_max);
+        let hear = async {
+            let (peer, channel) = read_hello(shared, &mut reader, &mut link).await?;
+            writer.hello = Hello::for_node(&shared.identity, channel);
+            writer.send_hello().await?;
+            Ok(peer)
+        };
+        let heard = within(&shared.env, HELLO_TIMEOUT, hear).await.unwrap_or_else(|| Err(timeout_error()));
+        if let Err(end @ ConnectionEnd::Verdict(Some(peer), CloseReason::RejectPeer(link::LinkRefusal::Cluster { .. }))) =
+            &heard
+            && channels == [Channel::Member]
+            && lock(&shared.cluster_to_inspect).take_if(|cluster| *cluster == peer.cluster).is_some()
+        {
+            if within(&shared.env, INSPECT_TIMEOUT, inspect_foreign_peer(shared, &mut reader, &mut writer))
+                .await
+                .flatten()
+                .is_some()
+            {
+                shared.report(NetworkEvent::ForeignRaftMessage { peer: *peer }).await;
+            }
+            writer.send_refusal(shared, &mut reader, end).await;
+            // Do not report a refusal. The node reacts to one by requesting another inspection, so every connection
+            // from that cluster would be inspected.
+            return Err(ConnectionEnd::Broken("it is of another cluster".into()));
+        }
+        Self::finish_handshake(shared, reader, writer, link, heard).await
+    }
+
+    /// Builds the connection if the handshake succeeded. Otherwise sends this side's refusal, if any, and fails.
+    async fn finish_handshake(
+        shared: &NetworkState,
+        mut reader: ReadHalf<Box<dyn ByteStream>>,
+        writer: FrameWriter,
+        link: Link,
+        heard: Result<Identity, ConnectionEnd>,
+    ) -> Result<Self, ConnectionEnd> {
+        match heard {
+            Ok(peer) => Ok(Self { reader, writer, link, peer }),
+            Err(end) => {
+                writer.send_refusal(shared, &mut reader, &end).await;
+                Err(end)
+            }
+        }
+    }
+
+    /// Returns the peer's identity.
+    pub(super) fn peer(&self) -> Identity {
+        self.peer
+    }
+
+    /// Sends and receives envelopes until the connection closes or one side rejects the other. The two directions do
+    /// not block each other.
+    pub(super) async fn run(
+        self,
+        shared: &Arc<NetworkState>,
+        via: &ReplyPath,
+        outbox: &Outbox,
+        writes: &WriteTracker,
+    ) -> ConnectionEnd {
+        let Self { mut reader, mut writer, mut link, peer } = self;
+        let channel = writer.hello.channel;
+        let end = {
+            let mut reading = pin!(read(shared, &mut reader, &mut link, via, channel, writes));
+            let leaving = async {
+                if matches!(via, ReplyPath::Accepted(_)) && channel.carries_writes() {
+                    drain_on_shutdown(shared, writes, outbox).await;
+                }
+                pending().await
+            };
+            tokio::select! {
+                biased;
+                end = leaving => end,
+                // Poll the writer before the reader. The writer yields when the socket is full, whereas a busy reader
+                // could starve it. If the writer fails, keep reading briefly, since the peer may have sent the reason.
+                end = writer.run(shared, peer, outbox, writes) => {
+                    within(&shared.env, LINGER_TIMEOUT, reading).await.unwrap_or(end)
+                }
+                end = &mut reading => end,
+            }
+        };
+        if let ConnectionEnd::Verdict(_, left @ CloseReason::PeerShutdown(goodbye)) = &end {
+            let calls = writes.not_accepted(*goodbye);
+            probe!(Routing, !calls.is_empty(), "a node that stops has not taken a write that was sent to it");
+            shared.report(NetworkEvent::NotAccepted { calls }).await;
+            return ConnectionEnd::Broken(left.to_string());
+        }
+        writer.send_refusal(shared, &mut reader, &end).await;
+        end
+    }
+}
+
+/// Waits for the node to start shutting down, then stops accepting envelopes. After the last pending write has its
+/// response, or after a timeout, tells the writer to send the [goodbye frame](super::goodbye).
+async fn drain_on_shutdown(shared: &NetworkState, writes: &WriteTracker, outbox: &Outbox) {
+    shared.shutting_down.signal().raised().await;
+    writes.close();
+    let answered = async {
+        while !writes.all_responded() {
+            shared.env.sleep(DRAIN_POLL_INTERVAL).await;
+        }
+    };
+    within(&shared.env, DRAIN_TIMEOUT, answered).await;
+    outbox.request_close();
+}
+
+/// Reads until the peer's first hello arrives, and returns its identity and channel.
+async fn read_hello(
+    shared: &NetworkState,
+    reader: &mut ReadHalf<Box<dyn ByteStream>>,
+    link: &mut Link,
+) -> Result<(Identity, Channel), ConnectionEnd> {
+    loop {
+        match shared.next_event(link)? {
+            Some(LinkEvent::Hello(peer, channel)) => return Ok((peer, channel)),
+            Some(LinkEvent::Envelope(..)) => unreachable!("a link gives no envelope before the hello"),
+            None => fill_input(reader, link).await?,
+        }
+    }
+}
+
+/// Checks whether a foreign peer treats this node as a Prophet member. Sends a hello without a cluster id, so that the
+/// peer accepts it, and reads until a Prophet raft message arrives. No message is delivered to the node. Returns `None`
+/// if the connection closes first.
+async fn inspect_foreign_peer(
+    shared: &NetworkState,
+    reader: &mut ReadHalf<Box<dyn ByteStream>>,
+    writer: &mut FrameWriter,
+) -> Option<()> {
+    let ours = Identity { cluster: ClusterId::NONE, ..shared.identity.get() };
+    writer.hello = Hello::new(ours, Channel::Member);
+    writer.send_hello().await.ok()?;
+    let mut input = BytesMut::new();
+    loop {
+        match frame::take_frame(&mut input, shared.limits.frame_bytes_max).ok()? {
+            Some(Frame::Envelope(Envelope { body: Body::MemberRaft { .. }, .. })) => return Some(()),
+            Some(_) => {}
+            None if reader.read_buf(&mut input).await.ok()? == 0 => return None,
+            None => {}
+        }
+    }
+}
+
+/// Reads frames and reports them to the node until the connection closes.
+async fn read(
+    shared: &NetworkState,
+    reader: &mut ReadHalf<Box<dyn ByteStream>>,
+    link: &mut Link,
+    via: &ReplyPath,
+    channel: Channel,
+    writes: &WriteTracker,
+) -> ConnectionEnd {
+    loop {
+        let result = match shared.next_event(link) {
+            Ok(Some(LinkEvent::Envelope(sender, body))) => {
+                if writes.try_accept(sender.seq, &body) {
+                    shared.report(NetworkEvent::Message { channel, sender, via: via.clone(), body }).await;
+                }
+                Ok(())
+            }
+            Ok(Some(LinkEvent::Hello(peer, _))) => {
+                shared.report_contact(peer).await;
+                Ok(())
+            }
+            Ok(None) => fill_input(reader, link).await,
+            Err(end) => Err(end),
+        };
+        if let Err(end) = result {
+            return end;
+        }
+    }
+}
+
+async fn fill_input<S: tokio::io::AsyncRead + Unpin>(reader: &mut S, link: &mut Link) -> Result<(), ConnectionEnd> {
+    let input = link.input();
+    input.reserve(READ_BYTES);
+    match reader.read_buf(input).await? {
+        0 => Err(ConnectionEnd::Broken("the other side closed".into())),
+        _ => Ok(()),
+    }
+}
+
+impl NetworkState {
+    /// Decodes the next event of `link`, validating it against this node's current identity.
+    fn next_event(&self, link: &mut Link) -> Result<Option<LinkEvent>, ConnectionEnd> {
+        let event = link.next(&self.identity.get());
+        event.map_err(|verdict| ConnectionEnd::Verdict(link.claimed_identity(), verdict))
+    }
+}
+
+impl FrameWriter {
+    fn new(stream: WriteHalf<Box<dyn ByteStream>>, hello: Hello) -> Self {
+        Self { stream, hello, frames: Vec::new(), has_partial_frame: false }
+    }
+
+    async fn send_hello(&mut self) -> io::Result<()> {
+        link::put_hello(&mut self.frames, &self.hello);
+        self.write().await
+    }
+
+    /// Writes queued envelopes until the connection closes.
+    async fn run(
+        &mut self,
+        shared: &NetworkState,
+        peer: Identity,
+        outbox: &Outbox,
+        writes: &WriteTracker,
+    ) -> ConnectionEnd {
+        loop {
+            outbox.filled().await;
+            // Yield so that more messages can join the batch. Otherwise each forwarded request would cost a system call
+            // on both nodes.
+            shared.env.yield_now().await;
+            let bodies = outbox.take(WRITE_BYTES.get() as u64);
+            if bodies.is_empty() && outbox.is_close_requested() {
+                if let Some(goodbye) = writes.goodbye() {
+                    frame::put_goodbye(&mut self.frames, goodbye);
+                    let _ = self.write().await;
+                }
+                // The peer closes its side when it reads EOF, which in turn stops our reader.
+                let _ = self.stream.shutdown().await;
+                return ConnectionEnd::Broken("this side closed".into());
+            }
+            self.encode_envelopes(shared, peer, bodies, writes);
+            if let Err(error) = self.write().await {
+                return error.into();
+            }
+        }
+    }
+
+    /// Encodes `bodies` into the write buffer. A new hello precedes them if this node's cluster id, store id or
+    /// protocol number has changed.
+    fn encode_envelopes(&mut self, shared: &NetworkState, peer: Identity, bodies: Vec<Body>, writes: &WriteTracker) {
+        let hello = Hello::for_node(&shared.identity, self.hello.channel);
+        let ours = hello.identity;
+        let durable = shared.identity.durable();
+        if hello != self.hello {
+            self.hello = hello;
+            link::put_hello(&mut self.frames, &self.hello);
+        }
+        for body in bodies {
+            let envelope = shared.stamper.envelope(&ours, durable, peer.incarnation, body);
+            writes.record_sent(envelope.seq, &envelope.body);
+            link::put_envelope(&mut self.frames, &envelope);
+        }
+    }
+
+    async fn write(&mut self) -> io::Result<()> {
+        self.has_partial_frame = true;
+        self.stream.write_all(&self.frames).await?;
+        self.stream.flush().await?;
+        self.has_partial_frame = false;
+        self.frames.clear();
+        // Release the memory that a large frame needed.
+        self.frames.shrink_to(2 * WRITE_BYTES.get());
+        Ok(())
+    }
+
+    /// If this side rejected the peer, sends the reason and gives the peer time to read it before the connection
+    /// closes.
+    async fn send_refusal(
+        mut self,
+        shared: &NetworkState,
+        reader: &mut ReadHalf<Box<dyn ByteStream>>,
+        end: &ConnectionEnd,
+    ) {
+        let ConnectionEnd::Verdict(_, CloseReason::RejectPeer(refusal)) = end else { return };
+        if self.has_partial_frame {
+            return;
+        }
+        let farewell = async {
+            self.frames.clear();
+            link::put_refusal(&mut self.frames, &refusal.to_string());
+            self.write().await?;
+            self.stream.shutdown().await?;
+            tokio::io::copy(&mut reader.take(LINGER_BYTES_MAX), &mut tokio::io::sink()).await
+        };
+        if within(&shared.env, LINGER_TIMEOUT, farewell).await.is_none() {
+            log::debug!(%refusal, "the refused side does not close");
+        }
+    }
+}

@@ -1,0 +1,145 @@
+//! Outbound connections. One task runs for each channel and address that this node sends to.
+
+use std::{sync::Arc, time::Duration};
+
+use matrixkv_base::log;
+
+use super::{
+    CONNECT_TIMEOUT, NetworkState,
+    connection::{Connection, ConnectionEnd},
+    dropped,
+    goodbye::WriteTracker,
+    lock,
+    outbox::Outbox,
+};
+use crate::{
+    Backoff, Channel, NetworkEvent, ReplyPath,
+    failures::{DNS_TIMED_OUT, TIMED_OUT, describe_connect_error},
+    within,
+};
+
+/// The initial delay before reconnecting, which grows with each failure up to [`BACKOFF_MAX`].
+const BACKOFF_MIN: Duration = Duration::from_millis(20);
+const BACKOFF_MAX: Duration = Duration::from_secs(1);
+
+/// How long a disconnected peer may have nothing to send before its task and queue are removed.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// The task that maintains the outbound connection to one address on one channel.
+pub(super) struct Dialer {
+    pub(super) shared: Arc<NetworkState>,
+    pub(super) channel: Channel,
+    pub(super) address: String,
+    pub(super) outbox: Arc<Outbox>,
+}
+
+impl Dialer {
+    /// Connects whenever an envelope is queued, until the peer is removed for being idle. After losing a connection,
+    /// reconnects even with an empty queue, to find out whether the peer is still running.
+    pub(super) async fn run(self) {
+        let mut rng = self.shared.env.rng();
+        let mut backoff = Backoff::new(BACKOFF_MIN, BACKOFF_MAX);
+        let mut was_up = false;
+        while was_up || self.wait_for_envelope().await {
+            let backs_off = match self.connect().await {
+                Ok(connection) => {
+                    was_up = self.serve(connection).await;
+                    false
+                }
+                Err(end) => {
+                    // The first attempt after a lost connection is only a liveness check, so its failure does not
+                    // increase the backoff.
+                    let was_a_look = std::mem::take(&mut was_up);
+                    let is_gone = was_a_look && matches!(end, ConnectionEnd::Broken(_));
+                    if !was_a_look {
+                        self.record_failure(&end);
+                    }
+                    self.fail(end).await;
+                    if is_gone {
+                        let (channel, address) = (self.channel, self.address.clone());
+                        self.shared.report(NetworkEvent::PeerGone { channel, address }).await;
+                    }
+                    !was_a_look
+                }
+            };
+            let delay = if backs_off {
+                backoff.next_delay()
+            } else {
+                backoff.reset();
+                BACKOFF_MIN
+            };
+            self.shared.env.sleep(rng.jitter(delay)).await;
+            self.outbox.open();
+        }
+    }
+
+    /// Waits for an envelope to be queued and returns true. Returns false if the peer was removed for being idle.
+    async fn wait_for_envelope(&self) -> bool {
+        loop {
+            if within(&self.shared.env, IDLE_TIMEOUT, self.outbox.filled()).await.is_some() {
+                return true;
+            }
+            if self.remove_if_idle() {
+                return false;
+            }
+        }
+    }
+
+    /// Closes the queue and removes this peer from the transport. Returns false, and does neither, if an envelope has
+    /// been queued in the meantime.
+    fn remove_if_idle(&self) -> bool {
+        let mut dialled = lock(&self.shared.dialled);
+        if !self.outbox.close_if_empty() {
+            return false;
+        }
+        dialled.get_mut(&self.channel).and_then(|peers| peers.remove(&self.address));
+        true
+    }
+
+    async fn connect(&self) -> Result<Connection, ConnectionEnd> {
+        let connect = within(&self.shared.env, CONNECT_TIMEOUT, self.shared.env.connect(&self.address));
+        let too_slow = || if self.shared.env.network().is_resolving(&self.address) { DNS_TIMED_OUT } else { TIMED_OUT };
+        let stream = connect.await.ok_or_else(|| ConnectionEnd::Broken(too_slow().into()))?;
+        let stream = stream.map_err(|error| ConnectionEnd::Broken(describe_connect_error(&self.address, &error)))?;
+        Connection::dialled(&self.shared, stream, self.channel).await
+    }
+
+    fn record_failure(&self, end: &ConnectionEnd) {
+        let why = match end {
+            ConnectionEnd::Verdict(_, verdict) => self.shared.explain(verdict),
+            ConnectionEnd::Broken(why) => why.clone(),
+        };
+        lock(&self.shared.failures).record_failure(self.shared.env.now(), self.channel, &self.address, why);
+    }
+
+    /// Runs the connection until it closes. Returns true if it was lost, and false if this node closed it deliberately.
+    async fn serve(&self, connection: Connection) -> bool {
+        let (channel, address) = (self.channel, self.address.clone());
+        let peer = connection.peer();
+        lock(&self.shared.failures).record_connected(channel, &address, peer.node);
+        self.shared.report(NetworkEvent::PeerUp { channel, address: address.clone(), peer }).await;
+        self.shared.report_contact(peer).await;
+        let via = ReplyPath::Dialled { channel, address: address.clone() };
+        let writes = WriteTracker::default();
+        let end = connection.run(&self.shared, &via, &self.outbox, &writes).await;
+        let has_broken = !self.outbox.is_close_requested();
+        self.fail(end).await;
+        self.shared.report(NetworkEvent::PeerLost { channel, address, writes: writes.sent() }).await;
+        has_broken
+    }
+
+    /// Closes the queue, and reports the unsent requests and any refusal.
+    async fn fail(&self, end: ConnectionEnd) {
+        for event in self.outbox.close().into_iter().filter_map(|body| dropped(self.channel, &self.address, body)) {
+            self.shared.report(event).await;
+        }
+        match end {
+            ConnectionEnd::Verdict(peer, verdict) => {
+                self.shared.report_refused(peer, &self.address, &[], &verdict).await
+            }
+            ConnectionEnd::Broken(why) => {
+                log::debug!(channel = ?self.channel, address = self.address, why, "not connected");
+            }
+        }
+    }
+}

@@ -1,0 +1,103 @@
+//! Graceful shutdown of a request connection. A write that is in flight when its connection closes has an unknown
+//! outcome. To avoid that, a stopping node accepts no more envelopes, responds to the writes that it has accepted, and
+//! sends the sequence number of the last accepted envelope. The peer then knows that its later requests had no effect,
+//! and can retry them elsewhere.
+
+use std::{
+    collections::{BTreeSet, VecDeque},
+    sync::Mutex,
+};
+
+use matrixkv_base::{
+    types::CallId,
+    wire::{Body, Goodbye, Request},
+};
+
+use super::lock;
+use crate::SentWrites;
+
+/// The maximum number of writes that each end of a connection tracks. The outcome of an older write stays unknown.
+const WRITES_MAX: usize = 4096;
+
+/// Tracks the write requests sent and received on one connection.
+#[derive(Default)]
+pub(super) struct WriteTracker(Mutex<WriteTrackerState>);
+
+#[derive(Default)]
+struct WriteTrackerState {
+    /// The most recent writes that this side has sent, as envelope sequence number and call id.
+    sent: VecDeque<(u64, CallId)>,
+    /// The highest call id that was evicted from `sent`.
+    evicted_max: CallId,
+    /// The writes that this side has accepted but not yet responded to.
+    pending: BTreeSet<CallId>,
+    /// The sequence number of the last accepted envelope.
+    last_accepted_seq: u64,
+    is_closed: bool,
+}
+
+/// Returns the call id if `body` is a write request, which its caller cannot safely retry.
+fn write_call_id(body: &Body) -> Option<CallId> {
+    let Body::Request { call, request } = body else { return None };
+    request.is_write().then_some(*call)
+}
+
+impl WriteTracker {
+    /// Records that this side is sending `body` in the envelope with sequence number `seq`.
+    pub fn record_sent(&self, seq: u64, body: &Body) {
+        if let Body::Response { call, .. } = body {
+            lock(&self.0).pending.remove(call);
+        } else if let Some(call) = write_call_id(body) {
+            let WriteTrackerState { sent, evicted_max, .. } = &mut *lock(&self.0);
+            if sent.len() == WRITES_MAX
+                && let Some((_, oldest)) = sent.pop_front()
+            {
+                *evicted_max = oldest.max(*evicted_max);
+            }
+            sent.push_back((seq, call));
+        }
+    }
+
+    /// Records the arrival of `body` in the envelope with sequence number `seq`. Returns whether to deliver it to the
+    /// node.
+    pub fn try_accept(&self, seq: u64, body: &Body) -> bool {
+        let mut state = lock(&self.0);
+        if state.is_closed {
+            // Keep accepting pings. A peer abandons its pending writes if this node stops responding to them.
+            return matches!(body, Body::Request { request: Request::Ping, .. });
+        }
+        state.last_accepted_seq = seq;
+        state.pending.extend(write_call_id(body));
+        if state.pending.len() > WRITES_MAX {
+            state.pending.pop_first();
+        }
+        true
+    }
+
+    /// Stops accepting envelopes, except pings.
+    pub fn close(&self) {
+        lock(&self.0).is_closed = true;
+    }
+
+    pub fn all_responded(&self) -> bool {
+        lock(&self.0).pending.is_empty()
+    }
+
+    /// Returns the goodbye frame, which tells the peer the last envelope that was accepted, or `None` if
+    /// [`Self::close`] has not been called.
+    pub fn goodbye(&self) -> Option<Goodbye> {
+        let state = lock(&self.0);
+        state.is_closed.then_some(Goodbye { last_accepted_seq: state.last_accepted_seq })
+    }
+
+    /// Returns the writes that this side has sent.
+    pub fn sent(&self) -> SentWrites {
+        let state = lock(&self.0);
+        SentWrites { recent: state.sent.iter().map(|(_, call)| *call).collect(), evicted_max: state.evicted_max }
+    }
+
+    /// Returns the call ids of the sent writes that the peer did not accept, according to its goodbye.
+    pub fn not_accepted(&self, Goodbye { last_accepted_seq }: Goodbye) -> Vec<CallId> {
+        lock(&self.0).sent.iter().filter(|(seq, _)| *seq > last_accepted_seq).map(|(_, call)| *call).collect()
+    }
+}

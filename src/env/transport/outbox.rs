@@ -1,0 +1,222 @@
+//! The send queue of a connection, bounded by message count and bytes. It has many producers and one consumer.
+
+use std::{
+    collections::VecDeque,
+    mem,
+    sync::{Mutex, MutexGuard},
+};
+
+use matrixkv_base::{invariant::invariant, types::CallId, wire::Body};
+use tokio::sync::Notify;
+
+use crate::{
+    NetworkLimits,
+    link::{ENVELOPE_OVERHEAD_BYTES_MAX, body_bytes},
+};
+
+/// A bounded queue of messages to send on one connection. While closed, it rejects all messages.
+#[derive(Debug)]
+pub(super) struct Outbox {
+    limits: NetworkLimits,
+    state: Mutex<OutboxState>,
+    filled: Notify,
+}
+
+#[derive(Debug, Default)]
+struct OutboxState {
+    /// The queued messages, each with its encoded size in bytes.
+    bodies: VecDeque<(u64, Body)>,
+    bytes: u64,
+    closed: bool,
+    /// Whether the writer should close the connection once the queue is empty.
+    is_close_requested: bool,
+}
+
+impl Outbox {
+    pub(super) fn new(limits: NetworkLimits) -> Self {
+        Self { limits, state: Mutex::default(), filled: Notify::new() }
+    }
+
+    /// Queues `body`. Returns it instead if the queue is full or closed, or if it exceeds the frame size limit. An
+    /// empty queue accepts a body above its byte limit, so that a large message can still be sent.
+    #[must_use]
+    pub(super) fn push(&self, body: Body) -> Option<Body> {
+        let bytes = body_bytes(&body);
+        if bytes + ENVELOPE_OVERHEAD_BYTES_MAX > self.limits.frame_bytes_max {
+            return Some(body);
+        }
+        let mut waiting = self.lock();
+        if waiting.closed || !waiting.has_capacity(bytes, &self.limits) {
+            return Some(body);
+        }
+        waiting.bytes += bytes;
+        waiting.bodies.push_back((bytes, body));
+        drop(waiting);
+        self.filled.notify_one();
+        None
+    }
+
+    /// Resolves when a message is queued or [`Self::request_close`] has been called. Only one task may wait at a time.
+    pub(super) async fn filled(&self) {
+        while self.is_idle() {
+            self.filled.notified().await;
+        }
+    }
+
+    fn is_idle(&self) -> bool {
+        let waiting = self.lock();
+        waiting.bodies.is_empty() && !waiting.is_close_requested
+    }
+
+    /// Asks the writer to close its connection once the queue is empty.
+    pub(super) fn request_close(&self) {
+        self.lock().is_close_requested = true;
+        self.filled.notify_one();
+    }
+
+    /// Returns whether [`Self::request_close`] was called since the queue was last closed.
+    pub(super) fn is_close_requested(&self) -> bool {
+        self.lock().is_close_requested
+    }
+
+    /// Dequeues messages until their total size reaches `bytes_max` or the queue is empty.
+    pub(super) fn take(&self, bytes_max: u64) -> Vec<Body> {
+        let mut waiting = self.lock();
+        let mut taken = Vec::new();
+        let mut bytes = 0;
+        while bytes < bytes_max {
+            let Some((size, body)) = waiting.bodies.pop_front() else { break };
+            bytes += size;
+            taken.push(body);
+        }
+        waiting.bytes -= bytes;
+        invariant!(waiting.bytes == 0 || !waiting.bodies.is_empty(), "an empty outbox counts {} bytes", waiting.bytes);
+        taken
+    }
+
+    /// Removes the request `call` from the queue. Returns true if it was queued.
+    pub(super) fn withdraw(&self, call: CallId) -> bool {
+        let mut waiting = self.lock();
+        let Some(at) = waiting.bodies.iter().position(|(_, body)| body.is_request(call)) else { return false };
+        let (bytes, _) = waiting.bodies.remove(at).expect("found just now");
+        waiting.bytes -= bytes;
+        true
+    }
+
+    /// Closes the queue and returns the unsent messages.
+    pub(super) fn close(&self) -> Vec<Body> {
+        let waiting = mem::replace(&mut *self.lock(), OutboxState { closed: true, ..OutboxState::default() });
+        waiting.bodies.into_iter().map(|(_, body)| body).collect()
+    }
+
+    /// Closes the queue if it is empty. Returns whether it is closed.
+    pub(super) fn close_if_empty(&self) -> bool {
+        let mut waiting = self.lock();
+        waiting.closed |= waiting.bodies.is_empty();
+        waiting.closed
+    }
+
+    /// Reopens a closed queue.
+    pub(super) fn open(&self) {
+        self.lock().closed = false;
+    }
+
+    fn lock(&self) -> MutexGuard<'_, OutboxState> {
+        self.state.lock().expect("no holder panics")
+    }
+}
+
+impl OutboxState {
+    fn has_capacity(&self, bytes: u64, limits: &NetworkLimits) -> bool {
+        self.bodies.is_empty()
+            || (self.bodies.len() < limits.queue_messages_max && self.bytes + bytes <= limits.queue_bytes_max)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use matrixkv_base::wire::Request;
+
+    use super::*;
+
+    fn outbox() -> Outbox {
+        Outbox::new(NetworkLimits {
+            queue_messages_max: 3,
+            queue_bytes_max: 1000,
+            frame_bytes_max: 5000,
+            events_max: 1,
+            connections_max: 1,
+        })
+    }
+
+    fn body(call: u64) -> Body {
+        Body::Request { call: CallId(call), request: Request::Routes }
+    }
+
+    fn big(bytes: usize) -> Body {
+        let message = vec![0; bytes].into();
+        let peer = matrixkv_base::types::Peer {
+            replica: Default::default(),
+            store: Default::default(),
+            role: matrixkv_base::types::PeerRole::Voter,
+        };
+        let (shard, epoch) = (Default::default(), Default::default());
+        Body::Raft(matrixkv_base::wire::RaftMessage {
+            shard,
+            from: peer,
+            to: peer,
+            epoch,
+            range: None,
+            quiesce_index: None,
+            message,
+        })
+    }
+
+    #[test]
+    fn queue_is_bounded_by_count() {
+        let outbox = outbox();
+        assert!((0..3).all(|call| outbox.push(body(call)).is_none()));
+        assert_eq!(outbox.push(body(3)), Some(body(3)));
+        assert_eq!(outbox.take(u64::MAX), [body(0), body(1), body(2)]);
+        assert!(outbox.push(body(4)).is_none());
+    }
+
+    #[test]
+    fn byte_limit_applies_except_to_the_first_message() {
+        let outbox = outbox();
+        assert!(outbox.push(big(4000)).is_none());
+        assert!(outbox.push(body(1)).is_some());
+        assert_eq!(outbox.take(1).len(), 1);
+        assert!(outbox.push(big(500)).is_none());
+        assert!(outbox.push(big(500)).is_some());
+        assert!(outbox.push(big(300)).is_none());
+    }
+
+    #[test]
+    fn oversized_message_is_rejected() {
+        assert!(outbox().push(big(4990)).is_some());
+    }
+
+    #[test]
+    fn a_withdrawn_request_is_not_sent() {
+        let outbox = outbox();
+        assert!((0..3).all(|call| outbox.push(body(call)).is_none()));
+        assert!(outbox.withdraw(CallId(1)));
+        assert!(!outbox.withdraw(CallId(1)));
+        assert!(outbox.push(body(3)).is_none(), "its place is free");
+        assert_eq!(outbox.take(u64::MAX), [body(0), body(2), body(3)]);
+        assert!(!outbox.withdraw(CallId(0)), "it has left");
+        assert_eq!(outbox.lock().bytes, 0);
+    }
+
+    #[test]
+    fn closed_queue_rejects_messages() {
+        let outbox = outbox();
+        assert_eq!(outbox.push(body(1)), None);
+        assert_eq!(outbox.close(), [body(1)]);
+        assert!(outbox.push(body(2)).is_some());
+        outbox.open();
+        assert!(outbox.push(body(3)).is_none());
+        assert_eq!(outbox.take(u64::MAX), [body(3)]);
+    }
+}

@@ -1,0 +1,289 @@
+//! Authenticates and authorizes clients. Every node caches the cluster's users, so that requests do not wait for
+//! Prophet.
+//!
+//! While the cluster has no users, any client that can reach the node has full access, unless connections are encrypted
+//! but clients present no certificate. A node whose secret contains the first administrator's token serves no client
+//! until Prophet has added that user.
+
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, RwLock, RwLockReadGuard},
+    time::Duration,
+};
+
+use matrixkv_base::{
+    config::SecurityConfig,
+    probe::probe,
+    types::{KeyRange, Role, User},
+    wire::Op,
+};
+use matrixkv_client::token_hash;
+use tokio::sync::Notify;
+
+use crate::{
+    error::{Cause, Error},
+    status::NodeStatus,
+};
+
+const STARTUP_ADVICE: &str = "If this lasts, ask another node, and read the log of this one";
+const NO_FIRST_ADMIN: &str = "it waits until Prophet has added the first administrator";
+
+/// A node's cache of the cluster's users, which authenticates its clients.
+pub struct AccessControl {
+    /// Whether token authentication is enabled.
+    requires_tokens: bool,
+    /// Whether every client has full access while the cluster has no users.
+    is_open_without_users: bool,
+    /// Whether the node's configured cluster secret contains the first administrator's token. Prophet will then add
+    /// that user, so an empty user list is only temporary.
+    expects_admin: bool,
+    /// The cluster's users. `None` until the node has learned them.
+    known: RwLock<Option<Arc<UserIndex>>>,
+    /// The node's status, which explains why the users are not known yet.
+    status: Arc<NodeStatus>,
+    /// Returns the time since the Unix epoch, against which rotated tokens expire.
+    clock: Box<dyn Fn() -> Duration + Send + Sync>,
+    /// Notified when the cached user list may be out of date.
+    pub users_stale: Notify,
+}
+
+/// The cluster's users, indexed by name and by token.
+struct UserIndex {
+    by_name: BTreeMap<String, Arc<User>>,
+    /// Users by token hash. The entry of a rotated token also holds its expiry time.
+    by_token: BTreeMap<[u8; 32], (Arc<User>, Option<Duration>)>,
+}
+
+/// The sender of a request, as the result of authentication.
+#[derive(Clone, Debug)]
+pub enum Caller {
+    /// Any client of a node that requires no token. Has full access.
+    Anonymous,
+    /// The node cannot authenticate clients yet, for the given reason: it does not know the users, or is waiting for
+    /// the first administrator.
+    NotReady(Arc<str>),
+    /// A client without a valid token, and the reason for rejecting it.
+    Unauthenticated(&'static str),
+    /// An authenticated user.
+    User(Arc<User>),
+}
+
+/// The credentials that a client presents.
+#[derive(Clone)]
+pub struct Token {
+    /// SHA-256 of the secret. `None` if a client certificate authenticates the name instead.
+    hash: Option<[u8; 32]>,
+    /// The user name, if the client sent one.
+    name: Option<String>,
+}
+
+impl Token {
+    /// Creates credentials from the token `secret` and an optional user name.
+    pub fn new(secret: &[u8], name: Option<String>) -> Token {
+        Token { hash: Some(token_hash(secret)), name }
+    }
+
+    /// Creates credentials for the user named in a verified client certificate.
+    pub fn from_certificate(name: String) -> Token {
+        Token { hash: None, name: Some(name) }
+    }
+
+    /// Returns whether the name that the client sent, if any, matches `user`. `default` matches everyone, because Redis
+    /// clients send it when they have only a password.
+    fn matches_user(&self, user: &User) -> bool {
+        self.name.as_ref().is_none_or(|name| name == "default" || *name == user.name)
+    }
+}
+
+impl AccessControl {
+    /// Creates the user cache. `users` is the list that the node last knew, if any.
+    pub fn new(config: &SecurityConfig, users: Option<Vec<User>>) -> AccessControl {
+        let expects_admin = config.first_admin.is_some() && config.token_auth;
+        AccessControl {
+            requires_tokens: config.token_auth,
+            is_open_without_users: !config.has_tls()
+                || config.client_cert_auth
+                || config.insecure
+                || !config.token_auth,
+            expects_admin,
+            known: RwLock::new(users.map(|users| Arc::new(UserIndex::new(users)))),
+            status: Arc::default(),
+            clock: Box::new(|| Duration::MAX),
+            users_stale: Notify::new(),
+        }
+    }
+
+    /// Attaches the node's status and its wall clock.
+    pub(crate) fn with_node(
+        self,
+        status: Arc<NodeStatus>,
+        clock: impl Fn() -> Duration + Send + Sync + 'static,
+    ) -> AccessControl {
+        AccessControl { status, clock: Box::new(clock), ..self }
+    }
+
+    /// Returns why the node has not joined its cluster yet, or `None` once it knows the users.
+    pub fn why_not_joined(&self) -> Option<Arc<str>> {
+        self.known().is_none().then(|| self.status.why_not_joined())
+    }
+
+    /// Returns the reason for rejecting clients if the node has joined its cluster but the first administrator does not
+    /// exist yet.
+    pub(crate) fn missing_admin(&self) -> Option<&'static str> {
+        let is_empty = || self.known().as_ref().is_some_and(|users| users.by_name.is_empty());
+        (self.expects_admin && is_empty()).then_some(NO_FIRST_ADMIN)
+    }
+
+    /// Returns whether this node knows of at least one user.
+    pub(crate) fn has_users(&self) -> bool {
+        self.known().as_ref().is_some_and(|users| !users.by_name.is_empty())
+    }
+
+    /// Replaces the cached users with the cluster's current list.
+    pub fn set_users(&self, users: Vec<User>) {
+        *self.known.write().expect("no holder panics") = Some(Arc::new(UserIndex::new(users)));
+    }
+
+    /// Returns all users, or `None` if this node has not received the list yet.
+    pub fn users(&self) -> Option<Vec<User>> {
+        Some(self.known().as_ref()?.by_name.values().map(|user| User::clone(user)).collect())
+    }
+
+    fn known(&self) -> RwLockReadGuard<'_, Option<Arc<UserIndex>>> {
+        self.known.read().expect("no holder panics")
+    }
+
+    /// Authenticates a request by its token. Every caller is anonymous if token authentication is disabled.
+    pub fn caller(&self, token: Option<&Token>) -> Caller {
+        if self.requires_tokens { self.identify(token) } else { Caller::Anonymous }
+    }
+
+    /// Authenticates a request by its token, even if token authentication is disabled on this node.
+    pub(crate) fn identify(&self, token: Option<&Token>) -> Caller {
+        let known = self.known();
+        let Some(users) = &*known else { return Caller::NotReady(self.status.why_not_joined()) };
+        if users.by_name.is_empty() && self.expects_admin {
+            return Caller::NotReady(NO_FIRST_ADMIN.into());
+        }
+        if users.by_name.is_empty() && self.is_open_without_users {
+            return Caller::Anonymous;
+        }
+        let Some(token) = token else { return Caller::Unauthenticated("a user's token is needed") };
+        let found = match &token.hash {
+            Some(hash) => {
+                users.by_token.get(hash).filter(|(user, _)| token.matches_user(user)).map(|(user, end)| (user, *end))
+            }
+            None => token.name.as_ref().and_then(|name| users.by_name.get(name)).map(|user| (user, None)),
+        };
+        match found {
+            None => Caller::Unauthenticated("no user has this token"),
+            Some((_, Some(end))) if (self.clock)() >= end => {
+                probe!(Users, "an old token has ended");
+                Caller::Unauthenticated("this token was rotated, and its time is over")
+            }
+            Some((user, end)) => {
+                probe!(Users, end.is_some(), "an old token is still valid");
+                Caller::User(user.clone())
+            }
+        }
+    }
+}
+
+impl UserIndex {
+    fn new(all: Vec<User>) -> UserIndex {
+        let mut users = UserIndex { by_name: BTreeMap::new(), by_token: BTreeMap::new() };
+        for user in all.into_iter().map(Arc::new) {
+            users.by_token.extend(user.old_tokens.iter().map(|old| (old.hash, (user.clone(), Some(old.expires_at)))));
+            users.by_token.insert(user.token_hash, (user.clone(), None));
+            users.by_name.insert(user.name.clone(), user);
+        }
+        users
+    }
+}
+
+impl Caller {
+    /// Returns the caller's name for logs and error messages.
+    pub fn name(&self) -> &str {
+        match self {
+            Caller::Anonymous => "",
+            Caller::NotReady(_) => "unknown",
+            Caller::Unauthenticated(_) => "a stranger",
+            Caller::User(user) => &user.name,
+        }
+    }
+
+    /// Returns an error unless the caller has `role`.
+    pub fn require_role(&self, role: Role) -> Result<(), Error> {
+        self.check(|user| user.has_role(role), || format!("this needs the role {role:?}").to_lowercase())
+    }
+
+    /// Returns an error unless the caller may take a backup.
+    pub fn require_backup_access(&self) -> Result<(), Error> {
+        self.check(User::may_read_all, || "this needs the role admin, or the right to back up".into())
+    }
+
+    /// Returns an error unless the caller may execute `op`.
+    pub fn require_op_access(&self, op: &Op) -> Result<(), Error> {
+        match op {
+            // These operations can also affect other users' keys.
+            Op::Split { .. } | Op::Export { .. } | Op::Scan { .. } | Op::Txn(_) | Op::Range(_) => {
+                self.require_role(Role::Admin)
+            }
+            Op::Read(_) | Op::Write(_) => self.require_key_access(op.key(), op.is_read()),
+        }
+    }
+
+    /// Returns an error unless the caller may read `key` (if `is_read`) or write it (otherwise).
+    pub fn require_key_access(&self, key: &[u8], is_read: bool) -> Result<(), Error> {
+        match is_read {
+            true => self.check(|user| user.may_read(key), || "this key may not be read".into()),
+            false => self.check(|user| user.may_write(key), || "this key may not be written".into()),
+        }
+    }
+
+    /// Returns whether the caller is a user without write access to any key.
+    pub fn is_read_only(&self) -> bool {
+        matches!(self, Caller::User(user) if user.role != Role::Admin && !user.grants.iter().any(|grant| grant.may_write))
+    }
+
+    /// Returns an error unless the caller may write at least one key.
+    pub fn require_write_access(&self) -> Result<(), Error> {
+        self.check(|_| !self.is_read_only(), || "no key may be written".into())
+    }
+
+    /// Returns this caller with its read-only permissions removed. Fails if it may not write any key.
+    pub fn restrict_to_writable(&self) -> Result<Caller, Error> {
+        self.require_write_access()?;
+        let Some(mut user) = self.user()?.cloned() else { return Ok(self.clone()) };
+        user.grants.retain(|grant| grant.may_write);
+        user.may_back_up = false;
+        Ok(Caller::User(Arc::new(user)))
+    }
+
+    /// Returns the parts of `range` that the caller may read, in ascending order.
+    pub(crate) fn readable(&self, range: KeyRange) -> Result<Vec<KeyRange>, Error> {
+        Ok(self.user()?.map_or_else(|| vec![range.clone()], |user| user.readable_ranges(&range)))
+    }
+
+    fn check(&self, allows: impl FnOnce(&User) -> bool, why: impl FnOnce() -> String) -> Result<(), Error> {
+        match self.user()? {
+            Some(user) if !allows(user) => {
+                probe!(Users, "a user is denied a request");
+                Err(Error::denied(format!("{}, by the user {:?}", why(), user.name)))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Returns the authenticated user, or `None` for an anonymous caller with full access. Fails for all other callers.
+    fn user(&self) -> Result<Option<&User>, Error> {
+        match self {
+            Caller::Anonymous => Ok(None),
+            Caller::NotReady(why) => {
+                Err(Error::new(Cause::Starting, format!("this node is starting: {why}. {STARTUP_ADVICE}")))
+            }
+            Caller::Unauthenticated(why) => Err(Error::new(Cause::Unauthenticated, *why)),
+            Caller::User(user) => Ok(Some(user)),
+        }
+    }
+}

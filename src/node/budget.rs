@@ -1,0 +1,155 @@
+//! The pools of memory and permits that a node's clients share. Each pool has its own limit, so that clients that
+//! exhaust one do not affect the others.
+
+use std::sync::Arc;
+
+use matrixkv_base::{config::Limits, gauge::gauge, invariant::invariant};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+
+use crate::error::{Cause, Error};
+
+/// Responses smaller than this many bytes are not charged to a memory pool, since their connection already takes more
+/// memory. Requests up to this size may also use the extra pool for short requests.
+pub const CHARGED_BYTES_MIN: u64 = 4 << 10;
+/// Maximum size of one page of a scan or an export, in bytes.
+pub const PAGE_BYTES_MAX: u32 = matrixkv_client::api::export::BYTES_MAX;
+/// The extra pool for short requests is the size of the request pool divided by this.
+const SHORT_REQUEST_POOL_DIVISOR: usize = 16;
+/// Maximum number of open web consoles. Each one queries the whole cluster every second.
+const CONSOLES_MAX: usize = 64;
+/// A node's resource pools for client requests. Watches have separate pools.
+pub struct Budget {
+    /// Bytes of request bodies, held until the requests are in the raft log.
+    pub requests: Pool,
+    /// Extra bytes for short requests, used when large ones have exhausted `requests`.
+    pub short_requests: Pool,
+    /// Bytes of responses, held until their clients have read them.
+    pub responses: Pool,
+    /// Bytes that are queued until the client has read earlier responses: Redis pipelines and etcd watch events.
+    pub pipelines: Pool,
+    /// Bytes of monitoring responses, such as `/status`. A separate pool, so that slow readers of values cannot starve
+    /// monitoring.
+    pub status_responses: Pool,
+    /// One permit for each scan or export page whose rows are being read.
+    pub pages: Pool,
+    /// One permit for each open event stream of the web console.
+    pub consoles: Pool,
+}
+
+impl Budget {
+    pub(crate) fn new(limits: &Limits) -> Budget {
+        let bodies = limits.bodies_bytes_max();
+        Budget {
+            requests: Pool::new("bytes of requests", bodies),
+            short_requests: Pool::new("bytes of short requests", bodies / SHORT_REQUEST_POOL_DIVISOR),
+            responses: Pool::new("bytes of answers", bodies),
+            pipelines: Pool::new("bytes of pipelines", limits.pipelines_bytes_max()),
+            status_responses: Pool::new("bytes of views", bodies / 2),
+            pages: Pool::new("pages of scans", (bodies / PAGE_BYTES_MAX as usize).max(1)),
+            consoles: Pool::new("consoles", CONSOLES_MAX),
+        }
+    }
+}
+
+/// A fixed number of bytes or permits. Clones share the same pool.
+#[derive(Clone)]
+pub struct Pool {
+    free: Arc<Semaphore>,
+    size: usize,
+}
+
+/// Bytes or permits reserved from a [`Pool`]. Dropping the reservation releases them.
+#[derive(Default)]
+pub struct Reservation(Option<OwnedSemaphorePermit>);
+
+/// The error when a pool has too little free capacity.
+#[derive(Debug, thiserror::Error)]
+#[error("the node has no memory for more requests now (limits.memory-max)")]
+pub struct PoolExhausted;
+
+impl From<PoolExhausted> for Error {
+    fn from(full: PoolExhausted) -> Error {
+        Error::new(Cause::NoMemory, full.to_string())
+    }
+}
+
+/// Creates a semaphore, and registers a leak check that all its permits are free when the node is idle.
+pub fn semaphore(name: &'static str, permits: usize) -> Arc<Semaphore> {
+    let semaphore = Arc::new(Semaphore::new(permits));
+    gauge(name, &semaphore, move |semaphore| semaphore.available_permits().abs_diff(permits));
+    semaphore
+}
+
+impl Pool {
+    /// Creates a pool with `size` units. `name` describes the resource in leak reports.
+    pub fn new(name: &'static str, size: usize) -> Pool {
+        // tokio counts the permits of one acquisition in 32 bits.
+        let size = size.min(u32::MAX as usize);
+        Pool { free: semaphore(name, size), size }
+    }
+
+    /// Returns the number of units that the pool has in total.
+    pub fn size(&self) -> usize {
+        self.size
+    }
+
+    /// Returns whether all units are reserved.
+    pub fn is_exhausted(&self) -> bool {
+        self.free.available_permits() == 0
+    }
+
+    /// Returns whether half of the pool would stay free after taking `count`. Reservations that are only an
+    /// optimization check this first.
+    pub fn leaves_half_free(&self, count: usize) -> bool {
+        self.free.available_permits() >= count + self.size / 2
+    }
+
+    /// Returns whether a quarter of the pool would stay free after taking `count`, or the pool is entirely unused.
+    pub fn leaves_quarter_free(&self, count: usize) -> bool {
+        self.free.available_permits() >= self.size.min(count + self.size / 4)
+    }
+
+    /// Reserves `count` units without waiting.
+    pub fn try_reserve(&self, count: usize) -> Result<Reservation, PoolExhausted> {
+        let count = u32::try_from(count).map_err(|_| PoolExhausted)?;
+        self.free
+            .clone()
+            .try_acquire_many_owned(count)
+            .map(|permit| Reservation(Some(permit)))
+            .map_err(|_| PoolExhausted)
+    }
+
+    /// Reserves `count` units without waiting, capped at the pool's size. An oversized request thus succeeds if the
+    /// pool is unused.
+    pub fn try_reserve_capped(&self, count: usize) -> Result<Reservation, PoolExhausted> {
+        self.try_reserve(count.min(self.size))
+    }
+
+    /// Waits until `count` units are free and reserves them. `count` is capped at the pool's size.
+    pub async fn reserve(&self, count: usize) -> Reservation {
+        let permit = self.free.clone().acquire_many_owned(count.min(self.size) as u32);
+        Reservation(Some(permit.await.expect("the semaphore is never closed")))
+    }
+
+    /// Grows or shrinks `share` to `count` units, capped at the pool's size. On error, `share` is unchanged.
+    pub fn resize(&self, share: &mut Reservation, count: usize) -> Result<(), PoolExhausted> {
+        let (before, after) = (share.size(), count.min(self.size));
+        if after > before {
+            match (&mut share.0, self.try_reserve(after - before)?.0) {
+                (Some(permit), Some(more)) => permit.merge(more),
+                (permit, more) => *permit = more,
+            }
+        } else if after < before {
+            share.0 = share.0.take().and_then(|mut permit| permit.split(after));
+        }
+        invariant!(share.size() == after, "a share of {before} is resized to {}, and not to {after}", share.size());
+        Ok(())
+    }
+}
+
+impl Reservation {
+    /// Returns the number of reserved units.
+    pub fn size(&self) -> usize {
+        self.0.as_ref().map_or(0, OwnedSemaphorePermit::num_permits)
+    }
+}

@@ -1,0 +1,116 @@
+//! Queries the stores for the changes between two consistent snapshots, for a continuous backup.
+
+use bytes::Bytes;
+use matrixkv_base::{
+    probe::probe,
+    types::{Incarnation, KeyRange, Order, StoreId},
+    wire::{
+        ChangedKeys, ConsistentSnapshotId, ConsistentSnapshotPage, ConsistentSnapshotReply, ConsistentSnapshotStep,
+        ShardViewRevision, ShardViewTime,
+    },
+};
+
+use super::{ConsistentSnapshotCoordinator, STEP_TIMEOUT, expired_error};
+use crate::error::{Cause, Error};
+
+/// The revisions and locked keys of all shards in a consistent snapshot.
+pub struct ConsistentSnapshotRevisions {
+    /// The stores that hold the snapshot.
+    pub stores: Vec<(StoreId, Incarnation)>,
+    /// The revision and all locked keys of each shard, in key order. The shards cover the whole key space.
+    pub shard_views: Vec<ShardViewRevision>,
+    /// The times of the shards that have a timestamp.
+    pub times: Vec<ShardViewTime>,
+}
+
+impl ConsistentSnapshotCoordinator {
+    /// Returns the revisions and locked keys of all shards in a consistent snapshot. Every queried store starts to
+    /// retain the keys of its later changes, even if it holds no part of this snapshot.
+    pub async fn revisions(&self, snapshot: ConsistentSnapshotId) -> Result<ConsistentSnapshotRevisions, Error> {
+        self.router.require_registered()?;
+        let timeout = self.router.rpc().extend_timeout(STEP_TIMEOUT);
+        let replies = self
+            .call_stores(&self.router.store_addresses(), snapshot, ConsistentSnapshotStep::Revisions, timeout)
+            .await;
+        let have_all_responded =
+            replies.iter().all(|reply| !matches!(reply, None | Some(ConsistentSnapshotReply::RetryLater(_))));
+        let mut all = ConsistentSnapshotRevisions { stores: Vec::new(), shard_views: Vec::new(), times: Vec::new() };
+        for reply in replies {
+            let (store, incarnation, pieces, times) = match reply {
+                Some(ConsistentSnapshotReply::Revisions(store, incarnation, pieces)) => {
+                    (store, incarnation, pieces, Vec::new())
+                }
+                Some(ConsistentSnapshotReply::StampedRevisions(store, incarnation, pieces, times)) => {
+                    (store, incarnation, pieces, times)
+                }
+                _ => continue,
+            };
+            all.stores.push((store, incarnation));
+            all.shard_views.extend(pieces);
+            all.times.extend(times);
+        }
+        all.shard_views.sort_by(|one, other| one.range.start.cmp(&other.range.start));
+        // Remove duplicates, because two addresses may lead to the same store.
+        all.shard_views.dedup();
+        if !KeyRange::all()
+            .subtract(all.shard_views.iter().map(|shard_view| shard_view.range.clone()).collect())
+            .is_empty()
+        {
+            let silent = Error::new(Cause::Unavailable, "a store that has a part of the cut does not answer");
+            return Err(if have_all_responded { expired_error() } else { silent });
+        }
+        for shard_view in &mut all.shard_views {
+            while let Some(from) = shard_view.more_locks_from.take() {
+                let step = ConsistentSnapshotStep::LockedKeys(KeyRange {
+                    start: from.to_vec(),
+                    end: shard_view.range.end.clone(),
+                });
+                let ConsistentSnapshotReply::Page(page) = self.call_store_for_key(snapshot, &from, step).await? else {
+                    return Err(Error::unexpected_reply("a cut"));
+                };
+                probe!(Backups, !page.rows.is_empty(), "a continuous backup finds a lock in the view of its cut");
+                shard_view.locked.extend(page.rows.into_iter().map(|row| row.key));
+                shard_view.more_locks_from = page.next.filter(|next| shard_view.range.contains(next));
+            }
+        }
+        Ok(all)
+    }
+
+    /// Returns the first keys in `range` that changed between the revision `after` and a consistent snapshot. `range`
+    /// must lie within one shard view.
+    pub async fn changed_keys(
+        &self,
+        snapshot: ConsistentSnapshotId,
+        range: KeyRange,
+        after: u64,
+    ) -> Result<ChangedKeys, Error> {
+        self.router.require_registered()?;
+        match self
+            .call_store_for_key(snapshot, &range.start.clone(), ConsistentSnapshotStep::ChangedKeys { range, after })
+            .await?
+        {
+            ConsistentSnapshotReply::ChangedKeys(changed) => Ok(changed),
+            _ => Err(Error::unexpected_reply("a cut")),
+        }
+    }
+
+    /// Reads the rows of `keys` from one shard of a consistent snapshot, like [`Self::page`]. `keys` must be ascending
+    /// and not empty.
+    pub async fn rows(
+        &self,
+        snapshot: ConsistentSnapshotId,
+        keys: Vec<Bytes>,
+        bytes_max: u32,
+    ) -> Result<ConsistentSnapshotPage, Error> {
+        self.router.require_registered()?;
+        match self
+            .call_store_for_key(snapshot, &keys[0].clone(), ConsistentSnapshotStep::Rows { keys, bytes_max })
+            .await?
+        {
+            ConsistentSnapshotReply::Page(page) => {
+                self.resolve_locks(snapshot, page, Order::Ascending, bytes_max).await
+            }
+            _ => Err(Error::unexpected_reply("a cut")),
+        }
+    }
+}

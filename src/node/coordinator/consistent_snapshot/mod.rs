@@ -1,0 +1,379 @@
+//! Takes consistent snapshots and reads their pages. The coordinating node holds no essential state: any node can query
+//! the stores for their shard views, which are the snapshot's parts for the individual shards.
+//!
+//! Invariants:
+//! - a snapshot uses only stores whose write pauses all began before the first of them ended (check T);
+//! - a locked key shows its transaction's write if the primary lock is committed in the snapshot. So a snapshot never
+//!   shows part of a transaction, and never waits for one (check T).
+
+mod changes;
+mod pause;
+mod shard_views;
+mod shared;
+
+use std::{
+    collections::{BTreeMap, btree_map::Entry},
+    sync::{Arc, Mutex},
+    time::Duration,
+};
+
+use bytes::Bytes;
+pub(crate) use changes::ConsistentSnapshotRevisions;
+use futures_util::future::{BoxFuture, join_all};
+use matrixkv_base::{
+    buggify::buggify,
+    config::Limits,
+    mutex::lock,
+    planted,
+    probe::probe,
+    types::{ClusterVersion, Instant, KeyRange, Order},
+    wire::{
+        Change, ConsistentSnapshotId, ConsistentSnapshotPage, ConsistentSnapshotReply, ConsistentSnapshotRow,
+        ConsistentSnapshotStep, Effect, Request, Response, ScanDetail, Ttl,
+    },
+};
+use matrixkv_env::Backoff;
+use pause::{PauseHistory, PauseRefusal};
+use shard_views::{ConsistentSnapshotCache, ShardViewLocations};
+use shared::SnapshotHostState;
+
+use crate::{
+    error::{Cause, Error},
+    router::Router,
+};
+
+/// Timeout for a store's response to a short snapshot step, such as listing its shard views.
+const STEP_TIMEOUT: Duration = Duration::from_secs(1);
+/// Initial delay before retrying a consistent snapshot, doubled up to [`RETRY_DELAY_MAX`].
+const RETRY_DELAY_MIN: Duration = Duration::from_millis(30);
+const RETRY_DELAY_MAX: Duration = Duration::from_secs(1);
+
+/// Takes and reads consistent snapshots for a node's clients. Cheap to clone.
+#[derive(Clone)]
+pub(crate) struct ConsistentSnapshotCoordinator {
+    router: Router,
+    cache: Arc<Mutex<ConsistentSnapshotCache>>,
+    /// The results of earlier write pauses, which determine the length of the next one.
+    pacing: Arc<Mutex<PauseHistory>>,
+    host_state: Arc<Mutex<SnapshotHostState>>,
+    /// The length of a write pause in a fast cluster: this node's `limits.cut-pause-max`.
+    base_pause: Duration,
+    /// The upper limit to which the write pause may grow in a slow cluster.
+    pause_max: Duration,
+}
+
+impl ConsistentSnapshotCoordinator {
+    pub fn new(router: Router, limits: &Limits) -> ConsistentSnapshotCoordinator {
+        ConsistentSnapshotCoordinator {
+            router,
+            cache: Arc::default(),
+            pacing: Arc::default(),
+            host_state: Arc::default(),
+            base_pause: limits.cut_pause_max,
+            pause_max: limits.longest_write_pause(),
+        }
+    }
+
+    async fn call_store(
+        &self,
+        address: &str,
+        snapshot: ConsistentSnapshotId,
+        step: ConsistentSnapshotStep,
+        timeout: Duration,
+    ) -> Option<ConsistentSnapshotReply> {
+        buggify!(ConsistentSnapshots, "cut-step-refused", return None);
+        buggify!(ConsistentSnapshots, "cut-step-late");
+        match self.router.call_while_responsive(address, Request::ConsistentSnapshot(snapshot, step), timeout).await {
+            Ok(Response::ConsistentSnapshot(reply)) => Some(reply),
+            _ => None,
+        }
+    }
+
+    async fn call_stores(
+        &self,
+        addresses: &[String],
+        snapshot: ConsistentSnapshotId,
+        step: ConsistentSnapshotStep,
+        timeout: Duration,
+    ) -> Vec<Option<ConsistentSnapshotReply>> {
+        join_all(addresses.iter().map(|address| self.call_store(address, snapshot, step.clone(), timeout))).await
+    }
+
+    /// Sends `step` to the stores at `addresses` in the background, and ignores the responses.
+    fn send_in_background(&self, addresses: Vec<String>, snapshot: ConsistentSnapshotId, step: ConsistentSnapshotStep) {
+        let coordinator = self.clone();
+        let send = async move { drop(coordinator.call_stores(&addresses, snapshot, step, STEP_TIMEOUT).await) };
+        self.router.env().spawn("step of a cut", send);
+    }
+
+    /// Sends `step` to the stores at `addresses`. Returns the shard views that they report, and whether all of them
+    /// responded.
+    async fn gather_shard_views(
+        &self,
+        addresses: &[String],
+        snapshot: ConsistentSnapshotId,
+        step: ConsistentSnapshotStep,
+    ) -> (ShardViewLocations, bool) {
+        let replies = self
+            .call_stores(addresses, snapshot, step, self.router.rpc().extend_timeout(STEP_TIMEOUT + self.base_pause))
+            .await;
+        let have_all_responded = replies.iter().all(Option::is_some);
+        (ShardViewLocations::new(addresses, replies), have_all_responded)
+    }
+
+    /// Takes a consistent snapshot owned by `user` that covers at least the `needed` keys, retrying until the request
+    /// deadline. An administrator's snapshot has priority.
+    pub fn begin<'a>(
+        &'a self,
+        needed: &'a KeyRange,
+        user: &'a str,
+        is_admin: bool,
+    ) -> BoxFuture<'a, Result<ConsistentSnapshotId, Error>> {
+        Box::pin(async move {
+            self.router.require_registered()?;
+            let deadline = self.router.env().now() + self.router.deadline();
+            let mut backoff = Backoff::new(RETRY_DELAY_MIN, RETRY_DELAY_MAX);
+            loop {
+                let why = match self.try_snapshot(needed, user, is_admin, deadline).await {
+                    Ok(snapshot) => return Ok(snapshot),
+                    Err(why) => why,
+                };
+                probe!(ConsistentSnapshots, "a cut lacks a piece and begins again");
+                self.back_off(&mut backoff, deadline, &why).await?;
+            }
+        })
+    }
+
+    /// Sleeps before the next snapshot attempt. Fails with `why`, the last attempt's error, if the next one could not
+    /// finish before `deadline`.
+    async fn back_off(&self, backoff: &mut Backoff, deadline: Instant, why: &str) -> Result<(), Error> {
+        let wait = self.router.rng().jitter(backoff.next_delay());
+        if self.router.env().now() + wait + self.shortest_pause() >= deadline {
+            let why = format!("the consistent snapshot of all shards has timed out: {why}");
+            return Err(Error::new(Cause::Unavailable, why));
+        }
+        self.router.env().sleep(wait).await;
+        Ok(())
+    }
+
+    /// Makes one attempt at a consistent snapshot that covers `needed`. The error explains why the attempt failed.
+    async fn try_snapshot(
+        &self,
+        needed: &KeyRange,
+        user: &str,
+        is_admin: bool,
+        deadline: Instant,
+    ) -> Result<ConsistentSnapshotId, String> {
+        let snapshot = ConsistentSnapshotId::new(self.router.rng().id(), user);
+        let taken =
+            match self.pause_and_resume(snapshot, |length| ConsistentSnapshotStep::Pause(length, is_admin)).await {
+                Ok(taken) => taken,
+                Err(PauseRefusal::RetryLater(why)) => return Err(why),
+                Err(PauseRefusal::UseShared) => return self.copy_shared(needed, user, is_admin, deadline).await,
+            };
+        let is_complete = taken.shard_views.covers(needed);
+        self.adapt_pause(&taken, is_complete);
+        if !is_complete {
+            let why = taken.why_incomplete();
+            self.send_in_background(taken.stores, snapshot, ConsistentSnapshotStep::Release);
+            return Err(why);
+        }
+        lock(&self.cache).insert(snapshot, taken.shard_views, self.router.env().now());
+        Ok(snapshot)
+    }
+
+    /// Returns whether the consistent snapshot has expired or was released on every store that responds.
+    pub async fn is_expired(&self, snapshot: ConsistentSnapshotId) -> bool {
+        let replies = self
+            .call_stores(
+                &self.router.store_addresses(),
+                snapshot,
+                ConsistentSnapshotStep::ShardViews,
+                self.router.rpc().extend_timeout(STEP_TIMEOUT),
+            )
+            .await;
+        replies.iter().flatten().all(|reply| matches!(reply, ConsistentSnapshotReply::NotFound))
+    }
+
+    /// Releases a consistent snapshot, so that the stores free their views.
+    pub fn release_snapshot(&self, snapshot: ConsistentSnapshotId) {
+        lock(&self.cache).remove(snapshot);
+        self.send_in_background(self.router.store_addresses(), snapshot, ConsistentSnapshotStep::Release);
+    }
+
+    /// Returns the address of the store that holds `key` in the consistent snapshot. Also sends a keep-alive to all
+    /// stores if one is due, so that the snapshot does not expire while it is being read.
+    async fn locate_key(&self, snapshot: ConsistentSnapshotId, key: &[u8]) -> Result<String, Error> {
+        let known = lock(&self.cache).touch(snapshot, key, self.router.env().now());
+        if let Some((address, is_due)) = known {
+            if is_due {
+                self.send_in_background(self.router.store_addresses(), snapshot, ConsistentSnapshotStep::ShardViews);
+            }
+            return Ok(address);
+        }
+        probe!(ConsistentSnapshots, "a node asks the stores for the pieces of a cut");
+        let (shard_views, have_all_responded) =
+            self.gather_shard_views(&self.router.store_addresses(), snapshot, ConsistentSnapshotStep::ShardViews).await;
+        let shard_views = lock(&self.cache).insert(snapshot, shard_views, self.router.env().now());
+        match shard_views.find(key) {
+            Some((_, address)) => Ok(address.clone()),
+            None if have_all_responded => Err(expired_error()),
+            None => Err(Error::new(Cause::Unavailable, "a store that may have this part of the cut does not answer")),
+        }
+    }
+
+    async fn call_store_for_key(
+        &self,
+        snapshot: ConsistentSnapshotId,
+        key: &[u8],
+        step: ConsistentSnapshotStep,
+    ) -> Result<ConsistentSnapshotReply, Error> {
+        let address = self.locate_key(snapshot, key).await?;
+        match self.call_store(&address, snapshot, step, self.router.deadline()).await {
+            None => Err(Error::new(Cause::Unavailable, "the store that has this part of the cut does not answer")),
+            Some(ConsistentSnapshotReply::RetryLater(why)) => Err(Error::new(Cause::Unavailable, why)),
+            Some(ConsistentSnapshotReply::Lost(why)) => Err(Error::new(Cause::ValueLost, why)),
+            Some(ConsistentSnapshotReply::NotFound) => Err(expired_error()),
+            Some(ConsistentSnapshotReply::StampedPage(page, stamp)) => {
+                Ok(ConsistentSnapshotReply::Page(ConsistentSnapshotPage { stamp: Some(stamp), ..page }))
+            }
+            Some(reply) => Ok(reply),
+        }
+    }
+
+    /// Reads the first page of `range` from one shard view, as stored and without resolving locks.
+    async fn read_raw_page(
+        &self,
+        snapshot: ConsistentSnapshotId,
+        detail: ScanDetail,
+        range: KeyRange,
+        order: Order,
+        rows_max: u32,
+        bytes_max: u32,
+    ) -> Result<ConsistentSnapshotPage, Error> {
+        let mut part = range.clone();
+        loop {
+            if order == Order::Descending {
+                part.start = lock(&self.cache).last_boundary(snapshot, &part);
+            }
+            let step = if !detail.has_values() && self.router.supports_version(ClusterVersion::SAFE_DEFAULTS) {
+                ConsistentSnapshotStep::KeysPage {
+                    range: part.clone(),
+                    rows_max,
+                    bytes_max,
+                    is_reverse: order == Order::Descending,
+                }
+            } else {
+                ConsistentSnapshotStep::page(part.clone(), rows_max, bytes_max, order)
+            };
+            let ConsistentSnapshotReply::Page(mut page) = self.call_store_for_key(snapshot, &part.start, step).await?
+            else {
+                return Err(Error::unexpected_reply("a cut"));
+            };
+            if order == Order::Descending && *part.start < *page.end && part.reaches_beyond(&page.end) {
+                // The range extends into a later shard that this node did not know, and a descending scan must start in
+                // the last shard. Retry from that shard's start. The request above has cached the locations of all
+                // shard views, except those whose stores did not respond.
+                part.start = page.end.into();
+                continue;
+            }
+            if range.start < part.start {
+                probe!(ConsistentSnapshots, page.next.is_none(), "a reverse scan in a cut reaches the shard before");
+                page.next.get_or_insert(part.start.into());
+            }
+            return Ok(page);
+        }
+    }
+
+    /// Reads the first rows of `range` in `order` from one shard of a consistent snapshot. Locks are resolved, so each
+    /// row has `content` and no `writer`.
+    pub fn page(
+        &self,
+        snapshot: ConsistentSnapshotId,
+        range: KeyRange,
+        order: Order,
+        rows_max: u32,
+        bytes_max: u32,
+    ) -> BoxFuture<'_, Result<ConsistentSnapshotPage, Error>> {
+        self.page_with_detail(snapshot, ScanDetail::Values, range, order, rows_max, bytes_max)
+    }
+
+    /// Reads a page like [`Self::page`]. Values may be empty unless `detail` requests them.
+    pub fn page_with_detail(
+        &self,
+        snapshot: ConsistentSnapshotId,
+        detail: ScanDetail,
+        range: KeyRange,
+        order: Order,
+        rows_max: u32,
+        bytes_max: u32,
+    ) -> BoxFuture<'_, Result<ConsistentSnapshotPage, Error>> {
+        Box::pin(async move {
+            self.router.require_registered()?;
+            let page = self.read_raw_page(snapshot, detail, range, order, rows_max, bytes_max).await?;
+            self.resolve_locks(snapshot, page, order, bytes_max).await
+        })
+    }
+
+    /// Resolves each locked row in `page` according to its transaction's primary lock, and drops the rows without a
+    /// value.
+    async fn resolve_locks(
+        &self,
+        snapshot: ConsistentSnapshotId,
+        mut page: ConsistentSnapshotPage,
+        order: Order,
+        bytes_max: u32,
+    ) -> Result<ConsistentSnapshotPage, Error> {
+        let (mut committed, mut bytes) = (BTreeMap::new(), 0);
+        for ConsistentSnapshotRow { key, mut content, writer } in std::mem::take(&mut page.rows) {
+            planted!(CutIgnoresAnchor, let writer = None);
+            if let Some((owner, version)) = writer {
+                let effects: &BTreeMap<Bytes, Option<Effect>> = match committed.entry(owner.id) {
+                    Entry::Occupied(known) => known.into_mut(),
+                    Entry::Vacant(new) => {
+                        match self
+                            .call_store_for_key(
+                                snapshot,
+                                &owner.primary,
+                                ConsistentSnapshotStep::Effects(owner.clone()),
+                            )
+                            .await?
+                        {
+                            ConsistentSnapshotReply::Effects(effects) => new.insert(effects.into_iter().collect()),
+                            _ => return Err(Error::unexpected_reply("a cut")),
+                        }
+                    }
+                };
+                let effect = effects.get(&key).and_then(Option::as_ref).filter(|effect| effect.version == version);
+                if let Some(change) = effect.and_then(|effect| effect.change.as_ref()) {
+                    probe!(ConsistentSnapshots, "a cut has a write that only its anchor knows");
+                    content = apply_change(content, change);
+                }
+            }
+            // Enforce the byte limit again, because the committed values may be larger than those that the store
+            // counted.
+            let length = key.len() + content.as_ref().map_or(0, |(value, _)| value.len());
+            if bytes > 0 && bytes + length > bytes_max as usize {
+                page.next = Some(order.position_of(key));
+                break;
+            }
+            bytes += length;
+            page.rows.extend(content.is_some().then_some(ConsistentSnapshotRow { key, content, writer: None }));
+        }
+        Ok(page)
+    }
+}
+
+/// Applies `change` to an `old` value and its remaining TTL. Returns `None` if the key does not exist afterwards.
+fn apply_change(old: Option<(Bytes, Option<u64>)>, change: &Change) -> Option<(Bytes, Option<u64>)> {
+    let left = |ttl: &Ttl| ttl.expiry(old.as_ref().and_then(|(_, left)| *left), 0);
+    match change {
+        Change::Put(value, ttl) => Some((value.clone(), left(ttl))),
+        Change::Keep(ttl) => old.as_ref().map(|(value, _)| (value.clone(), left(ttl))),
+        Change::Remove => None,
+    }
+}
+
+fn expired_error() -> Error {
+    Error::invalid("this cut is over, or never had these keys; begin again with a new one")
+}

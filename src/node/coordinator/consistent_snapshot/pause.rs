@@ -1,0 +1,152 @@
+//! One attempt at a consistent snapshot, in which the stores pause their writes and then resume. The outcome determines
+//! the length of the next pause.
+
+use std::{collections::BTreeSet, time::Duration};
+
+use futures_util::{StreamExt, stream::FuturesUnordered};
+use matrixkv_base::{
+    buggify::buggify,
+    mutex::lock,
+    planted,
+    probe::probe,
+    wire::{ConsistentSnapshotId, ConsistentSnapshotReply, ConsistentSnapshotStep},
+};
+
+use super::{ConsistentSnapshotCoordinator, ShardViewLocations};
+
+/// Factor by which a consistent snapshot's write pause grows after it was too short. The factor is large because a
+/// store refuses further pauses for a cooldown after each one, which leaves time for few attempts. A successful pause
+/// does not shrink below this multiple of the slowest store's response time.
+const PAUSE_GROWTH_FACTOR: u32 = 4;
+
+/// What this node has learned about write pauses from its earlier consistent snapshots.
+#[derive(Default)]
+pub(super) struct PauseHistory {
+    /// The pause length that recent attempts needed.
+    pause: Duration,
+    /// The addresses of the stores that did not acknowledge the last pause in time.
+    unresponsive_stores: Vec<String>,
+}
+
+/// Why a store refused to pause its writes.
+pub(super) enum PauseRefusal {
+    RetryLater(String),
+    /// The store currently pauses only for the snapshots that scans share, so the caller must copy one of those; see
+    /// [`ConsistentSnapshotReply::UseShared`].
+    UseShared,
+}
+
+/// The result of a write pause that no store refused. The snapshot may still lack some shards.
+pub(super) struct SnapshotAttempt {
+    pub shard_views: ShardViewLocations,
+    /// The addresses of the stores that paused in time.
+    pub stores: Vec<String>,
+    unresponsive_stores: Vec<String>,
+    pause: Duration,
+    /// The longest wait for a responsive store to acknowledge the pause.
+    slowest_response: Duration,
+}
+
+impl SnapshotAttempt {
+    /// Returns whether a longer write pause might capture more shards. Halfway through its pause, a store stops waiting
+    /// and responds without the shards that still have writes in flight, so a response that late suggests missing
+    /// shards. The threshold is 40% instead of 50%, because the store's clock may run slightly faster than this node's.
+    fn was_pause_too_short(&self) -> bool {
+        self.slowest_response >= self.pause * 4 / 10
+    }
+
+    pub fn why_incomplete(&self) -> String {
+        if self.was_pause_too_short() || self.unresponsive_stores.is_empty() {
+            "a shard has no leader, or it or its store needs more than limits.cut-pause-max".into()
+        } else {
+            format!("a shard has no leader, and the stores at {} do not answer", self.unresponsive_stores.join(", "))
+        }
+    }
+}
+
+impl ConsistentSnapshotCoordinator {
+    /// Returns the pause length for a cluster with fast disks. It allows time for the request to reach a leader, and
+    /// two round trips for the writes in flight.
+    pub(super) fn shortest_pause(&self) -> Duration {
+        let leaders: Vec<_> =
+            self.router.routes_and_stores().0.iter().filter_map(|route| Some(route.leader?.store)).collect();
+        let round_trips = BTreeSet::from_iter(leaders).into_iter().filter_map(|store| self.router.round_trip(store));
+        (self.base_pause + 4 * round_trips.max().unwrap_or_default()).min(self.pause_max)
+    }
+
+    pub(super) fn next_pause(&self) -> Duration {
+        let learnt = lock(&self.pacing).pause;
+        self.shortest_pause().max(learnt)
+    }
+
+    /// Returns the addresses of the stores to include in a snapshot, and those of the unresponsive stores to skip.
+    /// Waiting for an unresponsive store would prolong the other stores' write pause, and with it the cooldown in which
+    /// they refuse the next pause.
+    pub(super) fn stores_to_pause_and_skip(&self) -> (Vec<String>, Vec<String>) {
+        let silent = lock(&self.pacing).unresponsive_stores.clone();
+        let is_present = |address: &String| !(silent.contains(address) && self.router.is_unresponsive_at(address));
+        self.router.store_addresses().into_iter().partition(is_present)
+    }
+
+    /// Pauses writes on the stores, then resumes them and collects their shard views. `pause_step` builds the request
+    /// from the pause length.
+    pub(super) async fn pause_and_resume(
+        &self,
+        snapshot: ConsistentSnapshotId,
+        pause_step: impl Fn(Duration) -> ConsistentSnapshotStep,
+    ) -> Result<SnapshotAttempt, PauseRefusal> {
+        let pause = self.next_pause();
+        let (present, mut unresponsive_stores) = self.stores_to_pause_and_skip();
+        let step = pause_step(pause);
+        let began = self.router.env().now();
+        let mut replies = FuturesUnordered::new();
+        for address in &present {
+            let reply = self.call_store(address, snapshot, step.clone(), pause * 7 / 10);
+            replies.push(async move { (address, reply.await) });
+        }
+        let (mut stores, mut late) = (Vec::new(), Vec::new());
+        let mut slowest_response = Duration::ZERO;
+        while let Some((address, reply)) = replies.next().await {
+            let has_paused = reply == Some(ConsistentSnapshotReply::Paused);
+            let refused = match reply {
+                Some(ConsistentSnapshotReply::RetryLater(why)) => Some(PauseRefusal::RetryLater(why)),
+                Some(ConsistentSnapshotReply::UseShared) => Some(PauseRefusal::UseShared),
+                _ => None,
+            };
+            // Abort without waiting for the other replies. A store that completed its pause would refuse another one
+            // for a cooldown, and so would fail the retry just when the refusing store is ready.
+            if let Some(refused) = refused {
+                self.send_in_background(present.clone(), snapshot, ConsistentSnapshotStep::Release);
+                return Err(refused);
+            }
+            // Ignore the time of an unresponsive store, because a longer pause would not help it.
+            if has_paused || !self.router.is_unresponsive_at(address) {
+                slowest_response = self.router.env().now().since(began);
+            }
+            planted!(CountLatePause, let has_paused = true);
+            if has_paused { &mut stores } else { &mut late }.push(address.clone());
+        }
+        probe!(ConsistentSnapshots, !late.is_empty(), "a store answers the pause of a cut too late");
+        unresponsive_stores.extend(late.iter().cloned());
+        lock(&self.pacing).unresponsive_stores.clone_from(&unresponsive_stores);
+        self.send_in_background(late, snapshot, ConsistentSnapshotStep::Release);
+        let (shard_views, _) = self.gather_shard_views(&stores, snapshot, ConsistentSnapshotStep::Resume).await;
+        buggify!(ConsistentSnapshots, "cut-pieces-late", shard_views);
+        Ok(SnapshotAttempt { shard_views, stores, unresponsive_stores, pause, slowest_response })
+    }
+
+    /// Sets the length of the next pause from this attempt's outcome, and returns whether it grew. The pause shrinks
+    /// only slowly, because a store that had no write in flight this time may have one next time.
+    pub(super) fn adapt_pause(&self, taken: &SnapshotAttempt, is_complete: bool) -> bool {
+        let next = if is_complete {
+            (taken.slowest_response * PAUSE_GROWTH_FACTOR).clamp(taken.pause * 7 / 8, taken.pause)
+        } else if taken.was_pause_too_short() {
+            (taken.pause * PAUSE_GROWTH_FACTOR).min(self.pause_max)
+        } else {
+            taken.pause
+        };
+        probe!(ConsistentSnapshots, next > taken.pause, "the pause of a cut grows");
+        lock(&self.pacing).pause = next;
+        next > taken.pause
+    }
+}

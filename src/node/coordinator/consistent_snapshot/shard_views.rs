@@ -1,0 +1,174 @@
+//! A node's cache of which store holds each shard view of a consistent snapshot. A shard view is the snapshot's part
+//! for one shard.
+
+use std::{collections::BTreeMap, ops::Bound, sync::Arc, time::Duration};
+
+use matrixkv_base::{
+    invariant::invariant,
+    threshold::{Threshold, threshold},
+    types::{Instant, KeyRange},
+    wire::{ConsistentSnapshotId, ConsistentSnapshotReply},
+};
+
+/// Interval of the keep-alives sent to all stores while a consistent snapshot is being read, so that they keep their
+/// views.
+const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(2);
+/// Maximum number of consistent snapshots whose shard view locations a node caches.
+const CACHED_SNAPSHOTS_MAX: Threshold<usize> = threshold!("cached-cuts", 16);
+
+/// The locations of a consistent snapshot's shard views: the key range and store address of each, indexed by start key.
+#[derive(Clone, Default)]
+pub(super) struct ShardViewLocations(BTreeMap<Vec<u8>, (KeyRange, String)>);
+
+impl ShardViewLocations {
+    /// Collects the shard views listed in the `replies` from the stores at `addresses`.
+    pub fn new(addresses: &[String], replies: Vec<Option<ConsistentSnapshotReply>>) -> ShardViewLocations {
+        let mut pieces = ShardViewLocations::default();
+        for (address, reply) in addresses.iter().zip(replies) {
+            if let Some(ConsistentSnapshotReply::ShardViews(ranges)) = reply {
+                pieces.0.extend(ranges.into_iter().map(|range| (range.start.clone(), (range, address.clone()))));
+            }
+        }
+        invariant!(pieces.0.values().is_sorted_by(|(a, _), (b, _)| !a.overlaps(b)), "the pieces of a cut overlap");
+        pieces
+    }
+
+    pub fn find(&self, key: &[u8]) -> Option<&(KeyRange, String)> {
+        self.0
+            .range(..=key.to_vec())
+            .next_back()
+            .map(|(_, shard_view)| shard_view)
+            .filter(|(range, _)| range.contains(key))
+    }
+
+    /// Returns the shard views that overlap `range`.
+    pub fn overlapping(&self, range: &KeyRange) -> Vec<(KeyRange, String)> {
+        let first = self.find(&range.start).map_or(&range.start, |(shard_view, _)| &shard_view.start);
+        let later = self.0.range(first.clone()..).map(|(_, shard_view)| shard_view);
+        later.take_while(|(shard_view, _)| shard_view.overlaps(range)).cloned().collect()
+    }
+
+    pub fn covers(&self, needed: &KeyRange) -> bool {
+        let mut next = &needed.start;
+        while let Some((KeyRange { end, .. }, _)) = self.find(next) {
+            if end.is_empty() || !needed.end.is_empty() && *end >= needed.end {
+                return true;
+            }
+            next = end;
+        }
+        false
+    }
+}
+
+/// A cache entry for a consistent snapshot that this node has recently read.
+struct CachedSnapshot {
+    shard_views: Arc<ShardViewLocations>,
+    /// When the stores last received a keep-alive for the snapshot.
+    last_keep_alive: Instant,
+    /// The number of scans on this node that share the snapshot.
+    reader_count: usize,
+}
+
+/// Caches the shard view locations of the consistent snapshots that this node has recently read.
+#[derive(Default)]
+pub(super) struct ConsistentSnapshotCache(BTreeMap<ConsistentSnapshotId, CachedSnapshot>);
+
+impl ConsistentSnapshotCache {
+    /// Returns the entry for a snapshot, creating it if needed. A full cache evicts the snapshot with the oldest
+    /// keep-alive.
+    fn entry(&mut self, snapshot: ConsistentSnapshotId, now: Instant) -> &mut CachedSnapshot {
+        if self.0.len() >= CACHED_SNAPSHOTS_MAX.get()
+            && !self.0.contains_key(&snapshot)
+            && let Some((&oldest, _)) = self.0.iter().min_by_key(|(_, known)| known.last_keep_alive)
+        {
+            self.0.remove(&oldest);
+        }
+        assert!(self.0.len() <= CACHED_SNAPSHOTS_MAX.get(), "the cache of cuts is bounded");
+        self.0.entry(snapshot).or_insert_with(|| CachedSnapshot {
+            shard_views: Arc::default(),
+            last_keep_alive: now,
+            reader_count: 0,
+        })
+    }
+
+    /// Caches the shard views that the stores have just reported for a snapshot.
+    pub fn insert(
+        &mut self,
+        snapshot: ConsistentSnapshotId,
+        pieces: ShardViewLocations,
+        now: Instant,
+    ) -> Arc<ShardViewLocations> {
+        let known = self.entry(snapshot, now);
+        known.shard_views = Arc::new(pieces);
+        known.last_keep_alive = now;
+        known.shard_views.clone()
+    }
+
+    /// Registers a scan as a reader of a shared snapshot, and caches the shard views that it needs. The scan must call
+    /// [`Self::remove_reader`] afterwards.
+    pub fn add_reader(&mut self, snapshot: ConsistentSnapshotId, pieces: Vec<(KeyRange, String)>, now: Instant) {
+        let known = self.entry(snapshot, now);
+        known.reader_count += 1;
+        Arc::make_mut(&mut known.shard_views)
+            .0
+            .extend(pieces.into_iter().map(|shard_view| (shard_view.0.start.clone(), shard_view)));
+    }
+
+    /// Unregisters a scan from a shared snapshot, and removes the snapshot from the cache after its last scan. Shared
+    /// snapshots are so frequent that they would otherwise evict all others.
+    pub fn remove_reader(&mut self, snapshot: ConsistentSnapshotId) {
+        match self.0.get_mut(&snapshot) {
+            Some(known) if known.reader_count > 1 => known.reader_count -= 1,
+            _ => self.remove(snapshot),
+        }
+    }
+
+    pub fn remove(&mut self, snapshot: ConsistentSnapshotId) {
+        self.0.remove(&snapshot);
+    }
+
+    /// Returns the start of the last cached shard view in `range`, or the start of `range` if there is none.
+    pub fn last_boundary(&self, snapshot: ConsistentSnapshotId, range: &KeyRange) -> Vec<u8> {
+        let end = if range.end.is_empty() { Bound::Unbounded } else { Bound::Excluded(&range.end) };
+        let last = self
+            .0
+            .get(&snapshot)
+            .and_then(|known| known.shard_views.0.range::<Vec<u8>, _>((Bound::Unbounded, end)).next_back());
+        last.map_or(&range.start, |(start, _)| start.max(&range.start)).clone()
+    }
+
+    /// Records a read of `key` in a snapshot. Returns the address of the key's store, and whether the caller must send
+    /// a keep-alive to all stores.
+    pub fn touch(&mut self, snapshot: ConsistentSnapshotId, key: &[u8], now: Instant) -> Option<(String, bool)> {
+        let CachedSnapshot { shard_views, last_keep_alive, .. } = self.0.get_mut(&snapshot)?;
+        let is_due = now.since(*last_keep_alive) >= KEEP_ALIVE_INTERVAL;
+        if is_due {
+            *last_keep_alive = now;
+        }
+        Some((shard_views.find(key)?.1.clone(), is_due))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn reading_a_snapshot_sends_one_keep_alive_and_prevents_eviction() {
+        let pieces = || {
+            ShardViewLocations::new(
+                &["a".into()],
+                vec![Some(ConsistentSnapshotReply::ShardViews(vec![KeyRange::default()]))],
+            )
+        };
+        let mut known = ConsistentSnapshotCache::default();
+        for id in 1..=CACHED_SNAPSHOTS_MAX.get() as u64 {
+            known.insert(ConsistentSnapshotId(id), pieces(), Instant::default());
+        }
+        let now = Instant::default() + KEEP_ALIVE_INTERVAL;
+        assert_eq!(known.touch(ConsistentSnapshotId(1), b"k", now), Some(("a".into(), true)));
+        known.insert(ConsistentSnapshotId(100), pieces(), now);
+        assert_eq!(known.touch(ConsistentSnapshotId(1), b"k", now), Some(("a".into(), false)));
+        assert_eq!(known.touch(ConsistentSnapshotId(2), b"k", now), None);
+    }
+}

@@ -1,0 +1,295 @@
+//! Consistent snapshots that scans share. Each snapshot pauses the stores' writes, and a store then refuses further
+//! pauses for a *cooldown*, so one snapshot per scan would serve only a few scans.
+//!
+//! The *host* is the responsive node with the lowest address. As soon as the cooldowns end, it takes one snapshot for
+//! all waiting scans, and releases it when all of them have finished. If nodes disagree about the host, they merely
+//! compete for pauses. Before cluster version 18, each node hosts its own scans and takes ordinary consistent
+//! snapshots.
+//!
+//! Invariant: a scan gets a snapshot whose pause began after its request reached the host. An earlier one could lack
+//! acknowledged writes (check T).
+
+use std::{collections::VecDeque, time::Duration};
+
+use matrixkv_base::{
+    mutex::lock,
+    probe::probe,
+    types::{ClusterVersion, Instant, KeyRange},
+    wire::{ConsistentSnapshotId, ConsistentSnapshotReply, ConsistentSnapshotStep, Request, Response, SharedSnapshot},
+};
+use matrixkv_env::{Backoff, within};
+use tokio::sync::oneshot;
+
+use super::{
+    ConsistentSnapshotCoordinator, PauseRefusal, RETRY_DELAY_MAX, RETRY_DELAY_MIN, STEP_TIMEOUT, ShardViewLocations,
+};
+use crate::error::Error;
+
+/// Maximum number of scans that can wait at one node for its next shared snapshot.
+const WAITING_SCANS_MAX: usize = 1 << 16;
+/// Maximum number of shared snapshots for which a host counts readers. If a release is lost, the stores expire the
+/// snapshot themselves.
+const TRACKED_SNAPSHOTS_MAX: usize = 64;
+/// The interval between the starts of two write pauses, as a multiple of the pause length. After a pause, a store
+/// refuses the next one for nine times as long (its cooldown).
+const PAUSE_INTERVAL_FACTOR: u32 = 10;
+/// Retry delay after a store refuses a write pause although it had reported being ready, as happens when two nodes take
+/// shared snapshots at the same time.
+const REFUSED_PAUSE_RETRY_DELAY: Duration = Duration::from_millis(5);
+
+/// A scan that is waiting for the next shared snapshot.
+struct WaitingScan {
+    needed: KeyRange,
+    reply: oneshot::Sender<Result<SharedSnapshot, String>>,
+}
+
+/// A shared snapshot that is in use, with its reader count.
+struct TrackedSnapshot {
+    id: ConsistentSnapshotId,
+    readers: usize,
+    stores: Vec<String>,
+}
+
+/// The state of a node that takes (hosts) shared consistent snapshots for the scans of all nodes.
+#[derive(Default)]
+pub(super) struct SnapshotHostState {
+    waiting: Vec<WaitingScan>,
+    /// Whether the task that takes snapshots for the waiting scans is running.
+    is_serving: bool,
+    /// The shared snapshots that are in use, oldest first.
+    in_use: VecDeque<TrackedSnapshot>,
+}
+
+/// One reader's handle to a shared consistent snapshot, released on drop.
+pub(crate) struct SharedSnapshotHandle {
+    coordinator: ConsistentSnapshotCoordinator,
+    /// The address of the node that took the snapshot and counts its readers, or `None` for this node.
+    host: Option<String>,
+    pub id: ConsistentSnapshotId,
+}
+
+impl Drop for SharedSnapshotHandle {
+    fn drop(&mut self) {
+        lock(&self.coordinator.cache).remove_reader(self.id);
+        let Some(host) = self.host.take() else { return self.coordinator.release_shared(self.id) };
+        let (router, request) = (self.coordinator.router.clone(), Request::ReleaseSharedSnapshot(self.id));
+        let release = async move { drop(router.call_while_responsive(&host, request, STEP_TIMEOUT).await) };
+        self.coordinator.router.env().spawn("release a shared cut", release);
+    }
+}
+
+impl ConsistentSnapshotCoordinator {
+    /// Waits for a shared snapshot that covers `needed` and starts after this call. Failed attempts are not retried
+    /// after `deadline`. The wait for the stores to allow their next write pause may exceed the deadline, because
+    /// otherwise scans would fail in a healthy cluster with slow disks.
+    pub async fn acquire_shared(&self, needed: &KeyRange, deadline: Instant) -> Result<SharedSnapshotHandle, Error> {
+        let mut backoff = Backoff::new(RETRY_DELAY_MIN, RETRY_DELAY_MAX);
+        let mut host = self.choose_host();
+        loop {
+            let why = match self.request_from_host(host.clone(), needed, deadline + self.longest_cooldown()).await {
+                Ok(share) => return Ok(share),
+                Err(why) => why,
+            };
+            self.back_off(&mut backoff, deadline, &why).await?;
+            // Alternate between the host and this node. The host may be down, or cut off from a store that this node
+            // can reach.
+            host = if host.is_some() { None } else { self.choose_host() };
+        }
+    }
+
+    fn longest_cooldown(&self) -> Duration {
+        self.pause_max * PAUSE_INTERVAL_FACTOR
+    }
+
+    /// Returns the address of the node that should host shared snapshots, or `None` for this node.
+    fn choose_host(&self) -> Option<String> {
+        if !self.router.supports_version(ClusterVersion::SAFE_DEFAULTS) {
+            return None;
+        }
+        let store = self.router.store();
+        let own = self.router.address_book().stores.get(&store).map(|info| info.client_address.clone());
+        let first = self.router.store_addresses().into_iter().find(|other| !self.router.is_unresponsive_at(other));
+        first.filter(|first| Some(first) != own.as_ref())
+    }
+
+    async fn request_from_host(
+        &self,
+        host: Option<String>,
+        needed: &KeyRange,
+        deadline: Instant,
+    ) -> Result<SharedSnapshotHandle, String> {
+        let (sender, receiver) = oneshot::channel();
+        let (coordinator, needed) = (self.clone(), needed.clone());
+        // Use a separate task, so that if the caller is cancelled, the handle is still created and dropped, which
+        // releases the snapshot.
+        self.router.env().spawn("ask for a shared cut", async move {
+            let shared = match &host {
+                Some(address) => coordinator.call_host(address, needed).await,
+                None => coordinator.host_shared(needed).await,
+            };
+            let _ = sender.send(shared.map(|SharedSnapshot { id, shard_views }| {
+                lock(&coordinator.cache).add_reader(id, shard_views, coordinator.router.env().now());
+                SharedSnapshotHandle { coordinator, host, id }
+            }));
+        });
+        let left = deadline.since(self.router.env().now());
+        within(self.router.env(), left, receiver).await.and_then(Result::ok).unwrap_or_else(|| Err(cooldown_message()))
+    }
+
+    async fn call_host(&self, address: &str, needed: KeyRange) -> Result<SharedSnapshot, String> {
+        let timeout = self.router.deadline() + self.longest_cooldown() + STEP_TIMEOUT;
+        match self.router.call_while_responsive(address, Request::AcquireSharedSnapshot(needed), timeout).await {
+            Ok(Response::SharedSnapshot(shared)) => shared,
+            _ => Err(format!("the node at {address}, which takes the snapshots for scans, does not answer")),
+        }
+    }
+
+    /// Creates a consistent snapshot owned by `user` as a copy of the next shared one.
+    pub(super) async fn copy_shared(
+        &self,
+        needed: &KeyRange,
+        user: &str,
+        is_admin: bool,
+        deadline: Instant,
+    ) -> Result<ConsistentSnapshotId, String> {
+        let share = self.request_from_host(self.choose_host(), needed, deadline).await?;
+        let snapshot = ConsistentSnapshotId::new(self.router.rng().id(), user);
+        let (stores, _) = self.stores_to_pause_and_skip();
+        let step = ConsistentSnapshotStep::Copy { shared: share.id, is_admin };
+        let replies = self.call_stores(&stores, snapshot, step, self.router.rpc().extend_timeout(STEP_TIMEOUT)).await;
+        let refusal = replies.iter().flatten().find_map(|reply| match reply {
+            ConsistentSnapshotReply::RetryLater(why) => Some(why.clone()),
+            _ => None,
+        });
+        let shard_views = ShardViewLocations::new(&stores, replies);
+        if refusal.is_none() && shard_views.covers(needed) {
+            lock(&self.cache).insert(snapshot, shard_views, self.router.env().now());
+            return Ok(snapshot);
+        }
+        self.send_in_background(stores, snapshot, ConsistentSnapshotStep::Release);
+        Err(refusal.unwrap_or_else(|| "a store has lost its part of the snapshot, or does not answer".into()))
+    }
+
+    /// Waits for the next shared snapshot that this node hosts, on behalf of one reader. The reader must call
+    /// [`Self::release_shared`] afterwards.
+    pub async fn host_shared(&self, needed: KeyRange) -> Result<SharedSnapshot, String> {
+        let (reply, receiver) = oneshot::channel();
+        let was_serving = {
+            let mut hosting = lock(&self.host_state);
+            if hosting.waiting.len() >= WAITING_SCANS_MAX {
+                return Err(format!("{WAITING_SCANS_MAX} scans wait for it"));
+            }
+            hosting.waiting.push(WaitingScan { needed, reply });
+            std::mem::replace(&mut hosting.is_serving, true)
+        };
+        if !was_serving {
+            self.router.env().spawn("take shared cuts", self.clone().run_host_loop());
+        }
+        let shared = within(self.router.env(), self.router.deadline() + self.longest_cooldown(), receiver).await;
+        shared.and_then(Result::ok).unwrap_or_else(|| Err(cooldown_message()))
+    }
+
+    /// Releases one reader's reference to a shared snapshot. After the last one, the stores free their views.
+    pub fn release_shared(&self, id: ConsistentSnapshotId) {
+        let mut hosting = lock(&self.host_state);
+        let Some(place) = hosting.in_use.iter().position(|snapshot| snapshot.id == id) else { return };
+        hosting.in_use[place].readers -= 1;
+        if hosting.in_use[place].readers == 0
+            && let Some(TrackedSnapshot { stores, .. }) = hosting.in_use.remove(place)
+        {
+            drop(hosting);
+            self.send_in_background(stores, id, ConsistentSnapshotStep::Release);
+        }
+    }
+
+    /// Takes shared snapshots until no scan is waiting.
+    async fn run_host_loop(self) {
+        while self.keep_serving() {
+            let id = ConsistentSnapshotId::new(self.router.rng().id(), "");
+            let is_announced = self.router.supports_version(ClusterVersion::SAFE_DEFAULTS);
+            let rest = if is_announced { self.announce(id).await } else { Duration::ZERO };
+            if rest.is_zero() {
+                self.take_for_waiters(id, is_announced).await;
+            } else {
+                self.router.env().sleep(rest).await;
+            }
+        }
+    }
+
+    /// Drops the cancelled scans, and returns whether any scan is still waiting. If not, records that the host loop has
+    /// stopped.
+    fn keep_serving(&self) -> bool {
+        let mut hosting = lock(&self.host_state);
+        hosting.waiting.retain(|waiter| !waiter.reply.is_closed());
+        hosting.is_serving = !hosting.waiting.is_empty();
+        hosting.is_serving
+    }
+
+    /// Announces the shared snapshot `id` to the stores, and returns the time until all of them can pause their writes.
+    /// Without this step, one store's refusal would waste the pauses of all others.
+    async fn announce(&self, id: ConsistentSnapshotId) -> Duration {
+        let (stores, _) = self.stores_to_pause_and_skip();
+        let replies = self.call_stores(&stores, id, ConsistentSnapshotStep::AnnounceShared, self.next_pause()).await;
+        let rests = replies.into_iter().filter_map(|reply| match reply {
+            Some(ConsistentSnapshotReply::RetryAfter(rest)) => Some(rest),
+            _ => None,
+        });
+        rests.max().unwrap_or_default()
+    }
+
+    /// Attempts one snapshot for the scans that are currently waiting. A scan that is not served keeps waiting if the
+    /// next attempt is likely to succeed.
+    async fn take_for_waiters(&self, id: ConsistentSnapshotId, is_announced: bool) {
+        let waiters = std::mem::take(&mut lock(&self.host_state).waiting);
+        let step = |length| {
+            if is_announced {
+                ConsistentSnapshotStep::PauseShared(length)
+            } else {
+                ConsistentSnapshotStep::Pause(length, false)
+            }
+        };
+        let taken = match self.pause_and_resume(id, step).await {
+            Ok(taken) => taken,
+            Err(PauseRefusal::RetryLater(why)) if !is_announced => return fail_waiters(waiters, &why),
+            Err(_) => {
+                lock(&self.host_state).waiting.extend(waiters);
+                let wait = self.router.rng().jitter(REFUSED_PAUSE_RETRY_DELAY);
+                return self.router.env().sleep(wait).await;
+            }
+        };
+        let (served, unserved): (Vec<_>, Vec<_>) =
+            waiters.into_iter().partition(|waiter| taken.shard_views.covers(&waiter.needed));
+        probe!(ConsistentSnapshots, served.len() > 1, "several scans share a cut");
+        if self.adapt_pause(&taken, unserved.is_empty()) {
+            lock(&self.host_state).waiting.extend(unserved);
+        } else {
+            fail_waiters(unserved, &taken.why_incomplete());
+        }
+        // Count this task as a reader, so that the snapshot is not released before every waiter has received it.
+        self.track_readers(TrackedSnapshot { id, readers: served.len() + 1, stores: taken.stores });
+        for WaitingScan { needed, reply } in served {
+            if reply.send(Ok(SharedSnapshot { id, shard_views: taken.shard_views.overlapping(&needed) })).is_err() {
+                self.release_shared(id);
+            }
+        }
+        self.release_shared(id);
+    }
+
+    fn track_readers(&self, snapshot: TrackedSnapshot) {
+        let mut hosting = lock(&self.host_state);
+        if hosting.in_use.len() == TRACKED_SNAPSHOTS_MAX {
+            hosting.in_use.pop_front();
+        }
+        hosting.in_use.push_back(snapshot);
+    }
+}
+
+fn fail_waiters(waiters: Vec<WaitingScan>, why: &str) {
+    for waiter in waiters {
+        let _ = waiter.reply.send(Err(why.to_owned()));
+    }
+}
+
+fn cooldown_message() -> String {
+    "a store has just paused for another cut, or is slow".into()
+}

@@ -1,0 +1,383 @@
+//! Diagnoses the cluster: fetches the list of nodes and shards from Prophet, then polls each node for its state.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use futures_util::future::{BoxFuture, join, join_all, join4, join5};
+use matrixkv_base::{
+    config::ClusterSettings,
+    types::{Instant, ReplicaId, ShardId, ShardRoute, StoreId},
+    wire::{
+        DiskRequest, HotKey, LongLock, MemberInfo, ProphetHealthView, ProphetReply, ProphetRequest, Request, Response,
+        SlowStore, StoreInfo, Top, Traffic,
+    },
+};
+use matrixkv_core::health::{Diagnosis, HealthPoll, MemberPollStatus, PollResponse, ProphetLeaderStatus};
+use matrixkv_env::{Channel, LinkFailure, within};
+
+use super::verify::Verifier;
+use crate::{
+    metrics::telemetry::Telemetry,
+    router::{AddressBook, ClusterStatus, Router},
+};
+
+/// Timeout for Prophet's response, long enough for a few members to time out before the leader responds.
+const PROPHET_TIMEOUT: Duration = Duration::from_millis(3500);
+/// Timeout for another node's response.
+const PEER_TIMEOUT: Duration = Duration::from_secs(1);
+/// Delays before each repeated poll of the stores whose shards appear unhealthy. A leader transfer or a split finishes
+/// within this time, and so is not reported as a problem.
+const RECHECK_DELAYS: [Duration; 3] =
+    [Duration::from_millis(20), Duration::from_millis(80), Duration::from_millis(200)];
+
+/// Checks the health of the cluster. Each check polls the nodes again, so no state is kept between checks.
+pub struct HealthChecker {
+    router: Router,
+}
+
+impl HealthChecker {
+    pub(crate) fn new(router: Router) -> HealthChecker {
+        HealthChecker { router }
+    }
+
+    /// Diagnoses the cluster's health, including which nodes can safely be stopped.
+    pub fn diagnose(&self) -> BoxFuture<'_, Diagnosis> {
+        Box::pin(async move {
+            let began = self.router.env().now();
+            let overseen = within(self.router.env(), PROPHET_TIMEOUT, self.fetch_health_view()).await;
+            let overseen = overseen.unwrap_or_else(|| Err("no member answers in time".into()));
+            let has_prophet = overseen.is_ok();
+            let call = self.poll_nodes(overseen);
+            let verifier = Verifier::new(self.router.clone());
+            let (call, long_locks, hot_keys, (last_backup, last_point), orphaned_ranges) = join5(
+                call,
+                self.long_locks(),
+                self.hot_keys(has_prophet),
+                join(
+                    self.fetch_backup_time(has_prophet, ProphetRequest::LastBackup),
+                    self.fetch_backup_time(has_prophet, ProphetRequest::LastRestorePoint),
+                ),
+                verifier.orphaned_ranges(),
+            )
+            .await;
+            let mut diagnosis = call.diagnose();
+            diagnosis.orphaned_ranges = orphaned_ranges;
+            diagnosis.hot_keys = hot_keys;
+            diagnosis.last_backup = last_backup;
+            diagnosis.last_restore_point = last_point;
+            diagnosis.add_long_locks(long_locks);
+            self.recheck(&mut diagnosis, began, |_| true).await;
+            diagnosis
+        })
+    }
+
+    /// Diagnoses only which shards of `cluster` are available. Only the stores are polled, so the other findings in the
+    /// result are meaningless.
+    pub fn diagnose_shards<'a>(&'a self, cluster: &'a ClusterStatus) -> BoxFuture<'a, Diagnosis> {
+        Box::pin(async move {
+            let began = self.router.env().now();
+            // Poll nobody if this node is not registered, because no store would respond.
+            let (routes, stores) = match cluster.store.is_none() {
+                true => Default::default(),
+                false => (cluster.routes.clone(), self.stores_to_poll(cluster.stores.clone())),
+            };
+            let stores = self.poll_stores(stores).await;
+            let call = HealthPoll {
+                leader: ProphetLeaderStatus::WarmingUp,
+                prophet_error: (!cluster.is_fresh).then(|| "no member answers".into()),
+                settings: None,
+                stores: stores.into_iter().map(|(info, response)| (info.id, (info, response))).collect(),
+                members: Vec::new(),
+                routes,
+                unreachable: Vec::new(),
+                new_data_dirs: Vec::new(),
+                disks: BTreeMap::new(),
+                slow_stores: Vec::new(),
+            };
+            let mut diagnosis = call.diagnose();
+            self.recheck(&mut diagnosis, began, |diagnosis| !diagnosis.unavailable_shards().is_empty()).await;
+            diagnosis
+        })
+    }
+
+    /// Polls the stores again while `diagnosis` shows problems that may be transient and `matters` returns true.
+    async fn recheck(&self, diagnosis: &mut Diagnosis, began: Instant, matters: fn(&Diagnosis) -> bool) {
+        for pause in RECHECK_DELAYS {
+            let stores = diagnosis.stores_to_repoll();
+            let is_late = self.router.env().now().since(began) + pause > PROPHET_TIMEOUT;
+            if stores.is_empty() || is_late || !matters(diagnosis) {
+                break;
+            }
+            self.router.env().sleep(pause).await;
+            diagnosis.merge_repoll(self.poll_stores(stores).await);
+        }
+    }
+
+    /// Returns the request counts of each active store, or `None` for a store that does not respond.
+    pub fn traffic(&self) -> BoxFuture<'_, Vec<(StoreId, Option<Traffic>)>> {
+        Box::pin(async move {
+            let mut stores: Vec<StoreInfo> = self.router.address_book().stores.values().cloned().collect();
+            stores.retain(|info| !info.state.is_gone());
+            let responses = stores.into_iter().map(async |info| {
+                let call = self.router.rpc().call(
+                    Channel::Client,
+                    &info.client_address,
+                    Request::Traffic,
+                    self.peer_timeout(),
+                );
+                match call.await {
+                    Ok(Response::Traffic(traffic)) if traffic.store == info.id => (info.id, Some(*traffic)),
+                    _ => (info.id, None),
+                }
+            });
+            join_all(responses).await
+        })
+    }
+
+    /// Returns the top sources of load on each active store, or `None` for a store that does not respond.
+    pub fn top_reports(&self) -> BoxFuture<'_, Vec<(StoreInfo, Option<Top>)>> {
+        Box::pin(async move {
+            let mut stores: Vec<StoreInfo> = self.router.address_book().stores.values().cloned().collect();
+            stores.retain(|info| !info.state.is_gone());
+            let responses = stores.into_iter().map(async |info| {
+                let (rpc, address) = (self.router.rpc(), &info.client_address);
+                match rpc.call(Channel::Client, address, Request::Top, self.peer_timeout()).await {
+                    Ok(Response::Top(store, top)) if store == info.id => (info, Some(*top)),
+                    _ => (info, None),
+                }
+            });
+            join_all(responses).await
+        })
+    }
+
+    /// Returns the requests per second for each shard, summed over the nodes that respond.
+    pub fn shard_loads(&self) -> BoxFuture<'_, BTreeMap<ShardId, f64>> {
+        Box::pin(async move {
+            let mut stores: Vec<StoreInfo> = self.router.address_book().stores.values().cloned().collect();
+            stores.retain(|info| !info.state.is_gone());
+            let responses = stores.into_iter().map(async |info| {
+                let (rpc, address) = (self.router.rpc(), &info.client_address);
+                match rpc.call(Channel::Client, address, Request::ShardLoad, self.peer_timeout()).await {
+                    Ok(Response::ShardLoad(store, load)) if store == info.id => Some(load),
+                    _ => None,
+                }
+            });
+            let mut rates = BTreeMap::new();
+            for load in join_all(responses).await.into_iter().flatten() {
+                let seconds = load.window.as_secs_f64().max(1.0);
+                for (shard, requests) in load.requests {
+                    *rates.entry(shard).or_default() += requests as f64 / seconds;
+                }
+            }
+            rates
+        })
+    }
+
+    /// Merges new telemetry records from the `count` stores whose ids follow this node's. Returns each of those stores
+    /// with whether it responded.
+    pub fn copy_telemetry<'a>(
+        &'a self,
+        telemetry: &'a Telemetry,
+        count: usize,
+    ) -> BoxFuture<'a, Vec<(StoreInfo, bool)>> {
+        Box::pin(async move {
+            let responses = self.other_stores().into_iter().take(count).map(async |info| {
+                let request = Request::Telemetry(telemetry.cursor());
+                match self.router.rpc().call(Channel::Client, &info.client_address, request, self.peer_timeout()).await
+                {
+                    Ok(Response::Telemetry(page)) if page.store == info.id => {
+                        telemetry.merge(self.router.env().now(), *page);
+                        (info, true)
+                    }
+                    _ => (info, false),
+                }
+            });
+            join_all(responses).await
+        })
+    }
+
+    /// Returns the other active stores in id order, starting after this node's and wrapping around. Empty until this
+    /// node has registered its store, because it may not query peers before then.
+    fn other_stores(&self) -> Vec<StoreInfo> {
+        let own = self.router.store();
+        let mut stores: Vec<StoreInfo> = self.router.address_book().stores.values().cloned().collect();
+        stores.retain(|info| !own.is_none() && info.id != own && !info.state.is_gone());
+        stores.sort_by_key(|info| info.id < own);
+        stores
+    }
+
+    fn peer_timeout(&self) -> Duration {
+        self.router.rpc().extend_timeout(PEER_TIMEOUT)
+    }
+
+    /// Requests an optional part of the diagnosis from Prophet. Returns `None` if Prophet is unavailable or slow.
+    async fn fetch_optional(&self, has_prophet: bool, request: ProphetRequest) -> Option<ProphetReply> {
+        if !has_prophet {
+            return None;
+        }
+        within(self.router.env(), self.peer_timeout(), self.router.prophet().call(request)).await?.ok()
+    }
+
+    async fn slow_stores(&self, has_prophet: bool) -> Vec<SlowStore> {
+        match self.fetch_optional(has_prophet, ProphetRequest::SlowStores(None)).await {
+            Some(ProphetReply::SlowStores(slow)) => slow,
+            _ => Vec::new(),
+        }
+    }
+
+    /// Collects the locks that have been held too long, from all nodes that respond in time.
+    async fn long_locks(&self) -> Vec<LongLock> {
+        let responses = self.router.store_addresses().into_iter().map(async |address| {
+            match self.router.rpc().call(Channel::Client, &address, Request::LongLocks, self.peer_timeout()).await {
+                Ok(Response::LongLocks(locks)) => locks,
+                _ => Vec::new(),
+            }
+        });
+        join_all(responses).await.concat()
+    }
+
+    async fn hot_keys(&self, has_prophet: bool) -> Vec<HotKey> {
+        match self.fetch_optional(has_prophet, ProphetRequest::HotKeys).await {
+            Some(ProphetReply::HotKeys(keys)) => keys,
+            _ => Vec::new(),
+        }
+    }
+
+    /// Fetches the time of the last backup or of the last restore point from Prophet, depending on `request`.
+    async fn fetch_backup_time(&self, has_prophet: bool, request: ProphetRequest) -> Option<u64> {
+        match self.fetch_optional(has_prophet, request).await {
+            Some(ProphetReply::LastBackup(time)) => time,
+            _ => None,
+        }
+    }
+
+    /// Fetches Prophet's view of the cluster for a health check.
+    async fn fetch_health_view(&self) -> Result<ProphetHealthView, String> {
+        if self.router.store().is_none() {
+            self.router.prophet().call(ProphetRequest::Settings).await?;
+            return Err("this node is not registered yet".into());
+        }
+        match self.router.prophet().call(ProphetRequest::HealthView).await? {
+            ProphetReply::HealthView(oversight) => Ok(*oversight),
+            _ => Err("its reply has an unexpected type".into()),
+        }
+    }
+
+    /// Polls the nodes that Prophet listed, or those in the address book if Prophet did not respond.
+    async fn poll_nodes(&self, oversight: Result<ProphetHealthView, String>) -> HealthPoll {
+        let prophet_error = oversight.as_ref().err().cloned();
+        let ExpectedCluster { leader, settings, routes, stores, members, silent_members } = match oversight {
+            Ok(oversight) => ExpectedCluster::from_prophet(oversight),
+            Err(_) => {
+                let known = self.router.address_book().clone();
+                let silence = self.router.last_prophet_contact().map(|heard| self.router.env().now().since(heard));
+                ExpectedCluster::from_address_book(known, self.router.routes_and_stores().0, silence)
+            }
+        };
+        let stores = self.stores_to_poll(stores);
+        let members = join_all(members.into_iter().filter(|member| member.voter).map(async |member| {
+            let silence = silent_members.iter().find(|(id, _)| *id == member.id).map(|(_, silence)| *silence);
+            let response = self.poll_member(&member, silence.is_some()).await;
+            (member, response, silence)
+        }));
+        let verifier = Verifier::new(self.router.clone());
+        let (disks, slow) = (verifier.disk_reports(DiskRequest::Report), self.slow_stores(prophet_error.is_none()));
+        let (stores, members, disks, slow_stores) = join4(self.poll_stores(stores), members, disks, slow).await;
+        let disks = disks.into_iter().filter_map(|(_, report)| report).map(|report| (report.store, report)).collect();
+        let stores = stores.into_iter().map(|(info, response)| (info.id, (info, response))).collect();
+        let failures = self.router.rpc().failures();
+        let new_data_dirs = LinkFailure::new_data_dir_addresses(&failures);
+        let unreachable = failures.into_iter().map(|link| (link.address, link.reason)).collect();
+        HealthPoll {
+            leader,
+            prophet_error,
+            settings,
+            stores,
+            members,
+            routes,
+            unreachable,
+            new_data_dirs,
+            disks,
+            slow_stores,
+        }
+    }
+
+    /// Returns the `stores` that are neither removed nor lost, with this node's own address brought up to date.
+    fn stores_to_poll(&self, mut stores: Vec<StoreInfo>) -> Vec<StoreInfo> {
+        stores.retain(|store| !store.state.is_gone());
+        // Prophet lists a node that has moved at its old address until it receives the node's next heartbeat.
+        if let Some(own) = stores.iter_mut().find(|store| store.id == self.router.store()) {
+            own.client_address = self.router.rpc().own_address().into();
+        }
+        stores
+    }
+
+    async fn poll_stores(&self, stores: Vec<StoreInfo>) -> Vec<(StoreInfo, PollResponse)> {
+        // A node that restarted with an empty data directory is a new store at the old address. A response without a
+        // report therefore counts only for the last store listed at that address.
+        let last: BTreeMap<String, StoreId> =
+            stores.iter().map(|info| (info.client_address.clone(), info.id)).collect();
+        let responses = stores.into_iter().map(async |info| {
+            let call =
+                self.router.call_while_responsive(&info.client_address, Request::HealthReport, self.peer_timeout());
+            let response = match call.await {
+                Ok(Response::HealthReport(health_report)) => PollResponse::Report(health_report),
+                Ok(_) if last[&info.client_address] == info.id => PollResponse::NoReport,
+                _ => PollResponse::NoResponse,
+            };
+            (info, response)
+        });
+        join_all(responses).await
+    }
+
+    /// Checks whether a Prophet member takes part in its group. A member that knows no leader is disconnected or has
+    /// lost its data directory. `is_missed` is set if Prophet's leader gets no messages from it.
+    async fn poll_member(&self, member: &MemberInfo, is_missed: bool) -> MemberPollStatus {
+        let (request, store) = (Request::Prophet(ProphetRequest::Settings), self.router.store());
+        let own = self.router.address_book().stores.get(&store).map(|store| store.node);
+        match self.router.rpc().call(Channel::Prophet, &member.rpc_address, request, self.peer_timeout()).await {
+            Ok(Response::Prophet(ProphetReply::Settings(_) | ProphetReply::NotLeader(Some(_)))) if !is_missed => {
+                MemberPollStatus::Participating
+            }
+            Ok(_) => MemberPollStatus::Disconnected,
+            // A leader without a quorum does not respond, even to its own node. That node is evidently running, so the
+            // member is only disconnected.
+            Err(_) if own == Some(member.node) => MemberPollStatus::Disconnected,
+            Err(_) => MemberPollStatus::NoResponse,
+        }
+    }
+}
+
+/// The nodes and shards that a health check expects to find.
+struct ExpectedCluster {
+    leader: ProphetLeaderStatus,
+    settings: Option<ClusterSettings>,
+    routes: Vec<ShardRoute>,
+    stores: Vec<StoreInfo>,
+    members: Vec<MemberInfo>,
+    /// The members from which Prophet's leader receives no messages, each with the time since the last one.
+    silent_members: Vec<(ReplicaId, Duration)>,
+}
+
+impl ExpectedCluster {
+    fn from_prophet(oversight: ProphetHealthView) -> ExpectedCluster {
+        let ProphetHealthView { routes, stores, members, silent_members, settings, repairs, blocked } = oversight;
+        let leader =
+            repairs.map_or(ProphetLeaderStatus::WarmingUp, |repairs| ProphetLeaderStatus::Active { repairs, blocked });
+        ExpectedCluster { leader, settings: Some(settings), routes, stores, members, silent_members }
+    }
+
+    /// Builds the expected cluster from this node's address book, because Prophet has not responded for the duration
+    /// `silence`.
+    fn from_address_book(known: AddressBook, routes: Vec<ShardRoute>, silence: Option<Duration>) -> ExpectedCluster {
+        let AddressBook { settings, stores, members, .. } = known;
+        let stores = stores.into_values().map(|store| StoreInfo { heartbeat_age_ms: None, ..store }).collect();
+        ExpectedCluster {
+            leader: ProphetLeaderStatus::Unresponsive(silence),
+            settings,
+            routes,
+            stores,
+            members,
+            silent_members: Vec::new(),
+        }
+    }
+}

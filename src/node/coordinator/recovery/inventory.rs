@@ -1,0 +1,104 @@
+//! The cluster's inventory for a recovery: the replicas on all surviving nodes, and the stores, shards and Prophet
+//! members that those nodes know of.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use matrixkv_base::{
+    types::{KeyRange, NodeToken, Shard, ShardId, StoreId},
+    wire::{ClusterKnowledge, Inventory, MemberInfo, ProphetReply, Response, StoreInfo, StoreState},
+};
+
+use crate::router::CallError;
+
+/// The merged inventories of all nodes that responded.
+#[derive(Default)]
+pub(super) struct ClusterInventory {
+    pub knowledge: ClusterKnowledge,
+    /// The replicas that have data, for each store that responded.
+    pub replicas: BTreeMap<StoreId, Vec<Shard>>,
+    /// The orphaned ranges on each store: the key ranges of rows that it has kept from former replicas.
+    pub orphaned_ranges: Vec<(StoreId, KeyRange)>,
+    /// Stores whose node restarted empty after quarantining corrupt files.
+    pub with_quarantined_files: BTreeSet<StoreId>,
+    /// Set, with the reason, if a Prophet member may not know all stores yet.
+    why_incomplete: Option<String>,
+}
+
+impl ClusterInventory {
+    /// Returns the stores that did not respond, except removed and lost ones.
+    pub fn unresponsive_stores(&self) -> impl Iterator<Item = &StoreInfo> {
+        self.knowledge.stores.iter().filter(|store| !store.state.is_gone() && !self.replicas.contains_key(&store.id))
+    }
+
+    /// Returns Prophet's members, except those whose store is removed or lost.
+    pub fn members(&self) -> impl Iterator<Item = &MemberInfo> {
+        let is_gone = |node| self.knowledge.stores.iter().any(|store| store.node == node && store.state.is_gone());
+        self.knowledge.members.iter().filter(move |member| !is_gone(member.node))
+    }
+
+    /// Returns the name of a `lost` node that has rejoined Prophet with a store other than the lost `stores`.
+    pub fn rejoined_member(&self, lost: &[String], stores: &[StoreId]) -> Option<&str> {
+        let has_other_store = |member: &&MemberInfo| {
+            self.knowledge.stores.iter().any(|store| store.node == member.node && !stores.contains(&store.id))
+        };
+        self.members().filter(|member| lost.contains(&member.name)).find(has_other_store).map(|member| &*member.name)
+    }
+
+    /// Returns whether the store with the data directory `node` responded.
+    pub fn has_responded(&self, node: NodeToken) -> bool {
+        self.knowledge.stores.iter().any(|store| store.node == node && self.replicas.contains_key(&store.id))
+    }
+
+    /// Adds the replicas listed in the stores' health reports. Returns the shards that have a leader.
+    pub fn add_health_reports(&mut self, responses: Vec<(StoreId, Result<Response, CallError>)>) -> BTreeSet<ShardId> {
+        let mut led = BTreeSet::new();
+        for (store, response) in responses {
+            let report = if let Ok(Response::HealthReport(report)) = response { report.store } else { None };
+            let Some(report) = report.filter(|report| report.id == store) else {
+                self.replicas.retain(|other, replicas| *other != store || !replicas.is_empty());
+                continue;
+            };
+            led.extend(report.led_shards.iter().map(|heartbeat| heartbeat.route.shard.id));
+            let own = report.led_shards.into_iter().map(|heartbeat| heartbeat.route.shard).chain(report.leaderless);
+            let replicas = self.replicas.entry(store).or_default();
+            replicas.extend(own);
+            self.knowledge.shards.extend(replicas.iter().cloned());
+        }
+        led
+    }
+
+    pub fn add_response(&mut self, response: Response) {
+        match response {
+            Response::Inventory(inventory) => self.add(*inventory),
+            Response::Prophet(ProphetReply::Knowledge(knowledge)) => self.knowledge.merge(*knowledge),
+            Response::Prophet(ProphetReply::RetryLater(why)) => self.why_incomplete = Some(why),
+            _ => {}
+        }
+    }
+
+    /// Finalizes the inventory after the last response. Fails with the reason if a Prophet member may not know all
+    /// stores yet.
+    pub fn finish(mut self) -> Result<ClusterInventory, String> {
+        self.mark_replaced_stores_lost();
+        self.why_incomplete.take().map_or(Ok(self), Err)
+    }
+
+    fn add(&mut self, Inventory { store, replicas, mut knowledge }: Inventory) {
+        knowledge.shards.extend(replicas.iter().cloned());
+        self.knowledge.merge(knowledge);
+        self.replicas.extend((!store.is_none()).then_some((store, replicas)));
+    }
+
+    /// Marks a store as lost if a newer store responded with the same name and address, which means that its data
+    /// directory was replaced.
+    fn mark_replaced_stores_lost(&mut self) {
+        let answering = self.knowledge.stores.iter().filter(|store| self.replicas.contains_key(&store.id));
+        let places: BTreeMap<_, _> =
+            answering.map(|store| ((store.name.clone(), store.client_address.clone()), store.id)).collect();
+        for store in self.knowledge.stores.iter_mut().filter(|store| !store.state.is_gone()) {
+            if places.get(&(store.name.clone(), store.client_address.clone())).is_some_and(|new| *new > store.id) {
+                store.state = StoreState::Lost;
+            }
+        }
+    }
+}

@@ -1,0 +1,65 @@
+//! Finds the keys of healthy shards that may lose an acknowledged write in a recovery.
+//!
+//! A transaction is acknowledged once its primary lock records the commit, and its other keys are written later. If the
+//! primary lock's shard loses that record, the keys that are still locked are released with their old values.
+
+use std::{collections::BTreeSet, time::Duration};
+
+use bytes::Bytes;
+use futures_util::future::join_all;
+use matrixkv_base::{
+    types::{ClusterVersion, Instant},
+    wire::{DiskReply, DiskRequest, LockPage, Request, Response, StoreInfo},
+};
+use matrixkv_client::api::recovery::Fate;
+use matrixkv_env::Channel;
+
+use super::preview::{AtRiskKeys, RecoveryPreview};
+use crate::router::Router;
+
+/// Total timeout for reading the locks of all stores. A recovery preview waits for this search, and must respond before
+/// `ctl` times out.
+const LOCK_SEARCH_TIMEOUT: Duration = Duration::from_secs(2);
+/// No further page is requested from a store that has reported this many keys.
+const KEYS_PER_STORE_MAX: usize = 10_000;
+
+/// Searches all surviving stores in `preview` for locked keys whose primary lock is in a shard without a quorum.
+/// `version` is the cluster version.
+pub(super) async fn find_at_risk_keys(
+    router: &Router,
+    version: ClusterVersion,
+    preview: &RecoveryPreview,
+) -> AtRiskKeys {
+    let kept = preview.shards.iter().filter(|(.., fate)| *fate == Fate::Kept).count();
+    if kept == 0 || kept == preview.shards.len() {
+        return AtRiskKeys { keys: BTreeSet::new(), is_complete: true };
+    }
+    if version < ClusterVersion::SAFE_DEFAULTS {
+        return AtRiskKeys::default();
+    }
+    let deadline = router.env().now() + LOCK_SEARCH_TIMEOUT;
+    let found = join_all(preview.survivors.iter().map(|store| search_store(router, store, preview, deadline))).await;
+    AtRiskKeys {
+        is_complete: preview.unresponsive.is_empty() && found.iter().all(|found| found.is_complete),
+        keys: found.into_iter().flat_map(|found| found.keys).collect(),
+    }
+}
+
+async fn search_store(router: &Router, store: &StoreInfo, preview: &RecoveryPreview, deadline: Instant) -> AtRiskKeys {
+    let mut found = AtRiskKeys::default();
+    let mut from = Bytes::new();
+    while found.keys.len() < KEYS_PER_STORE_MAX && router.env().now() < deadline {
+        let request = Request::Disk(DiskRequest::Locks { from });
+        let timeout = deadline.since(router.env().now());
+        let response = router.rpc().call(Channel::Client, &store.client_address, request, timeout).await;
+        let Ok(Response::Disk(DiskReply::Locks(LockPage { locks, next }))) = response else { break };
+        for (key, owner) in locks {
+            if preview.keeps_quorum(&key) && !preview.keeps_quorum(&owner.primary) {
+                found.keys.insert(key);
+            }
+        }
+        let Some(next) = next else { return AtRiskKeys { is_complete: true, ..found } };
+        from = next;
+    }
+    found
+}

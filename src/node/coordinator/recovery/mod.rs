@@ -1,0 +1,161 @@
+//! Recovery from the permanent loss of nodes: previews the result, and recovers Prophet's own raft group.
+
+mod inventory;
+mod locks;
+mod poll;
+mod preview;
+
+use std::time::Duration;
+
+use futures_util::future::{BoxFuture, join_all, join3};
+use inventory::ClusterInventory;
+use matrixkv_base::{
+    planted,
+    types::StoreId,
+    wire::{MemberInfo, ProphetReply, ProphetRequest, Request, Response},
+};
+use matrixkv_env::Channel;
+pub use preview::RecoveryPreview;
+
+use crate::{
+    error::{Cause, Error},
+    router::Router,
+};
+
+/// Timeout for a Prophet member's response.
+const MEMBER_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Runs the recovery steps that work without a Prophet leader. Each step collects a new inventory of the cluster, so
+/// any node can run it.
+pub(crate) struct RecoveryCoordinator {
+    router: Router,
+}
+
+impl RecoveryCoordinator {
+    pub fn new(router: Router) -> RecoveryCoordinator {
+        RecoveryCoordinator { router }
+    }
+
+    /// Predicts the result of giving up the `lost` stores, which are specified by node name or store id.
+    pub fn preview<'a>(&'a self, lost: &'a [String]) -> BoxFuture<'a, Result<RecoveryPreview, Error>> {
+        Box::pin(async move {
+            planted!(PreviewAlone, {
+                let own = self.router.routes_and_stores().0;
+                let mut inventory = poll::collect_inventory(&self.router).await?;
+                let led = poll::collect_health_reports(&self.router, &mut inventory).await;
+                inventory.knowledge.shards = own.into_iter().map(|route| route.shard).collect();
+                return Ok(RecoveryPreview::new(&inventory, led, lost));
+            });
+            let mut inventory = poll::collect_inventory(&self.router).await?;
+            let led = poll::collect_health_reports(&self.router, &mut inventory).await;
+            let mut preview = RecoveryPreview::new(&inventory, led, lost);
+            preview.at_risk_keys = locks::find_at_risk_keys(&self.router, inventory.knowledge.version, &preview).await;
+            Ok(preview)
+        })
+    }
+
+    /// Recovers Prophet if it has no leader and most of its members are on the `lost` nodes. The surviving member with
+    /// the longest log continues alone, using the merged knowledge of all surviving nodes.
+    ///
+    /// If `stores` is given, only those stores' data directories count as lost. A node may have rejoined with an empty
+    /// directory since an earlier attempt, and a member that cannot reach it must not continue alone a second time.
+    pub fn recover_prophet<'a>(
+        &'a self,
+        lost: &'a [String],
+        stores: Option<&'a [StoreId]>,
+    ) -> BoxFuture<'a, Result<(), Error>> {
+        Box::pin(async move {
+            // Run these concurrently. Consecutive timeouts on dead nodes would take longer than `matrixkv ctl` waits
+            // for a response.
+            let settings = self.router.prophet().call(ProphetRequest::Settings);
+            let (settings, inventory, answers) =
+                join3(settings, poll::collect_inventory(&self.router), self.ensure_members_are_down(lost)).await;
+            if settings.is_ok() {
+                return Ok(());
+            }
+            answers?;
+            let inventory = inventory?;
+            let mut left = checked_members(&inventory, lost, stores)?;
+            left.retain(|member| !lost.contains(&member.name));
+            let mut longest = None;
+            for member in &left {
+                let why = match self.call_member(member, ProphetRequest::LogEnd).await {
+                    Ok(ProphetReply::LogEnd(end)) => {
+                        if longest.is_none_or(|(longest, _)| longest < end) {
+                            longest = Some((end, member));
+                        }
+                        continue;
+                    }
+                    Ok(ProphetReply::RetryLater(why)) => why,
+                    // This member was removed from Prophet, and its node runs only a store.
+                    Ok(_) if inventory.has_responded(member.node) => continue,
+                    Ok(_) => "it is no member of Prophet yet".into(),
+                    Err(()) => "it does not answer; start it, or give it up as well".into(),
+                };
+                return Err(Error::new(
+                    Cause::ProphetUnavailable,
+                    format!("Prophet has no leader. {}: {why}", member.name),
+                ));
+            }
+            let Some((_, survivor)) = longest else {
+                return Err(Error::invalid("no member of Prophet would be left, and without one nothing can go on"));
+            };
+            let request = ProphetRequest::CatchUpAndContinueAlone {
+                lost: lost.to_vec(),
+                knowledge: Box::new(inventory.knowledge),
+            };
+            match self.call_member(survivor, request).await {
+                Ok(ProphetReply::Accepted) => Ok(()),
+                Ok(ProphetReply::RetryLater(why)) => {
+                    Err(Error::new(Cause::ProphetUnavailable, format!("{}: {why}", survivor.name)))
+                }
+                _ => Err(Error::new(Cause::ProphetUnavailable, format!("{} still applies its log", survivor.name))),
+            }
+        })
+    }
+
+    /// Fails if a Prophet member still responds on one of the `lost` nodes.
+    async fn ensure_members_are_down(&self, lost: &[String]) -> Result<(), Error> {
+        let mut gone = self.router.address_book().members.clone();
+        gone.retain(|member| lost.contains(&member.name));
+        let answers = join_all(gone.iter().map(|member| self.call_member(member, ProphetRequest::LogEnd))).await;
+        // A node that lost its data directory also responds, but is not a member yet and does not count.
+        let lives = |(_, answer): &(_, _)| matches!(answer, Ok(ProphetReply::LogEnd(_) | ProphetReply::RetryLater(_)));
+        match gone.iter().zip(answers).find(lives) {
+            Some((member, _)) => Err(Error::invalid(format!("{} answers, so it is not lost", member.name))),
+            None => Ok(()),
+        }
+    }
+
+    async fn call_member(&self, member: &MemberInfo, request: ProphetRequest) -> Result<ProphetReply, ()> {
+        match self
+            .router
+            .rpc()
+            .call(Channel::Prophet, &member.rpc_address, Request::Prophet(request), MEMBER_TIMEOUT)
+            .await
+        {
+            Ok(Response::Prophet(reply)) => Ok(reply),
+            _ => Err(()),
+        }
+    }
+}
+
+/// Returns Prophet's members according to `inventory`. Fails unless the inventory confirms that only the specified
+/// nodes and stores are lost.
+fn checked_members(
+    inventory: &ClusterInventory,
+    lost: &[String],
+    stores: Option<&[StoreId]>,
+) -> Result<Vec<MemberInfo>, Error> {
+    if let Some(store) = inventory.unresponsive_stores().find(|store| !lost.contains(&store.name)) {
+        let why = format!("{} does not answer; start it, or give it up as well", store.full_name());
+        return Err(Error::new(Cause::ProphetUnavailable, format!("Prophet has no leader. {why}")));
+    }
+    if let Some(name) = stores.and_then(|stores| inventory.rejoined_member(lost, stores)) {
+        return Err(Error::new(
+            Cause::ProphetUnavailable,
+            format!("Prophet has no leader. {name} is a member with a folder that is not lost"),
+        ));
+    }
+    Ok(inventory.members().cloned().collect())
+}

@@ -1,0 +1,122 @@
+//! Polls every surviving node for its replicas and its knowledge of the cluster. This node's own information may be
+//! stale, so it also polls the stores that only other nodes know, and those that have contacted a member in search of
+//! Prophet's leader.
+
+use std::{collections::BTreeSet, time::Duration};
+
+use futures_util::future::{BoxFuture, join, join_all};
+use matrixkv_base::{
+    types::{KeyRange, ShardId, StoreId},
+    wire::{DiskReply, DiskRequest, ProphetRequest, Request, Response, StoreInfo, StoreState},
+};
+use matrixkv_env::Channel;
+
+use super::inventory::ClusterInventory;
+use crate::{
+    error::{Cause, Error},
+    router::Router,
+};
+
+/// Timeout for a node's response. All known nodes are polled concurrently.
+const POLL_TIMEOUT: Duration = Duration::from_millis(1500);
+/// Timeout for asking the node at a missing store's address whether it has quarantined files. It is short because a
+/// node that runs there has already responded to the inventory poll.
+const SHORT_POLL_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// Collects and merges the inventories of all reachable nodes, following each newly discovered address.
+pub(super) fn collect_inventory(router: &Router) -> BoxFuture<'_, Result<ClusterInventory, Error>> {
+    Box::pin(async move {
+        // Fail on a new node that knows no stores, which would wrongly conclude that no node has survived.
+        if router.store_addresses().is_empty() {
+            router.require_registered()?;
+        }
+        let mut inventory = ClusterInventory::default();
+        let mut stores = vec![router.rpc().own_address().to_owned()];
+        let (mut members, mut asked) = (Vec::new(), BTreeSet::from_iter(stores.clone()));
+        let mut has_response = false;
+        while !stores.is_empty() || !members.is_empty() {
+            has_response |= poll_nodes(router, &stores, &members, &mut inventory).await;
+            let mut is_new = |address: &String| asked.insert(address.clone());
+            stores =
+                inventory.unresponsive_stores().map(|store| store.client_address.clone()).filter(&mut is_new).collect();
+            members = inventory.members().map(|member| member.rpc_address.clone()).filter(is_new).collect();
+        }
+        // All other nodes are discovered through this node's own response. Without it, the result would wrongly show no
+        // survivors.
+        if !has_response {
+            return Err(Error::new(Cause::ProphetUnavailable, "this node does not say what it holds; try again"));
+        }
+        // Save the discovered stores, because an administrator may have to refer to one that this node did not know.
+        router.address_book().update_from_prophet(inventory.knowledge.stores.clone(), Vec::new());
+        inventory.finish().map_err(|why| Error::new(Cause::ProphetUnavailable, why))
+    })
+}
+
+/// Adds each store's own health report to `inventory`, because a node that has just started may not list its replicas
+/// in its inventory yet. Returns the shards that have a leader.
+pub(super) fn collect_health_reports<'a>(
+    router: &'a Router,
+    inventory: &'a mut ClusterInventory,
+) -> BoxFuture<'a, BTreeSet<ShardId>> {
+    Box::pin(async move {
+        let stores = inventory.knowledge.stores.iter().filter(|store| inventory.replicas.contains_key(&store.id));
+        let responses = join_all(stores.map(async |store| {
+            (
+                store.id,
+                router.rpc().call(Channel::Client, &store.client_address, Request::HealthReport, POLL_TIMEOUT).await,
+            )
+        }));
+        let (responses, files_aside) = join(responses, find_quarantined_stores(router, inventory)).await;
+        inventory.with_quarantined_files = files_aside;
+        // Fetch orphaned ranges after the health reports, so that a replica orphaned in between appears in at least one
+        // of them.
+        inventory.orphaned_ranges = fetch_orphaned_ranges(router, inventory).await;
+        inventory.add_health_reports(responses)
+    })
+}
+
+/// Fetches the orphaned ranges of the stores that responded; see [`ClusterInventory::orphaned_ranges`].
+async fn fetch_orphaned_ranges(router: &Router, inventory: &ClusterInventory) -> Vec<(StoreId, KeyRange)> {
+    let stores = inventory.knowledge.stores.iter().filter(|store| inventory.replicas.contains_key(&store.id));
+    let responses = stores.map(async |store| {
+        let request = Request::Disk(DiskRequest::OrphanedRanges);
+        match router.rpc().call(Channel::Client, &store.client_address, request, POLL_TIMEOUT).await {
+            Ok(Response::Disk(DiskReply::OrphanedRanges(orphaned_ranges))) => {
+                orphaned_ranges.into_iter().map(|orphaned_range| (store.id, orphaned_range.shard.range)).collect()
+            }
+            _ => Vec::new(),
+        }
+    });
+    join_all(responses).await.concat()
+}
+
+/// Finds the missing stores whose nodes have quarantined their files; see [`ClusterInventory::with_quarantined_files`].
+async fn find_quarantined_stores(router: &Router, inventory: &ClusterInventory) -> BTreeSet<StoreId> {
+    let is_missing =
+        |store: &&StoreInfo| store.state != StoreState::Removed && !inventory.replicas.contains_key(&store.id);
+    let responses = inventory.knowledge.stores.iter().filter(is_missing).map(async |store| {
+        match router
+            .rpc()
+            .call(Channel::Client, &store.client_address, Request::Disk(DiskRequest::Report), SHORT_POLL_TIMEOUT)
+            .await
+        {
+            Ok(Response::Disk(DiskReply::Report(report))) if report.has_quarantined_files => Some(store.id),
+            _ => None,
+        }
+    });
+    join_all(responses).await.into_iter().flatten().collect()
+}
+
+/// Polls `stores` and `members`, and merges their responses into `inventory`. Returns whether any store returned its
+/// inventory.
+async fn poll_nodes(router: &Router, stores: &[String], members: &[String], inventory: &mut ClusterInventory) -> bool {
+    let of_stores = stores.iter().map(|at| router.rpc().call(Channel::Client, at, Request::Inventory, POLL_TIMEOUT));
+    let request = || Request::Prophet(ProphetRequest::Knowledge);
+    let of_members = members.iter().map(|at| router.rpc().call(Channel::Prophet, at, request(), POLL_TIMEOUT));
+    let (of_stores, of_members) = join(join_all(of_stores), join_all(of_members)).await;
+    let has_response = of_stores.iter().any(|response| matches!(response, Ok(Response::Inventory(_))));
+    for response in of_stores.into_iter().chain(of_members).flatten() {
+        inventory.add_response(response);
+    }
+    has_response
+}

@@ -1,0 +1,356 @@
+//! Predicts the result of a recovery, by applying the rules of Prophet's recovery plan to the surviving replicas.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bytes::Bytes;
+use matrixkv_base::{
+    planted,
+    types::{KeyRange, Layout, Peer, Shard, ShardId, StoreId},
+    wire::{MemberInfo, StoreInfo},
+};
+use matrixkv_client::api::recovery::Fate;
+
+use super::inventory::ClusterInventory;
+
+/// The predicted result of a recovery.
+#[derive(Debug)]
+pub struct RecoveryPreview {
+    /// The surviving stores: those that responded and were not specified as lost.
+    pub survivors: Vec<StoreInfo>,
+    /// The stores that did not respond but were not specified as lost. A recovery cannot start without them.
+    pub unresponsive: Vec<StoreInfo>,
+    /// The stores that were specified as lost but responded. They cannot be given up.
+    pub still_running: Vec<StoreInfo>,
+    /// The stores that were specified as lost and whose nodes have quarantined files.
+    pub with_quarantined_files: Vec<StoreInfo>,
+    /// The whole key space as ascending ranges, each with its shard, if any node knows it, and its predicted outcome.
+    pub shards: Vec<(KeyRange, Option<ShardId>, Fate)>,
+    /// The ranges whose outcome may still improve, because a replica that lacks their rows may catch up. In ascending
+    /// order.
+    pub provisional_ranges: Vec<KeyRange>,
+    /// The locked keys that may lose an acknowledged write although their shards keep a quorum.
+    pub at_risk_keys: AtRiskKeys,
+    /// Whether a quorum of Prophet's members survives.
+    pub prophet_keeps_quorum: bool,
+    /// The number of users in the newest surviving copy of the policy.
+    pub user_count: usize,
+}
+
+/// The locked keys of healthy shards whose primary lock is in a shard that has lost its quorum.
+#[derive(Debug, Default)]
+pub struct AtRiskKeys {
+    /// The affected keys that the search found.
+    pub keys: BTreeSet<Bytes>,
+    /// False if the search was incomplete, so that more keys may be affected.
+    pub is_complete: bool,
+}
+
+impl RecoveryPreview {
+    pub(super) fn new(inventory: &ClusterInventory, led_shards: BTreeSet<ShardId>, lost: &[String]) -> RecoveryPreview {
+        let stores = &inventory.knowledge.stores;
+        let is_named = |store: &StoreInfo| {
+            lost.iter().any(|word| [store.name.clone(), store.id.to_string(), store.id.0.to_string()].contains(word))
+        };
+        let (survivors, unresponsive): (Vec<_>, Vec<_>) = stores
+            .iter()
+            .filter(|store| !store.state.is_gone() && !is_named(store))
+            .cloned()
+            .partition(|store| inventory.replicas.contains_key(&store.id));
+        let has_files = |store: &&StoreInfo| is_named(store) && inventory.with_quarantined_files.contains(&store.id);
+        let with_quarantined_files = stores.iter().filter(has_files).cloned().collect();
+        let running = stores.iter().filter(|store| is_named(store) && inventory.replicas.contains_key(&store.id));
+        let still_running = running.cloned().collect();
+        let is_left =
+            |member: &&MemberInfo| survivors.iter().chain(&unresponsive).any(|store| store.node == member.node);
+        let voters = || inventory.knowledge.members.iter().filter(|member| member.voter);
+        let prophet_keeps_quorum = 2 * voters().filter(is_left).count() > voters().count();
+        let replicas = survivors
+            .iter()
+            .map(|store| (store.id, inventory.replicas[&store.id].iter().map(|shard| (shard.id, shard))));
+        let orphaned_ranges =
+            inventory.orphaned_ranges.iter().filter(|(id, _)| survivors.iter().any(|store| store.id == *id));
+        let held = SurvivingReplicas {
+            orphaned_ranges: orphaned_ranges.map(|(_, range)| range.clone()).collect(),
+            replicas: replicas.map(|(store, replicas)| (store, replicas.collect())).collect(),
+            unresponsive: unresponsive.iter().map(|store| store.id).collect(),
+            are_descriptors_current: prophet_keeps_quorum,
+            led_shards,
+        };
+        planted!(PreviewAlone, let held = SurvivingReplicas { are_descriptors_current: true, ..held });
+        let shards = held.predict(Layout::new(&inventory.knowledge.shards));
+        let provisional_ranges =
+            shards.iter().filter(|shard| !shard.is_final).map(|shard| shard.range.clone()).collect();
+        let shards = shards.into_iter().map(|shard| (shard.range, shard.id, shard.fate)).collect();
+        let user_count = inventory.knowledge.policy.as_ref().map_or(0, |policy| policy.users.len());
+        let at_risk_keys = AtRiskKeys::default();
+        RecoveryPreview {
+            survivors,
+            unresponsive,
+            still_running,
+            with_quarantined_files,
+            shards,
+            provisional_ranges,
+            at_risk_keys,
+            prophet_keeps_quorum,
+            user_count,
+        }
+    }
+
+    /// Returns whether the shard of `key` keeps its quorum.
+    pub(super) fn keeps_quorum(&self, key: &[u8]) -> bool {
+        let after = self.shards.partition_point(|(range, ..)| *range.start <= *key);
+        self.shards[..after].last().is_some_and(|(.., fate)| *fate == Fate::Kept)
+    }
+}
+
+/// The replicas on the surviving stores, from which the outcome for each key range is predicted.
+struct SurvivingReplicas<'a> {
+    replicas: BTreeMap<StoreId, BTreeMap<ShardId, &'a Shard>>,
+    /// The orphaned ranges on the surviving stores: the key ranges of rows kept from former replicas.
+    orphaned_ranges: Vec<KeyRange>,
+    /// The stores that did not respond. They are assumed to come back with their replicas.
+    unresponsive: BTreeSet<StoreId>,
+    /// Whether the shard descriptors reflect every membership change. Otherwise a listed voter may have left its store
+    /// long ago.
+    are_descriptors_current: bool,
+    /// The shards that have a leader, and whose descriptors are therefore up to date.
+    led_shards: BTreeSet<ShardId>,
+}
+
+/// The shards that keep a quorum, with their members.
+type ShardsWithQuorum = BTreeMap<ShardId, Vec<Peer>>;
+
+/// The predicted outcome of a recovery for one key range.
+struct RangePrediction {
+    range: KeyRange,
+    id: Option<ShardId>,
+    fate: Fate,
+    /// Whether the outcome is final, because no replica can improve it by catching up.
+    is_final: bool,
+}
+
+impl SurvivingReplicas<'_> {
+    fn predict(&self, layout: Layout) -> Vec<RangePrediction> {
+        let by_votes = self.predict_with_forced(&layout, &BTreeSet::new());
+        let evicted = self.find_force_recovered(&layout.shards, &by_votes);
+        if evicted.is_empty() { by_votes } else { self.predict_with_forced(&layout, &evicted) }
+    }
+
+    /// Returns the shards that Prophet will recover by force although most of their voters survive. Such a shard has no
+    /// leader, at least half of its voters have no data, and its left neighbor is lost and so may have absorbed it in a
+    /// merge.
+    fn find_force_recovered(&self, shards: &[Shard], by_votes: &[RangePrediction]) -> BTreeSet<ShardId> {
+        let kept: BTreeSet<_> =
+            by_votes.iter().filter(|outlook| outlook.fate == Fate::Kept).filter_map(|outlook| outlook.id).collect();
+        let (mut evicted, mut is_left_lost) = (BTreeSet::new(), false);
+        for shard in shards {
+            let has_data = |peer: &Peer| match self.replicas.get(&peer.store) {
+                Some(replicas) => replicas.contains_key(&shard.id),
+                None => self.unresponsive.contains(&peer.store),
+            };
+            let is_evicted = is_left_lost && !self.led_shards.contains(&shard.id) && !has_majority(shard, has_data);
+            if is_evicted {
+                evicted.insert(shard.id);
+            }
+            is_left_lost = is_evicted || !kept.contains(&shard.id);
+        }
+        evicted
+    }
+
+    /// Predicts the outcome for each key range, treating the `evicted` shards as having no quorum; see
+    /// [`Self::find_force_recovered`].
+    fn predict_with_forced(
+        &self,
+        Layout { shards, gaps }: &Layout,
+        evicted: &BTreeSet<ShardId>,
+    ) -> Vec<RangePrediction> {
+        // Process shards in id order: a shard has a higher id than the one it was split from, whose outcome is then
+        // already known.
+        let by_id: BTreeMap<_, _> = shards.iter().map(|shard| (shard.id, shard.clone())).collect();
+        let (mut kept, mut fates) = (ShardsWithQuorum::new(), Vec::new());
+        for shard in by_id.into_values() {
+            if !evicted.contains(&shard.id)
+                && has_majority(&shard, |peer| self.counts_toward_quorum(&shard, peer, &kept))
+            {
+                kept.insert(shard.id, shard.peers);
+                fates.push(RangePrediction {
+                    range: shard.range,
+                    id: Some(shard.id),
+                    fate: Fate::Kept,
+                    is_final: true,
+                });
+                continue;
+            }
+            let (own, merged) = self.split_off_missed_merges(&shard);
+            fates.extend(self.predict_without_quorum(&own, Some(&shard), &kept));
+            // These outcomes are not final, because a replica's log may still contain the merge.
+            let parts = merged.iter().flat_map(|range| self.predict_without_quorum(range, None, &kept));
+            fates.extend(parts.map(|part| RangePrediction { id: Some(shard.id), is_final: false, ..part }));
+        }
+        fates.extend(gaps.iter().flat_map(|range| self.predict_without_quorum(range, None, &kept)));
+        fates.sort_by(|a, b| a.range.start.cmp(&b.range.start));
+        fates
+    }
+
+    /// Splits the range of `shard` into the prefix that some surviving replica has, and the parts that all of them lack
+    /// because they missed a merge. Those parts are split at the boundaries of other shards' replicas.
+    fn split_off_missed_merges(&self, shard: &Shard) -> (KeyRange, Vec<KeyRange>) {
+        let own = self.replicas.values().filter_map(|replicas| replicas.get(&shard.id));
+        let own: Vec<_> = own.map(|replica| replica.range.clone()).collect();
+        let is_unknown = own.is_empty() || shard.peers.iter().any(|peer| self.unresponsive.contains(&peer.store));
+        let Some(rest) = shard.range.subtract(own).pop().filter(|_| !is_unknown) else {
+            return (shard.range.clone(), Vec::new());
+        };
+        let others = self.replicas.values().flat_map(BTreeMap::values);
+        let boundaries: BTreeSet<_> =
+            others.flat_map(|other| [other.range.start.clone(), other.range.end.clone()]).collect();
+        let parts = rest.split_at_keys(&boundaries.into_iter().collect::<Vec<_>>());
+        (KeyRange { start: shard.range.start.clone(), end: rest.start }, parts)
+    }
+
+    /// Returns whether the voter `peer` survives and counts toward the quorum of `shard`. A voter that missed the
+    /// shard's split will catch up if the parent shard is in `kept`.
+    fn counts_toward_quorum(&self, shard: &Shard, peer: &Peer, kept: &ShardsWithQuorum) -> bool {
+        let Some(replicas) = self.replicas.get(&peer.store) else { return self.unresponsive.contains(&peer.store) };
+        let catches_up = |other: &&Shard| kept.contains_key(&other.id) && other.range.covers(&shard.range);
+        let is_current = self.are_descriptors_current || self.led_shards.contains(&shard.id);
+        is_current || replicas.contains_key(&shard.id) || replicas.values().any(catches_up)
+    }
+
+    /// Predicts the outcomes for a `range` without a quorum. If `shard` has no surviving replica, each key's outcome
+    /// depends on whether other replicas or orphaned ranges still have its rows.
+    fn predict_without_quorum(
+        &self,
+        range: &KeyRange,
+        shard: Option<&Shard>,
+        kept: &ShardsWithQuorum,
+    ) -> Vec<RangePrediction> {
+        let has_replica = shard.is_some_and(|shard| {
+            self.replicas.values().any(|replicas| replicas.contains_key(&shard.id))
+                || shard.peers.iter().any(|peer| self.unresponsive.contains(&peer.store))
+        });
+        // Find the replicas that could supply rows for `range`. A member of a shard that keeps its quorum overlaps
+        // `range` only because it lags behind a split, and cannot supply rows until it has applied or skipped that
+        // split.
+        let (mut lagging, mut sources) = (Vec::new(), self.orphaned_ranges.clone());
+        for (store, replicas) in &self.replicas {
+            for other in replicas.values().filter(|other| other.range.overlaps(range)) {
+                let is_member = kept.get(&other.id).is_some_and(|peers| peers.iter().any(|peer| peer.store == *store));
+                if is_member { &mut lagging } else { &mut sources }.push(other.range.clone());
+            }
+        }
+        let empty = if has_replica { Vec::new() } else { range.subtract(sources) };
+        let (id, is_left) = (shard.map(|shard| shard.id), |peer: &Peer| self.replicas.contains_key(&peer.store));
+        let mut outlooks = Vec::new();
+        for range in range.subtract(empty.clone()) {
+            // A surviving voter without data may have been removed long ago, or may still receive its data.
+            let may_improve = shard.is_some_and(|shard| has_majority(shard, is_left));
+            outlooks.push(RangePrediction { range, id, fate: Fate::OneReplica, is_final: !may_improve });
+        }
+        for range in empty {
+            let may_improve = lagging.iter().any(|rows| rows.overlaps(&range))
+                || shard.is_some_and(|shard| shard.peers.iter().any(is_left));
+            outlooks.push(RangePrediction { range, id, fate: Fate::Empty, is_final: !may_improve });
+        }
+        outlooks
+    }
+}
+
+fn has_majority(shard: &Shard, votes: impl Fn(&Peer) -> bool) -> bool {
+    2 * shard.voters().filter(|peer| votes(peer)).count() > shard.voters().count()
+}
+
+#[cfg(test)]
+mod tests {
+    use matrixkv_base::types::{Epoch, PeerRole, ReplicaId};
+
+    use super::*;
+
+    fn shard(id: u64, [start, end]: [&str; 2], version: u64, stores: [u64; 3]) -> Shard {
+        let peer = |store| Peer { replica: ReplicaId(id * 10 + store), store: StoreId(store), role: PeerRole::Voter };
+        let range = KeyRange { start: start.into(), end: end.into() };
+        Shard { id: ShardId(id), range, epoch: Epoch { conf_ver: 1, version }, peers: stores.map(peer).into() }
+    }
+
+    /// Returns the outcome for the last of the `known` shards and whether it is final. Stores 1 and 2 survive with the
+    /// given `replicas`, and Prophet is lost.
+    fn last_prediction(known: [&Shard; 2], replicas: [&[&Shard]; 2], led: &[ShardId]) -> (Fate, bool) {
+        let replicas = replicas.map(|replicas| replicas.iter().map(|shard| (shard.id, *shard)).collect());
+        let held = SurvivingReplicas {
+            replicas: [StoreId(1), StoreId(2)].into_iter().zip(replicas).collect(),
+            orphaned_ranges: Vec::new(),
+            unresponsive: BTreeSet::new(),
+            are_descriptors_current: false,
+            led_shards: led.iter().copied().collect(),
+        };
+        held.predict(Layout::new(known)).pop().map(|last| (last.fate, last.is_final)).unwrap()
+    }
+
+    #[test]
+    fn a_fate_is_final_when_the_replica_that_missed_the_split_has_caught_up() {
+        let (unsplit, left) = (shard(1, ["", ""], 1, [1, 2, 7]), shard(1, ["", "m"], 2, [1, 2, 7]));
+        let right = shard(2, ["m", ""], 2, [2, 7, 8]);
+        assert_eq!(last_prediction([&left, &right], [&[&left], &[&unsplit]], &[]), (Fate::Empty, false));
+        assert_eq!(last_prediction([&left, &right], [&[&left], &[&left, &right]], &[]), (Fate::OneReplica, true));
+        let moved = shard(2, ["m", ""], 2, [7, 8, 9]);
+        assert_eq!(last_prediction([&left, &moved], [&[&left], &[&left]], &[]), (Fate::Empty, true));
+    }
+
+    #[test]
+    fn keys_whose_merge_the_last_replica_has_missed_need_a_replica_of_their_own() {
+        let (left, right) = (shard(1, ["", "m"], 2, [1, 7, 8]), shard(2, ["m", ""], 2, [2, 7, 8]));
+        let merged = shard(1, ["", ""], 3, [1, 7, 8]);
+        assert_eq!(last_prediction([&merged, &right], [&[&left], &[]], &[]), (Fate::Empty, false));
+        assert_eq!(last_prediction([&merged, &right], [&[&left], &[&right]], &[]), (Fate::OneReplica, false));
+        assert_eq!(last_prediction([&merged, &right], [&[&merged], &[]], &[]), (Fate::OneReplica, true));
+    }
+
+    #[test]
+    fn a_voter_without_data_does_not_save_the_right_neighbor_of_a_lost_shard() {
+        let right = shard(2, ["m", ""], 2, [1, 2, 7]);
+        for (stores, expected) in [([1, 7, 8], (Fate::OneReplica, false)), ([1, 2, 8], (Fate::Kept, true))] {
+            let left = shard(1, ["", "m"], 2, stores);
+            let replicas = [BTreeMap::from([(left.id, &left)]), [(left.id, &left), (right.id, &right)].into()];
+            let replicas = [StoreId(1), StoreId(2)].into_iter().zip(replicas).collect();
+            let held = SurvivingReplicas {
+                replicas,
+                orphaned_ranges: Vec::new(),
+                unresponsive: BTreeSet::new(),
+                are_descriptors_current: true,
+                led_shards: BTreeSet::new(),
+            };
+            let last = held.predict(Layout::new([&left, &right])).pop().unwrap();
+            assert_eq!((last.fate, last.is_final), expected);
+        }
+    }
+
+    #[test]
+    fn each_key_of_a_lost_shard_depends_on_its_surviving_rows() {
+        let (left, right) = (shard(1, ["", "m"], 2, [1, 3, 4]), shard(2, ["m", ""], 2, [7, 8, 9]));
+        let fates = |removed: Option<&Shard>, orphaned_ranges| {
+            let replicas = [(1, Some(&left)), (2, removed), (3, Some(&left))];
+            let replicas =
+                replicas.map(|(store, own)| (StoreId(store), own.map(|own| (own.id, own)).into_iter().collect()));
+            let held = SurvivingReplicas {
+                replicas: replicas.into(),
+                orphaned_ranges,
+                unresponsive: BTreeSet::new(),
+                are_descriptors_current: true,
+                led_shards: BTreeSet::new(),
+            };
+            Vec::from_iter(
+                held.predict(Layout::new([&left, &right])).into_iter().skip(1).map(|part| (part.range, part.fate)),
+            )
+        };
+        assert_eq!(fates(Some(&shard(1, ["", ""], 1, [1, 2, 3])), vec![]), [(right.range.clone(), Fate::OneReplica)]);
+        let [first, last] = <[_; 2]>::try_from(right.range.split_at_keys(&["t".into()])).unwrap();
+        assert_eq!(fates(None, vec![last.clone()]), [(first, Fate::Empty), (last, Fate::OneReplica)]);
+    }
+
+    #[test]
+    fn a_leader_confirms_a_voter_without_data() {
+        let (left, right) = (shard(1, ["", "m"], 2, [7, 8, 9]), shard(2, ["m", ""], 2, [1, 2, 7]));
+        assert_eq!(last_prediction([&left, &right], [&[&right], &[]], &[]), (Fate::OneReplica, false));
+        assert_eq!(last_prediction([&left, &right], [&[&right], &[]], &[right.id]), (Fate::Kept, true));
+    }
+}

@@ -1,0 +1,53 @@
+//! Keeps `store.peers` up to date. The file exists while the cluster is built to survive the loss of this node, and
+//! lists the nodes to contact if the engines cannot be opened. A file written by release 0.1.3 is empty.
+
+use std::sync::Arc;
+
+use matrixkv_core::{data_dir_lifecycle::POLL_INTERVAL, health::REDUNDANT_VOTERS_MIN};
+use matrixkv_env::Identity;
+
+use crate::{
+    NodeError,
+    context::Context,
+    data::corruption_files::{CorruptionFiles, PeerContacts},
+};
+
+/// Periodically writes or deletes `store.peers`, according to whether the cluster can survive the loss of this node.
+pub(crate) async fn maintain_peers_file(context: Arc<Context>) -> Result<(), NodeError> {
+    let files = CorruptionFiles::new(&context.env, &context.config);
+    let (mut has_file, mut saved) = (files.has_peers_file()?, files.contacts());
+    loop {
+        match can_be_refilled(&context) {
+            Some(true) => {
+                let contacts = current_contacts(&context);
+                if saved.as_ref() != Some(&contacts) && files.save_contacts(&contacts).await? {
+                    saved = Some(contacts);
+                }
+                has_file = true;
+            }
+            Some(false) if has_file => {
+                files.remove_contacts().await?;
+                (has_file, saved) = (false, None);
+            }
+            _ => {}
+        }
+        context.env.sleep(context.env.rng().jitter(POLL_INTERVAL)).await;
+    }
+}
+
+fn current_contacts(context: &Context) -> PeerContacts {
+    let Identity { cluster, store, .. } = context.identity.get();
+    let book = context.address_book();
+    let in_use = book.stores.values().filter(|store| !store.state.is_gone());
+    PeerContacts { cluster, store, addresses: in_use.map(|store| store.client_address.clone()).collect() }
+}
+
+/// Returns whether the cluster is built to survive the loss of this node, or `None` while its settings are unknown.
+fn can_be_refilled(context: &Context) -> Option<bool> {
+    let (book, own) = (context.address_book(), context.identity.get().node);
+    let replicas = book.settings.as_ref()?.max_replicas;
+    let stores = book.stores.values().filter(|store| !store.state.is_gone()).count();
+    let voters = || book.members.iter().filter(|member| member.voter);
+    let can_spare_member = voters().count() >= REDUNDANT_VOTERS_MIN || voters().all(|member| member.node != own);
+    Some(replicas >= REDUNDANT_VOTERS_MIN && stores >= REDUNDANT_VOTERS_MIN && can_spare_member)
+}

@@ -1,0 +1,226 @@
+//! Handles requests about this node's disk: reports, verifications, and copies of values for repairs.
+
+use std::sync::{Arc, atomic::Ordering};
+
+use bytes::Bytes;
+use matrixkv_base::{
+    buggify::buggify,
+    planted,
+    types::ShardId,
+    wire::{DiskReply, DiskReport, DiskRequest, Response, Verification},
+};
+use matrixkv_core::{
+    engine::{CorruptValue, Engine, EngineError, Table, ValueId},
+    shard::{rebuild_with_header, row_header_bytes},
+    store::{self, LogSearchResult, StoredReplica},
+};
+use matrixkv_env::BlockingPool;
+
+use super::{
+    disk_state::{CopySearchOutcome, DiskState},
+    value_search::ValueLookup,
+};
+use crate::{
+    context::Context,
+    data::corruption_files::CorruptionFiles,
+    driver::mailbox::{ReplyTo, StoreMailbox},
+};
+
+/// Handles the [`DiskRequest`]s that this node receives.
+#[derive(Clone)]
+pub(crate) struct DiskRequestHandler {
+    pub context: Arc<Context>,
+    pub disk_state: Arc<DiskState>,
+    pub store: StoreMailbox,
+}
+
+impl DiskRequestHandler {
+    /// Handles `request`, and sends the response to `reply_to`.
+    pub fn handle_request(&self, reply_to: ReplyTo, request: DiskRequest) {
+        let (state, ticket) = (&*self.disk_state, self.store.issue_ticket(reply_to));
+        let wants_hashes = request == DiskRequest::Hashes;
+        match request {
+            DiskRequest::Copy { shard, key, hash, start } => {
+                return self.clone().send_copy(ticket, shard, key, hash, start);
+            }
+            DiskRequest::OrphanedRanges => return self.clone().send_orphaned_ranges(ticket),
+            DiskRequest::Locks { from } => return self.clone().send_locks(ticket, from),
+            DiskRequest::Verify => {
+                let mut report = state.report();
+                report.verification = Some(Verification::default());
+                state.must_verify.store(true, Ordering::Release);
+                state.wake_scrub.notify_one();
+            }
+            DiskRequest::Discard => {
+                state.must_discard.store(true, Ordering::Release);
+                state.wake_repair.notify_one();
+            }
+            DiskRequest::Report | DiskRequest::Hashes => {}
+        }
+        if !self.store.send(store::Input::DiskRequest(store::Ticket(ticket), wants_hashes)) {
+            // Report quarantined files even without a running store. Without Prophet such a node cannot register a new
+            // store, and the preview of a recovery needs to know about the files.
+            state.report().has_quarantined_files =
+                CorruptionFiles::new(&self.context.env, &self.context.config).has_quarantined_files().unwrap_or(false);
+            let report = DiskReport { store: self.context.identity.get().store, ..DiskReport::default() };
+            self.respond(ticket, DiskReply::Report(Box::new(report)));
+        }
+    }
+
+    /// Sends `reply`. A disk report from the store is first completed with the node's own part.
+    pub fn respond(&self, ticket: u64, mut reply: DiskReply) {
+        if let DiskReply::Report(report) = &mut reply {
+            let DiskReport { store, drops_entries, stalled_shards, .. } = std::mem::take(&mut **report);
+            let mut own = self.disk_state.report().clone();
+            // Report a corrupt block only if no verification is in progress, because that checks the block again.
+            if own.corrupt_file.is_none() && own.verification.as_ref().is_none_or(|scrub| scrub.is_done) {
+                own.corrupt_file = self.disk_state.unrepaired_block_message(&self.context.engine);
+            }
+            // The repair task may not have seen the most recently found corrupt values yet.
+            let corrupt_values = own.corrupt_values.max(self.context.engine.corrupt_value_count() as u64);
+            **report = DiskReport { store, drops_entries, stalled_shards, corrupt_values, ..own };
+        }
+        self.store.respond(ticket, Response::Disk(reply));
+    }
+
+    fn send_orphaned_ranges(self, ticket: u64) {
+        self.context.env.clone().spawn("send the remnants", async move {
+            let engine = self.context.engine.clone();
+            let orphaned_ranges = self
+                .context
+                .env
+                .offload_to(BlockingPool::Reads, move || store::stored_orphaned_ranges(&engine.view()))
+                .await;
+            self.respond(ticket, orphaned_ranges.map_or_else(|_| undecided_reply(), DiskReply::OrphanedRanges));
+        });
+    }
+
+    fn send_locks(self, ticket: u64, from: Bytes) {
+        self.context.env.clone().spawn("send the locks", async move {
+            let engine = self.context.engine.clone();
+            let page = self
+                .context
+                .env
+                .offload_to(BlockingPool::Reads, move || store::stored_locks(&engine.view(), &from))
+                .await;
+            self.respond(ticket, page.map_or_else(|_| undecided_reply(), DiskReply::Locks));
+        });
+    }
+
+    fn send_copy(self, ticket: u64, shard: ShardId, key: Bytes, hash: u64, start: Bytes) {
+        self.context.env.clone().spawn("send a copy", async move {
+            buggify!(Corruption, "value-copy-late");
+            let engine = self.context.engine.clone();
+            let id = ValueId { key: key.clone(), hash, header: Bytes::copy_from_slice(row_header_bytes(&start)) };
+            // With a corrupt file, search the value log before the B-tree, because reading a corrupt page makes the
+            // node exit. This node must not exit now: it can abandon its files only after the requester's value is
+            // repaired.
+            let has_damage = self.disk_state.has_corrupt_file();
+            planted!(MissCopyBehindDamage, let has_damage = false);
+            if has_damage {
+                match self
+                    .disk_state
+                    .live_values
+                    .look_up_live(&self.context.env, &self.context.config, id.clone())
+                    .await
+                {
+                    ValueLookup::Found(value) => return self.respond(ticket, DiskReply::Copy(value)),
+                    ValueLookup::Undecided => return self.respond(ticket, undecided_reply()),
+                    ValueLookup::Missing => {}
+                }
+            }
+            let disk_state = self.disk_state.clone();
+            let find = move || find_copy(&engine, &disk_state, shard, &key, hash, &start);
+            let found = self.context.env.offload_to(BlockingPool::Reads, find).await;
+            let reply = match found {
+                Ok(copy @ DiskReply::Copy(_)) => copy,
+                Ok(none) => {
+                    match self
+                        .disk_state
+                        .quarantined_values
+                        .look_up_quarantined(&self.context.env, &self.context.config, id)
+                        .await
+                    {
+                        ValueLookup::Found(value) => DiskReply::Copy(value),
+                        ValueLookup::Missing => none,
+                        ValueLookup::Undecided => undecided_reply(),
+                    }
+                }
+                Err(_) => undecided_reply(),
+            };
+            self.respond(ticket, reply);
+        });
+    }
+}
+
+/// Returns the reply to use when this node cannot tell yet whether it has a copy of a requested value. The reply is an
+/// empty disk report, which the requester counts as neither a copy nor the lack of one.
+fn undecided_reply() -> DiskReply {
+    DiskReply::Report(Box::default())
+}
+
+/// Looks for a copy of a peer's corrupt value in the stored rows and in the raft log, and returns the reply for the
+/// peer.
+fn find_copy(
+    engine: &Engine,
+    disk_state: &DiskState,
+    shard: ShardId,
+    key: &[u8],
+    hash: u64,
+    start: &[u8],
+) -> Result<DiskReply, EngineError> {
+    let found = engine.find_copy(key, hash).transpose();
+    let found = found.or_else(|| rebuild_with_header(&engine.view(), key, hash, start).transpose());
+    let is_also_damaged = match found.transpose() {
+        Ok(Some(copy)) => return Ok(DiskReply::Copy(copy)),
+        Ok(None) => false,
+        Err(error @ EngineError::CorruptValue(_)) => {
+            // Report the error unless this node's copy is confirmed to be corrupt. After a mere read error, it may
+            // still be the last intact copy.
+            let is_sought = |value: &CorruptValue| value.key == key;
+            if engine
+                .corrupt_values()
+                .into_iter()
+                .filter(is_sought)
+                .any(|value| !engine.is_corruption_confirmed(&value))
+            {
+                return Err(error);
+            }
+            true
+        }
+        Err(error) => return Err(error),
+    };
+    // Take the view after the search, so that its applied index covers every overwrite that could have hidden the row
+    // from the search.
+    let view = engine.view();
+    let followed = StoredReplica::shard_to_follow(&view, shard, key)?;
+    let blocked_by = match store::find_row_in_log(&view, followed, key, hash, start)? {
+        LogSearchResult::Found(copy) => return Ok(DiskReply::Copy(copy)),
+        LogSearchResult::Missing { blocked_by } => blocked_by,
+    };
+    // A transaction in this node's log may write the last copy of the requested value, but be blocked on the repair of
+    // another key. Stay undecided until that repair has failed too.
+    let search = |key: &[u8]| disk_state.searches().get(key).copied();
+    if blocked_by.iter().any(|key| search(key) != Some(CopySearchOutcome::Exhausted)) {
+        disk_state.begin_repair();
+        return Ok(undecided_reply());
+    }
+    // The key may still be in this node's replica of the parent shard, which has yet to apply the split. The requester
+    // cannot see that, so stay undecided, unless the replica is stuck and will never apply the split.
+    let will_split = followed != shard && blocked_by.is_empty() && !disk_state.has_corrupt_file();
+    planted!(LoseValueOfLaggard, let will_split = false);
+    let has_other_row = match view.get(Table::Data, key) {
+        // A lagging replica may still compute the value. The requester's log may be too short for it to detect that.
+        Err(EngineError::CorruptValue(_)) if search(key) == Some(CopySearchOutcome::AwaitsReplica) => {
+            return Ok(undecided_reply());
+        }
+        // Report a corrupt copy only if it is still the current row. Otherwise a later entry has replaced it.
+        Err(EngineError::CorruptValue(_)) if is_also_damaged => return Ok(DiskReply::AlsoCorrupt),
+        Err(EngineError::CorruptValue(_)) => false,
+        row => row?.is_some(),
+    };
+    if will_split {
+        return Ok(undecided_reply());
+    }
+    Ok(DiskReply::NoCopy { applied: StoredReplica::applied_index(&view, shard, key)?, has_other_row })
+}

@@ -1,0 +1,95 @@
+//! The state of a node's disk, shared by the tasks that scrub and repair it.
+
+use std::{
+    collections::BTreeMap,
+    sync::{Mutex, MutexGuard, atomic::AtomicBool},
+};
+
+use bytes::Bytes;
+use matrixkv_base::wire::DiskReport;
+use matrixkv_core::engine::{Engine, EngineError};
+use tokio::sync::Notify;
+
+use super::value_search::ValueLogSearcher;
+use crate::data::data_dir::{PROPHET_FILE, STORE_FILE};
+
+/// The outcome of asking all replicas for a copy of a corrupt value, when none of them had one.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum CopySearchOutcome {
+    /// No replica has a copy or can obtain one.
+    Exhausted,
+    /// A lagging replica may still compute the value from entries that this node's log retains.
+    AwaitsReplica,
+}
+
+/// The disk report and the signals that the repair, scrub and data directory tasks share.
+#[derive(Default)]
+pub(crate) struct DiskState {
+    /// The node's part of the disk report. The store adds its own part on request.
+    report: Mutex<DiskReport>,
+    /// The outcome of the last search for each corrupt value, by key. A key is listed only if every replica has
+    /// responded, and none with a copy.
+    searches: Mutex<BTreeMap<Bytes, CopySearchOutcome>>,
+    pub(super) wake_repair: Notify,
+    /// Whether an administrator has asked to delete the lost values.
+    pub(super) must_discard: AtomicBool,
+    /// Notified once the store is running, which the data directory's lifecycle waits for.
+    pub(super) store_started: Notify,
+    /// Wakes the scrub task to start a verification, which is a scrub at full speed.
+    pub(super) wake_scrub: Notify,
+    /// Whether a verification was requested and has not started yet.
+    pub(super) must_verify: AtomicBool,
+    pub(super) quarantined_values: ValueLogSearcher,
+    /// Searches the live value log, which is needed while the tree has a corrupt page.
+    pub(super) live_values: ValueLogSearcher,
+    /// Prophet's engine, if the data directory has one.
+    pub(super) prophet: Option<Engine>,
+}
+
+impl DiskState {
+    pub fn new(prophet: Option<Engine>) -> DiskState {
+        DiskState { prophet, ..DiskState::default() }
+    }
+
+    /// Wakes the repair task after a read has found a corrupt value, which the engine has added to its list.
+    pub fn begin_repair(&self) {
+        self.wake_repair.notify_one();
+    }
+
+    /// Signals that the store is running and can respond for its replicas.
+    pub fn on_store_started(&self) {
+        self.store_started.notify_one();
+    }
+
+    pub fn has_corrupt_file(&self) -> bool {
+        self.report().corrupt_file.is_some()
+    }
+
+    pub(super) fn report(&self) -> MutexGuard<'_, DiskReport> {
+        self.report.lock().expect("no holder panics")
+    }
+
+    pub(super) fn searches(&self) -> MutexGuard<'_, BTreeMap<Bytes, CopySearchOutcome>> {
+        self.searches.lock().expect("no holder panics")
+    }
+
+    /// Returns the data directory's engines, each with the name of its data file.
+    pub(super) fn engines<'a>(&'a self, store: &'a Engine) -> impl Iterator<Item = (&'static str, &'a Engine)> {
+        std::iter::once((STORE_FILE, store)).chain(self.prophet.as_ref().map(|prophet| (PROPHET_FILE, prophet)))
+    }
+
+    /// Returns the fatal error of the `store`'s engine or of Prophet's, if either has failed.
+    pub(super) fn first_error(&self, store: &Engine) -> Option<EngineError> {
+        self.engines(store).find_map(|(_, engine)| engine.check().err())
+    }
+
+    /// Describes a corrupt block that a scrub has found, and whose repair is waiting for disk space.
+    pub(super) fn unrepaired_block_message(&self, store: &Engine) -> Option<String> {
+        let (name, bytes) =
+            self.engines(store).find_map(|(name, engine)| Some((name, engine.space_needed_for_rewrite()?)))?;
+        Some(format!(
+            "{name} has a wrong block, and its rewrite waits for {} MB of free space",
+            bytes.div_ceil(1 << 20)
+        ))
+    }
+}

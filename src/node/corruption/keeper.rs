@@ -1,0 +1,279 @@
+//! Executes the actions of the data directory's [`DataDirLifecycle`] one at a time, and feeds their results back. All
+//! decisions are made by that state machine.
+//!
+//! The keeper opens the engines before the node starts, and then runs as one of the node's tasks.
+
+use std::{future::pending, sync::Arc};
+
+use matrixkv_base::{
+    buggify::buggify,
+    config::Config,
+    planted,
+    types::{ClusterId, ClusterVersion, StoreId},
+};
+use matrixkv_core::{
+    data_dir_lifecycle::{
+        Action, ClusterSurvey, CorruptionMarker, DataDirLifecycle, DataDirState, DataDirStatus, Event, Exit, FileFault,
+        POLL_INTERVAL,
+    },
+    engine::{EngineError, FailedRead},
+};
+use matrixkv_env::{Identity, Platform, SharedLock};
+use tokio::sync::oneshot;
+
+use super::{disk_state::DiskState, offline_client::OfflineClient, recheck};
+use crate::{
+    NodeError, StopSignal,
+    context::Context,
+    coordinator::{health::HealthChecker, verify::Verifier},
+    data::{
+        corruption_files::CorruptionFiles,
+        data_dir::{self, DataDir},
+    },
+    router::Router,
+};
+
+/// Drives the data directory's lifecycle state machine, and performs the I/O that it requests.
+pub(crate) struct DataDirKeeper {
+    env: Platform,
+    config: Config,
+    files: CorruptionFiles,
+    lifecycle: DataDirLifecycle,
+    /// The data directory's status when the lifecycle state machine last handled an event.
+    status: DataDirStatus,
+}
+
+/// Queries the other nodes on behalf of this data directory's store, to learn whether all shards are healthy without it
+/// and whether their data is intact.
+struct ClusterSurveyor {
+    router: Router,
+    cluster: ClusterId,
+    store: StoreId,
+}
+
+impl DataDirKeeper {
+    pub fn new(env: &Platform, config: &Config) -> Self {
+        let (files, lifecycle, status) =
+            (CorruptionFiles::new(env, config), DataDirLifecycle::default(), DataDirStatus::default());
+        DataDirKeeper { env: env.clone(), config: config.clone(), files, lifecycle, status }
+    }
+
+    /// Returns the contents of the corruption marker file, which lists the read errors that made this node exit before.
+    pub fn marker(&self) -> Option<&CorruptionMarker> {
+        self.lifecycle.marker()
+    }
+
+    /// Opens the data directory. Returns `None` if the node was stopped while it was dealing with a disk error.
+    pub async fn open(&mut self, build: ClusterVersion, stop: &StopSignal) -> Result<Option<DataDir>, NodeError> {
+        let lock = SharedLock::new(data_dir::lock(self.env.disk(), &self.config.dir_data)?);
+        let (mut event, mut surveyor) = (Event::Done, None);
+        loop {
+            event = match self.step(event, false)? {
+                Action::Open => match DataDir::open(&self.env, &self.config, build, lock.clone()).await {
+                    Ok(folder) => {
+                        let next = self.step(Event::Opened(self.files.read_marker()?), false)?;
+                        assert!(matches!(next, Action::AwaitStore), "`run` begins with this action, not {next:?}");
+                        return Ok(Some(folder));
+                    }
+                    Err(NodeError::BadFile(fault, read)) => Event::OpenFailed { fault, message: read.message },
+                    Err(error) => return Err(error),
+                },
+                action if action.changes_files() => self.change_files(action).await?,
+                action => tokio::select! {
+                    biased;
+                    () = stop.raised() => return Ok(None),
+                    event = self.perform_unopened(action, &mut surveyor) => event,
+                },
+            };
+        }
+    }
+
+    /// Drives the data directory's lifecycle while the node runs, and returns only with the error that makes the node
+    /// exit. `failure` delivers the first task error that indicates corruption.
+    pub async fn run(
+        mut self,
+        context: Arc<Context>,
+        disk_state: Arc<DiskState>,
+        failure: oneshot::Receiver<Event>,
+    ) -> NodeError {
+        let (mut action, mut failure) = (Action::AwaitStore, Some(failure));
+        loop {
+            let event = if action.changes_files() {
+                match self.change_files(action).await {
+                    Ok(event) => event,
+                    Err(error) => return error,
+                }
+            } else {
+                tokio::select! {
+                    biased;
+                    event = recv_failure(&mut failure) => event,
+                    event = self.perform(action, &context, &disk_state) => event,
+                }
+            };
+            action = match self.step(event, disk_state.first_error(&context.engine).is_some()) {
+                Ok(action) => action,
+                Err(error) => return error,
+            };
+            // Publish the disk report before executing the action. A survey of the cluster is safe only if the other
+            // nodes can see that this one wants to abandon its files, or two nodes could each rely on the other's
+            // replicas.
+            self.publish(&context, &disk_state);
+        }
+    }
+
+    /// Copies the data directory's state into the node's disk report.
+    pub fn publish(&self, context: &Context, disk_state: &DiskState) {
+        let own = self.lifecycle.report();
+        context.metrics.corrupt_files(own.corrupt_file.is_some());
+        let mut report = disk_state.report();
+        report.corrupt_file = own.corrupt_file;
+        report.quarantine_blocker = own.keep_reason;
+        report.is_quarantine_pending = own.is_leaving;
+        report.has_quarantined_files = self.status.has_quarantined_files;
+    }
+
+    /// Feeds `event` to the state machine, and returns the next action. An exit action is returned as an error.
+    fn step(&mut self, event: Event, has_failed_engine: bool) -> Result<Action, NodeError> {
+        let space = self.env.disk().space(&self.config.dir_data);
+        let is_short_of_space = space.is_ok_and(|space| space.available < 2 * self.config.limits.disk_reserve);
+        let names = match self.files.status() {
+            Ok(names) => names,
+            Err(error) if self.lifecycle.state() == DataDirState::Closed => return Err(error),
+            // Reuse the last listing, since the file names rarely change. Running out of file descriptors must not stop
+            // a node that a quorum may need.
+            Err(_) => self.status,
+        };
+        self.status = DataDirStatus { has_failed_engine, is_short_of_space, ..names };
+        match self.lifecycle.step(self.env.now(), event, &self.status) {
+            Action::Exit(Exit::DiskError(why)) => Err(NodeError::Disk(why)),
+            Action::Exit(Exit::Restart(why)) => Err(NodeError::Corrupt { why, is_abandoned: false }),
+            Action::Exit(Exit::Abandoned(why)) => Err(NodeError::Corrupt { why, is_abandoned: true }),
+            action => Ok(action),
+        }
+    }
+
+    async fn change_files(&self, action: Action) -> Result<Event, NodeError> {
+        buggify!(Refills, "file-change-late");
+        match action {
+            // If writing the marker fails, report the corruption as the cause of the exit rather than the write error.
+            Action::SaveMarker(mark) => self
+                .files
+                .save_marker(&mark)
+                .await
+                .map_err(|error| self.lifecycle.report().corrupt_file.map_or(error, NodeError::Disk))?,
+            Action::ClearMarker(proof) => self.files.remove_marker(proof).await?,
+            Action::AbandonFiles(proof) => self.files.abandon(proof).await?,
+            Action::QuarantineFiles(proof) => {
+                data_dir::free_ballast_if_full(&self.env, &self.config)?;
+                self.files.quarantine(proof).await?;
+            }
+            Action::RemoveQuarantined(proof) => self.files.remove_quarantined(proof).await?,
+            action => unreachable!("{action:?} changes no file"),
+        }
+        Ok(Event::Done)
+    }
+
+    /// Executes an action while the engines cannot be opened. `surveyor` caches the connections to the other nodes
+    /// between calls.
+    async fn perform_unopened(&self, action: Action, surveyor: &mut Option<ClusterSurveyor>) -> Event {
+        if let Action::Sleep(pause) = action {
+            self.env.sleep(pause).await;
+            return Event::Done;
+        }
+        let surveyor = match surveyor {
+            Some(surveyor) => surveyor,
+            // Report a failure to connect as an incomplete survey of the cluster, which makes the node exit. That fits
+            // any action, because the first one that needs a connection is always a survey.
+            None => match self.connect().await {
+                Ok(connected) => surveyor.insert(connected),
+                Err(why) => return Event::Surveyed(ClusterSurvey::incomplete(why)),
+            },
+        };
+        surveyor.perform(action).await
+    }
+
+    async fn connect(&self) -> Result<ClusterSurveyor, String> {
+        let contacts = self.files.contacts().ok_or(
+            "it cannot read the addresses of its peers either; if `ctl status` shows that all shards serve, move its data \
+             folder away",
+        )?;
+        let outside = OfflineClient::connect(&self.env, &self.config, contacts.cluster).await?;
+        let (knowledge, _) = outside.fetch_inventories(&contacts.addresses).await;
+        if knowledge.members.is_empty() {
+            return Err("no node that knows the cluster answers".into());
+        }
+        let router = outside.router(&self.config, knowledge, contacts.store);
+        Ok(ClusterSurveyor { router, cluster: contacts.cluster, store: contacts.store })
+    }
+
+    /// Executes an action that changes no file while the node is running.
+    async fn perform(&self, action: Action, context: &Context, disk_state: &DiskState) -> Event {
+        match action {
+            Action::AwaitStore => disk_state.store_started.notified().await,
+            Action::Idle => pending::<()>().await,
+            Action::WaitPollInterval => self.env.sleep(self.env.rng().jitter(POLL_INTERVAL)).await,
+            Action::Sleep(pause) => self.env.sleep(pause).await,
+            Action::Recheck { counts_wrong_bytes } => {
+                match recheck::find_remaining_fault(context, disk_state, counts_wrong_bytes).await {
+                    Ok(fault) => return Event::Rechecked(fault),
+                    // Report the error like that of any other task: it either exits the node or comes back as a failure
+                    // event.
+                    Err(error) => drop(context.fatal.try_send(error)),
+                }
+                pending::<()>().await;
+            }
+            action => {
+                let Identity { cluster, store, .. } = context.identity.get();
+                let surveyor = ClusterSurveyor { router: context.router.clone(), cluster, store };
+                planted!(RefillNeedsStore, let store = context.router.store());
+                // Set the store id, because the corruption may have kept the store from opening, and a router without a
+                // store does not call Prophet.
+                context.router.set_store(store, cluster);
+                return surveyor.perform(action).await;
+            }
+        }
+        Event::Done
+    }
+}
+
+impl ClusterSurveyor {
+    async fn perform(&self, action: Action) -> Event {
+        match action {
+            Action::Survey => {
+                let diagnosis = HealthChecker::new(self.router.clone()).diagnose().await;
+                buggify!(Refills, "survey-answer-late", diagnosis);
+                Event::Surveyed(ClusterSurvey::new(&diagnosis, self.cluster, self.store))
+            }
+            Action::Verify => Event::Verified(Verifier::new(self.router.clone()).verify_all().await),
+            action => unreachable!("{action:?} asks no other node"),
+        }
+    }
+}
+
+/// Converts a task's `error` to a lifecycle event if it indicates corruption. Any other error is returned unchanged,
+/// and makes the node exit.
+pub(crate) fn corruption_event(
+    context: &Context,
+    disk_state: &DiskState,
+    error: NodeError,
+) -> Result<Event, NodeError> {
+    let (fault, FailedRead { message, is_zeroed, shard }) = match (error, disk_state.first_error(&context.engine)) {
+        (NodeError::BadFile(fault, read), _) => (fault, read),
+        // Use the engine's first error, because other tasks see only that redb has already failed.
+        (NodeError::Disk(_), Some(EngineError::CorruptFile(fault, read))) => (fault, read),
+        (error, _) => return Err(error),
+    };
+    let line = FileFault { message: message.clone(), fault, is_zeroed, shard };
+    Ok(Event::ReadFailed { fault, line, message })
+}
+
+/// Resolves with the event that `failure` delivers. Later calls never resolve.
+async fn recv_failure(failure: &mut Option<oneshot::Receiver<Event>>) -> Event {
+    let Some(receiver) = failure else { return pending().await };
+    let event = receiver.await;
+    *failure = None;
+    match event {
+        Ok(event) => event,
+        Err(_) => pending().await,
+    }
+}

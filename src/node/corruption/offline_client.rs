@@ -1,0 +1,95 @@
+//! Queries the other nodes on behalf of a data directory whose node is not running, because its files are unreadable or
+//! quarantined.
+//!
+//! The client listens on no address, and its messages carry no store id, so no node mistakes it for a replica.
+
+use std::{
+    collections::BTreeSet,
+    sync::{Arc, Mutex},
+    time::Duration,
+};
+
+use futures_util::future::join_all;
+use matrixkv_base::{
+    config::Config,
+    types::{ClusterId, Incarnation, NodeToken, StoreId},
+    wire::{Body, ClusterKnowledge, Request, Response},
+};
+use matrixkv_env::{Channel, Identity, NetworkEvent, NetworkSetup, Platform, SharedIdentity, Transport};
+use tokio::sync::mpsc;
+
+use crate::router::{AddressBook, ProphetClient, Router, Rpc};
+
+/// The timeout for a call to another node, including the time to connect.
+const PEER_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// An RPC client for a node that is not running.
+pub(super) struct OfflineClient {
+    env: Platform,
+    rpc: Rpc,
+    identity: SharedIdentity,
+}
+
+impl OfflineClient {
+    /// Creates a client with a new random node token.
+    pub async fn connect(env: &Platform, config: &Config, cluster: ClusterId) -> Result<Self, String> {
+        let (node, incarnation) = (NodeToken(env.rng().id() >> 11), Incarnation::NONE.next(env.rng().id()));
+        Self::connect_as(env, config, Identity { cluster, node, store: StoreId::NONE, incarnation }).await
+    }
+
+    /// Creates a client with the node token and incarnation of `identity`, but without its store id. Peers remember
+    /// each data directory's version (its incarnation and count of durable batches) by node token, so a request for
+    /// that version must carry the directory's token.
+    pub async fn connect_as(env: &Platform, config: &Config, identity: Identity) -> Result<Self, String> {
+        let identity = SharedIdentity::new(Identity { store: StoreId::NONE, ..identity });
+        let setup = NetworkSetup { identity: identity.clone(), listen: Vec::new(), limits: (&config.limits).into() };
+        let (network, mut events) = Transport::start(env.clone(), setup).await.map_err(|error| error.to_string())?;
+        // Calls to the node's own address fail immediately, because the receiver of the local channel is dropped.
+        let rpc = Rpc::new(env.clone(), network, config.addr_advertise_client.clone(), mpsc::channel(1).0);
+        let calls = rpc.clone();
+        env.spawn("receive answers", async move {
+            while let Some(event) = events.recv().await {
+                match event {
+                    NetworkEvent::Message { via, body: Body::Response { call, response }, .. } => {
+                        calls.on_response(&via, call, response);
+                    }
+                    NetworkEvent::PeerLost { channel, address, writes } => {
+                        calls.on_connection_lost(channel, &address, &writes)
+                    }
+                    NetworkEvent::Dropped { body: Body::Request { call, .. }, .. } => calls.on_send_failed(call),
+                    _ => {}
+                }
+            }
+        });
+        Ok(OfflineClient { env: env.clone(), rpc, identity })
+    }
+
+    pub async fn call(&self, address: &str, request: Request) -> Option<Response> {
+        self.rpc.call(Channel::Client, address, request, PEER_TIMEOUT).await.ok()
+    }
+
+    /// Requests an inventory from each of the `addresses`. Returns the merged knowledge of the cluster, and the
+    /// addresses that responded.
+    pub async fn fetch_inventories(&self, addresses: &[String]) -> (ClusterKnowledge, BTreeSet<String>) {
+        let answers = join_all(addresses.iter().map(|address| self.call(address, Request::Inventory))).await;
+        let (mut knowledge, mut answered) = (ClusterKnowledge::default(), BTreeSet::new());
+        for (address, answer) in addresses.iter().zip(answers) {
+            if let Some(Response::Inventory(inventory)) = answer {
+                knowledge.merge(inventory.knowledge);
+                answered.insert(address.clone());
+            }
+        }
+        (knowledge, answered)
+    }
+
+    /// Creates a router that sees the cluster as the node of `store` would.
+    pub fn router(&self, config: &Config, knowledge: ClusterKnowledge, store: StoreId) -> Router {
+        let mut book = AddressBook { version: knowledge.version, ..AddressBook::default() };
+        book.update_from_prophet(knowledge.stores, knowledge.members);
+        let (env, rpc, book) = (self.env.clone(), self.rpc.clone(), Arc::new(Mutex::new(book)));
+        let prophet = ProphetClient::new(env.clone(), rpc.clone(), book.clone(), self.identity.clone(), Vec::new());
+        let router = Router::new(env, rpc, prophet, book, config);
+        router.set_store(store, self.identity.get().cluster);
+        router
+    }
+}

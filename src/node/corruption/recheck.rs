@@ -1,0 +1,70 @@
+//! Rereads the data files after a read error was recorded in the corruption marker file, to see whether the error was
+//! transient.
+
+use std::sync::Arc;
+
+use matrixkv_core::engine::{BlockCheck, Engine};
+use matrixkv_env::ReadFault;
+
+use super::disk_state::DiskState;
+use crate::{NodeError, context::Context};
+
+/// The number of bytes that are read at a time.
+const STEP_BYTES: u64 = 1 << 20;
+
+/// Rereads the data files, and returns the first fault that persists. The reads bypass the engines, which would fail
+/// permanently on an error.
+pub(super) async fn find_remaining_fault(
+    context: &Context,
+    disk_state: &DiskState,
+    counts_wrong_bytes: bool,
+) -> Result<Option<ReadFault>, NodeError> {
+    for (name, engine) in disk_state.engines(&context.engine) {
+        if let Some(fault) = check_blocks(context, engine, name, counts_wrong_bytes).await? {
+            return Ok(Some(fault));
+        }
+        if engine.has_value_log() && !are_values_readable(context, name).await? {
+            return Ok(Some(ReadFault::Unreadable));
+        }
+    }
+    Ok(None)
+}
+
+async fn check_blocks(
+    context: &Context,
+    engine: &Engine,
+    name: &str,
+    counts_wrong_bytes: bool,
+) -> Result<Option<ReadFault>, NodeError> {
+    let mut offset = Some(0);
+    while let Some(at) = offset {
+        let (engine, disk, path) = (engine.clone(), context.env.shared_disk(), context.config.dir_data.join(name));
+        let read = context.env.offload(move || engine.verify_blocks(&*disk, &path, at, STEP_BYTES));
+        let BlockCheck { next_offset, fault } = read.await?;
+        match fault.as_ref().and_then(ReadFault::from_error) {
+            Some(ReadFault::WrongBytes) if !counts_wrong_bytes => {}
+            Some(fault) => return Ok(Some(fault)),
+            None => {}
+        }
+        offset = next_offset;
+    }
+    Ok(None)
+}
+
+/// Returns whether the value log of the engine `name` can be read without I/O errors. Wrong bytes are not checked,
+/// because corrupt values are repaired individually and are no reason to keep the corruption marker file.
+async fn are_values_readable(context: &Context, name: &str) -> Result<bool, NodeError> {
+    let (disk, path) = (context.env.disk(), context.config.dir_data.join(name).with_extension("values"));
+    let file = Arc::new(disk.open(&path).map_err(NodeError::disk)?);
+    let length = file.len().map_err(NodeError::disk)?;
+    for at in (0..length).step_by(STEP_BYTES as usize) {
+        let file = file.clone();
+        let read =
+            context.env.offload(move || file.read_at(at, &mut vec![0; STEP_BYTES.min(length - at) as usize])).await;
+        // Count only I/O errors. A flush may have truncated the file in the meantime, which causes a different error.
+        if read.is_err_and(|error| ReadFault::from_error(&error) == Some(ReadFault::Unreadable)) {
+            return Ok(false);
+        }
+    }
+    Ok(true)
+}

@@ -1,0 +1,452 @@
+//! Repairs a store's corrupt values by fetching copies from other replicas. A copy is identified by its hash, so the
+//! repair does not involve raft, and works even if every replica has some corruption.
+//!
+//! A value is *lost* only if every replica of its shard has responded that it has no copy, and no node finds one in its
+//! [quarantined files](super::value_search). A value is not lost while a copy is merely unreachable or unreadable. Nor
+//! is it lost if a replica may still compute it from the log, after catching up or after another of its values is
+//! repaired.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::{Arc, atomic::Ordering},
+    time::Duration,
+};
+
+use bytes::Bytes;
+use futures_util::future::join_all;
+use matrixkv_base::{
+    buggify::buggify,
+    log, planted,
+    probe::probe,
+    types::{DiskEvent, Epoch, Instant, KeyRange, ShardId, StoreId, TraceEvent, abbreviate_key},
+    wire::{DiskReply, DiskRequest, Edit, Op, RepairState, Request, Response, StoreState, When, Write, decode, encode},
+};
+use matrixkv_core::{
+    engine::{CorruptValue, Engine, EngineError, Table, View},
+    shard::readable_version,
+    store::{self, CorruptionStatus, StoredReplica, incoming_snapshot_ranges, stored_replicas},
+};
+use matrixkv_env::{BlockingPool, Channel, within};
+
+use super::disk_state::{CopySearchOutcome, DiskState};
+use crate::{NodeError, context::Context, data::data_dir::put_meta, driver::mailbox::StoreMailbox};
+
+/// The `Table::Meta` key of the row that lists the unrepaired keys, so that a restart finds them without a scrub.
+const CORRUPT_KEYS_ROW: &[u8] = b"damage";
+/// The maximum number of unrepaired keys that are persisted.
+const SAVED_KEYS_MAX: usize = 1024;
+/// The maximum number of unrepaired keys that a disk report lists.
+const REPORTED_KEYS_MAX: usize = 100;
+
+/// The maximum number of values that are repaired concurrently. Each response may carry a value of the maximum size.
+const CONCURRENT_REPAIRS_MAX: usize = 8;
+/// The timeout for a peer's response.
+const PEER_TIMEOUT: Duration = Duration::from_secs(5);
+/// The delay before the repair of a value is retried.
+const RETRY_AFTER: Duration = Duration::from_millis(500);
+/// The minimum delay between two repair rounds, which limits the load on the peers.
+const ROUND_PAUSE: Duration = Duration::from_millis(5);
+/// The interval at which the store is told about progress while many values are being repaired.
+const PUBLISH_INTERVAL: Duration = Duration::from_millis(100);
+
+/// A corrupt value that has not been repaired yet.
+struct PendingRepair {
+    value: CorruptValue,
+    repair_state: RepairState,
+    retry_at: Instant,
+    /// The value's shard, and its applied index at the first repair attempt. The entry that wrote the value is at or
+    /// before that index.
+    written_by: Option<(ShardId, u64)>,
+}
+
+/// The replicas and incoming raft snapshots that own a store's rows. Both lists are read from one view, because an
+/// installed snapshot moves its range from one to the other.
+struct RowOwners {
+    replicas: Vec<StoredReplica>,
+    incoming_ranges: Vec<KeyRange>,
+}
+
+impl RowOwners {
+    fn read(view: &View) -> Result<RowOwners, EngineError> {
+        Ok(RowOwners { replicas: stored_replicas(view)?, incoming_ranges: incoming_snapshot_ranges(view)? })
+    }
+
+    fn owner_of(&self, key: &[u8]) -> Option<&StoredReplica> {
+        self.replicas.iter().find(|replica| replica.shard.range.contains(key))
+    }
+}
+
+/// The state of the task that repairs corrupt values.
+struct Repairer {
+    context: Arc<Context>,
+    disk_state: Arc<DiskState>,
+    store: StoreMailbox,
+    /// The corrupt values that await repair, by their offset in the value log.
+    pending: BTreeMap<u64, PendingRepair>,
+    /// The list of corrupt values that was last sent to the store, or `None` if it must be sent again even without a
+    /// change.
+    sent_to_store: Option<BTreeMap<Bytes, CorruptionStatus>>,
+    published_at: Instant,
+    saved_keys: BTreeSet<Bytes>,
+}
+
+/// Runs the repair task, which repairs every value that the engine lists as corrupt.
+pub(crate) async fn run(
+    context: Arc<Context>,
+    disk_state: Arc<DiskState>,
+    store: StoreMailbox,
+) -> Result<(), NodeError> {
+    let engine = context.engine.clone();
+    let saved_keys = context.env.offload(move || recheck_saved_keys(&engine)).await?;
+    let (pending, sent_to_store, published_at) = (BTreeMap::new(), Some(BTreeMap::new()), Instant::default());
+    let mut repairer = Repairer {
+        context: context.clone(),
+        disk_state: disk_state.clone(),
+        store,
+        pending,
+        sent_to_store,
+        published_at,
+        saved_keys,
+    };
+    loop {
+        let due = repairer.take_due();
+        let is_busy = due.len() == CONCURRENT_REPAIRS_MAX;
+        // Publish before querying the peers. They may take seconds to respond, and meanwhile the store must not split a
+        // shard at a newly corrupt value.
+        if !is_busy {
+            repairer.publish().await?;
+        }
+        repairer.attempt_repairs(due).await?;
+        if !is_busy || context.env.now().since(repairer.published_at) >= PUBLISH_INTERVAL {
+            repairer.publish().await?;
+        }
+        context.env.sleep(ROUND_PAUSE).await;
+        let woken = disk_state.wake_repair.notified();
+        if repairer.pending.is_empty() && repairer.sent_to_store.is_some() && context.engine.corrupt_value_count() == 0
+        {
+            woken.await;
+        } else if !is_busy {
+            within(&context.env, RETRY_AFTER / 2, woken).await;
+        }
+    }
+}
+
+/// Rereads the keys that were corrupt before the node's last restart, so that the engine lists those that still are.
+/// Returns the saved keys.
+fn recheck_saved_keys(engine: &Engine) -> Result<BTreeSet<Bytes>, EngineError> {
+    let view = engine.view();
+    let saved: BTreeSet<Bytes> =
+        view.get(Table::Meta, CORRUPT_KEYS_ROW)?.and_then(|row| decode(&row).ok()).unwrap_or_default();
+    for key in &saved {
+        if let Err(error @ (EngineError::Disk(_) | EngineError::CorruptFile(..))) = view.get(Table::Data, key) {
+            return Err(error);
+        }
+    }
+    Ok(saved)
+}
+
+impl Repairer {
+    /// Synchronizes the pending repairs with the engine's list of corrupt values. Returns the offsets of the values
+    /// that have been due longest.
+    fn take_due(&mut self) -> Vec<u64> {
+        let (now, mut before) = (self.context.env.now(), std::mem::take(&mut self.pending));
+        let must_discard = self.disk_state.must_discard.swap(false, Ordering::AcqRel);
+        for value in self.context.engine.corrupt_values() {
+            let known = before.remove(&value.offset()).filter(|known| known.value.hash() == value.hash());
+            let mut sought = known.unwrap_or(PendingRepair {
+                value,
+                repair_state: RepairState::Searching,
+                retry_at: Instant::default(),
+                written_by: None,
+            });
+            if must_discard && sought.repair_state == RepairState::Lost {
+                (sought.repair_state, sought.retry_at) = (RepairState::Discarded, now);
+            }
+            self.pending.insert(sought.value.offset(), sought);
+        }
+        for gone in before.values() {
+            self.disk_state.searches().remove(&gone.value.key);
+        }
+        let due = self.pending.iter().filter(|(_, sought)| sought.retry_at <= now);
+        let mut due: Vec<_> = due.map(|(offset, sought)| (sought.retry_at, *offset)).collect();
+        due.sort_unstable();
+        due.into_iter().take(CONCURRENT_REPAIRS_MAX).map(|(_, offset)| offset).collect()
+    }
+
+    async fn attempt_repairs(&mut self, offsets: Vec<u64>) -> Result<(), EngineError> {
+        if offsets.is_empty() {
+            return Ok(());
+        }
+        let engine = self.context.engine.clone();
+        let owners = self.context.env.offload(move || RowOwners::read(&engine.view())).await?;
+        buggify!(Corruption, "repair-late");
+        for offset in &offsets {
+            let sought = self.pending.get_mut(offset).expect("it is due");
+            let now = owners.owner_of(&sought.value.key).map(|owner| (owner.shard.id, owner.applied));
+            // Reset the index after a split or a merge, because it refers to another shard's log.
+            if sought.written_by.map(|(shard, _)| shard) != now.map(|(shard, _)| shard) {
+                sought.written_by = now;
+            }
+        }
+        let fates = join_all(offsets.iter().map(|offset| self.attempt_repair(&self.pending[offset], &owners))).await;
+        for (offset, repair_state) in offsets.into_iter().zip(fates) {
+            let Some(repair_state) = repair_state? else {
+                let gone = self.pending.remove(&offset).expect("it was due");
+                self.disk_state.searches().remove(&gone.value.key);
+                self.sent_to_store = None;
+                continue;
+            };
+            let sought = self.pending.get_mut(&offset).expect("it was due");
+            sought.retry_at = self.context.env.now() + RETRY_AFTER;
+            if repair_state == RepairState::Lost && sought.repair_state == RepairState::Discarded {
+                delete_lost_key(&self.context, &sought.value);
+                continue;
+            }
+            if repair_state == RepairState::Lost && sought.repair_state != RepairState::Lost {
+                let key = abbreviate_key(&sought.value.key);
+                log::error!(key, "a value is damaged on all its replicas: `matrixkv ctl status` says what to do");
+                self.context.env.observe(&TraceEvent::Disk(DiskEvent::ValueLost(key)));
+            }
+            sought.repair_state = repair_state;
+        }
+        Ok(())
+    }
+
+    /// Makes one attempt to repair the value. Returns its repair state, or `None` if it is repaired or no replica needs
+    /// it.
+    async fn attempt_repair(
+        &self,
+        sought: &PendingRepair,
+        owners: &RowOwners,
+    ) -> Result<Option<RepairState>, EngineError> {
+        let value = &sought.value;
+        if self.repair(value, None).await? {
+            return Ok(None);
+        }
+        let owner = owners.owner_of(&value.key);
+        let mut repair_state = RepairState::Searching;
+        if let Some(owner) = owner {
+            let own = self.context.identity.get().store;
+            let others: Vec<_> =
+                owner.shard.peers.iter().map(|peer| peer.store).filter(|store| *store != own).collect();
+            let replies = join_all(others.iter().map(|store| self.request_copy(*store, owner, value))).await;
+            buggify!(Corruption, "repair-answers-late", replies);
+            if self.repair_from(&replies, value).await? {
+                return Ok(None);
+            }
+            // Count a peer that is still undecided as having responded. Otherwise two replicas that are both stalled at
+            // a corrupt value would wait for each other forever.
+            let mut search = (!replies.contains(&None)).then_some(CopySearchOutcome::Exhausted);
+            let written_by = sought.written_by.map_or(owner.applied, |(_, index)| index);
+            let mut replies = replies;
+            for (store, reply) in others.iter().zip(&mut replies) {
+                // Wait only for a replica that can catch up from the log. One that is further behind needs a raft
+                // snapshot, which cannot be sent past a corrupt value.
+                let lacks_entries = |applied| (owner.truncated..written_by).contains(&applied);
+                let is_behind = matches!(reply, Some(DiskReply::NoCopy { applied, .. }) if lacks_entries(*applied));
+                planted!(LoseValueOfLaggard, let is_behind = false);
+                if is_behind && !self.is_stuck(*store, owner.shard.id).await {
+                    probe!(Corruption, "a damaged value waits for a replica that is behind");
+                    *reply = None;
+                    search = Some(CopySearchOutcome::AwaitsReplica);
+                }
+            }
+            match search {
+                Some(search) => self.disk_state.searches().insert(value.key.clone(), search),
+                None => self.disk_state.searches().remove(&value.key),
+            };
+            repair_state = repair_state_from(&replies, owner.applied);
+            if repair_state == RepairState::Lost {
+                let further = self.request_from_non_replicas(owner, value).await;
+                if self.repair_from(&further, value).await? {
+                    return Ok(None);
+                }
+                // The shard may have moved to stores that this replica does not know about.
+                let routed = self.context.router.routes().find(&value.key).map(|route| route.shard.epoch);
+                let is_superseded = repair_state_from(&further, owner.applied) == RepairState::Superseded
+                    || has_later_owner(routed, owner.shard.epoch, replies.iter().chain(&further).flatten());
+                // A node that is still searching, or that did not respond, may have the last copy.
+                let is_undecided = further.iter().any(|reply| matches!(reply, None | Some(DiskReply::Report(_))));
+                // This node may have the last copy too, if its disk merely fails to read it.
+                let (engine, damaged) = (self.context.engine.clone(), value.clone());
+                if is_superseded {
+                    repair_state = RepairState::Superseded;
+                } else if is_undecided
+                    || !self
+                        .context
+                        .env
+                        .offload_to(BlockingPool::Reads, move || engine.is_corruption_confirmed(&damaged))
+                        .await
+                {
+                    repair_state = RepairState::Searching;
+                }
+            }
+        }
+        // Keep a corrupt value of an incoming raft snapshot listed until its replica can query the peers, so that
+        // `ctl verify` does not report the node as intact in the meantime.
+        let is_arriving = owners.incoming_ranges.iter().any(|range| range.contains(&value.key));
+        probe!(Corruption, is_arriving, "a damaged value waits for the rest of its snapshot");
+        let (engine, damaged) = (self.context.engine.clone(), value.clone());
+        let is_needed = owner.is_some() || is_arriving;
+        if is_needed && self.context.env.offload(move || engine.is_current(&damaged)).await? {
+            return Ok(Some(repair_state));
+        }
+        self.context.engine.forget_corrupt_value(value);
+        Ok(None)
+    }
+
+    /// Requests a copy from this store and from the stores that have no replica of the shard. Their quarantined files
+    /// may hold one, because a node rejoins as a new store after a quarantine.
+    async fn request_from_non_replicas(&self, owner: &StoredReplica, value: &CorruptValue) -> Vec<Option<DiskReply>> {
+        let own = self.context.identity.get().store;
+        let stores = self.context.address_book().stores.clone();
+        let is_unasked = |id: StoreId| id == own || owner.shard.peer_on(id).is_none();
+        // Skip stores that are down, which would make every round wait for a timeout.
+        let asked = stores.values().filter(|store| is_unasked(store.id) && store.state != StoreState::Down);
+        join_all(asked.map(|store| self.request_copy(store.id, owner, value))).await
+    }
+
+    async fn repair_from(&self, replies: &[Option<DiskReply>], value: &CorruptValue) -> Result<bool, EngineError> {
+        for reply in replies {
+            if let Some(DiskReply::Copy(copy)) = reply
+                && self.repair(value, Some(copy.clone())).await?
+            {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
+    async fn request_copy(&self, store: StoreId, owner: &StoredReplica, value: &CorruptValue) -> Option<DiskReply> {
+        if self.context.address_book().stores.get(&store)?.state.is_gone() {
+            return Some(DiskReply::NoCopy { applied: 0, has_other_row: false });
+        }
+        let (key, hash, start) = (value.key.clone(), value.hash(), value.prefix());
+        self.call(store, DiskRequest::Copy { shard: owner.shard.id, key, hash, start }).await
+    }
+
+    /// Returns whether the replica of `shard` on `store` can apply no further entries, because it is stalled at a
+    /// corrupt value or its node has a corrupt page. Its response then already covers everything that its log can
+    /// provide.
+    async fn is_stuck(&self, store: StoreId, shard: ShardId) -> bool {
+        let Some(DiskReply::Report(report)) = self.call(store, DiskRequest::Report).await else { return false };
+        report.corrupt_file.is_some() || report.stalled_shards.iter().any(|(stalled, _)| *stalled == shard)
+    }
+
+    async fn call(&self, store: StoreId, request: DiskRequest) -> Option<DiskReply> {
+        let address = self.context.address_book().stores.get(&store)?.client_address.clone();
+        match self.context.router.rpc().call(Channel::Client, &address, Request::Disk(request), PEER_TIMEOUT).await {
+            Ok(Response::Disk(reply)) => Some(reply),
+            _ => None,
+        }
+    }
+
+    async fn repair(&self, value: &CorruptValue, copy: Option<Bytes>) -> Result<bool, EngineError> {
+        planted!(NeverRepair, return Ok(false));
+        let (engine, damaged) = (self.context.engine.clone(), value.clone());
+        let is_repaired = self.context.env.offload(move || engine.repair(&damaged, copy)).await?;
+        if is_repaired {
+            self.disk_state.searches().remove(&value.key);
+            log::warn!(key = abbreviate_key(&value.key), "a value in store.values was damaged, and is repaired");
+            self.disk_state.report().repaired += 1;
+            self.context.metrics.record_value_repair();
+        }
+        Ok(is_repaired)
+    }
+
+    /// Publishes the remaining corrupt values to the store and the disk report, and persists their keys.
+    async fn publish(&mut self) -> Result<(), EngineError> {
+        self.published_at = self.context.env.now();
+        let damaged = |PendingRepair { value, repair_state, .. }: &PendingRepair| {
+            (
+                value.key.clone(),
+                CorruptionStatus { repair_state: *repair_state, can_overwrite: readable_version(value).is_some() },
+            )
+        };
+        let all: BTreeMap<_, _> = self.pending.values().map(damaged).collect();
+        if self.sent_to_store.as_ref() == Some(&all) {
+            return Ok(());
+        }
+        let mut keys: Vec<_> = all.iter().map(|(key, damaged)| (key.clone(), damaged.repair_state)).collect();
+        keys.sort_by_key(|(_, repair_state)| *repair_state < RepairState::Lost);
+        let saved: BTreeSet<_> = keys.iter().take(SAVED_KEYS_MAX).map(|(key, _)| key.clone()).collect();
+        keys.truncate(REPORTED_KEYS_MAX);
+        self.context.metrics.corrupt_values(all.len() as u64);
+        {
+            let mut report = self.disk_state.report();
+            (report.corrupt_values, report.keys) = (all.len() as u64, keys);
+        }
+        self.sent_to_store = self.store.send(store::Input::CorruptValues(all.clone())).then_some(all);
+        if saved != self.saved_keys {
+            put_meta(&self.context.env, &self.context.engine, CORRUPT_KEYS_ROW, encode(&saved)).await?;
+            self.saved_keys = saved;
+        }
+        Ok(())
+    }
+}
+
+/// Derives a value's repair state from the peers' `replies`, none of which contains a copy. `own` is the local
+/// replica's applied index.
+fn repair_state_from(replies: &[Option<DiskReply>], own: u64) -> RepairState {
+    let is_ahead = |reply: &DiskReply| matches!(*reply, DiskReply::NoCopy { applied, has_other_row } if applied > own || applied == own && has_other_row);
+    let has_none = |reply: &Option<DiskReply>| matches!(reply, Some(DiskReply::AlsoCorrupt | DiskReply::NoCopy { .. }));
+    let is_lost = replies.iter().all(has_none);
+    planted!(LoseValueOnSilence, let is_lost = is_lost || replies.contains(&None));
+    if replies.iter().flatten().any(is_ahead) {
+        RepairState::Superseded
+    } else if is_lost {
+        RepairState::Lost
+    } else {
+        RepairState::Searching
+    }
+}
+
+/// Returns whether the value has been superseded in a shard that split or merged after the epoch `own`. `routed` is the
+/// epoch of the key's cached route. This check is needed because the stores of a shard that was merged and then moved
+/// cannot report being ahead of the old shard.
+fn has_later_owner<'a>(routed: Option<Epoch>, own: Epoch, mut replies: impl Iterator<Item = &'a DiskReply>) -> bool {
+    // Compare only the range version. The route may belong to a neighbour that owned the key earlier and has had more
+    // membership changes.
+    let is_later = routed.is_some_and(|routed| routed.version > own.version);
+    // A split does not read values, so the new owner's copy may be corrupt too.
+    is_later && replies.all(|reply| *reply != DiskReply::AlsoCorrupt)
+}
+
+/// Deletes the key of a lost value that an administrator has discarded, unless a client has overwritten it since. If
+/// the row's version is unreadable too, the leader removes the row when the entry stalls at it, and the write's
+/// condition fails.
+fn delete_lost_key(context: &Context, value: &CorruptValue) {
+    let when = When::Version(readable_version(value).unwrap_or(u64::MAX));
+    let (router, write) = (context.router.clone(), Write { when, ..Write::plain(value.key.clone(), Edit::Remove) });
+    // Ignore the result, because the deletion is retried for as long as the value is listed.
+    context.env.spawn("delete a lost key", async move { drop(router.send(Op::Write(write)).await) });
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_value_is_lost_only_if_no_replica_can_have_it() {
+        let at = |applied, has_other_row| Some(DiskReply::NoCopy { applied, has_other_row });
+        let also = || Some(DiskReply::AlsoCorrupt);
+        assert_eq!(repair_state_from(&[], 7), RepairState::Lost);
+        assert_eq!(repair_state_from(&[also(), at(6, true)], 7), RepairState::Lost);
+        assert_eq!(repair_state_from(&[also(), None], 7), RepairState::Searching);
+        assert_eq!(repair_state_from(&[also(), Some(DiskReply::Report(Box::default()))], 7), RepairState::Searching);
+        assert_eq!(repair_state_from(&[None, at(8, false)], 7), RepairState::Superseded);
+        assert_eq!(repair_state_from(&[also(), at(7, true)], 7), RepairState::Superseded);
+    }
+
+    #[test]
+    fn only_a_later_split_or_merge_gives_a_key_a_later_owner() {
+        let own = Epoch { conf_ver: 3, version: 5 };
+        let later = Some(Epoch { conf_ver: 3, version: 6 });
+        let replies = [DiskReply::NoCopy { applied: 0, has_other_row: true }, DiskReply::AlsoCorrupt];
+        assert!(has_later_owner(later, own, replies[..1].iter()));
+        assert!(!has_later_owner(later, own, replies.iter()));
+        for routed in [None, Some(own), Some(Epoch { conf_ver: 9, version: 4 })] {
+            assert!(!has_later_owner(routed, own, replies[..1].iter()), "{routed:?}");
+        }
+    }
+}

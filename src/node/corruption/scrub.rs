@@ -1,0 +1,253 @@
+//! Runs a node's [scrubs](matrixkv_core::store::Scrub). The background scrub reads one replica at a time, spread over
+//! `limits.scrub-interval`. `ctl verify` starts a *verification*, which is a scrub at full speed.
+
+use std::{
+    sync::{Arc, atomic::Ordering},
+    time::Duration,
+};
+
+use matrixkv_base::{
+    buggify::buggify,
+    probe::probe,
+    threshold::{Threshold, threshold},
+    wire::{Verification, decode, encode},
+};
+use matrixkv_core::{
+    data_dir_lifecycle::POLL_INTERVAL,
+    engine::{CORRUPT_VALUES_MAX, Engine, EngineError, Table},
+    store::{self, Scrub, ScrubStep},
+};
+use matrixkv_env::within;
+use serde::{Deserialize, Serialize};
+
+use super::disk_state::DiskState;
+use crate::{
+    NodeError,
+    context::Context,
+    data::data_dir::{Membership, PROPHET_FILE, STORE_FILE, SharedDataDir, put_meta},
+    driver::mailbox::StoreMailbox,
+};
+
+/// The `Table::Meta` key of the row that stores the background scrub's [`ScrubPosition`].
+const POSITION_ROW: &[u8] = b"scrub";
+/// The number of bytes that one scrub step reads.
+const STEP_BYTES: Threshold<u64> = threshold!("scrub-step-bytes", 256 << 10);
+/// The number of bytes of redb's file that are checked at a time. No flush can start during a check.
+const BLOCK_CHECK_BYTES: u64 = 1 << 20;
+/// The maximum time that a verification (`ctl verify`) waits for a WAL flush, which a steady load may postpone.
+const FLUSH_WAIT_MAX: Duration = Duration::from_secs(60);
+/// The background scrub's pause after a step, as a multiple of the step's duration and at least [`PAUSE_MIN`]. This
+/// makes the scrub yield when clients keep the disk or the CPU busy.
+const PAUSE_FACTOR: u32 = 19;
+const PAUSE_MIN: Duration = Duration::from_millis(5);
+/// The scrub position is persisted only if the next replica is due more than this far in the future. Otherwise losing
+/// it in a restart repeats little work.
+const SAVE_POSITION_THRESHOLD: Duration = Duration::from_secs(10);
+/// The longest time that the scrub task sleeps before it checks its schedule again.
+const SLEEP_MAX: Duration = Duration::from_secs(600);
+/// The delay before each scrub step while the engine's list of corrupt values is more than half full, so that repairs
+/// can catch up.
+const REPAIR_BACKLOG_DELAY: Duration = Duration::from_secs(1);
+
+/// The progress of the background scrub. It is persisted, because a node that restarts often would otherwise never
+/// reach its last keys.
+#[derive(Clone, Serialize, Deserialize)]
+struct ScrubPosition {
+    /// The first key of the next replica.
+    from: Vec<u8>,
+    /// The time at which the next replica is due, since the Unix epoch.
+    due: Duration,
+}
+
+struct Scrubber {
+    context: Arc<Context>,
+    disk_state: Arc<DiskState>,
+    store: StoreMailbox,
+    data_dir: SharedDataDir,
+    prophet: Option<Engine>,
+}
+
+/// Runs the background scrub and any requested verifications until the node stops.
+pub(crate) async fn run(
+    context: Arc<Context>,
+    disk_state: Arc<DiskState>,
+    store: StoreMailbox,
+    data_dir: SharedDataDir,
+) -> Result<(), NodeError> {
+    let prophet = disk_state.prophet.clone();
+    let (interval, engine) = (context.config.limits.scrub_interval, context.engine.clone());
+    let saved = context.env.offload(move || engine.view().get(Table::Meta, POSITION_ROW)).await?;
+    let saved = saved.and_then(|row| decode::<ScrubPosition>(&row).ok());
+    let scrubber = Scrubber { context: context.clone(), disk_state: disk_state.clone(), store, data_dir, prophet };
+    let mut is_saved = saved.is_some();
+    let mut position = saved.unwrap_or(ScrubPosition { from: Vec::new(), due: context.env.unix_time() + interval / 2 });
+    loop {
+        // The clock may have been set back, or the interval lowered.
+        position.due = position.due.min(context.env.unix_time() + interval);
+        let wait = if interval.is_zero() { SLEEP_MAX } else { position.due.saturating_sub(context.env.unix_time()) };
+        within(&context.env, wait.min(SLEEP_MAX), disk_state.wake_scrub.notified()).await;
+        if disk_state.has_corrupt_file() {
+            // Wait until the corruption marker file is removed. A scrub would only hit the corrupt page again, and stop
+            // a node that a quorum may need.
+            while disk_state.has_corrupt_file() {
+                context.env.sleep(POLL_INTERVAL).await;
+            }
+        }
+        if disk_state.must_verify.swap(false, Ordering::AcqRel) {
+            buggify!(Refills, "verification-late");
+            scrubber.verify().await?;
+        } else if !interval.is_zero() && position.due <= context.env.unix_time() {
+            (position, is_saved) = (scrubber.scrub_next_replica(position.from, interval).await?, false);
+        }
+        let is_far = position.due > context.env.unix_time() + SAVE_POSITION_THRESHOLD;
+        if !is_saved && is_far {
+            put_meta(&context.env, &context.engine, POSITION_ROW, encode(&position)).await?;
+            is_saved = true;
+        }
+    }
+}
+
+impl Scrubber {
+    /// Scrubs the replica that starts at `from`, and after the last replica all remaining rows. Returns the position to
+    /// continue from.
+    async fn scrub_next_replica(&self, from: Vec<u8>, interval: Duration) -> Result<ScrubPosition, EngineError> {
+        let (env, began) = (&self.context.env, self.context.env.unix_time());
+        let mut scrub = self.begin(from.clone()).await?;
+        let due = began + interval / scrub.replicas.max(1) as u32;
+        let (mut engine, mut next) = (&self.context.engine, self.prophet.as_ref());
+        while !self.disk_state.must_verify.load(Ordering::Acquire) {
+            buggify!(Corruption, "scrub-late");
+            let step_began = env.now();
+            (scrub, _) = self.step(engine, scrub).await?;
+            // Measure before the block check, which takes its own pauses.
+            let worked = env.now().since(step_began);
+            if let Some(from) = scrub.resume_key() {
+                return Ok(ScrubPosition { from: from.to_vec(), due });
+            }
+            if scrub.is_done() {
+                if !self.check_blocks(engine, true).await? {
+                    break;
+                }
+                let Some(prophet) = next.take() else {
+                    probe!(Corruption, "a slow scrub has read all data of a node");
+                    return Ok(ScrubPosition { from: Vec::new(), due });
+                };
+                (engine, scrub) = (prophet, Scrub::for_tables());
+            }
+            self.pause(worked).await;
+        }
+        Ok(ScrubPosition { from, due })
+    }
+
+    /// Pauses after a step of the background scrub. On a slow disk the pause can last minutes, so a verification
+    /// request interrupts it.
+    async fn pause(&self, worked: Duration) {
+        let DiskState { wake_scrub, must_verify, .. } = &*self.disk_state;
+        within(&self.context.env, (worked * PAUSE_FACTOR).max(PAUSE_MIN), wake_scrub.notified()).await;
+        // Pass the notification on, so that the next wait returns immediately too.
+        if must_verify.load(Ordering::Acquire) {
+            wake_scrub.notify_one();
+        }
+    }
+
+    /// Reads all data at full speed. A later verification request aborts this pass and starts a new one.
+    async fn verify(&self) -> Result<(), EngineError> {
+        let of_store = self.begin(Vec::new()).await?;
+        let mut progress = Verification { bytes_total: of_store.bytes_total, ..Verification::default() };
+        let of_prophet = self.prophet.iter().map(|engine| (engine, Scrub::for_tables()));
+        for (engine, mut scrub) in [(&self.context.engine, of_store)].into_iter().chain(of_prophet) {
+            while !scrub.is_done() {
+                let scrubbed;
+                (scrub, scrubbed) = self.step(engine, scrub).await?;
+                progress.bytes_read += scrubbed.bytes;
+                progress.mismatched_shards.extend(scrubbed.stats_mismatch);
+                if !self.publish_progress(&progress) {
+                    return Ok(());
+                }
+            }
+            if !self.check_blocks(engine, false).await? {
+                return Ok(());
+            }
+        }
+        self.wait_for_rewrites().await?;
+        probe!(Corruption, "a node has verified all its data");
+        self.publish_progress(&Verification { is_done: true, ..progress });
+        Ok(())
+    }
+
+    /// Waits until no restart needs the old WAL records, and every file with a corrupt block is either rewritten or
+    /// lacks the space for that. The node's disk report lists such a file.
+    async fn wait_for_rewrites(&self) -> Result<(), EngineError> {
+        let until = self.context.env.now() + FLUSH_WAIT_MAX;
+        loop {
+            // Skip Prophet's file on a node that is not a member: nothing flushes it there, and nothing needs it.
+            let is_member = matches!(self.data_dir.lock().await.record.membership, Membership::Member(_));
+            let mut is_renewing = false;
+            for engine in std::iter::once(&self.context.engine).chain(self.prophet.as_ref().filter(|_| is_member)) {
+                engine.check()?;
+                is_renewing |=
+                    engine.is_scrub_repair_pending() && (engine.is_rewrite_due() || self.context.env.now() < until);
+            }
+            if !is_renewing {
+                return Ok(());
+            }
+            self.context.env.sleep(PAUSE_MIN * 20).await;
+        }
+    }
+
+    /// Checks the blocks of the data file of `engine`, with the background scrub's pauses if `is_slow` is set. Returns
+    /// `false` if interrupted by a verification request, which checks all blocks itself.
+    async fn check_blocks(&self, engine: &Engine, is_slow: bool) -> Result<bool, EngineError> {
+        let (env, is_store) = (&self.context.env, std::ptr::eq(engine, &self.context.engine));
+        let path = self.context.config.dir_data.join(if is_store { STORE_FILE } else { PROPHET_FILE });
+        let mut next = Some(0);
+        while let Some(offset) = next {
+            if self.disk_state.must_verify.load(Ordering::Acquire) {
+                return Ok(false);
+            }
+            let (engine, disk, path, began) = (engine.clone(), env.shared_disk(), path.clone(), env.now());
+            next = env.offload(move || engine.scrub_blocks(&*disk, &path, offset, BLOCK_CHECK_BYTES)).await?;
+            if is_slow {
+                self.pause(env.now().since(began)).await;
+            }
+        }
+        Ok(true)
+    }
+
+    /// Publishes the `progress` of a verification in the disk report. Returns `false` instead if another verification
+    /// was requested meanwhile, which must start over to cover the rows that this one has already read.
+    fn publish_progress(&self, progress: &Verification) -> bool {
+        let mut report = self.disk_state.report();
+        let is_current = !self.disk_state.must_verify.load(Ordering::Acquire);
+        if is_current {
+            report.verification = Some(progress.clone());
+        }
+        is_current
+    }
+
+    async fn begin(&self, from: Vec<u8>) -> Result<Scrub, EngineError> {
+        let engine = self.context.engine.clone();
+        let begin = move || {
+            let view = engine.view();
+            Scrub::for_store(&view, from)?.with_incoming_snapshots(&view)
+        };
+        self.context.env.offload(begin).await
+    }
+
+    async fn step(&self, engine: &Engine, mut scrub: Scrub) -> Result<(Scrub, ScrubStep), EngineError> {
+        if engine.corrupt_value_count() > CORRUPT_VALUES_MAX / 2 {
+            self.context.env.sleep(REPAIR_BACKLOG_DELAY).await;
+        }
+        let engine = engine.clone();
+        let step = move || scrub.step(engine.view(), STEP_BYTES.get()).map(|scrubbed| (scrub, scrubbed));
+        let (scrub, scrubbed) = self.context.env.offload(step).await?;
+        self.context.metrics.scrubbed(scrubbed.bytes);
+        if self.context.engine.take_has_new_corruption() {
+            self.disk_state.begin_repair();
+        }
+        if let Some(shard) = scrubbed.stats_mismatch {
+            self.store.send(store::Input::StatsMismatch(shard));
+        }
+        Ok((scrub, scrubbed))
+    }
+}

@@ -1,0 +1,226 @@
+//! Takes back the quarantined files of a stopped node, for the case that they turn out to be intact.
+//!
+//! Invariants:
+//! - the files are intact, and no responding node knows of a write that they lack (test
+//!   `an_old_copy_is_not_taken_back`);
+//! - the files' store has no successor and was not given up, since in both cases another store may have voted or served
+//!   in its place (test `files_that_were_set_aside_outlast_a_recovery_and_cannot_return_after_it`);
+//! - no file is deleted, and a rejected attempt changes engine files only as the next start would (test
+//!   `whole_files_are_taken_back_with_all_their_writes`).
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    path::Path,
+};
+
+use matrixkv_base::{
+    config::Config,
+    types::{ClusterVersion, StoreId},
+    wire::{Request, Response, StoreInfo},
+};
+use matrixkv_core::{
+    data_dir_lifecycle::{Action, DataDirLifecycle, Event, PeerResponse, UnquarantineEvidence},
+    engine::{Engine, EngineError},
+    store::Scrub,
+};
+use matrixkv_env::{Disk, Identity, Platform};
+
+use super::offline_client::OfflineClient;
+use crate::data::{
+    corruption_files::CorruptionFiles,
+    data_dir::{self, Membership, PROPHET_FILE, STORE_FILE},
+    fencing_errors,
+};
+
+/// The number of bytes that each step of the integrity check reads.
+const STEP_BYTES: u64 = 1 << 20;
+
+/// The names of the other nodes, by their `addr-client`. A node whose name is unknown is listed under its address
+/// instead.
+type PeerNames = BTreeMap<String, String>;
+
+/// The result of [`take_back`].
+pub struct TakenBack {
+    /// The id of the store that the data directory holds again.
+    pub store: StoreId,
+    /// The file name pattern, such as `displaced-1.*`, of the newer files that were renamed to make room for the
+    /// quarantined ones.
+    pub displaced: String,
+}
+
+/// Puts the latest quarantined files of the node with `config` back into use, or fails with the reason why that is
+/// unsafe. Every other store must respond, unless its name is in `stopped`. `reader` must not pass writes through to
+/// the real files.
+pub async fn take_back(
+    env: &Platform,
+    reader: &dyn Disk,
+    config: &Config,
+    stopped: &[String],
+) -> Result<TakenBack, String> {
+    let (files, folder) = (CorruptionFiles::new(env, config), &config.dir_data);
+    // Check that the data directory exists first, because locking would create it.
+    env.disk().list(folder).map_err(error_text)?;
+    let _lock = data_dir::lock(env.disk(), folder).map_err(error_text)?;
+    let mut life = DataDirLifecycle::default();
+    // Finish a pending quarantine first: the node may have abandoned its files and not restarted since.
+    if let Action::QuarantineFiles(proof) = life.step(env.now(), Event::Done, &files.status().map_err(error_text)?) {
+        files.quarantine(proof).await.map_err(error_text)?;
+    }
+    let number = files.quarantined_sets().map_err(error_text)?.pop_last();
+    let number = number.ok_or_else(|| format!("{} has no files that were set aside", folder.display()))?;
+    let path = |name| files.quarantined_path(number, name);
+    let not_whole = |why: String| {
+        format!(
+            "the files damaged-{number}.* are not whole: {why}. `matrixkv inspect {} --rows` prints what can be read",
+            path(STORE_FILE).display()
+        )
+    };
+    let engine =
+        open(reader, &path(STORE_FILE)).map_err(not_whole)?.ok_or_else(|| not_whole(missing_file_error(STORE_FILE)))?;
+    let prophet = open(reader, &path(PROPHET_FILE)).map_err(not_whole)?;
+    let (record, book, ..) = data_dir::read_metadata(&engine).map_err(|error| not_whole(error_text(error)))?;
+    let last = record.as_ref().map(|record| record.incarnation).unwrap_or_default();
+    fencing_errors::ensure_not_fenced(config, fencing_errors::saved_fence_reason(config, &book, last))
+        .map_err(error_text)?;
+    let mut record = data_dir::record_for_start(env, config, ClusterVersion::BUILD, record).map_err(error_text)?;
+    if matches!(record.membership, Membership::Member(_)) && prophet.is_none() {
+        return Err(not_whole(missing_file_error(PROPHET_FILE)));
+    }
+    verify_all_rows(&engine, Scrub::for_store(&engine.view(), Vec::new())).map_err(not_whole)?;
+    prophet.iter().try_for_each(|prophet| verify_all_rows(prophet, Ok(Scrub::for_tables()))).map_err(not_whole)?;
+    record.begin_version(&engine, prophet.as_ref());
+    // Start from the addresses in the quarantined `store.peers` file, because the address book is persisted a few
+    // seconds later and may be incomplete.
+    let addresses = files.quarantined_contacts(number).map(|contacts| contacts.addresses).unwrap_or_default();
+    let mut known: PeerNames = addresses.into_iter().map(|address| (address.clone(), address)).collect();
+    for store in book.stores.into_values() {
+        add_peer(&mut known, store, record.store);
+    }
+    let successor = local_successor(reader, folder)?;
+    let mut inquiry = UnquarantineEvidence {
+        store: record.store,
+        versions: record.versions.clone(),
+        successor,
+        ..UnquarantineEvidence::default()
+    };
+    if inquiry.successor.is_none() {
+        let identity = Identity { cluster: record.cluster, node: record.node, store: record.store, incarnation: last };
+        query_peers(env, config, identity, known, stopped, &mut inquiry).await?;
+    }
+    let proof = life.authorize_unquarantine(number, &inquiry)?;
+    Ok(TakenBack { store: record.store, displaced: files.unquarantine(proof).await.map_err(error_text)? })
+}
+
+fn error_text(error: impl ToString) -> String {
+    error.to_string()
+}
+
+fn missing_file_error(name: &str) -> String {
+    format!("{name} is missing")
+}
+
+/// Opens the engine at `path`, or returns `None` if the file does not exist.
+fn open(reader: &dyn Disk, path: &Path) -> Result<Option<Engine>, String> {
+    match reader.open(path) {
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(None),
+        _ => Engine::open(reader, path).map(Some).map_err(error_text),
+    }
+}
+
+fn verify_all_rows(engine: &Engine, scrub: Result<Scrub, EngineError>) -> Result<(), String> {
+    let mut scrub = scrub.map_err(error_text)?;
+    while !scrub.is_done() {
+        if let Some(shard) = scrub.step(engine.view(), STEP_BYTES).map_err(error_text)?.stats_mismatch {
+            return Err(format!("the rows of {shard} do not add up to their hash"));
+        }
+    }
+    match engine.corrupt_value_count() {
+        0 => Ok(()),
+        count => Err(format!("{count} values are damaged")),
+    }
+}
+
+/// Describes the store or Prophet member that the node has become with the files that it created after the quarantine.
+/// Returns `None` if it has not rejoined.
+fn local_successor(reader: &dyn Disk, folder: &Path) -> Result<Option<String>, String> {
+    let unknown = |why: String| format!("the node may have joined the cluster again with its present files: {why}");
+    let Some(engine) = open(reader, &folder.join(STORE_FILE)).map_err(unknown)? else { return Ok(None) };
+    match data_dir::read_metadata(&engine).map_err(|error| unknown(error_text(error)))?.0 {
+        Some(record) if !record.store.is_none() => Ok(Some(record.store.to_string())),
+        Some(record) if record.membership != Membership::None => Ok(Some("a new member of Prophet".into())),
+        _ => Ok(None),
+    }
+}
+
+/// Queries the other nodes about the store `own`, and records their responses in `inquiry`. Starts with the `known`
+/// nodes, which the quarantined files list.
+async fn query_peers(
+    env: &Platform,
+    config: &Config,
+    own: Identity,
+    mut known: PeerNames,
+    stopped: &[String],
+    inquiry: &mut UnquarantineEvidence,
+) -> Result<(), String> {
+    let outside = OfflineClient::connect(env, config, own.cluster).await?;
+    let (mut asked, mut answered) = (BTreeSet::from([config.addr_advertise_client.clone()]), BTreeSet::new());
+    // Repeat until no new address turns up, because the other nodes may know stores that the files do not.
+    loop {
+        let new: Vec<_> = known.keys().filter(|address| asked.insert((*address).clone())).cloned().collect();
+        if new.is_empty() {
+            break;
+        }
+        let (knowledge, more) = outside.fetch_inventories(&new).await;
+        let is_successor =
+            |store: &&StoreInfo| store.raft_address == config.addr_advertise_raft && store.id > own.store;
+        inquiry.successor = knowledge.stores.iter().find(is_successor).map(|store| store.id.to_string());
+        inquiry.is_gone = knowledge.stores.iter().any(|store| store.id == own.store && store.state.is_gone());
+        if inquiry.is_gone || inquiry.successor.is_some() {
+            return Ok(());
+        }
+        answered.extend(more);
+        for store in knowledge.stores {
+            add_peer(&mut known, store, own.store);
+        }
+    }
+    known.remove(&config.addr_advertise_client);
+    if known.is_empty() {
+        return Ok(());
+    }
+    if let Some(name) = stopped.iter().find(|name| known.iter().all(|(at, other)| ![at, other].contains(name))) {
+        return Err(format!("--stopped: there is no other node {name:?}, only {:?}", Vec::from_iter(known.values())));
+    }
+    for (address, name) in &known {
+        let testimony = if answered.contains(address) {
+            PeerResponse::Pending
+        } else if stopped.contains(name) || stopped.contains(address) {
+            PeerResponse::Stopped
+        } else {
+            PeerResponse::Unreachable
+        };
+        inquiry.peer_responses.push((name.clone(), testimony));
+    }
+    // Stop here if the store must not return anyway. The remaining request is sent under the store's own node token,
+    // and that should not happen needlessly.
+    if inquiry.objection_to_store().is_some() {
+        return Ok(());
+    }
+    let folder = OfflineClient::connect_as(env, config, own).await?;
+    for (address, (_, testimony)) in known.keys().zip(&mut inquiry.peer_responses) {
+        if *testimony == PeerResponse::Pending {
+            // Without a response the node stays `Pending`, which makes the inquiry fail, so the remaining nodes need
+            // not be asked.
+            let Some(Response::DataDirVersion(heard)) = folder.call(address, Request::GetDataDirVersion).await else {
+                break;
+            };
+            *testimony = PeerResponse::LastVersion(heard);
+        }
+    }
+    Ok(())
+}
+
+fn add_peer(known: &mut PeerNames, store: StoreInfo, own: StoreId) {
+    if store.id != own && !store.state.is_gone() {
+        known.insert(store.client_address, store.name);
+    }
+}

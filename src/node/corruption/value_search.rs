@@ -1,0 +1,158 @@
+//! Searches [quarantined files](crate::data::corruption_files) for long values. A node whose files cannot be
+//! opened abandons them without consulting its peers, so they may hold the last intact copy of a value. A node with a
+//! corrupt page searches its live value log in the same way, because that page may be the one that points to the value.
+//!
+//! A search reads the whole files, which may exceed a peer's timeout. So it runs in the background for all requested
+//! values together, and the peer gets the result when it retries.
+
+use std::{
+    collections::BTreeMap,
+    io,
+    ops::Range,
+    path::PathBuf,
+    sync::{Arc, Mutex, MutexGuard},
+};
+
+use bytes::Bytes;
+use matrixkv_base::{config::Config, log};
+use matrixkv_core::{
+    engine::{ValueId, ValueSearch},
+    shard::row_header_bytes,
+};
+use matrixkv_env::{BlockingPool, File, Platform};
+
+use crate::data::{corruption_files::CorruptionFiles, data_dir::STORE_FILE};
+
+/// The maximum number of values whose search state is remembered.
+const VALUES_MAX: usize = 65_536;
+/// The number of bytes that a search reads at a time.
+const CHUNK_BYTES: u64 = 1 << 20;
+
+/// Where a value was found: the file, and the byte range of the part that follows the header in its [`ValueId`].
+type ValueLogLocation = (PathBuf, Range<u64>);
+
+/// The result of looking up a value in a value log.
+pub(super) enum ValueLookup {
+    Found(Bytes),
+    Missing,
+    /// The search has not finished or has failed, so the files may still hold the value.
+    Undecided,
+}
+
+#[derive(Default)]
+struct ValueSearcherState {
+    /// The values that the next search will look for.
+    wanted: Vec<ValueId>,
+    /// The state of every requested value: `None` until its search has finished, and then its location if it was found.
+    results: BTreeMap<ValueId, Option<Option<ValueLogLocation>>>,
+    is_searching: bool,
+}
+
+/// Searches value logs for values by their hash, and caches the results. Cheap to clone.
+#[derive(Clone, Default)]
+pub(super) struct ValueLogSearcher(Arc<Mutex<ValueSearcherState>>);
+
+impl ValueLogSearcher {
+    /// Looks up a value in the quarantined files. Returns the result of an earlier search, or starts a search and
+    /// returns [`ValueLookup::Undecided`].
+    pub async fn look_up_quarantined(&self, env: &Platform, config: &Config, id: ValueId) -> ValueLookup {
+        let Ok(paths) = CorruptionFiles::new(env, config).quarantined_value_logs() else {
+            return ValueLookup::Undecided;
+        };
+        self.look_up_in(env, paths, id).await
+    }
+
+    /// Looks up a value in the live value log. Returns the result of an earlier search, or starts a search and returns
+    /// [`ValueLookup::Undecided`].
+    pub async fn look_up_live(&self, env: &Platform, config: &Config, id: ValueId) -> ValueLookup {
+        let path = config.dir_data.join(STORE_FILE).with_extension("values");
+        let lookup = self.look_up_in(env, vec![path], id.clone()).await;
+        if let ValueLookup::Found(_) = lookup {
+            // Do not cache the location, because the value may have moved since the search. The peer then rejects these
+            // bytes and retries.
+            self.state().results.remove(&id);
+        }
+        lookup
+    }
+
+    async fn look_up_in(&self, env: &Platform, paths: Vec<PathBuf>, id: ValueId) -> ValueLookup {
+        if paths.is_empty() {
+            return ValueLookup::Missing;
+        }
+        let known = self.state().results.get(&id).cloned();
+        match known {
+            Some(Some(Some((path, range)))) => {
+                let disk = env.shared_disk();
+                let mut value = vec![0; (range.end - range.start) as usize];
+                let read = move || disk.open(&path)?.read_at(range.start, &mut value).map(|()| value);
+                env.offload_to(BlockingPool::Reads, read).await.map_or(ValueLookup::Undecided, |value| {
+                    ValueLookup::Found([&id.header[..], &value].concat().into())
+                })
+            }
+            Some(Some(None)) => ValueLookup::Missing,
+            Some(None) => ValueLookup::Undecided,
+            None => {
+                if self.enqueue(id) {
+                    env.spawn("search files that were set aside", self.clone().search_all(env.clone(), paths));
+                }
+                ValueLookup::Undecided
+            }
+        }
+    }
+
+    /// Queues a value for the next search. Returns whether the caller must start the search task.
+    fn enqueue(&self, id: ValueId) -> bool {
+        let mut state = self.state();
+        if state.results.len() == VALUES_MAX {
+            state.results.retain(|_, result| result.is_none());
+        }
+        if state.results.len() < VALUES_MAX && state.results.insert(id.clone(), None).is_none() {
+            state.wanted.push(id);
+        }
+        !std::mem::replace(&mut state.is_searching, true)
+    }
+
+    async fn search_all(self, env: Platform, paths: Vec<PathBuf>) {
+        while let Some(wanted) = self.take_wanted() {
+            let found = search(&env, &paths, ValueSearch::new(wanted.clone(), row_header_bytes)).await;
+            if let Err(error) = &found {
+                log::warn!(%error, "the files that were set aside cannot be searched for damaged values");
+            }
+            let mut state = self.state();
+            for id in wanted {
+                match &found {
+                    Ok(found) => state.results.insert(id.clone(), Some(found.get(&id).cloned())),
+                    // Forget the value, so that the peer's next request starts a new search.
+                    Err(_) => state.results.remove(&id),
+                };
+            }
+        }
+    }
+
+    fn take_wanted(&self) -> Option<Vec<ValueId>> {
+        let mut state = self.state();
+        state.is_searching = !state.wanted.is_empty();
+        state.is_searching.then(|| std::mem::take(&mut state.wanted))
+    }
+
+    fn state(&self) -> MutexGuard<'_, ValueSearcherState> {
+        self.0.lock().expect("no holder panics")
+    }
+}
+
+async fn search(
+    env: &Platform,
+    paths: &[PathBuf],
+    wanted: ValueSearch,
+) -> io::Result<BTreeMap<ValueId, ValueLogLocation>> {
+    let (wanted, mut found) = (Arc::new(wanted), BTreeMap::new());
+    for path in paths {
+        let file = Arc::<dyn File>::from(env.disk().open(path)?);
+        for start in (0..file.len()?).step_by(CHUNK_BYTES as usize) {
+            let (file, wanted) = (file.clone(), wanted.clone());
+            let in_piece = env.offload(move || wanted.find(&*file, start..start + CHUNK_BYTES)).await?;
+            found.extend(in_piece.into_iter().map(|(id, range)| (id, (path.clone(), range))));
+        }
+    }
+    Ok(found)
+}

@@ -1,0 +1,122 @@
+//! Persists the address book, which several tasks write to a single metadata row.
+
+use std::sync::{Mutex, MutexGuard};
+
+use matrixkv_base::wire::{StoreInfo, decode, encode};
+use matrixkv_core::engine::{Engine, EngineError, Table};
+use matrixkv_env::{Identity, Platform};
+use tokio::sync::Mutex as AsyncMutex;
+
+use super::data_dir::{ADDRESS_BOOK_KEY, put_meta_rows};
+use crate::router::AddressBook;
+
+/// The persisted copy of the address book, and the lock that serializes writes to it.
+pub(crate) struct SavedAddressBook {
+    /// Held from reading the address book or the allow-list until it is written, so that an older state never
+    /// overwrites a newer one.
+    pub write_lock: AsyncMutex<()>,
+    address_book: Mutex<AddressBook>,
+}
+
+impl SavedAddressBook {
+    pub fn new(address_book: AddressBook) -> SavedAddressBook {
+        SavedAddressBook { write_lock: AsyncMutex::new(()), address_book: Mutex::new(address_book) }
+    }
+
+    /// Returns the address book that was written last. The in-memory book may have grown during that write.
+    pub fn address_book(&self) -> MutexGuard<'_, AddressBook> {
+        self.address_book.lock().expect("no holder panics")
+    }
+
+    /// Takes the write lock, then calls `look` for the address book and persists its [`persistable_part`]. The other
+    /// `rows` are committed in the same batch.
+    pub async fn write(
+        &self,
+        env: &Platform,
+        engine: &Engine,
+        mut rows: Vec<(&[u8], Vec<u8>)>,
+        look: impl FnOnce() -> (AddressBook, Identity),
+    ) -> Result<(), EngineError> {
+        let _turn = self.write_lock.lock().await;
+        let (book, own) = look();
+        let book = persistable_part(book, own);
+        rows.push((ADDRESS_BOOK_KEY, encode(&book)));
+        put_meta_rows(env, engine, rows).await?;
+        *self.address_book() = book;
+        Ok(())
+    }
+
+    /// Asserts that every store which counts as persisted is in the stored row. Skips the check if the row cannot be
+    /// read.
+    pub fn assert_persisted(&self, engine: &Engine) {
+        let Ok(Some(row)) = engine.view().get(Table::Meta, ADDRESS_BOOK_KEY) else { return };
+        let Ok(AddressBook { stores, .. }) = decode(&row) else { return };
+        let is_in_row = self.address_book().stores.keys().all(|store| stores.contains_key(store));
+        assert!(is_in_row, "an address counts as saved, and is not");
+    }
+}
+
+/// Returns the part of `address_book` that may be persisted: no other node's addresses until the book has this node's
+/// own. A copy of the data directory detects that it has moved by its own saved addresses, so without them it would
+/// dial the original's cluster.
+fn persistable_part(mut address_book: AddressBook, own: Identity) -> AddressBook {
+    if own.store.is_none() && saved_addresses(&address_book, own).is_none() {
+        address_book.stores.clear();
+        address_book.members.clear();
+    }
+    address_book
+}
+
+/// Returns this node's own raft and client addresses as recorded in `address_book`. A new store persists the book
+/// before its store id, so until then the lookup uses the node token.
+pub(crate) fn saved_addresses(address_book: &AddressBook, own: Identity) -> Option<[String; 2]> {
+    let is_own = |store: &&StoreInfo| if own.store.is_none() { store.node == own.node } else { store.id == own.store };
+    address_book.stores.values().find(is_own).map(store_addresses)
+}
+
+/// Returns the raft address and the client address of `store`.
+pub(crate) fn store_addresses(store: &StoreInfo) -> [String; 2] {
+    [store.raft_address.clone(), store.client_address.clone()]
+}
+
+#[cfg(test)]
+mod tests {
+    use matrixkv_base::{
+        types::{ClusterVersion, Incarnation, NodeToken, StoreId},
+        wire::StoreState,
+    };
+
+    use super::*;
+
+    /// Without its own addresses, a copy of the data directory would not know that it has moved, and would contact the
+    /// original's cluster.
+    #[test]
+    fn registering_data_dir_knows_its_own_addresses() {
+        let store = StoreInfo {
+            id: StoreId(7),
+            node: NodeToken(3),
+            incarnation: Incarnation(1),
+            name: "node".into(),
+            raft_address: "node:1".into(),
+            client_address: "node:2".into(),
+            build: ClusterVersion::BUILD,
+            data_dir_version: ClusterVersion::FIRST,
+            labels: Vec::new(),
+            capacity: 0,
+            available: 0,
+            shard_count: 0,
+            leader_count: 0,
+            heartbeat_ms: 1000,
+            state: StoreState::Up,
+            heartbeat_age_ms: None,
+            ..StoreInfo::default()
+        };
+        let mut address_book = AddressBook::default();
+        address_book.stores.insert(store.id, store);
+        let of = |node| saved_addresses(&address_book, Identity { node: NodeToken(node), ..Identity::default() });
+        assert_eq!([of(3), of(4)], [Some(["node:1".into(), "node:2".into()]), None]);
+        let saved_by =
+            |node| persistable_part(address_book.clone(), Identity { node: NodeToken(node), ..Identity::default() });
+        assert_eq!([saved_by(3), saved_by(4)], [address_book.clone(), AddressBook::default()]);
+    }
+}

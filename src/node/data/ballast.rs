@@ -1,0 +1,76 @@
+//! The ballast file, which reserves disk space for a start. Other programs may fill the disk to the last byte, but a
+//! start needs some space to write the WAL batches into the data files. So a start on a full disk deletes this file,
+//! and the node can run and serve reads. The file is recreated once there is room for it in addition to the disk
+//! reserve.
+
+use std::{io, path::Path};
+
+use matrixkv_base::{log, types::Rng};
+use matrixkv_env::Disk;
+
+const FILE_NAME: &str = "ballast";
+
+/// The maximum size of the ballast file, which is roughly the number of bytes that a start writes.
+const BYTES_MAX: u64 = 128 << 20;
+
+/// The bytes that a node's start writes per row that a WAL segment can hold: one redb page for a row in each of the two
+/// WAL segments, plus 50% for everything else.
+const ROW_BYTES: u64 = 3 * 4096;
+/// The minimum row capacity of a WAL segment, no matter how little space is reserved.
+const ROWS_MIN: u64 = 2048;
+
+/// The size in bytes of each write to the ballast file.
+const CHUNK_BYTES: u64 = 1 << 20;
+/// The number of writes between two syncs. Syncing the whole file at once would stall every commit on this disk.
+const CHUNKS_PER_SYNC: u64 = 8;
+
+/// Returns the size of the ballast file in bytes. It shrinks with `reserve`, because a small reserve implies a small
+/// disk.
+fn file_length(reserve: u64) -> u64 {
+    BYTES_MAX.min(reserve / 4)
+}
+
+/// Returns the maximum number of rows per WAL segment for which the ballast frees enough space for a start.
+pub(super) fn segment_rows(reserve: u64) -> usize {
+    (file_length(reserve) / ROW_BYTES).max(ROWS_MIN) as usize
+}
+
+/// Deletes the ballast file if the disk has no other space for a start.
+pub(super) fn remove_if_disk_full(disk: &dyn Disk, folder: &Path, reserve: u64) -> io::Result<()> {
+    let available = disk.space(folder)?.available;
+    if available >= file_length(reserve) || !disk.list(folder)?.iter().any(|name| name == FILE_NAME) {
+        return Ok(());
+    }
+    log::warn!(available, "the disk is full: the space that was reserved for this start is used");
+    disk.remove(&folder.join(FILE_NAME))?;
+    disk.sync_dir(folder)
+}
+
+/// Creates the ballast file if it is missing or too short, and the disk has room for it in addition to `reserve`.
+pub(crate) fn ensure_exists(disk: &dyn Disk, folder: &Path, reserve: u64) -> io::Result<()> {
+    let (path, length) = (folder.join(FILE_NAME), file_length(reserve));
+    let found = disk.open(&path).and_then(|file| file.len()).unwrap_or(0);
+    if found >= length || disk.space(folder).map_or(0, |space| space.available) < reserve + length {
+        return Ok(());
+    }
+    fill(disk, &path, length).or_else(|error| match error.kind() {
+        // Another program took the space first.
+        io::ErrorKind::StorageFull => disk.remove(&path),
+        _ => Err(error),
+    })?;
+    disk.sync_dir(folder)
+}
+
+/// Fills the file with random bytes, because a compressing file system would not reserve space for compressible ones.
+fn fill(disk: &dyn Disk, path: &Path, length: u64) -> io::Result<()> {
+    let mut rng = Rng::new(length);
+    let piece: Vec<u8> = (0..=CHUNK_BYTES.min(length) / 8).flat_map(|_| rng.id().to_le_bytes()).collect();
+    let file = disk.create(path)?;
+    while file.len()? < length {
+        file.write_at(file.len()?, &piece)?;
+        if file.len()?.is_multiple_of(CHUNKS_PER_SYNC * piece.len() as u64) {
+            file.sync()?;
+        }
+    }
+    file.sync()
+}

@@ -1,0 +1,274 @@
+//! The files that record corruption in a data directory. They are separate from the engines, which may fail to open.
+//!
+//! | file | meaning |
+//! |---|---|
+//! | `store.peers` | Each shard and Prophet keep a quorum without this node. See [`PeerContacts`]. |
+//! | `store.damaged` | A page is corrupt or unreadable, and the node runs as well as it can. See [`CorruptionMarker`]. |
+//! | `store.given-up` | The files are abandoned, and the next start quarantines them. |
+//! | `damaged-N.*` | Quarantined files. `damaged-N.txt` contains the error. |
+//! | `displaced-N.*` | Files that were moved away when quarantined ones were taken back. |
+//!
+//! Invariants:
+//! - this module renames or deletes a data file only with a [`FilePermit`] from [`matrixkv_core::data_dir_lifecycle`] (by
+//!   construction);
+//! - `store.given-up` is durable before the first file is renamed, and is itself renamed last. So a power failure never
+//!   leaves only some of the old files in use (test `a_refill_survives_a_power_cut_at_each_step`).
+
+use std::{collections::BTreeSet, io, path::PathBuf};
+
+use matrixkv_base::{
+    config::Config,
+    log,
+    probe::probe,
+    types::{ClusterId, StoreId},
+};
+use matrixkv_core::data_dir_lifecycle::{
+    AbandonFiles, ClearMarker, CorruptionMarker, DataDirStatus, FileFault, FilePermit, QuarantineFiles,
+    RemoveQuarantined, UnquarantineFiles,
+};
+use matrixkv_env::Platform;
+use serde::{Deserialize, Serialize};
+
+use crate::NodeError;
+
+const PEERS_FILE: &str = "store.peers";
+const PEERS_TEMP_FILE: &str = "store.peers-new";
+const MARKER_FILE: &str = "store.damaged";
+const ABANDONED_FILE: &str = "store.given-up";
+const QUARANTINE_PREFIX: &str = "damaged-";
+const DISPLACED_PREFIX: &str = "displaced-";
+
+/// The stems and extensions of the files that are quarantined together.
+const ENGINE_FILE_STEMS: [&str; 2] = ["store", "prophet"];
+const ENGINE_FILE_EXTENSIONS: [&str; 6] = ["redb", "journal", "values", "new", "peers", "damaged"];
+
+/// The peers to contact if the engines cannot be opened. Stored as JSON in `store.peers`.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub(crate) struct PeerContacts {
+    pub cluster: ClusterId,
+    pub store: StoreId,
+    /// The `addr-client` of every store that has not been removed or given up.
+    pub addresses: Vec<String>,
+}
+
+/// Returns whether `name` is one of the files that are quarantined. Other files, such as a user's `prophet.toml`, stay
+/// in place.
+fn is_engine_file(name: &str) -> bool {
+    name.split_once('.')
+        .is_some_and(|(stem, kind)| ENGINE_FILE_STEMS.contains(&stem) && ENGINE_FILE_EXTENSIONS.contains(&kind))
+}
+
+/// Returns the numbers N of all file sets `{prefix}N.*` among `names`.
+fn file_set_numbers(names: &[String], prefix: &str) -> BTreeSet<u32> {
+    names.iter().filter_map(|name| name.strip_prefix(prefix)?.split_once('.')?.0.parse().ok()).collect()
+}
+
+/// Returns the number for the next file set. Reuses the last number if a power failure left that set without its `.txt`
+/// file.
+fn next_file_set_number(names: &[String], prefix: &str) -> u32 {
+    let is_complete = |number| names.contains(&format!("{prefix}{number}.txt"));
+    file_set_numbers(names, prefix).last().map_or(1, |last| last + u32::from(is_complete(last)))
+}
+
+/// Reads and writes the corruption markers and quarantined files of one data directory.
+#[derive(Clone)]
+pub(crate) struct CorruptionFiles {
+    env: Platform,
+    data_dir: PathBuf,
+}
+
+impl CorruptionFiles {
+    pub fn new(env: &Platform, config: &Config) -> Self {
+        CorruptionFiles { env: env.clone(), data_dir: config.dir_data.clone() }
+    }
+
+    fn has_file(&self, is_sought: impl Fn(&str) -> bool) -> Result<bool, NodeError> {
+        Ok(self.env.disk().list(&self.data_dir).map_err(NodeError::disk)?.iter().any(|name| is_sought(name)))
+    }
+
+    /// Returns the data directory's status as far as the file names show it. The remaining fields are `false`.
+    pub fn status(&self) -> Result<DataDirStatus, NodeError> {
+        let names = self.env.disk().list(&self.data_dir).map_err(NodeError::disk)?;
+        Ok(DataDirStatus {
+            is_abandoned: names.iter().any(|name| name == ABANDONED_FILE),
+            has_peers: names.iter().any(|name| name == PEERS_FILE),
+            has_quarantined_files: names.iter().any(|name| name.starts_with(QUARANTINE_PREFIX)),
+            ..DataDirStatus::default()
+        })
+    }
+
+    pub fn has_peers_file(&self) -> Result<bool, NodeError> {
+        self.has_file(|name| name == PEERS_FILE)
+    }
+
+    pub fn has_quarantined_files(&self) -> Result<bool, NodeError> {
+        self.has_file(|name| name.starts_with(QUARANTINE_PREFIX))
+    }
+
+    /// Returns the paths of the quarantined value logs.
+    pub fn quarantined_value_logs(&self) -> io::Result<Vec<PathBuf>> {
+        let names = self.env.disk().list(&self.data_dir)?.into_iter();
+        let values = names.filter(|name| name.starts_with(QUARANTINE_PREFIX) && name.ends_with(".store.values"));
+        Ok(values.map(|name| self.data_dir.join(name)).collect())
+    }
+
+    /// Returns the numbers of the quarantined file sets. Later sets have higher numbers.
+    pub fn quarantined_sets(&self) -> Result<BTreeSet<u32>, NodeError> {
+        Ok(file_set_numbers(&self.env.disk().list(&self.data_dir).map_err(NodeError::disk)?, QUARANTINE_PREFIX))
+    }
+
+    /// Returns the path of the file `name` in the quarantined set `number`.
+    pub fn quarantined_path(&self, number: u32, name: &str) -> PathBuf {
+        self.data_dir.join(format!("{QUARANTINE_PREFIX}{number}.{name}"))
+    }
+
+    /// Reads the contacts from `store.peers`. Returns `None` if the file is missing, empty or unreadable.
+    pub fn contacts(&self) -> Option<PeerContacts> {
+        serde_json::from_slice(&self.env.disk().read(&self.data_dir.join(PEERS_FILE)).ok()?).ok()
+    }
+
+    /// Reads the contacts of the quarantined set `number`. Returns `None` if the file is missing, empty or unreadable.
+    pub fn quarantined_contacts(&self, number: u32) -> Option<PeerContacts> {
+        serde_json::from_slice(&self.env.disk().read(&self.quarantined_path(number, PEERS_FILE)).ok()?).ok()
+    }
+
+    /// Reads the corruption marker file, which lists the read errors that made this node exit before.
+    pub fn read_marker(&self) -> Result<Option<CorruptionMarker>, NodeError> {
+        let read = || self.env.disk().read(&self.data_dir.join(MARKER_FILE)).map_err(NodeError::disk);
+        let text = self.has_file(|name| name == MARKER_FILE)?.then(read).transpose()?;
+        Ok(text.map(|text| String::from_utf8_lossy(&text).lines().map(FileFault::parse).collect()))
+    }
+
+    /// Runs `work` on a disk thread, and then syncs the directory.
+    async fn change_and_sync(
+        &self,
+        work: impl FnOnce(&Self) -> io::Result<()> + Send + 'static,
+    ) -> Result<(), NodeError> {
+        let files = self.clone();
+        let change = move || work(&files).and_then(|()| files.env.disk().sync_dir(&files.data_dir));
+        self.env.offload(change).await.map_err(NodeError::disk)
+    }
+
+    fn write(&self, name: &str, text: &str) -> io::Result<()> {
+        let file = self.env.disk().create(&self.data_dir.join(name))?;
+        // Tolerate a full disk: the file's existence is enough, even without its content.
+        match file.write_at(0, text.as_bytes()) {
+            Err(error) if error.kind() != io::ErrorKind::StorageFull => Err(error),
+            _ => file.sync(),
+        }
+    }
+
+    /// Writes `contacts` to `store.peers`. Returns `false` if the disk is full, in which case the file keeps its old
+    /// content or is left empty.
+    pub async fn save_contacts(&self, contacts: &PeerContacts) -> Result<bool, NodeError> {
+        let (text, has_file) = (serde_json::to_string(contacts).expect("it is JSON"), self.has_peers_file()?);
+        self.change_and_sync(move |files| {
+            let path = files.data_dir.join(PEERS_TEMP_FILE);
+            let file = files.env.disk().create(&path);
+            match file.and_then(|file| file.write_at(0, text.as_bytes()).and_then(|()| file.sync())) {
+                Ok(()) => files.env.disk().rename(&path, &files.data_dir.join(PEERS_FILE)),
+                Err(error) if error.kind() != io::ErrorKind::StorageFull => Err(error),
+                Err(_) if has_file => Ok(()),
+                Err(_) => files.write(PEERS_FILE, ""),
+            }
+        })
+        .await?;
+        Ok(self.contacts().as_ref() == Some(contacts))
+    }
+
+    pub async fn remove_contacts(&self) -> Result<(), NodeError> {
+        self.change_and_sync(|files| files.env.disk().remove(&files.data_dir.join(PEERS_FILE))).await
+    }
+
+    pub async fn save_marker(&self, mark: &CorruptionMarker) -> Result<(), NodeError> {
+        let mark = mark.clone();
+        self.change_and_sync(move |files| files.write(MARKER_FILE, &mark.text())).await
+    }
+
+    pub async fn remove_marker(&self, _: FilePermit<ClearMarker>) -> Result<(), NodeError> {
+        self.change_and_sync(|files| files.env.disk().remove(&files.data_dir.join(MARKER_FILE))).await
+    }
+
+    fn rename(&self, from: &str, to: &str) -> io::Result<()> {
+        self.env.disk().rename(&self.data_dir.join(from), &self.data_dir.join(to))
+    }
+
+    /// Abandons the data files by writing `store.given-up`, so that the next start quarantines them.
+    pub async fn abandon(&self, proof: FilePermit<AbandonFiles>) -> Result<(), NodeError> {
+        self.change_and_sync(move |files| files.write(ABANDONED_FILE, &proof.message)).await
+    }
+
+    /// Quarantines the abandoned files of both engines by renaming them to `damaged-N.*`.
+    pub async fn quarantine(&self, _: FilePermit<QuarantineFiles>) -> Result<(), NodeError> {
+        self.change_and_sync(|files| {
+            let names = files.env.disk().list(&files.data_dir)?;
+            let number = next_file_set_number(&names, QUARANTINE_PREFIX);
+            for name in names.iter().filter(|name| is_engine_file(name)) {
+                files.rename(name, &format!("{QUARANTINE_PREFIX}{number}.{name}"))?;
+            }
+            files.env.disk().sync_dir(&files.data_dir)?;
+            probe!(Refills, "a node sets its damaged files aside");
+            log::warn!(
+                "the damaged files are renamed to {QUARANTINE_PREFIX}{number}.*: this node returns as a new store"
+            );
+            files.rename(ABANDONED_FILE, &format!("{QUARANTINE_PREFIX}{number}.txt"))
+        })
+        .await
+    }
+
+    /// Moves the latest quarantined set back in place of the current files. Returns the pattern of the displaced files'
+    /// new names. After a power failure the call must be repeated: a start in between either fails or quarantines the
+    /// files again.
+    pub async fn unquarantine(&self, proof: FilePermit<UnquarantineFiles>) -> Result<String, NodeError> {
+        let number = proof.number;
+        let mut names = self.env.disk().list(&self.data_dir).map_err(NodeError::disk)?;
+        let (aside, displaced) = (
+            format!("{QUARANTINE_PREFIX}{number}."),
+            format!("{DISPLACED_PREFIX}{}.", next_file_set_number(&names, DISPLACED_PREFIX)),
+        );
+        let pattern = format!("{displaced}*");
+        // Move `store.redb` first. A retry could not open it without its companion files, and so could not tell which
+        // store it belongs to.
+        names.sort_by_key(|name| name != "store.redb");
+        self.change_and_sync(move |files| {
+            let rename =
+                |from: &str, to: &str| files.rename(from, to).and_then(|()| files.env.disk().sync_dir(&files.data_dir));
+            for name in names.iter().filter(|name| is_engine_file(name)) {
+                rename(name, &format!("{displaced}{name}"))?;
+            }
+            rename(&format!("{aside}txt"), ABANDONED_FILE)?;
+            for name in names.iter().filter_map(|name| name.strip_prefix(&aside)).filter(|name| is_engine_file(name)) {
+                rename(&format!("{aside}{name}"), name)?;
+            }
+            rename(ABANDONED_FILE, &format!("{displaced}txt"))
+        })
+        .await?;
+        Ok(pattern)
+    }
+
+    /// Deletes every quarantined file set that belongs to the cluster in `proof`.
+    pub async fn remove_quarantined(&self, proof: FilePermit<RemoveQuarantined>) -> Result<(), NodeError> {
+        for number in self.quarantined_sets()? {
+            if self.quarantined_contacts(number).is_some_and(|contacts| contacts.cluster == proof.cluster) {
+                probe!(Refills, "a node removes its damaged files after it is refilled");
+                log::info!("all data are verified: the damaged files that were set aside are removed");
+                self.remove_set(number).await?;
+            }
+        }
+        Ok(())
+    }
+
+    async fn remove_set(&self, number: u32) -> Result<(), NodeError> {
+        self.change_and_sync(move |files| {
+            let (prefix, peers) = (format!("{QUARANTINE_PREFIX}{number}."), files.quarantined_path(number, PEERS_FILE));
+            let names = files.env.disk().list(&files.data_dir)?;
+            let paths = names.iter().filter(|name| name.starts_with(&prefix)).map(|name| files.data_dir.join(name));
+            paths.filter(|path| *path != peers).try_for_each(|path| files.env.disk().remove(&path))?;
+            // Delete the set's `store.peers` file last, because it records the cluster id. A set of an unknown cluster
+            // is never deleted, so files left by a power failure would otherwise stay forever.
+            files.env.disk().sync_dir(&files.data_dir)?;
+            files.env.disk().remove(&peers)
+        })
+        .await
+    }
+}

@@ -1,0 +1,602 @@
+//! A node's data directory: its lock, its engines and the node record.
+
+use std::{
+    path::Path,
+    sync::{Arc, atomic::Ordering},
+};
+
+use matrixkv_base::{
+    config::Config,
+    log, planted,
+    types::{ClusterId, ClusterVersion, DataDirVersion, Incarnation, NodeToken, ReplicaId, StoreId, User},
+    wire::{Policy, decode, encode},
+};
+use matrixkv_core::{
+    engine::{Batch, Engine, EngineError, EngineOptions, Table},
+    fencing::{self, FenceReason, Fencing, LocalDataDir},
+    migrate::{
+        self,
+        format6::{self, DataFile, FileKind},
+    },
+    restore::RestoreRecord,
+};
+use matrixkv_env::{Disk, Identity, Lock, Platform, SharedIdentity, SharedLock};
+use serde::{Deserialize, Serialize};
+use tokio::sync::Mutex as AsyncMutex;
+
+use super::{ballast, fencing_errors};
+use crate::{NodeError, router::AddressBook};
+
+const RECORD_KEY: &[u8] = b"node";
+pub(super) const ADDRESS_BOOK_KEY: &[u8] = b"book";
+const USERS_KEY: &[u8] = b"users";
+const POLICY_KEY: &[u8] = b"policy";
+pub(crate) const RESTORE_KEY: &[u8] = b"restore";
+/// The key of a row that exists only while the node waits for its new cluster to be replicated; see
+/// [`crate::join::forming`].
+const FORMING_KEY: &[u8] = b"forming";
+
+pub(crate) const STORE_FILE: &str = "store.redb";
+pub(crate) const PROPHET_FILE: &str = "prophet.redb";
+
+/// The size in bytes of the page cache for `prophet.redb`.
+const PROPHET_CACHE_BYTES: usize = 4 << 20;
+/// The maximum size in bytes of a segment of Prophet's WAL.
+const PROPHET_SEGMENT_BYTES: usize = 1 << 20;
+
+/// The node's persistent identity and version history, stored as one metadata row.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub(crate) struct NodeRecord {
+    pub node: NodeToken,
+    pub incarnation: Incarnation,
+    /// The data directory's version (incarnation and count of durable batches) at each recent start, with the current
+    /// one last. Fencing uses these to detect stale copies.
+    pub versions: Vec<DataDirVersion>,
+    pub cluster: ClusterId,
+    pub store: StoreId,
+    /// The configured node name, or `None` if the node uses the host's name.
+    pub name: Option<String>,
+    pub membership: Membership,
+    /// The number of durable batches in Prophet's file when this record was last saved, such as at a start or on
+    /// leaving Prophet. The data directory's version counts the batches of both files, and this keeps it from going
+    /// back if a former member's file is deleted.
+    pub prophet_batches: u64,
+    /// The data directory's cluster version. A build that does not support it refuses to open the directory.
+    pub version: ClusterVersion,
+}
+
+impl NodeRecord {
+    /// Appends the current incarnation to the version history, starting at the number of batches that the engines had
+    /// when they were opened.
+    pub fn begin_version(&mut self, store: &Engine, prophet: Option<&Engine>) {
+        let found = prophet.map_or(0, Engine::last_batch_at_open);
+        let is_member = matches!(self.membership, Membership::Member(_));
+        let of_prophet = if is_member { found } else { found.max(self.prophet_batches) };
+        let version = DataDirVersion { incarnation: self.incarnation, batch: store.last_batch_at_open() + of_prophet };
+        fencing::append_version(&mut self.versions, version);
+    }
+}
+
+/// The node's membership in Prophet's raft group.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum Membership {
+    /// The node is not a member, or not yet.
+    None,
+    /// The node is a member with this replica id.
+    Member(ReplicaId),
+    /// The node was a member with this replica id, and no longer participates.
+    Removed(ReplicaId),
+    /// The node founded or joined a second cluster by mistake, although it is a member of the cluster with this id.
+    SecondCluster(ClusterId),
+}
+
+/// An open data directory. The directory stays locked for as long as its engines are open.
+pub(crate) struct DataDir {
+    pub engine: Engine,
+    /// Prophet's engine, on a current or former Prophet node.
+    pub prophet: Option<Engine>,
+    pub record: NodeRecord,
+    pub address_book: AddressBook,
+    pub policy: Option<Policy>,
+    /// Whether the node must reject writes because it has not yet seen its new cluster fully replicated.
+    pub is_forming: bool,
+    /// The restores that this data directory has been through, as of this start.
+    pub restores: RestoreRecord,
+    /// The reason why this data directory was fenced (barred from the cluster, for example as a stale copy) before this
+    /// start. A fenced directory opens only to wait for a restore.
+    fence_reason: Option<FenceReason>,
+    users: Option<Vec<User>>,
+}
+
+/// The data directory behind a mutex, which serializes the tasks that update its node record.
+pub(crate) type SharedDataDir = Arc<AsyncMutex<DataDir>>;
+
+impl DataDir {
+    /// Opens or creates the data directory, and starts a new incarnation. The caller must hold its [`lock`].
+    pub async fn open(
+        env: &Platform,
+        config: &Config,
+        build: ClusterVersion,
+        lock: SharedLock,
+    ) -> Result<DataDir, NodeError> {
+        let (disk, folder) = (env.disk(), &config.dir_data);
+        free_ballast_if_full(env, config)?;
+        let engine = open_engine(env, config, STORE_FILE, lock.clone()).await?;
+        let names = disk.list(folder).map_err(NodeError::disk)?;
+        let prophet = match config.prophet.prophet_node || names.iter().any(|name| name == PROPHET_FILE) {
+            true => Some(open_engine(env, config, PROPHET_FILE, lock).await?),
+            false => None,
+        };
+        let (record, mut address_book, users, policy) = read_metadata(&engine)?;
+        let mut restores = read_restores(&engine)?;
+        let fence_reason = check_not_fenced(config, record.as_ref(), &address_book, &restores)?;
+        if let Some(name) = pending_restore_name(config, &restores) {
+            // Drop the cached routes. The restored replicas may be older than them, and a router never accepts an older
+            // route than it has.
+            address_book.routes.clear();
+            // Mark the name as used: a new data directory has nothing to restore, and must not wait at its next start
+            // either.
+            if record.as_ref().is_none_or(|record| record.store.is_none()) {
+                restores.used_names.push(name.clone());
+                put_meta(env, &engine, RESTORE_KEY, encode(&restores)).await?;
+            }
+        }
+        let waits = !config.peers.is_empty() || config.waits_for_replicas;
+        // Write the flag before the node record. Otherwise a crash in between would leave a data directory that appears
+        // to have finished waiting.
+        if waits && record.as_ref().is_none_or(|record| record.store.is_none()) {
+            put_meta(env, &engine, FORMING_KEY, vec![1]).await?;
+        }
+        let is_forming = waits && engine.view().get(Table::Meta, FORMING_KEY)?.is_some();
+        let mut record = record_for_start(env, config, build, record)?;
+        record.begin_version(&engine, prophet.as_ref());
+        let mut folder =
+            DataDir { engine, prophet, record, address_book, policy, is_forming, restores, fence_reason, users };
+        // Persist the new cluster version in the same batch as the new incarnation. With a separate batch before it, a
+        // stale copy that crashed in between could pass for a later state of the data directory.
+        folder.raise_version();
+        folder.save(env).await?;
+        // Raise the file format only after saving the record, so that a release which cannot read the format rejects
+        // the data directory by its cluster version.
+        let (engine, disk, path) = (folder.engine.clone(), env.shared_disk(), config.dir_data.join(STORE_FILE));
+        env.offload(move || migrate::raise_format(&engine, &*disk, &path)).await?;
+        Ok(folder)
+    }
+
+    /// Raises a data directory from an old release to the oldest cluster version that this build supports. A data
+    /// directory without a store gets its version when it registers.
+    fn raise_version(&mut self) {
+        if self.record.store.is_none() {
+            return;
+        }
+        if migrate::is_pre_migration(self.record.version) {
+            log::info!(
+                "migrating the data folder from {}: no older build opens it from now on, and all nodes must run this build",
+                self.record.version
+            );
+        }
+        self.record.version = migrate::migrated_version(self.record.version);
+        self.address_book.version = migrate::migrated_version(self.address_book.version);
+    }
+
+    /// Persists the node record.
+    pub async fn save(&mut self, env: &Platform) -> Result<(), EngineError> {
+        let batches =
+            self.prophet.as_ref().map_or(0, |prophet| prophet.durable_batch_counter().load(Ordering::Acquire));
+        self.record.prophet_batches = self.record.prophet_batches.max(batches);
+        put_meta(env, &self.engine, RECORD_KEY, encode(&self.record)).await
+    }
+
+    /// Returns the cluster's users as last received from Prophet, or `None` if this node has never received them.
+    pub fn known_users(&self) -> Option<Vec<User>> {
+        planted!(ForgetUsers, return Some(Vec::new()));
+        self.users.clone()
+    }
+
+    /// Creates the fencing state machine for this run, from the state that the previous run saved.
+    pub fn new_fencing(&self, config: &Config) -> Fencing {
+        let own = LocalDataDir {
+            node: self.record.node,
+            versions: self.record.versions.clone(),
+            disown_incarnation: config.disown_incarnation,
+        };
+        Fencing::new(own, &self.address_book.versions, self.fence_reason)
+    }
+
+    pub fn identity(&self) -> SharedIdentity {
+        let NodeRecord { node, incarnation, cluster, store, .. } = self.record;
+        let engines = [Some(&self.engine), self.prophet.as_ref()];
+        let durable = engines.into_iter().flatten().map(Engine::durable_batch_counter).collect();
+        let identity = SharedIdentity::with_durable_batches(Identity { cluster, node, store, incarnation }, durable);
+        identity.set_lock_out_old_builds(migrate::must_lock_out_old_builds(self.address_book.stores.values()));
+        identity
+    }
+}
+
+fn read_restores(engine: &Engine) -> Result<RestoreRecord, EngineError> {
+    Ok(engine.view().get(Table::Meta, RESTORE_KEY)?.map(|row| decode(&row)).transpose()?.unwrap_or_default())
+}
+
+/// Returns the restore name from the `restored` configuration key, unless this data directory has already used that
+/// name.
+pub(crate) fn pending_restore_name<'a>(config: &'a Config, restores: &RestoreRecord) -> Option<&'a String> {
+    config.restored.as_ref().filter(|name| !restores.used_names.contains(name))
+}
+
+/// Fails if the data directory cannot be migrated, or if it was [fenced](matrixkv_core::fencing) before this start. A fenced
+/// directory may still open to wait for a restore, in which case the fencing reason is returned.
+fn check_not_fenced(
+    config: &Config,
+    record: Option<&NodeRecord>,
+    book: &AddressBook,
+    restores: &RestoreRecord,
+) -> Result<Option<FenceReason>, NodeError> {
+    let Some(record) = record else { return Ok(None) };
+    let saved = fencing_errors::saved_fence_reason(config, book, record.incarnation);
+    let is_restore = pending_restore_name(config, restores).is_some();
+    if !record.store.is_none() {
+        check_migration(config, record.version, is_restore)?;
+    }
+    if !is_restore || record.store.is_none() {
+        fencing_errors::ensure_not_fenced(config, saved)?;
+    }
+    Ok(saved)
+}
+
+fn check_migration(config: &Config, version: ClusterVersion, is_restore: bool) -> Result<(), NodeError> {
+    migrate::check_start(config, version, is_restore)
+        .map_err(|why| NodeError::Start(format!("dir-data = {:?}: {why}", config.dir_data.display().to_string())))
+}
+
+/// Deletes the ballast file if the disk has no other space for a start.
+pub(crate) fn free_ballast_if_full(env: &Platform, config: &Config) -> Result<(), NodeError> {
+    ballast::remove_if_disk_full(env.disk(), &config.dir_data, config.limits.disk_reserve).map_err(NodeError::disk)
+}
+
+/// Opens or creates the engine with the data file `name`. If that file has format 6, migrates the data directory first.
+async fn open_engine(
+    env: &Platform,
+    config: &Config,
+    name: &'static str,
+    lock: SharedLock,
+) -> Result<Engine, NodeError> {
+    match open_current(env, config, name, lock.clone()).await {
+        Err(error) if format6::needs_migration(&error) => {}
+        opened => return Ok(opened?),
+    }
+    check_migration(config, format6::CLUSTER_VERSION, config.restored.is_some())?;
+    migrate_format6(env, config, lock.clone()).await?;
+    Ok(open_current(env, config, name, lock).await?)
+}
+
+async fn migrate_format6(env: &Platform, config: &Config, lock: SharedLock) -> Result<(), EngineError> {
+    let parts = [(PROPHET_FILE, FileKind::prophet(&config.cluster)), (STORE_FILE, FileKind::Store)];
+    let parts = parts.map(|(name, content)| DataFile { name, content, segment_bytes: segment_bytes(config, name) });
+    let (disk, folder, began) = (env.shared_disk(), config.dir_data.clone(), env.now());
+    log::info!("the data folder has format 6: migrating it, which copies all rows");
+    let migrate = move || {
+        // Hold the directory lock here, because the migration may outlive a node that is stopped.
+        let _lock = lock;
+        format6::migrate(&*disk, &folder, &parts)
+    };
+    env.offload(migrate).await?;
+    log::info!(took = ?env.now().since(began), "migrated the data folder; no build of format 6 opens it any more");
+    Ok(())
+}
+
+/// Returns the WAL segment size in bytes for the engine with the data file `name`.
+fn segment_bytes(config: &Config, name: &str) -> usize {
+    let bytes = config.limits.segment_bytes();
+    if name == STORE_FILE { bytes } else { bytes.min(PROPHET_SEGMENT_BYTES) }
+}
+
+/// Opens or creates an engine in the current file format.
+async fn open_current(
+    env: &Platform,
+    config: &Config,
+    name: &'static str,
+    lock: SharedLock,
+) -> Result<Engine, EngineError> {
+    let (opener, path) = (env.shared_disk(), config.dir_data.join(name));
+    let limits = &config.limits;
+    let space = env.disk().space(&config.dir_data).map_err(|error| EngineError::Disk(error.to_string()))?;
+    // Checkpoint while opening if the disk is nearly full, because the space that the ballast freed may be gone by the
+    // next flush.
+    let is_disk_short = space.available <= 2 * limits.disk_reserve;
+    let sizes = match name {
+        STORE_FILE => EngineOptions {
+            cache_bytes: limits.cache_bytes(),
+            segment_bytes: segment_bytes(config, name),
+            segment_rows: ballast::segment_rows(limits.disk_reserve),
+            deferred_bytes: limits.deferred_bytes(),
+            checkpoint_on_open: is_disk_short,
+        },
+        // Prophet's file is small.
+        _ => EngineOptions {
+            cache_bytes: PROPHET_CACHE_BYTES,
+            segment_bytes: segment_bytes(config, name),
+            checkpoint_on_open: is_disk_short,
+            ..EngineOptions::default()
+        },
+    };
+    env.offload(move || Engine::open_with(&*opener, &path, &sizes).map(|engine| engine.with_lock(lock))).await
+}
+
+/// Records that the node has seen its cluster replicated, so that later starts do not wait for that again.
+pub(crate) async fn end_forming(env: &Platform, engine: &Engine) -> Result<(), EngineError> {
+    let mut batch = Batch::new(engine.view());
+    batch.delete(Table::Meta, FORMING_KEY.to_vec());
+    let engine = engine.clone();
+    env.offload(move || engine.commit(batch)).await
+}
+
+/// Persists the policy and its users in one batch.
+pub(crate) async fn save_policy(env: &Platform, engine: &Engine, policy: &Policy) -> Result<(), EngineError> {
+    put_meta_rows(env, engine, vec![(POLICY_KEY, encode(policy)), (USERS_KEY, encode(&policy.users))]).await
+}
+
+/// Commits one metadata row.
+pub(crate) async fn put_meta(env: &Platform, engine: &Engine, key: &[u8], value: Vec<u8>) -> Result<(), EngineError> {
+    put_meta_rows(env, engine, vec![(key, value)]).await
+}
+
+pub(super) async fn put_meta_rows(
+    env: &Platform,
+    engine: &Engine,
+    rows: Vec<(&[u8], Vec<u8>)>,
+) -> Result<(), EngineError> {
+    let mut batch = Batch::new(engine.view());
+    rows.into_iter().for_each(|(key, value)| batch.put(Table::Meta, key.to_vec(), value.into()));
+    let engine = engine.clone();
+    env.offload(move || engine.commit(batch)).await
+}
+
+/// Returns whether a file called `name` in a data directory belongs to the node, as opposed to the user.
+pub fn is_own_file(name: &str) -> bool {
+    ["LOCK", "ballast", ".gitkeep", "store.", "prophet.", "damaged-", "displaced-"]
+        .iter()
+        .any(|own| name.starts_with(own))
+}
+
+/// Checks whether a node with `config` would accept its data directory. The check opens the engines, so `disk` must not
+/// pass writes through to the real files.
+pub fn check_data_dir(env: &Platform, disk: &dyn Disk, config: &Config) -> Result<(), NodeError> {
+    data_dir_warning(env, disk, config).map(drop)
+}
+
+/// Checks the data directory like [`check_data_dir`], and also returns the warning that the node would log at startup,
+/// if any.
+pub fn data_dir_warning(env: &Platform, disk: &dyn Disk, config: &Config) -> Result<Option<String>, NodeError> {
+    let open = |name: &str| match Engine::open(disk, &config.dir_data.join(name)) {
+        // A file in format 6 is acceptable, because a start migrates it.
+        Err(error) if format6::needs_migration(&error) => {
+            check_migration(config, format6::CLUSTER_VERSION, config.restored.is_some()).map(|()| None)
+        }
+        opened => Ok(Some(opened?)),
+    };
+    let Some(engine) = open(STORE_FILE)? else { return Ok(None) };
+    config.prophet.prophet_node.then(|| open(PROPHET_FILE)).transpose()?;
+    let (record, address_book, ..) = read_metadata(&engine)?;
+    check_not_fenced(config, record.as_ref(), &address_book, &read_restores(&engine)?)?;
+    let record = record_for_start(env, config, ClusterVersion::BUILD, record)?;
+    Ok(unlisted_member_warning(config).filter(|_| matches!(record.membership, Membership::Member(_))))
+}
+
+/// Returns the warning to show on a Prophet member whose host is missing from `peers`, or `None` if the host is listed
+/// or there is no list.
+pub(crate) fn unlisted_member_warning(config: &Config) -> Option<String> {
+    let host = config.host.as_ref().filter(|host| !config.peers.is_empty() && !config.peers.contains(host))?;
+    Some(format!(
+        "{host} is a member of Prophet, and is not among its peers. It stays one until `matrixkv ctl prophet remove {}`",
+        config.prophet.name
+    ))
+}
+
+/// Creates the data directory if it is missing, and locks it against other processes.
+pub(crate) fn lock(disk: &dyn Disk, folder: &Path) -> Result<Box<dyn Lock>, NodeError> {
+    let start = |what: &str, error: std::io::Error| {
+        NodeError::Start(format!("dir-data = {:?}: {what}: {error}", folder.display().to_string()))
+    };
+    disk.create_private_dir(folder, &is_own_file).map_err(|error| start("cannot be made", error))?;
+    disk.lock(&folder.join("LOCK")).map_err(|error| match error.kind() {
+        std::io::ErrorKind::WouldBlock => NodeError::Start(format!(
+            "dir-data = {:?} is in use by another matrixkv process; stop it, or give this node a folder of its own",
+            folder.display().to_string()
+        )),
+        _ => start("cannot be locked", error),
+    })
+}
+
+/// The node's metadata rows: its record, its address book, the users and the policy.
+type NodeMetadata = (Option<NodeRecord>, AddressBook, Option<Vec<User>>, Option<Policy>);
+
+pub(crate) fn read_metadata(engine: &Engine) -> Result<NodeMetadata, EngineError> {
+    let view = engine.view();
+    let record = view.get(Table::Meta, RECORD_KEY)?.map(|row| decode(&row)).transpose()?;
+    // Ignore an address book that fails to decode, because rebuilding it only costs time.
+    let address_book = view.get(Table::Meta, ADDRESS_BOOK_KEY)?.and_then(|row| decode(&row).ok()).unwrap_or_default();
+    let users = view.get(Table::Meta, USERS_KEY)?.map(|row| decode(&row)).transpose()?;
+    let policy = view.get(Table::Meta, POLICY_KEY)?.map(|row| decode(&row)).transpose()?;
+    Ok((record, address_book, users, policy))
+}
+
+/// Checks the stored record `found` against the configuration and the build, and returns it with the next incarnation.
+/// Creates a record if there is none.
+pub(crate) fn record_for_start(
+    env: &Platform,
+    config: &Config,
+    build: ClusterVersion,
+    found: Option<NodeRecord>,
+) -> Result<NodeRecord, NodeError> {
+    let is_chosen = |name: &String| config.prophet.is_name_chosen && *name != Config::default().prophet.name;
+    let name = Some(config.prophet.name.clone()).filter(is_chosen);
+    let random = env.rng().id();
+    let Some(mut record) = found else {
+        // Keep the token within 53 bits, so that JSON readers which use doubles represent it exactly.
+        let node = NodeToken(random >> 11);
+        let incarnation = Incarnation::NONE.next(env.rng().id());
+        return Ok(NodeRecord {
+            node,
+            incarnation,
+            versions: Vec::new(),
+            cluster: ClusterId::NONE,
+            store: StoreId::NONE,
+            name,
+            membership: Membership::None,
+            prophet_batches: 0,
+            version: ClusterVersion::FIRST,
+        });
+    };
+    if build < record.version {
+        return Err(NodeError::Start(format!(
+            "dir-data = {:?} has {}, and this build knows {} at most: all nodes of the cluster ran a newer build; start \
+             that one",
+            config.dir_data.display().to_string(),
+            record.version,
+            build.0
+        )));
+    }
+    if let (Some(ours), Some(theirs)) = (&name, &record.name)
+        && ours != theirs
+    {
+        return Err(NodeError::Start(format!(
+            "dir-data = {:?} belongs to the node {theirs:?}, and prophet.name (or host) says {ours:?}; one of the two is wrong",
+            config.dir_data.display().to_string()
+        )));
+    }
+    if let Membership::SecondCluster(first) = record.membership {
+        if !fencing_errors::is_disowned(config, record.incarnation) {
+            return Err(second_cluster_error(config, first, record.incarnation));
+        }
+        // Use a placeholder, because the authoritative replica id is in Prophet's own file.
+        record.membership = Membership::Member(ReplicaId::NONE);
+    }
+    // With `peers` the node still has a member's addresses, so it can continue as a member.
+    if matches!(record.membership, Membership::Member(_)) && !config.prophet.prophet_node && config.peers.is_empty() {
+        return Err(NodeError::Start(format!(
+            "prophet.prophet-node = false, but this data folder holds a Prophet member; it cannot be left out silently. \
+             Start the node as a member, and run `matrixkv ctl prophet remove {}` first, or again",
+            config.prophet.name
+        )));
+    }
+    record.name = record.name.or(name);
+    record.incarnation = record.incarnation.next(random);
+    Ok(record)
+}
+
+/// Returns the error with which a node exits if its data directory holds a second cluster, although the node is a
+/// member of the cluster `first`.
+pub(crate) fn second_cluster_error(config: &Config, first: ClusterId, told: Incarnation) -> NodeError {
+    NodeError::Identity(format!(
+        "dir-data = {:?} holds a second cluster: this node founded or joined it with an empty folder, although it is a \
+         member of the running {first}. The writes to this node since then are in no other place, and \
+         `matrixkv inspect --rows` prints them; move the folder away and keep it, also on a node that has joined this one, \
+         and the node returns to its cluster. To run this folder instead, stop the other cluster, and set \
+         disown-incarnation = {}",
+        config.dir_data.display().to_string(),
+        told.number()
+    ))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::assert_matches;
+
+    use matrixkv_env::real::RealEnv;
+
+    use super::*;
+
+    async fn open(env: &Platform, config: &Config) -> DataDir {
+        let lock = SharedLock::new(lock(env.disk(), &config.dir_data).unwrap());
+        DataDir::open(env, config, ClusterVersion::BUILD, lock).await.unwrap()
+    }
+
+    #[tokio::test]
+    async fn disown_incarnation_overrides_second_cluster_error() {
+        let env = RealEnv::new().into_platform();
+        let mut config = Config::default();
+        config.prophet.prophet_node = true;
+        let first = record_for_start(&env, &config, ClusterVersion::BUILD, None).unwrap();
+        let refused = Some(NodeRecord { membership: Membership::SecondCluster(ClusterId(7)), ..first });
+        let why = record_for_start(&env, &config, ClusterVersion::BUILD, refused.clone()).unwrap_err();
+        assert!(why.to_string().ends_with("disown-incarnation = 1"), "{why}");
+        config.disown_incarnation = 1;
+        let record = record_for_start(&env, &config, ClusterVersion::BUILD, refused).unwrap();
+        assert_matches!(record.membership, Membership::Member(_));
+    }
+
+    /// A batch that only records the peers' versions is not announced to them, or idle nodes would keep each other
+    /// writing. The next batch must be announced, or a copy of the data directory that lacks it would pass fencing.
+    #[test]
+    fn hidden_batches_are_announced_only_with_the_next_one() {
+        let batches = Arc::new(std::sync::atomic::AtomicU64::new(10));
+        let identity = SharedIdentity::with_durable_batches(Identity::default(), vec![batches.clone()]);
+        for _ in 0..2 {
+            identity.hide_batch_after(batches.fetch_add(1, Ordering::Relaxed));
+            assert_eq!(identity.durable(), 10);
+        }
+        identity.hide_batch_after(batches.fetch_add(2, Ordering::Relaxed));
+        assert_eq!(identity.durable(), 14, "another batch has come beside the hidden one");
+    }
+
+    /// A node that has left Prophet may delete Prophet's file without being mistaken for a stale copy.
+    #[tokio::test]
+    async fn former_member_may_delete_prophet_file() {
+        let env = RealEnv::new().into_platform();
+        let dir_data = std::env::temp_dir().join(format!("matrixkv-former-{}", std::process::id()));
+        let mut config = Config { dir_data: dir_data.clone(), ..Config::default() };
+        config.prophet.prophet_node = true;
+        let mut folder = open(&env, &config).await;
+        let prophet = folder.prophet.clone().unwrap();
+        put_meta(&env, &prophet, b"key", Vec::new()).await.unwrap();
+        folder.record.membership = Membership::Removed(ReplicaId(1));
+        folder.save(&env).await.unwrap();
+        let heard = folder.identity().durable();
+        drop((folder, prophet));
+        config.prophet.prophet_node = false;
+        for name in ["prophet.redb", "prophet.journal"] {
+            env.disk().remove(&dir_data.join(name)).unwrap();
+        }
+        let folder = open(&env, &config).await;
+        assert!(folder.record.versions.last().unwrap().batch >= heard);
+        drop(folder);
+        let files = env.disk().list(&dir_data).unwrap();
+        files.iter().for_each(|file| env.disk().remove(&dir_data.join(file)).unwrap());
+    }
+
+    /// The lock must last as long as the engine, because a flush runs on its own thread and may outlive the node's
+    /// tasks.
+    #[tokio::test]
+    async fn data_dir_is_locked_until_its_engine_is_closed() {
+        let env = RealEnv::new().into_platform();
+        let dir_data = std::env::temp_dir().join(format!("matrixkv-locked-{}", std::process::id()));
+        let config = Config { dir_data: dir_data.clone(), ..Config::default() };
+        let engine = open(&env, &config).await.engine;
+        assert!(lock(env.disk(), &dir_data).is_err(), "a second node could write the same files");
+        drop(engine);
+        assert!(lock(env.disk(), &dir_data).is_ok());
+        let files = env.disk().list(&dir_data).unwrap();
+        files.iter().for_each(|file| env.disk().remove(&dir_data.join(file)).unwrap());
+    }
+
+    /// The data directory's version must count Prophet's batches too, or a stale copy of a Prophet member could vote
+    /// again.
+    #[tokio::test]
+    async fn a_version_counts_the_batches_of_both_files() {
+        let env = RealEnv::new().into_platform();
+        let dir_data = std::env::temp_dir().join(format!("matrixkv-folder-{}", std::process::id()));
+        let mut config = Config { dir_data: dir_data.clone(), ..Config::default() };
+        config.prophet.prophet_node = true;
+        let folder = open(&env, &config).await;
+        let (identity, prophet) = (folder.identity(), folder.prophet.clone().unwrap());
+        let before = identity.durable();
+        put_meta(&env, &prophet, b"key", Vec::new()).await.unwrap();
+        assert_eq!(identity.durable(), before + 1);
+        drop((folder, prophet));
+        let folder = open(&env, &config).await;
+        assert!(folder.record.versions.last().unwrap().batch > before);
+        drop(folder);
+        let files = env.disk().list(&dir_data).unwrap();
+        files.iter().for_each(|file| env.disk().remove(&dir_data.join(file)).unwrap());
+    }
+}

@@ -1,0 +1,107 @@
+//! The errors with which a node exits when its data directory is fenced, in this run or an earlier one.
+
+use matrixkv_base::{
+    config::Config,
+    types::{Incarnation, ShardId},
+};
+use matrixkv_core::{
+    fencing::{FenceReason, IgnoreReason},
+    raft::Fork,
+};
+
+use crate::{NodeError, router::AddressBook};
+
+/// The advice for recovering a single node. It says to keep the data directory, which may hold the last copy of a write
+/// unless the other nodes serve all shards.
+const REFILL_ADVICE: &str = "If `matrixkv ctl status` on another node shows that all shards are served, move this folder away, \
+                      keep it, and start again: the node returns as a new store and gets its data from the others";
+
+/// The advice for recovering a whole cluster that was restored from volume snapshots.
+const RESTORE_ADVICE: &str = "If the nodes were restored from snapshots, empty no folder: stop all nodes, put the snapshots back, \
+                       and start each with restored = NAME (MATRIXKV_RESTORED) and a name that was never used, see \
+                       docs/snapshots.md";
+
+/// Returns whether `disown-incarnation` covers `incarnation`. With that key, an administrator vouches for this data
+/// directory against what other nodes remember of the incarnation.
+pub(crate) fn is_disowned(config: &Config, incarnation: Incarnation) -> bool {
+    u64::from(incarnation.number()) <= config.disown_incarnation
+}
+
+/// Returns the saved reason why the data directory was fenced (barred from the cluster) before this start, unless an
+/// administrator has overridden it. `last_run` is the directory's last incarnation.
+pub(crate) fn saved_fence_reason(
+    config: &Config,
+    address_book: &AddressBook,
+    last_run: Incarnation,
+) -> Option<FenceReason> {
+    FenceReason::from_saved(&address_book.versions, last_run)
+        .filter(|refusal| config.disown_incarnation < refusal.disown_threshold())
+}
+
+/// Fails with the node's exit error if `saved`, the result of [`saved_fence_reason`], has a reason.
+pub(crate) fn ensure_not_fenced(config: &Config, saved: Option<FenceReason>) -> Result<(), NodeError> {
+    saved.map_or(Ok(()), |refusal| Err(fenced_error(config, refusal, "a node that refused an earlier start")))
+}
+
+/// Returns the exit error for the fencing reason `refusal`. `witness` describes the peer that reported this data
+/// directory as a stale copy, or its store as removed.
+pub(crate) fn fenced_error(config: &Config, refusal: FenceReason, witness: &str) -> NodeError {
+    let folder = config.dir_data.display().to_string();
+    let number = refusal.disown_threshold();
+    match refusal {
+        FenceReason::StaleCopy(incarnation) => NodeError::Identity(format!(
+            "dir-data = {folder:?} is an old copy: {witness} heard of writes in {incarnation} which this folder does not \
+             hold, so this node must not take part. {REFILL_ADVICE}. {RESTORE_ADVICE}. If this folder is the original and a copy has run \
+             in its place, disown-incarnation = {number} lets it start and gives up what the copy has acknowledged; read \
+             docs/reference/copies.md first"
+        )),
+        FenceReason::GivenUp(_) => NodeError::StoreRemoved(format!(
+            "dir-data = {folder:?} belongs to a store that an administrator removed or gave up as lost: {witness} says so. \
+             Its shards went on without it since it was removed from the cluster, so it must not take part. It may have \
+             writes that a recovery has lost. {REFILL_ADVICE}. To undo a recovery, stop the nodes that went on, and start the \
+             others with disown-incarnation = {number}; read docs/reference/copies.md first"
+        )),
+    }
+}
+
+/// Returns the exit error for a node whose raft log has forked from its leader's. The fork is not persisted, so every
+/// start compares the logs again.
+pub(crate) fn forked_log_error(config: &Config, Fork { shard, index }: Fork) -> NodeError {
+    let folder = config.dir_data.display().to_string();
+    let group = if shard == ShardId::METADATA { "Prophet".into() } else { shard.to_string() };
+    NodeError::Identity(format!(
+        "dir-data = {folder:?} has a forked log: the leader of {group} has another entry at index {index} than this node \
+         has committed, so the other nodes went on from older data. This folder may have the only copy of acknowledged \
+         writes, which `matrixkv inspect --rows` prints. {RESTORE_ADVICE}. That discards the writes since the restore. You can also go \
+         on without the writes of this folder. {REFILL_ADVICE}"
+    ))
+}
+
+/// Formats the store `name` with the reason why this node ignores it, for the log and `ctl status`.
+pub(crate) fn describe_ignored(name: &str, why: IgnoreReason) -> String {
+    match why {
+        IgnoreReason::Objects => format!("{name}, whose data folder is of another history and refuses this one"),
+        IgnoreReason::IsGone => format!("{name}, which was removed or given up and still runs"),
+        IgnoreReason::Unproven => format!("{name}, whose data folder is an old copy or has not been compared yet"),
+    }
+}
+
+/// Appends a warning to a fencing `error` if this node would found a new cluster. The error advises restarting with an
+/// empty data directory, which would make the cluster's first member do just that.
+pub(crate) fn add_founding_warning(config: &Config, error: NodeError) -> NodeError {
+    // No separate check of `peers` is needed, because other peers imply join addresses.
+    let would_found = config.prophet.prophet_node
+        && config.join_addresses().is_empty()
+        && config.prophet.embed_etcd.initial_cluster_state != "existing";
+    let warn = |why: String| {
+        format!(
+            "{why}. Before this node starts with an empty folder, name a running member of its cluster in `join`, or in \
+             `peers` if that is set. Otherwise it may found a second cluster"
+        )
+    };
+    match error {
+        NodeError::Identity(why) if would_found => NodeError::Identity(warn(why)),
+        NodeError::StoreRemoved(why) if would_found => NodeError::StoreRemoved(warn(why)),
+        other => other,
+    }
+}

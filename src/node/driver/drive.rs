@@ -1,0 +1,516 @@
+//! The driver loop of a state machine: it receives inputs, commits batches and sends messages. Store and Prophet each
+//! have a driver.
+//!
+//! A batch that contains only log entries and applied rows is *staged*: the store keeps working while the batch is
+//! [synced](super::syncs) in the background. The driver waits for the commit of all other batches. It also waits for a
+//! sync that has taken a whole tick, so a node with a stalled disk stops sending messages and other nodes take over. A
+//! sync that overlaps a flush is allowed to take longer.
+
+use std::{path::PathBuf, pin::pin, sync::Arc, time::Duration};
+
+use futures_util::future::{Either, poll_immediate, select};
+use matrixkv_base::{
+    invariant::invariant,
+    probe::probe,
+    threshold::{Threshold, threshold},
+    types::{DiskEvent, Instant, SteadyClock, TraceEvent},
+};
+use matrixkv_core::engine::{Batch, Engine, EngineError, FlushLag, LiveBytes, View, rows_scanned};
+use matrixkv_env::{BlockingPool, CpuWork, Platform, Space, within};
+use tokio::sync::mpsc;
+
+use super::{
+    flusher::Flusher,
+    inboxes::Inbox,
+    pace::{BackgroundPacer, FLUSH_POLL_INTERVAL},
+    syncs::{HeldOutput, SyncQueue},
+    watchdog::Watchdog,
+};
+use crate::{metrics::Metrics, status::LastTick};
+
+/// The maximum number of inputs per turn (one iteration of the driver loop). This bounds the size of the turn's write
+/// batch, and how long a tick can be delayed.
+const INPUTS_PER_TURN: Threshold<usize> = threshold!("turn-inputs", 1024);
+/// The input bytes after which a turn of the driver loop accepts no more inputs. The turn's write batch and messages
+/// hold several copies of these bytes.
+const BYTES_PER_TURN: Threshold<usize> = threshold!("turn-input-bytes", 4 << 20);
+/// The lower bound for the per-turn byte limit, which shrinks below [`BYTES_PER_TURN`] if WAL segments are small.
+const BYTES_PER_TURN_MIN: usize = 128 << 10;
+
+/// The maximum number of ticks by which the state machine's time advances between two clock readings. Without this cap,
+/// a clock jump or a paused process would make all peers look unresponsive.
+const CLOCK_JUMP_TICKS_MAX: u32 = 10;
+
+/// The number of ticks for which the driver keeps running while a sync is queued behind the engine's own flush. Such a
+/// disk is busy rather than stalled, and an election would only fail the writes in flight. Meanwhile the shards commit
+/// with a quorum of followers.
+const SYNC_TICKS_DURING_FLUSH: u32 = 30;
+
+/// A state machine that [`drive`] can run: Store or Prophet.
+pub(crate) trait DrivenMachine: Send + 'static {
+    type Input: Send + 'static;
+    type Send: Send + 'static;
+    /// Whether the state machine can keep working while a batch is being synced.
+    const MAY_STAGE: bool = false;
+
+    fn tick() -> Self::Input;
+    /// Returns the input that reports free disk space after a commit, or `None` if the state machine has no such input.
+    fn disk_space_input(_: Space) -> Option<Self::Input> {
+        None
+    }
+    /// Returns whether the state machine has stopped permanently, which ends the driver loop.
+    fn has_stopped(&self) -> bool {
+        false
+    }
+    /// Subtracts the time that the input has spent in the inbox, up to `clock`, from the input's timeout.
+    fn deduct_queue_time(_: &mut Self::Input, _clock: Instant) {}
+    /// Reports that the wall clock reads `_unix_time` at `_now`. `_stall` is the length of a pause of the process that
+    /// was just excluded from the state machine's time.
+    fn set_clocks(&mut self, _now: Instant, _unix_time: Duration, _stall: Duration) {}
+    fn step(&mut self, now: Instant, input: Self::Input);
+    fn has_work(&self) -> bool;
+    fn ready(&mut self, batch: &mut Batch) -> Result<Turn<Self::Send>, EngineError>;
+    fn advance(&mut self) -> Vec<Self::Send>;
+    /// Replaces [`Self::advance`] after a write batch was staged, which means that it is synced in the background and
+    /// not durable yet. `_batch` is its number.
+    fn advance_staged(&mut self, _batch: u64) -> Vec<Self::Send> {
+        unreachable!("its batches are not staged")
+    }
+    /// Reports that all write batches up to and including the number `_batch` are durable.
+    fn synced(&mut self, _batch: u64) {}
+    /// Pauses or resumes write-heavy background work that no client waits for. Returns whether any such work is held
+    /// back.
+    fn pause_copying(&mut self, _is_paused: bool) -> bool {
+        false
+    }
+    /// Returns whether the next [`Self::ready`] will do a slice of background work, such as copying snapshot rows,
+    /// while clients are using the state machine.
+    fn is_copying_under_load(&self) -> bool {
+        false
+    }
+    /// Throttles or releases new writes according to the flush lag. Returns the number of throttled writes that were
+    /// released.
+    fn throttle_writes(&mut self, _now: Instant, _lag: FlushLag) -> usize {
+        0
+    }
+    /// Returns whether any writes are held back by throttling.
+    fn has_throttled_writes(&self) -> bool {
+        false
+    }
+    /// Returns the size of the live rows, or `None` if the state machine does not track it.
+    fn live_bytes(&self) -> Option<LiveBytes> {
+        None
+    }
+    /// Reports the reusable bytes inside the data files, and the free disk space in bytes that the next flush may need.
+    fn set_slack(&mut self, _bytes: u64, _flush_bytes: u64) {}
+}
+
+/// The output of one turn of the driver loop, as returned by [`DrivenMachine::ready`].
+pub(crate) struct Turn<S> {
+    pub send_before_commit: Vec<S>,
+    pub send_after_commit: Vec<S>,
+    pub trace_events: Vec<TraceEvent>,
+}
+
+/// The settings of a driver.
+#[derive(Clone)]
+pub(crate) struct DriverSetup {
+    pub tick_interval: Duration,
+    /// The watchdog that exits the node if a turn of the driver loop hangs on the disk.
+    pub watchdog: Watchdog,
+    /// The time of the driver's last tick, which tells the rest of the node that the driver is alive.
+    pub last_tick: LastTick,
+    /// The directory that contains the engine's files.
+    pub data_dir: PathBuf,
+    /// The disk space in bytes to keep free (`limits.disk-reserve`).
+    pub disk_reserve: u64,
+    /// Runs the engine's flushes in the background.
+    pub flusher: Flusher,
+    /// The node's metrics.
+    pub metrics: Arc<Metrics>,
+}
+
+/// Drives `machine` until the inbox closes or the state machine stops, then returns it. `deliver` sends its messages;
+/// for the store that is `Outbox::deliver` in [`crate::store_tasks`].
+pub(crate) async fn drive<M: DrivenMachine>(
+    env: Platform,
+    engine: Engine,
+    machine: M,
+    inbox: &mut Inbox<M::Input>,
+    setup: DriverSetup,
+    deliver: impl FnMut(&M, Vec<M::Send>) + Send,
+) -> Result<M, EngineError> {
+    let steady_clock = SteadyClock::new(env.now(), setup.tick_interval * CLOCK_JUMP_TICKS_MAX);
+    let (next_tick, syncs, pacer) = (env.now() + setup.tick_interval, SyncQueue::new(), BackgroundPacer::default());
+    let mut driver = Driver {
+        env,
+        engine,
+        machine,
+        setup,
+        deliver,
+        steady_clock,
+        next_tick,
+        last_flushing_at: Instant::default(),
+        backlog_sync_deadline: Instant::default(),
+        view: None,
+        syncs,
+        pacer,
+        work: CpuWork::default(),
+    };
+    // Opening the engine may have left a full WAL segment to flush.
+    driver.setup.flusher.start_if_needed(&driver.env, &driver.engine);
+    while !driver.machine.has_stopped() && driver.receive_inputs(inbox).await {
+        driver.work().await?;
+    }
+    Ok(driver.machine)
+}
+
+struct Driver<M: DrivenMachine, D> {
+    env: Platform,
+    engine: Engine,
+    machine: M,
+    setup: DriverSetup,
+    deliver: D,
+    steady_clock: SteadyClock,
+    next_tick: Instant,
+    /// The last tick at which the flusher was writing.
+    last_flushing_at: Instant,
+    /// A sync that starts by this time carries the entries that piled up while the previous sync waited for a flush. It
+    /// may therefore be slow without counting as a stalled disk.
+    backlog_sync_deadline: Instant,
+    /// A cached view of the engine, to reuse in the next turn. It stays valid because other tasks commit only rows of
+    /// [`Table::Meta`](matrixkv_core::engine::Table::Meta), which no state machine reads.
+    view: Option<View>,
+    syncs: SyncQueue<M::Send>,
+    pacer: BackgroundPacer,
+    /// The inputs, bytes and scanned rows accumulated for the next turn of the driver loop, from which its CPU time is
+    /// estimated.
+    work: CpuWork,
+}
+
+impl<M: DrivenMachine, D: FnMut(&M, Vec<M::Send>) + Send> Driver<M, D> {
+    /// Feeds one turn's inputs to the state machine. If it has no work, waits for an input, a tick or a completed sync.
+    /// Returns `false` if the inbox is closed.
+    async fn receive_inputs(&mut self, inbox: &mut Inbox<M::Input>) -> bool {
+        let (mut count, mut bytes) = (0, 0);
+        let (clock, is_flush_behind) = (self.env.now(), self.engine.is_flush_behind());
+        let pause = self.pacer.pauses_until(clock, is_flush_behind);
+        let waits = self.machine.pause_copying(pause.is_some());
+        probe!(Commits, waits && is_flush_behind, "the rows of a snapshot or of garbage wait for a flush");
+        probe!(Commits, waits && !is_flush_behind, "the rows of a snapshot or of garbage give way to clients");
+        let lag = self.engine.flush_lag();
+        let now = self.machine_time(clock);
+        let released = self.machine.throttle_writes(now, lag);
+        self.setup.metrics.throttled_writes(released as u64);
+        let glance = self.machine.has_throttled_writes().then(|| clock + FLUSH_POLL_INTERVAL);
+        let end = pause.filter(|_| waits).into_iter().chain(glance).fold(self.next_tick, Instant::min);
+        // A turn's entries and rows must fit into a WAL segment, together with those of the preceding turns.
+        let room = self.engine.segment_bytes() / if lag == FlushLag::None { 4 } else { 16 };
+        let bytes_max = BYTES_PER_TURN.get().min(room.max(BYTES_PER_TURN_MIN));
+        while count < INPUTS_PER_TURN.get() && bytes < bytes_max {
+            let next = match inbox.try_recv() {
+                Ok(next) => Some(next),
+                Err(mpsc::error::TryRecvError::Disconnected) => None,
+                Err(mpsc::error::TryRecvError::Empty) if count > 0 || self.machine.has_work() => break,
+                Err(mpsc::error::TryRecvError::Empty) => {
+                    let (input, synced) = (pin!(inbox.recv()), pin!(self.syncs.completed()));
+                    match within(&self.env, end.since(self.env.now()), select(input, synced)).await {
+                        Some(Either::Left((next, _))) => {
+                            // Let other tasks queue their inputs first, so that they share this turn.
+                            self.env.yield_now().await;
+                            next
+                        }
+                        _ => break,
+                    }
+                }
+            };
+            let Some((mut input, length)) = next else { return false };
+            (count, bytes) = (count + 1, bytes + length);
+            // Read the clock for each input, because a key's TTL must not start before its request arrived.
+            let clock = self.env.now();
+            M::deduct_queue_time(&mut input, clock);
+            let now = self.machine_time(clock);
+            self.machine.step(now, input);
+        }
+        self.work.inputs += count as u64;
+        self.work.bytes += bytes as u64;
+        true
+    }
+
+    /// Converts the monotonic `clock` to the state machine's time, which excludes most of a stall. The stall is
+    /// reported to the state machine separately, because TTLs must count it.
+    fn machine_time(&mut self, clock: Instant) -> Instant {
+        let (now, stall) = self.steady_clock.advance(clock);
+        self.machine.set_clocks(now, self.env.unix_time(), stall);
+        now
+    }
+
+    /// Does the work that is due after the inputs: handles a completed sync, ticks, runs a turn and starts the next
+    /// sync.
+    async fn work(&mut self) -> Result<(), EngineError> {
+        let is_tick = self.env.now() >= self.next_tick;
+        if is_tick && self.is_sync_overdue() {
+            probe!(Commits, "a store waits for a sync that has taken a whole tick");
+            let _underway = self.setup.watchdog.begin_turn();
+            self.syncs.completed().await;
+        }
+        poll_immediate(self.syncs.completed()).await;
+        if let Some((synced, began)) = self.syncs.take_completed(&self.engine) {
+            let space = synced.inspect_err(|error| self.report_disk_error(error))?;
+            self.setup.metrics.record_commit(self.env.now().since(began));
+            self.on_synced();
+            self.on_disk_space(space).await?;
+        }
+        if is_tick {
+            self.tick()?;
+        }
+        let has_work = self.machine.has_work();
+        if has_work {
+            let began = self.machine.is_copying_under_load().then(|| self.env.now());
+            self.turn().await?;
+            began.into_iter().for_each(|began| self.pacer.pause_after_slice(began, self.env.now()));
+        }
+        self.syncs.start_if_needed(&self.env, &self.engine, &self.setup.data_dir, is_tick);
+        poll_immediate(self.syncs.completed()).await;
+        if has_work {
+            // Long-running work is split into slices. Yield between them, so that other tasks on this thread can run.
+            tokio::task::yield_now().await;
+        }
+        Ok(())
+    }
+
+    /// Returns whether the sync in flight has taken so long that the disk may have stalled. Called once per tick.
+    fn is_sync_overdue(&mut self) -> bool {
+        let (now, tick) = (self.env.now(), self.setup.tick_interval);
+        if self.setup.flusher.is_writing() {
+            self.last_flushing_at = now;
+        }
+        let Some(began) = self.syncs.in_flight_since().filter(|began| now.since(*began) >= tick) else { return false };
+        // The flush may have finished by now, while this sync is still queued behind its last write.
+        let waits_for_flush = self.last_flushing_at >= began;
+        if waits_for_flush {
+            self.backlog_sync_deadline = now + tick;
+        }
+        let is_excused = waits_for_flush || began <= self.backlog_sync_deadline;
+        let is_beside_flush = is_excused && now.since(began) < tick * SYNC_TICKS_DURING_FLUSH;
+        probe!(Commits, is_beside_flush, "a store goes on while a sync waits behind its flush");
+        !is_beside_flush
+    }
+
+    fn tick(&mut self) -> Result<(), EngineError> {
+        let clock = self.env.now();
+        // Missed ticks are skipped: a burst of ticks after a stalled disk would start elections.
+        self.next_tick = clock + self.setup.tick_interval;
+        self.setup.last_tick.set(clock);
+        // An old view would keep the engine from reusing freed pages.
+        self.view = None;
+        // Check for a failed flush, since an idle store has no commit that would notice the error.
+        self.engine.check().inspect_err(|error| self.report_disk_error(error))?;
+        let now = self.machine_time(clock);
+        self.machine.step(now, M::tick());
+        if let Some(slack) = self.setup.flusher.poll_slack(&self.env, &self.engine, self.machine.live_bytes()) {
+            self.machine.set_slack(slack, self.engine.space_needed_for_flush(self.setup.disk_reserve));
+        }
+        Ok(())
+    }
+
+    /// Runs one turn: collects the state machine's writes, commits or stages them, and sends its messages.
+    async fn turn(&mut self) -> Result<(), EngineError> {
+        // The state machine reads rows on this thread, and a read can hang on the disk just like a commit.
+        let watch = self.setup.watchdog.clone();
+        let _underway = watch.begin_turn();
+        let mut batch = Batch::new(self.view.take().unwrap_or_else(|| self.engine.view()));
+        let (began, scanned_before) = (self.env.now(), rows_scanned());
+        let Turn { send_before_commit, send_after_commit, mut trace_events } = self.machine.ready(&mut batch)?;
+        self.work.rows_scanned += rows_scanned() - scanned_before;
+        self.work.bytes += batch.bytes();
+        // Report early trace events before any time passes, because the simulator's checks treat an event's time as the
+        // time of its step.
+        trace_events.extract_if(.., |fact| fact.precedes_commit()).for_each(|fact| self.env.observe(&fact));
+        let work = std::mem::take(&mut self.work);
+        self.env.compute(work).await;
+        self.setup
+            .metrics
+            .driver_delays
+            .record_turn(self.env.now().since(began).saturating_sub(cpu_time_budget(&work)));
+        (self.deliver)(&self.machine, send_before_commit);
+        let (mut staged, mut space) = (None, None);
+        let (bytes, must_sync, durable) = (batch.bytes(), batch.must_sync(), self.engine.last_durable());
+        if batch.is_empty() {
+            self.view = Some(batch.into_view()).filter(|view| !view.has_stale_gaps());
+        } else {
+            trace_events.iter().filter_map(TraceEvent::before_commit).for_each(|fact| self.env.observe(&fact));
+            match if M::MAY_STAGE && !batch.must_wait_for_sync() { self.engine.stage(batch) } else { Err(batch) } {
+                Ok(number) => staged = must_sync.then_some(number),
+                Err(batch) => space = self.commit(batch).await.inspect_err(|error| self.report_disk_error(error))?,
+            }
+            self.setup.flusher.start_if_needed(&self.env, &self.engine);
+            self.emit_trace_event(&TraceEvent::Disk(DiskEvent::Committed { bytes }));
+        }
+        // Report new entries as durable only if the engine really synced, regardless of what the state machine assumes.
+        let is_new = |fact: &mut TraceEvent| matches!(fact, TraceEvent::LogPersisted { is_new: true, .. });
+        let is_synced = staged.is_none() && self.engine.last_durable() > durable;
+        let unsynced: Vec<_> = trace_events.extract_if(.., |fact| !is_synced && is_new(fact)).collect();
+        trace_events.iter().for_each(|fact| self.emit_trace_event(fact));
+        staged.into_iter().for_each(|number| self.syncs.require_sync(number));
+        probe!(
+            Commits,
+            staged.is_some() && self.syncs.in_flight_since().is_some(),
+            "a store stages entries while it syncs earlier ones"
+        );
+        self.syncs.hold(send_after_commit, if staged.is_some() { unsynced } else { Vec::new() });
+        self.send_held();
+        let released = match staged {
+            Some(number) => self.machine.advance_staged(number),
+            None => self.machine.advance(),
+        };
+        (self.deliver)(&self.machine, released);
+        self.machine.synced(self.syncs.durable_batch);
+        self.on_disk_space(space).await
+    }
+
+    /// Handles a completed sync: sends the messages that waited for it, and notifies the state machine.
+    fn on_synced(&mut self) {
+        self.send_held();
+        self.machine.synced(self.syncs.durable_batch);
+    }
+
+    fn send_held(&mut self) {
+        // Deliver all released messages in one call, so that they can share envelopes.
+        let mut all = Vec::new();
+        while let Some(HeldOutput { batch, sends, trace_events }) = self.syncs.release() {
+            invariant!(batch <= self.engine.last_durable(), "messages leave before batch {batch} is durable");
+            trace_events
+                .iter()
+                .filter(|_| batch <= self.engine.last_durable())
+                .for_each(|fact| self.emit_trace_event(fact));
+            all.extend(sends);
+        }
+        if !all.is_empty() {
+            (self.deliver)(&self.machine, all);
+        }
+    }
+
+    /// Commits `batch` and measures the disk's free space.
+    async fn commit(&mut self, batch: Batch) -> Result<Option<Space>, EngineError> {
+        let (began, must_sync) = (self.env.now(), batch.must_sync());
+        let is_brief = self.engine.is_fast_commit(&batch);
+        let writes_through = self.engine.forced_checkpoints();
+        let (committer, disk, folder) = (self.engine.clone(), self.env.shared_disk(), self.setup.data_dir.clone());
+        let work = move || committer.commit(batch).map(|()| disk.space(&folder).ok());
+        let pool = if is_brief { BlockingPool::Inline } else { BlockingPool::General };
+        let space = self.env.offload_to(pool, work).await?;
+        self.setup.metrics.record_commit(self.env.now().since(began));
+        if self.engine.forced_checkpoints() > writes_through {
+            self.env.observe(&TraceEvent::Disk(DiskEvent::WroteThrough(self.setup.flusher.file)));
+        }
+        if must_sync {
+            self.syncs.on_sync_commit();
+        }
+        Ok(space)
+    }
+
+    /// Reports the free disk space after a write to the state machine, and starts an early flush if space is low.
+    async fn on_disk_space(&mut self, space: Option<Space>) -> Result<(), EngineError> {
+        let Some(space) = space else { return Ok(()) };
+        if let Some(input) = M::disk_space_input(space) {
+            let now = self.machine_time(self.env.now());
+            self.machine.step(now, input);
+        }
+        // Flush early while disk space is low, because redb reuses the pages of deleted rows only after a flush. Below
+        // half of the reserve the store rejects deletions too, so a flush would only use up pages.
+        let reserve = self.setup.disk_reserve;
+        if (reserve / 2..reserve).contains(&space.available) && !self.engine.must_flush() {
+            let (engine, _underway) = (self.engine.clone(), self.setup.watchdog.begin_turn());
+            self.env.offload(move || engine.close_segment()).await.inspect_err(|error| failed(&self.env, error))?;
+            self.setup.flusher.start_if_needed(&self.env, &self.engine);
+        }
+        Ok(())
+    }
+
+    fn emit_trace_event(&self, fact: &TraceEvent) {
+        self.setup.metrics.record_trace_event(fact);
+        self.setup.metrics.telemetry.record_trace_event(fact, || self.env.now());
+        self.env.observe(fact);
+    }
+
+    fn report_disk_error(&self, error: &EngineError) {
+        failed(&self.env, error);
+    }
+}
+
+/// Returns an upper bound on the time that a healthy CPU needs for `work`.
+fn cpu_time_budget(work: &CpuWork) -> Duration {
+    Duration::from_nanos(work.inputs * 50_000 + work.rows_scanned * 5_000 + work.bytes * 10)
+}
+
+fn failed(env: &Platform, error: &EngineError) {
+    env.observe(&TraceEvent::Disk(DiskEvent::Failed(error.to_string())));
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::mpsc::{Receiver, Sender, channel};
+
+    use matrixkv_env::real::RealEnv;
+
+    use super::*;
+    use crate::driver::inboxes::inbox;
+
+    /// A state machine whose `ready` blocks, like a hung disk read, until the test releases it.
+    struct HangingMachine(Receiver<()>);
+
+    impl DrivenMachine for HangingMachine {
+        type Input = ();
+        type Send = ();
+
+        fn tick() {}
+        fn step(&mut self, _: Instant, (): ()) {}
+
+        fn has_work(&self) -> bool {
+            true
+        }
+
+        fn ready(&mut self, _: &mut Batch) -> Result<Turn<()>, EngineError> {
+            let _ = self.0.recv();
+            Ok(Turn { send_before_commit: Vec::new(), send_after_commit: Vec::new(), trace_events: Vec::new() })
+        }
+
+        fn advance(&mut self) -> Vec<()> {
+            Vec::new()
+        }
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_read_that_hangs_is_noticed() {
+        let (env, limit) = (RealEnv::new().into_platform(), Duration::from_millis(80));
+        let folder = std::env::temp_dir().join(format!("matrixkv-drive-{}", std::process::id()));
+        env.disk().create_dir(&folder).unwrap();
+        let engine = Engine::open(env.disk(), &folder.join("hangs.redb")).unwrap();
+        let (release, held): (Sender<()>, _) = channel();
+        let (input, inbox) = inbox(1, 1);
+        let setup = DriverSetup {
+            tick_interval: limit,
+            watchdog: Watchdog::default(),
+            last_tick: LastTick::default(),
+            data_dir: folder.clone(),
+            disk_reserve: 0,
+            flusher: Flusher::new(&folder, "hangs.redb", &matrixkv_base::config::Config::default().limits),
+            metrics: Arc::default(),
+        };
+        let watch = setup.watchdog.clone();
+        let (end, ended) = tokio::sync::oneshot::channel();
+        let own_env = env.clone();
+        env.spawn("driver", async move {
+            let mut inbox = inbox;
+            end.send(drive(own_env, engine, HangingMachine(held), &mut inbox, setup, |_, _| {}).await.map(drop))
+                .unwrap()
+        });
+        let reported = within(&env, limit * 50, watch.run(env.clone(), limit)).await;
+        assert!(reported.is_some(), "the watchdog did not notice");
+        drop((release, input));
+        ended.await.unwrap().unwrap();
+        let files = env.disk().list(&folder).unwrap();
+        files.iter().for_each(|file| env.disk().remove(&folder.join(file)).unwrap());
+    }
+}

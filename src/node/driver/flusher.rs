@@ -1,0 +1,206 @@
+//! Background work on an engine, concurrent with its commits: flushes full WAL segments to the data files, and reclaims
+//! the space of deleted rows.
+
+use std::{
+    path::{Path, PathBuf},
+    sync::{Arc, Mutex, MutexGuard},
+    time::Duration,
+};
+
+use matrixkv_base::{
+    buggify::buggify,
+    config::Limits,
+    types::{DiskEvent, Instant, TraceEvent},
+};
+use matrixkv_core::engine::{Engine, EngineError, LiveBytes, Reclaimer, ShrinkJob};
+use matrixkv_env::Platform;
+
+/// The bounds for the pause between two parts of a flush. A flush that is progressing faster than commits fill the WAL
+/// pauses for twice the duration of its last part, to leave disk and CPU to requests.
+const PAUSE_MIN: Duration = Duration::from_millis(25);
+const PAUSE_MAX: Duration = Duration::from_millis(250);
+
+/// The interval between two checks for reclaimable space.
+const SLACK_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Starts the background flushes of one engine. All clones share their state, so only one flush runs at a time.
+#[derive(Clone)]
+pub(crate) struct Flusher {
+    /// The name of the engine's data file.
+    pub file: &'static str,
+    path: PathBuf,
+    /// The disk space in bytes to keep free (`limits.disk-reserve`).
+    reserve: u64,
+    state: Arc<Mutex<FlusherState>>,
+    last_slack_check: Instant,
+}
+
+struct FlusherState {
+    is_running: bool,
+    /// Whether the background task is in a write-heavy step: flushing or shrinking.
+    is_writing: bool,
+    reclaimer: Reclaimer,
+    /// A pending check for reclaimable space. The inner value is the size of the live rows, if the state machine tracks
+    /// it.
+    pending_slack_check: Option<Option<LiveBytes>>,
+    /// The reusable bytes in the files as of the last check, until the driver takes the value.
+    slack: Option<u64>,
+    shrinking: Option<ShrinkJob>,
+}
+
+impl FlusherState {
+    fn advance(&mut self, shrinking: ShrinkJob) {
+        self.shrinking = Some(shrinking).filter(|shrinking| !shrinking.is_done());
+        if shrinking.is_done() {
+            self.reclaimer.on_shrink_done(&shrinking);
+        }
+    }
+}
+
+fn lock(state: &Mutex<FlusherState>) -> MutexGuard<'_, FlusherState> {
+    state.lock().expect("no holder panics")
+}
+
+impl Flusher {
+    /// Creates the flusher for the engine whose data file is `file` in `folder`.
+    pub fn new(folder: &Path, file: &'static str, limits: &Limits) -> Flusher {
+        let reclaimer = Reclaimer::new(limits.file_slack_max, limits.disk_reserve);
+        let state = FlusherState {
+            is_running: false,
+            is_writing: false,
+            reclaimer,
+            pending_slack_check: None,
+            slack: None,
+            shrinking: None,
+        };
+        Flusher {
+            file,
+            path: folder.join(file),
+            reserve: limits.disk_reserve,
+            state: Arc::new(Mutex::new(state)),
+            last_slack_check: Instant::default(),
+        }
+    }
+
+    /// Starts a flush if there is something to write and the background task is not already running.
+    pub fn start_if_needed(&self, env: &Platform, engine: &Engine) {
+        if engine.must_flush() {
+            self.spawn(env, engine);
+        }
+    }
+
+    /// Returns whether a flush or a shrinking of the files is in progress.
+    pub fn is_writing(&self) -> bool {
+        lock(&self.state).is_writing
+    }
+
+    /// Periodically measures the slack (reusable bytes) in the files, and starts reclaiming space. Called on every
+    /// tick. Returns each new measurement once.
+    pub fn poll_slack(&mut self, env: &Platform, engine: &Engine, live: Option<LiveBytes>) -> Option<u64> {
+        let mut state = lock(&self.state);
+        if env.now().since(self.last_slack_check) >= SLACK_CHECK_INTERVAL {
+            (self.last_slack_check, state.pending_slack_check) = (env.now(), Some(live));
+        }
+        let (has_work, slack) = (state.pending_slack_check.is_some() || engine.can_release_space(), state.slack.take());
+        drop(state);
+        if has_work {
+            self.spawn(env, engine);
+        }
+        slack
+    }
+
+    fn spawn(&self, env: &Platform, engine: &Engine) {
+        if std::mem::replace(&mut lock(&self.state).is_running, true) {
+            return;
+        }
+        let work = FlushTask {
+            env: env.clone(),
+            engine: engine.clone(),
+            file: self.file,
+            path: self.path.clone(),
+            reserve: self.reserve,
+            state: self.state.clone(),
+        };
+        env.spawn("flush", async move {
+            buggify!(Engine, "flush-late");
+            // The engine records any error, and the driver picks it up from there.
+            let _ = work.run().await;
+            lock(&work.state).is_running = false;
+        });
+    }
+}
+
+/// The background task of a [`Flusher`].
+struct FlushTask {
+    env: Platform,
+    engine: Engine,
+    file: &'static str,
+    path: PathBuf,
+    /// The disk space in bytes to keep free (`limits.disk-reserve`).
+    reserve: u64,
+    state: Arc<Mutex<FlusherState>>,
+}
+
+impl FlushTask {
+    async fn run(&self) -> Result<(), EngineError> {
+        loop {
+            let (engine, disk, path) = (self.engine.clone(), self.env.shared_disk(), self.path.clone());
+            let (look, shrinking, mut reclaimer) = {
+                let mut state = lock(&self.state);
+                state.is_writing =
+                    state.pending_slack_check.is_none() && (engine.must_flush() || state.shrinking.is_some());
+                (state.pending_slack_check.take(), state.shrinking, state.reclaimer)
+            };
+            // Measure the slack first, because a busy engine always has something to flush and would starve the check.
+            if let Some(live) = look {
+                let look =
+                    move || engine.check_slack(&mut reclaimer, &*disk, &path, live).map(|found| (found, reclaimer));
+                let ((slack, due), reclaimer) = self.env.offload(look).await?;
+                let mut state = lock(&self.state);
+                (state.reclaimer, state.slack, state.shrinking) = (reclaimer, Some(slack), shrinking.or(due));
+            } else if engine.must_flush() {
+                self.flush().await?;
+            } else if let Some(shrinking) = shrinking {
+                buggify!(DiskSpace, "file-shrinking-late");
+                let began = self.env.now();
+                let shrinking = self.env.offload(move || engine.shrink(&*disk, &path, shrinking)).await?;
+                lock(&self.state).advance(shrinking);
+                self.env.sleep(self.env.now().since(began).min(PAUSE_MIN)).await;
+            } else if engine.must_index() && self.has_space() {
+                let began = self.env.now();
+                self.env.offload(move || engine.build_index_step()).await?;
+                self.env.sleep(self.env.now().since(began).min(PAUSE_MAX)).await;
+            } else if engine.can_release_space() {
+                buggify!(Engine, "space-release-late");
+                self.env.offload(move || engine.release_space()).await?;
+            } else {
+                return Ok(());
+            }
+        }
+    }
+
+    /// Returns whether the disk has space above the reserve, which deferrable work requires.
+    fn has_space(&self) -> bool {
+        let folder = self.path.parent().expect("an engine lives in a folder");
+        self.env.disk().space(folder).is_ok_and(|space| space.available > self.reserve)
+    }
+
+    async fn flush(&self) -> Result<(), EngineError> {
+        let env = &self.env;
+        env.observe(&TraceEvent::Disk(DiskEvent::Flushing(self.file)));
+        loop {
+            buggify!(Engine, "flush-part-late");
+            let began = env.now();
+            let engine = self.engine.clone();
+            let part = move || engine.flush().map(|has_more| (has_more, engine.is_flush_ahead()));
+            match env.offload(part).await? {
+                (false, _) => {
+                    env.observe(&TraceEvent::Disk(DiskEvent::Flushed(self.file)));
+                    return Ok(());
+                }
+                (true, true) => env.sleep((2 * env.now().since(began)).clamp(PAUSE_MIN, PAUSE_MAX)).await,
+                (true, false) => tokio::task::yield_now().await,
+            }
+        }
+    }
+}

@@ -1,0 +1,48 @@
+//! Paces background work that no client waits for: incoming snapshots and garbage removal. At full speed, every request
+//! would wait behind a slice of that work on each node that it passes through.
+
+use std::time::Duration;
+
+use matrixkv_base::types::Instant;
+
+/// The length of the pause after a slice of background work, as a multiple of the slice's duration. Applies only while
+/// clients are active.
+const PAUSE_FACTOR: u32 = 4;
+/// The maximum pause after a slice of background work, so that a busy store or a slow disk still receives its replicas.
+const PAUSE_MAX: Duration = Duration::from_millis(50);
+/// The interval for rechecking a lagging flush while background work or client writes are waiting for it.
+pub(super) const FLUSH_POLL_INTERVAL: Duration = Duration::from_millis(10);
+
+#[derive(Default)]
+pub(super) struct BackgroundPacer {
+    resume_at: Instant,
+}
+
+impl BackgroundPacer {
+    /// Schedules a pause after a turn that did a slice of background work from `began` to `ended` while clients were
+    /// active.
+    pub fn pause_after_slice(&mut self, began: Instant, ended: Instant) {
+        self.resume_at = ended + (ended.since(began) * PAUSE_FACTOR).min(PAUSE_MAX);
+    }
+
+    /// Returns the time to check again if background work must pause, or `None` if it may run. The work also pauses
+    /// while the flush is behind, because it could fill the WAL faster than the flush drains it.
+    pub fn pauses_until(&self, now: Instant, is_flush_behind: bool) -> Option<Instant> {
+        is_flush_behind.then(|| now + FLUSH_POLL_INTERVAL).or((now < self.resume_at).then_some(self.resume_at))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn pause_grows_with_the_slice_up_to_a_limit() {
+        let (mut pace, at) = (BackgroundPacer::default(), |millis| Instant::default() + Duration::from_millis(millis));
+        pace.pause_after_slice(at(100), at(102));
+        assert_eq!([102, 109, 110].map(|now| pace.pauses_until(at(now), false)), [Some(at(110)), Some(at(110)), None]);
+        assert_eq!(pace.pauses_until(at(110), true), Some(at(120)));
+        pace.pause_after_slice(at(200), at(9000));
+        assert_eq!(pace.pauses_until(at(9000), false), Some(at(9050)));
+    }
+}

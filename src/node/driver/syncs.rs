@@ -1,0 +1,111 @@
+//! Syncs a driver's staged batches in the background, and holds back the messages that depend on them.
+//!
+//! Invariant: a message that must follow a commit is sent only after all earlier batches that need a sync have been
+//! synced (asserted in `driver/drive.rs`, check D).
+
+use std::{collections::VecDeque, future::pending, path::Path};
+
+use futures_util::future::BoxFuture;
+use matrixkv_base::{
+    planted,
+    types::{Instant, TraceEvent},
+};
+use matrixkv_core::engine::{Engine, EngineError};
+use matrixkv_env::{Platform, Space};
+
+/// The result of a sync, with the free disk space measured afterwards.
+pub(super) type SyncResult = Result<Option<Space>, EngineError>;
+
+/// The output of one turn of the driver loop, held back until the write batch with the number `batch` is durable.
+pub(super) struct HeldOutput<S> {
+    pub batch: u64,
+    pub sends: Vec<S>,
+    pub trace_events: Vec<TraceEvent>,
+}
+
+struct InFlightSync {
+    work: BoxFuture<'static, SyncResult>,
+    started_at: Instant,
+    /// The last batch that this sync is guaranteed to make durable.
+    covered_batch: u64,
+}
+
+/// A driver's background syncs, and the output that waits for them. At most one sync is in flight.
+pub(super) struct SyncQueue<S> {
+    /// The number of the last staged (written but not yet durable) batch that needs a sync.
+    needed_batch: u64,
+    /// The last batch that has been synced.
+    pub durable_batch: u64,
+    in_flight: Option<InFlightSync>,
+    completed: Option<(SyncResult, Instant)>,
+    held: VecDeque<HeldOutput<S>>,
+}
+
+impl<S> SyncQueue<S> {
+    pub fn new() -> SyncQueue<S> {
+        SyncQueue { needed_batch: 0, durable_batch: 0, in_flight: None, completed: None, held: VecDeque::new() }
+    }
+
+    /// Records that the staged `batch` needs a sync.
+    pub fn require_sync(&mut self, batch: u64) {
+        self.needed_batch = batch;
+    }
+
+    /// Records that a synchronous commit has made all staged batches durable.
+    pub fn on_sync_commit(&mut self) {
+        self.durable_batch = self.durable_batch.max(self.needed_batch);
+    }
+
+    /// Starts a sync if one is needed and none is in flight. With `writes_all`, staged batches that need no sync are
+    /// written out as well.
+    pub fn start_if_needed(&mut self, env: &Platform, engine: &Engine, folder: &Path, writes_all: bool) {
+        let must_sync = self.needed_batch > self.durable_batch;
+        if self.in_flight.is_some() || self.completed.is_some() || !(must_sync || writes_all && engine.has_staged()) {
+            return;
+        }
+        let (engine, disk, folder) = (engine.clone(), env.shared_disk(), folder.to_owned());
+        let work = env.offload(move || engine.sync(must_sync).map(|()| disk.space(&folder).ok()));
+        self.in_flight =
+            Some(InFlightSync { work: Box::pin(work), started_at: env.now(), covered_batch: self.needed_batch });
+    }
+
+    /// Returns the start time of the sync in flight, if there is one.
+    pub fn in_flight_since(&self) -> Option<Instant> {
+        self.in_flight.as_ref().map(|sync| sync.started_at)
+    }
+
+    /// Resolves when a sync has completed, and never resolves if there is no sync. Cancel-safe.
+    pub async fn completed(&mut self) {
+        match &mut self.in_flight {
+            Some(InFlightSync { work, started_at, covered_batch }) => {
+                self.completed = Some((work.await, *started_at));
+                planted!(SyncCoversLater, *covered_batch = self.needed_batch);
+                self.durable_batch = self.durable_batch.max(*covered_batch);
+                self.in_flight = None;
+            }
+            None if self.completed.is_some() => {}
+            None => pending().await,
+        }
+    }
+
+    /// Takes the result and the start time of the completed sync, if there is one.
+    pub fn take_completed(&mut self, engine: &Engine) -> Option<(SyncResult, Instant)> {
+        let ended = self.completed.take()?;
+        // The sync has also covered the batches that were staged while it waited for a thread.
+        self.durable_batch = self.durable_batch.max(engine.last_durable());
+        Some(ended)
+    }
+
+    /// Holds the last turn's messages and trace events until every batch that needs a sync so far is durable.
+    pub fn hold(&mut self, sends: Vec<S>, trace_events: Vec<TraceEvent>) {
+        if !sends.is_empty() || !trace_events.is_empty() {
+            self.held.push_back(HeldOutput { batch: self.needed_batch, sends, trace_events });
+        }
+    }
+
+    /// Returns the oldest held output if its batch is durable.
+    pub fn release(&mut self) -> Option<HeldOutput<S>> {
+        planted!(AcknowledgeBeforeSync, return self.held.pop_front());
+        self.held.pop_front_if(|held| held.batch <= self.durable_batch)
+    }
+}

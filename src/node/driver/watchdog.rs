@@ -1,0 +1,100 @@
+//! Detects a hung disk. A driver can do nothing else while it reads or commits, and the system call cannot be
+//! cancelled. So a task on a separate thread checks whether a turn has been running for too long, and exits the node if
+//! so. That closes the node's connections, and other stores take over its leaderships.
+//!
+//! The watchdog counts its own checks instead of elapsed time, so that a paused process (a suspended machine, a paused
+//! container) is not mistaken for a hung disk.
+
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering},
+    },
+    time::Duration,
+};
+
+use matrixkv_env::Platform;
+
+use crate::NodeError;
+
+/// The number of checks per stall timeout. A hung disk is detected at most one check late.
+const CHECKS_PER_TIMEOUT: u32 = 8;
+
+/// Tracks the running disk operations ("turns") of one task, to detect one that hangs. Cheap to clone; all clones share
+/// one state.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Watchdog(Arc<TurnCounters>);
+
+#[derive(Debug, Default)]
+struct TurnCounters {
+    started: AtomicU64,
+    finished: AtomicU64,
+}
+
+/// A guard that marks a disk operation as running for the [`Watchdog`] until it is dropped.
+pub(crate) struct TurnGuard<'a>(&'a TurnCounters);
+
+impl Watchdog {
+    /// Marks the start of a turn, which here is any operation that may hang on the disk. It lasts until the returned
+    /// guard is dropped.
+    pub fn begin_turn(&self) -> TurnGuard<'_> {
+        self.0.started.fetch_add(1, Ordering::Relaxed);
+        TurnGuard(&self.0)
+    }
+
+    /// Returns the number of finished turns if any turn is running, and `None` otherwise. Concurrent scans count as a
+    /// single hung turn for as long as none of them finishes.
+    fn progress_if_busy(&self) -> Option<u64> {
+        let (ended, begun) = (self.0.finished.load(Ordering::Relaxed), self.0.started.load(Ordering::Relaxed));
+        (begun > ended).then_some(ended)
+    }
+
+    /// Fails once a turn has been running for longer than `limit`. Returns `Ok` when all other clones have been
+    /// dropped.
+    pub async fn run(self, env: Platform, limit: Duration) -> Result<(), NodeError> {
+        let (mut seen, mut looks) = (None, 0);
+        let turns = Arc::downgrade(&self.0);
+        drop(self);
+        loop {
+            env.sleep(limit / CHECKS_PER_TIMEOUT).await;
+            let Some(turns) = turns.upgrade() else { return Ok(()) };
+            let current = Watchdog(turns).progress_if_busy();
+            looks = if current.is_some() && current == seen { looks + 1 } else { 0 };
+            seen = current;
+            if looks >= CHECKS_PER_TIMEOUT {
+                return Err(NodeError::DiskStalled(limit));
+            }
+        }
+    }
+}
+
+impl Drop for TurnGuard<'_> {
+    fn drop(&mut self) {
+        self.0.finished.fetch_add(1, Ordering::Relaxed);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use matrixkv_env::{real::RealEnv, within};
+
+    use super::*;
+
+    #[tokio::test]
+    async fn reports_a_hung_turn_but_not_many_short_ones() {
+        let (env, watch, limit) = (RealEnv::new().into_platform(), Watchdog::default(), Duration::from_millis(80));
+        let busy = async {
+            loop {
+                let _turn = watch.begin_turn();
+                env.sleep(Duration::from_millis(5)).await;
+            }
+        };
+        let many = within(&env, limit * 5, async {
+            tokio::select! { biased; reported = watch.clone().run(env.clone(), limit) => reported, () = busy => unreachable!() }
+        });
+        assert!(many.await.is_none());
+        let _hangs = watch.begin_turn();
+        let reported = within(&env, limit * 50, watch.clone().run(env.clone(), limit)).await;
+        assert!(reported.unwrap().unwrap_err().to_string().contains("limits.disk-stall-max"));
+    }
+}

@@ -1,0 +1,132 @@
+//! Commands for callers with the admin role. Each command that changes the cluster is logged and added to the timeline.
+
+use std::ops::Deref;
+
+use bytes::Bytes;
+use matrixkv_base::{
+    planted,
+    types::{Role, StoreId},
+    wire::{AdminRequest, DiskReport, DiskRequest, Op, ProphetRequest, StoreInfo},
+};
+
+use super::{Gateway, viewer::Viewer};
+use crate::{coordinator::verify::Verifier, error::Error};
+
+/// A gateway whose caller has the admin role, and so may change the cluster.
+pub struct Admin(Viewer);
+
+impl Deref for Admin {
+    type Target = Viewer;
+
+    fn deref(&self) -> &Viewer {
+        &self.0
+    }
+}
+
+impl Admin {
+    /// Wraps `gateway`, or fails if its caller lacks the admin role.
+    pub fn new(gateway: Gateway) -> Result<Admin, Error> {
+        gateway.caller.require_role(Role::Admin)?;
+        Ok(Admin(Viewer::new(gateway)?))
+    }
+
+    /// Splits a shard so that `key` starts a new one. Unless `pins_boundary` is set, a later merge may remove the
+    /// boundary.
+    pub async fn split(&self, key: Bytes, pins_boundary: bool) -> Result<(), Error> {
+        let description = format!("split at {:?}", String::from_utf8_lossy(&key));
+        let split = self.execute(Op::Split { key, pins_boundary });
+        if pins_boundary {
+            return self.audit_retried(&description, &description, split).await.map(drop);
+        }
+        self.audit_repeated(&format!("{description} ahead of a load"), "split shards ahead of a load");
+        split.await.map(drop)
+    }
+
+    /// Merges the shard that begins at `key` into the one before it.
+    pub async fn merge(&self, key: Bytes) -> Result<(), Error> {
+        let description = format!("merge at {:?}", String::from_utf8_lossy(&key));
+        self.audit_retried(&description, &description, self.measure("merge", self.router.merge(key))).await
+    }
+
+    /// Submits an administrative command to Prophet. Success means that Prophet has accepted the command, not that it
+    /// has finished.
+    pub async fn submit_command(&self, request: AdminRequest) -> Result<(), Error> {
+        // A new cluster accepts writes only once all its members have joined. Removing a member before then would make
+        // it wait forever.
+        let waits = matches!(request, AdminRequest::RemoveMember(_));
+        planted!(RemoveMemberEarly, let waits = false);
+        if waits {
+            self.router.require_writable()?;
+        }
+        let command = self.router.send_prophet_command(ProphetRequest::Admin(request));
+        // Keep one timeline event even after a success: `ctl recover` repeats the request for all its stores if one is
+        // refused, so a successful request may recur.
+        if matches!(request, AdminRequest::GiveUp(_)) {
+            self.audit_repeated(&request, &describe_command(request));
+            return command.await;
+        }
+        self.audit_retried(&request, &describe_command(request), command).await
+    }
+
+    /// Changes a setting for the whole cluster.
+    pub async fn set_cluster_setting(&self, key: String, value: String) -> Result<(), Error> {
+        let description = format!("set {key} to {value}");
+        let command = self.router.send_prophet_command(ProphetRequest::SetSetting { key, value });
+        self.audit_retried(&description, &description, command).await?;
+        // Refresh this node's copy of the policy (users and settings), so that the change survives a recovery of
+        // Prophet.
+        self.access.users_stale.notify_one();
+        Ok(())
+    }
+
+    /// Recovers Prophet if it lost its quorum with the nodes named in `lost`. One surviving member then continues
+    /// alone.
+    pub async fn recover_prophet(&self, lost: &[String], stores: Option<&[StoreId]>) -> Result<(), Error> {
+        let description = format!("recover Prophet without {lost:?}");
+        self.audit_repeated(&description, &description);
+        self.recovery.recover_prophet(lost, stores).await
+    }
+
+    /// Lets the pending restore `name` proceed `without` the given stores, or despite data loss if `accepts_loss` is
+    /// set.
+    pub fn confirm_restore(&self, name: &str, without: &[String], accepts_loss: bool) -> Result<(), Error> {
+        let loss = if accepts_loss { ", and accept its losses" } else { "" };
+        let description = format!("go on with the restore {name:?} without {without:?}{loss}");
+        self.audit_repeated(&description, &description);
+        match self.status.restore().wait.as_mut().filter(|wait| wait.name() == name) {
+            Some(wait) => wait.confirm(without, accepts_loss).map_err(Error::invalid),
+            None => Err(Error::invalid(format!("this node does not wait for a restore named {name:?}"))),
+        }
+    }
+
+    /// Ends the `hold-upgrade` setting's effect on all nodes, so that the cluster version can rise.
+    pub fn finish_upgrade(&self) {
+        let description = "finish the upgrade";
+        self.audit_repeated(&description, description);
+        self.status.upgrade.finish();
+    }
+
+    /// Makes all stores verify their data or, with `deletes_lost`, delete the keys whose values are lost. Returns each
+    /// store's disk report.
+    pub async fn verify(&self, deletes_lost: bool) -> Vec<(StoreInfo, Option<DiskReport>)> {
+        let (request, action) = match deletes_lost {
+            true => (DiskRequest::Discard, "delete the keys with lost values"),
+            false => (DiskRequest::Verify, "verify all data"),
+        };
+        self.audit(&action);
+        Verifier::new(self.router.clone()).disk_reports(request).await
+    }
+}
+
+fn describe_command(request: AdminRequest) -> String {
+    match request {
+        AdminRequest::TransferLeader(shard, store) => format!("let {store} lead {shard}"),
+        AdminRequest::AddReplica(shard, store) => format!("add a replica of {shard} on {store}"),
+        AdminRequest::RemoveReplica(shard, store) => format!("remove the replica of {shard} on {store}"),
+        AdminRequest::Drain(store) => format!("drain {store}"),
+        AdminRequest::Undrain(store) => format!("undrain {store}"),
+        AdminRequest::RemoveStore(store) => format!("remove {store}"),
+        AdminRequest::GiveUp(store) => format!("give up {store}"),
+        AdminRequest::RemoveMember(member) => format!("remove Prophet's member {}", member.0),
+    }
+}

@@ -1,0 +1,315 @@
+//! Atomic scans, which return rows as of a single moment and avoid pausing writes where possible.
+//!
+//! A response consists of parts, each one page from one shard. After all parts are read, all are checked for changes.
+//! If none has changed, each was valid from its read until its check, so all were valid between the last read and the
+//! first check. Otherwise the changed parts are read again, and *all* are checked again. A scan whose keys keep
+//! changing falls back to the next shared consistent snapshot.
+//!
+//! Invariants:
+//! - a response equals the committed state at one moment during its request (check T);
+//! - a response with a single part takes one request, and a scan whose keys are not being written pauses no store (test
+//!   `scans_of_keys_that_nobody_writes_pause_no_store`).
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use futures_util::{StreamExt, TryStreamExt, stream};
+use matrixkv_base::{
+    planted,
+    probe::probe,
+    threshold::{Threshold, threshold},
+    types::{KeyRange, Order},
+    wire::{ConsistentSnapshotId, ScanDetail, Span},
+};
+
+use super::Gateway;
+use crate::{
+    error::{Cause, Error},
+    router::{PageCollector, PageRequest, RevisionNeed, ScanPage, ScanPart, total_row_bytes},
+};
+
+/// Maximum number of rounds in which an atomic scan reads its pages and checks them for changes, before it falls back
+/// to a consistent snapshot.
+const ROUNDS_MAX: Threshold<usize> = threshold!("scan-rounds", 3);
+/// Maximum number of locked keys that a scan waits for before it falls back to a consistent snapshot. Each wait takes
+/// about one or two commits.
+const LOCK_WAITS_MAX: usize = 3;
+/// An atomic scan stops rereading changed pages once that has taken the request deadline divided by this, as can happen
+/// on slow disks. It then falls back to a consistent snapshot.
+const ROUNDS_DEADLINE_DIVISOR: u32 = 10;
+/// Maximum number of concurrent change checks for one scan.
+const CONCURRENT_CHECKS_MAX: usize = 128;
+
+/// Filters the keys of a scan page by page, so that the scan can cover more keys than one response could hold.
+pub trait KeyFilter: Sync {
+    /// Returns the row limit and the byte limit for one page.
+    fn page_limits(&self) -> (u32, u32);
+
+    /// Returns whether `key` belongs in the result.
+    fn keeps(&self, key: &Bytes) -> bool;
+
+    /// Accounts for the scan now holding `keys` keys with a total of `bytes` bytes. An error aborts the scan.
+    fn reserve_memory(&self, keys: usize, bytes: usize) -> Result<(), Error>;
+}
+
+/// What a scan returns from its ranges: the detail, order, size limits and optional key filter.
+#[derive(Clone, Copy)]
+pub(super) struct ScanSelection<'a> {
+    pub detail: ScanDetail,
+    pub order: Order,
+    pub rows_max: usize,
+    pub bytes_max: usize,
+    filter: Option<&'a dyn KeyFilter>,
+}
+
+impl<'a> ScanSelection<'a> {
+    pub fn new(detail: ScanDetail, order: Order, rows_max: usize, bytes_max: usize) -> Self {
+        ScanSelection { detail, order, rows_max, bytes_max, filter: None }
+    }
+
+    pub fn filtered_keys(sieve: &'a dyn KeyFilter) -> Self {
+        ScanSelection {
+            filter: Some(sieve),
+            ..ScanSelection::new(ScanDetail::Keys, Order::Ascending, usize::MAX, usize::MAX)
+        }
+    }
+
+    fn new_collector(&self, ranges: &[KeyRange]) -> PageCollector {
+        PageCollector::new(ranges.to_vec(), self.order, self.rows_max, self.bytes_max)
+    }
+
+    fn next_page(&self, join: &PageCollector) -> Option<PageRequest> {
+        let (range, rows_left, bytes_left) = join.next_request()?;
+        let (rows_max, bytes_max) = self.filter.map_or((rows_left, bytes_left), KeyFilter::page_limits);
+        Some(PageRequest { range, order: self.order, rows_max, bytes_max, detail: self.detail })
+    }
+
+    /// Filters a page's `rows` and appends them to the collector `join`. Returns the number of rows kept.
+    fn push(
+        &self,
+        join: &mut PageCollector,
+        mut rows: Vec<(Bytes, Bytes)>,
+        next: Option<&[u8]>,
+    ) -> Result<usize, Error> {
+        if let Some(sieve) = self.filter {
+            rows.retain(|(key, _)| sieve.keeps(key));
+            let (keys, bytes) = join.size();
+            sieve.reserve_memory(keys + rows.len(), bytes + total_row_bytes(&rows))?;
+        }
+        let count = rows.len();
+        join.push(rows, next);
+        Ok(count)
+    }
+
+    /// Returns an alternative that needs no consistent snapshot, to suggest in an error message.
+    fn suggested_alternative(&self) -> &'static str {
+        if self.filter.is_some() { "SCAN" } else { "a scan with consistent=false" }
+    }
+}
+
+/// One shard's page (a *part*) whose rows were added to a scan's response, with what is needed to check it for changes.
+struct CollectedPart {
+    /// The key range that the part covers, including keys that do not exist.
+    range: KeyRange,
+    row_count: usize,
+    revision: Option<u64>,
+    is_atomic: bool,
+}
+
+/// The keys and values of one shard's page in a scan.
+type PartRows = Vec<(Bytes, Bytes)>;
+
+/// The state that an atomic scan carries from one read-and-check round to the next.
+#[derive(Default)]
+struct ScanRounds {
+    /// The per-shard pages that were unchanged at their last check and need not be read again, by start key.
+    unchanged: BTreeMap<Vec<u8>, (CollectedPart, PartRows)>,
+    lock_waits: usize,
+}
+
+impl ScanRounds {
+    /// Removes and returns the unchanged part at the start of `request`, if there is one within the request's limits.
+    /// Otherwise narrows `request` to the keys before the next unchanged part.
+    fn reuse(&mut self, request: &mut PageRequest) -> Option<ScanPart> {
+        let order = request.order;
+        while let Some(first) = match order {
+            Order::Ascending => self.unchanged.first_entry(),
+            Order::Descending => self.unchanged.last_entry(),
+        } {
+            let (CollectedPart { range, .. }, rows) = first.get();
+            if !range.overlaps(&request.range) {
+                // The next unchanged part belongs to a later range of the scan.
+                return None;
+            }
+            if order.start_position(range) != order.start_position(&request.range) {
+                match order {
+                    Order::Ascending => request.range.end.clone_from(&range.start),
+                    Order::Descending => request.range.start.clone_from(&range.end),
+                }
+                return None;
+            }
+            // A single row always fits, because a store returns at least one row regardless of its size.
+            let has_room = rows.len() == 1 || total_row_bytes(rows) <= request.bytes_max as usize;
+            let fits = has_room && rows.len() <= request.rows_max as usize;
+            let (CollectedPart { range, revision, is_atomic, .. }, rows) = first.remove();
+            if fits {
+                request.range = range;
+                return Some(ScanPart { rows, next: None, revision, is_atomic, ends_at_lock: false });
+            }
+        }
+        None
+    }
+}
+
+/// Returns the part of `range` that a page covers, given the position `next` that the store reported. Also returns the
+/// position after the page, or `None` at the end of the key space.
+fn covered_range(range: KeyRange, order: Order, next: Option<Bytes>) -> (KeyRange, Option<Bytes>) {
+    let next = next.filter(|next| order.remaining(range.clone(), next).is_some());
+    match (order, next) {
+        (Order::Ascending, Some(next)) => (KeyRange { end: next.to_vec(), ..range }, Some(next)),
+        (Order::Descending, Some(next)) => (KeyRange { start: next.to_vec(), ..range }, Some(next)),
+        (Order::Ascending, None) => (range.clone(), (!range.end.is_empty()).then(|| range.end.into())),
+        (Order::Descending, None) => (range.clone(), Some(range.start.into())),
+    }
+}
+
+impl Gateway {
+    /// Reads the `selection` from the ascending `ranges` atomically, as of one moment during this call.
+    pub(super) async fn read_ranges_atomically(
+        &self,
+        mut ranges: Vec<KeyRange>,
+        selection: ScanSelection<'_>,
+    ) -> Result<ScanPage, Error> {
+        ranges.retain(|range| range.contains(&range.start));
+        match self.read_and_check(&ranges, selection).await? {
+            Some(found) => Ok(found),
+            None => Box::pin(self.read_shared_snapshot(&ranges, selection)).await,
+        }
+    }
+
+    /// Reads a page from each shard and then checks all pages for changes, in up to [`ROUNDS_MAX`] rounds. Returns
+    /// `None` if the keys keep changing.
+    async fn read_and_check(
+        &self,
+        ranges: &[KeyRange],
+        selection: ScanSelection<'_>,
+    ) -> Result<Option<ScanPage>, Error> {
+        let mut rounds = ScanRounds::default();
+        let mut give_up_at = None;
+        for round in 0..ROUNDS_MAX.get() {
+            let Some((found, parts)) = self.collect_parts(ranges, selection, &mut rounds, round == 0).await? else {
+                break;
+            };
+            planted!(JoinUnchecked, return Ok(Some(found)));
+            if matches!(&parts[..], [] | [CollectedPart { is_atomic: true, .. }]) {
+                return Ok(Some(found));
+            }
+            let give_up_at =
+                *give_up_at.get_or_insert(self.env.now() + self.router.deadline() / ROUNDS_DEADLINE_DIVISOR);
+            let verdicts = self.check_parts(&parts).await?;
+            if !verdicts.contains(&false) {
+                probe!(Reads, round > 0, "a scan finds one moment after it has read a changed part again");
+                return Ok(Some(found));
+            }
+            if self.env.now() >= give_up_at {
+                break;
+            }
+            rounds.unchanged.clear();
+            let mut rows = found.rows.into_iter();
+            for (part, is_unchanged) in parts.into_iter().zip(verdicts) {
+                let own = rows.by_ref().take(part.row_count).collect();
+                if is_unchanged {
+                    rounds.unchanged.insert(part.range.start.clone(), (part, own));
+                }
+            }
+        }
+        Ok(None)
+    }
+
+    /// Builds a full response from per-shard pages (parts), reusing the unchanged ones in `rounds` and reading the
+    /// others. Returns `None` if the scan hits too many locks.
+    async fn collect_parts(
+        &self,
+        ranges: &[KeyRange],
+        selection: ScanSelection<'_>,
+        rounds: &mut ScanRounds,
+        is_first_round: bool,
+    ) -> Result<Option<(ScanPage, Vec<CollectedPart>)>, Error> {
+        let mut join = selection.new_collector(ranges);
+        let mut parts = Vec::new();
+        while let Some(mut request) = selection.next_page(&join) {
+            let part = match rounds.reuse(&mut request) {
+                Some(part) => part,
+                None => {
+                    // The first part needs no revision if it turns out to be the only one, because a single atomic page
+                    // is not checked for changes.
+                    let is_optional = is_first_round && parts.is_empty();
+                    let proof = if is_optional { RevisionNeed::IfFree } else { RevisionNeed::Needed };
+                    self.router.read_part(self.origin(), request.clone(), proof).await?
+                }
+            };
+            let ScanPart { rows, next, revision, is_atomic, ends_at_lock } = part;
+            rounds.lock_waits += usize::from(ends_at_lock);
+            if rounds.lock_waits > LOCK_WAITS_MAX {
+                return Ok(None);
+            }
+            let (range, next) = covered_range(request.range, selection.order, next);
+            let row_count = selection.push(&mut join, rows, next.as_deref())?;
+            parts.push(CollectedPart { range, row_count, revision, is_atomic });
+        }
+        Ok(Some((join.finish(), parts)))
+    }
+
+    /// Returns, for each of `parts`, whether it is unchanged since it was read.
+    async fn check_parts(&self, parts: &[CollectedPart]) -> Result<Vec<bool>, Error> {
+        let spans = parts.iter().map(|part| Some(Span { range: part.range.clone(), revision: part.revision? }));
+        let checks = stream::iter(Vec::from_iter(spans)).map(|span| async move {
+            match span {
+                Some(span) => self.router.is_unchanged(span).await,
+                None => Ok(false),
+            }
+        });
+        checks.buffered(CONCURRENT_CHECKS_MAX).try_collect().await
+    }
+
+    async fn read_shared_snapshot(&self, ranges: &[KeyRange], selection: ScanSelection<'_>) -> Result<ScanPage, Error> {
+        probe!(Reads, "a scan of busy keys reads a shared cut");
+        let (Some(first), Some(last)) = (ranges.first(), ranges.last()) else { return Ok(ScanPage::default()) };
+        let needed = KeyRange { start: first.start.clone(), end: last.end.clone() };
+        let deadline = self.env.now() + self.router.deadline();
+        let failure = loop {
+            let share = match self.snapshots.acquire_shared(&needed, deadline).await {
+                Ok(share) => share,
+                Err(failure) => break failure,
+            };
+            match self.read_snapshot(share.id, ranges, selection).await? {
+                Ok(found) => return Ok(found),
+                Err(failure) if failure.cause() == Cause::ValueLost => return Err(failure),
+                Err(failure) if self.env.now() >= deadline => break failure,
+                // Retry: a store has restarted, or the snapshot lacks the shard that holds a primary lock.
+                Err(_) => probe!(ConsistentSnapshots, "a scan loses its shared cut, and waits for the next one"),
+            }
+        };
+        let why = format!("the keys keep changing, so this scan needs a snapshot, but {failure}");
+        let remedy = format!("{} needs none, and may show a part of a transaction", selection.suggested_alternative());
+        Err(Error::new(Cause::Unavailable, format!("{why}; {remedy}")))
+    }
+
+    /// Reads the `selection` from a consistent snapshot. The inner error is a failure to read the snapshot, and the
+    /// outer error comes from the key filter.
+    async fn read_snapshot(
+        &self,
+        snapshot: ConsistentSnapshotId,
+        ranges: &[KeyRange],
+        selection: ScanSelection<'_>,
+    ) -> Result<Result<ScanPage, Error>, Error> {
+        let mut join = selection.new_collector(ranges);
+        while let Some(request) = selection.next_page(&join) {
+            match self.read_snapshot_page(snapshot, request).await {
+                Ok((rows, next)) => selection.push(&mut join, rows, next.as_deref())?,
+                Err(failure) => return Ok(Err(failure)),
+            };
+        }
+        Ok(Ok(join.finish()))
+    }
+}

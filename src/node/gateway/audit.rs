@@ -1,0 +1,75 @@
+//! The audit trail: records administrators' commands and range deletions in the log and on the console's timeline. The
+//! log has a line for each request, and the timeline a single event for all requests of one command.
+
+use std::fmt::Debug;
+
+use matrixkv_base::{
+    log,
+    types::{KeyRange, abbreviate_key},
+    wire::EventKind,
+};
+
+use super::Gateway;
+use crate::error::Error;
+
+impl Gateway {
+    /// Audits a command that consists of a single request.
+    pub(super) fn audit(&self, command: &dyn Debug) {
+        let text = format!("{command:?}");
+        // Most commands are strings. Parsing their `Debug` output as JSON removes its quotes and escapes.
+        let description = serde_json::from_str::<String>(&text).unwrap_or(text);
+        self.metrics.telemetry.record_event(self.env.now(), EventKind::Command, self.timeline_message(&description));
+        self.log_command(command);
+    }
+
+    /// Audits a request that a tool sends many times for one command, even after a success. The console's timeline gets
+    /// a single event, with the text `description`.
+    pub(super) fn audit_repeated(&self, command: &dyn Debug, description: &str) {
+        self.metrics.telemetry.open_command(self.env.now(), &self.timeline_message(description));
+        self.log_command(command);
+    }
+
+    /// Audits and runs a `request` that a tool retries until it has a definite result. The console's timeline gets a
+    /// single event for all retries, with the text `description`.
+    pub(super) async fn audit_retried<T>(
+        &self,
+        command: &(dyn Debug + Sync),
+        description: &str,
+        request: impl Future<Output = Result<T, Error>>,
+    ) -> Result<T, Error> {
+        self.audit_repeated(command, description);
+        let result = request.await;
+        if !result.as_ref().is_err_and(|error| error.is_transient() || error.is_unknown()) {
+            self.metrics.telemetry.close_command(&self.timeline_message(description));
+        }
+        result
+    }
+
+    /// Audits a range deletion, which any user with write access can request. The timeline event contains keys, so it
+    /// is recorded as [`EventKind::Command`], which only administrators see.
+    pub(super) fn audit_deletion(&self, range: &KeyRange) {
+        let (start, end) = (abbreviate_key(&range.start), abbreviate_key(&range.end));
+        let keys = match (start.is_empty(), end.is_empty()) {
+            (true, true) => "all keys".to_owned(),
+            _ if *range == KeyRange::of_prefix(&range.start) => format!("the keys with the prefix \"{start}\""),
+            (false, true) => format!("the keys from \"{start}\" on"),
+            _ => format!("the keys from \"{start}\" to \"{end}\""),
+        };
+        self.metrics.telemetry.record_event(
+            self.env.now(),
+            EventKind::Command,
+            self.timeline_message(&format!("delete {keys}")),
+        );
+        let user = self.caller.name();
+        log::info!(user, from = self.client.address, start, end, "a range of keys is to be deleted");
+    }
+
+    fn timeline_message(&self, description: &str) -> String {
+        let user = if self.user().is_empty() { "a client" } else { self.user() };
+        format!("{user} at {} asks to {description}", self.client_address())
+    }
+
+    fn log_command(&self, command: &dyn Debug) {
+        log::info!(user = self.caller.name(), from = self.client.address, ?command, "a command of an administrator");
+    }
+}

@@ -1,0 +1,60 @@
+//! Requests that batch several commands of a Redis pipeline. Each is attempted only once, because the sender can fall
+//! back to a smaller batch.
+
+use bytes::Bytes;
+use matrixkv_base::{
+    types::{ShardId, reserved::is_reserved_key},
+    wire::{KEYS_MAX, Program, StepResult, encoded_bytes},
+};
+
+use super::{Gateway, key_and_size::KeyAndSize};
+use crate::{
+    error::Error,
+    txn::{CommitSizeLimit, UnlockedRead},
+};
+
+impl Gateway {
+    /// Returns the shard of each key. All lookups use the same state of the route cache, so equal keys map to the same
+    /// shard.
+    pub fn shards_of<'a>(&self, keys: impl Iterator<Item = &'a Bytes>) -> Vec<Option<ShardId>> {
+        let routes = self.router.routes();
+        keys.map(|key| routes.find_before(key).map(|route| route.shard.id)).collect()
+    }
+
+    /// Returns whether a command on `key` may be batched with others: the caller has permission, and the key is outside
+    /// the etcd layer's range.
+    pub fn may_batch(&self, key: &[u8], is_read: bool) -> bool {
+        !is_reserved_key(key) && self.caller.require_key_access(key, is_read).is_ok()
+    }
+
+    /// Reads the ascending `keys` in a single attempt, without locks. Each key's flag requests its value. Fails if the
+    /// values exceed `bytes_max`.
+    pub async fn read_once(&self, keys: &[(Bytes, bool)], bytes_max: usize) -> Result<UnlockedRead, Error> {
+        self.check_keys(keys.iter().map(|(key, _)| (key, false)), KEYS_MAX)?;
+        reject_reserved(keys.last().map(|(key, _)| key))?;
+        let subject = KeyAndSize(keys.first().map(|(key, _)| key.clone()).unwrap_or_default(), 0);
+        let bytes = |looked: &UnlockedRead| encoded_bytes(&looked.seen);
+        self.measure_with_key("txn", subject, bytes, self.transactions.read_once(keys, bytes_max)).await
+    }
+
+    /// Runs `program` in a single attempt, and returns the results of the completed steps, which are none after a
+    /// conflict or a failed condition. With `is_stepwise`, each step is a separate write, and the shard may stop after
+    /// any of them.
+    pub async fn write_once(&self, program: Program, is_stepwise: bool) -> Result<Vec<StepResult>, Error> {
+        let run = self.transactions.prepare(program, None, CommitSizeLimit::SingleAttempt, |program, uses| {
+            reject_reserved(uses.last().map(|(key, _)| *key))?;
+            self.check_program(program, uses, KEYS_MAX)
+        })?;
+        let subject = KeyAndSize(run.keys().next().cloned().unwrap_or_default(), run.program().bytes());
+        self.measure_with_key("txn", subject, encoded_bytes, self.transactions.run_once(run, is_stepwise)).await
+    }
+}
+
+/// Rejects a batch with a key in the etcd layer's range, which only a single command can guard. That range sorts last,
+/// so checking `last_key` is enough.
+fn reject_reserved(last_key: Option<&Bytes>) -> Result<(), Error> {
+    if last_key.is_some_and(|key| is_reserved_key(key)) {
+        return Err(Error::invalid("a key in the range of the etcd layer cannot share a request"));
+    }
+    Ok(())
+}

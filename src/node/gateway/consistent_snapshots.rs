@@ -1,0 +1,212 @@
+//! Scans and exports from a consistent snapshot of all shards.
+
+use bytes::Bytes;
+use futures_util::future::BoxFuture;
+use matrixkv_base::{
+    types::{Incarnation, KeyRange, Order, Role, StoreId},
+    wire::{
+        ConsistentSnapshotId, ConsistentSnapshotPage, ConsistentSnapshotRow, Exported, HeldView, ScanDetail,
+        TimedValue, encoded_bytes,
+    },
+};
+
+use super::{Gateway, key_and_size::KeyAndSize};
+use crate::{
+    coordinator::wall_clock::majority_wall_time,
+    error::{Cause, Error},
+    router::{PageRequest, RequestOrigin, ScanPage, collect_pages},
+};
+
+/// Placeholder for the [`HeldView`] in an export page's continuation. An export from a consistent snapshot needs no
+/// such view, because the snapshot already fixes its rows.
+const NO_VIEW: HeldView = HeldView { store: StoreId::NONE, incarnation: Incarnation(0), number: 0 };
+
+impl Gateway {
+    /// Takes a consistent snapshot of all keys. Any node can serve its pages, and it expires ten seconds after the last
+    /// one is read.
+    pub async fn take_consistent_snapshot(&self) -> Result<ConsistentSnapshotId, Error> {
+        self.caller.require_role(Role::Client)?;
+        let may_back_up = self.caller.require_backup_access().is_ok();
+        // After a restore from volume snapshots, etcd keyspaces may be inconsistent. A backup must wait for their
+        // repair.
+        let is_restored = self.router.address_book().last_restore_first_id().is_some();
+        if may_back_up && is_restored && self.router.is_reserved().await? {
+            self.wait_for_keyspace_repair().await?;
+        }
+        self.measure("cut", self.snapshots.begin(&KeyRange::default(), self.caller.name(), may_back_up)).await
+    }
+
+    /// Returns the cluster's Unix time in milliseconds, which a load uses to age the TTLs in a file; see
+    /// [`majority_wall_time`].
+    pub async fn cluster_time(&self) -> Result<u64, Error> {
+        self.caller.require_role(Role::Client)?;
+        let unknown = || Error::new(Cause::Unavailable, "most nodes do not tell their wall clocks");
+        majority_wall_time(&self.router).await.ok_or_else(unknown)
+    }
+
+    /// Releases a consistent snapshot, so that the stores free its views. Only an administrator may release another
+    /// user's snapshot.
+    pub async fn release_consistent_snapshot(&self, snapshot: ConsistentSnapshotId) -> Result<(), Error> {
+        self.caller.require_role(Role::Client)?;
+        let name = self.caller.name();
+        if !snapshot.is_owned_by(name) && self.caller.require_role(Role::Admin).is_err() {
+            // Succeed if the snapshot appears to have expired, but do not release it: an unreachable store may still
+            // hold it for its owner.
+            if self.snapshots.is_expired(snapshot).await {
+                return Ok(());
+            }
+            return Err(Error::denied(format!("the cut of another user may not be ended, by the user {name:?}")));
+        }
+        self.snapshots.release_snapshot(snapshot);
+        Ok(())
+    }
+
+    /// Scans `range` like [`Self::scan`], but reads from the consistent snapshot `snapshot`.
+    pub async fn scan_snapshot(
+        &self,
+        snapshot: ConsistentSnapshotId,
+        detail: ScanDetail,
+        range: KeyRange,
+        order: Order,
+        rows_max: usize,
+        bytes_max: usize,
+    ) -> Result<ScanPage, Error> {
+        loop {
+            let parts = self.readable_ranges(range.clone())?;
+            let is_exposed = self.needs_reserved_check(&parts);
+            let scan = self.scan_snapshot_ranges(snapshot, detail, parts, order, rows_max, bytes_max);
+            let page = self.measure_with_key("scan", KeyAndSize::default(), ScanPage::bytes, scan).await?;
+            if !self.must_discard_page(is_exposed, &page).await? {
+                return Ok(page);
+            }
+        }
+    }
+
+    async fn scan_snapshot_ranges(
+        &self,
+        snapshot: ConsistentSnapshotId,
+        detail: ScanDetail,
+        mut parts: Vec<KeyRange>,
+        order: Order,
+        rows_max: usize,
+        bytes_max: usize,
+    ) -> Result<ScanPage, Error> {
+        let page = |range, rows_max, bytes_max| {
+            self.read_snapshot_page(snapshot, PageRequest { range, order, rows_max, bytes_max, detail })
+        };
+        parts.retain(|part| part.end.is_empty() || part.start < part.end);
+        collect_pages(parts, order, rows_max, bytes_max, page).await
+    }
+
+    /// Reads one shard's page from a consistent snapshot. Returns the rows and the position of the next page.
+    pub(super) async fn read_snapshot_page(
+        &self,
+        snapshot: ConsistentSnapshotId,
+        PageRequest { range, order, rows_max, bytes_max, detail }: PageRequest,
+    ) -> Result<(Vec<(Bytes, Bytes)>, Option<Bytes>), Error> {
+        let page = self.snapshots.page_with_detail(snapshot, detail, range, order, rows_max, bytes_max).await?;
+        let shown = |(value, millis_left)| match detail {
+            ScanDetail::Values => value,
+            ScanDetail::Timed => TimedValue { value, millis_left, stamp: page.stamp }.into_row(),
+            _ => Bytes::new(),
+        };
+        Ok((page.rows.into_iter().filter_map(|row| Some((row.key, shown(row.content?)))).collect(), page.next))
+    }
+
+    /// Returns the first page of a scan whose pages all reflect the same moment. Takes a consistent snapshot only if a
+    /// single shard cannot return the whole result in one page, and returns the snapshot's id if more pages follow.
+    /// `detail` must select rows or keys.
+    pub async fn scan_consistent(
+        &self,
+        detail: ScanDetail,
+        range: KeyRange,
+        order: Order,
+        rows_max: usize,
+        bytes_max: usize,
+    ) -> Result<(ScanPage, Option<ConsistentSnapshotId>), Error> {
+        loop {
+            let parts = self.readable_ranges(range.clone())?;
+            let is_exposed = self.needs_reserved_check(&parts);
+            let (page, snapshot) =
+                self.first_consistent_page(detail, &range, parts, order, rows_max, bytes_max).await?;
+            if !self.must_discard_page(is_exposed, &page).await? {
+                return Ok((page, snapshot));
+            }
+            if let Some(snapshot) = snapshot {
+                self.snapshots.release_snapshot(snapshot);
+            }
+        }
+    }
+
+    /// Reads the first page for [`Self::scan_consistent`], given the readable `parts` of `range`.
+    async fn first_consistent_page(
+        &self,
+        detail: ScanDetail,
+        range: &KeyRange,
+        parts: Vec<KeyRange>,
+        order: Order,
+        rows_max: usize,
+        bytes_max: usize,
+    ) -> Result<(ScanPage, Option<ConsistentSnapshotId>), Error> {
+        let scan = async {
+            if let [only] = &parts[..] {
+                let (rows_max, bytes_max) = (rows_max as u32, bytes_max as u32);
+                let origin = RequestOrigin::default();
+                let only = only.clone();
+                let page = match order {
+                    Order::Ascending => self.router.page(origin, only, rows_max, bytes_max, detail).await?,
+                    Order::Descending => self.router.last_page(origin, only, rows_max, bytes_max, detail).await?,
+                };
+                if let whole @ ScanPage { next: None, .. } = page {
+                    return Ok((whole, None));
+                }
+            } else if parts.is_empty() {
+                return Ok((ScanPage::default(), None));
+            }
+            let snapshot = self.snapshots.begin(range, self.caller.name(), false).await?;
+            let page = self.scan_snapshot_ranges(snapshot, detail, parts, order, rows_max, bytes_max).await;
+            if let Ok(ScanPage { next: Some(_), .. }) = page {
+                return Ok((page?, Some(snapshot)));
+            }
+            self.snapshots.release_snapshot(snapshot);
+            // Report any failure as transient. The caller did not supply the snapshot, so its request is not at fault.
+            page.map(|page| (page, None)).map_err(|error| {
+                if error.is_transient() { error } else { Error::new(Cause::Unavailable, error.to_string()) }
+            })
+        };
+        self.measure_with_key("scan", KeyAndSize::default(), |(page, _)| page.bytes(), scan).await
+    }
+
+    /// Exports a page with TTLs from the shard that contains `from` in a consistent snapshot. The page's `next` carries
+    /// the placeholder [`NO_VIEW`].
+    pub(super) async fn export_from_snapshot(
+        &self,
+        snapshot: ConsistentSnapshotId,
+        from: Bytes,
+        bytes_max: u32,
+    ) -> Result<Exported, Error> {
+        let range = KeyRange { start: from.to_vec(), end: Vec::new() };
+        let mut page = self
+            .export_snapshot_page(self.snapshots.page(snapshot, range, Order::Ascending, u32::MAX, bytes_max))
+            .await?;
+        page.next.take_if(|(next, _)| *next == page.end);
+        self.hide_reserved_in_export(page).await
+    }
+
+    /// Awaits a consistent snapshot's page from `reading`, and converts it to an export page. Rows of the etcd layer
+    /// are not filtered out.
+    pub(super) async fn export_snapshot_page(
+        &self,
+        reading: BoxFuture<'_, Result<ConsistentSnapshotPage, Error>>,
+    ) -> Result<Exported, Error> {
+        let ConsistentSnapshotPage { rows: found, next, end, stamp } =
+            self.measure_with_key("export", KeyAndSize::default(), encoded_bytes, reading).await?;
+        let (mut rows, mut ttls) = (Vec::new(), Vec::new());
+        for ConsistentSnapshotRow { key, content, .. } in found {
+            let Some((value, millis_left)) = content else { continue };
+            ttls.extend(millis_left.map(|millis| (rows.len(), millis)));
+            rows.push((key, value));
+        }
+        Ok(Exported { rows, end, next: next.map(|next| (next, NO_VIEW)), ttls: Some(ttls), stamp })
+    }
+}

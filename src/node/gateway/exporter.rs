@@ -1,0 +1,165 @@
+//! The requests that a backup makes, available to callers with the backup permission.
+
+use std::{ops::Deref, time::Duration};
+
+use bytes::Bytes;
+use matrixkv_base::{
+    config::ClusterSettings,
+    types::{KeyRange, Order, Role, User},
+    wire::{ChangedKeys, ConsistentSnapshotId, Exported, HeldView, ProphetRequest, RangeOp},
+};
+use matrixkv_env::within;
+
+use super::Gateway;
+use crate::{
+    coordinator::consistent_snapshot::ConsistentSnapshotRevisions,
+    error::{Cause, Error},
+};
+
+/// How long a metadata export waits for Prophet before it falls back to this node's cached users and settings.
+const PROPHET_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// Number of key version generations that a restored cluster skips past its backup, so that it reuses no version of the
+/// source cluster. Each recovery starts a new generation, and the source cluster may have been recovered since the
+/// backup, or may be recovered in the future.
+const GENERATIONS_SKIPPED: u64 = 16;
+
+/// A gateway whose caller has permission to make backups.
+pub struct Exporter(Gateway);
+
+impl Deref for Exporter {
+    type Target = Gateway;
+
+    fn deref(&self) -> &Gateway {
+        &self.0
+    }
+}
+
+/// The cluster-wide metadata in a backup: users, settings and the version generation.
+pub struct ClusterMetadata {
+    pub users: Vec<User>,
+    pub settings: ClusterSettings,
+    /// The highest generation of key versions in any shard. Each recovery from quorum loss starts a new generation.
+    pub generation: u64,
+    /// Whether the users and settings came from Prophet just now, rather than from this node's cache.
+    pub is_fresh: bool,
+}
+
+impl Exporter {
+    /// Wraps `gateway`, or fails if its caller may not make backups.
+    pub fn new(gateway: Gateway) -> Result<Exporter, Error> {
+        gateway.caller.require_backup_access()?;
+        Ok(Exporter(gateway))
+    }
+
+    /// Exports a page from the shard that contains `from`. Reads from the consistent `snapshot` if given, and otherwise
+    /// from a point-in-time view of that one shard.
+    pub async fn export_page(
+        &self,
+        from: Bytes,
+        view: Option<HeldView>,
+        snapshot: Option<ConsistentSnapshotId>,
+        bytes_max: u32,
+    ) -> Result<Exported, Error> {
+        if from.is_empty() && view.is_none() {
+            self.audit(&"export all keys");
+        }
+        match snapshot {
+            Some(snapshot) => self.export_from_snapshot(snapshot, from, bytes_max).await,
+            None => self.export(from, view, bytes_max).await,
+        }
+    }
+
+    /// Returns the revisions and locked keys of all shards in a consistent snapshot.
+    pub async fn revisions(&self, snapshot: ConsistentSnapshotId) -> Result<ConsistentSnapshotRevisions, Error> {
+        self.snapshots.revisions(snapshot).await
+    }
+
+    /// Returns the first keys in `range` that changed between the revision `after` and a consistent snapshot. `range`
+    /// must lie within one shard of the snapshot.
+    pub async fn changed_keys(
+        &self,
+        snapshot: ConsistentSnapshotId,
+        range: KeyRange,
+        after: u64,
+    ) -> Result<ChangedKeys, Error> {
+        self.snapshots.changed_keys(snapshot, range, after).await
+    }
+
+    /// Exports one page of the rows for the ascending `keys` from a consistent snapshot.
+    pub async fn export_keys(
+        &self,
+        snapshot: ConsistentSnapshotId,
+        keys: Vec<Bytes>,
+        bytes_max: u32,
+    ) -> Result<Exported, Error> {
+        self.export_snapshot_page(Box::pin(self.snapshots.rows(snapshot, keys, bytes_max))).await
+    }
+
+    /// Exports the first rows of `range` from a consistent snapshot.
+    pub async fn export_range(
+        &self,
+        snapshot: ConsistentSnapshotId,
+        range: KeyRange,
+        bytes_max: u32,
+    ) -> Result<Exported, Error> {
+        self.export_snapshot_page(self.snapshots.page(snapshot, range, Order::Ascending, u32::MAX, bytes_max)).await
+    }
+
+    /// Returns the cluster's users and settings. Falls back to this node's cache if Prophet is unavailable, because a
+    /// backup matters most when part of the cluster is lost.
+    pub async fn metadata(&self) -> Result<ClusterMetadata, Error> {
+        let asking = async { (self.router.users().await, self.router.settings().await) };
+        let (users, settings, is_fresh) = match within(&self.env, PROPHET_TIMEOUT, asking).await {
+            Some((Ok(users), Ok(settings))) => (users, Some(settings), true),
+            _ => (self.access.users(), self.router.known_settings(), false),
+        };
+        let Some((users, settings)) = users.zip(settings) else {
+            return Err(Error::new(
+                Cause::ProphetUnavailable,
+                "Prophet does not answer, and this node has not heard the settings",
+            ));
+        };
+        let generation = self.router.routes().max_quorum_losses().max(settings.first_generation);
+        Ok(ClusterMetadata { users, settings, generation, is_fresh })
+    }
+
+    /// Prepares a restore by raising all future key versions above those of the backup's cluster, which had reached
+    /// `generation`. Requires the admin role.
+    pub async fn skip_generations(&self, generation: u64) -> Result<(), Error> {
+        self.caller.require_role(Role::Admin)?;
+        let highest = RangeOp::GENERATION_MAX - GENERATIONS_SKIPPED;
+        if generation > highest {
+            return Err(Error::invalid(format!("generation: {generation} is too high; 0 to {highest} are valid")));
+        }
+        self.audit(&format!("skip the versions of generation {generation}, for a restore"));
+        self.router.raise_generation(generation + GENERATIONS_SKIPPED).await?;
+        // Refresh this node's copy of the policy (users and settings), so that the change survives a recovery of
+        // Prophet.
+        self.access.users_stale.notify_one();
+        Ok(())
+    }
+
+    /// Records in Prophet that a backup has just completed.
+    pub async fn record_backup(&self) -> Result<(), Error> {
+        self.router.require_registered()?;
+        self.audit(&"note a complete backup");
+        let time = self.env.unix_time().as_secs();
+        self.router.send_prophet_command(ProphetRequest::RecordBackup(time)).await?;
+        // Update the metric right away. Prophet's leader exports the new time only after its next periodic health
+        // check.
+        self.metrics.last_backup(time);
+        Ok(())
+    }
+
+    /// Records in Prophet that a continuous backup can restore the state of `age` ago. This call is not audited,
+    /// because that would add a line to the log every five seconds.
+    pub async fn record_restore_point(&self, age: Duration) -> Result<(), Error> {
+        self.router.require_registered()?;
+        let too_old = || Error::new(Cause::Invalid, "age-ms: the point would be of a time before 1970");
+        let time = self.env.unix_time().checked_sub(age).ok_or_else(too_old)?.as_secs();
+        self.router.send_prophet_command(ProphetRequest::RecordRestorePoint(time)).await?;
+        self.metrics.last_restore_point(time);
+        Ok(())
+    }
+}

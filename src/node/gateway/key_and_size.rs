@@ -1,0 +1,30 @@
+//! The key and size that are recorded when a request is [measured](super::measure).
+
+use bytes::Bytes;
+use matrixkv_base::wire::{Exported, Op, OpResult};
+
+/// What the metrics record about a request: its first key, and the total bytes of its keys and values.
+#[derive(Default)]
+pub(super) struct KeyAndSize(pub Bytes, pub usize);
+
+impl KeyAndSize {
+    pub fn from_op(op: &Op) -> KeyAndSize {
+        let key = match op {
+            Op::Read(read) => read.key.clone(),
+            Op::Write(write) => write.key.clone(),
+            _ => Bytes::copy_from_slice(op.key()),
+        };
+        KeyAndSize(key, op.bytes())
+    }
+}
+
+/// Returns the total size of the keys and values in `answer`, in bytes.
+pub(super) fn response_bytes(answer: &OpResult) -> usize {
+    match answer {
+        OpResult::Found(Some(found), _) => found.value.len(),
+        OpResult::Rows { rows, .. } | OpResult::Exported(Exported { rows, .. }) => {
+            rows.iter().map(|(key, value)| key.len() + value.len()).sum()
+        }
+        _ => 0,
+    }
+}

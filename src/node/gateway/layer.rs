@@ -1,0 +1,58 @@
+//! Gateway methods that only the etcd layer uses, and the statistics of its keyspaces.
+
+use bytes::Bytes;
+use matrixkv_base::wire::{Program, ProgramResult};
+use matrixkv_client::api::keyspaces::Keyspace;
+
+use super::{Gateway, key_and_size::KeyAndSize};
+use crate::{error::Error, txn::CommitSizeLimit};
+
+impl Gateway {
+    /// Returns the statistics of all etcd keyspaces in the cluster.
+    pub(super) async fn all_keyspaces(&self) -> Result<Vec<Keyspace>, Error> {
+        let Some(keyspaces) = self.router.keyspaces() else { return Ok(Vec::new()) };
+        keyspaces.report().await
+    }
+
+    /// Waits until the keyspaces are repaired after a restore, see [`crate::Keyspaces::wait_for_repair`].
+    pub(super) async fn wait_for_keyspace_repair(&self) -> Result<(), Error> {
+        let Some(keyspaces) = self.router.keyspaces() else { return Ok(()) };
+        keyspaces.wait_for_repair().await
+    }
+
+    /// Returns the keyspace statistics that this node has locally.
+    pub(super) fn local_keyspaces(&self) -> Vec<Keyspace> {
+        self.router.keyspaces().map(|keyspaces| keyspaces.local_report()).unwrap_or_default()
+    }
+
+    /// Runs a transaction on the etcd layer's rows. This internal request skips the client checks, because the layer
+    /// enforces limits itself. `may_use_reserve` lets it use half of `limits.disk-reserve`.
+    pub async fn transact_for_etcd(&self, program: Program, may_use_reserve: bool) -> Result<ProgramResult, Error> {
+        self.router.require_store()?;
+        let run = self.transactions.prepare(program, None, CommitSizeLimit::Large, |_, _| Ok(()))?;
+        if may_use_reserve {
+            Box::pin(self.transactions.run_with_disk_reserve(&run)).await
+        } else {
+            self.transactions.run(&run).await
+        }
+    }
+
+    /// Runs `request` and records its metrics, for a protocol whose response is already encoded. `key` is the request's
+    /// first key, and `bytes` its size.
+    pub fn measure_encoded(
+        &self,
+        kind: &'static str,
+        key: Bytes,
+        bytes: usize,
+        request: impl Future<Output = Result<Bytes, Error>>,
+    ) -> impl Future<Output = Result<Bytes, Error>> {
+        self.measure_with_key(kind, KeyAndSize(key, bytes), Bytes::len, request)
+    }
+
+    /// Updates the watch metrics: `watchers` is the change in the number of watchers, and `events` the number of events
+    /// sent.
+    pub fn record_watch_metrics(&self, watchers: i64, events: u64) {
+        self.metrics.watchers(watchers);
+        self.metrics.watch_events(events, 0);
+    }
+}

@@ -1,0 +1,136 @@
+//! Measures each request for the metrics, for `ctl top` and for the list of slow requests.
+
+use futures_util::FutureExt;
+use matrixkv_base::{types::Instant, wire::SlowRequest};
+use xxhash_rust::xxh3::xxh3_64;
+
+use super::{Gateway, key_and_size::KeyAndSize};
+use crate::{
+    access::Caller,
+    error::{Cause, Error},
+    router::RequestOrigin,
+};
+
+/// Records a request's metrics on drop, so that a request is also counted if its client disconnects early.
+struct RequestTimer<'a> {
+    gateway: &'a Gateway,
+    kind: &'static str,
+    subject: KeyAndSize,
+    started_at: Instant,
+    outcome: &'static str,
+    /// Whether the request hints at an outage: it has not finished, or failed with a transient error or an unknown
+    /// outcome.
+    may_indicate_outage: bool,
+}
+
+impl RequestTimer<'_> {
+    fn finish<T>(mut self, result: &Result<T, Error>, bytes: fn(&T) -> usize) {
+        self.subject.1 += result.as_ref().map_or(0, bytes);
+        self.may_indicate_outage = result.as_ref().is_err_and(|error| error.is_transient() || error.is_unknown());
+        self.outcome = match result {
+            Ok(_) => "done",
+            Err(error) if error.is_unknown() => "unknown",
+            Err(error) if error.is_transient() => "refused",
+            Err(error) if matches!(error.cause(), Cause::Unauthenticated | Cause::Denied) => "denied",
+            Err(_) => "invalid",
+        };
+    }
+
+    #[cold]
+    fn record_slow_request(&self, now: Instant) {
+        let (gateway, took, key) = (self.gateway, now.since(self.started_at), &self.subject.0);
+        gateway.metrics.usage.record_slow_request(SlowRequest {
+            id: 0,
+            began: gateway.env.unix_time().saturating_sub(took),
+            took,
+            kind: self.kind.into(),
+            outcome: self.outcome.into(),
+            user: gateway.user().into(),
+            address: gateway.client_address().into(),
+            key: key.clone(),
+            attempts: gateway.router.slow_request_attempts(key, self.started_at),
+        });
+    }
+}
+
+impl Drop for RequestTimer<'_> {
+    fn drop(&mut self) {
+        let (gateway, KeyAndSize(key, bytes)) = (self.gateway, &self.subject);
+        let now = gateway.env.now();
+        if self.may_indicate_outage {
+            gateway.status.record_failure();
+        }
+        gateway.metrics.record_request(self.kind, self.outcome, now.since(self.started_at));
+        gateway.metrics.usage.count(
+            now,
+            [gateway.user().as_bytes(), gateway.client_address().as_bytes(), key],
+            *bytes as u64,
+            || if key.is_empty() { None } else { gateway.router.routes().find(key).map(|route| route.shard.id) },
+        );
+        if now.since(self.started_at) >= gateway.limits.slow_request {
+            self.record_slow_request(now);
+        }
+    }
+}
+
+impl Gateway {
+    /// Runs `request`, and records its latency and outcome under the label `kind`.
+    pub fn measure<T>(
+        &self,
+        kind: &'static str,
+        request: impl Future<Output = Result<T, Error>>,
+    ) -> impl Future<Output = Result<T, Error>> {
+        self.measure_with_key(kind, KeyAndSize::default(), |_| 0, request)
+    }
+
+    /// Runs and measures `request` like [`Self::measure`], and also records its key and size. `bytes` computes the size
+    /// of the response.
+    pub(super) fn measure_with_key<T>(
+        &self,
+        kind: &'static str,
+        mut subject: KeyAndSize,
+        bytes: fn(&T) -> usize,
+        request: impl Future<Output = Result<T, Error>>,
+    ) -> impl Future<Output = Result<T, Error>> {
+        if self.is_hidden_from_stats(&subject.0) {
+            subject.0.clear();
+        }
+        let timed = RequestTimer {
+            gateway: self,
+            kind,
+            subject,
+            started_at: self.env.now(),
+            outcome: "abandoned",
+            may_indicate_outage: true,
+        };
+        // Use combinators, because the future of an `async fn` would reserve space for `request` twice.
+        let request = match self.router.require_serving() {
+            Ok(()) => request.left_future(),
+            Err(error) => std::future::ready(Err(error)).right_future(),
+        };
+        request.inspect(move |result| timed.finish(result, bytes))
+    }
+
+    /// Returns the caller's user name, or an empty string if the caller is not a user.
+    pub fn user(&self) -> &str {
+        if let Caller::User(user) = &self.caller { &user.name } else { "" }
+    }
+
+    /// Returns the identity by which costly requests are queued fairly: the user, or the client address if there is no
+    /// user.
+    pub(super) fn origin(&self) -> RequestOrigin {
+        let name = if self.user().is_empty() { self.client_address() } else { self.user() };
+        RequestOrigin(xxh3_64(name.as_bytes()))
+    }
+
+    /// Returns this node's recent slow requests, newest first.
+    pub fn slow_requests(&self) -> Vec<SlowRequest> {
+        self.metrics.usage.slow_requests()
+    }
+
+    /// Empties this node's list of slow requests.
+    pub fn clear_slow_requests(&self) {
+        self.audit(&"forget the slow requests");
+        self.metrics.usage.clear_slow_requests();
+    }
+}

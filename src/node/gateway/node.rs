@@ -1,0 +1,134 @@
+//! Information about this node that needs no permission. None of it reveals a key.
+
+use std::{sync::atomic::Ordering, time::Duration};
+
+use bytes::Bytes;
+use futures_util::future::join_all;
+use matrixkv_base::{
+    types::{ClusterId, ClusterVersion, StoreId},
+    wire::{Request, Response},
+};
+use matrixkv_env::Channel;
+
+use super::Gateway;
+use crate::{
+    metrics::{MetricsAudience, ScrapeValues},
+    status::{NodeState, ReadinessCheck},
+};
+
+/// Timeout for looking up a Redis `SCAN` cursor on the node that issued it.
+const CURSOR_LOOKUP_TIMEOUT: Duration = Duration::from_secs(1);
+
+impl Gateway {
+    /// Returns whether the cluster version is at least `version`, so that all nodes support its features.
+    pub fn supports_version(&self, version: ClusterVersion) -> bool {
+        self.router.supports_version(version)
+    }
+
+    /// Returns whether the cluster version is known to be below `version`.
+    pub fn is_below_version(&self, version: ClusterVersion) -> bool {
+        self.router.is_below_version(version)
+    }
+
+    /// Returns the cluster version, or `None` until this node has learned it from Prophet.
+    pub fn cluster_version(&self) -> Option<ClusterVersion> {
+        self.router.known_version()
+    }
+
+    /// Returns this node's store id, or `StoreId::NONE` before the store is registered.
+    pub fn store(&self) -> StoreId {
+        self.router.store()
+    }
+
+    /// Returns this node's cluster id, which is unset until its store has started.
+    pub fn cluster(&self) -> ClusterId {
+        self.router.cluster()
+    }
+
+    /// Returns a random number in `0..end`.
+    pub fn random_below(&self, end: u64) -> u64 {
+        self.router.rng().below(end)
+    }
+
+    /// Returns whether this node can serve at least one shard.
+    pub async fn can_serve(&self) -> bool {
+        self.router.ready().is_ok() && self.router.check_service().await.problem.is_none()
+    }
+
+    /// Runs all readiness checks. With `is_strict`, the node must also have rejoined its cluster since it started.
+    pub async fn readiness(&self, is_strict: bool) -> Vec<ReadinessCheck> {
+        let is_ready = |checks: &[ReadinessCheck]| !checks.iter().any(ReadinessCheck::fails);
+        let mut checks = self.router.readiness_checks();
+        if let Some((trouble, why)) = checks[0].problem.as_mut().zip(self.access.why_not_joined()) {
+            *trouble += &format!(": {why}");
+        }
+        if let Some(why) = self.access.missing_admin() {
+            checks.push(ReadinessCheck { name: "users", is_required: true, problem: Some(why.into()) });
+        }
+        if is_ready(&checks) {
+            checks.push(self.router.check_service().await);
+        }
+        checks.extend(self.status.check_peers());
+        if self.status.state() == NodeState::DiskFull {
+            checks.push(ReadinessCheck {
+                name: "disk",
+                is_required: false,
+                problem: Some("the disk of this node is full".into()),
+            });
+        }
+        if is_strict {
+            checks.extend(self.status.rejoin.check(&self.env, is_ready(&checks)).await);
+        }
+        // Add the startup warnings, unless the node has not joined its cluster: the message of `why_not_joined`, added
+        // above, already includes them.
+        if let Some(doubts) = self.status.startup_warnings().filter(|_| self.access.why_not_joined().is_none()) {
+            match checks.iter_mut().filter(|check| check.is_required).find_map(|check| check.problem.as_mut()) {
+                Some(trouble) => *trouble += &format!("; {doubts}"),
+                None => {
+                    checks.push(ReadinessCheck { name: "configuration", is_required: false, problem: Some(doubts) })
+                }
+            }
+        }
+        checks
+    }
+
+    /// Renders the node's metrics in the Prometheus text format.
+    pub fn metrics_text(&self, audience: MetricsAudience) -> String {
+        if audience == MetricsAudience::Clients {
+            self.metrics.keyspaces.set(&self.local_keyspaces());
+        }
+        let now = ScrapeValues {
+            in_flight: self.in_flight.load(Ordering::Relaxed),
+            memory: self.env.resident_bytes(),
+            cpu_time: self.env.process_cpu_time(),
+            certificate_expiry: self.env.network().certificate_expiry(),
+            memory_limit: self.limits.memory_max.unwrap_or_default(),
+            time_since_prophet_contact: self.router.time_since_prophet_contact(),
+            round_trips: self.router.round_trips(),
+        };
+        self.metrics.encode_text(&now, audience)
+    }
+
+    /// Resolves a Redis `SCAN` cursor to its key by querying the stores that may have issued it. Permissions are
+    /// checked later, by the scan from that key.
+    pub async fn resolve_scan_cursor(&self, number: u64, may_be_issuer: impl Fn(StoreId) -> bool) -> Option<Bytes> {
+        let addresses: Vec<_> = {
+            let address_book = self.router.address_book();
+            let issuers = address_book.stores.values().filter(|store| may_be_issuer(store.id));
+            issuers.filter(|store| !store.state.is_gone()).map(|store| store.client_address.clone()).collect()
+        };
+        let (rpc, mut calls) = (self.router.rpc(), Vec::new());
+        for address in &addresses {
+            calls.push(rpc.call(
+                Channel::Client,
+                address,
+                Request::ScanCursor(number),
+                rpc.extend_timeout(CURSOR_LOOKUP_TIMEOUT),
+            ));
+        }
+        join_all(calls).await.into_iter().find_map(|response| match response {
+            Ok(Response::ScanCursor(key)) => key,
+            _ => None,
+        })
+    }
+}

@@ -1,0 +1,341 @@
+//! The gateway type and its basic requests, which it passes to the router after applying limits and metrics.
+
+use std::{
+    ops::Deref,
+    sync::{
+        Arc,
+        atomic::{AtomicUsize, Ordering},
+    },
+    time::Duration,
+};
+
+use bytes::Bytes;
+use futures_util::FutureExt;
+use matrixkv_base::{
+    config::Limits,
+    gauge::gauge,
+    log, planted,
+    probe::probe,
+    types::{ClusterVersion, KeyRange, reserved::is_reserved_key},
+    wire::{Exported, Found, HeldView, Op, Read, Write, WriteId, Written},
+};
+use matrixkv_env::{Platform, Signal};
+
+use super::{
+    clients::{ClientCounters, ClientTable, FAILED_LOGIN_WINDOW},
+    key_and_size::{KeyAndSize, response_bytes},
+};
+use crate::{
+    access::{AccessControl, Caller, Token},
+    budget::Budget,
+    coordinator::{
+        consistent_snapshot::ConsistentSnapshotCoordinator, health::HealthChecker, recovery::RecoveryCoordinator,
+    },
+    error::{Cause, Error},
+    metrics::{Metrics, RedisEvent},
+    router::{self, OpResult, Router},
+    status::NodeStatus,
+    txn::Transactions,
+    watch::{Subscriber, TokenFormat, WatchStart, Watcher, Watches},
+};
+
+/// The gateway for one caller's requests. It checks permissions, enforces limits and records metrics.
+#[derive(Clone)]
+pub struct Gateway {
+    pub(super) shared: Arc<GatewayShared>,
+    pub(super) caller: Caller,
+    pub(super) token: Option<Token>,
+    pub(super) client: Arc<ClientCounters>,
+    /// Whether the caller may access the etcd layer's reserved range; see [`Self::with_etcd_access`].
+    pub(super) has_etcd_access: bool,
+}
+
+impl Deref for Gateway {
+    type Target = GatewayShared;
+
+    fn deref(&self) -> &GatewayShared {
+        &self.shared
+    }
+}
+
+/// The gateway state that all connections of a node share.
+pub struct GatewayShared {
+    /// Clock, disk, network and tasks of this node.
+    pub env: Platform,
+    pub(super) router: Router,
+    pub status: Arc<NodeStatus>,
+    /// The `[limits]` section of the node's configuration.
+    pub limits: Limits,
+    pub budget: Budget,
+    pub(super) access: Arc<AccessControl>,
+    /// Raised when the node stops.
+    pub stop: Signal,
+    pub(super) health: HealthChecker,
+    pub(super) recovery: RecoveryCoordinator,
+    pub(super) transactions: Arc<Transactions>,
+    pub(super) snapshots: ConsistentSnapshotCoordinator,
+    pub metrics: Arc<Metrics>,
+    watches: Arc<Watches>,
+    /// Serializes this node's attempts to reserve the etcd layer's range, so that only one of them locks the
+    /// reservation row.
+    pub(super) reservation_lock: tokio::sync::Mutex<()>,
+    pub(super) in_flight: AtomicUsize,
+    clients: ClientTable,
+}
+
+/// The components of a node that serve client requests. Some are also used by the node's other tasks.
+pub(crate) struct ClientServices {
+    router: Router,
+    pub transactions: Arc<Transactions>,
+    pub watches: Arc<Watches>,
+    pub snapshots: ConsistentSnapshotCoordinator,
+    budget: Budget,
+    access: Arc<AccessControl>,
+    metrics: Arc<Metrics>,
+    stop: Signal,
+}
+
+impl ClientServices {
+    pub fn new(
+        router: Router,
+        limits: &Limits,
+        access: Arc<AccessControl>,
+        metrics: Arc<Metrics>,
+        stop: Signal,
+    ) -> Self {
+        let budget = Budget::new(limits);
+        let transactions =
+            Arc::new(Transactions::new(router.clone(), limits, budget.responses.clone(), metrics.clone()));
+        gauge("transactions", &transactions, Transactions::unfinished_count);
+        let watches = Arc::new(Watches::new(router.clone(), limits, access.clone(), metrics.clone(), stop.clone()));
+        let snapshots = ConsistentSnapshotCoordinator::new(router.clone(), limits);
+        ClientServices { router, transactions, watches, snapshots, budget, access, metrics, stop }
+    }
+}
+
+/// Counts a request as in flight, both for the node and for its client address, until dropped.
+pub struct InFlight<'a>(#[expect(dead_code, reason = "they are kept for their drop")] [CounterGuard<'a>; 2]);
+
+/// A guard that decrements a counter on drop.
+struct CounterGuard<'a>(&'a AtomicUsize);
+
+impl CounterGuard<'_> {
+    /// Increments `count` and returns a guard, or returns `None` if the counter has already reached `max`.
+    #[inline]
+    fn try_increment(count: &AtomicUsize, max: usize) -> Option<CounterGuard<'_>> {
+        let (before, counted) = (count.fetch_add(1, Ordering::Relaxed), CounterGuard(count));
+        if before < max {
+            return Some(counted);
+        }
+        planted!(CountRefused, std::mem::forget(counted));
+        probe!(Protocols, "a node has too many requests in flight");
+        None
+    }
+}
+
+impl Drop for CounterGuard<'_> {
+    fn drop(&mut self) {
+        self.0.fetch_sub(1, Ordering::Relaxed);
+    }
+}
+
+/// Too many requests are in flight.
+#[derive(Debug, thiserror::Error)]
+pub enum Overloaded {
+    /// The node's limit, given here, is reached.
+    #[error("overloaded: {0} requests are in flight (limits.requests-in-flight-max)")]
+    Node(usize),
+    /// The limit for the caller's address, given here, is reached.
+    #[error("overloaded: {0} requests from this address are in flight (limits.requests-per-client-max)")]
+    Client(usize),
+}
+
+impl From<Overloaded> for Error {
+    fn from(overloaded: Overloaded) -> Error {
+        Error::new(Cause::Overloaded, overloaded.to_string())
+    }
+}
+
+impl Gateway {
+    /// Creates a node's gateway on top of `services`. The initial caller has no token.
+    pub(crate) fn from_services(env: Platform, services: ClientServices, limits: &Limits) -> Gateway {
+        let ClientServices { router, transactions, watches, snapshots, budget, access, metrics, stop } = services;
+        let caller = access.caller(None);
+        let parts = GatewayShared {
+            health: HealthChecker::new(router.clone()),
+            recovery: RecoveryCoordinator::new(router.clone()),
+            limits: limits.clone(),
+            status: router.node_status().clone(),
+            reservation_lock: tokio::sync::Mutex::default(),
+            in_flight: AtomicUsize::new(0),
+            clients: ClientTable::default(),
+            env,
+            router,
+            transactions,
+            watches,
+            snapshots,
+            budget,
+            access,
+            metrics,
+            stop,
+        };
+        let shared = Arc::new(parts);
+        gauge("requests in flight", &shared, |parts| parts.in_flight.load(Ordering::Relaxed));
+        gauge("requests in flight by address", &shared, |parts| parts.clients.sum(|client| &client.in_flight));
+        gauge("watchers by address", &shared, |parts| parts.clients.sum(|client| &client.watchers));
+        gauge("watchers in the metrics", &shared.metrics, |metrics| metrics.watchers.get().unsigned_abs() as usize);
+        Gateway { shared, client: Arc::default(), caller, token: None, has_etcd_access: false }
+    }
+
+    /// Returns a gateway for a connection from `address`, which shares that address's limits.
+    pub fn for_client(&self, address: &str) -> Gateway {
+        // Size the client table at two entries for each connection that the HTTP and Redis ports allow.
+        Gateway { client: self.clients.get_or_insert(address, 4 * self.limits.connections_max), ..self.clone() }
+    }
+
+    /// Records a failed login, and delays the response if the client's address has had too many. Valid tokens are never
+    /// delayed, so one client cannot lock out others behind the same proxy.
+    pub async fn on_failed_login(&self) {
+        let (count, most) = (self.client.record_failed_login(self.env.now()), self.limits.failed_logins_per_client_max);
+        if count == most + 1 {
+            log::warn!(
+                from = self.client.address,
+                "too many wrong tokens: their answers wait (limits.failed-logins-per-client-max)"
+            );
+        }
+        if count > most {
+            self.env.sleep(FAILED_LOGIN_WINDOW).await;
+        }
+    }
+
+    /// Returns a gateway that acts for the user with this `token`.
+    pub fn for_token(&self, token: Option<&Token>) -> Gateway {
+        Gateway {
+            shared: self.shared.clone(),
+            caller: self.access.caller(token),
+            token: token.cloned(),
+            client: self.client.clone(),
+            has_etcd_access: false,
+        }
+    }
+
+    /// Returns the caller that this gateway acts for.
+    pub fn caller(&self) -> &Caller {
+        &self.caller
+    }
+
+    /// Returns a gateway that authenticates the same token again, because its user may have been changed or removed.
+    pub fn reauthenticate(&self) -> Gateway {
+        self.for_token(self.token.as_ref())
+    }
+
+    /// Returns the client's host address, for logs.
+    pub fn client_address(&self) -> &str {
+        &self.client.address
+    }
+
+    /// Records an event of the Redis port in the metrics.
+    pub fn record_redis_event(&self, event: RedisEvent) {
+        self.metrics.record_redis_event(event);
+    }
+
+    /// Deletes the keys in `range`. Fails unless the caller may write all of them.
+    pub async fn delete_range(&self, range: KeyRange) -> Result<(), Error> {
+        if !range.subtract(self.caller.restrict_to_writable()?.readable(range.clone())?).is_empty() {
+            let name = self.caller.name();
+            return Err(Error::denied(format!("not all keys of this range may be written, by the user {name:?}")));
+        }
+        self.delete_ranges(&[range]).await
+    }
+
+    /// Deletes all keys that the caller may write.
+    pub async fn delete_all(&self) -> Result<(), Error> {
+        let ranges = self.caller.restrict_to_writable()?.readable(KeyRange::all())?;
+        self.delete_ranges(&ranges).await
+    }
+
+    async fn delete_ranges(&self, ranges: &[KeyRange]) -> Result<(), Error> {
+        ranges.iter().for_each(|range| self.audit_deletion(range));
+        let subject = KeyAndSize(ranges.first().map(|range| range.start.clone().into()).unwrap_or_default(), 0);
+        self.measure_with_key("delete_range", subject, |()| 0, self.delete_unreserved(ranges)).await
+    }
+
+    /// Starts a watch. Every write that is sent after this call returns produces an event.
+    pub async fn watch(&self, start: WatchStart, ids: TokenFormat) -> Result<Watcher, Error> {
+        let (caller, token) = (self.caller.clone(), self.token.clone());
+        let subscriber = Subscriber { caller, token, watchers: self.client.watchers.clone() };
+        self.measure("watch", self.watches.begin(subscriber, start, ids)).await
+    }
+
+    /// Reads a key. Returns `None` if the key does not exist.
+    pub fn read(&self, read: Read) -> impl Future<Output = Result<Option<Found>, Error>> {
+        self.execute(Op::Read(read)).map(|response| router::expect_found(response?))
+    }
+
+    /// Writes or deletes a single key.
+    pub fn write(&self, write: Write) -> impl Future<Output = Result<Written, Error>> {
+        self.execute(Op::Write(write)).map(|response| router::expect_written(response?))
+    }
+
+    /// Checks the caller's permissions, and sends `op` to the shard that holds its key.
+    pub async fn execute(&self, mut op: Op) -> Result<OpResult, Error> {
+        self.caller.require_op_access(&op)?;
+        if let Op::Write(Write { key, id: Some(id), .. }) = &mut op {
+            *id = self.scope_write_id(*id, key.len());
+        }
+        // A split is allowed in the reserved range, because it neither reveals nor changes a key.
+        if is_reserved_key(op.key()) && !matches!(op, Op::Split { .. }) {
+            return self.guard_reserved_range(!op.is_read(), || self.send(op)).await;
+        }
+        self.send(op).await
+    }
+
+    /// Scopes a write `id` to the caller, so that different users can use the same `Idempotency-Key`. `key_bytes` is
+    /// the length of the request's longest key.
+    pub(super) fn scope_write_id(&self, id: WriteId, key_bytes: usize) -> WriteId {
+        // Let the id spill into an overflow bucket, an extra row with a longer key, only if that key fits the key
+        // length limit. A scan page may end at a bucket, and the client then sends that key back.
+        let fits = key_bytes + WriteId::BUCKET_BYTES <= self.limits.key_bytes_max;
+        let mut id = id.spilling(fits);
+        if id.has_name() && !self.router.supports_version(ClusterVersion::SAFE_DEFAULTS) {
+            id = id.without_name();
+        }
+        match &self.caller {
+            Caller::User(user) if id.is_kept_in_row() => id.scoped_to_user(&user.name),
+            _ => id,
+        }
+    }
+
+    /// Exports a page from the shard that contains `from`; see [`Op::Export`].
+    pub(super) async fn export(&self, from: Bytes, view: Option<HeldView>, bytes_max: u32) -> Result<Exported, Error> {
+        let response = self.send(Op::Export { from, view, bytes_max, wants_ttls: true }).await?;
+        self.hide_reserved_in_export(router::expect_exported(response)?).await
+    }
+
+    fn send(&self, op: Op) -> impl Future<Output = Result<OpResult, Error>> {
+        self.measure_with_key(
+            op.name(),
+            KeyAndSize::from_op(&op),
+            response_bytes,
+            self.router.send_with_origin(self.origin(), op),
+        )
+    }
+
+    /// Counts a request as in flight until the result is dropped. Fails if the node or the client address is at its
+    /// limit.
+    pub fn try_admit(&self) -> Result<InFlight<'_>, Overloaded> {
+        let Limits { requests_in_flight_max: all_max, requests_per_client_max: own_max, .. } = self.limits;
+        // Take the node's slot before trying the client's. If two requests each took one of the last two slots, both
+        // would be refused.
+        let of_node = CounterGuard::try_increment(&self.in_flight, all_max).ok_or(Overloaded::Node(all_max))?;
+        let of_client =
+            CounterGuard::try_increment(&self.client.in_flight, own_max).ok_or(Overloaded::Client(own_max))?;
+        Ok(InFlight([of_node, of_client]))
+    }
+
+    /// Admits a request like [`Self::try_admit`], and on failure counts a refused request of this `kind` in the
+    /// metrics.
+    pub fn admit(&self, kind: &'static str) -> Result<InFlight<'_>, Overloaded> {
+        self.try_admit().inspect_err(|_| self.metrics.record_request(kind, "refused", Duration::ZERO))
+    }
+}

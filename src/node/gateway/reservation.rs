@@ -1,0 +1,66 @@
+//! Reserves the etcd layer's key range, on the first call from an etcd client or the first write from a tool.
+//!
+//! Invariant: the reservation hides no acknowledged client write. The range is scanned for keys while its first row is
+//! locked. A client's write is acknowledged only after a read of that row (`Gateway::guard_reserved_range`), and reads
+//! wait for locks. So either that read precedes the lock and the scan finds the write, or the read finds the
+//! reservation (test `the_reservation_hides_no_write_that_races_with_it`).
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use matrixkv_base::{
+    planted,
+    types::{
+        KeyRange,
+        reserved::{RESERVATION_VALUE, RESERVED},
+    },
+    wire::{Change, Ttl},
+};
+use matrixkv_env::within;
+
+use super::Gateway;
+use crate::error::{Cause, Error};
+
+impl Gateway {
+    /// Reserves the etcd layer's key range. Fails if clients already have keys in it.
+    pub async fn reserve_range(&self) -> Result<(), Error> {
+        self.router.require_registered()?;
+        if self.router.is_known_reserved() {
+            return Ok(());
+        }
+        // This scan is only an optimization. Without it, each failing call would take the lock and delay the client
+        // that has keys in the range.
+        if self.has_no_keys_from(RESERVED.to_vec()).await? {
+            let reserved = within(&self.env, self.limits.request_deadline, Box::pin(self.reserve_if_empty())).await;
+            reserved.ok_or_else(|| {
+                Error::new(Cause::Unavailable, "the keys for the API of etcd were not reserved in time")
+            })??;
+        }
+        // If a scan found keys, they may be the layer's own, because another node reserved the range first.
+        if self.router.is_reserved().await? {
+            return Ok(());
+        }
+        Err(Error::invalid(
+            "the API of etcd needs all keys that begin with 17 bytes 0xff, and the cluster has such a key: move it",
+        ))
+    }
+
+    async fn reserve_if_empty(&self) -> Result<(), Error> {
+        let _turn = self.reservation_lock.lock().await;
+        if self.router.is_reserved().await? {
+            return Ok(());
+        }
+        let (key, value) = (Bytes::from_static(RESERVED), Bytes::from_static(RESERVATION_VALUE));
+        planted!(ReserveWithoutLock, return self.router.send(matrixkv_base::wire::Op::set(key, value)).await.map(drop));
+        let locked = self.lock_etcd_row(key.clone()).await?;
+        // Start the scan after the locked row, or it would wait for this transaction's own lock.
+        if locked.observed()[&key].found.is_none() && self.has_no_keys_from(KeyRange::of_key(RESERVED).end).await? {
+            locked.commit(BTreeMap::from([(key, Change::Put(value, Ttl::Forever))])).await?;
+        }
+        Ok(())
+    }
+
+    async fn has_no_keys_from(&self, start: Vec<u8>) -> Result<bool, Error> {
+        Ok(self.router.scan_rows(KeyRange { start, end: Vec::new() }, 1, 1 << 10).await?.rows.is_empty())
+    }
+}

@@ -1,0 +1,131 @@
+//! Keeps clients out of the etcd layer's key range once it is reserved. Until then, the keys in that range are ordinary
+//! keys.
+//!
+//! Invariants:
+//! - a key in the range is returned to a client only if the range was still unreserved *after* that key was read (test
+//!   `no_client_sees_or_writes_it`);
+//! - no range deletion covers the range, because a command may be applied long after it was sent (test
+//!   `no_client_sees_or_writes_it`);
+//! - a request that stays outside the range causes no extra reads (by construction).
+
+use matrixkv_base::{
+    types::{KeyRange, Role, reserved::is_reserved_key},
+    wire::Exported,
+};
+
+use super::Gateway;
+use crate::{
+    error::Error,
+    router::{PARTLY_DELETED, ScanPage, overlaps_reserved, part_before_reserved, part_in_reserved},
+};
+
+/// Returns whether `page`, from a scan that overlaps the reserved range, may reveal something about that range.
+fn may_reveal_reserved(page: &ScanPage) -> bool {
+    // A count has no rows, so without a `next` key it is unknown how far the counted keys reach.
+    let may_count_it = page.rows.is_empty() && page.count > 0 && page.next.is_none();
+    // Check both ends, because the highest key of a descending page is its first row.
+    let outer_keys = [page.rows.first(), page.rows.last()].into_iter().flatten().map(|(key, _)| key);
+    may_count_it || outer_keys.chain(&page.next).any(|key| is_reserved_key(key))
+}
+
+impl Gateway {
+    /// Grants this gateway access to the etcd layer's range, so that an administrator's tool can scan it, export it and
+    /// run transactions in it. Requires the admin role, or only the backup permission if `is_export` is set.
+    pub fn with_etcd_access(mut self, is_export: bool) -> Result<Gateway, Error> {
+        if is_export {
+            self.caller.require_backup_access()?;
+        } else {
+            self.caller.require_role(Role::Admin)?;
+        }
+        self.has_etcd_access = true;
+        Ok(self)
+    }
+
+    /// Returns the parts of `range` that the caller may read, in ascending order. The parts still include the etcd
+    /// layer's range until this node has learned that it is reserved.
+    pub(super) fn readable_ranges(&self, range: KeyRange) -> Result<Vec<KeyRange>, Error> {
+        let parts = self.caller.readable(range)?;
+        Ok(if self.has_etcd_access { parts } else { self.router.without_reserved(parts) })
+    }
+
+    /// Returns whether the ascending `parts` overlap the etcd layer's range and this caller has no access to it.
+    pub(super) fn needs_reserved_check(&self, parts: &[KeyRange]) -> bool {
+        !self.has_etcd_access && overlaps_reserved(parts)
+    }
+
+    /// Returns whether `key` belongs to the etcd layer and must therefore be left out of request statistics.
+    pub(super) fn is_hidden_from_stats(&self, key: &[u8]) -> bool {
+        is_reserved_key(key) && (self.has_etcd_access || self.router.is_known_reserved())
+    }
+
+    /// Returns whether `page` must be discarded because it may reveal the etcd layer's reserved range. `is_exposed` is
+    /// the result of [`Self::needs_reserved_check`] for the scan. The caller repeats the scan, which then stops before
+    /// that range.
+    pub(super) async fn must_discard_page(&self, is_exposed: bool, page: &ScanPage) -> Result<bool, Error> {
+        if is_exposed && may_reveal_reserved(page) { Box::pin(self.router.is_reserved()).await } else { Ok(false) }
+    }
+
+    /// Runs a `request` that uses a key in the etcd layer's range. For an ordinary client, it fails if the range is
+    /// reserved. The future is boxed, so that the futures of all other requests stay small.
+    pub(super) fn guard_reserved_range<T, F: Future<Output = Result<T, Error>>>(
+        &self,
+        may_write: bool,
+        request: impl FnOnce() -> F,
+    ) -> impl Future<Output = Result<T, Error>> {
+        Box::pin(async move {
+            if self.has_etcd_access {
+                if may_write {
+                    self.reserve_range().await?;
+                    self.wait_for_keyspace_repair().await?;
+                    let words = "write rows of the etcd layer";
+                    self.audit_repeated(&words, words);
+                } else {
+                    // Read the reservation without the cache. Every tool starts with a read, and must find the
+                    // reservation even after a recovery lost its row.
+                    if self.router.read_reservation().await? {
+                        self.wait_for_keyspace_repair().await?;
+                    }
+                }
+                return request().await;
+            }
+            self.router.require_unreserved().await?;
+            let result = request().await;
+            // Check again: the range may have been reserved and filled in the meantime, and even an error can reveal a
+            // value. This read also keeps the reservation from hiding an acknowledged write; see `super::reservation`.
+            match self.router.require_unreserved().await {
+                Ok(()) => result,
+                Err(failure) if may_write => Err(failure.may_have_happened()),
+                Err(failure) => Err(failure),
+            }
+        })
+    }
+
+    /// Removes the etcd layer's range from an export `page` if it is reserved, as if the key space ended before it.
+    pub(super) async fn hide_reserved_in_export(&self, mut page: Exported) -> Result<Exported, Error> {
+        let kept = page.rows.partition_point(|(key, _)| !is_reserved_key(key));
+        let goes_on_inside = page.next.as_ref().is_some_and(|(key, _)| is_reserved_key(key));
+        let ends_inside = is_reserved_key(&page.end);
+        let has_reached = kept < page.rows.len() || goes_on_inside || ends_inside;
+        if self.has_etcd_access || !has_reached || !self.router.is_reserved().await? {
+            return Ok(page);
+        }
+        page.rows.truncate(kept);
+        if let Some(ttls) = &mut page.ttls {
+            ttls.retain(|(place, _)| *place < kept);
+        }
+        if goes_on_inside {
+            page.next = None;
+        }
+        if ends_inside {
+            page.end.clear();
+        }
+        Ok(page)
+    }
+
+    /// Deletes the keys in the ascending `ranges`, except for the rows of the etcd layer.
+    pub(super) async fn delete_unreserved(&self, ranges: &[KeyRange]) -> Result<(), Error> {
+        self.router.delete_ranges(&Vec::from_iter(ranges.iter().filter_map(part_before_reserved))).await?;
+        let Some(inside) = ranges.last().and_then(part_in_reserved) else { return Ok(()) };
+        self.router.delete_unless_reserved(inside).await.map_err(|error| error.partially_applied(PARTLY_DELETED))
+    }
+}

@@ -1,0 +1,124 @@
+//! Scans that are not tied to a client's consistent snapshot. Each response is either atomic or only linearizable per
+//! key.
+
+use bytes::Bytes;
+use futures_util::FutureExt;
+use matrixkv_base::{
+    probe::probe,
+    types::{KeyRange, Order},
+    wire::ScanDetail,
+};
+
+use super::{
+    Gateway,
+    atomic_scan::{KeyFilter, ScanSelection},
+    key_and_size::KeyAndSize,
+};
+use crate::{access::Caller, error::Error, router::ScanPage};
+
+/// The consistency guarantee for the rows in one scan response.
+#[derive(Clone, Copy)]
+enum ScanIsolation {
+    /// Each row is linearizable on its own, but the rows together are not atomic.
+    PerKey,
+    /// All rows reflect the same point in time.
+    Atomic,
+}
+
+impl Gateway {
+    /// Returns the first rows or keys of `range` in `order` that the caller may read. An ascending scan can also count
+    /// them. The result is not atomic, so it may show only part of a transaction.
+    pub fn scan(
+        &self,
+        detail: ScanDetail,
+        range: KeyRange,
+        order: Order,
+        rows_max: usize,
+        bytes_max: usize,
+    ) -> impl Future<Output = Result<ScanPage, Error>> {
+        self.scan_readable(ScanIsolation::PerKey, range, ScanSelection::new(detail, order, rows_max, bytes_max))
+    }
+
+    /// Scans rows or keys like [`Self::scan`], but atomically: the result reflects a single moment during this call.
+    pub fn scan_atomic(
+        &self,
+        detail: ScanDetail,
+        range: KeyRange,
+        order: Order,
+        rows_max: usize,
+        bytes_max: usize,
+    ) -> impl Future<Output = Result<ScanPage, Error>> {
+        self.scan_readable(ScanIsolation::Atomic, range, ScanSelection::new(detail, order, rows_max, bytes_max))
+    }
+
+    /// Returns all keys in `range` that the caller may read and that `filter` keeps, as of a single moment during this
+    /// call.
+    pub async fn all_keys(&self, range: KeyRange, filter: &dyn KeyFilter) -> Result<Vec<Bytes>, Error> {
+        loop {
+            let mut ranges = self.readable_ranges(range.clone())?;
+            // Check the reservation up front. Otherwise all rows of the etcd layer would be read only to be discarded.
+            if self.needs_reserved_check(&ranges) && self.router.is_reserved().await? {
+                ranges = self.readable_ranges(range.clone())?;
+            }
+            let is_exposed = self.needs_reserved_check(&ranges);
+            let subject = KeyAndSize(range.start.clone().into(), 0);
+            let scan = self.read_ranges_atomically(ranges, ScanSelection::filtered_keys(filter)).boxed();
+            let found = self.measure_with_key("scan", subject, ScanPage::bytes, scan).await?;
+            if !self.must_discard_page(is_exposed, &found).await? {
+                return Ok(found.rows.into_iter().map(|(key, _)| key).collect());
+            }
+        }
+    }
+
+    async fn scan_readable(
+        &self,
+        isolation: ScanIsolation,
+        range: KeyRange,
+        selection: ScanSelection<'_>,
+    ) -> Result<ScanPage, Error> {
+        loop {
+            let ranges = self.readable_ranges(range.clone())?;
+            let is_exposed = self.needs_reserved_check(&ranges);
+            let page = self.scan_first_range(isolation, ranges, selection).await?;
+            if !self.must_discard_page(is_exposed, &page).await? {
+                return Ok(page);
+            }
+        }
+    }
+
+    /// Reads a page from the first of `ranges` in scan order. If that exhausts the range, the page's `next` continues
+    /// with the following one.
+    async fn scan_first_range(
+        &self,
+        isolation: ScanIsolation,
+        ranges: Vec<KeyRange>,
+        selection: ScanSelection<'_>,
+    ) -> Result<ScanPage, Error> {
+        let ScanSelection { detail, order, rows_max, bytes_max, .. } = selection;
+        let mut ranges = ranges.into_iter();
+        probe!(
+            Protocols,
+            matches!(&self.caller, Caller::User(user) if !user.grants.is_empty()),
+            "a scan is limited to the prefixes of its user"
+        );
+        let Some(first) = order.next(&mut ranges) else {
+            return Ok(ScanPage::default());
+        };
+        // A descending scan's `next` is this range's start, rather than the end of the following range. The ranges are
+        // the user's prefixes, and a prefix is usually valid text, whereas its end key often is not.
+        let start = Bytes::from(first.start.clone());
+        let subject = KeyAndSize(start.clone(), 0);
+        let origin = self.origin();
+        let scan = match (isolation, order) {
+            (ScanIsolation::Atomic, _) => self.read_ranges_atomically(vec![first], selection).boxed(),
+            (_, Order::Ascending) => self.router.scan_with_origin(origin, first, rows_max, bytes_max, detail).boxed(),
+            (_, Order::Descending) => self.router.scan_reverse(origin, first, rows_max, bytes_max, detail).boxed(),
+        };
+        let mut page = self.measure_with_key("scan", subject, ScanPage::bytes, scan).await?;
+        if page.next.is_none() {
+            page.next =
+                order.next(&mut ranges).map(|range| if order == Order::Ascending { range.start.into() } else { start });
+        }
+        Ok(page)
+    }
+}

@@ -1,0 +1,216 @@
+//! Runs clients' transactions.
+//!
+//! Invariant: permissions and limits are checked for all keys before any is locked (test
+//! `bad_input_is_refused_and_locks_no_key`).
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use matrixkv_base::{
+    types::{ClusterVersion, reserved::is_reserved_key},
+    wire::{
+        Change, KEYS_MAX, KeyUse, LARGE_KEYS_MAX, ObservedKey, Program, ProgramResult, Step, Test, When, Write,
+        WriteId, encoded_bytes,
+    },
+};
+
+use super::{Gateway, key_and_size::KeyAndSize};
+use crate::{
+    error::Error,
+    txn::{CommitSizeLimit, HeldLocks},
+};
+
+/// Maximum size in bytes of a tool's transaction on the etcd layer's rows that may use the reserve space of a full
+/// disk.
+const RESERVE_TXN_BYTES_MAX: usize = 1 << 10;
+
+/// Keys that a transaction has locked. Dropping this value releases the locks.
+pub struct LockedKeys {
+    gateway: Gateway,
+    locks: HeldLocks,
+}
+
+impl Gateway {
+    /// Runs `program` as a transaction. With an `id`, a retry of the request changes nothing and returns the same
+    /// results.
+    pub fn transact(
+        &self,
+        program: Program,
+        id: Option<WriteId>,
+    ) -> impl Future<Output = Result<ProgramResult, Error>> {
+        self.transact_with_key_limit(program, id, KEYS_MAX)
+    }
+
+    /// Runs `program` as a transaction with up to [`Self::large_transaction_keys_max`] keys.
+    pub fn transact_large(&self, program: Program) -> impl Future<Output = Result<ProgramResult, Error>> {
+        self.transact_with_key_limit(program, None, self.large_transaction_keys_max())
+    }
+
+    /// Returns the maximum number of keys in a Redis transaction. The limit is higher than usual because a Redis client
+    /// cannot split a command without losing atomicity.
+    pub fn large_transaction_keys_max(&self) -> usize {
+        if self.router.is_below_version(ClusterVersion::SAFE_DEFAULTS) { KEYS_MAX } else { LARGE_KEYS_MAX }
+    }
+
+    async fn transact_with_key_limit(
+        &self,
+        program: Program,
+        id: Option<WriteId>,
+        keys_max: usize,
+    ) -> Result<ProgramResult, Error> {
+        let id = id.map(|id| self.scope_write_id(id, program.uses().map(|(key, _)| key.len()).max().unwrap_or(0)));
+        if self.has_etcd_access && program.uses().any(|(key, _)| is_reserved_key(key)) {
+            return Box::pin(self.transact_for_tool(program, id)).await;
+        }
+        let run = self.transactions.prepare(program, id, CommitSizeLimit::Small, |program, uses| {
+            self.check_program(program, uses, keys_max)
+        })?;
+        let subject = KeyAndSize(run.keys().next().cloned().unwrap_or_default(), run.program().bytes());
+        let may_write = || run.program().uses().any(|(_, key_use)| key_use.may_write);
+        let send = || {
+            self.measure_with_key("txn", subject, |ran: &ProgramResult| encoded_bytes(ran), self.transactions.run(&run))
+        };
+        if run.keys().any(|key| is_reserved_key(key)) {
+            return self.guard_reserved_range(may_write(), send).await;
+        }
+        send().await
+    }
+
+    /// Runs a tool's program on the rows of the etcd layer.
+    async fn transact_for_tool(&self, program: Program, id: Option<WriteId>) -> Result<ProgramResult, Error> {
+        // Let small programs use the disk's reserved space. To free a full disk, a tool must write an etcd keyspace's
+        // head row before it can delete the keyspace.
+        let may_use_reserve = program.bytes() <= RESERVE_TXN_BYTES_MAX;
+        let steps = program.then.len();
+        let program = match self.router.keyspaces() {
+            Some(keyspaces) => keyspaces.fence_writers(program),
+            None => program,
+        };
+        let run = self.transactions.prepare(program, id, CommitSizeLimit::Small, |program, uses| {
+            self.check_program(program, uses, KEYS_MAX)
+        })?;
+        let subject = KeyAndSize(run.keys().next().cloned().unwrap_or_default(), run.program().bytes());
+        let may_write = run.program().uses().any(|(_, key_use)| key_use.may_write);
+        let request = async {
+            if may_use_reserve {
+                self.transactions.run_with_disk_reserve(&run).await
+            } else {
+                self.transactions.run(&run).await
+            }
+        };
+        let mut ran = self
+            .guard_reserved_range(may_write, || self.measure_with_key("txn", subject, encoded_bytes, request))
+            .await?;
+        // Drop the results of the steps that `fence_writers` added, which the tool does not expect.
+        if let Some(results) = ran.results.as_mut().filter(|_| ran.conditions_held) {
+            results.truncate(steps);
+        }
+        Ok(ran)
+    }
+
+    pub(super) fn check_program(
+        &self,
+        program: &Program,
+        uses: &[(&Bytes, KeyUse)],
+        keys_max: usize,
+    ) -> Result<(), Error> {
+        self.check_keys(uses.iter().map(|(key, key_use)| (*key, key_use.may_write)), keys_max)?;
+        program.value_lengths().try_for_each(|bytes| self.transactions.check_value_size(bytes))?;
+        self.transactions.check_write_size(program.bytes())
+    }
+
+    /// Reads `keys` atomically, without locking them. Each key's flag requests its value, and `wants_time` requests
+    /// [`ObservedKey::unix_time`].
+    pub async fn read_atomic(
+        &self,
+        keys: BTreeMap<Bytes, bool>,
+        wants_time: bool,
+    ) -> Result<BTreeMap<Bytes, ObservedKey>, Error> {
+        self.check_keys(keys.keys().map(|key| (key, false)), self.large_transaction_keys_max())?;
+        let keys = Vec::from_iter(keys);
+        let subject = KeyAndSize(keys.first().map(|(key, _)| key.clone()).unwrap_or_default(), 0);
+        let read = || {
+            self.measure_with_key("txn", subject, encoded_bytes, self.transactions.read_atomically(&keys, wants_time))
+        };
+        let seen = if has_reserved_key(&keys) { self.guard_reserved_range(false, read).await? } else { read().await? };
+        Ok(keys.into_iter().map(|(key, _)| key).zip(seen).collect())
+    }
+
+    /// Locks and reads the keys in `uses`. Waits for keys that other transactions have locked.
+    pub async fn lock(&self, uses: BTreeMap<Bytes, KeyUse>) -> Result<LockedKeys, Error> {
+        self.check_keys(uses.iter().map(|(key, key_use)| (key, key_use.may_write)), self.large_transaction_keys_max())?;
+        if uses.is_empty() {
+            return Err(Error::invalid("a transaction locks at least one key"));
+        }
+        let uses = Vec::from_iter(uses);
+        let subject = KeyAndSize(uses[0].0.clone(), 0);
+        let is_guarded = has_reserved_key(&uses);
+        let deadline = self.transactions.deadline();
+        let lock = || self.measure_with_key("hold", subject, |_| 0, self.transactions.lock(uses, deadline));
+        let locks = if is_guarded { self.guard_reserved_range(false, lock).await? } else { lock().await? };
+        Ok(LockedKeys { gateway: self.clone(), locks })
+    }
+
+    /// Locks one row of the etcd layer for writing. Unlike [`Self::lock`], this is an internal request, so it is
+    /// neither authorized nor measured.
+    pub(super) async fn lock_etcd_row(&self, key: Bytes) -> Result<LockedKeys, Error> {
+        Program::check_key(&key, self.limits.key_bytes_max).map_err(Error::invalid)?;
+        self.router.require_store()?;
+        let locks = self.transactions.lock(vec![(key, KeyUse::UPDATE)], self.transactions.deadline()).await?;
+        Ok(LockedKeys { gateway: self.clone(), locks })
+    }
+
+    /// Compare-and-swap: applies the write if its key still has the `version` that it had at `revision`, and returns
+    /// whether it did. If the response is lost, the next leader can report the outcome.
+    pub async fn compare_and_swap(
+        &self,
+        version: Option<u64>,
+        revision: u64,
+        Write { key, edit, ttl, .. }: Write,
+    ) -> Result<bool, Error> {
+        self.check_keys([(&key, true)].into_iter(), KEYS_MAX)?;
+        let when = version.map_or(When::Absent, When::Version);
+        let then = vec![Step::Write(key.clone(), edit, ttl)];
+        let program = Program { conditions: vec![(key.clone(), Test::When(when))], then, otherwise: Vec::new() };
+        let kind = if program.only_removes() { "delete" } else { "set" };
+        let subject = KeyAndSize(key.clone(), program.bytes());
+        let is_guarded = is_reserved_key(&key);
+        let swap = self.transactions.swap(key, revision, program);
+        let send = || self.measure_with_key(kind, subject, |_| 0, swap);
+        if is_guarded { self.guard_reserved_range(true, send).await } else { send().await }
+    }
+
+    /// Checks the caller's permissions and the limits on key count and length. Each key is paired with whether it may
+    /// be written.
+    pub(super) fn check_keys<'a>(
+        &self,
+        mut keys: impl ExactSizeIterator<Item = (&'a Bytes, bool)> + Clone,
+        keys_max: usize,
+    ) -> Result<(), Error> {
+        keys.clone().try_for_each(|(key, may_write)| self.caller.require_key_access(key, !may_write))?;
+        if keys.len() > keys_max {
+            return Err(Error::invalid(format!("a transaction has {} keys; {keys_max} are valid", keys.len())));
+        }
+        keys.try_for_each(|(key, _)| Program::check_key(key, self.limits.key_bytes_max)).map_err(Error::invalid)?;
+        self.router.require_registered()?;
+        self.router.require_store()
+    }
+}
+
+impl LockedKeys {
+    /// Returns the state of the keys at the time they were locked. It must not be shown to a client until
+    /// [`Self::commit`] has succeeded, because only that proves that the locks were held throughout.
+    pub fn observed(&self) -> &BTreeMap<Bytes, ObservedKey> {
+        &self.locks.seen
+    }
+
+    /// Applies `changes` and releases all locks. Success also proves that the locks were held throughout.
+    pub async fn commit(self, changes: BTreeMap<Bytes, Change>) -> Result<(), Error> {
+        self.gateway.measure("txn", self.gateway.transactions.commit(self.locks, changes)).await
+    }
+}
+
+/// Returns whether any of the ascending `keys` lies in the etcd layer's range.
+fn has_reserved_key<T>(keys: &[(Bytes, T)]) -> bool {
+    keys.last().is_some_and(|(key, _)| is_reserved_key(key))
+}

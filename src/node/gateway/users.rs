@@ -1,0 +1,136 @@
+//! User management for administrators. Each change waits, up to a deadline, until the running nodes have it, so that a
+//! client can use its new token immediately.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use futures_util::future::join_all;
+use matrixkv_base::{
+    probe::probe,
+    types::{ClusterVersion, Instant, StoreId, User, UserEdit, reserved::default_owner_key},
+    wire::{ProphetRequest, Request, Response},
+};
+use matrixkv_client::api::{keyspaces::Keyspace, users::NodeKnowledge};
+use matrixkv_env::{Channel, within};
+
+use super::Admin;
+use crate::error::Error;
+
+/// Interval at which a node is polled for whether it has received a user change.
+const POLICY_POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// Timeout for one poll of whether a node has received a user change.
+const POLICY_POLL_TIMEOUT: Duration = Duration::from_millis(500);
+
+impl Admin {
+    /// Returns all users of the cluster.
+    pub async fn users(&self) -> Result<Vec<User>, Error> {
+        Ok(self.router.users().await?.unwrap_or_default())
+    }
+
+    /// Creates or replaces the user `name`, or removes it if `user` is `None`. Returns each node with whether it has
+    /// received the change.
+    pub async fn change_user(&self, name: String, user: Option<User>) -> Result<Vec<NodeKnowledge>, Error> {
+        let deadline = self.env.now() + self.limits.request_deadline;
+        if let Some(user) = &user {
+            self.check_keyspace(user).await?;
+        }
+        self.audit(&format!("{} the user {name}", if user.is_some() { "put" } else { "remove" }));
+        let request = user.map_or(ProphetRequest::RemoveUser(name), ProphetRequest::PutUser);
+        self.router.send_prophet_command(request).await?;
+        Ok(self.propagate_users(deadline).await)
+    }
+
+    /// Applies `edit` to the user `name`. Returns each node with whether it has received the change.
+    pub async fn edit_user(&self, name: String, edit: UserEdit) -> Result<Vec<NodeKnowledge>, Error> {
+        let deadline = self.env.now() + self.limits.request_deadline;
+        self.router.require_registered()?;
+        let action = match edit {
+            UserEdit::Rotate { .. } => "rotate the token of",
+            UserEdit::Grant(_) => "grant rights to",
+            UserEdit::Revoke(_) => "revoke rights of",
+        };
+        self.audit(&format!("{action} the user {name}"));
+        self.router.send_prophet_command(ProphetRequest::EditUser(name, edit)).await?;
+        Ok(self.propagate_users(deadline).await)
+    }
+
+    /// Makes all nodes fetch the current users, and waits for them until `deadline`. Returns each node with whether it
+    /// has them.
+    async fn propagate_users(&self, deadline: Instant) -> Vec<NodeKnowledge> {
+        let left = || deadline.since(self.env.now());
+        self.access.users_stale.notify_one();
+        let stamp = async {
+            // Refresh the address book, which may lack a node that has just joined.
+            self.router.status().await;
+            loop {
+                if let Ok(stamp) = self.router.policy_stamp().await {
+                    return stamp;
+                }
+                self.env.sleep(POLICY_POLL_INTERVAL).await;
+            }
+        };
+        let stamp = within(&self.env, left(), stamp).await;
+        // Deduplicate by address, because a node with a new data directory responds in place of its old store.
+        let mut nodes = BTreeMap::new();
+        for store in self.router.address_book().stores.values().filter(|store| !store.state.is_gone()) {
+            nodes.insert(store.client_address.clone(), (store.id, store.name.clone()));
+        }
+        let answers = nodes.into_iter().map(async |(address, (store, name))| {
+            let knows = match stamp {
+                Some(stamp) => within(&self.env, left(), self.await_policy(store, &address, stamp)).await == Some(true),
+                None => false,
+            };
+            probe!(Users, !knows, "a change of the users is answered before all nodes know it");
+            NodeKnowledge { name, knows }
+        });
+        join_all(answers).await
+    }
+
+    /// Waits until the node at `address` has the version of the users and settings that `stamp` identifies. Returns
+    /// false if the node is down.
+    async fn await_policy(&self, store: StoreId, address: &str, stamp: u64) -> bool {
+        let rpc = self.router.rpc();
+        loop {
+            match rpc
+                .call(Channel::Client, address, Request::KnowsPolicy(stamp), rpc.extend_timeout(POLICY_POLL_TIMEOUT))
+                .await
+            {
+                Ok(Response::KnowsPolicy(true)) => return true,
+                Err(_) if self.router.is_silent(store) => return false,
+                _ => self.env.sleep(POLICY_POLL_INTERVAL).await,
+            }
+        }
+    }
+
+    /// Rejects a change that would implicitly add `user` to a shared etcd keyspace, or remove it from one.
+    async fn check_keyspace(&self, user: &User) -> Result<(), Error> {
+        if user.prefixes_apply {
+            // An older build ignores this flag, and would grant the user the whole keyspace.
+            return self.router.require_version(ClusterVersion::SAFE_DEFAULTS);
+        }
+        if user.keyspace.is_some() {
+            return Ok(());
+        }
+        let name = &user.name;
+        let users = self.users().await?;
+        if let Some(known) = users.iter().find(|known| known.name == *name) {
+            return match known.keyspace.as_deref().filter(|keyspace| keyspace != name) {
+                None => Ok(()),
+                Some(keyspace) => Err(Error::invalid(format!(
+                    "{name} has the keyspace {keyspace}: keep it with --keyspace {keyspace}, or leave it with --keyspace {name}"
+                ))),
+            };
+        }
+        let sharer_of = |keyspace: &str| users.iter().find(|other| other.keyspace.as_deref() == Some(keyspace));
+        let mut sharer = sharer_of(name);
+        if let Some(of_default) = sharer_of(Keyspace::DEFAULT)
+            && self.router.get(default_owner_key()).await?.is_some_and(|owner| owner == *name)
+        {
+            sharer = Some(of_default);
+        }
+        sharer.map_or(Ok(()), |User { name: other, .. }| {
+            Err(Error::invalid(format!(
+                "{other} uses the keyspace of {name}: add {name} with --keyspace {name} to share it"
+            )))
+        })
+    }
+}

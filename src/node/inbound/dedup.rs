@@ -1,0 +1,111 @@
+//! Deduplication: a request is proposed once, however often the network delivers its envelope.
+//!
+//! Invariants:
+//! - each sequence number of a sender's incarnation is accepted at most once (check L);
+//! - an envelope from an earlier incarnation of its sender is never accepted (asserted);
+//! - memory is bounded: all sequence numbers up to a floor count as seen. That can lose a response, but never repeats a
+//!   write (asserted).
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use matrixkv_base::{
+    invariant::invariant,
+    threshold::{Threshold, threshold},
+    types::{Incarnation, NodeToken},
+};
+
+/// The number of sequence numbers that are remembered per sender.
+const WINDOW_SIZE: Threshold<usize> = threshold!("duplicate-window", 4096);
+/// The maximum number of tracked senders, which is far more than a cluster has nodes.
+const SENDERS_MAX: usize = 1024;
+
+/// Identifies the envelope that carried a request.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) struct EnvelopeId {
+    /// The token of the sender's data directory.
+    pub node: NodeToken,
+    /// The sender's incarnation.
+    pub incarnation: Incarnation,
+    /// The envelope's sequence number.
+    pub seq: u64,
+}
+
+#[derive(Default)]
+struct DedupWindow {
+    incarnation: Incarnation,
+    /// All sequence numbers up to and including this one count as seen.
+    floor: u64,
+    seen: BTreeSet<u64>,
+}
+
+/// Detects duplicate envelopes by tracking each sender's recent sequence numbers.
+#[derive(Default)]
+pub(crate) struct Dedup {
+    senders: BTreeMap<NodeToken, DedupWindow>,
+}
+
+impl Dedup {
+    /// Returns whether this envelope arrives for the first time, and records it as seen.
+    pub(super) fn is_new(&mut self, origin: EnvelopeId) -> bool {
+        if !self.senders.contains_key(&origin.node) && self.senders.len() >= SENDERS_MAX {
+            return false;
+        }
+        let window = self.senders.entry(origin.node).or_default();
+        if origin.incarnation < window.incarnation {
+            return false;
+        }
+        if origin.incarnation > window.incarnation {
+            *window = DedupWindow { incarnation: origin.incarnation, ..DedupWindow::default() };
+        }
+        if origin.seq <= window.floor || !window.seen.insert(origin.seq) {
+            return false;
+        }
+        if window.seen.len() > WINDOW_SIZE.get() {
+            window.floor = window.seen.pop_first().expect("it is not empty");
+        }
+        invariant!(
+            window.incarnation == origin.incarnation
+                && (origin.seq <= window.floor || window.seen.contains(&origin.seq)),
+            "an envelope would be new a second time"
+        );
+        invariant!(
+            window.seen.len() <= WINDOW_SIZE.get() && window.seen.first().is_none_or(|first| window.floor < *first),
+            "the window of seen envelopes is too long, or reaches below its floor"
+        );
+        true
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn origin(incarnation: u64, seq: u64) -> EnvelopeId {
+        EnvelopeId { node: NodeToken(1), incarnation: Incarnation(incarnation), seq }
+    }
+
+    #[test]
+    fn sequence_number_is_accepted_once_in_any_order() {
+        let mut dedup = Dedup::default();
+        assert!(dedup.is_new(origin(1, 5)) && dedup.is_new(origin(1, 3)));
+        assert!(!dedup.is_new(origin(1, 5)) && !dedup.is_new(origin(1, 3)));
+    }
+
+    #[test]
+    fn an_earlier_incarnation_is_never_new() {
+        let mut dedup = Dedup::default();
+        assert!(dedup.is_new(origin(2, 1)));
+        assert!(!dedup.is_new(origin(1, 9)));
+        assert!(dedup.is_new(origin(3, 1)));
+    }
+
+    #[test]
+    fn memory_is_bounded_and_evicted_numbers_count_as_seen() {
+        let mut dedup = Dedup::default();
+        for seq in 10..10 + 2 * WINDOW_SIZE.get() as u64 {
+            assert!(dedup.is_new(origin(1, seq)));
+        }
+        assert!(!dedup.is_new(origin(1, 1)) && !dedup.is_new(origin(1, 11)));
+        assert!(dedup.senders[&NodeToken(1)].seen.len() <= WINDOW_SIZE.get());
+    }
+}

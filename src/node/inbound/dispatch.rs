@@ -1,0 +1,577 @@
+//! Dispatches network events to the store, to Prophet or to a pending call.
+
+use std::sync::Arc;
+
+use matrixkv_base::{
+    log, planted,
+    probe::probe,
+    types::{CallId, NodeToken, StaleMessage, StoreId, TraceEvent},
+    wire::{
+        Body, ConsistentSnapshotReply, DataReply, DataRequest, JoinReply, ProphetReply, ProphetRequest, Refusal,
+        Request, Response, StoreInfo,
+    },
+};
+use matrixkv_core::{prophet, store};
+use matrixkv_env::{Channel, EnvelopeSender, Identity, NetworkEvent, ReplyPath};
+use tokio::sync::{mpsc, watch};
+
+use super::{
+    dedup::{Dedup, EnvelopeId},
+    fencing::{FencingGate, InboundMessage},
+    forward::Forwarder,
+    seal::Seal,
+};
+use crate::{
+    PeerResponse, Service,
+    context::Context,
+    coordinator::consistent_snapshot::ConsistentSnapshotCoordinator,
+    corruption::disk_requests::DiskRequestHandler,
+    driver::mailbox::{ProphetMailbox, ReplyTo, StoreMailbox},
+    join::{address_change, peer_list::has_other_peers, peers::DialledPeers},
+    monitor::{health_report::HealthReporter, sampler},
+    router::{DiscoveredMembers, LocalCall},
+    store_tasks::{addresses, ranges, transactions, users::PolicySync},
+    txn::Transactions,
+    watch::{TokenIssuer, Watches},
+};
+
+/// The error message with which a [sealed](super::seal) node rejects requests.
+const SEALED_MESSAGE: &str = "this single node has users and no TLS, and takes no requests of other nodes without --secret or \
+                      security.trusted-networks";
+
+/// Returns whether a node that belongs to no cluster yet may send `body`. It may only respond, join and register.
+fn may_newcomer_send(body: &Body) -> bool {
+    let Body::Request { request, .. } = body else { return matches!(body, Body::Response { .. }) };
+    matches!(request, Request::Join(_) | Request::Prophet(ProphetRequest::Register(_)))
+}
+
+/// The task that receives all network events and local calls, and passes each to its handler.
+pub(crate) struct Dispatcher {
+    pub context: Arc<Context>,
+    pub store: StoreMailbox,
+    pub prophet: ProphetMailbox,
+    pub peers: DialledPeers,
+    pub disk_requests: DiskRequestHandler,
+    pub health_reporter: HealthReporter,
+    pub users: Arc<PolicySync>,
+    pub transactions: Arc<Transactions>,
+    pub watches: Arc<Watches>,
+    pub consistent_snapshots: ConsistentSnapshotCoordinator,
+    pub cluster_contact: watch::Sender<Option<Identity>>,
+    pub fencing_gate: FencingGate,
+    pub seal: Seal,
+    /// Detects duplicates of other nodes' requests, so that each request is executed or forwarded only once.
+    pub dedup: Dedup,
+    pub forwarder: Forwarder,
+    /// The client protocols, which handle the requests of their counterparts on other nodes.
+    pub services: Vec<Arc<dyn Service>>,
+    /// Prophet's members and leader according to this node's replica of Prophet.
+    pub discovered: watch::Receiver<DiscoveredMembers>,
+}
+
+impl Dispatcher {
+    pub async fn run(mut self, mut events: mpsc::Receiver<NetworkEvent>, mut local: mpsc::Receiver<LocalCall>) {
+        loop {
+            tokio::select! {
+                biased;
+                event = events.recv() => match event {
+                    Some(event) => self.on_network_event(event),
+                    None => return,
+                },
+                call = local.recv() => match call {
+                    Some(call) => self.on_local_call(call),
+                    None => return,
+                },
+            }
+            // Let other tasks queue more work before waiting. Otherwise this task would be woken for every single
+            // request.
+            if events.is_empty() && local.is_empty() {
+                self.context.env.yield_now().await;
+            }
+        }
+    }
+
+    fn on_network_event(&mut self, event: NetworkEvent) {
+        match event {
+            NetworkEvent::Message { channel, sender, via, body } => self.on_message(channel, sender, via, body),
+            NetworkEvent::PeerUp { channel, address, peer } => {
+                self.peers.on_connected(self.context.env.now(), channel, address, peer.node);
+            }
+            NetworkEvent::PeerLost { channel, address, writes } => {
+                self.peers.on_disconnected(channel, &address);
+                self.context.router.rpc().on_connection_lost(channel, &address, &writes);
+                self.report_to_store(channel, &address, store::Input::Unreachable);
+            }
+            NetworkEvent::PeerGone { channel, address } => {
+                planted!(IgnoreGone, return);
+                self.report_to_store(channel, &address, store::Input::StoreExited);
+            }
+            NetworkEvent::Dropped { body: Body::Request { call, .. }, .. } => {
+                self.context.router.rpc().on_send_failed(call)
+            }
+            NetworkEvent::Dropped { .. } => {}
+            NetworkEvent::NotAccepted { calls } => {
+                calls.into_iter().for_each(|call| self.context.router.rpc().on_send_failed(call))
+            }
+            NetworkEvent::ContactedByCluster { peer } => drop(self.cluster_contact.send_replace(Some(peer))),
+            NetworkEvent::Refused { peer, address, channels, reason } => {
+                let name = peer.and_then(|peer| self.name_of(peer.node));
+                log::warn!(name, ?peer, address, reason, "a connection was refused");
+                // A node whose `peers` key lists other hosts must not exit as a mistakenly founded second cluster. It
+                // reports not ready instead, and keeps running so that its keys can be backed up.
+                let may_end = channels == [Channel::Member] && !has_other_peers(&self.context.config);
+                if let Some(peer) = peer.filter(|_| may_end && self.may_be_second_cluster()) {
+                    self.context.network.overhear(peer.cluster);
+                }
+            }
+            NetworkEvent::ForeignRaftMessage { peer } => {
+                self.prophet.send(prophet::Input::ForeignCluster(peer.cluster));
+            }
+        }
+    }
+
+    /// Reports a lost or closed raft connection to the local store, once for each store at `address`.
+    fn report_to_store(&self, channel: Channel, address: &str, input: impl Fn(StoreId) -> store::Input) {
+        if channel == Channel::Raft {
+            for store in self.stores_at(address) {
+                self.store.send(input(store));
+            }
+        }
+    }
+
+    /// Returns the stores at `raft_address`. There can be several, because a node that lost its data directory gets a
+    /// new store at the same address.
+    fn stores_at(&self, raft_address: &str) -> Vec<StoreId> {
+        let address_book = self.context.address_book();
+        address_book.stores.values().filter(|store| store.raft_address == raft_address).map(|store| store.id).collect()
+    }
+
+    /// Returns the name of `node` for log messages, if it has a store in the address book.
+    fn name_of(&self, node: NodeToken) -> Option<String> {
+        let address_book = self.context.address_book();
+        address_book.stores.values().find(|store| store.node == node).map(StoreInfo::full_name)
+    }
+
+    /// Returns whether this cluster is small enough that it could have been founded by mistake next to another one.
+    /// Prophet makes the actual decision; this check only spares larger clusters from listening to foreign nodes.
+    fn may_be_second_cluster(&self) -> bool {
+        self.context.address_book().stores.len() < prophet::ESTABLISHED_CLUSTER_STORES
+    }
+
+    fn on_message(&mut self, channel: Channel, sender: EnvelopeSender, via: ReplyPath, body: Body) {
+        // A sender without a cluster id could belong to any cluster. One of our own nodes may send requests before it
+        // has registered, and is told to retry.
+        if sender.identity.cluster.is_none() && !may_newcomer_send(&body) {
+            return self.refuse(&via, body, "the asking node is in no cluster yet: it may only join and register");
+        }
+        // A sealed node (a single node with users but no TLS) never calls itself over the network, so this sender is an
+        // impostor. Reject it before fencing, which would obey its order to exit.
+        if sender.identity.node == self.seal.node && matches!(via, ReplyPath::Accepted(_)) && self.seal.is_sealed() {
+            return self.refuse(&via, body, SEALED_MESSAGE);
+        }
+        // Deduplication tracks a limited number of senders, and nodes without a store could use up those slots.
+        let is_remembered = || {
+            matches!(
+                body,
+                Body::Request {
+                    request: Request::Data(_)
+                        | Request::Forward(_)
+                        | Request::ConsistentSnapshot(..)
+                        | Request::AcquireSharedSnapshot(_)
+                        | Request::ReleaseSharedSnapshot(_)
+                        | Request::Etcd(_),
+                    ..
+                }
+            )
+        };
+        if sender.identity.store.is_none() && is_remembered() {
+            return self.refuse(&via, body, "the asking node has no store yet");
+        }
+        if !body.is_valid() {
+            let node = sender.identity.node;
+            log::warn!(name = self.name_of(node), peer = %node, ?channel, "a malformed message is refused");
+            return self.refuse(&via, body, "the request is malformed");
+        }
+        if self.fencing_gate.accepts_on_fast_path(&sender, &body) {
+            return self.deliver(channel, sender, via, body);
+        }
+        for InboundMessage { channel, sender, via, body } in
+            self.fencing_gate.admit(InboundMessage { channel, sender, via, body })
+        {
+            self.deliver(channel, sender, via, body);
+        }
+    }
+
+    /// Routes a message that has passed fencing to its handler.
+    fn deliver(&mut self, channel: Channel, sender: EnvelopeSender, via: ReplyPath, body: Body) {
+        // Reject messages to a sealed node only after fencing, which must still tell a store that was given up to exit.
+        if !may_newcomer_send(&body) && self.seal.is_sealed() {
+            return self.refuse(&via, body, SEALED_MESSAGE);
+        }
+        address_change::allow_from_message(self.context.network.allowed(), &sender.identity, &via, &body);
+        match (channel, body) {
+            // A full inbox drops raft messages, which raft retransmits.
+            (Channel::Raft | Channel::Bulk, Body::Raft(message)) => {
+                self.store.send(store::Input::Raft(message));
+            }
+            (Channel::Raft, Body::RaftBatch(messages)) => {
+                self.store.send(store::Input::RaftBatch(messages));
+            }
+            (Channel::Member, Body::MemberRaft { from, message }) => {
+                let cluster = sender.identity.cluster;
+                self.prophet.send(prophet::Input::Raft { cluster, from, message });
+            }
+            (Channel::Member, Body::MemberAnnouncement { from, is_forwarded }) => {
+                self.prophet.send(prophet::Input::Announcement { from, is_forwarded });
+            }
+            (Channel::Member, Body::MemberRemoved(id)) => {
+                self.prophet.send(prophet::Input::Removed(id));
+            }
+            (Channel::Member, Body::MemberReplaced(id)) => {
+                self.prophet.send(prophet::Input::Replaced(id));
+            }
+            (_, Body::Response { call, response }) => self.context.router.rpc().on_response(&via, call, response),
+            (channel, Body::Request { call, request }) => self.on_request(channel, sender, via, call, request),
+            (Channel::Bulk, Body::SnapshotChunk(chunk)) => {
+                self.store.send(store::Input::Chunk(chunk));
+            }
+            (Channel::Raft, Body::ChunkAck(ack)) => {
+                self.store.send(store::Input::ChunkAck(ack));
+            }
+            (Channel::Raft | Channel::Bulk, Body::Removed(removal)) => {
+                self.store.send(store::Input::RemovedByPeer(removal));
+            }
+            (Channel::Raft | Channel::Bulk, Body::Alive { excluded_shards }) => {
+                addresses::request_if_unknown(&self.context, sender.identity, &via);
+                self.store.send(store::Input::Alive {
+                    store: sender.identity.store,
+                    without: excluded_shards,
+                    wall_clock: None,
+                });
+            }
+            (Channel::Raft, Body::AliveAt { excluded_shards, unix_millis }) => {
+                addresses::request_if_unknown(&self.context, sender.identity, &via);
+                let wall_clock = Some(unix_millis);
+                self.store.send(store::Input::Alive {
+                    store: sender.identity.store,
+                    without: excluded_shards,
+                    wall_clock,
+                });
+            }
+            (Channel::Raft, Body::Fullness(fullness)) => {
+                self.store.send(store::Input::Fullness(sender.identity.store, fullness));
+            }
+            (Channel::Raft, Body::RequestAddresses) => addresses::send_own(&self.context, &via),
+            (Channel::Member | Channel::Prophet, Body::RequestAddresses) => {
+                address_change::inherit_allow_list(&self.context, &via, self.discovered.clone());
+            }
+            (Channel::Raft, Body::Addresses(store)) => {
+                addresses::on_peer_addresses(&self.context, sender.identity, *store)
+            }
+            (Channel::Raft, Body::Confirm(confirmations)) => {
+                self.store.send(store::Input::Confirm { store: sender.identity.store, confirmations });
+            }
+            (channel, _) => {
+                log::warn!(?channel, "a message of an unexpected type for this channel")
+            }
+        }
+    }
+
+    /// Rejects a message. Most requests get an error response, so that their sender does not wait for a timeout.
+    fn refuse(&self, via: &ReplyPath, body: Body, why: &str) {
+        let Body::Request { call, request } = body else { return };
+        let response = match request {
+            Request::Data(_) => Response::Data(DataReply::Refused(Refusal::unavailable(why.into()))),
+            Request::Routes => Response::Routes { routes: Vec::new(), stores: Vec::new() },
+            Request::Prophet(_) | Request::RelayedProphet { .. } => {
+                Response::Prophet(ProphetReply::RetryLater(why.into()))
+            }
+            Request::Forward(_) | Request::Etcd(_) => Response::NotForwarded,
+            Request::Poll(_) => Response::Polled(Err(why.into())),
+            Request::AcquireSharedSnapshot(_) => Response::SharedSnapshot(Err(why.into())),
+            Request::Join(_) => Response::Join(JoinReply::RetryLater(why.into())),
+            // Only nodes of this cluster may send these requests, so drop them without a response.
+            Request::GetDataDirVersion
+            | Request::RecordDataDirVersion
+            | Request::Restore(_)
+            | Request::HealthReport
+            | Request::Ping
+            | Request::Inventory
+            | Request::Traffic
+            | Request::Top
+            | Request::ShardLoad
+            | Request::WallClock
+            | Request::Telemetry(_)
+            | Request::KnowsIssuer(_)
+            | Request::KnowsPolicy(_)
+            | Request::ScanCursor(_)
+            | Request::IsTxnActive(_)
+            | Request::LongLocks
+            | Request::Disk(_)
+            | Request::ReleaseSharedSnapshot(_)
+            | Request::ConsistentSnapshot(..) => {
+                return;
+            }
+        };
+        self.context.network.reply(via, Body::Response { call, response });
+    }
+
+    /// Returns the response of the client protocol that `request` belongs to, if this node runs that protocol.
+    fn service_response(&self, request: &Request) -> Option<PeerResponse> {
+        self.services.iter().find_map(|service| service.clone().peer_request(request))
+    }
+
+    /// Lets a client protocol handle a request from another node, and sends its response back.
+    fn pass_to_service(&self, via: ReplyPath, call: CallId, request: &Request) {
+        let network = self.context.network.clone();
+        let reply = move |response| network.reply(&via, Body::Response { call, response });
+        match self.service_response(request) {
+            Some(PeerResponse::Ready(response)) => reply(response),
+            Some(PeerResponse::Pending(response)) => {
+                self.context.env.spawn("request of another node's protocol", async move { reply(response.await) });
+            }
+            None => reply(Response::NotForwarded),
+        }
+    }
+
+    fn on_request(&mut self, channel: Channel, sender: EnvelopeSender, via: ReplyPath, call: CallId, request: Request) {
+        let reply_to = ReplyTo::Remote(via.clone(), call);
+        if matches!(request, Request::Join(_) | Request::Prophet(ProphetRequest::Register(_))) {
+            address_change::propagate_allow_list(&self.context, &via);
+        }
+        match (channel, request) {
+            (Channel::Client, Request::Data(request)) => {
+                if self.is_new(&sender) {
+                    return self.queue_in_store(reply_to, request);
+                }
+                probe!(Retries, !request.op.is_read(), "the network delivers a write twice");
+                // Only the first copy gets a response. Rejecting the duplicate would be wrong, since the first copy may
+                // have been proposed.
+                self.context
+                    .env
+                    .observe(&TraceEvent::StaleMessage { shard: request.shard, kind: StaleMessage::Duplicate });
+            }
+            (Channel::Client, Request::Forward(forward)) => {
+                // A duplicate would be forwarded in a new envelope, which the receiver could not tell from a new
+                // request.
+                if self.is_new(&sender) {
+                    self.forwarder.forward(sender.identity.node, via, call, *forward);
+                }
+            }
+            (Channel::Client, request @ Request::Etcd(_)) => {
+                // A duplicate write would be applied again under a new revision.
+                if self.is_new(&sender) {
+                    self.pass_to_service(via, call, &request);
+                }
+            }
+            (Channel::Client, Request::Ping) => {
+                self.context
+                    .network
+                    .reply(&via, Body::Response { call, response: self.context.router.ping_response() });
+            }
+            (Channel::Prophet, Request::Ping) => {
+                self.context.network.reply(&via, Body::Response { call, response: Response::Pong });
+            }
+            // Fencing has already recorded the version of the sender's data directory, as it does for every ordinary
+            // message that it accepts.
+            (Channel::Client, Request::RecordDataDirVersion) => {
+                self.context.network.reply(&via, Body::Response { call, response: Response::DataDirVersion(None) });
+            }
+            (Channel::Client | Channel::Member, Request::Restore(question)) => {
+                let answer = self.context.status().restore().respond(self.context.identity.get().store, *question);
+                self.context.network.reply(&via, Body::Response { call, response: Response::Restore(answer) });
+            }
+            (Channel::Client, Request::Routes) => {
+                self.context.network.reply(&via, Body::Response { call, response: self.routes() });
+            }
+            (Channel::Client, Request::Poll(poll)) => ranges::queue_watch_poll(&self.store, reply_to, poll),
+            (Channel::Client, Request::KnowsIssuer(issuer)) => {
+                self.context.network.reply(&via, Body::Response { call, response: self.knows_issuer(issuer) });
+            }
+            (Channel::Client, Request::KnowsPolicy(stamp)) => {
+                let response = Response::KnowsPolicy(self.users.knows_policy(stamp));
+                self.context.network.reply(&via, Body::Response { call, response });
+            }
+            (Channel::Client, Request::Disk(request)) => self.disk_requests.handle_request(reply_to, request),
+            (Channel::Client, Request::HealthReport) => self.health_reporter.handle_request(reply_to),
+            (Channel::Client, Request::Inventory) => {
+                self.context.network.reply(&via, Body::Response { call, response: self.inventory() });
+            }
+            (Channel::Client, Request::Traffic) => {
+                self.context.network.reply(&via, Body::Response { call, response: self.health_reporter.traffic() });
+            }
+            (Channel::Client, Request::WallClock) => {
+                self.context.network.reply(&via, Body::Response { call, response: self.wall_clock() });
+            }
+            (Channel::Client, Request::Top) => {
+                self.context.network.reply(&via, Body::Response { call, response: self.health_reporter.top() });
+            }
+            (Channel::Client, Request::ShardLoad) => {
+                self.context.network.reply(&via, Body::Response { call, response: self.health_reporter.shard_load() });
+            }
+            (Channel::Client, Request::Telemetry(cursor)) => {
+                self.context
+                    .network
+                    .reply(&via, Body::Response { call, response: sampler::telemetry_page(&self.context, &cursor) });
+            }
+            (Channel::Client, Request::IsTxnActive(id)) => {
+                let response = Response::IsTxnActive(self.transactions.is_coordinating(id));
+                self.context.network.reply(&via, Body::Response { call, response });
+            }
+            (Channel::Client, request @ Request::ScanCursor(_)) => self.pass_to_service(via, call, &request),
+            (Channel::Client, Request::LongLocks) => {
+                let response = Response::LongLocks(self.transactions.local_long_locks());
+                self.context.network.reply(&via, Body::Response { call, response });
+            }
+            (Channel::Client, Request::ConsistentSnapshot(cut, step)) => {
+                // Late duplicates of a write pause and of its end would recreate the snapshot's shard views at a
+                // different point in time.
+                if self.is_new(&sender) {
+                    transactions::step_consistent_snapshot(&self.context, &self.store, reply_to, cut, step);
+                }
+            }
+            (Channel::Client, Request::AcquireSharedSnapshot(needed)) => {
+                // A duplicate would count as another reader, which never releases the shared snapshot.
+                if self.is_new(&sender) {
+                    let (context, cuts) = (self.context.clone(), self.consistent_snapshots.clone());
+                    self.context.env.spawn("share a cut", async move {
+                        let response = Response::SharedSnapshot(cuts.host_shared(needed).await);
+                        context.network.reply(&via, Body::Response { call, response });
+                    });
+                }
+            }
+            (Channel::Client, Request::ReleaseSharedSnapshot(cut)) => {
+                // A duplicate would release the shared snapshot while another reader still uses it.
+                if self.is_new(&sender) {
+                    self.consistent_snapshots.release_shared(cut);
+                    self.context.network.reply(
+                        &via,
+                        Body::Response {
+                            call,
+                            response: Response::ConsistentSnapshot(ConsistentSnapshotReply::NotFound),
+                        },
+                    );
+                }
+            }
+            (Channel::Prophet, Request::Prophet(request)) => {
+                if !self.is_repeated_command(&sender, &request) {
+                    self.queue_in_prophet(reply_to, sender.identity.node, request);
+                }
+            }
+            (Channel::Prophet, Request::RelayedProphet { node, request }) => {
+                if !self.is_repeated_command(&sender, &request) {
+                    self.queue_in_prophet(reply_to, node, request);
+                }
+            }
+            (Channel::Member, Request::Join(request)) => {
+                let ticket = prophet::Ticket(self.prophet.issue_ticket(reply_to));
+                if !self.prophet.send(prophet::Input::Join { ticket, request }) {
+                    let reply =
+                        Response::Join(JoinReply::RetryLater("Prophet has not started on this node yet".into()));
+                    self.prophet.respond(ticket.0, reply);
+                }
+            }
+            (channel, request) => {
+                log::warn!(?channel, ?request, "a request of an unexpected type for this channel")
+            }
+        }
+    }
+
+    /// Returns whether the envelope described by `sender` arrives for the first time, and records it as seen.
+    fn is_new(&mut self, sender: &EnvelopeSender) -> bool {
+        let Identity { node, incarnation, .. } = sender.identity;
+        let origin = EnvelopeId { node, incarnation, seq: sender.seq };
+        planted!(ProposeDuplicate, {
+            self.dedup.is_new(origin);
+            return true;
+        });
+        self.dedup.is_new(origin)
+    }
+
+    /// Returns whether `request` is a duplicate delivery of an admin command. Prophet would reject the duplicate, and
+    /// that rejection could overtake the real response. Senders without a store are not tracked, since their number is
+    /// unbounded.
+    fn is_repeated_command(&mut self, sender: &EnvelopeSender, request: &ProphetRequest) -> bool {
+        planted!(ProposeCommandTwice, return false);
+        request.changes_cluster() && !sender.identity.store.is_none() && !self.is_new(sender)
+    }
+
+    fn queue_in_prophet(&self, reply_to: ReplyTo, node: NodeToken, request: ProphetRequest) {
+        let ticket = prophet::Ticket(self.prophet.issue_ticket(reply_to));
+        if !self.prophet.send(prophet::Input::Request { ticket, node, request }) {
+            let reply = Response::Prophet(ProphetReply::NotLeader(None));
+            self.prophet.respond(ticket.0, reply);
+        }
+    }
+
+    fn queue_in_store(&self, reply_to: ReplyTo, request: DataRequest) {
+        let ticket = store::Ticket(self.store.issue_ticket(reply_to));
+        let input = store::Input::Request { ticket, arrived: self.context.env.now(), request };
+        if !self.store.send(input) {
+            let refusal = if self.store.was_opened() {
+                Refusal::inbox_full()
+            } else {
+                Refusal::unavailable("the store is not registered with Prophet yet".into())
+            };
+            self.store.respond(ticket.0, Response::Data(DataReply::Refused(refusal)));
+        }
+    }
+
+    fn routes(&self) -> Response {
+        let (routes, stores) = self.context.router.routes_and_stores();
+        Response::Routes { routes, stores }
+    }
+
+    fn knows_issuer(&self, issuer: u64) -> Response {
+        Response::KnowsIssuer(self.watches.knows_issuer(TokenIssuer(issuer)))
+    }
+
+    fn wall_clock(&self) -> Response {
+        Response::WallClock(self.context.identity.get().store, self.context.env.unix_time().as_millis() as u64)
+    }
+
+    fn inventory(&self) -> Response {
+        Response::Inventory(Box::new(self.context.router.inventory(self.users.policy())))
+    }
+
+    fn on_local_call(&mut self, LocalCall { request, reply }: LocalCall) {
+        match request {
+            Request::Data(request) => self.queue_in_store(ReplyTo::Local(reply), request),
+            Request::Poll(poll) => ranges::queue_watch_poll(&self.store, ReplyTo::Local(reply), poll),
+            Request::KnowsIssuer(issuer) => drop(reply.send(self.knows_issuer(issuer))),
+            Request::KnowsPolicy(stamp) => drop(reply.send(Response::KnowsPolicy(self.users.knows_policy(stamp)))),
+            Request::Routes => drop(reply.send(self.routes())),
+            Request::Disk(request) => self.disk_requests.handle_request(ReplyTo::Local(reply), request),
+            Request::HealthReport => self.health_reporter.handle_request(ReplyTo::Local(reply)),
+            Request::Prophet(request) => self.queue_in_prophet(ReplyTo::Local(reply), self.seal.node, request),
+            Request::RelayedProphet { node, request } => self.queue_in_prophet(ReplyTo::Local(reply), node, request),
+            Request::Join(_) => unreachable!("requests to join go to the peer addresses of members"),
+            // A relayed ping can address the relaying node itself, if a host name resolves to the wrong node.
+            Request::Ping => drop(reply.send(self.context.router.ping_response())),
+            Request::Forward(_) => unreachable!("a node forwards nothing through itself"),
+            Request::Etcd(_)
+            | Request::Restore(_)
+            | Request::AcquireSharedSnapshot(_)
+            | Request::ReleaseSharedSnapshot(_) => drop(reply.send(Response::NotForwarded)),
+            Request::Inventory => drop(reply.send(self.inventory())),
+            Request::Traffic => drop(reply.send(self.health_reporter.traffic())),
+            Request::WallClock => drop(reply.send(self.wall_clock())),
+            Request::Top => drop(reply.send(self.health_reporter.top())),
+            Request::ShardLoad => drop(reply.send(self.health_reporter.shard_load())),
+            Request::Telemetry(cursor) => drop(reply.send(sampler::telemetry_page(&self.context, &cursor))),
+            Request::IsTxnActive(id) => drop(reply.send(Response::IsTxnActive(self.transactions.is_coordinating(id)))),
+            Request::ScanCursor(_) => {
+                if let Some(PeerResponse::Ready(response)) = self.service_response(&request) {
+                    drop(reply.send(response));
+                }
+            }
+            Request::LongLocks => drop(reply.send(Response::LongLocks(self.transactions.local_long_locks()))),
+            Request::ConsistentSnapshot(cut, step) => {
+                transactions::step_consistent_snapshot(&self.context, &self.store, ReplyTo::Local(reply), cut, step)
+            }
+            Request::GetDataDirVersion | Request::RecordDataDirVersion => {
+                drop(reply.send(Response::DataDirVersion(None)))
+            }
+        }
+    }
+}

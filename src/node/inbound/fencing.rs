@@ -1,0 +1,242 @@
+//! Passes every message from another node through [fencing](matrixkv_core::fencing), and holds it until the handshake with
+//! its sender completes.
+
+use std::{collections::VecDeque, sync::Arc, time::Duration};
+
+use matrixkv_base::{
+    log, planted,
+    probe::probe,
+    types::Instant,
+    wire::{Body, Request, Response, encoded_bytes},
+};
+use matrixkv_core::{
+    fencing::{Caller, CallerStatus, Disposition, FencingDecision},
+    health::IGNORED_NODE_HELP,
+};
+use matrixkv_env::{Channel, EnvelopeSender, Identity, ReplyPath};
+
+use crate::{
+    context::Context,
+    data::fencing_errors,
+    router::AddressBook,
+    watch::{IssuerRegistry, TokenIssuer},
+};
+
+/// Limits on the count, bytes and age of the messages that are held until the fencing handshake with their sender
+/// completes. A handshake takes one round trip, so older messages are treated as lost.
+const HELD_MAX: usize = 1024;
+const HELD_BYTES_MAX: usize = 4 << 20;
+const HOLD_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// A message received from another node.
+pub(super) struct InboundMessage {
+    pub channel: Channel,
+    pub sender: EnvelopeSender,
+    pub via: ReplyPath,
+    pub body: Body,
+}
+
+/// Applies the fencing decision for each incoming message: deliver it, hold it, drop it, or exit the node.
+pub(crate) struct FencingGate {
+    context: Arc<Context>,
+    /// The known issuers of watch tokens. Every incarnation that passes fencing is added, because its tokens outlive
+    /// it.
+    issuers: IssuerRegistry,
+    held: HeldMessages,
+}
+
+impl FencingGate {
+    pub fn new(context: Arc<Context>, issuers: IssuerRegistry) -> FencingGate {
+        for (node, version) in &context.address_book().versions.data_dirs {
+            issuers.record_peer(TokenIssuer::new(*node, version.incarnation));
+        }
+        FencingGate { context, issuers, held: HeldMessages::default() }
+    }
+
+    /// Returns whether the message can be delivered without further fencing checks, as nearly all can. Any other
+    /// message must go to [`Self::admit`].
+    pub(super) fn accepts_on_fast_path(&self, sender: &EnvelopeSender, body: &Body) -> bool {
+        let is_gone = is_gone(&self.context.address_book(), &sender.identity);
+        !is_gone && self.context.fencing().accepts_on_fast_path(&caller(sender), body)
+    }
+
+    /// Runs `message` through fencing. Returns the messages that may now be delivered, including earlier held ones, in
+    /// arrival order.
+    pub(super) fn admit(&mut self, message: InboundMessage) -> Vec<InboundMessage> {
+        // Restore messages bypass fencing, because volume snapshots from different times would reject each other as
+        // stale copies. These messages promise nothing, and do not advance the recorded versions of the peers' data
+        // directories.
+        if matches!(
+            message.body,
+            Body::Request { request: Request::Restore(_), .. } | Body::Response { response: Response::Restore(_), .. }
+        ) {
+            return vec![message];
+        }
+        // Drop everything else while a restore is pending, even handshakes, so that no node exits and none is admitted.
+        if self.context.status().restore().wait.is_some() {
+            return Vec::new();
+        }
+        let now = self.context.env.now();
+        let from = message.sender.identity;
+        let decision = self.step(now, &message);
+        let name = || self.context.address_book().name_of(from.store);
+        for reply in decision.replies {
+            self.context.network.reply(&message.via, reply);
+        }
+        if let Some(why) = decision.newly_ignored {
+            log::warn!("this node ignores {}; {IGNORED_NODE_HELP}", fencing_errors::describe_ignored(&name(), why));
+        }
+        let mut passing = Vec::new();
+        if decision.is_admitted {
+            passing = self.held.release(now, &from);
+            // Run each released message through fencing again, since each advances the recorded version of the sender's
+            // data directory.
+            passing.retain(|held| self.step(now, held).disposition == Disposition::Deliver);
+            if !from.store.is_none() {
+                self.issuers.record_peer(TokenIssuer::new(from.node, from.incarnation));
+            }
+        }
+        match decision.disposition {
+            Disposition::Deliver => passing.push(message),
+            Disposition::Hold => self.held.push(now, message),
+            Disposition::Drop => {}
+            Disposition::Exit(refusal) => {
+                // A full queue means that the node is already exiting.
+                let _ =
+                    self.context.fatal.try_send(fencing_errors::fenced_error(&self.context.config, refusal, &name()));
+            }
+        }
+        passing
+    }
+
+    fn step(&self, now: Instant, message: &InboundMessage) -> FencingDecision {
+        let own = self.context.identity.get();
+        let standing = caller_status(&self.context.address_book(), &own, &message.sender.identity);
+        self.context.fencing().step(now, &caller(&message.sender), &standing, &message.body)
+    }
+}
+
+#[inline]
+fn caller(sender: &EnvelopeSender) -> Caller {
+    let Identity { node, store, incarnation, .. } = sender.identity;
+    Caller { node, store, incarnation, durable_batches: sender.durable_batch }
+}
+
+fn caller_status(book: &AddressBook, own: &Identity, from: &Identity) -> CallerStatus {
+    let has_address = book.stores.get(&from.store).is_some_and(|store| store.node == from.node);
+    let is_member = book.members.iter().any(|member| member.node == from.node);
+    // A data directory that was copied before it registered knows no peers and has no keys to lose, so it treats every
+    // sender as known.
+    let is_named = is_member || has_address && !book.unconfirmed.contains(&from.store) || own.store.is_none();
+    // A sender without a cluster id could belong to any cluster.
+    let is_known = is_named && !from.cluster.is_none();
+    CallerStatus { is_gone: is_gone(book, from), is_known }
+}
+
+fn is_gone(book: &AddressBook, from: &Identity) -> bool {
+    planted!(ListenToGivenUp, return false);
+    match book.stores.get(&from.store) {
+        Some(store) => store.node == from.node && store.state.is_gone(),
+        // Look the sender up by its node token, because a data directory that was copied before it registered has no
+        // store id.
+        None => book.is_gone(from.node),
+    }
+}
+
+struct HeldMessage {
+    message: InboundMessage,
+    bytes: usize,
+    arrived_at: Instant,
+}
+
+/// The messages whose senders have not completed the fencing handshake yet, in arrival order.
+#[derive(Default)]
+struct HeldMessages {
+    queue: VecDeque<HeldMessage>,
+    bytes: usize,
+}
+
+impl HeldMessages {
+    fn push(&mut self, now: Instant, message: InboundMessage) {
+        probe!(Fencing, "a message waits for the admission of its sender");
+        let bytes = encoded_bytes(&message.body);
+        self.bytes += bytes;
+        self.queue.push_back(HeldMessage { message, bytes, arrived_at: now });
+        // Evict the oldest messages silently. A rejection would tell the sender that its request had no effect, but a
+        // duplicate of that request may still be delivered.
+        while self.queue.len() > HELD_MAX || self.bytes > HELD_BYTES_MAX {
+            self.bytes -= self.queue.pop_front().expect("it is over a limit").bytes;
+        }
+    }
+
+    /// Removes and returns the held messages from the `admitted` incarnation. Also drops expired messages from any
+    /// sender.
+    fn release(&mut self, now: Instant, admitted: &Identity) -> Vec<InboundMessage> {
+        let mut released = Vec::new();
+        for held in std::mem::take(&mut self.queue) {
+            let from = held.message.sender.identity;
+            let is_fresh = now.since(held.arrived_at) <= HOLD_TIMEOUT;
+            if is_fresh && (from.node, from.incarnation) != (admitted.node, admitted.incarnation) {
+                self.queue.push_back(held);
+                continue;
+            }
+            self.bytes -= held.bytes;
+            if is_fresh {
+                released.push(held.message);
+            }
+        }
+        released
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use matrixkv_base::{
+        types::{ClusterId, Incarnation, NodeToken, StoreId},
+        wire::StoreInfo,
+    };
+
+    use super::*;
+
+    fn identity(id: u64) -> Identity {
+        Identity { cluster: ClusterId(1), node: NodeToken(id), store: StoreId(id), incarnation: Incarnation(1) }
+    }
+
+    #[test]
+    fn held_messages_are_limited() {
+        let sender = EnvelopeSender { identity: identity(2), seq: 1, durable_batch: 0 };
+        for (waited, released) in [(HOLD_TIMEOUT, HELD_MAX), (HOLD_TIMEOUT * 2, 0)] {
+            let mut held = HeldMessages::default();
+            for _ in 0..2 * HELD_MAX {
+                let message = InboundMessage {
+                    channel: Channel::Raft,
+                    sender,
+                    via: ReplyPath::Accepted(1),
+                    body: Body::RequestAddresses,
+                };
+                held.push(Instant::default(), message);
+            }
+            assert!(held.release(Instant::default(), &identity(3)).is_empty());
+            assert_eq!(held.release(Instant::default() + waited, &identity(2)).len(), released);
+            assert_eq!(held.bytes, 0);
+        }
+    }
+
+    #[test]
+    fn self_introduced_store_does_not_count_as_known() {
+        let is_known = |book: &AddressBook, from| caller_status(book, &identity(1), &from).is_known;
+        let store = StoreInfo { id: StoreId(2), node: NodeToken(2), ..StoreInfo::default() };
+        let mut book = AddressBook::default();
+        book.update_from_peer(vec![store.clone()]);
+        assert!(!is_known(&book, identity(2)));
+        assert!(!is_known(&book.persistent_part(), identity(2)), "nor after a restart");
+
+        book.update_from_prophet(vec![store.clone()], Vec::new());
+        assert!(is_known(&book, identity(2)));
+        assert!(!is_known(&book, Identity { cluster: ClusterId::NONE, ..identity(2) }));
+
+        // A copy of the cluster assigns the same store ids to different data directories.
+        book.update_from_peer(vec![StoreInfo { node: NodeToken(3), incarnation: Incarnation(9), ..store }]);
+        assert!(!is_known(&book, Identity { node: NodeToken(3), ..identity(2) }));
+    }
+}

@@ -1,0 +1,41 @@
+//! Closes the inter-node ports of a single node that has users, but neither TLS nor a trusted network.
+//!
+//! Prophet admits no second node to such a cluster. But nothing authenticates a hello, so any program could claim to be
+//! a store of the cluster, or this very node, and then read keys without a token. A *sealed* node therefore accepts
+//! only requests to join or register, which Prophet rejects with advice on what to configure. It calls its own Prophet
+//! locally instead of over the network.
+
+use std::sync::{Arc, Mutex};
+
+use matrixkv_base::{mutex::lock, types::NodeToken};
+use tokio::sync::watch;
+
+use crate::{
+    access::AccessControl,
+    router::{AddressBook, DiscoveredMembers},
+};
+
+/// The state that decides whether the node is sealed.
+#[derive(Clone)]
+pub(crate) struct Seal {
+    pub trusts_peers: bool,
+    pub node: NodeToken,
+    pub access: Arc<AccessControl>,
+    pub address_book: Arc<Mutex<AddressBook>>,
+    /// Prophet's members according to this node's replica, which may be ahead of the address book.
+    pub discovered: watch::Receiver<DiscoveredMembers>,
+}
+
+impl Seal {
+    /// Returns whether the node is currently sealed: it has users, does not trust its peers, and is the only node in
+    /// its cluster.
+    pub fn is_sealed(&self) -> bool {
+        if self.trusts_peers || !self.access.has_users() {
+            return false;
+        }
+        let book = lock(&self.address_book);
+        !book.members.is_empty()
+            && book.stores.values().all(|store| store.node == self.node || store.state.is_gone())
+            && book.members.iter().chain(&self.discovered.borrow().members).all(|member| member.node == self.node)
+    }
+}

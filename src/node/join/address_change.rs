@@ -1,0 +1,397 @@
+//! Keeps a copy of a cluster from contacting its original. A data directory that starts at new addresses may be a copy,
+//! in which case the addresses that it remembers lead to the original's nodes. Those nodes cannot tell the copy from
+//! the real node. So a node that has moved does not dial them, and they never learn its addresses.
+//!
+//! The node's configured peers (`peers`, `join` or `external-etcd`) specify which cluster it is meant for:
+//! - if they include a member at an address that the data directory knows, only this node has moved, and it dials all
+//!   nodes;
+//! - if they include none, the whole cluster has moved or was copied, and the two cases look the same. The node keeps
+//!   an allow-list of its configured peers and the addresses at which nodes have been seen since the move;
+//! - the first member's configuration may list no peers at all. That node has moved alone if its [`DataDirFingerprint`]
+//!   proves that the data directory is not a copy. An old address that does not respond proves nothing, because the
+//!   original may start at any time.
+//!
+//! The allow-list is persisted, because Prophet keeps reporting the old addresses of nodes that were not copied. For
+//! the same reason, a new node inherits the restriction from the member that admits it. The list is dropped once it
+//! contains all addresses that the node knows.
+//!
+//! Invariant: a node with an allow-list neither dials any other address nor refers a peer to one (test
+//! `no_node_of_a_drill_calls_one_that_was_not_copied`).
+
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
+
+use futures_util::future::join_all;
+use matrixkv_base::{
+    config::{Config, host_port},
+    log, planted,
+    types::NodeToken,
+    wire::{Body, JoinReply, MemberInfo, ProphetReply, Request, Response, StoreInfo, decode, encode},
+};
+use matrixkv_core::{
+    engine::{Batch, EngineError, Table},
+    prophet::{Prophet, ProphetConfig},
+};
+use matrixkv_env::{AllowList, Identity, ReplyPath};
+use serde::{Deserialize, Serialize};
+use tokio::sync::watch;
+
+use crate::{
+    NodeError,
+    context::Context,
+    data::{
+        address_book::{saved_addresses, store_addresses},
+        data_dir::{Membership, SharedDataDir, put_meta},
+    },
+    router::{AddressBook, DiscoveredMembers, fetch_bootstrap_status, fetch_members},
+};
+
+const ALLOW_LIST_ROW: &[u8] = b"allow-list";
+const FINGERPRINT_ROW: &[u8] = b"fingerprint";
+
+/// The interval at which a node with an allow-list looks for its peers.
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// The timeout for a request to a member's client URL.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(4);
+/// The time for which the allow-list is kept after it covers all known nodes, so that Prophet's members can persist the
+/// new addresses.
+const KEEP_COMPLETE_FOR: Duration = Duration::from_secs(60);
+/// The time after which a node logs the stores that its allow-list excludes. The warning repeats every
+/// [`WARNING_INTERVAL`].
+const WARN_AFTER: Duration = Duration::from_secs(30);
+const WARNING_INTERVAL: Duration = Duration::from_secs(600);
+/// The placeholder for the addresses of a member that has not been seen since the move.
+const NO_ADDRESS: &str = "0.0.0.0:0";
+
+/// The persisted form of the allow-list, which holds the only addresses that a node may dial after it has moved.
+#[derive(Serialize, Deserialize)]
+struct SavedAllowList {
+    /// The node's own raft and client addresses at the time that the list was saved.
+    own: [String; 2],
+    allowed: BTreeSet<String>,
+}
+
+/// Detects whether the node runs on the same data directory as in its last run, rather than on a copy. See
+/// `Disk::fingerprint`.
+pub(crate) struct DataDirFingerprint {
+    saved: Option<u64>,
+    current: Option<u64>,
+}
+
+impl DataDirFingerprint {
+    pub fn new(context: &Context) -> Result<DataDirFingerprint, EngineError> {
+        let saved = context.engine.view().get(Table::Meta, FINGERPRINT_ROW)?.map(|row| decode(&row)).transpose()?;
+        Ok(DataDirFingerprint { saved, current: context.env.disk().fingerprint(&context.config.dir_data) })
+    }
+
+    fn is_unchanged(&self) -> bool {
+        self.current.is_some() && self.current == self.saved
+    }
+
+    /// Persists the current fingerprint if it differs from the saved one.
+    pub async fn save(&mut self, context: &Context) -> Result<(), EngineError> {
+        let Some(present) = self.current else { return Ok(()) };
+        if !self.is_unchanged() {
+            put_meta(&context.env, &context.engine, FINGERPRINT_ROW, encode(&present)).await?;
+            self.saved = Some(present);
+        }
+        Ok(())
+    }
+}
+
+/// A start at new addresses, for which it is not yet known whether only this node has moved.
+pub(crate) struct PendingMove {
+    /// The allow-list that the node had at its old addresses, if any.
+    previous_allow_list: Option<BTreeSet<String>>,
+}
+
+/// Sets up the allow-list if the node has moved, at this start or an earlier one. Returns a [`PendingMove`] to decide
+/// if the move is new. Must run before any task dials another node.
+pub(crate) async fn restrict_if_moved(
+    context: &Context,
+    folder: &SharedDataDir,
+) -> Result<Option<PendingMove>, EngineError> {
+    planted!(TalkToCopies, return Ok(None));
+    let row: Option<SavedAllowList> =
+        context.engine.view().get(Table::Meta, ALLOW_LIST_ROW)?.map(|row| decode(&row)).transpose()?;
+    let (old, previous_allow_list) = row.map(|row| (row.own, row.allowed)).unzip();
+    let old = old.or_else(|| saved_addresses(&context.address_book(), context.identity.get()));
+    // Count it as a move only if both addresses changed. A copy that shared an address with its original could not run
+    // alongside it.
+    let has_moved = match old {
+        Some(old) => old.iter().zip(own_addresses(&context.config)).all(|(old, new)| *old != new),
+        None => has_member_moved(context, folder).await?,
+    };
+    if !has_moved {
+        set_allow_list(context, previous_allow_list);
+        return Ok(None);
+    }
+    set_allow_list(context, Some(BTreeSet::new()));
+    Ok(Some(PendingMove { previous_allow_list }))
+}
+
+/// Returns whether this node's addresses as a Prophet member have changed. This check is needed because a member
+/// persists the other members' addresses before its store has registered.
+async fn has_member_moved(context: &Context, folder: &SharedDataDir) -> Result<bool, EngineError> {
+    let (config, node) = (&context.config, context.identity.get().node);
+    Ok(known_members(context, folder).await?.iter().any(|member| {
+        member.node == node
+            && member.peer_address != config.peer_address()
+            && member.rpc_address != config.prophet.rpc_advertise_addr
+    }))
+}
+
+/// Sets the allow-list, or lifts the restriction for `None`. The addresses in the node's configuration are always
+/// allowed.
+fn set_allow_list(context: &Context, list: Option<BTreeSet<String>>) {
+    let (config, allowed) = (&context.config, context.network.allowed());
+    allowed.set(list);
+    allowed.add(own_addresses(config).into_iter().chain(configured_peers(config)));
+    if config.prophet.prophet_node {
+        allowed.add([config.peer_address(), config.client_url_address(), config.prophet.rpc_advertise_addr.clone()]);
+    }
+}
+
+fn own_addresses(config: &Config) -> [String; 2] {
+    [config.addr_advertise_raft.clone(), config.addr_advertise_client.clone()]
+}
+
+/// Returns the configured addresses of Prophet's members: their peer addresses on a member, and those of their client
+/// URLs on any other node.
+fn configured_peers(config: &Config) -> Vec<String> {
+    if config.prophet.prophet_node { config.join_addresses() } else { config.external_addresses() }
+}
+
+pub(super) fn member_addresses(member: &MemberInfo) -> impl Iterator<Item = String> + use<> {
+    [member.peer_address.clone(), member.rpc_address.clone()].into_iter().chain(host_port(&member.client_url).ok())
+}
+
+fn is_member_allowed(allowed: &AllowList, member: &MemberInfo) -> bool {
+    member_addresses(member).all(|address| allowed.allows(&address))
+}
+
+impl PendingMove {
+    /// Decides which nodes this one may dial. Neither the store nor the Prophet member may start before this returns.
+    pub async fn decide(self, context: &Context, folder: &SharedDataDir) -> Result<(), NodeError> {
+        let (config, node) = (&context.config, context.identity.get().node);
+        let (own, others): (Vec<_>, Vec<_>) =
+            known_members(context, folder).await?.into_iter().partition(|member| member.node == node);
+        let peers = configured_peers(config);
+        let is_alone = if others.iter().flat_map(member_addresses).any(|address| peers.contains(&address)) {
+            if let Some(own) = own.first()
+                && node_at(context, own).await == Some(node)
+            {
+                return Err(original_running_error(config, own));
+            }
+            true
+        } else if peers.is_empty() && config.peers.is_empty() && !others.is_empty() {
+            let is_original = DataDirFingerprint::new(context)?.is_unchanged();
+            if !is_original {
+                log::warn!(
+                    "this node has new addresses and no `join`, and its data folder may be a copy: it waits until a member \
+                     calls. If it has moved alone, name a running member in `join`, see docs/reference/copies.md"
+                );
+            }
+            is_original
+        } else {
+            false
+        };
+        if is_alone {
+            set_allow_list(context, self.previous_allow_list);
+        } else {
+            log::info!(?peers, "this node has moved, or is a copy: it calls no node at an address from before");
+        }
+        Ok(save_allow_list(context).await?)
+    }
+}
+
+/// Returns Prophet's members with the addresses that the data directory records. Prefers the local replica of Prophet,
+/// because the address book lags behind by a few seconds.
+async fn known_members(context: &Context, folder: &SharedDataDir) -> Result<Vec<MemberInfo>, EngineError> {
+    let folder = folder.lock().await;
+    if let (Membership::Member(_), Some(engine)) = (folder.record.membership, &folder.prophet) {
+        let (env, config) = (&context.env, ProphetConfig::new(&context.config));
+        let prophet = Prophet::open(env.now(), folder.record.incarnation, config, env.rng(), &engine.view())?;
+        let members = prophet.status().members;
+        if !members.is_empty() {
+            return Ok(members);
+        }
+    }
+    Ok(folder.address_book.members.clone())
+}
+
+/// Returns the token of the node of this cluster that runs at the member's old client URL, if any. The query uses HTTP,
+/// because a connection between nodes would make that node remember this incarnation, although this node may be a copy.
+async fn node_at(context: &Context, member: &MemberInfo) -> Option<NodeToken> {
+    let standing = fetch_bootstrap_status(&context.env, &member.client_url, RESPONSE_TIMEOUT).await.ok()?;
+    let own = context.identity.get();
+    // The old address may be an alias of this very process.
+    let is_this_process = (standing.node, standing.incarnation) == (own.node.0, own.incarnation.0);
+    (standing.cluster_id == own.cluster.0 && !is_this_process).then_some(NodeToken(standing.node))
+}
+
+fn original_running_error(config: &Config, original: &MemberInfo) -> NodeError {
+    NodeError::Identity(format!(
+        "dir-data = {:?} is an old copy: its original runs at {}, and `peers` or `join` name members of the original's \
+         cluster. For a drill, list only the addresses of the copies there, see docs/disasters.md",
+        config.dir_data.display().to_string(),
+        original.client_url
+    ))
+}
+
+/// Adds to the allow-list the addresses at which, according to this message, a node has run since this node moved. The
+/// message can be trusted, because the nodes of an original cluster never learn the new addresses of a copy.
+pub(crate) fn allow_from_message(allowed: &AllowList, sender: &Identity, via: &ReplyPath, body: &Body) {
+    match body {
+        Body::MemberRaft { from: Some(from), .. } | Body::MemberAnnouncement { from, .. } if allowed.is_set() => {
+            allowed.add(member_addresses(from));
+        }
+        // Allow a joining member now: without data it sends no addresses, and the leader must dial it first.
+        Body::Request { request: Request::Join(join), .. } => allowed.add(member_addresses(&join.member)),
+        // Check the incarnation, because a store sends the addresses of its previous one until Prophet has responded to
+        // its heartbeat.
+        Body::Addresses(store) if store.incarnation == sender.incarnation => allowed.add(store_addresses(store)),
+        Body::Response { response, .. } if matches!(via, ReplyPath::Dialled { .. }) => {
+            let stores = match response {
+                Response::Prophet(ProphetReply::Store(orders) | ProphetReply::StoreWithServedKeys(orders, _)) => {
+                    &orders.stores
+                }
+                Response::Prophet(ProphetReply::Cluster { stores, .. }) | Response::Routes { stores, .. } => stores,
+                Response::Prophet(ProphetReply::NotLeader(leader)) | Response::Join(JoinReply::NotLeader(leader)) => {
+                    return allowed.add(leader.clone());
+                }
+                _ => return,
+            };
+            // Heartbeat times are never persisted, so a store that has one has been seen since this node moved to its
+            // new addresses.
+            allowed.add(stores.iter().filter(|store| store.heartbeat_age_ms.is_some()).flat_map(store_addresses));
+        }
+        _ => {}
+    }
+}
+
+/// Removes disallowed addresses from the member list that this node serves at its client URL. A new node has no
+/// allow-list yet, and dials every address that it finds there.
+pub(crate) fn without_old_addresses(context: &Context, mut discovery: DiscoveredMembers) -> DiscoveredMembers {
+    let (config, allowed) = (&context.config, context.network.allowed());
+    for member in discovery.members.iter_mut().filter(|member| !is_member_allowed(allowed, member)) {
+        // Substitute this member's own new addresses. Without a quorum they never reach the metadata, but a recovery
+        // must be able to contact the member.
+        [member.peer_address, member.client_url, member.rpc_address] = if member.node == context.identity.get().node {
+            let url = config.prophet.embed_etcd.advertise_client_urls.clone();
+            [config.peer_address(), url, config.prophet.rpc_advertise_addr.clone()]
+        } else {
+            [NO_ADDRESS.into(), format!("http://{NO_ADDRESS}"), NO_ADDRESS.into()]
+        };
+    }
+    discovery
+}
+
+/// Tells a joining or registering node to keep an allow-list too, if this node has one. Must be called before sending
+/// the response, from which that node learns addresses.
+pub(crate) fn propagate_allow_list(context: &Context, via: &ReplyPath) {
+    if context.network.allowed().is_set() {
+        context.network.reply(via, Body::RequestAddresses);
+    }
+}
+
+/// Starts an allow-list on this node when a member has asked for one with [`propagate_allow_list`].
+pub(crate) fn inherit_allow_list(
+    context: &Arc<Context>,
+    via: &ReplyPath,
+    discovered: watch::Receiver<DiscoveredMembers>,
+) {
+    let ReplyPath::Dialled { address, .. } = via else { return };
+    if !context.network.allowed().is_set() {
+        set_allow_list(context, Some(BTreeSet::from([address.clone()])));
+        context.spawn("keep the allow-list", maintain_allow_list(context.clone(), discovered));
+    }
+}
+
+/// Persists the allow-list, if there is one.
+pub(crate) async fn save_allow_list(context: &Context) -> Result<(), EngineError> {
+    let _turn = context.saved_address_book.write_lock.lock().await;
+    let Some(allowed) = context.network.allowed().get() else { return Ok(()) };
+    put_meta(
+        &context.env,
+        &context.engine,
+        ALLOW_LIST_ROW,
+        encode(&SavedAllowList { own: own_addresses(&context.config), allowed }),
+    )
+    .await
+}
+
+/// Extends and persists the allow-list until it is complete, and then drops it. `discovered` has the members according
+/// to this node's replica of Prophet.
+pub(crate) async fn maintain_allow_list(
+    context: Arc<Context>,
+    discovered: watch::Receiver<DiscoveredMembers>,
+) -> Result<(), NodeError> {
+    let (env, allowed) = (&context.env, context.network.allowed());
+    let (mut saved, mut complete_since, mut warn_at) = (None, env.now(), env.now() + WARN_AFTER);
+    while let Some(list) = allowed.get() {
+        if saved.as_ref() != Some(&list) {
+            save_allow_list(&context).await?;
+            saved = Some(list);
+        }
+        let address_book = context.address_book().persistent_part();
+        let mut members = discovered.borrow().members.clone();
+        members.extend(address_book.members.iter().cloned());
+        if members.is_empty() || !members.iter().all(|member| is_member_allowed(allowed, member)) {
+            discover_members(&context, &address_book).await;
+            complete_since = env.now();
+        }
+        // Removed stores count too, because a node that has lost its routes queries them.
+        let is_missing = |store: &&StoreInfo| !store_addresses(store).iter().all(|address| allowed.allows(address));
+        let missing: Vec<_> = address_book.stores.values().filter(is_missing).collect();
+        if address_book.stores.is_empty() || !missing.is_empty() {
+            complete_since = env.now();
+        }
+        if env.now().since(complete_since) >= KEEP_COMPLETE_FOR {
+            return Ok(remove_allow_list(&context).await?);
+        }
+        let stores: Vec<_> =
+            missing.iter().filter(|store| !store.state.is_gone()).map(|store| store.full_name()).collect();
+        if !stores.is_empty() && env.now() >= warn_at {
+            log::warn!(
+                ?stores,
+                "these stores have not been heard since the move, and are not called at their old addresses, where the \
+                 originals of a copy would run. If this node is no copy, name a running member at its present address \
+                 in `peers`, `join` or `external-etcd`, see docs/reference/copies.md"
+            );
+            warn_at = env.now() + WARNING_INTERVAL;
+        }
+        env.sleep(POLL_INTERVAL).await;
+    }
+    Ok(())
+}
+
+/// Fetches the member lists from the allowed client URLs, and allows the members in them. Otherwise two followers would
+/// never learn each other's addresses.
+async fn discover_members(context: &Context, address_book: &AddressBook) {
+    let allowed = context.network.allowed();
+    let known = address_book.members.iter().map(|member| &member.client_url);
+    let mut urls: BTreeSet<_> = known.chain(&context.config.prophet.external_etcd).collect();
+    urls.retain(|url| host_port(url).is_ok_and(|address| allowed.allows(&address)));
+    let answers = urls.into_iter().map(async |url| {
+        let Ok(found) = fetch_members(&context.env, url, RESPONSE_TIMEOUT).await else { return };
+        let cluster = context.identity.get().cluster;
+        if cluster.is_none() || found.cluster == cluster {
+            allowed.add(found.members.iter().flat_map(member_addresses).filter(|address| address != NO_ADDRESS));
+        }
+    });
+    join_all(answers).await;
+}
+
+/// Deletes the allow-list, and lifts the restriction on dialling.
+async fn remove_allow_list(context: &Context) -> Result<(), EngineError> {
+    // Persist the address book first, because a start without an allow-list relies on it.
+    context.save_address_book().await?;
+    let _turn = context.saved_address_book.write_lock.lock().await;
+    let mut batch = Batch::new(context.engine.view());
+    batch.delete(Table::Meta, ALLOW_LIST_ROW.to_vec());
+    let engine = context.engine.clone();
+    context.env.offload(move || engine.commit(batch)).await?;
+    context.network.allowed().set(None);
+    log::info!("all nodes have been heard at their new addresses: the move is complete");
+    Ok(())
+}

@@ -1,0 +1,106 @@
+//! Holds back writes while a new cluster forms. A cluster starts with a single replica of everything. So a node with
+//! `peers` and a new data directory rejects writes until the shards and Prophet are replicated, and no acknowledged
+//! write depends on one disk. A node whose role is configured without `peers` does not know how many nodes there will
+//! be. It serves no keys until the shards have `max-replicas` voters.
+//!
+//! This applies only once. A cluster that later lacks replicas accepts writes as usual, even through a new node, which
+//! learns from a peer that the cluster has already formed. A metadata row records the wait across restarts.
+
+use std::{sync::Arc, time::Duration};
+
+use futures_util::future::join_all;
+use matrixkv_base::{log, planted, probe::probe, types::KeyRange};
+use matrixkv_core::health::REDUNDANT_VOTERS_MIN;
+
+use super::peer_list::{self, RESPONSE_TIMEOUT_MIN};
+use crate::{
+    NodeError,
+    context::Context,
+    data::data_dir::end_forming,
+    router::{ClusterStatus, fetch_bootstrap_status},
+};
+
+/// The delay between two checks of the cluster's replication.
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+
+/// The reason for rejecting writes that a node gives until it has joined its cluster.
+pub(crate) const NOT_JOINED_REASON: &str = "this node has not joined it yet";
+
+/// Waits until the cluster is replicated or a peer reports that it once was, and then starts accepting writes.
+pub(crate) async fn wait_until_formed(context: Arc<Context>) -> Result<(), NodeError> {
+    // Run both checks concurrently, because an unreachable peer makes a poll slow and must not delay the check of the
+    // cluster.
+    tokio::select! {
+        biased;
+        () = wait_until_replicated(&context) => {}
+        () = wait_for_serving_peer(&context) => probe!(Bootstrap, "a new node hears from a peer that its cluster takes writes"),
+    }
+    end_forming(&context.env, &context.engine).await?;
+    context.status().accept_writes();
+    log::info!("the cluster is replicated, and this node takes writes");
+    Ok(())
+}
+
+async fn wait_until_replicated(context: &Context) {
+    loop {
+        if let Some(settings) = context.router.known_settings().filter(|_| !context.router.store().is_none()) {
+            let status = context.router.status().await;
+            let Some(lack) = replication_shortfall(&status, context.config.peers.len(), settings.max_replicas) else {
+                return;
+            };
+            planted!(WriteUnreplicated, return);
+            context.status().refuse_writes(&lack);
+        }
+        context.env.sleep(POLL_INTERVAL).await;
+    }
+}
+
+async fn wait_for_serving_peer(context: &Context) {
+    let mut rounds = peer_list::PeerPoller::new();
+    loop {
+        context.env.sleep(POLL_INTERVAL).await;
+        let cluster = context.router.cluster();
+        if cluster.is_none() {
+            continue;
+        }
+        if context.config.waits_for_replicas {
+            let members = context.router.status().await.members;
+            let asked = members
+                .iter()
+                .map(|member| fetch_bootstrap_status(&context.env, &member.client_url, RESPONSE_TIMEOUT_MIN));
+            if join_all(asked).await.iter().flatten().any(|member| member.serves && member.cluster_id == cluster.0) {
+                return;
+            }
+            continue;
+        }
+        let answers = rounds.poll(context).await;
+        if answers.iter().flatten().any(|peer| peer.takes_writes && peer.cluster_id == cluster.0) {
+            return;
+        }
+    }
+}
+
+/// Returns the first reason why a cluster with this number of `peers` is not fully replicated, or `None` if it is.
+/// `peers` is zero on a node without a peer list.
+fn replication_shortfall(status: &ClusterStatus, peers: usize, max_replicas: usize) -> Option<String> {
+    if !status.is_fresh {
+        return Some("Prophet does not answer".into());
+    }
+    let (members, wanted) =
+        (status.members.iter().filter(|member| member.voter).count(), peers.min(REDUNDANT_VOTERS_MIN));
+    if members < wanted {
+        return Some(format!("Prophet has {members} of {wanted} members"));
+    }
+    let wanted = if peers == 0 { max_replicas } else { peers.min(max_replicas) };
+    if let Some(route) = status.routes.iter().find(|route| route.shard.voters().count() < wanted) {
+        let voters = route.shard.voters().count();
+        let remedy = format!("; start more nodes, or run `matrixkv ctl config set max-replicas {voters}`");
+        return Some(format!(
+            "{} has {voters} of {wanted} replicas{}",
+            route.shard.id,
+            if peers == 0 { &remedy } else { "" }
+        ));
+    }
+    let ranges = status.routes.iter().map(|route| route.shard.range.clone()).collect();
+    (!KeyRange::all().subtract(ranges).is_empty()).then(|| "some keys have no shard yet".into())
+}

@@ -1,0 +1,192 @@
+//! Bootstrapping with the `peers` key: asks the listed members whether they have a cluster, and decides who founds one.
+//!
+//! Invariant: at most one of the nodes that share a list founds a cluster. It is the first host in the list, and only
+//! after every other host has responded that it has the same list and no cluster. A missing response never counts,
+//! because an unreachable peer may hold all the data (test
+//! `only_the_first_peer_founds_and_only_after_all_have_answered`, check R).
+
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use matrixkv_base::{config::Config, planted};
+
+use crate::{
+    context::Context,
+    router::{BootstrapStatus, fetch_bootstrap_status},
+};
+
+/// The initial and the maximum timeout for a peer's response. It covers a DNS lookup and a handshake with a distant
+/// node.
+pub(super) const RESPONSE_TIMEOUT_MIN: Duration = Duration::from_secs(4);
+const RESPONSE_TIMEOUT_MAX: Duration = Duration::from_secs(32);
+
+/// A peer's response, or the reason why it did not respond.
+pub(super) type PeerPollResult = Result<BootstrapStatus, String>;
+
+/// The next step for a Prophet node with an empty data directory.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum BootstrapDecision {
+    Join,
+    FoundCluster,
+    /// The node must wait, for the given reason.
+    Wait(String),
+}
+
+/// Returns whether `peers` lists any host other than this node's. A list without one cannot reveal an existing cluster,
+/// so it is treated as no list.
+pub(crate) fn has_other_peers(config: &Config) -> bool {
+    config.peers.iter().any(|peer| Some(peer) != config.host.as_ref())
+}
+
+/// Returns the bootstrap status that this node reports to its peers. `had_cluster` says whether it has quarantined
+/// files, which show that it once belonged to a cluster.
+pub(crate) fn own_bootstrap_status(context: &Context, had_cluster: bool) -> BootstrapStatus {
+    let Config { host, peers, .. } = &context.config;
+    let identity = context.identity.get();
+    BootstrapStatus {
+        host: host.clone().unwrap_or_default(),
+        peers: peers.clone(),
+        cluster_id: identity.cluster.0,
+        had_cluster,
+        takes_writes: !peers.is_empty() && context.status().why_writes_refused().is_none(),
+        serves: context.status().why_writes_refused().is_none(),
+        node: identity.node.0,
+        incarnation: identity.incarnation.0,
+    }
+}
+
+/// Returns a hint to append to the message of a node that finds no Prophet member, if the node's host is not in
+/// `peers`. With misspelled hosts, every node could take itself for a plain store.
+pub(crate) fn not_a_member_hint(config: &Config) -> Option<String> {
+    let host = config.host.as_ref().filter(|_| !config.peers.is_empty() && !config.prophet.prophet_node)?;
+    Some(format!(
+        "; it is a store only, since its host {host} is not among the peers {}. A member's host must be spelled as there",
+        config.peers.join(",")
+    ))
+}
+
+/// Polls the peers for their bootstrap status. The timeout grows between polls, so that a slow peer does not count as
+/// unreachable forever.
+pub(super) struct PeerPoller {
+    timeout: Duration,
+}
+
+impl PeerPoller {
+    pub fn new() -> PeerPoller {
+        PeerPoller { timeout: RESPONSE_TIMEOUT_MIN }
+    }
+
+    /// Queries all other peers concurrently.
+    pub async fn poll(&mut self, context: &Context) -> Vec<PeerPollResult> {
+        let (began, timeout) = (context.env.now(), self.timeout);
+        let answers = context.config.prophet.external_etcd.iter().map(async |url| {
+            let answer = fetch_bootstrap_status(&context.env, url, timeout).await;
+            answer.map_err(|why| format!("{url} does not answer ({why})"))
+        });
+        let answers = join_all(answers).await;
+        self.adapt_timeout(context.env.now().since(began), &answers);
+        answers
+    }
+
+    fn adapt_timeout(&mut self, took: Duration, answers: &[PeerPollResult]) {
+        if answers.iter().flatten().any(has_cluster) {
+            // Reset the timeout. One peer with a cluster is enough to join, and a dead peer must not delay that.
+            self.timeout = RESPONSE_TIMEOUT_MIN;
+        } else if took >= self.timeout {
+            self.timeout = RESPONSE_TIMEOUT_MAX.min(self.timeout * 2);
+        }
+    }
+}
+
+fn has_cluster(peer: &BootstrapStatus) -> bool {
+    peer.cluster_id != 0
+}
+
+/// Decides whether the member `host` of `peers` joins a cluster, founds one or waits, given the other peers' `answers`.
+pub(super) fn decide(host: &str, peers: &[String], answers: &[PeerPollResult]) -> BootstrapDecision {
+    if answers.iter().flatten().any(has_cluster) {
+        return BootstrapDecision::Join;
+    }
+    let wait = |why: String| {
+        BootstrapDecision::Wait(format!("a cluster is founded once all peers say that they have none; {why}"))
+    };
+    planted!(
+        FoundOnSilence,
+        return if peers[0] == host { BootstrapDecision::FoundCluster } else { BootstrapDecision::Join }
+    );
+    let silent: Vec<_> = answers.iter().filter_map(|answer| answer.clone().err()).collect();
+    if !silent.is_empty() {
+        return wait(silent.join(", and "));
+    }
+    let standings: Vec<_> = answers.iter().flatten().collect();
+    if let Some(peer) = standings.iter().find(|peer| peer.peers != peers) {
+        return wait(format!("{:?} has the peers {:?}, and this node has {peers:?}", peer.host, peer.peers));
+    }
+    if let Some(peer) = standings.iter().find(|peer| peer.had_cluster) {
+        return wait(format!("{} has set the damaged files of one aside, see docs/disasters.md", peer.host));
+    }
+    // Check that every host has responded itself, because a stale DNS name may resolve to another peer or to this node.
+    let is_unheard = |peer: &&String| *peer != host && standings.iter().all(|standing| standing.host != **peer);
+    if let Some(peer) = peers.iter().find(is_unheard) {
+        return wait(format!("another node answers at the address of {peer}"));
+    }
+    if peers[0] == host {
+        BootstrapDecision::FoundCluster
+    } else {
+        BootstrapDecision::Wait(format!("{} is about to found the cluster", peers[0]))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::assert_matches;
+
+    use super::*;
+
+    fn peers() -> Vec<String> {
+        ["a", "b", "c"].map(String::from).to_vec()
+    }
+
+    fn empty(host: &str) -> BootstrapStatus {
+        BootstrapStatus {
+            host: host.into(),
+            peers: peers(),
+            cluster_id: 0,
+            had_cluster: false,
+            takes_writes: false,
+            serves: false,
+            node: 0,
+            incarnation: 0,
+        }
+    }
+
+    #[test]
+    fn the_timeout_grows_while_peers_miss_it_and_none_has_a_cluster() {
+        let (mut rounds, silent) = (PeerPoller::new(), || Err("no answer in time".into()));
+        rounds.adapt_timeout(Duration::from_millis(1), &[Err("connection refused".into())]);
+        assert_eq!(rounds.timeout, RESPONSE_TIMEOUT_MIN);
+        for seconds in [8, 16, 32, 32] {
+            rounds.adapt_timeout(rounds.timeout, &[silent()]);
+            assert_eq!(rounds.timeout.as_secs(), seconds);
+        }
+        rounds.adapt_timeout(rounds.timeout, &[silent(), Ok(BootstrapStatus { cluster_id: 7, ..empty("c") })]);
+        assert_eq!(rounds.timeout, RESPONSE_TIMEOUT_MIN);
+    }
+
+    #[test]
+    fn only_the_first_peer_founds_and_only_after_all_have_answered() {
+        let peers = peers();
+        let of_first = |last: PeerPollResult| decide("a", &peers, &[Ok(empty("b")), last]);
+        assert_eq!(of_first(Ok(empty("c"))), BootstrapDecision::FoundCluster);
+        assert_eq!(of_first(Ok(BootstrapStatus { cluster_id: 7, ..empty("c") })), BootstrapDecision::Join);
+        for (last, cause) in [
+            (Err("c is silent".into()), "c is silent"),
+            (Ok(BootstrapStatus { peers: peers[1..].to_vec(), ..empty("c") }), "has the peers"),
+            (Ok(BootstrapStatus { had_cluster: true, ..empty("c") }), "damaged files"),
+            (Ok(empty("b")), "the address of c"),
+        ] {
+            assert_matches!(of_first(last), BootstrapDecision::Wait(why) if why.contains(cause), "{cause}");
+        }
+        assert_matches!(decide("b", &peers, &[Ok(empty("a")), Ok(empty("c"))]), BootstrapDecision::Wait(_));
+    }
+}

@@ -1,0 +1,95 @@
+//! Checks the nodes at dialled addresses against the address book. After a restart, a stale DNS name may resolve to
+//! another node of the same cluster. That connection works, so the name would otherwise never be resolved again.
+//!
+//! Such a connection is closed after a short delay rather than rejected. The address book may be the one that is wrong,
+//! and Prophet's members find each other through any node that responds at an old address.
+
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, Mutex, MutexGuard},
+    time::Duration,
+};
+
+use matrixkv_base::{
+    planted,
+    probe::probe,
+    types::{Instant, NodeToken},
+};
+use matrixkv_env::{Channel, PeerVerdict, Platform, Transport};
+
+use crate::router::AddressBook;
+
+/// The interval at which connections are checked. A connection to the wrong node stays open for at least this long.
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// The time for which a connection stays open if its address is not in the address book. It is long enough for a join.
+const UNKNOWN_ADDRESS_GRACE: Duration = Duration::from_secs(5);
+
+/// The open outgoing connections of this node, each with the node that responded. Cheap to clone.
+#[derive(Clone, Default)]
+pub(crate) struct DialledPeers(Arc<Mutex<BTreeMap<(Channel, String), DialledPeer>>>);
+
+#[derive(Clone, Copy)]
+struct DialledPeer {
+    node: NodeToken,
+    connected_at: Instant,
+}
+
+impl DialledPeers {
+    pub fn on_connected(&self, now: Instant, channel: Channel, address: String, node: NodeToken) {
+        self.lock().insert((channel, address), DialledPeer { node, connected_at: now });
+    }
+
+    pub fn on_disconnected(&self, channel: Channel, address: &str) {
+        self.lock().remove(&(channel, address.to_owned()));
+    }
+
+    /// Returns whether the connection to `address` reaches a different node than the address book lists there.
+    pub fn reaches_wrong_node(&self, address_book: &AddressBook, channel: Channel, address: &str) -> bool {
+        let peer = self.lock().get(&(channel, address.to_owned())).copied();
+        peer.is_some_and(|peer| {
+            matches!(check_peer(address_book, channel, address, peer.node), PeerVerdict::Wrong { .. })
+        })
+    }
+
+    /// Periodically checks each connection against the address book, and reports the verdict to the network.
+    pub async fn watch(self, env: Platform, network: Transport, address_book: Arc<Mutex<AddressBook>>) {
+        loop {
+            planted!(KeepWrongPeer, return);
+            env.sleep(CHECK_INTERVAL).await;
+            let peers = self.lock().clone();
+            for ((channel, address), DialledPeer { node, connected_at }) in peers {
+                let verdict = check_peer(&address_book.lock().expect("no holder panics"), channel, &address, node);
+                let grace = match verdict {
+                    PeerVerdict::Expected => Duration::ZERO,
+                    PeerVerdict::Unknown => UNKNOWN_ADDRESS_GRACE,
+                    PeerVerdict::Wrong { .. } => CHECK_INTERVAL,
+                };
+                if env.now().since(connected_at) >= grace {
+                    probe!(
+                        Fencing,
+                        matches!(verdict, PeerVerdict::Wrong { .. }),
+                        "a connection to the wrong node is closed"
+                    );
+                    network.judge_peer(channel, &address, node, verdict);
+                }
+            }
+        }
+    }
+
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<(Channel, String), DialledPeer>> {
+        self.0.lock().expect("no holder panics")
+    }
+}
+
+fn check_peer(address_book: &AddressBook, channel: Channel, address: &str, node: NodeToken) -> PeerVerdict {
+    let expected: Vec<_> = address_book.nodes_at(channel, address).collect();
+    if expected.is_empty() {
+        return PeerVerdict::Unknown;
+    }
+    if expected.contains(&node) {
+        return PeerVerdict::Expected;
+    }
+    let store = address_book.stores.values().find(|store| store.node == node);
+    let name = store.map_or_else(|| "one with a new data folder".to_owned(), |store| store.full_name());
+    PeerVerdict::Wrong { reason: format!("another node answers there: {name}"), has_new_data_dir: store.is_none() }
+}

@@ -1,0 +1,203 @@
+//! Runs Prophet on this node, from becoming a member ([`super::founding`]) until it is removed.
+
+use std::sync::Arc;
+
+use matrixkv_base::{
+    log,
+    types::{ClusterId, Instant, ReplicaId, UnsupportedVersion},
+    wire::{Body, Response},
+};
+use matrixkv_core::{
+    engine::{Batch, Engine, EngineError},
+    prophet::{Input, MemberExit, Prophet, ProphetConfig, ProphetStatus, Send, Ticket},
+};
+use matrixkv_env::{Channel, Identity, Signal, Transport};
+use tokio::sync::watch;
+
+use super::discovery::publish;
+use crate::{
+    NodeError,
+    context::Context,
+    data::{
+        data_dir::{Membership, PROPHET_FILE, SharedDataDir, second_cluster_error},
+        fencing_errors,
+    },
+    driver::{
+        drive::{DrivenMachine, DriverSetup, Turn, drive},
+        flusher::Flusher,
+        inboxes::Inbox,
+        mailbox::ProphetMailbox,
+        watchdog::Watchdog,
+    },
+    router::DiscoveredMembers,
+};
+
+impl DrivenMachine for Prophet {
+    type Input = Input;
+    type Send = Send;
+
+    fn tick() -> Input {
+        Input::Tick
+    }
+
+    fn has_stopped(&self) -> bool {
+        self.exit_reason().is_some()
+    }
+
+    fn step(&mut self, now: Instant, input: Input) {
+        Prophet::step(self, now, input);
+    }
+
+    fn has_work(&self) -> bool {
+        Prophet::has_work(self)
+    }
+
+    fn ready(&mut self, batch: &mut Batch) -> Result<Turn<Send>, EngineError> {
+        let ready = Prophet::ready(self, batch)?;
+        Ok(Turn {
+            send_before_commit: ready.send_before_commit,
+            send_after_commit: ready.send_after_commit,
+            trace_events: ready.trace_events,
+        })
+    }
+
+    fn advance(&mut self) -> Vec<Send> {
+        Prophet::advance(self)
+    }
+}
+
+/// The task that runs this node's member of Prophet.
+pub(crate) struct ProphetTask {
+    pub context: Arc<Context>,
+    pub prophet: ProphetMailbox,
+    pub data_dir: SharedDataDir,
+    /// Raised once the startup checks have found no sign that the data directory is a stale copy.
+    pub may_start: Signal,
+    /// The last node of a running cluster that connected while this node had no cluster.
+    pub cluster_contact: watch::Receiver<Option<Identity>>,
+    pub discovery: watch::Sender<DiscoveredMembers>,
+    pub watchdog: Watchdog,
+}
+
+impl ProphetTask {
+    /// Joins or founds a cluster if this node is not a member yet, then drives Prophet until the inbox closes or the
+    /// member is removed.
+    pub async fn run(self, mut inbox: Inbox<Input>) -> Result<(), NodeError> {
+        self.may_start.raised().await;
+        let (membership, engine) = {
+            let folder = self.data_dir.lock().await;
+            (folder.record.membership, folder.prophet.clone().expect("it is opened on each Prophet node"))
+        };
+        if membership == Membership::None {
+            self.join_or_found(&engine, &mut inbox).await?;
+        }
+        if let Membership::Removed(id) = membership {
+            log::info!(%id, "this node was removed from Prophet: it is a store only");
+            self.publish_other_members(&self.open(&engine)?);
+            self.refuse_queued(inbox);
+            return Ok(());
+        }
+        let setup = DriverSetup {
+            tick_interval: self.context.config.raft.tick_interval,
+            watchdog: self.watchdog.clone(),
+            last_tick: Default::default(),
+            data_dir: self.context.config.dir_data.clone(),
+            disk_reserve: self.context.config.limits.disk_reserve,
+            flusher: Flusher::new(&self.context.config.dir_data, PROPHET_FILE, &self.context.config.limits),
+            metrics: self.context.metrics.clone(),
+        };
+        loop {
+            let mut status = Default::default();
+            let deliver = |prophet: &Prophet, sends: Vec<Send>| {
+                sends.into_iter().for_each(|send| deliver_message(&self.context.network, &self.prophet, send));
+                publish(prophet, &mut status, &self.discovery);
+            };
+            let prophet = self.open(&engine)?;
+            let prophet =
+                drive(self.context.env.clone(), engine.clone(), prophet, &mut inbox, setup.clone(), deliver).await?;
+            let Some(ended) = prophet.exit_reason() else { return Ok(()) };
+            self.context.metrics.set_cluster_health(None);
+            self.publish_other_members(&prophet);
+            // Persist nothing until the node has rejoined. After a crash, the old replica is told again that it was
+            // replaced.
+            let is_member = ended == MemberExit::Replaced && self.rejoin(&engine, &mut inbox).await?;
+            if !is_member {
+                self.refuse_queued(inbox);
+                return self.leave(prophet.replica(), ended).await;
+            }
+        }
+    }
+
+    /// Rejects the requests left in a removed member's inbox. Otherwise their callers would wait for a timeout, and
+    /// their tickets would leak.
+    fn refuse_queued(&self, mut inbox: Inbox<Input>) {
+        inbox.close();
+        while let Ok((input, _)) = inbox.try_recv() {
+            self.handle_while_not_running(input);
+        }
+    }
+
+    fn open(&self, engine: &Engine) -> Result<Prophet, EngineError> {
+        let Context { env, config, identity, .. } = &*self.context;
+        let Identity { node, incarnation, .. } = identity.get();
+        let mut prophet =
+            Prophet::open_idle(env.now(), incarnation, ProphetConfig::new(config), env.rng(), &engine.view())?;
+        prophet.resume(node, self.context.status().restore().record.plan.as_ref());
+        Ok(prophet)
+    }
+
+    /// Records that the member no longer participates, so that the next start does not bring it back.
+    async fn leave(&self, id: ReplicaId, ended: MemberExit) -> Result<(), NodeError> {
+        let mut folder = self.data_dir.lock().await;
+        match ended {
+            MemberExit::Removed | MemberExit::Replaced => {
+                folder.record.membership = Membership::Removed(id);
+                folder.save(&self.context.env).await?;
+                log::warn!("this node was removed from Prophet and takes part in it no more; its store goes on");
+                Ok(())
+            }
+            MemberExit::Forked(fork) => Err(fencing_errors::forked_log_error(&self.context.config, fork)),
+            MemberExit::OldCluster => Err(UnsupportedVersion.into()),
+            MemberExit::SecondCluster(first) => {
+                folder.record.membership = Membership::SecondCluster(first);
+                folder.save(&self.context.env).await?;
+                Err(second_cluster_error(&self.context.config, first, folder.record.incarnation))
+            }
+        }
+    }
+
+    /// Publishes the other members as a removed member last knew them. This node's own store may have no other way to
+    /// find Prophet.
+    fn publish_other_members(&self, prophet: &Prophet) {
+        let ProphetStatus { cluster, mut members, .. } = prophet.status();
+        members.retain(|member| member.id != prophet.replica());
+        self.discovery.send_replace(DiscoveredMembers { cluster, leader: ReplicaId::NONE, members });
+    }
+}
+
+/// Fails unless Prophet's cluster `theirs` matches the data directory's, if it has one. A data directory never changes
+/// its cluster.
+pub(crate) fn check_cluster(ours: ClusterId, theirs: ClusterId) -> Result<(), NodeError> {
+    if ours.is_none() || ours == theirs {
+        return Ok(());
+    }
+    Err(NodeError::Identity(format!(
+        "this data folder belongs to {ours}, and the configured Prophet is of {theirs}; use the right addresses or an \
+         empty folder"
+    )))
+}
+
+fn deliver_message(network: &Transport, mailbox: &ProphetMailbox, send: Send) {
+    match send {
+        Send::Raft { address, from, message } => {
+            network.send(Channel::Member, &address, Body::MemberRaft { from, message });
+        }
+        Send::Announce { address, from, is_forwarded } => {
+            network.send(Channel::Member, &address, Body::MemberAnnouncement { from, is_forwarded });
+        }
+        Send::Removed { address, id } => network.send(Channel::Member, &address, Body::MemberRemoved(id)),
+        Send::Replaced { address, id } => network.send(Channel::Member, &address, Body::MemberReplaced(id)),
+        Send::Reply { ticket: Ticket(ticket), reply } => mailbox.respond(ticket, Response::Prophet(reply)),
+        Send::JoinReply { ticket: Ticket(ticket), reply } => mailbox.respond(ticket, Response::Join(reply)),
+    }
+}

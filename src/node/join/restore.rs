@@ -1,0 +1,191 @@
+//! Startup with `restored = NAME`: the node polls the other nodes until the [restore](matrixkv_core::restore) is decided.
+
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use matrixkv_base::{
+    log,
+    probe::probe,
+    types::ReplicaId,
+    wire::{ClusterKnowledge, Request, Response, RestorePlan, RestoreQueryReply, RestoreReport, StoreInfo, encode},
+};
+use matrixkv_core::{
+    engine::EngineError,
+    prophet::{Prophet, ProphetConfig},
+    restore::{RestoreWait, WaitOutcome},
+    store::stored_replicas,
+};
+use matrixkv_env::Channel;
+
+use super::{address_change, founding::own_member_info};
+use crate::{
+    NodeError,
+    context::Context,
+    data::{
+        address_book::store_addresses,
+        data_dir::{DataDir, Membership, RESTORE_KEY, pending_restore_name},
+        fencing_errors,
+    },
+    router::{AddressBook, DiscoveredMembers, fetch_members},
+};
+
+/// The delay between two polls of the other nodes.
+const POLL_INTERVAL: Duration = Duration::from_millis(300);
+/// The timeout for a restore response, which contains the descriptors of all replicas of a store.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// Makes the node wait for a restore from volume snapshots if its configuration specifies a new one. Must run before
+/// any message from another node reaches fencing. `store` describes the node's own store.
+///
+/// Returns the member list to serve at the client URL during the wait, so that stores at new addresses can find this
+/// node.
+pub(crate) fn begin(context: &Context, folder: &DataDir, store: StoreInfo) -> Result<DiscoveredMembers, EngineError> {
+    let Context { env, config, engine, .. } = context;
+    context.status().restore().record = folder.restores.clone();
+    let Some(name) = pending_restore_name(config, &folder.restores) else {
+        if let Some(name) = config.restored.as_ref().filter(|_| !store.id.is_none()) {
+            log::warn!(
+                name,
+                "`restored` is ignored, since this name is used. Remove the key; another restore needs a new name"
+            );
+        }
+        if let Some(plan) = &folder.restores.plan {
+            // Ignore unreadable rows here, because the store handles them when it opens.
+            let replicas = stored_replicas(&engine.view()).unwrap_or_default();
+            let mut peers = replicas.iter().flat_map(|replica| &replica.shard.peers);
+            context.status().restore().was_complete_at_start = peers.all(|peer| peer.replica.0 >= plan.first_id());
+        }
+        return Ok(DiscoveredMembers::default());
+    };
+    let book = &folder.address_book;
+    let stores = book.stores.values().cloned().collect();
+    let mut report = RestoreReport {
+        store,
+        replicas: stored_replicas(&engine.view())?.into_iter().map(|replica| replica.shard).collect(),
+        knowledge: ClusterKnowledge {
+            stores,
+            version: book.version,
+            policy: folder.policy.clone(),
+            ..ClusterKnowledge::default()
+        },
+        last_id: book.last_restore_first_id().unwrap_or(0),
+        ..RestoreReport::default()
+    };
+    if let (Membership::Member(_), Some(engine)) = (folder.record.membership, &folder.prophet) {
+        Prophet::open_idle(
+            env.now(),
+            folder.record.incarnation,
+            ProphetConfig::new(config),
+            env.rng(),
+            &engine.view(),
+        )?
+        .report_for_restore(own_member_info(context), &mut report);
+    }
+    let members = report.member.iter().map(|(member, _)| member.clone()).collect();
+    let runs = folder.record.versions.iter().map(|version| version.incarnation).collect();
+    context.status().restore().wait = Some(RestoreWait::new(name.clone(), report, runs));
+    Ok(DiscoveredMembers { cluster: folder.record.cluster, leader: ReplicaId::NONE, members })
+}
+
+/// Resolves when no restore is pending. Neither the store nor the Prophet member may start before then.
+pub(crate) async fn wait(context: &Context) -> Result<(), NodeError> {
+    let mut logged = String::new();
+    while let Some(answers) = poll_peers(context).await {
+        let outcome = context.status().restore().wait.as_mut().and_then(|wait| wait.step(answers));
+        match outcome {
+            Some(WaitOutcome::Participate(plan)) => apply_plan(context, *plan).await?,
+            Some(WaitOutcome::Missed) => {
+                log::warn!(
+                    name = context.config.restored,
+                    "`restored` is ignored, since this name was used without this data folder. Remove the key; another \
+                     restore needs a new name"
+                );
+                fencing_errors::ensure_not_fenced(&context.config, context.fencing().fence_reason())?;
+                context.status().restore().wait = None;
+            }
+            None => {
+                if let Some(why) = context.status().why_waiting_for_restore().filter(|why| *why != logged) {
+                    log::warn!("{why}");
+                    logged = why;
+                }
+                context.env.sleep(POLL_INTERVAL).await;
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Polls the other nodes once, and returns their responses. Returns `None` if no restore is pending.
+async fn poll_peers(context: &Context) -> Option<Vec<RestoreQueryReply>> {
+    let (question, stores, is_complete) = {
+        let restore = context.status().restore();
+        let wait = restore.wait.as_ref()?;
+        context.network.allowed().add(wait.contacted_stores().flat_map(store_addresses));
+        (wait.request(), wait.addresses(), wait.missing().is_empty())
+    };
+    let mut targets: Vec<_> = stores.into_iter().map(|address| (Channel::Client, address)).collect();
+    if !is_complete {
+        targets.extend(configured_members(context).await.into_iter().map(|address| (Channel::Member, address)));
+    }
+    let rpc = context.router.rpc();
+    let calls = targets.iter().map(async |(channel, address)| {
+        let request = Request::Restore(Box::new(question.clone()));
+        match rpc.call(*channel, address, request, rpc.extend_timeout(RESPONSE_TIMEOUT)).await {
+            Ok(Response::Restore(answer)) => Some(answer),
+            _ => None,
+        }
+    });
+    Some(join_all(calls).await.into_iter().flatten().collect())
+}
+
+/// Returns the peer addresses of the members in the configuration, through which nodes at new addresses find each
+/// other.
+async fn configured_members(context: &Context) -> Vec<String> {
+    let Context { env, config, network, .. } = context;
+    if config.prophet.prophet_node {
+        return config.join_addresses();
+    }
+    let urls = config.prophet.external_etcd.iter().filter(|_| network.allowed().is_set());
+    let found = join_all(urls.map(|url| fetch_members(env, url, RESPONSE_TIMEOUT))).await;
+    found.into_iter().flatten().flat_map(|found| found.members).map(|member| member.peer_address).collect()
+}
+
+/// Persists the restore plan, and lets the node stop waiting for the restore.
+async fn apply_plan(context: &Context, plan: RestorePlan) -> Result<(), EngineError> {
+    probe!(Recovery, "a node takes part in a restore from snapshots");
+    let stores = &plan.knowledge.stores;
+    let in_use = stores.iter().filter(|store| !store.state.is_gone()).flat_map(store_addresses);
+    context.network.allowed().add(in_use.chain(address_change::member_addresses(&plan.survivor)));
+    address_change::save_allow_list(context).await?;
+
+    let book = AddressBook {
+        stores: stores.iter().map(|store| (store.id, store.clone())).collect(),
+        members: vec![plan.survivor.clone()],
+        settings: context.address_book().settings.clone(),
+        version: plan.knowledge.version,
+        ..AddressBook::default()
+    };
+    let mut record = context.status().restore().record.clone();
+    record.used_names.push(plan.name.clone());
+    record.plan = Some(plan.clone());
+    // Write the plan and the cleared fencing state in one batch. A data directory that lost its fencing state without
+    // getting the plan would let its old replicas vote.
+    let forget = || {
+        context.fencing().reset();
+        *context.address_book() = book.clone();
+        (book, context.identity.get())
+    };
+    context
+        .saved_address_book
+        .write(&context.env, &context.engine, vec![(RESTORE_KEY, encode(&record))], forget)
+        .await?;
+
+    log::warn!(name = plan.name, "the restore is decided: each shard continues from its latest log");
+    for loss in &plan.losses {
+        log::warn!(keys = ?loss.range, loss.is_empty, "these keys may lack writes from before the snapshots, as was accepted");
+    }
+    let mut restore = context.status().restore();
+    restore.record = record;
+    restore.wait = None;
+    Ok(())
+}

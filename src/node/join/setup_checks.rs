@@ -1,0 +1,215 @@
+//! Detects setup mistakes that show only when comparing with the `peers`: some have founded other clusters, one has
+//! lost its data directory before the first write, or a member is missing from the list. Each mistake is reported in
+//! the log, `/ready` and the status. None is fixed automatically, because the remedies move data away.
+
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
+
+use futures_util::future::join_all;
+use matrixkv_base::{log, types::NodeToken};
+use matrixkv_core::health::MULTIPLE_CLUSTERS_HELP;
+use matrixkv_env::Signal;
+
+use super::peer_list;
+use crate::{
+    context::Context,
+    data::data_dir::unlisted_member_warning,
+    driver::mailbox::ProphetMailbox,
+    router::{BootstrapStatus, fetch_members},
+    status::OtherClusters,
+};
+
+/// The delay between two polls of the peers while something looks wrong.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// The delay between two polls of the peers while everything looks fine.
+const HEALTHY_POLL_INTERVAL: Duration = Duration::from_secs(20);
+/// The timeout for fetching Prophet's member list from a peer.
+const MEMBERS_TIMEOUT: Duration = Duration::from_secs(4);
+
+/// Polls the peers for setup mistakes until the node stops, because a peer may start later or with another data
+/// directory.
+pub(crate) async fn watch_peers(context: Arc<Context>, prophet: ProphetMailbox, may_start: Signal) {
+    let (mut rounds, mut heard) = (peer_list::PeerPoller::new(), PeerObservations::default());
+    may_start.raised().await;
+    loop {
+        let unlisted = unlisted_member_warning(&context.config).filter(|_| prophet.is_open());
+        set_warning(&context, "member", unlisted.as_deref());
+        // Skip the poll while there is an allow-list, because a copy of a cluster may contact only the nodes that were
+        // copied with it.
+        let answers = if context.network.allowed().is_set() { Vec::new() } else { rounds.poll(&context).await };
+        let is_complete = answers.iter().all(Result::is_ok);
+        let own = peer_list::own_bootstrap_status(&context, false);
+        let answers: Vec<_> = answers.into_iter().flatten().collect();
+        let is_forming = heard.was_founded && !answers.iter().chain([&own]).any(|peer| peer.takes_writes);
+        let may_be_stuck = is_forming && is_complete && !answers.is_empty();
+        let folders = if may_be_stuck { registered_data_dirs(&context).await } else { Vec::new() };
+        heard.record_poll(&own, answers, &folders);
+        let others = heard.other_clusters(&own);
+        if let Some(others) = others.as_ref().filter(|_| others != context.status().other_clusters()) {
+            log::error!("{}; {MULTIPLE_CLUSTERS_HELP}", others.description);
+        }
+        let is_calm = is_complete && others.is_none() && unlisted.is_none() && own.takes_writes;
+        context.status().set_other_clusters(others);
+        set_warning(&context, "founder", heard.stuck_founding_warning(&own).as_deref());
+        context.env.sleep(if is_calm { HEALTHY_POLL_INTERVAL } else { POLL_INTERVAL }).await;
+    }
+}
+
+/// Returns the data directories that are registered in the cluster, each as an address and a node token.
+async fn registered_data_dirs(context: &Context) -> Vec<(String, NodeToken)> {
+    // Query the members directly. The address book has only members that a leader has reported, and a stuck Prophet has
+    // no leader.
+    let config = &context.config.prophet;
+    let own_url = config.prophet_node.then_some(&config.embed_etcd.advertise_client_urls);
+    let urls = config.external_etcd.iter().chain(own_url);
+    let lists = join_all(urls.map(|url| fetch_members(&context.env, url, MEMBERS_TIMEOUT))).await;
+    let members = lists.into_iter().flatten().flat_map(|list| list.members);
+    let mut folders = Vec::from_iter(members.map(|member| (member.peer_address, member.node)));
+    let book = context.address_book();
+    let stores = book.stores.values().filter(|store| !store.state.is_gone());
+    folders.extend(stores.map(|store| (store.raft_address.clone(), store.node)));
+    folders
+}
+
+/// Returns whether the cluster has registered a different data directory for the host of `peer` than the one that
+/// responded.
+fn has_other_data_dir(peer: &BootstrapStatus, folders: &[(String, NodeToken)]) -> bool {
+    let is_at_peer = |address: &str| {
+        let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
+        host.trim_matches(['[', ']']) == peer.host.trim_matches(['[', ']'])
+    };
+    folders.iter().any(|(address, folder)| is_at_peer(address) && folder.0 != peer.node)
+}
+
+/// Sets or clears the configuration warning for `topic` in the node's status, and logs a new warning.
+pub(crate) fn set_warning(context: &Context, topic: &'static str, doubt: Option<&str>) {
+    if context.status().set_startup_warning(topic, doubt)
+        && let Some(doubt) = doubt
+    {
+        log::warn!("{doubt}");
+    }
+}
+
+/// What this node has learned from polling its peers.
+#[derive(Default)]
+struct PeerObservations {
+    /// The last response of each peer, by host. A peer of another cluster still counts as such while it is unreachable.
+    last_responses: BTreeMap<String, BootstrapStatus>,
+    /// Whether any node reported a cluster in the previous poll.
+    was_founded: bool,
+    /// The host of a peer that lost its data directory before any peer accepted writes.
+    lost_host: Option<String>,
+}
+
+impl PeerObservations {
+    /// Records the `answers` of one poll. `own` is this node's own status after the poll, and `folders` are the
+    /// registered data directories.
+    fn record_poll(
+        &mut self,
+        own: &BootstrapStatus,
+        mut answers: Vec<BootstrapStatus>,
+        folders: &[(String, NodeToken)],
+    ) {
+        // Ignore unexpected hosts, because a stale DNS name may resolve to any node.
+        answers.retain(|peer| own.peers.contains(&peer.host) && peer.host != own.host);
+        let all: Vec<_> = answers.iter().chain([own]).collect();
+        let has_all = own.peers.iter().all(|host| all.iter().any(|peer| peer.host == *host && peer.peers == own.peers));
+        // The founder may have responded just before it founded the cluster, so it counts as lost only if an earlier
+        // poll already saw a cluster.
+        let is_empty = answers.iter().any(|peer| peer.host == own.peers[0] && peer.cluster_id == 0)
+            || own.host == own.peers[0] && own.cluster_id == 0;
+        if all.iter().any(|peer| peer.takes_writes || peer.had_cluster) {
+            self.lost_host = None;
+        } else if has_all && is_empty && self.was_founded {
+            self.lost_host = Some(own.peers[0].clone());
+        } else if has_all && self.lost_host.is_none() {
+            // Compare the other peers with the registered data directories. A peer without a cluster may simply not
+            // have joined yet, and its first data directory may have come and gone between two polls.
+            self.lost_host = all.iter().find(|peer| has_other_data_dir(peer, folders)).map(|peer| peer.host.clone());
+        }
+        self.was_founded = all.iter().any(|peer| peer.cluster_id != 0);
+        self.last_responses.extend(answers.into_iter().map(|peer| (peer.host.clone(), peer)));
+    }
+
+    fn other_clusters(&self, own: &BootstrapStatus) -> Option<OtherClusters> {
+        // Report nothing on a node without a cluster, where the Prophet client already explains why it joins none.
+        let is_other = |peer: &&BootstrapStatus| own.cluster_id != 0 && ![0, own.cluster_id].contains(&peer.cluster_id);
+        let hosts: Vec<_> = self.last_responses.values().filter(is_other).map(|peer| peer.host.as_str()).collect();
+        (!hosts.is_empty()).then(|| OtherClusters {
+            description: format!(
+                "peers belong to another cluster than this node, and have other data: {}",
+                hosts.join(", ")
+            ),
+            are_majority: 2 * hosts.len() > own.peers.len(),
+        })
+    }
+
+    fn stuck_founding_warning(&self, own: &BootstrapStatus) -> Option<String> {
+        let host = self.lost_host.as_ref()?;
+        let entered = if *host == own.peers[0] { "founded" } else { "joined" };
+        Some(format!(
+            "{host} has {entered} this cluster, and lost its data folder before any peer took writes. If this lasts, \
+             stop all nodes, move all their data folders away, and start them again"
+        ))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn standing(host: &str, cluster_id: u64) -> BootstrapStatus {
+        let peers = ["a", "b", "c"].map(String::from).to_vec();
+        BootstrapStatus {
+            host: host.into(),
+            peers,
+            cluster_id,
+            had_cluster: false,
+            takes_writes: false,
+            serves: false,
+            node: 0,
+            incarnation: 0,
+        }
+    }
+
+    #[test]
+    fn not_ready_only_if_most_peers_are_in_other_clusters() {
+        let (mut heard, own) = (PeerObservations::default(), standing("a", 1));
+        let mut are_most = |answers| {
+            heard.record_poll(&own, answers, &[]);
+            heard.other_clusters(&own).map(|others| others.are_majority)
+        };
+        assert_eq!(are_most(vec![standing("b", 0), standing("stranger", 9)]), None);
+        assert_eq!(are_most(vec![standing("b", 1), standing("c", 3)]), Some(false));
+        assert_eq!(are_most(vec![standing("b", 2)]), Some(true), "a silent peer keeps its cluster");
+        assert_eq!(are_most(vec![standing("b", 0), standing("c", 1)]), None);
+    }
+
+    #[test]
+    fn peer_is_lost_only_if_another_data_dir_is_registered() {
+        let mut heard = PeerObservations::default();
+        let own = standing("a", 1);
+        let mut is_lost = |answers| {
+            heard.record_poll(&own, answers, &[("b:8081".into(), NodeToken(7))]);
+            heard.stuck_founding_warning(&own).is_some()
+        };
+        let with_folder = |node| BootstrapStatus { node, ..standing("b", 0) };
+        assert!(!is_lost(vec![with_folder(7), standing("c", 0)]), "it is joining");
+        assert!(!is_lost(vec![with_folder(8)]), "the silent peer may take writes");
+        assert!(is_lost(vec![with_folder(8), standing("c", 0)]));
+        assert!(!is_lost(vec![with_folder(8), BootstrapStatus { takes_writes: true, ..standing("c", 1) }]));
+    }
+
+    #[test]
+    fn a_founder_is_lost_only_if_no_peer_takes_writes() {
+        let (mut heard, own) = (PeerObservations::default(), standing("b", 1));
+        let mut is_lost = |answers| {
+            heard.record_poll(&own, answers, &[]);
+            heard.stuck_founding_warning(&own).is_some()
+        };
+        assert!(!is_lost(vec![standing("a", 0), standing("c", 0)]), "it may have founded after its answer");
+        assert!(!is_lost(vec![standing("a", 0)]), "the silent peer may take writes");
+        assert!(is_lost(vec![standing("a", 0), standing("c", 0)]));
+        assert!(is_lost(vec![standing("a", 1), standing("c", 1)]), "the first shard may be lost with it");
+        assert!(!is_lost(vec![standing("a", 0), BootstrapStatus { takes_writes: true, ..standing("c", 1) }]));
+    }
+}

@@ -1,0 +1,154 @@
+//! The fencing checks at startup and shutdown, for a data directory that may be a stale copy or belong to a removed
+//! store.
+//!
+//! A starting node requests a [challenge](matrixkv_core::fencing) from every store that it knows, and waits up to an election
+//! timeout for each. This keeps it from serving a single-replica shard from a data directory that would be fenced. It
+//! keeps retrying the unresponsive stores, because no node contacts a removed store on its own.
+
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
+
+use matrixkv_base::{
+    config::Config,
+    log,
+    types::Incarnation,
+    wire::{Request, Response},
+};
+use matrixkv_core::engine::EngineError;
+use matrixkv_env::{Backoff, Channel, Platform, Signal, SignalSender, within};
+use tokio::sync::mpsc;
+
+use super::peers::DialledPeers;
+use crate::{
+    NodeError,
+    context::Context,
+    data::{data_dir::DataDir, fencing_errors::is_disowned},
+};
+
+/// The interval at which the address book is checked for new stores to query.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// The capacity of the channel on which the initial queries report their completion.
+const COMPLETION_QUEUE_LEN: usize = 64;
+/// The initial and the maximum backoff before a node is queried again.
+const RETRY_BACKOFF: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(8));
+/// The timeout for persisting the fencing state when the node exits.
+const SAVE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Raises this start's incarnation above `disown-incarnation` if needed, because Prophet rejects a lower number than it
+/// has seen.
+pub(crate) async fn skip_disowned_incarnations(
+    env: &Platform,
+    config: &Config,
+    folder: &mut DataDir,
+) -> Result<(), EngineError> {
+    let record = &mut folder.record;
+    if !is_disowned(config, record.incarnation) {
+        return Ok(());
+    }
+    record.incarnation = Incarnation(config.disown_incarnation).next(env.rng().id());
+    record.versions.last_mut().expect("opening the folder has added this version").incarnation = record.incarnation;
+    folder.save(env).await
+}
+
+/// Persists the fencing reason if the node is exiting because its data directory is a stale copy or its store was
+/// removed. The next start may not reach any peer that knows this.
+pub(crate) async fn save_fence_reason(context: &Context, error: &NodeError) {
+    if error.is_store_removed() {
+        context.fencing().fence_as_given_up();
+    }
+    if context.fencing().fence_reason().is_none() {
+        return;
+    }
+    let saved = within(&context.env, SAVE_TIMEOUT, context.save_fencing_state()).await;
+    if !matches!(saved, Some(Ok(()))) {
+        log::warn!(?saved, "the refusal is not saved in the data folder: do not start this node with it again");
+    }
+}
+
+/// Persists the last known version (incarnation and count of durable batches) of each peer's data directory, so that
+/// this node can later detect stale copies of them. Called in a graceful shutdown, after the last message.
+pub(crate) async fn save_last_versions(context: &Context) {
+    let saved = within(&context.env, SAVE_TIMEOUT, context.save_fencing_state()).await;
+    if !matches!(saved, Some(Ok(()))) {
+        log::warn!(?saved, "the last versions of the other nodes' data folders are not saved");
+    }
+}
+
+/// Queries all known stores, and raises `may_start` after the first attempts unless one of them fences this data
+/// directory. Stores that are discovered later are queried too, so that they also check and record this directory's
+/// version.
+pub(crate) async fn check_with_peers(context: Arc<Context>, peers: DialledPeers, may_start: SignalSender) {
+    let (answer, mut answers) = mpsc::channel(COMPLETION_QUEUE_LEN);
+    let mut asked = BTreeSet::from([context.config.addr_advertise_client.clone()]);
+    let mut unanswered = None;
+    loop {
+        let new = unqueried_stores(&context, &mut asked);
+        let is_start = unanswered.is_none();
+        unanswered.get_or_insert(new.len());
+        for address in new {
+            let task = check_with_peer(
+                context.clone(),
+                peers.clone(),
+                address,
+                may_start.signal(),
+                is_start.then(|| answer.clone()),
+            );
+            context.env.spawn("ask for the last version", task);
+        }
+        if unanswered == Some(0) && context.fencing().fence_reason().is_none() {
+            may_start.raise();
+        }
+        if within(&context.env, POLL_INTERVAL, answers.recv()).await.is_some() {
+            unanswered = unanswered.map(|left| left - 1);
+        }
+    }
+}
+
+/// Returns the client addresses of the stores that have not been queried yet, and adds them to `asked`.
+fn unqueried_stores(context: &Context, asked: &mut BTreeSet<String>) -> Vec<String> {
+    let address_book = context.address_book();
+    let own = &context.config.addr_advertise_client;
+    asked.retain(|address| address == own || address_book.nodes_at(Channel::Client, address).next().is_some());
+    let stores = address_book.stores.values().filter(|store| !store.state.is_gone());
+    stores.map(|store| &store.client_address).filter(|address| asked.insert((*address).clone())).cloned().collect()
+}
+
+/// Queries the node at `address` until it has checked and recorded this data directory's version (its incarnation and
+/// count of durable batches), or has moved. `first_try` is notified after the first response or failure.
+async fn check_with_peer(
+    context: Arc<Context>,
+    peers: DialledPeers,
+    address: String,
+    may_start: Signal,
+    mut first_try: Option<mpsc::Sender<()>>,
+) {
+    let (env, rpc, config) = (&context.env, context.router.rpc(), &context.config);
+    let timeout = config.raft.tick_interval * config.raft.election_timeout_ticks as u32;
+    let mut backoff = Backoff::new(RETRY_BACKOFF.0, RETRY_BACKOFF.1);
+    loop {
+        // The response carries the last version of this data directory that the peer has seen. Fencing delivers it only
+        // if the directory has reached that version.
+        let answer = rpc.call(Channel::Client, &address, Request::GetDataDirVersion, timeout).await;
+        if let Some(first_try) = first_try.take() {
+            // The receiver is gone if the node has exited.
+            let _ = first_try.send(()).await;
+        }
+        if let Ok(Response::DataDirVersion(_)) = answer {
+            // Wait before letting the peer record this version. Another store may still fence this data directory as a
+            // copy, and the peer would then reject the original.
+            may_start.raised().await;
+            let is_remembered =
+                rpc.call(Channel::Client, &address, Request::RecordDataDirVersion, timeout).await.is_ok();
+            // Retry if the wrong node responded, because the intended one may be the only node that knows a later
+            // version.
+            if is_remembered && !peers.reaches_wrong_node(&context.address_book(), Channel::Client, &address) {
+                return;
+            }
+        }
+        env.sleep(env.rng().jitter(backoff.next_delay())).await;
+        // Stop once the address has left the address book. If this node is a copy, the original store runs there, and
+        // the allow-list that blocks it will be lifted.
+        if context.address_book().nodes_at(Channel::Client, &address).next().is_none() {
+            return;
+        }
+    }
+}

@@ -1,0 +1,27 @@
+//! The node's view of the etcd layer, which stores its keyspaces in a [reserved range](matrixkv_base::types::reserved).
+//! The router and the gateway guard that range, but only the layer understands its rows.
+
+use futures_util::future::BoxFuture;
+use matrixkv_base::wire::Program;
+use matrixkv_client::api::keyspaces::Keyspace;
+
+use crate::error::Error;
+
+/// What the node needs to know about the keyspaces in the reserved range.
+pub trait Keyspaces: Send + Sync {
+    /// Returns the statistics of all keyspaces in the cluster.
+    fn report(&self) -> BoxFuture<'_, Result<Vec<Keyspace>, Error>>;
+
+    /// Returns the statistics that this node has without asking another one.
+    fn local_report(&self) -> Vec<Keyspace>;
+
+    /// Waits until the keyspaces are repaired after a restore. An admin tool must not write before then, or the repair
+    /// would mistake its rows for restored ones.
+    fn wait_for_repair(&self) -> BoxFuture<'_, Result<(), Error>>;
+
+    /// Returns whether `key` and `value` are a valid row of a keyspace, which proves that the range is reserved.
+    fn is_keyspace_row(&self, key: &[u8], value: &[u8]) -> bool;
+
+    /// Appends the steps to an admin tool's transaction that stop the layer's own delayed writes to the same keyspace.
+    fn fence_writers(&self, program: Program) -> Program;
+}

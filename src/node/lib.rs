@@ -1,0 +1,176 @@
+//! A running node: the drivers of Store and Prophet, the router, transactions, watches, and the [`gateway`] through which
+//! client protocols reach them. The node knows no protocol by name, see [`Protocol`].
+//!
+//! [`run`] starts a node. It reaches the clock, tasks, network and disk only through a `Platform`, so the same compiled
+//! code runs on tokio and in the simulator.
+//!
+//! # Example: `POST /set` on a node that does not lead the key's shard
+//!
+//! ```text
+//! node A:  Port -> http -> Gateway -> Router -> Rpc -> Transport
+//! node B:  Transport -> dispatcher -> driver and Store -> Outbox -> Transport
+//! ```
+//!
+//! 1. **Accept.** A's `Port` accepts the connection and reads the request. `ApiHandler::route` authenticates the
+//!    client, and calls `json_keys::set`.
+//! 2. **Parse.** `json_keys::write` reserves memory for the body, and parses it into an `Op::Write`. `Gateway::admit`
+//!    rejects the request if too many are in flight.
+//! 3. **Authorize.** `Gateway::execute` checks that the user may write the key, and measures the request. The gateway's
+//!    router is private, so the HTTP and Redis handlers cannot skip these steps.
+//! 4. **Route.** `Router::send_within` runs the retry loop. Each attempt looks up the key's shard and its leader in the
+//!    `RouteCache`, and builds a `DataRequest` with the shard's epoch.
+//! 5. **Send.** `Rpc::call_until` registers a call id, passes the request to the `Transport`, and waits. If A
+//!    were the leader, the request would take an in-process channel instead.
+//! 6. **Dispatch.** On B, `queue_in_store` records under a ticket where the response must go, and puts the request into
+//!    the store's inbox. A full inbox rejects the request.
+//! 7. **Replicate.** `node::driver::drive` passes the request to `Store::step` and runs the store's turns, each of
+//!    which commits one write batch. `Outbox::deliver` sends the resulting raft messages. The page of `matrixkv-core`
+//!    follows this step in detail.
+//! 8. **Respond.** Once a quorum has the entry and B has applied it, `Outbox::reply` sends the result to the ticket's
+//!    sender. The call on A returns, and `key_response` builds the HTTP response.
+//!
+//! If B rejects the request because it is no longer the leader or the shard has split, the router updates its cache
+//! from the rejection and repeats step 4. If the connection breaks after the request was sent, the write may have taken
+//! effect. The router then retries only a write that has an id, such as an `Idempotency-Key`. Otherwise it returns an
+//! `error::Error` with an unknown outcome.
+//!
+//! Invariants:
+//! - the new incarnation is durable before the node sends the first byte (by construction);
+//! - a message from another node reaches the store, Prophet or a pending call only through [`inbound::fencing`] (test
+//!   `strangers_are_refused_and_nothing_changes`);
+//! - a node that a running cluster has contacted never founds another cluster (check R);
+//! - the node exits if its disk fails or hangs, whereas corruption is handled by [`corruption`] (test
+//!   `a_read_that_hangs_is_noticed`, check `stopped`).
+
+mod accept_delay;
+pub mod access;
+pub mod budget;
+mod context;
+pub mod coordinator;
+mod corruption;
+mod data;
+mod discovery;
+mod driver;
+pub mod error;
+pub mod gateway;
+mod inbound;
+mod join;
+mod keyspaces;
+pub mod metrics;
+mod monitor;
+pub mod port;
+mod protocol;
+pub mod router;
+mod start;
+pub mod status;
+mod store_tasks;
+pub mod txn;
+pub mod watch;
+
+#[doc(hidden)]
+pub use corruption::take_back::{TakenBack, take_back};
+#[doc(hidden)]
+pub use data::data_dir::data_dir_warning;
+pub use data::data_dir::{check_data_dir, is_own_file};
+pub use keyspaces::Keyspaces;
+use matrixkv_base::{
+    config::Config,
+    types::{ClusterVersion, UnsupportedVersion},
+    wire::ProphetRefusal,
+};
+use matrixkv_core::engine::{EngineError, FailedRead};
+use matrixkv_env::ReadFault;
+pub use protocol::{NodeHandles, PeerResponse, Protocol, Service};
+pub use start::run;
+
+/// The options for starting a node with [`run`].
+#[derive(Clone, Debug)]
+pub struct NodeOptions {
+    /// The node's configuration.
+    pub config: Config,
+    /// `--addr`: the address of the HTTP API.
+    pub http_address: String,
+    /// The newest cluster version that the node supports: [`ClusterVersion::BUILD`], or an older one in a simulation.
+    pub build: ClusterVersion,
+}
+
+/// The reason why a node exited without being told to stop.
+#[derive(Debug, Clone, thiserror::Error)]
+pub enum NodeError {
+    /// The node cannot start with this configuration. The message includes the remedy.
+    #[error("{0}")]
+    Start(String),
+    /// The disk failed.
+    #[error("disk: {0}")]
+    Disk(String),
+    /// A file is corrupt or unreadable. [`run`] never returns this variant, but converts it to [`Self::Corrupt`] or
+    /// [`Self::Disk`].
+    #[doc(hidden)]
+    #[error("disk: {1}")]
+    BadFile(ReadFault, FailedRead),
+    /// The disk hangs: one iteration of a driver loop, or a background read, has not finished within the given time
+    /// (`limits.disk-stall-max`).
+    #[error("disk: a turn has not ended for {0:?} (limits.disk-stall-max)")]
+    DiskStalled(std::time::Duration),
+    /// The node must not participate with this data directory, for example because it is a stale copy.
+    #[error("{0}")]
+    Identity(String),
+    /// The store in this data directory was permanently removed from its cluster.
+    #[error("{0}")]
+    StoreRemoved(String),
+    /// A file is corrupt, and other nodes have its data. The caller should restart the node immediately.
+    #[error("disk: {why}")]
+    Corrupt {
+        /// The message of the error that revealed the corruption.
+        why: String,
+        /// Whether the files were abandoned, so that the next start quarantines them and rejoins as a new store.
+        is_abandoned: bool,
+    },
+}
+
+impl NodeError {
+    /// Returns whether the store in this data directory was permanently removed from its cluster.
+    pub fn is_store_removed(&self) -> bool {
+        matches!(self, NodeError::StoreRemoved(_))
+    }
+
+    /// Creates the error for a store whose registration or heartbeat Prophet has rejected.
+    fn rejected_by_prophet(cause: Option<ProphetRefusal>, why: &str) -> NodeError {
+        let text = format!("Prophet refuses: {why}");
+        if cause == Some(ProphetRefusal::StoreRemoved) {
+            NodeError::StoreRemoved(text)
+        } else {
+            NodeError::Identity(text)
+        }
+    }
+
+    fn disk(error: std::io::Error) -> NodeError {
+        NodeError::Disk(error.to_string())
+    }
+}
+
+impl From<EngineError> for NodeError {
+    fn from(error: EngineError) -> Self {
+        match error {
+            EngineError::UnsupportedFormat { .. } => NodeError::Start(error.to_string()),
+            EngineError::CorruptFile(fault, why) => NodeError::BadFile(fault, why),
+            // A mere read error also marks a value as corrupt, so this error does not prove that its bytes are wrong.
+            EngineError::CorruptValue(_) => NodeError::BadFile(
+                ReadFault::Unreadable,
+                FailedRead { message: error.to_string(), is_zeroed: false, shard: None },
+            ),
+            EngineError::Disk(_) | EngineError::CorruptRow(_) | EngineError::NotCached(_) => {
+                NodeError::Disk(error.to_string())
+            }
+        }
+    }
+}
+
+impl From<UnsupportedVersion> for NodeError {
+    fn from(old: UnsupportedVersion) -> Self {
+        NodeError::Start(old.to_string())
+    }
+}
+
+/// A signal that shuts a node down gracefully when it is raised.
+pub type StopSignal = matrixkv_env::Signal;

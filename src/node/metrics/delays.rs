@@ -1,0 +1,79 @@
+//! Measures the delays from which a slow node is detected.
+
+use std::{
+    collections::VecDeque,
+    sync::atomic::{AtomicU64, Ordering::Relaxed},
+    time::Duration,
+};
+
+use matrixkv_base::types::Instant;
+
+/// Number of recent delay samples that are kept.
+const SAMPLES_MAX: usize = 9;
+/// Minimum number of recent samples that a median requires.
+const SAMPLES_MIN: usize = 3;
+/// Samples older than this are excluded from the median.
+const SAMPLE_AGE_MAX: Duration = Duration::from_secs(15);
+
+/// The most recent measurements of a delay, newest first.
+#[derive(Default)]
+pub(crate) struct DelaySamples(VecDeque<(Instant, Duration)>);
+
+impl DelaySamples {
+    pub fn add(&mut self, now: Instant, delay: Duration) {
+        self.0.truncate(SAMPLES_MAX - 1);
+        self.0.push_front((now, delay));
+    }
+
+    /// Returns the most recent sample, regardless of its age.
+    pub fn latest(&self) -> Option<Duration> {
+        self.0.front().map(|(_, delay)| *delay)
+    }
+
+    /// Returns the median of the recent samples, or `None` if there are too few.
+    pub fn median(&self, now: Instant) -> Option<Duration> {
+        let recent = self.0.iter().filter(|(at, _)| now.since(*at) <= SAMPLE_AGE_MAX);
+        let mut delays: Vec<_> = recent.map(|(_, delay)| *delay).collect();
+        delays.sort_unstable();
+        (delays.len() >= SAMPLES_MIN).then(|| delays[(delays.len() - 1) / 2])
+    }
+}
+
+/// A weighted mean of durations.
+#[derive(Default)]
+pub(crate) struct WeightedMean {
+    micros: AtomicU64,
+    weight: AtomicU64,
+}
+
+impl WeightedMean {
+    fn add(&self, time: Duration, weight: u64) {
+        self.micros.fetch_add((time.as_micros() as u64).saturating_mul(weight), Relaxed);
+        self.weight.fetch_add(weight, Relaxed);
+    }
+
+    /// Returns the mean since the last call, and resets it. `None` if nothing was measured.
+    pub fn take(&self) -> Option<Duration> {
+        self.micros.swap(0, Relaxed).checked_div(self.weight.swap(0, Relaxed)).map(Duration::from_micros)
+    }
+}
+
+/// The delays of a node's drivers, the tasks that run its event loops: disk commits and loop iterations (turns).
+#[derive(Default)]
+pub(crate) struct DriverDelays {
+    /// Mean commit duration, weighted by duration, since a longer commit delays proportionally more requests.
+    pub commits: WeightedMean,
+    /// Mean time by which an event-loop turn exceeded the expected time for its work. Only the excess counts, so that a
+    /// busy node is not mistaken for a slow one.
+    pub turns: WeightedMean,
+}
+
+impl DriverDelays {
+    pub fn record_commit(&self, took: Duration) {
+        self.commits.add(took, took.as_micros() as u64);
+    }
+
+    pub fn record_turn(&self, excess: Duration) {
+        self.turns.add(excess, 1);
+    }
+}

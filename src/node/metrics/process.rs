@@ -1,0 +1,96 @@
+//! Metrics of the process and of its network links, which are sampled on each scrape.
+
+use std::{
+    sync::{
+        Mutex,
+        atomic::{AtomicU64, Ordering},
+    },
+    time::Duration,
+};
+
+use matrixkv_base::{text::printable, types::ClusterVersion};
+use prometheus_client::{
+    encoding::EncodeLabelSet,
+    metrics::{counter::Counter, family::Family, gauge::Gauge},
+    registry::{Registry, Unit},
+};
+
+/// The values that are sampled when Prometheus scrapes the node.
+pub(crate) struct ScrapeValues {
+    /// Number of client requests in flight.
+    pub in_flight: usize,
+    /// Resident memory of the process, in bytes.
+    pub memory: u64,
+    /// CPU time of all threads of the process.
+    pub cpu_time: Duration,
+    /// Earliest expiry of any certificate in this node's chain, as time since the Unix epoch.
+    pub certificate_expiry: Option<Duration>,
+    /// The configured `limits.memory-max`, in bytes.
+    pub memory_limit: u64,
+    /// Time since Prophet last responded to this node.
+    pub time_since_prophet_contact: Duration,
+    /// Name and round-trip time of each reachable peer.
+    pub round_trips: Vec<(String, Duration)>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
+struct PeerLabel {
+    peer: String,
+}
+
+#[derive(Default)]
+pub(super) struct ProcessGauges {
+    in_flight: Gauge,
+    memory: Gauge,
+    cpu_time: Counter<f64, AtomicU64>,
+    certificate_expiry: Gauge,
+    memory_limit: Gauge,
+    time_since_prophet_contact: Gauge<f64, AtomicU64>,
+    round_trips: Family<PeerLabel, Gauge<f64, AtomicU64>>,
+    /// Held from [`Self::set`] until the metrics are encoded. Otherwise a scrape could miss peers while a concurrent
+    /// one replaces them.
+    pub scrape_lock: Mutex<()>,
+}
+
+impl ProcessGauges {
+    pub fn register(&self, registry: &mut Registry) {
+        let memory = "Memory of the process that is in RAM";
+        registry.register_with_unit("process_resident_memory", memory, Unit::Bytes, self.memory.clone());
+        registry.register_with_unit("process_cpu", "CPU time of the process", Unit::Seconds, self.cpu_time.clone());
+        let own = registry.sub_registry_with_prefix("matrixkv");
+        let build = vec![
+            ("version", env!("CARGO_PKG_VERSION").to_owned()),
+            ("cluster_version", ClusterVersion::BUILD.0.to_string()),
+        ];
+        // Use a gauge: the `info` type exists only in OpenMetrics, and makes a parser of the Prometheus text format
+        // drop the whole page.
+        let info = Family::<_, Gauge>::default();
+        info.get_or_create(&build).set(1);
+        own.register("build_info", "The release of this node, and the newest versions that it knows", info);
+        own.register("requests_in_flight", "Requests of clients under way", self.in_flight.clone());
+        own.register_with_unit("memory_limit", "limits.memory-max", Unit::Bytes, self.memory_limit.clone());
+        let expiry = "When the first certificate of this node's chain expires; zero without TLS";
+        own.register_with_unit("certificate_expiry_timestamp", expiry, Unit::Seconds, self.certificate_expiry.clone());
+        let silence = "Time since Prophet answered this node";
+        own.register_with_unit("prophet_silence", silence, Unit::Seconds, self.time_since_prophet_contact.clone());
+        let round_trip = "Round trip to each other node that answers";
+        own.register_with_unit("peer_round_trip", round_trip, Unit::Seconds, self.round_trips.clone());
+    }
+
+    pub fn set(&self, now: &ScrapeValues) {
+        self.in_flight.set(now.in_flight as i64);
+        self.memory.set(now.memory as i64);
+        // The counter stores the bits of a float. `fetch_max` works on them, because positive floats are ordered like
+        // their bits.
+        self.cpu_time.inner().fetch_max(now.cpu_time.as_secs_f64().to_bits(), Ordering::Relaxed);
+        self.certificate_expiry.set(now.certificate_expiry.unwrap_or_default().as_secs() as i64);
+        self.memory_limit.set(now.memory_limit as i64);
+        self.time_since_prophet_contact.set(now.time_since_prophet_contact.as_secs_f64());
+        self.round_trips.clear();
+        for (name, time) in &now.round_trips {
+            // The library does not escape label values.
+            let peer = printable(name).replace('\\', "\\\\").replace('"', "\\\"");
+            self.round_trips.get_or_create(&PeerLabel { peer }).set(time.as_secs_f64());
+        }
+    }
+}

@@ -1,0 +1,449 @@
+//! The recent history of a cluster: an hour of load samples from each node, and the events of the timeline.
+//!
+//! A node numbers the records of its own *run* (one incarnation), and copies the records of other runs from its peers.
+//! A node's history thus survives its crash or restart, although nothing is written to disk or to Prophet's log.
+//!
+//! Invariants:
+//! - a node has all records of a run up to the last one that it received, except those dropped for their age or number
+//!   (test `records_pass_through_a_third_node_once_and_keep_their_age`);
+//! - all times, including those of copied records, are milliseconds on this node's monotonic clock (test
+//!   `records_pass_through_a_third_node_once_and_keep_their_age`);
+//! - memory is bounded by [`SAMPLES_MAX`], [`EVENTS_MAX`] and [`TEXT_BYTES_MAX`] (test
+//!   `a_flood_of_one_kind_is_bounded_and_displaces_no_other`).
+
+use std::{
+    collections::{BTreeMap, BTreeSet, VecDeque},
+    sync::{Mutex, MutexGuard},
+    time::Duration,
+};
+
+use matrixkv_base::{
+    types::{DecisionKind, Instant, ShardId, StoreId, TraceEvent},
+    wire::{EventKind, LoadSample, Record, Recorded, RunId, RunInfo, TelemetryCursor, TelemetryPage},
+};
+
+/// Interval between two load samples of a node.
+pub(crate) const SAMPLE_INTERVAL: Duration = Duration::from_secs(5);
+/// How long load samples are kept. Events have no age limit, so an otherwise idle cluster still shows what happened
+/// last night.
+const SAMPLE_AGE_MAX_MS: i64 = 3_600_000;
+/// Maximum number of load samples from all nodes together: one hour for 100 nodes.
+const SAMPLES_MAX: usize = 72_000;
+/// Maximum number of events of each kind, from all nodes together.
+const EVENTS_MAX: usize = 200;
+const TEXT_BYTES_MAX: usize = 300;
+/// Maximum number of records in one page. A page of maximum-length events still fits into the smallest frame limit.
+const PAGE_RECORDS_MAX: usize = 4000;
+/// A shift between the wall clock and the monotonic clock of more than this means that the wall clock was set.
+const CLOCK_STEP_MS: u64 = 1000;
+/// An administrator's command counts as a retry if an unfinished command with the same text was attempted within this
+/// time.
+const COMMAND_RETRY_WINDOW_MS: i64 = 60_000;
+const OPEN_COMMANDS_MAX: usize = 64;
+
+/// Returns how many timeline events of `kind` a node records between two load samples. Further ones are only counted.
+fn burst_max(kind: EventKind) -> u64 {
+    match kind {
+        // Operators that start together usually have the same reason, so a few examples are enough.
+        EventKind::Repair | EventKind::Move | EventKind::Split | EventKind::Merge => 3,
+        EventKind::Node | EventKind::Election | EventKind::Decision | EventKind::Command | EventKind::Outage => 20,
+    }
+}
+
+/// A class of events that is counted between two samples and summarized in one event, since a node may see thousands
+/// per second.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Tally {
+    Elections,
+    OperatorsEnded { kind: &'static str, is_done: bool },
+    Burst(EventKind),
+}
+
+/// The records of one incarnation of a node.
+struct RunRecords {
+    info: RunInfo,
+    /// Sequence number of the last record that was added. That record may have been dropped since.
+    last_number: u64,
+    records: VecDeque<Record>,
+}
+
+#[derive(Default)]
+struct TelemetryState {
+    /// The id of this node's current incarnation. `None` until the node has started.
+    own_run_id: Option<RunId>,
+    runs: BTreeMap<RunId, RunRecords>,
+    /// For each class of counted events, the time of its latest event and its count since the last load sample.
+    tallies: BTreeMap<Tally, (i64, u64)>,
+    /// Shards that splits created on this node since the last sample. Their first election is not reported separately.
+    new_split_shards: BTreeSet<ShardId>,
+    /// Commands that a tool may still retry, each with the time of its latest attempt, oldest first.
+    open_commands: VecDeque<(String, i64)>,
+    /// The Unix time in milliseconds at which the monotonic clock was zero.
+    epoch_ms: i64,
+}
+
+/// A timeline event, with the name of the node that recorded it.
+pub struct NodeEvent {
+    /// Milliseconds since the Unix epoch, by this node's clock.
+    pub unix_ms: i64,
+    /// The category of the event.
+    pub kind: EventKind,
+    /// A description for operators.
+    pub text: String,
+    /// The name of the node that recorded the event.
+    pub node: String,
+}
+
+/// This node's copy of the load samples and timeline events of all nodes.
+#[derive(Default)]
+pub struct Telemetry(Mutex<TelemetryState>);
+
+/// Converts `time` to milliseconds on the monotonic clock, the unit that records use.
+pub fn millis(time: Instant) -> i64 {
+    time.since(Instant::default()).as_millis() as i64
+}
+
+impl Telemetry {
+    fn lock(&self) -> MutexGuard<'_, TelemetryState> {
+        self.0.lock().expect("no holder panics")
+    }
+
+    /// Starts recording for this incarnation of the node, and records its start as an event.
+    pub fn begin(&self, info: RunInfo, unix_time: Duration) {
+        let mut state = self.lock();
+        let started = info.started;
+        let text = format!("{} has started, with version {}", info.name, info.version);
+        state.epoch_ms = unix_time.as_millis() as i64 - started;
+        state.own_run_id = Some(info.id);
+        state.runs.insert(info.id, RunRecords { info, last_number: 0, records: VecDeque::new() });
+        state.record_event(started, EventKind::Node, text);
+    }
+
+    /// Records a timeline event of this node, or only counts it if its kind has exceeded the burst limit.
+    pub fn record_event(&self, at: Instant, kind: EventKind, text: String) {
+        let mut state = self.lock();
+        if state.count(millis(at), Tally::Burst(kind)) <= burst_max(kind) {
+            state.record_event(millis(at), kind, text);
+        }
+    }
+
+    /// Records an administrator's command on the timeline, unless it is a retry of one that [`Self::close_command`] has
+    /// not finished yet. A tool retries a command until the cluster can execute it, and those retries would displace
+    /// all other commands.
+    pub fn open_command(&self, at: Instant, text: &str) {
+        let mut state = self.lock();
+        let open = &mut state.open_commands;
+        open.retain(|(_, last)| millis(at) - last <= COMMAND_RETRY_WINDOW_MS);
+        let earlier = open.iter().position(|(other, _)| other == text).and_then(|place| open.remove(place));
+        if open.len() == OPEN_COMMANDS_MAX {
+            open.pop_front();
+        }
+        open.push_back((text.to_owned(), millis(at)));
+        drop(state);
+        if earlier.is_none() {
+            self.record_event(at, EventKind::Command, text.to_owned());
+        }
+    }
+
+    /// Marks a command as finished, so that the same text counts as a new command from now on.
+    pub fn close_command(&self, text: &str) {
+        self.lock().open_commands.retain(|(other, _)| other != text);
+    }
+
+    /// Records a trace event if it belongs on the timeline. Other events, such as those of requests, take no lock and
+    /// do not read the clock.
+    #[inline]
+    pub fn record_trace_event(&self, fact: &TraceEvent, now: impl FnOnce() -> Instant) {
+        if matches!(
+            fact,
+            TraceEvent::BecameLeader { .. }
+                | TraceEvent::Quarantined { .. }
+                | TraceEvent::OperatorEnded { .. }
+                | TraceEvent::Decision(..)
+                | TraceEvent::Split { is_leader: true, .. }
+                | TraceEvent::Merged { is_leader: true, .. }
+        ) {
+            self.record_timeline_trace_event(fact, now());
+        }
+    }
+
+    fn record_timeline_trace_event(&self, fact: &TraceEvent, now: Instant) {
+        let name = self.lock().own_name();
+        match fact {
+            TraceEvent::BecameLeader { shard: ShardId::METADATA, term, .. } => {
+                self.record_event(now, EventKind::Election, format!("{name} leads Prophet, in term {term}"));
+            }
+            TraceEvent::BecameLeader { shard, .. } => {
+                let mut state = self.lock();
+                if !state.new_split_shards.remove(shard) {
+                    state.count(millis(now), Tally::Elections);
+                }
+            }
+            // Split and merge events omit the boundary key, which a viewer may not be allowed to read.
+            TraceEvent::Split { left, right, .. } => {
+                self.lock().new_split_shards.insert(right.id);
+                self.record_event(now, EventKind::Split, format!("{name} has split {} off {}", right.id, left.id));
+            }
+            TraceEvent::Merged { left, right, .. } => {
+                self.record_event(now, EventKind::Merge, format!("{name} has merged {} into {}", right.id, left.id));
+            }
+            &TraceEvent::OperatorEnded { kind, is_done } => {
+                self.lock().count(millis(now), Tally::OperatorsEnded { kind, is_done });
+            }
+            // Omit the reason: it may contain a key, which a viewer may not be allowed to read.
+            TraceEvent::Quarantined { shard, .. } => {
+                self.record_event(now, EventKind::Repair, format!("{name} has quarantined its replica of {shard}"));
+            }
+            TraceEvent::Decision(kind, text) => match kind {
+                DecisionKind::Repair => self.record_event(now, EventKind::Repair, text.clone()),
+                DecisionKind::Move => self.record_event(now, EventKind::Move, text.clone()),
+                DecisionKind::Other => self.record_event(now, EventKind::Decision, text.clone()),
+                // Finished operators are counted by `Tally::OperatorsEnded` instead.
+                DecisionKind::OperatorEnd => {}
+            },
+            _ => {}
+        }
+    }
+
+    /// Records a load sample of this node and summaries of the events counted since the previous one, and then drops
+    /// old records.
+    pub fn record_sample(&self, now: Instant, unix_time: Duration, store: StoreId, sample: LoadSample) {
+        let mut state = self.lock();
+        let now = millis(now);
+        let epoch_ms = unix_time.as_millis() as i64 - now;
+        // Ignore small differences, which arise because the two clocks are never read at the same instant. Otherwise an
+        // event's time would vary between responses.
+        if epoch_ms.abs_diff(state.epoch_ms) > CLOCK_STEP_MS {
+            state.epoch_ms = epoch_ms;
+        }
+        if let Some(run) = state.own_run() {
+            run.info.store = store;
+        }
+        state.new_split_shards.clear();
+        let name = state.own_name();
+        for (tally, (at, count)) in std::mem::take(&mut state.tallies) {
+            if let Some((kind, text)) = summarize_tally(tally, count, &name) {
+                state.record_event(at, kind, text);
+            }
+        }
+        state.record(now, Recorded::Sample(sample));
+        state.trim(now);
+    }
+
+    /// Returns, for each node incarnation, the sequence number of the last record that this node has.
+    pub fn cursor(&self) -> TelemetryCursor {
+        self.lock().runs.iter().map(|(id, run)| (*id, run.last_number)).collect()
+    }
+
+    /// Returns the first page of records after `cursor`, to be sent to a peer.
+    pub fn page(&self, now: Instant, store: StoreId, cursor: &TelemetryCursor) -> TelemetryPage {
+        TelemetryPage { store, now: millis(now), runs: self.records_after(cursor, PAGE_RECORDS_MAX) }
+    }
+
+    /// Returns at most `limit` records after `cursor`, grouped by the node incarnation that made them.
+    pub fn records_after(&self, cursor: &TelemetryCursor, mut limit: usize) -> Vec<(RunInfo, Vec<Record>)> {
+        let mut runs = Vec::new();
+        for (id, run) in &self.lock().runs {
+            let known = cursor.get(id).copied().unwrap_or_default();
+            let first = run.records.partition_point(|record| record.number <= known);
+            let records: Vec<_> = run.records.range(first..).take(limit).cloned().collect();
+            limit -= records.len();
+            if !records.is_empty() {
+                runs.push((run.info.clone(), records));
+            }
+        }
+        runs
+    }
+
+    /// Adds the records from a peer's page that this node lacks, and converts their times to this node's clock.
+    pub fn merge(&self, now: Instant, page: TelemetryPage) {
+        let mut state = self.lock();
+        let shift = millis(now).saturating_sub(page.now);
+        for (info, records) in page.runs {
+            if state.own_run_id == Some(info.id) {
+                continue;
+            }
+            let store = info.store;
+            let info = RunInfo { started: info.started.saturating_add(shift), ..info };
+            let run =
+                state.runs.entry(info.id).or_insert(RunRecords { info, last_number: 0, records: VecDeque::new() });
+            run.info.store = run.info.store.max(store);
+            for record in records {
+                if record.number > run.last_number {
+                    run.last_number = record.number;
+                    run.records.push_back(Record { at: record.at.saturating_add(shift), ..record });
+                }
+            }
+        }
+    }
+
+    /// Returns the Unix time in milliseconds at which the records' monotonic clock was zero.
+    pub fn epoch_ms(&self) -> i64 {
+        self.lock().epoch_ms
+    }
+
+    /// Returns the events of all nodes, oldest first.
+    pub fn events(&self) -> Vec<NodeEvent> {
+        let state = self.lock();
+        let mut events = Vec::new();
+        for run in state.runs.values() {
+            for record in &run.records {
+                if let Recorded::Event(kind, text) = &record.content {
+                    let unix_ms = record.at.saturating_add(state.epoch_ms);
+                    events.push(NodeEvent { unix_ms, kind: *kind, text: text.clone(), node: run.info.name.clone() });
+                }
+            }
+        }
+        events.sort_by_key(|event| event.unix_ms);
+        events
+    }
+}
+
+impl TelemetryState {
+    fn own_run(&mut self) -> Option<&mut RunRecords> {
+        self.runs.get_mut(&self.own_run_id?)
+    }
+
+    fn own_name(&mut self) -> String {
+        self.own_run().map(|run| run.info.name.clone()).unwrap_or_default()
+    }
+
+    /// Counts an event, and returns the new count.
+    fn count(&mut self, at: i64, tally: Tally) -> u64 {
+        let (last, count) = self.tallies.entry(tally).or_default();
+        *last = at;
+        *count += 1;
+        *count
+    }
+
+    fn record_event(&mut self, at: i64, kind: EventKind, mut text: String) {
+        if text.len() > TEXT_BYTES_MAX {
+            text = format!("{}…", &text[..text.floor_char_boundary(TEXT_BYTES_MAX)]);
+        }
+        self.record(at, Recorded::Event(kind, text));
+    }
+
+    fn record(&mut self, at: i64, content: Recorded) {
+        if let Some(run) = self.own_run() {
+            run.last_number += 1;
+            run.records.push_back(Record { number: run.last_number, at, content });
+        }
+    }
+
+    /// Drops the oldest samples, and the oldest events of each kind, until all limits are met.
+    fn trim(&mut self, now: i64) {
+        let kind_of = |record: &Record| match record.content {
+            Recorded::Sample(_) => None,
+            Recorded::Event(kind, _) => Some(kind),
+        };
+        let mut times: BTreeMap<Option<EventKind>, Vec<i64>> = BTreeMap::new();
+        for record in self.runs.values().flat_map(|run| &run.records) {
+            times.entry(kind_of(record)).or_default().push(record.at);
+        }
+        // The cutoff time for each kind (`None` for samples). Records at or before it are dropped.
+        let mut dropped = BTreeMap::from([(None, now - SAMPLE_AGE_MAX_MS)]);
+        for (kind, mut times) in times {
+            let limit = if kind.is_some() { EVENTS_MAX } else { SAMPLES_MAX };
+            if let Some(place) = times.len().checked_sub(limit + 1) {
+                let until = dropped.entry(kind).or_insert(i64::MIN);
+                *until = (*until).max(*times.select_nth_unstable(place).1);
+            }
+        }
+        let own = self.own_run_id;
+        self.runs.retain(|id, run| {
+            run.records.retain(|record| dropped.get(&kind_of(record)).is_none_or(|until| record.at > *until));
+            // Release spare capacity, since the buffer of a dead node may be kept for a single event.
+            run.records.shrink_to(2 * run.records.len());
+            !run.records.is_empty() || own == Some(*id)
+        });
+    }
+}
+
+/// Returns the event that summarizes `count` events of a tally on the node `name`, or `None` if all were recorded
+/// individually.
+fn summarize_tally(tally: Tally, count: u64, name: &str) -> Option<(EventKind, String)> {
+    let counted = |count: u64, noun: &str| format!("{count} {noun}{}", if count == 1 { "" } else { "s" });
+    match tally {
+        Tally::Elections => {
+            Some((EventKind::Election, format!("{name} has become the leader of {}", counted(count, "shard"))))
+        }
+        Tally::OperatorsEnded { kind, is_done } => {
+            let operators = counted(count, &format!("{kind} operator"));
+            let text = format!("Prophet has {} {operators}", if is_done { "finished" } else { "cancelled" });
+            Some((if kind == "repair" { EventKind::Repair } else { EventKind::Move }, text))
+        }
+        Tally::Burst(kind) if count > burst_max(kind) => {
+            let more = counted(count - burst_max(kind), &format!("more {} event", kind.name()));
+            Some((kind, format!("{name} had {more}, not listed here")))
+        }
+        Tally::Burst(_) => None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use matrixkv_base::types::{Incarnation, NodeToken};
+
+    use super::*;
+
+    fn at(seconds: u64) -> Instant {
+        Instant::default() + Duration::from_secs(seconds)
+    }
+
+    fn node(number: u64, started: Instant) -> Telemetry {
+        let telemetry = Telemetry::default();
+        let info = RunInfo {
+            id: (NodeToken(number), Incarnation(1)),
+            store: StoreId(number),
+            name: format!("node{number}"),
+            version: "1".into(),
+            started: millis(started),
+        };
+        telemetry.begin(info, started.since(Instant::default()));
+        telemetry
+    }
+
+    fn sample(telemetry: &Telemetry, seconds: u64) {
+        telemetry.record_sample(at(seconds), Duration::from_secs(seconds), StoreId(1), LoadSample::default());
+    }
+
+    #[test]
+    fn a_flood_of_one_kind_is_bounded_and_displaces_no_other() {
+        let telemetry = node(1, at(0));
+        for round in 1..=1000 {
+            (0..10).for_each(|_| telemetry.record_event(at(round * 5), EventKind::Move, "é".repeat(400)));
+            sample(&telemetry, round * 5);
+        }
+        let events = telemetry.events();
+        assert_eq!((events.len(), events[0].kind), (EVENTS_MAX + 1, EventKind::Node));
+        assert_eq!(events.last().unwrap().text, "node1 had 7 more move events, not listed here");
+        assert!(events.iter().all(|event| event.text.len() <= TEXT_BYTES_MAX + "…".len()));
+        assert_eq!(telemetry.records_after(&TelemetryCursor::new(), usize::MAX)[0].1.len(), events.len() + 720);
+    }
+
+    #[test]
+    fn records_pass_through_a_third_node_once_and_keep_their_age() {
+        let (first, second, third) = (node(1, at(9000)), node(2, at(0)), node(3, at(0)));
+        first.record_event(at(9010), EventKind::Command, "drain".into());
+        for _ in 0..2 {
+            second.merge(at(50), first.page(at(9020), StoreId(1), &TelemetryCursor::new()));
+            third.merge(at(7), second.page(at(60), StoreId(2), &third.cursor()));
+        }
+        let commands = third.events().into_iter().filter(|event| event.kind == EventKind::Command);
+        assert_eq!(commands.map(|event| event.unix_ms).collect::<Vec<_>>(), [-13_000]);
+        assert!(second.page(at(60), StoreId(2), &third.cursor()).runs.is_empty());
+    }
+
+    #[test]
+    fn a_command_is_one_event_until_it_is_closed_or_no_longer_repeated() {
+        let telemetry = node(1, at(0));
+        for second in 0..100 {
+            ["recover", "give up"].iter().for_each(|text| telemetry.open_command(at(second), text));
+        }
+        telemetry.close_command("give up");
+        ["recover", "give up"].iter().for_each(|text| telemetry.open_command(at(100), text));
+        telemetry.open_command(at(161), "recover");
+        let commands = telemetry.events().into_iter().filter(|event| event.kind == EventKind::Command);
+        assert_eq!(commands.map(|event| event.text).collect::<Vec<_>>(), ["recover", "give up", "give up", "recover"]);
+    }
+}

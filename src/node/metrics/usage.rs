@@ -1,0 +1,213 @@
+//! Tracks the users, client addresses and keys that cause the most load on a node, and keeps its latest slow requests.
+//!
+//! Invariants:
+//! - memory is bounded: a table keeps only its busiest names, and truncates long names (test
+//!   `busiest_names_are_found_among_many_and_expire`);
+//! - under load, most requests cost a single atomic addition, because only a sample of them is counted (by
+//!   construction).
+
+use std::{
+    cmp::Reverse,
+    collections::{BTreeMap, VecDeque},
+    sync::{
+        Mutex, MutexGuard,
+        atomic::{AtomicU64, Ordering::Relaxed},
+    },
+    time::Duration,
+};
+
+use bytes::Bytes;
+use matrixkv_base::{
+    types::{Instant, ShardId},
+    wire::{ShardLoad, SlowRequest, Top, TopEntry},
+};
+
+/// Length of one counting period. A request is reported during the period in which it finishes, and during the next
+/// one.
+const PERIOD: Duration = Duration::from_secs(10);
+/// Number of requests per period that are counted exactly. Later ones are sampled at a decreasing rate.
+const EXACT_REQUESTS: u64 = 1024;
+/// Lowest sampling rate: on average, at least one in this many requests is counted.
+const SAMPLING_STRIDE_MAX: u64 = 128;
+/// Requests of at least this many bytes are always counted, never sampled.
+const LARGE_REQUEST_BYTES: u64 = 64 << 10;
+/// When a [`UsageTable`] reaches this many names (users, addresses or keys), it is pruned to its busiest ones.
+const NAMES_MAX: usize = 1024;
+/// A pruned [`UsageTable`] keeps this many of the busiest names by request count, and as many by bytes.
+const NAMES_KEPT: usize = 128;
+/// A `ctl top` report lists this many of the busiest users, addresses and keys by request count, as many by bytes, and
+/// as many slow requests.
+const NAMES_REPORTED: usize = 32;
+const NAME_BYTES_MAX: usize = 128;
+const SLOW_REQUESTS_MAX: usize = 128;
+
+/// Request count and byte count for each name (a user, a client address or a key).
+#[derive(Clone, Default)]
+struct UsageTable(BTreeMap<Bytes, (u64, u64)>);
+
+impl UsageTable {
+    fn add(&mut self, name: &[u8], (requests, bytes): (u64, u64)) {
+        let name = truncate_name(name);
+        if let Some(counts) = self.0.get_mut(name) {
+            *counts = (counts.0 + requests, counts.1 + bytes);
+            return;
+        }
+        if self.0.len() >= NAMES_MAX {
+            *self = self.busiest(NAMES_KEPT);
+        }
+        self.0.insert(Bytes::copy_from_slice(name), (requests, bytes));
+    }
+
+    fn busiest(&self, count: usize) -> UsageTable {
+        let mut all: Vec<_> = self.0.iter().map(|(name, counts)| (name.clone(), *counts)).collect();
+        all.sort_by_key(|(_, (requests, _))| Reverse(*requests));
+        let mut kept: BTreeMap<_, _> = all.iter().take(count).cloned().collect();
+        all.sort_by_key(|(_, (_, bytes))| Reverse(*bytes));
+        kept.extend(all.into_iter().take(count));
+        UsageTable(kept)
+    }
+}
+
+fn truncate_name(name: &[u8]) -> &[u8] {
+    &name[..name.len().min(NAME_BYTES_MAX)]
+}
+
+#[derive(Default)]
+struct UsagePeriod {
+    started_at: Instant,
+    /// The counts by user, by client address and by key, in this order.
+    tables: [UsageTable; 3],
+    /// Request count for each shard.
+    shards: BTreeMap<ShardId, u64>,
+}
+
+#[derive(Default)]
+struct UsageCounts {
+    current: UsagePeriod,
+    previous: Option<UsagePeriod>,
+    slow_requests: VecDeque<SlowRequest>,
+    next_slow_request_id: u64,
+}
+
+impl UsageCounts {
+    /// Returns the time span that the current and the previous period cover.
+    fn window(&self, now: Instant) -> Duration {
+        now.since(self.previous.as_ref().unwrap_or(&self.current).started_at)
+    }
+}
+
+/// Tracks the busiest users, client addresses, keys and shards of a node, and its slow requests.
+#[derive(Default)]
+pub(crate) struct UsageTracker {
+    /// Number of requests in the current period, including those that were not sampled.
+    period_requests: AtomicU64,
+    counts: Mutex<UsageCounts>,
+}
+
+impl UsageTracker {
+    fn lock(&self) -> MutexGuard<'_, UsageCounts> {
+        self.counts.lock().expect("no holder panics")
+    }
+
+    /// Locks the counts, and first starts a new period if the current one has expired.
+    fn lock_at(&self, now: Instant) -> MutexGuard<'_, UsageCounts> {
+        let mut counts = self.lock();
+        let age = now.since(counts.current.started_at);
+        if age >= PERIOD {
+            let ended =
+                std::mem::replace(&mut counts.current, UsagePeriod { started_at: now, ..UsagePeriod::default() });
+            counts.previous = (age < 2 * PERIOD).then_some(ended);
+            self.period_requests.store(0, Relaxed);
+        }
+        counts
+    }
+
+    /// Counts a request under its user, client address and key, skipping empty names. `shard` is called only if the
+    /// request is sampled.
+    #[inline]
+    pub fn count(&self, now: Instant, names: [&[u8]; 3], bytes: u64, shard: impl FnOnce() -> Option<ShardId>) {
+        let number = self.period_requests.fetch_add(1, Relaxed);
+        let stride =
+            if bytes >= LARGE_REQUEST_BYTES { 1 } else { (number / EXACT_REQUESTS + 1).min(SAMPLING_STRIDE_MAX) };
+        // Sample by a hash of the number. Taking every n-th request would always miss some of the clients that strictly
+        // alternate.
+        if (number.wrapping_mul(0x9E37_79B9_7F4A_7C15) >> 32).is_multiple_of(stride) {
+            // Look up the shard before locking the counts: it takes the router's lock, which must not wait for this
+            // one.
+            let shard = shard();
+            let mut counts = self.lock_at(now);
+            if let Some(shard) = shard {
+                *counts.current.shards.entry(shard).or_default() += stride;
+            }
+            let named = counts.current.tables.iter_mut().zip(names).filter(|(_, name)| !name.is_empty());
+            named.for_each(|(table, name)| table.add(name, (stride, stride * bytes)));
+        }
+    }
+
+    /// Adds a request to the slow log, and assigns it the next id.
+    pub fn record_slow_request(&self, request: SlowRequest) {
+        let (key, mut counts) = (Bytes::copy_from_slice(truncate_name(&request.key)), self.lock());
+        let id = counts.next_slow_request_id;
+        counts.next_slow_request_id += 1;
+        counts.slow_requests.truncate(SLOW_REQUESTS_MAX - 1);
+        counts.slow_requests.push_front(SlowRequest { id, key, ..request });
+    }
+
+    /// Returns the logged slow requests, newest first.
+    pub fn slow_requests(&self) -> Vec<SlowRequest> {
+        self.lock().slow_requests.iter().cloned().collect()
+    }
+
+    pub fn clear_slow_requests(&self) {
+        self.lock().slow_requests.clear();
+    }
+
+    pub fn top(&self, now: Instant) -> Top {
+        let counts = self.lock_at(now);
+        let busiest = std::array::from_fn(|nth| {
+            let mut table = counts.current.tables[nth].busiest(NAMES_KEPT);
+            let before = counts.previous.iter().flat_map(|before| before.tables[nth].busiest(NAMES_KEPT).0);
+            before.for_each(|(name, counts)| table.add(&name, counts));
+            let busy = |(name, (requests, bytes))| TopEntry { name, requests, bytes };
+            table.busiest(NAMES_REPORTED).0.into_iter().map(busy).collect()
+        });
+        Top {
+            window: counts.window(now),
+            busiest,
+            slow: counts.slow_requests.iter().take(NAMES_REPORTED).cloned().collect(),
+        }
+    }
+
+    pub fn shard_load(&self, now: Instant) -> ShardLoad {
+        let counts = self.lock_at(now);
+        let mut requests = counts.current.shards.clone();
+        for (shard, more) in counts.previous.iter().flat_map(|before| &before.shards) {
+            *requests.entry(*shard).or_default() += more;
+        }
+        ShardLoad { window: counts.window(now), requests: requests.into_iter().collect() }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn busiest_names_are_found_among_many_and_expire() {
+        let (usage, now) = (UsageTracker::default(), Instant::default());
+        for number in 0..400_000_u32 {
+            let key = if number % 4 == 0 { b"hot".to_vec() } else { number.to_be_bytes().repeat(50) };
+            usage.count(now, [b"", [b"a", b"b"][number as usize % 2], &key], 10, || Some(ShardId(1)));
+        }
+        usage.count(now, [b"", b"c", b"long"], 1 << 30, || None);
+        assert!(usage.lock().current.tables[2].0.len() <= NAMES_MAX);
+        let [users, addresses, keys] = usage.top(now + PERIOD).busiest;
+        let requests = |all: &[TopEntry], name: &[u8]| all.iter().find(|busy| busy.name == name).unwrap().requests;
+        assert!(users.is_empty() && keys.iter().all(|key| key.name.len() <= NAME_BYTES_MAX));
+        assert!(requests(&addresses, b"a").abs_diff(200_000) < 20_000);
+        assert!(requests(&keys, b"hot").abs_diff(100_000) < 15_000 && requests(&keys, b"long") == 1);
+        let [(ShardId(1), of_shard)] = usage.shard_load(now + PERIOD).requests[..] else { panic!("one shard is used") };
+        assert!(of_shard.abs_diff(400_000) < 40_000);
+        assert!(usage.top(now + 2 * PERIOD).busiest.iter().all(Vec::is_empty));
+    }
+}

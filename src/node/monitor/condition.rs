@@ -1,0 +1,59 @@
+//! Measures this node's CPU, disk and network delays, and reports them to Prophet when they matter for detecting slow
+//! nodes.
+
+use std::{sync::Arc, time::Duration};
+
+use matrixkv_base::wire::{NodeCondition, ProphetReply, ProphetRequest};
+use tokio::sync::mpsc;
+
+use crate::{context::Context, corruption::disk_state::DiskState, metrics::DelaySamples};
+
+/// The average interval between two samples.
+const SAMPLE_INTERVAL: Duration = Duration::from_millis(500);
+/// The minimum interval between two reports to Prophet.
+const REPORT_INTERVAL: Duration = Duration::from_millis(700);
+
+/// Samples the node's delays periodically, and sends each result to `condition` if the channel has room. Never waits
+/// for Prophet.
+pub(crate) async fn measure_delays(
+    context: Arc<Context>,
+    disk_state: Arc<DiskState>,
+    condition: mpsc::Sender<NodeCondition>,
+) {
+    let (env, strain, mut rng) = (&context.env, &context.metrics.driver_delays, context.env.rng());
+    let (mut cpu, mut disk) = (DelaySamples::default(), DelaySamples::default());
+    loop {
+        // Randomize the interval. A fixed one could align with the periods of a CPU quota, and then never observe
+        // throttling.
+        let (began, pause) = (env.now(), rng.duration(SAMPLE_INTERVAL * 3 / 4, SAMPLE_INTERVAL * 5 / 4));
+        env.sleep(pause).await;
+        let now = env.now();
+        cpu.add(now, now.since(began + pause).max(strain.turns.take().unwrap_or_default()));
+        strain.commits.take().into_iter().for_each(|took| disk.add(now, took));
+        let [cpu, disk] = [&cpu, &disk].map(|samples| samples.median(now).unwrap_or_default());
+        let _ = condition.try_send(NodeCondition {
+            store: context.identity.get().store,
+            delays: [cpu, disk, context.router.measure_peers()],
+            has_corrupt_file: disk_state.has_corrupt_file(),
+        });
+    }
+}
+
+/// Reports the measured `conditions` to Prophet, whose response says whether this node counts as slow.
+pub(crate) async fn report_delays(context: Arc<Context>, mut conditions: mpsc::Receiver<NodeCondition>) {
+    let (mut is_slow, mut next) = (false, context.env.now());
+    while let Some(own) = conditions.recv().await {
+        if context.env.now() < next || !(is_slow || own.should_report()) {
+            continue;
+        }
+        let store = own.store;
+        next = context.env.now() + REPORT_INTERVAL;
+        if let Ok(ProphetReply::SlowStores(all)) =
+            context.router.prophet().call(ProphetRequest::SlowStores(Some(own))).await
+        {
+            let cause = all.iter().find(|slow| slow.store == store).map(|slow| slow.cause);
+            context.metrics.set_slow_cause(cause);
+            is_slow = cause.is_some();
+        }
+    }
+}

@@ -1,0 +1,139 @@
+//! Builds a node's health report, and exports the health of the cluster as metrics.
+
+use std::{sync::Arc, time::Duration};
+
+use matrixkv_base::{
+    types::Instant,
+    wire::{HealthNote, HealthReport, Response, StoreHealthReport, Traffic},
+};
+use matrixkv_core::store;
+use matrixkv_env::LinkFailure;
+use tokio::sync::watch;
+
+use crate::{
+    context::Context,
+    coordinator::health::HealthChecker,
+    data::fencing_errors,
+    driver::mailbox::{ProphetMailbox, ReplyTo, StoreMailbox},
+    router::DiscoveredMembers,
+};
+
+/// The interval at which Prophet's leader surveys the cluster's health. Each survey queries all stores about all their
+/// shards.
+const SURVEY_INTERVAL: Duration = Duration::from_secs(10);
+
+/// Responds to requests for this node's health report and load statistics.
+#[derive(Clone)]
+pub(crate) struct HealthReporter {
+    pub context: Arc<Context>,
+    pub store: StoreMailbox,
+    pub prophet: ProphetMailbox,
+}
+
+impl HealthReporter {
+    /// Requests the store's part of the health report. If the store hangs, the node does not respond either.
+    pub fn handle_request(&self, reply_to: ReplyTo) {
+        let ticket = self.store.issue_ticket(reply_to);
+        if !self.store.send(store::Input::HealthReport(store::Ticket(ticket))) {
+            self.respond(ticket, None);
+        }
+    }
+
+    /// Completes the health report by adding the node's part to the `store`'s, and sends it.
+    pub fn respond(&self, ticket: u64, store: Option<StoreHealthReport>) {
+        let failures = self.context.network.failures();
+        let notes = [
+            self.context.config.volatile_data.map(|why| HealthNote::VolatileData.entry(why)),
+            self.context.status().why_writes_refused().map(|why| HealthNote::NoWritesYet.entry(&why)),
+            self.context.status().is_stopping().then(|| HealthNote::ShuttingDown.entry("")),
+            self.context.status().rejoin.why_not_rejoined().map(|lack| HealthNote::NotRejoined.entry(&lack)),
+            self.context.status().rejoin.is_out_of_service().then(|| HealthNote::NotReady.entry("")),
+            self.context.status().other_clusters().map(|others| HealthNote::OtherClusters.entry(&others.description)),
+            self.context.status().why_waiting_for_restore().map(|why| HealthNote::RestorePending.entry(&why)),
+            self.ignored_stores().map(|stores| HealthNote::IgnoresStores.entry(&stores)),
+            self.config_warnings().map(|doubts| HealthNote::SuspectConfig.entry(&doubts)),
+            self.context.config.is_standalone().then(|| HealthNote::Standalone.entry("")),
+            self.context.config.console_address().map(|address| HealthNote::ConsoleAddress.entry(&address)),
+        ];
+        let health_report = HealthReport {
+            name: self.context.config.prophet.name.clone(),
+            node: self.context.identity.get().node,
+            runs_prophet: self.prophet.is_open(),
+            store,
+            new_data_dirs: LinkFailure::new_data_dir_addresses(&failures),
+            unreachable: failures.into_iter().map(|link| (link.address, link.reason)).collect(),
+            notes: notes.into_iter().flatten().collect(),
+            certificate_left: self
+                .context
+                .env
+                .network()
+                .certificate_expiry()
+                .map(|end| end.saturating_sub(self.context.env.unix_time())),
+        };
+        self.store.respond(ticket, Response::HealthReport(Box::new(health_report)));
+    }
+
+    /// Returns the configuration warnings and the recently rejected connections as one message. A rejected caller may
+    /// be a client that is missing from `security.trusted-networks`.
+    fn config_warnings(&self) -> Option<String> {
+        let doubts = Vec::from_iter(
+            self.context.status().startup_warnings().into_iter().chain(self.context.env.network().recent_refusals()),
+        );
+        (!doubts.is_empty()).then(|| doubts.join("; "))
+    }
+
+    fn ignored_stores(&self) -> Option<String> {
+        let ignored = self.context.fencing().ignored_stores(self.context.env.now());
+        let book = self.context.address_book();
+        let stores: Vec<_> = ignored
+            .into_iter()
+            .map(|(store, why)| fencing_errors::describe_ignored(&book.name_of(store), why))
+            .collect();
+        (!stores.is_empty()).then(|| stores.join("; "))
+    }
+
+    /// Returns the main sources of this node's load.
+    pub fn top(&self) -> Response {
+        Response::Top(
+            self.context.identity.get().store,
+            Box::new(self.context.metrics.usage.top(self.context.env.now())),
+        )
+    }
+
+    /// Returns the request load from this node's clients, by shard.
+    pub fn shard_load(&self) -> Response {
+        let load = self.context.metrics.usage.shard_load(self.context.env.now());
+        Response::ShardLoad(self.context.identity.get().store, Box::new(load))
+    }
+
+    /// Returns this node's request counters.
+    pub fn traffic(&self) -> Response {
+        let identity = self.context.identity.get();
+        let (requests, latency_buckets) = self.context.metrics.request_counts();
+        let clock = self.context.env.now().since(Instant::default());
+        let traffic =
+            Traffic { store: identity.store, incarnation: identity.incarnation, clock, requests, latency_buckets };
+        Response::Traffic(Box::new(traffic))
+    }
+}
+
+/// Periodically exports the cluster's health, as `ctl status` shows it, to the metrics while this node leads Prophet.
+pub(crate) async fn export_cluster_health(context: Arc<Context>, discovered: watch::Receiver<DiscoveredMembers>) {
+    let checker = HealthChecker::new(context.router.clone());
+    loop {
+        let leads = discovered.borrow().is_led_by(context.identity.get().node);
+        if leads {
+            let diagnosis = checker.diagnose().await;
+            context.metrics.set_cluster_health(Some(&diagnosis.health()));
+            if let Some(time) = diagnosis.last_backup {
+                context.metrics.last_backup(time);
+            }
+            if let Some(time) = diagnosis.last_restore_point {
+                context.metrics.last_restore_point(time);
+            }
+        } else {
+            context.metrics.set_cluster_health(None);
+        }
+        context.env.sleep(SURVEY_INTERVAL).await;
+    }
+}

@@ -1,0 +1,54 @@
+//! Detects when this node is cut off, which means that it can serve no request, and when it recovers. A healthy node
+//! sends no messages for this check, so its shards can quiesce.
+
+use std::time::Duration;
+
+use futures_util::{StreamExt, stream::FuturesUnordered};
+use matrixkv_env::within;
+
+use crate::router::Router;
+
+/// The interval between two checks for signs of an outage, and between the test reads that confirm one.
+const CHECK_INTERVAL: Duration = Duration::from_millis(200);
+/// The timeout of a test read. It is as long as that of a client command, so that a slow node keeps its clients.
+const READ_TIMEOUT: Duration = Duration::from_millis(2500);
+/// The node counts as cut off after this many election timeouts. An election takes up to two, and may be repeated.
+const CUT_OFF_ELECTION_TIMEOUTS: u32 = 5;
+/// The minimum time without service before the node counts as cut off. It is long enough for a slow read to succeed.
+const OUTAGE_MIN: Duration = Duration::from_secs(3);
+
+/// Keeps the cut-off flag in the node's status up to date.
+pub(crate) async fn watch(router: Router) {
+    let (env, status) = (router.env(), router.node_status());
+    let timeout = OUTAGE_MIN.max(router.election_timeout() * CUT_OFF_ELECTION_TIMEOUTS);
+    loop {
+        env.sleep(CHECK_INTERVAL).await;
+        let is_suspect = status.take_failure() || router.seems_isolated();
+        let has_served = status.take_success();
+        if is_suspect && !has_served && within(env, timeout, wait_for_service(&router)).await.is_none() {
+            status.set_isolated(true);
+            wait_for_service(&router).await;
+            status.set_isolated(false);
+        }
+    }
+}
+
+/// Resolves once a client request or a test read of some shard succeeds.
+async fn wait_for_service(router: &Router) {
+    // Overlap the reads, so that a lost one causes no delay. The timeout bounds how many are in flight.
+    let mut reads = FuturesUnordered::new();
+    while !router.node_status().take_success() {
+        reads.push(within(router.env(), READ_TIMEOUT, router.can_read_some_shard()));
+        let success = async {
+            while let Some(result) = reads.next().await {
+                if result == Some(true) {
+                    return;
+                }
+            }
+            std::future::pending().await
+        };
+        if within(router.env(), CHECK_INTERVAL, success).await.is_some() {
+            return;
+        }
+    }
+}

@@ -1,0 +1,54 @@
+//! Records shard outages on the telemetry timeline, based on the diagnosis that `ctl status` would show on this node.
+//!
+//! A diagnosis queries all nodes about all shards. So a node runs one only after a local sign of trouble, which it can
+//! detect without sending messages.
+
+use std::{sync::Arc, time::Duration};
+
+use matrixkv_base::{types::Instant, wire::EventKind};
+use matrixkv_core::health::OutageLog;
+
+use crate::{context::Context, coordinator::health::HealthChecker};
+
+/// The interval between two checks for a sign of trouble.
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// The minimum duration of an outage. A shorter interruption is an ordinary election.
+const OUTAGE_MIN: Duration = Duration::from_secs(2);
+/// The interval between two diagnoses while the trouble lasts.
+const DIAGNOSIS_INTERVAL: Duration = Duration::from_secs(5);
+
+pub(super) async fn watch(context: Arc<Context>) {
+    let (env, checker) = (&context.env, HealthChecker::new(context.router.clone()));
+    let mut log = OutageLog::default();
+    let mut troubled_since: Option<Instant> = None;
+    let mut next_diagnosis = env.now();
+    loop {
+        env.sleep(CHECK_INTERVAL).await;
+        let (now, was_troubled) = (env.now(), troubled_since.is_some());
+        // A shard that has no replica left is noticed only by the health survey of Prophet's leader, which updates the
+        // metrics.
+        let is_troubled = context.router.has_voter_without_leader() || context.metrics.has_unavailable_shards();
+        troubled_since = is_troubled.then(|| troubled_since.unwrap_or(now));
+        let is_due = match log.is_ongoing() {
+            true => now >= next_diagnosis || was_troubled && !is_troubled,
+            false => now >= next_diagnosis && troubled_since.is_some_and(|since| now.since(since) >= OUTAGE_MIN),
+        };
+        if !is_due {
+            continue;
+        }
+        let unserved = checker.diagnose().await.unavailable_shards();
+        next_diagnosis = env.now() + DIAGNOSIS_INTERVAL;
+        if let Some((at, what)) = log.update(troubled_since.unwrap_or(now), now, unserved) {
+            context.metrics.telemetry.record_event(
+                at,
+                EventKind::Outage,
+                format!("{} {what}", context.config.prophet.name),
+            );
+        }
+        if !log.is_ongoing() {
+            // This was a false alarm, caused for example by a removed replica. A later outage must not be dated from
+            // it.
+            troubled_since = None;
+        }
+    }
+}

@@ -1,0 +1,53 @@
+//! Checks whether this node meets the [condition for strict readiness](crate::status::RejoinStatus).
+
+use std::{sync::Arc, time::Duration};
+
+use futures_util::future::join_all;
+use matrixkv_base::{
+    log,
+    wire::{Forward, Forwarded, Request, Response, StoreInfo},
+};
+use matrixkv_env::Channel;
+
+use crate::{context::Context, coordinator::health::HealthChecker, status::RejoinStatus};
+
+/// The minimum interval between two rejoin checks.
+const CHECK_INTERVAL: Duration = Duration::from_millis(300);
+/// The timeout for a peer's ping to this node.
+const PING_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Checks whether this node has rejoined each time a request needs to know, until it has.
+pub(crate) async fn watch(context: Arc<Context>) {
+    let (rejoin, checker) = (&context.status().rejoin, HealthChecker::new(context.router.clone()));
+    loop {
+        rejoin.evaluation_requested().await;
+        let (own, diagnosis) = (context.identity.get().store, checker.diagnose().await);
+        let blocker = match diagnosis.rejoin_blocker(own) {
+            None => find_peer_that_cannot_ping(&context, diagnosis.responding_peers(own)).await,
+            blocker => blocker,
+        };
+        let Some(blocker) = blocker else {
+            log::info!("its peers reach this node, and no shard lacks a replica because of it");
+            return rejoin.set(RejoinStatus::HasRejoined);
+        };
+        rejoin.set(if diagnosis.must_serve_before_rejoin(own) {
+            RejoinStatus::ReadyAsFallback(blocker)
+        } else {
+            RejoinStatus::NotYet(blocker)
+        });
+        context.env.sleep(CHECK_INTERVAL).await;
+    }
+}
+
+/// Asks each of the `peers` to ping this node, and returns a message about the first that fails. A peer's list of
+/// failed connections is not enough, because it is empty until the peer has tried to connect.
+async fn find_peer_that_cannot_ping(context: &Context, peers: Vec<&StoreInfo>) -> Option<String> {
+    let (address, timeout) = (context.router.rpc().own_address(), context.router.rpc().extend_timeout(PING_TIMEOUT));
+    let pings = peers.into_iter().map(async |peer| {
+        let ping = Request::Forward(Box::new(Forward { address: address.into(), timeout, request: Forwarded::Ping }));
+        let answer = context.router.rpc().call(Channel::Client, &peer.client_address, ping, timeout * 2).await;
+        let is_reached = matches!(answer, Ok(Response::Pong | Response::Stalled));
+        (!is_reached).then(|| format!("{} cannot reach this node at {address}", peer.name))
+    });
+    join_all(pings).await.into_iter().flatten().next()
+}

@@ -1,0 +1,129 @@
+//! Samples this node's load, and copies the telemetry of its neighbours so that it survives their failure.
+
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
+
+use matrixkv_base::{
+    types::{Instant, StoreId},
+    wire::{EventKind, LoadSample, Response, RunInfo, TelemetryCursor},
+};
+
+use super::outages;
+use crate::{
+    context::Context,
+    coordinator::health::HealthChecker,
+    metrics::{RequestTotals, telemetry},
+};
+
+/// The number of stores whose telemetry a node copies: those that follow its own store in id order. They also pass on
+/// what they have copied.
+const TELEMETRY_NEIGHBOURS: usize = 3;
+/// The delays before the initial telemetry copies, which precede the first sample. There are several because the
+/// neighbours may stop soon in a rolling restart, and the first attempt may come before this node's store is open.
+const INITIAL_COPY_DELAYS: [Duration; 3] =
+    [Duration::from_millis(200), Duration::from_millis(500), Duration::from_secs(1)];
+
+/// Returns the telemetry samples and events after `cursor`, which the requesting peer lacks.
+pub(crate) fn telemetry_page(context: &Context, cursor: &TelemetryCursor) -> Response {
+    let page = context.metrics.telemetry.page(context.env.now(), context.identity.get().store, cursor);
+    Response::Telemetry(Box::new(page))
+}
+
+/// Starts the telemetry for this run of the node. Must be called before the drivers start, or their trace events would
+/// be dropped.
+pub(crate) fn start(context: &Arc<Context>) {
+    let identity = context.identity.get();
+    let info = RunInfo {
+        id: (identity.node, identity.incarnation),
+        store: identity.store,
+        name: context.config.prophet.name.clone(),
+        version: env!("CARGO_PKG_VERSION").into(),
+        started: telemetry::millis(context.env.now()),
+    };
+    context.metrics.telemetry.begin(info, context.env.unix_time());
+    context.env.spawn("sample the load", run(context.clone()));
+    context.env.spawn("look for outages", outages::watch(context.clone()));
+}
+
+async fn run(context: Arc<Context>) {
+    let (env, metrics) = (&context.env, &context.metrics);
+    let checker = HealthChecker::new(context.router.clone());
+    let read = || CounterReading { at: env.now(), cpu: env.process_cpu_time(), totals: metrics.request_totals() };
+    let mut before = read();
+    for pause in INITIAL_COPY_DELAYS {
+        env.sleep(pause).await;
+        checker.copy_telemetry(&metrics.telemetry, TELEMETRY_NEIGHBOURS).await;
+    }
+    let mut silences = UnresponsiveNeighbours::default();
+    loop {
+        env.sleep((before.at + telemetry::SAMPLE_INTERVAL).since(env.now())).await;
+        let reading = read();
+        let sample =
+            LoadSample { memory: env.resident_bytes(), available: metrics.disk_available(), ..reading.since(&before) };
+        metrics.telemetry.record_sample(reading.at, env.unix_time(), context.identity.get().store, sample);
+        let answers = checker.copy_telemetry(&metrics.telemetry, TELEMETRY_NEIGHBOURS).await;
+        silences.0.retain(|store, _| answers.iter().any(|(info, _)| info.id == *store));
+        for (info, has_answered) in answers {
+            if let Some((at, change)) = silences.record_result(reading.at, info.id, has_answered) {
+                metrics.telemetry.record_event(at, EventKind::Node, format!("{} {change}", info.full_name()));
+            }
+        }
+        before = reading;
+    }
+}
+
+/// The process's CPU and request counters at one point in time.
+struct CounterReading {
+    at: Instant,
+    cpu: Duration,
+    totals: RequestTotals,
+}
+
+impl CounterReading {
+    fn since(&self, before: &CounterReading) -> LoadSample {
+        let narrow = |count: u64| u32::try_from(count).unwrap_or(u32::MAX);
+        let buckets = self.totals.buckets.iter().zip(&before.totals.buckets);
+        let mut requests: Vec<_> = buckets.map(|(now, before)| narrow(now.saturating_sub(*before))).collect();
+        while requests.last() == Some(&0) {
+            requests.pop();
+        }
+        requests.shrink_to_fit();
+        LoadSample {
+            window_ms: narrow(self.at.since(before.at).as_millis() as u64),
+            requests,
+            errors: narrow(self.totals.errors.saturating_sub(before.totals.errors)),
+            cpu_ms: narrow(self.cpu.saturating_sub(before.cpu).as_millis() as u64),
+            ..LoadSample::default()
+        }
+    }
+}
+
+/// The state of a neighbour that did not respond to the last telemetry request.
+enum UnresponsiveState {
+    /// The neighbour has missed only one request, at the given time. That can happen to a busy node.
+    Suspected(Instant),
+    /// The neighbour has missed several requests in a row, and the timeline has an event for that.
+    Reported,
+}
+
+#[derive(Default)]
+/// The neighbours that did not respond to the last telemetry request.
+struct UnresponsiveNeighbours(BTreeMap<StoreId, UnresponsiveState>);
+
+impl UnresponsiveNeighbours {
+    /// Records whether `store` has responded. Returns the time and text of a timeline event if the store has just
+    /// missed its second request in a row, or has recovered from that.
+    fn record_result(&mut self, now: Instant, store: StoreId, has_answered: bool) -> Option<(Instant, &'static str)> {
+        let before = self.0.remove(&store);
+        if has_answered {
+            return matches!(before, Some(UnresponsiveState::Reported)).then_some((now, "answers again"));
+        }
+        self.0.insert(
+            store,
+            if before.is_none() { UnresponsiveState::Suspected(now) } else { UnresponsiveState::Reported },
+        );
+        match before {
+            Some(UnresponsiveState::Suspected(since)) => Some((since, "does not answer")),
+            Some(UnresponsiveState::Reported) | None => None,
+        }
+    }
+}

@@ -1,0 +1,101 @@
+//! The interface that an HTTP-based protocol implements.
+
+use std::{future::pending, sync::Arc};
+
+use axum::{Router, extract::Request, response::Response};
+use futures_util::{FutureExt, future::BoxFuture};
+use hyper::service::Service;
+use hyper_util::service::TowerToHyperService;
+
+use crate::error::Error;
+
+/// The identity of a connection's client.
+pub struct ConnectionPeer<'a> {
+    /// The client's host address.
+    pub address: &'a str,
+    /// The common name in the client's TLS certificate. Only the etcd port sets and uses it.
+    pub common_name: Option<String>,
+}
+
+/// Handles the HTTP requests of one connection.
+pub trait Handler: Send + Sync + 'static {
+    /// Returns the response to `request`.
+    fn handle(&self, request: Request) -> impl Future<Output = Response> + Send;
+
+    /// Returns the response that rejects `request` with `error` on a connection beyond the port's connection limits, or
+    /// `None` if it is a health probe, which is served anyway.
+    fn refuse_unless_probe(&self, request: &Request, error: Error) -> Option<Response>;
+
+    /// Returns whether the client whose request begins with these bytes retries after a closed connection, but not
+    /// after a 503.
+    fn prefers_close(_head: &[u8]) -> bool {
+        false
+    }
+
+    /// Returns whether `request` waits for other clients in order to acquire something, such as a lock. On HTTP/1 such
+    /// a request is cancelled as soon as its client half-closes the connection, since that is indistinguishable from a
+    /// disconnect.
+    fn cancels_on_close(&self, _: &Request) -> bool {
+        false
+    }
+
+    /// Resolves when the protocol wants the connection to be closed immediately.
+    fn close_requested(&self) -> impl Future<Output = ()> + Send {
+        pending()
+    }
+}
+
+/// The dyn-compatible form of [`Handler`]. hyper is compiled once per handler type, so all handlers except that of the
+/// HTTP API use this one.
+pub trait DynHandler: Send + Sync + 'static {
+    /// Returns the response to `request`.
+    fn handle(self: Arc<Self>, request: Request) -> BoxFuture<'static, Response>;
+
+    /// Rejects `request` unless it is a health probe. See [`Handler::refuse_unless_probe`].
+    fn refuse_unless_probe(&self, request: &Request, error: Error) -> Option<Response>;
+
+    /// Returns whether `request` is cancelled when its client half-closes. See [`Handler::cancels_on_close`].
+    fn cancels_on_close(&self, _: &Request) -> bool {
+        false
+    }
+
+    /// Resolves when the protocol wants the connection to be closed immediately.
+    fn close_requested(&self) -> BoxFuture<'_, ()>;
+}
+
+/// Adapts a [`DynHandler`] to the [`Handler`] trait.
+pub(super) struct ErasedHandler(pub Arc<dyn DynHandler>);
+
+impl Handler for ErasedHandler {
+    fn handle(&self, request: Request) -> impl Future<Output = Response> + Send {
+        self.0.clone().handle(request)
+    }
+
+    fn refuse_unless_probe(&self, request: &Request, error: Error) -> Option<Response> {
+        self.0.refuse_unless_probe(request, error)
+    }
+
+    fn cancels_on_close(&self, request: &Request) -> bool {
+        self.0.cancels_on_close(request)
+    }
+
+    fn close_requested(&self) -> impl Future<Output = ()> + Send {
+        self.0.close_requested()
+    }
+}
+
+/// Serves the routes of an auxiliary port, such as Prophet's client URL. All of them are cheap, so all are treated as
+/// health probes.
+impl DynHandler for Router {
+    fn handle(self: Arc<Self>, request: Request) -> BoxFuture<'static, Response> {
+        TowerToHyperService::new(Router::clone(&self)).call(request).map(|Ok(answer)| answer).boxed()
+    }
+
+    fn refuse_unless_probe(&self, _: &Request, _: Error) -> Option<Response> {
+        None
+    }
+
+    fn close_requested(&self) -> BoxFuture<'_, ()> {
+        pending().boxed()
+    }
+}

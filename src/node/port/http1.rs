@@ -1,0 +1,304 @@
+//! Serves HTTP/1.1 on a connection. hyper runs on the [`Platform`]'s streams and clock, so the simulator exercises it
+//! too.
+
+use std::{
+    convert::Infallible,
+    future::{pending, poll_fn},
+    pin::{Pin, pin},
+    sync::{Arc, Mutex, OnceLock},
+    task::Poll,
+    time::Duration,
+};
+
+use axum::{
+    body::{Body, HttpBody},
+    extract::Request,
+    http::{HeaderValue, Version, header},
+    response::Response,
+};
+use futures_util::future::{BoxFuture, FutureExt};
+use http::{Method, StatusCode};
+use hyper::{body::Incoming, server::conn::http1, service::service_fn};
+use hyper_util::rt::TokioIo;
+use matrixkv_base::{config::Limits, log, mutex::lock};
+use matrixkv_env::{ByteStream, Platform, within};
+use tokio::{io::AsyncWriteExt, sync::mpsc};
+
+use super::{
+    PortContext,
+    browsers::{BrowserGuard, forbid_embedding},
+    connection::Connection,
+    guarded::RequestProgress,
+    handler::Handler,
+    metered::{MeteredStream, READ_BUFFER_BYTES_MIN, ReadBufferPools},
+    port_type::PortType,
+    shared_body::SharedRequestBody,
+    timer::EnvTimer,
+};
+use crate::{
+    budget::PoolExhausted,
+    error::{Cause, Error},
+    status::NodeStatus,
+};
+
+/// How long an idle connection stays open after the server stops. A busy client sends another request in that time, and
+/// the response announces the close. Otherwise that request would race with the close, and its outcome would be
+/// unknown.
+const IDLE_SHUTDOWN_DELAY: Duration = Duration::from_millis(250);
+/// Timeout for a request's headers on a spare connection (one accepted beyond the limits, for health probes).
+const SPARE_HEADER_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The HTTP server state that all connections of a port share.
+pub(super) struct Http1Server {
+    pub limits: Limits,
+    port_type: PortType,
+    status: Arc<NodeStatus>,
+    browsers: BrowserGuard,
+    buffers: ReadBufferPools,
+    /// Value of the `Keep-Alive` response header. `None` if the port does not close idle connections.
+    keep_alive: Option<HeaderValue>,
+    /// Each running [`Takeover`] holds a clone of this sender, so that a shutdown can wait for all of them.
+    streaming: mpsc::Sender<Infallible>,
+}
+
+/// A response extension that takes the connection over from hyper, and streams the body itself until the client
+/// disconnects. Watches use it, because hyper's buffers would make up most of a watcher's memory. The stream then no
+/// longer counts against the connection limits.
+pub struct Takeover(Arc<Mutex<Option<TakeoverWriter>>>);
+
+/// Writes a response that has taken over its connection. The arguments are the stream, the encoded response head, and
+/// whether to use chunked encoding.
+type TakeoverWriter = Box<dyn FnOnce(Box<dyn ByteStream>, Vec<u8>, bool) -> BoxFuture<'static, ()> + Send>;
+
+impl Clone for Takeover {
+    fn clone(&self) -> Self {
+        Takeover(self.0.clone())
+    }
+}
+
+impl Takeover {
+    /// `write` receives the socket, the encoded response head, and whether the body must use chunked encoding.
+    pub fn new(
+        write: impl FnOnce(Box<dyn ByteStream>, Vec<u8>, bool) -> BoxFuture<'static, ()> + Send + 'static,
+    ) -> Self {
+        Takeover(Arc::new(Mutex::new(Some(Box::new(write)))))
+    }
+}
+
+/// The state that all requests of one HTTP/1 connection share.
+struct Http1Connection<'a, H> {
+    server: &'a Http1Server,
+    env: &'a Platform,
+    /// The client's host address.
+    client: &'a str,
+    handler: &'a H,
+    progress: &'a Arc<RequestProgress>,
+    is_spare: bool,
+    /// Set by a response that takes over the connection: its writer, its encoded head, and whether its body is chunked.
+    takeover: OnceLock<(Takeover, Vec<u8>, bool)>,
+}
+
+impl Http1Server {
+    /// Creates a server, and a receiver that closes once the server is dropped and every [`Takeover`] has finished.
+    pub fn new(port_type: PortType, owner: &PortContext) -> (Arc<Http1Server>, mpsc::Receiver<Infallible>) {
+        let (limits, status) = (owner.limits.clone(), owner.status.clone());
+        let keep_alive = port_type.closes_idle_connections().then(|| keep_alive(&limits));
+        let (streaming, streams) = mpsc::channel(1);
+        (
+            Arc::new(Http1Server {
+                buffers: ReadBufferPools::new(&limits),
+                limits,
+                port_type,
+                status,
+                browsers: owner.browsers.clone(),
+                keep_alive,
+                streaming,
+            }),
+            streams,
+        )
+    }
+
+    /// Serves a connection until it closes or a response takes it over.
+    pub async fn serve<H: Handler>(self: Arc<Self>, mut connection: Connection, handler: H) {
+        let Connection { stream, env, signals, client, .. } = &mut connection;
+        let (limits, progress, is_spare) = (&self.limits, stream.progress().clone(), signals.evicted.is_some());
+        let exchange = Http1Connection {
+            server: &self,
+            env,
+            client,
+            handler: &handler,
+            progress: &progress,
+            is_spare,
+            takeover: OnceLock::new(),
+        };
+        // hyper's header timeout also runs while a connection is idle, so it is set only where idle connections should
+        // close. The guarded stream times out partial headers in any case.
+        let idle_max = if is_spare {
+            Some(limits.header_timeout.min(SPARE_HEADER_TIMEOUT))
+        } else {
+            self.keep_alive.is_some().then_some(limits.header_timeout)
+        };
+        let mut metered = MeteredStream::new(stream, self.buffers.clone(), &progress, H::prefers_close);
+        let ended = {
+            let service = service_fn(|request| exchange.respond(request).map(Ok::<_, Infallible>));
+            let served = http1::Builder::new()
+                .timer(EnvTimer(env.clone()))
+                .header_read_timeout(idle_max)
+                .keep_alive(!is_spare)
+                .max_headers(limits.headers_max)
+                .max_header_size(limits.header_bytes_max)
+                .max_buf_size(limits.header_bytes_max.max(READ_BUFFER_BYTES_MIN))
+                // A client may half-close the connection after its last request, and still wait for the response.
+                .half_close(true)
+                // The `Date` header would need a wall clock.
+                .auto_date_header(false)
+                .serve_connection(TokioIo::new(&mut metered), service);
+            let mut served = pin!(served);
+            let stopped = async {
+                signals.closing.raised().await;
+                env.sleep(IDLE_SHUTDOWN_DELAY).await;
+            };
+            tokio::select! {
+                biased;
+                ended = until_set(&exchange.takeover, served.as_mut()) => ended,
+                () = stopped => {
+                    served.as_mut().graceful_shutdown();
+                    until_set(&exchange.takeover, served).await
+                }
+                () = signals.evicted() => match progress.is_in_request() {
+                    true => until_set(&exchange.takeover, served).await,
+                    false => Ok(()),
+                },
+                () = handler.close_requested() => return,
+            }
+        };
+        if let Err(error) = &ended {
+            log::debug!(%error, "an HTTP connection ended early");
+        }
+        let must_refuse_head = metered.is_out_of_memory && !metered.prefers_close;
+        drop(metered);
+        if let Some((Takeover(write), head, is_chunked)) = exchange.takeover.into_inner() {
+            let write = lock(&write).take().expect("a response is sent once");
+            let (written, streaming) =
+                (write(connection.stream.into_inner(), head, is_chunked), self.streaming.clone());
+            return connection.env.spawn("watch", written.map(move |()| drop(streaming)));
+        }
+        if must_refuse_head {
+            within(env, limits.request_deadline, stream.write_all(no_memory_response().as_bytes())).await;
+        }
+        if must_refuse_head || progress.is_in_request() || ended.is_err_and(|error| error.is_parse()) {
+            Box::pin(connection.close()).await;
+        }
+    }
+}
+
+impl<H: Handler> Http1Connection<'_, H> {
+    async fn respond(&self, request: Request<Incoming>) -> Response {
+        self.progress.begin_request();
+        let (head, body) = request.into_parts();
+        let is_read = matches!(head.method, Method::GET | Method::HEAD);
+        let knows_chunks = head.version != Version::HTTP_10;
+        let wish = head.headers.get(header::CONNECTION);
+        let wants_keep_alive = wish.is_some_and(|wish| wish.as_bytes().eq_ignore_ascii_case(b"keep-alive"));
+        // Reading the body would send `100 Continue`, which makes such a client transmit it.
+        let expects_continue = head.headers.contains_key(header::EXPECT);
+        let lent = (!body.is_end_stream()).then(|| SharedRequestBody::new(body));
+        let mut refusal = self.server.browsers.reject_if_foreign(self.env, self.server.port_type, self.client, &head);
+        let request = Request::from_parts(head, lent.clone().map_or_else(Body::empty, Body::new));
+        if refusal.is_none() && self.is_spare {
+            refusal = self.handler.refuse_unless_probe(&request, too_many_connections());
+        }
+        self.progress.set_cancel_on_close(self.handler.cancels_on_close(&request));
+        let mut response = match refusal {
+            Some(refusal) => {
+                drop(request);
+                refusal
+            }
+            None => self.handler.handle(request).await,
+        };
+        self.progress.set_cancel_on_close(false);
+        let may_stay = match lent.filter(|body| !body.is_end_stream()) {
+            // The handler still holds the body: this is a bidirectional stream, which keeps reading after it has
+            // responded.
+            Some(rest) if rest.is_held_by_handler() => {
+                rest.report_end_to(self.progress.clone());
+                true
+            }
+            Some(rest) if expects_continue || !Box::pin(rest.clone().discard(self.env)).await => false,
+            _ => {
+                self.progress.end_request();
+                true
+            }
+        };
+        self.progress.set_streaming(response.body().size_hint().exact().is_none());
+        // Also announce the close during a shutdown. Otherwise a client's pool would reuse the connection until it
+        // breaks in the middle of a write.
+        if !may_stay || self.is_spare || self.server.status.is_stopping() {
+            response.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));
+        }
+        if wants_keep_alive
+            && !response.headers().contains_key(header::CONNECTION)
+            && let Some(keep_alive) = &self.server.keep_alive
+        {
+            // Do not add `Connection: keep-alive`: during a shutdown hyper would add a second, contradictory header.
+            response.headers_mut().insert("keep-alive", keep_alive.clone());
+        }
+        if response.status() == StatusCode::SERVICE_UNAVAILABLE {
+            response.headers_mut().entry(header::RETRY_AFTER).or_insert(HeaderValue::from_static("1"));
+        }
+        if is_read {
+            // A cached response would not be linearizable.
+            response.headers_mut().insert(header::CACHE_CONTROL, HeaderValue::from_static("no-store"));
+        }
+        forbid_embedding(response.headers_mut());
+        if let Some(takeover) = response.extensions_mut().remove() {
+            self.takeover.get_or_init(|| (takeover, encode_response_head(&response, knows_chunks), knows_chunks));
+            return pending().await;
+        }
+        response
+    }
+}
+
+/// Returns the `Keep-Alive` header that makes a client's pool drop an idle connection one second before this node
+/// closes it. A write that races with the close would have an unknown outcome. The timeout is never zero, which some
+/// pools treat as unlimited.
+fn keep_alive(limits: &Limits) -> HeaderValue {
+    let seconds = limits.header_timeout.as_secs().saturating_sub(1).max(1);
+    format!("timeout={seconds}").try_into().expect("it has only letters, digits and an equals sign")
+}
+
+/// Polls `connection` until it finishes, or until its handler has set `cell`.
+fn until_set<T>(
+    cell: &OnceLock<T>,
+    mut connection: Pin<&mut impl Future<Output = hyper::Result<()>>>,
+) -> impl Future<Output = hyper::Result<()>> {
+    poll_fn(move |context| match connection.as_mut().poll(context) {
+        Poll::Pending if cell.get().is_some() => Poll::Ready(Ok(())),
+        polled => polled,
+    })
+}
+
+/// Encodes the status line and headers of a response whose body has no known length.
+fn encode_response_head(response: &Response, is_chunked: bool) -> Vec<u8> {
+    let mut head = match is_chunked {
+        true => b"HTTP/1.1 200 OK\r\ntransfer-encoding: chunked\r\n".to_vec(),
+        false => b"HTTP/1.0 200 OK\r\n".to_vec(),
+    };
+    for (name, value) in response.headers().iter().filter(|(name, _)| *name != "content-length") {
+        head.extend([name.as_str().as_bytes(), b": ", value.as_bytes(), b"\r\n"].concat());
+    }
+    head.extend(b"\r\n");
+    head
+}
+
+#[cold]
+fn too_many_connections() -> Error {
+    Error::new(Cause::Overloaded, "too many connections (limits.connections-max, limits.connections-per-client-max)")
+}
+
+/// Returns the raw 503 response for a request whose headers do not fit into memory. No handler has seen the request.
+fn no_memory_response() -> String {
+    let body = format!(r#"{{"key":"","error":"{PoolExhausted}","code":"no-memory"}}"#);
+    let head = "HTTP/1.1 503 Service Unavailable\r\ncontent-type: application/json\r\nconnection: close";
+    format!("{head}\r\nretry-after: 1\r\ncontent-length: {}\r\n\r\n{body}", body.len())
+}

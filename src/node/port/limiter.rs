@@ -1,0 +1,105 @@
+//! Enforces a port's connection limits. Beyond them, a few *spare* connections are accepted, which serve only health
+//! probes.
+
+use std::{
+    collections::{BTreeMap, VecDeque, btree_map::Entry},
+    sync::{Arc, Mutex},
+};
+
+use matrixkv_base::{gauge::gauge, invariant::invariant, log, mutex::lock};
+use matrixkv_env::{Signal, SignalSender};
+
+/// Counts of a port's open connections.
+#[derive(Default)]
+struct ConnectionCounts {
+    /// Number of connections within the limits. Excludes spare connections.
+    total: usize,
+    /// Number of connections within the limits, by client address.
+    per_client: BTreeMap<String, usize>,
+    /// Number of connections that were accepted beyond the limits, for health probes.
+    spare: usize,
+    /// Eviction handles of the newest spare connections. Dropping one signals its connection to close.
+    evictions: VecDeque<SignalSender>,
+}
+
+/// Admits a port's connections, up to a total and a per-client limit.
+pub(super) struct ConnectionLimiter {
+    open: Arc<Mutex<ConnectionCounts>>,
+    total_max: usize,
+    per_client_max: usize,
+    spare_max: usize,
+}
+
+/// Counts a connection as open until dropped. Holds the client's address, or `None` for a spare connection.
+pub(super) struct ConnectionPermit(Arc<Mutex<ConnectionCounts>>, Option<String>);
+
+impl ConnectionLimiter {
+    pub fn new(total_max: usize, per_client_max: usize, spare_max: usize) -> ConnectionLimiter {
+        let open = Arc::<Mutex<ConnectionCounts>>::default();
+        gauge("connections", &open, |open| lock(open).total);
+        gauge("spare connections", &open, |open| lock(open).spare);
+        gauge("addresses with connections", &open, |open| lock(open).per_client.len());
+        ConnectionLimiter { open, total_max, per_client_max, spare_max }
+    }
+
+    /// Returns whether all connections have closed, ignoring spare ones.
+    pub fn is_idle(&self) -> bool {
+        lock(&self.open).total == 0
+    }
+
+    /// Admits a connection from the address `from`, or returns `None` if even the spare slots are full. A spare
+    /// connection also gets the signal that evicts it.
+    pub fn admit(&self, from: &str) -> Option<(ConnectionPermit, Option<Signal>)> {
+        let ConnectionLimiter { open, spare_max, .. } = self;
+        let mut counts = lock(open);
+        invariant!(
+            counts.per_client.values().sum::<usize>() == counts.total,
+            "a port counts {} connections, and by address {:?}",
+            counts.total,
+            counts.per_client
+        );
+        invariant!(
+            counts.total <= self.total_max
+                && counts.spare <= *spare_max
+                && counts.per_client.values().all(|count| (1..=self.per_client_max).contains(count)),
+            "a port has more connections than places, or lists an address without any"
+        );
+        let of_client = counts.per_client.get(from).copied().unwrap_or_default();
+        if counts.total < self.total_max && of_client < self.per_client_max {
+            counts.total += 1;
+            counts.per_client.insert(from.to_owned(), of_client + 1);
+            return Some((ConnectionPermit(open.clone(), Some(from.to_owned())), None));
+        }
+        log::warn!(from, of_client, all = counts.total, "too many connections; this one gets no data");
+        // Evict the oldest spare connection. Otherwise connection pools that connect before they have a request would
+        // hold all spare slots.
+        if counts.evictions.len() >= spare_max / 2 {
+            counts.evictions.pop_front();
+        }
+        if counts.spare >= *spare_max {
+            return None;
+        }
+        let eviction = SignalSender::new();
+        let evicted = eviction.signal();
+        counts.spare += 1;
+        counts.evictions.push_back(eviction);
+        Some((ConnectionPermit(open.clone(), None), Some(evicted)))
+    }
+}
+
+impl Drop for ConnectionPermit {
+    fn drop(&mut self) {
+        let mut open = lock(&self.0);
+        let Some(from) = self.1.take() else {
+            open.spare -= 1;
+            return;
+        };
+        open.total -= 1;
+        if let Entry::Occupied(mut of_client) = open.per_client.entry(from) {
+            *of_client.get_mut() -= 1;
+            if *of_client.get() == 0 {
+                of_client.remove();
+            }
+        }
+    }
+}

@@ -1,0 +1,149 @@
+//! Bounds the total size of the read buffers of a port's connections. hyper grows its buffer for long request headers
+//! and after any read that fills it, and does not shrink it until the connection closes.
+
+use std::{
+    io::{self, IoSlice},
+    mem::MaybeUninit,
+    pin::Pin,
+    task::{Context, Poll, ready},
+};
+
+use matrixkv_base::config::Limits;
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+
+use super::guarded::RequestProgress;
+use crate::budget::{Pool, Reservation};
+
+/// Initial and minimum size of hyper's read buffer, in bytes.
+pub const READ_BUFFER_BYTES_MIN: usize = 8192;
+/// A read of at most this many bytes does not make hyper grow its buffer.
+const SHORT_READ_BYTES: usize = READ_BUFFER_BYTES_MIN / 2;
+
+/// A port's memory pools for read buffers that have grown beyond their initial size. Cheap to clone.
+#[derive(Clone)]
+pub struct ReadBufferPools {
+    /// One permit for each connection that may read in large chunks. Other connections read large bodies in small
+    /// chunks.
+    large_reads: Pool,
+    /// Bytes of request headers beyond [`READ_BUFFER_BYTES_MIN`].
+    header_bytes: Pool,
+}
+
+impl ReadBufferPools {
+    pub fn new(limits: &Limits) -> ReadBufferPools {
+        let bytes = limits.bodies_bytes_max() / 2;
+        ReadBufferPools {
+            large_reads: Pool::new("long read buffers", (bytes / (2 * limits.header_bytes_max)).max(1)),
+            header_bytes: Pool::new("bytes of heads", bytes),
+        }
+    }
+}
+
+/// A stream that charges hyper's read buffer to the port's pools. Reads fail if there is no memory for the request
+/// headers.
+pub(super) struct MeteredStream<'a, S> {
+    stream: &'a mut S,
+    buffers: ReadBufferPools,
+    progress: &'a RequestProgress,
+    large_reads: Option<Reservation>,
+    header_reservations: Vec<Reservation>,
+    /// The largest header size in bytes for which memory is reserved.
+    reserved_header_bytes: usize,
+    /// Whether a request was rejected because there was no memory for its headers.
+    pub is_out_of_memory: bool,
+    /// Whether the client of the latest request should see a closed connection instead of a 503 if memory runs out.
+    pub prefers_close: bool,
+    /// Computes `prefers_close` from the first bytes of a request.
+    prefers_close_fn: fn(&[u8]) -> bool,
+}
+
+impl<'a, S> MeteredStream<'a, S> {
+    pub fn new(
+        stream: &'a mut S,
+        buffers: ReadBufferPools,
+        progress: &'a RequestProgress,
+        prefers_close_fn: fn(&[u8]) -> bool,
+    ) -> Self {
+        let header_reservations = Vec::new();
+        MeteredStream {
+            stream,
+            buffers,
+            progress,
+            large_reads: None,
+            header_reservations,
+            reserved_header_bytes: READ_BUFFER_BYTES_MIN,
+            is_out_of_memory: false,
+            prefers_close: false,
+            prefers_close_fn,
+        }
+    }
+
+    /// Reserves memory for the header bytes received so far. Body bytes are never charged, because before a request
+    /// begins hyper reads again only if its headers are incomplete.
+    fn reserve_header_memory(&mut self) -> io::Result<()> {
+        let bytes = self.progress.bytes();
+        if !self.progress.is_in_request() && bytes > self.reserved_header_bytes {
+            let more = (bytes - self.reserved_header_bytes).next_multiple_of(SHORT_READ_BYTES);
+            let taken =
+                self.buffers.header_bytes.try_reserve_capped(more).inspect_err(|_| self.is_out_of_memory = true);
+            self.header_reservations.push(taken.map_err(io::Error::other)?);
+            self.reserved_header_bytes += more;
+        }
+        Ok(())
+    }
+}
+
+impl<S: AsyncRead + Unpin> AsyncRead for MeteredStream<'_, S> {
+    fn poll_read(mut self: Pin<&mut Self>, context: &mut Context<'_>, out: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        self.reserve_header_memory()?;
+        let (before, begins_head) = (out.filled().len(), self.progress.bytes() == 0);
+        if self.large_reads.is_some() {
+            ready!(Pin::new(&mut self.stream).poll_read(context, out))?;
+        } else {
+            // Read into a small stack buffer: copying the received bytes is cheaper than zeroing hyper's buffer first.
+            let mut short = [MaybeUninit::uninit(); SHORT_READ_BYTES];
+            let mut short = ReadBuf::uninit(&mut short[..out.remaining().min(SHORT_READ_BYTES)]);
+            ready!(Pin::new(&mut self.stream).poll_read(context, &mut short))?;
+            let read = short.filled().len();
+            out.put_slice(short.filled());
+            if read == SHORT_READ_BYTES {
+                self.large_reads = self.buffers.large_reads.try_reserve(1).ok();
+            }
+            if self.large_reads.is_some() {
+                // Fill hyper's buffer, so that it grows. Ignoring the result is safe, since the next read sees the same
+                // error or EOF.
+                let _ = Pin::new(&mut self.stream).poll_read(context, out);
+            }
+        }
+        if begins_head {
+            self.prefers_close = (self.prefers_close_fn)(&out.filled()[before..]);
+        }
+        Poll::Ready(Ok(()))
+    }
+}
+
+impl<S: AsyncWrite + Unpin> AsyncWrite for MeteredStream<'_, S> {
+    fn poll_write(mut self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+        Pin::new(&mut self.stream).poll_write(context, bytes)
+    }
+
+    fn poll_write_vectored(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        slices: &[IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        Pin::new(&mut self.stream).poll_write_vectored(context, slices)
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        self.stream.is_write_vectored()
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_flush(context)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_shutdown(context)
+    }
+}

@@ -1,0 +1,102 @@
+//! Serves HTTP/1 and HTTP/2 on a port.
+
+use std::{io, sync::Arc, time::Duration};
+
+use matrixkv_base::config::Config;
+use matrixkv_env::{Platform, Signal, within};
+
+use super::{
+    BrowserGuard, Port, PortContext,
+    connection::Connection,
+    handler::{ConnectionPeer, DynHandler, ErasedHandler, Handler},
+    http1::Http1Server,
+    http2,
+    port_type::PortType,
+};
+
+/// How long watchers get to receive their final events when the server stops.
+const FINAL_EVENTS_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// The first bytes of the HTTP/2 connection preface.
+const HTTP2_PREFACE_PREFIX: [u8; 4] = *b"PRI ";
+
+impl Port {
+    /// Serves HTTP/1 until the node stops. `handler` creates the handler for each connection.
+    pub async fn serve_http<H: Handler>(self, owner: &PortContext, handler: impl Fn(ConnectionPeer<'_>) -> H) {
+        let env = self.env.clone();
+        let (server, mut streams) = Http1Server::new(self.port_type, owner);
+        self.serve(owner, |connection| {
+            let handler = handler(ConnectionPeer { address: &connection.client, common_name: None });
+            server.clone().serve(connection, handler)
+        })
+        .await;
+        drop(server);
+        within(&env, FINAL_EVENTS_TIMEOUT, streams.recv()).await;
+    }
+
+    /// Serves HTTP/1 with the same `routes` for all connections. The routes must be cheap, because they are also served
+    /// beyond the connection limits.
+    pub async fn serve_routes(self, owner: &PortContext, routes: Arc<dyn DynHandler>) {
+        self.serve_http(owner, |_| ErasedHandler(routes.clone())).await;
+    }
+
+    /// Serves HTTP/2 to clients that send its preface, and HTTP/1 to all others, until the node stops.
+    pub async fn serve_grpc(
+        self,
+        owner: &PortContext,
+        handler: impl Fn(ConnectionPeer<'_>) -> Arc<dyn DynHandler> + Send + Sync + 'static,
+    ) {
+        let (server, _) = Http1Server::new(self.port_type, owner);
+        let handler = Arc::new(handler);
+        self.serve(owner, |connection| serve_http1_or_http2(server.clone(), connection, handler.clone())).await;
+    }
+}
+
+async fn serve_http1_or_http2(
+    server: Arc<Http1Server>,
+    mut connection: Connection,
+    handler: Arc<impl Fn(ConnectionPeer<'_>) -> Arc<dyn DynHandler>>,
+) {
+    let Connection { stream, env, signals, .. } = &mut connection;
+    // Reading the first bytes also completes the TLS handshake, which makes the client's certificate available.
+    let first = tokio::select! {
+        biased;
+        first = within(env, server.limits.header_timeout, stream.peek()) => first,
+        () = signals.closing.raised() => None,
+        () = signals.evicted() => None,
+    };
+    let Some(Ok(first)) = first else { return };
+    let handler =
+        handler(ConnectionPeer { address: &connection.client, common_name: connection.stream.peer_common_name() });
+    if first != HTTP2_PREFACE_PREFIX {
+        return server.serve(connection, ErasedHandler(handler)).await;
+    }
+    // Close a connection that was accepted beyond the limits, for health probes, instead of serving HTTP/2 on it. A
+    // gRPC client would keep using it although it serves no calls, whereas after a close it tries another node.
+    if connection.signals.evicted.is_none() {
+        let Connection { stream, env, signals, .. } = connection;
+        let progress = stream.progress().clone();
+        let spawn = Arc::new(move |call| env.spawn("etcd call", call));
+        http2::serve(Box::new(stream), progress, handler, spawn, &server.limits, signals.closing).await;
+    }
+}
+
+/// Opens a port for a tool, such as the fault injection hook. The returned future serves `routes` until `stop` is
+/// raised.
+pub async fn serve_tool(
+    env: &Platform,
+    address: &str,
+    routes: Arc<dyn DynHandler>,
+    config: &Config,
+    stop: Signal,
+) -> io::Result<impl Future<Output = ()> + Send + use<>> {
+    let port = Port::open(env, PortType::Tool, address).await?;
+    let owner = PortContext {
+        limits: config.limits.clone(),
+        status: Arc::default(),
+        metrics: Arc::default(),
+        browsers: BrowserGuard::new(config, None),
+        stop,
+    };
+    Ok(async move { port.serve_routes(&owner, routes).await })
+}

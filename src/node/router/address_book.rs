@@ -1,0 +1,138 @@
+//! What a node remembers about the cluster: addresses, Prophet's members, routes and settings. The address book is
+//! persisted, so that a restarted node can serve without Prophet.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use matrixkv_base::{
+    config::ClusterSettings,
+    log,
+    stored::saved_versions::SavedVersions,
+    types::{ClusterVersion, NodeToken, ShardRoute, StoreId},
+    wire::{MemberInfo, StoreInfo, StoreOrders},
+};
+use matrixkv_env::Channel;
+use serde::{Deserialize, Serialize};
+
+/// A node's persisted copy of the cluster's addresses, routes and settings.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub struct AddressBook {
+    /// Stores by id.
+    pub stores: BTreeMap<StoreId, StoreInfo>,
+    /// Prophet's members.
+    pub members: Vec<MemberInfo>,
+    /// The last known shard routes, which seed the route cache after a restart.
+    pub routes: Vec<ShardRoute>,
+    /// The cluster settings that Prophet last sent.
+    pub settings: Option<ClusterSettings>,
+    /// The cluster version that Prophet last sent.
+    pub version: ClusterVersion,
+    /// Fencing state: the last seen versions of other nodes' data directories, and the reason if this node's own was
+    /// rejected.
+    pub versions: SavedVersions,
+    /// Stores that only a peer has reported, but neither Prophet nor a local replica. They may belong to a copy of the
+    /// cluster, so they are not persisted and cannot make this node exit.
+    #[serde(skip)]
+    pub unconfirmed: BTreeSet<StoreId>,
+}
+
+impl AddressBook {
+    /// Updates stores, members and settings from Prophet's response to a store heartbeat.
+    pub fn apply_heartbeat_response(&mut self, StoreOrders { stores, members, settings, .. }: &StoreOrders) {
+        self.update_from_prophet(stores.clone(), members.clone());
+        self.settings = Some(ClusterSettings::clone(settings));
+    }
+
+    /// Updates stores and members from Prophet, and marks those stores as confirmed. An empty member list is ignored.
+    pub fn update_from_prophet(&mut self, stores: Vec<StoreInfo>, members: Vec<MemberInfo>) {
+        for store in stores {
+            if self.unconfirmed.remove(&store.id) && self.has_other_data_dir(&store) {
+                self.stores.remove(&store.id);
+            }
+            self.update_store(store);
+        }
+        if !members.is_empty() {
+            self.members = members;
+        }
+    }
+
+    /// Updates stores from a peer, which is less trusted than Prophet: a store that is new to this node stays
+    /// unconfirmed.
+    pub fn update_from_peer(&mut self, stores: Vec<StoreInfo>) {
+        for store in stores {
+            if self.has_other_data_dir(&store) {
+                continue;
+            }
+            if store.state.is_gone() {
+                self.unconfirmed.remove(&store.id);
+            } else if !self.stores.contains_key(&store.id) {
+                self.unconfirmed.insert(store.id);
+            }
+            self.update_store(store);
+        }
+    }
+
+    fn has_other_data_dir(&self, store: &StoreInfo) -> bool {
+        self.stores.get(&store.id).is_some_and(|known| known.node != store.node)
+    }
+
+    fn update_store(&mut self, store: StoreInfo) {
+        let known = self.stores.get(&store.id);
+        // Never revive a removed or lost store. The reporting node may not have learned of its removal yet.
+        if known.is_some_and(|known| known.state.is_gone() && !store.state.is_gone()) {
+            return;
+        }
+        // Prefer the later incarnation, because a restart may have changed the store's addresses.
+        if known.is_none_or(|known| known.incarnation <= store.incarnation) {
+            if known.is_none_or(|known| (&known.name, &known.raft_address) != (&store.name, &store.raft_address)) {
+                log::info!(store = store.full_name(), address = store.raft_address, "a store is known");
+            }
+            self.stores.insert(store.id, store);
+        }
+    }
+
+    /// Returns the nodes that use `address` for `channel`. There can be several if a node lost its data directory and
+    /// rejoined.
+    pub fn nodes_at(&self, channel: Channel, address: &str) -> impl Iterator<Item = NodeToken> {
+        let stores = self.stores.values().filter(move |store| match channel {
+            Channel::Raft | Channel::Bulk => store.raft_address == address,
+            Channel::Client => store.client_address == address,
+            Channel::Prophet | Channel::Member => false,
+        });
+        let members = self.members.iter().filter(move |member| match channel {
+            Channel::Prophet => member.rpc_address == address,
+            Channel::Member => member.peer_address == address,
+            Channel::Raft | Channel::Bulk | Channel::Client => false,
+        });
+        stores.map(|store| store.node).chain(members.map(|member| member.node))
+    }
+
+    /// Returns whether the store of the data directory `node` is removed or lost.
+    pub(crate) fn is_gone(&self, node: NodeToken) -> bool {
+        self.stores.values().any(|store| store.node == node && store.state.is_gone())
+    }
+
+    /// Returns the first id allocated after the cluster's last restore from volume snapshots, or `None` if there was
+    /// none. The value increases with each restore.
+    pub fn last_restore_first_id(&self) -> Option<u64> {
+        self.stores.values().filter_map(|store| store.restore_first_id).max()
+    }
+
+    /// Formats `store` for log messages, with its node's name if that is known.
+    pub fn name_of(&self, store: StoreId) -> String {
+        self.stores.get(&store).map_or_else(|| store.to_string(), StoreInfo::full_name)
+    }
+
+    /// Returns the part of the address book that is worth persisting, without unconfirmed stores and heartbeat
+    /// statistics.
+    pub fn persistent_part(&self) -> AddressBook {
+        let mut address_book = self.clone();
+        for store in std::mem::take(&mut address_book.unconfirmed) {
+            address_book.stores.remove(&store);
+        }
+        for store in address_book.stores.values_mut() {
+            store.heartbeat_age_ms = None;
+            (store.available, store.shard_count, store.leader_count) = (0, 0, 0);
+        }
+        address_book
+    }
+}

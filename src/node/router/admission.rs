@@ -1,0 +1,218 @@
+//! Admission control for costly requests: scan pages and large writes. A store does all its work in one loop, so a few
+//! such requests saturate it, and more would only delay raft and other clients. The excess waits here, where it costs
+//! nothing and can still be rejected with a definite outcome. Callers get equal shares of bytes, regardless of how many
+//! connections each has.
+
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, Mutex},
+    time::Duration,
+};
+
+use matrixkv_base::{
+    gauge::gauge,
+    invariant::invariant,
+    mutex::lock,
+    planted,
+    probe::probe,
+    threshold::{Threshold, threshold},
+    types::StoreId,
+    wire::{Op, RangeOp, TxnOp},
+};
+use matrixkv_env::within;
+use tokio::sync::oneshot;
+
+use super::Router;
+
+/// Maximum bytes of costly requests that a node has in flight to one nearby store. Reads and writes each have this
+/// budget.
+const IN_FLIGHT_BYTES_MAX: Threshold<u64> = threshold!("admitted-bytes", 2 << 20);
+/// A request is costly, and must pass the admission queue, if its bytes exceed [`IN_FLIGHT_BYTES_MAX`] divided by this.
+const COSTLY_REQUEST_DIVISOR: u64 = 64;
+/// A distant store's budget grows by [`IN_FLIGHT_BYTES_MAX`] for each multiple of this in its round-trip time.
+const ROUND_TRIP_STEP: Duration = Duration::from_millis(5);
+/// Estimated bytes per row, used to derive the cost of a page from its row limit.
+const ESTIMATED_ROW_BYTES: u64 = 256;
+/// Maximum time that a request waits for admission. It also waits no longer than half of its remaining time.
+const ADMISSION_WAIT_MAX: Duration = Duration::from_secs(10);
+
+/// Identifies the sender of a request for fair queueing. The default value stands for the node itself.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct RequestOrigin(pub u64);
+
+impl RequestOrigin {
+    /// The origin of requests that bypass the admission queue. The sender must limit such requests itself.
+    pub const URGENT: RequestOrigin = RequestOrigin(u64::MAX);
+}
+
+/// The key of an admission queue: the target store, and whether the queue is for reads.
+type AdmissionLane = (StoreId, bool);
+
+/// The admission queue for one store's reads or writes, with start-time fair queueing.
+#[derive(Default)]
+struct FairQueue {
+    in_flight_bytes: u64,
+    budget: u64,
+    /// Virtual time in bytes: the start tag of the most recently admitted request.
+    virtual_time: u64,
+    /// The finish tag of each origin's last request, in bytes of virtual time.
+    finish_tags: BTreeMap<RequestOrigin, u64>,
+    arrivals: u64,
+    /// The waiting requests with their costs, ordered by start tag and then by arrival.
+    waiting: BTreeMap<(u64, u64), (u64, oneshot::Sender<AdmissionPermit>)>,
+}
+
+/// The admission queues that have a request in flight.
+#[derive(Clone, Default)]
+pub(super) struct AdmissionControl(Arc<Mutex<BTreeMap<AdmissionLane, FairQueue>>>);
+
+/// An admitted request's share of its queue's byte budget, released on drop.
+pub(super) struct AdmissionPermit {
+    admission: AdmissionControl,
+    lane: AdmissionLane,
+    cost: u64,
+}
+
+impl Drop for AdmissionPermit {
+    fn drop(&mut self) {
+        self.admission.release(self.lane, self.cost);
+    }
+}
+
+impl AdmissionControl {
+    pub fn new() -> AdmissionControl {
+        let admission = AdmissionControl::default();
+        gauge("lanes with costly requests", &admission.0, |lanes| lock(lanes).len());
+        admission
+    }
+
+    /// Queues a request, and returns a receiver for its permit. The permit is available immediately if the budget has
+    /// room.
+    fn enqueue(
+        &self,
+        lane: AdmissionLane,
+        origin: RequestOrigin,
+        cost: u64,
+        budget: u64,
+    ) -> oneshot::Receiver<AdmissionPermit> {
+        let (sender, receiver) = oneshot::channel();
+        {
+            let mut lanes = lock(&self.0);
+            let queue = lanes.entry(lane).or_default();
+            let end = queue.finish_tags.entry(origin).or_default();
+            let start = queue.virtual_time.max(*end);
+            (*end, queue.arrivals, queue.budget) = (start + cost, queue.arrivals + 1, budget);
+            queue.waiting.insert((start, queue.arrivals), (cost, sender));
+        }
+        self.release(lane, 0);
+        receiver
+    }
+
+    /// Returns `cost` bytes to the lane's budget, and admits the waiting requests that fit.
+    fn release(&self, lane: AdmissionLane, cost: u64) {
+        let mut admitted = Vec::new();
+        {
+            let mut lanes = lock(&self.0);
+            let Some(queue) = lanes.get_mut(&lane) else { return };
+            queue.in_flight_bytes -= cost;
+            while let Some(next) = queue.waiting.first_entry() {
+                let (cost, is_gone) = (next.get().0, next.get().1.is_closed());
+                if !is_gone && queue.in_flight_bytes > 0 && queue.in_flight_bytes + cost > queue.budget {
+                    break;
+                }
+                let ((start, _), (_, sender)) = next.remove_entry();
+                if !is_gone {
+                    (queue.in_flight_bytes, queue.virtual_time) = (queue.in_flight_bytes + cost, start);
+                    admitted.push((sender, cost));
+                }
+            }
+            invariant!(
+                admitted.iter().all(|(_, cost)| queue.in_flight_bytes <= queue.budget.max(*cost)),
+                "{} bytes are admitted of {}",
+                queue.in_flight_bytes,
+                queue.budget
+            );
+            invariant!(queue.in_flight_bytes > 0 || queue.waiting.is_empty(), "costly requests wait in an idle lane");
+            // Drop the finish tags that `virtual_time` has passed. Such an origin's next request starts at
+            // `virtual_time`, exactly like that of a new origin.
+            if queue.finish_tags.len() > 2 * queue.waiting.len() {
+                queue.finish_tags.retain(|_, end| *end > queue.virtual_time);
+            }
+            if queue.in_flight_bytes == 0 {
+                lanes.remove(&lane);
+            }
+        }
+        // Send outside the lock: a permit whose receiver is gone is dropped here, and its release takes the lock.
+        for (sender, cost) in admitted {
+            drop(sender.send(AdmissionPermit { admission: self.clone(), lane, cost }));
+        }
+    }
+}
+
+/// Returns the bytes to charge for `op`, or `None` if it needs no admission. The later steps of a transaction never
+/// wait, because the transaction already holds locks.
+#[inline]
+pub(super) fn cost(op: &Op) -> Option<u64> {
+    let page = |rows: u32, bytes: u32| u64::from(bytes).min(u64::from(rows) * ESTIMATED_ROW_BYTES);
+    let cost = match op {
+        Op::Write(_) => op.bytes() as u64,
+        Op::Txn(step) if matches!(**step, TxnOp::Run(..) | TxnOp::RunSteps(_)) => op.bytes() as u64,
+        Op::Scan { rows_max, bytes_max, .. } => page(*rows_max, *bytes_max),
+        Op::Export { bytes_max, .. } => page(u32::MAX, *bytes_max),
+        Op::Range(op) => match **op {
+            RangeOp::List { rows_max, bytes_max, .. } => page(rows_max, bytes_max),
+            _ => 0,
+        },
+        _ => 0,
+    };
+    (cost > IN_FLIGHT_BYTES_MAX.get() / COSTLY_REQUEST_DIVISOR).then_some(cost)
+}
+
+impl Router {
+    /// Waits until a request of `cost` bytes is admitted to `lane`. `left` is the time until the request's deadline.
+    /// Returns an overload message if the wait times out.
+    pub(super) async fn admit(
+        &self,
+        lane: AdmissionLane,
+        origin: RequestOrigin,
+        cost: u64,
+        left: Duration,
+    ) -> Result<AdmissionPermit, String> {
+        let steps = self.round_trip(lane.0).unwrap_or_default().div_duration_f64(ROUND_TRIP_STEP) as u64;
+        let budget = IN_FLIGHT_BYTES_MAX.get() * (1 + steps);
+        planted!(AdmitAll, let budget = u64::MAX);
+        let mut permit = self.admission.enqueue(lane, origin, cost, budget);
+        if let Ok(permit) = permit.try_recv() {
+            return Ok(permit);
+        }
+        probe!(Overload, "a costly request waits for its turn");
+        let kinds = if lane.1 { "scans" } else { "long writes" };
+        let refusal = || format!("overloaded: too many {kinds} wait for {}", lane.0);
+        within(&self.env, ADMISSION_WAIT_MAX.min(left / 2), permit).await.and_then(Result::ok).ok_or_else(refusal)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_light_caller_overtakes_the_backlog_of_a_heavy_one() {
+        let (admission, lane) = (AdmissionControl::default(), (StoreId(1), true));
+        let enter = |origin| admission.enqueue(lane, RequestOrigin(origin), 10, 10);
+        let mut greedy: Vec<_> = (0..50).map(|_| enter(1)).collect();
+        let mut modest = enter(2);
+        let first = greedy[0].try_recv().unwrap();
+        assert!(modest.try_recv().is_err() && greedy[1].try_recv().is_err());
+        assert!(
+            admission.enqueue((StoreId(2), true), RequestOrigin(1), 99, 10).try_recv().is_ok(),
+            "another store has room"
+        );
+        drop(first);
+        let second = modest.try_recv().unwrap();
+        drop(greedy.drain(..49));
+        drop(second);
+        drop(greedy[0].try_recv().unwrap());
+        assert!(lock(&admission.0).is_empty());
+    }
+}

@@ -1,0 +1,67 @@
+//! Typed requests to shards. Scans and lists are in [`super::scans`].
+
+use std::{sync::Arc, time::Duration};
+
+use bytes::Bytes;
+use futures_util::FutureExt;
+use matrixkv_base::{
+    types::{Attempts, Instant},
+    wire::{Exported, Found, Op, OpResult, TxnOp, TxnReply, Written},
+};
+
+use super::{RequestOrigin, Router};
+use crate::error::Error;
+
+impl Router {
+    /// Returns the value of `key`, or `None` if the key does not exist.
+    pub fn get(&self, key: Bytes) -> impl Future<Output = Result<Option<Bytes>, Error>> {
+        self.send(Op::get(key)).map(|answer| Ok(expect_found(answer?)?.map(|found| found.value)))
+    }
+
+    /// Sends a transaction operation to its shard, retrying until `deadline`. Returns the reply together with a record
+    /// of the earlier attempts.
+    pub(crate) fn send_txn_op(
+        &self,
+        op: impl Into<Arc<TxnOp>>,
+        deadline: Instant,
+    ) -> impl Future<Output = Result<(TxnReply, Attempts), Error>> {
+        self.send_txn_op_within(op, Duration::MAX, deadline)
+    }
+
+    /// Sends a transaction operation like [`Self::send_txn_op`], but starts no retry once `retry_time` has elapsed. An
+    /// attempt in flight may still run until `deadline`.
+    pub(crate) fn send_txn_op_within(
+        &self,
+        op: impl Into<Arc<TxnOp>>,
+        retry_time: Duration,
+        deadline: Instant,
+    ) -> impl Future<Output = Result<(TxnReply, Attempts), Error>> {
+        self.send_within(Op::Txn(op.into()), RequestOrigin::default(), Some(deadline), retry_time).map(|result| {
+            match result? {
+                (OpResult::Txn(answer), attempts) => Ok((answer, attempts)),
+                _ => Err(Error::unexpected_reply("a transaction").may_have_happened()),
+            }
+        })
+    }
+
+    /// Sends `op` like [`Self::send`], but with an explicit `deadline`, such as that of a transaction.
+    pub(crate) async fn send_until(&self, op: Op, deadline: Instant) -> Result<OpResult, Error> {
+        Ok(self.send_within(op, RequestOrigin::default(), Some(deadline), Duration::MAX).await?.0)
+    }
+}
+
+/// Extracts the result of a read, and fails on any other type of response.
+pub fn expect_found(answer: OpResult) -> Result<Option<Found>, Error> {
+    if let OpResult::Found(found, _) = answer { Ok(found) } else { Err(Error::unexpected_reply("a read")) }
+}
+
+/// Extracts the result of a write. Any other type of response is an error with an unknown outcome.
+pub fn expect_written(answer: OpResult) -> Result<Written, Error> {
+    let OpResult::Written(written) = answer else { return Err(Error::unexpected_reply("a write").may_have_happened()) };
+    Ok(written)
+}
+
+/// Extracts the page of an export, and fails on any other type of response.
+pub fn expect_exported(answer: OpResult) -> Result<Exported, Error> {
+    if let OpResult::Exported(page) = answer { Ok(page) } else { Err(Error::unexpected_reply("an export")) }
+}

@@ -1,0 +1,144 @@
+//! Tracks when each local replica last served a linearizable read for the etcd layer. Such a read confirms that the
+//! replica has everything committed before the read began, so the layer can then read from it without a round trip.
+
+use std::{collections::BTreeMap, sync::Arc};
+
+use matrixkv_base::{
+    mutex::lock,
+    probe::probe,
+    types::{
+        Freshness, Instant, KeyRange, Order, Peer, ShardId, ShardRoute, StaleRead, StoreId,
+        reserved::{is_reserved_key, keyspaces_range},
+    },
+    wire::{Op, OpResult, ScanDetail},
+};
+
+use super::{AttemptOutcome, RequestOrigin, Router, RouterState, slow::RetryState};
+use crate::error::Error;
+
+/// The last linearizable etcd read that each local replica served, by shard. An entry is removed with its replica.
+#[derive(Default)]
+pub(super) struct ReadConfirmations(BTreeMap<ShardId, ReadConfirmation>);
+
+/// A linearizable read that a local replica served, which proves that the replica had everything committed before it.
+struct ReadConfirmation {
+    /// The shard's epoch version at the read. A later version voids the confirmation, because a merge adds keys that
+    /// the read did not cover.
+    epoch_version: u64,
+    read_started_at: Instant,
+    /// When the confirmation was last renewed, or a background read to renew it was started.
+    refreshed_at: Instant,
+}
+
+impl ReadConfirmations {
+    pub fn forget(&mut self, shard: ShardId) {
+        self.0.remove(&shard);
+    }
+
+    fn confirmed_at(&self, route: &ShardRoute) -> Option<Instant> {
+        self.0
+            .get(&route.shard.id)
+            .filter(|known| known.epoch_version == route.shard.epoch.version)
+            .map(|known| known.read_started_at)
+    }
+}
+
+impl RouterState {
+    fn leads(&self, route: &ShardRoute) -> bool {
+        route.leader.is_some_and(|leader| leader.store == self.store)
+    }
+}
+
+impl Router {
+    /// Records that the replica on `store` served `op`, which was sent after `read_started_at`. Only reads of the etcd
+    /// layer's keys on a local replica count.
+    #[inline]
+    pub(super) fn record_confirmed_read(&self, op: &Op, route: &ShardRoute, store: StoreId, read_started_at: Instant) {
+        if !op.allows_follower_read() || !is_reserved_key(op.key()) {
+            return;
+        }
+        let mut state = lock(&self.state);
+        if store == state.store && state.confirmations.confirmed_at(route) < Some(read_started_at) {
+            state.confirmations.0.insert(
+                route.shard.id,
+                ReadConfirmation {
+                    epoch_version: route.shard.epoch.version,
+                    read_started_at,
+                    refreshed_at: read_started_at,
+                },
+            );
+        }
+    }
+
+    /// Sends a get or a scan to the local replica as a local read if that replica satisfies `recency`, and as a
+    /// linearizable read otherwise.
+    pub async fn send_recent(
+        &self,
+        origin: RequestOrigin,
+        op: Op,
+        recency: Freshness,
+    ) -> Result<StaleRead<OpResult>, Error> {
+        if let Some((route, peer, address, as_of)) = self.recent_replica(&op, recency) {
+            let mut tries = RetryState { is_local: true, ..RetryState::new(origin, self.env.now()) };
+            match self.try_peer(&op, &route, peer, &address, &mut tries, self.deadline).await {
+                AttemptOutcome::Done(rows) => return Ok(StaleRead { rows, as_of: Some(as_of) }),
+                AttemptOutcome::Hedged(outcome) => return outcome.map(|rows| StaleRead { rows, as_of: None }),
+                AttemptOutcome::Failed(error) => return Err(error),
+                _ => probe!(Etcd, "a replica refuses a local read of the etcd layer"),
+            }
+        }
+        Ok(StaleRead { rows: Box::pin(self.send_with_origin(origin, op)).await?, as_of: None })
+    }
+
+    /// Returns this node's voter for `op` if its last linearizable read is recent enough for `recency`, with its route,
+    /// its address and the start time of that read. Starts another such read in the background when one is due.
+    fn recent_replica(&self, op: &Op, recency: Freshness) -> Option<(Arc<ShardRoute>, Peer, String, Instant)> {
+        let now = self.env.now();
+        let mut state = lock(&self.state);
+        let route = state.cache.find_before_arc(op.key())?.clone();
+        let as_of = state.confirmations.confirmed_at(&route).filter(|began| *began > recency.required)?;
+        let peer = self
+            .local_voter_for_read(&state, &route, op, now)
+            .filter(|own| state.slow_store(now) != Some(own.store))?;
+        let refreshed = &mut state.confirmations.0.get_mut(&route.shard.id)?.refreshed_at;
+        let is_due = *refreshed <= recency.preferred && *refreshed < now;
+        if is_due {
+            *refreshed = now;
+        }
+        drop(state);
+        if is_due {
+            let router = self.clone();
+            let read = Op::Scan {
+                range: KeyRange::of_key(op.key()),
+                rows_max: 1,
+                bytes_max: 1,
+                detail: ScanDetail::Keys,
+                order: Order::Ascending,
+                is_part: false,
+            };
+            // Ignore a failure: the replica's last linearizable read then becomes too old, and later reads are
+            // linearizable instead of local.
+            self.env.spawn("confirm a replica", async move { drop(router.send(read).await) });
+        }
+        let address = lock(&self.address_book).stores.get(&peer.store)?.client_address.clone();
+        Some((route, peer, address, as_of))
+    }
+
+    /// Returns whether this node leads the shard of `key`, and its replica has served a linearizable read that began at
+    /// `time` or later.
+    pub fn has_led_since(&self, key: &[u8], time: Instant) -> bool {
+        let is_leader = self.guess_leader(key, 0) == Some(self.store());
+        let state = lock(&self.state);
+        is_leader && state.cache.find(key).and_then(|route| state.confirmations.confirmed_at(route)) >= Some(time)
+    }
+
+    /// Returns a fingerprint of the etcd layer's shards that this node leads. The value changes with the term of any of
+    /// them.
+    pub fn etcd_leadership_fingerprint(&self) -> u64 {
+        let keyspaces = keyspaces_range();
+        let state = lock(&self.state);
+        let led =
+            state.local_routes.values().filter(|route| state.leads(route) && route.shard.range.overlaps(&keyspaces));
+        led.map(|route| route.shard.id.0.wrapping_mul(route.term)).fold(0, u64::wrapping_add)
+    }
+}

@@ -1,0 +1,110 @@
+//! The [fault injection sites](matrixkv_base::buggify) at which the simulator fails a router's calls. None of this code is
+//! active in a real server.
+//!
+//! Rare request types have their own sites, because frequent types would use up all injections at a shared one.
+
+use std::time::Duration;
+
+use matrixkv_base::{
+    buggify::{Pause, buggify},
+    wire::{Op, OpResult, ProphetReply, Request, TxnOp, TxnReply},
+};
+use matrixkv_env::Channel;
+
+use super::{CallError, RequestOrigin, Router, Rpc, unavailable};
+use crate::error::Error;
+
+pub(super) const REFUSED_MESSAGE: &str = "the simulator has refused the request";
+pub(super) const DROPPED_MESSAGE: &str = "the simulator has dropped the answer";
+
+/// Timeout for a call that the simulator has postponed. The request must leave the node within this time.
+const POSTPONED_TIMEOUT: Duration = Duration::from_secs(1);
+
+impl Router {
+    /// Injects a fault before `op` is sent, by refusing or postponing it.
+    #[inline(always)]
+    pub(super) fn buggify_request(&self, op: &Op) -> Result<(), Error> {
+        buggify!(Reads, "read-refused", op.is_read(), return Err(refused_error()));
+        buggify!(Writes, "write-refused", !op.is_read(), return Err(refused_error()));
+        buggify!(Writes, "write-postponed", !op.is_read(), |pause| return Err(self.postpone(pause, op)));
+        buggify!(Transactions, "txn-step-refused", is_txn_write(op), return Err(refused_error()));
+        buggify!(Transactions, "txn-step-postponed", is_txn_write(op), |pause| return Err(self.postpone(pause, op)));
+        buggify!(Transactions, "txn-commit-refused", is_commit(op), return Err(refused_error()));
+        buggify!(Transactions, "txn-commit-postponed", is_commit(op), |pause| return Err(self.postpone(pause, op)));
+        buggify!(RangeDeletions, "range-step-refused", changes_range(op), return Err(refused_error()));
+        Ok(())
+    }
+
+    /// Injects the loss of the response to `op`.
+    #[inline(always)]
+    pub(super) fn buggify_response(op: &Op) -> Result<(), Error> {
+        buggify!(Writes, "write-answer-lost", !op.is_read(), return Err(unknown_outcome_error()));
+        buggify!(Transactions, "txn-step-answer-lost", is_txn_write(op), return Err(unknown_outcome_error()));
+        buggify!(Transactions, "txn-commit-answer-lost", is_commit(op), return Err(unknown_outcome_error()));
+        buggify!(SplitsAndMerges, "range-step-answer-lost", changes_range(op), return Err(unknown_outcome_error()));
+        Ok(())
+    }
+
+    /// Sends `op` in the background after `pause`, and returns an unknown-outcome error for the caller.
+    fn postpone(&self, pause: Pause, op: &Op) -> Error {
+        let router = self.clone();
+        let op = op.clone();
+        self.env.spawn("postponed request", async move {
+            pause.await;
+            // No retries, because this simulates a single request that was delayed in the network.
+            let _ = router.send_within(op, RequestOrigin::default(), None, Duration::ZERO).await;
+        });
+        unknown_outcome_error()
+    }
+}
+
+impl Rpc {
+    /// Makes the call in the background after `pause`, and returns [`CallError::Lost`] for the caller.
+    pub(super) fn postpone(&self, pause: Pause, channel: Channel, address: &str, request: Request) -> CallError {
+        let rpc = self.clone();
+        let address = address.to_owned();
+        self.env.spawn("postponed call", async move {
+            pause.await;
+            let _ = rpc.call(channel, &address, request, POSTPONED_TIMEOUT).await;
+        });
+        CallError::Lost
+    }
+}
+
+fn is_txn_write(op: &Op) -> bool {
+    matches!(op, Op::Txn(_)) && !op.is_read()
+}
+
+pub(super) fn is_commit(op: &Op) -> bool {
+    matches!(op, Op::Txn(step) if matches!(**step, TxnOp::Decide(..) | TxnOp::Commit(..)))
+}
+
+pub(super) fn is_inquiry(op: &Op) -> bool {
+    matches!(op, Op::Txn(step) if matches!(**step, TxnOp::Inquire(..)))
+}
+
+/// Returns the response of a shard that has forgotten a transaction's outcome, as after a restart, a raft snapshot or a
+/// merge.
+pub(super) fn forgotten_txn_response() -> OpResult {
+    OpResult::Txn(TxnReply::Outcome(None))
+}
+
+pub(super) fn dropped_response_error() -> Error {
+    unavailable(DROPPED_MESSAGE)
+}
+
+fn changes_range(op: &Op) -> bool {
+    matches!(op, Op::Range(_) | Op::Split { .. }) && !op.is_read()
+}
+
+fn refused_error() -> Error {
+    unavailable(REFUSED_MESSAGE)
+}
+
+fn unknown_outcome_error() -> Error {
+    dropped_response_error().may_have_happened()
+}
+
+pub(super) fn unknown_outcome_reply() -> ProphetReply {
+    ProphetReply::Unknown(DROPPED_MESSAGE.into())
+}

@@ -1,0 +1,150 @@
+//! Handles an attempt whose response is late, and hedges slow reads. The attempt keeps waiting, because the store may
+//! only be distant or busy. It is abandoned as soon as another replica has served the request, or is the only one that
+//! can.
+
+use std::{pin::pin, time::Duration};
+
+use futures_util::future::{BoxFuture, Either, select};
+use matrixkv_base::{
+    mutex::lock,
+    planted,
+    probe::probe,
+    types::{Instant, Peer, ShardRoute, StoreId},
+    wire::Op,
+};
+
+use super::{
+    AttemptOutcome, Router, RouterState,
+    admission::AdmissionPermit,
+    slow::RetryState,
+    successor::{self, LEADER_POLL_INTERVAL, LEADER_SEARCH_DELAY},
+    unavailable,
+};
+
+/// Maximum number of overdue attempts of one read that stay in flight. Beyond that, a late attempt times out instead of
+/// being hedged.
+const HEDGED_ATTEMPTS_MAX: u8 = 3;
+
+/// How long the reads of all shards avoid a store after another replica served a read that was still pending there, as
+/// happens when the store's disk hangs.
+const SLOW_STORE_AVOID_TIME: Duration = Duration::from_secs(5);
+
+/// An attempt that is in flight and whose response is late.
+pub(super) struct LateAttempt<'a> {
+    pub op: &'a Op,
+    pub route: &'a ShardRoute,
+    pub store: StoreId,
+    pub address: &'a str,
+    pub retry_state: &'a RetryState,
+    /// When a read is hedged by also sending it to another replica.
+    pub hedge_at: Instant,
+    /// When this attempt times out.
+    pub deadline: Instant,
+}
+
+impl RetryState {
+    /// Returns whether `op` may be hedged, so that further attempts run in parallel with the current one.
+    pub(super) fn may_hedge(&self, op: &Op) -> bool {
+        planted!(EndLateReads, return false);
+        op.is_read() && self.hedged < HEDGED_ATTEMPTS_MAX
+    }
+}
+
+impl RouterState {
+    /// Returns the store that reads currently avoid, because another replica recently served a read that was still
+    /// pending there.
+    #[inline]
+    pub(super) fn slow_store(&self, now: Instant) -> Option<StoreId> {
+        self.slow_read_store.filter(|(_, until)| now < *until).map(|(store, _)| store)
+    }
+
+    /// Returns a voter on another store if the `usual` replica's store is slow to serve reads. The slow store may
+    /// remain leader: as long as it has nothing to write, a hung disk blocks only its reads of cold rows.
+    #[inline]
+    pub(super) fn alternative_read_replica(
+        &mut self,
+        route: &ShardRoute,
+        usual: Option<Peer>,
+        op: &Op,
+        tries: &RetryState,
+        now: Instant,
+    ) -> Option<Peer> {
+        let late = tries.hedged_store.or(self.slow_store(now))?;
+        let is_other = |peer: &Peer| peer.store != late;
+        // Followers refuse some reads, such as that of a locked key, so the slow store still gets every third attempt.
+        if usual.as_ref().is_some_and(is_other) || !op.allows_follower_read() || tries.retry_count % 3 == 2 {
+            return None;
+        }
+        let others = Vec::from_iter(route.shard.voters().copied().filter(is_other));
+        route.leader.filter(is_other).or_else(|| self.rotation.next(&others, 0, now))
+    }
+}
+
+impl Router {
+    /// Resolves when a late attempt should be abandoned: it timed out, a hedged read finished, or another store became
+    /// leader. Returns `Some` if that also decides the request's outcome.
+    pub(super) fn supervise_late_attempt<'a>(
+        &'a self,
+        late: LateAttempt<'a>,
+        permit: Option<AdmissionPermit>,
+    ) -> BoxFuture<'a, Option<AttemptOutcome>> {
+        Box::pin(async move {
+            let LateAttempt { op, route, store, address, retry_state, hedge_at, deadline } = late;
+            let by_time = async {
+                self.env.sleep(hedge_at.since(self.env.now())).await;
+                // Release the admission permit. This attempt may be blocked on a lock or a dead store, which must not
+                // hold up the queue.
+                drop(permit);
+                if !retry_state.may_hedge(op) || self.env.now() >= deadline {
+                    self.env.sleep(deadline.since(self.env.now())).await;
+                    return None;
+                }
+                probe!(Routing, "a read is tried again beside a try that is late");
+                // Keep the cached leader if it still responds to pings. Other requests must not lose the route to a
+                // leader that is only slow.
+                let why = if self.has_responded_since(store, retry_state.last_attempt_at + LEADER_SEARCH_DELAY) {
+                    unavailable(format!("{store} answers late"))
+                } else {
+                    self.relay.begin_search(address);
+                    self.on_no_response(route, store)
+                };
+                // A shard with a single replica needs a route refresh: no other replica can redirect, so hedged
+                // attempts would wait for the same store.
+                let is_lone = route.shard.peers.len() == 1;
+                planted!(KeepLoneRoute, let is_lone = false);
+                if is_lone {
+                    self.refresh_routes();
+                }
+                let mut beside =
+                    RetryState { hedged_store: retry_state.hedged_store.or(Some(store)), ..retry_state.hedged(why) };
+                let outcome = self.retry_loop(op, deadline, Duration::MAX, &mut beside).await;
+                if outcome.is_ok() && beside.store != store {
+                    lock(&self.state).slow_read_store = Some((store, self.env.now() + SLOW_STORE_AVOID_TIME));
+                }
+                Some(AttemptOutcome::Hedged(outcome))
+            };
+            let by_successor = async {
+                // Keep waiting while the old leader is responsive: it will still respond, and only it knows the outcome
+                // of a write without an id.
+                while !successor::new_leader_knows_outcome(op) && !self.is_unresponsive(store) {
+                    self.env.sleep(LEADER_POLL_INTERVAL).await;
+                }
+                self.wait_for_new_leader(op.key(), store).await;
+                probe!(
+                    Routing,
+                    !successor::new_leader_knows_outcome(op),
+                    "a request leaves a silent leader that was replaced"
+                );
+            };
+            match select(pin!(by_time), pin!(by_successor)).await {
+                Either::Left((beside, _)) => beside,
+                // Only the store that holds an export's point-in-time view can serve its later pages, so the caller
+                // must restart the export of this shard.
+                Either::Right(_) if op.view_holder().is_some() => {
+                    Some(AttemptOutcome::Failed(self.on_no_response(route, store)))
+                }
+                Either::Right(_) => None,
+            }
+        })
+    }
+}

@@ -1,0 +1,186 @@
+//! Keeps requests away from stores that do not respond. A write to a frozen store waits until its deadline and has an
+//! unknown outcome, whereas a ping can safely be abandoned. So a store that has not responded recently is pinged before
+//! each write, and an [unresponsive](super::pings) store before any request.
+
+use std::{collections::BTreeMap, pin::pin, time::Duration};
+
+use futures_util::future::select;
+use matrixkv_base::{
+    mutex::lock,
+    probe::probe,
+    types::{Instant, PeerRole, ShardRoute, StoreId},
+    wire::{Forwarded, Op, Request, Response},
+};
+use matrixkv_env::{Channel, within};
+
+use super::{
+    CallError, Router, RouterState,
+    successor::{LEADER_POLL_INTERVAL, LEADER_SEARCH_DELAY},
+    unavailable,
+};
+use crate::error::{Cause, Error};
+
+/// Minimum interval between updates of a store's last response time, which spares most requests a mutex.
+const RESPONSE_RECORD_INTERVAL: Duration = Duration::from_secs(1);
+/// How long after its last response a store still receives writes without being pinged first.
+const PING_AFTER_IDLE: Duration = Duration::from_secs(5);
+
+/// The time of each store's last response.
+#[derive(Default)]
+pub(super) struct LastResponses(BTreeMap<StoreId, Instant>);
+
+/// How recently a store responded to this node.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum ResponseRecency {
+    JustNow,
+    Recently,
+    LongAgo,
+    /// Pings show that the store is unreachable or stalled.
+    Unresponsive,
+}
+
+impl ResponseRecency {
+    /// Returns whether the store must respond to a ping before `op` is sent to it.
+    #[inline]
+    pub fn needs_ping(self, op: &Op) -> bool {
+        match self {
+            ResponseRecency::JustNow | ResponseRecency::Recently => false,
+            ResponseRecency::LongAgo => !op.is_read(),
+            // Skip the ping for a later page of an export, because no other store can serve it.
+            ResponseRecency::Unresponsive => op.view_holder().is_none(),
+        }
+    }
+}
+
+impl LastResponses {
+    pub fn recency(&self, store: StoreId, now: Instant) -> ResponseRecency {
+        match self.0.get(&store) {
+            Some(at) if now < *at + RESPONSE_RECORD_INTERVAL => ResponseRecency::JustNow,
+            Some(at) if now < *at + PING_AFTER_IDLE => ResponseRecency::Recently,
+            _ => ResponseRecency::LongAgo,
+        }
+    }
+
+    pub fn record(&mut self, store: StoreId, now: Instant) {
+        self.0.insert(store, now);
+    }
+}
+
+impl RouterState {
+    /// Clears the shard's cached leader after a failed attempt, but only if it is still on `store`. Another request may
+    /// have found the new leader in the meantime.
+    pub(super) fn forget_leader_on(&mut self, route: &ShardRoute, store: StoreId) {
+        let leader = self.cache.find(&route.shard.range.start).and_then(|known| known.leader);
+        if leader.is_some_and(|leader| leader.store == store) {
+            self.cache.forget_leader(route.shard.id);
+        }
+    }
+
+    /// Records that a request to `store` timed out. The store is then tried last, and is pinged before the next write.
+    pub(super) fn mark_suspect(&mut self, store: StoreId, now: Instant) {
+        self.rotation.avoid(store, now);
+        self.last_responses.0.remove(&store);
+    }
+}
+
+impl Router {
+    /// Pings `store` at `address` before `op` is sent, and returns how much of `left` remains. Returns `None` if the
+    /// store is stalled, or if the ping times out or another store becomes leader first.
+    pub(super) async fn ping(&self, op: &Op, store: StoreId, address: &str, left: Duration) -> Option<Duration> {
+        if self.rpc.is_own(address) {
+            return (!self.is_stalled(self.env.now())).then_some(left);
+        }
+        let until = self.env.now() + left;
+        let timeout = self.rpc.extend_timeout(self.read_timeout(left / 2)).min(left / 2);
+        // Abandon the ping as soon as another store leads. Followers keep redirecting to a frozen leader until they
+        // elect a new one, so this may already be the second ping to it.
+        let by_successor = async {
+            if !self.is_unresponsive(store) {
+                self.env.sleep(self.rpc.extend_timeout(LEADER_SEARCH_DELAY)).await;
+            }
+            self.wait_for_new_leader(op.key(), store).await;
+        };
+        let end = async { within(&self.env, timeout, by_successor).await.unwrap_or_default() };
+        let response = self.relay.call_until(address, Forwarded::Ping, timeout, end).await;
+        probe!(Routing, response.is_err() && !op.is_read(), "a write is kept from a store that answers no ping");
+        probe!(Routing, response == Ok(Response::Stalled), "a request is kept from a store that is stalled");
+        (response == Ok(Response::Pong)).then(|| until.since(self.env.now()))
+    }
+
+    /// Sends `request` once to the store at `address`. Fails before `timeout` if pings show that the store is
+    /// unresponsive.
+    pub(crate) async fn call_while_responsive(
+        &self,
+        address: &str,
+        request: Request,
+        timeout: Duration,
+    ) -> Result<Response, CallError> {
+        let until_unresponsive = async {
+            // Wait first, because the ping results may predate the store's recovery.
+            self.env.sleep(self.rpc.extend_timeout(LEADER_SEARCH_DELAY)).await;
+            while !self.is_unresponsive_at(address) {
+                self.env.sleep(LEADER_POLL_INTERVAL).await;
+            }
+            Err(CallError::Lost)
+        };
+        let call = self.rpc.call(Channel::Client, address, request, timeout);
+        select(pin!(call), pin!(until_unresponsive)).await.factor_first().0
+    }
+
+    /// Records that `store` did not respond, so that the next attempt goes to another replica. Returns the error for
+    /// this attempt.
+    pub(super) fn on_no_response(&self, route: &ShardRoute, store: StoreId) -> Error {
+        let mut state = lock(&self.state);
+        state.forget_leader_on(route, store);
+        state.mark_suspect(store, self.env.now());
+        unavailable(format!("no answer from {store}"))
+    }
+
+    /// Builds the error for a request that exceeded its deadline. The message lists each unreachable replica with the
+    /// cause.
+    pub(super) fn deadline_error(&self, op: &Op, last: Option<&Error>) -> Error {
+        let cause = last.map_or(Cause::Unavailable, Error::cause);
+        let why = last.map_or_else(|| "no route to the key's shard is known yet".into(), Error::to_string);
+        let shard = lock(&self.state).cache.find_before(op.key()).map(|route| route.shard.clone());
+        let Some(shard) = shard else { return Error::new(cause, format!("not done in time: {why}")) };
+        let address_book = lock(&self.address_book);
+        let (mut causes, mut unreachable_voters) = (String::new(), 0);
+        for peer in &shard.peers {
+            let Some(store) = address_book.stores.get(&peer.store) else { continue };
+            if let Some(cause) = self.rpc.why_unreachable(Channel::Client, &store.client_address) {
+                causes += &format!("; {} at {}: {cause}", store.full_name(), store.client_address);
+                unreachable_voters += usize::from(peer.role == PeerRole::Voter);
+            }
+        }
+        let voters = shard.voters().count();
+        if 2 * unreachable_voters < voters {
+            return Error::new(cause, format!("not done in time: {why}{causes}"));
+        }
+        let text = format!(
+            "not done in time: {} lacks a majority, since {unreachable_voters} of its {voters} replicas cannot be \
+             reached from this node (see `matrixkv ctl status`): {why}{causes}",
+            shard.id
+        );
+        Error::new(Cause::NoMajority, text)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use matrixkv_base::types::{Epoch, KeyRange, Peer, ReplicaId, Shard, ShardId};
+
+    use super::*;
+
+    #[test]
+    fn a_late_failure_does_not_clear_the_new_leader() {
+        let peers = [1, 2].map(|id| Peer { replica: ReplicaId(id), store: StoreId(id), role: PeerRole::Voter });
+        let shard = Shard { id: ShardId(7), range: KeyRange::all(), epoch: Epoch::FIRST, peers: peers.into() };
+        let [old, new] = [0, 1].map(|at| ShardRoute { shard: shard.clone(), leader: Some(peers[at]), term: at as u64 });
+        let mut state = RouterState::default();
+        state.cache.insert_if_newer(&new);
+        state.forget_leader_on(&old, StoreId(1));
+        assert_eq!(state.cache.find(b"k"), Some(&new));
+        state.forget_leader_on(&new, StoreId(2));
+        assert_eq!(state.cache.find(b"k").unwrap().leader, None);
+    }
+}

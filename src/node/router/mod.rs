@@ -1,0 +1,740 @@
+//! The router, which lets any node accept any request. It sends each request to the leader of the key's shard, or a
+//! read to a voter on this node, and learns routes from the responses.
+//!
+//! Invariants:
+//! - a write is retried only if a response or the network proves that it had no effect, or if it has an id (asserted);
+//! - a read may be retried at any time (check L);
+//! - refusals carry routes, so that a node learns them without Prophet (asserted in `requests/mod.rs`);
+//! - a request relayed through a third node has the same three outcomes as a direct one: done, not done or unknown
+//!   (check L).
+
+mod address_book;
+mod admission;
+mod calls;
+mod cluster;
+mod confirmed;
+mod discovery;
+mod faults;
+mod keys;
+mod late;
+mod leaders;
+mod liveness;
+mod parts;
+mod piggyback;
+mod pings;
+mod prophet;
+mod prophet_calls;
+mod ranges;
+mod ready;
+mod relay;
+mod reserved;
+mod rotation;
+mod routes;
+mod rpc;
+mod scans;
+mod slow;
+mod successor;
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    ops::Deref,
+    sync::{Arc, Mutex, MutexGuard, OnceLock},
+    time::Duration,
+};
+
+pub use address_book::AddressBook;
+use admission::AdmissionControl;
+pub use admission::RequestOrigin;
+pub use calls::{expect_exported, expect_found, expect_written};
+pub use cluster::ClusterStatus;
+use confirmed::ReadConfirmations;
+pub use discovery::{BootstrapStatus, DiscoveredMembers};
+pub(crate) use discovery::{fetch_bootstrap_status, fetch_members};
+use futures_util::FutureExt;
+use late::LateAttempt;
+use liveness::{LastResponses, ResponseRecency};
+pub use matrixkv_base::wire::OpResult;
+use matrixkv_base::{
+    buggify::buggify,
+    invariant::invariant,
+    mutex::lock,
+    planted,
+    probe::probe,
+    types::{
+        Attempts, ClusterId, ClusterVersion, Instant, Peer, PeerRole, ReplicaId, Rng, ShardId, ShardRoute, StoreId,
+    },
+    wire::{DataReply, DataRequest, Forwarded, Op, RangeReply, Refusal, RefusalCause, Response},
+};
+use matrixkv_env::{Backoff, Channel, Platform};
+pub(crate) use parts::{PageRequest, RevisionNeed, ScanPart};
+use piggyback::Piggyback;
+use pings::PingTracker;
+pub use prophet::ProphetClient;
+pub(crate) use prophet_calls::KnownOperators;
+pub(crate) use ranges::PARTLY_DELETED;
+use relay::RelayClient;
+pub(crate) use reserved::{overlaps_reserved, part_before_reserved, part_in_reserved};
+use rotation::ReplicaRotation;
+pub use routes::RouteCache;
+pub use rpc::{CallError, LocalCall, Rpc};
+pub use scans::{LIST_PAGE_BYTES, ListedPage, PageCollector, ScanPage, collect_pages, total_row_bytes};
+use slow::{RetryState, SlowRequestLog};
+use successor::{LEADER_SEARCH_DELAY, LeaderQueryLimiter};
+
+pub use crate::status::ReadinessCheck;
+use crate::{
+    Keyspaces,
+    error::{Cause, Error},
+    status::NodeStatus,
+};
+
+/// Maximum time that a read waits for one store before it is also sent to another.
+const READ_TIMEOUT_MAX: Duration = Duration::from_millis(1000);
+/// Minimum number of read attempts that fit into the request deadline: each waits at most the deadline divided by this.
+const READ_ATTEMPTS_MIN: u32 = 4;
+/// How long a shard's reads go to its leader after the follower on this node failed to serve one.
+const FOLLOWER_BYPASS_TIME: Duration = Duration::from_secs(1);
+/// How long a write is retried while leadership moves away from a full disk. The Redis port times out soon afterwards,
+/// and could then no longer report that the write had no effect.
+const FULL_DISK_WAIT: Duration = Duration::from_millis(1500);
+/// Initial delay before a retry, doubled up to [`RETRY_DELAY_MAX`]. The delay starts short because a shard that was
+/// split or moved soon has a leader.
+const RETRY_DELAY_MIN: Duration = Duration::from_millis(5);
+const RETRY_DELAY_MAX: Duration = Duration::from_millis(160);
+/// One in this many attempts is followed by a backoff even if it returned a new route. Otherwise two stores that each
+/// report the other as leader would cause a busy loop.
+const ATTEMPTS_PER_BACKOFF: u32 = 4;
+/// Number of attempts to read an export page from a store that holds the export's point-in-time view but no longer has
+/// a replica. That store may be dead, so later attempts go to a replica, which reports that the export has expired.
+const FORMER_VIEW_HOLDER_ATTEMPTS: u32 = 2;
+
+const NOT_REGISTERED: &str = "this node is not registered with Prophet yet";
+
+/// The mutable state that all clones of a [`Router`] share.
+#[derive(Default)]
+struct RouterState {
+    cache: RouteCache,
+    /// The routes of this node's own replicas.
+    local_routes: BTreeMap<ShardId, ShardRoute>,
+    /// This node's quarantined replicas, each with the reason.
+    local_quarantined: BTreeMap<ShardId, String>,
+    /// The quarantined replicas of all stores, as of Prophet's last response.
+    cluster_quarantined: BTreeSet<ReplicaId>,
+    store: StoreId,
+    cluster: ClusterId,
+    /// The member that leads Prophet, as last reported.
+    prophet_leader: ReplicaId,
+    /// Whether another node, or this node's own Prophet member, has responded since startup. A node that runs on a
+    /// stale copy of its data directory gets no response.
+    has_cluster_contact: bool,
+    /// When Prophet last responded to this node.
+    last_prophet_contact: Option<Instant>,
+    /// Whether Prophet last reported that all other stores are missing their heartbeats.
+    are_peers_unreachable: bool,
+    /// Shards whose follower on this node failed to serve a read, each with the time until which reads go to the
+    /// leader.
+    lagging_followers: BTreeMap<ShardId, Instant>,
+    /// The last store whose pending read was served sooner by another store, and the time until which reads prefer
+    /// other stores.
+    slow_read_store: Option<(StoreId, Instant)>,
+    rotation: ReplicaRotation,
+    last_responses: LastResponses,
+    confirmations: ReadConfirmations,
+    leader_queries: LeaderQueryLimiter,
+    pings: PingTracker,
+    /// When the last route refresh started.
+    last_refresh_at: Option<Instant>,
+    /// Whether a route refresh is in flight.
+    is_refreshing: bool,
+    slow_log: SlowRequestLog,
+    /// Whether the etcd layer's key range is known to be reserved. Never reset, because the reservation is permanent.
+    is_etcd_range_reserved: bool,
+}
+
+/// Sends a node's requests to shard leaders and to Prophet, with retries. Cheap to clone.
+#[derive(Clone)]
+pub struct Router {
+    env: Platform,
+    rpc: Rpc,
+    relay: RelayClient,
+    prophet: ProphetClient,
+    address_book: Arc<Mutex<AddressBook>>,
+    state: Arc<Mutex<RouterState>>,
+    rng: Arc<Mutex<Rng>>,
+    piggyback: Arc<Piggyback>,
+    admission: AdmissionControl,
+    node_status: Arc<NodeStatus>,
+    /// The etcd layer, if the node runs one. It is set once, before the node serves requests.
+    keyspaces: Arc<OnceLock<Box<dyn Keyspaces>>>,
+    entry_bytes_max: u64,
+    /// The tick interval of this node's store. A long poll can return up to this much late.
+    tick_interval: Duration,
+    election_timeout: Duration,
+    deadline: Duration,
+    slow_request_threshold: Duration,
+    /// The configured interval between this node's store heartbeats. The down-time settings may require a shorter one.
+    store_heartbeat_interval: Duration,
+}
+
+/// The outcome of one attempt at a request, which decides whether and when to retry.
+enum AttemptOutcome {
+    Done(OpResult),
+    Failed(Error),
+    /// The attempt had no effect. Retry immediately, because the response carried a better route.
+    RetryNow(Error),
+    /// The attempt had no effect. Retry after a backoff.
+    RetryAfterBackoff(Error),
+    /// The hedged attempts that ran in parallel with this one finished first, with this result.
+    Hedged(Result<OpResult, Error>),
+    /// The leader's disk is full, and another replica may take over soon.
+    DiskFull(Error),
+    /// The attempt may have taken effect, but the request is idempotent. Retry after a backoff.
+    RetryUnknown(Error),
+}
+
+impl AttemptOutcome {
+    fn is_unknown(&self) -> bool {
+        matches!(self, AttemptOutcome::RetryUnknown(_))
+            || matches!(self, AttemptOutcome::Failed(error) if error.is_unknown())
+    }
+}
+
+impl Router {
+    /// Creates a router whose route cache starts with the routes saved in `address_book`.
+    pub fn new(
+        env: Platform,
+        rpc: Rpc,
+        prophet: ProphetClient,
+        address_book: Arc<Mutex<AddressBook>>,
+        config: &matrixkv_base::config::Config,
+    ) -> Router {
+        let mut state = RouterState::default();
+        for route in &lock(&address_book).routes {
+            state.cache.insert_if_newer(route);
+        }
+        let rng = Arc::new(Mutex::new(env.rng()));
+        let store_heartbeat_interval = config.replication.store_heartbeat_duration;
+        let (deadline, slow_request_threshold) = (config.limits.request_deadline, config.limits.slow_request);
+        let state = Arc::new(Mutex::new(state));
+        let relay = RelayClient::new(env.clone(), rpc.clone(), Channel::Client, address_book.clone());
+        Router {
+            env,
+            rpc,
+            relay,
+            prophet,
+            address_book,
+            state,
+            rng,
+            piggyback: Arc::default(),
+            admission: AdmissionControl::new(),
+            node_status: Arc::default(),
+            keyspaces: Arc::default(),
+            entry_bytes_max: config.raft.max_entry_bytes,
+            tick_interval: config.raft.tick_interval,
+            election_timeout: config.raft.tick_interval * config.raft.election_timeout_ticks as u32,
+            deadline,
+            slow_request_threshold,
+            store_heartbeat_interval,
+        }
+    }
+
+    pub(crate) fn env(&self) -> &Platform {
+        &self.env
+    }
+
+    /// Returns the client for requests to other nodes.
+    pub fn rpc(&self) -> &Rpc {
+        &self.rpc
+    }
+
+    pub(crate) fn prophet(&self) -> &ProphetClient {
+        &self.prophet
+    }
+
+    pub(crate) fn piggyback(&self) -> &Piggyback {
+        &self.piggyback
+    }
+
+    /// Returns this node's status, such as whether it is starting or serving.
+    pub(crate) fn node_status(&self) -> &Arc<NodeStatus> {
+        &self.node_status
+    }
+
+    /// Locks the address book. Most methods of the router lock it too, so drop the guard before calling one.
+    pub fn address_book(&self) -> MutexGuard<'_, AddressBook> {
+        lock(&self.address_book)
+    }
+
+    /// Locks the route cache. Drop the guard before calling another method of the router.
+    pub fn routes(&self) -> impl Deref<Target = RouteCache> {
+        struct Routes<'a>(MutexGuard<'a, RouterState>);
+
+        impl Deref for Routes<'_> {
+            type Target = RouteCache;
+
+            fn deref(&self) -> &RouteCache {
+                &self.0.cache
+            }
+        }
+
+        Routes(lock(&self.state))
+    }
+
+    /// Returns the tick interval of this node's store.
+    pub(crate) fn tick_interval(&self) -> Duration {
+        self.tick_interval
+    }
+
+    /// Locks the random generator used for jitter and request ids.
+    pub fn rng(&self) -> MutexGuard<'_, Rng> {
+        lock(&self.rng)
+    }
+
+    /// Returns this node's `limits.request-deadline`.
+    pub(crate) fn deadline(&self) -> Duration {
+        self.deadline
+    }
+
+    /// Returns whether the cluster version is at least `version`, so that all nodes support its features.
+    pub fn supports_version(&self, version: ClusterVersion) -> bool {
+        planted!(UseVersionEarly, return true);
+        lock(&self.address_book).version >= version
+    }
+
+    /// Returns the cluster version, or `None` until this node has learned it from Prophet.
+    pub(crate) fn known_version(&self) -> Option<ClusterVersion> {
+        let version = lock(&self.address_book).version;
+        (version > ClusterVersion::FIRST || !self.store().is_none()).then_some(version)
+    }
+
+    /// Returns whether the cluster version is known to be below `version`.
+    pub(crate) fn is_below_version(&self, version: ClusterVersion) -> bool {
+        self.known_version().is_some_and(|known| known < version)
+    }
+
+    /// Returns the cluster version, or fails if this node has not registered with Prophet yet.
+    pub fn require_registered(&self) -> Result<ClusterVersion, Error> {
+        self.known_version().ok_or_else(|| Error::new(Cause::Starting, NOT_REGISTERED))
+    }
+
+    /// Fails unless the cluster version is at least `version`.
+    pub(crate) fn require_version(&self, version: ClusterVersion) -> Result<(), Error> {
+        let known = self.require_registered()?;
+        if self.supports_version(version) {
+            return Ok(());
+        }
+        let why = format!("this request needs {version}, and the cluster has {}", known.0);
+        let why = format!("{why}; it rises when all nodes run a newer build, and none holds the upgrade open");
+        Err(Error::new(Cause::NeedsVersion { needed: version }, why))
+    }
+
+    /// Fails while the cluster refuses writes because it is new and not yet replicated.
+    #[inline]
+    pub(crate) fn require_writable(&self) -> Result<(), Error> {
+        self.node_status.why_writes_refused().map_or(Ok(()), |why| Err(Error::new(Cause::Starting, why)))
+    }
+
+    /// Fails while this node refuses all client requests for keys, including reads.
+    #[inline]
+    pub(crate) fn require_serving(&self) -> Result<(), Error> {
+        if self.node_status.refusing_reads_since().is_some() { self.require_writable() } else { Ok(()) }
+    }
+
+    /// Fails until this node has a registered store and serves keys.
+    pub(crate) fn require_store(&self) -> Result<(), Error> {
+        self.require_serving()?;
+        if self.store().is_none() { Err(Error::new(Cause::Starting, NOT_REGISTERED)) } else { Ok(()) }
+    }
+
+    /// Returns this node's `raft.max-entry-bytes`.
+    pub(crate) fn entry_bytes_max(&self) -> u64 {
+        self.entry_bytes_max
+    }
+
+    /// Sends `op` to the shard that holds its key, and retries until `limits.request-deadline` expires.
+    pub(crate) fn send(&self, op: Op) -> impl Future<Output = Result<OpResult, Error>> {
+        self.send_with_origin(RequestOrigin::default(), op)
+    }
+
+    /// Sends `op` like [`Self::send`], on behalf of `origin`. Costly requests are queued fairly among origins.
+    pub(crate) fn send_with_origin(
+        &self,
+        origin: RequestOrigin,
+        op: Op,
+    ) -> impl Future<Output = Result<OpResult, Error>> {
+        self.send_within(op, origin, None, Duration::MAX).map(|result| result.map(|(response, _)| response))
+    }
+
+    /// Sends `op` with retries until `deadline`, which defaults to the request deadline. No retry starts once
+    /// `retry_time` has elapsed. Returns the result together with a record of the earlier attempts.
+    async fn send_within(
+        &self,
+        op: Op,
+        origin: RequestOrigin,
+        deadline: Option<Instant>,
+        retry_time: Duration,
+    ) -> Result<(OpResult, Attempts), Error> {
+        if !op.is_read() {
+            self.require_writable()?;
+        }
+        self.require_version(op.min_version())?;
+        self.buggify_request(&op)?;
+        buggify!(Routing, "request-late");
+        if self.piggyback.on_request_start() {
+            self.env.yield_now().await;
+        }
+        let began = self.env.now();
+        let mut tries = RetryState::new(origin, began);
+        let result = self.retry_loop(&op, deadline.unwrap_or(began + self.deadline), retry_time, &mut tries).await;
+        buggify!(Routing, "request-answer-late", result);
+        Self::buggify_response(&op)?;
+        self.log_if_slow(&op, &tries);
+        if result.is_ok() {
+            self.node_status.record_success();
+        }
+        result.map(|response| (response, tries.attempts)).map_err(|error| error.after_attempts(tries.attempts))
+    }
+
+    async fn retry_loop(
+        &self,
+        op: &Op,
+        deadline: Instant,
+        retry_time: Duration,
+        tries: &mut RetryState,
+    ) -> Result<OpResult, Error> {
+        let mut backoff = Backoff::new(RETRY_DELAY_MIN, RETRY_DELAY_MAX);
+        loop {
+            let now = self.env.now();
+            if now >= deadline || tries.retry_count > 0 && now.since(tries.started_at) >= retry_time {
+                return Err(self.deadline_error(op, tries.last_error.as_ref()));
+            }
+            invariant!(
+                op.is_idempotent() || !tries.attempts.may_have_happened(),
+                "a write without an id is sent again"
+            );
+            tries.last_attempt_at = now;
+            let next = self.attempt(op, tries, now, deadline - now).await;
+            probe!(
+                Routing,
+                matches!(next, AttemptOutcome::RetryUnknown(_)),
+                "a router repeats a write with an id whose outcome is unknown"
+            );
+            probe!(
+                Routing,
+                tries.attempts.may_have_happened()
+                    && matches!(next, AttemptOutcome::RetryNow(_) | AttemptOutcome::RetryAfterBackoff(_)),
+                "a retry is refused after a try that may have happened"
+            );
+            planted!(ForgetUnsureTry, tries.attempts = Attempts::default());
+            tries.attempts.record(matches!(next, AttemptOutcome::RetryUnknown(_)));
+            match next {
+                AttemptOutcome::Done(value) => return Ok(value),
+                AttemptOutcome::Failed(failure) => return Err(failure),
+                AttemptOutcome::Hedged(result) => return result,
+                AttemptOutcome::RetryNow(reason) if !(tries.retry_count + 1).is_multiple_of(ATTEMPTS_PER_BACKOFF) => {
+                    tries.last_error = Some(reason)
+                }
+                AttemptOutcome::DiskFull(reason) if now.since(tries.started_at) >= FULL_DISK_WAIT => {
+                    return Err(reason);
+                }
+                AttemptOutcome::RetryNow(reason)
+                | AttemptOutcome::RetryAfterBackoff(reason)
+                | AttemptOutcome::RetryUnknown(reason)
+                | AttemptOutcome::DiskFull(reason) => {
+                    tries.last_error = Some(reason);
+                    let pause = lock(&self.rng).jitter(backoff.next_delay());
+                    planted!(LeakHashOrder | LeakCounter | LeakClock, let pause = pause + planted::nondeterministic_delay());
+                    self.env.sleep(pause.min(deadline - self.env.now())).await;
+                }
+            }
+            tries.retry_count += 1;
+        }
+    }
+
+    /// Sends `op` to one replica. If all replicas of the shard have failed, this also refreshes the routes, because the
+    /// cached route may list only replicas that have since moved.
+    async fn attempt(&self, op: &Op, tries: &mut RetryState, now: Instant, left: Duration) -> AttemptOutcome {
+        let Some((route, peer, address, heard)) = self.choose_replica(op, tries, now) else {
+            self.refresh_routes();
+            return AttemptOutcome::RetryAfterBackoff(unavailable("no route to the key's shard is known"));
+        };
+        let left =
+            if heard.needs_ping(op) { Box::pin(self.ping(op, peer.store, &address, left)).await } else { Some(left) };
+        let next = match left {
+            Some(left) => self.try_peer(op, &route, peer, &address, tries, left).await,
+            // Skip the backoff: a scan hits the unresponsive store in one shard after another, so the delays would add
+            // up.
+            None if heard == ResponseRecency::Unresponsive && tries.retry_count == 0 => {
+                return AttemptOutcome::RetryNow(self.on_no_response(&route, peer.store));
+            }
+            None => AttemptOutcome::RetryAfterBackoff(self.on_no_response(&route, peer.store)),
+        };
+        if heard != ResponseRecency::JustNow && matches!(next, AttemptOutcome::Done(_) | AttemptOutcome::RetryNow(_)) {
+            lock(&self.state).last_responses.record(peer.store, now);
+        }
+        if matches!(next, AttemptOutcome::Done(_)) {
+            self.record_confirmed_read(op, &route, peer.store, now);
+        }
+        let has_listed = matches!(next, AttemptOutcome::Done(OpResult::Range(RangeReply::Listed { .. })));
+        planted!(ForgetListingLeader, let has_listed = false);
+        if has_listed {
+            // Cache the replica as leader, because only a leader serves a list, and watches rely on that to find it. If
+            // a watch's lists and polls both rotated through the replicas, every list could reach the leader and every
+            // poll miss it.
+            lock(&self.state).cache.record_leader(route.shard.id, peer.replica);
+        }
+        let is_refused = matches!(next, AttemptOutcome::RetryNow(_) | AttemptOutcome::RetryAfterBackoff(_));
+        probe!(
+            Routing,
+            is_refused && op.allows_follower_read() && route.leader.is_some_and(|leader| leader != peer),
+            "a read goes to the leader after a follower refused it"
+        );
+        if is_refused && op.allows_follower_read() && route.leader != Some(peer) {
+            self.bypass_local_follower(route.shard.id, peer);
+        }
+        probe!(
+            Routing,
+            !route.shard.range.contains(op.key()),
+            "a router knows no shard for a key and asks the one before it"
+        );
+        let all_tried = (tries.retry_count as usize + 1).is_multiple_of(route.shard.peers.len());
+        let is_outside_range = !route.shard.range.contains(op.key());
+        let has_failed = match &next {
+            AttemptOutcome::Failed(error) => error.is_unknown(),
+            next => matches!(next, AttemptOutcome::RetryAfterBackoff(_) | AttemptOutcome::RetryUnknown(_)),
+        };
+        planted!(KeepLoneRoute, let has_failed = has_failed && route.shard.peers.len() > 1);
+        if has_failed && (all_tried || is_outside_range) {
+            self.refresh_routes();
+        }
+        next
+    }
+
+    /// Returns the timeout for one read attempt, given the time `left` until the deadline.
+    fn read_timeout(&self, left: Duration) -> Duration {
+        left.min(READ_TIMEOUT_MAX).min(self.deadline / READ_ATTEMPTS_MIN)
+    }
+
+    /// Sends `op` to `peer` once, after admission control, and classifies the response.
+    async fn try_peer(
+        &self,
+        op: &Op,
+        route: &ShardRoute,
+        peer: Peer,
+        address: &str,
+        tries: &mut RetryState,
+        mut left: Duration,
+    ) -> AttemptOutcome {
+        let (mut now, mut pass) = (tries.last_attempt_at, None);
+        (tries.store, tries.queue_time) = (peer.store, Duration::ZERO);
+        if let Some(cost) = admission::cost(op).filter(|_| tries.origin != RequestOrigin::URGENT) {
+            let began = self.env.now();
+            let admitted = Box::pin(self.admit((peer.store, op.is_read()), tries.origin, cost, left)).await;
+            now = self.env.now();
+            (tries.queue_time, left) = (now.since(began), left.saturating_sub(now.since(began)));
+            match admitted {
+                Ok(admitted) => pass = Some(admitted),
+                Err(why) => return AttemptOutcome::Failed(Error::new(Cause::Overloaded, why)),
+            }
+        }
+        // A write's attempt gets all remaining time as long as its store is the leader, because a retry would only
+        // queue behind it.
+        let read_timeout = self.read_timeout(left);
+        let timeout = if op.is_read() && !tries.may_hedge(op) { read_timeout } else { left };
+        let is_local = tries.is_local;
+        let mut request =
+            DataRequest { shard: route.shard.id, epoch: route.shard.epoch, timeout, op: op.clone(), is_local };
+        matrixkv_core::shard::deduct_wait(&mut request.op, now.since(tries.started_at));
+        let (mut beside, retry_state) = (None, &*tries);
+        let end = async {
+            let early = LEADER_SEARCH_DELAY.min(read_timeout);
+            self.env.sleep(early).await;
+            // Read the clock again, because a ping may have delayed the request.
+            let (now, store) = (self.env.now(), peer.store);
+            let (hedge_at, deadline) = (now + (read_timeout - early), now + (timeout - early));
+            beside = self
+                .supervise_late_attempt(
+                    LateAttempt { op, route, store, address, retry_state, hedge_at, deadline },
+                    pass,
+                )
+                .await;
+        };
+        let response = self.relay.call_until(address, Forwarded::Data(request), timeout, end).await;
+        if let Some(next) = beside {
+            return next;
+        }
+        let is_in_doubt = matches!(response, Err(CallError::Lost) | Ok(Response::Data(DataReply::Unknown(_))));
+        let next = match response {
+            Ok(Response::Data(reply)) => self.handle_reply(op, route.shard.id, peer, reply),
+            Ok(_) => AttemptOutcome::RetryAfterBackoff(Error::unexpected_reply(op.name())),
+            Err(CallError::NotSent) => {
+                let mut state = lock(&self.state);
+                state.forget_leader_on(route, peer.store);
+                // The connection attempt hung without being accepted or refused. Avoid the store, or the next attempt
+                // would hang too.
+                if self.env.now() >= now + read_timeout / 2 {
+                    state.mark_suspect(peer.store, self.env.now());
+                }
+                AttemptOutcome::RetryAfterBackoff(unavailable(format!("{} cannot be reached", peer.store)))
+            }
+            Err(CallError::Lost) => {
+                let no_answer = self.on_no_response(route, peer.store);
+                if op.is_read() {
+                    AttemptOutcome::RetryAfterBackoff(no_answer)
+                } else {
+                    on_unknown_outcome(op, no_answer)
+                }
+            }
+        };
+        invariant!(
+            !is_in_doubt || op.is_read() || next.is_unknown(),
+            "a write that may have happened counts as refused"
+        );
+        next
+    }
+
+    fn handle_reply(&self, op: &Op, shard: ShardId, peer: Peer, reply: DataReply) -> AttemptOutcome {
+        buggify!(
+            Retries,
+            "try-answer-lost",
+            !op.is_read(),
+            return on_unknown_outcome(op, faults::dropped_response_error())
+        );
+        buggify!(
+            Transactions,
+            "txn-try-answer-lost",
+            faults::is_commit(op),
+            return on_unknown_outcome(op, faults::dropped_response_error())
+        );
+        buggify!(
+            Transactions,
+            "txn-forgotten",
+            faults::is_inquiry(op),
+            return AttemptOutcome::Done(faults::forgotten_txn_response())
+        );
+        match reply {
+            DataReply::Done(response) => AttemptOutcome::Done(response),
+            DataReply::Unknown(why) => on_unknown_outcome(op, unavailable(why)),
+            DataReply::Refused(refusal) => {
+                let error = || Error::refused(peer.store, &refusal);
+                match refusal.cause {
+                    RefusalCause::DiskFull if self.has_voter_with_free_space(op, peer) => {
+                        AttemptOutcome::DiskFull(error())
+                    }
+                    RefusalCause::DiskFull
+                    | RefusalCause::Invalid
+                    | RefusalCause::StaleNumber(_)
+                    | RefusalCause::IdempotencyKeyReused
+                    | RefusalCause::Panicked
+                    | RefusalCause::KeyIsBusy(_)
+                    | RefusalCause::Lost => AttemptOutcome::Failed(error()),
+                    RefusalCause::NotLeader(_)
+                    | RefusalCause::StaleEpoch(_)
+                    | RefusalCause::NoSuchShard(_)
+                    | RefusalCause::Overloaded
+                    | RefusalCause::Unavailable
+                    | RefusalCause::Locked => self.handle_refusal(op, shard, peer, &refusal),
+                }
+            }
+        }
+    }
+
+    /// Returns whether Prophet can move leadership away from the full disk of `leader`: another voter had free space in
+    /// its last heartbeat.
+    fn has_voter_with_free_space(&self, op: &Op, leader: Peer) -> bool {
+        let Some(route) = lock(&self.state).cache.find_before_arc(op.key()).cloned() else { return false };
+        let book = lock(&self.address_book);
+        let has_space = |peer: &Peer| book.stores.get(&peer.store).is_some_and(|store| store.available > 0);
+        route.shard.voters().any(|peer| peer.store != leader.store && has_space(peer))
+    }
+
+    /// Updates the route cache from a refusal. Retries immediately if the cache then points to another leader, and
+    /// otherwise after a backoff.
+    fn handle_refusal(&self, op: &Op, shard: ShardId, peer: Peer, refusal: &Refusal) -> AttemptOutcome {
+        let mut state = lock(&self.state);
+        let mut learnt = false;
+        for route in refusal.routes() {
+            learnt |= state.cache.insert_if_newer(route);
+        }
+        let why = Error::refused(peer.store, refusal);
+        match &refusal.cause {
+            // Another replica may lead by now.
+            RefusalCause::NoSuchShard(_) | RefusalCause::Unavailable => state.cache.forget_leader(shard),
+            RefusalCause::StaleEpoch(routes) if routes.is_empty() => state.cache.forget(shard),
+            RefusalCause::NotLeader(route) if route.leader.is_none_or(|leader| leader.store == peer.store) => {
+                state.cache.forget_leader(shard);
+            }
+            _ => {}
+        }
+        let leader = state.cache.find(op.key()).and_then(|route| route.leader);
+        let is_another = leader.is_some_and(|leader| learnt || leader != peer);
+        if is_another { AttemptOutcome::RetryNow(why) } else { AttemptOutcome::RetryAfterBackoff(why) }
+    }
+
+    /// Sends the shard's reads to its leader for a while if `peer`, which failed to serve a read, is on this node. That
+    /// follower is lagging or has lost its leader.
+    fn bypass_local_follower(&self, shard: ShardId, peer: Peer) {
+        let (now, mut state) = (self.env.now(), lock(&self.state));
+        if peer.store == state.store {
+            state.lagging_followers.retain(|_, until| *until > now);
+            state.lagging_followers.insert(shard, now + FOLLOWER_BYPASS_TIME);
+        }
+    }
+
+    /// Returns the voter on this node if it can serve the read `op`, which saves a round trip to the leader.
+    fn local_voter_for_read(&self, state: &RouterState, route: &ShardRoute, op: &Op, now: Instant) -> Option<Peer> {
+        let peer = route.shard.peer_on(state.store).filter(|peer| peer.role == PeerRole::Voter).copied();
+        let is_behind = || state.lagging_followers.get(&route.shard.id).is_some_and(|until| *until > now);
+        peer.filter(|_| op.allows_follower_read() && !is_behind() && !self.is_stalled(now))
+    }
+
+    /// Chooses the route, replica and address for the next attempt, and reports how recently that store responded.
+    /// Prefers the local replica if it can serve `op`, then the known leader, and otherwise rotates through the
+    /// replicas.
+    ///
+    /// If no cached shard contains the key, the preceding shard is used: it may have held the key before a split, and
+    /// its refusal then carries the new route. Later pages of an export go to the store that holds the export's view,
+    /// even if its replica has moved away.
+    fn choose_replica(
+        &self,
+        op: &Op,
+        tries: &RetryState,
+        now: Instant,
+    ) -> Option<(Arc<ShardRoute>, Peer, String, ResponseRecency)> {
+        let is_in_use =
+            |store: &StoreId| lock(&self.address_book).stores.get(store).is_some_and(|info| !info.state.is_gone());
+        let holder = op.view_holder().filter(is_in_use);
+        let mut state = lock(&self.state);
+        let route = state.cache.find_before_arc(op.key())?.clone();
+        let holder = holder.and_then(|store| {
+            let former = Peer { replica: ReplicaId::NONE, store, role: PeerRole::Learner };
+            route.shard.peer_on(store).copied().or((tries.retry_count < FORMER_VIEW_HOLDER_ATTEMPTS).then_some(former))
+        });
+        let usual = self.local_voter_for_read(&state, &route, op, now).or(route.leader);
+        let peer = match holder.or_else(|| state.alternative_read_replica(&route, usual, op, tries, now)).or(usual) {
+            Some(peer) => peer,
+            None => state.rotation.next(&route.shard.peers, tries.retry_count, now)?,
+        };
+        let heard = match state.last_responses.recency(peer.store, now) {
+            ResponseRecency::Recently | ResponseRecency::LongAgo
+                if self.seems_unresponsive(&state, peer.store, now) =>
+            {
+                ResponseRecency::Unresponsive
+            }
+            heard => heard,
+        };
+        drop(state);
+        let address = lock(&self.address_book).stores.get(&peer.store)?.client_address.clone();
+        Some((route, peer, address, heard))
+    }
+}
+
+fn unavailable(why: impl Into<Box<str>>) -> Error {
+    Error::new(Cause::Unavailable, why)
+}
+
+/// Decides how to continue after a write with an unknown outcome: retry if it is idempotent, and fail otherwise.
+fn on_unknown_outcome(op: &Op, why: Error) -> AttemptOutcome {
+    planted!(RetryUnknown, return AttemptOutcome::RetryAfterBackoff(why));
+    if op.is_idempotent() { AttemptOutcome::RetryUnknown(why) } else { AttemptOutcome::Failed(why.may_have_happened()) }
+}

@@ -1,0 +1,116 @@
+//! The *parts* of a scan. A part is one page from one shard, and can later be checked for concurrent changes.
+//!
+//! From cluster version 18, a page carries the revision at which it was read, and the check covers only the page's own
+//! keys. Before that version, stores report their revision only in response to a list. A part then uses the revision
+//! from just before its page was read, and any write to the shard counts as a change.
+
+use bytes::Bytes;
+use matrixkv_base::{
+    probe::probe,
+    types::{ClusterVersion, KeyRange, Order},
+    wire::{Op, RangeOp, RangeReply, ScanDetail, Span},
+};
+
+use super::{OpResult, RequestOrigin, Router};
+use crate::error::Error;
+
+/// A request for one page of a scan: the key range, the order and the size limits.
+#[derive(Clone)]
+pub(crate) struct PageRequest {
+    pub range: KeyRange,
+    pub order: Order,
+    pub rows_max: u32,
+    pub bytes_max: u32,
+    pub detail: ScanDetail,
+}
+
+/// Whether a scan's page must carry its shard's revision, which is needed to check the page for changes later.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum RevisionNeed {
+    None,
+    /// Fetch the revision only if that needs no extra request.
+    IfFree,
+    Needed,
+}
+
+/// One page of a scan, read from a single shard.
+pub(crate) struct ScanPart {
+    /// The keys and values, in scan order.
+    pub rows: Vec<(Bytes, Bytes)>,
+    /// The position of the next page; `None` at the end of the range.
+    pub next: Option<Bytes>,
+    /// The revision to pass to [`Router::is_unchanged`]. A part without one cannot be checked and must be read again.
+    pub revision: Option<u64>,
+    /// Whether the rows were read atomically. False if the read may have continued past a lock.
+    pub is_atomic: bool,
+    /// Whether the page is known to end at a locked key.
+    pub ends_at_lock: bool,
+}
+
+impl Router {
+    /// Reads the first page of `request` from a single shard.
+    ///
+    /// Requests are routed by their start key, and there is no key "just before" a range's end to route by. A
+    /// descending scan therefore starts at the last known shard boundary, and moves forward as long as a store reports
+    /// a later one.
+    pub(crate) async fn read_part(
+        &self,
+        origin: RequestOrigin,
+        request: PageRequest,
+        proof: RevisionNeed,
+    ) -> Result<ScanPart, Error> {
+        let PageRequest { range, order, rows_max, bytes_max, detail } = request;
+        let is_part = proof != RevisionNeed::None && self.supports_version(ClusterVersion::SAFE_DEFAULTS);
+        let mut asked = range.clone();
+        loop {
+            if order == Order::Descending {
+                asked.start = self.routes().last_boundary(&asked);
+            }
+            let mut revision = None;
+            if proof == RevisionNeed::Needed && !is_part {
+                revision = Some(self.list(&asked, 0).await?.span.revision);
+            }
+            let op = Op::Scan { range: asked.clone(), rows_max, bytes_max, detail, order, is_part };
+            let answer = self.send_with_origin(origin, op).await?;
+            let mut part = match answer {
+                OpResult::Range(RangeReply::Part { rows, next, revision, ends_at_lock }) => {
+                    ScanPart { rows, next, revision, is_atomic: revision.is_some(), ends_at_lock }
+                }
+                OpResult::Rows { rows, next } => {
+                    // Infer atomicity from the page's shape. A page whose read waited for a locked key contains only
+                    // that key, and always has a `next` position.
+                    let is_atomic = next.is_none() || rows.len() > 1;
+                    ScanPart { rows, next, revision, is_atomic, ends_at_lock: false }
+                }
+                OpResult::Range(RangeReply::Next(boundary))
+                    if *asked.start < *boundary && asked.contains(&boundary) =>
+                {
+                    probe!(Reads, "a reverse scan learns of a later shard");
+                    // Refresh all routes: there may be many unknown shards, and each would cost another request.
+                    self.refresh_routes();
+                    asked.start = boundary.into();
+                    continue;
+                }
+                _ => return Err(Error::unexpected_reply("a scan")),
+            };
+            if range.start < asked.start {
+                probe!(Reads, part.next.is_none(), "a reverse scan reaches the shard before");
+                part.next.get_or_insert_with(|| asked.start.into());
+            }
+            return Ok(part);
+        }
+    }
+
+    /// Returns whether the keys in `span` stayed unchanged from its revision until some moment during this call.
+    pub(crate) async fn is_unchanged(&self, span: Span) -> Result<bool, Error> {
+        if !self.supports_version(ClusterVersion::SAFE_DEFAULTS) {
+            // Every write and every lock raises the shard's revision. A list stops at the end of its shard, so the
+            // comparison also detects a split.
+            return Ok(self.list(&span.range, 0).await?.span == span);
+        }
+        match self.send(RangeOp::Check(span).into()).await? {
+            OpResult::Range(RangeReply::Checked { is_unchanged }) => Ok(is_unchanged),
+            _ => Err(Error::unexpected_reply("the check of a scan")),
+        }
+    }
+}

@@ -1,0 +1,39 @@
+//! Lets background writes wait for the node's next request, so that both share one disk sync.
+
+use std::{
+    sync::atomic::{AtomicBool, Ordering},
+    time::Duration,
+};
+
+use matrixkv_env::{Platform, within};
+use tokio::sync::Notify;
+
+/// Wakes a background writer when the node's next request starts, so that both share one disk sync. Only one task may
+/// wait at a time.
+#[derive(Default)]
+pub(crate) struct Piggyback {
+    awaits_request: AtomicBool,
+    request_started: Notify,
+}
+
+impl Piggyback {
+    /// Resolves when the next request begins, or after `timeout`.
+    pub async fn wait(&self, env: &Platform, timeout: Duration) {
+        // Create the listener before setting the flag, so that a request that sees the flag wakes this task.
+        let request = self.request_started.notified();
+        self.awaits_request.store(true, Ordering::Release);
+        within(env, timeout, request).await;
+        self.awaits_request.store(false, Ordering::Relaxed);
+    }
+
+    /// Signals that a request is starting, and returns whether background writes were waiting. If so, the caller should
+    /// let them run first, because the request may need their keys.
+    pub(super) fn on_request_start(&self) -> bool {
+        let is_awaited =
+            self.awaits_request.load(Ordering::Relaxed) && self.awaits_request.swap(false, Ordering::AcqRel);
+        if is_awaited {
+            self.request_started.notify_waiters();
+        }
+        is_awaited
+    }
+}

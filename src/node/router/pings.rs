@@ -1,0 +1,196 @@
+//! Pings other stores to measure round-trip times. The results reveal a slow link, distinguish a frozen node from a
+//! busy one, and extend timeouts that assume nearby nodes. A node responds to a ping without involving its store, so
+//! disk and shard load do not affect the time.
+//!
+//! The response also reports whether the store is *stalled*, for example on a hung disk. A store is *unresponsive* if
+//! it is stalled or its node is *silent*, meaning that pings get no response. Such a store has lost its leaderships or
+//! soon will, so requests can skip it instead of timing out once per shard.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use matrixkv_base::{
+    mutex::lock,
+    types::{Instant, StoreId},
+    wire::{Request, Response, StoreState},
+};
+use matrixkv_env::Channel;
+
+use super::{Router, RouterState, liveness::ResponseRecency};
+use crate::metrics::DelaySamples;
+
+/// Maximum number of peers that a node pings continuously. It picks the stores whose ids follow its own.
+const PINGED_PEERS_MAX: usize = 8;
+/// Minimum interval between two pings to the same store.
+const PING_INTERVAL_MIN: Duration = Duration::from_millis(200);
+const PING_TIMEOUT: Duration = Duration::from_secs(3);
+
+#[derive(Default)]
+struct PingState {
+    /// When the last ping was sent, and whether it is still in flight.
+    last_ping: Option<(Instant, bool)>,
+    /// When the first ping since the store's last response was sent.
+    no_response_since: Option<Instant>,
+    last_response_at: Instant,
+    /// When the store last responded with [`Response::Stalled`].
+    last_stalled_at: Option<Instant>,
+    round_trips: DelaySamples,
+}
+
+/// The ping results for each store.
+#[derive(Default)]
+pub(super) struct PingTracker(BTreeMap<StoreId, PingState>);
+
+impl PingState {
+    fn is_stalled(&self) -> bool {
+        self.last_stalled_at == Some(self.last_response_at)
+    }
+
+    fn is_silent(&self, election_timeout: Duration, now: Instant) -> bool {
+        let timeout = || election_timeout + 2 * self.round_trips.median(now).unwrap_or_default();
+        self.no_response_since.is_some_and(|since| now.since(since) >= timeout())
+    }
+}
+
+impl Router {
+    /// Returns whether the local store has not ticked for longer than an election timeout, after which its leaders get
+    /// replaced.
+    #[inline]
+    pub(super) fn is_stalled(&self, now: Instant) -> bool {
+        self.node_status.store_tick.age(now) >= self.election_timeout + self.tick_interval
+    }
+
+    /// Returns this node's response to a ping, which reports whether its store is stalled.
+    pub(crate) fn ping_response(&self) -> Response {
+        let is_stalled = self.is_stalled(self.env.now()) && self.known_version().is_some();
+        if is_stalled { Response::Stalled } else { Response::Pong }
+    }
+
+    /// Pings `store` in the background, unless a ping is in flight or was sent very recently.
+    fn begin_ping(&self, store: StoreId) {
+        let address = self.address_book().stores.get(&store).map(|info| info.client_address.clone());
+        let is_possible = |address: &String| !self.rpc.is_own(address);
+        let (Some(address), began) = (address.filter(is_possible), self.env.now()) else { return };
+        {
+            let mut state = lock(&self.state);
+            let pinged = state.pings.0.entry(store).or_default();
+            if pinged
+                .last_ping
+                .is_some_and(|(last, is_in_flight)| is_in_flight || began.since(last) < PING_INTERVAL_MIN)
+            {
+                return;
+            }
+            pinged.last_ping = Some((began, true));
+            pinged.no_response_since.get_or_insert(began);
+        }
+        let (env, rpc, state) = (self.env.clone(), self.rpc.clone(), self.state.clone());
+        self.env.spawn("ping", async move {
+            let response = rpc.call(Channel::Client, &address, Request::Ping, PING_TIMEOUT).await;
+            let (now, mut state) = (env.now(), lock(&state));
+            let pinged = state.pings.0.entry(store).or_default();
+            pinged.last_ping = Some((began, false));
+            if let Ok(response) = response {
+                pinged.last_stalled_at = if response == Response::Stalled { Some(now) } else { pinged.last_stalled_at };
+                (pinged.no_response_since, pinged.last_response_at) = (None, now);
+                pinged.round_trips.add(now, now.since(began));
+            }
+        });
+    }
+
+    /// Returns the median round-trip time to `store`, if there are recent samples.
+    pub(crate) fn round_trip(&self, store: StoreId) -> Option<Duration> {
+        lock(&self.state).pings.0.get(&store)?.round_trips.median(self.env.now())
+    }
+
+    /// Returns the name and round-trip time of each responding peer. Also starts a ping to each peer, so that the next
+    /// call has data for those that are not pinged continuously.
+    pub(crate) fn round_trips(&self) -> Vec<(String, Duration)> {
+        let mut peers: Vec<_> = self.address_book().stores.values().cloned().collect();
+        peers.retain(|info| !info.state.is_gone() && !self.is_silent(info.id));
+        let latest = |store| lock(&self.state).pings.0.get(&store)?.round_trips.latest();
+        let measured = peers.into_iter().filter_map(|info| {
+            let time = self.round_trip(info.id).or_else(|| latest(info.id))?;
+            Some((info.name, time))
+        });
+        measured.collect()
+    }
+
+    /// Returns whether pings to `store` have had no response for an election timeout. Each call also starts a ping if
+    /// one is due.
+    pub(crate) fn is_silent(&self, store: StoreId) -> bool {
+        self.begin_ping(store);
+        let now = self.env.now();
+        lock(&self.state).pings.0.get(&store).is_some_and(|pinged| pinged.is_silent(self.election_timeout, now))
+    }
+
+    /// Returns whether `store` does not respond to pings or is stalled. Each call also starts a ping if one is due.
+    pub(super) fn is_unresponsive(&self, store: StoreId) -> bool {
+        self.begin_ping(store);
+        self.seems_unresponsive(&lock(&self.state), store, self.env.now())
+    }
+
+    /// Returns whether `store` is unresponsive according to earlier pings, without starting a new one.
+    pub(super) fn seems_unresponsive(&self, state: &RouterState, store: StoreId, now: Instant) -> bool {
+        // A recent response overrides the pings: a store behind a broken link misses direct pings but still serves
+        // relayed requests.
+        if state.last_responses.recency(store, now) == ResponseRecency::JustNow {
+            return false;
+        }
+        if store == state.store {
+            return self.is_stalled(now);
+        }
+        state
+            .pings
+            .0
+            .get(&store)
+            .is_some_and(|pinged| pinged.is_stalled() || pinged.is_silent(self.election_timeout, now))
+    }
+
+    /// Returns whether the shard of `key` lacks a quorum only because of stores that were stalled within the last
+    /// `period`. Each call also starts any due pings to the shard's voters.
+    pub fn is_quorum_stalled(&self, key: &[u8], period: Duration) -> bool {
+        let Some(route) = lock(&self.state).cache.find_before_arc(key).cloned() else { return false };
+        route.shard.voters().for_each(|peer| self.begin_ping(peer.store));
+        let (now, state) = (self.env.now(), &mut *lock(&self.state));
+        if self.is_stalled(now) {
+            state.pings.0.entry(state.store).or_default().last_stalled_at = Some(now);
+        }
+        let mut working = 0;
+        let mut stalled = 0;
+        for peer in route.shard.voters() {
+            match state.pings.0.get(&peer.store) {
+                Some(pinged) if pinged.is_silent(self.election_timeout, now) => {}
+                Some(pinged) if pinged.last_stalled_at.is_some_and(|at| now.since(at) < period) => stalled += 1,
+                _ => working += 1,
+            }
+        }
+        let majority = route.shard.voters().count() / 2 + 1;
+        working < majority && working + stalled >= majority
+    }
+
+    /// Returns whether `store` has responded to a ping after `since`.
+    pub(super) fn has_responded_since(&self, store: StoreId, since: Instant) -> bool {
+        lock(&self.state).pings.0.get(&store).is_some_and(|pinged| pinged.last_response_at > since)
+    }
+
+    /// Returns whether the newest store with this client address [is unresponsive](Self::is_unresponsive).
+    pub(crate) fn is_unresponsive_at(&self, address: &str) -> bool {
+        let store =
+            self.address_book().stores.values().rfind(|info| info.client_address == address).map(|info| info.id);
+        store.is_some_and(|store| self.is_unresponsive(store))
+    }
+
+    /// Pings up to [`PINGED_PEERS_MAX`] peers, and returns the lower median of their typical round-trip times. A high
+    /// value means that this node is the distant one.
+    pub(crate) fn measure_peers(&self) -> Duration {
+        let (own, book) = (self.store(), self.address_book());
+        let ring = book.stores.range(own..).chain(book.stores.range(..own)).map(|(_, info)| info);
+        let peers = ring.filter(|info| info.id != own && matches!(info.state, StoreState::Up | StoreState::Draining));
+        let peers: Vec<_> = peers.map(|info| info.id).take(PINGED_PEERS_MAX).collect();
+        drop(book);
+        peers.iter().for_each(|store| self.begin_ping(*store));
+        let mut times: Vec<_> = peers.into_iter().filter_map(|store| self.round_trip(store)).collect();
+        times.sort_unstable();
+        self.rpc.set_longest_round_trip(times.last().copied().unwrap_or_default());
+        times.get(times.len().saturating_sub(1) / 2).copied().unwrap_or_default()
+    }
+}

@@ -1,0 +1,236 @@
+//! Sends requests to Prophet's leader.
+
+use std::{
+    sync::{Arc, Mutex},
+    time::Duration,
+};
+
+use matrixkv_base::{
+    buggify::buggify,
+    log, planted,
+    probe::probe,
+    types::Instant,
+    wire::{Forwarded, MemberInfo, ProphetReply, ProphetRequest, Response},
+};
+use matrixkv_env::{Backoff, Channel, Platform, SharedIdentity};
+
+use super::{
+    AddressBook, CallError, Rpc,
+    discovery::{DiscoveredMembers, fetch_members},
+    faults::{DROPPED_MESSAGE, REFUSED_MESSAGE, unknown_outcome_reply},
+    relay::RelayClient,
+};
+
+/// Timeout for one Prophet member's response.
+const MEMBER_TIMEOUT: Duration = Duration::from_millis(800);
+/// Upper limit to which the timeout grows while a node's registration keeps timing out.
+const REGISTRATION_TIMEOUT_MAX: Duration = Duration::from_millis(3200);
+/// Maximum number of members that one request tries.
+const MEMBER_ATTEMPTS_MAX: usize = 6;
+
+/// A client of Prophet. Cheap to clone.
+#[derive(Clone)]
+pub struct ProphetClient {
+    env: Platform,
+    rpc: Rpc,
+    relay: RelayClient,
+    address_book: Arc<Mutex<AddressBook>>,
+    identity: SharedIdentity,
+    /// The configured client URLs of Prophet's members.
+    discovery_urls: Arc<Vec<String>>,
+    leader: Arc<Mutex<Option<String>>>,
+    /// The adaptive timeout used until this node has a store. Before then, it has no round-trip measurements.
+    registration_timeout: Arc<Mutex<Backoff>>,
+}
+
+impl ProphetClient {
+    /// Creates a client. `discovery` lists the members' client URLs, which are queried if no known member responds.
+    pub fn new(
+        env: Platform,
+        rpc: Rpc,
+        address_book: Arc<Mutex<AddressBook>>,
+        identity: SharedIdentity,
+        discovery: Vec<String>,
+    ) -> ProphetClient {
+        let relay = RelayClient::new(env.clone(), rpc.clone(), Channel::Prophet, address_book.clone());
+        ProphetClient {
+            env,
+            rpc,
+            relay,
+            address_book,
+            identity,
+            discovery_urls: Arc::new(discovery),
+            leader: Arc::default(),
+            registration_timeout: Arc::new(Mutex::new(Backoff::new(MEMBER_TIMEOUT, REGISTRATION_TIMEOUT_MAX))),
+        }
+    }
+
+    /// Returns the timeout for one member's response. A registration takes a round trip and a commit, so across distant
+    /// zones it would never finish within a timeout meant for nearby nodes.
+    fn timeout(&self) -> Duration {
+        if self.identity.get().store.is_none() {
+            self.registration_timeout.lock().expect("no holder panics").delay()
+        } else {
+            self.rpc.extend_timeout(MEMBER_TIMEOUT)
+        }
+    }
+
+    /// Increases the registration timeout if the call that started at `began` used up its whole `timeout`.
+    fn adapt_timeout(&self, began: Instant, timeout: Duration) {
+        planted!(FixedRegistrationTimeout, return);
+        if self.env.now().since(began) >= timeout {
+            self.registration_timeout.lock().expect("no holder panics").grow_past(timeout);
+        }
+    }
+
+    /// Sends `request` to Prophet's leader, following redirects. `Err` explains why no leader responded.
+    ///
+    /// A request with an unknown outcome is retried only if that is harmless. An administrator's command is not
+    /// retried: it may have been committed, and another administrator may have overridden it since.
+    pub async fn call(&self, request: ProphetRequest) -> Result<ProphetReply, String> {
+        buggify!(Prophet, "prophet-call-refused", return Err(REFUSED_MESSAGE.into()));
+        buggify!(Prophet, "prophet-call-late");
+        let mut why = "no Prophet member is known".to_owned();
+        let mut candidates = self.candidates();
+        if candidates.is_empty() {
+            candidates = self.discover().await?;
+        }
+        let mut hops = 0;
+        let led = self.leader.lock().expect("no holder panics").clone();
+        while let Some(address) = candidates.first().cloned() {
+            candidates.remove(0);
+            hops += 1;
+            if hops > MEMBER_ATTEMPTS_MAX {
+                break;
+            }
+            let (began, timeout) = (self.env.now(), self.timeout());
+            let response = self.relay.call(&address, Forwarded::Prophet(request.clone()), timeout).await;
+            self.adapt_timeout(began, timeout);
+            match response {
+                Ok(Response::Prophet(ProphetReply::NotLeader(leader))) => {
+                    why = format!("{address} does not lead Prophet");
+                    candidates.retain(|candidate| Some(candidate) != leader.as_ref());
+                    if let Some(leader) = leader.filter(|leader| *leader != address) {
+                        candidates.insert(0, leader);
+                    }
+                }
+                Ok(Response::Prophet(reply)) => {
+                    self.set_leader(Some(address));
+                    buggify!(
+                        Prophet,
+                        "prophet-answer-lost",
+                        !request.changes_cluster(),
+                        return Err(DROPPED_MESSAGE.into())
+                    );
+                    buggify!(Users, "admin-answer-lost", request.changes_cluster(), return Ok(unknown_outcome_reply()));
+                    buggify!(Prophet, "prophet-answer-late", reply);
+                    return Ok(reply);
+                }
+                Ok(_) => why = format!("{address} answered something else"),
+                Err(error) => {
+                    // Forget this leader, so that the next request does not wait for the same timeout again.
+                    if led.as_ref() == Some(&address) {
+                        self.set_leader(None);
+                    }
+                    why = match error {
+                        CallError::NotSent => format!("Prophet at {address} cannot be reached"),
+                        CallError::Lost => format!("Prophet at {address} does not answer"),
+                    };
+                    why.extend(self.rpc.why_unreachable(Channel::Prophet, &address).map(|cause| format!(": {cause}")));
+                    let is_unknown = request.changes_cluster() && matches!(error, CallError::Lost);
+                    planted!(RepeatUnknownCommand, let is_unknown = false);
+                    if is_unknown {
+                        probe!(Prophet, "an administrator's command gets no answer from Prophet");
+                        return Ok(ProphetReply::Unknown(why));
+                    }
+                }
+            }
+        }
+        self.set_leader(None);
+        // Members may have moved since the address book was written.
+        let _ = self.discover().await;
+        Err(self.quorum_loss_message().map_or(why.clone(), |cause| format!("{cause}: {why}")))
+    }
+
+    /// Returns an error message if a quorum of Prophet's members is unreachable. The error from the last member tried
+    /// would not reveal that.
+    fn quorum_loss_message(&self) -> Option<String> {
+        let mut voters = self.address_book.lock().expect("no holder panics").members.clone();
+        voters.retain(|member| member.voter);
+        let is_unreachable =
+            |member: &&MemberInfo| self.rpc.why_unreachable(Channel::Prophet, &member.rpc_address).is_some();
+        let names: Vec<_> = voters.iter().filter(is_unreachable).map(|member| member.name.as_str()).collect();
+        (voters.len() > 1 && 2 * names.len() >= voters.len()).then(|| {
+            let (count, all, names) = (names.len(), voters.len(), names.join(", "));
+            format!("Prophet lacks a majority, since {count} of its {all} members cannot be reached from this node ({names})")
+        })
+    }
+
+    fn set_leader(&self, leader: Option<String>) {
+        *self.leader.lock().expect("no holder panics") = leader;
+    }
+
+    /// Returns the addresses to try: the last known leader first, then all other members.
+    fn candidates(&self) -> Vec<String> {
+        let leader = self.leader.lock().expect("no holder panics").clone();
+        let address_book = self.address_book.lock().expect("no holder panics");
+        let members = address_book.members.iter().map(|member| member.rpc_address.clone());
+        let others: Vec<String> = members.filter(|address| Some(address) != leader.as_ref()).collect();
+        leader.into_iter().chain(others).collect()
+    }
+
+    /// Fetches Prophet's members from the configured URLs, and returns their addresses. Members of another cluster are
+    /// ignored. If this node has no cluster yet and two different clusters respond, discovery fails.
+    async fn discover(&self) -> Result<Vec<String>, String> {
+        let mut why = "no client URL of a Prophet member is configured".to_owned();
+        let mut cluster = self.identity.get().cluster;
+        let is_ours = !cluster.is_none();
+        let mut first = None;
+        for url in self.discovery_urls.iter() {
+            let (began, timeout) = (self.env.now(), self.timeout());
+            let response = fetch_members(&self.env, url, timeout).await;
+            self.adapt_timeout(began, timeout);
+            match response {
+                Ok(found) if found.members.is_empty() => why = format!("{url} is not a member yet"),
+                Ok(found) if self.is_led_by_gone_store(&found) => why = format!("the leader of {url} was given up"),
+                Ok(found) if cluster.is_none() || found.cluster == cluster => {
+                    cluster = found.cluster;
+                    first.get_or_insert(found);
+                    if is_ours {
+                        break;
+                    }
+                }
+                Ok(found) => {
+                    why = format!("{url} is of another cluster: {} instead of {cluster}", found.cluster);
+                    log::warn!(why, "the answer of a configured client URL is ignored");
+                    if !is_ours {
+                        return Err(why);
+                    }
+                }
+                Err(error) => why = format!("{url}: {error}"),
+            }
+        }
+        first.map(|found| self.save_members(found)).ok_or(why)
+    }
+
+    /// Returns whether the discovered leader is on a removed or lost store. Such members can elect a leader among
+    /// themselves, which would hide the real members.
+    fn is_led_by_gone_store(&self, found: &DiscoveredMembers) -> bool {
+        planted!(ListenToGivenUp, return false);
+        let address_book = self.address_book.lock().expect("no holder panics");
+        found.members.iter().any(|member| member.id == found.leader && address_book.is_gone(member.node))
+    }
+
+    /// Saves the discovered members in the address book. Returns their addresses, with the leader's first.
+    fn save_members(&self, DiscoveredMembers { leader, members, .. }: DiscoveredMembers) -> Vec<String> {
+        let (first, others): (Vec<_>, Vec<_>) = members.iter().cloned().partition(|member| member.id == leader);
+        let known = &mut self.address_book.lock().expect("no holder panics").members;
+        // A removed member reports an outdated list. Accept a list without a leader only if it is not older than the
+        // known one; newer members have higher ids.
+        let newest = |members: &[MemberInfo]| members.iter().map(|member| member.id).max();
+        if !leader.is_none() || newest(&members) >= newest(known) {
+            *known = members;
+        }
+        first.into_iter().chain(others).map(|member| member.rpc_address).collect()
+    }
+}

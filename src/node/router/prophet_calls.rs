@@ -1,0 +1,94 @@
+//! Typed requests to Prophet's leader, made on behalf of a client.
+
+use matrixkv_base::{
+    config::ClusterSettings,
+    types::{ShardId, User},
+    wire::{Decision, OperatorInfo, ProphetReply, ProphetRequest},
+};
+
+use super::Router;
+use crate::error::{Cause, Error};
+
+/// The running and recently finished operators on Prophet's leader, and its recent decisions about stores.
+pub struct KnownOperators {
+    pub running: Vec<OperatorInfo>,
+    pub recent: Vec<OperatorInfo>,
+    pub decisions: Vec<Decision>,
+    pub total: u64,
+}
+
+impl Router {
+    /// Sends a request to Prophet's leader.
+    pub(crate) async fn send_to_prophet(&self, request: ProphetRequest) -> Result<ProphetReply, Error> {
+        // Only user changes wait for the cluster to accept writes. A new cluster may need settings and operators to
+        // become replicated.
+        if request.changes_users() {
+            self.require_writable()?;
+        }
+        check_reply(self.prophet.call(request).await)
+    }
+
+    /// Sends `request` to Prophet's leader and extracts the result with `pick`, which returns `None` for a reply of the
+    /// wrong type.
+    async fn call_prophet<T>(&self, request: ProphetRequest, pick: fn(ProphetReply) -> Option<T>) -> Result<T, Error> {
+        let reply = self.send_to_prophet(request).await?;
+        pick(reply).ok_or_else(|| Error::unexpected_reply("a request to Prophet"))
+    }
+
+    /// Sends a command to Prophet's leader, and succeeds if it is accepted.
+    pub(crate) async fn send_prophet_command(&self, request: ProphetRequest) -> Result<(), Error> {
+        expect_accepted(self.send_to_prophet(request).await?)
+    }
+
+    /// Fetches the cluster's users from Prophet.
+    pub(crate) async fn users(&self) -> Result<Option<Vec<User>>, Error> {
+        let pick = |reply| if let ProphetReply::Users(users) = reply { Some(users) } else { None };
+        self.call_prophet(ProphetRequest::Users { known: None }, pick).await
+    }
+
+    /// Fetches the stamp that identifies Prophet's current policy (its users and settings). That policy includes all
+    /// changes committed before this call.
+    pub(crate) async fn policy_stamp(&self) -> Result<u64, Error> {
+        let pick = |reply| if let ProphetReply::Policy(Some(policy)) = reply { Some(policy.stamp) } else { None };
+        self.call_prophet(ProphetRequest::Policy { known: 0 }, pick).await
+    }
+
+    pub(crate) async fn settings(&self) -> Result<ClusterSettings, Error> {
+        let pick = |reply| if let ProphetReply::Settings(settings) = reply { Some(*settings) } else { None };
+        self.call_prophet(ProphetRequest::Settings, pick).await
+    }
+
+    pub(crate) async fn operators(&self) -> Result<KnownOperators, Error> {
+        let pick = |reply| {
+            let ProphetReply::Operators { running, recent, decisions, total } = reply else { return None };
+            Some(KnownOperators { running, recent, decisions, total })
+        };
+        self.call_prophet(ProphetRequest::Operators, pick).await
+    }
+
+    pub(crate) async fn explain(&self, shard: ShardId) -> Result<Vec<String>, Error> {
+        let pick = |reply| if let ProphetReply::Explained(reasons) = reply { Some(reasons) } else { None };
+        self.call_prophet(ProphetRequest::Explain(shard), pick).await
+    }
+}
+
+/// Converts a failed call, a refusal or an unknown outcome into an [`Error`], and passes other replies through.
+pub(super) fn check_reply(reply: Result<ProphetReply, String>) -> Result<ProphetReply, Error> {
+    match reply {
+        Ok(ProphetReply::Refused(why) | ProphetReply::RefusedWithCause(_, why)) => Err(Error::invalid(why)),
+        Ok(ProphetReply::Unknown(why)) => {
+            Err(Error::unknown(Cause::ProphetUnavailable, format!("{why}: it may have been decided")))
+        }
+        Ok(ProphetReply::RetryLater(why)) | Err(why) => Err(Error::new(Cause::ProphetUnavailable, why)),
+        Ok(reply) => Ok(reply),
+    }
+}
+
+/// Succeeds if Prophet accepted a command. Any other reply is an error with an unknown outcome.
+pub(super) fn expect_accepted(reply: ProphetReply) -> Result<(), Error> {
+    if matches!(reply, ProphetReply::Accepted) {
+        Ok(())
+    } else {
+        Err(Error::unexpected_reply("a command to Prophet").may_have_happened())
+    }
+}

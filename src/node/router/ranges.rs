@@ -1,0 +1,144 @@
+//! Operations on key ranges: range deletion, and the administrative commands to merge shards and to raise the version
+//! generation of all keys.
+
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+
+use bytes::Bytes;
+use futures_util::{StreamExt, TryStreamExt, stream};
+use matrixkv_base::{
+    mutex::lock,
+    threshold::{Threshold, threshold},
+    types::{ClusterVersion, KeyRange},
+    wire::{Op, ProphetRefusal, ProphetReply, ProphetRequest, RangeOp, RangeReply, ScanDetail},
+};
+use matrixkv_env::Backoff;
+
+use super::{
+    OpResult, RETRY_DELAY_MAX, RETRY_DELAY_MIN, RequestOrigin, Router,
+    prophet_calls::{check_reply, expect_accepted},
+};
+use crate::error::{Cause, Error};
+
+/// Maximum number of shards that one range operation contacts concurrently.
+const CONCURRENT_SHARDS_MAX: Threshold<usize> = threshold!("range-deletion-shards", 32);
+
+/// Prefix of the error message for a range deletion that failed after it may have deleted some keys.
+pub(crate) const PARTLY_DELETED: &str = "a part of the keys may be deleted; a repetition finishes it";
+
+/// The progress of a range deletion, shared by its concurrent per-shard requests.
+#[derive(Default)]
+struct DeletionProgress {
+    may_have_deleted: AtomicBool,
+    has_failed: AtomicBool,
+}
+
+impl Router {
+    /// Deletes the keys in `ranges`, with one command per shard. Each command gets its own request deadline.
+    pub(crate) async fn delete_ranges(&self, ranges: &[KeyRange]) -> Result<(), Error> {
+        self.require_registered()?;
+        let shard_ranges: Vec<_> =
+            ranges.iter().flat_map(|range| lock(&self.state).cache.split_at_boundaries(range)).collect();
+        let progress = DeletionProgress::default();
+        // After a failure, start no new commands but wait for those in flight. Their outcomes decide whether the
+        // deletion had no effect (HTTP 503) or may have had one (504).
+        let results = stream::iter(shard_ranges).map(|piece| self.delete_sequentially(piece, &progress));
+        let first_failure = async |first: Result<(), Error>, result| first.and(result);
+        match results.buffer_unordered(CONCURRENT_SHARDS_MAX.get()).fold(Ok(()), first_failure).await {
+            Err(failure) if progress.may_have_deleted.load(Relaxed) => Err(failure.partially_applied(PARTLY_DELETED)),
+            result => result,
+        }
+    }
+
+    /// Deletes the keys in `rest`, one command at a time. The range was one shard in the route cache, but may have
+    /// split since.
+    async fn delete_sequentially(&self, mut rest: KeyRange, progress: &DeletionProgress) -> Result<(), Error> {
+        while (rest.end.is_empty() || rest.start < rest.end) && !progress.has_failed.load(Relaxed) {
+            let result = self.delete_part(&rest, progress).await;
+            progress.has_failed.fetch_or(result.is_err(), Relaxed);
+            progress.may_have_deleted.fetch_or(result.as_ref().is_err_and(Error::is_unknown), Relaxed);
+            let Some(next) = result? else { break };
+            rest.start = next;
+        }
+        Ok(())
+    }
+
+    /// Sends one delete command for `range`. Returns the key at which to continue, or `None` if the range is done.
+    async fn delete_part(&self, range: &KeyRange, progress: &DeletionProgress) -> Result<Option<Vec<u8>>, Error> {
+        let response = self.send(RangeOp::Delete(range.clone()).into()).await?;
+        progress.may_have_deleted.store(true, Relaxed);
+        match response {
+            OpResult::Range(RangeReply::Done) => Ok(None),
+            OpResult::Range(RangeReply::Next(key)) => Ok(Some(key.into())),
+            OpResult::Range(RangeReply::Locked(key)) => {
+                self.send(Op::delete(key.clone())).await?;
+                Ok(Some([&key[..], &[0]].concat()))
+            }
+            _ => Err(Error::unexpected_reply("a deletion").may_have_happened()),
+        }
+    }
+
+    /// Ensures that all future key versions in the cluster belong to `generation` or a later one. Idempotent.
+    pub(crate) async fn raise_generation(&self, generation: u64) -> Result<(), Error> {
+        self.require_version(ClusterVersion::SAFE_DEFAULTS)?;
+        // Update Prophet first, because it chooses the generation of a recovered shard. Otherwise, recovering a shard
+        // that was already raised would move its versions backwards.
+        self.send_prophet_command(ProphetRequest::RaiseGeneration(generation)).await?;
+        let shard_ranges = lock(&self.state).cache.split_at_boundaries(&KeyRange::all());
+        let results = stream::iter(shard_ranges).map(|range| self.raise_generation_in(range, generation));
+        results.buffer_unordered(CONCURRENT_SHARDS_MAX.get()).try_collect().await
+    }
+
+    /// Raises the generation of each shard in `range`. Splits and merges preserve the generation, so each key needs to
+    /// be covered only once.
+    async fn raise_generation_in(&self, range: KeyRange, generation: u64) -> Result<(), Error> {
+        let mut key = Bytes::from(range.start.clone());
+        while range.contains(&key) {
+            match self.send(RangeOp::RaiseGeneration { key, generation }.into()).await? {
+                OpResult::Range(RangeReply::Done) => break,
+                OpResult::Range(RangeReply::Next(next)) => key = next,
+                _ => return Err(Error::unexpected_reply("a new generation").may_have_happened()),
+            }
+        }
+        Ok(())
+    }
+
+    /// Merges the shard that begins at `key` into the one before it.
+    pub(crate) async fn merge(&self, key: Bytes) -> Result<(), Error> {
+        self.require_registered()?;
+        // Prophet learns of a split or a deletion only with the next heartbeat, so retry for up to half of the
+        // deadline.
+        let deadline = self.env.now() + self.deadline / 2;
+        let mut backoff = Backoff::new(RETRY_DELAY_MIN, RETRY_DELAY_MAX);
+        loop {
+            match self.check_merge_allowed(&key).await {
+                Ok(()) => return self.send(RangeOp::Merge(key).into()).await.map(drop),
+                Err(error) if error.is_transient() && self.env.now() < deadline => {
+                    self.env.sleep(backoff.next_delay()).await
+                }
+                Err(failure) => return Err(failure),
+            }
+        }
+    }
+
+    /// Requests Prophet's permission to merge at `key`. A refusal is reported as transient if reading the shard shows
+    /// that Prophet's information is stale.
+    async fn check_merge_allowed(&self, key: &[u8]) -> Result<(), Error> {
+        let (sees_no_boundary, why) = match self.prophet.call(ProphetRequest::MayMerge(key.to_vec())).await {
+            Ok(ProphetReply::RefusedWithCause(ProphetRefusal::NoBoundary, why)) => (true, why),
+            Ok(ProphetReply::Refused(why)) => (false, why),
+            reply => return expect_accepted(check_reply(reply)?),
+        };
+        let range = KeyRange { start: key.to_vec(), end: Vec::new() };
+        let page = self.page(RequestOrigin::default(), range, 1, 1, ScanDetail::Values).await?;
+        // Only the shard that currently owns the key serves the scan, so its route is cached by now.
+        let is_inside = lock(&self.state).cache.find(key).is_some_and(|route| route.shard.range.start != key);
+        // Prophet's only other reason to refuse is size. An empty shard cannot be too large, so that refusal is stale.
+        if !is_inside && (sees_no_boundary || page.rows.is_empty()) {
+            return Err(Error::new(
+                Cause::ProphetUnavailable,
+                "Prophet waits for the next heartbeat of the shard at this key",
+            ));
+        }
+        Err(Error::invalid(why))
+    }
+}

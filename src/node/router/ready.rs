@@ -1,0 +1,188 @@
+//! Readiness checks, which tell a load balancer whether to send requests to this node. A node is ready as long as it
+//! can serve at least one shard. A leaderless shard or an unreachable Prophet affects every node equally, and must not
+//! take all of them out of service.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
+
+use futures_util::future::select_ok;
+use matrixkv_base::{
+    mutex::lock,
+    types::ShardRoute,
+    wire::{Op, StoreInfo},
+};
+use matrixkv_env::within;
+
+use super::{Router, RouterState};
+use crate::status::{NO_SERVICE, ReadinessCheck};
+
+/// Timeout for the reads that test whether this node can serve. Load balancers often time out after one second.
+const READINESS_READ_TIMEOUT: Duration = Duration::from_millis(800);
+/// Maximum number of shards that one readiness check reads.
+const READINESS_READS_MAX: usize = 8;
+
+impl Router {
+    /// Returns the readiness checks that use only local state, both required and informational.
+    pub fn readiness_checks(&self) -> Vec<ReadinessCheck> {
+        let is_blank = {
+            let state = lock(&self.state);
+            state.cache.is_empty() || !state.has_cluster_contact
+        };
+        // An idle node learns no routes and contacts no other node, so it would never become ready without a refresh.
+        if is_blank {
+            self.refresh_routes();
+        }
+        let timeout = self.prophet_contact_timeout();
+        let no_store = self
+            .node_status
+            .why_waiting_for_restore()
+            .unwrap_or_else(|| "the store is not registered with Prophet yet".into());
+        let state = lock(&self.state);
+        let trouble = |is_bad: bool, why: &str| is_bad.then(|| why.to_owned());
+        let silence = state.last_prophet_contact.map(|heard| self.env.now().since(heard));
+        let prophet = match silence {
+            None => Some("Prophet has not answered since this node started".to_owned()),
+            Some(silent) if silent > timeout => Some(format!("Prophet has not answered for {silent:.0?}")),
+            Some(_) => None,
+        };
+        let quarantined = state.local_quarantined.first_key_value();
+        let leaderless = state.local_routes.values().find(|route| route.leader.is_none());
+        let check = |name, is_required, problem| ReadinessCheck { name, is_required, problem };
+        vec![
+            check("store", true, trouble(state.store.is_none(), &no_store)),
+            check(
+                "company",
+                true,
+                trouble(!state.has_cluster_contact, "no node of the cluster has answered since this one started"),
+            ),
+            check("routes", true, trouble(state.cache.is_empty(), "no routes are known yet")),
+            check("prophet", false, prophet),
+            check("replicas", false, quarantined.map(|(shard, why)| format!("{shard} is quarantined: {why}"))),
+            check(
+                "leaders",
+                false,
+                leaderless.map(|route| format!("{} has no leader that this node can hear", route.shard.id)),
+            ),
+        ]
+    }
+
+    /// Checks whether this node can serve at least one shard. A local voter that knows its leader is sufficient;
+    /// otherwise this sends test reads.
+    pub async fn check_service(&self) -> ReadinessCheck {
+        if let Some(failed) = self.node_status.failed_check() {
+            return failed;
+        }
+        let keys = {
+            let state = lock(&self.state);
+            if state.has_voter_with_leader() == Some(true) {
+                return ReadinessCheck { name: "shards", is_required: true, problem: None };
+            }
+            // Read one shard for each set of voter stores, because shards on the same stores fail together.
+            let stores = |route: &ShardRoute| route.shard.voters().map(|peer| peer.store).collect::<BTreeSet<_>>();
+            let keys = state.cache.all().into_iter().map(|route| (stores(&route), route.shard.range.start));
+            keys.collect::<BTreeMap<_, _>>().into_values()
+        };
+        let reads = keys
+            .chain([Vec::new()])
+            .take(READINESS_READS_MAX)
+            .map(|start| Box::pin(self.send(read_of_first_key(start))));
+        let serves = within(&self.env, self.rpc.extend_timeout(READINESS_READ_TIMEOUT), select_ok(reads))
+            .await
+            .is_some_and(|read| read.is_ok());
+        let problem = (!serves).then(|| NO_SERVICE.to_owned());
+        ReadinessCheck { name: "shards", is_required: true, problem }
+    }
+
+    /// Returns whether a randomly chosen shard can be read. Unlike [`Self::check_service`], this detects a node that
+    /// receives messages from its leaders but cannot reach them.
+    pub(crate) async fn can_read_some_shard(&self) -> bool {
+        let mut rng = self.rng().fork();
+        let start = {
+            let state = lock(&self.state);
+            // Favor local shards that have a leader. In a wide outage, a uniform choice would rarely hit the few that
+            // still work.
+            let mut routes: Vec<_> =
+                state.local_routes.values().filter(|route| route.leader.is_some()).cloned().collect();
+            if routes.is_empty() || rng.chance(0.5) {
+                routes = state.cache.all();
+            }
+            routes.get(rng.below(routes.len().max(1) as u64) as usize).map(|route| route.shard.range.start.clone())
+        };
+        self.ready().is_ok() && self.send(read_of_first_key(start.unwrap_or_default())).await.is_ok()
+    }
+
+    /// Returns whether this node has no evidence of contact with the rest of the cluster. Sends no message.
+    pub(crate) fn seems_isolated(&self) -> bool {
+        let is_prophet_silent =
+            self.last_prophet_contact().is_none() || self.time_since_prophet_contact() > self.prophet_contact_timeout();
+        let state = lock(&self.state);
+        // A response from Prophet is not enough: its only voter may be on this node, and responds during any partition.
+        state.has_voter_with_leader().map_or(is_prophet_silent || state.are_peers_unreachable, |hears| !hears)
+    }
+
+    /// Returns whether any voter on this node has no known leader. Sends no message.
+    pub(crate) fn has_voter_without_leader(&self) -> bool {
+        let state = lock(&self.state);
+        let votes = |route: &ShardRoute| route.shard.voters().any(|peer| peer.store == state.store);
+        state.local_routes.values().any(|route| route.leader.is_none() && votes(route))
+    }
+
+    /// Records whether all other stores are missing their heartbeats, given the `stores` in Prophet's heartbeat
+    /// response.
+    pub(crate) fn record_peer_liveness(&self, stores: &[StoreInfo]) {
+        let mut state = lock(&self.state);
+        let mut others = stores.iter().filter(|store| store.id != state.store && !store.state.is_gone()).peekable();
+        state.are_peers_unreachable = others.peek().is_some() && others.all(StoreInfo::is_silent);
+    }
+
+    /// Returns the minimum time that a follower waits for its leader before it starts an election.
+    pub(crate) fn election_timeout(&self) -> Duration {
+        self.election_timeout
+    }
+
+    /// Succeeds if this node can route requests, and otherwise returns the first required check's problem.
+    pub fn ready(&self) -> Result<(), String> {
+        let mut missing = self.readiness_checks().into_iter().filter(|check| check.is_required);
+        missing.find_map(|check| check.problem).map_or(Ok(()), Err)
+    }
+}
+
+impl RouterState {
+    /// Returns whether any voter on this node knows its leader, or `None` if the node has no voter. Learners are
+    /// ignored: they never campaign, so they keep reporting a leader that is unreachable.
+    fn has_voter_with_leader(&self) -> Option<bool> {
+        let voting =
+            self.local_routes.values().filter(|route| route.shard.voters().any(|peer| peer.store == self.store));
+        voting.map(|route| route.leader.is_some()).max()
+    }
+}
+
+/// Builds a read of the first possible key in the shard that begins at `start`.
+fn read_of_first_key(start: Vec<u8>) -> Op {
+    Op::get(if start.is_empty() { vec![0] } else { start }.into())
+}
+
+#[cfg(test)]
+mod tests {
+    use matrixkv_base::types::{Epoch, KeyRange, Peer, PeerRole, ReplicaId, Shard, ShardId, StoreId};
+
+    use super::*;
+
+    #[test]
+    fn a_leader_known_only_to_a_learner_does_not_count_for_readiness() {
+        let peer = |id, role| Peer { replica: ReplicaId(id), store: StoreId(id), role };
+        let (other, mut state) =
+            (peer(1, PeerRole::Voter), RouterState { store: StoreId(2), ..RouterState::default() });
+        let mut add = |id, role, leader| {
+            let peers = vec![other, peer(2, role)];
+            let shard = Shard { id: ShardId(id), range: KeyRange::all(), epoch: Epoch::FIRST, peers };
+            state.local_routes.insert(shard.id, ShardRoute { shard, leader, term: 1 });
+            state.has_voter_with_leader()
+        };
+        assert_eq!(add(1, PeerRole::Learner, Some(other)), None);
+        assert_eq!(add(2, PeerRole::Voter, None), Some(false));
+        assert_eq!(add(3, PeerRole::Voter, Some(other)), Some(true));
+    }
+}

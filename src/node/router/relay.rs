@@ -1,0 +1,238 @@
+//! Relays calls through a third node while the direct link is down.
+//!
+//! When a call gets no response, a search pings its address both directly and through other stores. Calls follow the
+//! path of the last successful ping, so that a write is not handed to a dead relay. The search stops when the address
+//! responds directly, or when no path exists and no caller needs one.
+//!
+//! Invariants:
+//! - a call takes a single path, and is sent once on each hop (by construction);
+//! - a relayed call fails with [`CallError::NotSent`] only if this node or the relay knows that it was never sent
+//!   (check L).
+
+use std::{
+    collections::BTreeMap,
+    future::pending,
+    pin::pin,
+    sync::{Arc, Mutex, MutexGuard},
+    time::Duration,
+};
+
+use futures_util::future::{Either, select, select_ok};
+use matrixkv_base::{
+    log, planted,
+    probe::probe,
+    types::{ClusterVersion, Instant},
+    wire::{Forward, Forwarded, Request, Response},
+};
+use matrixkv_env::{Channel, Platform};
+
+use super::{AddressBook, CallError, Rpc};
+
+/// How long a search for a relay waits for its direct ping to the unreachable address, before it pings through other
+/// stores.
+const DIRECT_PING_HEAD_START: Duration = Duration::from_millis(100);
+/// Timeout for a ping that is relayed through another store.
+const RELAY_PING_TIMEOUT: Duration = Duration::from_secs(1);
+/// Delay between two rounds of pings in a search for a relay.
+const PING_ROUND_INTERVAL: Duration = Duration::from_millis(500);
+/// Number of candidate relays to ping per round, in addition to the current relay.
+const RELAYS_PER_ROUND: usize = 3;
+/// How long a search for a relay continues without finding one, after the last failed call to its address.
+const SEARCH_IDLE_TIMEOUT: Duration = Duration::from_secs(2);
+/// Number of ping rounds that must find a relay before the relaying is logged. Brief relaying is normal while
+/// reconnecting to a restarted node.
+const LOG_AFTER_ROUNDS: u32 = 4;
+
+/// Makes calls on one channel, and relays them through another store if the direct link is down. Cheap to clone.
+#[derive(Clone)]
+pub(super) struct RelayClient(Arc<RelayClientInner>);
+
+struct RelayClientInner {
+    env: Platform,
+    rpc: Rpc,
+    channel: Channel,
+    address_book: Arc<Mutex<AddressBook>>,
+    /// The active relay searches, keyed by the unreachable address.
+    searches: Mutex<BTreeMap<String, RelaySearch>>,
+}
+
+#[derive(Default)]
+struct RelaySearch {
+    /// The client address of the current relay, if one was found.
+    via: Option<String>,
+    /// The number of rounds that found a relay.
+    successful_rounds: u32,
+    last_failure: Instant,
+}
+
+impl RelayClient {
+    pub fn new(env: Platform, rpc: Rpc, channel: Channel, address_book: Arc<Mutex<AddressBook>>) -> Self {
+        RelayClient(Arc::new(RelayClientInner { env, rpc, channel, address_book, searches: Mutex::default() }))
+    }
+
+    /// Makes a call like [`Rpc::call`], either directly or through a relay.
+    pub async fn call(&self, address: &str, request: Forwarded, timeout: Duration) -> Result<Response, CallError> {
+        self.call_until(address, request, timeout, async { self.0.env.sleep(timeout).await }).await
+    }
+
+    /// Makes a call like [`Self::call`], but times out when `end` resolves. `end` must resolve within `timeout`.
+    pub async fn call_until(
+        &self,
+        address: &str,
+        request: Forwarded,
+        timeout: Duration,
+        end: impl Future<Output = ()>,
+    ) -> Result<Response, CallError> {
+        let via = self.searches().get(address).and_then(|search| search.via.clone());
+        let response = match via {
+            None => self.0.rpc.call_until(self.0.channel, address, request.into(), end).await,
+            // Boxed, so that the future of each direct call stays small.
+            Some(via) => Box::pin(self.call_via(&via, address, request, timeout, end)).await,
+        };
+        if response.is_err() {
+            self.begin_search(address);
+        }
+        response
+    }
+
+    async fn call_via(
+        &self,
+        via: &str,
+        address: &str,
+        request: Forwarded,
+        timeout: Duration,
+        end: impl Future<Output = ()>,
+    ) -> Result<Response, CallError> {
+        if self.has_only_gone_stores(address) {
+            return Err(CallError::NotSent);
+        }
+        probe!(
+            Relay,
+            matches!(&request, Forwarded::Data(data) if !data.op.is_read()),
+            "a write goes through a third node"
+        );
+        probe!(Relay, matches!(request, Forwarded::Prophet(_)), "a request to Prophet goes through a third node");
+        // The relay times out first, which leaves it time to report that the request was never sent.
+        let forward = Forward { address: address.to_owned(), timeout: timeout - timeout / 8, request };
+        match self.0.rpc.call_until(Channel::Client, via, Request::Forward(Box::new(forward)), end).await? {
+            Response::NotForwarded => Err(CallError::NotSent),
+            Response::NoResponse => Err(CallError::Lost),
+            response => Ok(response),
+        }
+    }
+
+    /// Returns whether all known nodes at `address` are removed or lost. This node would drop a direct response from
+    /// such a store, but a relay with stale information would pass it on.
+    fn has_only_gone_stores(&self, address: &str) -> bool {
+        let address_book = self.address_book();
+        let mut nodes = address_book.nodes_at(self.0.channel, address).peekable();
+        nodes.peek().is_some() && nodes.all(|node| address_book.is_gone(node))
+    }
+
+    /// Starts or extends the search for a relay to `address`, after a call to it failed or was slow.
+    pub fn begin_search(&self, address: &str) {
+        // Peers do not relay for a node that is not registered, and such a node does not know the cluster version yet.
+        let may_forward = self.address_book().version >= ClusterVersion::OLDEST;
+        if !may_forward || self.0.rpc.is_own(address) {
+            return;
+        }
+        planted!(NeverForward, return);
+        let mut searches = self.searches();
+        let is_new = !searches.contains_key(address);
+        searches.entry(address.to_owned()).or_default().last_failure = self.0.env.now();
+        drop(searches);
+        if is_new {
+            self.0.env.spawn("search a detour", self.clone().search(address.to_owned()));
+        }
+    }
+
+    async fn search(self, address: String) {
+        let mut turn = self.0.env.rng().below(u16::MAX.into()) as usize;
+        while self.ping_round(&address, turn).await {
+            turn += RELAYS_PER_ROUND;
+        }
+        if self
+            .searches()
+            .remove(&address)
+            .is_some_and(|search| search.via.is_some() && search.successful_rounds >= LOG_AFTER_ROUNDS)
+        {
+            log::info!(address, "requests take the direct way again");
+        }
+    }
+
+    /// Pings `address` directly and through relays. Returns whether the search should continue.
+    async fn ping_round(&self, address: &str, turn: usize) -> bool {
+        let RelayClientInner { env, rpc, channel, .. } = &*self.0;
+        let direct = async {
+            if rpc
+                .call(
+                    *channel,
+                    address,
+                    Request::Ping,
+                    rpc.extend_timeout(DIRECT_PING_HEAD_START + RELAY_PING_TIMEOUT + PING_ROUND_INTERVAL),
+                )
+                .await
+                .is_err()
+            {
+                pending().await
+            }
+        };
+        let indirect = async {
+            env.sleep(rpc.extend_timeout(DIRECT_PING_HEAD_START)).await;
+            let via = self.find_relay(address, turn).await;
+            self.set_relay(address, via);
+            env.sleep(PING_ROUND_INTERVAL).await;
+        };
+        let is_needed =
+            |search: &RelaySearch| search.via.is_some() || env.now().since(search.last_failure) < SEARCH_IDLE_TIMEOUT;
+        match select(pin!(direct), pin!(indirect)).await {
+            Either::Left(_) => false,
+            Either::Right(_) => self.searches().get(address).is_some_and(is_needed),
+        }
+    }
+
+    /// Returns the first candidate relay through which `address` responds to a ping.
+    async fn find_relay(&self, address: &str, turn: usize) -> Option<String> {
+        let (stores, timeout) = (self.candidates(address, turn), self.0.rpc.extend_timeout(RELAY_PING_TIMEOUT));
+        let pings = stores.iter().map(|via| {
+            let end = self.0.env.sleep(timeout);
+            Box::pin(async move { self.call_via(via, address, Forwarded::Ping, timeout, end).await.map(|_| via) })
+        });
+        let pings = (!stores.is_empty()).then_some(pings)?;
+        select_ok(pings).await.ok().map(|(via, _)| via.clone())
+    }
+
+    /// Returns the relays to ping in this round: the current one, and the next few other stores.
+    fn candidates(&self, address: &str, turn: usize) -> Vec<String> {
+        let in_use = self.searches().get(address).and_then(|search| search.via.clone());
+        let address_book = self.address_book();
+        let stores = address_book.stores.values().filter(|store| !store.state.is_gone());
+        let is_other = |via: &&String| *via != address && !self.0.rpc.is_own(via) && Some(*via) != in_use.as_ref();
+        let others: Vec<_> = stores.map(|store| &store.client_address).filter(is_other).collect();
+        let next = (0..others.len().min(RELAYS_PER_ROUND)).map(|nth| others[(turn + nth) % others.len()].clone());
+        in_use.iter().cloned().chain(next).collect()
+    }
+
+    fn set_relay(&self, address: &str, via: Option<String>) {
+        let mut searches = self.searches();
+        let search = searches.get_mut(address).expect("only its own task ends a search");
+        let is_new = search.via.is_none() && via.is_some();
+        search.successful_rounds += u32::from(via.is_some());
+        if via.is_some() && search.successful_rounds == LOG_AFTER_ROUNDS {
+            log::warn!(address, via, "an address does not answer directly: requests go through another node");
+        }
+        search.via = via;
+        drop(searches);
+        if is_new {
+            self.0.rpc.withdraw_unsent_calls(self.0.channel, address);
+        }
+    }
+
+    fn searches(&self) -> MutexGuard<'_, BTreeMap<String, RelaySearch>> {
+        self.0.searches.lock().expect("no holder panics")
+    }
+
+    fn address_book(&self) -> MutexGuard<'_, AddressBook> {
+        self.0.address_book.lock().expect("no holder panics")
+    }
+}

@@ -1,0 +1,115 @@
+//! The key range reserved for the etcd layer. The range's first row marks the reservation, and only a recovery can lose
+//! that row.
+
+use bytes::Bytes;
+use matrixkv_base::{
+    mutex::lock,
+    types::{
+        KeyRange,
+        reserved::{RESERVATION_VALUE, RESERVED, keyspaces_range},
+    },
+    wire::{Edit, Op, When, Write},
+};
+
+use super::Router;
+use crate::{Keyspaces, error::Error};
+
+/// Number of keys to list per page when deleting clients' keys from the etcd layer's range.
+const DELETE_PAGE_ROWS: u32 = 256;
+
+/// Returns the part of `range` that precedes the reserved range, if any.
+pub(crate) fn part_before_reserved(range: &KeyRange) -> Option<KeyRange> {
+    range.intersection(&KeyRange { start: Vec::new(), end: RESERVED.to_vec() })
+}
+
+/// Returns the part of `range` that lies in the reserved range, if any.
+pub(crate) fn part_in_reserved(range: &KeyRange) -> Option<KeyRange> {
+    let reaches = range.end.is_empty() || *range.end > *RESERVED;
+    if reaches { range.intersection(&KeyRange::of_prefix(RESERVED)) } else { None }
+}
+
+/// Returns whether `parts`, which must be in ascending order, overlap the reserved range.
+pub(crate) fn overlaps_reserved(parts: &[KeyRange]) -> bool {
+    parts.last().and_then(part_in_reserved).is_some()
+}
+
+impl Router {
+    /// Registers the etcd layer, which owns the reserved range.
+    pub fn set_keyspaces(&self, keyspaces: Box<dyn Keyspaces>) {
+        assert!(self.keyspaces.set(keyspaces).is_ok(), "a node has one etcd layer");
+    }
+
+    /// Returns the etcd layer, if the node runs one.
+    pub(crate) fn keyspaces(&self) -> Option<&dyn Keyspaces> {
+        self.keyspaces.get().map(Box::as_ref)
+    }
+
+    /// Removes the etcd layer's range from the ascending `parts`, if that range is known to be reserved.
+    pub(crate) fn without_reserved(&self, parts: Vec<KeyRange>) -> Vec<KeyRange> {
+        if overlaps_reserved(&parts) && self.is_known_reserved() {
+            return parts.iter().filter_map(part_before_reserved).collect();
+        }
+        parts
+    }
+
+    /// Fails if the etcd layer's range is reserved. Call this for client requests that use keys in that range.
+    pub(crate) async fn require_unreserved(&self) -> Result<(), Error> {
+        let why = "the keys that begin with 17 bytes 0xff are reserved for the API of etcd";
+        if self.is_reserved().await? { Err(Error::denied(why)) } else { Ok(()) }
+    }
+
+    /// Returns whether this node has already learned that the etcd layer's range is reserved.
+    pub(crate) fn is_known_reserved(&self) -> bool {
+        lock(&self.state).is_etcd_range_reserved
+    }
+
+    /// Returns whether the etcd layer's range is reserved. Only a positive result is cached, so each call before then
+    /// costs a read.
+    pub async fn is_reserved(&self) -> Result<bool, Error> {
+        if self.is_known_reserved() {
+            return Ok(true);
+        }
+        self.read_reservation().await
+    }
+
+    /// Reads from the stored rows whether the etcd layer's range is reserved, bypassing the cache. Rewrites the
+    /// reservation row if a recovery has lost it.
+    pub(crate) async fn read_reservation(&self) -> Result<bool, Error> {
+        // Use a scan, because a get is rejected if `limits.key-bytes-max` is shorter than this key.
+        let first = self.scan_rows(KeyRange::of_key(RESERVED), 1, 1).await?.rows;
+        let mut is_reserved = first.first().is_some_and(|(_, value)| value == RESERVATION_VALUE);
+        if first.is_empty() {
+            let next = self.scan_rows(keyspaces_range(), 1, 1).await?.rows;
+            is_reserved = next.first().is_some_and(|(key, value)| {
+                self.keyspaces().is_some_and(|keyspaces| keyspaces.is_keyspace_row(key, value))
+            });
+            if is_reserved || self.is_known_reserved() {
+                // Ignore a failure: the next reader finds the same rows and repeats this repair.
+                let _ = self.send(Op::set(Bytes::from_static(RESERVED), Bytes::from_static(RESERVATION_VALUE))).await;
+            }
+        }
+        lock(&self.state).is_etcd_range_reserved |= is_reserved;
+        Ok(is_reserved)
+    }
+
+    /// Deletes clients' keys from `rest`, a part of the etcd layer's range, and stops if that range is reserved. Each
+    /// delete is conditional on a version read before the reservation, so it cannot remove a row of the layer even if
+    /// it is applied late.
+    pub(crate) async fn delete_unless_reserved(&self, mut rest: KeyRange) -> Result<(), Error> {
+        while !self.is_known_reserved() {
+            let page = self.list(&rest, DELETE_PAGE_ROWS).await?;
+            if !page.rows.is_empty() && self.is_reserved().await? {
+                break;
+            }
+            for (key, found) in page.rows {
+                let removal = Write { when: When::Version(found.version), ..Write::plain(key, Edit::Remove) };
+                self.send(Op::Write(removal)).await?;
+            }
+            rest.start = page.span.range.end;
+            if rest.start.is_empty() || !rest.contains(&rest.start) {
+                break;
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,66 @@
+//! Chooses a replica to try while a shard's leader is unknown. A write to a slow store waits until its deadline and has
+//! an unknown outcome, whereas a healthy replica redirects to the leader immediately.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use matrixkv_base::types::{Instant, Peer, StoreId};
+
+/// How long a store is avoided after it failed to respond to a request.
+const AVOID_DURATION: Duration = Duration::from_secs(30);
+/// Number of attempts per replica after which a request also tries avoided stores, which may be the only ones that know
+/// the route.
+const AVOID_ROUNDS_MAX: usize = 2;
+
+/// Round-robin choice of a replica. All requests share the counter, so that those with short deadlines do not all start
+/// at the same replica.
+#[derive(Default)]
+pub(super) struct ReplicaRotation {
+    counter: usize,
+    avoided_until: BTreeMap<StoreId, Instant>,
+}
+
+impl ReplicaRotation {
+    /// Avoids `store` for [`AVOID_DURATION`], because it did not respond to a request.
+    pub fn avoid(&mut self, store: StoreId, now: Instant) {
+        self.avoided_until.insert(store, now + AVOID_DURATION);
+    }
+
+    /// Returns whether `store` is being avoided because it recently failed to respond.
+    pub fn avoids(&self, store: StoreId) -> bool {
+        self.avoided_until.contains_key(&store)
+    }
+
+    /// Returns the next replica for a request that has already made `tries` attempts.
+    pub fn next(&mut self, peers: &[Peer], tries: u32, now: Instant) -> Option<Peer> {
+        self.counter = self.counter.wrapping_add(1);
+        self.avoided_until.retain(|_, until| *until > now);
+        let healthy: Vec<_> =
+            peers.iter().copied().filter(|peer| !self.avoided_until.contains_key(&peer.store)).collect();
+        let asks_all = healthy.is_empty() || tries as usize >= AVOID_ROUNDS_MAX * peers.len();
+        let choice = if asks_all { peers } else { &healthy };
+        choice.get(self.counter.checked_rem(choice.len())?).copied()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use matrixkv_base::types::{PeerRole, ReplicaId};
+
+    use super::*;
+
+    #[test]
+    fn an_unresponsive_store_is_tried_last() {
+        let peers = [1, 2, 3].map(|id| Peer { replica: ReplicaId(id), store: StoreId(id), role: PeerRole::Voter });
+        let (mut rotation, now) = (ReplicaRotation::default(), Instant::default());
+        rotation.avoid(StoreId(2), now);
+        let mut asked = |peers: &[Peer], tries, now| -> BTreeSet<_> {
+            (0..3).map(|_| rotation.next(peers, tries, now).unwrap().store.0).collect()
+        };
+        assert_eq!(asked(&peers, 5, now), [1, 3].into());
+        assert_eq!(asked(&peers, 6, now), [1, 2, 3].into());
+        assert_eq!(asked(&peers[1..2], 0, now), [2].into());
+        assert_eq!(asked(&peers, 0, now + AVOID_DURATION), [1, 2, 3].into());
+    }
+}

@@ -1,0 +1,247 @@
+//! The route cache, which maps keys to shards and their leaders. Entries may be stale, and responses correct them.
+//!
+//! Invariant: the ranges in the cache never overlap (asserted).
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    ops::Bound,
+    sync::Arc,
+};
+
+use matrixkv_base::{
+    invariant::invariant,
+    types::{KeyRange, ReplicaId, ShardId, ShardRoute, SortKey},
+};
+
+/// A node's cache of shard routes, indexed by start key.
+#[derive(Clone, Debug, Default)]
+pub struct RouteCache {
+    routes: BTreeMap<SortKey, Arc<ShardRoute>>,
+    start_keys: BTreeMap<ShardId, Vec<u8>>,
+    /// Shards whose leader was inferred from a response. Such a leader's term may be later than the route's.
+    leaders_without_term: BTreeSet<ShardId>,
+}
+
+impl RouteCache {
+    /// Returns the cached route of the shard that contains `key`.
+    pub fn find(&self, key: &[u8]) -> Option<&ShardRoute> {
+        self.find_before(key).filter(|route| route.shard.range.contains(key))
+    }
+
+    /// Returns the last cached route that starts at or before `key`. If that shard does not contain the key, it may
+    /// have done so before a split.
+    pub fn find_before(&self, key: &[u8]) -> Option<&ShardRoute> {
+        self.find_before_arc(key).map(Arc::as_ref)
+    }
+
+    /// Looks up a route like [`Self::find_before`], but returns the `Arc` so that a request can keep it.
+    pub(super) fn find_before_arc(&self, key: &[u8]) -> Option<&Arc<ShardRoute>> {
+        self.routes.range(..=SortKey::new(key)).next_back().map(|(_, route)| route)
+    }
+
+    /// Returns the range of the cached shard that contains `key`, or else the gap between cached shards that contains
+    /// it.
+    pub(crate) fn range_around(&self, key: &[u8]) -> KeyRange {
+        let before = self.find_before(key).map(|route| &route.shard.range);
+        if let Some(range) = before.filter(|range| range.contains(key)) {
+            return range.clone();
+        }
+        let after = self.routes.range::<[u8], _>((Bound::Excluded(key), Bound::Unbounded)).next();
+        KeyRange {
+            start: before.map(|range| range.end.clone()).unwrap_or_default(),
+            end: after.map(|(start, _)| start.to_vec()).unwrap_or_default(),
+        }
+    }
+
+    /// Returns the last known shard boundary in `range`, or the start of `range` if there is none.
+    pub(super) fn last_boundary(&self, range: &KeyRange) -> Vec<u8> {
+        let end = if range.end.is_empty() { Bound::Unbounded } else { Bound::Excluded(&range.end[..]) };
+        let last = self.routes.range::<[u8], _>((Bound::Unbounded, end)).next_back().map(|(_, route)| route);
+        let boundaries = last.into_iter().flat_map(|route| [&route.shard.range.start, &route.shard.range.end]);
+        boundaries.filter(|boundary| range.contains(boundary)).max().unwrap_or(&range.start).clone()
+    }
+
+    /// Splits `range` at all known shard boundaries.
+    pub(crate) fn split_at_boundaries(&self, range: &KeyRange) -> Vec<KeyRange> {
+        let boundaries = self.overlapping(range).flat_map(|route| [&route.shard.range.start, &route.shard.range.end]);
+        range.split_at_keys(&boundaries.cloned().collect::<Vec<_>>())
+    }
+
+    /// Returns all routes in key order. A leader whose term is unknown is omitted.
+    pub fn all(&self) -> Vec<ShardRoute> {
+        let shown = |route: &Arc<ShardRoute>| {
+            let leader = route.leader.filter(|_| !self.leaders_without_term.contains(&route.shard.id));
+            ShardRoute { leader, ..ShardRoute::clone(route) }
+        };
+        self.routes.values().map(shown).collect()
+    }
+
+    /// Returns the highest number of permanent quorum losses in any cached shard's epoch.
+    pub fn max_quorum_losses(&self) -> u64 {
+        self.routes.values().map(|route| route.shard.epoch.quorum_losses()).max().unwrap_or(0)
+    }
+
+    /// Whether the cache is empty.
+    pub fn is_empty(&self) -> bool {
+        self.routes.is_empty()
+    }
+
+    fn overlapping<'a>(&'a self, range: &'a KeyRange) -> impl Iterator<Item = &'a ShardRoute> {
+        let before = self.routes.range::<[u8], _>((Bound::Unbounded, Bound::Excluded(&range.start[..]))).next_back();
+        let from = self.routes.range::<[u8], _>((Bound::Included(&range.start[..]), Bound::Unbounded));
+        let from = from.take_while(|(start, _)| range.end.is_empty() || ***start < *range.end);
+        before.into_iter().chain(from).map(|(_, route)| &**route).filter(|route| route.shard.range.overlaps(range))
+    }
+
+    /// Inserts `route` and evicts the routes that it overlaps, unless one of them is newer. Returns whether the cache
+    /// changed.
+    pub fn insert_if_newer(&mut self, route: &ShardRoute) -> bool {
+        if self.leaders_without_term.contains(&route.shard.id) && self.find(&route.shard.range.start) == Some(route) {
+            self.leaders_without_term.remove(&route.shard.id);
+        }
+        if self.overlapping(&route.shard.range).any(|known| is_newer_route(known, route) || known == route) {
+            return false;
+        }
+        let rivals: Vec<_> = self.overlapping(&route.shard.range).map(|rival| rival.shard.id).collect();
+        rivals.into_iter().for_each(|rival| self.forget(rival));
+        // The older route of the same shard may cover other keys.
+        self.forget(route.shard.id);
+        self.start_keys.insert(route.shard.id, route.shard.range.start.clone());
+        self.routes.insert(SortKey::new(&route.shard.range.start), Arc::new(route.clone()));
+        invariant!(
+            self.routes.values().is_sorted_by(|a, b| !a.shard.range.overlaps(&b.shard.range)),
+            "routes overlap after that of {} is learnt",
+            route.shard.id
+        );
+        invariant!(self.start_keys.len() == self.routes.len(), "the route cache lists other shards than it has");
+        true
+    }
+
+    /// Returns whether the cache has the same shard descriptor and term as `route`, ignoring the leader.
+    pub(super) fn has_same_shard_and_term(&self, route: &ShardRoute) -> bool {
+        self.find(&route.shard.range.start).is_some_and(|known| known.shard == route.shard && known.term == route.term)
+    }
+
+    /// Records that `replica` responded as the leader of `shard`. The response carries no term, so it never replaces a
+    /// known leader.
+    pub(super) fn record_leader(&mut self, shard: ShardId, replica: ReplicaId) {
+        let route = self.start_keys.get(&shard).and_then(|start| self.routes.get_mut(&start[..]));
+        if let Some(route) = route.filter(|route| route.leader.is_none()) {
+            let route = Arc::make_mut(route);
+            route.leader = route.shard.peer(replica).copied();
+            self.leaders_without_term.insert(shard);
+        }
+    }
+
+    /// Clears the cached leader of `shard`, because it did not respond or is no longer the leader.
+    pub fn forget_leader(&mut self, shard: ShardId) {
+        let route = self.start_keys.get(&shard).and_then(|start| self.routes.get_mut(&start[..]));
+        if let Some(route) = route {
+            Arc::make_mut(route).leader = None;
+        }
+    }
+
+    /// Removes the route of `shard` from the cache.
+    pub fn forget(&mut self, shard: ShardId) {
+        self.leaders_without_term.remove(&shard);
+        if let Some(start) = self.start_keys.remove(&shard) {
+            self.routes.remove(&start[..]);
+        }
+    }
+}
+
+/// Returns whether the `known` route is newer than `new`, by epoch and then by term. In the same term, a route with a
+/// leader wins.
+fn is_newer_route(known: &ShardRoute, new: &ShardRoute) -> bool {
+    let (ours, theirs) = (known.shard.epoch, new.shard.epoch);
+    if ours.version != theirs.version {
+        return ours.version > theirs.version;
+    }
+    if ours.conf_ver != theirs.conf_ver {
+        return ours.conf_ver > theirs.conf_ver;
+    }
+    known.term > new.term || known.term == new.term && known.leader.is_some() && new.leader.is_none()
+}
+
+#[cfg(test)]
+mod tests {
+    use matrixkv_base::types::{Epoch, KeyRange, Peer, PeerRole, ReplicaId, Shard, StoreId};
+
+    use super::*;
+
+    fn route(id: u64, start: &str, end: &str, version: u64, term: u64, leader: Option<u64>) -> ShardRoute {
+        let range = KeyRange { start: start.into(), end: end.into() };
+        let peer = |id| Peer { replica: ReplicaId(id), store: StoreId(id), role: PeerRole::Voter };
+        let shard =
+            Shard { id: ShardId(id), range, epoch: Epoch { conf_ver: 1, version }, peers: vec![peer(1), peer(2)] };
+        ShardRoute { shard, leader: leader.map(peer), term }
+    }
+
+    #[test]
+    fn a_newer_shard_replaces_all_that_it_overlaps() {
+        let mut cache = RouteCache::default();
+        assert!(cache.insert_if_newer(&route(1, "", "", 1, 5, Some(1))));
+        assert!(cache.insert_if_newer(&route(2, "m", "", 2, 6, Some(2))));
+        assert_eq!(cache.find(b"z").unwrap().shard.id, ShardId(2));
+        assert!(cache.find(b"a").is_none(), "the old whole is gone; its left half is learnt by asking");
+        assert!(cache.insert_if_newer(&route(1, "", "m", 2, 5, Some(1))));
+        assert!(!cache.insert_if_newer(&route(1, "", "", 1, 9, Some(1))), "an older range never comes back");
+        assert_eq!(cache.find(b"a").unwrap().shard.id, ShardId(1));
+        cache.forget(ShardId(2));
+        assert!(cache.find(b"z").is_none());
+        assert_eq!(cache.find_before(b"z").unwrap().shard.id, ShardId(1), "it had the key before it was split");
+    }
+
+    #[test]
+    fn a_merged_shard_never_comes_back() {
+        let mut cache = RouteCache::default();
+        let right = route(2, "m", "t", 2, 9, Some(2));
+        assert!(cache.insert_if_newer(&route(1, "", "m", 2, 5, Some(1))) && cache.insert_if_newer(&right));
+        assert!(cache.insert_if_newer(&route(1, "", "t", 3, 5, Some(1))));
+        assert!(!cache.insert_if_newer(&right));
+        assert_eq!(cache.all().len(), 1);
+    }
+
+    #[test]
+    fn a_range_is_split_at_shards_and_at_the_gaps_between_them() {
+        let mut cache = RouteCache::default();
+        cache.insert_if_newer(&route(1, "c", "f", 1, 5, None));
+        cache.insert_if_newer(&route(2, "m", "t", 1, 5, None));
+        let range = |(start, end): (&str, &str)| KeyRange { start: start.into(), end: end.into() };
+        let pieces = [("", "c"), ("c", "f"), ("f", "m"), ("m", "t"), ("t", "")].map(range);
+        assert_eq!(cache.split_at_boundaries(&KeyRange::all()), pieces);
+        assert_eq!([b"a", b"d", b"f", b"m", b"z"].map(|key| cache.range_around(key)), pieces);
+        for (keys, boundary) in
+            [(("", ""), "t"), (("", "t"), "m"), (("", "m"), "f"), (("d", "e"), "d"), (("", "c"), "")]
+        {
+            assert_eq!(cache.last_boundary(&range(keys)), boundary.as_bytes(), "{keys:?}");
+        }
+        assert_eq!(cache.split_at_boundaries(&range(("d", "g"))), [("d", "f"), ("f", "g")].map(range));
+    }
+
+    #[test]
+    fn a_responding_replica_replaces_only_an_unknown_leader() {
+        let mut cache = RouteCache::default();
+        cache.insert_if_newer(&route(1, "", "", 1, 5, None));
+        let leaders = [3, 2, 1].map(|replica| {
+            cache.record_leader(ShardId(1), ReplicaId(replica));
+            cache.find(b"k").unwrap().leader.map(|leader| leader.replica.0)
+        });
+        assert_eq!(leaders, [None, Some(2), Some(2)]);
+        assert_eq!(cache.all(), [route(1, "", "", 1, 5, None)], "it may lead in a later term");
+        cache.insert_if_newer(&route(1, "", "", 1, 5, Some(2)));
+        assert_eq!(cache.all(), [route(1, "", "", 1, 5, Some(2))]);
+    }
+
+    #[test]
+    fn within_an_epoch_the_higher_term_and_a_known_leader_win() {
+        let mut cache = RouteCache::default();
+        assert!(cache.insert_if_newer(&route(1, "", "", 1, 5, Some(1))));
+        assert!(!cache.insert_if_newer(&route(1, "", "", 1, 5, None)));
+        assert!(!cache.insert_if_newer(&route(1, "", "", 1, 4, Some(2))));
+        assert!(cache.insert_if_newer(&route(1, "", "", 1, 6, Some(2))));
+        cache.forget_leader(ShardId(1));
+        assert!(cache.find(b"k").unwrap().leader.is_none());
+        assert!(cache.insert_if_newer(&route(1, "", "", 1, 6, Some(2))));
+    }
+}

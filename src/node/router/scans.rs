@@ -1,0 +1,282 @@
+//! Scans across shards, for rows, keys only, or a key count. The rows from each single shard are read linearizably.
+
+use bytes::Bytes;
+use futures_util::FutureExt;
+use matrixkv_base::{
+    planted,
+    probe::probe,
+    threshold::{Threshold, threshold},
+    types::{KeyRange, Order},
+    wire::{Found, Op, RangeOp, RangeReply, ScanDetail, Span},
+};
+
+use super::{OpResult, PageRequest, RequestOrigin, RevisionNeed, Router};
+use crate::{budget::PAGE_BYTES_MAX, error::Error};
+
+/// Maximum number of keys that a store counts per request, so that a long count does not block other scans.
+const COUNT_PAGE_KEYS: u64 = 10_000;
+
+/// Approximate limit on the key and value bytes in a store's response to a list or a watch poll.
+pub const LIST_PAGE_BYTES: Threshold<usize> = threshold!("watch-page-bytes", 128 << 10);
+
+/// One page of scan results, possibly from several shards.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub struct ScanPage {
+    /// The keys and values, in scan order. A keys-only scan has empty values, and a count has no rows.
+    pub rows: Vec<(Bytes, Bytes)>,
+    /// The number of keys in the page.
+    pub count: u64,
+    /// Where the next page begins, or `None` if the scan is complete. In a descending scan, this is the end key of the
+    /// next page's range.
+    pub next: Option<Bytes>,
+}
+
+impl ScanPage {
+    fn from_rows(rows: Vec<(Bytes, Bytes)>, next: Option<Bytes>) -> ScanPage {
+        ScanPage { count: rows.len() as u64, rows, next }
+    }
+
+    /// Returns the total size of the page's keys and values, in bytes.
+    pub(crate) fn bytes(&self) -> usize {
+        total_row_bytes(&self.rows)
+    }
+}
+
+/// A page of rows with their versions.
+pub struct ListedPage {
+    /// The keys in scan order, each with what was found for it.
+    pub rows: Vec<(Bytes, Found)>,
+    /// The key range that the page covers, and the revision at which it was read.
+    pub span: Span,
+}
+
+impl Router {
+    /// Lists the first rows of `range` with their versions, from a single shard.
+    pub(crate) async fn list(&self, range: &KeyRange, rows_max: u32) -> Result<ListedPage, Error> {
+        let op = RangeOp::List { range: range.clone(), rows_max, bytes_max: LIST_PAGE_BYTES.get() as u32 };
+        let OpResult::Range(RangeReply::Listed { rows, next, revision }) = self.send(op.into()).await? else {
+            return Err(Error::unexpected_reply("a list"));
+        };
+        let end = next.map_or_else(|| range.end.clone(), Into::into);
+        Ok(ListedPage { rows, span: Span { range: KeyRange { start: range.start.clone(), end }, revision } })
+    }
+
+    /// Scans `range` in ascending order across shards, returning at most `rows_max` rows and about `bytes_max` bytes.
+    pub(crate) async fn scan_rows(
+        &self,
+        range: KeyRange,
+        rows_max: usize,
+        bytes_max: usize,
+    ) -> Result<ScanPage, Error> {
+        self.scan_with_origin(RequestOrigin::default(), range, rows_max, bytes_max, ScanDetail::Values).await
+    }
+
+    /// Scans `range` in ascending order on behalf of `origin`, returning rows, keys or a count according to `detail`. A
+    /// count stops after `rows_max` keys, and `bytes_max` then limits only the keys that a store examines per request.
+    pub async fn scan_with_origin(
+        &self,
+        origin: RequestOrigin,
+        range: KeyRange,
+        rows_max: usize,
+        bytes_max: usize,
+        detail: ScanDetail,
+    ) -> Result<ScanPage, Error> {
+        if detail == ScanDetail::Count {
+            return self.count(origin, range, rows_max as u64, bytes_max as u32).await;
+        }
+        let page = |range, rows_max, bytes_max| {
+            self.page(origin, range, rows_max, bytes_max, detail).map(|page| page.map(|page| (page.rows, page.next)))
+        };
+        collect_pages(vec![range], Order::Ascending, rows_max, bytes_max, page).await
+    }
+
+    /// Scans rows or keys like [`Self::scan_with_origin`], but in descending order from the end of `range`.
+    pub(crate) async fn scan_reverse(
+        &self,
+        origin: RequestOrigin,
+        range: KeyRange,
+        rows_max: usize,
+        bytes_max: usize,
+        detail: ScanDetail,
+    ) -> Result<ScanPage, Error> {
+        let page = |range, rows_max, bytes_max| {
+            self.last_page(origin, range, rows_max, bytes_max, detail)
+                .map(|page| page.map(|page| (page.rows, page.next)))
+        };
+        collect_pages(vec![range], Order::Descending, rows_max, bytes_max, page).await
+    }
+
+    /// Returns the bytes stored in `range`, counting one replica per shard and reading no values. The range must have
+    /// an end key.
+    pub async fn stored_bytes(&self, KeyRange { start, end }: KeyRange) -> Result<u64, Error> {
+        let (mut bytes, mut next) = (0, Some(Bytes::from(start)));
+        while let Some(start) = next.filter(|start| **start < *end) {
+            let (range, rows_max) = (KeyRange { start: start.into(), end: end.clone() }, COUNT_PAGE_KEYS as u32);
+            let op = Op::Scan {
+                range,
+                rows_max,
+                bytes_max: PAGE_BYTES_MAX,
+                detail: ScanDetail::Size,
+                order: Order::Ascending,
+                is_part: false,
+            };
+            let OpResult::Counted { keys: page_bytes, next: after } = self.send(op).await? else {
+                return Err(Error::unexpected_reply("a scan"));
+            };
+            (bytes, next) = (bytes + page_bytes, after);
+        }
+        Ok(bytes)
+    }
+
+    async fn count(
+        &self,
+        origin: RequestOrigin,
+        range: KeyRange,
+        keys_max: u64,
+        page_bytes: u32,
+    ) -> Result<ScanPage, Error> {
+        let KeyRange { start, end } = range;
+        let (mut keys, mut next) = (0, Some(Bytes::from(start)));
+        while let Some(start) = next.take_if(|_| keys < keys_max) {
+            let part = KeyRange { start: start.into(), end: end.clone() };
+            let rows_max = (keys_max - keys).min(COUNT_PAGE_KEYS) as u32;
+            let page = self.page(origin, part, rows_max, page_bytes, ScanDetail::Count).await?;
+            keys += page.count;
+            next = page.next.filter(|after| end.is_empty() || **after < *end);
+        }
+        Ok(ScanPage { rows: Vec::new(), count: keys, next })
+    }
+
+    /// Reads one ascending page from the first shard of `range`.
+    pub(crate) async fn page(
+        &self,
+        origin: RequestOrigin,
+        range: KeyRange,
+        rows_max: u32,
+        bytes_max: u32,
+        detail: ScanDetail,
+    ) -> Result<ScanPage, Error> {
+        probe!(Reads, detail == ScanDetail::Keys, "a scan reads keys without their values");
+        probe!(Reads, detail == ScanDetail::Count, "a scan counts keys without reading their values");
+        let op = Op::Scan { range, rows_max, bytes_max, detail, order: Order::Ascending, is_part: false };
+        let answer = self.send_with_origin(origin, op).await?;
+        match answer {
+            OpResult::Rows { rows, next } if detail != ScanDetail::Count => Ok(ScanPage::from_rows(rows, next)),
+            OpResult::Counted { keys, next } if detail == ScanDetail::Count => {
+                Ok(ScanPage { rows: Vec::new(), count: keys, next })
+            }
+            _ => Err(Error::unexpected_reply("a scan")),
+        }
+    }
+
+    /// Reads one descending page from the last shard of `range`.
+    pub(crate) async fn last_page(
+        &self,
+        origin: RequestOrigin,
+        range: KeyRange,
+        rows_max: u32,
+        bytes_max: u32,
+        detail: ScanDetail,
+    ) -> Result<ScanPage, Error> {
+        let request = PageRequest { range, order: Order::Descending, rows_max, bytes_max, detail };
+        let part = self.read_part(origin, request, RevisionNeed::None).await?;
+        Ok(ScanPage::from_rows(part.rows, part.next))
+    }
+}
+
+/// Concatenates per-shard pages into one scan result of at most `rows_max` rows and about `bytes_max` bytes. The ranges
+/// are given in ascending order, and are read in the order of the scan.
+pub struct PageCollector {
+    ranges: std::vec::IntoIter<KeyRange>,
+    /// The unread part of the current range.
+    unread_range: Option<KeyRange>,
+    order: Order,
+    rows_max: usize,
+    bytes_max: usize,
+    rows: Vec<(Bytes, Bytes)>,
+    bytes: usize,
+}
+
+impl PageCollector {
+    /// Starts an empty page over `ranges`, with limits on its rows and bytes.
+    pub fn new(ranges: Vec<KeyRange>, order: Order, rows_max: usize, bytes_max: usize) -> PageCollector {
+        let mut ranges = ranges.into_iter();
+        let unread_range = order.next(&mut ranges);
+        PageCollector { ranges, unread_range, order, rows_max, bytes_max, rows: Vec::new(), bytes: 0 }
+    }
+
+    /// Returns the range, row limit and byte limit for the next page, or `None` if the result is full or all ranges are
+    /// read.
+    pub fn next_request(&self) -> Option<(KeyRange, u32, u32)> {
+        let asked =
+            self.unread_range.clone().filter(|_| self.rows.len() < self.rows_max && self.bytes < self.bytes_max)?;
+        planted!(ScanPastEnd if !self.rows.is_empty() && self.order == Order::Ascending, let asked = KeyRange { end: Vec::new(), ..asked });
+        // Keep a minimum byte limit. With only a few bytes, a page would barely get past the rows of deleted keys.
+        let bytes_left = (self.bytes_max - self.bytes).max(self.bytes_max / 16);
+        let limit = |left: usize| u32::try_from(left).unwrap_or(u32::MAX);
+        Some((asked, limit(self.rows_max - self.rows.len()), limit(bytes_left)))
+    }
+
+    /// Appends the page that [`Self::next_request`] described. `next` is the position of the following page.
+    pub fn push(&mut self, rows: Vec<(Bytes, Bytes)>, next: Option<&[u8]>) {
+        self.bytes += total_row_bytes(&rows);
+        self.rows.extend(rows);
+        // `next` may equal the end of the range: a store reports that for a page that continued past a lock and is
+        // therefore not atomic.
+        let rest = self.unread_range.take().zip(next).and_then(|(range, next)| self.order.remaining(range, next));
+        self.unread_range = rest.or_else(|| self.order.next(&mut self.ranges));
+    }
+
+    /// Returns the number of rows collected so far, and the total bytes of their keys and values.
+    pub fn size(&self) -> (usize, usize) {
+        (self.rows.len(), self.bytes)
+    }
+
+    /// Returns the collected page.
+    pub fn finish(self) -> ScanPage {
+        let next = self.unread_range.map(|rest| match (self.order, self.rows.last()) {
+            // An end key is exclusive, so the last returned key works as the position. Unlike a store's position, it is
+            // easy for a user to type.
+            (Order::Descending, Some((last, _))) => last.clone(),
+            _ => Bytes::copy_from_slice(self.order.start_position(&rest)),
+        });
+        ScanPage::from_rows(self.rows, next)
+    }
+}
+
+/// Returns the total size of the keys and values in `rows`, in bytes.
+pub fn total_row_bytes(rows: &[(Bytes, Bytes)]) -> usize {
+    rows.iter().map(|(key, value)| key.len() + value.len()).sum()
+}
+
+/// Reads pages until a [`PageCollector`] is full, and returns the result. `page` takes a range, a row limit and a byte
+/// limit, and returns the rows and the position of the next page.
+pub async fn collect_pages<F: Future<Output = Result<(Vec<(Bytes, Bytes)>, Option<Bytes>), Error>>>(
+    ranges: Vec<KeyRange>,
+    order: Order,
+    rows_max: usize,
+    bytes_max: usize,
+    page: impl Fn(KeyRange, u32, u32) -> F,
+) -> Result<ScanPage, Error> {
+    let mut join = PageCollector::new(ranges, order, rows_max, bytes_max);
+    while let Some((range, rows_max, bytes_max)) = join.next_request() {
+        let (rows, next) = page(range, rows_max, bytes_max).await?;
+        join.push(rows, next.as_deref());
+    }
+    Ok(join.finish())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::assert_matches;
+
+    use super::*;
+
+    #[test]
+    fn a_full_page_at_the_end_of_its_range_has_no_next_page() {
+        let page =
+            |range: KeyRange, _, _| async { Ok((vec![(range.start.into(), Bytes::new())], Some(range.end.into()))) };
+        let joined = collect_pages(vec![KeyRange::of_prefix(b"user/")], Order::Ascending, 1, 100, page).now_or_never();
+        assert_matches!(joined, Some(Ok(ScanPage { next: None, .. })));
+    }
+}

@@ -1,0 +1,139 @@
+//! Logs slow requests, showing whether the time went into retries or into the last attempt.
+
+use std::{collections::VecDeque, time::Duration};
+
+use matrixkv_base::{
+    log,
+    mutex::lock,
+    types::{Attempts, Instant, StoreId},
+    wire::{Op, SlowAttempts},
+};
+use tracing::field::display;
+use xxhash_rust::xxh3::xxh3_64;
+
+use super::{RequestOrigin, Router};
+use crate::error::Error;
+
+/// Minimum interval between two log lines. Under overload, every request is slow.
+const SLOW_LOG_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Number of recent slow requests whose attempt summaries are kept for [`Router::slow_request_attempts`].
+const RECENT_SLOW_REQUESTS_MAX: usize = 64;
+
+/// The retry state of one request.
+pub(super) struct RetryState {
+    pub attempts: Attempts,
+    pub started_at: Instant,
+    /// When the last attempt started.
+    pub last_attempt_at: Instant,
+    pub retry_count: u32,
+    /// The error that caused the last retry.
+    pub last_error: Option<Error>,
+    pub origin: RequestOrigin,
+    /// Whether this is a local read; see [`matrixkv_base::wire::DataRequest::is_local`].
+    pub is_local: bool,
+    /// For a hedged read, the store at which the original attempt is still in flight.
+    pub hedged_store: Option<StoreId>,
+    /// For a hedged read, the number of earlier attempts that are still in flight.
+    pub hedged: u8,
+    /// How long the last attempt waited in the admission queue.
+    pub queue_time: Duration,
+    /// The store that the last attempt was sent to.
+    pub store: StoreId,
+}
+
+impl RetryState {
+    pub fn new(origin: RequestOrigin, started_at: Instant) -> RetryState {
+        let (attempts, queue_time, store) = (Attempts::default(), Duration::ZERO, StoreId::NONE);
+        RetryState {
+            attempts,
+            started_at,
+            last_attempt_at: started_at,
+            retry_count: 0,
+            last_error: None,
+            origin,
+            is_local: false,
+            hedged_store: None,
+            hedged: 0,
+            queue_time,
+            store,
+        }
+    }
+
+    /// Returns the retry state for hedged attempts, which run in parallel with the current one. `why` describes its
+    /// delay.
+    pub fn hedged(&self, why: Error) -> RetryState {
+        RetryState {
+            retry_count: self.retry_count + 1,
+            last_error: Some(why),
+            is_local: false,
+            hedged: self.hedged + 1,
+            ..*self
+        }
+    }
+
+    fn summary(&self, now: Instant) -> SlowAttempts {
+        SlowAttempts {
+            queued: self.queue_time,
+            earlier_attempts: (self.retry_count, self.last_attempt_at.since(self.started_at)),
+            retry_reason: self.last_error.as_ref().map(Error::to_string).unwrap_or_default(),
+            last_attempt: (self.store, now.since(self.last_attempt_at).saturating_sub(self.queue_time)),
+        }
+    }
+}
+
+/// The state of the slow request log: its rate limit and the most recent slow requests.
+#[derive(Default)]
+pub(super) struct SlowRequestLog {
+    /// The earliest time at which the next line may be logged.
+    next_log_at: Instant,
+    /// The number of slow requests since the last line that were not logged.
+    suppressed_count: u64,
+    /// The most recent slow requests, newest first: key hash, finish time and attempt summary.
+    recent: VecDeque<(u64, Instant, SlowAttempts)>,
+}
+
+impl Router {
+    /// Returns the attempt summary of the latest slow request for `key`, if it finished at `since` or later.
+    pub(crate) fn slow_request_attempts(&self, key: &[u8], since: Instant) -> Option<SlowAttempts> {
+        let (hash, state) = (xxh3_64(key), lock(&self.state));
+        let found = state.slow_log.recent.iter().find(|(own, ended, _)| *own == hash && *ended >= since);
+        found.map(|(.., tries)| tries.clone())
+    }
+
+    /// Logs the request if it was slow.
+    pub(super) fn log_if_slow(&self, op: &Op, tries: &RetryState) {
+        let now = self.env.now();
+        let took = now.since(tries.started_at);
+        if took < self.slow_request_threshold {
+            return;
+        }
+        let (shard, term, unlogged) = {
+            let mut state = lock(&self.state);
+            state.slow_log.recent.truncate(RECENT_SLOW_REQUESTS_MAX - 1);
+            state.slow_log.recent.push_front((xxh3_64(op.key()), now, tries.summary(now)));
+            if now < state.slow_log.next_log_at {
+                state.slow_log.suppressed_count += 1;
+                return;
+            }
+            state.slow_log.next_log_at = now + SLOW_LOG_INTERVAL;
+            let unlogged = std::mem::take(&mut state.slow_log.suppressed_count);
+            let route = state.cache.find(op.key());
+            (route.map(|route| display(route.shard.id)), route.map(|route| route.term), unlogged)
+        };
+        let (kind, last_try) = (op.name(), now.since(tries.last_attempt_at));
+        let RetryState { retry_count, last_error, .. } = tries;
+        let before = last_error.as_ref().map(Error::to_string).unwrap_or_default();
+        log::warn!(
+            kind,
+            shard,
+            term,
+            ?took,
+            ?last_try,
+            earlier_tries = retry_count,
+            before,
+            unlogged,
+            "a slow request"
+        );
+    }
+}

@@ -1,0 +1,505 @@
+//! Node startup and graceful shutdown: starts the node's tasks in order, and stops them.
+
+use std::{
+    sync::{Arc, Mutex},
+    time::Duration,
+};
+
+use futures_util::future::{BoxFuture, join, join_all};
+use matrixkv_base::{
+    config::Config,
+    log, planted,
+    probe::probe,
+    types::{TraceEvent, User},
+};
+use matrixkv_core::{prophet, store};
+use matrixkv_env::{
+    Channel, ListenAddress, NetworkLimits, NetworkSetup, Platform, SharedIdentity, SignalSender, Transport, within,
+};
+use tokio::sync::{Mutex as AsyncMutex, mpsc, oneshot, watch};
+
+use super::{
+    NodeError, NodeHandles, NodeOptions, Protocol, Service, StopSignal, accept_delay,
+    context::Context,
+    corruption::{
+        disk_requests::DiskRequestHandler,
+        disk_state::DiskState,
+        keeper::{self, DataDirKeeper},
+    },
+    data::{
+        address_book::SavedAddressBook,
+        corruption_files::CorruptionFiles,
+        data_dir::{DataDir, Membership, SharedDataDir},
+        fencing_errors,
+    },
+    discovery::DiscoveryHandler,
+    driver::mailbox::{Mailbox, ProphetMailbox, StoreMailbox},
+    inbound::{dedup::Dedup, dispatch::Dispatcher, fencing::FencingGate, forward::Forwarder, seal::Seal},
+    join::{
+        address_change, forming, peer_list, peers::DialledPeers, prophet::ProphetTask, restore, setup_checks,
+        stale_copy,
+    },
+    monitor::{
+        health_report::{self, HealthReporter},
+        isolation, rejoin, sampler,
+    },
+    store_tasks::{
+        heartbeat::HeartbeatClient,
+        store::{StoreTask, run_store},
+        users::PolicySync,
+    },
+};
+use crate::{
+    access::AccessControl,
+    gateway::{ClientServices, Gateway},
+    metrics::Metrics,
+    port::{self, Port, PortContext},
+    router::{DiscoveredMembers, ProphetClient, Router, Rpc},
+    watch::TokenIssuer,
+};
+
+/// The capacity of the queue for requests that this node sends to itself.
+const LOCAL_CALL_QUEUE_LEN: usize = 16_384;
+/// The timeout for transferring leaderships during shutdown.
+const LEADER_TRANSFER_TIMEOUT: Duration = Duration::from_secs(2);
+/// The timeout for finishing in-flight client requests during shutdown.
+const DRAIN_TIMEOUT: Duration = port::SHUTDOWN_GRACE.saturating_add(Duration::from_secs(1));
+/// The shutdown timeout for sending the last responses to other nodes, and for those nodes to close their connections.
+const DISCONNECT_TIMEOUT: Duration = Duration::from_secs(6);
+/// The interval at which a starting node is checked for readiness.
+const READY_POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// The interval at which a stopping node retries and checks its leadership transfers.
+const SHUTDOWN_POLL_INTERVAL: Duration = Duration::from_millis(20);
+
+/// The client protocols of a node.
+type Protocols = &'static [&'static dyn Protocol];
+
+/// Runs a node that serves `protocols`, until `stop` is raised or a fatal error occurs.
+///
+/// The future is boxed, since the whole node would otherwise be compiled again in each crate that awaits it.
+#[inline(never)]
+pub fn run(
+    env: Platform,
+    options: NodeOptions,
+    protocols: Protocols,
+    stop: StopSignal,
+) -> BoxFuture<'static, Result<(), NodeError>> {
+    Box::pin(run_node(env, options, protocols, stop))
+}
+
+async fn run_node(
+    env: Platform,
+    options: NodeOptions,
+    protocols: Protocols,
+    stop: StopSignal,
+) -> Result<(), NodeError> {
+    let config = options.config.clone();
+    run_until_exit(env, options, protocols, stop)
+        .await
+        .map_err(|error| fencing_errors::add_founding_warning(&config, error))
+}
+
+async fn run_until_exit(
+    env: Platform,
+    options: NodeOptions,
+    protocols: Protocols,
+    stop: StopSignal,
+) -> Result<(), NodeError> {
+    let (fatal, mut failed) = mpsc::channel(16);
+    let (delay, delayed) = (options.config.shutdown_delay, SignalSender::new());
+    let closing = if delay.is_zero() { stop.clone() } else { delayed.signal() };
+    let mut keeper = DataDirKeeper::new(&env, &options.config);
+    let Some(folder) = keeper.open(options.build, &stop).await? else { return Ok(()) };
+    let mut node = Node::start(env, options, protocols, folder, &keeper, closing, fatal).await?;
+    let (context, disk_state) = (node.context.clone(), node.disk_state.clone());
+    let (report_failure, failure) = oneshot::channel();
+    let (report_end, mut ended) = mpsc::channel(1);
+    // The `DataDirKeeper` gets its own task because its I/O may hang on a stalled disk, and this task must still be
+    // able to exit the node.
+    let keeping = keeper.run(context.clone(), disk_state.clone(), failure);
+    context.env.spawn("keep the data folder", async move { drop(report_end.try_send(keeping.await)) });
+    tokio::select! {
+        biased;
+        Some(error) = failed.recv() => {
+            stale_copy::save_fence_reason(&context, &error).await;
+            // Deciding what to do about corruption takes a while. The node keeps forwarding requests in the meantime.
+            let _ = report_failure.send(keeper::corruption_event(&context, &disk_state, error)?);
+            tokio::select! {
+                biased;
+                Some(error) = ended.recv() => Err(error),
+                () = stop.raised() => Ok(()),
+            }
+        }
+        Some(error) = ended.recv() => Err(error),
+        () = stop.raised() => {
+            node.context.status().begin_shutdown();
+            if !delay.is_zero() {
+                log::info!(?delay, "stopping after shutdown-delay; /ready fails from now on");
+                // Cut the delay short on a fatal error, because a failed node serves no clients.
+                within(&node.context.env, delay, failed.recv()).await;
+                delayed.raise();
+            }
+            node.shut_down().await;
+            stale_copy::save_last_versions(&context).await;
+            Ok(())
+        }
+    }
+}
+
+/// The handles of a started node that are needed to supervise it and shut it down.
+struct Node {
+    context: Arc<Context>,
+    store: StoreMailbox,
+    prophet: ProphetMailbox,
+    disk_state: Arc<DiskState>,
+    /// Receives a message once the client APIs have responded to their last request.
+    clients_drained: mpsc::Receiver<()>,
+    /// Prophet's members and leader, if this node is a member.
+    discovered: watch::Receiver<DiscoveredMembers>,
+    services: Vec<Arc<dyn Service>>,
+}
+
+impl Node {
+    async fn start(
+        env: Platform,
+        options: NodeOptions,
+        protocols: Protocols,
+        mut folder: DataDir,
+        keeper: &DataDirKeeper,
+        stop: StopSignal,
+        fatal: mpsc::Sender<NodeError>,
+    ) -> Result<Node, NodeError> {
+        let NodeOptions { mut config, http_address, build } = options;
+        // A member stays a member until it is explicitly removed. Otherwise shortening `peers` could cost Prophet its
+        // quorum.
+        config.prophet.prophet_node |= matches!(folder.record.membership, Membership::Member(_));
+        stale_copy::skip_disowned_incarnations(&env, &config, &mut folder).await?;
+        let identity = folder.identity();
+        log::info!(name = config.prophet.name, identity = ?identity.get(), "starting");
+        config.http_address = Some(http_address.clone());
+        let ports = open_ports(&env, &config, protocols).await?;
+        let (network, events) = Transport::start(env.clone(), network_setup(&config, &identity))
+            .await
+            .map_err(|e| NodeError::Start(e.to_string()))?;
+        let (local, local_calls) = mpsc::channel(LOCAL_CALL_QUEUE_LEN);
+        let rpc = Rpc::new(env.clone(), network.clone(), config.addr_advertise_client.clone(), local);
+        let address_book = Arc::new(Mutex::new(folder.address_book.clone()));
+        let prophet = ProphetClient::new(
+            env.clone(),
+            rpc.clone(),
+            address_book.clone(),
+            identity.clone(),
+            discovery_urls(&config),
+        );
+        let router = Router::new(env.clone(), rpc.clone(), prophet.clone(), address_book.clone(), &config);
+        router.node_status().upgrade.begin(build, config.hold_upgrade);
+        let is_forming = folder.is_forming;
+        if is_forming {
+            if config.waits_for_replicas {
+                router.node_status().refuse_reads_too(env.now());
+            }
+            router.node_status().refuse_writes(forming::NOT_JOINED_REASON);
+        }
+        let (own_versions, asked) = (folder.record.versions.clone(), SignalSender::new());
+        let clock = env.clone();
+        let access = AccessControl::new(&config.security, folder.known_users());
+        let access = Arc::new(access.with_node(router.node_status().clone(), move || clock.unix_time()));
+        let metrics = Arc::<Metrics>::default();
+        let browsers = port::BrowserGuard::new(&config, Some(access.clone()));
+        let services =
+            ClientServices::new(router.clone(), &config.limits, access.clone(), metrics.clone(), stop.clone());
+        let issuers = services.watches.issuers.clone();
+        issuers.set_own(own_versions.iter().map(|own| TokenIssuer::new(folder.record.node, own.incarnation)).collect());
+        let disk_state = Arc::new(DiskState::new(folder.prophet.clone()));
+        let fencing = Mutex::new(folder.new_fencing(&config));
+        let saved_address_book = SavedAddressBook::new(folder.address_book.clone());
+        let (engine, policy) = (folder.engine.clone(), folder.policy.clone());
+        let folder = Arc::new(AsyncMutex::new(folder));
+        let (store, prophet): (StoreMailbox, ProphetMailbox) =
+            (Mailbox::new(network.clone()), Mailbox::new(network.clone()));
+        let context = Arc::new(Context {
+            env,
+            config,
+            protocols,
+            build,
+            identity,
+            engine,
+            saved_address_book,
+            fencing,
+            network,
+            router,
+            metrics,
+            fatal,
+        });
+        // Publish the disk report before any task runs, so that no scrub reads a page that the corruption marker file
+        // lists as corrupt.
+        keeper.publish(&context, &disk_state);
+        if let Some(users) = access.users() {
+            context.env.observe(&TraceEvent::UsersApplied { hash: User::hash_all(&users) });
+        }
+        let users = PolicySync::new(context.clone(), access.clone(), policy);
+        let moved = address_change::restrict_if_moved(&context, &folder).await?;
+        sampler::start(&context);
+        let (cluster_contact, contacted) = watch::channel(None);
+        let client = HeartbeatClient {
+            context: context.clone(),
+            store: store.clone(),
+            data_dir: folder.clone(),
+            users: users.clone(),
+        };
+        let (discovery, discovered) = {
+            let folder = folder.lock().await;
+            watch::channel(restore::begin(
+                &context,
+                &folder,
+                client.initial_store_info(folder.record.store, folder.record.version),
+            )?)
+        };
+        let seal = Seal {
+            trusts_peers: context.config.security.trusts_peers(),
+            node: context.identity.get().node,
+            access,
+            address_book: address_book.clone(),
+            discovered: discovered.clone(),
+        };
+        let seal_of_calls = seal.clone();
+        rpc.call_prophet_locally_while(move || seal_of_calls.is_sealed());
+        let (env, limits) = (context.env.clone(), context.config.limits.clone());
+        let (transactions, watches) = (services.transactions.clone(), services.watches.clone());
+        let consistent_snapshots = services.snapshots.clone();
+        let gateway = Gateway::from_services(env, services, &limits);
+        let handles = NodeHandles { gateway: &gateway, config: &context.config, router: &context.router };
+        let services: Vec<_> = protocols.iter().map(|protocol| protocol.start(&handles)).collect();
+        let peers = DialledPeers::default();
+        let may_start = asked.signal();
+        let disk_requests =
+            DiskRequestHandler { context: context.clone(), disk_state: disk_state.clone(), store: store.clone() };
+        let health_reporter =
+            HealthReporter { context: context.clone(), store: store.clone(), prophet: prophet.clone() };
+        let dispatcher = Dispatcher {
+            context: context.clone(),
+            store: store.clone(),
+            prophet: prophet.clone(),
+            peers: peers.clone(),
+            disk_requests: disk_requests.clone(),
+            health_reporter: health_reporter.clone(),
+            users,
+            transactions: transactions.clone(),
+            watches,
+            consistent_snapshots,
+            cluster_contact,
+            fencing_gate: FencingGate::new(context.clone(), issuers),
+            seal,
+            dedup: Dedup::default(),
+            forwarder: Forwarder::new(context.clone()),
+            services: services.clone(),
+            discovered: discovered.clone(),
+        };
+        context.env.spawn("dispatch", dispatcher.run(events, local_calls));
+        let watch = peers.clone().watch(context.env.clone(), context.network.clone(), address_book);
+        context.env.spawn("judge peers", watch);
+        let ask = run_startup_checks(context.clone(), folder.clone(), peers, moved, discovered.clone(), asked);
+        context.spawn("ask whether this is an old copy", ask);
+        if context.config.prophet.prophet_node {
+            serve_discovery(&context, &discovered, stop.clone()).await?;
+            let inbox = prophet.open(&context.config);
+            let task = ProphetTask {
+                context: context.clone(),
+                prophet: prophet.clone(),
+                data_dir: folder.clone(),
+                may_start: may_start.clone(),
+                cluster_contact: contacted,
+                discovery,
+                watchdog: context.start_watchdog("Prophet's disk"),
+            };
+            context.spawn("prophet", task.run(inbox));
+        }
+        let task = StoreTask {
+            client,
+            disk_requests,
+            health_reporter,
+            transactions,
+            disk_state: disk_state.clone(),
+            corruption_marker: keeper.marker().cloned(),
+            may_start: may_start.clone(),
+        };
+        context.spawn("store", run_store(task));
+        if is_forming {
+            context.spawn("wait for replicas", forming::wait_until_formed(context.clone()));
+        }
+        setup_checks::set_warning(&context, "addresses", context.config.address_doubt.as_deref());
+        if !context.config.peers.is_empty() {
+            context
+                .env
+                .spawn("watch the peers", setup_checks::watch_peers(context.clone(), prophet.clone(), may_start));
+        }
+        context.env.spawn("rejoin", rejoin::watch(context.clone()));
+        context.env.spawn("isolation", isolation::watch(context.router.clone()));
+        let owner = PortContext {
+            limits,
+            status: context.status().clone(),
+            metrics: context.metrics.clone(),
+            browsers,
+            stop: stop.clone(),
+        };
+        let clients_drained = serve_ports(&context, &services, ports, &owner);
+        let scheme = if context.config.security.has_tls() { "https" } else { "http" };
+        let console = format!("{scheme}://{}/ui/", context.config.console_address().unwrap_or(http_address));
+        context.env.spawn("first ready", log_when_ready(context.env.clone(), context.router.clone(), console));
+        Ok(Node { context, store, prophet, disk_state, clients_drained, discovered, services })
+    }
+
+    /// Transfers leaderships and finishes in-flight requests. No flush is needed, because every acknowledged write is
+    /// already durable.
+    async fn shut_down(&mut self) {
+        log::info!("stopping");
+        probe!(Upgrades, self.store.pending_count() > 0, "a node shuts down gracefully while requests wait");
+        let handed_over = async {
+            // Request the transfers even if this node leads nothing, so that it accepts no new leadership. Repeat the
+            // request, because a leader may find no recently responsive follower, and a transfer may fail.
+            loop {
+                self.prophet.send(prophet::Input::RetryLeaderTransfer);
+                self.store.send(store::Input::RetryLeaderTransfers);
+                if !self.can_transfer_prophet_leader() && !self.context.router.has_transferable_leadership().await {
+                    break;
+                }
+                self.context.env.sleep(SHUTDOWN_POLL_INTERVAL).await;
+            }
+        };
+        within(&self.context.env, LEADER_TRANSFER_TIMEOUT, handed_over).await;
+        // A protocol's roles, such as the sequencers of etcd keyspaces, follow shard leadership. So hand them over only
+        // after the leaderships have moved.
+        let roles_moved = join_all(self.services.iter().map(|service| service.hand_over()));
+        within(&self.context.env, DRAIN_TIMEOUT, join(self.clients_drained.recv(), roles_moved)).await;
+        planted!(LeaveWithoutGoodbye, return);
+        // Close the connections gracefully, because other nodes may not know yet that the leaderships have moved, and
+        // still send requests here.
+        within(&self.context.env, DISCONNECT_TIMEOUT, self.context.network.leave()).await;
+    }
+
+    /// Returns whether this node leads Prophet and another voter could take over.
+    fn can_transfer_prophet_leader(&self) -> bool {
+        let known = self.discovered.borrow();
+        let has_successor = known.members.iter().any(|member| member.voter && member.id != known.leader);
+        has_successor && known.is_led_by(self.context.identity.get().node)
+    }
+}
+
+/// Runs the startup checks, and raises `may_start` once they pass: the node has decided which addresses it may dial, no
+/// restore is pending, and no peer has reported that the data directory is a stale copy.
+async fn run_startup_checks(
+    context: Arc<Context>,
+    folder: SharedDataDir,
+    peers: DialledPeers,
+    moved: Option<address_change::PendingMove>,
+    discovered: watch::Receiver<DiscoveredMembers>,
+    may_start: SignalSender,
+) -> Result<(), NodeError> {
+    let prepared = async {
+        if let Some(moved) = moved {
+            moved.decide(&context, &folder).await?;
+        }
+        if context.network.allowed().is_set() {
+            context.spawn("keep the allow-list", address_change::maintain_allow_list(context.clone(), discovered));
+        }
+        restore::wait(&context).await
+    };
+    if let Err(error) = prepared.await {
+        // Dropping `may_start` would let the store start before the node has exited.
+        std::mem::forget(may_start);
+        return Err(error);
+    }
+    stale_copy::check_with_peers(context, peers, may_start).await;
+    Ok(())
+}
+
+/// Starts the HTTP server at Prophet's client URL, and the health survey that runs while this node leads Prophet.
+async fn serve_discovery(
+    context: &Arc<Context>,
+    discovered: &watch::Receiver<DiscoveredMembers>,
+    stop: StopSignal,
+) -> Result<(), NodeError> {
+    let discovered = discovered.clone();
+    context.env.spawn("survey", health_report::export_cluster_health(context.clone(), discovered.clone()));
+    let (own, had_cluster) =
+        (context.clone(), CorruptionFiles::new(&context.env, &context.config).has_quarantined_files()?);
+    let node = context.clone();
+    let members = move || address_change::without_old_addresses(&node, discovered.borrow().clone());
+    let bootstrap_status = move || peer_list::own_bootstrap_status(&own, had_cluster);
+    let handler = DiscoveryHandler { members: Box::new(members), bootstrap_status: Box::new(bootstrap_status) };
+    let address = context.config.client_url_bind_address();
+    let served = port::serve_tool(&context.env, &address, Arc::new(handler), &context.config, stop).await;
+    context.env.spawn("discovery", served.map_err(|error| NodeError::Start(error.to_string()))?);
+    Ok(())
+}
+
+/// Waits until the node is ready, then logs the startup time and the URL of the web console.
+async fn log_when_ready(env: Platform, router: Router, console: String) {
+    let began = env.now();
+    let is_stray = || router.node_status().check_peers().is_some_and(|check| check.is_required);
+    while router.ready().is_err() || router.node_status().why_writes_refused().is_some() || is_stray() {
+        env.sleep(READY_POLL_INTERVAL).await;
+    }
+    log::info!(console, "ready after {:.1?}", env.now().since(began));
+}
+
+/// Binds the port of each protocol that has one in `config`.
+async fn open_ports(env: &Platform, config: &Config, protocols: Protocols) -> Result<Vec<Option<Port>>, NodeError> {
+    let mut ports = Vec::new();
+    for protocol in protocols {
+        let port = match protocol.port(config) {
+            Some((port_type, address)) => Some(Port::open(env, port_type, &address).await),
+            None => None,
+        };
+        ports.push(port.transpose().map_err(|error| NodeError::Start(error.to_string()))?);
+    }
+    Ok(ports)
+}
+
+/// Starts each service on its port. The returned channel gets a message once the services for clients have responded
+/// to their last request.
+fn serve_ports(
+    context: &Arc<Context>,
+    services: &[Arc<dyn Service>],
+    ports: Vec<Option<Port>>,
+    owner: &PortContext,
+) -> mpsc::Receiver<()> {
+    let mut for_clients = Vec::new();
+    for (service, port) in services.iter().zip(ports) {
+        if service.serves_clients() {
+            for_clients.push(service.clone().serve(port, owner.clone()));
+        } else if port.is_some() {
+            context.env.spawn("monitoring", service.clone().serve(port, owner.clone()));
+        }
+    }
+    let (done, drained) = mpsc::channel(1);
+    let accepting = accept_delay::wait_until_accepting(context.clone(), owner.stop.clone());
+    context.env.spawn("clients", async move {
+        accepting.await;
+        join_all(for_clients).await;
+        // The receiver is gone if the shutdown has timed out.
+        let _ = done.send(()).await;
+    });
+    drained
+}
+
+/// Returns the client URLs at which to discover Prophet's members. A member uses only its own URL.
+fn discovery_urls(config: &Config) -> Vec<String> {
+    if config.prophet.prophet_node {
+        vec![config.prophet.embed_etcd.advertise_client_urls.clone()]
+    } else {
+        config.prophet.external_etcd.clone()
+    }
+}
+
+fn network_setup(config: &Config, identity: &SharedIdentity) -> NetworkSetup {
+    let mut listen = vec![
+        ListenAddress { address: config.addr_raft.clone(), channels: vec![Channel::Raft, Channel::Bulk] },
+        ListenAddress { address: config.addr_client.clone(), channels: vec![Channel::Client] },
+    ];
+    if config.prophet.prophet_node {
+        listen.push(ListenAddress { address: config.prophet.rpc_addr.clone(), channels: vec![Channel::Prophet] });
+        listen.push(ListenAddress { address: config.peer_bind_address(), channels: vec![Channel::Member] });
+    }
+    NetworkSetup { identity: identity.clone(), listen, limits: NetworkLimits::from(&config.limits) }
+}

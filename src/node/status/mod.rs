@@ -1,0 +1,310 @@
+//! The state of this node. Its tasks report their observations here. Ports, health probes and `ctl status` all read the
+//! single [`NodeState`] that is derived from them, so they cannot disagree.
+
+mod last_tick;
+mod rejoin;
+mod upgrade;
+
+use std::{
+    collections::BTreeMap,
+    sync::{
+        Arc, Mutex, MutexGuard, OnceLock,
+        atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed},
+    },
+};
+
+use matrixkv_base::{mutex::lock, types::Instant};
+use matrixkv_core::{
+    health::MULTIPLE_CLUSTERS_HELP,
+    restore::{NodeRestoreState, RestoreWait},
+};
+use tokio::sync::Notify;
+
+pub(crate) use self::{last_tick::LastTick, rejoin::RejoinStatus};
+use self::{rejoin::RejoinTracker, upgrade::UpgradeHold};
+
+/// The problem that is reported for a node in [`NodeState::Isolated`].
+pub(crate) const NO_SERVICE: &str = "no shard can be read through this node";
+
+/// The overall state of a node. If several variants apply, the first one wins.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum NodeState {
+    /// The node received SIGTERM. It keeps serving for `shutdown-delay`, so that load balancers can notice.
+    Stopping,
+    /// The cluster is new and not yet replicated, so the node rejects writes with the given reason.
+    Starting(String),
+    /// No shard has responded to the node for longer than an election takes.
+    Isolated,
+    /// Only the disk's reserve is left. The node still serves reads, and forwards writes to leaders that have space.
+    DiskFull,
+    /// The node serves all requests.
+    Serving,
+}
+
+/// The result of one readiness check.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ReadinessCheck {
+    /// The name of the check, such as `shards` or `replication`.
+    pub name: &'static str,
+    /// Whether the node is ready only if this check passes.
+    pub is_required: bool,
+    /// The problem that the check found, or `None` if it passed.
+    pub problem: Option<String>,
+}
+
+impl ReadinessCheck {
+    /// Returns whether this check makes the node not ready.
+    pub fn fails(&self) -> bool {
+        self.is_required && self.problem.is_some()
+    }
+}
+
+/// Describes the hosts in the `peers` setting that belong to other clusters.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct OtherClusters {
+    /// A message that lists those hosts.
+    pub description: String,
+    /// Whether those hosts are the majority of the list, in which case this node may be the one in the wrong cluster.
+    pub are_majority: bool,
+}
+
+/// Everything that a node knows about its own state.
+#[derive(Default)]
+pub struct NodeStatus {
+    is_stopping: AtomicBool,
+    /// Whether `why_writes_refused` is set. Every write checks this flag, which avoids taking the lock.
+    is_starting: AtomicBool,
+    why_writes_refused: Mutex<Option<String>>,
+    /// The node's start time, set by [`Self::refuse_reads_too`] only if the node was started with a role file and a new
+    /// data directory. Such a node rejects reads for as long as it rejects writes.
+    role_file_start_time: OnceLock<Instant>,
+    is_isolated: AtomicBool,
+    /// Wakes the ports when `is_isolated` changes.
+    isolation_changed: Notify,
+    /// Notified when this node learns that some node of the cluster serves the etcd API.
+    etcd_is_served: Notify,
+    /// Number of ports that closed during an outage and have not reopened yet.
+    closed_ports: AtomicUsize,
+    /// Whether a shard has responded to this node since the last check for an outage.
+    has_served: AtomicBool,
+    /// Whether a request has failed since the last check for an outage.
+    has_failed: AtomicBool,
+    is_disk_full: AtomicBool,
+    other_clusters: Mutex<Option<OtherClusters>>,
+    /// Why the node has not joined its cluster yet, if the reason is more specific than a new data directory.
+    why_not_joined: Mutex<Option<Arc<str>>>,
+    /// Warnings about likely mistakes in how the node was started, by topic.
+    startup_warnings: Mutex<BTreeMap<&'static str, String>>,
+    restore: Mutex<NodeRestoreState>,
+    pub(crate) rejoin: RejoinTracker,
+    /// Whether this node holds the cluster at its old version, so that an upgrade can still be rolled back.
+    pub upgrade: UpgradeHold,
+    pub(crate) store_tick: LastTick,
+}
+
+impl NodeStatus {
+    /// Returns the most severe state that currently applies.
+    pub fn state(&self) -> NodeState {
+        if self.is_stopping() {
+            NodeState::Stopping
+        } else if let Some(why) = self.why_writes_refused() {
+            NodeState::Starting(why)
+        } else if self.is_isolated() || self.closed_ports.load(Relaxed) > 0 {
+            // A client that waits for a ready node must find all its ports open.
+            NodeState::Isolated
+        } else if self.is_disk_full.load(Relaxed) {
+            NodeState::DiskFull
+        } else {
+            NodeState::Serving
+        }
+    }
+
+    /// Returns the `/ready` check that reports the node's state as a problem, or `None` if the state allows serving.
+    pub fn failed_check(&self) -> Option<ReadinessCheck> {
+        let (name, trouble) = match self.state() {
+            NodeState::Stopping => ("shutdown", "this node is shutting down".into()),
+            // Do not fail readiness: the nodes that this one waits for may start only once it is ready, as with
+            // `depends_on` in a Compose file.
+            NodeState::Starting(why) if self.role_file_start_time.get().is_some() => {
+                return Some(ReadinessCheck { name: "replication", is_required: false, problem: Some(why) });
+            }
+            NodeState::Starting(why) => ("replication", why),
+            NodeState::Isolated => ("shards", NO_SERVICE.into()),
+            NodeState::DiskFull | NodeState::Serving => return None,
+        };
+        Some(ReadinessCheck { name, is_required: true, problem: Some(trouble) })
+    }
+
+    /// Locks and returns this node's state in a restore from volume snapshots.
+    pub fn restore(&self) -> MutexGuard<'_, NodeRestoreState> {
+        lock(&self.restore)
+    }
+
+    /// Returns why the node is waiting for a restore, if it is. A waiting node runs neither its store nor Prophet.
+    pub fn why_waiting_for_restore(&self) -> Option<String> {
+        self.restore().wait.as_ref().map(RestoreWait::wait_reason)
+    }
+
+    pub(crate) fn begin_shutdown(&self) {
+        self.is_stopping.store(true, Relaxed);
+    }
+
+    /// Returns whether the node has begun to shut down.
+    pub fn is_stopping(&self) -> bool {
+        self.is_stopping.load(Relaxed)
+    }
+
+    /// Starts rejecting writes because the new cluster is not replicated yet. `lack` describes what is missing.
+    pub fn refuse_writes(&self, lack: &str) {
+        *lock(&self.why_writes_refused) = Some(format!("the cluster takes writes once it is replicated, and {lack}"));
+        self.is_starting.store(true, Relaxed);
+    }
+
+    /// Makes [`Self::refuse_writes`] apply to reads too. A node without a peer list may have bootstrapped a second
+    /// cluster after losing its data directory, and would then report every key as missing.
+    pub fn refuse_reads_too(&self, start: Instant) {
+        self.role_file_start_time.get_or_init(|| start);
+    }
+
+    /// Returns the node's start time if it currently rejects reads as well as writes.
+    #[inline]
+    pub fn refusing_reads_since(&self) -> Option<Instant> {
+        if self.is_starting.load(Relaxed) { self.role_file_start_time.get().copied() } else { None }
+    }
+
+    /// Starts accepting writes.
+    pub fn accept_writes(&self) {
+        *lock(&self.why_writes_refused) = None;
+        self.is_starting.store(false, Relaxed);
+    }
+
+    /// Returns why writes are rejected, or `None` if they are accepted.
+    #[inline]
+    pub fn why_writes_refused(&self) -> Option<String> {
+        if self.is_starting.load(Relaxed) { lock(&self.why_writes_refused).clone() } else { None }
+    }
+
+    pub(crate) fn set_isolated(&self, is_cut_off: bool) {
+        self.is_isolated.store(is_cut_off, Relaxed);
+        self.isolation_changed.notify_waiters();
+    }
+
+    /// Waits until the node is isolated if `wanted` is true, or until it is no longer isolated otherwise.
+    pub async fn wait_for_isolation_state(&self, wanted: bool) {
+        loop {
+            // Register for the notification before checking the flag, so that no change is missed.
+            let changed = self.isolation_changed.notified();
+            if self.is_isolated() == wanted {
+                return;
+            }
+            changed.await;
+        }
+    }
+
+    /// Records that this node serves etcd's API.
+    pub fn record_etcd_is_served(&self) {
+        self.etcd_is_served.notify_one();
+    }
+
+    /// Waits until [`Self::record_etcd_is_served`] has been called. Wakes only one waiter.
+    pub async fn until_etcd_is_served(&self) {
+        self.etcd_is_served.notified().await;
+    }
+
+    /// Counts a port as closed until the returned guard is dropped.
+    pub fn close_port(&self) -> impl Drop {
+        struct Closed<'a>(&'a AtomicUsize);
+
+        impl Drop for Closed<'_> {
+            fn drop(&mut self) {
+                self.0.fetch_sub(1, Relaxed);
+            }
+        }
+
+        self.closed_ports.fetch_add(1, Relaxed);
+        Closed(&self.closed_ports)
+    }
+
+    /// Records that a shard has responded to a request.
+    #[inline]
+    pub fn record_success(&self) {
+        // Load first: every request gets here, and unconditional stores would bounce the cache line between cores.
+        if !self.has_served.load(Relaxed) {
+            self.has_served.store(true, Relaxed);
+        }
+    }
+
+    /// Records that a valid request failed, or that its client gave up waiting.
+    pub fn record_failure(&self) {
+        self.has_failed.store(true, Relaxed);
+    }
+
+    /// Returns whether a shard has responded since the last call, and resets the flag.
+    pub fn take_success(&self) -> bool {
+        self.has_served.swap(false, Relaxed)
+    }
+
+    /// Returns whether a request has failed since the last call, and resets the flag.
+    pub fn take_failure(&self) -> bool {
+        self.has_failed.swap(false, Relaxed)
+    }
+
+    pub(crate) fn set_disk_full(&self, is_full: bool) {
+        self.is_disk_full.store(is_full, Relaxed);
+    }
+
+    /// Returns whether the node is in the state [`NodeState::Isolated`].
+    pub fn is_isolated(&self) -> bool {
+        self.is_isolated.load(Relaxed)
+    }
+
+    pub(crate) fn set_other_clusters(&self, others: Option<OtherClusters>) {
+        *lock(&self.other_clusters) = others;
+    }
+
+    pub(crate) fn other_clusters(&self) -> Option<OtherClusters> {
+        lock(&self.other_clusters).clone()
+    }
+
+    /// Returns the `/ready` check that reports peers from other clusters, if there are any. Clients of one service
+    /// would get inconsistent responses from them.
+    pub fn check_peers(&self) -> Option<ReadinessCheck> {
+        let OtherClusters { description, are_majority } = self.other_clusters()?;
+        Some(ReadinessCheck {
+            name: "peers",
+            is_required: are_majority,
+            problem: Some(format!("{description}; {MULTIPLE_CLUSTERS_HELP}")),
+        })
+    }
+
+    /// Sets the reason that clients are given while the node has not joined its cluster.
+    pub fn set_why_not_joined(&self, why: &str) {
+        *lock(&self.why_not_joined) = Some(why.into());
+    }
+
+    /// Returns why the node has not joined its cluster yet, followed by any startup warnings.
+    pub fn why_not_joined(&self) -> Arc<str> {
+        let why = lock(&self.why_not_joined).clone();
+        let why = why.unwrap_or_else(|| "its folder is new, and it waits for a majority of Prophet".into());
+        match self.startup_warnings() {
+            Some(doubts) => format!("{why}; {doubts}").into(),
+            None => why,
+        }
+    }
+
+    /// Sets or clears the warning about a likely startup mistake for `topic`. Returns whether it changed.
+    pub fn set_startup_warning(&self, topic: &'static str, doubt: Option<&str>) -> bool {
+        let mut doubts = lock(&self.startup_warnings);
+        let before = match doubt {
+            Some(doubt) => doubts.insert(topic, doubt.to_owned()),
+            None => doubts.remove(topic),
+        };
+        before.as_deref() != doubt
+    }
+
+    /// Returns all startup warnings in one message. Each includes its remedy.
+    pub fn startup_warnings(&self) -> Option<String> {
+        let doubts: Vec<_> = lock(&self.startup_warnings).values().cloned().collect();
+        (!doubts.is_empty()).then(|| doubts.join("; "))
+    }
+}

@@ -1,0 +1,93 @@
+//! Strict readiness: whether this node has been a full member of its cluster at least once since it started. An
+//! orchestrator stops the next node as soon as this one is ready, so the condition is what `--can-stop` would require
+//! of this node. Once met it stays met, because a later fault affects all nodes alike and must not take them out of
+//! service.
+//!
+//! `/ready` needs no token, and evaluating the condition queries all nodes. Requests therefore only wake a single task,
+//! which evaluates it at its own pace.
+
+use std::{
+    sync::{
+        Mutex,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
+    time::Duration,
+};
+
+use matrixkv_base::mutex::lock;
+use matrixkv_env::{Platform, within};
+use tokio::sync::Notify;
+
+use super::ReadinessCheck;
+
+/// How long a readiness request waits for the next evaluation. A kubelet's probe times out after one second by default.
+const EVALUATION_TIMEOUT: Duration = Duration::from_millis(700);
+
+/// Whether the node has rejoined its cluster, according to the latest evaluation.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub enum RejoinStatus {
+    #[default]
+    Unknown,
+    /// The node has not rejoined yet, for the given reason.
+    NotYet(String),
+    /// The node has not rejoined yet, for the given reason, but neither has any other. It reports ready, so that one
+    /// node serves.
+    ReadyAsFallback(String),
+    HasRejoined,
+}
+
+/// Tracks whether the node has rejoined its cluster, and lets readiness requests trigger an evaluation.
+#[derive(Default)]
+pub struct RejoinTracker {
+    state: Mutex<RejoinStatus>,
+    evaluated: Notify,
+    evaluation_requested: Notify,
+    is_out_of_service: AtomicBool,
+}
+
+impl RejoinTracker {
+    /// Returns the check that `/ready?strict=true` adds, or `None` unless the node `is_ready` according to the other
+    /// checks.
+    pub async fn check(&self, env: &Platform, is_ready: bool) -> Option<ReadinessCheck> {
+        self.is_out_of_service.store(!is_ready, Relaxed);
+        if !is_ready {
+            return None;
+        }
+        let looked = self.evaluated.notified();
+        if *lock(&self.state) != RejoinStatus::HasRejoined {
+            self.evaluation_requested.notify_one();
+            within(env, EVALUATION_TIMEOUT, looked).await;
+        }
+        let (is_required, problem) = match lock(&self.state).clone() {
+            RejoinStatus::Unknown => (true, Some("this node has not heard from its peers yet".into())),
+            RejoinStatus::NotYet(why) => (true, Some(why)),
+            RejoinStatus::ReadyAsFallback(why) => (false, Some(why)),
+            RejoinStatus::HasRejoined => (true, None),
+        };
+        Some(ReadinessCheck { name: "rejoined", is_required, problem })
+    }
+
+    /// Returns whether the last strict readiness request found this node failing the basic checks. Another node may
+    /// then have to report ready in its place.
+    pub fn is_out_of_service(&self) -> bool {
+        self.is_out_of_service.load(Relaxed)
+    }
+
+    /// Waits until a readiness request needs another evaluation.
+    pub async fn evaluation_requested(&self) {
+        self.evaluation_requested.notified().await;
+    }
+
+    pub fn set(&self, rejoined: RejoinStatus) {
+        *lock(&self.state) = rejoined;
+        self.evaluated.notify_waiters();
+    }
+
+    /// Returns why the node had not rejoined at the last evaluation.
+    pub fn why_not_rejoined(&self) -> Option<String> {
+        match &*lock(&self.state) {
+            RejoinStatus::NotYet(why) | RejoinStatus::ReadyAsFallback(why) => Some(why.clone()),
+            RejoinStatus::Unknown | RejoinStatus::HasRejoined => None,
+        }
+    }
+}

@@ -1,0 +1,87 @@
+//! Holds an upgrade open. Prophet raises the cluster version once all stores report a build that supports it, and
+//! Prophet's leader may still run the old build. A node with `hold-upgrade` therefore keeps reporting the current
+//! version as its build.
+//!
+//! The old cluster version has no message to release the hold. Instead, the node that receives the administrator's
+//! command sets a flag in its heartbeats, and each holding node sees that flag in the store list that Prophet returns.
+
+use std::sync::Mutex;
+
+use matrixkv_base::{log, mutex::lock, planted, probe::probe, types::ClusterVersion, wire::StoreInfo};
+
+/// Whether this node keeps the cluster version from rising (`hold-upgrade`), or is asking all nodes to let it rise. Not
+/// persisted: a restart reads the configuration again.
+#[derive(Default)]
+pub struct UpgradeHold(Mutex<UpgradeHoldState>);
+
+#[derive(Default)]
+struct UpgradeHoldState {
+    build: ClusterVersion,
+    phase: UpgradeHoldPhase,
+}
+
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+enum UpgradeHoldPhase {
+    /// The node does not hold the upgrade, and reports its real build.
+    #[default]
+    NotHolding,
+    /// The node reports the current cluster version as its build, which keeps Prophet from raising the version.
+    Holding,
+    /// The node reports its real build, and asks the nodes with `hold-upgrade` to report theirs too.
+    Finishing,
+}
+
+impl UpgradeHold {
+    /// Initializes the state at startup, with the node's `build` and whether it `holds` the upgrade.
+    pub fn begin(&self, build: ClusterVersion, holds: bool) {
+        planted!(IgnoreHold, let holds = false);
+        *lock(&self.0) = UpgradeHoldState {
+            build,
+            phase: if holds { UpgradeHoldPhase::Holding } else { UpgradeHoldPhase::NotHolding },
+        };
+    }
+
+    /// Returns the newest cluster version that this node supports.
+    pub fn build(&self) -> ClusterVersion {
+        lock(&self.0).build
+    }
+
+    /// Finishes the upgrade at an administrator's request. The node's heartbeats then ask all others to release their
+    /// holds.
+    pub fn finish(&self) {
+        lock(&self.0).phase = UpgradeHoldPhase::Finishing;
+    }
+
+    /// Returns whether an administrator has asked this node to finish the upgrade.
+    pub fn is_finishing(&self) -> bool {
+        lock(&self.0).phase == UpgradeHoldPhase::Finishing
+    }
+
+    /// Adjusts this node's heartbeat `info` to hold or finish the upgrade. `version` is the current cluster version.
+    pub fn adjust_heartbeat(&self, info: &mut StoreInfo, version: ClusterVersion) {
+        let UpgradeHoldState { build, phase } = *lock(&self.0);
+        // A data directory that was already upgraded cannot be downgraded, so report at least its version.
+        let kept = version.max(info.data_dir_version);
+        match phase {
+            UpgradeHoldPhase::Holding if kept < build => {
+                info.build = kept;
+                info.held_build = Some(build);
+            }
+            UpgradeHoldPhase::Finishing if version < build => info.upgrade_target = Some(build),
+            _ => {}
+        }
+    }
+
+    /// Releases this node's hold if one of `stores`, from Prophet's heartbeat response, is finishing the upgrade.
+    pub fn on_heartbeat_response(&self, stores: &[StoreInfo]) {
+        let mut state = lock(&self.0);
+        let finishes = |store: &StoreInfo| store.upgrade_target == Some(state.build);
+        if state.phase == UpgradeHoldPhase::Holding
+            && stores.iter().any(|store| !store.state.is_gone() && finishes(store))
+        {
+            probe!(Upgrades, "a node ends its hold of an upgrade");
+            log::info!("an administrator finishes the upgrade: this node holds it no longer");
+            state.phase = UpgradeHoldPhase::NotHolding;
+        }
+    }
+}

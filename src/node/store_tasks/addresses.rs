@@ -1,0 +1,90 @@
+//! Lets the voters of a shard find each other without Prophet, which may fail before its next heartbeat response.
+//!
+//! Of any two stores, the one that registered later has persisted the other's addresses. If they share a shard, it
+//! sends `Alive` messages to the older store, which then requests the addresses that it lacks.
+
+use matrixkv_base::{
+    planted,
+    probe::probe,
+    wire::{Body, ProphetReply, ProphetRequest, ShardOrder, ShardStep, StoreInfo},
+};
+use matrixkv_env::{Identity, ReplyPath};
+
+use crate::{NodeError, context::Context};
+
+/// Fetches and persists the addresses of all stores, which a new store must do before it participates. Returns `false`
+/// if Prophet does not respond, or if its leader does not list this store yet.
+pub(super) async fn fetch_and_save_all(context: &Context) -> Result<bool, NodeError> {
+    let Ok(ProphetReply::Cluster { stores, members, .. }) =
+        context.router.prophet().call(ProphetRequest::Cluster).await
+    else {
+        return Ok(false);
+    };
+    context.address_book().update_from_prophet(stores, members);
+    context.save_address_book().await?;
+    Ok(!context.saved_address_book.address_book().stores.is_empty())
+}
+
+/// Persists the address of each store on which `orders` place a replica, fetching it if needed. Otherwise the raft
+/// snapshot would have to wait for this store's next heartbeat, and a copy of this data directory could not ask the new
+/// store whether it is stale.
+///
+/// Returns the orders that may be executed. Prophet repeats the others in a later heartbeat response.
+pub(super) async fn prepare_orders(
+    context: &Context,
+    mut orders: Vec<ShardOrder>,
+) -> Result<Vec<ShardOrder>, NodeError> {
+    planted!(SaveAddressesLate, return Ok(orders));
+    let is_ready = |order: &ShardOrder| match order.step {
+        ShardStep::Put(peer) => context.saved_address_book.address_book().stores.contains_key(&peer.store),
+        _ => true,
+    };
+    if orders.iter().all(is_ready) {
+        return Ok(orders);
+    }
+    probe!(Fencing, "a replica is ordered for a store whose address may not be saved");
+    fetch_and_save_all(context).await?;
+    if context.env.is_simulated() {
+        context.saved_address_book.assert_persisted(&context.engine);
+    }
+    planted!(AddWithoutAddress, return Ok(orders));
+    orders.retain(is_ready);
+    Ok(orders)
+}
+
+/// Requests the addresses of a store that has sent `Alive`, if that store is unknown or has restarted, possibly at new
+/// addresses. If the request is lost, the next `Alive` triggers it again.
+pub(crate) fn request_if_unknown(context: &Context, sender: Identity, via: &ReplyPath) {
+    let address_book = context.address_book();
+    let is_known = address_book.stores.get(&sender.store).is_some_and(|known| {
+        known.incarnation >= sender.incarnation && context.network.allowed().allows(&known.raft_address)
+    });
+    drop(address_book);
+    planted!(AskNoAddresses, return);
+    if !is_known {
+        context.network.reply(via, Body::RequestAddresses);
+    }
+}
+
+/// Responds with the addresses of this node's store, once Prophet has accepted them. Addresses that only this node
+/// claims could belong to a stale copy of its data directory.
+pub(crate) fn send_own(context: &Context, via: &ReplyPath) {
+    let own = context.address_book().stores.get(&context.identity.get().store).cloned();
+    if let Some(own) = own {
+        context.network.reply(via, Body::Addresses(Box::new(own)));
+    }
+}
+
+/// Adds the addresses that a store has sent about itself to the address book.
+pub(crate) fn on_peer_addresses(context: &Context, sender: Identity, store: StoreInfo) {
+    let mut address_book = context.address_book();
+    let known = address_book.stores.get(&store.id);
+    // Ignore an incarnation that is already known, because Prophet's information about its state and load may be newer.
+    let is_news = known.is_none_or(|known| known.incarnation < store.incarnation);
+    if is_news && (store.id, store.node) == (sender.store, sender.node) {
+        probe!(Fencing, known.is_none(), "a node learns of a new store from that store");
+        address_book.update_from_peer(vec![store]);
+    }
+    drop(address_book);
+    context.router.confirm_neighbours();
+}

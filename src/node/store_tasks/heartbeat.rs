@@ -1,0 +1,383 @@
+//! The store's calls to Prophet: registration, and then heartbeats, whose responses carry orders.
+
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
+
+use matrixkv_base::{
+    buggify::buggify,
+    config::ClusterSettings,
+    log, planted,
+    types::{ClusterId, ClusterVersion, NodeComponent, ShardId, StoreId, TraceEvent},
+    wire::{
+        Activity, EtcdPort, MembershipQuery, ProphetReply, ProphetRequest, ShardHeartbeat, StoreHeartbeat, StoreInfo,
+    },
+};
+use matrixkv_core::store::{self, StoreStats};
+use matrixkv_env::{Channel, Space};
+use tokio::sync::mpsc;
+
+use super::{addresses, users::PolicySync};
+use crate::{
+    NodeError,
+    context::Context,
+    data::{ballast, data_dir::SharedDataDir},
+    driver::mailbox::StoreMailbox,
+    join::{address_change, peer_list, prophet::check_cluster},
+    router::AddressBook,
+};
+
+/// The delay between two attempts to register.
+const REGISTER_RETRY_DELAY: Duration = Duration::from_millis(300);
+/// The time after which a node that is still unregistered logs the reason. The warning repeats every
+/// [`WARNING_INTERVAL`].
+const UNREGISTERED_WARN_AFTER: Duration = Duration::from_secs(10);
+const WARNING_INTERVAL: Duration = Duration::from_secs(60);
+/// The interval at which free disk space is measured.
+const DISK_SPACE_INTERVAL: Duration = Duration::from_secs(1);
+/// The interval at which the address book is persisted if it has changed.
+const HOUSEKEEPING_INTERVAL: Duration = Duration::from_secs(5);
+
+/// A query from the store to Prophet, other than a heartbeat.
+#[derive(Debug)]
+pub(super) enum ProphetQuery {
+    Membership(Vec<MembershipQuery>),
+    SplitIds { shard: ShardId, replicas: u32 },
+    Boundaries(Box<Activity>),
+}
+
+/// The store's client for Prophet: registers the store, and sends its heartbeats and queries.
+#[derive(Clone)]
+pub(crate) struct HeartbeatClient {
+    pub context: Arc<Context>,
+    pub store: StoreMailbox,
+    pub data_dir: SharedDataDir,
+    pub users: Arc<PolicySync>,
+}
+
+impl HeartbeatClient {
+    /// Returns this store's cluster id and store id, first registering with Prophet if it has none. The data directory
+    /// keeps both ids permanently.
+    pub async fn register(&self) -> Result<(ClusterId, StoreId), NodeError> {
+        let known = self.context.identity.get();
+        if !known.store.is_none() {
+            return Ok((known.cluster, known.store));
+        }
+        let mut warn_at = self.context.env.now() + UNREGISTERED_WARN_AFTER;
+        loop {
+            let request =
+                ProphetRequest::Register(Box::new(self.initial_store_info(StoreId::NONE, ClusterVersion::FIRST)));
+            let answer = self.context.router.prophet().call(request).await;
+            // Until a Prophet node has a cluster, it reports a more precise reason: it is waiting to found or join one.
+            let has_other_reason =
+                self.context.config.prophet.prophet_node && self.context.identity.get().cluster.is_none();
+            if let (Err(why), false) = (&answer, has_other_reason) {
+                let role = peer_list::not_a_member_hint(&self.context.config).unwrap_or_default();
+                self.context.status().set_why_not_joined(&format!("it cannot register with Prophet yet: {why}{role}"));
+            }
+            match answer {
+                Ok(ProphetReply::Registered { cluster, store, version }) => {
+                    // Only the response reveals that the cluster's version is too old, and by then the cluster has
+                    // registered this store. The error therefore says how to remove it.
+                    version.ensure_supported().map_err(|old| {
+                        let id = store.0;
+                        NodeError::Start(format!(
+                            "{old}. Start this node with the others, or run `matrixkv ctl remove-store {id}`"
+                        ))
+                    })?;
+                    check_cluster(self.data_dir.lock().await.record.cluster, cluster)?;
+                    // Set the cluster id first, because Prophet responds only to nodes of its cluster. The node admits
+                    // no clients until it has fetched the users.
+                    self.context.identity.set_cluster(cluster);
+                    // Persist the cluster version before the users and the store id. Knowing the users admits clients,
+                    // and having a store id lets a restart skip registration, so both need the version.
+                    self.save_version(version).await?;
+                    // If either fetch fails, register again: a Prophet member that continues alone after a recovery may
+                    // lack this registration.
+                    if self.users.refresh().await? && addresses::fetch_and_save_all(&self.context).await? {
+                        self.save_registration(cluster, store, version).await?;
+                        return Ok((cluster, store));
+                    }
+                }
+                Ok(ProphetReply::Refused(why)) => return Err(NodeError::rejected_by_prophet(None, &why)),
+                Ok(ProphetReply::RefusedWithCause(cause, why)) => {
+                    return Err(NodeError::rejected_by_prophet(Some(cause), &why));
+                }
+                Ok(other) => log::warn!(?other, "Prophet sent a reply of an unexpected type"),
+                Err(why) if self.context.env.now() >= warn_at => {
+                    let role = peer_list::not_a_member_hint(&self.context.config).unwrap_or_default();
+                    log::warn!(why, "this node cannot register with Prophet yet, and keeps trying{role}");
+                    warn_at = self.context.env.now() + WARNING_INTERVAL;
+                }
+                Err(why) => log::debug!(why, "not registered yet"),
+            }
+            let pause = self.context.env.rng().jitter(REGISTER_RETRY_DELAY);
+            self.context.env.sleep(pause).await;
+        }
+    }
+
+    async fn save_registration(
+        &self,
+        cluster: ClusterId,
+        store: StoreId,
+        version: ClusterVersion,
+    ) -> Result<(), NodeError> {
+        // Persist the allow-list first. A store does not register again after a restart, so it could not inherit the
+        // list a second time.
+        address_change::save_allow_list(&self.context).await?;
+        self.context.update_old_build_lockout();
+        let mut folder = self.data_dir.lock().await;
+        (folder.record.cluster, folder.record.store) = (cluster, store);
+        folder.record.version = folder.record.version.max(version);
+        folder.save(&self.context.env).await?;
+        self.context.identity.set_store(store);
+        self.context.router.record_prophet_contact();
+        log::info!(%cluster, %store, "registered");
+        Ok(())
+    }
+
+    /// Returns the [`StoreInfo`] of this store before it has any statistics. `folder` is the data directory's cluster
+    /// version.
+    pub fn initial_store_info(&self, store: StoreId, folder: ClusterVersion) -> StoreInfo {
+        let heartbeat = self.context.config.replication.store_heartbeat_duration;
+        self.store_info(store, folder, &StoreStats { heartbeat, ..StoreStats::default() })
+    }
+
+    fn store_info(&self, store: StoreId, data_dir_version: ClusterVersion, stats: &StoreStats) -> StoreInfo {
+        let identity = self.context.identity.get();
+        let mut info = StoreInfo {
+            id: store,
+            node: identity.node,
+            incarnation: identity.incarnation,
+            name: self.context.config.prophet.name.clone(),
+            raft_address: self.context.config.addr_advertise_raft.clone(),
+            client_address: self.context.config.addr_advertise_client.clone(),
+            build: self.context.build,
+            data_dir_version,
+            labels: self.context.config.labels.clone(),
+            // The capacity is zero until the disk has been measured.
+            capacity: if stats.capacity == 0 { 0 } else { self.context.config.capacity.unwrap_or(stats.capacity) },
+            available: stats.available,
+            shard_count: stats.shard_count,
+            leader_count: stats.leader_count,
+            heartbeat_ms: stats.heartbeat.as_millis() as u64,
+            ..StoreInfo::default()
+        };
+        self.context.status().set_disk_full(info.capacity > 0 && info.available == 0);
+        // Skip this before registration: a new data directory has no version to hold an upgrade at, and Prophet would
+        // reject the first version.
+        if !store.is_none() {
+            let version = self.context.address_book().version;
+            self.context.status().upgrade.adjust_heartbeat(&mut info, version);
+            for protocol in self.context.protocols {
+                protocol.announce(&self.context.config, &mut info);
+            }
+            info.restore_first_id = self.context.address_book().last_restore_first_id();
+        }
+        info
+    }
+
+    /// Sends the store's heartbeats and applies the responses. Fails if Prophet rejects this store.
+    pub async fn send_store_heartbeats(self, mut stats_inbox: mpsc::Receiver<StoreStats>) -> Result<(), NodeError> {
+        let mut is_answered = true;
+        let mut warned = BTreeSet::new();
+        while let Some(stats) = stats_inbox.recv().await {
+            self.report_pending_calls();
+            let folder = self.data_dir.lock().await.record.version;
+            let info = self.store_info(self.context.identity.get().store, folder, &stats);
+            let StoreStats { quarantined, leaderless, orphaned_ranges, without_data, .. } = stats;
+            let heartbeat = StoreHeartbeat { info, quarantined, leaderless, missing_shards: without_data };
+            buggify!(Prophet, "store-heartbeat-late");
+            let answer =
+                self.context.router.prophet().call(ProphetRequest::store_heartbeat(heartbeat, orphaned_ranges)).await;
+            self.report_pending_calls();
+            if answer.is_ok() != is_answered {
+                is_answered = answer.is_ok();
+                match &answer {
+                    Ok(_) => log::info!("Prophet answers again"),
+                    Err(why) => {
+                        log::warn!(why, "Prophet does not answer: data are served, and nothing is repaired or moved")
+                    }
+                }
+            }
+            if let Ok(ProphetReply::StoreWithServedKeys(_, served)) = &answer {
+                self.store.send(store::Input::OrphansServed(served.clone()));
+            }
+            match answer {
+                Ok(ProphetReply::Store(mut orders) | ProphetReply::StoreWithServedKeys(mut orders, _)) => {
+                    self.context.router.record_prophet_contact();
+                    self.users.confirm_settings(&mut orders).await?;
+                    self.warn_overridden_settings(&orders.settings, &mut warned);
+                    self.context.address_book().apply_heartbeat_response(&orders);
+                    self.context.update_old_build_lockout();
+                    buggify!(Upgrades, "cluster-version-late");
+                    self.save_version(orders.version).await?;
+                    self.context.router.record_peer_liveness(&orders.stores);
+                    if orders.stores.iter().any(|store| matches!(store.etcd_port, EtcdPort::At(_))) {
+                        self.context.status().record_etcd_is_served();
+                    }
+                    self.context.status().upgrade.on_heartbeat_response(&orders.stores);
+                    self.raise_data_dir_version(orders.data_dir_version).await?;
+                    self.store.send(store::Input::StoreOrders(orders));
+                }
+                Ok(ProphetReply::Refused(why)) => return Err(NodeError::rejected_by_prophet(None, &why)),
+                Ok(ProphetReply::RefusedWithCause(cause, why)) => {
+                    return Err(NodeError::rejected_by_prophet(Some(cause), &why));
+                }
+                Ok(_) | Err(_) => {}
+            }
+        }
+        Ok(())
+    }
+
+    /// Raises the known cluster version to `version`. It is never lowered, since a new Prophet leader may not know the
+    /// latest one yet. A new version is persisted immediately, so that a restarted node serves the same requests before
+    /// Prophet responds.
+    async fn save_version(&self, version: ClusterVersion) -> Result<(), NodeError> {
+        let has_risen = {
+            let mut address_book = self.context.address_book();
+            let has_risen = address_book.version < version;
+            address_book.version = address_book.version.max(version);
+            has_risen
+        };
+        if has_risen {
+            self.context.save_address_book().await?;
+        }
+        Ok(())
+    }
+
+    /// Raises the data directory's cluster version to `version`, and persists it. The next heartbeat reports it to
+    /// Prophet.
+    async fn raise_data_dir_version(&self, version: ClusterVersion) -> Result<(), NodeError> {
+        let mut folder = self.data_dir.lock().await;
+        if folder.record.version < version {
+            folder.record.version = version;
+            folder.save(&self.context.env).await?;
+            log::info!("all nodes know {version}: no older build opens this data folder from now on");
+        }
+        Ok(())
+    }
+
+    /// Logs one warning for each setting in this node's configuration that the cluster's settings override.
+    fn warn_overridden_settings(&self, settings: &ClusterSettings, warned: &mut BTreeSet<&'static str>) {
+        for warning in self.context.config.overruled(settings) {
+            if warned.insert(warning.key) {
+                log::warn!("{warning}");
+            }
+        }
+    }
+
+    /// Reports the number of pending outgoing and incoming calls to the simulator. Both kinds of heartbeat trigger a
+    /// report, because the store heartbeat may always coincide with other calls.
+    fn report_pending_calls(&self) {
+        if !self.context.env.is_simulated() {
+            return;
+        }
+        let counts = [
+            ("calls to stores", self.context.router.rpc().pending(Channel::Client)),
+            ("calls to Prophet", self.context.router.rpc().pending(Channel::Prophet)),
+            ("calls to members of Prophet", self.context.router.rpc().pending(Channel::Member)),
+            ("calls of other nodes", self.store.pending_count()),
+        ];
+        let counts = counts.into_iter().filter(|(_, count)| *count > 0).map(|(what, count)| (what, count as u64));
+        self.context
+            .env
+            .observe(&TraceEvent::PendingWork { component: NodeComponent::Calls, counts: counts.collect() });
+    }
+
+    /// Sends the heartbeats of the shards that this store leads.
+    pub async fn send_shard_heartbeats(
+        self,
+        mut heartbeats: mpsc::Receiver<Vec<ShardHeartbeat>>,
+    ) -> Result<(), NodeError> {
+        while let Some(heartbeats) = heartbeats.recv().await {
+            let store = self.context.identity.get().store;
+            let request = ProphetRequest::ShardHeartbeats { store, heartbeats };
+            buggify!(Prophet, "shard-heartbeat-late");
+            if let Ok(ProphetReply::Shards { orders, report_all }) = self.context.router.prophet().call(request).await {
+                if report_all {
+                    self.store.send(store::Input::ReportAllShards);
+                }
+                let orders = addresses::prepare_orders(&self.context, orders).await?;
+                buggify!(Membership, "shard-orders-late");
+                self.store.send(store::Input::ShardOrders(orders));
+            }
+            self.report_pending_calls();
+        }
+        Ok(())
+    }
+
+    /// Sends the store's queries to Prophet, and passes the responses back. The store retries a query that gets no
+    /// response.
+    pub(super) async fn send_queries(self, mut asks: mpsc::Receiver<ProphetQuery>) {
+        while let Some(ask) = asks.recv().await {
+            match ask {
+                ProphetQuery::Membership(asks) => {
+                    let answer = self.context.router.prophet().call(ProphetRequest::Membership(asks)).await;
+                    let Ok(ProphetReply::Removed(removals)) = answer else { continue };
+                    for removal in removals {
+                        buggify!(Membership, "replica-removal-late");
+                        self.store.send(store::Input::RemovedByProphet(removal));
+                    }
+                }
+                ProphetQuery::Boundaries(activity) => {
+                    let answer = self.context.router.prophet().call(ProphetRequest::Activity(activity)).await;
+                    let Ok(ProphetReply::Boundaries(orders)) = answer else { continue };
+                    buggify!(SplitsAndMerges, "boundary-orders-late");
+                    self.store.send(store::Input::BoundaryOrders(orders));
+                }
+                ProphetQuery::SplitIds { shard, replicas } => {
+                    let answer = self.context.router.prophet().call(ProphetRequest::SplitIds { shard, replicas }).await;
+                    let ids = match answer {
+                        Ok(ProphetReply::SplitIds { shard, replicas }) => Some((shard, replicas)),
+                        _ => None,
+                    };
+                    buggify!(SplitsAndMerges, "split-ids-late");
+                    self.store.send(store::Input::SplitIds { shard, ids });
+                }
+            }
+        }
+    }
+
+    /// Periodically reports the free disk space to the store, because other programs may write or delete files. Also
+    /// maintains the ballast file, which reserves space for the next start.
+    pub async fn watch_disk_space(self) -> Result<(), NodeError> {
+        loop {
+            let (disk, folder) = (self.context.env.shared_disk(), self.context.config.dir_data.clone());
+            let reserve = self.context.config.limits.disk_reserve;
+            let look = move || ballast::ensure_exists(&*disk, &folder, reserve).map(|()| disk.space(&folder));
+            let space = self.context.env.offload(look).await.map_err(|error| NodeError::Disk(error.to_string()))?;
+            if let Ok(Space { capacity, available }) = space {
+                self.store.send(store::Input::DiskSpace { capacity, available });
+            }
+            planted!(CheckSpaceOnce, return Ok(()));
+            self.context.env.sleep(DISK_SPACE_INTERVAL).await;
+            buggify!(DiskSpace, "disk-space-check-late");
+        }
+    }
+
+    fn report_saved_versions(&self, written: &AddressBook) {
+        if self.context.env.is_simulated() {
+            self.context.env.observe(&TraceEvent::FencingPersisted {
+                own: self.context.identity.get().incarnation,
+                admitted: written.versions.data_dirs.values().map(|version| version.incarnation).collect(),
+                gone: written.stores.values().filter(|store| store.state.is_gone()).map(|store| store.id).collect(),
+            });
+        }
+    }
+
+    /// Periodically persists the address book, the fencing state and the data directory's fingerprint if they have
+    /// changed.
+    pub async fn run_housekeeping(self) -> Result<(), NodeError> {
+        let mut fingerprint = address_change::DataDirFingerprint::new(&self.context)?;
+        loop {
+            let routes = self.context.router.routes_and_stores().0;
+            self.context.address_book().routes = routes;
+            self.context.router.confirm_neighbours();
+            self.context.save_fencing_state().await?;
+            let written = self.context.saved_address_book.address_book().clone();
+            self.report_saved_versions(&written);
+            fingerprint.save(&self.context).await?;
+            self.context.env.sleep(HOUSEKEEPING_INTERVAL).await;
+            buggify!(Fencing, "address-book-save-late");
+        }
+    }
+}

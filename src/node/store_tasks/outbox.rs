@@ -1,0 +1,171 @@
+//! Delivers a store's output: messages to other nodes, responses to requests, and jobs for the node's other tasks.
+
+use std::{collections::BTreeMap, sync::Arc};
+
+use matrixkv_base::{
+    log,
+    probe::probe,
+    threshold::{Threshold, threshold},
+    types::StoreId,
+    wire::{Body, DataReply, RaftMessage, Response, ShardHeartbeat},
+};
+use matrixkv_core::store::{self, Send, StoreStats};
+use matrixkv_env::Channel;
+use tokio::sync::mpsc;
+
+use super::{
+    elections::LeaderChanges, heartbeat::ProphetQuery, ranges, readers::ReaderPool, scans::ScanRunner, transactions,
+};
+use crate::{
+    context::Context,
+    corruption::{disk_requests::DiskRequestHandler, disk_state::DiskState},
+    driver::mailbox::StoreMailbox,
+    monitor::health_report::HealthReporter,
+    txn::Transactions,
+};
+
+/// If the store emits at least this many messages at once, its raft messages to the same store are batched into shared
+/// envelopes.
+const BATCHING_THRESHOLD: Threshold<usize> = threshold!("shared-envelope-from", 8);
+/// The maximum number of raft messages per shared envelope, and the maximum size in bytes of each. A full envelope fits
+/// into the smallest frame.
+const BATCH_MESSAGES_MAX: Threshold<usize> = threshold!("shared-envelope-messages", 64);
+const BATCHED_MESSAGE_BYTES_MAX: Threshold<usize> = threshold!("shared-envelope-bytes", 8 << 10);
+
+/// Delivers the messages of a store.
+pub(super) struct Outbox {
+    pub context: Arc<Context>,
+    pub store: StoreMailbox,
+    pub disk_requests: DiskRequestHandler,
+    pub health_reporter: HealthReporter,
+    pub transactions: Arc<Transactions>,
+    pub disk_state: Arc<DiskState>,
+    pub stats_sender: mpsc::Sender<StoreStats>,
+    pub heartbeats: mpsc::Sender<Vec<ShardHeartbeat>>,
+    pub queries: mpsc::Sender<ProphetQuery>,
+    pub leader_changes: LeaderChanges,
+    pub readers: ReaderPool,
+    pub scans: ScanRunner,
+}
+
+impl Outbox {
+    pub fn deliver(&mut self, sends: Vec<Send>) {
+        // The store may have read a corrupt value while it produced these messages.
+        if self.context.engine.take_has_new_corruption() {
+            self.disk_state.begin_repair();
+        }
+        let may_share = sends.len() >= BATCHING_THRESHOLD.get();
+        let mut shared: BTreeMap<StoreId, Vec<RaftMessage>> = BTreeMap::new();
+        for send in sends {
+            match send {
+                Send::Raft { to, bulk: false, message }
+                    if may_share
+                        && message.range.is_none()
+                        && message.message.len() <= BATCHED_MESSAGE_BYTES_MAX.get() =>
+                {
+                    let messages = shared.entry(to).or_default();
+                    messages.push(message);
+                    if messages.len() == BATCH_MESSAGES_MAX.get() {
+                        self.send_raft_batch(to, std::mem::take(messages));
+                    }
+                }
+                send => {
+                    // Send the pending batch first, so that the messages to a store stay in order.
+                    if let Send::Raft { to, .. } | Send::Confirm { to, .. } | Send::Removed { to, .. } = send {
+                        self.send_raft_batch(to, shared.remove(&to).unwrap_or_default());
+                    }
+                    self.send(send);
+                }
+            }
+        }
+        shared.into_iter().for_each(|(to, messages)| self.send_raft_batch(to, messages));
+    }
+
+    fn send_raft_batch(&self, to: StoreId, mut messages: Vec<RaftMessage>) {
+        probe!(Raft, messages.len() > 1, "raft messages share an envelope");
+        match messages.len() {
+            0 => {}
+            1 => self.send_to_store(Channel::Raft, to, Body::Raft(messages.remove(0))),
+            _ => self.send_to_store(Channel::Raft, to, Body::RaftBatch(messages)),
+        }
+    }
+
+    fn send(&mut self, send: Send) {
+        match send {
+            Send::Raft { to, bulk, message } => {
+                self.send_to_store(if bulk { Channel::Bulk } else { Channel::Raft }, to, Body::Raft(message));
+            }
+            Send::Chunk { to, chunk } => self.send_to_store(Channel::Bulk, to, Body::SnapshotChunk(chunk)),
+            Send::ChunkAck { to, ack } => self.send_to_store(Channel::Raft, to, Body::ChunkAck(ack)),
+            Send::Reply { ticket: store::Ticket(ticket), reply } => self.reply(ticket, reply),
+            Send::HealthReport { ticket, report: health_report } => {
+                self.health_reporter.respond(ticket.0, Some(*health_report))
+            }
+            // A full queue means that Prophet is slow. Dropping either kind of heartbeat is fine, since it is soon sent
+            // again.
+            Send::StoreHeartbeat(stats) => {
+                let StoreStats { shard_count, leader_count, capacity, available, .. } = stats;
+                self.context.metrics.replicas(shard_count, leader_count, stats.quarantined.len() as u64);
+                self.context.metrics.set_disk_usage(capacity, available);
+                self.context.metrics.stored_bytes(stats.stored_bytes);
+                let _ = self.stats_sender.try_send(stats);
+                self.log_elections();
+            }
+            Send::ShardHeartbeats(heartbeats) => drop(self.heartbeats.try_send(heartbeats)),
+            Send::CheckMembership(asks) => drop(self.queries.try_send(ProphetQuery::Membership(asks))),
+            Send::RequestSplitIds { shard, replicas } => {
+                drop(self.queries.try_send(ProphetQuery::SplitIds { shard, replicas }))
+            }
+            Send::Removed { to, removal } => self.send_to_store(Channel::Raft, to, Body::Removed(removal)),
+            Send::Alive { to, without: excluded_shards, wall_clock } => {
+                let body = match wall_clock {
+                    Some(unix_millis) => Body::AliveAt { excluded_shards, unix_millis },
+                    None => Body::Alive { excluded_shards },
+                };
+                self.send_to_store(Channel::Raft, to, body);
+            }
+            Send::Fullness { to, fullness } => self.send_to_store(Channel::Raft, to, Body::Fullness(fullness)),
+            Send::Confirm { to, confirmations } => self.send_to_store(Channel::Raft, to, Body::Confirm(confirmations)),
+            Send::Read(job) => self.readers.begin(job),
+            Send::Scan(scan) => self.scans.begin(scan),
+            Send::Overdue(overdue) => transactions::resolve_overdue_txn(&self.context, &self.transactions, *overdue),
+            Send::ConsistentSnapshot { ticket, reply } => {
+                self.store.respond(ticket.0, Response::ConsistentSnapshot(reply));
+            }
+            Send::PollResponse { ticket, polled } => {
+                self.store.respond(ticket.0, Response::Polled(polled));
+            }
+            Send::DiskResponse { ticket, reply } => self.disk_requests.respond(ticket.0, reply),
+            Send::Activity(activity) => drop(self.queries.try_send(ProphetQuery::Boundaries(activity))),
+            Send::Absorb { shard, start, right, is_status_check } => {
+                ranges::spawn_merge(&self.context, &self.store, shard, &start, *right, is_status_check)
+            }
+            Send::Status(change) => {
+                self.leader_changes.record(&change);
+                self.context.router.update_local_replicas(change.changed, &change.removed, change.quarantined);
+            }
+        }
+    }
+
+    /// Logs the elections since the store's last heartbeat.
+    fn log_elections(&mut self) {
+        let address_book = self.context.address_book();
+        if let Some(shards) = self.leader_changes.take_summary(&address_book) {
+            log::info!(shards, "new leaders were elected");
+        }
+    }
+
+    fn reply(&self, ticket: u64, reply: DataReply) {
+        self.store.respond(ticket, Response::Data(reply));
+    }
+
+    /// Sends `body` to another store, or drops it if the store's address is unknown.
+    fn send_to_store(&self, channel: Channel, store: StoreId, body: Body) {
+        let address_book = self.context.address_book();
+        let address = address_book.stores.get(&store).map(|store| store.raft_address.clone());
+        drop(address_book);
+        if let Some(address) = address {
+            self.context.network.send(channel, &address, body);
+        }
+    }
+}

@@ -1,0 +1,64 @@
+//! The tasks that a store needs for merges and watches.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use matrixkv_base::{
+    buggify::buggify,
+    types::ShardId,
+    wire::{FrozenShard, OpResult, Poll, RangeOp, RangeReply, Response},
+};
+use matrixkv_core::{
+    shard::deduct_wait,
+    store::{Input, Ticket},
+};
+
+use crate::{
+    context::Context,
+    driver::mailbox::{ReplyTo, StoreMailbox},
+};
+
+/// Spawns a task that sends the frozen shard `right` to its left neighbour, which owns the keys just before `start`,
+/// for merging. The response is passed back to the store.
+pub(super) fn spawn_merge(
+    context: &Arc<Context>,
+    store: &StoreMailbox,
+    shard: ShardId,
+    start: &[u8],
+    right: FrozenShard,
+    confirm_only: bool,
+) {
+    let (own, store, mut via) = (context.clone(), store.clone(), key_before(start));
+    let stamped = context.env.now();
+    context.env.spawn("merge a shard", async move {
+        buggify!(SplitsAndMerges, "merge-late");
+        let answer = loop {
+            let mut op = RangeOp::Absorb { via, right: right.clone(), confirm_only }.into();
+            deduct_wait(&mut op, own.env.now().since(stamped));
+            match own.router.send(op).await {
+                Ok(OpResult::Range(RangeReply::Next(further))) => via = further,
+                Ok(OpResult::Range(answer)) => break Some(answer),
+                Ok(_) | Err(_) => break None,
+            }
+        };
+        buggify!(SplitsAndMerges, "merge-answer-late", answer);
+        store.send(Input::AbsorbResponse { shard, response: answer.map(Box::new) });
+    });
+}
+
+/// Returns a key that sorts shortly before `key`, so that few shard boundaries lie between the two.
+fn key_before(key: &[u8]) -> Bytes {
+    match key.split_last() {
+        Some((last @ 1.., first)) => [first, &[last - 1], &[u8::MAX; 8]].concat().into(),
+        other => other.map_or_else(Bytes::new, |(_, first)| Bytes::copy_from_slice(first)),
+    }
+}
+
+/// Passes a watch poll to the store, or responds with an error if the store cannot accept it.
+pub(crate) fn queue_watch_poll(store: &StoreMailbox, reply_to: ReplyTo, poll: Box<Poll>) {
+    let ticket = store.issue_ticket(reply_to);
+    if !store.send(Input::Poll(Ticket(ticket), poll)) {
+        let refusal = Err("the store has not started, or its inbox is full".into());
+        store.respond(ticket, Response::Polled(refusal));
+    }
+}

@@ -1,0 +1,112 @@
+//! Runs the reads that would make the store's event loop wait for the disk; see `store::readers`. Each [`ReadQueue`]
+//! has its own queue, so thousands of uncached gets do not delay log entries, and a backup delays neither.
+
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering},
+    },
+    time::Duration,
+};
+
+use matrixkv_base::{buggify::buggify, types::Instant};
+use matrixkv_core::store::{Input, ReadJob, ReadQueue};
+use matrixkv_env::BlockingPool;
+use tokio::sync::Semaphore;
+
+use crate::{
+    budget::semaphore,
+    context::Context,
+    corruption::disk_state::DiskState,
+    driver::{mailbox::StoreMailbox, watchdog::Watchdog},
+};
+
+/// The maximum number of concurrent read jobs for client requests. Log entries have a separate limit of the same size.
+const CLIENT_JOBS_MAX: usize = 16;
+/// The maximum number of concurrent bulk read jobs. Each job has up to 64 reads in flight.
+const BULK_JOBS_MAX: usize = 4;
+/// The maximum pause after a bulk job. If clients also needed the disk during the job, bulk work pauses for as long as
+/// the job took.
+const BULK_PAUSE_MAX: Duration = Duration::from_millis(100);
+
+/// Runs a store's disk reads in the background, with separate permits for each [`ReadQueue`]. The store bounds the
+/// queue lengths.
+#[derive(Clone)]
+pub(super) struct ReaderPool {
+    context: Arc<Context>,
+    store: StoreMailbox,
+    disk_state: Arc<DiskState>,
+    request_permits: Arc<Semaphore>,
+    entry_permits: Arc<Semaphore>,
+    bulk_permits: Arc<Semaphore>,
+    /// Limits long scans to a share of the permits for requests.
+    scan_permits: Arc<Semaphore>,
+    /// The total number of jobs started for requests and entries. A bulk job uses it to detect client activity.
+    client_jobs: Arc<AtomicU64>,
+    watchdog: Watchdog,
+}
+
+impl ReaderPool {
+    pub fn new(context: Arc<Context>, store: StoreMailbox, disk_state: Arc<DiskState>) -> Self {
+        ReaderPool {
+            watchdog: context.start_watchdog("the disk of readers"),
+            context,
+            store,
+            disk_state,
+            request_permits: semaphore("reads for requests", CLIENT_JOBS_MAX),
+            entry_permits: semaphore("reads for entries", CLIENT_JOBS_MAX),
+            bulk_permits: semaphore("reads for bulk work", BULK_JOBS_MAX),
+            scan_permits: semaphore("reads for long scans", CLIENT_JOBS_MAX / 2),
+            client_jobs: Arc::default(),
+        }
+    }
+
+    /// Runs `job` in a new task, and sends its result to the store.
+    pub fn begin(&self, job: Box<ReadJob>) {
+        let (own, queued) = (self.clone(), self.context.env.now());
+        self.context.env.spawn("read cold rows", async move {
+            let (env, lane) = (&own.context.env, job.queue);
+            let _place = own.lane_permits(lane).acquire().await;
+            match lane {
+                ReadQueue::Requests | ReadQueue::Entries => buggify!(Overload, "cold-read-late"),
+                ReadQueue::Bulk => buggify!(Snapshots, "snapshot-read-late"),
+            }
+            let (began, client_jobs) = (env.now(), own.client_jobs.load(Ordering::Relaxed));
+            let result = own.offload(lane, move || job.run(began.since(queued))).await;
+            own.store.send_reliably(Input::Read(result)).await;
+            if lane == ReadQueue::Bulk && own.client_jobs.load(Ordering::Relaxed) > client_jobs {
+                let _all_places = own.bulk_permits.try_acquire_many(own.bulk_permits.available_permits() as u32);
+                env.sleep(env.now().since(began).min(BULK_PAUSE_MAX)).await;
+            }
+        });
+    }
+
+    /// Runs `read` for a long scan once permits are available. Returns `None` if the deadline `until` has passed by
+    /// then.
+    pub async fn run_scan_read<T: Send + 'static>(
+        &self,
+        until: Instant,
+        read: impl FnOnce() -> T + Send + 'static,
+    ) -> Option<T> {
+        let _places = (self.scan_permits.acquire().await, self.request_permits.acquire().await);
+        if self.context.env.now() >= until { None } else { Some(self.offload(ReadQueue::Requests, read).await) }
+    }
+
+    fn lane_permits(&self, lane: ReadQueue) -> &Semaphore {
+        match lane {
+            ReadQueue::Requests => &self.request_permits,
+            ReadQueue::Entries => &self.entry_permits,
+            ReadQueue::Bulk => &self.bulk_permits,
+        }
+    }
+
+    async fn offload<T: Send + 'static>(&self, lane: ReadQueue, read: impl FnOnce() -> T + Send + 'static) -> T {
+        self.client_jobs.fetch_add(u64::from(lane != ReadQueue::Bulk), Ordering::Relaxed);
+        let _underway = self.watchdog.begin_turn();
+        let result = self.context.env.offload_to(BlockingPool::Reads, read).await;
+        if self.context.engine.take_has_new_corruption() {
+            self.disk_state.begin_repair();
+        }
+        result
+    }
+}

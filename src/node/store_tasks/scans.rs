@@ -1,0 +1,143 @@
+//! Runs a store's long scans in separate tasks, so that they use other cores than the driver. A scan of uncached rows
+//! waits for a reader thread, and lets other scans run in the meantime.
+
+use std::sync::Arc;
+
+use matrixkv_base::{
+    buggify::buggify,
+    probe::probe,
+    types::Instant,
+    wire::{DataReply, Refusal, Response},
+};
+use matrixkv_core::{
+    engine::{BlockingMode, rows_scanned},
+    store::{DetachedScan, Input, ScanResult, Ticket},
+};
+use matrixkv_env::CpuWork;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+
+use super::readers::ReaderPool;
+use crate::{
+    budget::semaphore,
+    context::Context,
+    corruption::disk_state::DiskState,
+    driver::{mailbox::StoreMailbox, watchdog::Watchdog},
+};
+
+/// The maximum number of concurrent scans. The actual limit is lower if `limits.memory-max` has no room for that many
+/// result pages.
+const RUNNING_MAX: u64 = 8;
+
+/// Runs long scans outside the driver, and limits how many are running or queued.
+#[derive(Clone)]
+pub(super) struct ScanRunner {
+    context: Arc<Context>,
+    store: StoreMailbox,
+    disk_state: Arc<DiskState>,
+    readers: ReaderPool,
+    pending_permits: Arc<Semaphore>,
+    running_permits: Arc<Semaphore>,
+    /// The watchdog for scans. They read on a runtime thread, where the disk can hang just as it can in the store's
+    /// driver.
+    watchdog: Watchdog,
+}
+
+impl ScanRunner {
+    /// Creates a runner that accepts at most `waiting_max` scans at a time, counting both running and queued ones.
+    pub fn new(
+        context: Arc<Context>,
+        store: StoreMailbox,
+        disk_state: Arc<DiskState>,
+        readers: ReaderPool,
+        waiting_max: usize,
+    ) -> Self {
+        let pages = context.config.limits.turn_response_bytes_max() / DetachedScan::bytes_max();
+        // One worker stays free for the driver and for short requests.
+        let running = (pages.min(RUNNING_MAX) as usize).min(context.env.workers() - 1);
+        let running_permits = semaphore("running scans", running.max(1));
+        let pending_permits = semaphore("waiting scans", waiting_max.min(Semaphore::MAX_PERMITS));
+        ScanRunner {
+            watchdog: context.start_watchdog("the disk of scans"),
+            context,
+            store,
+            disk_state,
+            readers,
+            pending_permits,
+            running_permits,
+        }
+    }
+
+    /// Starts `scan` in a new task, which either responds to it or hands it back to the store. Rejects the scan if too
+    /// many are pending.
+    pub fn begin(&self, scan: Box<DetachedScan>) {
+        let Ok(place) = self.pending_permits.clone().try_acquire_owned() else {
+            return self.refuse(scan.ticket, Refusal::overloaded("too many scans wait in this store".into()));
+        };
+        let (scans, until) = (self.clone(), self.context.env.now() + scan.request.timeout);
+        self.context.env.spawn("scan", async move {
+            scans.run(*scan, until, place).await;
+        });
+    }
+
+    /// Reads the scan's page on the current thread. Returns [`ScanResult::Cold`] if its rows are not cached.
+    async fn read_cached(&self, scan: &DetachedScan) -> ScanResult {
+        let (underway, scanned_before) = (self.watchdog.begin_turn(), rows_scanned());
+        let (page, rows_scanned) = (scan.read(BlockingMode::NonBlocking), rows_scanned() - scanned_before);
+        drop(underway);
+        self.context.env.compute(CpuWork { rows_scanned, ..CpuWork::default() }).await;
+        page
+    }
+
+    async fn run(&self, mut scan: DetachedScan, until: Instant, _place: OwnedSemaphorePermit) {
+        let ScanRunner { context, store, disk_state, readers, .. } = self;
+        let ticket = scan.ticket;
+        let mut running = self.running_permits.acquire().await;
+        buggify!(Reads, "scan-late");
+        if context.env.now() >= until {
+            return self.refuse(ticket, Refusal::deadline_exceeded());
+        }
+        let mut page = self.read_cached(&scan).await;
+        if let ScanResult::Cold = page {
+            probe!(Reads, "a scan beside the turns waits until its cold rows are read");
+            drop(running);
+            let prefetch = move || {
+                scan.prefetch();
+                scan
+            };
+            let Some(prefetched) = readers.run_scan_read(until, prefetch).await else {
+                return self.refuse(ticket, Refusal::deadline_exceeded());
+            };
+            scan = prefetched;
+            running = self.running_permits.acquire().await;
+            page = self.read_cached(&scan).await;
+        }
+        if let ScanResult::Cold = page {
+            // The caches are too small for this page, so do a blocking read on a reader thread.
+            let read = readers.run_scan_read(until, move || (scan.read(BlockingMode::Blocking), scan)).await;
+            let Some(read) = read else { return self.refuse(ticket, Refusal::deadline_exceeded()) };
+            (page, scan) = read;
+        }
+        // Drop the scan's engine view now, rather than when this task finishes.
+        let mut request = { scan }.request;
+        if context.engine.take_has_new_corruption() {
+            probe!(Overload, "a scan beside the turns meets a damaged value");
+            disk_state.begin_repair();
+        }
+        let ScanResult::Page(page) = page else {
+            request.timeout = until.since(context.env.now());
+            if !store.send(Input::Rescan(ticket, Box::new(request))) {
+                self.refuse(ticket, Refusal::inbox_full());
+            }
+            return;
+        };
+        store.respond(ticket.0, Response::Data(DataReply::Done(page)));
+        // No memory limit accounts for the page until its receiver takes it, so let that task run before the next scan
+        // starts.
+        context.env.yield_now().await;
+        drop(running);
+    }
+
+    fn refuse(&self, ticket: Ticket, refusal: Refusal) {
+        self.store.respond(ticket.0, Response::Data(DataReply::Refused(refusal)));
+    }
+}

@@ -1,0 +1,222 @@
+//! The task that opens the store and runs its driver.
+
+use std::{future::poll_fn, pin::pin, sync::Arc, time::Duration};
+
+use matrixkv_base::{
+    config::ClusterSettings,
+    types::{Instant, ReplicaId},
+};
+use matrixkv_core::{
+    data_dir_lifecycle::CorruptionMarker,
+    engine::{Batch, EngineError, FlushLag, LiveBytes},
+    store::{Input, Send, Store, StoreConfig},
+};
+use matrixkv_env::{Signal, Space};
+use tokio::sync::mpsc;
+
+use super::{
+    elections::LeaderChanges, heartbeat::HeartbeatClient, outbox::Outbox, readers::ReaderPool, scans::ScanRunner,
+};
+use crate::{
+    NodeError,
+    context::Context,
+    corruption::{contacts, disk_requests::DiskRequestHandler, disk_state::DiskState, repair, scrub},
+    data::{data_dir::STORE_FILE, fencing_errors},
+    driver::{
+        drive::{DrivenMachine, DriverSetup, Turn, drive},
+        flusher::Flusher,
+    },
+    monitor::{condition, health_report::HealthReporter},
+    txn::Transactions,
+};
+
+/// The maximum number of heartbeats that are queued while an earlier one is in flight.
+const HEARTBEAT_QUEUE_LEN: usize = 8;
+/// The maximum number of queued queries to Prophet.
+const QUERY_QUEUE_LEN: usize = 256;
+
+/// The handles that the store and its tasks need.
+pub(crate) struct StoreTask {
+    pub client: HeartbeatClient,
+    pub disk_requests: DiskRequestHandler,
+    pub health_reporter: HealthReporter,
+    pub transactions: Arc<Transactions>,
+    pub disk_state: Arc<DiskState>,
+    /// The contents of the corruption marker file, which lists the read errors that made this node exit before.
+    pub corruption_marker: Option<CorruptionMarker>,
+    /// Raised once the startup checks have found no sign that the data directory is a stale copy.
+    pub may_start: Signal,
+}
+
+/// Registers the store, opens its replicas and drives them.
+pub(crate) async fn run_store(task: StoreTask) -> Result<(), NodeError> {
+    let StoreTask { client, disk_requests, health_reporter, transactions, disk_state, corruption_marker, may_start } =
+        task;
+    let (context, mailbox) = (client.context.clone(), client.store.clone());
+    may_start.raised().await;
+    let (cluster, id) = client.register().await?;
+    let incarnation = context.identity.get().incarnation;
+    let mut config = StoreConfig::new(&context.config, last_settings(&context));
+    if let Some(plan) = &context.status().restore().record.plan {
+        config.min_unfenced_replica = ReplicaId(plan.first_id());
+    }
+    let readers = ReaderPool::new(context.clone(), mailbox.clone(), disk_state.clone());
+    let scans =
+        ScanRunner::new(context.clone(), mailbox.clone(), disk_state.clone(), readers.clone(), config.requests_max);
+    let mut store = Store::open(id, incarnation, config, context.env.rng(), &context.engine.view())?;
+    if let Some(mark) = corruption_marker.filter(CorruptionMarker::needs_witnesses) {
+        store.avoid_corrupt_pages(mark.shards(), mark.witness_radius());
+    } else {
+        // Use reader threads only if no replica has become a witness, which stops applying entries to avoid a corrupt
+        // page. A prefetch also reads neighbouring shards' rows, so it could hit that page.
+        store.enable_readers();
+    }
+    if !context.env.is_simulated() {
+        store.disable_request_tracing();
+    }
+    store.record_cluster_version(context.address_book().version);
+    store.record_store_names(context.address_book().stores.values());
+    let (stats_sender, stats_inbox) = mpsc::channel(HEARTBEAT_QUEUE_LEN);
+    let (heartbeats, heartbeat_inbox) = mpsc::channel(HEARTBEAT_QUEUE_LEN);
+    let (queries, ask_inbox) = mpsc::channel(QUERY_QUEUE_LEN);
+    transactions.set_incarnation(incarnation);
+    context.router.set_store(id, cluster);
+    let mut outbox = Outbox {
+        context: context.clone(),
+        store: mailbox.clone(),
+        disk_requests,
+        health_reporter,
+        transactions,
+        disk_state: disk_state.clone(),
+        stats_sender,
+        heartbeats,
+        queries,
+        leader_changes: LeaderChanges::default(),
+        readers,
+        scans,
+    };
+    let mut inbox = mailbox.open(&context.config);
+    context.spawn("store heartbeats", client.clone().send_store_heartbeats(stats_inbox));
+    context.spawn("shard heartbeats", client.clone().send_shard_heartbeats(heartbeat_inbox));
+    context.env.spawn("ask Prophet", client.clone().send_queries(ask_inbox));
+    context.spawn("watch disk space", client.clone().watch_disk_space());
+    context.spawn("users", client.users.clone().run());
+    context.spawn("repair values", repair::run(context.clone(), disk_state.clone(), mailbox.clone()));
+    context.spawn("scrub", scrub::run(context.clone(), disk_state.clone(), mailbox, client.data_dir.clone()));
+    context.spawn("keep contacts", contacts::maintain_peers_file(context.clone()));
+    disk_state.on_store_started();
+    let (measured, reported) = mpsc::channel(1);
+    context.env.spawn("measure delays", condition::measure_delays(context.clone(), disk_state.clone(), measured));
+    context.env.spawn("report delays", condition::report_delays(context.clone(), reported));
+    context.spawn("keep house", client.run_housekeeping());
+    let setup = DriverSetup {
+        tick_interval: context.config.raft.tick_interval,
+        watchdog: context.start_watchdog("the store's disk"),
+        last_tick: context.status().store_tick.clone(),
+        data_dir: context.config.dir_data.clone(),
+        disk_reserve: context.config.limits.disk_reserve,
+        flusher: Flusher::new(&context.config.dir_data, STORE_FILE, &context.config.limits),
+        metrics: context.metrics.clone(),
+    };
+    let deliver = move |_: &Store, sends| outbox.deliver(sends);
+    let mut driver = pin!(drive(context.env.clone(), context.engine.clone(), store, &mut inbox, setup, deliver));
+    // Measure the time spent polling the driver. It is a single task, so it is saturated when that time reaches 100% of
+    // one core.
+    let store = poll_fn(|task| {
+        // Read the CPU time before the clock. The kernel may preempt the thread in that call, and the wait would count
+        // as busy time.
+        let (cpu_before, began) = (context.env.thread_cpu_time(), context.env.now());
+        let polled = driver.as_mut().poll(task);
+        context.metrics.record_driver_time(context.env.now().since(began), context.env.thread_cpu_time() - cpu_before);
+        polled
+    })
+    .await?;
+    store.fork().map_or(Ok(()), |fork| Err(fencing_errors::forked_log_error(&context.config, fork)))
+}
+
+/// Returns the last known cluster settings. If there are none, returns the configured ones with splits disabled.
+fn last_settings(context: &Context) -> ClusterSettings {
+    let known = context.address_book().settings.clone();
+    known.unwrap_or_else(|| ClusterSettings { shard_capacity: u64::MAX, ..context.config.cluster.clone() })
+}
+
+impl DrivenMachine for Store {
+    type Input = Input;
+    type Send = Send;
+    const MAY_STAGE: bool = true;
+
+    fn tick() -> Input {
+        Input::Tick
+    }
+
+    fn has_stopped(&self) -> bool {
+        self.fork().is_some()
+    }
+
+    /// Reports the free disk space after every commit, because a single commit may use up most of it.
+    fn disk_space_input(Space { capacity, available }: Space) -> Option<Input> {
+        Some(Input::DiskSpace { capacity, available })
+    }
+
+    fn deduct_queue_time(input: &mut Input, clock: Instant) {
+        input.deduct_queue_time(clock);
+    }
+
+    fn set_clocks(&mut self, now: Instant, unix_time: Duration, stall: Duration) {
+        Store::set_clocks(self, now, unix_time, stall);
+    }
+
+    fn step(&mut self, now: Instant, input: Input) {
+        Store::step(self, now, input);
+    }
+
+    fn has_work(&self) -> bool {
+        Store::has_work(self)
+    }
+
+    fn ready(&mut self, batch: &mut Batch) -> Result<Turn<Send>, EngineError> {
+        let ready = Store::ready(self, batch)?;
+        Ok(Turn {
+            send_before_commit: ready.send_before_commit,
+            send_after_commit: ready.send_after_commit,
+            trace_events: ready.trace_events,
+        })
+    }
+
+    fn advance(&mut self) -> Vec<Send> {
+        Store::advance(self)
+    }
+
+    fn advance_staged(&mut self, batch: u64) -> Vec<Send> {
+        Store::advance_staged(self, batch)
+    }
+
+    fn synced(&mut self, batch: u64) {
+        Store::synced(self, batch);
+    }
+
+    fn pause_copying(&mut self, is_paused: bool) -> bool {
+        Store::pause_copying(self, is_paused)
+    }
+
+    fn is_copying_under_load(&self) -> bool {
+        Store::is_copying_under_load(self)
+    }
+
+    fn throttle_writes(&mut self, now: Instant, lag: FlushLag) -> usize {
+        Store::throttle_writes(self, now, lag)
+    }
+
+    fn has_throttled_writes(&self) -> bool {
+        Store::has_throttled_writes(self)
+    }
+
+    fn live_bytes(&self) -> Option<LiveBytes> {
+        Some(Store::live_bytes(self))
+    }
+
+    fn set_slack(&mut self, bytes: u64, flush_bytes: u64) {
+        self.set_flush_bytes(flush_bytes);
+        Store::set_slack(self, bytes);
+    }
+}

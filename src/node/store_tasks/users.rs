@@ -1,0 +1,154 @@
+//! Keeps a local copy of the cluster's *policy*: its users and all other decisions of administrators. A Prophet member
+//! that continues alone after a recovery restores the policy from these copies.
+//!
+//! Invariant: users and settings never revert to an older state. Prophet's leader checks with a quorum before it sends
+//! them, this node has only one fetch in flight and accepts no older stamp, and no request is authorized by a user list
+//! that a restart would lose (asserted, check `access`).
+
+use std::{
+    sync::{
+        Arc, Mutex,
+        atomic::{AtomicU64, Ordering},
+    },
+    time::Duration,
+};
+
+use matrixkv_base::{
+    buggify::buggify,
+    invariant::invariant,
+    log, planted,
+    probe::probe,
+    types::{TraceEvent, User},
+    wire::{Policy, ProphetReply, ProphetRequest, StoreOrders},
+};
+use matrixkv_env::within;
+use tokio::sync::Mutex as AsyncMutex;
+
+use crate::{NodeError, access::AccessControl, context::Context, data::data_dir::save_policy, join::setup_checks};
+
+/// The interval at which Prophet is polled for changes to the users and settings.
+const POLL_INTERVAL: Duration = Duration::from_secs(5);
+/// The polling interval while the node serves no clients because the first administrator does not exist yet.
+const FIRST_ADMIN_INTERVAL: Duration = Duration::from_millis(100);
+
+const UNTRUSTED_NETWORK_WARNING: &str = "the cluster has users and several nodes, but neither TLS nor security.trusted-networks, so it \
+    refuses new nodes and new data directories. Before you add a node or replace a disk, start all nodes with --secret, \
+    or set that key on all nodes";
+
+/// Fetches the cluster's users and settings from Prophet, persists them and puts them into effect.
+pub(crate) struct PolicySync {
+    context: Arc<Context>,
+    access: Arc<AccessControl>,
+    /// The policy (users and settings) that Prophet sent last.
+    policy: Mutex<Option<Policy>>,
+    /// The stamp (version number) of the policy whose users currently authorize requests. It catches up with the stamp
+    /// of `policy` once that policy is durable.
+    stamp_in_use: AtomicU64,
+    /// Held from the start of a policy fetch until the result is in effect, so that older users never overwrite newer
+    /// ones.
+    fetch_lock: AsyncMutex<()>,
+}
+
+impl PolicySync {
+    /// Starts from `policy`, the policy that is stored in the data directory.
+    pub fn new(context: Arc<Context>, access: Arc<AccessControl>, policy: Option<Policy>) -> Arc<Self> {
+        let stamp_in_use = AtomicU64::new(policy.as_ref().map_or(0, |policy| policy.stamp));
+        Arc::new(PolicySync {
+            context,
+            access,
+            policy: Mutex::new(policy),
+            stamp_in_use,
+            fetch_lock: AsyncMutex::new(()),
+        })
+    }
+
+    /// Returns whether the users and settings with the version number `stamp`, or later ones, are in effect on this
+    /// node. If not, triggers an immediate fetch from Prophet.
+    pub fn knows_policy(&self, stamp: u64) -> bool {
+        let knows = self.stamp_in_use.load(Ordering::Acquire) >= stamp;
+        if !knows {
+            self.access.users_stale.notify_one();
+        }
+        knows
+    }
+
+    /// Returns the cluster's policy (users and settings), if this node has received one.
+    pub fn policy(&self) -> Option<Policy> {
+        self.policy.lock().expect("no holder panics").clone()
+    }
+
+    /// Polls Prophet for changes to the policy until the node stops.
+    pub async fn run(self: Arc<Self>) -> Result<(), NodeError> {
+        loop {
+            self.refresh().await?;
+            self.report_untrusted_network();
+            let interval = if self.access.missing_admin().is_some() { FIRST_ADMIN_INTERVAL } else { POLL_INTERVAL };
+            within(&self.context.env, interval, self.access.users_stale.notified()).await;
+        }
+    }
+
+    /// Sets a warning for `ctl status` if Prophet would reject new nodes because the network is untrusted. An upgrade
+    /// or a restore can leave a cluster in that state.
+    fn report_untrusted_network(&self) {
+        let stores = self.context.address_book().stores.values().filter(|store| !store.state.is_gone()).count();
+        let is_untrusted = stores > 1 && self.access.has_users() && !self.context.config.security.trusts_peers();
+        setup_checks::set_warning(&self.context, "trusted networks", is_untrusted.then_some(UNTRUSTED_NETWORK_WARNING));
+    }
+
+    /// Replaces the settings in `orders` with those of this node's policy. A heartbeat response may come from a deposed
+    /// leader, so different settings in it only trigger a fetch of the policy.
+    pub async fn confirm_settings(&self, orders: &mut StoreOrders) -> Result<(), NodeError> {
+        if self.policy().is_none_or(|policy| policy.settings != *orders.settings) {
+            self.refresh().await?;
+        }
+        if let Some(policy) = self.policy() {
+            *orders.settings = policy.settings;
+        }
+        Ok(())
+    }
+
+    /// Fetches the policy from Prophet, and puts its users into effect. Returns `false` if Prophet does not respond or
+    /// sends an outdated policy.
+    pub async fn refresh(&self) -> Result<bool, NodeError> {
+        let _question = self.fetch_lock.lock().await;
+        let known = self.access.users().map(|users| User::hash_all(&users));
+        let stamp = self.policy().map_or(0, |policy| policy.stamp);
+        let request = ProphetRequest::Policy { known: stamp };
+        planted!(ListenToGivenUp, let stamp = 0);
+        let users = match self.context.router.prophet().call(request).await {
+            // Ignore an older policy. Members that were given up may still form their own quorum, and a node that is
+            // unaware of this may relay the request to them.
+            Ok(ProphetReply::Policy(Some(policy))) if policy.stamp < stamp => {
+                log::warn!(
+                    sent = policy.stamp,
+                    known = stamp,
+                    "Prophet sends older users and settings than this node has: ignored"
+                );
+                return Ok(false);
+            }
+            Ok(ProphetReply::Policy(Some(policy))) => self.persist_policy(*policy).await?,
+            Ok(ProphetReply::Policy(None)) => return Ok(true),
+            _ => return Ok(false),
+        };
+        buggify!(Users, "users-late");
+        let hash = User::hash_all(&users);
+        if known != Some(hash) {
+            probe!(Users, known.is_some(), "a node learns that the users have changed");
+            self.context.env.observe(&TraceEvent::UsersApplied { hash });
+            self.access.set_users(users);
+        }
+        self.stamp_in_use.store(self.policy().map_or(0, |policy| policy.stamp), Ordering::Release);
+        Ok(true)
+    }
+
+    /// Persists `policy`, and returns its users.
+    async fn persist_policy(&self, policy: Policy) -> Result<Vec<User>, NodeError> {
+        invariant!(self.policy().is_none_or(|known| known.stamp <= policy.stamp), "users and settings go back");
+        // Store the policy in memory before the write. This node is about to enforce it, so a recovery of Prophet that
+        // queries the node during the write must receive it.
+        *self.policy.lock().expect("no holder panics") = Some(policy.clone());
+        save_policy(&self.context.env, &self.context.engine, &policy).await?;
+        self.context.env.observe(&TraceEvent::PolicyPersisted { stamp: policy.stamp });
+        Ok(policy.users)
+    }
+}

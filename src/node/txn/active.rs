@@ -1,0 +1,119 @@
+//! Issues the ids of this node's transaction attempts, and tracks the attempts that are still in progress.
+//!
+//! Invariant: no id is issued twice. Numbers only increase, and each start of the node has a new incarnation
+//! (asserted).
+
+use std::collections::BTreeSet;
+
+use bytes::Bytes;
+use matrixkv_base::{
+    invariant::invariant,
+    types::{Incarnation, StoreId},
+    wire::{LockOwner, TxnId},
+};
+
+/// The transaction attempts that this node is coordinating.
+#[derive(Default)]
+pub(super) struct ActiveAttempts {
+    pub incarnation: Incarnation,
+    last_number: u64,
+    /// The numbers of the attempts in progress.
+    in_progress: BTreeSet<u64>,
+}
+
+impl ActiveAttempts {
+    /// Issues an id like [`Self::issue`], for an attempt that takes locks. The attempt stays active until
+    /// [`Self::end`].
+    pub fn begin<T>(
+        &mut self,
+        store: StoreId,
+        keys: &[(Bytes, T)],
+        index: usize,
+        primary_bytes_max: usize,
+    ) -> LockOwner {
+        let owner = self.issue(store, keys, index, primary_bytes_max);
+        assert!(self.in_progress.insert(owner.id.number), "the number of a try is issued once");
+        owner
+    }
+
+    /// Issues a transaction id and a key for its primary lock. That key sorts directly after `keys[index]`, and differs
+    /// from all of `keys`.
+    pub fn issue<T>(
+        &mut self,
+        store: StoreId,
+        keys: &[(Bytes, T)],
+        index: usize,
+        primary_bytes_max: usize,
+    ) -> LockOwner {
+        let (followed, _) = &keys[index];
+        loop {
+            self.last_number += 1;
+            let id = TxnId { number: self.last_number, store, incarnation: self.incarnation };
+            invariant!(self.in_progress.last() < Some(&id.number), "the number of try {id} goes back");
+            // The zero byte keeps the primary lock in the key's shard. Without it, a shard boundary at `count 2` would
+            // separate the key `count` from its primary locks.
+            let name = format!("\0!txn.{id}");
+            let kept = followed.len().min(primary_bytes_max.saturating_sub(name.len()));
+            let primary = Bytes::from([&followed[..kept], name.as_bytes()].concat());
+            if keys.iter().all(|(key, _)| *key != primary) {
+                break LockOwner { id, primary };
+            }
+        }
+    }
+
+    /// Ensures that later attempts get numbers above `fence`, the number up to which a shard rejects this node's
+    /// primary locks.
+    pub fn advance_past_fence(&mut self, fence: u64) {
+        self.last_number = self.last_number.max(fence);
+    }
+
+    /// Marks an attempt as finished, after which any node may resolve the locks that it has left behind.
+    pub fn end(&mut self, number: u64) {
+        let was_active = self.in_progress.remove(&number);
+        invariant!(was_active, "try {number} ends twice");
+    }
+
+    pub fn count(&self) -> usize {
+        self.in_progress.len()
+    }
+
+    /// Returns whether the attempt `id` was started by this incarnation of `store` and is still in progress.
+    pub fn contains(&self, store: StoreId, id: TxnId) -> bool {
+        (id.store, id.incarnation) == (store, self.incarnation) && self.in_progress.contains(&id.number)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const STORE: StoreId = StoreId(1);
+    const KEY: (Bytes, ()) = (Bytes::from_static(b"k"), ());
+
+    #[test]
+    fn attempt_is_active_in_its_incarnation_until_it_ends() {
+        let mut active = ActiveAttempts::default();
+        let id = active.begin(STORE, &[KEY], 0, 100).id;
+        assert!(active.contains(STORE, id));
+        assert!(!active.contains(StoreId(2), id));
+        assert!(!active.contains(STORE, TxnId { incarnation: Incarnation(7), ..id }));
+        active.end(id.number);
+        assert!(!active.contains(STORE, id));
+    }
+
+    #[test]
+    fn primary_key_sorts_directly_after_its_key() {
+        let primary = ActiveAttempts::default().begin(STORE, &[KEY], 0, 100).primary;
+        assert!(primary > "k" && primary < "k\x01", "{primary:?}");
+    }
+
+    #[test]
+    fn numbers_skip_fences_and_colliding_primary_keys() {
+        let first_primary = ActiveAttempts::default().begin(STORE, &[KEY], 0, 100).primary;
+        let mut active = ActiveAttempts::default();
+        assert_eq!(active.begin(STORE, &[KEY, (first_primary, ())], 0, 100).id.number, 2);
+        active.advance_past_fence(9);
+        active.advance_past_fence(4);
+        assert_eq!(active.begin(STORE, &[KEY], 0, 100).id.number, 10);
+    }
+}

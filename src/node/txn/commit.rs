@@ -1,0 +1,236 @@
+//! The commit point of a transaction attempt: the command that commits it, and the query for its outcome after a lost
+//! response.
+//!
+//! Invariant: once a commit command is sent, only its response or the primary lock's shard can determine whether the
+//! keys may be released (test `connections_break_under_decisions`).
+
+use bytes::Bytes;
+use matrixkv_base::{
+    buggify::buggify,
+    invariant::invariant,
+    mutex::lock,
+    planted,
+    probe::probe,
+    types::Instant,
+    wire::{LockOwner, ObservedKey, Program, ProgramResult, Settlements, TxnOp, TxnReply},
+};
+use matrixkv_env::within;
+use tokio::sync::oneshot;
+
+use super::{
+    Transactions,
+    settle::{AttemptCleanup, CleanupSender, starts_ttl},
+    stalls::SHARD_TIMEOUT,
+    unexpected_reply,
+};
+use crate::error::Error;
+
+/// One attempt of a transaction. Dropping it releases its locks, unless it has committed.
+pub(super) struct TxnAttempt {
+    pub owner: LockOwner,
+    /// The attempt's keys, including the primary key, in sorted order. The flag is set if the attempt may have locked
+    /// the key.
+    pub keys: Vec<(Bytes, bool)>,
+    /// A lower bound on the revision of the primary lock's shard after the commit, or zero if unknown.
+    pub revision: u64,
+    /// Whether a commit command was sent and its outcome is unknown.
+    may_have_committed: bool,
+    /// The channel to the background task that releases the attempt's locks, or `None` once the attempt has been handed
+    /// over to it.
+    cleanup_sender: Option<CleanupSender>,
+}
+
+impl TxnAttempt {
+    /// Returns the keys that the attempt may have locked, excluding the primary key.
+    fn locked_keys(&self) -> impl Iterator<Item = &Bytes> {
+        self.keys.iter().filter(|(key, may_be_locked)| *may_be_locked && *key != self.owner.primary).map(|(key, _)| key)
+    }
+
+    fn submit_cleanup(&mut self, end: AttemptCleanup) {
+        let owner = LockOwner { id: self.owner.id, primary: std::mem::take(&mut self.owner.primary) };
+        // Sending fails only if the node is shutting down.
+        let _ = self.cleanup_sender.take().map(|ends| ends.send((owner, end)));
+    }
+}
+
+impl Drop for TxnAttempt {
+    fn drop(&mut self) {
+        if self.cleanup_sender.is_none() {
+            return;
+        }
+        let keys = self.keys.drain(..).filter_map(|(key, may_be_locked)| may_be_locked.then_some(key)).collect();
+        planted!(ReleaseUndecided, self.may_have_committed = false);
+        self.submit_cleanup(if self.may_have_committed {
+            AttemptCleanup::Resolve(keys)
+        } else {
+            AttemptCleanup::Release(keys)
+        });
+    }
+}
+
+/// The outcome of a commit command.
+pub(super) enum CommitOutcome {
+    Committed,
+    /// Another node has aborted the attempt, or a compare-and-swap did not apply.
+    Aborted,
+    /// The outcome is unknown: the attempt was either aborted, or committed and its shard no longer remembers that.
+    Unknown,
+}
+
+impl Transactions {
+    /// Starts an attempt on the sorted `keys`. The key of its primary lock sorts directly after `keys[index]`, and is
+    /// at most `primary_bytes_max` bytes long.
+    pub(super) fn begin_attempt<T>(&self, keys: &[(Bytes, T)], index: usize, primary_bytes_max: usize) -> TxnAttempt {
+        let store = self.router.store();
+        let owner = lock(&self.active).begin(store, keys, index, primary_bytes_max);
+        TxnAttempt {
+            owner,
+            keys: Vec::new(),
+            revision: 0,
+            may_have_committed: false,
+            cleanup_sender: Some(self.settler.cleanup_sender()),
+        }
+    }
+
+    /// Records that a shard rejects primary locks of transactions numbered up to `fence`, so that later attempts use
+    /// higher numbers.
+    pub(super) fn advance_past_fence(&self, fence: u64) {
+        lock(&self.active).advance_past_fence(fence);
+    }
+
+    /// Commits an attempt that has locked all its keys. `settlements` must list each of those keys except the primary
+    /// key.
+    pub(super) async fn send_decision(
+        &self,
+        mut attempt: TxnAttempt,
+        mut settlements: Settlements,
+        deadline: Instant,
+    ) -> Result<CommitOutcome, Error> {
+        invariant!(
+            attempt.locked_keys().eq(settlements.iter().map(|(key, _)| key)),
+            "a try decides other keys than it has locked"
+        );
+        attempt.may_have_committed = true;
+        let response =
+            self.router.send_txn_op(TxnOp::Decide(attempt.owner.clone(), settlements.clone()), deadline).await;
+        attempt.may_have_committed = response.as_ref().is_err_and(Error::is_unknown);
+        match response? {
+            (TxnReply::Decided { settled, has_primary }, _) if settlements.get(settled.clone()).is_some() => {
+                settlements.drain(settled);
+                if starts_ttl(&settlements) {
+                    self.await_secondaries(attempt, settlements, deadline).await;
+                } else {
+                    attempt.submit_cleanup(AttemptCleanup::Settle(settlements, has_primary));
+                }
+                Ok(CommitOutcome::Committed)
+            }
+            (TxnReply::NoPrimaryLock, earlier) => {
+                probe!(Transactions, earlier.may_have_happened(), "a decision that is sent again finds no anchor");
+                planted!(ResentDecisionAborts, return Ok(CommitOutcome::Aborted));
+                if !earlier.may_have_happened() {
+                    return Ok(CommitOutcome::Aborted);
+                }
+                Ok(Box::pin(self.query_outcome(&attempt.owner, attempt.revision, deadline)).await)
+            }
+            _ => {
+                attempt.may_have_committed = true;
+                Err(unexpected_reply())
+            }
+        }
+    }
+
+    /// Hands a committed attempt to the background cleanup task, and waits for its secondary keys to be written. A TTL
+    /// starts when its shard applies the write, so if the client got its response earlier, the key would live longer
+    /// than the client expects.
+    async fn await_secondaries(&self, mut attempt: TxnAttempt, settlements: Settlements, deadline: Instant) {
+        probe!(Transactions, "the answer to a transaction waits for a secondary key's TTL to start");
+        let (waiter, written) = oneshot::channel();
+        attempt.submit_cleanup(AttemptCleanup::SettleAndNotify(settlements, waiter));
+        // Bound the wait: the transaction has committed, and the client must learn that before its deadline even if a
+        // secondary shard is down.
+        let env = self.router.env();
+        let timeout = self.router.rpc().extend_timeout(SHARD_TIMEOUT).min(deadline.since(env.now()) / 2);
+        within(env, timeout, written).await;
+    }
+
+    /// Queries the outcome of an attempt whose commit response was lost. The query also prevents an uncommitted attempt
+    /// from committing later.
+    async fn query_outcome(&self, owner: &LockOwner, revision: u64, deadline: Instant) -> CommitOutcome {
+        buggify!(Transactions, "txn-inquiry-late");
+        match self.router.send_txn_op(TxnOp::Inquire(owner.clone(), revision), deadline).await {
+            Ok((TxnReply::Outcome(Some(true)), _)) => CommitOutcome::Committed,
+            Ok((TxnReply::Outcome(Some(false)), _)) => CommitOutcome::Aborted,
+            _ => CommitOutcome::Unknown,
+        }
+    }
+
+    /// Sends a conditional write of `key`, which was read at `revision`, as one command without taking locks first. The
+    /// outcome is `Aborted` if the condition fails or the key is locked. Unlike a plain write, a swap has a transaction
+    /// id, by which the next leader can look up its outcome.
+    pub(super) async fn send_swap(
+        &self,
+        key: Bytes,
+        revision: u64,
+        program: Program,
+        primary_bytes_max: usize,
+        deadline: Instant,
+    ) -> Result<CommitOutcome, Error> {
+        let store = self.router.store();
+        let owner = lock(&self.active).issue(store, &[(key, ())], 0, primary_bytes_max);
+        match self.router.send_txn_op(TxnOp::Commit(owner.clone(), program, Vec::new()), deadline).await {
+            Ok((TxnReply::Evaluated(ran), _)) if ran.conditions_held => Ok(CommitOutcome::Committed),
+            Ok((TxnReply::Evaluated(_) | TxnReply::Conflict | TxnReply::DoesNotFit, _)) => Ok(CommitOutcome::Aborted),
+            Ok((TxnReply::Fenced(fence), _)) => {
+                self.advance_past_fence(fence);
+                Ok(CommitOutcome::Aborted)
+            }
+            Ok(_) => Err(unexpected_reply()),
+            // A committed swap advances the shard's revision, so that revision is at least `revision + 1`.
+            Err(error) if error.is_unknown() => Ok(Box::pin(self.query_outcome(&owner, revision + 1, deadline)).await),
+            Err(failure) => Err(failure),
+        }
+    }
+
+    /// Sends a program to the primary lock's shard, which evaluates and commits it. `locked` has the state of the keys
+    /// that the attempt has already locked in other shards. Returns `None` if the command had no effect and another
+    /// attempt is needed.
+    pub(super) async fn send_commit(
+        &self,
+        mut attempt: TxnAttempt,
+        program: Program,
+        locked: Vec<(Bytes, ObservedKey)>,
+        deadline: Instant,
+    ) -> Result<Option<ProgramResult>, Error> {
+        invariant!(
+            attempt.locked_keys().eq(locked.iter().map(|(key, _)| key)),
+            "a try commits other keys than it has locked"
+        );
+        attempt.may_have_committed = true;
+        let commit = TxnOp::Commit(attempt.owner.clone(), program, locked);
+        let response =
+            self.router.send_txn_op_within(commit, self.router.rpc().extend_timeout(SHARD_TIMEOUT), deadline).await;
+        attempt.may_have_committed = response.as_ref().is_err_and(Error::is_unknown);
+        probe!(Transactions, attempt.may_have_committed, "the answer to a commit in one command is lost");
+        if response.as_ref().is_err_and(Error::is_transient) && self.router.env().now() < deadline {
+            self.stalls.mark_down(&attempt.owner.primary);
+            return Ok(None);
+        }
+        match response?.0 {
+            TxnReply::Concluded(ran, settlements) => {
+                if starts_ttl(&settlements) {
+                    self.await_secondaries(attempt, settlements, deadline).await;
+                } else {
+                    attempt.submit_cleanup(AttemptCleanup::SettleBatched(settlements));
+                }
+                return Ok(Some(ran));
+            }
+            TxnReply::Fenced(fence) => self.advance_past_fence(fence),
+            TxnReply::Conflict | TxnReply::DoesNotFit => {}
+            _ => {
+                attempt.may_have_committed = true;
+                return Err(unexpected_reply());
+            }
+        }
+        Ok(None)
+    }
+}

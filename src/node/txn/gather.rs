@@ -1,0 +1,407 @@
+//! Reads or locks a transaction's keys across all their shards.
+//!
+//! Invariants:
+//! - an attempt waits for a key only if it holds no lock on a later key, so attempts cannot deadlock (asserted);
+//! - an attempt takes no lock while one of its shards is known to be down (test
+//!   `a_dead_shard_blocks_no_key_of_a_healthy_one`);
+//! - the values that a transaction has read are charged to the memory pool for responses (asserted).
+
+use std::{collections::VecDeque, ops::Range, pin::pin};
+
+use bytes::Bytes;
+use futures_util::{
+    FutureExt, StreamExt,
+    future::{Either, select},
+    stream::{self, FuturesUnordered},
+};
+use matrixkv_base::{
+    buggify::buggify,
+    invariant::invariant,
+    planted,
+    probe::probe,
+    types::{Attempts, ClusterVersion, Instant},
+    wire::{KEYS_MAX, KeyUse, LockRequest, ObservedKey, Program, Replay, Test, TxnOp, TxnReply, When, WriteId},
+};
+
+use super::{Transactions, commit::TxnAttempt, settle::CONCURRENT_SHARDS_MAX, unexpected_reply};
+use crate::{budget::Reservation, error::Error};
+
+/// The bytes of values that a transaction may read without reserving memory, so that small transactions still work when
+/// the pool is exhausted.
+const UNCHARGED_READ_BYTES: usize = 16 << 10;
+
+/// The keys that a transaction needs to lock, and how to request the locks.
+#[derive(Clone, Copy)]
+pub(super) struct LockPlan<'a> {
+    /// The keys in sorted order, each with its kind of access.
+    pub uses: &'a [(Bytes, KeyUse)],
+    /// The transaction's write id, preceded by the index of the key whose row records it.
+    pub id: Option<(usize, WriteId)>,
+    /// Whether the transaction may use more disk space. See [`LockRequest::may_grow`].
+    pub may_grow: bool,
+    /// Whether to lock the keys in order, waiting for each. Set after a conflict with another transaction.
+    pub waits_for_locks: bool,
+    pub deadline: Instant,
+}
+
+/// The outcome of locking all keys of a transaction.
+pub(super) enum LockOutcome {
+    /// The attempt has locked and read all keys.
+    Locked(LockedAttempt, Vec<ObservedKey>),
+    /// A shard has already recorded the transaction's write id, so this request is a retry.
+    AlreadyExecuted(EarlierResult),
+}
+
+/// An attempt that holds its locks, with the memory reserved for the values that it has read.
+pub(super) struct LockedAttempt {
+    pub attempt: TxnAttempt,
+    pub deadline: Instant,
+    _memory: Reservation,
+}
+
+/// The recorded result of an earlier execution with the same write id.
+pub(super) struct EarlierResult {
+    pub conditions_held: bool,
+    pub replay: Option<Replay>,
+}
+
+/// The result of reading keys once, without locks.
+pub struct UnlockedRead {
+    /// The state of each key, in the order of the request.
+    pub seen: Vec<ObservedKey>,
+    /// Whether all keys came from a single response, which makes the read atomic.
+    pub is_atomic: bool,
+}
+
+/// The state of all requested keys, or the reason why reading or locking them stopped early.
+type GatherResult = Result<Vec<ObservedKey>, GatherStop>;
+
+/// The reason why a read or lock request returned no keys.
+enum GatherStop {
+    /// The shard returned something other than the keys, such as a conflict.
+    Reply(TxnReply),
+    /// The request that starts at this key is making no progress, while the attempt may hold locks on other keys.
+    Stalled(Bytes),
+}
+
+/// The state of reading or locking a set of keys, with one or more requests per shard.
+struct GatherState<'a, T> {
+    keys: &'a [(Bytes, T)],
+    /// The index ranges of the keys that have not been requested yet. Each range lies within one shard.
+    pending_ranges: VecDeque<Range<usize>>,
+    /// The maximum number of concurrent requests.
+    concurrency: usize,
+    /// Whether to give up as soon as one request stalls.
+    stops_on_stall: bool,
+    deadline: Instant,
+    /// The number of requests sent so far.
+    requests_sent: usize,
+    /// The maximum total size of the values read, in bytes.
+    bytes_max: usize,
+    memory: Reservation,
+}
+
+impl Transactions {
+    /// Reads sorted keys once, without locks. Fails if the values exceed `bytes_max` in total.
+    pub(super) async fn read_unlocked(
+        &self,
+        keys: &[(Bytes, bool)],
+        wants_time: bool,
+        bytes_max: usize,
+        deadline: Instant,
+    ) -> Result<UnlockedRead, Error> {
+        let mut reading = self.new_gather_state(keys, CONCURRENT_SHARDS_MAX.get(), deadline);
+        reading.bytes_max = reading.bytes_max.min(bytes_max);
+        let has_time = wants_time && self.router.supports_version(ClusterVersion::SAFE_DEFAULTS);
+        let op = if has_time { TxnOp::ReadWithTime } else { TxnOp::Read };
+        let seen = self.gather(&mut reading, op, |_, _| {}).await?.map_err(|_| unexpected_reply().mark_not_done())?;
+        Ok(UnlockedRead { seen, is_atomic: reading.requests_sent <= 1 })
+    }
+
+    /// Reads sorted keys atomically without locks, by reading them twice and comparing. One read suffices if a single
+    /// response covers all keys. Returns `None` if a key may have changed.
+    pub(super) async fn read_optimistically(
+        &self,
+        keys: &[(Bytes, bool)],
+        wants_time: bool,
+        deadline: Instant,
+    ) -> Result<Option<Vec<ObservedKey>>, Error> {
+        let UnlockedRead { seen: first, is_atomic } =
+            self.read_unlocked(keys, wants_time, usize::MAX, deadline).await?;
+        buggify!(Transactions, "txn-second-read-late");
+        let mut is_moment = !first.iter().any(|seen| seen.is_in_doubt);
+        planted!(ReadOnce, return Ok(is_moment.then_some(first)));
+        if is_moment && !is_atomic {
+            let again: Vec<_> = keys.iter().map(|(key, _)| (key.clone(), false)).collect();
+            let second = self.read_unlocked(&again, false, usize::MAX, deadline).await?.seen;
+            let is_same =
+                |(second, first): (&ObservedKey, &ObservedKey)| !second.is_in_doubt && second.is_unchanged_since(first);
+            is_moment = second.iter().zip(&first).all(is_same);
+        }
+        Ok(is_moment.then_some(first))
+    }
+
+    /// Locks and reads all keys like [`Self::lock_all`], for a transaction without a write id, which cannot be a retry.
+    pub(super) async fn lock_all_without_id(
+        &self,
+        wanted: LockPlan<'_>,
+    ) -> Result<(LockedAttempt, Vec<ObservedKey>), Error> {
+        assert!(wanted.id.is_none(), "a transaction with an id may be a retry");
+        match self.lock_all(wanted).await? {
+            LockOutcome::Locked(taken, seen) => Ok((taken, seen)),
+            LockOutcome::AlreadyExecuted(_) => Err(unexpected_reply()),
+        }
+    }
+
+    /// Locks and reads all keys. After a conflict, releases the locks and takes them again in key order, waiting for
+    /// each.
+    pub(super) async fn lock_all(&self, wanted: LockPlan<'_>) -> Result<LockOutcome, Error> {
+        let LockPlan { uses, id, mut waits_for_locks, deadline, .. } = wanted;
+        let mut yields = true;
+        loop {
+            let mut attempt = self.begin_attempt(uses, 0, self.limits.key_bytes_max);
+            let primary = &attempt.owner.primary;
+            let (before, after) = uses.split_at(uses.partition_point(|(key, _)| key < primary));
+            let keys = [before, &[(primary.clone(), KeyUse::default())], after].concat();
+            let (gathered, memory) =
+                self.try_to_lock(&mut attempt, &keys, LockPlan { waits_for_locks, ..wanted }, yields).await?;
+            match gathered {
+                Ok(mut seen) => {
+                    attempt.revision = seen.remove(before.len()).revision;
+                    return Ok(LockOutcome::Locked(LockedAttempt { attempt, deadline, _memory: memory }, seen));
+                }
+                // Every written shard records a session's sequence number, but only the first stores the results. Retry
+                // in key order to reach that shard first.
+                Err(GatherStop::Reply(TxnReply::Remembered(_)))
+                    if !waits_for_locks && id.is_some_and(|(_, id)| !id.is_kept_in_row()) =>
+                {
+                    waits_for_locks = true;
+                }
+                Err(GatherStop::Reply(TxnReply::Remembered(judged))) => {
+                    return Ok(LockOutcome::AlreadyExecuted(EarlierResult {
+                        conditions_held: judged.is_done,
+                        replay: None,
+                    }));
+                }
+                Err(GatherStop::Reply(TxnReply::Replayed(conditions_held, replay))) => {
+                    probe!(Transactions, "the retry of a transaction meets the result of its first try");
+                    return Ok(LockOutcome::AlreadyExecuted(EarlierResult { conditions_held, replay: Some(replay) }));
+                }
+                Err(GatherStop::Reply(TxnReply::Fenced(fence))) => self.advance_past_fence(fence),
+                Err(GatherStop::Reply(TxnReply::Conflict)) => {
+                    probe!(Transactions, "a transaction meets another one and takes its keys in order");
+                    self.metrics.record_transaction_event("conflict");
+                    waits_for_locks = true;
+                    planted!(SecondTryNoWait, waits_for_locks = false);
+                }
+                Err(GatherStop::Stalled(key)) => {
+                    drop((attempt, memory));
+                    Box::pin(self.stalls.wait_for_key(&key, self.lock_wait_deadline(deadline))).await?;
+                    // Disable stall detection, since over very slow links every attempt would look stalled. Wait for
+                    // locks, since the abandoned attempt's locks may not have been released yet.
+                    (yields, waits_for_locks) = (false, true);
+                }
+                Err(_) => return Err(unexpected_reply().mark_not_done()),
+            }
+        }
+    }
+
+    /// Locks and reads the keys in `others`, which lie outside the shard that commits on the fast path. Does not create
+    /// the primary lock, whose key sorts directly after `wanted.uses[index]`. Returns `None` if the keys could not be
+    /// locked, as after a conflict.
+    pub(super) async fn lock_secondary_keys(
+        &self,
+        wanted: LockPlan<'_>,
+        index: usize,
+        others: &[(Bytes, KeyUse)],
+    ) -> Result<Option<(LockedAttempt, Vec<ObservedKey>)>, Error> {
+        let mut attempt = self.begin_attempt(wanted.uses, index, self.limits.key_bytes_max);
+        let (gathered, memory) = self.try_to_lock(&mut attempt, others, wanted, true).await?;
+        Ok(gathered.ok().map(|seen| (LockedAttempt { attempt, deadline: wanted.deadline, _memory: memory }, seen)))
+    }
+
+    /// Waits for the current lock holders of the transaction's keys, by queueing programs that write nothing. Waiting
+    /// by taking the locks would make the next transaction conflict and do the same, so transactions on a hot key could
+    /// never again be batched into one raft entry.
+    pub(super) async fn wait_for_lock_owners(&self, LockPlan { uses, deadline, .. }: LockPlan<'_>) {
+        let until = self.lock_wait_deadline(deadline);
+        let wait = |part: Range<usize>| {
+            let conditions = uses[part].iter().map(|(key, _)| (key.clone(), Test::When(When::Present))).collect();
+            let program = Program { conditions, then: Vec::new(), otherwise: Vec::new() };
+            // Ignore errors: the next attempt will run into the same error.
+            self.router.send_txn_op(TxnOp::Run(program, None), until).map(drop)
+        };
+        stream::iter(self.router.group_by_shard(uses)).for_each_concurrent(CONCURRENT_SHARDS_MAX.get(), wait).await;
+    }
+
+    /// Returns the deadline for a request that may wait for a lock, which also determines its position in the wait
+    /// queue. The last tenth of the remaining time is kept for the commit.
+    fn lock_wait_deadline(&self, deadline: Instant) -> Instant {
+        let env = self.router.env();
+        env.now() + (deadline - env.now()) * 9 / 10
+    }
+
+    /// Sends one round of lock requests for `keys`. Returns the result, and the memory reserved for the values read.
+    async fn try_to_lock(
+        &self,
+        own: &mut TxnAttempt,
+        keys: &[(Bytes, KeyUse)],
+        LockPlan { uses, id, may_grow, waits_for_locks, deadline }: LockPlan<'_>,
+        yields: bool,
+    ) -> Result<(GatherResult, Reservation), Error> {
+        if self.stalls.has_down_shards() {
+            Box::pin(self.stalls.wait_for_shards(uses, self.lock_wait_deadline(deadline))).await?;
+        }
+        let owner = &own.owner;
+        own.keys = keys.iter().map(|(key, _)| (key.clone(), false)).collect();
+        let mut locking = self.new_gather_state(
+            keys,
+            if waits_for_locks { 1 } else { CONCURRENT_SHARDS_MAX.get() },
+            self.lock_wait_deadline(deadline),
+        );
+        locking.stops_on_stall = yields;
+        planted!(HoldOutOfOrder if waits_for_locks && owner.id.number % 2 == 1, locking.pending_ranges.make_contiguous().reverse());
+        let op = |keys: Vec<(Bytes, KeyUse)>| {
+            // Check a session's sequence number in every shard that may be written, since any of them may have recorded
+            // a higher one.
+            let write_id = id.and_then(|(index, id)| match id.is_kept_in_row() {
+                true => Some((uses[index].0.clone(), id)),
+                false => Program::id_key_index(&keys).map(|first| (keys[first].0.clone(), id)),
+            });
+            TxnOp::Lock(LockRequest { owner: owner.clone(), keys, waits: waits_for_locks, write_id, may_grow })
+        };
+        let mark_locked = |part: Range<usize>, is_asked| {
+            invariant!(
+                !waits_for_locks || own.keys[part.end..].iter().all(|(_, may_be_locked)| !may_be_locked),
+                "a try waits for a key while it may hold a later one"
+            );
+            own.keys[part].iter_mut().for_each(|(_, may_be_locked)| *may_be_locked = is_asked)
+        };
+        let gathered = self.gather(&mut locking, op, mark_locked).await.map_err(Error::mark_not_done)?;
+        Ok((gathered, locking.memory))
+    }
+
+    fn new_gather_state<'a, T>(
+        &self,
+        keys: &'a [(Bytes, T)],
+        concurrency: usize,
+        deadline: Instant,
+    ) -> GatherState<'a, T> {
+        invariant!(keys.is_sorted_by(|(a, _), (b, _)| a < b), "the keys of a transaction do not ascend");
+        let mut pending_ranges = VecDeque::new();
+        for shard in self.router.group_by_shard(keys) {
+            // Allow one more than `KEYS_MAX`, for the primary key.
+            for start in shard.clone().step_by(KEYS_MAX + 1) {
+                pending_ranges.push_back(start..shard.end.min(start + KEYS_MAX + 1));
+            }
+        }
+        // Use only half of the pool, leaving the rest for the response that the caller builds from the values.
+        let bytes_max = (self.response_pool.size() / 2).max(self.limits.value_bytes_max);
+        GatherState {
+            keys,
+            pending_ranges,
+            concurrency,
+            stops_on_stall: false,
+            deadline,
+            requests_sent: 0,
+            bytes_max,
+            memory: Reservation::default(),
+        }
+    }
+
+    /// Sends `op` to each shard for its keys, and collects the responses. Calls `mark_locked` with an index range and
+    /// whether a request may have locked those keys. After an error or a response without keys, still waits for the
+    /// requests in flight, so that a later unlock cannot overtake them.
+    async fn gather<T: Clone>(
+        &self,
+        gathering: &mut GatherState<'_, T>,
+        op: impl Fn(Vec<(Bytes, T)>) -> TxnOp,
+        mut mark_locked: impl FnMut(Range<usize>, bool),
+    ) -> Result<GatherResult, Error> {
+        let (keys, deadline) = (gathering.keys, gathering.deadline);
+        let (mut all, mut bytes, mut stop) = (vec![None; keys.len()], 0, None);
+        let mut running = None::<FuturesUnordered<_>>;
+        loop {
+            let mut ask = |part: Range<usize>| {
+                gathering.requests_sent += 1;
+                mark_locked(part.clone(), true);
+                let may_lock_others = part.start > 0 || gathering.concurrency > 1 && part.end < keys.len();
+                let watched = (gathering.stops_on_stall && may_lock_others).then(|| &keys[part.start].0);
+                self.send_unless_stalled(op(keys[part.clone()].to_vec()), watched, deadline)
+                    .map(|answer| (part, answer))
+            };
+            let is_alone = running.is_none() && gathering.pending_ranges.len() <= 1;
+            let mut parts = std::iter::from_fn(|| gathering.pending_ranges.pop_front().filter(|_| stop.is_none()));
+            // Await a lone request directly: a `FuturesUnordered` would cost more than the request itself.
+            let (part, answer) = if is_alone {
+                let Some(part) = parts.next() else { break };
+                ask(part).await
+            } else {
+                let running = running.get_or_insert_default();
+                running.extend(parts.take(gathering.concurrency - running.len()).map(ask));
+                let Some(answered) = running.next().await else { break };
+                answered
+            };
+            let end = match answer {
+                Ok(Some((TxnReply::Observed(seen), _))) if (1..=part.len()).contains(&seen.len()) => {
+                    let rest = part.start + seen.len()..part.end;
+                    (!rest.is_empty()).then(|| gathering.pending_ranges.push_front(rest));
+                    bytes += seen.iter().map(ObservedKey::bytes).sum::<usize>();
+                    let counted = self.reserve_for_values(&mut gathering.memory, bytes, gathering.bytes_max);
+                    all[part]
+                        .iter_mut()
+                        .zip(seen)
+                        .filter(|_| counted.is_ok())
+                        .for_each(|(index, seen)| *index = Some(seen));
+                    counted.err().map(Err)
+                }
+                Ok(Some((other, earlier))) => {
+                    mark_locked(part, earlier.may_have_happened());
+                    Some(Ok(Err(GatherStop::Reply(other))))
+                }
+                Ok(None) => Some(Ok(Err(GatherStop::Stalled(keys[part.start].0.clone())))),
+                Err(failure) => Some(Err(failure)),
+            };
+            stop = stop.or(end);
+        }
+        invariant!(stop.is_some() || all.iter().all(Option::is_some), "a transaction goes on without one of its keys");
+        invariant!(
+            stop.is_some()
+                || gathering.memory.size() + UNCHARGED_READ_BYTES
+                    >= all.iter().flatten().map(ObservedKey::bytes).sum::<usize>().min(self.response_pool.size() / 2),
+            "the values that a transaction has read are not counted"
+        );
+        stop.unwrap_or_else(|| Ok(Ok(all.into_iter().flatten().collect())))
+    }
+
+    /// Sends `op`, and returns `None` if it stalls at the `watched` key. Any locks that the abandoned request takes
+    /// later are removed by lock resolution.
+    async fn send_unless_stalled(
+        &self,
+        op: TxnOp,
+        watched: Option<&Bytes>,
+        deadline: Instant,
+    ) -> Result<Option<(TxnReply, Attempts)>, Error> {
+        let stalls = &self.stalls;
+        let answer = pin!(self.router.send_txn_op(op, deadline));
+        match watched {
+            None => answer.await.map(Some),
+            Some(key) if stalls.is_down(key) => Ok(None),
+            Some(key) => match select(answer, pin!(stalls.wait_until_stalled(key, deadline))).await {
+                Either::Left((answer, _)) => answer.map(Some),
+                Either::Right(_) => Ok(None),
+            },
+        }
+    }
+
+    /// Reserves memory for `bytes` of values read. Fails if they exceed `max`, or if the pool is exhausted.
+    fn reserve_for_values(&self, memory: &mut Reservation, bytes: usize, max: usize) -> Result<(), Error> {
+        if bytes > max {
+            return Err(Error::invalid(format!(
+                "a transaction reads more than {max} bytes of values (limits.memory-max)"
+            )));
+        }
+        let counted = bytes.saturating_sub(UNCHARGED_READ_BYTES).min(self.response_pool.size() / 2);
+        self.response_pool.resize(memory, counted).map_err(Error::from)
+    }
+}

@@ -1,0 +1,92 @@
+//! Finds the hottest key of a transaction. That key's shard commits the transaction on the fast path, so the key does
+//! not have to be locked beforehand.
+//!
+//! Hotness is measured in accesses rather than conflicts: a key that is committed without a lock causes no conflicts,
+//! and would appear cold.
+
+use std::{
+    hash::{DefaultHasher, Hasher},
+    ops::Range,
+};
+
+use matrixkv_base::threshold::{Threshold, threshold};
+
+/// The number of access counters. Keys whose hashes collide share a counter, which inflates their counts only slightly.
+const COUNTERS: usize = 4096;
+/// The number of accesses after which all counters are halved.
+const HALF_LIFE_USES: usize = 1024;
+/// How many times more accesses a key in a later shard needs before that shard commits instead of the first. Without
+/// this margin, nodes with slightly different counts would commit identical transactions in different shards, and those
+/// would all conflict.
+const HOT_KEY_FACTOR: Threshold<u32> = threshold!("hot-key-factor", 2);
+/// The number of accesses added to the count of the shard chosen so far to commit, before a later shard is compared
+/// with it. Random variation at low counts then does not make another key look hot.
+const PREFERRED_SHARD_BIAS: u32 = 2;
+
+/// Approximate counts of recent key accesses by this node's multi-shard transactions.
+pub(super) struct HotKeys {
+    counters: Vec<u16>,
+    uses: usize,
+}
+
+impl Default for HotKeys {
+    fn default() -> HotKeys {
+        HotKeys { counters: vec![0; COUNTERS], uses: 0 }
+    }
+}
+
+impl HotKeys {
+    /// Counts an access to each of `keys`, and returns the shard that should commit the transaction. Each of `shards`
+    /// is an index range in `keys`.
+    pub fn choose_commit_shard<K: AsRef<[u8]>, T>(&mut self, keys: &[(K, T)], shards: &[Range<usize>]) -> Range<usize> {
+        let mut heat = |shard: &Range<usize>| {
+            keys[shard.clone()].iter().map(|(key, _)| self.record_access(key.as_ref())).max().unwrap_or_default()
+        };
+        let (first, later) = shards.split_first().expect("a transaction has a key");
+        let mut hottest = (first, heat(first));
+        for shard in later {
+            let uses = heat(shard);
+            if uses > HOT_KEY_FACTOR.get() * (hottest.1 + PREFERRED_SHARD_BIAS) {
+                hottest = (shard, uses);
+            }
+        }
+        hottest.0.clone()
+    }
+
+    /// Counts an access to `key`, and returns its recent access count.
+    fn record_access(&mut self, key: &[u8]) -> u32 {
+        self.uses += 1;
+        if self.uses.is_multiple_of(HALF_LIFE_USES) {
+            self.counters.iter_mut().for_each(|counter| *counter /= 2);
+        }
+        let mut hasher = DefaultHasher::new();
+        hasher.write(key);
+        let counter = &mut self.counters[hasher.finish() as usize % COUNTERS];
+        *counter += 1;
+        u32::from(*counter)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Runs 5,000 transactions with three keys in three shards, and returns the shards chosen for the last 100, without
+    /// consecutive duplicates.
+    fn chosen_shards(hot_keys: &mut HotKeys, keys: impl Fn(usize) -> [String; 3]) -> Vec<usize> {
+        let choose =
+            |number| hot_keys.choose_commit_shard(&keys(number).map(|key| (key, ())), &[0..1, 1..2, 2..3]).start;
+        let mut last = Vec::from_iter((0..5000).map(choose)).split_off(4900);
+        last.dedup();
+        last
+    }
+
+    #[test]
+    fn hottest_shard_commits_and_ties_go_to_the_first() {
+        let hot_keys = &mut HotKeys::default();
+        assert_eq!(chosen_shards(hot_keys, |n| [format!("a{n}"), format!("m{n}"), format!("z{n}")]), [0]);
+        assert_eq!(chosen_shards(hot_keys, |n| [format!("a{n}"), format!("m{n}"), "z".into()]), [2]);
+        assert_eq!(chosen_shards(hot_keys, |n| [format!("a{}", n % 20), "m".into(), "z".into()]), [1]);
+        assert_eq!(chosen_shards(hot_keys, |_| ["a", "m", "z"].map(String::from)), [0]);
+    }
+}

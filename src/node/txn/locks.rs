@@ -1,0 +1,55 @@
+//! Interactive transactions: the caller holds locks while it computes the changes itself, as a Redis script does.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use matrixkv_base::{
+    types::Instant,
+    wire::{Change, Effect, KeyUse, ObservedKey},
+};
+
+use super::{
+    Transactions,
+    gather::{LockPlan, LockedAttempt},
+};
+use crate::error::Error;
+
+/// The locks that a transaction holds. Dropping this value releases them.
+pub(crate) struct HeldLocks {
+    locked: LockedAttempt,
+    uses: Vec<(Bytes, KeyUse)>,
+    /// The state of the keys when they were locked. It must not be revealed to a client until the commit has succeeded,
+    /// because only that proves that the locks were held throughout.
+    pub seen: BTreeMap<Bytes, ObservedKey>,
+    /// When the last key was locked.
+    locked_at: Instant,
+}
+
+impl Transactions {
+    /// Locks and reads sorted keys, waiting for any that other transactions have locked.
+    pub async fn lock(&self, uses: Vec<(Bytes, KeyUse)>, deadline: Instant) -> Result<HeldLocks, Error> {
+        let may_grow = uses.iter().any(|(_, key_use)| key_use.may_write);
+        let (locked, seen) = self
+            .lock_all_without_id(LockPlan { uses: &uses, id: None, may_grow, waits_for_locks: false, deadline })
+            .await?;
+        let seen = uses.iter().map(|(key, _)| key.clone()).zip(seen).collect();
+        Ok(HeldLocks { locked, uses, seen, locked_at: self.router.env().now() })
+    }
+
+    /// Commits `changes` and releases all locks. Success also proves that the locks were held until now. TTLs are
+    /// measured from when [`HeldLocks::seen`] was read, so that a slow script does not extend a TTL that it copies.
+    pub async fn commit(&self, locks: HeldLocks, mut changes: BTreeMap<Bytes, Change>) -> Result<(), Error> {
+        let HeldLocks { locked, uses, seen, locked_at } = locks;
+        let passed = self.router.env().now().since(locked_at).as_millis() as u64;
+        let settlements = uses.into_iter().zip(seen.into_values()).map(|((key, key_use), seen)| {
+            let change =
+                key_use.may_write.then(|| changes.remove(&key)).flatten().map(|change| change.after_elapsed(passed));
+            (key, change.map(|change| Effect::of(seen.revision, change)))
+        });
+        let settlements = settlements.collect();
+        if !changes.is_empty() {
+            return Err(Error::invalid("a transaction writes a key that it has not locked for that"));
+        }
+        self.commit_or_fail(locked, settlements).await
+    }
+}

@@ -1,0 +1,182 @@
+//! The transaction coordinator. Each transaction is coordinated by the node that received it from the client. The
+//! protocol is described in src/node/txn/README.md.
+//!
+//! [`strategy`] chooses how a program commits, and [`run`] executes that choice: [`gather`] locks and reads the keys,
+//! [`commit`] sends the command that commits the transaction, and [`settle`] writes the secondary keys afterwards.
+//! [`resolve`] cleans up transactions that their coordinators have abandoned. [`once`] makes a single attempt, without
+//! retries or fallbacks.
+//!
+//! This module does not check permissions. [`crate::gateway`] checks them for all keys before any key is locked.
+
+mod active;
+mod commit;
+mod gather;
+mod hot_keys;
+mod locks;
+mod once;
+mod overdue;
+mod resolve;
+mod run;
+mod settle;
+mod stalls;
+mod strategy;
+
+use std::sync::{Arc, Mutex};
+
+use bytes::Bytes;
+use matrixkv_base::{
+    config::Limits,
+    mutex::lock,
+    types::{Incarnation, Instant},
+    wire::{KeyUse, Program, TxnOp, WriteId},
+};
+
+pub use self::gather::UnlockedRead;
+use self::{
+    active::ActiveAttempts,
+    hot_keys::HotKeys,
+    overdue::OverdueLocks,
+    settle::Settler,
+    stalls::StallDetector,
+    strategy::{CommitStrategy, StrategyInputs},
+};
+pub(crate) use self::{locks::HeldLocks, strategy::CommitSizeLimit};
+use crate::{budget::Pool, error::Error, metrics::Metrics, router::Router};
+
+/// A node's transaction coordinator. There must be exactly one per node, because it issues the transaction ids.
+pub(crate) struct Transactions {
+    router: Router,
+    /// The attempts in progress. Shared with the [`Settler`], which removes each attempt after releasing its locks.
+    active: Arc<Mutex<ActiveAttempts>>,
+    settler: Arc<Settler>,
+    overdue: Mutex<OverdueLocks>,
+    hot_keys: Mutex<HotKeys>,
+    stalls: StallDetector,
+    limits: Limits,
+    /// The memory pool for responses, to which the values read by transactions are charged.
+    response_pool: Pool,
+    metrics: Arc<Metrics>,
+}
+
+/// A validated program, together with the strategy chosen for committing it.
+pub(crate) struct PreparedTxn {
+    /// The program, wrapped in the command that runs it within a single shard.
+    op: Arc<TxnOp>,
+    id: Option<WriteId>,
+    strategy: CommitStrategy,
+    /// The size limit for committing the program with one command in one of its shards. See [`CommitSizeLimit`].
+    commit_bytes_max: u64,
+    /// Whether the program is accepted on a disk that has only its reserved space left, as deletes are.
+    uses_disk_reserve: bool,
+    /// When the program was prepared. Time elapsed since then is deducted from TTLs with an absolute expiry.
+    prepared_at: Instant,
+}
+
+impl PreparedTxn {
+    pub fn program(&self) -> &Program {
+        self.op.program().expect("it was made of one")
+    }
+
+    /// Returns a copy that may use the reserved space of a full disk. The program must be small, or help to free space.
+    fn using_disk_reserve(&self) -> PreparedTxn {
+        // Force locking: a shard inspects a program's steps to see whether it needs space, but trusts the coordinator's
+        // `may_grow` flag in a lock request.
+        PreparedTxn { op: self.op.clone(), strategy: CommitStrategy::LockAll, uses_disk_reserve: true, ..*self }
+    }
+
+    /// Returns the program's keys, possibly with duplicates.
+    pub fn keys(&self) -> impl Iterator<Item = &Bytes> {
+        self.op.keys()
+    }
+}
+
+impl Transactions {
+    pub fn new(router: Router, limits: &Limits, response_pool: Pool, metrics: Arc<Metrics>) -> Transactions {
+        let active = Arc::<Mutex<ActiveAttempts>>::default();
+        Transactions {
+            settler: Arc::new(Settler::new(router.clone(), active.clone())),
+            stalls: StallDetector::new(router.clone()),
+            overdue: Mutex::default(),
+            hot_keys: Mutex::default(),
+            limits: limits.clone(),
+            router,
+            active,
+            response_pool,
+            metrics,
+        }
+    }
+
+    /// Sets the node's incarnation, which becomes part of each transaction id.
+    pub fn set_incarnation(&self, incarnation: Incarnation) {
+        lock(&self.active).incarnation = incarnation;
+    }
+
+    /// Validates a program and its sorted keys with `check`, and chooses the commit strategy.
+    pub fn prepare(
+        &self,
+        program: Program,
+        id: Option<WriteId>,
+        length: CommitSizeLimit,
+        check: impl FnOnce(&Program, &[(&Bytes, KeyUse)]) -> Result<(), Error>,
+    ) -> Result<PreparedTxn, Error> {
+        let commit_bytes_max = length.bytes_max(self.router.entry_bytes_max());
+        let strategy = {
+            let uses = program.sorted_uses();
+            check(&program, &uses)?;
+            let ends = uses.first().zip(uses.last());
+            let committing_shard = || {
+                let shards = self.router.group_by_shard(&uses);
+                let may_be_any = !matches!(length, CommitSizeLimit::Large);
+                match &shards[..] {
+                    [] | [_] => None,
+                    _ if may_be_any => Some(lock(&self.hot_keys).choose_commit_shard(&uses, &shards)),
+                    [first, ..] => Some(first.clone()),
+                }
+            };
+            let situation = StrategyInputs {
+                has_id: id.is_some(),
+                is_one_shard: ends.is_some_and(|((first, _), (last, _))| self.router.are_in_same_shard(first, last)),
+                committing_shard,
+                commit_bytes_max,
+            };
+            CommitStrategy::choose(&program, &uses, situation)
+        };
+        let in_one_shard = id.map(|id| id.keeping_results(true));
+        Ok(PreparedTxn {
+            op: Arc::new(TxnOp::Run(program, in_one_shard)),
+            id,
+            strategy,
+            commit_bytes_max,
+            uses_disk_reserve: false,
+            prepared_at: self.router.env().now(),
+        })
+    }
+
+    /// Returns the number of attempts that this node is coordinating, settling or resolving.
+    pub fn unfinished_count(&self) -> usize {
+        lock(&self.active).count() + self.settler.queued_count() + lock(&self.overdue).resolving_count()
+    }
+
+    /// Returns the deadline for a transaction that starts now.
+    pub fn deadline(&self) -> Instant {
+        self.router.env().now() + self.limits.request_deadline
+    }
+
+    /// Returns an error if a value of `bytes` bytes exceeds the value size limit.
+    pub fn check_value_size(&self, bytes: usize) -> Result<(), Error> {
+        Program::check_value(bytes, self.limits.value_bytes_max).map_err(Error::invalid)
+    }
+
+    /// Returns an error if `bytes` bytes of keys and values do not fit into one raft entry.
+    pub fn check_write_size(&self, bytes: usize) -> Result<(), Error> {
+        let max = self.router.entry_bytes_max();
+        let why =
+            || format!("a transaction has {bytes} bytes of keys and values; {max} are valid (raft.max-entry-bytes)");
+        if bytes as u64 > max { Err(Error::invalid(why())) } else { Ok(()) }
+    }
+}
+
+/// Returns the error for a response that does not match its request. The outcome is reported as unknown.
+fn unexpected_reply() -> Error {
+    Error::unexpected_reply("a transaction").may_have_happened()
+}

@@ -1,0 +1,73 @@
+//! Transactions without retries, for a caller that can split its work after a conflict, as a Redis pipeline does. An
+//! attempt that takes locks never waits for one, so contention costs it little time.
+
+use std::{sync::Arc, time::Duration};
+
+use bytes::Bytes;
+use matrixkv_base::{
+    types::Instant,
+    wire::{StepResult, TxnOp, TxnReply},
+};
+
+use super::{
+    PreparedTxn, Transactions,
+    gather::{LockPlan, UnlockedRead},
+    run::FastPathOutcome,
+    strategy::CommitStrategy,
+    unexpected_reply,
+};
+use crate::error::Error;
+
+/// The timeout for reading or locking the keys of a single attempt. It is short, so that the caller still has time for
+/// the other shards if one is down.
+const GATHER_TIMEOUT: Duration = Duration::from_millis(750);
+
+impl Transactions {
+    /// Reads sorted keys once, without locks. Fails if the values exceed `bytes_max` in total.
+    pub async fn read_once(&self, keys: &[(Bytes, bool)], bytes_max: usize) -> Result<UnlockedRead, Error> {
+        self.read_unlocked(keys, false, bytes_max, self.gather_deadline()).await
+    }
+
+    /// Attempts a program once, and returns the results of the steps that were executed. The list is empty after a
+    /// conflict or a failed condition. `is_stepwise` selects [`TxnOp::RunSteps`].
+    pub async fn run_once(&self, run: PreparedTxn, is_stepwise: bool) -> Result<Vec<StepResult>, Error> {
+        let ran = match &run.strategy {
+            CommitStrategy::OneShard => {
+                let op = match Arc::unwrap_or_clone(run.op) {
+                    TxnOp::Run(program, _) if is_stepwise => TxnOp::RunSteps(program),
+                    op => op,
+                };
+                match self.router.send_txn_op(op, self.deadline()).await?.0 {
+                    TxnReply::Evaluated(ran) => ran,
+                    TxnReply::Conflict | TxnReply::DoesNotFit => return Ok(Vec::new()),
+                    _ => return Err(unexpected_reply()),
+                }
+            }
+            CommitStrategy::FastPath(own) if !is_stepwise => {
+                let uses = run.program().keys();
+                let may_grow = !run.program().only_removes();
+                let wanted = LockPlan {
+                    uses: &uses,
+                    id: None,
+                    may_grow,
+                    waits_for_locks: false,
+                    deadline: self.gather_deadline(),
+                };
+                match Box::pin(self.run_fast_path(&run, wanted, own, self.deadline())).await? {
+                    FastPathOutcome::Done(ran) => ran,
+                    FastPathOutcome::Conflict => {
+                        self.metrics.record_transaction_event("conflict");
+                        return Ok(Vec::new());
+                    }
+                    FastPathOutcome::TooLong => return Ok(Vec::new()),
+                }
+            }
+            CommitStrategy::FastPath(_) | CommitStrategy::ReadOnly | CommitStrategy::LockAll => return Ok(Vec::new()),
+        };
+        if ran.conditions_held { ran.results.ok_or_else(unexpected_reply) } else { Ok(Vec::new()) }
+    }
+
+    fn gather_deadline(&self) -> Instant {
+        self.deadline().min(self.router.env().now() + GATHER_TIMEOUT)
+    }
+}

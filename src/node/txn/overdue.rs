@@ -1,0 +1,148 @@
+//! Tracks the transactions whose locks this node's store has reported as overdue.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::{Arc, Weak},
+    time::Duration,
+};
+
+use bytes::Bytes;
+use matrixkv_base::{
+    threshold::{Threshold, threshold},
+    types::{Instant, ShardId, StoreId},
+    wire::{LongLock, TxnId},
+};
+use tokio::sync::Semaphore;
+
+/// The maximum number of transactions that a node resolves concurrently. Further reports are dropped, and the store
+/// repeats them later.
+const RESOLVING_MAX: usize = 8192;
+/// The maximum number of concurrent lock resolution requests to one [`ResolverTarget`].
+const REQUESTS_PER_TARGET_MAX: Threshold<usize> = threshold!("overdue-questions", 256);
+/// The age at which a lock is reported to health checks. By then, requests waiting for its key would fail.
+const LONG_LOCK_AGE: Duration = Duration::from_secs(5);
+/// How long the store's report of an overdue lock stays valid. A lock that the store has not reported again by then is
+/// assumed to be released.
+const REPORT_TTL: Duration = Duration::from_secs(1);
+/// The maximum number of long-held locks that a node remembers.
+const LONG_LOCKS_MAX: usize = 256;
+
+/// The destination of a lock resolution request. Each destination has its own queue, so one that is down does not delay
+/// the others.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum ResolverTarget {
+    Coordinator(StoreId),
+    /// The shard of the primary lock, if its route is known.
+    PrimaryLock(Option<ShardId>),
+}
+
+/// The overdue locks of the shards that this node leads.
+#[derive(Default)]
+pub(super) struct OverdueLocks {
+    /// The transactions being resolved, each with its reported keys from all shards.
+    resolving: BTreeMap<TxnId, BTreeSet<Bytes>>,
+    queues: BTreeMap<ResolverTarget, Weak<Semaphore>>,
+    /// The coordinators whose latest status query got no response, each with the time at which that query failed.
+    failed_queries: BTreeMap<StoreId, Instant>,
+    /// The long-held locks to show in health checks, each with the time of its latest report.
+    long_locks: BTreeMap<TxnId, (LongLock, Instant)>,
+}
+
+impl OverdueLocks {
+    /// Records an overdue lock that the store has reported, and keeps it for health checks if it is old enough.
+    pub fn report(&mut self, id: TxnId, lock: LongLock, now: Instant) {
+        self.long_locks.retain(|_, (_, reported)| now.since(*reported) < REPORT_TTL);
+        if lock.age >= LONG_LOCK_AGE && self.long_locks.len() < LONG_LOCKS_MAX {
+            self.long_locks.insert(id, (lock, now));
+        }
+    }
+
+    /// Claims the transaction for the calling task to resolve. Returns `false` if another task has already claimed it,
+    /// or if too many transactions are being resolved.
+    pub fn begin_resolving(&mut self, id: TxnId, keys: Vec<Bytes>) -> bool {
+        let is_new = !self.resolving.contains_key(&id);
+        if is_new && self.resolving.len() >= RESOLVING_MAX {
+            return false;
+        }
+        self.resolving.entry(id).or_default().extend(keys);
+        is_new
+    }
+
+    /// Returns the keys reported for a transaction that [`Self::begin_resolving`] has claimed, in sorted order.
+    pub fn keys_of(&self, id: TxnId) -> Vec<Bytes> {
+        self.resolving[&id].iter().cloned().collect()
+    }
+
+    /// Returns the semaphore that limits concurrent requests to `target`.
+    pub fn queue(&mut self, target: ResolverTarget) -> Arc<Semaphore> {
+        if let Some(queue) = self.queues.get(&target).and_then(Weak::upgrade) {
+            return queue;
+        }
+        self.queues.retain(|_, queue| queue.strong_count() > 0);
+        let queue = Arc::new(Semaphore::new(REQUESTS_PER_TARGET_MAX.get()));
+        self.queues.insert(target, Arc::downgrade(&queue));
+        queue
+    }
+
+    /// Records whether a status query to `coordinator` got a response.
+    pub fn record_query(&mut self, coordinator: StoreId, is_answered: bool, now: Instant) {
+        match is_answered {
+            true => self.failed_queries.remove(&coordinator),
+            false => self.failed_queries.insert(coordinator, now),
+        };
+    }
+
+    /// Returns whether the latest status query to `coordinator` got no response, and failed after `time`.
+    pub fn is_unresponsive_since(&self, coordinator: StoreId, time: Instant) -> bool {
+        self.failed_queries.get(&coordinator).is_some_and(|ended| *ended > time)
+    }
+
+    /// Returns the number of transactions being resolved.
+    pub fn resolving_count(&self) -> usize {
+        self.resolving.len()
+    }
+
+    pub fn end_resolving(&mut self, id: TxnId) {
+        assert!(self.resolving.remove(&id).is_some(), "only a claimed transaction is resolved");
+    }
+
+    /// Returns the long-held locks that the store is still reporting.
+    pub fn long_locks(&self, now: Instant) -> Vec<LongLock> {
+        let lasting = self.long_locks.values().filter(|(_, reported)| now.since(*reported) < REPORT_TTL);
+        lasting.map(|(lock, _)| lock.clone()).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use matrixkv_base::types::Incarnation;
+
+    use super::*;
+
+    #[test]
+    fn one_resolver_task_collects_the_keys_of_all_shards() {
+        let id = TxnId { number: 1, store: StoreId(1), incarnation: Incarnation(1) };
+        let mut overdue = OverdueLocks::default();
+        assert_eq!(["z", "a", "z"].map(|key| overdue.begin_resolving(id, vec![key.into()])), [true, false, false]);
+        assert_eq!(overdue.keys_of(id), ["a", "z"]);
+    }
+
+    #[test]
+    fn one_timeout_fails_all_queries_queued_for_the_coordinator() {
+        let (paused, other, at) = (StoreId(1), StoreId(2), |seconds| Instant::default() + Duration::from_secs(seconds));
+        let mut overdue = OverdueLocks::default();
+        let queue = overdue.queue(ResolverTarget::Coordinator(paused));
+        let _asking = queue.try_acquire_many(REQUESTS_PER_TARGET_MAX.get() as u32).unwrap();
+        assert_eq!(overdue.queue(ResolverTarget::Coordinator(paused)).available_permits(), 0);
+        assert_eq!(
+            overdue.queue(ResolverTarget::Coordinator(other)).available_permits(),
+            REQUESTS_PER_TARGET_MAX.get()
+        );
+        overdue.record_query(paused, false, at(2));
+        assert!(overdue.is_unresponsive_since(paused, at(1)));
+        // A query queued after the timeout is still sent, since the coordinator may have resumed.
+        assert!(!overdue.is_unresponsive_since(paused, at(3)) && !overdue.is_unresponsive_since(other, at(1)));
+        overdue.record_query(paused, true, at(4));
+        assert!(!overdue.is_unresponsive_since(paused, at(1)));
+    }
+}

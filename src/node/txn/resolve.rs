@@ -1,0 +1,82 @@
+//! Resolves the locks of transactions that their coordinators have abandoned.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use matrixkv_base::{
+    buggify::buggify,
+    mutex::lock,
+    planted,
+    probe::probe,
+    wire::{LockOwner, LongLock, Request, Response, TxnId},
+};
+use matrixkv_env::Channel;
+
+use super::{Transactions, overdue::ResolverTarget};
+
+/// How long a coordinator has to confirm that a transaction is still running.
+const COORDINATOR_TIMEOUT: Duration = Duration::from_millis(600);
+
+impl Transactions {
+    /// Returns whether this node is still coordinating the attempt `id`.
+    pub fn is_coordinating(&self, id: TxnId) -> bool {
+        let store = self.router.store();
+        lock(&self.active).contains(store, id)
+    }
+
+    /// Handles locks that this node's store has reported as overdue: resolves their transaction, unless its coordinator
+    /// is still running it. Returns whether the transaction has committed, or `None` if this call did not resolve it.
+    pub async fn resolve_if_abandoned(&self, long_lock: LongLock, owner: LockOwner, keys: Vec<Bytes>) -> Option<bool> {
+        let id = owner.id;
+        lock(&self.overdue).report(id, long_lock, self.router.env().now());
+        if !lock(&self.overdue).begin_resolving(id, keys) {
+            return None;
+        }
+        let works = self.is_active_on_coordinator(id).await;
+        buggify!(Transactions, "txn-resolution-late");
+        probe!(Transactions, works, "a resolver spares a coordinator that works");
+        let is_committed = if works { None } else { self.resolve(&owner).await };
+        lock(&self.overdue).end_resolving(id);
+        is_committed
+    }
+
+    /// Asks the coordinator whether the attempt `id` is still running. One timeout also fails all queries queued for
+    /// that coordinator, since a paused coordinator can leave thousands of them.
+    async fn is_active_on_coordinator(&self, id: TxnId) -> bool {
+        let address = self.router.address_book().stores.get(&id.store).map(|store| store.client_address.clone());
+        planted!(ResolveWorking, let address = None);
+        let Some(address) = address else { return false };
+        buggify!(Transactions, "txn-coordinator-check-refused", return false);
+        let queued = self.router.env().now();
+        let queue = lock(&self.overdue).queue(ResolverTarget::Coordinator(id.store));
+        let _permit = queue.acquire().await;
+        if lock(&self.overdue).is_unresponsive_since(id.store, queued) {
+            return false;
+        }
+        // Box the request future, here and in `resolve`, to keep the tasks waiting in the queue small.
+        let request = self.router.rpc().call(
+            Channel::Client,
+            &address,
+            Request::IsTxnActive(id),
+            self.router.rpc().extend_timeout(COORDINATOR_TIMEOUT),
+        );
+        let response = Box::pin(request).await;
+        lock(&self.overdue).record_query(id.store, response.is_ok(), self.router.env().now());
+        response == Ok(Response::IsTxnActive(true))
+    }
+
+    /// Finishes or aborts an abandoned transaction that this task has claimed with `begin_resolving`. Returns whether
+    /// it has committed, or `None` on an error.
+    async fn resolve(&self, owner: &LockOwner) -> Option<bool> {
+        let target = ResolverTarget::PrimaryLock(self.router.shard_of(&owner.primary));
+        let queue = lock(&self.overdue).queue(target);
+        let _permit = queue.acquire().await;
+        let keys = lock(&self.overdue).keys_of(owner.id);
+        Box::pin(self.settler.resolve(owner, keys)).await.ok()
+    }
+
+    /// Returns the long-held locks in the shards that this node leads.
+    pub fn local_long_locks(&self) -> Vec<LongLock> {
+        lock(&self.overdue).long_locks(self.router.env().now())
+    }
+}

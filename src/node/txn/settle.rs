@@ -1,0 +1,313 @@
+//! Cleans up after transaction attempts: writes the secondary keys, releases the locks, and removes the primary locks.
+//! The client waits for these writes only if they start a TTL, so the cleanup of fast-path transactions can be batched.
+//!
+//! Invariants:
+//! - the primary lock of a committed transaction is removed only after all its writes, since a lock whose primary lock
+//!   is missing is treated as aborted (test `readers_reach_one_shard_late`);
+//! - cleanup runs in a different task than the request, so it completes even if the client disconnects (test
+//!   `a_client_that_vanishes_leaves_all_or_nothing_and_no_lock`);
+//! - a command batches only transactions of the same shard, so a shard that is down does not delay other shards (by
+//!   construction).
+
+use std::{
+    collections::BTreeMap,
+    ops::Range,
+    sync::{Arc, Mutex},
+    time::Duration,
+};
+
+use bytes::Bytes;
+use futures_util::{FutureExt, StreamExt, stream};
+use matrixkv_base::{
+    buggify::buggify,
+    invariant::invariant,
+    mutex::lock,
+    planted,
+    probe::probe,
+    threshold::{Threshold, threshold},
+    wire::{Change, KEYS_MAX, LockOwner, Settlements, TxnId, TxnOp, TxnReply, encoded_bytes},
+};
+use tokio::sync::{mpsc, oneshot};
+
+use super::{active::ActiveAttempts, unexpected_reply};
+use crate::{error::Error, router::Router};
+
+/// The maximum number of shards to which a transaction sends requests concurrently.
+pub(super) const CONCURRENT_SHARDS_MAX: Threshold<usize> = threshold!("transaction-shards", 64);
+/// How long the secondary writes of fast-path transactions wait for the node's next request, in order to share its disk
+/// sync. If they were sent immediately, that request would have to wait for their sync.
+const SETTLE_BATCH_DELAY: Duration = Duration::from_millis(1);
+/// The maximum size in bytes of a command that writes and unlocks the keys of several committed transactions.
+const SETTLE_BATCH_BYTES_MAX: Threshold<u64> = threshold!("shared-command-bytes", 64 << 10);
+/// How long the primary locks of finished transactions are collected before one command removes them. No request waits
+/// for their removal.
+const PRIMARY_REMOVAL_DELAY: Duration = Duration::from_millis(20);
+
+/// The cleanup that remains after a transaction attempt.
+pub(super) enum AttemptCleanup {
+    /// The attempt has not committed and never will, so unlock these keys.
+    Release(Vec<Bytes>),
+    /// The outcome is unknown, so resolve these keys through the primary lock.
+    Resolve(Vec<Bytes>),
+    /// The transaction has committed, so write and unlock these keys. The flag is set if the primary lock still has to
+    /// be removed.
+    Settle(Settlements, bool),
+    /// The transaction has committed on the fast path, by [`TxnOp::Commit`]. Settling these keys may be batched with
+    /// other transactions.
+    SettleBatched(Settlements),
+    /// The transaction has committed, its primary lock still exists, and the client is waiting for these writes. The
+    /// sender is dropped when they have finished.
+    SettleAndNotify(Settlements, oneshot::Sender<()>),
+}
+
+/// The channel through which finished attempts are handed over for cleanup. The receiving task runs as long as any
+/// sender exists.
+pub(super) type CleanupSender = mpsc::UnboundedSender<(LockOwner, AttemptCleanup)>;
+
+/// Performs the cleanup of this node's transaction attempts in the background.
+pub(super) struct Settler {
+    router: Router,
+    active: Arc<Mutex<ActiveAttempts>>,
+    cleanup_sender: Mutex<Option<mpsc::WeakUnboundedSender<(LockOwner, AttemptCleanup)>>>,
+    /// The committed fast-path transactions whose secondary keys wait to be written in a batch, each with its first
+    /// such key.
+    pending_settlements: Mutex<Vec<(Bytes, (LockOwner, Settlements))>>,
+    /// The primary locks waiting to be removed, whose transactions have written and unlocked all other keys.
+    pending_primaries: Mutex<Vec<(Bytes, TxnId)>>,
+}
+
+impl Settler {
+    pub fn new(router: Router, active: Arc<Mutex<ActiveAttempts>>) -> Settler {
+        Settler {
+            router,
+            active,
+            cleanup_sender: Mutex::default(),
+            pending_settlements: Mutex::default(),
+            pending_primaries: Mutex::default(),
+        }
+    }
+
+    /// Returns the number of transactions waiting for a batched command.
+    pub fn queued_count(&self) -> usize {
+        lock(&self.pending_settlements).len() + lock(&self.pending_primaries).len()
+    }
+
+    /// Returns the channel through which a new attempt submits its cleanup. Spawns the receiving task if none is
+    /// running.
+    pub fn cleanup_sender(self: &Arc<Self>) -> CleanupSender {
+        let mut known = lock(&self.cleanup_sender);
+        known.as_ref().and_then(|ends| ends.upgrade()).unwrap_or_else(|| {
+            let ((ends, mut ended), settler) = (mpsc::unbounded_channel(), self.clone());
+            *known = Some(ends.downgrade());
+            self.router.env().spawn("ends of transactions", async move {
+                while let Some((owner, end)) = ended.recv().await {
+                    settler.start_cleanup(owner, end);
+                }
+            });
+            ends
+        })
+    }
+
+    fn start_cleanup(self: &Arc<Self>, owner: LockOwner, end: AttemptCleanup) {
+        let is_shared = |keys: &Settlements| {
+            keys.first()
+                .zip(keys.last())
+                .is_some_and(|((first, _), (last, _))| self.router.are_in_same_shard(first, last))
+        };
+        match end {
+            AttemptCleanup::SettleBatched(keys) if is_shared(&keys) => {
+                let mut short = lock(&self.pending_settlements);
+                short.push((keys[0].0.clone(), (owner, keys)));
+                if short.len() == 1 {
+                    self.router.env().spawn("end of a transaction", self.clone().settle_pending());
+                }
+            }
+            end => self.router.env().spawn("end of a transaction", self.clone().clean_up(owner, end)),
+        }
+    }
+
+    async fn clean_up(self: Arc<Self>, owner: LockOwner, end: AttemptCleanup) {
+        // Ignore errors: the leaders of the locked keys will resolve the transaction.
+        let _ = match end {
+            AttemptCleanup::Release(keys) => self.settle(owner.id, unlock_only(keys)).await,
+            AttemptCleanup::Resolve(keys) => self.resolve(&owner, keys).await.map(drop),
+            AttemptCleanup::Settle(keys, has_primary) => self.finish(&owner, keys, has_primary).await,
+            AttemptCleanup::SettleBatched(keys) => {
+                let has_primary = has_effects(&keys);
+                self.finish(&owner, keys, has_primary).await
+            }
+            AttemptCleanup::SettleAndNotify(keys, waiter) => {
+                let writes = self.settle(owner.id, keys).inspect(|_| drop(waiter));
+                self.remove_primaries_after(writes, vec![(owner.primary.clone(), owner.id)]).await
+            }
+        };
+        lock(&self.active).end(owner.id.number);
+    }
+
+    /// Waits briefly for the node's next request, in order to share its disk sync. Then writes and unlocks the
+    /// secondary keys of the queued fast-path transactions, in batches per shard.
+    async fn settle_pending(self: Arc<Self>) {
+        self.router.piggyback().wait(self.router.env(), SETTLE_BATCH_DELAY).await;
+        buggify!(Transactions, "txn-secondaries-late");
+        let mut all = std::mem::take(&mut *lock(&self.pending_settlements));
+        all.sort_by(|(a, _), (b, _)| a.cmp(b));
+        let (shards, mut all) = (self.router.group_by_shard(&all), all.into_iter().map(|(_, short)| short));
+        let bytes_max = SETTLE_BATCH_BYTES_MAX.get().min(self.router.entry_bytes_max() / 2) as usize;
+        let commands =
+            shards.into_iter().flat_map(|shard| split_into_batches(all.by_ref().take(shard.len()), bytes_max));
+        stream::iter(Vec::from_iter(commands)).for_each_concurrent(None, |shared| self.settle_batch(shared)).await;
+    }
+
+    async fn settle_batch(&self, shared: Vec<(LockOwner, Settlements)>) {
+        probe!(Transactions, shared.len() > 1, "several transactions are settled by one command");
+        let numbers: Vec<_> = shared.iter().map(|(owner, _)| owner.id.number).collect();
+        let (mut keys, mut primaries) = (Vec::with_capacity(shared.len()), Vec::with_capacity(shared.len()));
+        for (LockOwner { id, primary }, settlements) in shared {
+            primaries.extend(has_effects(&settlements).then_some((primary, id)));
+            keys.extend(settlements.into_iter().map(|(key, effect)| (key, (id, effect))));
+        }
+        keys.sort_by(|(a, _), (b, _)| a.cmp(b));
+        // Ignore errors: the leaders of the locked keys will resolve the transactions.
+        let _ = self.remove_primaries_after(self.release(&keys, TxnOp::SettleMany), primaries).await;
+        let mut active = lock(&self.active);
+        for number in numbers {
+            active.end(number);
+        }
+    }
+
+    /// Applies the settlements and unlocks their keys, in all shards involved.
+    async fn settle(&self, id: TxnId, settlements: Settlements) -> Result<(), Error> {
+        self.release(&settlements, |settlements| TxnOp::Settle(id, settlements)).await
+    }
+
+    /// Sends `op` for the sorted `keys`, repeating it until each shard has released all of its keys.
+    async fn release<T: Clone>(&self, keys: &[(Bytes, T)], op: impl Fn(Vec<(Bytes, T)>) -> TxnOp) -> Result<(), Error> {
+        invariant!(keys.is_sorted_by_key(|(key, _)| key), "keys are released out of order");
+        let (deadline, op) = (self.router.env().now() + self.router.deadline(), &op);
+        let release = |mut part: Range<usize>| async move {
+            while !part.is_empty() {
+                buggify!(Transactions, "txn-release-late");
+                let some = keys[part.clone()].iter().take(KEYS_MAX).cloned().collect();
+                match self.router.send_txn_op(op(some), deadline).await? {
+                    (TxnReply::Settled(count), _) if (1..=part.len()).contains(&count) => part.start += count,
+                    _ => return Err(unexpected_reply()),
+                }
+            }
+            Ok(())
+        };
+        let parts = self.router.group_by_shard(keys);
+        if let [only] = &parts[..] {
+            return release(only.clone()).await;
+        }
+        // Collect all results first, so that an error in one shard does not cancel the requests to the others.
+        stream::iter(parts)
+            .map(release)
+            .buffer_unordered(CONCURRENT_SHARDS_MAX.get())
+            .collect::<Vec<_>>()
+            .await
+            .into_iter()
+            .collect()
+    }
+
+    /// Settles the keys of a committed transaction, and then removes its primary lock if it has one.
+    async fn finish(&self, owner: &LockOwner, settlements: Settlements, has_primary: bool) -> Result<(), Error> {
+        let primaries = Vec::from_iter(has_primary.then(|| (owner.primary.clone(), owner.id)));
+        self.remove_primaries_after(self.settle(owner.id, settlements), primaries).await
+    }
+
+    /// Awaits `writes` and, if they succeed, queues `primaries` for removal. The first caller to queue a primary lock
+    /// removes the whole batch.
+    async fn remove_primaries_after(
+        &self,
+        writes: impl Future<Output = Result<(), Error>>,
+        primaries: Vec<(Bytes, TxnId)>,
+    ) -> Result<(), Error> {
+        planted!(AnchorFirst, self.remove_primaries(primaries.clone()).await?);
+        writes.await?;
+        let is_first = !primaries.is_empty() && {
+            let mut waiting = lock(&self.pending_primaries);
+            let is_first = waiting.is_empty();
+            waiting.extend(primaries);
+            is_first
+        };
+        if !is_first {
+            return Ok(());
+        }
+        self.router.env().sleep(PRIMARY_REMOVAL_DELAY).await;
+        buggify!(Transactions, "txn-primary-removal-late");
+        let primaries = std::mem::take(&mut *lock(&self.pending_primaries));
+        self.remove_primaries(primaries).await
+    }
+
+    async fn remove_primaries(&self, mut primaries: Vec<(Bytes, TxnId)>) -> Result<(), Error> {
+        primaries.sort_unstable();
+        primaries.dedup_by(|(a, _), (b, _)| a == b);
+        self.release(&primaries, TxnOp::Forget).await
+    }
+
+    /// Finishes or aborts a transaction that has locked `keys`, and possibly other keys. Returns whether the
+    /// transaction has committed.
+    pub async fn resolve(&self, owner: &LockOwner, mut keys: Vec<Bytes>) -> Result<bool, Error> {
+        keys.retain(|key| *key != owner.primary);
+        let deadline = self.router.env().now() + self.router.deadline();
+        match self.router.send_txn_op(TxnOp::Resolve(owner.clone()), deadline).await?.0 {
+            TxnReply::NoPrimaryLock => self.settle(owner.id, unlock_only(keys)).await.map(|()| false),
+            TxnReply::Committed(effects) => {
+                let all: BTreeMap<_, _> = unlock_only(keys).into_iter().chain(effects).collect();
+                self.finish(owner, all.into_iter().collect(), true).await.map(|()| true)
+            }
+            _ => Err(unexpected_reply()),
+        }
+    }
+}
+
+/// Groups transactions into commands of at most `bytes_max` bytes. A larger transaction gets a command of its own.
+fn split_into_batches(
+    all: impl Iterator<Item = (LockOwner, Settlements)>,
+    bytes_max: usize,
+) -> Vec<Vec<(LockOwner, Settlements)>> {
+    let (mut commands, mut sum) = (Vec::<Vec<_>>::new(), 0);
+    for (owner, keys) in all {
+        let bytes = encoded_bytes(&keys) + keys.len() * encoded_bytes(&owner.id);
+        sum += bytes;
+        match commands.last_mut().filter(|_| sum <= bytes_max) {
+            Some(last) => last.push((owner, keys)),
+            None => {
+                commands.push(vec![(owner, keys)]);
+                sum = bytes;
+            }
+        }
+    }
+    commands
+}
+
+fn has_effects(settlements: &Settlements) -> bool {
+    settlements.iter().any(|(_, effect)| effect.is_some())
+}
+
+/// Returns whether any of the writes starts a TTL.
+pub(super) fn starts_ttl(settlements: &Settlements) -> bool {
+    settlements.iter().any(|(_, effect)| match effect.as_ref().and_then(|effect| effect.change.as_ref()) {
+        Some(Change::Put(_, ttl) | Change::Keep(ttl)) => ttl.millis().is_some(),
+        Some(Change::Remove) | None => false,
+    })
+}
+
+fn unlock_only(keys: impl IntoIterator<Item = Bytes>) -> Settlements {
+    keys.into_iter().map(|key| (key, None)).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use matrixkv_base::types::{Incarnation, StoreId};
+
+    use super::*;
+
+    #[test]
+    fn batches_hold_whole_transactions_within_the_size_limit() {
+        let id = TxnId { number: 1, store: StoreId(1), incarnation: Incarnation(1) };
+        let short = |bytes| (LockOwner { id, primary: Bytes::new() }, unlock_only([vec![0; bytes].into()]));
+        let commands = split_into_batches([400, 400, 400, 2000, 10, 10].map(short).into_iter(), 1000);
+        assert_eq!(commands.iter().map(Vec::len).collect::<Vec<_>>(), [2, 1, 1, 2]);
+    }
+}

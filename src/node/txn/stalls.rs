@@ -1,0 +1,113 @@
+//! Prevents an unavailable shard from blocking keys in healthy shards. An attempt that holds locks and stalls releases
+//! them, and waits without locks until it can proceed. The node's later attempts on that shard also wait before they
+//! take any lock.
+
+use std::{collections::BTreeMap, sync::Mutex, time::Duration};
+
+use bytes::Bytes;
+use matrixkv_base::{
+    mutex::lock,
+    types::{Instant, ShardId},
+    wire::{Op, Read, ReadDetail},
+};
+use matrixkv_env::within;
+
+use crate::{error::Error, router::Router};
+
+/// The interval at which a pending lock request is checked for a stall.
+const STALL_CHECK_INTERVAL: Duration = Duration::from_millis(200);
+/// How long a shard may fail to respond before it is considered down.
+pub(super) const SHARD_TIMEOUT: Duration = Duration::from_millis(500);
+/// How long another transaction may hold a lock before it is considered stuck, which happens while the shard of its
+/// primary lock is down.
+const LOCK_TIMEOUT: Duration = Duration::from_millis(1200);
+/// How long a shard stays marked as down after a transaction last needed it. The mark must expire, since the shard may
+/// have been merged away.
+const DOWN_MARK_TTL: Duration = Duration::from_secs(60);
+/// The maximum number of shards marked as down.
+const DOWN_SHARDS_MAX: usize = 4096;
+
+/// Detects stalled lock requests, and tracks the shards that this node's transactions have found to be down.
+pub(super) struct StallDetector {
+    router: Router,
+    /// The shards marked as down, each with the time at which a transaction last found it down.
+    down_shards: Mutex<BTreeMap<ShardId, Instant>>,
+}
+
+impl StallDetector {
+    pub(super) fn new(router: Router) -> StallDetector {
+        StallDetector { router, down_shards: Mutex::default() }
+    }
+
+    /// Returns whether any shard is marked as down.
+    pub fn has_down_shards(&self) -> bool {
+        let mut down = lock(&self.down_shards);
+        while down.first_key_value().is_some_and(|(_, at)| self.router.env().now().since(*at) > DOWN_MARK_TTL) {
+            down.pop_first();
+        }
+        !down.is_empty()
+    }
+
+    /// Returns whether the shard of `key` is marked as down.
+    pub fn is_down(&self, key: &[u8]) -> bool {
+        self.has_down_shards()
+            && self.router.shard_of(key).is_some_and(|shard| lock(&self.down_shards).contains_key(&shard))
+    }
+
+    pub(super) fn mark_down(&self, key: &[u8]) {
+        let Some(shard) = self.router.shard_of(key) else { return };
+        let mut down = lock(&self.down_shards);
+        down.insert(shard, self.router.env().now());
+        if down.len() > DOWN_SHARDS_MAX {
+            down.pop_first();
+        }
+    }
+
+    /// Monitors a lock request that starts at `key`, and returns only if that request has stalled. A simple timeout
+    /// would not do: a request queued on a hot key is slow too, and must keep its position in the queue.
+    pub async fn wait_until_stalled(&self, key: &Bytes, deadline: Instant) {
+        let env = self.router.env();
+        loop {
+            env.sleep(STALL_CHECK_INTERVAL).await;
+            if within(env, self.router.rpc().extend_timeout(SHARD_TIMEOUT), Box::pin(self.reach_leader(key, deadline)))
+                .await
+                .is_none()
+            {
+                return self.mark_down(key);
+            }
+            if within(env, self.router.rpc().extend_timeout(LOCK_TIMEOUT), Box::pin(self.wait_for_key(key, deadline)))
+                .await
+                .is_none()
+            {
+                return;
+            }
+        }
+    }
+
+    /// Waits until each shard of the sorted `keys` that is marked as down responds again.
+    pub async fn wait_for_shards<T>(&self, keys: &[(Bytes, T)], deadline: Instant) -> Result<(), Error> {
+        for part in self.router.group_by_shard(keys) {
+            let key = &keys[part.start].0;
+            if self.is_down(key) {
+                self.mark_down(key);
+                self.reach_leader(key, deadline).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Waits until the shard of `key` is available and the key's current writer has finished. Uses a read, which does
+    /// not wait for writers that lock the key later.
+    pub async fn wait_for_key(&self, key: &Bytes, deadline: Instant) -> Result<(), Error> {
+        let read = Op::Read(Read { key: key.clone(), detail: ReadDetail::Value });
+        self.router.send_until(read, deadline).await.map(drop)
+    }
+
+    async fn reach_leader(&self, key: &Bytes, deadline: Instant) -> Result<(), Error> {
+        self.router.send_until(self.router.leader_only_read(key), deadline).await?;
+        if let Some(shard) = self.router.shard_of(key) {
+            lock(&self.down_shards).remove(&shard);
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,133 @@
+//! Chooses how a transaction commits. The strategies differ only in the number of raft rounds that they take.
+
+use std::ops::Range;
+
+use matrixkv_base::{
+    threshold::{Threshold, threshold},
+    wire::{KeyUse, Program},
+};
+
+/// The maximum size in bytes of a fast-path commit command, counting the program and the values read from other shards.
+const FAST_PATH_BYTES_MAX: Threshold<u64> = threshold!("optimistic-commit-bytes", 64 << 10);
+
+/// The maximum size in bytes of a fast-path commit command for a program that is attempted only once.
+const SINGLE_ATTEMPT_BYTES_MAX: u64 = 1 << 20;
+
+/// The overhead in bytes assumed for each key in a fast-path commit command, excluding the key and its values.
+const KEY_OVERHEAD_BYTES: usize = 64;
+
+/// The protocol by which a transaction commits.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum CommitStrategy {
+    /// The transaction only reads, and takes locks only if its keys change during the read.
+    ReadOnly,
+    /// All keys are in one shard, which runs the transaction as a single command.
+    OneShard,
+    /// The fast path: all keys outside this index range are locked first. The shard of the keys in the range then
+    /// evaluates and commits the transaction in one command.
+    FastPath(Range<usize>),
+    /// Two-phase commit: this node locks all keys and evaluates the program. The other strategies fall back to this
+    /// one.
+    LockAll,
+}
+
+/// Selects the size limit up to which a program may use [`CommitStrategy::FastPath`].
+#[derive(Clone, Copy)]
+pub(crate) enum CommitSizeLimit {
+    /// A small limit, since the program is sent again after each conflict.
+    Small,
+    /// A higher limit, for a program that is [attempted only once](super::once).
+    SingleAttempt,
+    /// Nearly a whole raft entry, for a writer whose keys nobody else locks. The first shard always commits the
+    /// program.
+    Large,
+}
+
+impl CommitSizeLimit {
+    pub(super) fn bytes_max(self, entry_bytes_max: u64) -> u64 {
+        match self {
+            CommitSizeLimit::Small => FAST_PATH_BYTES_MAX.get().min(entry_bytes_max / 2),
+            CommitSizeLimit::SingleAttempt => SINGLE_ATTEMPT_BYTES_MAX.min(entry_bytes_max / 2),
+            CommitSizeLimit::Large => entry_bytes_max / 4 * 3,
+        }
+    }
+}
+
+/// The inputs to the choice of a strategy, other than the program itself.
+pub(super) struct StrategyInputs<F> {
+    pub has_id: bool,
+    /// Whether the first and the last key are in the same shard.
+    pub is_one_shard: bool,
+    /// Returns the index range of the keys in the shard that should commit on the fast path, if there is one. Evaluated
+    /// lazily, since it looks up the route of each key.
+    pub committing_shard: F,
+    /// The size limit for the fast path, in bytes. See [`CommitSizeLimit`].
+    pub commit_bytes_max: u64,
+}
+
+impl CommitStrategy {
+    /// Returns the cheapest strategy for `program`. `uses` lists the program's keys in sorted order.
+    pub fn choose<K: AsRef<[u8]>>(
+        program: &Program,
+        uses: &[(K, KeyUse)],
+        situation: StrategyInputs<impl FnOnce() -> Option<Range<usize>>>,
+    ) -> CommitStrategy {
+        if Program::id_key_index(uses).is_none() {
+            return CommitStrategy::ReadOnly;
+        }
+        if situation.is_one_shard {
+            return CommitStrategy::OneShard;
+        }
+        // A program with a write id uses two-phase commit, because every request of that protocol can safely be
+        // retried, as the id promises.
+        if situation.has_id || program.may_copy() || !fits_fast_path(program, uses, 0, situation.commit_bytes_max) {
+            return CommitStrategy::LockAll;
+        }
+        (situation.committing_shard)().map_or(CommitStrategy::LockAll, CommitStrategy::FastPath)
+    }
+}
+
+/// Returns whether a program, together with `found_bytes` of values read, fits into a commit command of `bytes_max`
+/// bytes.
+pub(super) fn fits_fast_path<K: AsRef<[u8]>>(
+    program: &Program,
+    uses: &[(K, KeyUse)],
+    found_bytes: usize,
+    bytes_max: u64,
+) -> bool {
+    let keys = uses.iter().map(|(key, _)| 2 * key.as_ref().len() + KEY_OVERHEAD_BYTES).sum::<usize>();
+    (program.bytes() + found_bytes + keys) as u64 <= bytes_max
+}
+
+#[cfg(test)]
+mod tests {
+    use matrixkv_base::wire::{Edit, Step, Ttl};
+
+    use super::*;
+
+    fn choose(then: Vec<Step>, has_id: bool, committing_shard: Option<Range<usize>>) -> CommitStrategy {
+        let program = Program { conditions: Vec::new(), then, otherwise: Vec::new() };
+        let is_one_shard = committing_shard.is_none();
+        let situation = StrategyInputs {
+            has_id,
+            is_one_shard,
+            committing_shard: || committing_shard,
+            commit_bytes_max: CommitSizeLimit::Small.bytes_max(8 << 20),
+        };
+        CommitStrategy::choose(&program, &program.keys(), situation)
+    }
+
+    #[test]
+    fn only_a_small_write_without_an_id_takes_the_fast_path() {
+        let put = |key: &'static str, bytes| Step::Write(key.into(), Edit::Put(vec![0; bytes].into()), Ttl::Forever);
+        let puts = |bytes| vec![put("a", bytes), put("z", 1)];
+        assert_eq!(
+            choose(vec![Step::Get("a".into()), Step::Get("z".into())], false, Some(0..1)),
+            CommitStrategy::ReadOnly
+        );
+        assert_eq!(choose(puts(1 << 20), true, None), CommitStrategy::OneShard);
+        assert_eq!(choose(puts(1), false, Some(0..1)), CommitStrategy::FastPath(0..1));
+        assert_eq!(choose(puts(1), true, Some(0..1)), CommitStrategy::LockAll);
+        assert_eq!(choose(puts(1 << 20), false, Some(0..1)), CommitStrategy::LockAll);
+    }
+}

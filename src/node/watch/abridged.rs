@@ -1,0 +1,310 @@
+//! Abridged resume tokens, which stay short enough to pass through a proxy for any number of shards.
+//!
+//! Most of a long token consists of shard boundaries, which the cluster already knows. An abridged token replaces each
+//! boundary with a fingerprint. If that is still too long, it groups adjacent spans and keeps one digest of their
+//! revisions. Such a group can resume only if its shards are still at those revisions.
+//!
+//! Invariant: expanding a token restores each key's exact position, or sets it to [`LOST_REVISION`], for which the
+//! watcher receives `read-again` (test `hundreds_of_shards_resume_exactly_unless_they_were_merged`).
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use matrixkv_base::wire::Span;
+use matrixkv_client::api::watch::{BadToken, RangeMap, Token, seal, unseal};
+use serde::{Deserialize, Serialize};
+use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
+
+use super::revisions::{LOST_REVISION, UNWATCHED_REVISION};
+
+/// Maximum length of an event's `id`. nginx and Apache accept 8 KB per line, which must also hold the path and other
+/// parameters.
+pub(super) const ID_BYTES_MAX: usize = 7 << 10;
+/// Maximum total size of the boundary keys that are stored verbatim in [`AbridgedToken::keys`].
+const KEYS_BYTES_MAX: usize = 2 << 10;
+/// The format byte that begins an abridged token.
+const FORMAT: u8 = 2;
+/// Sentinel revision in an abridged token for keys that the watch's initial list has not reached yet.
+const UNLISTED_REVISION: u64 = LOST_REVISION - 1;
+/// Sentinel revision for a group of spans whose revisions are summarized by the next entry of `digests`.
+const DIGESTED_REVISION: u64 = LOST_REVISION - 2;
+
+/// The revision that a watcher has reached for each key range, or `None` for keys that still have to be listed.
+type Spans = RangeMap<Option<u64>>;
+/// A short hash of a boundary key.
+type Fingerprint = [u8; 4];
+
+/// A predicate that returns whether a shard begins at a key.
+pub(super) type ShardBoundaryFn = dyn Fn(&[u8]) -> bool + Send + Sync;
+
+/// A resume token in compressed form. Its range is divided into groups of one or more spans.
+#[derive(Serialize, Deserialize)]
+pub struct AbridgedToken {
+    cluster: u64,
+    lists: bool,
+    is_listing: bool,
+    start: Vec<u8>,
+    /// Length of the prefix that the range's end key shares with `start`. `end_rest` holds the remainder.
+    end_shared: usize,
+    end_rest: Vec<u8>,
+    /// Digest of the ranges that the user was not allowed to read.
+    unwatched: u64,
+    /// Fingerprints of the boundary keys between the groups.
+    boundaries: Vec<Fingerprint>,
+    /// Full keys of the boundaries at which no shard begins, such as the end of a list page. The cluster could not
+    /// recover these from a fingerprint.
+    keys: Vec<Vec<u8>>,
+    /// The revision of each group, as a delta from the previous group.
+    revisions: Vec<i64>,
+    /// A hash of the spans and revisions of each group that has more than one span.
+    digests: Vec<[u8; 8]>,
+}
+
+/// Encodes `token`, and abridges it if it is longer than [`ID_BYTES_MAX`]. Returns the full token if its range alone
+/// exceeds the limit.
+pub(super) fn encode_bounded(token: &Token, is_boundary: &ShardBoundaryFn) -> String {
+    let whole = token.encode();
+    if whole.len() <= ID_BYTES_MAX {
+        return whole;
+    }
+    let mut group_spans = 1;
+    loop {
+        let abridged = AbridgedToken::new(token, group_spans, is_boundary);
+        let text = seal(FORMAT, &abridged);
+        if text.len() <= ID_BYTES_MAX {
+            return text;
+        }
+        if abridged.boundaries.is_empty() {
+            return whole;
+        }
+        group_spans = (group_spans * text.len() / ID_BYTES_MAX).max(group_spans + group_spans.div_ceil(4));
+    }
+}
+
+impl AbridgedToken {
+    fn new(token: &Token, group_spans: usize, is_boundary: &ShardBoundaryFn) -> AbridgedToken {
+        let end_shared = token.start.iter().zip(&token.end).take_while(|(start, end)| start == end).count();
+        let mut abridged = AbridgedToken {
+            cluster: token.cluster,
+            lists: token.has_initial_list,
+            is_listing: token.is_listing,
+            start: token.start.clone(),
+            end_shared,
+            end_rest: token.end[end_shared..].to_vec(),
+            unwatched: digest(unwatched(&token.spans, &token.start, &token.end)),
+            boundaries: Vec::new(),
+            keys: Vec::new(),
+            revisions: Vec::new(),
+            digests: Vec::new(),
+        };
+        let spans: Vec<_> = token.spans.within(&token.start, &token.end).collect();
+        let mut keys_bytes = 0;
+        let mut before = 0;
+        for group in spans.chunks(group_spans) {
+            let (start, _, first) = group[0];
+            if start != token.start {
+                abridged.boundaries.push(fingerprint(start));
+                if keys_bytes + start.len() <= KEYS_BYTES_MAX && !is_boundary(start) {
+                    keys_bytes += start.len();
+                    abridged.keys.push(start.to_vec());
+                }
+            }
+            let mut revision = first.unwrap_or(UNLISTED_REVISION);
+            if group.len() > 1 {
+                abridged.digests.push(digest(group.iter().copied()).to_le_bytes());
+                revision = DIGESTED_REVISION;
+            }
+            abridged.revisions.push(revision.wrapping_sub(before).cast_signed());
+            before = revision;
+        }
+        abridged
+    }
+
+    /// Decodes a full or an abridged token. An abridged one has no spans until [`Self::expand`] reconstructs them.
+    pub fn decode(text: &str) -> Result<(Token, Option<Box<AbridgedToken>>), BadToken> {
+        match Token::decode(text) {
+            Err(BadToken::NewerFormat) if text.len() <= ID_BYTES_MAX => {}
+            whole => return Ok((whole?, None)),
+        }
+        let abridged: AbridgedToken = postcard::from_bytes(&unseal(FORMAT, text)?).map_err(|_| BadToken::Corrupt)?;
+        let AbridgedToken { cluster, lists: has_initial_list, is_listing, .. } = abridged;
+        let start = abridged.start.clone();
+        let end = [start.get(..abridged.end_shared).ok_or(BadToken::Corrupt)?, &abridged.end_rest].concat();
+        let is_empty = !end.is_empty() && end <= start;
+        if is_empty || is_listing && !has_initial_list || abridged.revisions.len() != abridged.boundaries.len() + 1 {
+            return Err(BadToken::Corrupt);
+        }
+        Ok((
+            Token { cluster, start, end, has_initial_list, is_listing, spans: Spans::default() },
+            Some(Box::new(abridged)),
+        ))
+    }
+
+    /// Reconstructs the spans of `token`. `now` holds the current revision of each shard, for the keys that the user
+    /// may read.
+    pub(super) fn expand(&self, token: &Token, now: &[Span]) -> Spans {
+        let mut present = Spans::default();
+        present.set(&token.start, &token.end, Some(UNWATCHED_REVISION));
+        for Span { range, revision } in now {
+            present.set(&range.start, &range.end, Some(*revision));
+        }
+        let mut spans = Spans::default();
+        spans.set(&token.start, &token.end, Some(LOST_REVISION));
+        let mut digests = self.digests.iter().copied().map(u64::from_le_bytes);
+        let mut revision = 0_u64;
+        for (ends, difference) in self.find_boundaries(token, now).windows(2).zip(&self.revisions) {
+            revision = revision.wrapping_add_signed(*difference);
+            let expected = if revision == DIGESTED_REVISION { digests.next() } else { None };
+            let [Some(start), Some(end)] = *ends else { continue };
+            match revision {
+                DIGESTED_REVISION if expected == Some(digest(present.within(start, end))) => {
+                    present.within(start, end).for_each(|(start, end, own)| spans.set(start, end, own));
+                }
+                UNLISTED_REVISION if token.is_listing => spans.set(start, end, None),
+                DIGESTED_REVISION | UNLISTED_REVISION => {}
+                _ => spans.set(start, end, Some(revision)),
+            }
+        }
+        // Mark the unreadable ranges as unwatched only if the user's permissions are unchanged. Otherwise some of those
+        // keys may have been watched, so they keep their position and must pass the permission check.
+        if self.unwatched == digest(unwatched(&present, &token.start, &token.end)) {
+            unwatched(&present, &token.start, &token.end).for_each(|(start, end, own)| spans.set(start, end, own));
+        }
+        spans
+    }
+
+    /// Resolves the fingerprints to keys: returns the start of each group, followed by the end of the last one. A
+    /// boundary that a merge has removed is `None`.
+    fn find_boundaries<'a>(&'a self, token: &'a Token, now: &'a [Span]) -> Vec<Option<&'a [u8]>> {
+        let known = now.iter().flat_map(|span| [&span.range.start, &span.range.end]).chain(&self.keys);
+        let is_inside = |key: &&Vec<u8>| **key > token.start && (token.end.is_empty() || **key < token.end);
+        let mut by_fingerprint = BTreeMap::new();
+        for key in known.filter(is_inside).collect::<BTreeSet<_>>() {
+            by_fingerprint.entry(fingerprint(key)).and_modify(|ambiguous| *ambiguous = None).or_insert(Some(&key[..]));
+        }
+        let mut found = vec![Some(&token.start[..])];
+        found.extend(self.boundaries.iter().map(|boundary| by_fingerprint.get(boundary).copied().flatten()));
+        // Boundaries out of order mean a collision: another key has the fingerprint of a removed boundary.
+        if !found.iter().flatten().is_sorted_by(|before, next| before < next) {
+            return Vec::new();
+        }
+        found.push(Some(&token.end[..]));
+        found
+    }
+}
+
+fn fingerprint(key: &[u8]) -> Fingerprint {
+    (xxh3_64(key) as u32).to_le_bytes()
+}
+
+fn digest<'a>(spans: impl Iterator<Item = (&'a [u8], &'a [u8], Option<u64>)>) -> u64 {
+    spans.fold(0, |digest, (start, end, revision)| {
+        let revision = revision.unwrap_or(UNLISTED_REVISION).to_le_bytes();
+        [start, end, &revision].iter().fold(digest, |digest, bytes| xxh3_64_with_seed(bytes, digest))
+    })
+}
+
+fn unwatched<'a>(
+    spans: &'a Spans,
+    start: &'a [u8],
+    end: &'a [u8],
+) -> impl Iterator<Item = (&'a [u8], &'a [u8], Option<u64>)> {
+    spans.within(start, end).filter(|(.., own)| *own == Some(UNWATCHED_REVISION))
+}
+
+#[cfg(test)]
+mod tests {
+    use matrixkv_base::types::KeyRange;
+    use proptest::{collection::vec, prelude::*};
+
+    use super::*;
+
+    const KEY_BYTES: usize = 60;
+
+    fn key(shard: u64) -> Vec<u8> {
+        format!("{shard:0KEY_BYTES$}").into()
+    }
+
+    fn shards(count: u64) -> Vec<Span> {
+        let range = |shard| KeyRange { start: key(shard), end: key(shard + 1) };
+        (0..count).map(|shard| Span { range: range(shard), revision: shard * 77_773 % 1_000_000 }).collect()
+    }
+
+    fn token_at(now: &[Span]) -> Token {
+        let (start, end) = (now[0].range.start.clone(), now[now.len() - 1].range.end.clone());
+        let mut spans = Spans::default();
+        spans.set(&start, &end, Some(UNWATCHED_REVISION));
+        now.iter().for_each(|span| spans.set(&span.range.start, &span.range.end, Some(span.revision)));
+        Token { cluster: u64::MAX, start, end, has_initial_list: true, is_listing: true, spans }
+    }
+
+    fn resumed(token: &Token, now: &[Span]) -> Token {
+        let text = encode_bounded(token, &|key| key.len() == KEY_BYTES);
+        assert!(text.len() <= ID_BYTES_MAX, "{}", text.len());
+        let (head, abridged) = AbridgedToken::decode(&text).unwrap();
+        Token { spans: abridged.unwrap().expand(&head, now), ..head }
+    }
+
+    /// Returns the shards that must be read again after resuming. Asserts that all others keep their exact positions.
+    fn lost(token: &Token, now: &[Span], count: u64) -> Vec<u64> {
+        let spans = resumed(token, now).spans;
+        let differs = |shard: &u64| spans.get(&key(*shard)) != token.spans.get(&key(*shard));
+        (0..count).filter(differs).inspect(|shard| assert_eq!(spans.get(&key(*shard)), Some(LOST_REVISION))).collect()
+    }
+
+    #[test]
+    fn hundreds_of_shards_resume_exactly_unless_they_were_merged() {
+        let mut now = shards(700);
+        let mut token = token_at(&now);
+        token.spans.set(&[&key(698)[..], b"page"].concat(), &key(700), None);
+        now.iter_mut().for_each(|span| span.revision += 1);
+        assert_eq!(resumed(&token, &now), token);
+        now[7].range.end = now.remove(8).range.end;
+        assert_eq!(lost(&token, &now, 700), [7, 8]);
+    }
+
+    #[test]
+    fn a_changed_shard_loses_only_its_own_group() {
+        for count in [1000, 20_000] {
+            let mut now = shards(count);
+            let token = token_at(&now);
+            assert_eq!(resumed(&token, &now), token);
+            now[500].revision += 1;
+            let lost = lost(&token, &now, count);
+            assert!(lost.contains(&500) && lost.len() as u64 <= count / 250, "{lost:?}");
+        }
+    }
+
+    #[test]
+    fn only_keys_that_were_never_watched_stay_unwatched() {
+        let mut now = shards(2000);
+        now.remove(500);
+        let token = token_at(&now);
+        now.iter_mut().for_each(|span| span.revision += 1);
+        assert_eq!(resumed(&token, &now).spans.get(&key(500)), Some(UNWATCHED_REVISION));
+        now.remove(100);
+        assert_eq!(resumed(&token, &now).spans.get(&key(100)), Some(LOST_REVISION));
+    }
+
+    #[test]
+    fn the_token_of_the_longest_key_fits() {
+        let now = [Span { range: KeyRange::of_key(&[b'k'; 4096]), revision: 5 }];
+        assert_eq!(resumed(&token_at(&now), &now), token_at(&now));
+    }
+
+    proptest! {
+        #[test]
+        fn any_groups_expand_to_a_valid_token(groups in vec((0..7_u64, -5..5_i64), 1..6), is_listing in any::<bool>()) {
+            let now = shards(4);
+            let abridged = AbridgedToken {
+                is_listing,
+                boundaries: groups[1..].iter().map(|(shard, _)| fingerprint(&key(*shard))).collect(),
+                keys: vec![Vec::new(), key(5)],
+                revisions: groups.iter().map(|(_, difference)| *difference).collect(),
+                ..AbridgedToken::new(&token_at(&now), 1, &|_| true)
+            };
+            let (head, _) = AbridgedToken::decode(&seal(FORMAT, &abridged)).unwrap();
+            let token = Token { spans: abridged.expand(&head, &now), ..head };
+            prop_assert_eq!(Token::decode(&token.encode()), Ok(token));
+        }
+    }
+}

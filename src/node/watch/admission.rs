@@ -1,0 +1,112 @@
+//! Admission control for watchers: limits their number, and accounts for the memory of their positions and pages.
+
+use std::sync::{
+    Arc,
+    atomic::{AtomicUsize, Ordering::Relaxed},
+};
+
+use matrixkv_base::{config::Limits, types::KeyRange};
+
+use super::{Subscriber, Watches};
+use crate::{
+    budget::{Pool, Reservation},
+    error::{Cause, Error},
+    router::LIST_PAGE_BYTES,
+};
+
+/// Estimated memory in bytes of one span (a key range with its revision) of a resume token, excluding its boundary
+/// keys.
+const SPAN_BYTES: usize = 80;
+/// Number of copies of each resume token span that a watcher holds in memory.
+const SPAN_COPIES: usize = 3;
+/// Bytes of resume token spans that each watcher may use without being charged. `limits.watchers-max` already bounds
+/// this memory.
+const UNCHARGED_SPAN_BYTES: usize = 2 << 10;
+
+/// Approximate factor by which a page of rows grows when it is encoded as events.
+const PAGE_EXPANSION_FACTOR: usize = 4;
+/// Number of copies of a value that exist while its page is fetched: the one that the store read, and its encoded text.
+const VALUE_COPIES_PER_FETCH: usize = 2;
+
+/// The permit and memory pools that all watchers of a node share.
+pub(super) struct WatchPools {
+    watchers: Pool,
+    /// Bytes of the spans in resume tokens, which matter for watchers that cover many shards.
+    spans: Pool,
+    /// One permit for each page that a watcher has fetched directly and not yet written to its connection.
+    pub pages: Pool,
+    /// Bytes of fetched values that on their own exceed the target size of a page.
+    pub large_values: Pool,
+    /// One permit for each page request in flight. Any response may contain a value of the maximum size, so few run
+    /// concurrently.
+    pub fetches: Pool,
+}
+
+impl WatchPools {
+    /// Sizes the pools. `event_bytes` is the node's memory limit for queued events.
+    pub fn new(limits: &Limits, event_bytes: usize) -> WatchPools {
+        WatchPools {
+            watchers: Pool::new("places of watchers", limits.watchers_max),
+            spans: Pool::new("bytes of positions", limits.bodies_bytes_max() / 2),
+            pages: Pool::new(
+                "pages of watchers",
+                (event_bytes / 2 / (PAGE_EXPANSION_FACTOR * LIST_PAGE_BYTES.get())).max(4),
+            ),
+            large_values: Pool::new("bytes reserved for long values", event_bytes),
+            fetches: Pool::new(
+                "fetches of watchers",
+                (limits.bodies_bytes_max() / (VALUE_COPIES_PER_FETCH * limits.value_bytes_max).max(1)).max(1),
+            ),
+        }
+    }
+}
+
+/// Counts one watcher against the limits of its node and of its client address, until dropped.
+pub(super) struct WatcherPermit {
+    watches: Arc<Watches>,
+    client_watchers: Arc<AtomicUsize>,
+    _watcher: Reservation,
+    spans: Reservation,
+}
+
+impl WatcherPermit {
+    pub fn acquire(watches: &Arc<Watches>, subscriber: &Subscriber) -> Result<WatcherPermit, Error> {
+        let Limits { watchers_max, connections_per_client_max: per_client_max, connections_max, .. } = watches.limits;
+        let watcher = watches.pools.watchers.try_reserve(1).map_err(|_| {
+            Error::new(
+                Cause::Overloaded,
+                format!("overloaded: this node has {watchers_max} watchers (limits.watchers-max)"),
+            )
+        })?;
+        let others = subscriber.watchers.fetch_add(1, Relaxed);
+        watches.metrics.watchers(1);
+        let place = WatcherPermit {
+            watches: watches.clone(),
+            client_watchers: subscriber.watchers.clone(),
+            _watcher: watcher,
+            spans: Reservation::default(),
+        };
+        // The per-client limit defaults to `connections_max`, which means that no per-client limit applies.
+        if others >= per_client_max && per_client_max < connections_max {
+            let why = format!("this address has {per_client_max} watchers (limits.connections-per-client-max)");
+            return Err(Error::new(Cause::Overloaded, format!("overloaded: {why}")));
+        }
+        Ok(place)
+    }
+
+    /// Resizes the watcher's memory reservation to hold `spans` spans. Their boundary keys are assumed to be about as
+    /// long as those of `range`.
+    pub fn reserve_spans(&mut self, range: &KeyRange, spans: usize) -> Result<(), Error> {
+        let bytes = SPAN_COPIES * spans * (SPAN_BYTES + range.start.len() + range.end.len());
+        let why = "overloaded: the node has no memory for the positions of more watchers (limits.memory-max)";
+        let counted = self.watches.pools.spans.resize(&mut self.spans, bytes.saturating_sub(UNCHARGED_SPAN_BYTES));
+        counted.map_err(|_| Error::new(Cause::NoMemory, why))
+    }
+}
+
+impl Drop for WatcherPermit {
+    fn drop(&mut self) {
+        self.client_watchers.fetch_sub(1, Relaxed);
+        self.watches.metrics.watchers(-1);
+    }
+}

@@ -1,0 +1,151 @@
+//! Starts a watch: determines its initial position, and subscribes it to the node's change feed.
+
+use std::sync::Arc;
+
+use matrixkv_base::{buggify::buggify, probe::probe, types::KeyRange, wire::Span};
+use matrixkv_client::api::watch::{Event, RangeMap, Token};
+
+use super::{
+    Subscriber, TokenFormat, WatchStart, Watches,
+    admission::WatcherPermit,
+    cursor::{WatchCursor, merge_adjacent},
+    feed_state::matching_ranges,
+    issuers::TokenIssuer,
+    require_readable,
+    revisions::{LOST_REVISION, UNWATCHED_REVISION},
+    watcher::Watcher,
+};
+use crate::{
+    access::Caller,
+    error::{Cause, Error},
+    router::{overlaps_reserved, part_before_reserved, part_in_reserved},
+};
+
+impl Watches {
+    /// Starts a watch. Every write that is sent after this method returns produces an event.
+    pub async fn begin(
+        self: &Arc<Self>,
+        subscriber: Subscriber,
+        start: WatchStart,
+        ids: TokenFormat,
+    ) -> Result<Watcher, Error> {
+        self.router.require_registered()?;
+        let caller = &subscriber.caller;
+        let is_resumed = matches!(start, WatchStart::Resume(..));
+        let whole = start.range();
+        // If the etcd layer's range is reserved, leave it out, so that the feed need not fetch its changes.
+        let is_reserved = overlaps_reserved(&caller.readable(whole.clone())?) && self.router.is_reserved().await?;
+        if is_reserved && part_before_reserved(&whole).is_none() {
+            self.router.require_unreserved().await?;
+        }
+        let (mut token, issuer) = self.initial_token(caller, start).await?;
+        for keys in self.newly_readable(caller, &token) {
+            token.spans.set(&keys.start, &keys.end, Some(LOST_REVISION));
+        }
+        if is_reserved && let Some(hidden) = part_in_reserved(&whole) {
+            token.spans.set(&hidden.start, &hidden.end, Some(UNWATCHED_REVISION));
+        }
+        let ranges = merge_adjacent(matching_ranges(&token.spans, &whole, |own| own != Some(UNWATCHED_REVISION)));
+        require_readable(caller, &ranges)?;
+        let mut place = WatcherPermit::acquire(self, &subscriber)?;
+        let (subscription, now, fed) = self.feeds.subscribe(ranges).await?;
+        place.reserve_spans(&whole, token.spans.boundaries().max(fed.len()))?;
+        buggify!(Watches, "watch-start-late");
+        // Check that the token's issuer, a node incarnation, is still known before this node makes itself the issuer.
+        // The client may disconnect after the first event and resume from its `id`, which would then be trusted
+        // unchecked.
+        if let Some(issuer) = issuer
+            && !self.find_issuer(issuer).await
+        {
+            for keys in matching_ranges(&token.spans, &whole, |own| own.is_some_and(|own| own != UNWATCHED_REVISION)) {
+                token.spans.set(&keys.start, &keys.end, Some(LOST_REVISION));
+            }
+        }
+        let mut cursor = WatchCursor::new(token, fed.clone());
+        self.set_issuer(&mut cursor, ids);
+        if !is_resumed {
+            now.iter().chain(&fed).for_each(|span| cursor.advance(&span.range, span.revision));
+        }
+        cursor.send_with_token(&Event::Position, true);
+        if is_resumed {
+            if cursor.token.has_initial_list {
+                // Keys that are listed again need no revision to resume from, so one event can cover many shards.
+                cursor.send_read_again(&whole, 0, |own| own == LOST_REVISION);
+            }
+            // A recovery from quorum loss may have rolled back writes that the watcher has already seen.
+            for Span { range, revision } in &now {
+                cursor.send_read_again(range, *revision, |own| own > *revision && own != UNWATCHED_REVISION);
+            }
+            cursor.finish_list_if_complete();
+        }
+        probe!(Watches, cursor.needs_catch_up(), "a watcher resumes behind the feed of its node");
+        Ok(Watcher::new(self.clone(), subscriber, subscription, cursor, place, ids))
+    }
+
+    /// Marks the cursor's resume tokens as issued by this incarnation of the node, and enables shortening them if `ids`
+    /// requires it. Returns whether the token changed.
+    pub(super) fn set_issuer(&self, cursor: &mut WatchCursor, ids: TokenFormat) -> bool {
+        let cluster = self.cluster_with_issuer();
+        if ids == TokenFormat::Bounded && cursor.is_boundary.is_none() {
+            let router = self.router.clone();
+            cursor.is_boundary = Some(Box::new(move |key| router.routes().range_around(key).start == key));
+        }
+        std::mem::replace(&mut cursor.token.cluster, cluster) != cluster
+    }
+
+    /// Returns the token at which a watch starts and, for a resumed watch, the node incarnation that issued the
+    /// client's token.
+    async fn initial_token(&self, caller: &Caller, start: WatchStart) -> Result<(Token, Option<TokenIssuer>), Error> {
+        let cluster = self.router.cluster();
+        if cluster.is_none() {
+            return Err(Error::new(Cause::Starting, "this node has not joined its cluster yet"));
+        }
+        let (range, has_initial_list) = match start {
+            WatchStart::Now(range) => (range, false),
+            WatchStart::List(range) => (range, true),
+            WatchStart::Resume(mut token, abridged) => {
+                let issuer = TokenIssuer::from_cluster_field(token.cluster, cluster).map_err(Error::invalid)?;
+                if let Some(abridged) = abridged {
+                    let mut now = Vec::new();
+                    for range in
+                        self.readable(caller, KeyRange { start: token.start.clone(), end: token.end.clone() })?
+                    {
+                        now.extend(self.stores.current_positions(&range).await?);
+                    }
+                    token.spans = abridged.expand(&token, &now);
+                }
+                return Ok((token, issuer));
+            }
+        };
+        let mut spans = RangeMap::default();
+        spans.set(&range.start, &range.end, Some(UNWATCHED_REVISION));
+        for readable in self.readable(caller, range.clone())? {
+            spans.set(&readable.start, &readable.end, (!has_initial_list).then_some(0));
+        }
+        Ok((
+            Token {
+                cluster: cluster.0,
+                start: range.start,
+                end: range.end,
+                has_initial_list,
+                is_listing: has_initial_list,
+                spans,
+            },
+            None,
+        ))
+    }
+
+    /// Returns the parts of `range` that `caller` may watch, in ascending order.
+    fn readable(&self, caller: &Caller, range: KeyRange) -> Result<Vec<KeyRange>, Error> {
+        Ok(self.router.without_reserved(caller.readable(range)?))
+    }
+
+    /// Returns the ranges of a watch that `caller` may read now, but could not read when the watch began.
+    pub(super) fn newly_readable(&self, caller: &Caller, token: &Token) -> Vec<KeyRange> {
+        let whole = KeyRange { start: token.start.clone(), end: token.end.clone() };
+        let unwatched = matching_ranges(&token.spans, &whole, |own| own == Some(UNWATCHED_REVISION));
+        self.router.without_reserved(
+            unwatched.into_iter().flat_map(|range| caller.readable(range).unwrap_or_default()).collect(),
+        )
+    }
+}

@@ -1,0 +1,361 @@
+//! Tracks one watcher's position, and encodes the events that advance it.
+//!
+//! Invariant: each event carries a position that covers this event and all earlier ones, but no later one (asserted,
+//! test `the_token_of_any_event_resumes_without_a_gap_or_a_duplicate`).
+
+use std::{mem, sync::Arc};
+
+use bytes::Bytes;
+use matrixkv_base::{
+    invariant::invariant,
+    planted,
+    probe::probe,
+    threshold::{Threshold, threshold},
+    types::{KeyRange, reserved::RESERVED},
+    wire::Span,
+};
+use matrixkv_client::api::watch::{Event, Token};
+
+use super::{
+    abridged::{ID_BYTES_MAX, ShardBoundaryFn, encode_bounded},
+    feed_state::matching_ranges,
+    large_values::LargeValue,
+    queue::{EncodedEvent, Gap, QueueEntry},
+    revisions::{LOST_REVISION, UNWATCHED_REVISION},
+};
+
+/// Events up to this size are copied into a watcher's output. Larger ones are shared with other watchers by reference.
+const COPIED_BYTES_MAX: Threshold<usize> = threshold!("copied-event-bytes", 2 << 10);
+/// Maximum number of changed ranges in a `step` (a token delta). Beyond that, the next event carries the full token.
+const STEP_RANGES_MAX: Threshold<usize> = threshold!("token-step-ranges", 256);
+
+/// One watcher's resume token, and the encoded events that have not been written yet.
+pub(super) struct WatchCursor {
+    pub token: Token,
+    /// Positions that the watcher must catch up to before it takes the next entry from its queue. The next target is
+    /// last.
+    catch_up_targets: Vec<Span>,
+    /// Ranges in which the token has changed since the last event. `None` if the next event must carry the full token.
+    changed_ranges: Option<Vec<KeyRange>>,
+    /// Recognizes shard boundaries, in order to abridge the token. Set if the client may see only the `id` field, and
+    /// may send it back in a URL or a header.
+    pub is_boundary: Option<Box<ShardBoundaryFn>>,
+    /// Whether the token at the previous event was short enough to be sent in full with every event.
+    token_was_short: bool,
+    pub output: EventBuffer,
+}
+
+/// Encoded events that are ready to be written to the connection.
+#[derive(Default)]
+pub(super) struct EventBuffer {
+    chunks: Vec<Bytes>,
+    tail: Vec<u8>,
+    pub bytes: usize,
+    /// Number of key events (changes and listed rows) in this output, for the metrics.
+    pub events: u64,
+    pub read_again_events: u64,
+}
+
+impl EventBuffer {
+    pub fn into_chunks(mut self) -> Vec<Bytes> {
+        self.chunks.push(self.tail.into());
+        self.chunks
+    }
+
+    fn put(&mut self, text: &[u8]) {
+        self.bytes += text.len();
+        self.tail.extend_from_slice(text);
+    }
+
+    fn put_line(&mut self, name: &str, text: &str) {
+        for part in [name, ": ", text, "\n"] {
+            self.put(part.as_bytes());
+        }
+    }
+
+    fn put_item(&mut self, item: &Arc<EncodedEvent>) {
+        self.events += 1;
+        if let Some(long) = &item.large_value {
+            self.put_shared(Bytes::from_owner(LargeValueBytes(long.clone())));
+        }
+        if item.lines.len() <= COPIED_BYTES_MAX.get() {
+            self.tail.reserve(item.lines.len() + 128);
+            return self.put(&item.lines);
+        }
+        self.put_shared(Bytes::from_owner(EventBytes(item.clone())));
+    }
+
+    fn put_shared(&mut self, text: Bytes) {
+        self.bytes += text.len();
+        self.chunks.extend([mem::take(&mut self.tail).into(), text]);
+    }
+}
+
+/// Owns an event on behalf of a `Bytes`, so that its memory stays accounted for until its text is written.
+struct EventBytes(Arc<EncodedEvent>);
+
+impl AsRef<[u8]> for EventBytes {
+    fn as_ref(&self) -> &[u8] {
+        &self.0.lines
+    }
+}
+
+/// Owns a large value on behalf of a `Bytes`, and keeps it alive until its text is written.
+struct LargeValueBytes(Arc<LargeValue>);
+
+impl AsRef<[u8]> for LargeValueBytes {
+    fn as_ref(&self) -> &[u8] {
+        self.0.text()
+    }
+}
+
+impl WatchCursor {
+    /// Creates a cursor at `token`, for a watcher whose queue receives all changes after `catch_up_targets`.
+    pub fn new(token: Token, mut catch_up_targets: Vec<Span>) -> WatchCursor {
+        catch_up_targets.reverse();
+        WatchCursor {
+            token,
+            catch_up_targets,
+            changed_ranges: None,
+            is_boundary: None,
+            token_was_short: false,
+            output: EventBuffer::default(),
+        }
+    }
+
+    /// Returns whether the watcher must still fetch changes from the stores that are older than its queue. Drops the
+    /// targets that it has reached.
+    pub fn needs_catch_up(&mut self) -> bool {
+        let spans = &self.token.spans;
+        let is_reached = |Span { range, revision }: &mut Span| {
+            spans.within(&range.start, &range.end).all(|(.., own)| own.is_none_or(|own| own >= *revision))
+        };
+        while self.catch_up_targets.pop_if(is_reached).is_some() {}
+        if self.catch_up_targets.is_empty() {
+            self.catch_up_targets = Vec::new();
+        }
+        !self.catch_up_targets.is_empty()
+    }
+
+    /// Returns the watcher's positions in all ranges where it is behind the start of its queue, and so must fetch
+    /// changes from the stores.
+    pub fn catch_up_spans(&self) -> impl Iterator<Item = Span> {
+        self.catch_up_targets.iter().rev().flat_map(|target| {
+            self.token.spans.within(&target.range.start, &target.range.end).filter_map(|(start, end, own)| {
+                let revision = own.filter(|own| *own < target.revision)?;
+                Some(Span { range: KeyRange { start: start.to_vec(), end: end.to_vec() }, revision })
+            })
+        })
+    }
+
+    /// Returns the gaps in `range` between revision `from` and the positions at which the watcher's queue begins, for
+    /// use when those changes are lost.
+    pub fn gaps(&self, range: &KeyRange, from: u64) -> impl Iterator<Item = Gap> {
+        let targets = self.catch_up_targets.iter().rev().filter(move |target| target.revision > from);
+        targets.filter_map(move |Span { range: keys, revision }| {
+            Some(Gap { range: keys.intersection(range)?, from, to: *revision })
+        })
+    }
+
+    /// Returns the first range that still has to be listed.
+    pub fn next_unlisted_range(&self) -> Option<KeyRange> {
+        let Token { start, end, is_listing: true, spans, .. } = &self.token else { return None };
+        let (start, end, _) = spans.within(start, end).find(|(.., own)| own.is_none())?;
+        Some(KeyRange { start: start.to_vec(), end: end.to_vec() })
+    }
+
+    /// Advances the token past `entry`, and appends the resulting events to the output.
+    pub fn apply_entry(&mut self, entry: &QueueEntry) {
+        match entry {
+            QueueEntry::Change(item) => self.apply_change(item),
+            QueueEntry::Row(row) => {
+                self.set_position(
+                    KeyRange { start: row.response_range.start.clone(), end: row.keys.end.clone() },
+                    Some(row.revision),
+                );
+                self.output.put_item(row);
+                self.end_event();
+            }
+            QueueEntry::PageEnd(page) => {
+                self.set_position(page.range.clone(), Some(page.revision));
+                self.finish_list_if_complete();
+            }
+            QueueEntry::Progress(spans) => spans.iter().for_each(|span| self.advance(&span.range, span.revision)),
+            QueueEntry::Gap(gap) => self.apply_gap(gap),
+        }
+    }
+
+    /// Sends the `listed` event if a list is in progress and no keys remain to be listed.
+    pub fn finish_list_if_complete(&mut self) {
+        if self.token.is_listing && self.next_unlisted_range().is_none() {
+            self.token.is_listing = false;
+            self.changed_ranges = None;
+            self.send(&Event::Listed);
+        }
+    }
+
+    /// Stops sending events for the keys in `range`.
+    pub fn unwatch(&mut self, range: &KeyRange) {
+        for part in self.watched_ranges_where(range, |_| true) {
+            self.set_position(part, Some(UNWATCHED_REVISION));
+        }
+        self.finish_list_if_complete();
+    }
+
+    fn apply_change(&mut self, item: &Arc<EncodedEvent>) {
+        let is_new = |own: Option<u64>| {
+            planted!(TakeAnyAnswer, return own.is_some_and(|own| own < UNWATCHED_REVISION));
+            own.is_some_and(|own| own < item.revision)
+        };
+        if !item.is_range_delete {
+            if is_new(self.token.spans.get(&item.keys.start)) {
+                self.advance_past(item, (!item.is_last_of_revision).then_some(&item.keys.end));
+                invariant!(
+                    self.token.spans.get(&item.keys.start) == Some(item.revision),
+                    "an event carries another position than its own"
+                );
+                self.output.put_item(item);
+                self.end_event();
+            }
+            return;
+        }
+        let deleted = merge_adjacent(self.watched_ranges_where(&item.keys, is_new));
+        for (place, KeyRange { start, end }) in deleted.iter().enumerate() {
+            self.advance_past(item, (!item.is_last_of_revision || place + 1 < deleted.len()).then_some(end));
+            self.output.events += 1;
+            self.send(&Event::DeleteRange { start: start.clone().into(), end: self.reported_end_key(end) });
+        }
+    }
+
+    /// Returns the end key to report in an event. A range that ends where the etcd layer's reserved keys begin is
+    /// reported as reaching the end of the watch, because a client that compares keys as text could not use that
+    /// boundary.
+    fn reported_end_key(&self, end: &[u8]) -> Bytes {
+        Bytes::copy_from_slice(if end == RESERVED { &self.token.end } else { end })
+    }
+
+    /// Advances the token past `item`. `end` is set if more events of the same revision follow, and then only the keys
+    /// before it advance.
+    fn advance_past(&mut self, item: &EncodedEvent, end: Option<&Vec<u8>>) {
+        match end {
+            None => self.advance(&item.response_range, item.revision),
+            Some(end) => {
+                self.advance(&KeyRange { start: item.response_range.start.clone(), end: end.clone() }, item.revision)
+            }
+        }
+    }
+
+    fn apply_gap(&mut self, Gap { range, from, to }: &Gap) {
+        if to < from {
+            return self.send_read_again(range, *to, |own| own != UNWATCHED_REVISION);
+        }
+        self.advance(range, *from);
+        self.send_read_again(range, *to, |own| own == *from && own < *to);
+        // Keys whose position lies inside the gap may still catch up: a replica may have the changes after that
+        // position.
+        self.catch_up_targets.push(Span { range: range.clone(), revision: *to });
+    }
+
+    /// Sends `read-again` for the keys in `range` whose position satisfies `is_lost`. Those keys then skip to
+    /// `revision`, or are listed again if the watch began with a list.
+    pub fn send_read_again(&mut self, range: &KeyRange, revision: u64, is_lost: impl Fn(u64) -> bool) {
+        for lost in merge_adjacent(self.watched_ranges_where(range, |own| own.is_some_and(&is_lost))) {
+            planted!(SkipForgotten, {
+                self.set_position(lost, Some(revision));
+                continue;
+            });
+            probe!(Watches, "a watcher is told to read again");
+            self.token.is_listing = self.token.has_initial_list;
+            self.set_position(lost.clone(), (!self.token.has_initial_list).then_some(revision));
+            self.output.read_again_events += 1;
+            self.send(&Event::ReadAgain { start: lost.start.into(), end: self.reported_end_key(&lost.end) });
+        }
+    }
+
+    /// Records that all changes to `range` up to `revision` have been delivered.
+    pub fn advance(&mut self, range: &KeyRange, revision: u64) {
+        let is_behind = |own| {
+            planted!(SpanGoesBack, return own != UNWATCHED_REVISION);
+            own < revision
+        };
+        for behind in self.watched_ranges_where(range, |own| own.is_some_and(is_behind)) {
+            invariant!(self.token.spans.get(&behind.start) <= Some(revision), "the position of a watcher goes back");
+            self.set_position(behind, Some(revision));
+        }
+    }
+
+    /// Returns the parts of `range` that lie within the watch and whose position satisfies `fits`.
+    fn watched_ranges_where(&self, range: &KeyRange, fits: impl Fn(Option<u64>) -> bool) -> Vec<KeyRange> {
+        let own = KeyRange { start: self.token.start.clone(), end: self.token.end.clone() };
+        own.intersection(range).map(|shared| matching_ranges(&self.token.spans, &shared, fits)).unwrap_or_default()
+    }
+
+    fn set_position(&mut self, range: KeyRange, revision: Option<u64>) {
+        self.token.spans.set(&range.start, &range.end, revision);
+        self.changed_ranges.take_if(|changed| changed.len() == STEP_RANGES_MAX.get());
+        if let Some(changed) = &mut self.changed_ranges {
+            changed.push(range);
+        }
+    }
+
+    /// Sends `event` with the full resume token, for clients that read only the `id` field. A long token that has not
+    /// changed is omitted, unless `has_moved` forces it, as it must for the last event of a stream.
+    pub fn send_with_token(&mut self, event: &Event, has_moved: bool) {
+        self.changed_ranges.take_if(|changed| has_moved || !changed.is_empty());
+        self.send(event);
+    }
+
+    fn send(&mut self, event: &Event) {
+        self.output.put(&event.lines());
+        self.end_event();
+    }
+
+    /// Terminates the current event with its position: the full token in `id`, or a delta in `step`.
+    fn end_event(&mut self) {
+        let is_short = self.token.is_short();
+        let was_short = mem::replace(&mut self.token_was_short, is_short);
+        // When the token becomes long during a list, send one more `id` before switching to steps. That `id` marks the
+        // unlisted keys as lost, see `put_id`.
+        let needs_id = is_short || was_short && self.token.is_listing && self.is_boundary.is_some();
+        match self.changed_ranges.replace(Vec::new()).filter(|_| !needs_id) {
+            None => self.put_id(is_short),
+            Some(changed) if changed.is_empty() => {}
+            Some(changed) => {
+                let step = self.token.step(changed.iter().map(|range| (&*range.start, &*range.end)));
+                self.output.put_line("step", &step);
+            }
+        }
+        self.output.put(b"\n");
+    }
+
+    fn put_id(&mut self, is_short: bool) {
+        let whole = self.token.encode();
+        let is_long_list = self.token.is_listing && !is_short;
+        let Some(is_boundary) = self.is_boundary.as_deref().filter(|_| is_long_list || whole.len() > ID_BYTES_MAX)
+        else {
+            return self.output.put_line("id", &whole);
+        };
+        let mut token = self.token.clone();
+        if is_long_list {
+            // The following rows carry no `id`. Mark their keys as lost, so that a client that resumes from here
+            // discards them: the repeated list would not mention rows that were deleted in the meantime.
+            for unlisted in self.watched_ranges_where(&KeyRange::all(), |own| own.is_none()) {
+                token.spans.set(&unlisted.start, &unlisted.end, Some(LOST_REVISION));
+            }
+        }
+        self.output.put_line("id", &encode_bounded(&token, is_boundary));
+        self.output.put_line("token", &whole);
+    }
+}
+
+/// Merges adjacent ranges. The input must be sorted.
+pub(super) fn merge_adjacent(mut ranges: Vec<KeyRange>) -> Vec<KeyRange> {
+    ranges.dedup_by(|next, before| {
+        let touches = before.end == next.start;
+        if touches {
+            before.end = mem::take(&mut next.end);
+        }
+        touches
+    });
+    ranges
+}

@@ -1,0 +1,287 @@
+//! The state of a node's feed: its watchers, its position in each watched range, and the task that is fetching each
+//! range.
+//!
+//! Invariant: every key that has a position is either due for a poll or assigned to one task in flight
+//! (asserted in `watch/feeds.rs`).
+
+use std::{cmp::Reverse, sync::Arc};
+
+use matrixkv_base::{
+    invariant::invariant,
+    threshold::{Threshold, threshold},
+    types::{KeyRange, RangeIndex},
+    wire::{ChangeEvent, Span},
+};
+use matrixkv_client::api::watch::{Code, RangeMap};
+
+use super::queue::{EncodedEvent, EventMemory, Gap, QueueEntry, WatcherQueue, affected_keys};
+
+/// Once a shard has this many separately watched key ranges, the node's change feed polls the whole shard instead, so
+/// that poll requests stay small.
+const SHARD_SPANS_MAX: Threshold<usize> = threshold!("shard-spans", 8);
+
+/// The feed task that is currently responsible for fetching the changes to a key range.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) enum AssignedTask {
+    #[default]
+    None,
+    /// The poll with this id. A later poll of the same shard takes over its keys.
+    Poll(u64),
+    /// A search for the shard's leader, or for a replica that has a longer history.
+    Search,
+}
+
+/// Tracks the feed's position in each watched range, and dispatches changes to the watchers' queues.
+pub(super) struct FeedState {
+    watchers: RangeIndex<Arc<WatcherQueue>>,
+    /// For each key, the revision up to which its changes have been queued. `None` if the feed does not follow the key.
+    positions: RangeMap<Option<u64>>,
+    assignments: RangeMap<AssignedTask>,
+    /// Ranges that are waiting for their next poll.
+    pub due_ranges: Vec<KeyRange>,
+    /// Sequence number of the store response that is being dispatched. See [`WatcherQueue::push`].
+    response_seq: u64,
+    memory: Arc<EventMemory>,
+}
+
+impl FeedState {
+    pub fn new(memory: Arc<EventMemory>) -> FeedState {
+        let (positions, assignments) = Default::default();
+        FeedState {
+            watchers: RangeIndex::default(),
+            positions,
+            assignments,
+            due_ranges: Vec::new(),
+            response_seq: 0,
+            memory,
+        }
+    }
+
+    /// Registers a watcher of `ranges`. Keys that the feed does not follow yet start at their revision in `now`, which
+    /// must come from the stores and cover `ranges`.
+    pub fn subscribe(&mut self, ranges: &[KeyRange], number: u64, queue: &Arc<WatcherQueue>, now: &[Span]) {
+        for Span { range, revision } in now {
+            for new in matching_ranges(&self.positions, range, |position| position.is_none()) {
+                self.positions.set(&new.start, &new.end, Some(*revision));
+                self.due_ranges.push(new);
+            }
+        }
+        ranges.iter().for_each(|range| self.watchers.insert(range, number, queue.clone()));
+    }
+
+    pub fn unsubscribe(&mut self, ranges: &[KeyRange], number: u64) {
+        ranges.iter().for_each(|range| self.watchers.remove(range, number));
+    }
+
+    /// Returns the feed's positions within `range`.
+    pub fn spans<'a>(&'a self, range: &'a KeyRange) -> impl Iterator<Item = Span> {
+        let spans = self.positions.within(&range.start, &range.end);
+        spans.filter_map(|(start, end, revision)| Some(Span { revision: revision?, range: range_of(start, end) }))
+    }
+
+    /// Queues the feed's current position in `ranges`, so that a watcher's token advances even if none of its keys
+    /// changed.
+    pub fn queue_position(&self, ranges: &[KeyRange], queue: &WatcherQueue) {
+        queue
+            .push(QueueEntry::Progress(ranges.iter().flat_map(|range| self.spans(range)).collect()), self.response_seq);
+    }
+
+    /// Returns whether `shard` has so many separately watched spans that the next subscription should follow the whole
+    /// shard.
+    pub fn has_many_spans(&self, shard: &KeyRange) -> bool {
+        self.positions.within(&shard.start, &shard.end).nth(2 * SHARD_SPANS_MAX.get() - 1).is_some()
+    }
+
+    /// Returns the spans for the next poll of `shard`, and stops following keys that no longer have a watcher. Polling
+    /// all spans together lets their revisions converge, so that adjacent spans merge.
+    pub fn spans_to_poll(&mut self, shard: &KeyRange) -> Vec<Span> {
+        let wanted = self.watchers.overlapping(shard).take(SHARD_SPANS_MAX.get()).map(|topic| topic.range.clone());
+        let wanted: Vec<_> = wanted.collect();
+        if wanted.len() < SHARD_SPANS_MAX.get() {
+            for KeyRange { start, end } in shard.subtract(wanted) {
+                self.positions.set(&start, &end, None);
+                self.assignments.set(&start, &end, AssignedTask::None);
+            }
+        }
+        invariant!(
+            self.watchers
+                .overlapping(shard)
+                .filter_map(|topic| topic.range.intersection(shard))
+                .all(|own| self.has_positions(&own)),
+            "watched keys have no position"
+        );
+        let free = matching_ranges(&self.assignments, shard, |task| task != AssignedTask::Search);
+        free.iter().flat_map(|range| self.spans(range)).collect()
+    }
+
+    /// Returns whether every key that has a position is due for a poll or assigned to a task.
+    pub fn is_fully_scheduled(&self) -> bool {
+        let idle = matching_ranges(&self.assignments, &KeyRange::all(), |task| task == AssignedTask::None);
+        idle.iter()
+            .flat_map(|range| self.spans(range))
+            .all(|span| span.range.subtract(self.due_ranges.clone()).is_empty())
+    }
+
+    fn has_positions(&self, range: &KeyRange) -> bool {
+        self.positions.within(&range.start, &range.end).all(|(.., position)| position.is_some())
+    }
+
+    pub fn assign(&mut self, range: &KeyRange, task: AssignedTask) {
+        self.assignments.set(&range.start, &range.end, task);
+    }
+
+    /// Unassigns and returns the parts of `range` that are still assigned to `task`.
+    pub fn release(&mut self, range: &KeyRange, task: AssignedTask) -> Vec<KeyRange> {
+        let own = matching_ranges(&self.assignments, range, |other| other == task);
+        own.iter().for_each(|range| self.assign(range, AssignedTask::None));
+        own
+    }
+
+    /// Dispatches a store's response, which holds all changes to `range` after revision `from` and up to `to`. Changes
+    /// that an overlapping poll has already delivered are skipped.
+    pub fn dispatch_changes(&mut self, range: &KeyRange, from: u64, changes: &[ChangeEvent], to: u64) {
+        invariant!(
+            changes.is_sorted_by_key(|change| change.revision)
+                && changes.iter().all(|change| from < change.revision && change.revision <= to),
+            "the changes after revision {from} and up to {to} are out of order, or have other revisions"
+        );
+        if !changes.is_empty() {
+            self.begin_dispatch();
+        }
+        let spans: Vec<_> = self.spans(range).filter(|span| (from..to).contains(&span.revision)).collect();
+        for Span { range, revision } in spans {
+            self.positions.set(&range.start, &range.end, Some(to));
+            let later = changes.iter().filter(|change| change.revision > revision);
+            let changes: Vec<_> = later.filter_map(|change| change.within(&range)).collect();
+            let part = Arc::new(range);
+            for (place, change) in changes.iter().enumerate() {
+                let new = || Arc::new(EncodedEvent::from_change(change, changes.get(place + 1), &part, &self.memory));
+                let mut item = None;
+                for queue in self.watchers.watchers(&affected_keys(change)) {
+                    queue.push(QueueEntry::Change(item.get_or_insert_with(new).clone()), self.response_seq);
+                }
+            }
+        }
+    }
+
+    /// Moves the keys in `now` that are still at revision `from` to the current revision, and queues a gap in place of
+    /// their changes.
+    pub fn skip_to_current(&mut self, from: u64, now: &Span) {
+        self.begin_dispatch();
+        for range in matching_ranges(&self.positions, &now.range, |position| position == Some(from)) {
+            self.positions.set(&range.start, &range.end, Some(now.revision));
+            let gap = Arc::new(Gap { range, from, to: now.revision });
+            self.watchers
+                .watchers(&gap.range)
+                .for_each(|queue| queue.push(QueueEntry::Gap(gap.clone()), self.response_seq));
+        }
+    }
+
+    /// Ends the watches on `range` as unavailable, because this node cannot reach these keys. Another node may be able
+    /// to.
+    pub fn fail_watchers(&self, range: &KeyRange, why: &str) {
+        let why = why.into();
+        self.watchers.watchers(range).for_each(|queue| queue.close(Code::Unavailable, &why));
+    }
+
+    /// Starts dispatching a new store response. While queued events exceed the node's memory limit, evicts the watchers
+    /// with the largest backlog.
+    fn begin_dispatch(&mut self) {
+        self.response_seq += 1;
+        if !self.memory.is_over_limit() {
+            return;
+        }
+        let all = KeyRange::all();
+        let queues = self.watchers.watchers(&all).map(|queue| (queue.bytes(), queue));
+        let mut behind: Vec<_> = queues.filter(|(bytes, _)| *bytes > 0).collect();
+        behind.sort_by_key(|(bytes, _)| Reverse(*bytes));
+        behind.into_iter().take_while(|_| self.memory.is_over_limit()).for_each(|(_, queue)| queue.evict());
+    }
+}
+
+fn range_of(start: &[u8], end: &[u8]) -> KeyRange {
+    KeyRange { start: start.to_vec(), end: end.to_vec() }
+}
+
+/// Returns the sub-ranges of `range` whose value in `map` satisfies `fits`.
+pub(crate) fn matching_ranges<V: Copy + Default + PartialEq>(
+    map: &RangeMap<V>,
+    range: &KeyRange,
+    fits: impl Fn(V) -> bool,
+) -> Vec<KeyRange> {
+    let fitting = map.within(&range.start, &range.end).filter(|(_, _, value)| fits(*value));
+    fitting.map(|(start, end, _)| range_of(start, end)).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use matrixkv_base::{config::Config, wire::ChangeKind};
+
+    use super::*;
+
+    struct TestFeed {
+        hub: FeedState,
+        watchers: u64,
+    }
+
+    impl TestFeed {
+        fn new() -> TestFeed {
+            TestFeed { hub: FeedState::new(Arc::new(EventMemory::new(&Config::default().limits))), watchers: 0 }
+        }
+
+        fn watch(&mut self, prefix: &str) -> Arc<WatcherQueue> {
+            let queue = Arc::new(WatcherQueue::new(self.hub.memory.clone()));
+            let range = KeyRange::of_prefix(prefix.as_bytes());
+            self.watchers += 1;
+            let now = [Span { range: range.clone(), revision: 0 }];
+            self.hub.subscribe(&[range], self.watchers, &queue, &now);
+            queue
+        }
+    }
+
+    fn put(revision: u64, key: &str, bytes: usize) -> ChangeEvent {
+        let kind = ChangeKind::Put { value: vec![b'v'; bytes].into(), version: revision, millis_left: None };
+        ChangeEvent { revision, key: key.to_owned().into(), kind }
+    }
+
+    fn revisions(queue: &WatcherQueue) -> Vec<u64> {
+        let revision = |entry| if let QueueEntry::Change(item) = entry { item.revision } else { panic!("no change") };
+        std::iter::from_fn(|| queue.pop()).map(revision).collect()
+    }
+
+    #[test]
+    fn overlapping_polls_queue_each_change_once() {
+        let mut fed = TestFeed::new();
+        let queues = ["", "a", "b"].map(|prefix| fed.watch(prefix));
+        let changes = [put(1, "a", 1), put(2, "b", 1), put(3, "a", 1)];
+        for (from, to) in [(1, 3), (0, 1), (0, 3), (0, 2), (0, 3)] {
+            fed.hub.dispatch_changes(&KeyRange::all(), from, &changes[from as usize..to as usize], to);
+        }
+        assert_eq!(queues.map(|queue| revisions(&queue)), [vec![1, 2, 3], vec![1, 3], vec![2]]);
+    }
+
+    #[test]
+    fn unwatched_keys_are_no_longer_polled() {
+        let mut fed = TestFeed::new();
+        let _queues = ["", "a"].map(|prefix| fed.watch(prefix));
+        fed.hub.unsubscribe(&[KeyRange::all()], 1);
+        assert_eq!(fed.hub.spans_to_poll(&KeyRange::all()), [Span { range: KeyRange::of_prefix(b"a"), revision: 0 }]);
+        fed.hub.unsubscribe(&[KeyRange::of_prefix(b"a")], 2);
+        assert_eq!(fed.hub.spans_to_poll(&KeyRange::all()), []);
+        assert_eq!(fed.hub.positions.boundaries(), 0);
+    }
+
+    #[test]
+    fn slow_watchers_are_evicted_when_the_node_limit_is_exceeded() {
+        let mut fed = TestFeed::new();
+        let bytes = fed.hub.memory.bytes_max / 8;
+        let keys: Vec<_> = (10..30).map(|number| number.to_string()).collect();
+        let (fast, stalled) = (fed.watch(""), keys.iter().map(|key| fed.watch(key)).collect::<Vec<_>>());
+        for (revision, key) in (1..).zip(&keys) {
+            fed.hub.dispatch_changes(&KeyRange::all(), revision - 1, &[put(revision, key, bytes)], revision);
+            assert_eq!(revisions(&fast), [revision]);
+        }
+        let left = stalled.iter().filter(|queue| queue.close_reason().is_none()).count();
+        assert!((7..=8).contains(&left) && fast.close_reason().is_none(), "{left}");
+    }
+}

@@ -1,0 +1,319 @@
+//! Fetches the changes to watched keys from the stores, once for all watchers of this node. The feed long-polls the
+//! shard leaders for every watched key, and pushes each change into the queues of the watchers that cover it.
+
+use std::{
+    collections::BTreeMap,
+    sync::{
+        Arc, Mutex,
+        atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
+    },
+    time::Duration,
+};
+
+use futures_util::{FutureExt, StreamExt, future::BoxFuture, stream::FuturesUnordered};
+use matrixkv_base::{
+    buggify::buggify,
+    config::Limits,
+    gauge::gauge,
+    invariant::invariant,
+    mutex::lock,
+    probe::probe,
+    threshold::{Threshold, threshold},
+    types::{Instant, KeyRange, StoreId},
+    wire::{PollOutcome, Span, SpanUpdate},
+};
+use tokio::sync::{Notify, Semaphore};
+
+use super::{
+    feed_state::{AssignedTask, FeedState},
+    queue::{EventMemory, WatcherQueue},
+    stores::{POLL_SPANS_MAX, WatchStoreClient},
+};
+use crate::{error::Error, router::Router};
+
+/// How long a store holds a poll open if it has no changes. An unresponsive store is detected after about twice this
+/// time.
+const LONG_POLL_WAIT: Duration = Duration::from_secs(1);
+/// Once this many partly filled polls are in flight, idle ranges are batched for one [`POLL_BATCH_INTERVAL`] before
+/// they are polled again.
+const PARTIAL_POLLS_MAX: Threshold<usize> = threshold!("short-polls", 64);
+/// How long idle ranges are collected into one batch of polls when many polls are in flight.
+const POLL_BATCH_INTERVAL: Duration = Duration::from_millis(20);
+/// Maximum number of concurrent searches for a shard's leader, or for a replica that still has older changes. A failed
+/// store may have led thousands of shards.
+const SEARCHES_MAX: Threshold<usize> = threshold!("leader-searches", 64);
+/// Minimum duration of a leader search when no leader is known. It paces the retries.
+const NO_LEADER_BACKOFF: Duration = Duration::from_millis(10);
+/// Minimum duration of a leader search after a store has failed to respond.
+const NO_RESPONSE_BACKOFF: Duration = Duration::from_millis(100);
+
+/// A node's change feed: polls the stores on behalf of all its watchers.
+pub(crate) struct ChangeFeed {
+    router: Router,
+    stores: WatchStoreClient,
+    state: Mutex<FeedState>,
+    pub memory: Arc<EventMemory>,
+    /// Whether the feed's background task is running. Modified only while `state` is locked.
+    is_running: AtomicBool,
+    has_work: Notify,
+    searches: Semaphore,
+    /// Source of ids for subscriptions and polls.
+    next_id: AtomicU64,
+}
+
+/// A watcher's registration with the feed. Dropping it unsubscribes.
+pub(crate) struct Subscription {
+    feeds: Arc<ChangeFeed>,
+    id: u64,
+    pub ranges: Vec<KeyRange>,
+    pub queue: Arc<WatcherQueue>,
+}
+
+impl Subscription {
+    /// Queues the feed's current position, after all changes up to that position.
+    pub fn request_position(&self) {
+        lock(&self.feeds.state).queue_position(&self.ranges, &self.queue);
+    }
+}
+
+impl Drop for Subscription {
+    fn drop(&mut self) {
+        lock(&self.feeds.state).unsubscribe(&self.ranges, self.id);
+    }
+}
+
+impl ChangeFeed {
+    pub fn new(router: Router, limits: &Limits) -> Arc<ChangeFeed> {
+        let memory = Arc::new(EventMemory::new(limits));
+        gauge("bytes of events", &memory, EventMemory::bytes);
+        let feeds = Arc::new(ChangeFeed {
+            stores: WatchStoreClient::new(router.clone()),
+            router,
+            state: Mutex::new(FeedState::new(memory.clone())),
+            memory,
+            is_running: AtomicBool::new(false),
+            has_work: Notify::new(),
+            searches: Semaphore::new(SEARCHES_MAX.get()),
+            next_id: AtomicU64::new(0),
+        });
+        gauge("running feeds", &feeds, |feeds| feeds.is_running.load(Relaxed).into());
+        gauge("searches of the feed", &feeds, |feeds| feeds.searches.available_permits().abs_diff(SEARCHES_MAX.get()));
+        feeds
+    }
+
+    /// Registers a watcher of `ranges`. Returns the subscription, the stores' current positions (which may extend
+    /// beyond `ranges`), and the feed's positions, after which the queue receives every change.
+    pub async fn subscribe(
+        self: &Arc<Self>,
+        ranges: Vec<KeyRange>,
+    ) -> Result<(Subscription, Vec<Span>, Vec<Span>), Error> {
+        let mut now = Vec::new();
+        for range in &ranges {
+            now.extend(self.stores.current_positions(&self.widen_to_shard(range)).await?);
+        }
+        buggify!(Watches, "watch-subscription-late");
+        let id = self.next_id.fetch_add(1, Relaxed);
+        let queue = Arc::new(WatcherQueue::new(self.memory.clone()));
+        let mut hub = lock(&self.state);
+        hub.subscribe(&ranges, id, &queue, &now);
+        let fed = ranges.iter().flat_map(|range| hub.spans(range)).collect();
+        if !self.is_running.swap(true, Relaxed) {
+            self.router.env().spawn("watch feed", FeedWorker::new(self.clone()).run());
+        } else if !hub.due_ranges.is_empty() {
+            self.has_work.notify_one();
+        }
+        Ok((Subscription { feeds: self.clone(), id, ranges, queue }, now, fed))
+    }
+
+    /// Returns the range of the whole shard that contains `range` if many other ranges in it are watched, and otherwise
+    /// `range`.
+    fn widen_to_shard(&self, range: &KeyRange) -> KeyRange {
+        let shard = self.router.routes().range_around(&range.start);
+        if shard.covers(range) && lock(&self.state).has_many_spans(&shard) { shard } else { range.clone() }
+    }
+
+    /// Looks up the leaders of `span`, and takes at least `pause` to do so. If the lookup fails, ends the watches on
+    /// those keys.
+    async fn find_leader(self: Arc<Self>, span: Span, pause: Duration) -> FeedTaskResult {
+        let pause = self.router.env().sleep(pause);
+        let _place = self.searches.acquire().await;
+        match self.stores.current_positions(&span.range).await {
+            Ok(now) => {
+                // A revision decreases only after a recovery from quorum loss. Report that to the watchers as a gap.
+                let mut hub = lock(&self.state);
+                now.iter()
+                    .filter(|now| now.revision < span.revision)
+                    .for_each(|now| hub.skip_to_current(span.revision, now));
+            }
+            Err(failure) => lock(&self.state).fail_watchers(&span.range, &failure.to_string()),
+        }
+        pause.await;
+        FeedTaskResult::Search(span.range)
+    }
+
+    /// Asks the other replicas for changes that the leader no longer has in its history. If none has them, skips them
+    /// and reports a gap.
+    async fn find_changes(self: Arc<Self>, span: Span) -> FeedTaskResult {
+        let place = self.searches.acquire().await;
+        let parts = self.stores.poll_all_replicas(&span).await;
+        if parts.is_empty() {
+            drop(place);
+            return self.clone().find_leader(span, NO_RESPONSE_BACKOFF).await;
+        }
+        for SpanUpdate { range, outcome, .. } in parts {
+            match outcome {
+                PollOutcome::Changes(changes, to) => {
+                    lock(&self.state).dispatch_changes(&range, span.revision, &changes, to)
+                }
+                _ => match self.stores.current_positions(&range).await {
+                    Ok(now) => now.iter().for_each(|now| lock(&self.state).skip_to_current(span.revision, now)),
+                    Err(failure) => lock(&self.state).fail_watchers(&range, &failure.to_string()),
+                },
+            }
+        }
+        FeedTaskResult::Search(span.range)
+    }
+}
+
+/// The result of a finished poll or search.
+enum FeedTaskResult {
+    Poll { id: u64, store: StoreId, spans: Vec<Span>, response: Option<Vec<SpanUpdate>> },
+    Search(KeyRange),
+}
+
+/// The feed's background task, which runs the polls and searches. It exits when no keys are watched.
+struct FeedWorker {
+    feeds: Arc<ChangeFeed>,
+    in_flight: FuturesUnordered<BoxFuture<'static, FeedTaskResult>>,
+    /// Number of polls in flight that carry fewer than [`POLL_SPANS_MAX`] spans.
+    partial_polls: usize,
+    /// When the ranges in `FeedState::due_ranges` were last polled.
+    last_batch_at: Instant,
+}
+
+impl FeedWorker {
+    fn new(feeds: Arc<ChangeFeed>) -> FeedWorker {
+        FeedWorker { feeds, in_flight: FuturesUnordered::new(), partial_polls: 0, last_batch_at: Instant::default() }
+    }
+
+    async fn run(mut self) {
+        let feeds = self.feeds.clone();
+        let mut done = None;
+        loop {
+            buggify!(Watches, "watch-feed-late");
+            let is_gathering = {
+                let hub = &mut *lock(&feeds.state);
+                let busy = done.take().map(|done| self.handle_result(hub, done)).unwrap_or_default();
+                self.send_polls(hub, busy);
+                invariant!(hub.is_fully_scheduled(), "watched keys are neither due nor asked for");
+                if self.in_flight.is_empty() {
+                    invariant!(hub.spans(&KeyRange::all()).next().is_none(), "the feed ends while keys are watched");
+                    invariant!(self.partial_polls == 0, "the feed ends and counts {} polls", self.partial_polls);
+                    return feeds.is_running.store(false, Relaxed);
+                }
+                !hub.due_ranges.is_empty()
+            };
+            tokio::select! {
+                biased;
+                next = self.in_flight.next() => done = next,
+                () = feeds.has_work.notified() => {}
+                () = async { feeds.router.env().sleep(POLL_BATCH_INTERVAL).await }, if is_gathering => {}
+            }
+        }
+    }
+
+    /// Sends polls for the `busy` ranges, whose last poll returned changes. Also polls the idle ranges in `due_ranges`,
+    /// unless they are being held back for batching.
+    fn send_polls(&mut self, hub: &mut FeedState, mut busy: Vec<KeyRange>) {
+        let router = self.feeds.router.clone();
+        let now = router.env().now();
+        if self.partial_polls < PARTIAL_POLLS_MAX.get() || now.since(self.last_batch_at) >= POLL_BATCH_INTERVAL {
+            self.last_batch_at = now;
+            busy.append(&mut hub.due_ranges);
+        }
+        let shards: BTreeMap<_, _> = {
+            let cache = router.routes();
+            let shards = busy
+                .iter()
+                .flat_map(|range| cache.split_at_boundaries(range))
+                .map(|piece| cache.range_around(&piece.start));
+            shards.map(|KeyRange { start, end }| (start, end)).collect()
+        };
+        let mut polls: BTreeMap<StoreId, Vec<Span>> = BTreeMap::new();
+        for (start, end) in shards {
+            let shard = KeyRange { start, end };
+            let spans = hub.spans_to_poll(&shard);
+            match router.likely_leader(&shard.start) {
+                Some(store) => polls.entry(store).or_default().extend(spans),
+                None => spans.iter().for_each(|span| self.start_leader_search(hub, &span.range, NO_LEADER_BACKOFF)),
+            }
+        }
+        for (store, spans) in polls {
+            spans.chunks(POLL_SPANS_MAX.get()).for_each(|spans| self.send_poll(hub, store, spans.to_vec()));
+        }
+    }
+
+    fn send_poll(&mut self, hub: &mut FeedState, store: StoreId, spans: Vec<Span>) {
+        let feeds = self.feeds.clone();
+        let id = feeds.next_id.fetch_add(1, Relaxed);
+        spans.iter().for_each(|span| hub.assign(&span.range, AssignedTask::Poll(id)));
+        self.partial_polls += usize::from(spans.len() < POLL_SPANS_MAX.get());
+        let poll = async move {
+            let response = feeds.stores.poll(store, spans.clone(), LONG_POLL_WAIT, false).await;
+            buggify!(Watches, "watch-poll-answer-late", response);
+            FeedTaskResult::Poll { id, store, spans, response }
+        };
+        self.in_flight.push(poll.boxed());
+    }
+
+    /// Handles the result of a poll or a search. Returns the ranges that must be polled again immediately.
+    fn handle_result(&mut self, hub: &mut FeedState, done: FeedTaskResult) -> Vec<KeyRange> {
+        let (number, store, spans, answer) = match done {
+            FeedTaskResult::Poll { id, store, spans, response } => (id, store, spans, response),
+            FeedTaskResult::Search(range) => {
+                let released = hub.release(&range, AssignedTask::Search);
+                hub.due_ranges.extend(released);
+                return Vec::new();
+            }
+        };
+        self.partial_polls -= usize::from(spans.len() < POLL_SPANS_MAX.get());
+        let poll = AssignedTask::Poll(number);
+        let has_failed = answer.is_none();
+        probe!(Watches, has_failed, "the poll of a watch gets no answer");
+        let mut is_busy = false;
+        for SpanUpdate { span, range, outcome } in answer.into_iter().flatten() {
+            is_busy |= matches!(&outcome, PollOutcome::Changes(changes, _) if !changes.is_empty());
+            match outcome {
+                PollOutcome::Changes(changes, to) => {
+                    hub.dispatch_changes(&range, spans[span as usize].revision, &changes, to)
+                }
+                PollOutcome::Compacted => {
+                    hub.release(&range, poll).iter().for_each(|own| self.start_history_search(hub, own))
+                }
+                PollOutcome::Elsewhere(route)
+                    if self.feeds.router.record_redirect(&range.start, store, route.as_deref()) => {}
+                PollOutcome::Elsewhere(_) => hub
+                    .release(&range, poll)
+                    .iter()
+                    .for_each(|own| self.start_leader_search(hub, own, NO_LEADER_BACKOFF)),
+            }
+        }
+        let mut rest: Vec<_> = spans.iter().flat_map(|span| hub.release(&span.range, poll)).collect();
+        if has_failed {
+            rest.drain(..).for_each(|own| self.start_leader_search(hub, &own, NO_RESPONSE_BACKOFF));
+        } else if !is_busy {
+            hub.due_ranges.append(&mut rest);
+        }
+        rest
+    }
+
+    fn start_leader_search(&mut self, hub: &mut FeedState, range: &KeyRange, pause: Duration) {
+        hub.assign(range, AssignedTask::Search);
+        self.in_flight.extend(hub.spans(range).map(|span| self.feeds.clone().find_leader(span, pause).boxed()));
+    }
+
+    fn start_history_search(&mut self, hub: &mut FeedState, range: &KeyRange) {
+        hub.assign(range, AssignedTask::Search);
+        self.in_flight.extend(hub.spans(range).map(|span| self.feeds.clone().find_changes(span).boxed()));
+    }
+}

@@ -1,0 +1,153 @@
+//! Detects resume tokens from a history that was discarded by a restore of the whole cluster.
+//!
+//! A cluster that is restored from copies of its data directories reuses revisions for different writes. The copies
+//! were made while all nodes were stopped, so each incarnation of a node lies entirely before or entirely after them. A
+//! token therefore records its *issuer*, the incarnation that issued it, and its revisions are trusted only if some
+//! node still knows that incarnation.
+//!
+//! Invariant: an issuer is learned only from this node's data directory or from running nodes, never from a token
+//! (test `a_token_outlives_restarts_but_not_a_restore_from_earlier_copies`).
+
+use std::{
+    collections::VecDeque,
+    sync::{Arc, Mutex},
+    time::Duration,
+};
+
+use futures_util::{StreamExt, stream::FuturesUnordered};
+use matrixkv_base::{
+    mutex::lock,
+    types::{ClusterId, Incarnation, NodeToken, StoreId},
+    wire::{Forwarded, Response},
+};
+use xxhash_rust::xxh3::xxh3_64_with_seed;
+
+use super::Watches;
+
+/// The bits of a token's `cluster` field that hold the cluster id. The remaining bits hold the issuer. The two share a
+/// field because released clients decode and re-encode tokens, so a new field would break them.
+const CLUSTER_BITS: u64 = (1 << 24) - 1;
+/// Flag bit that is set in every [`TokenIssuer`] and in no cluster id, to tell the two apart.
+const HAS_ISSUER: u64 = 1 << 63;
+/// Maximum number of other nodes' incarnations that a node remembers as token issuers.
+const PEER_ISSUERS_MAX: usize = 4096;
+/// Maximum number of attempts to ask an unresponsive store whether it knows the node incarnation that issued a resume
+/// token.
+const LOOKUP_ATTEMPTS: usize = 2;
+/// Timeout of one attempt to look up a resume token's issuer on another store, and the minimum interval between
+/// attempts.
+const LOOKUP_TIMEOUT: Duration = Duration::from_millis(800);
+
+/// Identifies the node incarnation that issued a resume token: a hash of the node and its incarnation number.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct TokenIssuer(pub u64);
+
+impl TokenIssuer {
+    pub fn new(node: NodeToken, incarnation: Incarnation) -> TokenIssuer {
+        TokenIssuer((xxh3_64_with_seed(&incarnation.0.to_le_bytes(), node.0) | HAS_ISSUER) & !CLUSTER_BITS)
+    }
+
+    /// Extracts the issuer from a token's `cluster` field, or returns `None` if the field holds only the cluster id.
+    /// Fails if the token belongs to a cluster other than `own`.
+    pub fn from_cluster_field(cluster: u64, own: ClusterId) -> Result<Option<TokenIssuer>, String> {
+        if cluster == own.0 {
+            Ok(None)
+        } else if cluster & HAS_ISSUER == 0 {
+            Err(format!("the token is of cluster {cluster}, and this is cluster {}", own.0))
+        } else if cluster & CLUSTER_BITS != own.0 & CLUSTER_BITS {
+            Err(format!("the token is of another cluster, and this is cluster {}", own.0))
+        } else {
+            Ok(Some(TokenIssuer(cluster & !CLUSTER_BITS)))
+        }
+    }
+}
+
+/// The token issuers (node incarnations) that this node knows. Cheap to clone.
+#[derive(Clone, Default)]
+pub(crate) struct IssuerRegistry(Arc<Mutex<KnownIssuers>>);
+
+#[derive(Default)]
+struct KnownIssuers {
+    /// This node's incarnations, as recorded in its data directory. The current one is last.
+    own: Vec<TokenIssuer>,
+    /// Incarnations of other nodes, oldest first.
+    peers: VecDeque<TokenIssuer>,
+}
+
+impl IssuerRegistry {
+    pub fn set_own(&self, own: Vec<TokenIssuer>) {
+        lock(&self.0).own = own;
+    }
+
+    /// Remembers an incarnation of another node, and evicts the oldest one if the list is full.
+    pub fn record_peer(&self, issuer: TokenIssuer) {
+        let heard = &mut lock(&self.0).peers;
+        if heard.iter().rev().any(|known| *known == issuer) {
+            return;
+        }
+        if heard.len() == PEER_ISSUERS_MAX {
+            heard.pop_front();
+        }
+        heard.push_back(issuer);
+    }
+}
+
+impl Watches {
+    /// Returns the `cluster` field for tokens that this node issues: its current incarnation's hash combined with the
+    /// cluster id.
+    pub(super) fn cluster_with_issuer(&self) -> u64 {
+        let issuer = *lock(&self.issuers.0).own.last().expect("the folder lists this run");
+        issuer.0 | (self.router.cluster().0 & CLUSTER_BITS)
+    }
+
+    /// Returns whether this node knows the incarnation `issuer`, without asking other nodes.
+    pub(crate) fn knows_issuer(&self, issuer: TokenIssuer) -> bool {
+        if self
+            .router
+            .address_book()
+            .stores
+            .values()
+            .any(|store| TokenIssuer::new(store.node, store.incarnation) == issuer)
+        {
+            return true;
+        }
+        let known = lock(&self.issuers.0);
+        known.own.contains(&issuer) || known.peers.contains(&issuer)
+    }
+
+    /// Returns whether this node or any reachable store knows the incarnation `issuer`.
+    pub(super) async fn find_issuer(&self, issuer: TokenIssuer) -> bool {
+        if self.knows_issuer(issuer) {
+            return true;
+        }
+        let mut silent: Vec<_> = {
+            let address_book = self.router.address_book();
+            let stores = address_book.stores.values().filter(|store| !store.state.is_gone());
+            stores.map(|store| store.id).collect()
+        };
+        for round in 1..=LOOKUP_ATTEMPTS {
+            let began = self.router.env().now();
+            let ask = |store: StoreId| async move {
+                let response = self.router.call_store(store, Forwarded::KnowsIssuer(issuer.0), LOOKUP_TIMEOUT).await;
+                (store, response)
+            };
+            let mut responses: FuturesUnordered<_> = std::mem::take(&mut silent).into_iter().map(ask).collect();
+            while let Some((store, response)) = responses.next().await {
+                match response {
+                    Ok(Response::KnowsIssuer(true)) => {
+                        self.issuers.record_peer(issuer);
+                        return true;
+                    }
+                    Ok(Response::KnowsIssuer(false)) => {}
+                    _ => silent.push(store),
+                }
+            }
+            // Wait out the rest of the timeout before retrying: a call over a broken link fails immediately, but
+            // finding a relay takes time.
+            if round < LOOKUP_ATTEMPTS && !silent.is_empty() {
+                self.router.env().sleep(LOOKUP_TIMEOUT.saturating_sub(self.router.env().now().since(began))).await;
+            }
+        }
+        false
+    }
+}

@@ -1,0 +1,130 @@
+//! Watches on plain keys (the etcd layer has its own). The feed in [`feeds`] polls the shard leaders once for all
+//! watchers of a node, and fills a queue for each. A [`watcher`] turns its queue into events. It queries the [`stores`]
+//! directly for its initial list, and for changes that are older than the feed's position.
+//!
+//! Invariants:
+//! - a watcher's queue receives, in order, every change to its keys after the position that its subscription returned,
+//!   or an entry that describes the gap (check W);
+//! - the feed takes its positions only from stores, so no client's resume token can make other watchers miss a change
+//!   (by construction);
+//! - the number of polls depends on the number of watched shards, not on the number of watchers (by construction);
+//! - a store's response never waits for a watcher, and a watcher dequeues more changes only after its connection has
+//!   accepted the previous ones (test `a_slow_watcher_is_cut_off_with_a_token_and_slows_no_other`);
+//! - no event is sent after this node has learned that the user may no longer read the keys (test
+//!   `a_user_watches_its_prefixes_for_as_long_as_it_has_them`).
+
+mod abridged;
+mod admission;
+mod begin;
+mod cursor;
+mod feed_state;
+mod feeds;
+mod issuers;
+mod large_values;
+mod queue;
+mod revisions;
+mod stores;
+#[cfg(test)]
+mod tests;
+mod watcher;
+
+use std::sync::{Arc, atomic::AtomicUsize};
+
+use matrixkv_base::{config::Limits, types::KeyRange};
+use matrixkv_client::api::watch::Token;
+use matrixkv_env::Signal;
+
+pub(crate) use self::issuers::{IssuerRegistry, TokenIssuer};
+pub use self::{abridged::AbridgedToken, watcher::Watcher};
+use self::{admission::WatchPools, feeds::ChangeFeed, stores::WatchStoreClient};
+use crate::{
+    access::{self, AccessControl, Caller},
+    error::Error,
+    metrics::Metrics,
+    router::Router,
+};
+
+/// The watch service of a node: starts watches, and owns the feed and the resource pools that they share.
+pub(crate) struct Watches {
+    router: Router,
+    stores: WatchStoreClient,
+    feeds: Arc<ChangeFeed>,
+    pub issuers: IssuerRegistry,
+    pools: WatchPools,
+    access: Arc<AccessControl>,
+    limits: Limits,
+    metrics: Arc<Metrics>,
+    stop: Signal,
+}
+
+/// The client that requested a watch.
+pub(crate) struct Subscriber {
+    pub caller: Caller,
+    /// The client's access token. Permissions are rechecked with it for as long as the watch lasts.
+    pub token: Option<access::Token>,
+    /// The number of open watchers from the client's address, shared between all of them.
+    pub watchers: Arc<AtomicUsize>,
+}
+
+/// Where a watch starts.
+pub enum WatchStart {
+    /// Streams the changes to this range from now on.
+    Now(KeyRange),
+    /// Lists the existing keys in this range, and streams their changes.
+    List(KeyRange),
+    /// Resumes an earlier watch from its token. If the token was abridged, its spans must first be expanded from the
+    /// second field.
+    Resume(Token, Option<Box<AbridgedToken>>),
+}
+
+impl WatchStart {
+    fn range(&self) -> KeyRange {
+        match self {
+            WatchStart::Now(range) | WatchStart::List(range) => range.clone(),
+            WatchStart::Resume(token, _) => KeyRange { start: token.start.clone(), end: token.end.clone() },
+        }
+    }
+}
+
+/// The format of the resume token in the `id` field of events.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum TokenFormat {
+    /// The full token, however long. Released clients decode it in order to apply `step` deltas to it.
+    Full,
+    /// A token that is abridged if necessary, so that it fits into a URL or a header.
+    Bounded,
+}
+
+impl Watches {
+    pub fn new(
+        router: Router,
+        limits: &Limits,
+        access: Arc<AccessControl>,
+        metrics: Arc<Metrics>,
+        stop: Signal,
+    ) -> Self {
+        let feeds = ChangeFeed::new(router.clone(), limits);
+        Watches {
+            stores: WatchStoreClient::new(router.clone()),
+            issuers: IssuerRegistry::default(),
+            pools: WatchPools::new(limits, feeds.memory.bytes_max),
+            limits: limits.clone(),
+            router,
+            feeds,
+            access,
+            metrics,
+            stop,
+        }
+    }
+}
+
+/// Returns an error unless `ranges` is non-empty and `caller` may read all of it.
+fn require_readable(caller: &Caller, ranges: &[KeyRange]) -> Result<(), Error> {
+    let denied = |why| Error::denied(format!("{why}, by the user {:?}", caller.name()));
+    for range in ranges {
+        if !range.subtract(caller.readable(range.clone())?).is_empty() {
+            return Err(denied("not all keys of this watch may be read"));
+        }
+    }
+    if ranges.is_empty() { Err(denied("none of these keys may be read")) } else { Ok(()) }
+}

@@ -1,0 +1,295 @@
+//! Each watcher's queue of pending changes, and the accounting for the memory of all queues.
+
+use std::{
+    collections::VecDeque,
+    sync::{
+        Arc, Mutex,
+        atomic::{AtomicUsize, Ordering::Relaxed},
+    },
+};
+
+use bytes::Bytes;
+use matrixkv_base::{
+    config::Limits,
+    invariant::invariant,
+    mutex::lock,
+    types::KeyRange,
+    wire::{ChangeEvent, ChangeKind, Found, Span},
+};
+use matrixkv_client::api::watch::{Code, Event};
+use tokio::sync::Notify;
+
+use super::large_values::{LargeValue, LargeValueCache};
+
+/// Estimated memory of an [`EncodedEvent`] in bytes, excluding its keys and its encoded text.
+const EVENT_OVERHEAD_BYTES: usize = 160;
+/// Bytes charged for one queue slot. Doubled, because the queue's buffer may be only half full.
+const SLOT_BYTES: usize = 2 * size_of::<QueueEntry>();
+/// Capacity to which a queue shrinks when it becomes empty.
+const IDLE_QUEUE_CAPACITY: usize = 8;
+/// Lower bound for the byte limit of one watcher's queue.
+const QUEUE_BYTES_MIN: usize = 4 << 10;
+/// Lower bound for the byte limit of all queued events on a node.
+const TOTAL_BYTES_MIN: usize = 1 << 20;
+
+/// Accounts for the memory of all queued events on this node. An event is charged once, however many queues hold it.
+pub(crate) struct EventMemory {
+    /// Bytes in use, excluding those in `large_values`.
+    used: AtomicUsize,
+    pub large_values: LargeValueCache,
+    /// Limit for all queued events. Above it, the watchers with the longest queues are evicted.
+    pub bytes_max: usize,
+    /// Limit for one watcher's backlog, above which the watcher is evicted. The stores keep more history than this, so
+    /// it can still resume.
+    queue_bytes_max: usize,
+}
+
+impl EventMemory {
+    pub fn new(limits: &Limits) -> EventMemory {
+        let history = limits.history_bytes_max();
+        EventMemory {
+            used: AtomicUsize::new(0),
+            large_values: LargeValueCache::default(),
+            bytes_max: history.max(TOTAL_BYTES_MIN),
+            queue_bytes_max: (history / 4).max(QUEUE_BYTES_MIN),
+        }
+    }
+
+    /// Returns whether the queued events exceed the node's memory limit.
+    pub fn is_over_limit(&self) -> bool {
+        self.bytes() > self.bytes_max
+    }
+
+    pub fn bytes(&self) -> usize {
+        self.used.load(Relaxed) + self.large_values.bytes()
+    }
+}
+
+/// An event that is encoded once and shared by all watchers that receive it.
+pub(crate) struct EncodedEvent {
+    /// The affected key, or the deleted range.
+    pub keys: KeyRange,
+    /// Whether the event is a range deletion.
+    pub is_range_delete: bool,
+    /// The key range that the store's response covered. All earlier events in this range have already been delivered.
+    pub response_range: Arc<KeyRange>,
+    pub revision: u64,
+    /// Whether this is the last event of its revision within `response_range`.
+    pub is_last_of_revision: bool,
+    /// The shared beginning of the encoded event, which precedes `lines`. Set only for a large value.
+    pub large_value: Option<Arc<LargeValue>>,
+    /// The encoded event (see [`Event::lines`]), or only its remainder if `large_value` is set.
+    pub lines: Box<[u8]>,
+    memory: Arc<EventMemory>,
+}
+
+impl EncodedEvent {
+    /// Encodes a change. `next` is the change that follows it in the store's response.
+    pub fn from_change(
+        change: &ChangeEvent,
+        next: Option<&ChangeEvent>,
+        part: &Arc<KeyRange>,
+        memory: &Arc<EventMemory>,
+    ) -> EncodedEvent {
+        let key = change.key.clone();
+        let event = match &change.kind {
+            ChangeKind::Put { value, version, millis_left } => {
+                Event::Put { key, value: value.clone(), version: *version, ttl_ms: *millis_left, listed: false }
+            }
+            ChangeKind::Delete => Event::Delete { key },
+            ChangeKind::Expire => Event::Expire { key },
+            ChangeKind::DeleteRange(end) => Event::DeleteRange { start: key, end: end.clone() },
+        };
+        let is_last = next.is_none_or(|next| next.revision > change.revision);
+        EncodedEvent::new(&event, affected_keys(change), part, change.revision, is_last, memory)
+    }
+
+    /// Encodes a row from a page of a watch's initial list.
+    pub fn from_row(
+        key: Bytes,
+        found: Found,
+        page: &Arc<KeyRange>,
+        revision: u64,
+        memory: &Arc<EventMemory>,
+    ) -> EncodedEvent {
+        let keys = KeyRange::of_key(&key);
+        let Found { value, version, millis_left } = found;
+        let event = Event::Put { key, value, version, ttl_ms: millis_left, listed: true };
+        EncodedEvent::new(&event, keys, page, revision, false, memory)
+    }
+
+    fn new(
+        event: &Event,
+        keys: KeyRange,
+        part: &Arc<KeyRange>,
+        revision: u64,
+        is_last_of_revision: bool,
+        memory: &Arc<EventMemory>,
+    ) -> EncodedEvent {
+        let is_range_delete = matches!(event, Event::DeleteRange { .. });
+        let (large_value, lines) = memory.large_values.encode_event(event);
+        let lines = lines.into();
+        let item = EncodedEvent {
+            keys,
+            is_range_delete,
+            response_range: part.clone(),
+            revision,
+            is_last_of_revision,
+            large_value,
+            lines,
+            memory: memory.clone(),
+        };
+        memory.used.fetch_add(item.bytes(), Relaxed);
+        item
+    }
+
+    /// Returns the bytes charged for this event. Large values are charged separately.
+    fn bytes(&self) -> usize {
+        EVENT_OVERHEAD_BYTES + self.keys.start.len() + self.keys.end.len() + self.lines.len()
+    }
+}
+
+impl Drop for EncodedEvent {
+    fn drop(&mut self) {
+        self.memory.used.fetch_sub(self.bytes(), Relaxed);
+    }
+}
+
+/// Returns the keys that `change` affects.
+pub(super) fn affected_keys(change: &ChangeEvent) -> KeyRange {
+    match &change.kind {
+        ChangeKind::DeleteRange(end) => KeyRange { start: change.key.to_vec(), end: end.to_vec() },
+        _ => KeyRange::of_key(&change.key),
+    }
+}
+
+/// A span of revisions that the feed skipped, because no replica has their changes any more.
+pub(crate) struct Gap {
+    pub range: KeyRange,
+    /// Changes up to this revision were delivered before the gap.
+    pub from: u64,
+    /// Changes after this revision follow the gap. Lower than `from` if a recovery rolled back writes.
+    pub to: u64,
+}
+
+/// An element of a watcher's queue: an event to send, or an update of its position.
+#[derive(Clone)]
+pub(crate) enum QueueEntry {
+    Change(Arc<EncodedEvent>),
+    /// A row of the watcher's initial list.
+    Row(Arc<EncodedEvent>),
+    /// Marks the end of a list page: all its rows have been delivered.
+    PageEnd(Arc<Span>),
+    /// Marks progress: all changes up to these positions have been delivered.
+    Progress(Arc<[Span]>),
+    Gap(Arc<Gap>),
+}
+
+impl QueueEntry {
+    fn bytes(&self) -> usize {
+        match self {
+            QueueEntry::Change(item) | QueueEntry::Row(item) => {
+                item.bytes() + item.large_value.as_ref().map_or(0, |long| long.text().len())
+            }
+            _ => EVENT_OVERHEAD_BYTES,
+        }
+    }
+}
+
+/// The pending entries of one watcher.
+pub(crate) struct WatcherQueue {
+    state: Mutex<WatcherQueueState>,
+    changed: Notify,
+    memory: Arc<EventMemory>,
+}
+
+#[derive(Default)]
+struct WatcherQueueState {
+    entries: VecDeque<QueueEntry>,
+    bytes: usize,
+    /// Sequence number of the store response that produced the last entry.
+    response_seq: u64,
+    /// The error code and message with which the queue was closed. A closed queue accepts no more entries.
+    close_reason: Option<(Code, Arc<str>)>,
+}
+
+impl WatcherQueue {
+    pub(super) fn new(memory: Arc<EventMemory>) -> WatcherQueue {
+        WatcherQueue { state: Mutex::default(), changed: Notify::new(), memory }
+    }
+
+    /// Appends an entry, or evicts the watcher if its backlog from earlier store responses exceeds the limit. `round`
+    /// is the sequence number of the response that produced `entry`. The limit is not checked within one response,
+    /// because even the fastest watcher receives a whole response at once.
+    pub(super) fn push(&self, entry: QueueEntry, round: u64) {
+        let mut state = lock(&self.state);
+        let is_first = std::mem::replace(&mut state.response_seq, round) != round;
+        if is_first && state.bytes > self.memory.queue_bytes_max {
+            drop(state);
+            return self.evict();
+        }
+        if state.close_reason.is_none() {
+            state.bytes += entry.bytes();
+            state.entries.push_back(entry);
+            self.memory.used.fetch_add(SLOT_BYTES, Relaxed);
+            drop(state);
+            self.changed.notify_one();
+        }
+    }
+
+    /// Evicts a watcher that reads too slowly: drops its entries and closes its queue.
+    pub(super) fn evict(&self) {
+        let dropped = {
+            let mut state = lock(&self.state);
+            state.bytes = 0;
+            std::mem::take(&mut state.entries)
+        };
+        self.memory.used.fetch_sub(dropped.len() * SLOT_BYTES, Relaxed);
+        self.close(Code::Slow, &"the watcher reads more slowly than its keys change".into());
+    }
+
+    /// Closes the queue to new entries. If it is already closed, the first reason is kept.
+    pub(super) fn close(&self, code: Code, why: &Arc<str>) {
+        lock(&self.state).close_reason.get_or_insert_with(|| (code, why.clone()));
+        self.changed.notify_one();
+    }
+
+    pub(super) fn bytes(&self) -> usize {
+        lock(&self.state).bytes
+    }
+
+    /// Returns the number of queued entries.
+    pub fn count(&self) -> usize {
+        lock(&self.state).entries.len()
+    }
+
+    /// Removes and returns the oldest entry.
+    pub fn pop(&self) -> Option<QueueEntry> {
+        let mut state = lock(&self.state);
+        let entry = state.entries.pop_front()?;
+        state.bytes -= entry.bytes();
+        if state.entries.is_empty() {
+            invariant!(state.bytes == 0, "the empty queue of a watcher counts {} bytes", state.bytes);
+            state.entries.shrink_to(IDLE_QUEUE_CAPACITY);
+        }
+        self.memory.used.fetch_sub(SLOT_BYTES, Relaxed);
+        Some(entry)
+    }
+
+    /// Returns the reason why the queue was closed, but only after all its entries have been consumed.
+    pub fn close_reason(&self) -> Option<(Code, Arc<str>)> {
+        let state = lock(&self.state);
+        state.close_reason.clone().filter(|_| state.entries.is_empty())
+    }
+
+    /// Waits until an entry is pushed or the queue is closed. Returns immediately if that happened since the last call.
+    pub async fn wait_for_change(&self) {
+        self.changed.notified().await;
+    }
+}
+
+impl Drop for WatcherQueue {
+    fn drop(&mut self) {
+        self.memory.used.fetch_sub(self.count() * SLOT_BYTES, Relaxed);
+    }
+}

@@ -1,0 +1,202 @@
+//! Tests of a cursor against a client's [`Position`], without a node.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use matrixkv_base::{
+    config::Config,
+    types::reserved::RESERVED,
+    wire::{ChangeEvent, ChangeKind, Found, Span},
+};
+use matrixkv_client::api::watch::{Event, Message, Parser, Position, RangeMap};
+use proptest::{collection::vec, prelude::*};
+
+use super::{
+    cursor::*,
+    queue::{EncodedEvent, EventMemory, Gap, QueueEntry},
+    revisions::*,
+    *,
+};
+
+const KEYS: u8 = 40;
+
+fn range(start: u8, end: u8) -> KeyRange {
+    KeyRange { start: vec![start], end: vec![end] }
+}
+
+fn memory() -> Arc<EventMemory> {
+    Arc::new(EventMemory::new(&Config::default().limits))
+}
+
+/// Returns a token in which the n-th key is at the n-th of `revisions`.
+fn token(revisions: impl IntoIterator<Item = Option<u64>>, has_initial_list: bool) -> Token {
+    let mut spans = RangeMap::default();
+    (0..KEYS).zip(revisions).for_each(|(key, revision)| spans.set(&[key], &[key + 1], revision));
+    Token { cluster: 1, start: vec![0], end: vec![KEYS], has_initial_list, is_listing: has_initial_list, spans }
+}
+
+/// Returns the messages that `entries` produce in a watch that starts at `token`, each with the client's resulting
+/// token. Omits the initial `position` event.
+fn messages(token: Token, entries: &[QueueEntry]) -> Vec<(Message, Token)> {
+    let mut cursor = WatchCursor::new(token, Vec::new());
+    cursor.send_with_token(&Event::Position, true);
+    entries.iter().for_each(|entry| cursor.apply_entry(entry));
+    let mut parser = Parser::default();
+    parser.push(&cursor.output.into_chunks().concat());
+    let mut position = Position::default();
+    let messages = std::iter::from_fn(|| parser.next_message().unwrap()).map(|message| {
+        position.apply(&message).unwrap();
+        (message, Token::decode(&position.token().unwrap()).unwrap())
+    });
+    messages.skip(1).collect()
+}
+
+fn events(token: Token, entries: &[QueueEntry]) -> Vec<Event> {
+    messages(token, entries).into_iter().map(|(message, _)| message.event).collect()
+}
+
+fn entries(changes: &[ChangeEvent]) -> Vec<QueueEntry> {
+    let part = Arc::new(range(0, KEYS));
+    let item = |(place, change)| EncodedEvent::from_change(change, changes.get(place + 1), &part, &memory());
+    changes.iter().enumerate().map(|change| QueueEntry::Change(Arc::new(item(change)))).collect()
+}
+
+/// Generates the changes of one revision: either a transaction's deletes or a range deletion.
+fn any_command() -> impl Strategy<Value = Vec<(u8, ChangeKind)>> {
+    let keys = proptest::collection::btree_set(0..KEYS, 1..4);
+    let transaction = keys.prop_map(|keys| keys.into_iter().map(|key| (key, ChangeKind::Delete)).collect());
+    let deletion = (0..KEYS / 2, KEYS / 2..KEYS);
+    prop_oneof![transaction, deletion.prop_map(|(start, end)| vec![(start, ChangeKind::DeleteRange(vec![end].into()))])]
+}
+
+/// Returns the keys that `events` delete, including duplicates.
+fn removed(events: &[Event]) -> Vec<u8> {
+    let keys = events.iter().flat_map(|event| match event {
+        Event::Delete { key } => key[0]..key[0] + 1,
+        Event::DeleteRange { start, end } => start[0]..end[0],
+        other => panic!("{other:?}"),
+    });
+    keys.collect()
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(64))]
+
+    #[test]
+    fn the_token_of_any_event_resumes_without_a_gap_or_a_duplicate(
+        commands in vec(any_command(), 1..6), revisions in vec(0..5_u64, KEYS as usize), is_short in any::<bool>()
+    ) {
+        let revisions: Vec<_> = revisions.iter().map(|own| if is_short { revisions[0] } else { *own }).collect();
+        let changes = (1..).zip(commands).flat_map(|(revision, command)| {
+            command.into_iter().map(move |(key, kind)| ChangeEvent { revision, key: vec![key].into(), kind })
+        });
+        let changes: Vec<_> = changes.collect();
+        let expected = changes.iter().flat_map(|change| {
+            let is_new = |key: &u8| revisions[usize::from(*key)] < change.revision;
+            (0..KEYS).filter(move |key| change.within(&range(*key, key + 1)).is_some()).filter(is_new)
+        });
+        let expected: Vec<_> = expected.collect();
+        let entries = entries(&changes);
+        let (all, tokens): (Vec<_>, Vec<_>) = messages(token(revisions.iter().copied().map(Some), false), &entries)
+            .into_iter().map(|(message, token)| (message.event, token)).unzip();
+        prop_assert_eq!(removed(&all), expected.clone());
+        for (place, token) in tokens.into_iter().enumerate() {
+            prop_assert_eq!([removed(&all[..=place]), removed(&events(token, &entries))].concat(), expected.clone());
+        }
+    }
+}
+
+#[test]
+fn a_long_token_is_sent_as_steps_until_its_spans_merge() {
+    let change = |revision, key| ChangeEvent { revision, key: vec![key].into(), kind: ChangeKind::Expire };
+    let sent = messages(token((0..).map(Some), false), &entries(&[change(50, 1), change(50, 2)]));
+    let forms: Vec<_> = sent.iter().map(|(message, _)| (message.id.is_some(), message.step.is_some())).collect();
+    assert_eq!(forms, [(false, true), (true, false)]);
+    assert_eq!(sent[1].1, token([Some(50); KEYS as usize], false));
+}
+
+#[test]
+fn a_list_resumes_after_its_last_row_and_hides_earlier_changes() {
+    let page = Arc::new(range(0, KEYS));
+    let found = Found { version: 3, millis_left: None, value: "v".into() };
+    let row =
+        |key| QueueEntry::Row(Arc::new(EncodedEvent::from_row(vec![key].into(), found.clone(), &page, 7, &memory())));
+    let change = |revision| ChangeEvent { revision, key: vec![5].into(), kind: ChangeKind::Delete };
+    let list = [row(5), row(9), QueueEntry::PageEnd(Arc::new(Span { range: range(0, KEYS), revision: 7 }))];
+    let all = [entries(&[change(6)]), list.into(), entries(&[change(7), change(8)])].concat();
+    let sent = messages(token([], true), &all);
+    assert_eq!(
+        sent.iter().map(|(message, _)| message.event.name()).collect::<Vec<_>>(),
+        ["put", "put", "listed", "delete"]
+    );
+    let unlisted = |place: usize| {
+        WatchCursor::new(sent[place].1.clone(), Vec::new()).next_unlisted_range().map(|range| range.start)
+    };
+    assert_eq!([0, 1, 2].map(unlisted), [Some(vec![5, 0]), Some(vec![9, 0]), None]);
+}
+
+#[test]
+fn a_gap_affects_only_keys_that_missed_changes() {
+    let gap = |from, to| [QueueEntry::Gap(Arc::new(Gap { range: KeyRange::all(), from, to }))];
+    let read_again = |start, end| Event::ReadAgain { start: vec![start].into(), end: vec![end].into() };
+    let revisions = || [3, 5, UNWATCHED_REVISION].into_iter().chain([9; KEYS as usize]).map(Some);
+    assert_eq!(events(token(revisions(), false), &gap(5, 9)), [read_again(0, 2)]);
+    assert_eq!(events(token(revisions(), false), &gap(5, 5)), []);
+    assert_eq!(events(token(revisions(), false), &gap(9, 2)), [read_again(0, 2), read_again(3, KEYS)], "a recovery");
+    let (_, listing) = messages(Token { has_initial_list: true, ..token(revisions(), false) }, &gap(5, 9)).remove(0);
+    assert_eq!(WatchCursor::new(listing, Vec::new()).next_unlisted_range(), Some(range(0, 2)));
+}
+
+#[test]
+fn a_gap_up_to_the_reserved_range_reports_the_end_of_the_watch() {
+    let (mut spans, before) = (RangeMap::default(), KeyRange { start: Vec::new(), end: RESERVED.to_vec() });
+    spans.set(&[], RESERVED, Some(5));
+    spans.set(RESERVED, &[], Some(UNWATCHED_REVISION));
+    let all =
+        Token { cluster: 1, start: Vec::new(), end: Vec::new(), has_initial_list: false, is_listing: false, spans };
+    let gap = QueueEntry::Gap(Arc::new(Gap { range: before, from: 5, to: 9 }));
+    assert_eq!(events(all, &[gap]), [Event::ReadAgain { start: Bytes::new(), end: Bytes::new() }]);
+}
+
+#[test]
+fn lists_and_changes_share_the_text_of_a_long_value() {
+    let (page, memory) = (Arc::new(range(0, KEYS)), memory());
+    let (key, value) = (Bytes::from(vec![5]), Bytes::from([&[0xff][..], &vec![b'v'; 200_000]].concat()));
+    let row = |millis_left| {
+        let found = Found { version: 3, millis_left, value: value.clone() };
+        QueueEntry::Row(Arc::new(EncodedEvent::from_row(key.clone(), found, &page, 1, &memory)))
+    };
+    let change = |version| {
+        let kind = ChangeKind::Put { value: value.clone(), version, millis_left: None };
+        let change = ChangeEvent { revision: version, key: key.clone(), kind };
+        QueueEntry::Change(Arc::new(EncodedEvent::from_change(&change, None, &page, &memory)))
+    };
+    let first = row(Some(9));
+    let one_text = memory.large_values.bytes();
+    let all = [first, row(Some(8)), change(3), change(4)];
+    assert!(one_text > value.len() && memory.large_values.bytes() == 2 * one_text);
+    let put = |version, ttl_ms, listed| Event::Put { key: key.clone(), value: value.clone(), version, ttl_ms, listed };
+    let expected = [put(3, Some(9), true), put(3, Some(8), true), put(3, None, false), put(4, None, false)];
+    assert!(events(token([], true), &all) == expected);
+    drop(all);
+    assert_eq!(memory.large_values.bytes(), 0);
+}
+
+#[test]
+fn the_last_id_never_marks_a_delivered_row_as_unlisted() {
+    let mut cursor = WatchCursor::new(token([], true), Vec::new());
+    cursor.is_boundary = Some(Box::new(|_| true));
+    let mut last_id = String::new();
+    for key in 0..KEYS {
+        let found = Found { version: 1, millis_left: None, value: "v".into() };
+        let row =
+            EncodedEvent::from_row(vec![key].into(), found, &Arc::new(range(key, key + 1)), key.into(), &memory());
+        cursor.apply_entry(&QueueEntry::Row(Arc::new(row)));
+        let text = String::from_utf8(std::mem::take(&mut cursor.output).into_chunks().concat()).unwrap();
+        if let Some(id) = text.lines().find_map(|line| line.strip_prefix("id: ")) {
+            last_id = id.into();
+        }
+        let position = Token::decode(&last_id).unwrap().spans.get(&[key]);
+        assert!(position == Some(key.into()) || position == Some(LOST_REVISION), "{key}: {position:?}");
+    }
+}

@@ -1,0 +1,422 @@
+//! Produces the events of one watch from three sources: its initial list, the changes that predate its subscription,
+//! and its queue.
+
+use std::{collections::VecDeque, mem, pin::pin, sync::Arc, time::Duration};
+
+use bytes::Bytes;
+use matrixkv_base::{
+    buggify::buggify,
+    planted,
+    probe::probe,
+    threshold::{Threshold, threshold},
+    types::{
+        Instant, KeyRange,
+        reserved::{RESERVED, is_reserved_key},
+    },
+    wire::{ChangeKind, PollOutcome, Span, SpanUpdate},
+};
+use matrixkv_client::api::watch::{Code, Event};
+use matrixkv_env::within;
+
+use super::{
+    Subscriber, TokenFormat, Watches,
+    admission::{WatchPools, WatcherPermit},
+    cursor::WatchCursor,
+    feeds::Subscription,
+    queue::{EncodedEvent, QueueEntry},
+    require_readable,
+};
+use crate::{
+    access::Caller,
+    budget::Reservation,
+    error::{Cause, Error},
+    router::{ListedPage, overlaps_reserved},
+};
+
+/// Interval between the `position` events that a watcher sends as keep-alives.
+const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(4);
+/// Approximate number of event bytes that are batched into one write.
+const WRITE_BATCH_BYTES: Threshold<usize> = threshold!("watch-output-bytes", 16 << 10);
+/// Maximum number of rows in one page of a watch's initial list.
+const PAGE_ROWS: Threshold<u32> = threshold!("list-page-rows", 1000);
+/// A page fetch that takes longer than this releases its permit from [`WatchPools::fetches`], so that an unavailable
+/// shard does not block watchers of other shards.
+const FETCH_PERMIT_TIMEOUT: Duration = Duration::from_millis(500);
+/// Delay before a watcher retries a catch-up poll that returned nothing.
+const CATCH_UP_RETRY_DELAY: Duration = Duration::from_millis(20);
+
+/// The server side of one open watch.
+pub struct Watcher {
+    watches: Arc<Watches>,
+    subscriber: Subscriber,
+    subscription: Subscription,
+    cursor: WatchCursor,
+    permit: WatcherPermit,
+    token_format: TokenFormat,
+    /// Entries that the watcher fetched directly from the stores. They are sent before the entries in its queue.
+    fetched: VecDeque<QueueEntry>,
+    /// The page permit that accounts for the memory of `fetched`.
+    page_permit: Option<Reservation>,
+    /// Bytes for large values that could not be reserved for the last page, or zero. That page was dropped, and is
+    /// fetched again once this much memory is available.
+    bytes_to_reserve: usize,
+    /// Number of queued entries to send before the next page of the list, so that neither changes nor the list starve
+    /// the other.
+    entries_before_next_page: usize,
+    /// When the next `position` event is due.
+    next_position_at: Instant,
+    /// Whether the resume token has changed since the last `position` event.
+    token_changed: bool,
+    has_ended: bool,
+    /// Whether the watch overlaps the etcd layer's key range, which must be hidden if it becomes reserved.
+    overlaps_etcd_range: bool,
+}
+
+/// Returns whether `entry` would reveal a key in the etcd layer's range. List pages are checked when they are fetched
+/// instead.
+fn reveals_reserved_key(entry: &QueueEntry) -> bool {
+    match entry {
+        QueueEntry::Change(item) => is_reserved_key(&item.keys.start),
+        QueueEntry::Progress(spans) => spans.iter().any(|span| has_reserved_boundary(&span.range)),
+        QueueEntry::Gap(gap) => has_reserved_boundary(&gap.range),
+        QueueEntry::Row(_) | QueueEntry::PageEnd(_) => false,
+    }
+}
+
+fn has_reserved_boundary(range: &KeyRange) -> bool {
+    is_reserved_key(&range.start) || is_reserved_key(&range.end)
+}
+
+/// The error code and message with which a watch ends.
+struct WatchCloseReason(Code, String);
+
+impl From<Error> for WatchCloseReason {
+    fn from(failure: Error) -> WatchCloseReason {
+        let is_forbidden = failure.is(Cause::Denied) || failure.is(Cause::Unauthenticated);
+        WatchCloseReason(if is_forbidden { Code::Forbidden } else { Code::Unavailable }, failure.to_string())
+    }
+}
+
+impl Watcher {
+    pub(super) fn new(
+        watches: Arc<Watches>,
+        subscriber: Subscriber,
+        subscription: Subscription,
+        cursor: WatchCursor,
+        permit: WatcherPermit,
+        token_format: TokenFormat,
+    ) -> Watcher {
+        Watcher {
+            next_position_at: watches.router.env().now() + KEEP_ALIVE_INTERVAL,
+            overlaps_etcd_range: overlaps_reserved(&subscription.ranges),
+            watches,
+            subscriber,
+            subscription,
+            cursor,
+            permit,
+            token_format,
+            fetched: VecDeque::new(),
+            page_permit: None,
+            bytes_to_reserve: 0,
+            entries_before_next_page: 0,
+            token_changed: false,
+            has_ended: false,
+        }
+    }
+
+    /// Waits for the next batch of events and returns it encoded. Returns `None` after the final event.
+    pub async fn next(&mut self) -> Option<Vec<Bytes>> {
+        if self.has_ended {
+            return None;
+        }
+        let stop = self.watches.stop.clone();
+        let result = tokio::select! {
+            biased;
+            result = self.fill_output(), if !stop.is_raised() => result,
+            () = stop.raised() => Err(WatchCloseReason(Code::Stopping, "the node shuts down".into())),
+        };
+        if let Err(WatchCloseReason(code, error)) = result {
+            probe!(Watches, code == Code::Stopping, "a watch ends with its node");
+            self.has_ended = true;
+            self.watches.metrics.record_watch_end(code.into());
+            if code == Code::Stopping && self.subscription.queue.count() == 0 && !self.cursor.needs_catch_up() {
+                self.advance_to_feed_position();
+            }
+            self.cursor.send_with_token(&Event::Error { code, error }, true);
+        }
+        let output = mem::take(&mut self.cursor.output);
+        self.token_changed |= output.events > 0;
+        self.watches.metrics.watch_events(output.events, output.read_again_events);
+        Some(output.into_chunks())
+    }
+
+    /// Returns whether the memory that watchers share is exhausted. In that case a stalled connection should be closed
+    /// to free its part.
+    pub fn is_under_memory_pressure(&self) -> bool {
+        let WatchPools { pages, large_values, .. } = &self.watches.pools;
+        self.watches.feeds.memory.is_over_limit() || pages.is_exhausted() || large_values.is_exhausted()
+    }
+
+    /// Records in the metrics that the connection was closed because the client stopped reading.
+    pub fn record_stall(&self) {
+        if !self.has_ended {
+            self.watches.metrics.record_watch_end(Code::Slow.into());
+        }
+    }
+
+    /// Advances the token to the feed's position before the final event. The more recent the token, the more likely a
+    /// store still has the history to resume from it.
+    fn advance_to_feed_position(&mut self) {
+        self.subscription.request_position();
+        if let Some(entry @ QueueEntry::Progress(_)) = self.subscription.queue.pop().filter(|_| self.fetched.is_empty())
+        {
+            self.cursor.apply_entry(&entry);
+        }
+    }
+
+    /// Waits until the cursor's output holds at least one event.
+    async fn fill_output(&mut self) -> Result<(), WatchCloseReason> {
+        loop {
+            self.check_permissions()?;
+            if self.fetched.is_empty() {
+                (self.fetched, self.page_permit) = (VecDeque::new(), None);
+            }
+            let now = self.watches.router.env().now();
+            let is_position_due = now >= self.next_position_at;
+            if is_position_due {
+                self.subscription.request_position();
+            }
+            while !self.encode_entries() {
+                Box::pin(self.hide_reserved()).await?;
+                let checked = self.fetched.pop_front().expect("the entry was put back");
+                self.cursor.apply_entry(&checked);
+            }
+            if is_position_due {
+                self.send_position(now)?;
+            }
+            if self.cursor.output.bytes > 0 {
+                return Ok(());
+            }
+            self.page_permit = None;
+            if let Some((code, why)) = self.subscription.queue.close_reason() {
+                return Err(WatchCloseReason(code, why.to_string()));
+            }
+            // Boxed, so that the task of an idle watcher stays small.
+            if self.cursor.needs_catch_up() {
+                Box::pin(self.catch_up()).await?;
+            } else if let Some(range) = self.cursor.next_unlisted_range() {
+                Box::pin(self.fetch_list_page(range)).await?;
+            } else {
+                within(
+                    self.watches.router.env(),
+                    self.next_position_at.since(now),
+                    self.subscription.queue.wait_for_change(),
+                )
+                .await;
+                buggify!(Watches, "watcher-late");
+            }
+        }
+    }
+
+    /// Rechecks the user's permissions if they may have changed. Fails if the user has lost access to watched keys, or
+    /// has gained access to keys that the watch skips.
+    fn check_permissions(&mut self) -> Result<(), Error> {
+        let caller = self.watches.access.caller(self.subscriber.token.as_ref());
+        let is_same = match (&caller, &self.subscriber.caller) {
+            (Caller::User(new), Caller::User(old)) => Arc::ptr_eq(new, old),
+            (new, old) => matches!((new, old), (Caller::Anonymous, Caller::Anonymous)),
+        };
+        planted!(KeepStreamWithoutRights, return Ok(()));
+        if !is_same {
+            require_readable(&caller, &self.subscription.ranges)?;
+            if !self.watches.newly_readable(&caller, &self.cursor.token).is_empty() {
+                return Err(Error::new(Cause::Unavailable, "the user may read more keys of this watch now"));
+            }
+            self.subscriber.caller = caller;
+        }
+        Ok(())
+    }
+
+    /// Encodes pending entries until the output is full or none are left. Returns `false` if it stopped at an entry
+    /// that needs [`Self::hide_reserved`] first, which it leaves at the front of `fetched`.
+    fn encode_entries(&mut self) -> bool {
+        while self.cursor.output.bytes < WRITE_BATCH_BYTES.get() {
+            let Some(entry) = self.fetched.pop_front().or_else(|| self.pop_queue()) else { break };
+            if self.overlaps_etcd_range && reveals_reserved_key(&entry) {
+                self.fetched.push_front(entry);
+                return false;
+            }
+            self.cursor.apply_entry(&entry);
+        }
+        true
+    }
+
+    /// Stops watching the etcd layer's key range if that range has become reserved. Returns whether it is reserved.
+    async fn hide_reserved(&mut self) -> Result<bool, Error> {
+        let is_reserved = self.watches.router.is_reserved().await?;
+        if is_reserved {
+            self.overlaps_etcd_range = false;
+            self.cursor.unwatch(&KeyRange::of_prefix(RESERVED));
+        }
+        Ok(is_reserved)
+    }
+
+    fn pop_queue(&mut self) -> Option<QueueEntry> {
+        if self.cursor.needs_catch_up() || self.cursor.token.is_listing && self.entries_before_next_page == 0 {
+            return None;
+        }
+        self.entries_before_next_page = self.entries_before_next_page.saturating_sub(1);
+        self.subscription.queue.pop()
+    }
+
+    /// Sends a `position` event, and updates the memory reservation for the token's spans.
+    fn send_position(&mut self, now: Instant) -> Result<(), Error> {
+        self.next_position_at = now + KEEP_ALIVE_INTERVAL;
+        self.token_changed |= self.watches.set_issuer(&mut self.cursor, self.token_format);
+        self.cursor.send_with_token(&Event::Position, mem::take(&mut self.token_changed));
+        let token = &self.cursor.token;
+        self.permit
+            .reserve_spans(&KeyRange { start: token.start.clone(), end: token.end.clone() }, token.spans.boundaries())
+    }
+
+    /// Waits for a page permit and for memory for the page's large values, and returns the latter. Returns `None` if a
+    /// keep-alive becomes due first.
+    async fn reserve_page(&mut self) -> Option<Reservation> {
+        let (env, pools) = (self.watches.router.env(), &self.watches.pools);
+        // Reserve the large values first, so that a watcher that waits for their memory does not hold a page permit
+        // that others need.
+        let both = async { (pools.large_values.reserve(self.bytes_to_reserve).await, pools.pages.reserve(1).await) };
+        let (for_long_values, page) = within(env, self.next_position_at.since(env.now()), both).await?;
+        self.page_permit = Some(page);
+        Some(for_long_values)
+    }
+
+    /// Runs `request` under a fetch permit, which covers the response's memory until the caller has accounted for it.
+    /// Returns the response and the permit, or no permit if the request outlasted [`FETCH_PERMIT_TIMEOUT`].
+    fn fetch_with_permit<F: Future>(
+        &self,
+        request: F,
+    ) -> impl Future<Output = (F::Output, Option<Reservation>)> + use<F> {
+        let watches = self.watches.clone();
+        async move {
+            let place = watches.pools.fetches.reserve(1).await;
+            let mut request = pin!(request);
+            if let Some(page) = within(watches.router.env(), FETCH_PERMIT_TIMEOUT, &mut request).await {
+                return (page, Some(place));
+            }
+            drop(place);
+            (request.await, None)
+        }
+    }
+
+    /// Grows `reserved` to cover `bytes` of large values. Returns `false` if the pool lacks the memory, in which case
+    /// the caller must drop the page that it has fetched.
+    fn reserve_large_values(&mut self, reserved: &mut Reservation, bytes: usize) -> bool {
+        let pool = &self.watches.pools.large_values;
+        // Cap the reservation at half the pool, so that one slow watcher cannot block all others. Take the whole pool
+        // only if two such pages would exceed it several times over.
+        self.bytes_to_reserve = if bytes > 2 * pool.size() { pool.size() } else { bytes.min(pool.size() / 2) };
+        if pool.resize(reserved, self.bytes_to_reserve.max(reserved.size())).is_err() {
+            return false;
+        }
+        self.bytes_to_reserve = 0;
+        true
+    }
+
+    /// Attaches `reserved` to the fetched large values that have no memory reservation yet, so that it is held until
+    /// they are dropped.
+    fn attach_reservation(&self, reserved: Reservation) {
+        if reserved.size() == 0 {
+            return;
+        }
+        let reserved = Arc::new(reserved);
+        for entry in &self.fetched {
+            if let QueueEntry::Row(item) | QueueEntry::Change(item) = entry
+                && let Some(long) = &item.large_value
+            {
+                long.reservation.get_or_init(|| reserved.clone());
+            }
+        }
+    }
+
+    /// Fetches the next page of the initial list into `fetched`.
+    async fn fetch_list_page(&mut self, range: KeyRange) -> Result<(), Error> {
+        if let Some(mut reserved) = self.reserve_page().await {
+            let (page, _place) = self.fetch_with_permit(self.watches.router.list(&range, PAGE_ROWS.get())).await;
+            buggify!(Watches, "watch-list-late", page);
+            let ListedPage { rows, span } = page?;
+            let has_reached =
+                has_reserved_boundary(&span.range) || rows.last().is_some_and(|(key, _)| is_reserved_key(key));
+            if self.overlaps_etcd_range && has_reached && self.hide_reserved().await? {
+                // Discard this page. The next one will end before the reserved range.
+                return Ok(());
+            }
+            let memory = &self.watches.feeds.memory.clone();
+            let long = rows.iter().map(|(key, row)| memory.large_values.unshared_bytes(key, row.version, &row.value));
+            if self.reserve_large_values(&mut reserved, long.sum()) {
+                let page = Arc::new(span.range.clone());
+                let rows = rows
+                    .into_iter()
+                    .map(|(key, found)| EncodedEvent::from_row(key, found, &page, span.revision, memory));
+                self.fetched.extend(rows.map(|row| QueueEntry::Row(Arc::new(row))));
+                self.fetched.push_back(QueueEntry::PageEnd(Arc::new(span)));
+                self.attach_reservation(reserved);
+            }
+        }
+        self.entries_before_next_page = self.subscription.queue.count();
+        Ok(())
+    }
+
+    /// Fetches into `fetched` the next changes that lie between the watcher's token and the start of its queue.
+    async fn catch_up(&mut self) -> Result<(), Error> {
+        let Some(mut reserved) = self.reserve_page().await else { return Ok(()) };
+        let deadline = self.watches.router.env().now() + self.watches.limits.request_deadline;
+        loop {
+            let (news, place) =
+                self.fetch_with_permit(self.watches.stores.catch_up(self.cursor.catch_up_spans())).await;
+            buggify!(Watches, "watch-catch-up-late", news);
+            let news = news?;
+            if !news.is_empty() {
+                let long_bytes = news.iter().map(|(_, part)| self.unshared_bytes(&part.outcome)).sum();
+                if self.reserve_large_values(&mut reserved, long_bytes) {
+                    news.into_iter().for_each(|(from, part)| self.enqueue_fetched(from, part));
+                    self.attach_reservation(reserved);
+                }
+                return Ok(());
+            }
+            drop(place);
+            if self.watches.router.env().now() >= deadline {
+                return Err(Error::new(
+                    Cause::Unavailable,
+                    "no store has sent the changes that the watcher has missed",
+                ));
+            }
+            self.watches.router.env().sleep(CATCH_UP_RETRY_DELAY).await;
+        }
+    }
+
+    /// Returns the encoded size of the large values in `news` that no other watcher already holds.
+    fn unshared_bytes(&self, news: &PollOutcome) -> usize {
+        let PollOutcome::Changes(changes, _) = news else { return 0 };
+        let long_values = &self.watches.feeds.memory.large_values;
+        let bytes = changes.iter().map(|change| match &change.kind {
+            ChangeKind::Put { value, version, .. } => long_values.unshared_bytes(&change.key, *version, value),
+            _ => 0,
+        });
+        bytes.sum()
+    }
+
+    /// Appends a catch-up response to `fetched`: its changes after revision `from`, or gaps if no replica has them any
+    /// more.
+    fn enqueue_fetched(&mut self, from: u64, SpanUpdate { range, outcome, .. }: SpanUpdate) {
+        let PollOutcome::Changes(changes, revision) = outcome else {
+            return self.fetched.extend(self.cursor.gaps(&range, from).map(|gap| QueueEntry::Gap(Arc::new(gap))));
+        };
+        let (part, memory) = (Arc::new(range.clone()), &self.watches.feeds.memory);
+        for (place, change) in changes.iter().enumerate() {
+            let item = EncodedEvent::from_change(change, changes.get(place + 1), &part, memory);
+            self.fetched.push_back(QueueEntry::Change(Arc::new(item)));
+        }
+        self.fetched.push_back(QueueEntry::Progress([Span { range, revision }].into()));
+    }
+}

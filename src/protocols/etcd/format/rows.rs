@@ -1,0 +1,345 @@
+//! The rows that store etcd keyspaces. Data directories and backups contain them, so their keys and field numbers must
+//! never change.
+//!
+//! Every row key begins with [`RESERVED`]. For a keyspace, this is followed by `s`, the keyspace's name, a zero byte
+//! and one of these suffixes:
+//!
+//! | suffix | row | value |
+//! |---|---|---|
+//! | `j` lease key | attachment | empty; records that the key is attached to the lease, and may lag behind the log |
+//! | `k` key | current | a [`KeyValue`] without its key; may lag behind the log |
+//! | `l` revision | log | the [`LogRow`] that ends at this revision |
+//! | `m` | head | the [`Head`]; sorts right after the log, so both are usually in one shard and one scan |
+//! | `n` lease | lease | a [`LeaseRow`], with the TTL and an optional checkpoint |
+//! | `o` | applier | the id of the sequencer that may write or remove rows other than the head and leases |
+//! | `p` revision commits number | part | a [`LogRow`] with some of the events of a large revision |
+//! | `q` | legacy fence | the applier's fencing token, from before there were lanes |
+//! | `q` lane | lane | the applier's fencing token; one row per lane lets many writes run concurrently |
+
+use bytes::{BufMut, Bytes};
+use matrixkv_base::types::KeyRange;
+pub use matrixkv_base::types::reserved::{
+    RESERVATION_VALUE, RESERVED, default_owner_key, is_reserved_key, keyspaces_range,
+};
+use prost::Message;
+
+use super::{
+    error::{Cause, Error},
+    proto::{Event, KeyValue},
+};
+
+/// The number of *lanes* per keyspace, and thus the number of shards to which the applier can write concurrently. Each
+/// lane has a *fence row* with a fencing token, on which the lane's transactions are conditional.
+const FENCE_LANES: u8 = 32;
+
+/// The amount by which a restore raises the revision, so that no client mistakes its cache for up to date.
+pub const RESTORE_REVISION_BUMP: i64 = 1_000_000_000;
+
+/// Returns the key of the restore row, which holds the number of the last restore from volume snapshots for which all
+/// keyspaces were repaired. During a repair it holds a zero followed by a random number that identifies the repair
+/// attempt. The row is absent if the cluster was never restored.
+pub fn restore_row_key() -> Bytes {
+    [RESERVED, b"r"].concat().into()
+}
+
+/// Returns whether `key` and `value` form a valid row of some keyspace. Such a row proves that the etcd layer's key
+/// range is reserved, even if a recovery or a rescue has lost the row at [`RESERVED`] that records the reservation.
+pub fn is_keyspace_row(key: &[u8], value: &[u8]) -> bool {
+    let Some(name) = RowKeys::keyspace_of(key) else { return false };
+    let Some((kind, rest)) = key[RowKeys::for_keyspace(name).prefix.len()..].split_first() else { return false };
+    match (kind, rest.len()) {
+        (b'j', 9..) => value.is_empty(),
+        (b'k', 1..) => KeyValue::decode(value).is_ok_and(|kv| (2..=kv.mod_revision).contains(&kv.create_revision)),
+        (b'l', 8) => LogRow::decode(value).is_ok_and(|row| rest == row.last.to_be_bytes()),
+        (b'm', 0) => Head::decode_row(Some(&Bytes::copy_from_slice(value))).is_ok(),
+        (b'n', 8) => LeaseRow::decode(value).is_ok_and(|lease| rest == lease.id.to_be_bytes()),
+        (b'o' | b'q', 0) | (b'q', 1) => value.len() == size_of::<u64>(),
+        (b'p', 24) => LogRow::decode(value).is_ok_and(|part| !part.events.is_empty()),
+        _ => false,
+    }
+}
+
+/// The state of a keyspace. Each commit replaces the head with a compare-and-swap.
+#[derive(Clone, PartialEq, Message)]
+pub struct Head {
+    /// The latest committed revision.
+    #[prost(int64, tag = 1)]
+    pub revision: i64,
+    /// The compacted revision. Earlier revisions cannot be read.
+    #[prost(int64, tag = 2)]
+    pub compacted: i64,
+    /// The applied revision, also called the *mark*, up to which the log has been copied to the per-key rows. The rows
+    /// with a key's current contents and lease attachment are up to date unless the key has an event after this
+    /// revision.
+    #[prost(int64, tag = 3)]
+    pub applied: i64,
+    /// The random id of the current sequencer, or zero if there is none.
+    #[prost(uint64, tag = 4)]
+    pub sequencer: u64,
+    /// The number of commits so far, including those that added no revision.
+    #[prost(uint64, tag = 5)]
+    pub commits: u64,
+    /// The revision up to which the next automatic compaction will compact.
+    #[prost(int64, tag = 6)]
+    pub next_compaction: i64,
+    /// The time since `next_compaction` was the latest revision, in milliseconds, as measured by the sequencers.
+    #[prost(uint64, tag = 7)]
+    pub next_compaction_age_ms: u64,
+    /// Whether a restore, an import or a deletion of the keyspace is in progress. A closed keyspace serves no requests.
+    #[prost(bool, tag = 8)]
+    pub is_closed: bool,
+    /// Identifies the keyspace's contents. An admin tool that replaces them picks a new generation, which makes nodes
+    /// drop their caches. After a restore from volume snapshots, the generation is the number of that restore.
+    #[prost(uint64, tag = 9)]
+    pub generation: u64,
+    /// The id of the node that runs the sequencer, or zero if there is none.
+    #[prost(uint64, tag = 10)]
+    pub node: u64,
+    /// The highest revision of all earlier generations. Clients may have seen it, so a restore must continue above it.
+    #[prost(int64, tag = 11)]
+    pub former_revision: i64,
+    /// The random id of the clock that lease checkpoints refer to, or zero if there is none. Admin tools, the repair
+    /// after a restore, and sequencers with checkpoints disabled all write zero, which invalidates the stored
+    /// checkpoints.
+    #[prost(uint64, tag = 12)]
+    pub lease_clock: u64,
+    /// The reading of the lease clock: the number of milliseconds for which lease timers have run under it.
+    #[prost(uint64, tag = 13)]
+    pub lease_time: u64,
+}
+
+impl Head {
+    /// Returns the head of a keyspace that has no head row yet.
+    pub fn empty() -> Head {
+        Head { revision: 1, applied: 1, ..Head::default() }
+    }
+
+    /// Decodes and validates a head row. A missing row yields the head of an empty keyspace.
+    pub fn decode_row(row: Option<&Bytes>) -> Result<Head, Error> {
+        let Some(row) = row else { return Ok(Head::empty()) };
+        let head = Head::decode(row.clone()).ok();
+        let is_valid = |head: &Head| (1..=head.revision).contains(&head.applied) && head.compacted <= head.revision;
+        head.filter(is_valid).ok_or_else(|| Error::corrupt("the head row is malformed"))
+    }
+
+    /// Returns whether the keyspace is open and no key was ever written to it.
+    pub fn is_unused(&self) -> bool {
+        self.revision == 1 && !self.is_closed
+    }
+
+    /// Returns this head, or fails with [`Cause::Closed`] if an admin tool has closed the keyspace.
+    pub(crate) fn ensure_open(self) -> Result<Head, Error> {
+        if self.is_closed { Err(Cause::Closed.into()) } else { Ok(self) }
+    }
+
+    /// Returns whether the two heads cannot belong to the same commit history, because one has a higher revision
+    /// without having more commits.
+    pub(crate) fn contradicts(&self, other: &Head) -> bool {
+        self.revision != other.revision && self.revision.cmp(&other.revision) != self.commits.cmp(&other.commits)
+    }
+
+    /// Returns the highest revision that the keyspace has ever had, in any generation.
+    pub fn highest_revision(&self) -> i64 {
+        self.revision.max(self.former_revision)
+    }
+
+    /// Returns the head with a raised revision that this keyspace gets when it is restored, and the log row that
+    /// bridges the gap. `replaced` is the highest revision of the keyspace being overwritten, which may itself come
+    /// from a restore of the same backup.
+    pub fn with_bumped_revision(&self, replaced: i64) -> (Head, LogRow) {
+        let revision = self.highest_revision().max(replaced) + RESTORE_REVISION_BUMP;
+        let (applied, commits) = (self.applied, self.commits + 1);
+        let head = Head { revision, compacted: revision, applied, commits, ..Head::default() };
+        (head, LogRow { after: self.revision, last: revision, ..LogRow::default() })
+    }
+}
+
+/// The stored state of a lease.
+#[derive(Clone, Copy, PartialEq, Message)]
+pub struct LeaseRow {
+    /// The granted TTL, in seconds.
+    #[prost(int64, tag = 1)]
+    pub ttl: i64,
+    /// The lease id.
+    #[prost(int64, tag = 2)]
+    pub id: i64,
+    /// The stored expiry time, if any. A keep-alive must remove it before the keep-alive is acknowledged.
+    #[prost(message, optional, tag = 3)]
+    pub checkpoint: Option<LeaseCheckpoint>,
+}
+
+/// The stored time at which a lease expires unless it is renewed. A checkpoint keeps a failover from resetting the TTL.
+#[derive(Clone, Copy, PartialEq, Eq, Message)]
+pub struct LeaseCheckpoint {
+    /// The id of the lease clock. The checkpoint is valid only while it equals [`Head::lease_clock`].
+    #[prost(uint64, tag = 1)]
+    pub clock: u64,
+    /// The expiry time in milliseconds, on the scale of [`Head::lease_time`].
+    #[prost(uint64, tag = 2)]
+    pub deadline: u64,
+    /// A counter of the restores and recoveries that had rolled back the head or the lease row. The checkpoint is valid
+    /// only while the counter is unchanged, because a rollback may have undone the checkpoint's removal.
+    #[prost(uint64, tag = 3)]
+    pub rollbacks: u64,
+}
+
+/// A row of the log, which holds the revisions added by one commit.
+#[derive(Clone, PartialEq, Message)]
+pub struct LogRow {
+    /// The revision that precedes the first revision of this row.
+    #[prost(int64, tag = 1)]
+    pub after: i64,
+    /// The last revision of this row.
+    #[prost(int64, tag = 2)]
+    pub last: i64,
+    /// The events in order, each with the previous contents of its key. They come after any events that were stored in
+    /// separate rows, see [`Self::parts`].
+    #[prost(message, repeated, tag = 3)]
+    pub events: Vec<Event>,
+    /// The key bounds of each staged part. Events are staged in separate part rows if they do not fit into one log row.
+    #[prost(message, repeated, tag = 4)]
+    pub parts: Vec<PartBounds>,
+    /// The value of [`Head::commits`] before this commit. The row keys of this commit's [`Self::parts`] include it, so
+    /// they cannot collide with those of another commit attempt.
+    #[prost(uint64, tag = 5)]
+    pub commits: u64,
+}
+
+/// A key range that contains all keys of a *staged part*: a separate row with some of the events of a commit that is
+/// too large for one log row.
+#[derive(Clone, PartialEq, Message)]
+pub struct PartBounds {
+    /// The inclusive start of the range.
+    #[prost(bytes = "vec", tag = 1)]
+    pub start: Vec<u8>,
+    /// The exclusive end of the range, or empty if it is unbounded.
+    #[prost(bytes = "vec", tag = 2)]
+    pub end: Vec<u8>,
+}
+
+/// Builds the row keys of one keyspace.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct RowKeys {
+    prefix: Bytes,
+}
+
+impl RowKeys {
+    /// Returns the key builder for the keyspace of the user `name`. The default keyspace has the empty name.
+    pub fn for_keyspace(name: &str) -> RowKeys {
+        assert!(!name.contains('\0'), "the name of a user is checked when it is added");
+        RowKeys { prefix: [RESERVED, b"s", name.as_bytes(), b"\0"].concat().into() }
+    }
+
+    /// Returns the name of the keyspace that the row `key` belongs to.
+    pub fn keyspace_of(key: &[u8]) -> Option<&str> {
+        let rest = key.strip_prefix(RESERVED)?.strip_prefix(b"s")?;
+        str::from_utf8(&rest[..rest.iter().position(|byte| *byte == 0)?]).ok()
+    }
+
+    /// Returns the key range that contains all rows of the keyspace.
+    pub fn all(&self) -> KeyRange {
+        KeyRange::of_prefix(&self.prefix)
+    }
+
+    /// Returns the maximum number of bytes that a row key adds to the client's key.
+    pub fn key_overhead(&self) -> usize {
+        self.prefix.len() + 1 + size_of::<i64>()
+    }
+
+    fn key(&self, kind: u8, numbers: &[u64], rest: &[u8]) -> Bytes {
+        let mut key = Vec::with_capacity(self.prefix.len() + 1 + size_of_val(numbers) + rest.len());
+        key.put_slice(&self.prefix);
+        key.put_u8(kind);
+        numbers.iter().for_each(|number| key.put_u64(*number));
+        key.put_slice(rest);
+        key.into()
+    }
+
+    /// Returns the key of the row that attaches `key` to `lease`.
+    pub fn attachment(&self, lease: i64, key: &[u8]) -> Bytes {
+        self.key(b'j', &[lease as u64], key)
+    }
+
+    /// Returns the key of the row that holds the current contents of `key`.
+    pub fn current(&self, key: &[u8]) -> Bytes {
+        self.key(b'k', &[], key)
+    }
+
+    /// Returns the key range of the current rows for the client keys in `range`.
+    pub(crate) fn current_range(&self, range: &KeyRange) -> KeyRange {
+        let end = if range.end.is_empty() {
+            KeyRange::of_prefix(&self.current(&[])).end
+        } else {
+            self.current(&range.end).into()
+        };
+        KeyRange { start: self.current(&range.start).into(), end }
+    }
+
+    /// Returns the key of the log row that ends at `revision`.
+    pub fn log(&self, revision: i64) -> Bytes {
+        self.key(b'l', &[revision as u64], &[])
+    }
+
+    /// Returns the key of the head row.
+    pub fn head(&self) -> Bytes {
+        self.key(b'm', &[], &[])
+    }
+
+    /// Returns the key of the row of the lease `id`.
+    pub fn lease(&self, id: i64) -> Bytes {
+        self.key(b'n', &[id as u64], &[])
+    }
+
+    /// Returns the key range of all lease attachments and current rows.
+    pub(crate) fn data_range(&self) -> KeyRange {
+        KeyRange { start: self.prefix.to_vec(), end: self.log(0).into() }
+    }
+
+    /// Returns the key ranges of the log rows and of the [staged parts](LogRow::parts) of large commits.
+    pub(crate) fn history_ranges(&self) -> [KeyRange; 2] {
+        b"lp".map(|kind| KeyRange::of_prefix(&self.key(kind, &[], &[])))
+    }
+
+    /// Returns the key range of all lease rows.
+    pub fn leases(&self) -> KeyRange {
+        KeyRange::of_prefix(&self.key(b'n', &[], &[]))
+    }
+
+    /// Returns the key of the applier row, which holds the id of the sequencer that may apply the log.
+    pub fn applier(&self) -> Bytes {
+        self.key(b'o', &[], &[])
+    }
+
+    /// Returns the key of the single row in which older releases stored the applier's fencing token. It is also the
+    /// prefix of the keys of [`Self::lane_fences`], which replace it.
+    pub fn legacy_fence(&self) -> Bytes {
+        self.key(b'q', &[], &[])
+    }
+
+    /// Returns the keys of the rows that hold the applier's fencing token. There is one for each *lane*, that is, for
+    /// each transaction that the applier may run concurrently.
+    pub fn lane_fences(&self) -> impl Iterator<Item = Bytes> {
+        (0..FENCE_LANES).map(|lane| self.key(b'q', &[], &[lane]))
+    }
+
+    /// Returns the key of the [staged part](LogRow::parts) `number` of a commit attempt. `revision` and `commits` are
+    /// those of the head on which the attempt is based.
+    pub fn part(&self, revision: i64, commits: u64, number: usize) -> Bytes {
+        self.key(b'p', &[revision as u64, commits, number as u64], &[])
+    }
+}
+
+/// Encodes `kv` as the value of its current row.
+pub fn current_value(kv: &KeyValue) -> Bytes {
+    KeyValue { key: Bytes::new(), ..kv.clone() }.encode_to_vec().into()
+}
+
+/// Encodes the value of a lease row without a checkpoint.
+pub fn lease_value(id: i64, ttl: i64) -> Bytes {
+    LeaseRow { id, ttl, checkpoint: None }.encode_to_vec().into()
+}
+
+/// Encodes the value of a row that holds a single number, such as the applier row.
+pub(crate) fn number_value(number: u64) -> Bytes {
+    Bytes::copy_from_slice(&number.to_be_bytes())
+}

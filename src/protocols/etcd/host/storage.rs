@@ -1,0 +1,91 @@
+//! The interface through which the etcd layer reads and writes rows in the cluster.
+
+use std::ops::Range;
+
+use bytes::Bytes;
+pub use matrixkv_base::types::{Freshness, StaleRead};
+use matrixkv_base::{
+    types::KeyRange,
+    wire::{Edit, Program, ProgramResult, ScanDetail},
+};
+
+use super::Pending;
+
+/// A page of rows in ascending key order, and the start key of the next page if more rows may follow.
+pub type RowPage = (Vec<(Bytes, Bytes)>, Option<Bytes>);
+
+/// A request to read the first rows of a key range.
+#[derive(Clone)]
+pub struct Scan {
+    /// The key range to scan.
+    pub range: KeyRange,
+    /// Whether to return values, or only keys.
+    pub detail: ScanDetail,
+    /// The maximum number of rows to return.
+    pub rows_max: usize,
+    /// The approximate maximum size of the returned rows.
+    pub bytes_max: usize,
+    /// The queue in which the scan waits if the store is busy with other scans.
+    pub queue: ScanQueue,
+}
+
+/// The queue in which an expensive scan waits at a store. Stores serve the queues in turn, for fairness.
+#[derive(Clone, Copy)]
+pub enum ScanQueue {
+    /// The scan bypasses the queues. Used to read the keyspace head, which every request needs and which is usually
+    /// cheap.
+    Bypass,
+    /// The queue for the node's own work, such as that of its sequencers.
+    Node,
+    /// The queue for the clients of the keyspace with the given number.
+    Clients(u64),
+}
+
+impl Scan {
+    /// Returns a scan for keys and values, in the queue for the node's own work.
+    pub(crate) fn values(range: KeyRange, rows_max: usize, bytes_max: usize) -> Scan {
+        Scan { range, detail: ScanDetail::Values, rows_max, bytes_max, queue: ScanQueue::Node }
+    }
+
+    /// Returns a scan for keys only, in the queue for the node's own work.
+    pub(crate) fn keys(range: KeyRange, rows_max: usize, bytes_max: usize) -> Scan {
+        Scan { detail: ScanDetail::Keys, ..Scan::values(range, rows_max, bytes_max) }
+    }
+
+    pub(crate) fn in_queue(self, queue: ScanQueue) -> Scan {
+        Scan { queue, ..self }
+    }
+}
+
+/// Reads and writes rows in the shards of the cluster.
+pub trait Storage: Send + Sync + 'static {
+    /// Reads one row linearizably.
+    fn get(&self, key: Bytes) -> Pending<'_, Option<Bytes>>;
+    /// Reads rows in key order. Each row is read linearizably, but the scan as a whole is not atomic.
+    fn scan(&self, scan: Scan) -> Pending<'_, RowPage>;
+    /// Reads one row from the local replica if that satisfies `recency`, which saves a round trip. Otherwise behaves
+    /// like [`Self::get`].
+    fn get_stale(&self, key: Bytes, recency: Freshness) -> Pending<'_, StaleRead<Option<Bytes>>>;
+    /// Scans the local replica if that satisfies `recency`, which saves a round trip. Otherwise behaves like
+    /// [`Self::scan`].
+    fn scan_stale(&self, scan: Scan, recency: Freshness) -> Pending<'_, StaleRead<RowPage>>;
+    /// Returns the total size of the rows in `range`, in bytes, without reading their values.
+    fn size(&self, range: KeyRange) -> Pending<'_, u64>;
+    /// Returns the number of rows in `range`.
+    fn count(&self, range: KeyRange) -> Pending<'_, u64>;
+    /// Runs a transaction. Fails with [`crate::Cause::NoSpace`] if the disk space that `space` allows is used up.
+    fn transact(&self, program: Program, space: SpacePolicy) -> Pending<'_, ProgramResult>;
+    /// Groups the sorted `rows` by shard, using this node's cached routes. Returns one range of indexes for each shard.
+    fn group_by_shard(&self, rows: &[(Bytes, Edit)]) -> Vec<Range<usize>>;
+}
+
+/// The disk space that a transaction may use. A transaction that only removes rows may always use the space that
+/// `limits.disk-reserve` holds back.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum SpacePolicy {
+    /// Only the free space beyond `limits.disk-reserve`.
+    Free,
+    /// The free space and half of `limits.disk-reserve`. Used for writes that eventually free space: deletions, and
+    /// everything that a compaction depends on.
+    Reserve,
+}

@@ -1,0 +1,77 @@
+//! Admission control for routes whose responses grow with the amount of data or the size of the cluster.
+
+use axum::{
+    Router as App,
+    body::{Body, HttpBody},
+    extract::Request,
+    response::Response,
+};
+use http_body_util::BodyExt;
+use hyper::service::Service;
+use hyper_util::service::TowerToHyperService;
+use matrixkv_env::within;
+use matrixkv_node::{
+    budget::{Pool, PoolExhausted},
+    error::{Cause, Error},
+    gateway::Gateway,
+};
+
+use super::{bodies::attach_to_response, error::ApiError, request::head::is_read, responses::error_response};
+
+/// Bytes reserved for a cluster status response while it is being collected and its real size is unknown.
+const STATUS_RESERVATION_BYTES: usize = 32 << 10;
+
+/// Passes `request` to `app` under the limits of its route. Returns 503 if the route's pool is exhausted.
+pub(super) async fn call_with_limits(gateway: &Gateway, app: &App, mut request: Request) -> Response {
+    // Attach this connection's gateway, so that the request is attributed to the client's address. The gateway in the
+    // state of `app` is shared by all connections and has no address.
+    request.extensions_mut().insert(gateway.clone());
+    let response = match request.uri().path() {
+        "/scan" | "/export" => serve_scan_page(gateway, app, request).await,
+        "/ui/events" => return serve_console_events(&gateway.budget.consoles, app, request).await,
+        "/watch" | "/delete-range" => return call(app, request).await,
+        // These routes need no token, and their responses are short or constant.
+        "/" | "/health" | "/ready" | "/version" | "/openapi.json" => Ok(call(app, request).await),
+        path if path.starts_with("/ui") || !is_read(request.method()) => Ok(call(app, request).await),
+        _ => serve_cluster_status(&gateway.budget.status_responses, app, request).await,
+    };
+    response.unwrap_or_else(|full| error_response(&ApiError::for_key("", full)))
+}
+
+/// Serves one page of a scan or export, after waiting up to the request deadline for a page permit.
+async fn serve_scan_page(gateway: &Gateway, app: &App, request: Request) -> Result<Response, PoolExhausted> {
+    let _place = within(&gateway.env, gateway.limits.request_deadline, gateway.budget.pages.reserve(1))
+        .await
+        .ok_or(PoolExhausted)?;
+    Ok(call(app, request).await)
+}
+
+/// Serves a cluster status request, and charges the response to the memory pool `views` until the client has read it.
+async fn serve_cluster_status(views: &Pool, app: &App, request: Request) -> Result<Response, PoolExhausted> {
+    let collecting = views.try_reserve_capped(STATUS_RESERVATION_BYTES)?;
+    let response = call(app, request).await;
+    drop(collecting);
+    if !response.status().is_success() {
+        return Ok(response);
+    }
+    let taken = views.try_reserve_capped(response.body().size_hint().lower() as usize)?;
+    attach_to_response(taken, response).await
+}
+
+/// Serves the web console's event stream, which holds a permit from `consoles` for as long as it is open.
+async fn serve_console_events(consoles: &Pool, app: &App, request: Request) -> Response {
+    let Ok(place) = consoles.try_reserve(1) else {
+        let why = format!("{} consoles are open on this node", consoles.size());
+        return error_response(&Error::new(Cause::Overloaded, why).into());
+    };
+    let keeping_place = move |frame| {
+        let _place = &place;
+        frame
+    };
+    call(app, request).await.map(|body| Body::new(body.map_frame(keeping_place)))
+}
+
+async fn call(app: &App, request: Request) -> Response {
+    let Ok(response) = TowerToHyperService::new(app.clone()).call(request).await;
+    response
+}

@@ -1,0 +1,144 @@
+//! Authenticates the sender of an HTTP request, and checks that it has the role that the route requires.
+
+use axum::{
+    extract::FromRequestParts,
+    http::{HeaderMap, Method, StatusCode, header, request::Parts},
+    response::{IntoResponse, Response},
+};
+use base64::{Engine as _, prelude::BASE64_STANDARD};
+use matrixkv_base::types::Role;
+use matrixkv_client::{KEY_PATH, api::export::ETCD_ROWS_HEADER};
+use matrixkv_node::{
+    access::{Caller, Token},
+    error::Error,
+    gateway::{Admin, Exporter, Gateway, Viewer},
+};
+
+use super::{
+    error::ApiError,
+    request::head::{self, is_read},
+    responses::error_response,
+};
+
+/// The state of the router: a gateway that acts for no client yet.
+#[derive(Clone)]
+pub(super) struct AppState(pub Gateway);
+
+/// An axum extractor that authorizes the request and yields a gateway acting as its sender. Handlers have no other way
+/// to get a gateway, so they cannot forget the check.
+pub(super) struct Authorized(pub Gateway);
+
+impl FromRequestParts<AppState> for Authorized {
+    type Rejection = Response;
+
+    async fn from_request_parts(request: &mut Parts, state: &AppState) -> Result<Self, Response> {
+        let gateway = request.extensions.get().unwrap_or(&state.0);
+        authorize(request, gateway).map(Authorized).map_err(|error| unauthorized(&error))
+    }
+}
+
+impl FromRequestParts<AppState> for Viewer {
+    type Rejection = Response;
+
+    async fn from_request_parts(request: &mut Parts, state: &AppState) -> Result<Self, Response> {
+        let Authorized(gateway) = Authorized::from_request_parts(request, state).await?;
+        Viewer::new(gateway).map_err(|failure| unauthorized(&failure.into()))
+    }
+}
+
+impl FromRequestParts<AppState> for Exporter {
+    type Rejection = Response;
+
+    async fn from_request_parts(request: &mut Parts, state: &AppState) -> Result<Self, Response> {
+        let Authorized(gateway) = Authorized::from_request_parts(request, state).await?;
+        Exporter::new(gateway).map_err(|failure| unauthorized(&failure.into()))
+    }
+}
+
+impl FromRequestParts<AppState> for Admin {
+    type Rejection = Response;
+
+    async fn from_request_parts(request: &mut Parts, state: &AppState) -> Result<Self, Response> {
+        let Authorized(gateway) = Authorized::from_request_parts(request, state).await?;
+        Admin::new(gateway).map_err(|failure| unauthorized(&failure.into()))
+    }
+}
+
+/// Returns a gateway that acts as the sender of `request`. Fails if the sender lacks the required role, or if the
+/// request has a header that its route cannot honour.
+pub(super) fn authorize(request: &Parts, gateway: &Gateway) -> Result<Gateway, ApiError> {
+    let path = request.uri.path();
+    let Some(need) = required_permission(&request.method, path) else { return Ok(gateway.clone()) };
+    let gateway = gateway.for_token(extract_token(&request.headers).as_ref());
+    match need {
+        RequiredPermission::Role(role) => gateway.caller().require_role(role)?,
+        RequiredPermission::Backups => gateway.caller().require_backup_access()?,
+    }
+    head::check(request, &gateway.limits)?;
+    if !matches!(path, "/export" | "/scan" | "/txn") {
+        return Ok(gateway);
+    }
+    let (name, valid) = ETCD_ROWS_HEADER;
+    match request.headers.get(name) {
+        None => Ok(gateway),
+        Some(value) if value == valid => Ok(gateway.with_etcd_access(path == "/export")?),
+        Some(_) => Err(ApiError::bad_request("", format!("{name}: {valid} is valid"))),
+    }
+}
+
+/// Rejects a user without write access to any key. Routes whose key is in the body call this to reject such a user
+/// before reading the body.
+pub(super) fn require_any_write_access(caller: &Caller) -> Result<(), Error> {
+    match caller {
+        Caller::User(user) if caller.is_read_only() => {
+            Err(Error::denied(format!("this key may not be written, by the user {:?}", user.name)))
+        }
+        _ => Ok(()),
+    }
+}
+
+/// Builds the response to a request that [`authorize`] has rejected.
+pub(super) fn unauthorized(error: &ApiError) -> Response {
+    let hint = match error.status {
+        // This header makes a browser prompt for the user name and token.
+        StatusCode::UNAUTHORIZED => Some([(header::WWW_AUTHENTICATE, "Basic realm=\"matrixkv\"")]),
+        StatusCode::UNSUPPORTED_MEDIA_TYPE => Some([(header::ACCEPT_ENCODING, "identity")]),
+        _ => None,
+    };
+    (hint, error_response(error)).into_response()
+}
+
+/// The permission that a route requires.
+enum RequiredPermission {
+    Role(Role),
+    Backups,
+}
+
+/// Returns the permission that a route requires, or `None` if it is open to everyone. Access to individual keys is
+/// checked later.
+fn required_permission(method: &Method, path: &str) -> Option<RequiredPermission> {
+    let role = match path {
+        // Load balancers have no token, and any client must be able to check that it supports the cluster version.
+        "/health" | "/ready" | "/version" => return None,
+        "/set" | "/get" | "/delete" | "/scan" | "/import" | "/txn" | "/cuts" => Role::Client,
+        "/watch" | "/delete-range" | "/batch" | "/time" => Role::Client,
+        path if path.starts_with(KEY_PATH) => Role::Client,
+        "/export" | "/export/metadata" | "/backups" => return Some(RequiredPermission::Backups),
+        "/export/revisions" | "/export/changes" | "/export/rows" => return Some(RequiredPermission::Backups),
+        "/split" | "/presplit" | "/merge" | "/users" | "/top" => Role::Admin,
+        _ if is_read(method) => Role::Viewer,
+        _ => Role::Admin,
+    };
+    Some(RequiredPermission::Role(role))
+}
+
+/// Extracts the token from `Authorization: Bearer TOKEN`, or from `Basic` credentials whose password is the token.
+fn extract_token(headers: &HeaderMap) -> Option<Token> {
+    let (scheme, text) = headers.get(header::AUTHORIZATION)?.to_str().ok()?.split_once(' ')?;
+    if scheme.eq_ignore_ascii_case("bearer") {
+        return Some(Token::new(text.trim().as_bytes(), None));
+    }
+    let pair = BASE64_STANDARD.decode(text.trim()).ok().filter(|_| scheme.eq_ignore_ascii_case("basic"))?;
+    let (name, secret) = str::from_utf8(&pair).ok()?.split_once(':')?;
+    Some(Token::new(secret.as_bytes(), Some(name.to_owned())))
+}

@@ -1,0 +1,241 @@
+//! `POST /batch`: independent gets, sets and deletes in one request. Each operation is called a part. The parts run
+//! concurrently, like the commands of a Redis pipeline, so they share iterations of the store's event loop, raft
+//! entries and disk syncs.
+//!
+//! Invariants:
+//! - each part goes through [`Gateway::execute`] separately, with its own permission check, in-flight permit, deadline
+//!   and metrics (test `each_part_has_its_own_condition_limits_and_outcome`);
+//! - a part's response line is sent as soon as that part completes, regardless of the others (test
+//!   `a_dead_shard_delays_no_other_part`);
+//! - no part waits for the client to read, because it may hold a slot in a store's queue. Unread values are charged to
+//!   the memory budget instead (test `values_that_a_client_does_not_read_stay_within_the_memory_for_answers`).
+
+use std::{convert::Infallible, io::Write as _, pin::pin};
+
+use axum::{
+    body::Body,
+    http::{HeaderName, StatusCode, header, request::Parts},
+    response::{IntoResponse, Response},
+};
+use bytes::Bytes;
+use futures_util::{
+    FutureExt, StreamExt,
+    future::{Either, select},
+    stream::{self, FuturesUnordered},
+};
+use matrixkv_base::{
+    planted,
+    probe::probe,
+    wire::{ConditionResult, Found, Op, OpResult, ReadDetail},
+};
+use matrixkv_client::api::batch::{MEDIA_TYPE, append_field, field_bytes_max};
+use matrixkv_node::{
+    budget::{PoolExhausted, Reservation},
+    error::{Cause, Error},
+    gateway::Gateway,
+};
+use tokio::sync::mpsc;
+
+use super::{
+    bodies::{RequestBody, attach_reservation, read_body},
+    error::ApiError,
+    request::batch::BatchParser,
+    responses::{add_hint, condition_failed_message, wants_hint},
+};
+
+/// Bytes of each batch response that are not charged to the node's memory budget, so that small batches still work
+/// while other clients have exhausted it.
+const UNCHARGED_BYTES: usize = 16 << 10;
+/// Bytes charged for each response line, excluding its value and route hint. They are reserved before any operation of
+/// the batch starts, so that lack of memory cannot lose the outcome of a write.
+const LINE_OVERHEAD_BYTES: usize = 256;
+/// Target size of a response chunk, in bytes. A chunk ends with the first line that reaches this size.
+const CHUNK_BYTES: usize = 64 << 10;
+
+/// Headers of a batch response. `x-accel-buffering` makes nginx forward each line immediately.
+const HEADERS: [(HeaderName, &str); 2] =
+    [(header::CONTENT_TYPE, MEDIA_TYPE), (HeaderName::from_static("x-accel-buffering"), "no")];
+
+/// One or more response lines, and whether they are the last ones of the batch.
+type Chunk = (Bytes, bool);
+
+/// Handles `POST /batch`. The response is streamed unless all parts complete within the first chunk.
+pub(super) async fn batch(gateway: Gateway, head: &Parts, body: Body) -> Result<Response, ApiError> {
+    let body = read_body(&gateway, body).await?;
+    let detail = ReadDetail::Ttl;
+    let (limits, caller, unix_time) = (&gateway.limits, gateway.caller(), gateway.env.unix_time());
+    let parts = BatchParser { body: &body.bytes, limits, caller, unix_time, detail }.parse_parts()?;
+    let mut line_memory = Reservation::default();
+    let line_bytes = parts.len() * LINE_OVERHEAD_BYTES;
+    let counted = gateway.budget.responses.resize(&mut line_memory, line_bytes.saturating_sub(UNCHARGED_BYTES));
+    counted.map_err(|full| ApiError::for_key("", full))?;
+    let wants_hints = wants_hint(&head.headers);
+    let lines = BatchResponseWriter {
+        wants_hints,
+        uncharged_bytes_left: UNCHARGED_BYTES.saturating_sub(line_bytes),
+        ..BatchResponseWriter::default()
+    };
+    // The channel can be unbounded, because its chunks are charged to the memory budget.
+    let (sender, mut chunks) = mpsc::unbounded_channel();
+    gateway.env.spawn("batch", run_parts(gateway.clone(), parts, body, lines, sender));
+    let lost = || Error::new(Cause::Stopping, "the node stops").may_have_happened();
+    let (first, is_all) = chunks.recv().await.ok_or_else(lost)?;
+    probe!(Protocols, !is_all, "a batch answers some parts before the others");
+    let body = if is_all {
+        Body::from(attach_reservation(first, line_memory))
+    } else {
+        let rest = stream::poll_fn(move |context| {
+            let _counted_until_the_end = &line_memory;
+            chunks.poll_recv(context).map(|chunk| chunk.map(|(bytes, _)| bytes))
+        });
+        Body::from_stream(stream::iter([first]).chain(rest).map(Ok::<_, Infallible>))
+    };
+    let mut response = (HEADERS, body).into_response();
+    if wants_hints {
+        add_hint(&mut response, gateway.route_hint(None));
+    }
+    Ok(response)
+}
+
+/// Runs all parts concurrently and sends their response lines to `chunks`. Stops early if the client disconnects.
+/// `_body` is kept so that its reservation covers the parts' values.
+async fn run_parts(
+    gateway: Gateway,
+    parts: Vec<Result<Op, ApiError>>,
+    _body: RequestBody,
+    mut lines: BatchResponseWriter,
+    chunks: mpsc::UnboundedSender<Chunk>,
+) {
+    planted!(NumberPartsByEnd, keep count = parts.len());
+    let mut running: FuturesUnordered<_> = (0..).zip(parts).map(|(part, op)| execute(&gateway, part, op)).collect();
+    let mut client_gone = pin!(chunks.closed());
+    while let Either::Left((Some(first), _)) = select(running.next(), client_gone.as_mut()).await {
+        let mut next = Some(first);
+        // Parts that complete together share a chunk, and thus a single socket write.
+        while let Some(ended) = next.take() {
+            planted!(NumberPartsByEnd, let ended = CompletedPart { part: count - running.len() - 1, ..ended });
+            lines.write_part(&gateway, ended);
+            if lines.json.len() < CHUNK_BYTES {
+                next = running.next().now_or_never().flatten();
+            }
+        }
+        let _ = chunks.send((lines.take_chunk(), running.is_empty()));
+    }
+}
+
+/// The result of one part of a batch.
+struct CompletedPart {
+    /// The part's index in the batch.
+    part: usize,
+    /// The part's key. Empty if the part is invalid.
+    key: Bytes,
+    result: Result<OpResult, ApiError>,
+}
+
+async fn execute(gateway: &Gateway, part: usize, op: Result<Op, ApiError>) -> CompletedPart {
+    let key = match &op {
+        Ok(Op::Read(read)) => read.key.clone(),
+        Ok(Op::Write(write)) => write.key.clone(),
+        _ => Bytes::new(),
+    };
+    let result = async {
+        let op = op?;
+        let _in_flight = gateway.admit(op.name()).map_err(|full| ApiError::for_key("", full))?;
+        Ok(gateway.execute(op).await?)
+    };
+    CompletedPart { part, result: result.await, key }
+}
+
+/// Builds the chunks of a batch response, with one [`matrixkv_client::api::batch::PartResponse`] per line.
+#[derive(Default)]
+struct BatchResponseWriter {
+    json: Vec<u8>,
+    /// The memory reserved for the values and route hints in the current chunk.
+    reservation: Reservation,
+    /// How much of the uncharged allowance, [`UNCHARGED_BYTES`], is left.
+    uncharged_bytes_left: usize,
+    wants_hints: bool,
+}
+
+impl BatchResponseWriter {
+    /// Appends the response line for a completed part.
+    fn write_part(&mut self, gateway: &Gateway, CompletedPart { part, key, result }: CompletedPart) {
+        self.write_formatted(format_args!(r#"{{"part":{part}"#));
+        match result {
+            Ok(OpResult::Found(Some(found), _)) => {
+                match self.reserve(gateway, field_bytes_max("value", &found.value)) {
+                    Ok(()) => self.write_value(&found),
+                    Err(full) => self.write_error(&ApiError::for_key("", full)),
+                }
+            }
+            Ok(OpResult::Found(None, _)) => {
+                self.write_error(&ApiError::new(StatusCode::NOT_FOUND, "", "the key is missing"))
+            }
+            Ok(OpResult::Written(written)) => self.write_write_result(written.condition_result),
+            Ok(_) => self.write_error(&Error::unexpected_reply("a part").may_have_happened().into()),
+            Err(error) => self.write_error(&error),
+        }
+        // Look up the hint only after the part has run, because running it refreshes a stale entry in the route cache.
+        if self.wants_hints
+            && let Some(hint) = gateway.route_hint(Some(&key)).filter(|hint| hint.remote_leader.is_some())
+            && let hint = hint.to_string()
+            && self.reserve(gateway, hint.len()).is_ok()
+        {
+            append_field(&mut self.json, "route-hint", hint.as_bytes());
+        }
+        self.json.extend_from_slice(b"}\n");
+    }
+
+    fn write_value(&mut self, Found { value, version, millis_left }: &Found) {
+        self.json.reserve(value.len() + LINE_OVERHEAD_BYTES);
+        self.write_formatted(format_args!(r#","status":200,"version":"{version}""#));
+        if let Some(millis) = millis_left {
+            self.write_formatted(format_args!(r#","ttl":"{millis}ms""#));
+        }
+        append_field(&mut self.json, "value", value);
+    }
+
+    fn write_write_result(&mut self, ConditionResult { is_done, version }: ConditionResult) {
+        if is_done {
+            self.json.extend_from_slice(br#","status":200"#);
+        } else {
+            let why = format!("nothing was changed, since {}", condition_failed_message(version));
+            self.write_error(&ApiError::new(StatusCode::PRECONDITION_FAILED, "", why));
+        }
+        if let Some(version) = version {
+            self.write_formatted(format_args!(r#","version":"{version}""#));
+        }
+    }
+
+    fn write_error(&mut self, ApiError { status, code, error, next_number, .. }: &ApiError) {
+        self.write_formatted(format_args!(r#","status":{}"#, status.as_u16()));
+        append_field(&mut self.json, "error", error.as_bytes());
+        append_field(&mut self.json, "code", <&str>::from(code).as_bytes());
+        if let Some(next) = next_number {
+            self.write_formatted(format_args!(r#","next-number":{next}"#));
+        }
+    }
+
+    fn write_formatted(&mut self, json: std::fmt::Arguments<'_>) {
+        self.json.write_fmt(json).expect("a vector takes all bytes");
+    }
+
+    /// Reserves memory for `bytes` more bytes of the response, from the uncharged allowance if they fit into it.
+    fn reserve(&mut self, gateway: &Gateway, bytes: usize) -> Result<(), PoolExhausted> {
+        if let Some(rest) = self.uncharged_bytes_left.checked_sub(bytes) {
+            self.uncharged_bytes_left = rest;
+            return Ok(());
+        }
+        let total = self.reservation.size() + bytes;
+        gateway.budget.responses.resize(&mut self.reservation, total)
+    }
+
+    /// Takes the current chunk, with its memory reservation attached.
+    fn take_chunk(&mut self) -> Bytes {
+        // Shrink the buffer to fit, because its spare capacity is not charged to the budget.
+        attach_reservation(
+            std::mem::take(&mut self.json).into_boxed_slice().into(),
+            std::mem::take(&mut self.reservation),
+        )
+    }
+}

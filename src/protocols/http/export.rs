@@ -1,0 +1,183 @@
+//! The export routes that backups use: a shard's rows as pages of text, and the cluster's users and settings.
+
+use std::time::Duration;
+
+use axum::{
+    body::Body,
+    http::{StatusCode, Uri},
+    response::Response,
+};
+use bytes::Bytes;
+use matrixkv_base::{
+    types::{ClusterVersion, Incarnation, StoreId, User},
+    wire::{ConsistentSnapshotId, Exported, HeldView},
+};
+use matrixkv_client::{
+    api::{
+        export::{BYTES_MAX, BackupCommand, ClusterTime, ExportedMetadata, ExportedUser, Metadata, Page},
+        users,
+    },
+    row_format::unescape,
+};
+use matrixkv_node::{
+    budget::PoolExhausted,
+    gateway::{Exporter, Gateway},
+};
+
+use super::{
+    authorized::Authorized,
+    bodies::{read_body, read_json},
+    error::ApiError,
+    json_builder::{JsonBuilder, StringEncoding},
+    parse,
+    responses::{error_response, failure_response, json, ok_response},
+};
+
+fn exported_user(user: &User) -> ExportedUser {
+    let users::User { name, role, read, write, keyspace, prefixes_apply, backup, .. } = super::users::describe(user);
+    let token_hash = user.token_hash.iter().map(|byte| format!("{byte:02x}")).collect();
+    let (keyspace, limited_keyspace) = if prefixes_apply { (None, keyspace) } else { (keyspace, None) };
+    ExportedUser { name, token_hash, role, read, write, keyspace, limited_keyspace, backup }
+}
+
+/// The parsed parameters of a request for an export page.
+struct ExportParams {
+    from: Bytes,
+    view: Option<HeldView>,
+    snapshot: Option<ConsistentSnapshotId>,
+    bytes_max: u32,
+}
+
+/// Handles `GET /export?from=&view=&cut=&bytes=`: returns one page of rows.
+pub(super) async fn export(gateway: Exporter, uri: Uri) -> Response {
+    export_page(&gateway, parse_export_params(&uri, Bytes::new(), &gateway)).await
+}
+
+/// Handles `POST /export?view=&cut=&bytes=`. The body is the page's first key, for keys that are too long for a URL.
+pub(super) async fn export_from_body(gateway: Exporter, uri: Uri, body: Body) -> Response {
+    match read_body(&gateway, body).await {
+        Ok(from) => export_page(&gateway, parse_export_params(&uri, from.bytes.clone(), &gateway)).await,
+        Err(error) => error_response(&error),
+    }
+}
+
+async fn export_page(gateway: &Exporter, asked: Result<ExportParams, ApiError>) -> Response {
+    let ExportParams { from, view, snapshot, bytes_max } = match asked {
+        Ok(asked) => asked,
+        Err(error) => return error_response(&error),
+    };
+    let response = gateway.export_page(from, view, snapshot, bytes_max).await;
+    let page = match response {
+        Ok(page) => page,
+        Err(failure) => return failure_response(&failure),
+    };
+    write_page(gateway, page, snapshot.is_some()).unwrap_or_else(|full| error_response(&ApiError::for_key("", full)))
+}
+
+/// Encodes an export page as a JSON response. Pages of a consistent snapshot omit the id of the store's pinned view,
+/// since the snapshot's id already selects that view.
+pub(super) fn write_page(
+    gateway: &Gateway,
+    mut page: Exported,
+    is_from_snapshot: bool,
+) -> Result<Response, PoolExhausted> {
+    const START: &str = r#"{"rows":""#;
+    let mut json = JsonBuilder::new(gateway);
+    json.set_expected_len(page.rows.iter().map(|(key, value)| key.len() + value.len() + r"\t\n".len()).sum());
+    json.push_raw(START);
+    for (key, value) in std::mem::take(&mut page.rows) {
+        json.push_escaped(StringEncoding::Row, &key)?;
+        json.push_raw(r"\t");
+        json.push_escaped(StringEncoding::Row, &value)?;
+        json.push_raw(r"\n");
+    }
+    let mut rest = Page { ttls: page.ttls.take().unwrap_or_default(), cluster_id: gateway.cluster().0, ..page.into() };
+    if let Some(next) = rest.next.as_mut().filter(|_| is_from_snapshot) {
+        next.view.clear();
+    }
+    json.push_remaining_fields(START, &rest);
+    json.finish()
+}
+
+/// Handles `GET /export/metadata`: returns the cluster's users and settings.
+pub(super) async fn metadata(gateway: Exporter) -> Result<Response, ApiError> {
+    let known = gateway.metadata().await?;
+    let users = known.users.iter().map(exported_user).collect();
+    let settings =
+        known.settings.describe().into_iter().map(|setting| (setting.key.to_owned(), setting.value)).collect();
+    let metadata = Metadata {
+        cluster_id: gateway.cluster().0,
+        fresh: known.is_fresh,
+        users,
+        settings,
+        generation: known.generation,
+    };
+    // Going through `json!` sorts the fields of this response alphabetically.
+    Ok(json(StatusCode::OK, &serde_json::json!(ExportedMetadata { metadata, error: String::new() })))
+}
+
+/// Handles `GET /time`: returns the cluster's current time.
+pub(super) async fn time(Authorized(gateway): Authorized) -> Result<Response, ApiError> {
+    if gateway.is_below_version(ClusterVersion::SAFE_DEFAULTS) {
+        return Err(ApiError::needs_version("some nodes run a build without /time, or hold the upgrade open"));
+    }
+    Ok(json(StatusCode::OK, &ClusterTime { unix_ms: gateway.cluster_time().await?, error: String::new() }))
+}
+
+/// Handles `POST /backups`: records a completed backup or a restore point, or prepares the cluster for a restore.
+pub(super) async fn backup_command(gateway: Exporter, body: Body) -> Result<Response, ApiError> {
+    let command = read_json(&gateway, body, "the body is not a command").await?;
+    match command {
+        BackupCommand::Done {} => gateway.record_backup().await?,
+        BackupCommand::Point { age_ms } => gateway.record_restore_point(Duration::from_millis(age_ms)).await?,
+        BackupCommand::Restore { .. } if gateway.is_below_version(ClusterVersion::SAFE_DEFAULTS) => {
+            return Err(ApiError::needs_version(
+                "some nodes run a build without this command, or hold the upgrade open",
+            ));
+        }
+        BackupCommand::Restore { generation } => gateway.skip_generations(generation).await?,
+    }
+    Ok(ok_response())
+}
+
+fn parse_export_params(uri: &Uri, mut from: Bytes, gateway: &Gateway) -> Result<ExportParams, ApiError> {
+    let (mut view, mut bytes_max) = (None, BYTES_MAX);
+    let mut parameters = parse::parameters(uri)?;
+    let snapshot = parameters.remove("cut").map(|cut| parse::snapshot_id(&cut)).transpose()?;
+    for (name, value) in parameters {
+        let wrong = |valid: &str| ApiError::bad_request("", format!("{name}={value}: {valid} is valid"));
+        match name.as_str() {
+            "from" => {
+                let key = unescape(&value).filter(|key| key.len() <= gateway.limits.key_bytes_max);
+                let key = key.ok_or_else(|| wrong("a key, escaped as in the answers,"))?;
+                if from.is_empty() {
+                    from = key.into();
+                } else if !key.is_empty() && key != from {
+                    return Err(ApiError::bad_request("", "from and the body name different keys"));
+                }
+            }
+            "view" if snapshot.is_some() && value.is_empty() => {}
+            "view" if snapshot.is_some() => return Err(ApiError::bad_request("", "view and cut exclude each other")),
+            "view" => view = Some(parse_view(&value).ok_or_else(|| wrong("the view of the page before"))?),
+            "bytes" => {
+                let bytes = value.parse().ok().filter(|bytes| (1..=BYTES_MAX).contains(bytes));
+                bytes_max = bytes.ok_or_else(|| wrong(&format!("1 to {BYTES_MAX}")))?;
+            }
+            _ => {
+                let why = format!("unknown parameter {name:?}; /export takes from, view, cut and bytes");
+                return Err(ApiError::bad_request("", why));
+            }
+        }
+    }
+    if !from.is_empty() {
+        parse::check_key_bytes("", from.len(), &gateway.limits)?;
+    }
+    Ok(ExportParams { from, view, snapshot, bytes_max })
+}
+
+/// Parses the query parameter `view`, which has the form `STORE.INCARNATION.NUMBER`.
+fn parse_view(text: &str) -> Option<HeldView> {
+    let numbers: Result<Vec<u64>, _> = text.split('.').map(str::parse).collect();
+    let [store, incarnation, number] = numbers.ok()?[..] else { return None };
+    Some(HeldView { store: StoreId(store), incarnation: Incarnation(incarnation), number })
+}

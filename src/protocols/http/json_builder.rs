@@ -1,0 +1,295 @@
+//! Builds JSON responses that contain user keys and values, and charges them to the node's memory budget as they grow.
+//! Escaping can make a value seven times as long, so large values are escaped in chunks while the client reads.
+
+use std::{
+    collections::VecDeque,
+    convert::Infallible,
+    fmt, io, mem,
+    pin::Pin,
+    sync::Arc,
+    task::{Context, Poll},
+};
+
+use axum::{
+    body::{Body, HttpBody},
+    http::StatusCode,
+    response::Response,
+};
+use base64::{Engine as _, prelude::BASE64_STANDARD};
+use bytes::Bytes;
+use hyper::body::{Frame, SizeHint};
+use matrixkv_base::threshold::{Threshold, threshold};
+use matrixkv_client::row_format;
+use matrixkv_node::{
+    budget::{CHARGED_BYTES_MIN, Pool, PoolExhausted, Reservation},
+    gateway::Gateway,
+};
+use serde::Serialize;
+use serde_json::ser::Formatter;
+
+use super::{bodies::attach_reservation, responses::json_body};
+
+/// How many bytes of a large value are escaped at a time. Must be a multiple of three, so that base64 chunks need no
+/// padding.
+const ESCAPE_CHUNK_BYTES: Threshold<usize> = threshold!("escaped-piece-bytes", 24 << 10);
+
+/// How bytes are encoded inside a JSON string.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum StringEncoding {
+    /// UTF-8 text. Invalid bytes become replacement characters.
+    Text,
+    Base64,
+    /// The text format of exported rows, see [`row_format::escape`].
+    Row,
+}
+
+/// Builds a JSON response incrementally, and reserves memory for it as it grows.
+pub(super) struct JsonBuilder<'a> {
+    pool: &'a Pool,
+    /// How many more bytes may be charged to the memory pool for responses. The cap lets a response larger than the
+    /// pool succeed when the pool is otherwise unused.
+    chargeable_bytes_left: usize,
+    /// Upper bound on the escaped bytes that a connection buffers at any time.
+    buffered_bytes_max: usize,
+    reservations: Vec<Reservation>,
+    /// The segments of the response before `tail`, each with the encoding still to be applied. `None` marks finished
+    /// JSON.
+    parts: VecDeque<(Option<StringEncoding>, Bytes)>,
+    /// Total length of `parts` after escaping, in bytes.
+    length: usize,
+    /// Finished JSON that follows `parts`, and is not yet charged to the pool.
+    tail: Vec<u8>,
+    /// Estimated length of the whole response in bytes, or zero if unknown.
+    expected_len: usize,
+}
+
+impl JsonBuilder<'_> {
+    pub fn new(gateway: &Gateway) -> JsonBuilder<'_> {
+        JsonBuilder {
+            pool: &gateway.budget.responses,
+            chargeable_bytes_left: gateway.limits.bodies_bytes_max(),
+            buffered_bytes_max: gateway.limits.header_bytes_max + 7 * ESCAPE_CHUNK_BYTES.get(),
+            reservations: Vec::new(),
+            parts: VecDeque::new(),
+            length: 0,
+            tail: Vec::with_capacity(256),
+            expected_len: 0,
+        }
+    }
+
+    /// Sets the estimated size of the response. Without an estimate, the buffer is reallocated repeatedly as it grows.
+    pub fn set_expected_len(&mut self, bytes: usize) {
+        self.expected_len = bytes;
+    }
+
+    /// Appends JSON text without escaping it.
+    pub fn push_raw(&mut self, json: &str) {
+        self.tail.extend_from_slice(json.as_bytes());
+    }
+
+    /// Appends formatted JSON text without escaping it, for example a field with a number.
+    pub fn push_formatted(&mut self, json: fmt::Arguments<'_>) {
+        io::Write::write_fmt(&mut self.tail, json).expect("a vector takes all bytes");
+    }
+
+    /// Appends `json`, which must end in a field name, and then `bytes` as that field's string value.
+    pub fn field(&mut self, json: &str, form: StringEncoding, bytes: &Bytes) -> Result<(), PoolExhausted> {
+        self.push_raw(json);
+        self.push_raw(":\"");
+        self.push_escaped(form, bytes)?;
+        self.push_raw("\"");
+        Ok(())
+    }
+
+    /// Appends a base64 field like [`Self::field`], but only if `bytes` are not UTF-8.
+    pub fn base64_field_if_binary(&mut self, json: &str, bytes: &Bytes) -> Result<(), PoolExhausted> {
+        if is_text(bytes) { Ok(()) } else { self.field(json, StringEncoding::Base64, bytes) }
+    }
+
+    /// Appends a comma and the field `value`, or `value-base64` if `bytes` are not UTF-8.
+    pub fn value(&mut self, bytes: &Bytes) -> Result<(), PoolExhausted> {
+        if is_text(bytes) {
+            self.field(r#","value""#, StringEncoding::Text, bytes)
+        } else {
+            self.field(r#","value-base64""#, StringEncoding::Base64, bytes)
+        }
+    }
+
+    /// Appends `bytes` in the given encoding to a JSON string whose opening quote is already written. Large values are
+    /// only measured here, and are escaped again as they are sent.
+    pub fn push_escaped(&mut self, form: StringEncoding, bytes: &Bytes) -> Result<(), PoolExhausted> {
+        if bytes.len() <= ESCAPE_CHUNK_BYTES.get() {
+            let part_bytes = self.expected_len.saturating_sub(self.length).min(3 * ESCAPE_CHUNK_BYTES.get());
+            self.tail.reserve(part_bytes.saturating_sub(self.tail.len()));
+            form.write(bytes, &mut self.tail);
+            return if self.tail.len() > 2 * ESCAPE_CHUNK_BYTES.get() { self.flush_tail() } else { Ok(()) };
+        }
+        self.flush_tail()?;
+        self.reserve(bytes.len())?;
+        let (mut rest, before) = (bytes.clone(), self.length);
+        while !rest.is_empty() {
+            self.length += form.escape_next_chunk(&mut rest).len();
+        }
+        self.parts.push_back((Some(form), bytes.clone()));
+        self.reserve(self.buffered_bytes_max.min(self.length - before))
+    }
+
+    /// Serializes a value and appends all of its JSON except the prefix `start`, which the caller has already written.
+    pub fn push_remaining_fields(&mut self, start: &str, response: &impl Serialize) {
+        let json = serde_json::to_string(response).expect("our answers are JSON");
+        self.push_raw(json.strip_prefix(start).expect("the fields keep their order"));
+    }
+
+    /// Returns the finished response, with status 200.
+    pub fn finish(mut self) -> Result<Response, PoolExhausted> {
+        if self.parts.is_empty() && (self.tail.len() as u64) < CHARGED_BYTES_MIN {
+            return Ok(json_body(StatusCode::OK, self.tail.into()));
+        }
+        self.flush_tail()?;
+        let body = StreamedJsonBody {
+            parts: self.parts,
+            remaining_bytes: self.length,
+            reservations: Arc::new(self.reservations),
+        };
+        Ok(json_body(StatusCode::OK, Body::new(body)))
+    }
+
+    /// Charges `tail` to the memory pool for responses and moves it into `parts`.
+    fn flush_tail(&mut self) -> Result<(), PoolExhausted> {
+        self.reserve(self.tail.len())?;
+        self.length += self.tail.len();
+        self.parts.push_back((None, mem::take(&mut self.tail).into_boxed_slice().into()));
+        Ok(())
+    }
+
+    fn reserve(&mut self, bytes: usize) -> Result<(), PoolExhausted> {
+        let bytes = bytes.min(self.chargeable_bytes_left);
+        self.chargeable_bytes_left -= bytes;
+        self.reservations.push(self.pool.try_reserve_capped(bytes)?);
+        Ok(())
+    }
+}
+
+fn is_text(bytes: &[u8]) -> bool {
+    bytes.is_ascii() || str::from_utf8(bytes).is_ok()
+}
+
+impl StringEncoding {
+    /// Removes one chunk from the start of `rest` and returns it escaped. Never splits a UTF-8 character.
+    fn escape_next_chunk(self, rest: &mut Bytes) -> Vec<u8> {
+        let most = rest.len().min(ESCAPE_CHUNK_BYTES.get());
+        let is_boundary = |end: &usize| rest.get(*end).is_none_or(|byte| byte & 0xc0 != 0x80);
+        let end = match self {
+            StringEncoding::Base64 => most,
+            StringEncoding::Text | StringEncoding::Row => (0..=most).rev().take(4).find(is_boundary).unwrap_or(most),
+        };
+        let mut piece = Vec::new();
+        self.write(&rest.split_to(end), &mut piece);
+        piece
+    }
+
+    fn write(self, bytes: &[u8], out: &mut Vec<u8>) {
+        // Fast path: most values are plain ASCII and need neither UTF-8 validation nor escaping. Unlike `all`, `fold`
+        // has no early exit, so the compiler can vectorize the check.
+        let is_plain = |byte: u8| (b' '..0x80).contains(&byte) & (byte != b'"') & (byte != b'\\');
+        let may_be_plain = match self {
+            StringEncoding::Text => true,
+            StringEncoding::Base64 => false,
+            StringEncoding::Row => !bytes.starts_with(b"#"),
+        };
+        if may_be_plain && bytes.iter().fold(true, |are_plain, byte| are_plain & is_plain(*byte)) {
+            // Reserve a little extra, so that the rest of a short response fits without another allocation.
+            out.reserve(bytes.len() + 64);
+            return out.extend_from_slice(bytes);
+        }
+        // `from_utf8` is many times faster than `from_utf8_lossy`.
+        let text = match self {
+            StringEncoding::Text => str::from_utf8(bytes).map_or_else(|_| String::from_utf8_lossy(bytes), Into::into),
+            StringEncoding::Base64 => BASE64_STANDARD.encode(bytes).into(),
+            StringEncoding::Row => row_format::escape(bytes).into(),
+        };
+        out.reserve(text.len() + 64);
+        if matches!(self, StringEncoding::Base64) {
+            return out.extend_from_slice(text.as_bytes());
+        }
+        text.serialize(&mut serde_json::Serializer::with_formatter(out, Unquoted)).expect("a vector takes all bytes");
+    }
+}
+
+/// A JSON formatter that omits the quotes around strings.
+struct Unquoted;
+
+impl Formatter for Unquoted {
+    fn begin_string<W: ?Sized + io::Write>(&mut self, _: &mut W) -> io::Result<()> {
+        Ok(())
+    }
+
+    fn end_string<W: ?Sized + io::Write>(&mut self, _: &mut W) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+/// The body of a large JSON response. Values are escaped one chunk at a time, as hyper polls for data.
+struct StreamedJsonBody {
+    parts: VecDeque<(Option<StringEncoding>, Bytes)>,
+    /// Bytes still to be sent, after escaping.
+    remaining_bytes: usize,
+    reservations: Arc<Vec<Reservation>>,
+}
+
+impl HttpBody for StreamedJsonBody {
+    type Data = Bytes;
+    type Error = Infallible;
+
+    fn poll_frame(mut self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
+        let Some((form, mut rest)) = self.parts.pop_front() else { return Poll::Ready(None) };
+        let piece = match form {
+            Some(form) => form.escape_next_chunk(&mut rest).into(),
+            None => mem::take(&mut rest),
+        };
+        if !rest.is_empty() {
+            self.parts.push_front((form, rest));
+        }
+        self.remaining_bytes -= piece.len();
+        Poll::Ready(Some(Ok(Frame::data(attach_reservation(piece, self.reservations.clone())))))
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        SizeHint::with_exact(self.remaining_bytes as u64)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_row_of_ascii_is_escaped_like_any_other() {
+        for row in (0..0x80).flat_map(|byte| [[byte, b'v'], [b'v', byte]]) {
+            let mut json = Vec::new();
+            StringEncoding::Row.write(&row, &mut json);
+            assert_eq!([b"\"", &json[..], b"\""].concat(), serde_json::to_vec(&row_format::escape(&row)).unwrap());
+        }
+    }
+
+    #[test]
+    fn chunked_escaping_matches_escaping_the_whole_value() {
+        let ends: [&[u8]; 4] =
+            ["\u{1f600}\u{20ac}\"".as_bytes(), b"\xf0\x9f\x98\0\\", &[0x80; 9], b"\xe2\x82\xe2\x82\xac"];
+        for (end, before) in ends.iter().flat_map(|end| (0..9).map(move |before| (end, before))) {
+            let value = Bytes::from([&vec![b'v'; ESCAPE_CHUNK_BYTES.get() - before][..], end].concat());
+            for (form, whole) in [
+                (StringEncoding::Text, String::from_utf8_lossy(&value).into_owned()),
+                (StringEncoding::Base64, BASE64_STANDARD.encode(&value)),
+                (StringEncoding::Row, row_format::escape(&value)),
+            ] {
+                let (mut rest, mut json) = (value.clone(), b"\"".to_vec());
+                while !rest.is_empty() {
+                    json.extend(form.escape_next_chunk(&mut rest));
+                }
+                json.push(b'"');
+                assert!(json == serde_json::to_vec(&whole).unwrap(), "{form:?} with {end:?}, {before} bytes early");
+            }
+        }
+    }
+}

@@ -1,0 +1,93 @@
+//! Admin routes for splitting shards, for listing and starting operators, and for recovering Prophet.
+
+use axum::{
+    body::Body,
+    http::{StatusCode, Uri},
+    response::Response,
+};
+use matrixkv_base::{
+    probe::probe_each,
+    types::{ReplicaId, ShardId, StoreId},
+    wire::{self, AdminRequest, OperatorInfo},
+};
+use matrixkv_client::api::{
+    operators::{Admin as Command, Decision, Explained, Operator, Operators},
+    recovery::Lost,
+};
+use matrixkv_node::{
+    error::Error,
+    gateway::{Admin, Viewer},
+};
+use strum::VariantNames;
+
+use super::{
+    bodies::{read_body, read_json},
+    error::ApiError,
+    parse,
+    responses::{json, key_response, ok_response},
+};
+
+/// Handles `POST /split {"key": ...}`: splits a shard so that the key becomes the first key of a new shard.
+pub(super) async fn split(gateway: Admin, body: Body) -> Result<Response, ApiError> {
+    let key = parse::split(&read_body(&gateway, body).await?, &gateway.limits)?;
+    Ok(key_response(&key, gateway.split(key.clone().into(), true).await, false))
+}
+
+fn admin_request(admin: Command) -> AdminRequest {
+    match admin {
+        Command::TransferLeader { shard, store } => AdminRequest::TransferLeader(ShardId(shard), StoreId(store)),
+        Command::AddReplica { shard, store } => AdminRequest::AddReplica(ShardId(shard), StoreId(store)),
+        Command::RemoveReplica { shard, store } => AdminRequest::RemoveReplica(ShardId(shard), StoreId(store)),
+        Command::Drain { store } => AdminRequest::Drain(StoreId(store)),
+        Command::Undrain { store } => AdminRequest::Undrain(StoreId(store)),
+        Command::RemoveStore { store } => AdminRequest::RemoveStore(StoreId(store)),
+        Command::GiveUp { store } => AdminRequest::GiveUp(StoreId(store)),
+        Command::RemoveMember { member } => AdminRequest::RemoveMember(ReplicaId(member)),
+    }
+}
+
+/// Handles `POST /operators`: submits an admin command. A 200 means that the command was accepted and is starting, not
+/// that it has finished.
+pub(super) async fn submit_command(gateway: Admin, body: Body) -> Result<Response, ApiError> {
+    let command: Command = read_json(&gateway, body, "the body is not a command").await?;
+    gateway.submit_command(admin_request(command)).await?;
+    probe_each!(true, "POST /operators accepts", command, Command::VARIANTS);
+    Ok(ok_response())
+}
+
+/// Handles `POST /prophet {"lost": [...]}`. If losing the listed nodes has cost Prophet its quorum, a surviving member
+/// continues as the only member. A 200 means that Prophet has a leader.
+pub(super) async fn recover_prophet(gateway: Admin, body: Body) -> Result<Response, ApiError> {
+    let Lost { lost, stores } = read_json(&gateway, body, "the body names no nodes").await?;
+    let stores = stores.map(|stores| Vec::from_iter(stores.into_iter().map(StoreId)));
+    gateway.recover_prophet(&lost, stores.as_deref()).await?;
+    Ok(ok_response())
+}
+
+/// Handles `GET /operators`: lists running and recent operators, and Prophet's decisions about stores.
+pub(super) async fn operators(gateway: Viewer) -> Result<Response, ApiError> {
+    Ok(json(StatusCode::OK, &fetch_operators(&gateway).await?))
+}
+
+/// Fetches the running and recent operators from Prophet's leader.
+pub(super) async fn fetch_operators(gateway: &Viewer) -> Result<Operators, Error> {
+    let known = gateway.operators().await?;
+    let decision = |wire::Decision { what, age_ms }| Decision { what, age_ms };
+    Ok(Operators {
+        running: known.running.into_iter().map(operator).collect(),
+        recent: known.recent.into_iter().map(operator).collect(),
+        decisions: known.decisions.into_iter().map(decision).collect(),
+        total: known.total,
+    })
+}
+
+fn operator(OperatorInfo { shard, kind, steps, done, reason, outcome, age_ms, end }: OperatorInfo) -> Operator {
+    let end = end.map_or("", <&str>::from).into();
+    Operator { shard: shard.0, kind, steps, done, reason, outcome, end, age_ms }
+}
+
+/// Handles `GET /explain?shard=ID`: returns the reasons for the shard's current state.
+pub(super) async fn explain(gateway: Viewer, uri: Uri) -> Result<Response, ApiError> {
+    let explanation = gateway.explain(parse::shard_id(&uri)?).await?;
+    Ok(json(StatusCode::OK, &Explained { explanation, error: String::new() }))
+}

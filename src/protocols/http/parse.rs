@@ -1,0 +1,338 @@
+//! Parses and validates query parameters and simple JSON bodies. Each kind of invalid input gets its own error message.
+
+use std::collections::BTreeMap;
+
+use axum::http::{HeaderMap, HeaderName, HeaderValue, StatusCode, Uri};
+use matrixkv_base::{
+    config::{Limits, parse_user_duration},
+    types::ShardId,
+    wire::{ConsistentSnapshotId, Edit, Ttl},
+};
+use serde_json::{Map, Value};
+
+use super::{error::ApiError, request::json};
+
+/// The response header that reports a key's remaining TTL.
+pub(super) const TTL: HeaderName = HeaderName::from_static("ttl");
+
+/// The request header that makes a write safe to retry.
+pub(super) const IDEMPOTENCY_KEY: HeaderName = HeaderName::from_static("idempotency-key");
+
+/// Maximum length of an `Idempotency-Key`, in bytes.
+pub(super) const IDEMPOTENCY_KEY_BYTES_MAX: usize = 255;
+
+/// Parses the body of `POST /set` into the key and the change.
+pub(super) fn set(body: &[u8], limits: &Limits) -> Result<(String, Edit), ApiError> {
+    let mut fields = fields(body, &["key", "value"])?;
+    let key = key_field(&mut fields, limits)?;
+    let value = take_string_field(&mut fields, "value", &key)?;
+    check_value_bytes(&key, value.len(), limits)?;
+    Ok((key, Edit::Put(value.into())))
+}
+
+/// Parses the body of `POST /delete` into the key and the change.
+pub(super) fn delete(body: &[u8], limits: &Limits) -> Result<(String, Edit), ApiError> {
+    Ok((key_field(&mut fields(body, &["key"])?, limits)?, Edit::Remove))
+}
+
+/// Parses a query that may contain only `ttl`, and that only if `takes_ttl`. Any other parameter is rejected, with
+/// `hint` in the error message.
+pub(super) fn query_ttl(uri: &Uri, takes_ttl: bool, hint: &str) -> Result<Ttl, ApiError> {
+    let mut parsed = Ttl::Forever;
+    for (name, value) in parameters(uri)? {
+        if name != "ttl" || !takes_ttl {
+            return Err(ApiError::bad_request("", format!("?{name}: {hint}")));
+        }
+        parsed = ttl(&value)?;
+    }
+    Ok(parsed)
+}
+
+pub(super) fn ttl(value: &str) -> Result<Ttl, ApiError> {
+    let valid = || format!("ttl={value}: a duration from 1ms to 1000 years is valid, such as 30s or 1h30m");
+    let ttl = parse_user_duration(value).map_err(|why| ApiError::bad_request("", format!("{}; {why}", valid())))?;
+    let millis = u64::try_from(ttl.as_millis()).ok().filter(|millis| (1..=Ttl::MILLIS_MAX).contains(millis));
+    Ok(Ttl::Millis(millis.ok_or_else(|| ApiError::bad_request("", valid()))?))
+}
+
+/// Returns the request's `Idempotency-Key` header, if any. Fails if it is empty, too long, or repeated with different
+/// values.
+pub(super) fn idempotency_key(headers: &HeaderMap) -> Result<Option<HeaderValue>, ApiError> {
+    let name = headers.get(IDEMPOTENCY_KEY);
+    if let Some(bytes) = name.map(HeaderValue::len).filter(|bytes| !(1..=IDEMPOTENCY_KEY_BYTES_MAX).contains(bytes)) {
+        return Err(ApiError::bad_request(
+            "",
+            format!("{IDEMPOTENCY_KEY}: {bytes} bytes; 1 to {IDEMPOTENCY_KEY_BYTES_MAX} are valid"),
+        ));
+    }
+    if headers.get_all(IDEMPOTENCY_KEY).iter().any(|other| Some(other) != name) {
+        return Err(ApiError::bad_request("", format!("{IDEMPOTENCY_KEY} is given twice")));
+    }
+    Ok(name.cloned())
+}
+
+/// Parses the value of the query parameter `cut`, the id of a consistent snapshot.
+pub(super) fn snapshot_id(value: &str) -> Result<ConsistentSnapshotId, ApiError> {
+    value.parse().map_err(|_| ApiError::bad_request("", format!("cut={value}: the cut of an earlier answer is valid")))
+}
+
+/// Parses the body of `POST /split`, and returns the split key.
+pub(super) fn split(body: &[u8], limits: &Limits) -> Result<String, ApiError> {
+    key_field(&mut fields(body, &["key"])?, limits)
+}
+
+/// Parses the shard id from `GET /explain?shard=ID`.
+pub(super) fn shard_id(uri: &Uri) -> Result<ShardId, ApiError> {
+    let mut shard = None;
+    for (name, value) in parameters(uri)? {
+        match name.as_str() {
+            "shard" => {
+                let why = || ApiError::bad_request("", format!("shard={value}: a shard's number is valid"));
+                shard = Some(ShardId(value.parse().map_err(|_| why())?));
+            }
+            other => {
+                return Err(ApiError::bad_request("", format!("unknown parameter {other:?}; /explain takes shard")));
+            }
+        }
+    }
+    shard.ok_or_else(|| ApiError::bad_request("", "the parameter shard is missing: /explain?shard=..."))
+}
+
+/// Parses the key from `GET /get?key=...`.
+pub(super) fn get(uri: &Uri, limits: &Limits) -> Result<String, ApiError> {
+    let mut key = None;
+    for (name, value) in query(uri)? {
+        match name.as_str() {
+            "key" if key.is_some() => return Err(ApiError::bad_request("", "the parameter key is given twice")),
+            "key" => key = Some(value),
+            other => return Err(ApiError::bad_request("", format!("unknown parameter {other:?}; /get takes key"))),
+        }
+    }
+    let key = key.ok_or_else(|| ApiError::bad_request("", "the parameter key is missing: /get?key=..."))?;
+    check_key(&key, limits)?;
+    Ok(key)
+}
+
+/// Returns whether `GET /shards` requests only this node's shards (`local=true`).
+pub(super) fn is_local(uri: &Uri) -> Result<bool, ApiError> {
+    let mut local = false;
+    for (name, value) in parameters(uri)? {
+        local = match (name.as_str(), value.as_str()) {
+            ("local", "true") => true,
+            ("local", "false") => false,
+            ("local", other) => {
+                return Err(ApiError::bad_request("", format!("local={other}: true or false are valid")));
+            }
+            (other, _) => {
+                return Err(ApiError::bad_request("", format!("unknown parameter {other:?}; /shards takes local")));
+            }
+        };
+    }
+    Ok(local)
+}
+
+/// The parameters of `GET /ready`.
+#[derive(Default)]
+pub(super) struct ReadinessParams {
+    pub is_verbose: bool,
+    pub is_strict: bool,
+}
+
+pub(super) fn readiness(uri: &Uri) -> Result<ReadinessParams, ApiError> {
+    let mut asked = ReadinessParams::default();
+    for (name, value) in query(uri)? {
+        match (name.as_str(), value.as_str()) {
+            ("verbose", "") => asked.is_verbose = true,
+            ("strict", "true" | "false") => asked.is_strict = value == "true",
+            _ => {
+                let why = format!("{name}={value}: /ready takes verbose, without a value, and strict=true");
+                return Err(ApiError::bad_request("", why));
+            }
+        }
+    }
+    Ok(asked)
+}
+
+/// Parses the optional node name from `GET /status?can-stop=NODE`.
+pub(super) fn node_to_stop(uri: &Uri) -> Result<Option<String>, ApiError> {
+    let mut node = None;
+    for (name, value) in query(uri)? {
+        match name.as_str() {
+            "can-stop" if node.is_some() => {
+                return Err(ApiError::bad_request("", "can-stop takes one node: stop one after the other"));
+            }
+            "can-stop" => node = Some(value),
+            other => {
+                return Err(ApiError::bad_request("", format!("unknown parameter {other:?}; /status takes can-stop")));
+            }
+        }
+    }
+    Ok(node)
+}
+
+/// Returns the decoded query parameters by name. Unlike [`query`], rejects a parameter that is repeated with different
+/// values.
+pub(super) fn parameters(uri: &Uri) -> Result<BTreeMap<String, String>, ApiError> {
+    let mut parameters = BTreeMap::new();
+    for (name, value) in query(uri)? {
+        if parameters.get(&name).is_some_and(|first| *first != value) {
+            return Err(ApiError::bad_request(
+                "",
+                format!("the parameter {name:?} is given twice, with different values"),
+            ));
+        }
+        parameters.insert(name, value);
+    }
+    Ok(parameters)
+}
+
+/// Returns the percent-decoded query parameters in order. A plus sign decodes to a space, as HTML forms and curl's
+/// `--data-urlencode` expect, so a literal plus must be sent as `%2B`.
+pub(super) fn query(uri: &Uri) -> Result<Vec<(String, String)>, ApiError> {
+    let pairs = uri.query().unwrap_or_default().split('&').filter(|pair| !pair.is_empty());
+    pairs
+        .map(|pair| {
+            let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
+            Ok((decode(name)?, decode(value)?))
+        })
+        .collect()
+}
+
+fn decode(text: &str) -> Result<String, ApiError> {
+    let mut bytes = Vec::with_capacity(text.len());
+    let mut rest = text.bytes();
+    while let Some(byte) = rest.next() {
+        bytes.push(match byte {
+            b'+' => b' ',
+            b'%' => {
+                let digits = [rest.next(), rest.next()].map(|digit| (digit? as char).to_digit(16));
+                match digits {
+                    [Some(high), Some(low)] => (high * 16 + low) as u8,
+                    _ => {
+                        return Err(ApiError::bad_request(
+                            "",
+                            "a percent sign must be followed by two hexadecimal digits",
+                        ));
+                    }
+                }
+            }
+            other => other,
+        });
+    }
+    String::from_utf8(bytes)
+        .map_err(|_| ApiError::bad_request("", "a parameter is not UTF-8 once it is percent-decoded"))
+}
+
+fn fields(body: &[u8], known: &[&str]) -> Result<Map<String, Value>, ApiError> {
+    json::fields(body, known).map_err(|why| ApiError::bad_request("", why))
+}
+
+fn take_string_field(fields: &mut Map<String, Value>, name: &str, key: &str) -> Result<String, ApiError> {
+    match fields.remove(name) {
+        Some(Value::String(text)) => Ok(text),
+        Some(_) => Err(ApiError::bad_request(key, format!("{name}: must be a JSON string"))),
+        None => Err(ApiError::bad_request(key, format!("the field {name} is missing"))),
+    }
+}
+
+fn key_field(fields: &mut Map<String, Value>, limits: &Limits) -> Result<String, ApiError> {
+    let key = take_string_field(fields, "key", "")?;
+    check_key(&key, limits)?;
+    Ok(key)
+}
+
+fn check_key(key: &str, limits: &Limits) -> Result<(), ApiError> {
+    check_key_bytes(key, key.len(), limits)
+}
+
+/// Rejects a key length of zero or above the limit. `name` is the key as text, for the error response.
+pub(super) fn check_key_bytes(name: &str, bytes: usize, limits: &Limits) -> Result<(), ApiError> {
+    let max = limits.key_bytes_max;
+    if bytes == 0 || bytes > max {
+        // Do not echo an oversized key in the response.
+        let echo = if bytes > max { "" } else { name };
+        return Err(ApiError::bad_request(echo, format!("key: {bytes} bytes; 1 to {max} are valid")));
+    }
+    Ok(())
+}
+
+pub(super) fn check_value_bytes(key: &str, bytes: usize, limits: &Limits) -> Result<(), ApiError> {
+    let max = limits.value_bytes_max;
+    let why = || format!("value: {bytes} bytes; 0 to {max} are valid");
+    if bytes > max { Err(ApiError::new(StatusCode::PAYLOAD_TOO_LARGE, key, why())) } else { Ok(()) }
+}
+
+pub(super) fn body_too_long(limits: &Limits) -> ApiError {
+    let why = format!("the body is larger than {} bytes (limits.body-bytes-max)", limits.body_bytes_max);
+    ApiError::new(StatusCode::PAYLOAD_TOO_LARGE, "", why)
+}
+
+#[cfg(test)]
+mod tests {
+    use matrixkv_base::config::Config;
+
+    use super::*;
+
+    fn limits() -> Limits {
+        Limits { key_bytes_max: 8, value_bytes_max: 10, ..Config::default().limits }
+    }
+
+    fn error_of(result: Result<(String, Edit), ApiError>) -> (u16, String, String) {
+        let error = result.unwrap_err();
+        (error.status.as_u16(), error.key, error.error)
+    }
+
+    #[test]
+    fn a_valid_set_body_is_parsed_unchanged() {
+        for body in [r#"{"key":"kä","value":""}"#, "\u{feff}{\"value\":\"\",\"key\":\"kä\",\"key\":\"kä\"}\r\n"] {
+            assert_eq!(set(body.as_bytes(), &limits()), Ok(("kä".into(), Edit::Put(bytes::Bytes::new()))));
+        }
+    }
+
+    #[test]
+    fn each_invalid_body_gets_a_specific_error() {
+        for (body, key, part) in [
+            (&b"{"[..], "", "EOF"),
+            (b"", "", "empty"),
+            (b"\xff", "", "UTF-8"),
+            (b"[1]", "", "JSON object"),
+            (b"{\"key\":1,\"value\":\"v\"}", "", "key: must be a JSON string"),
+            (b"{\"key\":null,\"value\":\"v\"}", "", "key: must be a JSON string"),
+            (b"{\"value\":\"v\"}", "", "key is missing"),
+            (b"{\"key\":\"\",\"value\":\"v\"}", "", "1 to 8"),
+            (b"{\"key\":\"123456789\",\"value\":\"v\"}", "", "9 bytes; 1 to 8"),
+            (b"{\"key\":\"k\"}", "k", "value is missing"),
+            (b"{\"key\":\"k\",\"value\":{}}", "k", "value: must be a JSON string"),
+            (b"{\"key\":\"k\",\"value\":\"v\",\"valeu\":\"x\"}", "", "unknown field \"valeu\""),
+            (b"{\"key\":\"k\",\"value\":\"v\",\"key\":\"l\"}", "", "the field key is given twice"),
+            (b"{\"key\":\"k\",\"value\":[true,-1,0.5,{\"a\":1}]}", "k", "value: must be a JSON string"),
+            (b"{\"key\":\"k\",\"value\":\"v\"} x", "", "trailing"),
+        ] {
+            let (status, echoed, error) = error_of(set(body, &limits()));
+            assert_eq!((status, echoed.as_str()), (400, key), "{error}");
+            assert!(error.contains(part), "{error:?} does not say {part:?}");
+        }
+        let (status, key, error) = error_of(set(b"{\"key\":\"k\",\"value\":\"12345678901\"}", &limits()));
+        assert_eq!((status, key.as_str()), (413, "k"), "{error}");
+    }
+
+    #[test]
+    fn a_query_is_percent_decoded() {
+        let key = |text: &str| get(&text.parse().unwrap(), &limits());
+        assert_eq!(key("/get?key=a%20b+c").unwrap(), "a b c");
+        assert_eq!(key("/get?key=%2B%26=").unwrap(), "+&=");
+        for (uri, part) in [
+            ("/get", "missing"),
+            ("/get?key=", "1 to 8"),
+            ("/get?key=a&key=b", "twice"),
+            ("/get?keey=a", "unknown parameter"),
+            ("/get?key=%2", "hexadecimal"),
+            ("/get?key=%zz", "hexadecimal"),
+            ("/get?key=%ff", "UTF-8"),
+        ] {
+            let error = key(uri).unwrap_err();
+            assert_eq!(error.status, StatusCode::BAD_REQUEST);
+            assert!(error.error.contains(part), "{uri}: {}", error.error);
+        }
+    }
+}

@@ -1,0 +1,96 @@
+//! Routes that work on key ranges and shard boundaries: `/watch`, `/delete-range`, `/merge` and `/presplit`.
+
+use axum::{
+    Extension,
+    body::Body,
+    http::{HeaderMap, Method, StatusCode, Uri, header},
+    response::{IntoResponse, Response},
+};
+use matrixkv_client::api::{Outcome, watch::Watch};
+use matrixkv_node::{
+    gateway::{Admin, Gateway},
+    watch::TokenFormat,
+};
+use serde::de::DeserializeOwned;
+
+use super::{
+    authorized::{Authorized, require_any_write_access},
+    bodies::read_body,
+    error::ApiError,
+    event_source,
+    request::{json::BYTE_ORDER_MARK, keys},
+    responses::{error_response, json, key_response},
+    stream,
+};
+
+/// Handles `GET /watch`, and `POST /watch`, which takes the same parameters as a JSON body.
+pub(super) async fn watch(
+    Authorized(gateway): Authorized,
+    method: Method,
+    uri: Uri,
+    headers: HeaderMap,
+    body: Body,
+) -> Response {
+    let response = async {
+        let asked: Watch = if method == Method::POST {
+            read_json_object(&gateway, body).await?
+        } else {
+            keys::parse_watch_query(&uri)?
+        };
+        let start = keys::watch_start(asked, &headers, &gateway.limits)?;
+        let _in_flight = gateway.admit("watch").map_err(|full| ApiError::for_key("", full))?;
+        let ids = if method == Method::POST { TokenFormat::Full } else { TokenFormat::Bounded };
+        let watcher = gateway.watch(start, ids).await?;
+        let events = (method != Method::HEAD).then(|| Extension(stream::events(gateway.env.clone(), watcher)));
+        Ok::<_, ApiError>((event_source::HEADERS, [(header::CONNECTION, "close")], events, ()).into_response())
+    };
+    response.await.unwrap_or_else(|error| error_response(&error))
+}
+
+/// Handles `POST /delete-range`: deletes all keys in a range or with a prefix.
+pub(super) async fn delete_range(Authorized(gateway): Authorized, body: Body) -> Response {
+    let deleted = async {
+        require_any_write_access(gateway.caller())?;
+        let range = keys::range_to_delete(read_json_object(&gateway, body).await?, &gateway.limits)?;
+        let _in_flight = gateway.admit("delete_range").map_err(|full| ApiError::for_key("", full))?;
+        Ok::<_, ApiError>(gateway.delete_range(range).await?)
+    };
+    deleted.await.map_or_else(|error| error_response(&error), |()| json(StatusCode::OK, &Outcome::default()))
+}
+
+/// Handles `POST /merge {"key": ...}`: merges the shard that starts at the key into its left neighbour.
+pub(super) async fn merge(gateway: Admin, body: Body) -> Response {
+    match read_json_object(&gateway, body).await.and_then(|boundary| keys::boundary(boundary, &gateway.limits)) {
+        Err(error) => error_response(&error),
+        Ok(key) => {
+            let name = String::from_utf8_lossy(&key).into_owned();
+            key_response(&name, gateway.merge(key.into()).await, false)
+        }
+    }
+}
+
+/// Handles `POST /presplit {"key": ...}`: splits a shard ahead of a bulk load. Unlike `/split`, this does not pin the
+/// boundary, so a later merge may remove it.
+pub(super) async fn presplit(gateway: Admin, body: Body) -> Response {
+    match read_json_object(&gateway, body).await.and_then(|boundary| keys::boundary(boundary, &gateway.limits)) {
+        Err(error) => error_response(&error),
+        Ok(key) => {
+            let name = String::from_utf8_lossy(&key).into_owned();
+            key_response(&name, gateway.split(key.into(), false).await, false)
+        }
+    }
+}
+
+/// Reads a request body and parses it as a JSON object.
+pub(super) async fn read_json_object<T: DeserializeOwned>(gateway: &Gateway, body: Body) -> Result<T, ApiError> {
+    let body = read_body(gateway, body).await?;
+    let text = body.strip_prefix(BYTE_ORDER_MARK).unwrap_or(&body);
+    // Require an object explicitly, because serde would also accept the fields as a positional array.
+    if !text.trim_ascii_start().starts_with(b"{") {
+        return Err(ApiError::bad_request("", "the body is not a JSON object"));
+    }
+    serde_json::from_slice(text).map_err(|error| {
+        let cause: String = super::request::json::describe_error(text, &error).chars().take(400).collect();
+        ApiError::bad_request("", format!("the body is not valid: {cause}"))
+    })
+}

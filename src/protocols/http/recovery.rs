@@ -1,0 +1,77 @@
+//! `GET /recovery?lost=NAME&lost=NAME`: a dry run that shows what giving up the listed stores would do.
+
+use axum::{
+    http::{StatusCode, Uri},
+    response::Response,
+};
+use matrixkv_base::{types::KeyRange, wire::StoreInfo};
+use matrixkv_client::{
+    api::{
+        cluster::Range,
+        recovery::{NamedStore, Outlook, Recovery},
+    },
+    row_format::escape,
+};
+use matrixkv_node::{coordinator::recovery::RecoveryPreview, gateway::Viewer};
+
+use super::{
+    error::ApiError,
+    parse,
+    responses::{error_response, failure_response, json},
+};
+
+fn describe(
+    RecoveryPreview {
+        survivors,
+        unresponsive,
+        still_running,
+        with_quarantined_files,
+        shards,
+        provisional_ranges,
+        at_risk_keys,
+        prophet_keeps_quorum,
+        user_count,
+    }: RecoveryPreview,
+) -> Recovery {
+    let stores = |all: Vec<StoreInfo>| {
+        all.into_iter().map(|store| NamedStore { store_id: store.id.0, name: store.name }).collect()
+    };
+    let shards = shards.into_iter().map(|(KeyRange { start, end }, id, fate)| Outlook {
+        shard_id: id.map(|id| id.0),
+        is_final: provisional_ranges.binary_search_by(|range| range.start.cmp(&start)).is_err(),
+        range: Range::new(&start, &end),
+        fate,
+    });
+    Recovery {
+        left: stores(survivors),
+        silent: stores(unresponsive),
+        running: stores(still_running),
+        files_aside: stores(with_quarantined_files),
+        shards: shards.collect(),
+        locked_keys: at_risk_keys.keys.iter().map(|key| escape(key)).collect(),
+        locked_keys_complete: at_risk_keys.is_complete,
+        prophet_keeps_majority: prophet_keeps_quorum,
+        users: user_count,
+        error: String::new(),
+    }
+}
+
+pub(super) async fn preview(gateway: Viewer, uri: Uri) -> Response {
+    let lost = match parse_lost_nodes(&uri) {
+        Ok(lost) => lost,
+        Err(error) => return error_response(&error),
+    };
+    match gateway.preview_recovery(&lost).await {
+        Ok(preview) => json(StatusCode::OK, &describe(preview)),
+        Err(failure) => failure_response(&failure),
+    }
+}
+
+/// Returns the node names in the repeated query parameter `lost`.
+fn parse_lost_nodes(uri: &Uri) -> Result<Vec<String>, ApiError> {
+    let value = |(name, value): (String, String)| match name.as_str() {
+        "lost" => Ok(value),
+        other => Err(ApiError::bad_request("", format!("unknown parameter {other:?}; /recovery takes lost"))),
+    };
+    parse::query(uri)?.into_iter().map(value).collect()
+}

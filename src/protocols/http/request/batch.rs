@@ -1,0 +1,146 @@
+//! Parses the body of `POST /batch`, which has one part per line. A malformed line fails the whole batch. A part with
+//! an invalid field value, or over a size limit, fails on its own.
+
+use std::{borrow::Cow, time::Duration};
+
+use axum::http::StatusCode;
+use base64::{Engine as _, prelude::BASE64_STANDARD};
+use bytes::Bytes;
+use matrixkv_base::{
+    config::Limits,
+    wire::{Edit, Op, Read, ReadDetail, Ttl, When, Write, WriteDetail},
+};
+use matrixkv_client::api::batch::{PARTS_MAX, Part, PartKind, Text};
+use matrixkv_node::access::Caller;
+
+use super::{json::BYTE_ORDER_MARK, session::ClientSession};
+use crate::{
+    error::ApiError,
+    parse::{self, IDEMPOTENCY_KEY_BYTES_MAX, check_key_bytes, check_value_bytes},
+};
+
+/// Maximum length of the error message for a malformed line, in characters. The message may quote the line.
+const ERROR_CHARS_MAX: usize = 400;
+
+/// Parses a batch body into operations.
+pub struct BatchParser<'a> {
+    pub body: &'a Bytes,
+    pub limits: &'a Limits,
+    pub caller: &'a Caller,
+    pub unix_time: Duration,
+    /// The metadata that each read in the batch returns along with the value.
+    pub detail: ReadDetail,
+}
+
+impl BatchParser<'_> {
+    /// Returns the operation or the validation error of each part. The outer error rejects the whole batch.
+    pub fn parse_parts(&self) -> Result<Vec<Result<Op, ApiError>>, ApiError> {
+        let text = str::from_utf8(self.body.strip_prefix(BYTE_ORDER_MARK).unwrap_or(self.body));
+        let text =
+            text.map_err(|_| bad_request("the body is not UTF-8; key-base64 and value-base64 take other bytes"))?;
+        let mut parts = Vec::new();
+        for (number, line) in (1..).zip(text.lines()).filter(|(_, line)| !line.trim_ascii().is_empty()) {
+            if parts.len() == PARTS_MAX {
+                let why = format!("a batch has more than {PARTS_MAX} parts");
+                return Err(ApiError::new(StatusCode::PAYLOAD_TOO_LARGE, "", why));
+            }
+            parts.push(self.operation(parse_line(line).map_err(|why| bad_request(format!("line {number}: {why}")))?));
+        }
+        if parts.is_empty() {
+            return Err(bad_request(r#"the body is empty; a batch has lines such as {"op":"get","key":"a"}"#));
+        }
+        Ok(parts)
+    }
+
+    fn operation(&self, part: Part<'_>) -> Result<Op, ApiError> {
+        let Part { op, key, key_base64, value, value_base64, ttl, if_match, if_none_match, .. } = part;
+        let Part { client_session, idempotency_key, .. } = part;
+        let key = self.field_bytes("key", key, key_base64)?.ok_or_else(|| bad_request("the field key is missing"))?;
+        check_key_bytes("", key.len(), self.limits)?;
+        // Copy the key. The slow request log retains keys, and a slice would keep the whole body alive.
+        let key = Bytes::copy_from_slice(&key);
+        let edit = match (op, self.field_bytes("value", value, value_base64)?) {
+            (PartKind::Set, Some(value)) => Edit::Put(value),
+            (PartKind::Set, None) => return Err(bad_request("the field value is missing")),
+            (_, Some(_)) => return Err(bad_request("value: only set takes it")),
+            (_, None) if ttl.is_some() => return Err(bad_request("ttl: only set takes it")),
+            (PartKind::Delete, None) => Edit::Remove,
+            (PartKind::Get, None) => {
+                if [&if_match, &if_none_match, &client_session, &idempotency_key].iter().any(|field| field.is_some()) {
+                    return Err(bad_request("get takes only a key; conditions and retry ids are for set and delete"));
+                }
+                return Ok(Op::Read(Read { key, detail: self.detail }));
+            }
+        };
+        check_value_bytes("", edit.bytes(), self.limits)?;
+        let ttl = ttl.map_or(Ok(Ttl::Forever), |Text(ttl)| parse::ttl(&ttl))?;
+        let when = condition(if_match, if_none_match)?;
+        let write = Write { when, ttl, detail: WriteDetail::Version, ..Write::plain(key, edit) };
+        if idempotency_key.as_ref().is_some_and(|Text(name)| !(1..=IDEMPOTENCY_KEY_BYTES_MAX).contains(&name.len())) {
+            return Err(bad_request(format!("idempotency-key: 1 to {IDEMPOTENCY_KEY_BYTES_MAX} bytes are valid")));
+        }
+        // Derive the write id as `/kv/KEY` does, so that a write can be retried through either route.
+        Ok(Op::Write(match (client_session, idempotency_key) {
+            (Some(Text(session)), _) => {
+                write.in_session(ClientSession::parse(&session)?.sequence(self.caller, self.unix_time)?)
+            }
+            (None, Some(Text(name))) => write.with_idempotency_key(name.as_bytes()),
+            (None, None) => write,
+        }))
+    }
+
+    /// Returns the bytes of a field given as either text or base64. Text without escape sequences is not copied.
+    fn field_bytes(
+        &self,
+        name: &str,
+        text: Option<Text<'_>>,
+        base64: Option<Text<'_>>,
+    ) -> Result<Option<Bytes>, ApiError> {
+        Ok(match (text, base64) {
+            (Some(_), Some(_)) => return Err(bad_request(format!("{name} and {name}-base64 exclude each other"))),
+            (Some(Text(Cow::Borrowed(text))), None) => Some(self.body.slice_ref(text.as_bytes())),
+            (Some(Text(Cow::Owned(text))), None) => Some(text.into()),
+            (None, Some(Text(base64))) => Some(
+                BASE64_STANDARD
+                    .decode(&*base64)
+                    .map_err(|error| bad_request(format!("{name}-base64: {error}")))?
+                    .into(),
+            ),
+            (None, None) => None,
+        })
+    }
+}
+
+fn parse_line(line: &str) -> Result<Part<'_>, String> {
+    const EXPECTED: &str = "each line of a batch is one JSON object";
+    // Require an object explicitly, because serde would also accept the fields as a positional array.
+    if !line.trim_ascii_start().starts_with('{') {
+        return Err(EXPECTED.into());
+    }
+    serde_json::from_str(line).map_err(|error| {
+        // Drop serde's line number: it sees only this line, so it always reports line 1.
+        let cause = super::json::describe_error(line.as_bytes(), &error).replace(" at line 1 column ", " at column ");
+        let cause: String = cause.chars().take(ERROR_CHARS_MAX).collect();
+        if error.is_data() { cause } else { format!("{cause}; {EXPECTED}") }
+    })
+}
+
+fn condition(if_match: Option<Text<'_>>, if_none_match: Option<Text<'_>>) -> Result<When, ApiError> {
+    match (if_match.as_ref().map(|text| &*text.0), if_none_match.as_ref().map(|text| &*text.0)) {
+        (None, None) => Ok(When::Always),
+        (Some(_), Some(_)) => Err(bad_request("if-match and if-none-match exclude each other")),
+        (None, Some("*")) => Ok(When::Absent),
+        (None, Some(_)) => Err(bad_request("if-none-match: only * is valid in a batch")),
+        (Some("*"), None) => Ok(When::Present),
+        (Some(tag), None) => {
+            // Accept quotes around the version, since a client may have copied it from an `ETag` of `/kv/KEY`.
+            let digits = tag.strip_prefix('"').and_then(|rest| rest.strip_suffix('"')).unwrap_or(tag);
+            let version = digits.parse().ok().filter(|version: &u64| version.to_string() == digits);
+            version.map(When::Version).ok_or_else(|| bad_request("if-match: a version or * is valid"))
+        }
+    }
+}
+
+fn bad_request(why: impl Into<String>) -> ApiError {
+    ApiError::bad_request("", why)
+}

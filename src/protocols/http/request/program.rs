@@ -1,0 +1,198 @@
+//! Parses the body of `POST /txn` into a [`Program`]. Every field is either used or rejected, never ignored.
+
+use base64::{Engine as _, prelude::BASE64_STANDARD};
+use bytes::Bytes;
+use matrixkv_base::{
+    config::Limits,
+    wire::{Edit, Program, Step, Test, Ttl, When},
+};
+use matrixkv_client::api::txn::{self, Condition, StepKind, Transaction};
+
+use super::json::{BYTE_ORDER_MARK, describe_error};
+use crate::{
+    error::ApiError,
+    parse::{self, check_key_bytes, check_value_bytes},
+};
+
+/// Maximum length of an error message, in characters. The message may quote the body.
+const ERROR_CHARS_MAX: usize = 400;
+
+/// Parses and validates the transaction in `body`. An error identifies the invalid entry, or the line and column.
+pub fn program(body: &[u8], limits: &Limits) -> Result<Program, ApiError> {
+    let read = || {
+        let body = body.strip_prefix(BYTE_ORDER_MARK).unwrap_or(body);
+        let Transaction { conditions, then, otherwise } = Transaction::parse(body)
+            .map_err(|error| bad_request(format!("the body is not a transaction: {}", describe_error(body, &error))))?;
+        Ok(Program {
+            conditions: convert_entries("if", conditions, |entry| condition(entry, limits))?,
+            then: convert_entries("then", then, |entry| step(entry, limits))?,
+            otherwise: convert_entries("else", otherwise, |entry| step(entry, limits))?,
+        })
+    };
+    read().map_err(|error: ApiError| ApiError { error: error.error.chars().take(ERROR_CHARS_MAX).collect(), ..error })
+}
+
+fn bad_request(why: impl Into<String>) -> ApiError {
+    ApiError::bad_request("", why)
+}
+
+/// Converts each entry of the list named `list` with `read`, and prefixes an error with the entry's position.
+fn convert_entries<T, U>(
+    list: &str,
+    entries: Vec<T>,
+    read: impl Fn(T) -> Result<U, ApiError>,
+) -> Result<Vec<U>, ApiError> {
+    let placed = |place, error: ApiError| ApiError { error: format!("{list}[{place}]: {}", error.error), ..error };
+    // Do not use `collect`, which would reuse the allocation of `entries`. That is many times larger than needed.
+    let mut all = Vec::with_capacity(entries.len());
+    for (place, entry) in entries.into_iter().enumerate() {
+        all.push(read(entry).map_err(|error| placed(place, error))?);
+    }
+    Ok(all)
+}
+
+fn condition(entry: Condition, limits: &Limits) -> Result<(Bytes, Test), ApiError> {
+    let key = key(required_field("key", field_bytes("key", entry.key, entry.key_base64)?)?, limits)?;
+    let test = match (entry.exists, entry.version, field_bytes("value", entry.value, entry.value_base64)?) {
+        (Some(exists), None, None) => Test::When(if exists { When::Present } else { When::Absent }),
+        (None, Some(digits), None) => Test::When(When::Version(version(&digits)?)),
+        (None, None, Some(wanted)) => Test::Value(value(wanted, limits)?),
+        _ => return Err(bad_request("a condition has one of exists, version and value")),
+    };
+    Ok((key, test))
+}
+
+fn step(entry: txn::Step, limits: &Limits) -> Result<Step, ApiError> {
+    let key = key(required_field("key", field_bytes("key", entry.key, entry.key_base64)?)?, limits)?;
+    let mut given =
+        field_bytes("value", entry.value, entry.value_base64)?.map(|given| value(given, limits)).transpose()?;
+    let mut from = field_bytes("from", entry.from, entry.from_base64)?;
+    let mut ttl = entry.ttl.as_deref().map(step_ttl).transpose()?;
+    let mut by = entry.by;
+    let mut write = |key, edit, default| Step::Write(key, edit, ttl.take().unwrap_or(default));
+    let step = match entry.op {
+        StepKind::Set => write(key, Edit::Put(required_field("value", given.take())?), Ttl::Forever),
+        StepKind::Add => write(key, Edit::Add(required_field("by", by.take())?), Ttl::Keep),
+        StepKind::Append => write(key, Edit::Append(required_field("value", given.take())?), Ttl::Keep),
+        StepKind::Get => Step::Get(key),
+        StepKind::Delete => Step::Write(key, Edit::Remove, Ttl::Forever),
+        StepKind::Expire => Step::Write(key, Edit::Keep, required_field("ttl", ttl.take())?),
+        StepKind::Copy => Step::Copy { from: self::key(required_field("from", from.take())?, limits)?, to: key },
+    };
+    let left = [("value", given.is_some()), ("from", from.is_some()), ("ttl", ttl.is_some()), ("by", by.is_some())];
+    match left.into_iter().find(|(_, is_left)| *is_left) {
+        Some((name, _)) => Err(bad_request(format!("{} takes no field {name}", entry.op))),
+        None => Ok(step),
+    }
+}
+
+/// Returns the bytes of the field `name`, which may be given as text or base64.
+fn field_bytes(name: &str, text: Option<String>, base64: Option<String>) -> Result<Option<Bytes>, ApiError> {
+    let Some(base64) = base64 else { return Ok(text.map(Bytes::from)) };
+    let exact = BASE64_STANDARD.decode(base64).map_err(|error| bad_request(format!("{name}-base64: {error}")))?;
+    // Accept both forms if they agree, because responses contain both and a client may send them back.
+    if text.is_some_and(|text| text != String::from_utf8_lossy(&exact)) {
+        return Err(bad_request(format!("{name} and {name}-base64 differ")));
+    }
+    Ok(Some(exact.into()))
+}
+
+fn required_field<T>(name: &str, field: Option<T>) -> Result<T, ApiError> {
+    field.ok_or_else(|| bad_request(format!("the field {name} is missing")))
+}
+
+fn key(key: Bytes, limits: &Limits) -> Result<Bytes, ApiError> {
+    check_key_bytes("", key.len(), limits).map(|()| key)
+}
+
+fn value(value: Bytes, limits: &Limits) -> Result<Bytes, ApiError> {
+    check_value_bytes("", value.len(), limits).map(|()| value)
+}
+
+fn version(digits: &str) -> Result<u64, ApiError> {
+    let version = digits.parse().ok().filter(|version: &u64| version.to_string() == digits);
+    version.ok_or_else(|| bad_request("version: the digits of an ETag are valid, without its quotes"))
+}
+
+fn step_ttl(ttl: &str) -> Result<Ttl, ApiError> {
+    match ttl {
+        "none" => Ok(Ttl::Forever),
+        "keep" => Ok(Ttl::Keep),
+        _ => parse::ttl(ttl).map_err(|error| bad_request(format!("{}, and so are none and keep", error.error))),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use matrixkv_base::config::Config;
+
+    use super::*;
+
+    fn read(body: &str) -> Result<Program, ApiError> {
+        program(body.as_bytes(), &Limits { key_bytes_max: 8, value_bytes_max: 10, ..Config::default().limits })
+    }
+
+    #[test]
+    fn each_entry_becomes_its_part_of_the_program() {
+        let body = r#"{
+            "if": [{"key":"a","exists":false}, {"key-base64":"/w==","version":"17"}, {"key":"a","value":""}],
+            "then": [
+                {"op":"set","key":"a","value":"\ufffd","value-base64":"/w=="}, {"op":"add","key":"a","by":-1},
+                {"op":"append","key":"a","value":"v","ttl":"1s"}, {"op":"expire","key":"a","ttl":"none"}
+            ],
+            "else": [{"op":"get","key":"a"}, {"op":"delete","key":"a"}, {"op":"copy","key":"a","from":"b"}]
+        }"#;
+        let (a, raw) = (|| Bytes::from("a"), || Bytes::from_static(b"\xff"));
+        let wanted = Program {
+            conditions: vec![
+                (a(), Test::When(When::Absent)),
+                (raw(), Test::When(When::Version(17))),
+                (a(), Test::Value(Bytes::new())),
+            ],
+            then: vec![
+                Step::Write(a(), Edit::Put(raw()), Ttl::Forever),
+                Step::Write(a(), Edit::Add(-1), Ttl::Keep),
+                Step::Write(a(), Edit::Append("v".into()), Ttl::Millis(1000)),
+                Step::Write(a(), Edit::Keep, Ttl::Forever),
+            ],
+            otherwise: vec![
+                Step::Get(a()),
+                Step::Write(a(), Edit::Remove, Ttl::Forever),
+                Step::Copy { from: "b".into(), to: a() },
+            ],
+        };
+        assert_eq!(read(&format!("\u{feff}{body}")), Ok(wanted));
+    }
+
+    #[test]
+    fn each_invalid_transaction_gets_a_specific_error() {
+        let step = |fields: &str| format!(r#"{{"else":[{{"op":"get","key":"k"}},{{{fields}}}]}}"#);
+        for (body, part) in [
+            (String::new(), "EOF"),
+            ("[]".into(), "a JSON object"),
+            (r#"{"then":[["get","k"]]}"#.into(), "a JSON object"),
+            (r#"{"than":[]}"#.into(), "unknown field `than`"),
+            (r#"{"then":[],"then":[]}"#.into(), "duplicate field `then`"),
+            (format!(r#"{{"{}":1}}"#, "x".repeat(5000)), "unknown field"),
+            (r#"{"if":[{"key":"k"}]}"#.into(), "if[0]: a condition has one of"),
+            (r#"{"if":[{"key":"k","exists":true,"value":""}]}"#.into(), "has one of"),
+            (r#"{"if":[{"key":"k","version":"+1"}]}"#.into(), "digits of an ETag"),
+            (step(r#""op":"put","key":"k""#), "unknown variant `put`"),
+            (step(r#""op":"get""#), "else[1]: the field key is missing"),
+            (step(r#""op":"get","key":"""#), "1 to 8"),
+            (step(r#""op":"get","key":"k","key-base64":"/w==""#), "differ"),
+            (step(r#""op":"get","key-base64":"?""#), "key-base64: "),
+            (step(r#""op":"get","key":"k","value":"v""#), "get takes no field value"),
+            (step(r#""op":"delete","key":"k","ttl":"1s""#), "delete takes no field ttl"),
+            (step(r#""op":"set","key":"k","value":"v","by":1"#), "set takes no field by"),
+            (step(r#""op":"add","key":"k","by":1,"from":"l""#), "add takes no field from"),
+            (step(r#""op":"set","key":"k","value":"v","ttl":"30""#), "none and keep"),
+            (step(r#""op":"expire","key":"k""#), "ttl is missing"),
+            (step(r#""op":"copy","key":"k","from":"123456789""#), "9 bytes"),
+        ] {
+            let ApiError { status, error, .. } = read(&body).unwrap_err();
+            assert!(status == 400 && error.contains(part) && error.len() <= ERROR_CHARS_MAX, "{body}: {error}");
+        }
+        assert_eq!(read(&step(r#""op":"set","key":"k","value":"12345678901""#)).unwrap_err().status, 413);
+    }
+}

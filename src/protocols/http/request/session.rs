@@ -1,0 +1,59 @@
+//! The header `Client-Session: NAME NUMBER`, which makes writes safe to retry. Unlike `Idempotency-Key`, it puts no
+//! limit on the write rate.
+
+use std::time::Duration;
+
+use axum::http::{HeaderMap, HeaderName};
+use matrixkv_base::wire::Sequence;
+use matrixkv_node::access::Caller;
+
+use crate::error::ApiError;
+
+pub const CLIENT_SESSION: HeaderName = HeaderName::from_static("client-session");
+
+const NAME_BYTES_MAX: usize = 255;
+
+/// How far a sequence number may exceed the Unix time in microseconds (142 years). A shard requires new sessions to
+/// exceed the numbers of expired ones. The limit grows with time, because one request that reached a fixed maximum
+/// could block all session writes permanently.
+const SEQUENCE_AHEAD_MAX: u64 = 1 << 52;
+
+/// A parsed `Client-Session` header: the session's name and the write's sequence number.
+pub struct ClientSession {
+    name: String,
+    number: u64,
+}
+
+impl ClientSession {
+    pub fn from_headers(headers: &HeaderMap) -> Result<Option<ClientSession>, ApiError> {
+        let Some(value) = headers.get(CLIENT_SESSION) else { return Ok(None) };
+        if headers.get_all(CLIENT_SESSION).iter().any(|other| other != value) {
+            return Err(ApiError::bad_request("", format!("{CLIENT_SESSION} is given twice")));
+        }
+        ClientSession::parse(value.to_str().unwrap_or_default()).map(Some)
+    }
+
+    /// Parses the value of a `Client-Session` header.
+    pub fn parse(value: &str) -> Result<ClientSession, ApiError> {
+        match value.split_once(' ').filter(|_| value.is_ascii()).map(|(name, number)| (name, number.parse())) {
+            Some((name, Ok(number @ 1..))) if (1..=NAME_BYTES_MAX).contains(&name.len()) => {
+                Ok(ClientSession { name: name.into(), number })
+            }
+            _ => {
+                let valid = format!("a name of 1 to {NAME_BYTES_MAX} ASCII characters, a space and a number above 0");
+                Err(ApiError::bad_request("", format!("{CLIENT_SESSION}: {valid} are valid, such as \"7c1f0a52 1\"")))
+            }
+        }
+    }
+
+    /// Returns the [`Sequence`] that identifies this write among the sessions of `caller`. Fails if the number is too
+    /// far ahead of the clock.
+    pub fn sequence(&self, caller: &Caller, unix_time: Duration) -> Result<Sequence, ApiError> {
+        let max = unix_time.as_micros() as u64 + SEQUENCE_AHEAD_MAX;
+        if self.number > max {
+            let valid = format!("numbers up to {max} are valid, such as the Unix time in microseconds");
+            return Err(ApiError::bad_request("", format!("{CLIENT_SESSION}: {valid}")));
+        }
+        Ok(Sequence::new(caller.name(), self.name.as_bytes(), self.number))
+    }
+}

@@ -1,0 +1,55 @@
+//! `/restored`: shows this node's state in a restore from volume snapshots, and accepts the administrator's decisions
+//! that the restore is waiting for.
+
+use axum::{body::Body, http::StatusCode, response::Response};
+use matrixkv_base::wire::{RestoreLoss, StoreInfo, StoreState};
+use matrixkv_client::api::{
+    cluster::Range,
+    recovery::NamedStore,
+    restored::{ConfirmRestore, LostKeys, RestoreState, Restored},
+};
+use matrixkv_core::restore::NodeRestoreState;
+use matrixkv_node::gateway::{Admin, Viewer};
+
+use super::{bodies::read_json, error::ApiError, responses::json};
+
+const NOTHING_RESTORED_MESSAGE: &str = "this start has restored nothing, since the data folder was past its last restore already. \
+                                If you have put snapshots back, stop all nodes, put them back again, and give `restored` a \
+                                new name. After a mere restart, use `matrixkv ctl settled`";
+
+pub(super) async fn show(gateway: Viewer) -> Response {
+    json(StatusCode::OK, &describe(&gateway.restore_state()))
+}
+
+pub(super) async fn confirm(gateway: Admin, body: Body) -> Result<Response, ApiError> {
+    let ConfirmRestore { name, without, accept_loss } = read_json(&gateway, body, "the body names no restore").await?;
+    gateway.confirm_restore(&name, &without, accept_loss)?;
+    Ok(json(StatusCode::OK, &describe(&gateway.restore_state())))
+}
+
+fn describe(restore: &NodeRestoreState) -> Restored {
+    let named = |store: &StoreInfo| NamedStore { store_id: store.id.0, name: store.name.clone() };
+    let keys = |loss: &RestoreLoss| LostKeys {
+        range: Range::new(&loss.range.start, &loss.range.end),
+        is_empty: loss.is_empty,
+    };
+    match (&restore.wait, &restore.record.plan) {
+        (Some(wait), _) => Restored {
+            name: wait.name().into(),
+            state: RestoreState::Waiting,
+            missing: wait.missing().iter().map(named).collect(),
+            given_up: wait.given_up().iter().map(named).collect(),
+            losses: wait.losses().iter().map(keys).collect(),
+            why: wait.wait_reason(),
+        },
+        (None, Some(plan)) => Restored {
+            name: plan.name.clone(),
+            state: RestoreState::Decided,
+            given_up: plan.knowledge.stores.iter().filter(|store| store.state == StoreState::Lost).map(named).collect(),
+            losses: plan.losses.iter().map(keys).collect(),
+            missing: Vec::new(),
+            why: if restore.was_complete_at_start { NOTHING_RESTORED_MESSAGE.into() } else { String::new() },
+        },
+        (None, None) => Restored::default(),
+    }
+}

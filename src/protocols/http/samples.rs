@@ -1,0 +1,82 @@
+//! Converts the load samples of all nodes into the JSON for the console's charts.
+
+use matrixkv_base::{
+    types::Instant,
+    wire::{LoadSample, Recorded, TelemetryCursor},
+};
+use matrixkv_node::metrics::{
+    latency_buckets,
+    telemetry::{self, Telemetry},
+};
+use serde::Serialize;
+
+/// Maximum number of telemetry records per event. A console that opens on a large cluster receives the past hour in
+/// several events.
+const RECORDS_MAX: usize = 8000;
+
+/// The payload of the console's `samples` event. Times are Unix milliseconds, by the clock of the node that serves the
+/// console.
+#[derive(Serialize)]
+#[serde(rename_all = "kebab-case")]
+pub(super) struct SamplesEvent {
+    now: i64,
+    /// Whether this is the stream's first event, so that the page must discard samples from an earlier stream.
+    is_first: bool,
+    /// Upper bounds of the latency buckets in a sample's `requests`, in milliseconds. The last bucket is unbounded.
+    limits: Vec<f64>,
+    runs: Vec<IncarnationSamples>,
+}
+
+/// The new load samples from one incarnation of a node.
+#[derive(Serialize)]
+#[serde(rename_all = "kebab-case")]
+struct IncarnationSamples {
+    store_id: u64,
+    version: String,
+    started: i64,
+    samples: Vec<Sample>,
+}
+
+/// The JSON form of a [`LoadSample`], with its timestamp.
+#[derive(Serialize)]
+struct Sample {
+    at: i64,
+    window: u32,
+    requests: Vec<u32>,
+    errors: u32,
+    cpu: u32,
+    memory: u64,
+    available: Option<u64>,
+}
+
+impl SamplesEvent {
+    /// Collects the samples after `cursor`, and advances the cursor past them.
+    pub fn collect_after(telemetry: &Telemetry, now: Instant, cursor: &mut TelemetryCursor) -> SamplesEvent {
+        let is_first = cursor.is_empty();
+        let epoch = telemetry.epoch_ms();
+        // Drop incarnations that the telemetry no longer has. A console may stay open for months, and the cursor would
+        // grow with every node restart.
+        let known = telemetry.cursor();
+        cursor.retain(|run, _| known.contains_key(run));
+        let mut runs = Vec::new();
+        for (info, records) in telemetry.records_after(cursor, RECORDS_MAX) {
+            // The page identifies nodes by store id, so hold these samples back until the node has registered.
+            if info.store.is_none() {
+                continue;
+            }
+            let mut samples = Vec::new();
+            for record in records {
+                cursor.insert(info.id, record.number);
+                if let Recorded::Sample(sample) = record.content {
+                    let LoadSample { window_ms, requests, errors, cpu_ms, memory, available } = sample;
+                    let at = record.at.saturating_add(epoch);
+                    samples.push(Sample { at, window: window_ms, requests, errors, cpu: cpu_ms, memory, available });
+                }
+            }
+            let started = info.started.saturating_add(epoch);
+            runs.push(IncarnationSamples { store_id: info.store.0, version: info.version, started, samples });
+        }
+        let limits = latency_buckets().map(|seconds| seconds * 1000.0).collect();
+        SamplesEvent { now: telemetry::millis(now) + epoch, is_first, limits, runs }
+    }
+}

@@ -1,0 +1,39 @@
+//! `/config`: reads and changes the cluster-wide settings, which Prophet's raft group stores.
+
+use axum::{body::Body, http::StatusCode, response::Response};
+use matrixkv_base::{
+    config::{Config, SettingInfo},
+    probe::probe_each,
+};
+use matrixkv_client::api::settings::{Change, Setting, Settings};
+use matrixkv_node::gateway::{Admin, Viewer};
+
+use super::{
+    bodies::read_json,
+    error::ApiError,
+    responses::{json, ok_response},
+};
+
+/// Handles `GET /config`: lists all cluster settings with their current values.
+pub(super) async fn show(gateway: Viewer) -> Result<Response, ApiError> {
+    let settings = gateway.settings().await?.describe().into_iter().map(setting).collect();
+    Ok(json(StatusCode::OK, &Settings { settings, error: String::new() }))
+}
+
+fn setting(SettingInfo { key, value, valid, meaning }: SettingInfo) -> Setting {
+    Setting { key: key.into(), value, valid, meaning: meaning.into() }
+}
+
+/// Handles `POST /config {"key": ..., "value": ...}`: changes one setting. A 200 means that the cluster has stored the
+/// new value.
+pub(super) async fn set(gateway: Admin, body: Body) -> Result<Response, ApiError> {
+    let Change { key, value } = read_json(&gateway, body, "the body is not a key with its value").await?;
+    gateway.set_cluster_setting(key.clone(), value).await?;
+    probe_each!(true, "POST /config sets", key.rsplit('.').next().unwrap_or_default(), setting_names());
+    Ok(ok_response())
+}
+
+/// Returns the names of all cluster settings, without their section prefixes.
+fn setting_names() -> Vec<&'static str> {
+    Config::default().cluster.describe().iter().map(|setting| setting.key).collect()
+}

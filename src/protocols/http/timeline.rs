@@ -1,0 +1,44 @@
+//! `GET /timeline`: the recent events of all nodes.
+
+use axum::{http::StatusCode, response::Response};
+use matrixkv_base::{types::Role, wire::EventKind};
+use matrixkv_client::api::timeline::{Timeline, TimelineEvent};
+use matrixkv_node::{gateway::Viewer, metrics::telemetry::NodeEvent};
+
+use super::responses::json;
+
+/// Time window in which identical reports about a node count as one event, in milliseconds. A node's peers all detect
+/// that it is unreachable within this time of each other.
+const EVENT_MERGE_WINDOW_MS: u64 = 15_000;
+
+pub(super) async fn show(gateway: Viewer) -> Response {
+    json(StatusCode::OK, &collect(&gateway).await)
+}
+
+/// Fetches the latest telemetry from all nodes, and returns its events as a timeline.
+pub(super) async fn collect(gateway: &Viewer) -> Timeline {
+    let telemetry = &gateway.metrics.telemetry;
+    let answers = gateway.health_checker().copy_telemetry(telemetry, usize::MAX).await;
+    let missing_nodes =
+        answers.into_iter().filter(|(_, has_answered)| !has_answered).map(|(info, _)| info.name).collect();
+    let mut events = telemetry.events();
+    // Show command events only to administrators, because they contain keys and user names.
+    if gateway.reauthenticate().caller().require_role(Role::Admin).is_err() {
+        events.retain(|event| event.kind != EventKind::Command);
+    }
+    Timeline { events: merge_duplicate_reports(events), missing_nodes, error: String::new() }
+}
+
+/// Merges the reports of several nodes about the same peer into one timeline event.
+fn merge_duplicate_reports(events: Vec<NodeEvent>) -> Vec<TimelineEvent> {
+    let mut joined: Vec<TimelineEvent> = Vec::new();
+    for NodeEvent { unix_ms, kind, text, node } in events {
+        let at_ms = u64::try_from(unix_ms).unwrap_or_default();
+        let mut recent = joined.iter_mut().rev().take_while(|other| at_ms - other.at_ms <= EVENT_MERGE_WINDOW_MS);
+        match recent.find(|other| other.what == text) {
+            Some(other) if kind == EventKind::Node && !other.nodes.contains(&node) => other.nodes.push(node),
+            _ => joined.push(TimelineEvent { at_ms, kind: kind.name().into(), what: text, nodes: vec![node] }),
+        }
+    }
+    joined
+}

@@ -1,0 +1,118 @@
+//! `POST /txn`: runs a transaction, whose keys may be in any shards.
+
+use axum::{body::Body, http::request::Parts, response::Response};
+use matrixkv_base::wire::{Edit, Found, Program, ProgramResult, Step, StepResult, WriteId};
+use matrixkv_node::{budget::PoolExhausted, error::Error, gateway::Gateway};
+use smallvec::SmallVec;
+
+use super::{
+    bodies::read_body,
+    error::ApiError,
+    json_builder::JsonBuilder,
+    parse,
+    request::{program::program, session::ClientSession},
+};
+
+/// Bytes charged per condition or step in addition to its JSON. Covers its entry in the program, its lock and its
+/// result.
+const ENTRY_OVERHEAD_BYTES: usize = 512;
+
+/// The explanation sent when a retried transaction has already been applied, but its results are no longer stored.
+const RESULTS_MISSING_MESSAGE: &str = "an earlier attempt has done these steps, and its results are not kept: they had more than 16 KB, \
+                        newer ones have displaced them, or the cluster is being upgraded";
+
+pub(super) async fn txn(gateway: &Gateway, head: &Parts, body: Body) -> Result<Response, ApiError> {
+    let name = parse::idempotency_key(&head.headers)?;
+    let session = ClientSession::from_headers(&head.headers)?;
+    let mut body = read_body(gateway, body).await?;
+    let spare = gateway.limits.bodies_bytes_max() - body.len();
+    // Free the body's bytes but keep its reservation, which from here on covers the parsed keys and values.
+    let program = program(&std::mem::take(&mut body.bytes), &gateway.limits)?;
+    let Program { conditions, then, otherwise } = &program;
+    let entries = conditions.len() + then.len() + otherwise.len();
+    // Cap the charge at what is left of the memory pool's size, so that any request succeeds when the pool is otherwise
+    // unused.
+    let counted = spare.min(entries * ENTRY_OVERHEAD_BYTES);
+    let _entries = gateway.budget.requests.try_reserve(counted).map_err(|full| ApiError::for_key("", full))?;
+    let _in_flight = gateway.admit("txn").map_err(|full| ApiError::for_key("", full))?;
+    let (then, otherwise) = (BranchSummary::from_steps(then), BranchSummary::from_steps(otherwise));
+    let id = match session {
+        Some(session) => {
+            Some(WriteId::in_session(session.sequence(gateway.caller(), gateway.env.unix_time())?, &program))
+        }
+        None => name.map(|name| program.id(name.as_bytes()).with_name(name.as_bytes())),
+    };
+    let ran = gateway.transact(program, id).await?;
+    let kinds = if ran.conditions_held { then } else { otherwise };
+    encode_response(gateway, ran, &kinds).map_err(|full| match kinds.has_write {
+        // The writes are already applied, so report an unknown outcome. A 503 would claim that nothing happened.
+        true => Error::from(full).partially_applied("the transaction is done, but its answer is lost").into(),
+        false => ApiError::for_key("", full),
+    })
+}
+
+/// The properties of a transaction branch that are needed to encode the response, after the program has been consumed.
+struct BranchSummary {
+    has_write: bool,
+    /// For each step, whether its result includes a number: the sum of an add, or the length after an append.
+    step_has_number: SmallVec<bool, 16>,
+}
+
+impl BranchSummary {
+    fn from_steps(steps: &[Step]) -> BranchSummary {
+        let has_number = |step: &Step| matches!(step, Step::Write(_, Edit::Add(_) | Edit::Append(_), _));
+        BranchSummary {
+            has_write: steps.iter().any(|step| !matches!(step, Step::Get(_))),
+            step_has_number: steps.iter().map(has_number).collect(),
+        }
+    }
+}
+
+/// Encodes a transaction's results as a response in the format of [`matrixkv_client::api::txn::Transacted`].
+fn encode_response(
+    gateway: &Gateway,
+    ProgramResult { conditions_held, results }: ProgramResult,
+    kinds: &BranchSummary,
+) -> Result<Response, PoolExhausted> {
+    let mut json = JsonBuilder::new(gateway);
+    json.push_raw(if conditions_held { r#"{"branch":"then","results":"# } else { r#"{"branch":"else","results":"# });
+    let Some(results) = results else {
+        json.push_formatted(format_args!(r#"null,"results-missing":"{RESULTS_MISSING_MESSAGE}","error":""}}"#));
+        return json.finish();
+    };
+    json.push_raw("[");
+    for (place, (result, has_number)) in results.into_iter().zip(&kinds.step_has_number).enumerate() {
+        json.push_raw(if place == 0 { "{" } else { ",{" });
+        write_result(&mut json, result, *has_number)?;
+        json.push_raw("}");
+    }
+    json.push_raw(r#"],"error":""}"#);
+    json.finish()
+}
+
+fn write_result(json: &mut JsonBuilder<'_>, result: StepResult, has_number: bool) -> Result<(), PoolExhausted> {
+    match result {
+        StepResult::Found(None) => write_found_and_version(json, false, None),
+        StepResult::Found(Some(Found { value, version, millis_left })) => {
+            write_found_and_version(json, true, Some(version));
+            json.value(&value)?;
+            if let Some(millis) = millis_left {
+                json.push_formatted(format_args!(r#","ttl":"{millis}ms""#));
+            }
+        }
+        StepResult::Written { existed, version, number } => {
+            write_found_and_version(json, existed, version);
+            if has_number {
+                json.push_formatted(format_args!(r#","number":{number}"#));
+            }
+        }
+    }
+    Ok(())
+}
+
+fn write_found_and_version(json: &mut JsonBuilder<'_>, found: bool, version: Option<u64>) {
+    json.push_raw(if found { r#""found":true"# } else { r#""found":false"# });
+    if let Some(version) = version {
+        json.push_formatted(format_args!(r#","version":"{version}""#));
+    }
+}

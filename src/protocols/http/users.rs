@@ -1,0 +1,121 @@
+//! `/users`: admin routes that list and change the cluster's users.
+
+use std::time::Duration;
+
+use axum::{body::Body, http::StatusCode, response::Response};
+use matrixkv_base::{
+    config::parse_user_duration,
+    probe::probe_each,
+    types::{Grant, Rights, Role, User, UserEdit},
+};
+use matrixkv_client::api::users::{self, Change, UserChanged, Users};
+use matrixkv_node::gateway::Admin;
+use strum::VariantNames;
+
+use super::{bodies::read_json, error::ApiError, responses::json};
+
+/// Returns the API's description of a user, which has no token hash.
+pub(super) fn describe(user: &User) -> users::User {
+    let prefixes = |may_write| {
+        let grants = user.grants.iter().filter(move |grant| grant.may_write == may_write);
+        grants.map(|grant| String::from_utf8_lossy(&grant.prefix).into_owned()).collect()
+    };
+    let role = match user.role {
+        Role::Client => users::Role::Client,
+        Role::Viewer => users::Role::Viewer,
+        Role::Admin => users::Role::Admin,
+    };
+    users::User {
+        name: user.name.clone(),
+        role,
+        read: prefixes(false),
+        write: prefixes(true),
+        keyspace: user.keyspace.clone(),
+        prefixes_apply: user.prefixes_apply,
+        backup: user.may_back_up,
+        old_tokens_end: user.old_tokens.iter().map(|old| old.expires_at.as_secs()).max(),
+    }
+}
+
+pub(super) async fn show(gateway: Admin) -> Result<Response, ApiError> {
+    let users = gateway.users().await?.iter().map(describe).collect();
+    Ok(json(StatusCode::OK, &Users { users, error: String::new() }))
+}
+
+/// Handles `POST /users`. A 200 means that the change is committed, and the response lists the nodes that have received
+/// it.
+pub(super) async fn change(gateway: Admin, body: Body) -> Result<Response, ApiError> {
+    let change: Change = read_json(&gateway, body, "the body is not a command").await?;
+    let command = <&str>::from(&change);
+    let nodes = match parse_change(change, gateway.env.unix_time()).map_err(|why| ApiError::bad_request("", why))? {
+        ParsedUserChange::PutOrRemove(name, user) => gateway.change_user(name, user).await?,
+        ParsedUserChange::Edit(name, edit) => gateway.edit_user(name, edit).await?,
+    };
+    probe_each!(true, "POST /users accepts", command, Change::VARIANTS);
+    Ok(json(StatusCode::OK, &UserChanged { error: String::new(), nodes }))
+}
+
+/// A validated change to a user. Each variant starts with the user's name.
+enum ParsedUserChange {
+    /// Creates or replaces the user, or removes it if `None`.
+    PutOrRemove(String, Option<User>),
+    /// Modifies the token or the permissions of an existing user.
+    Edit(String, UserEdit),
+}
+
+fn parse_change(change: Change, now: Duration) -> Result<ParsedUserChange, String> {
+    let token = |digits: String| parse_sha256_hex(&digits).ok_or("token-sha256: 64 hexadecimal digits are valid");
+    Ok(match change {
+        Change::Remove { name } => ParsedUserChange::PutOrRemove(name, None),
+        Change::Put { name, token_hash, role, read, write, keyspace, prefixes_apply, backup } => {
+            if let Some(wrong) = keyspace.as_ref().filter(|keyspace| !User::is_valid_name(keyspace)) {
+                return Err(format!("the keyspace {wrong:.100?}: {}", User::VALID_NAMES));
+            }
+            let is_shared = users::is_shared_keyspace(&name, keyspace.as_deref());
+            let prefixes_apply = prefixes_apply.unwrap_or(is_shared);
+            if prefixes_apply && !is_shared {
+                return Err("prefixes-apply: the keyspace of another user is needed".into());
+            }
+            let user = User::new(name.clone(), token(token_hash)?, to_stored_role(role), grants(read, write));
+            ParsedUserChange::PutOrRemove(name, Some(User { may_back_up: backup, keyspace, prefixes_apply, ..user }))
+        }
+        Change::Rotate { name, token_hash, keep_old } => {
+            let keep_old = parse_user_duration(&keep_old).map_err(|why| format!("keep-old: {why}"))?;
+            ParsedUserChange::Edit(name, UserEdit::Rotate { token_hash: token(token_hash)?, now, keep_old })
+        }
+        Change::Grant { name, rights } => ParsedUserChange::Edit(name, UserEdit::Grant(non_empty_rights(rights)?)),
+        Change::Revoke { name, rights } => ParsedUserChange::Edit(name, UserEdit::Revoke(non_empty_rights(rights)?)),
+    })
+}
+
+/// Converts the rights of a grant or revoke command. Fails if they are empty.
+fn non_empty_rights(users::Rights { role, read, write, backup }: users::Rights) -> Result<Rights, &'static str> {
+    let rights = Rights { role: role.map(to_stored_role), grants: grants(read, write), may_back_up: backup };
+    if rights.role.is_none() && rights.grants.is_empty() && !backup {
+        return Err("rights: a role, a prefix to read or write, or backup is needed");
+    }
+    Ok(rights)
+}
+
+fn to_stored_role(role: users::Role) -> Role {
+    match role {
+        users::Role::Client => Role::Client,
+        users::Role::Viewer => Role::Viewer,
+        users::Role::Admin => Role::Admin,
+    }
+}
+
+fn grants(read: Vec<String>, write: Vec<String>) -> Vec<Grant> {
+    let grant = |may_write| move |prefix: String| Grant { prefix: prefix.into(), may_write };
+    read.into_iter().map(grant(false)).chain(write.into_iter().map(grant(true))).collect()
+}
+
+/// Parses a SHA-256 hash from 64 hexadecimal digits.
+fn parse_sha256_hex(digits: &str) -> Option<[u8; 32]> {
+    let (pairs, rest) = digits.as_bytes().as_chunks::<2>();
+    // Parse digit by digit, because `from_str_radix` would accept a leading plus sign.
+    let digit = |digit: u8| char::from(digit).to_digit(16);
+    let byte = |[high, low]: &[u8; 2]| Some((digit(*high)? * 16 + digit(*low)?) as u8);
+    let bytes: Vec<u8> = pairs.iter().map(byte).collect::<Option<_>>()?;
+    bytes.try_into().ok().filter(|_| rest.is_empty())
+}

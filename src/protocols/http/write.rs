@@ -1,0 +1,121 @@
+//! Executes a single-key write with its conditions, TTL and retry id. Shared by `/kv/KEY`, `/set`, `/delete` and
+//! `/import`.
+
+use axum::{
+    http::{HeaderMap, HeaderValue, StatusCode, header},
+    response::{IntoResponse, Response},
+};
+use bytes::Bytes;
+use matrixkv_base::{
+    planted,
+    probe::probe,
+    wire::{self, ConditionResult, Edit, Ttl, When, WriteDetail},
+};
+use matrixkv_env::within;
+use matrixkv_node::{
+    error::{Cause, Error},
+    gateway::Gateway,
+};
+
+use super::{
+    error::ApiError,
+    parse::{check_key_bytes, idempotency_key},
+    request::{conditions::Conditions, session::ClientSession},
+    responses::{condition_failed_message, error_response, format_etag, key_response},
+};
+
+/// Maximum attempts for a write whose condition lists several ETags. Two suffice, unless the list contains versions
+/// that the key has not reached yet.
+const ATTEMPTS_MAX: u8 = 8;
+
+/// The options of a single-key write, parsed from the request's headers and query.
+pub(super) struct WriteOptions {
+    conditions: Conditions,
+    ttl: Ttl,
+    /// The `Idempotency-Key` header. `None` if the write has a session, which takes precedence.
+    idempotency_key: Option<HeaderValue>,
+    session: Option<ClientSession>,
+}
+
+impl WriteOptions {
+    pub fn new(headers: &HeaderMap, ttl: Ttl) -> Result<WriteOptions, ApiError> {
+        let name = idempotency_key(headers)?;
+        let conditions = Conditions::for_write(headers)?;
+        let session = ClientSession::from_headers(headers)?;
+        // A session stores one result per write, but a condition with several ETags may need several attempts.
+        if session.is_some() && !conditions.need_only_one_attempt() {
+            let why = "client-session: if-match with one ETag or *, and if-none-match: * are valid in a session";
+            return Err(ApiError::bad_request("", why));
+        }
+        Ok(WriteOptions { conditions, ttl, idempotency_key: name.filter(|_| session.is_none()), session })
+    }
+
+    /// Returns whether the write has no conditions, TTL, idempotency key or session.
+    pub fn is_plain(&self) -> bool {
+        self.conditions.is_empty()
+            && self.ttl == Ttl::Forever
+            && self.idempotency_key.is_none()
+            && self.session.is_none()
+    }
+
+    /// Applies `edit` to `key` and builds the response. `name` is the key as the response shows it.
+    pub async fn run(&self, gateway: &Gateway, name: &str, key: Bytes, edit: Edit) -> Result<Response, ApiError> {
+        check_key_bytes(name, key.len(), &gateway.limits)?;
+        let write = self.build_attempt(&key, &edit, self.conditions.first_attempt(), 0);
+        let write = match &self.session {
+            Some(session) => write.in_session(session.sequence(gateway.caller(), gateway.env.unix_time())?),
+            None => write,
+        };
+        let _in_flight = gateway.admit(write.name()).map_err(|full| ApiError::for_key(name, full))?;
+        planted!(JudgeTooSoon, let write = {
+            let read = wire::Read { key: write.key.clone(), detail: wire::ReadDetail::Version };
+            let found = if write.needs_time() { None } else { gateway.read(read).await.ok() };
+            let holds = found.is_some_and(|found| write.when.holds(found.map(|found| found.version)));
+            wire::Write { when: if holds { When::Always } else { write.when }, ..write }
+        });
+        let deadline = gateway.env.now() + gateway.limits.request_deadline;
+        let mut result = gateway.write(write).await;
+        for tries in 1.. {
+            let ConditionResult { is_done, version } = match result {
+                Ok(written) => written.condition_result,
+                failed => return Ok(key_response(name, failed, false)),
+            };
+            let Some(when) = self.conditions.next_attempt(version).filter(|_| !is_done) else {
+                let response =
+                    if is_done { key_response(name, Ok(()), false) } else { precondition_failed(name, version) };
+                return Ok((version.map(|version| [(header::ETAG, format_etag(version))]), response).into_response());
+            };
+            assert!(self.session.is_none(), "a further try would leave its session");
+            if tries == ATTEMPTS_MAX || gateway.env.now() >= deadline {
+                break;
+            }
+            probe!(Protocols, "a write with a list of tags is tried again with the version that it has found");
+            let again = Box::pin(gateway.write(self.build_attempt(&key, &edit, when, tries)));
+            let late = || Err(Error::unknown(Cause::Unavailable, "the outcome is unknown (limits.request-deadline)"));
+            result = within(&gateway.env, deadline.since(gateway.env.now()), again).await.unwrap_or_else(late);
+        }
+        Err(ApiError::for_key(
+            name,
+            Error::new(Cause::Contended, "the key was not changed in time; If-Match with one ETag is faster"),
+        ))
+    }
+
+    /// Builds the write for one attempt. Each attempt gets its own id, under which the shard stores its result, so a
+    /// retried request replays the same sequence of attempts.
+    fn build_attempt(&self, key: &Bytes, edit: &Edit, when: When, tries: u8) -> wire::Write {
+        let plain = wire::Write::plain(key.clone(), edit.clone());
+        let write = wire::Write { when, ttl: self.ttl, detail: WriteDetail::Version, ..plain };
+        match &self.idempotency_key {
+            // Append one zero byte per attempt. Header values cannot contain zero bytes, so the result cannot collide
+            // with another request's idempotency key.
+            Some(name) => write.with_idempotency_key(&[name.as_bytes(), &vec![0; tries.into()]].concat()),
+            None => write,
+        }
+    }
+}
+
+/// Builds the 412 response to a write whose condition did not hold.
+fn precondition_failed(name: &str, version: Option<u64>) -> Response {
+    let why = format!("nothing was changed, since {}", condition_failed_message(version));
+    error_response(&ApiError::new(StatusCode::PRECONDITION_FAILED, name, why))
+}

@@ -1,0 +1,154 @@
+//! Commands on the whole keyspace. `KEYS` is atomic. The others read page by page, and are not.
+
+use std::sync::Mutex;
+
+use bytes::Bytes;
+use matrixkv_base::{
+    mutex::lock,
+    threshold::{Threshold, threshold},
+    types::{KeyRange, Order},
+    wire::{Read, ReadDetail, ScanDetail},
+};
+use matrixkv_node::{
+    budget::{PoolExhausted, Reservation},
+    error::Error,
+    gateway::{Gateway, KeyFilter},
+};
+
+use super::{
+    batch::{CommandBatch, CommandError, ReservedReply},
+    empty_key,
+    glob::GlobPattern,
+    resp::Reply,
+};
+
+/// The maximum number of rows in a page of a scan.
+const PAGE_ROWS: Threshold<usize> = threshold!("redis-page-rows", 1000);
+/// The maximum size of a page of a scan, in bytes.
+pub(super) const PAGE_BYTES: usize = 1 << 20;
+/// The number of pages' worth of keys that `DBSIZE` counts per scan request. Counting needs no memory, so its requests
+/// can cover more keys.
+const COUNT_PAGES: usize = 10;
+/// The estimated memory overhead of each key that `KEYS` returns, in bytes.
+const KEY_OVERHEAD_BYTES: usize = 64;
+/// The maximum total size in bytes of the keys that `KEYS` returns.
+const KEYS_BYTES_MAX: usize = 16 << 20;
+
+/// The maximum number of pages that `INFO` scans to count the keys.
+const STATS_PAGES_MAX: usize = 32;
+/// The maximum number of keys whose TTLs `INFO` samples.
+const TTL_SAMPLES_MAX: usize = 32;
+
+/// Returns one page of keys from `start` on, and the start of the next page. Only keys with the literal prefix of
+/// `pattern` are read.
+pub(super) async fn scan_page(
+    gateway: &Gateway,
+    pattern: Option<&GlobPattern>,
+    start: Bytes,
+    rows_max: usize,
+) -> Result<(Vec<Bytes>, Option<Bytes>), Error> {
+    let wanted = pattern.map_or_else(KeyRange::all, |pattern| pattern.range(gateway.limits.key_bytes_max));
+    let Some(range) = wanted.intersection(&KeyRange { start: start.to_vec(), end: Vec::new() }) else {
+        return Ok((Vec::new(), None));
+    };
+    let page =
+        gateway.scan(ScanDetail::Keys, range, Order::Ascending, rows_max.clamp(1, PAGE_ROWS.get()), PAGE_BYTES).await?;
+    Ok((page.rows.into_iter().map(|(key, _)| key).collect(), page.next))
+}
+
+/// Handles `DBSIZE`.
+pub(super) async fn count(gateway: &Gateway) -> Result<Reply, Error> {
+    let (mut count, mut next) = (0, Some(Bytes::new()));
+    while let Some(start) = next {
+        let range = KeyRange { start: start.to_vec(), end: Vec::new() };
+        let counted =
+            gateway.scan(ScanDetail::Count, range, Order::Ascending, COUNT_PAGES * PAGE_ROWS.get(), PAGE_BYTES).await?;
+        count += counted.count as i64;
+        next = counted.next;
+    }
+    Ok(Reply::Number(count))
+}
+
+/// Statistics for `INFO keyspace`, covering the keys that the caller may read.
+pub(super) struct KeyspaceStats {
+    pub keys: usize,
+    /// The number of keys with a TTL. This number and the mean TTL are estimated from a sample.
+    pub with_ttl: usize,
+    pub mean_ttl_millis: u64,
+}
+
+/// Counts the keys and samples their TTLs. Returns `None` if the keys fill more than [`STATS_PAGES_MAX`] pages. The
+/// work is bounded because monitoring tools request it every few seconds.
+pub(super) async fn keyspace_stats(gateway: &Gateway) -> Result<Option<KeyspaceStats>, Error> {
+    let (mut count, mut next) = (0, Some(Bytes::new()));
+    let (mut sample, mut stride) = (Vec::new(), 1);
+    for _ in 0..STATS_PAGES_MAX {
+        let Some(start) = next else { break };
+        let keys;
+        (keys, next) = scan_page(gateway, None, start, PAGE_ROWS.get()).await?;
+        for key in keys {
+            sample.extend((count % stride == 0).then_some(key));
+            count += 1;
+            if sample.len() > TTL_SAMPLES_MAX {
+                sample = sample.into_iter().step_by(2).collect();
+                stride *= 2;
+            }
+        }
+    }
+    if next.is_some() {
+        return Ok(None);
+    }
+    let mut ttls = Vec::new();
+    for key in &sample {
+        let found = gateway.read(Read { key: key.clone(), detail: ReadDetail::Ttl }).await?;
+        ttls.extend(found.and_then(|found| found.millis_left));
+    }
+    let mean_ttl_millis = ttls.iter().sum::<u64>() / ttls.len().max(1) as u64;
+    Ok(Some(KeyspaceStats { keys: count, with_ttl: count * ttls.len() / sample.len().max(1), mean_ttl_millis }))
+}
+
+/// A scan filter that keeps the keys matching a pattern, and reserves memory for them.
+struct MatchingKeys<'a> {
+    batch: &'a CommandBatch,
+    pattern: &'a GlobPattern,
+    /// The reservation for the keys kept so far, or the error that stopped the scan.
+    memory: Mutex<Result<Reservation, CommandError>>,
+}
+
+impl KeyFilter for MatchingKeys<'_> {
+    fn page_limits(&self) -> (u32, u32) {
+        (PAGE_ROWS.get() as u32, PAGE_BYTES as u32)
+    }
+
+    fn keeps(&self, key: &Bytes) -> bool {
+        self.pattern.matches(&empty_key::to_client_key(key.clone()))
+    }
+
+    fn reserve_memory(&self, keys: usize, bytes: usize) -> Result<(), Error> {
+        let bytes = bytes + keys * KEY_OVERHEAD_BYTES;
+        if bytes > KEYS_BYTES_MAX.min(self.batch.gateway.budget.responses.size()) {
+            return Err(Error::invalid("too many keys match; SCAN finds them in parts"));
+        }
+        let mut memory = lock(&self.memory);
+        if let Ok(share) = &mut *memory
+            && let Err(halt) = self.batch.try_reserve_reply(share, bytes)
+        {
+            *memory = Err(halt);
+        }
+        if memory.is_ok() { Ok(()) } else { Err(PoolExhausted.into()) }
+    }
+}
+
+/// Handles `KEYS`.
+pub(super) async fn keys(batch: &CommandBatch, pattern: &GlobPattern) -> Result<ReservedReply, CommandError> {
+    let matching = MatchingKeys { batch, pattern, memory: Mutex::new(Ok(Reservation::default())) };
+    let found = batch.gateway.all_keys(pattern.range(batch.gateway.limits.key_bytes_max), &matching).await;
+    let memory = matching.memory.into_inner().expect("no holder panics")?;
+    let keys = found?.into_iter().map(empty_key::to_client_key).map(Reply::Text);
+    Ok(ReservedReply { reply: Reply::List(keys.collect()), memory })
+}
+
+/// Handles `FLUSHDB` and `FLUSHALL`, by deleting all keys that the caller may write.
+pub(super) async fn flush(gateway: &Gateway) -> Result<Reply, Error> {
+    gateway.delete_all().await.map(|()| Reply::OK)
+}

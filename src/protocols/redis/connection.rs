@@ -1,0 +1,293 @@
+//! The connection loop: reads requests, singly or pipelined, and replies to them in order.
+
+use std::{
+    io,
+    sync::{Arc, atomic::Ordering},
+    time::Duration,
+};
+
+use matrixkv_base::{
+    config::Config,
+    gauge::gauge,
+    log,
+    probe::probe,
+    threshold::{Threshold, threshold},
+    types::Role,
+};
+use matrixkv_env::within;
+use matrixkv_node::{
+    access::Caller,
+    budget::{PoolExhausted, Reservation},
+    error::Error,
+    gateway::Gateway,
+    port::{Connection, Port, PortContext},
+};
+
+use super::{
+    batch::{COMMAND_TIMEOUT, CommandBatch, UNCHARGED_BYTES},
+    cursors::ScanCursors,
+    draft::KeyCommand,
+    group_limits::{PipelineLimits, PipelineOrder},
+    info::PortStats,
+    parse::{Command, parse},
+    pipeline::Pipeline,
+    resp::{ProtocolError, Reply, Request, RequestLimits, RequestParser, SkipReason},
+    sentinel::SentinelAddresses,
+    session::{ServerState, Session},
+    socket::{IDLE_TIMEOUT, Socket},
+};
+
+/// The maximum number of requests processed as one batch.
+const BATCH_REQUESTS_MAX: Threshold<usize> = threshold!("pipeline-requests", 1024);
+/// The memory in bytes of pending requests at which a batch stops reading more from the socket.
+const BATCH_BYTES_MAX: Threshold<usize> = threshold!("pipeline-bytes", 1 << 20);
+/// The maximum number of arguments in one request.
+const ARGS_MAX: usize = 65_536;
+/// The request limits for unauthenticated clients, which must not be able to exhaust the node's memory.
+const UNAUTHENTICATED_LIMITS: RequestLimits = RequestLimits { bytes: 16 << 10, args: 64 };
+/// How long a node that is shutting down continues to execute the commands of a pipeline.
+const SHUTDOWN_GRACE_PERIOD: Duration = Duration::from_secs(2);
+/// How long a connection may continue to read requests after its port has closed.
+const DRAIN_TIMEOUT: Duration = Duration::from_millis(2500);
+
+/// The reason why a connection is closed abnormally.
+#[derive(Debug, thiserror::Error)]
+enum DisconnectReason {
+    #[error(transparent)]
+    Malformed(#[from] ProtocolError),
+    #[error("a long request or transaction was not continued for {IDLE_TIMEOUT:?}")]
+    IdleTimeout,
+    #[error("{0}")]
+    Io(#[from] io::Error),
+}
+
+/// Serves the Redis protocol until the node stops.
+pub(crate) async fn serve(
+    gateway: Gateway,
+    port: Port,
+    owner: &PortContext,
+    config: &Config,
+    cursors: Arc<ScanCursors>,
+) {
+    let addresses =
+        SentinelAddresses::new(port.address(), &config.addr_advertise_client, config.redis_advertise_addr.as_deref());
+    let stats = PortStats { started_at: gateway.env.now(), port: addresses.direct.port, ..PortStats::default() };
+    let (scripts, connections) = Default::default();
+    let shared = Arc::new(ServerState {
+        cursors,
+        scripts,
+        addresses,
+        stats,
+        connections,
+        order: PipelineOrder::from_config(config),
+    });
+    gauge("listed Redis sessions", &shared, |shared| shared.connections.count());
+    gauge("Redis sessions", &shared, |shared| {
+        shared.stats.open_connections.load(std::sync::atomic::Ordering::Relaxed) as usize
+    });
+    port.serve(owner, |connection| run(shared.clone(), gateway.for_client(&connection.client), connection)).await;
+}
+
+/// Serves a connection until the client disconnects or the port closes.
+async fn run(shared: Arc<ServerState>, gateway: Gateway, connection: Connection) {
+    let mut session = Session::new(shared, gateway.clone());
+    let mut socket = Socket::new(gateway, connection);
+    if let Err(why) = serve_requests(&mut session, &mut socket).await {
+        if !matches!(why, DisconnectReason::Io(_)) {
+            socket.push_reply(Reply::Error(format!("ERR {why}")).into(), 2);
+            let _ = socket.flush().await;
+        }
+        log::debug!(%why, "a Redis connection ended early");
+    }
+    // Free the session's memory and its `CLIENT LIST` entry now, since closing may wait for the client.
+    drop(session);
+    socket.close().await;
+}
+
+/// The requests that have been received and have no reply yet.
+#[derive(Default)]
+struct PendingRequests {
+    reader: RequestParser,
+    requests: Vec<Request>,
+    /// The memory in bytes used by `requests`, and by the commands and watched keys waiting for `EXEC`.
+    bytes: usize,
+    /// The reservation that covers `bytes` and the reader's partial request, apart from the free allowance.
+    memory: Reservation,
+}
+
+impl PendingRequests {
+    /// Resizes the reservation to cover all pending requests, and returns whether enough memory was available.
+    fn reserve_memory(&mut self, gateway: &Gateway) -> bool {
+        let bytes = (self.bytes + self.reader.memory()).saturating_sub(UNCHARGED_BYTES);
+        gateway.budget.requests.resize(&mut self.memory, bytes.next_multiple_of(UNCHARGED_BYTES)).is_ok()
+    }
+
+    /// Parses the requests that have already arrived, up to the limits of one batch.
+    fn read_batch(&mut self, gateway: &Gateway, socket: &mut Socket) -> Result<(), ProtocolError> {
+        let is_known = gateway.caller().require_role(Role::Client).is_ok();
+        let allowed = if is_known {
+            RequestLimits { bytes: gateway.limits.body_bytes_max, args: ARGS_MAX }
+        } else {
+            UNAUTHENTICATED_LIMITS
+        };
+        // Parse one request at a time until the client is authenticated, so that the request after `AUTH` gets the
+        // user's limits.
+        let requests_max = if is_known { BATCH_REQUESTS_MAX.get() } else { 1 };
+        while self.requests.len() < requests_max {
+            let request = self.reader.next(&mut socket.input, allowed)?;
+            let bytes = request.as_ref().map_or(0, Request::memory);
+            self.bytes += bytes;
+            let fits = self.reserve_memory(gateway);
+            match request {
+                Some(request) if !fits && bytes > UNCHARGED_BYTES => {
+                    self.requests.push(request.skip(SkipReason::NoMemory))
+                }
+                Some(request) => self.requests.push(request),
+                None if self.requests.is_empty() => {
+                    if !fits && self.reader.memory() > UNCHARGED_BYTES {
+                        self.reader.skip(SkipReason::NoMemory);
+                        self.reserve_memory(gateway);
+                    }
+                    break;
+                }
+                None => {
+                    let is_short = self.bytes + self.reader.memory() < BATCH_BYTES_MAX.get();
+                    if !(fits && is_short && gateway.budget.requests.leaves_half_free(0) && socket.try_read()) {
+                        break;
+                    }
+                }
+            }
+            if !fits {
+                break;
+            }
+        }
+        Ok(())
+    }
+}
+
+async fn serve_requests(session: &mut Session, socket: &mut Socket) -> Result<(), DisconnectReason> {
+    let mut arrived = PendingRequests::default();
+    let mut is_pipeline = false;
+    let mut closing_since = None;
+    let mut pace = PipelineLimits::new(session.order());
+    let mut write_failed_at = None;
+    while !session.should_close() {
+        let gateway = session.gateway();
+        let closing_for = socket.is_closing().then(|| {
+            let now = gateway.env.now();
+            now.since(*closing_since.get_or_insert(now))
+        });
+        // Enforce a time limit: a client that pipelines continuously always has a request in progress.
+        if closing_for > Some(DRAIN_TIMEOUT) {
+            break;
+        }
+        probe!(
+            Protocols,
+            session.has_token() && matches!(gateway.caller(), Caller::Unauthenticated(_)),
+            "the user of an open Redis connection is removed"
+        );
+        arrived.bytes = session.queued_memory();
+        let taken = arrived.read_batch(&gateway, socket);
+        let requests = std::mem::take(&mut arrived.requests);
+        if requests.is_empty() && taken.is_ok() {
+            probe!(Protocols, arrived.reader.has_partial_request(), "a Redis request arrives in parts");
+            socket.await_request(arrived.reader.has_partial_request());
+            let is_open = match arrived.memory.size() {
+                0 => socket.read().await?,
+                _ => within(&gateway.env, IDLE_TIMEOUT, socket.read()).await.ok_or(DisconnectReason::IdleTimeout)??,
+            };
+            // After a script with an unknown outcome, keep the connection open briefly. django-redis then repeats the
+            // increment with plain commands, which `Session::reject_script_fallback` can reject only if they arrive on
+            // this connection.
+            let expects_more = is_pipeline || session.is_script_in_doubt();
+            if !(is_open || expects_more && socket.read_with_short_timeout().await) {
+                return Ok(());
+            }
+            continue;
+        }
+        socket.begin_request();
+        let is_last = !socket.has_input() && !arrived.reader.has_partial_request();
+        let mut batch = CommandBatch::new(gateway, requests.len() == 1 && is_last && !is_pipeline, pace);
+        // Reject writes after a failed one only for a limited time. A client shared by many callers may pipeline
+        // without ever pausing, and would be rejected forever.
+        batch.write_failed_at =
+            write_failed_at.filter(|at| is_pipeline && batch.gateway.env.now().since(*at) < COMMAND_TIMEOUT);
+        batch.lacks_reservation = !arrived.reserve_memory(&batch.gateway);
+        // While closing, reply to the rest of a pipeline with errors. Without replies, the client would resend the
+        // whole pipeline, including the commands already executed.
+        batch.is_port_closing =
+            closing_for.is_some_and(|time| !batch.gateway.stop.is_raised() || time > SHUTDOWN_GRACE_PERIOD);
+        let count = requests.len() as u64;
+        session.stats().commands.fetch_add(count, Ordering::Relaxed);
+        execute_batch(session, requests, &mut batch, socket).await?;
+        pace = batch.pipeline_limits;
+        write_failed_at = batch.write_failed_at;
+        session.update_client_entry(&batch.gateway, count);
+        session.stats().hits.fetch_add(batch.hits, Ordering::Relaxed);
+        session.stats().misses.fetch_add(batch.misses, Ordering::Relaxed);
+        socket.flush().await?;
+        taken?;
+        // Further input means that the client did not wait for the reply, so it is pipelining.
+        is_pipeline = socket.has_input() || arrived.reader.has_partial_request();
+    }
+    Ok(())
+}
+
+/// Executes a batch of requests and buffers their replies. Consecutive commands on keys are combined into shared
+/// requests to the shards.
+async fn execute_batch(
+    session: &mut Session,
+    requests: Vec<Request>,
+    batch: &mut CommandBatch,
+    socket: &mut Socket,
+) -> io::Result<()> {
+    let mut pipeline = Pipeline::default();
+    for request in requests {
+        if matches!(request, Request::Skipped(_, SkipReason::NoMemory)) {
+            // The skipped request may have been a write. Run the earlier commands first, so that its failure rejects
+            // only later writes.
+            std::mem::take(&mut pipeline).run(batch, session.protocol(), socket).await?;
+            batch.record_failed_write(&Error::from(PoolExhausted));
+        }
+        let command = parse_request(request, session, batch).inspect(|command| session.record_command(command));
+        match command.and_then(|command| session.reject_script_fallback(command)) {
+            Ok(Command::OnKeys(name, KeyCommand::PerKey(on_keys))) if !session.is_queueing() => {
+                pipeline.add(name, on_keys);
+            }
+            other => {
+                std::mem::take(&mut pipeline).run(batch, session.protocol(), socket).await?;
+                let held = match other {
+                    Ok(command) => session.run(command, batch).await,
+                    Err(error) => session.refuse(error).into(),
+                };
+                socket.push_reply(held, session.protocol());
+                if session.should_close() {
+                    return Ok(());
+                }
+                socket.flush_if_due(batch).await?;
+            }
+        }
+    }
+    pipeline.run(batch, session.protocol(), socket).await
+}
+
+/// Parses a request into a command, or returns its error reply.
+fn parse_request(request: Request, session: &mut Session, batch: &CommandBatch) -> Result<Command, Reply> {
+    let max = batch.gateway.limits.body_bytes_max;
+    let (name, why) = match request {
+        Request::Args(args) => {
+            let command = parse(&args, batch.gateway.env.unix_time().as_millis() as u64).map_err(Reply::Error)?;
+            session.check_database(&command, batch)?;
+            return Ok(command);
+        }
+        Request::Skipped(name, why) => (name, why),
+    };
+    let failure = match why {
+        SkipReason::TooLong => Error::invalid(format!(
+            "the request has more than {max} bytes (limits.body-bytes-max) or {ARGS_MAX} arguments"
+        )),
+        SkipReason::NoMemory => Error::from(PoolExhausted),
+    };
+    session.record_failure(name, &failure);
+    Err(batch.error_reply(&batch.gateway.caller().require_role(Role::Client).err().unwrap_or(failure)))
+}

@@ -1,0 +1,182 @@
+//! The cursors of `SCAN`. Clients parse a cursor as a number, so it cannot contain the key at which the scan resumes.
+//! The issuing node keeps that key in a table.
+//!
+//! A client may continue at any node, which then requests the key from the issuer. If the issuer is gone or has evicted
+//! the cursor, the scan restarts at the first key: `SCAN` may return a key twice, but must not miss any.
+
+use std::{
+    collections::{BTreeMap, BTreeSet, VecDeque},
+    sync::Mutex,
+};
+
+use bytes::Bytes;
+use matrixkv_base::{mutex::lock, types::StoreId};
+use matrixkv_node::gateway::Gateway;
+
+/// The maximum number of cursors in the table. A new cursor evicts a stale one if possible, and otherwise the oldest.
+const CURSORS_MAX: usize = 16_384;
+/// The number of later cursors that a connection must receive before one of its cursors is stale. Stale cursors are
+/// evicted first, so a long scan evicts its own old cursors rather than those of other connections.
+const RECENT_MAX: usize = 8;
+/// The maximum total size in bytes of the keys in the cursor table.
+const BYTES_MAX: usize = 4 << 20;
+/// How often a scan may restart after losing its position. Without a limit, a scan that alternates between nodes that
+/// cannot reach each other would never finish.
+const RESTARTS_MAX: u64 = 3;
+
+const SERIAL_MODULUS: u64 = 1 << 38;
+const ISSUER_MODULUS: u64 = 1 << 12;
+/// The lowest cursor number. All cursors are below twice this value, 2^53, so clients that use floating-point numbers
+/// represent them exactly.
+const CURSOR_NUMBER_MIN: u64 = 1 << 52;
+
+/// The fields packed into a cursor number.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct CursorParts {
+    restarts: u64,
+    /// The low bits of the issuing store's id.
+    issuer: u64,
+    /// The serial number under which the issuing node has stored the key at which the scan resumes.
+    serial: u64,
+}
+
+impl CursorParts {
+    fn parse(number: u64) -> Option<CursorParts> {
+        let rest = number.checked_sub(CURSOR_NUMBER_MIN).filter(|rest| *rest < CURSOR_NUMBER_MIN)?;
+        Some(CursorParts {
+            restarts: rest / SERIAL_MODULUS / ISSUER_MODULUS,
+            issuer: rest / SERIAL_MODULUS % ISSUER_MODULUS,
+            serial: rest % SERIAL_MODULUS,
+        })
+    }
+
+    fn number(self) -> u64 {
+        CURSOR_NUMBER_MIN + (self.restarts * ISSUER_MODULUS + self.issuer) * SERIAL_MODULUS + self.serial
+    }
+
+    fn may_be_from(self, store: StoreId) -> bool {
+        self.issuer == store.0 % ISSUER_MODULUS
+    }
+}
+
+/// The progress of a scan.
+#[derive(Default)]
+pub(super) struct ScanPosition {
+    /// The key at which the scan resumes.
+    pub key: Bytes,
+    /// The number of times that the scan has lost its position and restarted.
+    pub restarts: u64,
+}
+
+/// Maps the serial of each issued cursor to the key at which its scan resumes.
+#[derive(Default)]
+struct CursorTable {
+    by_serial: BTreeMap<u64, Bytes>,
+    stale: BTreeSet<u64>,
+    bytes: usize,
+}
+
+/// The serials of the cursors most recently issued to one connection, oldest first.
+#[derive(Default)]
+pub(super) struct RecentCursors(Mutex<VecDeque<u64>>);
+
+impl CursorTable {
+    /// Stores `key`, evicting other cursors if necessary, and returns its serial. An empty table starts at the serial
+    /// `first`.
+    fn add(&mut self, key: Bytes, first: u64, recent: &RecentCursors) -> u64 {
+        let serial = self.by_serial.last_key_value().map_or(first, |(last, _)| last + 1) % SERIAL_MODULUS;
+        if serial == 0 {
+            // Clear the table when the serial wraps around, since eviction relies on ascending serials.
+            *self = CursorTable::default();
+        }
+        let mut recent = lock(&recent.0);
+        if recent.len() == RECENT_MAX {
+            self.stale.extend(recent.pop_front().filter(|oldest| self.by_serial.contains_key(oldest)));
+        }
+        recent.push_back(serial);
+        self.bytes += key.len();
+        while (self.by_serial.len() >= CURSORS_MAX || self.bytes > BYTES_MAX)
+            && let Some(evicted) = self.stale.pop_first().or_else(|| self.by_serial.keys().next().copied())
+        {
+            self.bytes -= self.by_serial.remove(&evicted).map_or(0, |key| key.len());
+        }
+        self.by_serial.insert(serial, key);
+        serial
+    }
+}
+
+/// The cursors that this node has issued.
+#[derive(Default)]
+pub(crate) struct ScanCursors(Mutex<CursorTable>);
+
+impl ScanCursors {
+    /// Issues a cursor for a scan that resumes at the given position.
+    pub(super) fn issue(
+        &self,
+        gateway: &Gateway,
+        ScanPosition { key, restarts }: ScanPosition,
+        recent: &RecentCursors,
+    ) -> u64 {
+        // Start at a random serial, so that cursors issued before a restart are not mistaken for new ones.
+        let serial = lock(&self.0).add(key, gateway.random_below(SERIAL_MODULUS), recent);
+        CursorParts { restarts, issuer: gateway.store().0 % ISSUER_MODULUS, serial }.number()
+    }
+
+    /// Returns the resume key of a cursor that this node has issued as `store`. The cursor stays valid, since the reply
+    /// may be lost and the request retried.
+    pub fn lookup_local(&self, store: StoreId, number: u64) -> Option<Bytes> {
+        let cursor = CursorParts::parse(number).filter(|cursor| cursor.may_be_from(store))?;
+        lock(&self.0).by_serial.get(&cursor.serial).cloned()
+    }
+
+    /// Returns the position for a cursor issued by any node, or `None` if its scan cannot be continued.
+    pub(super) async fn resolve(&self, gateway: &Gateway, number: u64) -> Option<ScanPosition> {
+        if number == 0 {
+            return Some(ScanPosition::default());
+        }
+        let cursor = CursorParts::parse(number)?;
+        let key = match self.lookup_local(gateway.store(), number) {
+            None => gateway.resolve_scan_cursor(number, |store| cursor.may_be_from(store)).await,
+            own => own,
+        };
+        let restarts = cursor.restarts + u64::from(key.is_none());
+        (restarts <= RESTARTS_MAX).then(|| ScanPosition { key: key.unwrap_or_default(), restarts })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn oldest_cursor_is_evicted() {
+        let mut cursors = CursorTable::default();
+        let first = cursors.add("a".into(), 7, &RecentCursors::default());
+        assert_eq!(cursors.by_serial[&first], "a");
+        for _ in 0..CURSORS_MAX {
+            cursors.add("b".into(), 7, &RecentCursors::default());
+        }
+        assert_eq!((cursors.by_serial.get(&first), cursors.by_serial.len()), (None, CURSORS_MAX));
+        for _ in 0..5 {
+            cursors.add(vec![0; BYTES_MAX / 4].into(), 7, &RecentCursors::default());
+        }
+        assert_eq!((cursors.bytes, cursors.by_serial.len()), (BYTES_MAX, 4));
+    }
+
+    #[test]
+    fn a_long_scan_evicts_no_cursor_of_another_connection() {
+        let (mut cursors, busy) = (CursorTable::default(), RecentCursors::default());
+        let slow = cursors.add("a".into(), 7, &RecentCursors::default());
+        for _ in 0..2 * CURSORS_MAX {
+            cursors.add("b".into(), 7, &busy);
+        }
+        assert_eq!((&cursors.by_serial[&slow][..], cursors.by_serial.len()), (&b"a"[..], CURSORS_MAX));
+    }
+
+    #[test]
+    fn the_highest_cursor_is_exact_as_a_floating_point_number() {
+        let highest = CursorParts { restarts: RESTARTS_MAX, issuer: ISSUER_MODULUS - 1, serial: SERIAL_MODULUS - 1 };
+        assert_eq!(CursorParts::parse(highest.number() as f64 as u64), Some(highest));
+        assert_eq!(CursorParts::parse(highest.number() + 1), None);
+    }
+}

@@ -1,0 +1,68 @@
+//! Tracks which database a client believes it has selected. Only database 0 exists, but Laravel and ioredis continue
+//! after a rejected `SELECT 1`. They would then read, overwrite and flush the keys of all other applications.
+
+use bytes::Bytes;
+use matrixkv_base::{log, wire::parse_integer};
+use matrixkv_node::{error::Error, gateway::Gateway, metrics::RedisEvent};
+
+use super::{name::CommandName, parse::Command};
+
+/// The database selection that results from a connection's `SELECT` commands.
+#[derive(Default)]
+pub(super) struct DatabaseSelection {
+    /// Whether the client may believe that it is using a database other than 0.
+    pub is_nonzero: bool,
+    /// Whether this connection's rejected `SELECT` has already been logged and counted in the metrics.
+    is_reported: bool,
+}
+
+impl DatabaseSelection {
+    /// Records a `SELECT` that is being executed.
+    pub fn select(&mut self, index: &Bytes, gateway: &Gateway) {
+        self.is_nonzero = false;
+        self.record_select_request(index, gateway);
+    }
+
+    /// Records a `SELECT` as soon as it is received, since it may be rejected without being executed, for example while
+    /// the node is starting.
+    pub fn record_select_request(&mut self, index: &Bytes, gateway: &Gateway) {
+        if parse_integer(index) == Some(0) {
+            return;
+        }
+        self.is_nonzero = true;
+        if !std::mem::replace(&mut self.is_reported, true) {
+            gateway.record_redis_event(RedisEvent::SelectRefused);
+            log::warn!(
+                from = gateway.client_address(),
+                user = gateway.caller().name(),
+                "a Redis client selects a database other than 0, so its commands are refused; set its database to 0"
+            );
+        }
+    }
+
+    /// Rejects a command that accesses the selected database, unless that is database 0.
+    pub fn check(&self, command: &Command, gateway: &Gateway) -> Result<(), Error> {
+        if !self.is_nonzero || !uses_selected_database(command) {
+            return Ok(());
+        }
+        if matches!(command, Command::Other(CommandName::FlushDb, _)) {
+            gateway.record_redis_event(RedisEvent::FlushRefused);
+        }
+        // Use `NOPERM`, for which phpredis raises an exception. For `ERR` it only returns false, which hides the
+        // message.
+        Err(Error::denied(
+            "nothing is done: SELECT was refused, so this would use database 0, which all clients share. Give this \
+             client a user that may write only its own prefix, and set its database to 0 (REDIS_CACHE_DB in Laravel, \
+             db in ioredis, or /0 in the URL), or send SELECT 0",
+        ))
+    }
+}
+
+fn uses_selected_database(command: &Command) -> bool {
+    match command {
+        Command::OnKeys(..) => true,
+        // `FLUSHALL` applies to all databases, regardless of which one is selected.
+        Command::Invalid(_) | Command::Other(CommandName::FlushAll, _) => false,
+        Command::Other(name, _) => name.is_on_all_keys() || name.runs_script() || *name == CommandName::Watch,
+    }
+}

@@ -1,0 +1,220 @@
+//! The working copy of a transaction's keys, on which its commands are evaluated. Nothing takes effect until the
+//! changes are committed.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use matrixkv_base::{
+    config::Limits,
+    wire::{Change, KeyUse, ObservedKey, Program},
+};
+use matrixkv_node::error::Error;
+
+use super::{
+    resp::Reply,
+    single_key::SingleKeyCommand,
+    slot::{CommandClock, WorkingKey},
+};
+
+/// The limit on the zero padding that one transaction may generate, as a multiple of the maximum value size. Without
+/// it, a transaction could delete and pad a value over and over.
+const PADDING_VALUES_MAX: usize = 4;
+
+/// How the per-key replies of a command are combined into one reply.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum ReplyCombiner {
+    /// The command has a single key, whose reply is returned as it is.
+    One,
+    List,
+    Sum,
+    Ok,
+}
+
+impl ReplyCombiner {
+    /// Combines the per-key `replies` into the command's reply.
+    pub fn merge(self, mut replies: Vec<Reply>) -> Reply {
+        let number = |reply: &Reply| if let Reply::Number(number) = reply { *number } else { 0 };
+        match self {
+            ReplyCombiner::One => replies.pop().expect("a command has a reply"),
+            ReplyCombiner::List => Reply::List(replies),
+            ReplyCombiner::Sum => Reply::Number(replies.iter().map(number).sum()),
+            ReplyCombiner::Ok => Reply::OK,
+        }
+    }
+}
+
+/// A command that operates on each of its keys independently, and the rule for combining the per-key replies.
+pub(super) type PerKeyCommand = (Vec<(Bytes, SingleKeyCommand)>, ReplyCombiner);
+
+/// Returns whether the command is read-only.
+pub(super) fn is_read((parts, _): &PerKeyCommand) -> bool {
+    parts.iter().all(|(_, part)| part.is_read())
+}
+
+/// A command that reads or writes explicitly given keys.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum KeyCommand {
+    PerKey(PerKeyCommand),
+    /// `MSETNX`, which performs these writes only if none of the keys exists.
+    SetAllIfAbsent(Vec<(Bytes, SingleKeyCommand)>),
+    Rename {
+        from: Bytes,
+        to: Bytes,
+        may_replace: bool,
+    },
+    Copy {
+        from: Bytes,
+        to: Bytes,
+        may_replace: bool,
+    },
+}
+
+impl KeyCommand {
+    /// Returns the single-key commands that this command consists of. `RENAME` and `COPY` have none.
+    pub fn parts(&self) -> &[(Bytes, SingleKeyCommand)] {
+        match self {
+            KeyCommand::PerKey((parts, _)) | KeyCommand::SetAllIfAbsent(parts) => parts,
+            KeyCommand::Rename { .. } | KeyCommand::Copy { .. } => &[],
+        }
+    }
+
+    /// Returns the command's keys with their kinds of access, possibly with duplicates.
+    pub fn uses(&self) -> impl Iterator<Item = (&Bytes, KeyUse)> {
+        let replace = KeyUse { may_write: true, needs_value: false };
+        let pair = match self {
+            KeyCommand::Rename { from, to, .. } => Some([(from, KeyUse::UPDATE), (to, replace)]),
+            KeyCommand::Copy { from, to, .. } => Some([(from, KeyUse::READ), (to, replace)]),
+            KeyCommand::PerKey(_) | KeyCommand::SetAllIfAbsent(_) => None,
+        };
+        self.parts().iter().map(|(key, command)| (key, command.key_use())).chain(pair.into_iter().flatten())
+    }
+
+    /// Returns the total size of the command's keys and values, in bytes.
+    pub fn bytes(&self) -> usize {
+        self.uses().map(|(key, _)| key.len()).chain(self.parts().iter().map(|(_, command)| command.bytes())).sum()
+    }
+
+    /// Checks the command's keys and values against the size limits.
+    pub fn check_sizes(&self, limits: &Limits) -> Result<(), String> {
+        if let KeyCommand::Rename { from, to, .. } | KeyCommand::Copy { from, to, .. } = self {
+            Program::check_key(from, limits.key_bytes_max)?;
+            Program::check_key(to, limits.key_bytes_max)?;
+        }
+        check_part_sizes(self.parts(), limits)
+    }
+}
+
+/// Checks the keys and values of single-key commands against the size limits.
+pub(super) fn check_part_sizes(parts: &[(Bytes, SingleKeyCommand)], limits: &Limits) -> Result<(), String> {
+    for (key, command) in parts {
+        Program::check_key(key, limits.key_bytes_max)?;
+        if let SingleKeyCommand::Set { value, .. } | SingleKeyCommand::SetIf { value, .. } = command {
+            Program::check_value(value.len(), limits.value_bytes_max)?;
+        }
+    }
+    Ok(())
+}
+
+/// Returns whether `key` has a length that the store accepts.
+pub(super) fn is_storable(key: &[u8], limits: &Limits) -> bool {
+    (1..=limits.key_bytes_max).contains(&key.len())
+}
+
+/// The working copy of a transaction's keys, with the effects of the commands evaluated so far.
+pub(super) struct TxnDraft {
+    slots: BTreeMap<Bytes, WorkingKey>,
+    pub clock: CommandClock,
+    pub limits: Limits,
+    /// The total bytes by which values have grown beyond the data in the commands, such as the zero padding of
+    /// `SETRANGE`.
+    grown_bytes: usize,
+    /// The total size in bytes of the values that would be written if the transaction committed now.
+    written_bytes: usize,
+}
+
+impl TxnDraft {
+    /// Creates a working copy from `seen`, which must contain every key of the commands that the store can hold.
+    pub fn new(seen: &BTreeMap<Bytes, ObservedKey>, clock: CommandClock, limits: &Limits) -> TxnDraft {
+        let slots = seen.iter().map(|(key, seen)| (key.clone(), WorkingKey::new(seen))).collect();
+        TxnDraft { slots, clock, limits: limits.clone(), grown_bytes: 0, written_bytes: 0 }
+    }
+
+    /// Evaluates a command, and returns its reply. After an `Err`, the whole transaction must be aborted.
+    pub fn run(&mut self, command: &KeyCommand) -> Result<Reply, Error> {
+        if let Err(why) = command.check_sizes(&self.limits) {
+            return Ok(Reply::Error(format!("ERR {why}")));
+        }
+        let reply = match command {
+            KeyCommand::PerKey((parts, combine)) => combine.merge(self.run_per_key(parts)),
+            KeyCommand::SetAllIfAbsent(parts) => {
+                let are_new = !parts.iter().any(|(key, _)| self.slots[key].exists());
+                if are_new {
+                    self.run_per_key(parts);
+                }
+                Reply::Number(are_new.into())
+            }
+            KeyCommand::Rename { from, to, may_replace } => self.rename(from, to, *may_replace),
+            KeyCommand::Copy { from, to, may_replace } => Reply::Number(self.copy(from, to, *may_replace).into()),
+        };
+        if self.grown_bytes > PADDING_VALUES_MAX * self.limits.value_bytes_max {
+            let why = format!("the commands would fill in more than {PADDING_VALUES_MAX} times limits.value-bytes-max");
+            return Err(Error::invalid(why));
+        }
+        if self.written_bytes > 2 * self.limits.body_bytes_max {
+            let why = "the commands would write more than twice limits.body-bytes-max";
+            return Err(Error::invalid(why));
+        }
+        Ok(reply)
+    }
+
+    /// Runs `commands` with the clock set to `unix_time`. A script's `EXPIREAT` must be relative to the time that its
+    /// `TIME` command returns.
+    pub fn at_time<T>(&mut self, unix_time: u64, commands: impl FnOnce(&mut TxnDraft) -> T) -> T {
+        let own = std::mem::replace(&mut self.clock.unix_millis, unix_time);
+        let result = commands(self);
+        self.clock.unix_millis = own;
+        result
+    }
+
+    /// Returns the net change to each key that the commands have written.
+    pub fn changes(self) -> BTreeMap<Bytes, Change> {
+        self.slots.into_iter().filter_map(|(key, slot)| Some((key, slot.change()?))).collect()
+    }
+
+    fn run_per_key(&mut self, parts: &[(Bytes, SingleKeyCommand)]) -> Vec<Reply> {
+        let (clock, value_bytes_max) = (self.clock, self.limits.value_bytes_max);
+        let run = |(key, command): &(Bytes, SingleKeyCommand)| {
+            let before = self.slots[key].length();
+            let reply = self.edit(key, |slot| command.apply(slot, clock, value_bytes_max));
+            self.grown_bytes += self.slots[key].length().saturating_sub(before + command.bytes());
+            reply
+        };
+        parts.iter().map(run).collect()
+    }
+
+    fn rename(&mut self, from: &Bytes, to: &Bytes, may_replace: bool) -> Reply {
+        if !self.slots[from].exists() {
+            return Reply::Error("ERR no such key".into());
+        }
+        let is_done = from != to && self.copy(from, to, may_replace);
+        if is_done {
+            self.edit(from, WorkingKey::remove);
+        }
+        if may_replace { Reply::OK } else { Reply::Number(is_done.into()) }
+    }
+
+    /// Copies the value and TTL of `from` to `to`, and returns whether it did.
+    fn copy(&mut self, from: &Bytes, to: &Bytes, may_replace: bool) -> bool {
+        let ttl = self.slots[from].ttl();
+        let value = self.slots[from].value().filter(|_| may_replace || !self.slots[to].exists());
+        value.cloned().map(|value| self.edit(to, |slot| slot.put(value, Some(ttl)))).is_some()
+    }
+
+    fn edit<T>(&mut self, key: &Bytes, edit: impl FnOnce(&mut WorkingKey) -> T) -> T {
+        let slot = self.slots.get_mut(key).expect("a draft has all keys of its commands");
+        self.written_bytes -= slot.written_bytes();
+        let result = edit(slot);
+        self.written_bytes += slot.written_bytes();
+        result
+    }
+}

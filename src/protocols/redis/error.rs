@@ -1,0 +1,36 @@
+//! Maps errors to Redis error replies. Clients act on the first word of the reply.
+
+use matrixkv_node::error::{Cause, Error, Outcome};
+
+use super::resp::Reply;
+
+/// Returns the error reply for a failed command. `is_alone` is whether the client waits for this reply before it sends
+/// anything else.
+pub(super) fn reply(error: &Error, is_alone: bool) -> Reply {
+    if error.outcome() == Outcome::Unknown {
+        return Reply::Error(format!("UNKNOWN the command may have happened: {error}"));
+    }
+    Reply::Error(match error.cause() {
+        Cause::Invalid | Cause::StaleSequenceNumber { .. } | Cause::IdempotencyKeyReused => format!("ERR {error}"),
+        Cause::Unauthenticated => format!("NOAUTH Authentication required: {error}"),
+        Cause::Denied => format!("NOPERM {error}"),
+        Cause::Starting
+        | Cause::Stopping
+        | Cause::NeedsVersion { .. }
+        | Cause::NoMajority
+        | Cause::Unavailable
+        | Cause::ProphetUnavailable
+        | Cause::Contended
+        | Cause::IdempotencyLimitReached { .. }
+        | Cause::Overloaded
+        | Cause::NoMemory
+        | Cause::DiskFull { .. }
+        | Cause::ValueLost
+        | Cause::Internal => {
+            // Clients treat `LOADING` like a broken connection, and retry. In a pipeline they would resend all
+            // commands, so use `NOTDONE` there.
+            let word = if is_alone { "LOADING" } else { "NOTDONE" };
+            format!("{word} the command did not happen, and may be tried again: {error}")
+        }
+    })
+}

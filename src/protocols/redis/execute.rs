@@ -1,0 +1,96 @@
+//! Runs a single command that operates on each of its keys independently.
+
+use bytes::Bytes;
+use matrixkv_base::wire::{Op, Write, WriteDetail};
+use matrixkv_node::{budget::Reservation, error::Error};
+
+use super::{
+    batch::{CommandBatch, CommandError, ReservedReply},
+    draft::{KeyCommand, PerKeyCommand, ReplyCombiner, check_part_sizes},
+    resp::Reply,
+    single_key::SingleKeyCommand,
+    transaction::{TxnCommand, plain_read},
+};
+
+impl CommandBatch {
+    /// Runs a command on keys. A command on several keys runs as a transaction.
+    pub async fn run_per_key_command(
+        &self,
+        on_keys @ (keys, combine): &PerKeyCommand,
+    ) -> Result<ReservedReply, CommandError> {
+        keys.iter().try_for_each(|(key, command)| self.gateway.caller().require_key_access(key, command.is_read()))?;
+        check_part_sizes(keys, &self.gateway.limits).map_err(Error::invalid)?;
+        let [(key, command)] = &keys[..] else {
+            return Box::pin(self.transact_one(TxnCommand::OnKeys(KeyCommand::PerKey(on_keys.clone())))).await;
+        };
+        let mut memory = Reservation::default();
+        let reply = self.run_single_key_command(key, command, &mut memory).await?;
+        // Resize the reservation to the actual reply. A write has already taken effect, with memory reserved
+        // beforehand, so it must not fail here.
+        self.try_reserve_reply(&mut memory, reply.bytes())
+            .or_else(|halt| if command.is_read() { Err(halt) } else { Ok(()) })?;
+        Ok(ReservedReply { reply: combine.merge(vec![reply]), memory })
+    }
+
+    /// Runs a command on one key. Any memory reserved for the reply is stored in `memory`.
+    async fn run_single_key_command(
+        &self,
+        key: &Bytes,
+        command: &SingleKeyCommand,
+        memory: &mut Reservation,
+    ) -> Result<Reply, CommandError> {
+        let Some(op) = command.to_op(key, || self.clock()) else {
+            let command = KeyCommand::PerKey((vec![(key.clone(), command.clone())], ReplyCombiner::One));
+            let held = Box::pin(self.transact_one(TxnCommand::OnKeys(command))).await?;
+            *memory = held.memory;
+            return Ok(held.reply);
+        };
+        let is_read = command.is_read();
+        let _in_flight = self.admit(is_read).await?;
+        let work = async {
+            if let Op::Write(write @ Write { detail: WriteDetail::OldValue, .. }) = &op
+                && let Some(reply) = Box::pin(self.reserve_for_old_value(write, memory)).await?
+            {
+                return Ok(reply);
+            }
+            Ok::<_, CommandError>(command.reply(self.gateway.execute(op).await?))
+        };
+        self.with_deadline(is_read, work).await
+    }
+
+    /// Reserves memory for the old value that `write` returns, since the write cannot be undone if memory runs out
+    /// later. Normally reserves the maximum value size. If memory is scarce, reads the value first, reserves its actual
+    /// size, and writes conditionally on its version. Returns the reply if that has completed the command.
+    async fn reserve_for_old_value(
+        &self,
+        write: &Write,
+        memory: &mut Reservation,
+    ) -> Result<Option<Reply>, CommandError> {
+        let (answers, longest) = (&self.gateway.budget.responses, self.gateway.limits.value_bytes_max);
+        if answers.leaves_half_free(longest) && answers.resize(memory, longest).is_ok() {
+            return Ok(None);
+        }
+        let found = plain_read(&self.gateway, &write.key).await?.found;
+        let (version, old) = found.map(|found| (found.version, found.value)).unzip();
+        let reply = Reply::text_or_nil(old);
+        // Take memory only if no other part of the pipeline is running concurrently. Earlier commands might need it,
+        // and this reply cannot be sent, and freed, before theirs.
+        let may_take = self.running_lanes == 1;
+        if !may_take && self.needs_reservation(reply.bytes()) {
+            return Err(CommandError::NeedsMemory(reply.bytes()));
+        }
+        self.try_reserve_reply(memory, reply.bytes())?;
+        if !write.when.holds(version) || self.write_if_version(version, write.clone()).await? {
+            return Ok(Some(reply));
+        }
+        // The conditional write lost a race, and might lose every retry. Wait for enough memory to write
+        // unconditionally.
+        drop(reply);
+        *memory = Reservation::default();
+        if !may_take {
+            return Err(CommandError::NeedsMemory(longest));
+        }
+        self.reserve(&self.gateway.budget.responses, memory, longest).await?;
+        Ok(None)
+    }
+}

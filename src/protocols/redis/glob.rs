@@ -1,0 +1,192 @@
+//! The glob patterns of `SCAN` and `KEYS`: `*`, `?`, `[a-z]`, `[^a]`, and backslash escapes.
+//!
+//! A pattern is compiled into an automaton with one bit per state (the shift-and algorithm). Matching never backtracks,
+//! and processes 64 pattern elements per machine word.
+
+use std::ops::RangeInclusive;
+
+use matrixkv_base::types::KeyRange;
+use matrixkv_node::error::Error;
+
+/// The maximum length of a pattern, in bytes.
+const BYTES_MAX: usize = 16 << 10;
+const BYTE_VALUES: usize = 256;
+
+/// A compiled glob pattern. In state `n`, the first `n` elements have matched. Each element matches exactly one byte,
+/// so `*` is not an element.
+pub(super) struct GlobPattern {
+    /// The literal prefix with which every matching key starts.
+    prefix: Vec<u8>,
+    elements: usize,
+    /// For each byte value, the bitmap of the states whose next element matches that byte. Each bitmap has the length
+    /// of `star_mask`.
+    byte_masks: Vec<u64>,
+    /// The bitmap of the states followed by `*`, which stay active on any byte.
+    star_mask: Vec<u64>,
+}
+
+impl GlobPattern {
+    pub fn new(mut pattern: &[u8]) -> Result<GlobPattern, Error> {
+        if pattern.len() > BYTES_MAX {
+            return Err(Error::invalid(format!("pattern: {} bytes; 0 to {BYTES_MAX} are valid", pattern.len())));
+        }
+        let words = pattern.len() / 64 + 1;
+        let (mut elements, mut byte_masks, mut star_mask) = (0, vec![0; BYTE_VALUES * words], vec![0; words]);
+        let prefix = literal_prefix(pattern);
+        loop {
+            let (word, bit) = (elements / 64, 1 << (elements % 64));
+            let mut take = |letter: u8| byte_masks[usize::from(letter) * words + word] |= bit;
+            pattern = match pattern {
+                [] => return Ok(GlobPattern { prefix, elements, byte_masks, star_mask }),
+                [b'*', rest @ ..] => {
+                    star_mask[word] |= bit;
+                    pattern = rest;
+                    continue;
+                }
+                [b'?', rest @ ..] => {
+                    (0..=u8::MAX).for_each(take);
+                    rest
+                }
+                [b'[', rest @ ..] => {
+                    let (letters, rest) = parse_class(rest);
+                    (0..=u8::MAX).filter(|letter| letters[usize::from(*letter)]).for_each(take);
+                    rest
+                }
+                [b'\\', letter, rest @ ..] | [letter, rest @ ..] => {
+                    take(*letter);
+                    rest
+                }
+            };
+            elements += 1;
+        }
+    }
+
+    /// Returns a key range that contains all matching keys of at most `key_bytes_max` bytes.
+    pub fn range(&self, key_bytes_max: usize) -> KeyRange {
+        KeyRange::of_prefix(&self.prefix[..self.prefix.len().min(key_bytes_max)])
+    }
+
+    /// Returns whether the pattern matches the whole of `text`.
+    pub fn matches(&self, text: &[u8]) -> bool {
+        if text.len() < self.elements {
+            return false;
+        }
+        let mut states = vec![0_u64; self.elements / 64 + 1];
+        states[0] = 1;
+        for letter in text {
+            let takes = &self.byte_masks[usize::from(*letter) * self.star_mask.len()..];
+            let (mut carry, mut any) = (0, 0);
+            for ((state, takes), stars) in states.iter_mut().zip(takes).zip(&self.star_mask) {
+                let moved = *state & takes;
+                *state = (moved << 1) | carry | (*state & stars);
+                carry = moved >> 63;
+                any |= *state;
+            }
+            if any == 0 {
+                return false;
+            }
+        }
+        (states[self.elements / 64] >> (self.elements % 64)) & 1 == 1
+    }
+}
+
+/// Returns the unescaped bytes of `pattern` before its first wildcard.
+fn literal_prefix(mut pattern: &[u8]) -> Vec<u8> {
+    let mut prefix = Vec::new();
+    loop {
+        match pattern {
+            [] | [b'*' | b'?' | b'[', ..] => return prefix,
+            [b'\\', letter, rest @ ..] | [letter, rest @ ..] => {
+                prefix.push(*letter);
+                pattern = rest;
+            }
+        }
+    }
+}
+
+/// Parses the character class at the start of `pattern`, after its `[`. Returns the bytes that it matches, and the rest
+/// of the pattern. An unterminated class extends to the end of the pattern.
+fn parse_class(pattern: &[u8]) -> ([bool; BYTE_VALUES], &[u8]) {
+    let (is_negated, mut rest) = match pattern {
+        [b'^', rest @ ..] => (true, rest),
+        rest => (false, rest),
+    };
+    let mut letters = [is_negated; BYTE_VALUES];
+    loop {
+        let range: RangeInclusive<u8>;
+        (range, rest) = match rest {
+            [] => return (letters, rest),
+            [b']', rest @ ..] => return (letters, rest),
+            [b'\\', one, rest @ ..] => (*one..=*one, rest),
+            [from, b'-', to, rest @ ..] => (*from.min(to)..=*from.max(to), rest),
+            [one, rest @ ..] => (*one..=*one, rest),
+        };
+        letters[usize::from(*range.start())..=usize::from(*range.end())].fill(!is_negated);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use matrixkv_base::types::Rng;
+
+    use super::*;
+
+    fn matches(pattern: &[u8], text: &[u8]) -> bool {
+        let pattern = GlobPattern::new(pattern).unwrap();
+        assert!(!pattern.matches(text) || pattern.range(200).contains(text), "a scan would miss the key");
+        pattern.matches(text)
+    }
+
+    /// A naive reference matcher, for patterns without character classes.
+    fn reference_match(pattern: &[u8], text: &[u8]) -> bool {
+        match (pattern, text) {
+            ([], _) => text.is_empty(),
+            ([b'*', rest @ ..], _) => (0..=text.len()).any(|skipped| reference_match(rest, &text[skipped..])),
+            ([wanted, rest @ ..], [letter, later @ ..]) => {
+                [*letter, b'?'].contains(wanted) && reference_match(rest, later)
+            }
+            _ => false,
+        }
+    }
+
+    #[test]
+    fn long_patterns_agree_with_the_reference_matcher() {
+        let (mut rng, mut matched) = (Rng::new(1), 0);
+        for _ in 0..1000 {
+            let text: Vec<u8> = (0..rng.below(200)).map(|_| b"ab"[rng.below(2) as usize]).collect();
+            let mut pattern = text.clone();
+            for _ in 0..rng.below(5) {
+                let start = rng.below(pattern.len() as u64 + 1) as usize;
+                let end = pattern.len().min(start + rng.below(3) as usize);
+                pattern.splice(start..end, [b"**?a"[rng.below(4) as usize]]);
+            }
+            assert_eq!(matches(&pattern, &text), reference_match(&pattern, &text), "{}", pattern.escape_ascii());
+            matched += usize::from(reference_match(&pattern, &text));
+        }
+        assert!((200..800).contains(&matched), "{matched}");
+    }
+
+    #[test]
+    fn patterns_match_as_in_redis() {
+        for (pattern, text) in [
+            ("*", ""),
+            ("h?llo", "hallo"),
+            ("h*llo", "heeeello"),
+            ("h[ae]llo", "hello"),
+            ("h[^e]llo", "hallo"),
+            ("h[a-b]llo", "hbllo"),
+            ("h[b-a]llo", "hbllo"),
+            ("a\\*b", "a*b"),
+            ("[\\]]", "]"),
+            ("*a*b", "xaxbxab"),
+            ("**", "x"),
+            ("[a", "a"),
+        ] {
+            assert!(matches(pattern.as_bytes(), text.as_bytes()), "{pattern} {text}");
+        }
+        for (pattern, text) in [("", "a"), ("h?llo", "hllo"), ("h[^e]llo", "hello"), ("a\\*b", "axb"), ("*a", "ab")] {
+            assert!(!matches(pattern.as_bytes(), text.as_bytes()), "{pattern} {text}");
+        }
+        assert!(!matches("a*".repeat(30).as_bytes(), "a".repeat(29).as_bytes()));
+    }
+}

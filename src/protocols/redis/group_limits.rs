@@ -1,0 +1,134 @@
+//! Adapts the size of a connection's [command groups](super::pipeline), which each run atomically, to the contention
+//! that they encounter.
+
+use std::time::Duration;
+
+use matrixkv_base::{
+    config::Config,
+    threshold::{Threshold, threshold},
+    wire::KEYS_MAX,
+};
+
+/// The maximum number of keys in a group of pipelined commands.
+const GROUP_KEYS_MAX: Threshold<usize> = threshold!("pipeline-stretch-keys", KEYS_MAX);
+/// The maximum number of keys in the command group that follows a failed one. Halving alone would needlessly lock
+/// hundreds of keys several times in a row.
+const KEYS_AFTER_FAILURE_MAX: usize = 16;
+/// How long a command may be retried together with others. After that it runs alone, with most of its timeout still
+/// left.
+const GROUP_RETRY_TIMEOUT: Duration = Duration::from_millis(500);
+/// The duration of a multi-shard command group at which its size limit is halved, so that the next one does not time
+/// out.
+const SLOW_COMMIT: Duration = Duration::from_millis(1250);
+/// After a success, the key limit within one shard grows by one part in this many. Growth is fast, since a failure
+/// there wastes only one request.
+const ONE_SHARD_GROWTH_DIVISOR: usize = 4;
+/// After a success, the key limit across shards grows by one part in this many. Growth is slow, since a failure also
+/// wastes locks. At this rate, about one attempt in twelve conflicts under contention.
+const MULTI_SHARD_GROWTH_DIVISOR: usize = 16;
+/// The fixed-point scale of a key limit. Counting fractions of a key lets a low limit grow slowly.
+const LIMIT_SCALE: usize = 64;
+
+/// The setting `redis.pipeline-order`, which specifies which commands of a connection keep their order.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum PipelineOrder {
+    /// All commands of a connection take effect in order.
+    Connection,
+    /// Only commands that have keys in the same shard take effect in order.
+    Shard,
+}
+
+impl PipelineOrder {
+    pub fn from_config(config: &Config) -> PipelineOrder {
+        if config.redis_pipeline_order == "shard" { PipelineOrder::Shard } else { PipelineOrder::Connection }
+    }
+}
+
+/// A group of consecutive pipelined commands that take effect atomically.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct CommandGroup {
+    pub commands: usize,
+    /// The number of keys in the commands, counting duplicates.
+    pub keys: usize,
+    pub is_one_shard: bool,
+    /// Whether the commands may write the same key more than once.
+    pub has_repeated_writes: bool,
+}
+
+/// A connection's pipeline order, and its adaptive limits on the number of keys in a command group.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct PipelineLimits {
+    pub order: PipelineOrder,
+    within_shard: KeyLimit,
+    across_shards: KeyLimit,
+}
+
+/// The maximum number of keys in a command group, multiplied by [`LIMIT_SCALE`].
+#[derive(Clone, Copy, Debug)]
+struct KeyLimit(usize);
+
+impl KeyLimit {
+    fn grow(&mut self, part: usize) {
+        self.0 = (self.0 + self.0 / part).min(GROUP_KEYS_MAX.get() * LIMIT_SCALE);
+    }
+
+    fn lower_to(&mut self, keys: usize) {
+        self.0 = self.0.min(keys.max(1) * LIMIT_SCALE);
+    }
+}
+
+impl PipelineLimits {
+    pub fn new(order: PipelineOrder) -> PipelineLimits {
+        let longest = KeyLimit(GROUP_KEYS_MAX.get() * LIMIT_SCALE);
+        PipelineLimits { order, within_shard: longest, across_shards: longest }
+    }
+
+    /// Returns the maximum number of keys in the next command group.
+    pub fn keys_max(&self, is_one_shard: bool) -> usize {
+        let limit = if is_one_shard { self.within_shard } else { self.across_shards };
+        limit.0 / LIMIT_SCALE
+    }
+
+    /// Adjusts the limits after a round of concurrent command groups, each given with the number of its commands that
+    /// completed. `waited` is how long the first command has been waiting. A group that completed no command makes the
+    /// next one smaller, so retries terminate.
+    pub fn adapt(&mut self, tries: impl Iterator<Item = (CommandGroup, usize)>, waited: Duration) {
+        self.within_shard.grow(ONE_SHARD_GROWTH_DIVISOR);
+        self.across_shards.grow(MULTI_SHARD_GROWTH_DIVISOR);
+        for (group, answered) in tries.filter(|(group, _)| group.commands > 1) {
+            if answered == 0 && waited >= GROUP_RETRY_TIMEOUT {
+                self.within_shard.lower_to(1);
+                self.across_shards.lower_to(1);
+            } else if answered < group.commands {
+                let limit = if group.is_one_shard { &mut self.within_shard } else { &mut self.across_shards };
+                limit.lower_to((group.keys / 2).min(KEYS_AFTER_FAILURE_MAX).max(answered));
+            } else if !group.is_one_shard && waited >= SLOW_COMMIT {
+                self.across_shards.lower_to(group.keys / 2);
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Simulates a multi-shard command group of the maximum size, and returns the new limit.
+    fn limit_after(pace: &mut PipelineLimits, succeeds: bool, waited: Duration) -> usize {
+        let keys = pace.keys_max(false);
+        let group = CommandGroup { commands: keys, keys, is_one_shard: false, has_repeated_writes: false };
+        pace.adapt([(group, if succeeds { keys } else { 0 })].into_iter(), waited);
+        pace.keys_max(false)
+    }
+
+    #[test]
+    fn groups_shrink_quickly_on_conflicts_and_grow_slowly() {
+        let mut pace = PipelineLimits::new(PipelineOrder::Connection);
+        assert_eq!([(); 5].map(|()| limit_after(&mut pace, false, Duration::ZERO)), [16, 8, 4, 2, 1]);
+        assert_eq!(pace.keys_max(true), KEYS_MAX, "one shard's commands still share a request");
+        let limits = [(); 130].map(|()| limit_after(&mut pace, true, Duration::ZERO));
+        assert_eq!((limits[10], limits[129]), (1, KEYS_MAX));
+        assert_eq!(limit_after(&mut pace, true, SLOW_COMMIT), KEYS_MAX / 2);
+        assert_eq!(limit_after(&mut pace, false, GROUP_RETRY_TIMEOUT), 1);
+    }
+}

@@ -1,0 +1,160 @@
+//! Makes one attempt to execute a group of pipelined commands.
+
+use bytes::Bytes;
+use matrixkv_base::{planted, probe::probe};
+use matrixkv_node::{
+    budget::Reservation,
+    error::{Cause, Error},
+    txn::UnlockedRead,
+};
+
+use super::{
+    group::{PipelinedCommand, RepeatedWriteSupport},
+    plan::{GroupPlan, REPLIES_BYTES_MAX, keys_to_read},
+};
+use crate::{
+    batch::{CommandBatch, CommandError, ReservedReply, UNCHARGED_BYTES},
+    draft::{PerKeyCommand, is_read},
+    group_limits::CommandGroup,
+    single_key::SingleKeyCommand,
+};
+
+/// The outcome of one attempt to execute a group of pipelined commands.
+pub(super) struct GroupOutcome {
+    pub group: CommandGroup,
+    /// The results of a prefix of the group's commands. The remaining commands had no effect, and will be retried.
+    pub results: Vec<Result<ReservedReply, Error>>,
+}
+
+impl GroupOutcome {
+    /// Returns whether a single command, running concurrently with other lanes, could not reserve memory for its reply.
+    pub fn lacks_memory(&self) -> bool {
+        self.group.commands == 1 && self.results.is_empty()
+    }
+}
+
+impl CommandBatch {
+    /// Chooses the next command group of `lane`, and attempts it once.
+    pub(super) async fn try_next_group(&self, lane: &[&PipelinedCommand<'_>]) -> GroupOutcome {
+        let group = CommandGroup::choose(
+            lane,
+            &self.pipeline_limits,
+            RepeatedWriteSupport::for_cluster(&self.gateway),
+            self.clock(),
+        );
+        let commands = &lane[..group.commands];
+        if let [command] = commands {
+            return GroupOutcome { group, results: Vec::from_iter(self.run_alone(command.per_key).await) };
+        }
+        let results = match Box::pin(self.run_together(commands, group)).await {
+            Ok(None) => Vec::from_iter(self.run_alone(commands[0].per_key).await),
+            Ok(Some(replies)) => replies.into_iter().map(Ok).collect(),
+            Err(CommandError::NeedsMemory(_)) => Vec::new(),
+            Err(CommandError::Failed(failure)) => self.results_of_failure(commands, group, &failure),
+        };
+        probe!(Transactions, results.len() < commands.len(), "a stretch of a pipeline is tried again, shorter");
+        GroupOutcome { group, results }
+    }
+
+    /// Runs one command by itself. Returns `None` if it lacks memory for its reply while other lanes of the pipeline
+    /// are running. Waiting would not help in that case, since those lanes hold the memory of their replies until this
+    /// one has returned.
+    async fn run_alone(&self, command: &PerKeyCommand) -> Option<Result<ReservedReply, Error>> {
+        if self.running_lanes == 1 {
+            return Some(self.retry_until_memory(|| self.run_per_key_command(command)).await);
+        }
+        match self.run_per_key_command(command).await {
+            Ok(held) => Some(Ok(held)),
+            Err(CommandError::Failed(failure)) => Some(Err(failure)),
+            Err(CommandError::NeedsMemory(_)) => None,
+        }
+    }
+
+    /// Returns the errors for those commands of a failed command group that cannot be retried.
+    fn results_of_failure(
+        &self,
+        commands: &[&PipelinedCommand],
+        group: CommandGroup,
+        failure: &Error,
+    ) -> Vec<Result<ReservedReply, Error>> {
+        if failure.is_unknown() || self.has_timed_out() {
+            let own_failure = |command: &&PipelinedCommand| {
+                Err(if is_read(command.per_key) { failure.clone().mark_not_done() } else { failure.clone() })
+            };
+            return commands.iter().map(own_failure).collect();
+        }
+        // Do not retry after a full disk: the write has already waited for space, and a second wait would use up its
+        // timeout.
+        let is_disk_full = group.is_one_shard && matches!(failure.cause(), Cause::DiskFull { .. });
+        let needs_space = commands[0].is_plain_write && commands[0].per_key.0[0].1 != SingleKeyCommand::Remove;
+        if is_disk_full && needs_space { vec![Err(failure.clone())] } else { Vec::new() }
+    }
+
+    /// Runs a prefix of `commands` atomically, and returns their replies. Returns `None` if the first command has to
+    /// run alone, for example to wait for a lock.
+    async fn run_together(
+        &self,
+        commands: &[&PipelinedCommand<'_>],
+        group: CommandGroup,
+    ) -> Result<Option<Vec<ReservedReply>>, CommandError> {
+        let _in_flight = self.admit(commands.iter().all(|command| is_read(command.per_key))).await?;
+        let keys = keys_to_read(commands);
+        let UnlockedRead { seen, is_atomic } = self.read_unlocked_keys(&keys).await?;
+        let mut plan = GroupPlan::new(commands, &keys, seen, self.clock(), self.gateway.limits.value_bytes_max);
+        if plan.command_count() == 0 {
+            return Ok(None);
+        }
+        let mut memory = Reservation::default();
+        self.try_reserve_reply(&mut memory, plan.reply_bytes)?;
+
+        let mut results = Vec::new();
+        let done = if let Some(program) = plan.take_program() {
+            let mut values = Reservation::default();
+            let grown_bytes = plan.grown_bytes.saturating_sub(UNCHARGED_BYTES / self.running_lanes);
+            self.gateway.budget.requests.resize(&mut values, grown_bytes).map_err(Error::from)?;
+            let is_conditional = !program.conditions.is_empty();
+            results = self.with_deadline(false, self.gateway.write_once(program, group.is_stepwise())).await?;
+            let is_done = !results.is_empty();
+            probe!(Transactions, is_done && !group.is_one_shard, "a stretch of a pipeline writes to several shards");
+            probe!(Transactions, is_done && group.is_stepwise(), "a stretch of a pipeline writes a key twice");
+            probe!(Transactions, is_done && is_conditional, "a stretch of a pipeline writes after it has read");
+            plan.commands_completed_by(results.len())
+        } else if is_atomic {
+            plan.command_count()
+        } else {
+            self.confirm_reads(commands, &plan, keys).await?
+        };
+
+        let mut replies =
+            Vec::from_iter(plan.into_replies(&commands[..done], results).into_iter().map(ReservedReply::from));
+        if let Some(last) = replies.last_mut() {
+            last.memory = memory;
+        }
+        Ok(Some(replies))
+    }
+
+    /// Validates a read-only plan by reading its keys again. Returns the number of leading commands whose keys are
+    /// unchanged, and which therefore took effect atomically between the two reads.
+    async fn confirm_reads(
+        &self,
+        commands: &[&PipelinedCommand<'_>],
+        plan: &GroupPlan,
+        mut keys: Vec<(Bytes, bool)>,
+    ) -> Result<usize, CommandError> {
+        planted!(PipelineReadsOnce, return Ok(plan.command_count()));
+        for (_, needs_value) in &mut keys {
+            *needs_value = false;
+        }
+        let unchanged = plan.commands_unchanged_in(&self.read_unlocked_keys(&keys).await?.seen);
+        probe!(Transactions, unchanged < plan.command_count(), "a key of a pipeline changes between its two reads");
+        // If the first command reads only one key, its result is valid by itself even if that key has changed since.
+        Ok(if commands[0].per_key.0.len() == 1 { unchanged.max(1) } else { unchanged })
+    }
+
+    async fn read_unlocked_keys(&self, keys: &[(Bytes, bool)]) -> Result<UnlockedRead, CommandError> {
+        if keys.is_empty() {
+            return Ok(UnlockedRead { seen: Vec::new(), is_atomic: true });
+        }
+        self.with_deadline(true, self.gateway.read_once(keys, REPLIES_BYTES_MAX.get())).await
+    }
+}

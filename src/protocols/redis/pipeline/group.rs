@@ -1,0 +1,218 @@
+//! Chooses which pipelined commands form the next command group, which takes effect atomically.
+
+use std::collections::BTreeSet;
+
+use matrixkv_base::{
+    threshold::{Threshold, threshold},
+    types::{ClusterVersion, ShardId},
+};
+use matrixkv_node::gateway::Gateway;
+
+use crate::{
+    batch::CommandBatch,
+    draft::{PerKeyCommand, check_part_sizes, is_read},
+    group_limits::{CommandGroup, PipelineLimits},
+    name::CommandName,
+    single_key::SingleKeyCommand,
+    slot::CommandClock,
+};
+
+/// The maximum total size in bytes of the keys and values that a command group sends.
+pub(super) const GROUP_BYTES_MAX: Threshold<usize> = threshold!("pipeline-stretch-bytes", 512 << 10);
+
+/// A pipelined command, with the properties that determine which commands it can be grouped with.
+pub(super) struct PipelinedCommand<'a> {
+    /// The index of the command in the pipeline.
+    pub index: usize,
+    pub per_key: &'a PerKeyCommand,
+    /// The shard of the command's first key, if its route is known.
+    pub shard: Option<ShardId>,
+    /// The shards of the command's keys outside `shard`, possibly with duplicates.
+    pub other_shards: Vec<Option<ShardId>>,
+    /// Whether the command is a write that a shard can evaluate, so that its keys need not be read first.
+    pub is_plain_write: bool,
+    /// Whether the command may be grouped with others. A command that is going to be rejected runs alone, so that it
+    /// gets its own error.
+    can_be_grouped: bool,
+}
+
+impl<'a> PipelinedCommand<'a> {
+    pub fn describe(commands: &'a [(CommandName, PerKeyCommand)], batch: &CommandBatch) -> Vec<PipelinedCommand<'a>> {
+        let keys = commands.iter().flat_map(|(_, (parts, _))| parts).map(|(key, _)| key);
+        let mut shards = batch.gateway.shards_of(keys).into_iter();
+        let clock = batch.clock();
+        let mut described = Vec::with_capacity(commands.len());
+        for (place, (_, on_keys)) in commands.iter().enumerate() {
+            let may_join = is_accepted(on_keys, &batch.gateway);
+            described.push(PipelinedCommand::new(place, on_keys, &mut shards, clock, may_join));
+        }
+        described
+    }
+
+    /// Describes one command, consuming one item of `shards` for each of its keys.
+    fn new(
+        index: usize,
+        per_key: &'a PerKeyCommand,
+        shards: &mut impl Iterator<Item = Option<ShardId>>,
+        clock: CommandClock,
+        can_be_grouped: bool,
+    ) -> PipelinedCommand<'a> {
+        let (parts, _) = per_key;
+        let mut shards = shards.take(parts.len());
+        let shard = shards.next().flatten();
+        let other_shards = shards.filter(|other| *other != shard).collect();
+        let is_plain_write = !is_read(per_key) && parts.iter().all(|(key, part)| part.to_step(key, clock).is_some());
+        PipelinedCommand { index, per_key, shard, other_shards, is_plain_write, can_be_grouped }
+    }
+}
+
+fn is_accepted((parts, _): &PerKeyCommand, gateway: &Gateway) -> bool {
+    parts.iter().all(|(key, part)| gateway.may_batch(key, part.is_read()))
+        && check_part_sizes(parts, &gateway.limits).is_ok()
+}
+
+/// The cluster's support for a single shard command that writes the same key several times.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum RepeatedWriteSupport {
+    /// Only programs without conditions are supported.
+    Unconditional,
+    Conditional,
+}
+
+impl RepeatedWriteSupport {
+    pub fn for_cluster(gateway: &Gateway) -> RepeatedWriteSupport {
+        if gateway.supports_version(ClusterVersion::SAFE_DEFAULTS) {
+            RepeatedWriteSupport::Conditional
+        } else {
+            RepeatedWriteSupport::Unconditional
+        }
+    }
+}
+
+impl CommandGroup {
+    /// Returns the longest valid command group at the start of `lane`. It always has at least one command.
+    pub(super) fn choose(
+        lane: &[&PipelinedCommand],
+        pace: &PipelineLimits,
+        supported: RepeatedWriteSupport,
+        clock: CommandClock,
+    ) -> CommandGroup {
+        let mut chosen =
+            CommandGroup { commands: 1, keys: lane[0].per_key.0.len(), is_one_shard: true, has_repeated_writes: false };
+        let mut longer = CommandGroup { commands: 0, keys: 0, ..chosen };
+        let mut written = BTreeSet::new();
+        let mut bytes = 0;
+        let mut has_second_value = false;
+        let mut has_multi_key_write = false;
+        let mut are_all_plain = true;
+        for command in lane {
+            let (parts, _) = command.per_key;
+            longer.commands += 1;
+            longer.keys += parts.len();
+            longer.is_one_shard &= command.shard == lane[0].shard && command.other_shards.is_empty();
+            if !command.can_be_grouped || longer.keys > pace.keys_max(longer.is_one_shard) {
+                break;
+            }
+            for (key, part) in parts {
+                bytes += key.len() + part.bytes();
+                if !part.is_read() && !written.insert(key) {
+                    longer.has_repeated_writes = true;
+                    has_second_value |= !keeps_value(part, clock);
+                }
+            }
+            has_multi_key_write |= parts.len() > 1 && !is_read(command.per_key);
+            are_all_plain &= command.is_plain_write;
+            let can_run = if longer.is_one_shard {
+                // Keep multi-key writes out of a group that writes a key twice. A shard runs such a group step by step
+                // and may stop after any step, which would break the atomicity of an `MSET`.
+                let is_supported = supported == RepeatedWriteSupport::Conditional || are_all_plain;
+                !longer.has_repeated_writes || is_supported && !has_multi_key_write
+            } else {
+                // A multi-shard transaction applies only one change per key, so watchers would miss the first of two
+                // values.
+                !has_second_value
+            };
+            if !can_run || bytes > GROUP_BYTES_MAX.get() {
+                break;
+            }
+            chosen = longer;
+        }
+        chosen
+    }
+
+    /// Returns whether the shard runs this command group step by step, so that each write gets its own version and
+    /// watch event.
+    pub(super) fn is_stepwise(&self) -> bool {
+        self.is_one_shard && self.has_repeated_writes
+    }
+}
+
+/// Returns whether `write` leaves the value alone, and changes at most the TTL.
+fn keeps_value(write: &SingleKeyCommand, clock: CommandClock) -> bool {
+    match write {
+        SingleKeyCommand::Expire(expiry, _) | SingleKeyCommand::GetAndExpire(expiry) => expiry.ttl(clock).is_some(),
+        SingleKeyCommand::Persist => true,
+        _ => false,
+    }
+}
+
+#[cfg(test)]
+pub(super) mod tests {
+    use bytes::Bytes;
+
+    use super::*;
+    use crate::{
+        draft::KeyCommand,
+        group_limits::PipelineOrder,
+        parse::{Command, parse},
+    };
+
+    pub const CLOCK: CommandClock = CommandClock { unix_millis: 400 };
+
+    pub fn parsed(pipeline: &'static str) -> Vec<PerKeyCommand> {
+        let command = |text: &'static str| match parse(&Vec::from_iter(text.split(' ').map(Bytes::from)), 0) {
+            Ok(Command::OnKeys(_, KeyCommand::PerKey(on_keys))) => on_keys,
+            other => panic!("{text}: {other:?}"),
+        };
+        pipeline.split("; ").map(command).collect()
+    }
+
+    /// Describes test commands, using the first byte of each key as its shard id.
+    pub fn described(commands: &[PerKeyCommand]) -> Vec<PipelinedCommand<'_>> {
+        let mut shards = commands.iter().flat_map(|(parts, _)| parts).map(|(key, _)| Some(ShardId(key[0].into())));
+        let describe = |(place, on_keys)| PipelinedCommand::new(place, on_keys, &mut shards, CLOCK, true);
+        commands.iter().enumerate().map(describe).collect()
+    }
+
+    /// Returns the number of commands in the first command group, and whether it runs step by step.
+    fn first_group(pipeline: &'static str, supported: RepeatedWriteSupport) -> (usize, bool) {
+        let commands = parsed(pipeline);
+        let commands = described(&commands);
+        let stretch = CommandGroup::choose(
+            &Vec::from_iter(&commands),
+            &PipelineLimits::new(PipelineOrder::Connection),
+            supported,
+            CLOCK,
+        );
+        (stretch.commands, stretch.is_stepwise())
+    }
+
+    #[test]
+    fn multi_shard_group_ends_before_a_key_gets_a_second_value() {
+        let first = |pipeline| first_group(pipeline, RepeatedWriteSupport::Conditional);
+        assert_eq!(first("SET a 1; EXPIRE a 9; GET a; MSET b 1 c 1; INCR a"), (4, false));
+        assert_eq!(first("SET a 1; SET b 1; EXPIRE a -1"), (2, false));
+        assert_eq!(first("INCR a; INCR a; SET b 1"), (2, true));
+    }
+
+    #[test]
+    fn repeated_writes_run_stepwise_if_the_cluster_version_allows() {
+        let pipeline = "INCR a; INCR a; GET a; SET a 1 NX; MSET a1 1 a2 1";
+        assert_eq!(first_group(pipeline, RepeatedWriteSupport::Conditional), (4, true));
+        assert_eq!(first_group(pipeline, RepeatedWriteSupport::Unconditional), (2, true));
+        assert_eq!(
+            first_group("MSET a1 1 a2 1; GET a1; SET a3 1; SET a1 2", RepeatedWriteSupport::Conditional),
+            (3, false)
+        );
+    }
+}

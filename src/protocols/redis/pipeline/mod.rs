@@ -1,0 +1,128 @@
+//! Runs the key commands of a pipeline in order. One round trip per command would be slow, so consecutive commands form
+//! a *command group*, which shares its requests to the shards. The protocol is described in
+//! src/protocols/redis/README.md.
+//!
+//! [`group`] chooses the next commands, within the limits that [`super::group_limits`] adapts. [`plan`] compiles them
+//! into a program, and [`attempt`] sends it. With `redis.pipeline-order = "shard"`, [`lanes`] splits the pipeline so
+//! that shards proceed in parallel.
+//!
+//! Invariants:
+//! - a group takes effect atomically, and the next group of its lane starts only after its response (workload
+//!   `transactions`, test `the_commands_of_a_pipeline_take_effect_in_their_order`);
+//! - a failed group is retried with fewer commands, down to a single one. A conflict therefore never fails a command,
+//!   and each command gets its own error (test `contended_pipelines_do_not_fail`).
+
+mod attempt;
+mod group;
+mod lanes;
+mod plan;
+
+use std::io;
+
+use futures_util::{FutureExt, StreamExt, stream::FuturesUnordered};
+use matrixkv_node::error::Error;
+
+use self::{attempt::GroupOutcome, group::PipelinedCommand};
+use super::{
+    batch::{CONCURRENT_LANES_MAX, CommandBatch, ReservedReply},
+    draft::{PerKeyCommand, is_read},
+    name::CommandName,
+    socket::Socket,
+};
+
+/// Consecutive commands on keys that have arrived together.
+#[derive(Default)]
+pub(super) struct Pipeline {
+    commands: Vec<(CommandName, PerKeyCommand)>,
+}
+
+impl Pipeline {
+    pub fn add(&mut self, name: CommandName, command: PerKeyCommand) {
+        self.commands.push((name, command));
+    }
+
+    /// Runs the commands, and writes their replies.
+    pub async fn run(self, batch: &mut CommandBatch, protocol: u8, socket: &mut Socket) -> io::Result<()> {
+        match &self.commands[..] {
+            [] => Ok(()),
+            [(name, command)] => {
+                let result = batch.retry_until_memory(|| batch.run_per_key_command(command)).await;
+                let held = reply_to(command, result, batch);
+                push_reply(*name, held, batch, protocol, socket);
+                socket.flush_if_due(batch).await
+            }
+            _ => Box::pin(self.run_in_groups(batch, protocol, socket)).await,
+        }
+    }
+
+    /// Runs the commands in rounds. Each round attempts one command group per lane, and then writes the replies in
+    /// order, up to the first that is still missing.
+    async fn run_in_groups(self, batch: &mut CommandBatch, protocol: u8, socket: &mut Socket) -> io::Result<()> {
+        let commands = PipelinedCommand::describe(&self.commands, batch);
+        let lanes = lanes::split_into_lanes(&commands, batch.pipeline_limits.order);
+        let mut lanes: Vec<&[&PipelinedCommand]> = lanes.iter().map(Vec::as_slice).collect();
+        let mut replies: Vec<Option<ReservedReply>> = commands.iter().map(|_| None).collect();
+        let mut lanes_max = CONCURRENT_LANES_MAX.get();
+        let mut written = 0;
+        while written < commands.len() {
+            lanes.retain(|lane| !lane.is_empty());
+            lanes.sort_unstable_by_key(|lane| lane[0].index);
+            batch.running_lanes = lanes.len().min(lanes_max);
+            let tries = try_lanes(&lanes[..batch.running_lanes], batch).await;
+            batch.running_lanes = 1;
+
+            // If memory ran out, run only one lane in the next round, since a lone lane is allowed to wait for memory.
+            let lacks_memory = tries.iter().any(|(_, tried)| tried.lacks_memory());
+            lanes_max = if lacks_memory { 1 } else { CONCURRENT_LANES_MAX.get().min(2 * lanes_max) };
+            let waited = batch.elapsed();
+            batch.pipeline_limits.adapt(tries.iter().map(|(_, tried)| (tried.group, tried.results.len())), waited);
+            for (lane, tried) in tries {
+                let (answered, rest) = lanes[lane].split_at(tried.results.len());
+                lanes[lane] = rest;
+                for (command, result) in answered.iter().zip(tried.results) {
+                    replies[command.index] = Some(reply_to(command.per_key, result, batch));
+                }
+            }
+
+            let written_before = written;
+            while let Some(held) = replies.get_mut(written).and_then(Option::take) {
+                push_reply(self.commands[written].0, held, batch, protocol, socket);
+                written += 1;
+            }
+            // Renew the deadline only after progress, so that all attempts of a command share one timeout.
+            if written > written_before {
+                socket.flush_if_due(batch).await?;
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Attempts the next command group of each lane concurrently. Returns the outcomes, each with the index of its lane.
+async fn try_lanes(lanes: &[&[&PipelinedCommand<'_>]], batch: &CommandBatch) -> Vec<(usize, GroupOutcome)> {
+    if let [lane] = lanes {
+        return vec![(0, batch.try_next_group(lane).await)];
+    }
+    let running = FuturesUnordered::new();
+    for (place, lane) in lanes.iter().enumerate() {
+        running.push(batch.try_next_group(lane).map(move |tried| (place, tried)));
+    }
+    running.collect().await
+}
+
+fn reply_to(command: &PerKeyCommand, result: Result<ReservedReply, Error>, batch: &mut CommandBatch) -> ReservedReply {
+    result.unwrap_or_else(|failure| {
+        if !is_read(command) {
+            batch.record_failed_write(&failure);
+        }
+        batch.error_reply(&failure).into()
+    })
+}
+
+fn push_reply(name: CommandName, held: ReservedReply, batch: &mut CommandBatch, protocol: u8, socket: &mut Socket) {
+    name.probe(held.reply.is_error());
+    if matches!(name, CommandName::Get | CommandName::Mget) {
+        batch.record_hits(&held.reply);
+    }
+    socket.push_reply(held, protocol);
+}

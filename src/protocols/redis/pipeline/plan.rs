@@ -1,0 +1,236 @@
+//! Compiles the commands of a group into a program, and builds their replies.
+//!
+//! Plain writes become steps that the shards evaluate. The keys of all other commands are read first, and this node
+//! evaluates every command on those keys. The resulting changes become steps too, conditional on the versions that were
+//! read. As a result, all potentially large replies are known, and their memory is reserved, before anything is
+//! written.
+
+use bytes::Bytes;
+use matrixkv_base::{
+    threshold::{Threshold, threshold},
+    wire::{Change, ObservedKey, Program, Step, StepResult, Test, When},
+};
+
+use super::group::{GROUP_BYTES_MAX, PipelinedCommand};
+use crate::{
+    resp::Reply,
+    single_key::SingleKeyCommand,
+    slot::{CommandClock, WorkingKey},
+    transaction::edit_of,
+};
+
+/// The maximum size in bytes of the values that a command group reads, and of its replies.
+pub(super) const REPLIES_BYTES_MAX: Threshold<usize> = threshold!("pipeline-reply-bytes", 4 << 20);
+
+/// Returns the sorted keys that must be read before `commands` run, each with whether its value is needed.
+pub(super) fn keys_to_read(commands: &[&PipelinedCommand]) -> Vec<(Bytes, bool)> {
+    let parts_of = |is_plain| {
+        commands.iter().filter(move |command| command.is_plain_write == is_plain).flat_map(|command| &command.per_key.0)
+    };
+    let mut keys = Vec::from_iter(parts_of(false).map(|(key, part)| (key.clone(), part.key_use().needs_value)));
+    // Deduplication keeps the first of equal keys, so sort the entries that need the value first.
+    keys.sort_unstable_by(|one, other| one.0.cmp(&other.0).then(other.1.cmp(&one.1)));
+    keys.dedup_by(|later, first| later.0 == first.0);
+    for (key, part) in parts_of(true) {
+        if let Ok(place) = keys.binary_search_by(|(read, _)| read.cmp(key)) {
+            keys[place].1 |= part.key_use().needs_value;
+        }
+    }
+    keys
+}
+
+/// A key that was read before the commands were evaluated.
+struct PrefetchedKey {
+    key: Bytes,
+    seen: ObservedKey,
+    /// The state of the key after the commands evaluated so far.
+    slot: WorkingKey,
+    /// The index of the first command that depends on this key.
+    first_use: Option<usize>,
+}
+
+/// The result of planning a command for one of its keys.
+struct PlannedKeyCommand {
+    /// The reply if it was computed locally, or `None` if it depends on the result of the step.
+    reply: Option<Reply>,
+    has_step: bool,
+}
+
+/// The program steps and the known replies for a prefix of a command group.
+pub(super) struct GroupPlan {
+    read_keys: Vec<PrefetchedKey>,
+    parts: Vec<PlannedKeyCommand>,
+    steps: Vec<Step>,
+    /// For each command, the total number of steps of that command and all earlier ones.
+    cumulative_steps: Vec<usize>,
+    /// The total size in bytes of the replies computed locally.
+    pub reply_bytes: usize,
+    /// The bytes by which the written values exceed the data in the commands.
+    pub grown_bytes: usize,
+}
+
+impl GroupPlan {
+    /// Plans `commands`, stopping before the first one that cannot be included. `keys` is the result of
+    /// [`keys_to_read`], and `seen` has the state of each of those keys.
+    pub fn new(
+        commands: &[&PipelinedCommand],
+        keys: &[(Bytes, bool)],
+        seen: Vec<ObservedKey>,
+        clock: CommandClock,
+        value_bytes_max: usize,
+    ) -> GroupPlan {
+        let read = keys.iter().zip(seen);
+        let read = read.map(|((key, _), seen)| PrefetchedKey {
+            key: key.clone(),
+            slot: WorkingKey::new(&seen),
+            seen,
+            first_use: None,
+        });
+        let mut plan = GroupPlan {
+            read_keys: read.collect(),
+            parts: Vec::with_capacity(commands.len()),
+            steps: Vec::new(),
+            cumulative_steps: Vec::with_capacity(commands.len()),
+            reply_bytes: 0,
+            grown_bytes: 0,
+        };
+        for command in commands {
+            let before = (plan.parts.len(), plan.steps.len(), plan.reply_bytes, plan.grown_bytes);
+            let is_added = command.per_key.0.iter().all(|(key, part)| plan.add(key, part, clock, value_bytes_max));
+            if !is_added || plan.reply_bytes > REPLIES_BYTES_MAX.get() || plan.grown_bytes > GROUP_BYTES_MAX.get() {
+                plan.parts.truncate(before.0);
+                plan.steps.truncate(before.1);
+                (plan.reply_bytes, plan.grown_bytes) = (before.2, before.3);
+                break;
+            }
+            plan.cumulative_steps.push(plan.steps.len());
+        }
+        plan
+    }
+
+    /// Plans the next command for one of its keys. Returns `false` if the command has to run alone.
+    fn add(&mut self, key: &Bytes, part: &SingleKeyCommand, clock: CommandClock, value_bytes_max: usize) -> bool {
+        let Ok(place) = self.read_keys.binary_search_by(|read| read.key.cmp(key)) else {
+            let Some(step) = part.to_step(key, clock) else { return false };
+            self.steps.push(step);
+            self.parts.push(PlannedKeyCommand { reply: None, has_step: true });
+            return true;
+        };
+        let read = &mut self.read_keys[place];
+        if read.seen.is_in_doubt {
+            return false;
+        }
+        read.first_use.get_or_insert(self.cumulative_steps.len());
+        let was_there = read.slot.exists();
+        let reply = part.apply(&mut read.slot, clock, value_bytes_max);
+        let change = read.slot.take_change();
+        // The command created the key and deleted it again. A delete step on a missing key would leave no trace for
+        // `WATCH`.
+        if !was_there && change == Some(Change::Remove) {
+            return false;
+        }
+        self.reply_bytes += reply.bytes();
+        self.parts.push(PlannedKeyCommand { reply: Some(reply), has_step: change.is_some() });
+        if let Some(change) = change {
+            self.grown_bytes += change.bytes().saturating_sub(part.bytes());
+            let (edit, ttl) = edit_of(change);
+            self.steps.push(Step::Write(key.clone(), edit, ttl));
+        }
+        true
+    }
+
+    /// Returns the number of commands in the plan.
+    pub fn command_count(&self) -> usize {
+        self.cumulative_steps.len()
+    }
+
+    /// Takes the program that applies the planned changes, or returns `None` if there are none.
+    pub fn take_program(&mut self) -> Option<Program> {
+        if self.steps.is_empty() {
+            return None;
+        }
+        let mut program = Program { then: std::mem::take(&mut self.steps), ..Program::default() };
+        for read in &self.read_keys {
+            if read.first_use.is_some_and(|place| place < self.command_count()) {
+                let when = read.seen.found.as_ref().map_or(When::Absent, |found| When::Version(found.version));
+                program.conditions.push((read.key.clone(), Test::When(when)));
+            }
+        }
+        Some(program)
+    }
+
+    /// Returns the number of commands that are complete once the first `steps` steps of the program have run.
+    pub fn commands_completed_by(&self, steps: usize) -> usize {
+        // If no step has run, the conditions may have failed, so even the leading reads cannot be trusted.
+        if steps == 0 { 0 } else { self.cumulative_steps.partition_point(|until| *until <= steps) }
+    }
+
+    /// Returns the number of leading commands whose keys are unchanged in `later`, a second read of the same keys.
+    pub fn commands_unchanged_in(&self, later: &[ObservedKey]) -> usize {
+        let mut commands = self.command_count();
+        for (read, later) in self.read_keys.iter().zip(later) {
+            if later.is_in_doubt || !later.is_unchanged_since(&read.seen) {
+                commands = commands.min(read.first_use.unwrap_or(commands));
+            }
+        }
+        commands
+    }
+
+    /// Builds the replies to `commands`, a prefix of the planned commands, from the `results` of their steps.
+    pub fn into_replies(self, commands: &[&PipelinedCommand], results: Vec<StepResult>) -> Vec<Reply> {
+        let mut planned = self.parts.into_iter();
+        let mut results = results.into_iter();
+        let mut replies = Vec::with_capacity(commands.len());
+        for command in commands {
+            let (parts, combine) = command.per_key;
+            let mut of_keys = Vec::with_capacity(parts.len());
+            for ((_, part), PlannedKeyCommand { reply, has_step }) in parts.iter().zip(&mut planned) {
+                let result = if has_step { results.next() } else { None };
+                of_keys.push(reply.unwrap_or_else(|| part.step_reply(result)));
+            }
+            replies.push(combine.merge(of_keys));
+        }
+        replies
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use matrixkv_base::wire::{Edit, Found, Ttl};
+
+    use super::{
+        super::group::tests::{CLOCK, described, parsed},
+        *,
+    };
+
+    /// Returns an observed key with the value "7".
+    fn seen(version: u64, is_in_doubt: bool) -> ObservedKey {
+        let found = Some(Found { value: "7".into(), version, millis_left: None });
+        ObservedKey { found, expires_at_ms: None, revision: version, last_removal: 0, is_in_doubt, unix_time: None }
+    }
+
+    fn plan(pipeline: &'static str, seen: Vec<ObservedKey>) -> GroupPlan {
+        let commands = parsed(pipeline);
+        let commands = described(&commands);
+        let commands = Vec::from_iter(&commands);
+        GroupPlan::new(&commands, &keys_to_read(&commands), seen, CLOCK, 100)
+    }
+
+    #[test]
+    fn only_keys_that_were_read_become_conditions() {
+        let mut plan = plan("INCR a; INCR b; EXISTS b; SET b 1 NX; DEL c; GET d", vec![seen(3, false), seen(4, true)]);
+        let program = plan.take_program().unwrap();
+        assert_eq!(program.conditions, [("b".into(), Test::When(When::Version(3)))]);
+        assert_eq!(program.then[0], Step::Write("a".into(), Edit::Add(1), Ttl::Keep));
+        assert_eq!(program.then[1], Step::Write("b".into(), Edit::Put("8".into()), Ttl::Keep));
+        assert_eq!([0, 1, 2, 3].map(|steps| plan.commands_completed_by(steps)), [0, 1, 4, 5]);
+    }
+
+    #[test]
+    fn reads_are_valid_up_to_the_first_changed_key() {
+        let plan = plan("GET c; GET a; MGET c b; GET a", vec![seen(1, false); 3]);
+        assert_eq!(plan.commands_unchanged_in(&[seen(1, false), seen(1, false), seen(1, false)]), 4);
+        assert_eq!(plan.commands_unchanged_in(&[seen(1, false), seen(2, false), seen(1, false)]), 2);
+        assert_eq!(plan.commands_unchanged_in(&[seen(1, true), seen(2, false), seen(1, false)]), 1);
+    }
+}

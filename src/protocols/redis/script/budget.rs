@@ -1,0 +1,70 @@
+//! The resource limits shared by the scripts of one transaction.
+
+use std::{
+    cell::{Cell, RefCell},
+    time::Duration,
+};
+
+use matrixkv_base::types::{Instant, Rng};
+use matrixkv_node::gateway::Gateway;
+
+/// The maximum number of steps per transaction, counting Lua instructions and the work done in library functions.
+const STEPS_MAX: u64 = 20_000_000;
+/// The time limit for the scripts of a transaction. Counting steps is not enough, since one instruction may copy or
+/// compare megabytes.
+const TIME_MAX: Duration = Duration::from_secs(1);
+/// The maximum size of a Lua state in bytes, however much memory the node has.
+const MEMORY_MAX: usize = 64 << 20;
+
+/// The steps, time and memory that the scripts of a transaction may still use.
+pub struct ScriptBudget {
+    steps_left: Cell<u64>,
+    now: Box<dyn Fn() -> Instant>,
+    deadline: Instant,
+    pub memory_max: usize,
+    pub rng: RefCell<Rng>,
+    /// The reason why the transaction has been aborted, if it has.
+    abort_reason: RefCell<Option<String>>,
+}
+
+impl ScriptBudget {
+    /// Creates a full budget, whose time limit starts now.
+    pub fn new(gateway: &Gateway, rng: Rng) -> ScriptBudget {
+        let env = gateway.env.clone();
+        ScriptBudget {
+            steps_left: Cell::new(STEPS_MAX),
+            deadline: env.now() + TIME_MAX,
+            now: Box::new(move || env.now()),
+            memory_max: gateway.budget.responses.size().min(MEMORY_MAX),
+            rng: RefCell::new(rng),
+            abort_reason: RefCell::new(None),
+        }
+    }
+
+    /// Consumes `steps` steps. Once any limit has been exceeded, this and all later calls fail.
+    pub fn spend(&self, steps: u64) -> mlua::Result<()> {
+        let Some(left) = self.steps_left.get().checked_sub(steps) else {
+            return Err(self.abort(format!("the script takes more than {STEPS_MAX} instructions")));
+        };
+        self.steps_left.set(left);
+        if self.abort_reason.borrow().is_some() || (self.now)() > self.deadline {
+            return Err(self.abort(format!("the script takes more than {TIME_MAX:?}")));
+        }
+        Ok(())
+    }
+
+    /// Aborts the transaction, and returns the Lua error that terminates the script. Only the first reason is kept.
+    pub fn abort(&self, why: String) -> mlua::Error {
+        self.abort_reason.borrow_mut().get_or_insert(why);
+        mlua::Error::runtime("the script is ended")
+    }
+
+    pub fn abort_out_of_memory(&self) -> mlua::Error {
+        self.abort(format!("the script takes more than {} bytes of memory", self.memory_max))
+    }
+
+    /// Returns the reason why the transaction has been aborted, if it has.
+    pub fn abort_reason(&self) -> Option<String> {
+        self.abort_reason.borrow().clone()
+    }
+}

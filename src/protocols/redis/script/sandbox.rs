@@ -1,0 +1,294 @@
+//! Runs one script in its own Lua state. `prelude.lua` builds the script's libraries on top of the host functions
+//! defined here.
+
+use std::{cell::RefCell, collections::BTreeSet, rc::Rc, time::Duration};
+
+use bytes::Bytes;
+use matrixkv_base::{log, types::Rng};
+use matrixkv_node::error::Error;
+use mlua::{
+    Function, HookTriggers, IntoLuaMulti, Lua, LuaOptions, LuaString, MultiValue, StdLib, Table, Value, VmState,
+    chunk::ChunkMode,
+};
+
+use super::{
+    budget::ScriptBudget,
+    convert::{ReplyBuilder, sha1_hex, to_lua},
+    json::{self, DecodeError},
+    pattern::{Capture, MatchError, PatternMatcher},
+};
+use crate::{
+    draft::{KeyCommand, TxnDraft},
+    empty_key,
+    name::CommandName,
+    other_types::unsupported_type_hint,
+    parse::{Command, NO_DATABASE_ERROR, parse, printable_prefix},
+    resp::Reply,
+    server,
+};
+
+/// The number of Lua instructions between checks of the budget. It is low because one comparison of long strings can
+/// take a tenth of a second.
+const HOOK_STEPS: u32 = 20;
+/// The maximum number of bytes of script-supplied text quoted in an error message or a log line.
+const QUOTED_BYTES_MAX: usize = 256;
+/// The chunk name under which a script appears in Lua's error messages.
+const CHUNK_NAME: &str = "@user_script";
+
+/// A script's source, with the keys and arguments of one call.
+#[derive(Clone)]
+pub struct Script {
+    pub sha: String,
+    pub source: Bytes,
+    pub keys: Vec<Bytes>,
+    pub args: Vec<Bytes>,
+    pub may_write: bool,
+}
+
+/// Checks that `source` compiles. The error is the message for the client.
+pub(super) fn compile(source: &[u8], budget: &ScriptBudget) -> Result<(), String> {
+    let compiled = new_state(StdLib::NONE, budget).and_then(|lua| load_function(&lua, source).map(drop));
+    compiled.map_err(|error| {
+        let why = if let mlua::Error::SyntaxError { message, .. } = error { message } else { error.to_string() };
+        format!("ERR Error compiling script (new function): {}", printable_prefix(why.as_bytes(), QUOTED_BYTES_MAX))
+    })
+}
+
+/// Runs a script on the keys in `draft`. As in Redis, a script that raises an error keeps its earlier writes, and the
+/// error becomes its reply. After an `Err`, the whole transaction must be aborted.
+pub fn run(script: &Script, draft: &mut TxnDraft, budget: &Rc<ScriptBudget>) -> Result<Reply, Error> {
+    let result = evaluate(script, draft, budget);
+    if matches!(result, Err(mlua::Error::MemoryError(_))) {
+        budget.abort_out_of_memory();
+    }
+    let result = budget.abort_reason().map_or_else(|| result.map_err(|error| error.to_string()), Err);
+    result.map_err(|why| {
+        Error::invalid(format!("nothing is done: {}", printable_prefix(why.as_bytes(), 2 * QUOTED_BYTES_MAX)))
+    })
+}
+
+fn new_state(libraries: StdLib, budget: &ScriptBudget) -> mlua::Result<Lua> {
+    let lua = Lua::new_with(libraries, LuaOptions::new())?;
+    lua.set_memory_limit(budget.memory_max)?;
+    Ok(lua)
+}
+
+fn load_function(lua: &Lua, source: &[u8]) -> mlua::Result<Function> {
+    // Accept source text only. Lua does not verify bytecode, which could access any memory of the process.
+    lua.load(source).set_name(CHUNK_NAME).set_mode(ChunkMode::Text).into_function()
+}
+
+fn evaluate(script: &Script, draft: &mut TxnDraft, budget: &Rc<ScriptBudget>) -> mlua::Result<Reply> {
+    let lua = new_state(StdLib::STRING | StdLib::TABLE | StdLib::MATH, budget)?;
+    let mut replier = ReplyBuilder { budget, bytes_left: draft.limits.body_bytes_max };
+    let commands = RefCell::new(CommandRunner { script, declared_keys: script.keys.iter().collect(), draft, budget });
+    let host = host(&lua, script, budget)?;
+    let (is_done, result): (bool, Value) = lua.scope(|scope| {
+        let command =
+            |lua: &Lua, (words, must_be_known)| to_lua(lua, budget, commands.borrow_mut().run(&words, must_be_known)?);
+        host.raw_set("command", scope.create_function(command)?)?;
+        let runner: Function = lua.load(include_str!("prelude.lua")).set_name("=library").call(&host)?;
+        let counted = budget.clone();
+        let count = move |_: &Lua, _: &mlua::debug::Debug| counted.spend(HOOK_STEPS.into()).map(|()| VmState::Continue);
+        lua.set_hook(HookTriggers::new().every_nth_instruction(HOOK_STEPS), count)?;
+        runner.call(load_function(&lua, &script.source)?)
+    })?;
+    // Check the time limit here too. The hook above runs only every `HOOK_STEPS` instructions, so never for a very
+    // short script, and a transaction may have thousands of those.
+    budget.spend(0)?;
+    let (false, Value::Table(error)) = (is_done, &result) else { return replier.reply(&result, 0) };
+    let why = replier.string_field(error, "err")?.unwrap_or_else(|| "ERR unknown error".into());
+    let in_text = || why.split_once("user_script:")?.1.split_once(':')?.0.parse().ok();
+    let line = error.raw_get::<u32>("line").ok().or_else(in_text);
+    let place = line.map(|line| format!(", on {CHUNK_NAME}:{line}.")).unwrap_or_default();
+    Ok(Reply::Error(format!("{why} script: {}{place}", script.sha)))
+}
+
+/// Builds the table of host functions for the prelude. An `Err` from one of them terminates the script, so errors that
+/// the script may catch are returned as values.
+fn host(lua: &Lua, script: &Script, budget: &Rc<ScriptBudget>) -> mlua::Result<Table> {
+    let host = lua.create_table()?;
+    let keys = script.keys.iter().cloned().map(empty_key::to_client_key).collect();
+    for (name, texts) in [("keys", &keys), ("args", &script.args)] {
+        host.raw_set(name, to_lua(lua, budget, Reply::List(texts.iter().cloned().map(Reply::Text).collect()))?)?;
+    }
+    host.raw_set("null", Value::NULL)?;
+    host.raw_set("version", server::REDIS_VERSION)?;
+    host.raw_set("version_number", server::REDIS_VERSION_NUMBER)?;
+    let functions = HostFunctions { lua, host: &host, budget };
+    functions.add("spend", |_, budget, steps: f64| budget.spend(steps as u64))?;
+    functions.add(
+        "check",
+        |_, budget, is_fatal| if is_fatal { Err(budget.abort_out_of_memory()) } else { budget.spend(0) },
+    )?;
+    functions.add("lack", |_, budget, name: String| Err::<(), _>(budget.abort(format!("scripts have no '{name}'"))))?;
+    functions.add("search", search)?;
+    functions.add("random", |_, budget, ()| Ok(budget.rng.borrow_mut().below(1 << 53) as f64 / 2f64.powi(53)))?;
+    functions.add("seed", |_, budget, seed| {
+        *budget.rng.borrow_mut() = Rng::new(seed);
+        Ok(())
+    })?;
+    functions.add("sha1", |_, _, text: LuaString| Ok(sha1_hex(&text.as_bytes())))?;
+    functions.add("line", |lua, _, ()| Ok(script_line(lua)))?;
+    functions.add("quote", quote)?;
+    functions.add("decode", |lua, budget, text: LuaString| match json::decode(lua, budget, &text.as_bytes()) {
+        Ok(value) => (true, value).into_lua_multi(lua),
+        Err(DecodeError::Limit(_)) => Err(budget.abort_out_of_memory()),
+        Err(error) => (false, error.to_string()).into_lua_multi(lua),
+    })?;
+    functions.add("log", |_, _, text: LuaString| {
+        // Log at debug level only. At a higher level, any client could fill the node's log.
+        log::debug!(text = printable_prefix(&text.as_bytes(), QUOTED_BYTES_MAX), "a script logs");
+        Ok(())
+    })?;
+    Ok(host)
+}
+
+struct HostFunctions<'a> {
+    lua: &'a Lua,
+    host: &'a Table,
+    budget: &'a Rc<ScriptBudget>,
+}
+
+impl HostFunctions<'_> {
+    fn add<A: mlua::FromLuaMulti + 'static, R: IntoLuaMulti + 'static>(
+        &self,
+        name: &str,
+        function: fn(&Lua, &ScriptBudget, A) -> mlua::Result<R>,
+    ) -> mlua::Result<()> {
+        let budget = self.budget.clone();
+        self.host.raw_set(name, self.lua.create_function(move |lua, args| function(lua, &budget, args))?)
+    }
+}
+
+/// Returns the line in the user's script from which the library was called.
+fn script_line(lua: &Lua) -> Option<usize> {
+    let line = |frame: &mlua::debug::Debug| {
+        frame.current_line().filter(|_| frame.source().source.as_deref() == Some(CHUNK_NAME))
+    };
+    (1..5).find_map(|level| lua.inspect_stack(level, line).flatten())
+}
+
+/// Searches `text` for a Lua pattern, starting at the zero-based offset `from`. Returns `true` followed by the first
+/// and last position of the match and its captures, or by nil if there is no match. In the mode `each`, used by
+/// `gmatch`, `^` is not an anchor. In the mode `find`, a lone `)` is a literal.
+fn search(
+    lua: &Lua,
+    budget: &ScriptBudget,
+    (text, pattern, from, mode): (LuaString, LuaString, usize, LuaString),
+) -> mlua::Result<MultiValue> {
+    let (text, pattern) = (text.as_bytes(), pattern.as_bytes());
+    let pay = |steps| budget.spend(steps).is_ok();
+    let mut search = PatternMatcher::new(&text, &pay);
+    let from = from.min(text.len());
+    let found = match (&mode.as_bytes()[..], &pattern[..]) {
+        (b"plain", wanted) => search.find_plain(wanted, from),
+        (b"find", wanted) if !wanted.iter().any(|letter| b"^$*+?.([%-".contains(letter)) => {
+            search.find_plain(wanted, from)
+        }
+        (b"find" | b"first", [b'^', pattern @ ..]) => search.find(pattern, from, true),
+        (_, pattern) => search.find(pattern, from, false),
+    };
+    budget.spend(search.uncharged_steps)?;
+    let range = match found {
+        Ok(Some(range)) => range,
+        Err(MatchError::InvalidPattern(why)) => return (false, why).into_lua_multi(lua),
+        Err(MatchError::TooDeep) => return Err(budget.abort("pattern too complex".into())),
+        Ok(None) | Err(MatchError::OutOfSteps) => return (true, Value::Nil).into_lua_multi(lua),
+    };
+    let mut values = (true, range.start + 1, range.end).into_lua_multi(lua)?;
+    for capture in search.captures {
+        values.push_back(match capture {
+            Capture::Text(range) => Value::String(lua.create_string(&text[range])?),
+            Capture::Open(at) | Capture::Position(at) => Value::Number((at + 1) as f64),
+        });
+    }
+    Ok(values)
+}
+
+/// Quotes a string as `cjson.encode` does, leaving non-ASCII bytes unchanged.
+fn quote(lua: &Lua, budget: &ScriptBudget, text: LuaString) -> mlua::Result<(bool, LuaString)> {
+    budget.spend(text.as_bytes().len() as u64)?;
+    let mut quoted = vec![b'"'];
+    for letter in text.as_bytes().iter().copied() {
+        match letter {
+            b'"' | b'\\' | b'/' => quoted.extend([b'\\', letter]),
+            8..=10 | 12 | 13 => quoted.extend([b'\\', b"btn fr"[usize::from(letter - 8)]]),
+            ..32 | 127 => quoted.extend(format!("\\u{letter:04x}").bytes()),
+            _ => quoted.push(letter),
+        }
+        if quoted.len() + lua.used_memory() > budget.memory_max {
+            return Err(budget.abort_out_of_memory());
+        }
+    }
+    quoted.push(b'"');
+    Ok((true, lua.create_string(quoted)?))
+}
+
+/// Executes the Redis commands that a script calls.
+struct CommandRunner<'a> {
+    script: &'a Script,
+    declared_keys: BTreeSet<&'a Bytes>,
+    draft: &'a mut TxnDraft,
+    budget: &'a ScriptBudget,
+}
+
+impl CommandRunner<'_> {
+    /// Executes one command of the script. If `must_be_known` is set, an unsupported command or database aborts the
+    /// transaction. A script written for Redis does not expect those errors, and would otherwise be left half applied.
+    fn run(&mut self, words: &Table, must_be_known: bool) -> mlua::Result<Reply> {
+        let request = self.build_request(words)?;
+        let error = |why: &str| Ok(Reply::Error(why.into()));
+        let reply = match parse(&request, self.draft.clock.unix_millis) {
+            Ok(Command::OnKeys(_, command)) => self.run_key_command(&command),
+            Ok(Command::Invalid(why)) => error(&why),
+            Ok(Command::Other(name, args)) => {
+                match server::stateless_reply(name, &args, Duration::from_millis(self.draft.clock.unix_millis)) {
+                    Some(reply) => Ok(reply),
+                    None if must_be_known => {
+                        let command = printable_prefix(&request[0], QUOTED_BYTES_MAX);
+                        let why = unsupported_type_hint(&request[0]).map(|why| format!(" {why}")).unwrap_or_default();
+                        Err(self.budget.abort(format!("scripts have no command '{command}'{why}")))
+                    }
+                    None if name == CommandName::Unknown => error("ERR Unknown Redis command called from script"),
+                    None => error("ERR This Redis command is not allowed from script"),
+                }
+            }
+            Err(_) => error("ERR Wrong number of args calling Redis command from script"),
+        }?;
+        if must_be_known && matches!(&reply, Reply::Error(why) if why == NO_DATABASE_ERROR) {
+            return Err(self.budget.abort("the script uses a database other than 0".into()));
+        }
+        Ok(reply)
+    }
+
+    fn build_request(&self, words: &Table) -> mlua::Result<Vec<Bytes>> {
+        let (mut request, mut bytes) = (Vec::new(), 0);
+        for word in words.sequence_values::<LuaString>() {
+            let word = word?;
+            bytes += word.as_bytes().len();
+            if bytes > self.draft.limits.body_bytes_max {
+                return Err(self.budget.abort("a command of the script is too long (limits.body-bytes-max)".into()));
+            }
+            request.push(Bytes::copy_from_slice(&word.as_bytes()));
+        }
+        Ok(request)
+    }
+
+    fn run_key_command(&mut self, command: &KeyCommand) -> mlua::Result<Reply> {
+        if !self.script.may_write && command.uses().any(|(_, key_use)| key_use.may_write) {
+            return Ok(Reply::Error("ERR Write commands are not allowed from read-only scripts.".into()));
+        }
+        if let Some((key, _)) = command.uses().find(|(key, _)| !self.declared_keys.contains(key)) {
+            let key = printable_prefix(&empty_key::to_client_key(key.clone()), QUOTED_BYTES_MAX);
+            return Err(self.budget.abort(format!("the script uses the key '{key}', which is not among its KEYS")));
+        }
+        let reply = self.draft.run(command).map_err(|failure| self.budget.abort(failure.to_string()))?;
+        // Check the size before converting: Lua copies each value of the reply, even if the same value occurs thousands
+        // of times.
+        if reply.bytes() > self.budget.memory_max {
+            return Err(self.budget.abort_out_of_memory());
+        }
+        Ok(reply)
+    }
+}

@@ -1,0 +1,441 @@
+//! Commands on a single key. Most map to one store operation, and all can be evaluated locally on a key that has been
+//! read.
+
+use std::cmp::Ordering;
+
+use bytes::Bytes;
+use matrixkv_base::wire::{Edit, KeyUse, Op, OpResult, Step, StepResult, Ttl, When, Write, WriteDetail};
+
+use super::{
+    decimal,
+    resp::Reply,
+    slot::{CommandClock, Expiry, WorkingKey, expires_at_ms, millis_left},
+};
+
+/// Bytes of the longest integer, with its sign.
+const INTEGER_BYTES_MAX: usize = 20;
+
+/// The condition of `EXPIRE`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum ExpireCondition {
+    Always,
+    /// The key has no TTL.
+    HasNoTtl,
+    /// The key has a TTL.
+    HasTtl,
+    /// The new TTL is longer.
+    Longer,
+    /// The new TTL is shorter.
+    Shorter,
+    /// The key has a TTL, and the new one is shorter.
+    HasTtlAndShorter,
+}
+
+/// The kind of reply that a variant of `SET` returns.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum SetReply {
+    Ok,
+    Number,
+    OldValue,
+}
+
+/// The unit in which a command reports a TTL or an expiry time.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum TimeUnit {
+    Seconds,
+    Millis,
+}
+
+/// A command on one key.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum SingleKeyCommand {
+    Get,
+    GetRange(i64, i64),
+    Length,
+    Exists,
+    Type,
+    /// `TTL` or `PTTL`, which return the remaining time to live.
+    TimeLeft(TimeUnit),
+    /// `EXPIRETIME` or `PEXPIRETIME`, which return the expiry as Unix time.
+    ExpireTime(TimeUnit),
+    Set {
+        value: Bytes,
+        when: When,
+        expiry: Expiry,
+        reply: SetReply,
+    },
+    /// `SET` with `IFEQ`, which writes only if the key has the expected value.
+    SetIf {
+        expected: Bytes,
+        value: Bytes,
+        expiry: Expiry,
+        reply: SetReply,
+    },
+    SetRange(usize, Bytes),
+    Add(i64),
+    AddFloat(Bytes),
+    Append(Bytes),
+    Expire(Expiry, ExpireCondition),
+    Persist,
+    Remove,
+    /// `DELIFEQ`, which deletes the key only if it has this value.
+    RemoveIf(Bytes),
+    GetAndRemove,
+    GetAndExpire(Expiry),
+    /// `GETEX` with an invalid expiry, and the error message. Redis returns that error only if the key exists.
+    InvalidGetEx(String),
+}
+
+fn error(why: &str) -> Reply {
+    Reply::Error(format!("ERR {why}"))
+}
+
+impl ExpireCondition {
+    /// Returns whether the condition allows replacing the TTL `old` by `new`. `new` is `None` if it has already
+    /// expired.
+    fn holds(self, old: Ttl, new: Option<Ttl>, clock: CommandClock) -> bool {
+        // Compare the new expiry with the old one. The result is `None` if the key has no TTL.
+        let order = match (new, old) {
+            (Some(Ttl::Until { expires_at_ms: new, .. }), Ttl::Until { expires_at_ms: old, .. }) => Some(new.cmp(&old)),
+            _ => millis_left(old, clock).map(|old| new.and_then(|new| millis_left(new, clock)).cmp(&Some(old))),
+        };
+        match self {
+            ExpireCondition::Always => true,
+            ExpireCondition::HasNoTtl => order.is_none(),
+            ExpireCondition::HasTtl => order.is_some(),
+            ExpireCondition::Longer => order == Some(Ordering::Greater),
+            ExpireCondition::Shorter => order.is_none_or(Ordering::is_lt),
+            ExpireCondition::HasTtlAndShorter => order == Some(Ordering::Less),
+        }
+    }
+}
+
+impl SingleKeyCommand {
+    /// Returns whether the command is read-only.
+    pub fn is_read(&self) -> bool {
+        use SingleKeyCommand::*;
+        matches!(self, Get | GetRange(..) | Length | Exists | Type | TimeLeft(_) | ExpireTime(_) | InvalidGetEx(_))
+    }
+
+    /// Returns whether the command may write its key, and whether it needs the key's value.
+    pub fn key_use(&self) -> KeyUse {
+        use SingleKeyCommand::*;
+        let ignores_value = match self {
+            Set { reply, .. } => *reply != SetReply::OldValue,
+            _ => matches!(
+                self,
+                Exists | Type | TimeLeft(_) | ExpireTime(_) | Expire(..) | Persist | Remove | InvalidGetEx(_)
+            ),
+        };
+        KeyUse { may_write: !self.is_read(), needs_value: !ignores_value }
+    }
+
+    /// Returns whether the reply may depend on the key's absolute expiry time, which a plain read does not return.
+    pub fn needs_absolute_expiry(&self) -> bool {
+        matches!(self, SingleKeyCommand::ExpireTime(_) | SingleKeyCommand::Expire(Expiry::At(_), _))
+    }
+
+    /// Returns the total size of the command's value arguments, in bytes.
+    pub fn bytes(&self) -> usize {
+        match self {
+            SingleKeyCommand::Set { value, .. }
+            | SingleKeyCommand::SetRange(_, value)
+            | SingleKeyCommand::Append(value)
+            | SingleKeyCommand::AddFloat(value) => value.len(),
+            SingleKeyCommand::SetIf { expected, value, .. } => expected.len() + value.len(),
+            SingleKeyCommand::RemoveIf(expected) => expected.len(),
+            _ => 0,
+        }
+    }
+
+    /// Returns the single store operation that implements the command, if there is one.
+    pub fn to_op(&self, key: &Bytes, clock: impl FnOnce() -> CommandClock) -> Option<Op> {
+        use WriteDetail::{Number, OldValue, Version};
+        let write = |when, edit, expiry: Expiry, detail| {
+            let (edit, ttl) = expiry.with_edit(edit, clock())?;
+            Some(Op::Write(Write { key: key.clone(), when, edit, ttl, id: None, detail }))
+        };
+        match self.clone() {
+            SingleKeyCommand::Get => Some(Op::get(key.clone())),
+            SingleKeyCommand::Set { value, when: When::Always, expiry: Expiry::Forever, reply: SetReply::Ok } => {
+                Some(Op::set(key.clone(), value))
+            }
+            SingleKeyCommand::Set { value, when, expiry, reply } => {
+                write(when, Edit::Put(value), expiry, if reply == SetReply::OldValue { OldValue } else { Number })
+            }
+            SingleKeyCommand::Add(by) => write(When::Always, Edit::Add(by), Expiry::Keep, Number),
+            SingleKeyCommand::Append(tail) => write(When::Always, Edit::Append(tail), Expiry::Keep, Number),
+            SingleKeyCommand::Expire(expiry, ExpireCondition::Always) => {
+                write(When::Present, Edit::Keep, expiry, Number)
+            }
+            SingleKeyCommand::Remove => write(When::Present, Edit::Remove, Expiry::Forever, Version),
+            SingleKeyCommand::GetAndRemove => write(When::Present, Edit::Remove, Expiry::Forever, OldValue),
+            // `GETEX PERSIST` must not write a key that has no TTL, since `WATCH` would notice the write. That requires
+            // reading the key first.
+            SingleKeyCommand::GetAndExpire(Expiry::Forever) => None,
+            SingleKeyCommand::GetAndExpire(expiry) => write(When::Present, Edit::Keep, expiry, OldValue),
+            _ => None,
+        }
+    }
+
+    /// Converts the store's response to [`Self::to_op`] into the Redis reply.
+    pub fn reply(&self, answer: OpResult) -> Reply {
+        match (self, answer) {
+            (SingleKeyCommand::Get, OpResult::Found(found, _)) => Reply::text_or_nil(found.map(|found| found.value)),
+            (SingleKeyCommand::Set { reply: SetReply::Ok, .. }, OpResult::Written(written)) => {
+                if written.condition_result.is_done { Reply::OK } else { Reply::Nil }
+            }
+            (
+                SingleKeyCommand::Set { reply: SetReply::Number, .. }
+                | SingleKeyCommand::Expire(..)
+                | SingleKeyCommand::Remove,
+                OpResult::Written(written),
+            ) => Reply::Number(written.condition_result.is_done.into()),
+            (SingleKeyCommand::Add(_) | SingleKeyCommand::Append(_), OpResult::Written(written)) => {
+                Reply::Number(written.number)
+            }
+            (
+                SingleKeyCommand::Set { .. } | SingleKeyCommand::GetAndRemove | SingleKeyCommand::GetAndExpire(_),
+                OpResult::Written(written),
+            ) => Reply::text_or_nil(written.old),
+            _ => error("the cluster sent a reply of an unexpected type"),
+        }
+    }
+
+    /// Returns the transaction step that implements the command, if there is one and the command's reply is small.
+    pub fn to_step(&self, key: &Bytes, clock: CommandClock) -> Option<Step> {
+        let (edit, ttl) = match self.clone() {
+            SingleKeyCommand::Set { value, when: When::Always, expiry, reply: SetReply::Ok } => {
+                expiry.with_edit(Edit::Put(value), clock)?
+            }
+            SingleKeyCommand::Add(by) => (Edit::Add(by), Ttl::Keep),
+            SingleKeyCommand::Expire(expiry, ExpireCondition::Always) => expiry.with_edit(Edit::Keep, clock)?,
+            SingleKeyCommand::Remove => (Edit::Remove, Ttl::Forever),
+            _ => return None,
+        };
+        Some(Step::Write(key.clone(), edit, ttl))
+    }
+
+    /// Converts the result of [`Self::to_step`] into the Redis reply.
+    pub fn step_reply(&self, result: Option<StepResult>) -> Reply {
+        match (self, result) {
+            (SingleKeyCommand::Set { .. }, Some(_)) => Reply::OK,
+            (SingleKeyCommand::Add(_), Some(StepResult::Written { number, .. })) => Reply::Number(number),
+            (_, Some(StepResult::Written { existed, .. })) => Reply::Number(existed.into()),
+            _ => Reply::Error("UNKNOWN the command has happened, but the cluster did not send its result".into()),
+        }
+    }
+
+    /// Applies the command to `slot`, and returns the reply.
+    pub fn apply(&self, slot: &mut WorkingKey, clock: CommandClock, value_bytes_max: usize) -> Reply {
+        let is_there = slot.exists();
+        match self {
+            SingleKeyCommand::Get => Reply::text_or_nil(slot.value().cloned()),
+            SingleKeyCommand::GetRange(from, to) => {
+                Reply::Text(range(slot.value().map_or(&[], |value| value), *from, *to))
+            }
+            SingleKeyCommand::Length => Reply::Number(slot.length() as i64),
+            SingleKeyCommand::Exists => Reply::Number(is_there.into()),
+            SingleKeyCommand::Type => Reply::status(if is_there { "string" } else { "none" }),
+            SingleKeyCommand::TimeLeft(unit) => unit.reply(is_there, millis_left(slot.ttl(), clock)),
+            SingleKeyCommand::ExpireTime(unit) => unit.reply(is_there, expires_at_ms(slot.ttl(), clock)),
+            SingleKeyCommand::Set { value, when, expiry, reply } => {
+                set(slot, when.holds(is_there.then_some(0)), value, expiry.ttl(clock), *reply)
+            }
+            SingleKeyCommand::SetIf { expected, value, expiry, reply } => {
+                let holds = slot.value() == Some(expected);
+                set(slot, holds, value, expiry.ttl(clock), *reply)
+            }
+            SingleKeyCommand::RemoveIf(expected) if slot.value() != Some(expected) => Reply::Number(0),
+            SingleKeyCommand::SetRange(_, part) if part.is_empty() => Reply::Number(slot.length() as i64),
+            SingleKeyCommand::SetRange(at, part) => write_at(slot, *at, part, value_bytes_max),
+            SingleKeyCommand::Append(tail) => write_at(slot, slot.length(), tail, value_bytes_max),
+            SingleKeyCommand::Add(by) => add(slot, *by, value_bytes_max),
+            SingleKeyCommand::AddFloat(by) => match decimal::add(slot.value().map_or(b"0", |value| value), by) {
+                Ok(sum) => {
+                    slot.put(sum.clone().into(), Some(Ttl::Keep));
+                    Reply::text(sum)
+                }
+                Err(why) => error(why),
+            },
+            SingleKeyCommand::Expire(expiry, condition) => {
+                let is_done = is_there && condition.holds(slot.ttl(), expiry.ttl(clock), clock);
+                if is_done {
+                    slot.expire(expiry.ttl(clock));
+                }
+                Reply::Number(is_done.into())
+            }
+            SingleKeyCommand::Persist => Reply::Number(persist(slot).into()),
+            SingleKeyCommand::Remove | SingleKeyCommand::RemoveIf(_) => Reply::Number(slot.remove().is_some().into()),
+            SingleKeyCommand::GetAndRemove => Reply::text_or_nil(slot.remove()),
+            SingleKeyCommand::GetAndExpire(expiry) => {
+                let old = slot.value().cloned();
+                if *expiry == Expiry::Forever {
+                    persist(slot);
+                } else if is_there {
+                    slot.expire(expiry.ttl(clock));
+                }
+                Reply::text_or_nil(old)
+            }
+            SingleKeyCommand::InvalidGetEx(why) if is_there => Reply::Error(why.clone()),
+            SingleKeyCommand::InvalidGetEx(_) => Reply::Nil,
+        }
+    }
+}
+
+impl TimeUnit {
+    /// Formats a time in this unit as `TTL` does: -2 for a missing key, and -1 for a key without a TTL.
+    fn reply(self, is_there: bool, millis: Option<u64>) -> Reply {
+        Reply::Number(match (millis, self) {
+            (None, _) if is_there => -1,
+            (None, _) => -2,
+            (Some(millis), TimeUnit::Millis) => millis as i64,
+            (Some(millis), TimeUnit::Seconds) => ((millis + 500) / 1000) as i64,
+        })
+    }
+}
+
+/// Applies a `SET` if its condition `holds`, and returns the reply.
+fn set(slot: &mut WorkingKey, holds: bool, value: &Bytes, ttl: Option<Ttl>, reply: SetReply) -> Reply {
+    let old = slot.value().cloned();
+    if holds {
+        slot.put(value.clone(), ttl);
+    }
+    match reply {
+        SetReply::Ok if holds => Reply::OK,
+        SetReply::Ok => Reply::Nil,
+        SetReply::Number => Reply::Number(holds.into()),
+        SetReply::OldValue => Reply::text_or_nil(old),
+    }
+}
+
+/// Removes the key's TTL, and returns whether it had one.
+fn persist(slot: &mut WorkingKey) -> bool {
+    let had_ttl = slot.ttl() != Ttl::Forever;
+    if had_ttl {
+        slot.expire(Some(Ttl::Forever));
+    }
+    had_ttl
+}
+
+fn add(slot: &mut WorkingKey, by: i64, value_bytes_max: usize) -> Reply {
+    // Parse only a prefix, which is enough to show that a long value is not an integer.
+    let digits = slot.value().map(|value| value.slice(..value.len().min(INTEGER_BYTES_MAX + 1)));
+    match Edit::Add(by).apply(digits.as_ref(), value_bytes_max as u64) {
+        Ok((value, sum)) => {
+            slot.put(value.unwrap_or_default(), Some(Ttl::Keep));
+            Reply::Number(sum)
+        }
+        Err(why) => error(&why),
+    }
+}
+
+fn write_at(slot: &mut WorkingKey, at: usize, part: &[u8], value_bytes_max: usize) -> Reply {
+    let length = slot.length().max(at.saturating_add(part.len()));
+    if length > value_bytes_max {
+        // Include the Redis wording, which clients recognise.
+        let why = "string exceeds maximum allowed size";
+        return error(&format!("value: {length} bytes; 0 to {value_bytes_max} are valid ({why})"));
+    }
+    slot.write_at(at, part);
+    Reply::Number(length as i64)
+}
+
+/// Returns the bytes from offset `from` to offset `to`, inclusive. Negative offsets count from the end.
+fn range(value: &[u8], from: i64, to: i64) -> Bytes {
+    let length = value.len() as i64;
+    let place = |at: i64| if at < 0 { (length + at).max(0) } else { at };
+    let (first, last) = (place(from), place(to).min(length - 1));
+    if first > last || to < from && from < 0 {
+        return Bytes::new();
+    }
+    // Copy the bytes, since a slice would keep the whole value in memory.
+    Bytes::copy_from_slice(&value[first as usize..=last as usize])
+}
+
+#[cfg(test)]
+mod tests {
+    use std::assert_matches;
+
+    use matrixkv_base::wire::{Change, Found, ObservedKey};
+
+    use super::*;
+
+    const CLOCK: CommandClock = CommandClock { unix_millis: 400 };
+
+    fn slot(value: &'static str, millis_left: Option<u64>, expires_at_ms: Option<u64>) -> WorkingKey {
+        let found = Some(Found { value: value.into(), version: 1, millis_left });
+        WorkingKey::new(&ObservedKey {
+            found,
+            expires_at_ms,
+            revision: 1,
+            last_removal: 0,
+            is_in_doubt: false,
+            unix_time: None,
+        })
+    }
+
+    fn apply_to(command: SingleKeyCommand, mut slot: WorkingKey) -> (Reply, Option<Change>) {
+        (command.apply(&mut slot, CLOCK, 20), slot.change())
+    }
+
+    fn put(value: &'static str) -> Option<Change> {
+        Some(Change::Put(value.into(), Ttl::Keep))
+    }
+
+    #[test]
+    fn getrange_and_setrange_match_redis() {
+        let part = |from, to| apply_to(SingleKeyCommand::GetRange(from, to), slot("This is a string", None, None)).0;
+        for (from, to, text) in [(0, 3, "This"), (-3, -1, "ing"), (0, -1, "This is a string"), (10, 100, "string")] {
+            assert_eq!(part(from, to), Reply::text(text));
+        }
+        assert_eq!([part(5, 3), part(40, 50), part(-40, -50)], ["", "", ""].map(Reply::text));
+        assert_eq!(
+            apply_to(SingleKeyCommand::SetRange(3, "xy".into()), WorkingKey::MISSING),
+            (Reply::Number(5), put("\0\0\0xy"))
+        );
+        assert_eq!(apply_to(SingleKeyCommand::SetRange(1, "xy".into()), slot("abcd", Some(5), None)).1, put("axyd"));
+        assert_eq!(apply_to(SingleKeyCommand::SetRange(3, "".into()), WorkingKey::MISSING), (Reply::Number(0), None));
+        assert_matches!(
+            apply_to(SingleKeyCommand::SetRange(usize::MAX, "x".into()), WorkingKey::MISSING),
+            (Reply::Error(_), None)
+        );
+    }
+
+    #[test]
+    fn a_write_of_the_same_value_is_a_change() {
+        assert_eq!(apply_to(SingleKeyCommand::SetRange(0, "v".into()), slot("v", None, None)).1, put("v"));
+        assert_eq!(apply_to(SingleKeyCommand::Add(0), slot("7", None, None)).1, put("7"));
+        assert_eq!(apply_to(SingleKeyCommand::Remove, WorkingKey::MISSING).1, None);
+    }
+
+    #[test]
+    fn expire_honours_its_conditions() {
+        let expire = |condition, before| {
+            let (reply, change) =
+                apply_to(SingleKeyCommand::Expire(Expiry::Millis(50), condition), slot("v", before, None));
+            assert_eq!(change, (reply == Reply::Number(1)).then_some(Change::Keep(Ttl::Millis(50))));
+            reply == Reply::Number(1)
+        };
+        assert!(expire(ExpireCondition::Always, Some(9)) && expire(ExpireCondition::HasNoTtl, None));
+        assert!(!expire(ExpireCondition::HasNoTtl, Some(9)) && !expire(ExpireCondition::HasTtl, None));
+        assert!(expire(ExpireCondition::Longer, Some(9)) && !expire(ExpireCondition::Longer, None));
+        assert!(expire(ExpireCondition::Shorter, None) && !expire(ExpireCondition::Shorter, Some(9)));
+        let over = apply_to(SingleKeyCommand::Expire(Expiry::Past, ExpireCondition::Always), slot("v", None, None));
+        assert_eq!(over, (Reply::Number(1), Some(Change::Remove)));
+        let persisted = apply_to(SingleKeyCommand::Persist, slot("v", Some(1), None));
+        assert_eq!(persisted, (Reply::Number(1), Some(Change::Keep(Ttl::Forever))));
+        assert_eq!(apply_to(SingleKeyCommand::Persist, slot("v", None, None)), (Reply::Number(0), None));
+        let left = |command| apply_to(command, slot("v", Some(1600), None)).0;
+        assert_eq!(left(SingleKeyCommand::TimeLeft(TimeUnit::Seconds)), Reply::Number(2));
+        assert_eq!(left(SingleKeyCommand::ExpireTime(TimeUnit::Millis)), Reply::Number(2000));
+    }
+
+    #[test]
+    fn absolute_expiry_is_reported_and_compared_exactly() {
+        let reply = |command| apply_to(command, slot("v", Some(1597), Some(2000))).0;
+        assert_eq!(reply(SingleKeyCommand::ExpireTime(TimeUnit::Millis)), Reply::Number(2000));
+        assert_eq!(reply(SingleKeyCommand::Expire(Expiry::At(2000), ExpireCondition::Longer)), Reply::Number(0));
+        assert_eq!(reply(SingleKeyCommand::Expire(Expiry::At(1999), ExpireCondition::Shorter)), Reply::Number(1));
+    }
+}

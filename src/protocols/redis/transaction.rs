@@ -1,0 +1,388 @@
+//! Runs commands atomically, using the cheapest of four methods that applies:
+//! - read-only commands are evaluated on one atomic read of their keys;
+//! - plain writes are compiled into a program, which the shards evaluate;
+//! - a single key is read, and then written if its version is unchanged. If that loses a race, the key is locked;
+//! - otherwise, the keys are locked while this node evaluates the commands.
+
+use std::{collections::BTreeMap, rc::Rc};
+
+use bytes::Bytes;
+use matrixkv_base::{
+    planted,
+    probe::probe,
+    wire::{
+        Change, Edit, KEYS_MAX, KeyUse, ObservedKey, Program, Read, ReadDetail, Test, Ttl, When, Write, WriteDetail,
+    },
+};
+use matrixkv_node::{
+    budget::Reservation,
+    error::{Cause, Error},
+    gateway::Gateway,
+};
+
+use super::{
+    batch::{CommandBatch, CommandError, ReservedReply, UNCHARGED_BYTES},
+    draft::{KeyCommand, TxnDraft, is_storable},
+    resp::Reply,
+    script::{self, ScriptCall},
+};
+
+/// The maximum number of attempts of a transaction that reads and then writes. It is retried after losing a race, or
+/// after waiting for memory.
+const ATTEMPTS_MAX: usize = 64;
+
+/// The state of a set of keys, as observed by a read.
+pub(super) type ObservedKeys = BTreeMap<Bytes, ObservedKey>;
+
+/// A command of a transaction.
+#[derive(Clone)]
+pub(super) enum TxnCommand {
+    OnKeys(KeyCommand),
+    Script(ScriptCall),
+    /// A command that depends on no key, and whose reply is already known.
+    Replied(Reply),
+}
+
+impl TxnCommand {
+    fn command(&self) -> Option<&KeyCommand> {
+        if let TxnCommand::OnKeys(command) = self { Some(command) } else { None }
+    }
+}
+
+/// Commands that take effect atomically, provided that no watched key has been written since `WATCH`.
+pub(super) struct Transaction {
+    pub jobs: Vec<TxnCommand>,
+    pub watched: ObservedKeys,
+    /// The maximum total size of the replies, in bytes.
+    pub reply_bytes_max: usize,
+}
+
+/// The replies and changes that result from evaluating a transaction.
+struct Evaluation {
+    /// The reply of each command, or `None` if a watched key was written.
+    replies: Option<Vec<Reply>>,
+    changes: BTreeMap<Bytes, Change>,
+}
+
+impl Evaluation {
+    const ABORTED: Evaluation = Evaluation { replies: None, changes: BTreeMap::new() };
+}
+
+impl Transaction {
+    fn commands(&self) -> impl Iterator<Item = &KeyCommand> {
+        self.jobs.iter().filter_map(TxnCommand::command)
+    }
+
+    fn script_calls(&self) -> impl Iterator<Item = &ScriptCall> {
+        self.jobs.iter().filter_map(|job| if let TxnCommand::Script(call) = job { Some(call) } else { None })
+    }
+
+    /// Returns the transaction's distinct keys, each with the combination of all its kinds of access.
+    fn keys(&self) -> BTreeMap<Bytes, KeyUse> {
+        let mut keys: BTreeMap<_, _> = self.watched.keys().map(|key| (key.clone(), KeyUse::default())).collect();
+        for (key, key_use) in
+            self.commands().flat_map(KeyCommand::uses).chain(self.script_calls().flat_map(ScriptCall::uses))
+        {
+            keys.entry(key.clone()).and_modify(|known| *known = known.and(key_use)).or_insert(key_use);
+        }
+        keys
+    }
+
+    /// Returns whether a plain read provides everything that the transaction needs to know about a key.
+    fn can_use_plain_read(&self) -> bool {
+        let needs_unix_end = self.commands().flat_map(KeyCommand::parts).any(|(_, part)| part.needs_absolute_expiry());
+        self.watched.is_empty() && self.script_calls().next().is_none() && !needs_unix_end
+    }
+
+    fn has_watch_conflict(&self, seen: &ObservedKeys) -> bool {
+        self.watched.iter().any(|(key, earlier)| !seen[key].is_unchanged_since(earlier))
+    }
+}
+
+impl CommandBatch {
+    /// Runs one command as a transaction.
+    pub async fn transact_one(&self, job: TxnCommand) -> Result<ReservedReply, CommandError> {
+        let reply_bytes_max = self.gateway.budget.responses.size();
+        let transaction = Transaction { jobs: vec![job], watched: ObservedKeys::new(), reply_bytes_max };
+        let ReservedReply { reply, memory } = self.transact(&transaction).await?;
+        let reply = if let Reply::List(mut replies) = reply { replies.pop() } else { None };
+        Ok(ReservedReply { reply: reply.expect("a command without a watch has a reply"), memory })
+    }
+
+    /// Runs a transaction, and returns the list of its replies. If a watched key was written, returns nil and changes
+    /// nothing.
+    pub async fn transact(&self, transaction: &Transaction) -> Result<ReservedReply, CommandError> {
+        let mut keys = transaction.keys();
+        keys.iter().try_for_each(|(key, key_use)| self.gateway.caller().require_key_access(key, !key_use.may_write))?;
+        keys.retain(|key, _| is_storable(key, &self.gateway.limits));
+        self.check_key_count(keys.len())?;
+        let is_read = keys.values().all(|key_use| !key_use.may_write);
+        let _in_flight = self.admit(is_read).await?;
+        let mut memory = Reservation::default();
+        let replies = if is_read {
+            let seen = self.read_keys(transaction, &keys).await?;
+            self.evaluate(transaction, &seen, &mut memory).await?.replies
+        } else {
+            self.run_write_transaction(transaction, keys, &mut memory).await?
+        };
+        probe!(Transactions, replies.is_none(), "EXEC finds that its watched key has changed");
+        Ok(ReservedReply { reply: replies.map_or(Reply::NilList, Reply::List), memory })
+    }
+
+    /// Rejects a transaction with `count` distinct keys if that is more than can be committed atomically.
+    pub fn check_key_count(&self, count: usize) -> Result<(), Error> {
+        let max = self.gateway.large_transaction_keys_max();
+        if count <= max {
+            return Ok(());
+        }
+        let until = if max == KEYS_MAX { " until the upgrade of the cluster is final" } else { "" };
+        Err(Error::invalid(format!("nothing is done: a transaction has {count} keys; {max} are valid{until}")))
+    }
+
+    /// Runs a transaction that may write. The replies are charged to `memory`.
+    async fn run_write_transaction(
+        &self,
+        transaction: &Transaction,
+        keys: BTreeMap<Bytes, KeyUse>,
+        memory: &mut Reservation,
+    ) -> Result<Option<Vec<Reply>>, CommandError> {
+        if let Some(program) = self.compile_program(transaction) {
+            match self.run_program(transaction, program, memory).await {
+                // Fall back to local evaluation: a failing step aborts the whole program, whereas in Redis the other
+                // commands still take effect.
+                Err(CommandError::Failed(error)) if error.is(Cause::Invalid) => {}
+                result => return result,
+            }
+        }
+        let mut values = Reservation::default();
+        // Watched keys need locks: a version check would miss a watched key that was created and deleted again.
+        let mut may_race = keys.len() <= 1 && transaction.watched.is_empty();
+        for _ in 0..ATTEMPTS_MAX {
+            if may_race {
+                let mut seen = self.with_precommit_deadline(Box::pin(self.read_keys(transaction, &keys))).await?;
+                let outcome = self.evaluate(transaction, &seen, memory).await?;
+                if let Err(bytes) = self.reserve_generated_values(transaction, &outcome, &mut values) {
+                    drop((seen, outcome));
+                    self.reserve(&self.gateway.budget.requests, &mut values, bytes).await?;
+                    continue;
+                }
+                let Some((key, change)) = outcome.changes.into_iter().next() else { return Ok(outcome.replies) };
+                let ObservedKey { found, revision, .. } =
+                    seen.remove(&key).expect("only a key that was read is changed");
+                let version = found.map(|found| found.version);
+                // The commands created the key and deleted it again. Take the lock, since a plain delete of a missing
+                // key would leave no trace for `WATCH`.
+                if version.is_none() && change == Change::Remove {
+                    may_race = false;
+                    continue;
+                }
+                let write = write_of(key, change);
+                // Use `compare_and_swap` for scripts, since its outcome can be recovered after a lost response. Clients
+                // handle an unknown outcome badly, see `Session::reject_script_fallback`.
+                let is_done = if transaction.script_calls().next().is_some() {
+                    self.with_deadline(false, Box::pin(self.gateway.compare_and_swap(version, revision, write))).await?
+                } else {
+                    self.with_deadline(false, self.write_if_version(version, write)).await?
+                };
+                if is_done {
+                    return Ok(outcome.replies);
+                }
+                probe!(Transactions, "a Redis command that reads and then writes loses a race and begins again");
+                may_race = false;
+            } else {
+                let locked = Box::pin(self.with_deadline(true, self.gateway.lock(keys.clone())));
+                let locked =
+                    self.with_precommit_deadline(locked).await.map_err(|halt| self.retry_on_no_memory(halt))?;
+                let outcome = self.evaluate(transaction, locked.observed(), memory).await?;
+                if let Err(bytes) = self.reserve_generated_values(transaction, &outcome, &mut values) {
+                    drop((locked, outcome));
+                    self.reserve(&self.gateway.budget.requests, &mut values, bytes).await?;
+                    continue;
+                }
+                self.with_deadline(outcome.changes.is_empty(), locked.commit(outcome.changes)).await?;
+                return Ok(outcome.replies);
+            }
+        }
+        Err(Error::new(Cause::Contended, "other clients write to this key all the time").into())
+    }
+
+    /// Compiles all commands into one program for the shards to evaluate, if possible.
+    fn compile_program(&self, transaction: &Transaction) -> Option<Program> {
+        let clock = self.clock();
+        let mut program = Program::default();
+        for (key, seen) in &transaction.watched {
+            program.conditions.push((key.clone(), Test::When(When::Version(seen.found.as_ref()?.version))));
+        }
+        for job in &transaction.jobs {
+            let parts = match job {
+                TxnCommand::OnKeys(KeyCommand::PerKey((parts, _))) => parts,
+                TxnCommand::Replied(_) => continue,
+                _ => return None,
+            };
+            for (key, command) in parts {
+                program.then.push(command.to_step(key, clock)?);
+            }
+        }
+        Some(program)
+    }
+
+    async fn run_program(
+        &self,
+        transaction: &Transaction,
+        program: Program,
+        memory: &mut Reservation,
+    ) -> Result<Option<Vec<Reply>>, CommandError> {
+        let known = |job: &TxnCommand| if let TxnCommand::Replied(reply) = job { reply.bytes() } else { 0 };
+        self.try_reserve_reply(memory, transaction.jobs.iter().map(known).sum())?;
+        let ran = self.with_deadline(false, self.gateway.transact_large(program)).await?;
+        let mut results = ran.results.into_iter().flatten();
+        let reply = |job: &TxnCommand| match job {
+            TxnCommand::OnKeys(KeyCommand::PerKey((parts, combine))) => {
+                combine.merge(parts.iter().map(|(_, command)| command.step_reply(results.next())).collect())
+            }
+            TxnCommand::Replied(reply) => reply.clone(),
+            _ => unreachable!("no program has such a command"),
+        };
+        Ok(ran.conditions_held.then(|| transaction.jobs.iter().map(reply).collect()))
+    }
+
+    /// Reads the keys atomically, without holding locks afterwards.
+    async fn read_keys(
+        &self,
+        transaction: &Transaction,
+        keys: &BTreeMap<Bytes, KeyUse>,
+    ) -> Result<ObservedKeys, CommandError> {
+        let Some((key, _)) = keys.first_key_value() else { return Ok(ObservedKeys::new()) };
+        // Prefer a plain read, which a follower can serve.
+        if keys.len() == 1 && transaction.can_use_plain_read() {
+            let seen = self.with_deadline(true, plain_read(&self.gateway, key)).await?;
+            // Read a very long TTL again with its absolute expiry, which may lie beyond the longest TTL that the store
+            // supports.
+            let is_far = seen.found.as_ref().and_then(|found| found.millis_left) > Some(Ttl::MILLIS_MAX / 2);
+            if !is_far {
+                return Ok(ObservedKeys::from([(key.clone(), seen)]));
+            }
+        }
+        let keys = keys.iter().map(|(key, key_use)| (key.clone(), key_use.needs_value));
+        let has_script = transaction.script_calls().next().is_some();
+        self.with_deadline(true, self.gateway.read_atomic(keys.collect(), has_script))
+            .await
+            .map_err(|halt| self.retry_on_no_memory(halt))
+    }
+
+    /// Converts a lack of memory for the values read into a retry, which waits for as much memory as a transaction may
+    /// read.
+    fn retry_on_no_memory(&self, halt: CommandError) -> CommandError {
+        match halt {
+            CommandError::Failed(failure) if failure.is(Cause::NoMemory) => {
+                CommandError::NeedsMemory(self.gateway.budget.responses.size() / 2)
+            }
+            other => other,
+        }
+    }
+
+    /// Evaluates the commands on the keys in `seen`, without committing. The replies are charged to `memory` now, since
+    /// a write could not be undone if memory ran out later.
+    async fn evaluate(
+        &self,
+        transaction: &Transaction,
+        seen: &ObservedKeys,
+        memory: &mut Reservation,
+    ) -> Result<Evaluation, CommandError> {
+        if transaction.has_watch_conflict(seen) {
+            return Ok(Evaluation::ABORTED);
+        }
+        let draft = TxnDraft::new(seen, self.clock(), &self.gateway.limits);
+        let replies_max = transaction.reply_bytes_max;
+        let outcome = match transaction.script_calls().next() {
+            None => run_jobs(&transaction.jobs, draft, replies_max, |_, _| unreachable!("there is no script"))?,
+            Some(call) => {
+                let jobs = transaction.jobs.clone();
+                // Use the shards' time rather than this node's: node clocks differ, and scripts on the same key compare
+                // the times of their calls.
+                let unix_time = seen.values().filter_map(|seen| seen.unix_time).max();
+                planted!(ScriptTimeOfNode, let unix_time = None::<u64>);
+                let unix_time = unix_time.unwrap_or(draft.clock.unix_millis);
+                let work = move |budget| {
+                    let budget = Rc::new(budget);
+                    run_jobs(&jobs, draft, replies_max, |call, draft| {
+                        draft.at_time(unix_time, |draft| script::run(&call.script, draft, &budget))
+                    })
+                };
+                call.threads.run(self, work).await??
+            }
+        };
+        self.try_reserve_reply(memory, outcome.replies.iter().flatten().map(Reply::bytes).sum())?;
+        Ok(outcome)
+    }
+
+    /// Charges the values that the commands have generated to the request pool, as if the client had sent them, since a
+    /// small command can produce a large value. On failure, returns the number of bytes that `values` has to reserve.
+    fn reserve_generated_values(
+        &self,
+        transaction: &Transaction,
+        outcome: &Evaluation,
+        values: &mut Reservation,
+    ) -> Result<(), usize> {
+        let sent = UNCHARGED_BYTES / self.running_lanes + transaction.commands().map(KeyCommand::bytes).sum::<usize>();
+        let made = outcome.changes.values().map(Change::bytes).sum::<usize>().saturating_sub(sent);
+        self.gateway.budget.requests.resize(values, made).map_err(|_| {
+            *values = Reservation::default();
+            made
+        })
+    }
+
+    /// Performs `write` only if the key still has `version`, or is still missing if that is `None`. Returns whether the
+    /// key was written.
+    pub async fn write_if_version(&self, version: Option<u64>, write: Write) -> Result<bool, Error> {
+        let when = version.map_or(When::Absent, When::Version);
+        Ok(self.gateway.write(Write { when, detail: WriteDetail::Number, ..write }).await?.condition_result.is_done)
+    }
+}
+
+fn run_jobs(
+    jobs: &[TxnCommand],
+    mut draft: TxnDraft,
+    replies_max: usize,
+    run_script: impl Fn(&ScriptCall, &mut TxnDraft) -> Result<Reply, Error>,
+) -> Result<Evaluation, Error> {
+    let (mut replies, mut bytes) = (Vec::with_capacity(jobs.len()), 0);
+    for job in jobs {
+        let reply = match job {
+            TxnCommand::OnKeys(command) => draft.run(command)?,
+            TxnCommand::Script(call) => run_script(call, &mut draft)?,
+            TxnCommand::Replied(reply) => reply.clone(),
+        };
+        bytes += reply.bytes();
+        if bytes > replies_max {
+            return Err(replies_too_long(replies_max));
+        }
+        replies.push(reply);
+    }
+    Ok(Evaluation { replies: Some(replies), changes: draft.changes() })
+}
+
+pub(super) fn replies_too_long(bytes_max: usize) -> Error {
+    Error::invalid(format!("the replies would be too long: {bytes_max} bytes are valid"))
+}
+
+/// Converts a change into the equivalent edit and TTL.
+pub(super) fn edit_of(change: Change) -> (Edit, Ttl) {
+    match change {
+        Change::Put(value, ttl) => (Edit::Put(value), ttl),
+        Change::Keep(ttl) => (Edit::Keep, ttl),
+        Change::Remove => (Edit::Remove, Ttl::Forever),
+    }
+}
+
+fn write_of(key: Bytes, change: Change) -> Write {
+    let (edit, ttl) = edit_of(change);
+    Write { ttl, ..Write::plain(key, edit) }
+}
+
+/// Reads `key` with a plain read. The result has the key's version and remaining TTL, but no information about its
+/// shard, such as the revision.
+pub(super) async fn plain_read(gateway: &Gateway, key: &Bytes) -> Result<ObservedKey, Error> {
+    let found = gateway.read(Read { key: key.clone(), detail: ReadDetail::Ttl }).await?;
+    Ok(ObservedKey { found, expires_at_ms: None, revision: 0, last_removal: 0, is_in_doubt: false, unix_time: None })
+}

@@ -1,0 +1,44 @@
+//! Converts between the node's errors and those of the etcd layer.
+
+use matrixkv_etcd::{self as layer, Code, Status};
+use matrixkv_node::error::{Cause, Error, Outcome};
+
+pub(super) fn to_layer_error(error: Error) -> layer::Error {
+    if error.outcome() == Outcome::Unknown {
+        return layer::Error::UNKNOWN;
+    }
+    match error.cause() {
+        // The layer builds its own requests, so these errors are not the client's fault. A retry would still fail
+        // again.
+        Cause::Invalid
+        | Cause::StaleSequenceNumber { .. }
+        | Cause::IdempotencyKeyReused
+        | Cause::Unauthenticated
+        | Cause::Denied => layer::Error::refused(Code::FAILED_PRECONDITION, error),
+        Cause::DiskFull { .. } => layer::Cause::NoSpace.into(),
+        Cause::Starting
+        | Cause::Stopping
+        | Cause::NeedsVersion { .. }
+        | Cause::NoMajority
+        | Cause::Unavailable
+        | Cause::ProphetUnavailable
+        | Cause::Contended
+        | Cause::IdempotencyLimitReached { .. }
+        | Cause::Overloaded
+        | Cause::NoMemory
+        | Cause::ValueLost
+        | Cause::Internal => layer::Error::unavailable(error),
+    }
+}
+
+/// Maps `status` to the node error under which the metrics count the failed request.
+pub(super) fn metrics_error(status: &Status) -> Error {
+    match status.code {
+        _ if *status == Status::TIMED_OUT => Error::unknown(Cause::Unavailable, ""),
+        Code::UNAVAILABLE | Code::DEADLINE_EXCEEDED | Code::RESOURCE_EXHAUSTED | Code::DATA_LOSS => {
+            Error::new(Cause::Unavailable, "")
+        }
+        Code::PERMISSION_DENIED | Code::UNAUTHENTICATED => Error::denied(""),
+        _ => Error::invalid(""),
+    }
+}

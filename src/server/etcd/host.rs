@@ -1,0 +1,185 @@
+//! Implements the etcd layer's [`Host`] trait for a node.
+
+use std::{collections::BTreeSet, time::Duration};
+
+use bytes::Bytes;
+use futures_util::{FutureExt, future::BoxFuture};
+use matrixkv_base::{
+    types::{Instant, KeyRange, StoreId},
+    wire::{EtcdMessage, EtcdPort, Forwarded, Response, StoreInfo},
+};
+use matrixkv_etcd::{Error, Host, Node, Pending, Permit, Pool, rows::RESERVED};
+use matrixkv_node::{
+    gateway::Gateway,
+    router::{CallError, Router},
+    status::ReadinessCheck,
+};
+
+use super::{error::to_layer_error, faults};
+
+/// The node's gateway and router, through which the etcd layer uses the node and the cluster's storage.
+#[derive(Clone)]
+pub(super) struct NodeHost {
+    pub gateway: Gateway,
+    pub router: Router,
+}
+
+impl NodeHost {
+    pub fn new(gateway: Gateway, router: Router) -> Self {
+        NodeHost { gateway, router }
+    }
+}
+
+impl Host for NodeHost {
+    fn now(&self) -> Instant {
+        self.gateway.env.now()
+    }
+
+    fn sleep(&self, duration: Duration) -> BoxFuture<'static, ()> {
+        self.gateway.env.sleep(duration).boxed()
+    }
+
+    fn spawn(&self, name: &'static str, task: BoxFuture<'static, ()>) {
+        self.gateway.env.spawn(name, task);
+    }
+
+    fn yield_now(&self) -> BoxFuture<'_, ()> {
+        self.gateway.env.yield_now().boxed()
+    }
+
+    fn random(&self) -> u64 {
+        self.router.rng().id()
+    }
+
+    fn stopped(&self) -> BoxFuture<'_, ()> {
+        self.gateway.stop.raised().boxed()
+    }
+
+    fn is_isolated(&self) -> bool {
+        self.gateway.status.is_isolated()
+    }
+
+    fn is_quorum_stalled(&self, key: &[u8], period: Duration) -> bool {
+        self.router.is_quorum_stalled(key, period)
+    }
+
+    fn is_stopping(&self) -> bool {
+        self.gateway.status.is_stopping()
+    }
+
+    fn readiness(&self) -> Pending<'_, ()> {
+        let to_result = |checks: Vec<ReadinessCheck>| match checks
+            .into_iter()
+            .find(ReadinessCheck::fails)
+            .and_then(|check| check.problem)
+        {
+            Some(trouble) => Err(Error::unavailable(trouble)),
+            None => Ok(()),
+        };
+        self.gateway.readiness(false).map(to_result).boxed()
+    }
+
+    fn reserve_memory(&self, pool: Pool, bytes: usize) -> Option<Permit<'static>> {
+        let pool = match pool {
+            Pool::Requests => &self.gateway.budget.requests,
+            Pool::Lists if !self.gateway.budget.responses.leaves_quarter_free(bytes) => return None,
+            Pool::Responses | Pool::Lists => &self.gateway.budget.responses,
+            Pool::Events => &self.gateway.budget.pipelines,
+        };
+        Some(Box::new(pool.try_reserve_capped(bytes).ok()?))
+    }
+
+    fn record_watch_metrics(&self, watchers: i64, events: u64) {
+        self.gateway.record_watch_metrics(watchers, events);
+    }
+
+    fn require_registered(&self) -> Result<(), Error> {
+        self.router.require_registered().map(drop).map_err(to_layer_error)
+    }
+
+    fn restore_number(&self) -> u64 {
+        self.router.address_book().last_restore_first_id().unwrap_or(0)
+    }
+
+    fn recovery_count(&self, key: &[u8]) -> Option<u64> {
+        self.router.routes().find(key).map(|route| route.shard.epoch.quorum_losses_with_merges())
+    }
+
+    fn is_reserved(&self) -> Pending<'_, bool> {
+        self.router.is_reserved().map(|is_reserved| is_reserved.map_err(to_layer_error)).boxed()
+    }
+
+    fn reserve_range(&self) -> Pending<'_, ()> {
+        // The reservation precedes the client's write, so that write has certainly not happened, whatever the
+        // reservation's outcome.
+        async move { self.gateway.reserve_range().await.map_err(|error| to_layer_error(error.mark_not_done())) }.boxed()
+    }
+
+    fn full_nodes(&self) -> Vec<u64> {
+        let is_full = |store: &&StoreInfo| store.capacity > 0 && store.available == 0;
+        let full = Vec::from_iter(self.router.address_book().stores.values().filter(is_full).map(|store| store.id));
+        if full.is_empty() {
+            return Vec::new();
+        }
+        let reserved = KeyRange::of_prefix(RESERVED);
+        let mut blocking = BTreeSet::new();
+        for route in self.router.routes().all().iter().filter(|route| route.shard.range.overlaps(&reserved)) {
+            let own = Vec::from_iter(route.shard.voters().map(|peer| peer.store).filter(|store| full.contains(store)));
+            // If a majority of the voters has space, leadership moves to one of them and writes continue.
+            if 2 * own.len() >= route.shard.voters().count() {
+                blocking.extend(own.into_iter().map(|store| store.0));
+            }
+        }
+        blocking.into_iter().collect()
+    }
+
+    fn identity(&self) -> (u64, u64) {
+        (self.router.cluster().0, self.router.store().0)
+    }
+
+    fn nodes(&self) -> Vec<Node> {
+        let address_book = self.router.address_book();
+        let stores = address_book.stores.values().filter(|store| !store.state.is_gone());
+        let node = |store: &StoreInfo| Node {
+            id: store.id.0,
+            name: store.name.clone(),
+            peer_url: format!("http://{}", store.raft_address),
+            url: match &store.etcd_port {
+                EtcdPort::Unknown => None,
+                EtcdPort::Closed => Some(String::new()),
+                EtcdPort::At(url) => Some(url.clone()),
+            },
+            retention: store.etcd_retention,
+        };
+        stores.map(node).collect()
+    }
+
+    fn leader_of(&self, key: &[u8], failures: usize) -> Option<u64> {
+        self.router.guess_leader(key, failures).map(|store| store.0)
+    }
+
+    fn has_led_since(&self, key: &[u8], time: Instant) -> bool {
+        self.router.has_led_since(key, time)
+    }
+
+    fn leadership_version(&self) -> u64 {
+        self.router.etcd_leadership_fingerprint()
+    }
+
+    fn scale_timeout(&self, usual: Duration) -> Duration {
+        self.router.rpc().extend_timeout(usual)
+    }
+
+    fn call(&self, node: u64, message: Bytes, timeout: Duration) -> Pending<'_, Bytes> {
+        let reply = move |response| match response {
+            Ok(Response::Etcd(EtcdMessage(reply))) => Ok(reply),
+            Err(CallError::NotSent) | Ok(Response::NotForwarded) => {
+                Err(Error::unavailable(format_args!("{} cannot be reached", StoreId(node))))
+            }
+            _ => Err(Error::UNKNOWN),
+        };
+        faults::inject_call_faults::<_>(self, move |host| {
+            host.router.call_store(StoreId(node), Forwarded::Etcd(EtcdMessage(message)), timeout).map(reply).boxed()
+        })
+    }
+}

@@ -1,0 +1,67 @@
+//! Lets the node's router and gateway ask the etcd layer about its keyspaces.
+
+use std::sync::Weak;
+
+use futures_util::future::BoxFuture;
+use matrixkv_base::wire::Program;
+use matrixkv_client::api::keyspaces::Keyspace;
+use matrixkv_etcd::{
+    KeyspaceReport, Layer, fence_appliers,
+    rows::{self, RESTORE_REVISION_BUMP},
+};
+use matrixkv_node::{
+    Keyspaces,
+    error::{Cause, Error},
+};
+
+/// Refers to the layer weakly, because the layer holds the router that holds this value.
+pub(super) struct LayerKeyspaces(pub Weak<Layer>);
+
+impl Keyspaces for LayerKeyspaces {
+    fn report(&self) -> BoxFuture<'_, Result<Vec<Keyspace>, Error>> {
+        Box::pin(async {
+            let Some(layer) = self.0.upgrade() else { return Ok(Vec::new()) };
+            let reports = layer.report().await.map_err(unavailable)?;
+            Ok(reports.into_iter().map(keyspace_stats).collect())
+        })
+    }
+
+    fn local_report(&self) -> Vec<Keyspace> {
+        self.0.upgrade().iter().flat_map(|layer| layer.local_report()).map(keyspace_stats).collect()
+    }
+
+    fn wait_for_repair(&self) -> BoxFuture<'_, Result<(), Error>> {
+        Box::pin(async {
+            let Some(layer) = self.0.upgrade() else { return Ok(()) };
+            layer.wait_for_repair().await.map_err(unavailable)
+        })
+    }
+
+    fn is_keyspace_row(&self, key: &[u8], value: &[u8]) -> bool {
+        rows::is_keyspace_row(key, value)
+    }
+
+    fn fence_writers(&self, program: Program) -> Program {
+        fence_appliers(program)
+    }
+}
+
+fn unavailable(error: matrixkv_etcd::Error) -> Error {
+    Error::new(Cause::Unavailable, error.to_string())
+}
+
+fn keyspace_stats(KeyspaceReport { name, head, sizes, watchers, sequencer }: KeyspaceReport) -> Keyspace {
+    Keyspace {
+        name: if name.is_empty() { Keyspace::DEFAULT.into() } else { name },
+        revision: head.revision,
+        compacted: head.compacted,
+        key_bytes: sizes.map(|sizes| sizes.key_bytes),
+        history_bytes: sizes.map(|sizes| sizes.history_bytes),
+        leases: sizes.map(|sizes| sizes.leases),
+        watchers,
+        // Do not count the revisions that a restore skipped as lag, because they have no events.
+        lag: head.revision
+            - if head.revision - head.applied >= RESTORE_REVISION_BUMP { head.compacted } else { head.applied },
+        sequencer,
+    }
+}

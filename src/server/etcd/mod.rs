@@ -1,0 +1,151 @@
+//! Serves etcd's API on a node. The crate `matrixkv-etcd` implements the protocol and the storage layer, and this
+//! module connects it to the node's router, users and port.
+
+mod error;
+mod faults;
+mod host;
+mod keyspaces;
+mod peer;
+mod storage;
+
+use std::{net::IpAddr, pin::pin, sync::Arc, time::Duration};
+
+use axum::{extract::Request, response::Response};
+use futures_util::future::{BoxFuture, join, select};
+use http::Method;
+use matrixkv_base::{
+    config::Config,
+    wire::{self, EtcdMessage, EtcdPort, StoreInfo},
+};
+use matrixkv_env::Task;
+use matrixkv_etcd::{Connection, Layer};
+use matrixkv_node::{
+    NodeHandles, PeerResponse, Protocol, Service,
+    error::Error,
+    gateway::Gateway,
+    port::{DynHandler, Port, PortContext, PortType},
+};
+
+use self::{error::to_layer_error, host::NodeHost, keyspaces::LayerKeyspaces, peer::Client};
+
+/// The delay before retrying to resume the leases at startup.
+const RETRY_DELAY: Duration = Duration::from_secs(1);
+
+/// The v3 API of etcd, which a node serves at `etcd.addr`.
+pub(crate) struct Etcd;
+
+impl Protocol for Etcd {
+    fn port(&self, config: &Config) -> Option<(PortType, String)> {
+        Some((PortType::Etcd, config.etcd_addr.clone()?))
+    }
+
+    /// Adds this node's etcd URL and retention to its heartbeat, so that other nodes know them even while this node is
+    /// down.
+    fn announce(&self, config: &Config, info: &mut StoreInfo) {
+        info.etcd_port = client_url(config).map_or(EtcdPort::Closed, EtcdPort::At);
+        if config.etcd_addr.is_some() {
+            info.etcd_retention = Some(Duration::from_millis(config.etcd_retention.as_millis() as u64));
+        }
+    }
+
+    fn start(&self, node: &NodeHandles) -> Arc<dyn Service> {
+        let router = node.unchecked_router();
+        let host = Box::new(NodeHost::new(node.gateway.clone(), router.clone()));
+        let layer = Arc::new(Layer::new(host.clone(), host, node.config, client_url(node.config)));
+        router.set_keyspaces(Box::new(LayerKeyspaces(Arc::downgrade(&layer))));
+        Arc::new(EtcdService { gateway: node.gateway.clone(), layer })
+    }
+}
+
+struct EtcdService {
+    gateway: Gateway,
+    layer: Arc<Layer>,
+}
+
+impl Service for EtcdService {
+    fn serve(self: Arc<Self>, port: Option<Port>, context: PortContext) -> Task {
+        Box::pin(async move {
+            let clients = async {
+                if let Some(port) = port {
+                    serve_clients(self.gateway.clone(), port, &context, self.layer.clone()).await;
+                }
+            };
+            join(clients, supervise(&self.gateway, &self.layer)).await;
+        })
+    }
+
+    fn peer_request(self: Arc<Self>, request: &wire::Request) -> Option<PeerResponse> {
+        let wire::Request::Etcd(EtcdMessage(call)) = request else { return None };
+        let call = call.clone();
+        let response = async move { wire::Response::Etcd(EtcdMessage(self.layer.handle_call(call).await)) };
+        Some(PeerResponse::Pending(Box::pin(response)))
+    }
+
+    fn hand_over(&self) -> BoxFuture<'_, ()> {
+        Box::pin(self.layer.hand_over())
+    }
+}
+
+/// Returns the URL that this node advertises in the member list. If the port listens on all interfaces, the URL uses
+/// the host of the advertised client address.
+fn client_url(config: &Config) -> Option<String> {
+    let address =
+        config.etcd_advertise_addr.as_ref().filter(|_| config.etcd_addr.is_some()).or(config.etcd_addr.as_ref())?;
+    let (mut host, port) = address.rsplit_once(':')?;
+    if host.is_empty() || host.trim_matches(['[', ']']).parse::<IpAddr>().is_ok_and(|host| host.is_unspecified()) {
+        host = config.addr_advertise_client.rsplit_once(':')?.0;
+    }
+    let scheme = if config.security.has_tls() { "https" } else { "http" };
+    Some(format!("{scheme}://{host}:{port}"))
+}
+
+/// Keeps the lease timers running until the node stops. Starts once any node of the cluster serves etcd clients,
+/// because this node may then become the leader of a keyspace's shard.
+async fn supervise(gateway: &Gateway, layer: &Layer) {
+    let supervise = async {
+        gateway.status.until_etcd_is_served().await;
+        layer.supervise().await
+    };
+    select(Box::pin(supervise), pin!(gateway.stop.raised())).await;
+}
+
+/// Serves etcd clients until the node stops.
+async fn serve_clients(gateway: Gateway, port: Port, owner: &PortContext, layer: Arc<Layer>) {
+    gateway.env.spawn("prepare the etcd layer", resume_leases(gateway.clone(), layer.clone()));
+    port.serve_grpc(owner, move |client| {
+        let peer = Client::new(gateway.for_client(client.address), client.common_name);
+        Arc::new(Handler(Arc::new(Connection::new(layer.clone(), Box::new(peer)))))
+    })
+    .await;
+}
+
+/// Handles the HTTP requests of one client connection.
+struct Handler(Arc<Connection>);
+
+impl DynHandler for Handler {
+    fn handle(self: Arc<Self>, request: Request) -> BoxFuture<'static, Response> {
+        Box::pin(self.0.clone().respond(request))
+    }
+
+    fn refuse_unless_probe(&self, request: &Request, error: Error) -> Option<Response> {
+        // API calls always use POST. All other requests are treated as health probes.
+        (request.method() == Method::POST)
+            .then(|| Connection::error_response(request.headers(), &to_layer_error(error).into()))
+    }
+
+    fn cancels_on_close(&self, request: &Request) -> bool {
+        Connection::is_lock_or_campaign(request.uri().path())
+    }
+
+    fn close_requested(&self) -> BoxFuture<'_, ()> {
+        Box::pin(self.0.until_overdue())
+    }
+}
+
+/// Resumes the lease timers as soon as the cluster is available. Opening the port does not by itself reserve the
+/// layer's key range.
+async fn resume_leases(gateway: Gateway, layer: Arc<Layer>) {
+    while layer.follow_leases().await.is_err() {
+        gateway.env.sleep(RETRY_DELAY).await;
+    }
+}

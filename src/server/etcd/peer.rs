@@ -1,0 +1,163 @@
+//! Authenticates etcd clients as users of the cluster, and measures their requests.
+
+use std::sync::{
+    Arc, Mutex,
+    atomic::{AtomicBool, Ordering::Relaxed},
+};
+
+use bytes::Bytes;
+use futures_util::FutureExt;
+use matrixkv_base::{mutex::lock, types::User};
+use matrixkv_client::api::keyspaces::Keyspace;
+use matrixkv_etcd::{Peer, Pending, Permit, Status};
+use matrixkv_node::{
+    access::{Caller, Token},
+    gateway::{Gateway, UserSyncResult},
+};
+
+use super::error::metrics_error;
+
+/// The client of one connection to the etcd port.
+pub(super) struct Client {
+    gateway: Gateway,
+    /// The common name in the client's TLS certificate, if it has one.
+    certified_name: Option<String>,
+    /// Whether this connection has already asked Prophet if the cluster has users, on behalf of its certificate.
+    has_checked_users: AtomicBool,
+}
+
+/// The authenticated sender of an etcd request.
+struct EtcdCaller {
+    gateway: Gateway,
+    /// The user, if it is restricted to key prefixes. It is refreshed when grants change, because a client can add
+    /// watches to an open stream.
+    restricted_user: Option<Mutex<Arc<User>>>,
+}
+
+impl EtcdCaller {
+    fn new(gateway: Gateway) -> EtcdCaller {
+        let restricted_user = match gateway.caller() {
+            Caller::User(user) if user.prefixes_apply => Some(Mutex::new(user.clone())),
+            _ => None,
+        };
+        EtcdCaller { gateway, restricted_user }
+    }
+
+    /// Refreshes the permissions of a user who is restricted to key prefixes. Returns false if the user has lost access
+    /// to any key, because a stream may still be watching it.
+    fn refresh_grants(&self) -> bool {
+        let Some(limited) = &self.restricted_user else { return true };
+        let Caller::User(now) = self.gateway.current_caller() else { return false };
+        let mut known = lock(limited);
+        if !Arc::ptr_eq(&now, &known) && !now.covers_keys_of(&known) {
+            return false;
+        }
+        *known = now;
+        true
+    }
+}
+
+impl Client {
+    pub fn new(gateway: Gateway, certified_name: Option<String>) -> Client {
+        Client { gateway, certified_name, has_checked_users: AtomicBool::new(false) }
+    }
+
+    /// Asks Prophet whether the cluster has users. A node can take seconds to learn of the first users, and until then
+    /// it would serve their logins from the keyspace `default`.
+    async fn sync_first_users(&self, has_password: bool) -> Result<(), Status> {
+        if !has_password && self.has_checked_users.load(Relaxed) {
+            return Ok(());
+        }
+        match self.gateway.sync_first_users().await {
+            UserSyncResult::UpToDate => self.has_checked_users.store(true, Relaxed),
+            UserSyncResult::TimedOut => {
+                return Err(Status::unavailable("this node has not got the users of its cluster yet"));
+            }
+            UserSyncResult::ProphetUnavailable if has_password => {
+                return Err(Status::unavailable("Prophet does not say whether there are users"));
+            }
+            // In a cluster without users, any client may have a certificate, and must still be served while Prophet is
+            // down.
+            UserSyncResult::ProphetUnavailable => self.has_checked_users.store(true, Relaxed),
+        }
+        Ok(())
+    }
+}
+
+impl Peer for Client {
+    fn sign_in<'a>(
+        &'a self,
+        login: Option<(&'a str, &'a [u8])>,
+    ) -> Pending<'a, Box<dyn matrixkv_etcd::Caller>, Status> {
+        async move {
+            let token = login.map(|(name, secret)| Token::new(secret, Some(name.to_owned())));
+            let token = token.or_else(|| self.certified_name.clone().map(Token::from_certificate));
+            let mut gateway = self.gateway.for_login(token.as_ref());
+            if token.is_some() && matches!(gateway.caller(), Caller::Anonymous) {
+                Box::pin(self.sync_first_users(login.is_some_and(|(name, _)| !name.is_empty()))).await?;
+                gateway = self.gateway.for_login(token.as_ref());
+            }
+            match gateway.caller() {
+                Caller::Anonymous | Caller::User(_) => {
+                    Ok(Box::new(EtcdCaller::new(gateway)) as Box<dyn matrixkv_etcd::Caller>)
+                }
+                Caller::NotReady(why) => Err(Status::unavailable(format_args!("this node is starting: {why}"))),
+                Caller::Unauthenticated(_) if login.is_some() => {
+                    gateway.on_failed_login().await;
+                    Err(Status::INVALID_TOKEN)
+                }
+                Caller::Unauthenticated(_) if token.is_some() => Err(Status::PERMISSION_DENIED),
+                Caller::Unauthenticated(_) => Err(Status::USER_EMPTY),
+            }
+        }
+        .boxed()
+    }
+}
+
+impl matrixkv_etcd::Caller for EtcdCaller {
+    fn user(&self) -> &str {
+        self.gateway.user()
+    }
+
+    fn keyspace(&self) -> &str {
+        let Caller::User(user) = self.gateway.caller() else { return "" };
+        match user.keyspace.as_deref() {
+            Some(Keyspace::DEFAULT) => "",
+            shared => shared.unwrap_or(&user.name),
+        }
+    }
+
+    fn may_write(&self) -> bool {
+        self.gateway.caller().restrict_to_writable().is_ok()
+    }
+
+    fn restricted_user(&self) -> Option<Arc<User>> {
+        self.refresh_grants();
+        self.restricted_user.as_ref().map(|user| lock(user).clone())
+    }
+
+    fn is_still_valid(&self) -> bool {
+        self.gateway.is_login_current() && self.refresh_grants()
+    }
+
+    fn admit(&self, kind: &'static str) -> Result<Permit<'_>, Status> {
+        Ok(Box::new(self.gateway.admit(kind).map_err(|_| Status::TOO_MANY_REQUESTS)?))
+    }
+
+    fn measure<'a>(
+        &'a self,
+        kind: &'static str,
+        key: Bytes,
+        bytes: usize,
+        call: Pending<'a, Bytes, Status>,
+    ) -> Pending<'a, Bytes, Status> {
+        async move {
+            let mut failed = None;
+            let call = call.map(|outcome| outcome.map_err(|status| metrics_error(failed.insert(status))));
+            let outcome = self.gateway.measure_encoded(kind, key, bytes, call).await;
+            // If `failed` is not set, the gateway itself rejected the call, because the node is not serving keys.
+            outcome.map_err(|error| failed.unwrap_or_else(|| super::error::to_layer_error(error).into()))
+        }
+        .boxed()
+    }
+}
