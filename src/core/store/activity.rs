@@ -7,10 +7,7 @@ use std::{collections::BTreeMap, time::Duration};
 
 use bytes::Bytes;
 
-use super::{
-    Send,
-    feature::{Context, Feature},
-};
+use super::{Send, feature::Context};
 use crate::{
     planted,
     shard::ShardStats,
@@ -159,12 +156,6 @@ fn client_key(op: &Op) -> Option<&[u8]> {
     let Op::Txn(txn) = op else { return Some(op.key()) };
     let primary = if let TxnOp::Lock(take) = &**txn { Some(&take.owner.primary) } else { None };
     txn.keys().filter(|key| Some(*key) != primary).min().map(|key| &key[..])
-}
-
-impl Feature for LoadMeter {
-    fn on_replica_gone(&mut self, shard: ShardId, _: &mut Context) {
-        self.reset_idle_time(shard);
-    }
 }
 
 #[cfg(test)]

@@ -17,11 +17,7 @@ use std::{
 
 use bytes::Bytes;
 
-use super::{
-    StoreConfig,
-    by_shard::ByShard,
-    feature::{Context, Feature},
-};
+use super::{StoreConfig, by_shard::ByShard, feature::Context};
 use crate::{
     invariant::invariant,
     planted,
@@ -326,14 +322,14 @@ impl Histories {
     pub fn merge(&mut self, shard: ShardId, start: &[u8], revision: u64) {
         self.sets().for_each(|set| set.merge(shard, start, revision));
     }
-}
 
-impl Feature for Histories {
-    fn on_replica_gone(&mut self, shard: ShardId, _: &mut Context) {
+    /// Drops the histories of `shard`, whose replica was destroyed or quarantined.
+    pub fn remove_shard(&mut self, shard: ShardId) {
         self.sets().for_each(|set| set.forget(shard));
     }
 
-    fn check_invariants(&self, cx: &Context) {
+    /// Asserts that the byte counts match the eviction queues, and that each history is consistent.
+    pub fn check_invariants(&self, cx: &Context) {
         std::iter::once(&self.for_watches).chain(&self.for_backup).for_each(|set| set.check(cx));
     }
 }

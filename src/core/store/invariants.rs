@@ -31,7 +31,12 @@ impl Store {
         if !invariant::is_checked() || !self.peers.ticks.is_multiple_of(RECOUNT_TICKS) {
             return;
         }
-        self.features.check_invariants(&context!(self));
+        self.features.ttls.check_invariants();
+        self.features.histories.check_invariants(&context!(self));
+        self.features.polls.check_invariants();
+        self.features.locks.check_invariants(&context!(self));
+        self.features.consistent_snapshots.check_invariants();
+        self.features.exports.check_invariants(&self.config);
         let aside = self.features.locks.requests().chain(self.features.consistent_snapshots.paused_writes());
         self.waiting.check(aside.chain(self.throttle.writes()).collect());
         for shard in self.tokens.shards().chain(self.waiting.in_raft_groups().map(|request| request.shard)) {

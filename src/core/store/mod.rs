@@ -22,7 +22,7 @@ mod copying;
 mod corruption;
 mod disk_space;
 mod feature;
-mod features;
+
 mod full_peers;
 mod heartbeat;
 mod history;
@@ -65,16 +65,24 @@ pub use stored_locks::stored_locks;
 pub use ticket::Ticket;
 
 use self::{
-    change::{early_messages, recover::Recoveries},
+    activity::LoadMeter,
+    change::{
+        absorb::Absorptions, early_messages::EarlyMessages, last_copies::LastCopyChecks, merge::Merges,
+        recover::Recoveries, split::Splits,
+    },
     copying::CopyPacer,
-    features::Features,
+    history::Histories,
     keyspace::KeySpace,
     lifecycle::replica::{Replicas, State},
     panic_guard::catch_panic,
     readers::Readers,
-    requests::{throttle::Throttle, waiting::PendingDataRequests},
-    snapshot::receive::IncomingSnapshots,
+    requests::{
+        consistent_snapshots::ConsistentSnapshots, exports::Exports, locks::LockTable, polls::Polls,
+        throttle::Throttle, waiting::PendingDataRequests,
+    },
+    snapshot::{receive::IncomingSnapshots, send::OutgoingSnapshots},
     tokens::{Proposer, Tokens},
+    ttl::Ttls,
     turn::TurnState,
 };
 use crate::{
@@ -109,7 +117,7 @@ pub struct Store {
     fork: Option<Fork>,
     /// Replicas that the next turn creates on disk.
     pending_creations: Vec<lifecycle::PendingCreation>,
-    early_messages: early_messages::EarlyMessages,
+    early_messages: EarlyMessages,
     /// Shards whose raft group may have work in the next turn.
     dirty_shards: BTreeSet<ShardId>,
     turn_state: TurnState,
@@ -140,6 +148,24 @@ pub struct Store {
     windows: crate::raft::SendWindows,
 }
 
+/// All features of a store.
+#[derive(Default)]
+struct Features {
+    incoming_snapshots: IncomingSnapshots,
+    outgoing_snapshots: OutgoingSnapshots,
+    splits: Splits,
+    merges: Merges,
+    absorptions: Absorptions,
+    ttls: Ttls,
+    activity: LoadMeter,
+    histories: Histories,
+    polls: Polls,
+    locks: LockTable,
+    consistent_snapshots: ConsistentSnapshots,
+    exports: Exports,
+    last_copy_checks: LastCopyChecks,
+}
+
 impl Store {
     /// Opens the store, and all replicas that are persisted in `view`.
     pub fn open(
@@ -165,7 +191,7 @@ impl Store {
             recoveries: Recoveries::default(),
             fork: None,
             pending_creations: Vec::new(),
-            early_messages: early_messages::EarlyMessages::default(),
+            early_messages: EarlyMessages::default(),
             dirty_shards: BTreeSet::new(),
             turn_state: TurnState::default(),
             confirmations: confirm::Confirmations::default(),

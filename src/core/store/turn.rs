@@ -7,13 +7,8 @@ use protobuf::Message as _;
 use raft::eraftpb::{Message, MessageType};
 
 use super::{
-    Input, Send, Store, StoreReady,
-    copying::SyncMode,
-    corruption, disk_space,
-    feature::{WorkConditions, context},
-    lifecycle::replica::State,
-    panic_guard::catch_replica_fault,
-    readers::job::ReadOutput,
+    Input, Send, Store, StoreReady, copying::SyncMode, corruption, disk_space, feature::context,
+    lifecycle::replica::State, panic_guard::catch_replica_fault, readers::job::ReadOutput,
     requests::polls::PollSources,
 };
 use crate::{
@@ -175,8 +170,10 @@ impl Store {
         }
     }
 
-    /// Returns whether a call to [`Self::ready`] would have any work to do.
+    /// Returns whether a call to [`Self::ready`] would have any work to do. That turn must make progress on each kind
+    /// of work listed here, or the driver will busy-loop.
     pub fn has_work(&self) -> bool {
+        let are_writes_paused = self.features.consistent_snapshots.is_paused();
         !self.dirty_shards.is_empty()
             || !self.confirmations.is_empty()
             || !self.pending_creations.is_empty()
@@ -185,14 +182,16 @@ impl Store {
             || !self.keys.served_orphans.is_empty()
             || self.recoveries.has_orders_for_orphans()
             || !self.copy_pacer.is_paused() && self.has_rows_to_copy()
-            || self.features.has_work(&WorkConditions {
-                config: &self.config,
-                replicas: &self.replicas,
-                keys: &self.keys,
-                recoveries: &self.recoveries,
-                readers: &self.readers,
-                are_writes_paused: self.features.consistent_snapshots.is_paused(),
-            })
+            || self.features.outgoing_snapshots.has_work(&self.config, &self.readers)
+            || !are_writes_paused && self.features.splits.has_work(&self.readers)
+            || self.features.merges.has_work(&self.replicas, &self.readers, are_writes_paused)
+            || self.features.absorptions.has_work(&self.merge_claims())
+            || self.features.ttls.has_work(&self.readers)
+            || self.features.polls.has_work()
+            || !are_writes_paused && self.features.locks.has_work()
+            || self.features.consistent_snapshots.has_work(&self.replicas, &self.readers)
+            || self.features.exports.has_work(&self.readers)
+            || self.features.last_copy_checks.has_work(&self.readers)
             || self.readers.has_work()
             || !self.out.is_empty()
     }

@@ -18,7 +18,6 @@ use crate::{
     shard::KvMachine,
     store::{
         StoreReady,
-        feature::{Feature, WorkConditions},
         keyspace::KeySpace,
         lifecycle::replica::{Replica, Replicas},
     },
@@ -84,12 +83,10 @@ impl Absorptions {
         planted!(ConfirmByMajority if 2 * peers.iter().filter(|peer| lags(peer)).count() < peers.len(), return true);
         !peers.iter().any(lags)
     }
-}
 
-impl Feature for Absorptions {
+    /// Returns whether the next turn can grant a waiting replica the keys of its merge, or destroy their old owners.
     #[inline]
-    fn has_work(&self, when: &WorkConditions) -> bool {
-        let claims = MergeClaims { replicas: when.replicas, keys: when.keys, recoveries: when.recoveries };
+    pub fn has_work(&self, claims: &MergeClaims) -> bool {
         let may_go_on = |shard, right| claims.are_keys_free(shard, right) || !claims.old_owners(right).is_empty();
         self.claims.keys().any(|shard| claims.claim_of(*shard).is_some_and(|right| may_go_on(*shard, right)))
     }

@@ -11,7 +11,7 @@ use crate::{
     probe::probe,
     store::{
         budget::Budget,
-        feature::{Context, Feature, WorkConditions},
+        feature::Context,
         panic_guard::catch_replica_fault,
         readers::{Readers, job::BackgroundWork},
     },
@@ -95,13 +95,12 @@ impl LastCopyChecks {
         }
         Ok(due)
     }
-}
 
-impl Feature for LastCopyChecks {
+    /// Returns whether a scan can continue in the next turn.
     #[inline]
-    fn has_work(&self, when: &WorkConditions) -> bool {
+    pub fn has_work(&self, readers: &Readers) -> bool {
         !self.0.is_empty()
-            && !when.readers.is_prefetching(BackgroundWork::LastCopies)
+            && !readers.is_prefetching(BackgroundWork::LastCopies)
             && self.0.values().any(|check| matches!(check.progress, CheckProgress::ResumeAt(_)))
     }
 }

@@ -20,9 +20,9 @@ use crate::{
     store::{
         Send, StoreReady, Ticket,
         budget::Budget,
-        feature::{Context, Feature, WorkConditions},
+        feature::Context,
         lifecycle::replica::Replicas,
-        readers::job::BackgroundWork,
+        readers::{Readers, job::BackgroundWork},
         route,
     },
     threshold::{Threshold, threshold},
@@ -78,7 +78,8 @@ pub enum MergeAction {
     Freeze { epoch_version: u64, stats: ShardStats },
 }
 
-/// The merges in progress for the right-hand shards that this store leads, or led when the merge began.
+/// The merges in progress for the right-hand shards that this store leads, or led when the merge began. A job
+/// outlives the local replica, which the merge itself may destroy.
 #[derive(Default)]
 pub struct Merges {
     jobs: BTreeMap<ShardId, MergeJob>,
@@ -289,15 +290,12 @@ impl Merges {
         }
         late.into_iter().for_each(|shard| self.abort(shard, "was not merged in time", cx.out));
     }
-}
 
-/// This feature does not implement `on_replica_gone`: a job outlives the local replica, which the merge itself may
-/// destroy.
-impl Feature for Merges {
+    /// Returns whether a merge job can advance in the next turn.
     #[inline]
-    fn has_work(&self, when: &WorkConditions) -> bool {
-        self.runnable_shards(when.replicas, when.are_writes_paused).next().is_some()
-            && !when.readers.is_prefetching(BackgroundWork::Merges)
+    pub fn has_work(&self, replicas: &Replicas, readers: &Readers, are_writes_paused: bool) -> bool {
+        self.runnable_shards(replicas, are_writes_paused).next().is_some()
+            && !readers.is_prefetching(BackgroundWork::Merges)
     }
 }
 

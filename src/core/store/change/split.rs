@@ -25,8 +25,8 @@ use crate::{
     store::{
         Send, Ticket,
         budget::Budget,
-        feature::{Context, Feature, WorkConditions},
-        readers::job::BackgroundWork,
+        feature::Context,
+        readers::{Readers, job::BackgroundWork},
         route,
     },
     threshold::{Threshold, threshold},
@@ -444,17 +444,15 @@ impl Splits {
     pub fn take_proposed_here(&mut self, new: ShardId) -> bool {
         self.proposed_here.remove(&new)
     }
-}
 
-impl Feature for Splits {
+    /// Returns whether a split job can advance in the next turn, provided that writes are not paused.
     #[inline]
-    fn has_work(&self, when: &WorkConditions) -> bool {
-        !when.are_writes_paused
-            && self.jobs.values().any(SplitJob::is_runnable)
-            && !when.readers.is_prefetching(BackgroundWork::Splits)
+    pub fn has_work(&self, readers: &Readers) -> bool {
+        self.jobs.values().any(SplitJob::is_runnable) && !readers.is_prefetching(BackgroundWork::Splits)
     }
 
-    fn on_replica_gone(&mut self, shard: ShardId, cx: &mut Context) {
+    /// Aborts the split of `shard`, whose replica was destroyed or quarantined.
+    pub fn remove_shard(&mut self, shard: ShardId, cx: &mut Context) {
         self.single_key_shards.remove(&shard);
         self.abort(shard, Refusal::unavailable(format!("the replica of {shard} is gone")), cx);
     }

@@ -54,6 +54,15 @@ pub(super) enum PendingCreation {
     },
 }
 
+/// Why a replica is taken out of service.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum RetireReason {
+    /// The replica was destroyed, because it left its shard or a recovery replaced it.
+    Removed,
+    /// The replica is corrupt, or failed an assertion.
+    Quarantined,
+}
+
 /// Replica creation.
 impl Store {
     /// Writes the replicas whose creation was requested since the last turn into `batch`.
@@ -211,7 +220,7 @@ impl Store {
         self.enter_quarantine(shard, quarantined);
     }
 
-    /// Stores the replica of `shard` as quarantined, fails its pending requests, and notifies the features.
+    /// Stores the replica of `shard` as quarantined, and [retires](Self::retire) it.
     pub(super) fn enter_quarantine(&mut self, shard: ShardId, quarantined: Quarantined) {
         let Quarantined { reason, replica, .. } = &quarantined;
         log::error!(%shard, %replica, reason, "a replica is quarantined: it is out of service and is to be replaced");
@@ -225,8 +234,7 @@ impl Store {
         self.out.trace_events.push(TraceEvent::Quarantined { shard, replica: *replica, reason: reason.clone() });
         self.replicas.put(shard, Replica::Quarantined(Box::new(quarantined)));
         self.on_quarantine_changed();
-        self.drop_replica_state(shard, "the replica was quarantined");
-        self.features.on_quarantine(shard, &mut context!(self));
+        self.retire(shard, RetireReason::Quarantined);
     }
 }
 
@@ -320,7 +328,7 @@ impl Store {
         let min_next = ReplicaId(replica.0 + 1);
         batch.put(Table::Tombstone, group_key(shard), min_next.0.to_be_bytes().to_vec().into());
         self.min_replica_ids.insert(shard, min_next);
-        self.drop_replica_state(shard, "the replica was removed from its shard");
+        self.retire(shard, RetireReason::Removed);
         log::info!(%shard, %replica, "a replica was removed and is destroyed");
         self.out.trace_events.push(TraceEvent::Destroyed { shard, replica });
     }
@@ -342,16 +350,36 @@ impl Store {
         self.min_replica_ids.get(&shard).is_some_and(|min_next| replica < *min_next)
     }
 
-    /// Drops the in-memory state of a replica that was destroyed or quarantined. Pending writes get an unknown outcome,
-    /// and pending reads are rejected.
-    fn drop_replica_state(&mut self, shard: ShardId, why: &str) {
+    /// Releases everything that the store holds for a replica that was destroyed or quarantined, and responds to the
+    /// requests that wait for it. Pending writes get an unknown outcome, and pending reads are rejected.
+    ///
+    /// The shard must have no raft group anymore, so that no rejection redirects a client to this replica.
+    fn retire(&mut self, shard: ShardId, reason: RetireReason) {
         self.status.mark_dirty(shard);
         self.early_messages.take(shard);
         self.tokens.remove_shard(shard);
-        self.features.on_replica_gone(shard, &mut context!(self));
+        self.features.incoming_snapshots.abort(shard, &mut self.keys);
+        self.features.outgoing_snapshots.remove_shard(shard);
+        self.features.splits.remove_shard(shard, &mut context!(self));
+        self.features.ttls.remove_shard(shard);
+        self.features.activity.reset_idle_time(shard);
+        self.features.histories.remove_shard(shard);
+        self.features.polls.mark_dirty(shard);
+        self.features.locks.revalidate_queues(shard, &mut context!(self));
+        self.features.consistent_snapshots.fail_confirmations(shard, &mut self.out);
+        let why = match reason {
+            RetireReason::Removed => "the replica was removed from its shard",
+            RetireReason::Quarantined => "the replica was quarantined",
+        };
         for token in self.waiting.tokens_of(shard) {
             probe!(Membership, "a replica is destroyed or quarantined while requests wait");
             self.fail_as_unknown(token, why);
+        }
+        // Pinned views outlive a removed replica. A quarantined replica's rows may be corrupt in those views too, and
+        // must not be served.
+        if reason == RetireReason::Quarantined {
+            self.features.consistent_snapshots.remove_shard(shard);
+            self.features.exports.abort_quarantined(shard, &mut self.out);
         }
     }
 }

@@ -30,14 +30,8 @@ use crate::{
     planted,
     probe::probe,
     store::{
-        Send, StoreReady, Ticket,
-        corruption::CorruptionTracker,
-        feature::{Context, Feature, WorkConditions},
-        history::Histories,
-        io::PageResponse,
-        lifecycle::replica::Replicas,
-        pinned_view::PinnedView,
-        ttl::Ttls,
+        Send, StoreReady, Ticket, corruption::CorruptionTracker, feature::Context, history::Histories,
+        io::PageResponse, lifecycle::replica::Replicas, pinned_view::PinnedView, readers::Readers, ttl::Ttls,
     },
     threshold::{Threshold, threshold},
     types::{Instant, KeyRange, ShardId, TraceEvent},
@@ -561,28 +555,30 @@ impl ConsistentSnapshots {
         });
         over.collect::<Vec<_>>().into_iter().for_each(|id| self.release(id, out));
     }
-}
 
-impl Feature for ConsistentSnapshots {
+    /// Returns whether the next turn can read a requested page, or must pin the view for a write pause.
     #[inline]
-    fn has_work(&self, when: &WorkConditions) -> bool {
-        !self.page_requests.is_empty() && when.readers.has_room_for_page() || self.is_view_due(when.replicas)
+    pub fn has_work(&self, replicas: &Replicas, readers: &Readers) -> bool {
+        !self.page_requests.is_empty() && readers.has_room_for_page() || self.is_view_due(replicas)
     }
 
-    fn on_replica_gone(&mut self, shard: ShardId, cx: &mut Context) {
+    /// Fails the pending leadership confirmations of `shard`, whose raft group is gone.
+    pub fn fail_confirmations(&mut self, shard: ShardId, out: &mut StoreReady) {
         let confirming = self.held.values().flat_map(|cut| &cut.confirming);
         let tokens: Vec<u64> = confirming.filter(|(_, piece)| piece.shard == shard).map(|(token, _)| *token).collect();
         for token in tokens {
-            let answer = self.confirm_shard_view(token, false);
-            cx.out.send_before_commit.extend(answer);
+            let response = self.confirm_shard_view(token, false);
+            out.send_before_commit.extend(response);
         }
     }
 
-    fn on_quarantine(&mut self, shard: ShardId, _: &mut Context) {
+    /// Stops serving `shard` from all pinned views.
+    pub fn remove_shard(&mut self, shard: ShardId) {
         self.held.values_mut().for_each(|cut| cut.shard_views.retain(|_, piece| piece.shard != shard));
     }
 
-    fn check_invariants(&self, _: &Context) {
+    /// Asserts that a `Resume` request is pending exactly as long as leadership confirmations are.
+    pub fn check_invariants(&self) {
         for (id, cut) in &self.held {
             invariant!(
                 cut.ticket.is_none() == cut.confirming.is_empty(),

@@ -20,12 +20,8 @@ use crate::{
     probe::probe,
     shard::NotOwned,
     store::{
-        Send, StoreConfig, StoreReady, Ticket,
-        corruption::CorruptionTracker,
-        feature::{Context, Feature, WorkConditions},
-        io::PageResponse,
-        lifecycle::replica::Replicas,
-        pinned_view::PinnedView,
+        Send, StoreConfig, StoreReady, Ticket, corruption::CorruptionTracker, feature::Context, io::PageResponse,
+        lifecycle::replica::Replicas, pinned_view::PinnedView, readers::Readers,
     },
     types::{Incarnation, ShardId, StoreId},
     wire::{DataReply, HeldView, OpResult, Refusal, RefusalCause},
@@ -211,24 +207,24 @@ impl Exports {
             export.pending_request.is_some() || !export.view.is_expired() && export.view.idle_ticks() < IDLE_TICKS_MAX
         });
     }
-}
 
-impl Feature for Exports {
+    /// Returns whether the next turn can read a requested page.
     #[inline]
-    fn has_work(&self, when: &WorkConditions) -> bool {
-        self.in_progress.values().any(|export| export.pending_request.is_some()) && when.readers.has_room_for_page()
+    pub fn has_work(&self, readers: &Readers) -> bool {
+        self.in_progress.values().any(|export| export.pending_request.is_some()) && readers.has_room_for_page()
     }
 
-    fn on_quarantine(&mut self, shard: ShardId, cx: &mut Context) {
+    /// Ends the exports of `shard`, whose replica was quarantined, and rejects their pending requests.
+    pub fn abort_quarantined(&mut self, shard: ShardId, out: &mut StoreReady) {
         let ended = self.in_progress.extract_if(.., |_, export| export.shard == shard);
-        let asked: Vec<_> = ended.filter_map(|(_, export)| export.pending_request).collect();
-        for ExportPageRequest { ticket, .. } in asked {
-            cx.out.reply(ticket, DataReply::Refused(Refusal::unavailable("the replica was quarantined".into())));
+        for ExportPageRequest { ticket, .. } in ended.filter_map(|(_, export)| export.pending_request) {
+            out.reply(ticket, DataReply::Refused(Refusal::unavailable("the replica was quarantined".into())));
         }
     }
 
-    fn check_invariants(&self, cx: &Context) {
-        invariant!(self.len() <= cx.config.snapshots_max.div_ceil(2), "{} exports pin a view", self.len());
+    /// Asserts that the number of pinned views is within its limit.
+    pub fn check_invariants(&self, config: &StoreConfig) {
+        invariant!(self.len() <= config.snapshots_max.div_ceil(2), "{} exports pin a view", self.len());
     }
 }
 

@@ -25,11 +25,7 @@ use crate::{
     probe::probe,
     raft::Refused,
     shard::ShardView,
-    store::{
-        Overdue, Send, Ticket,
-        feature::{Context, Feature, WorkConditions},
-        lifecycle::replica::Replicas,
-    },
+    store::{Overdue, Send, Ticket, feature::Context, lifecycle::replica::Replicas},
     types::{Instant, KeyRange, ShardId},
     wire::{DataReply, LockOwner, LockRequest, LongLock, Op, Refusal, RefusalCause, TxnId, TxnOp, TxnReply},
 };
@@ -446,19 +442,15 @@ impl LockTable {
         }
         Ok(overdue.into_values().map(|overdue| Send::Overdue(Box::new(overdue))).collect())
     }
-}
 
-impl Feature for LockTable {
+    /// Returns whether the next turn has a wait queue to wake or a lock to report, provided that writes are not paused.
     #[inline]
-    fn has_work(&self, when: &WorkConditions) -> bool {
-        (!self.ready_queues.is_empty() || !self.to_report.is_empty()) && !when.are_writes_paused
+    pub fn has_work(&self) -> bool {
+        !self.ready_queues.is_empty() || !self.to_report.is_empty()
     }
 
-    fn on_replica_gone(&mut self, shard: ShardId, cx: &mut Context) {
-        self.revalidate_queues(shard, cx);
-    }
-
-    fn check_invariants(&self, cx: &Context) {
+    /// Asserts that each wait queue has an event that will wake it.
+    pub fn check_invariants(&self, cx: &Context) {
         for (shard, lines) in &self.shards {
             for (key, line) in &lines.by_key {
                 match line.in_flight {

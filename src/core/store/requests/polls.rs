@@ -22,7 +22,7 @@ use crate::{
     shard::KvMachine,
     store::{
         Send, StoreReady, Ticket,
-        feature::{Context, Feature, WorkConditions},
+        feature::Context,
         history::{Histories, History},
         lifecycle::replica::Replicas,
     },
@@ -188,19 +188,15 @@ impl Polls {
             "a poll sleeps although its keys have changed"
         );
     }
-}
 
-impl Feature for Polls {
+    /// Returns whether the next turn has waiting polls to check for new changes.
     #[inline]
-    fn has_work(&self, _: &WorkConditions) -> bool {
+    pub fn has_work(&self) -> bool {
         !self.dirty_shards.is_empty()
     }
 
-    fn on_replica_gone(&mut self, shard: ShardId, _: &mut Context) {
-        self.mark_dirty(shard);
-    }
-
-    fn check_invariants(&self, _: &Context) {
+    /// Asserts that the index by shard lists exactly the waiting polls.
+    pub fn check_invariants(&self) {
         let waiting: BTreeSet<_> = self.parts().map(|(ticket, part)| (part.shard, ticket)).collect();
         invariant!(waiting == self.by_shard, "the shards list other polls than those that wait");
     }

@@ -24,7 +24,7 @@ use crate::{
     store::{
         Send, StoreConfig, StoreReady,
         budget::{Budget, delete_within_budget},
-        feature::{Context, Feature},
+        feature::Context,
         keyspace::{KeySpace, garbage::Garbage},
         panic_guard::catch_panic,
     },
@@ -325,14 +325,6 @@ impl IncomingSnapshots {
             }
         }
         Ok(())
-    }
-}
-
-/// This feature does not implement `has_work`. Staging is background work, which the store paces through
-/// [`IncomingSnapshots::has_rows_to_copy`].
-impl Feature for IncomingSnapshots {
-    fn on_replica_gone(&mut self, shard: ShardId, cx: &mut Context) {
-        self.abort(shard, cx.keys);
     }
 }
 

@@ -21,7 +21,7 @@ use crate::{
     raft::{Outgoing, SEND_WINDOW_MIN, SendWindows},
     store::{
         Send, StoreConfig, StoreReady,
-        feature::{Context, Feature, WorkConditions},
+        feature::Context,
         lifecycle::replica::Replicas,
         pinned_view::PinnedView,
         readers::{
@@ -362,20 +362,20 @@ impl OutgoingSnapshots {
         }
         late
     }
-}
 
-impl Feature for OutgoingSnapshots {
+    /// Returns whether a chunk can be read or sent in the next turn.
     #[inline]
-    fn has_work(&self, when: &WorkConditions) -> bool {
-        let chunks_max = when.config.snapshot_chunks_max;
+    pub fn has_work(&self, config: &StoreConfig, readers: &Readers) -> bool {
+        let chunks_max = config.snapshot_chunks_max;
         let may_send = |job| self.may_send(job, chunks_max) && self.free_chunk_slots(chunks_max) > 0;
         self.jobs.values().any(|job| match job.must_read() {
-            true => when.readers.is_enabled() || may_send(job),
+            true => readers.is_enabled() || may_send(job),
             false => job.is_next_read() && may_send(job),
         })
     }
 
-    fn on_replica_gone(&mut self, shard: ShardId, _: &mut Context) {
+    /// Drops all outgoing snapshots of `shard`, without reporting a result to raft.
+    pub fn remove_shard(&mut self, shard: ShardId) {
         self.jobs.retain(|(other, _), _| *other != shard);
     }
 }

@@ -27,9 +27,9 @@ use self::{
 use super::{
     StoreConfig,
     budget::Budget,
-    feature::{Context, Feature, WorkConditions},
+    feature::Context,
     lifecycle::replica::Replicas,
-    readers::job::BackgroundWork,
+    readers::{Readers, job::BackgroundWork},
 };
 use crate::{
     engine::{EngineError, FlaggedKeys, View},
@@ -396,24 +396,25 @@ impl Ttls {
         left.iter().for_each(|(key, due)| expiries.queue.insert(key.clone(), *due, expiries.queue_capacity));
         self.shards_to_check.insert(shard);
     }
-}
 
-impl Feature for Ttls {
+    /// Returns whether the next turn can continue a TTL scan, or has a shard to check for expired keys.
     #[inline]
-    fn has_work(&self, when: &WorkConditions) -> bool {
+    pub fn has_work(&self, readers: &Readers) -> bool {
         let may_walk =
             |shard: &ShardId| self.expiries.get(shard).is_some_and(|expiries| !expiries.is_full_of_expired());
         let has_walk = self.scans.keys().any(|shard| may_walk(shard) && !self.paused_scans.contains(shard));
-        !self.shards_to_check.is_empty() || has_walk && !when.readers.is_prefetching(BackgroundWork::LeaderScans)
+        !self.shards_to_check.is_empty() || has_walk && !readers.is_prefetching(BackgroundWork::LeaderScans)
     }
 
-    fn on_replica_gone(&mut self, shard: ShardId, _: &mut Context) {
+    /// Forgets `shard`, whose replica was destroyed or quarantined.
+    pub fn remove_shard(&mut self, shard: ShardId) {
         self.clocks.remove(&shard);
         self.expiries.remove(&shard);
         self.scans.remove(&shard);
     }
 
-    fn check_invariants(&self, _: &Context) {
+    /// Asserts that each shard with an expiry queue has a clock, and that the queue is consistent.
+    pub fn check_invariants(&self) {
         for (shard, expiries) in &self.expiries {
             invariant!(self.has_clock(*shard), "{shard} has TTLs and no clock");
             expiries.queue.check();
