@@ -7,7 +7,7 @@ use std::{collections::BTreeMap, time::Duration};
 
 use bytes::Bytes;
 
-use super::{Send, feature::Context};
+use super::{Send, context::Context, lifecycle::replica::Replicas};
 use crate::{
     planted,
     shard::ShardStats,
@@ -102,7 +102,7 @@ impl LoadMeter {
     }
 
     /// Sends the key samples and the idle shards to Prophet, at most once per `interval`.
-    pub fn report(&mut self, interval: Duration, cx: &mut Context) {
+    pub fn report(&mut self, interval: Duration, replicas: &Replicas, cx: &mut Context) {
         let window = cx.now.since(*self.window_start.get_or_insert(cx.now));
         if window < interval {
             return;
@@ -113,7 +113,7 @@ impl LoadMeter {
         if split_load == 0.0 || ((requests * REPORT_LOAD_DIVISOR) as f64) < split_load * window.as_secs_f64() {
             samples.clear();
         }
-        let idle_shards = self.idle_shards(cx);
+        let idle_shards = self.idle_shards(replicas, cx);
         if !samples.is_empty() || !idle_shards.is_empty() {
             let activity = Activity { store: cx.id, window, requests, samples, idle_shards };
             cx.out.send_before_commit.push(Send::Activity(Box::new(activity)));
@@ -122,9 +122,9 @@ impl LoadMeter {
 
     /// Returns the locally led shards that are idle and small enough to merge, with their epoch versions. Followers
     /// track idle time too, so that a new leader need not start from zero.
-    fn idle_shards(&mut self, cx: &Context) -> Vec<(ShardId, u64)> {
+    fn idle_shards(&mut self, replicas: &Replicas, cx: &Context) -> Vec<(ShardId, u64)> {
         let (merge_after, mut idle) = (cx.config.settings.merge_after, Vec::new());
-        for (shard, group) in cx.replicas.groups() {
+        for (shard, group) in replicas.groups() {
             let Some(machine) = group.machine().filter(|machine| machine.bytes() <= FrozenShard::BYTES_MAX) else {
                 self.reset_idle_time(shard);
                 continue;

@@ -31,43 +31,44 @@ impl Store {
     /// processes them.
     pub(super) fn queue_confirmations(&mut self, store: StoreId, confirmations: Vec<Confirmation>) {
         self.record_contact(store);
-        self.dirty_shards
-            .extend(confirmations.iter().map(|known| known.shard).filter(|shard| self.features.ttls.has_clock(*shard)));
-        self.confirmations.incoming.extend(confirmations.into_iter().map(|confirmation| (store, confirmation)));
+        self.cx
+            .dirty_shards
+            .extend(confirmations.iter().map(|known| known.shard).filter(|shard| self.jobs.ttls.has_clock(*shard)));
+        self.peers.confirmations.incoming.extend(confirmations.into_iter().map(|confirmation| (store, confirmation)));
     }
 
     /// Responds to the queued confirmation requests, and passes the queued responses to their raft groups.
     /// Confirmations for inactive replicas are dropped.
     pub(super) fn process_confirmations(&mut self) {
-        for (store, confirmation) in std::mem::take(&mut self.confirmations.incoming) {
+        for (store, confirmation) in std::mem::take(&mut self.peers.confirmations.incoming) {
             let shard = confirmation.shard;
             let Some(group) = self.replicas.active(shard).filter(|group| group.replica() == confirmation.to) else {
                 continue;
             };
             if confirmation.step == ConfirmStep::Request {
                 let response = group.handle_confirm_request(&confirmation, || {
-                    self.features.ttls.time_for_followers(shard, &self.replicas, self.now)
+                    self.jobs.ttls.time_for_followers(shard, &self.replicas, self.cx.now)
                 });
-                self.confirmations.outgoing.entry(store).or_default().push(response);
+                self.peers.confirmations.outgoing.entry(store).or_default().push(response);
                 continue;
             }
             let mut times = Vec::new();
             self.with_group(shard, |group| {
                 group.handle_confirm_response(&confirmation, |token, time| times.push((token, time)))
             });
-            times.into_iter().for_each(|(token, time)| self.waiting.set_leader_time(token, time));
-            self.dirty_shards.insert(shard);
+            times.into_iter().for_each(|(token, time)| self.cx.waiting.set_leader_time(token, time));
+            self.cx.dirty_shards.insert(shard);
         }
     }
 
     /// Sends the queued confirmations. Call this after the turn's appends, so that a follower has the entries up to a
     /// read index by the time it receives that index.
     pub(super) fn send_confirmations(&mut self) {
-        for (to, mut confirmations) in std::mem::take(&mut self.confirmations.outgoing) {
+        for (to, mut confirmations) in std::mem::take(&mut self.peers.confirmations.outgoing) {
             while !confirmations.is_empty() {
                 let rest = confirmations.split_off(confirmations.len().min(CONFIRMATIONS_PER_MESSAGE.get()));
                 let confirmations = std::mem::replace(&mut confirmations, rest);
-                self.out.send_before_commit.push(Send::Confirm { to, confirmations });
+                self.cx.out.send_before_commit.push(Send::Confirm { to, confirmations });
             }
         }
     }

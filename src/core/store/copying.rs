@@ -41,26 +41,26 @@ pub enum SyncMode {
 
 impl Store {
     pub(super) fn has_rows_to_copy(&self) -> bool {
-        let is_free = |slice| !self.readers.is_prefetching(slice);
+        let is_free = |slice| !self.jobs.readers.is_prefetching(slice);
         self.may_sweep() && is_free(BackgroundWork::Garbage)
-            || self.features.incoming_snapshots.has_rows_to_copy()
-            || self.features.incoming_snapshots.has_stale_rows() && is_free(BackgroundWork::StaleStages)
+            || self.jobs.incoming_snapshots.has_rows_to_copy()
+            || self.jobs.incoming_snapshots.has_stale_rows() && is_free(BackgroundWork::StaleStages)
             || !self.replicas.in_state(State::Installing).is_empty() && is_free(BackgroundWork::Installations)
     }
 
     /// Pauses or resumes background work on incoming snapshots and garbage. Returns whether any such work is now held
     /// back.
     pub fn pause_copying(&mut self, is_paused: bool) -> bool {
-        self.copy_pacer.is_paused = is_paused;
+        self.jobs.copy_pacer.is_paused = is_paused;
         self.continue_sweeping();
-        is_paused && (self.has_rows_to_copy() || self.is_sweep_due)
+        is_paused && (self.has_rows_to_copy() || self.jobs.is_sweep_due)
     }
 
     /// Returns whether the next turn will do background copying while clients are using this store.
     pub fn is_copying_under_load(&self) -> bool {
-        let has_work = || self.has_rows_to_copy() || self.tokens.pending(Proposer::Sweep).next().is_some();
-        !self.copy_pacer.is_paused
-            && self.now.since(self.copy_pacer.last_client_activity) < CLIENT_ACTIVITY_WINDOW
+        let has_work = || self.has_rows_to_copy() || self.cx.tokens.pending(Proposer::Sweep).next().is_some();
+        !self.jobs.copy_pacer.is_paused
+            && self.cx.now.since(self.jobs.copy_pacer.last_client_activity) < CLIENT_ACTIVITY_WINDOW
             && has_work()
     }
 
@@ -70,7 +70,7 @@ impl Store {
         batch: &mut Batch,
         work: impl FnOnce(&mut Store, &mut Batch) -> Result<SyncMode, EngineError>,
     ) -> Result<(), EngineError> {
-        if self.copy_pacer.is_paused {
+        if self.jobs.copy_pacer.is_paused {
             return Ok(());
         }
         // Never defer a sync that earlier changes in this batch must wait for.

@@ -135,20 +135,20 @@ impl Store {
 
     /// Replaces the set of known corrupt values with the node's latest report, and retries the stalled replicas.
     pub(super) fn set_corrupt_values(&mut self, values: BTreeMap<Bytes, CorruptionStatus>) {
-        self.corruption.values = values;
+        self.disk.corruption.values = values;
         self.resume_stalled(false);
     }
 
     /// Retries each stalled replica according to the repair status of the value that blocks it. If
     /// `may_request_snapshot` is set, replicas that need a snapshot request one.
     pub(super) fn resume_stalled(&mut self, may_request_snapshot: bool) {
-        for shard in std::mem::take(&mut self.corruption.stalled) {
+        for shard in std::mem::take(&mut self.disk.corruption.stalled) {
             let Some(key) = self.replicas.active(shard).and_then(Group::stalled_key) else { continue };
-            let repair_state = self.corruption.values.get(key).map(|corrupt| corrupt.repair_state);
-            self.corruption.stalled.insert(shard);
+            let repair_state = self.disk.corruption.values.get(key).map(|corrupt| corrupt.repair_state);
+            self.disk.corruption.stalled.insert(shard);
             let range = self.replicas.descriptor(shard).map(|shard| &shard.range);
             let worst =
-                range.and_then(|range| self.corruption.lost_in(range).map(|(_, repair_state)| repair_state).max());
+                range.and_then(|range| self.disk.corruption.lost_in(range).map(|(_, repair_state)| repair_state).max());
             self.with_group(shard, |group| group.set_awaits_deletion(worst == Some(RepairState::Discarded)));
             self.with_group(shard, |group| match repair_state {
                 None => group.retry_stalled(),
@@ -176,12 +176,19 @@ impl Store {
         } else {
             let stall = |shard: &ShardId| Some((*shard, self.replicas.active(*shard)?.stalled_key()?.clone()));
             DiskReply::Report(Box::new(DiskReport {
-                store: self.id,
+                store: self.cx.id,
                 drops_entries: self.has_no_space_for_entries(),
-                stalled_shards: self.corruption.stalled.iter().filter_map(stall).take(REPORTED_STALLS_MAX).collect(),
+                stalled_shards: self
+                    .disk
+                    .corruption
+                    .stalled
+                    .iter()
+                    .filter_map(stall)
+                    .take(REPORTED_STALLS_MAX)
+                    .collect(),
                 ..DiskReport::default()
             }))
         };
-        self.out.send_before_commit.push(Send::DiskResponse { ticket, reply });
+        self.cx.out.send_before_commit.push(Send::DiskResponse { ticket, reply });
     }
 }

@@ -124,7 +124,7 @@ impl Store {
         let bytes: u64 = message.entries.iter().map(|entry| entry.data.len() as u64).sum();
         let changes_members = message.entries.iter().any(|entry| entry.get_entry_type() != EntryType::EntryNormal);
         // Allow some payload: writes proposed before the disk filled precede the membership change in the log.
-        let is_tiny = bytes <= CONF_CHANGE_BYTES_MAX.max(self.disk_space.available / TINY_SIZE_DIVISOR);
+        let is_tiny = bytes <= CONF_CHANGE_BYTES_MAX.max(self.disk.space.available / TINY_SIZE_DIVISOR);
         !(changes_members && is_tiny)
     }
 
@@ -146,9 +146,9 @@ impl Store {
             Fullness::Full
         };
         if self.fullness() >= refused_from {
-            return Err(Refusal::disk_full(self.id, self.disk_space.available, self.config.disk_reserve));
+            return Err(Refusal::disk_full(self.cx.id, self.disk.space.available, self.cx.config.disk_reserve));
         }
-        if let Some(store) = self.full_peers.store_blocking_quorum(shard, refused_from, &self.peers.lost) {
+        if let Some(store) = self.peers.full.store_blocking_quorum(shard, refused_from, &self.peers.liveness.lost) {
             probe!(DiskSpace, "a leader refuses a write since the disks of its followers are full");
             return Err(Refusal::follower_disk_full(store, shard.id));
         }
@@ -158,7 +158,7 @@ impl Store {
     fn fullness(&self) -> Fullness {
         if self.has_no_space_for_entries() {
             Fullness::DropsEntries
-        } else if self.disk_space.is_full {
+        } else if self.disk.space.is_full {
             Fullness::Full
         } else {
             Fullness::HasSpace
@@ -168,17 +168,18 @@ impl Store {
     /// Reports how full the disk is to all stores that share a shard with this one.
     fn announce_fullness(&mut self) {
         let fullness = self.fullness();
-        self.disk_space.announced = fullness;
-        self.out.send_before_commit.extend(self.peers.neighbours().map(|to| Send::Fullness { to, fullness }));
+        self.disk.space.announced = fullness;
+        self.cx
+            .out
+            .send_before_commit
+            .extend(self.peers.liveness.neighbours().map(|to| Send::Fullness { to, fullness }));
     }
 
     /// Records the reusable bytes inside the data files, and re-evaluates whether the disk is full.
     pub fn set_slack(&mut self, bytes: u64) {
-        let space = &mut self.disk_space;
-        let has_views = self.features.consistent_snapshots.len()
-            + self.features.exports.len()
-            + self.features.outgoing_snapshots.len()
-            > 0;
+        let space = &mut self.disk.space;
+        let has_views =
+            self.jobs.consistent_snapshots.len() + self.jobs.exports.len() + self.jobs.outgoing_snapshots.len() > 0;
         space.slack = bytes;
         space.slack_without_views = if has_views { space.slack_without_views.min(bytes) } else { bytes };
         self.update_disk_state();
@@ -186,34 +187,35 @@ impl Store {
 
     /// Records the free bytes that the next flush may need. See [`crate::engine::Engine::space_needed_for_flush`].
     pub fn set_flush_bytes(&mut self, bytes: u64) {
-        self.disk_space.flush_bytes = Some(bytes);
+        self.disk.space.flush_bytes = Some(bytes);
     }
 
     /// Returns the total size of all live rows and raft logs, as of the last tick.
     pub fn live_bytes(&self) -> LiveBytes {
-        self.disk_space.live
+        self.disk.space.live
     }
 
     /// Records a new measurement of the disk, and re-evaluates whether it is full.
     pub(super) fn set_disk_space(&mut self, capacity: u64, available: u64) {
-        (self.disk_space.capacity, self.disk_space.available) = (capacity, available);
+        (self.disk.space.capacity, self.disk.space.available) = (capacity, available);
         self.update_disk_state();
     }
 
     pub(super) fn tick_disk_space(&mut self) {
         let counted = self.replicas.groups().filter_map(|(_, group)| group.machine()).map(KvMachine::bytes).sum();
         // Rows without an open replica are not counted, so do not let the total decrease while such rows exist.
-        let is_all =
-            self.replicas.are_all_active() && self.keys.garbage.is_empty() && self.keys.orphaned_ranges.is_empty();
-        let rows = if is_all { counted } else { self.disk_space.live.rows.max(counted) };
-        self.disk_space.live = LiveBytes { rows, logs: self.enforce_log_budget() };
-        if self.disk_space.should_release_views(self.config.disk_reserve) {
+        let is_all = self.replicas.are_all_active()
+            && self.cx.keys.garbage.is_empty()
+            && self.cx.keys.orphaned_ranges.is_empty();
+        let rows = if is_all { counted } else { self.disk.space.live.rows.max(counted) };
+        self.disk.space.live = LiveBytes { rows, logs: self.enforce_log_budget() };
+        if self.disk.space.should_release_views(self.cx.config.disk_reserve) {
             self.release_pinned_views();
         }
         self.request_smaller_snapshot();
-        let (ticks, group) = (self.peers.ticks, &self.config.group);
-        self.full_peers.expire_before(ticks.saturating_sub(group.election_ticks as u64));
-        if self.disk_space.is_full && ticks.is_multiple_of(group.heartbeat_ticks as u64) {
+        let (ticks, group) = (self.peers.liveness.ticks, &self.cx.config.group);
+        self.peers.full.expire_before(ticks.saturating_sub(group.election_ticks as u64));
+        if self.disk.space.is_full && ticks.is_multiple_of(group.heartbeat_ticks as u64) {
             self.announce_fullness();
         }
     }
@@ -222,31 +224,31 @@ impl Store {
     /// initiators will retry.
     fn release_pinned_views(&mut self) {
         probe!(DiskSpace, "a store ends its pinned views, since they keep space that writes need");
-        let pinned = self.disk_space.slack - self.disk_space.slack_without_views;
+        let pinned = self.disk.space.slack - self.disk.space.slack_without_views;
         log::warn!(pinned, "backups and snapshots under way are ended: the old rows that they keep fill the disk");
-        self.disk_space.slack_without_views = self.disk_space.slack;
-        self.features.consistent_snapshots.release_all(&mut self.out);
-        self.features.exports.release_all(&mut self.out);
-        for to in self.features.outgoing_snapshots.receivers() {
+        self.disk.space.slack_without_views = self.disk.space.slack;
+        self.jobs.consistent_snapshots.release_all(&mut self.cx.out);
+        self.jobs.exports.release_all(&mut self.cx.out);
+        for to in self.jobs.outgoing_snapshots.receivers() {
             self.end_snapshot(to, false);
         }
     }
 
     /// Records that an entry of `shard` was dropped for lack of space, and schedules a snapshot request for that shard.
     pub(super) fn record_dropped_entry(&mut self, shard: ShardId) {
-        let due = self.peers.ticks + SNAPSHOT_REQUEST_ELECTIONS * self.config.group.election_ticks as u64;
-        self.disk_space.snapshot_request_at.entry(shard).or_insert(due);
+        let due = self.peers.liveness.ticks + SNAPSHOT_REQUEST_ELECTIONS * self.cx.config.group.election_ticks as u64;
+        self.disk.space.snapshot_request_at.entry(shard).or_insert(due);
     }
 
     /// Requests a snapshot for a replica that has been dropping entries, since the snapshot may free space. Only one
     /// replica does so per tick: the one that has waited longest.
     fn request_smaller_snapshot(&mut self) {
         if !self.has_no_space_for_entries() {
-            return self.disk_space.snapshot_request_at.clear();
+            return self.disk.space.snapshot_request_at.clear();
         }
-        let first = self.disk_space.snapshot_request_at.iter().map(|(shard, due)| (*due, *shard)).min();
-        let Some((_, shard)) = first.filter(|(due, _)| *due <= self.peers.ticks) else { return };
-        self.disk_space.snapshot_request_at.remove(&shard);
+        let first = self.disk.space.snapshot_request_at.iter().map(|(shard, due)| (*due, *shard)).min();
+        let Some((_, shard)) = first.filter(|(due, _)| *due <= self.peers.liveness.ticks) else { return };
+        self.disk.space.snapshot_request_at.remove(&shard);
         if self.replicas.active(shard).is_some() {
             self.with_group(shard, Group::request_snapshot);
             self.mark_dirty(shard);
@@ -263,35 +265,35 @@ impl Store {
         let new = Group::<KvMachine>::snapshot_machine_row(head).ok().and_then(|row| KvMachine::decode(&row).ok());
         let Some((own, new)) = own.zip(new.as_ref().map(KvMachine::bytes)) else { return false };
         // A snapshot in progress already has part of its rows on disk, so do not require that space again.
-        let needed = if self.features.incoming_snapshots.has(head.shard) { 0 } else { SNAPSHOT_COPIES * new };
+        let needed = if self.jobs.incoming_snapshots.has(head.shard) { 0 } else { SNAPSHOT_COPIES * new };
         // If the file system cannot punch holes, the space that the snapshot's rows take may never be returned. So only
         // a tiny snapshot may use the last free space, without which not even an empty snapshot could be installed.
-        let (reserve, is_tiny) = (self.config.disk_reserve, new <= self.config.disk_reserve / TINY_SIZE_DIVISOR);
+        let (reserve, is_tiny) = (self.cx.config.disk_reserve, new <= self.cx.config.disk_reserve / TINY_SIZE_DIVISOR);
         planted!(SnapshotTakesLastSpace, let is_tiny = true);
         // A flush may need a quarter of the reserve. Keep more than that free, or the next few writes would make
         // flushing impossible forever.
-        let kept = self.disk_space.flush_bytes.filter(|_| is_tiny).unwrap_or(reserve / 8 * 3);
+        let kept = self.disk.space.flush_bytes.filter(|_| is_tiny).unwrap_or(reserve / 8 * 3);
         planted!(SnapshotLeavesOneFlush, let kept = kept.min(reserve / 4));
         planted!(OverrateFlush, let kept = reserve / 4);
-        let frees = new < own && self.disk_space.available >= kept + needed;
+        let frees = new < own && self.disk.space.available >= kept + needed;
         probe!(DiskSpace, frees, "a follower on a full disk takes a snapshot that frees space");
         frees
     }
 
     /// Re-evaluates whether the disk is full, and reports any change to the other stores and to Prophet.
     fn update_disk_state(&mut self) {
-        let reserve = self.config.disk_reserve;
-        let is_full = self.disk_space.is_below_reserve(reserve);
-        let was_full = std::mem::replace(&mut self.disk_space.is_full, is_full);
-        if self.fullness() != self.disk_space.announced {
+        let reserve = self.cx.config.disk_reserve;
+        let is_full = self.disk.space.is_below_reserve(reserve);
+        let was_full = std::mem::replace(&mut self.disk.space.is_full, is_full);
+        if self.fullness() != self.disk.space.announced {
             self.announce_fullness();
         }
         if was_full == is_full {
             return;
         }
         // Send a heartbeat immediately, so that Prophet moves leaderships off this store, or may assign some again.
-        self.timers.store_heartbeat = self.now;
-        let (available, free) = (self.disk_space.available, self.disk_space.free(reserve));
+        self.reports.timers.store_heartbeat = self.cx.now;
+        let (available, free) = (self.disk.space.available, self.disk.space.free(reserve));
         if is_full {
             probe!(DiskSpace, "a store refuses writes since its disk is full");
             log::warn!(available, reserve, "the disk is full: writes are refused");
@@ -302,11 +304,11 @@ impl Store {
 
     /// Returns whether client writes are being rejected for lack of disk space.
     pub(super) fn is_disk_full(&self) -> bool {
-        self.disk_space.is_full
+        self.disk.space.is_full
     }
 
     /// Returns whether the disk is so full that followers on this store drop the entries from their leaders.
     pub(super) fn has_no_space_for_entries(&self) -> bool {
-        self.disk_space.capacity > 0 && self.disk_space.available < self.config.disk_reserve / 2
+        self.disk.space.capacity > 0 && self.disk.space.available < self.cx.config.disk_reserve / 2
     }
 }

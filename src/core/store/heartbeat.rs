@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use super::{
     Send, Store, StoreStats, Ticket,
-    feature::context,
     lifecycle::replica::{LastHeartbeat, OpenReplica, State},
     requests::polls::PollSources,
     route,
@@ -39,74 +38,77 @@ impl Store {
     pub(super) fn tick(&mut self, now: Instant) {
         self.check_counters();
         self.tick_peer_stores();
-        for late in self.features.outgoing_snapshots.tick(&mut self.replicas, &self.config, &self.windows) {
+        for late in self.jobs.outgoing_snapshots.tick(&mut self.replicas, &self.cx.config, &self.peers.windows) {
             self.end_snapshot(late, false);
         }
         self.tick_readers();
-        self.features.exports.tick();
-        self.features.incoming_snapshots.tick(&self.config, &mut self.keys);
+        self.jobs.exports.tick();
+        self.jobs.incoming_snapshots.tick(&self.cx.config, &mut self.cx.keys);
         let mut one_gave_up = false;
-        let (ticks, lost) = (self.peers.ticks, self.peers.lost.clone());
-        let mut windows = std::mem::take(&mut self.windows);
+        let (ticks, lost) = (self.peers.liveness.ticks, self.peers.liveness.lost.clone());
+        let mut windows = std::mem::take(&mut self.peers.windows);
         self.with_each_active_group(|group| {
             group.tick(now, ticks, &lost);
             group.share_windows(&mut windows);
             one_gave_up |= group.take_stepped_down();
             group.has_work()
         });
-        windows.end_tick(self.config.group.election_ticks as u64);
-        self.windows = windows;
+        windows.end_tick(self.cx.config.group.election_ticks as u64);
+        self.peers.windows = windows;
         if one_gave_up {
             self.check_leaderships();
         }
-        self.features.splits.tick(|shard| self.features.merges.has(shard), &mut context!(self));
-        self.features.merges.tick(&mut context!(self));
+        self.jobs.splits.tick(|shard| self.jobs.merges.has(shard), &self.replicas, &mut self.cx);
+        self.jobs.merges.tick(&self.replicas, &mut self.cx);
         self.finish_pending_changes();
-        self.features.activity.report(self.shard_heartbeat_interval(), &mut context!(self));
-        let sources = PollSources::new(&self.replicas, &self.features.histories, self.tokens.last());
-        self.features.polls.tick(now, &sources, &mut self.out);
-        self.features.histories.tick(now);
+        self.jobs.activity.report(self.shard_heartbeat_interval(), &self.replicas, &mut self.cx);
+        let sources = PollSources::new(&self.replicas, &self.jobs.histories, self.cx.tokens.last());
+        self.jobs.polls.tick(now, &sources, &mut self.cx.out);
+        self.jobs.histories.tick(now);
         self.tick_ttls();
-        self.features.locks.tick(&mut context!(self));
-        if let Some(cut) = self.features.consistent_snapshots.overdue_pause(now) {
+        self.jobs.locks.tick(&self.replicas, &mut self.cx);
+        if let Some(cut) = self.jobs.consistent_snapshots.overdue_pause(now) {
             self.end_pause(cut);
         }
-        self.features.consistent_snapshots.tick(now, self.is_disk_full(), &mut self.out);
+        self.jobs.consistent_snapshots.tick(now, self.is_disk_full(), &mut self.cx.out);
         self.check_membership(now);
         self.tick_disk_space();
         self.tick_garbage();
-        self.resume_stalled(ticks.is_multiple_of(self.config.group.election_ticks as u64));
+        self.resume_stalled(ticks.is_multiple_of(self.cx.config.group.election_ticks as u64));
         self.send_store_heartbeats(now);
         self.send_shard_heartbeats(now);
     }
 
     /// Includes quiesced shards in the next round of shard heartbeats, because a new Prophet leader needs all of them.
     pub(super) fn report_all_shards(&mut self) {
-        self.timers.quiesced_heartbeat = self.timers.quiesced_heartbeat.min(self.timers.shard_heartbeat);
+        self.reports.timers.quiesced_heartbeat =
+            self.reports.timers.quiesced_heartbeat.min(self.reports.timers.shard_heartbeat);
     }
 
     fn send_store_heartbeats(&mut self, now: Instant) {
-        if now < self.timers.store_heartbeat {
+        if now < self.reports.timers.store_heartbeat {
             return;
         }
         // Send heartbeats more often while there are orphaned ranges. Proving that one can be deleted takes two
         // heartbeats, and it occupies disk space until then.
-        let interval = if self.keys.orphaned_ranges.is_empty() {
+        let interval = if self.cx.keys.orphaned_ranges.is_empty() {
             self.store_heartbeat_interval()
         } else {
             self.store_heartbeat_interval().min(self.shard_heartbeat_interval())
         };
-        self.timers.store_heartbeat = now + interval;
-        self.recoveries.forget_caught_up(&self.replicas);
-        self.out
+        self.reports.timers.store_heartbeat = now + interval;
+        self.jobs.recoveries.forget_caught_up(&self.replicas);
+        self.cx
+            .out
             .trace_events
             .push(TraceEvent::PendingWork { component: NodeComponent::Store, counts: self.pending_work_counts() });
-        self.out.send_before_commit.push(Send::StoreHeartbeat(StoreStats {
+        self.cx.out.send_before_commit.push(Send::StoreHeartbeat(StoreStats {
             shard_count: self.replicas.durable_count() as u64,
             quarantined: self.replicas.quarantined_for_heartbeat(),
             leaderless: self.recovery_candidates(),
-            orphaned_ranges: self.keys.orphaned_ranges.reports(),
+            orphaned_ranges: self.cx.keys.orphaned_ranges.reports(),
             without_data: self
+                .jobs
                 .recoveries
                 .searched_shards()
                 .iter()
@@ -115,8 +117,8 @@ impl Store {
                 .collect(),
             leader_count: self.replicas.groups().filter(|(_, group)| group.is_leader()).count() as u64,
             stored_bytes: self.replicas.groups().filter_map(|(_, group)| Some(group.machine()?.bytes())).sum(),
-            capacity: self.disk_space.capacity,
-            available: self.disk_space.writable_bytes(self.config.disk_reserve),
+            capacity: self.disk.space.capacity,
+            available: self.disk.space.writable_bytes(self.cx.config.disk_reserve),
             heartbeat: self.store_heartbeat_interval(),
         }));
     }
@@ -125,72 +127,82 @@ impl Store {
     pub(super) fn send_health_report(&mut self, ticket: Ticket) {
         let led = self.replicas.groups().filter(|(_, group)| group.is_leader());
         let report = Box::new(StoreHealthReport {
-            id: self.id,
+            id: self.cx.id,
             led_shards: led.filter_map(|(_, group)| heartbeat(group)).collect(),
             leaderless: self.leaderless().into_iter().map(|replica| replica.shard).collect(),
             quarantined: self.replicas.quarantined_for_heartbeat().into_iter().map(|(shard, _)| shard).collect(),
-            neighbours: self.peers.reachability(),
-            available: (self.disk_space.capacity > 0).then(|| self.disk_space.writable_bytes(self.config.disk_reserve)),
+            neighbours: self.peers.liveness.reachability(),
+            available: (self.disk.space.capacity > 0)
+                .then(|| self.disk.space.writable_bytes(self.cx.config.disk_reserve)),
         });
-        self.out.send_before_commit.push(Send::HealthReport { ticket, report });
+        self.cx.out.send_before_commit.push(Send::HealthReport { ticket, report });
     }
 
     /// Applies the cluster settings that Prophet sent. A shorter heartbeat interval takes effect immediately. A longer
     /// one takes effect only after the next heartbeat, which Prophet already expects.
     pub(super) fn apply_settings(&mut self, settings: ClusterSettings) {
-        if self.config.settings == settings {
+        if self.cx.config.settings == settings {
             return;
         }
-        probe!(Prophet, self.config.settings.shard_capacity != u64::MAX, "a store learns that a setting has changed");
-        self.config.settings = settings;
-        self.timers.store_heartbeat = self.timers.store_heartbeat.min(self.now + self.store_heartbeat_interval());
-        self.timers.shard_heartbeat = self.timers.shard_heartbeat.min(self.now + self.shard_heartbeat_interval());
+        probe!(
+            Prophet,
+            self.cx.config.settings.shard_capacity != u64::MAX,
+            "a store learns that a setting has changed"
+        );
+        self.cx.config.settings = settings;
+        self.reports.timers.store_heartbeat =
+            self.reports.timers.store_heartbeat.min(self.cx.now + self.store_heartbeat_interval());
+        self.reports.timers.shard_heartbeat =
+            self.reports.timers.shard_heartbeat.min(self.cx.now + self.shard_heartbeat_interval());
     }
 
     fn store_heartbeat_interval(&self) -> Duration {
-        self.config.settings.heartbeat_interval(self.config.store_heartbeat)
+        self.cx.config.settings.heartbeat_interval(self.cx.config.store_heartbeat)
     }
 
     pub(super) fn shard_heartbeat_interval(&self) -> Duration {
-        self.config.settings.heartbeat_interval(self.config.shard_heartbeat)
+        self.cx.config.settings.heartbeat_interval(self.cx.config.shard_heartbeat)
     }
 
     /// Returns the number of pending items for each kind of work, omitting the kinds with none.
     fn pending_work_counts(&self) -> Vec<(&'static str, u64)> {
-        let machines = || self.unsettled_shards.iter().filter_map(|shard| self.replicas.group(*shard)?.machine());
+        let machines = || self.jobs.unsettled_shards.iter().filter_map(|shard| self.replicas.group(*shard)?.machine());
         let unsettled = |is_so: fn(&KvMachine) -> bool| machines().filter(|machine| is_so(machine)).count();
         let counts = [
-            ("requests", self.waiting.len()),
+            ("requests", self.cx.waiting.len()),
             ("requests in groups", self.replicas.groups().map(|(_, group)| group.pending_count()).sum()),
-            ("reserved ranges", self.keys.reserved().len()),
-            ("snapshots received", self.features.incoming_snapshots.len()),
-            ("snapshots sent", self.features.outgoing_snapshots.len()),
-            ("exports", self.features.exports.len()),
-            ("held keys", self.features.locks.len()),
-            ("cuts", self.features.consistent_snapshots.len()),
+            ("reserved ranges", self.cx.keys.reserved().len()),
+            ("snapshots received", self.jobs.incoming_snapshots.len()),
+            ("snapshots sent", self.jobs.outgoing_snapshots.len()),
+            ("exports", self.jobs.exports.len()),
+            ("held keys", self.jobs.locks.len()),
+            ("cuts", self.jobs.consistent_snapshots.len()),
             ("snapshots installed", self.replicas.in_state(State::Installing).len()),
-            ("replicas to be created", self.pending_creations.len() + self.replicas.in_state(State::Creating).len()),
+            (
+                "replicas to be created",
+                self.lifecycle.pending_creations.len() + self.replicas.in_state(State::Creating).len(),
+            ),
             ("replicas to be destroyed", self.replicas.removed().count()),
-            ("splits", self.features.splits.len()),
-            ("merges", self.features.merges.len() + self.features.absorptions.len()),
+            ("splits", self.jobs.splits.len()),
+            ("merges", self.jobs.merges.len() + self.jobs.absorptions.len()),
             ("frozen replicas", unsettled(KvMachine::is_frozen)),
             ("grown replicas", unsettled(KvMachine::has_unconfirmed_merge)),
             ("replicas with deleted ranges", unsettled(KvMachine::has_deleted_ranges)),
-            ("removals of expired keys", self.tokens.pending(Proposer::Expiry).count()),
-            ("recoveries", self.recoveries.len()),
-            ("remnants", self.keys.orphaned_ranges.len()),
+            ("removals of expired keys", self.cx.tokens.pending(Proposer::Expiry).count()),
+            ("recoveries", self.jobs.recoveries.len()),
+            ("remnants", self.cx.keys.orphaned_ranges.len()),
         ];
         counts.into_iter().filter(|(_, count)| *count > 0).map(|(what, count)| (what, count as u64)).collect()
     }
 
     fn send_shard_heartbeats(&mut self, now: Instant) {
-        let all = now >= self.timers.shard_heartbeat;
+        let all = now >= self.reports.timers.shard_heartbeat;
         if all {
-            self.timers.shard_heartbeat = now + self.shard_heartbeat_interval();
+            self.reports.timers.shard_heartbeat = now + self.shard_heartbeat_interval();
         }
-        let include_quiesced = now >= self.timers.quiesced_heartbeat;
+        let include_quiesced = now >= self.reports.timers.quiesced_heartbeat;
         if include_quiesced {
-            self.timers.quiesced_heartbeat = now + self.shard_heartbeat_interval() * QUIESCED_INTERVAL_FACTOR;
+            self.reports.timers.quiesced_heartbeat = now + self.shard_heartbeat_interval() * QUIESCED_INTERVAL_FACTOR;
         }
         let mut heartbeats = Vec::new();
         for (_, OpenReplica { group, last_heartbeat }) in self.replicas.all_active() {
@@ -219,10 +231,10 @@ impl Store {
             *last_heartbeat = Some(LastHeartbeat { summary, is_quiesced: is_quiesced && is_due });
         }
         // Send the message even without heartbeats, to poll Prophet for orders.
-        let is_due = now >= self.timers.order_poll || now < self.timers.fast_poll_until;
+        let is_due = now >= self.reports.timers.order_poll || now < self.reports.timers.fast_poll_until;
         if !heartbeats.is_empty() || is_due {
-            self.timers.order_poll = now + self.shard_heartbeat_interval() / 4;
-            self.out.send_before_commit.push(Send::ShardHeartbeats(heartbeats));
+            self.reports.timers.order_poll = now + self.shard_heartbeat_interval() / 4;
+            self.cx.out.send_before_commit.push(Send::ShardHeartbeats(heartbeats));
         }
     }
 }

@@ -17,7 +17,7 @@ use std::{
 
 use bytes::Bytes;
 
-use super::{StoreConfig, by_shard::ByShard, feature::Context};
+use super::{StoreConfig, by_shard::ByShard, lifecycle::replica::Replicas};
 use crate::{
     invariant::invariant,
     planted,
@@ -246,11 +246,11 @@ impl HistorySet {
         history.floors.push((start.to_vec(), revision));
     }
 
-    fn check(&self, cx: &Context) {
+    fn check(&self, replicas: &Replicas) {
         let bytes: usize = self.eviction_queue.iter().map(|(.., bytes)| bytes).sum();
         invariant!(bytes == self.bytes, "the histories have {bytes} bytes, and {} are counted", self.bytes);
         for (shard, history) in self.by_shard.iter() {
-            invariant!(cx.replicas.get(shard).is_some(), "{shard}: its history outlives its replica");
+            invariant!(replicas.get(shard).is_some(), "{shard}: its history outlives its replica");
             invariant!(history.floors.is_sorted_by_key(|(start, _)| start), "{shard}: its floors are out of order");
         }
     }
@@ -329,7 +329,7 @@ impl Histories {
     }
 
     /// Asserts that the byte counts match the eviction queues, and that each history is consistent.
-    pub fn check_invariants(&self, cx: &Context) {
-        std::iter::once(&self.for_watches).chain(&self.for_backup).for_each(|set| set.check(cx));
+    pub fn check_invariants(&self, replicas: &Replicas) {
+        std::iter::once(&self.for_watches).chain(&self.for_backup).for_each(|set| set.check(replicas));
     }
 }

@@ -3,7 +3,6 @@
 
 use super::{
     Store,
-    feature::context,
     lifecycle::replica::{Replica, State},
 };
 use crate::{
@@ -28,32 +27,32 @@ impl Store {
     /// Checks that counters and indexes agree with the collections that they describe. Runs before a tick, and only in
     /// simulations.
     pub(super) fn check_counters(&mut self) {
-        if !invariant::is_checked() || !self.peers.ticks.is_multiple_of(RECOUNT_TICKS) {
+        if !invariant::is_checked() || !self.peers.liveness.ticks.is_multiple_of(RECOUNT_TICKS) {
             return;
         }
-        self.features.ttls.check_invariants();
-        self.features.histories.check_invariants(&context!(self));
-        self.features.polls.check_invariants();
-        self.features.locks.check_invariants(&context!(self));
-        self.features.consistent_snapshots.check_invariants();
-        self.features.exports.check_invariants(&self.config);
-        let aside = self.features.locks.requests().chain(self.features.consistent_snapshots.paused_writes());
-        self.waiting.check(aside.chain(self.throttle.writes()).collect());
-        for shard in self.tokens.shards().chain(self.waiting.in_raft_groups().map(|request| request.shard)) {
+        self.jobs.ttls.check_invariants();
+        self.jobs.histories.check_invariants(&self.replicas);
+        self.jobs.polls.check_invariants();
+        self.jobs.locks.check_invariants(&self.cx);
+        self.jobs.consistent_snapshots.check_invariants();
+        self.jobs.exports.check_invariants(&self.cx.config);
+        let aside = self.jobs.locks.requests().chain(self.jobs.consistent_snapshots.paused_writes());
+        self.cx.waiting.check(aside.chain(self.disk.throttle.writes()).collect());
+        for shard in self.cx.tokens.shards().chain(self.cx.waiting.in_raft_groups().map(|request| request.shard)) {
             invariant!(self.replicas.group(shard).is_some(), "{shard}: a result is awaited from a group that is gone");
         }
     }
 
     /// Asserts that keys are reserved only for a snapshot that is being received, or whose installation is unfinished.
     fn assert_reservations(&self) {
-        for shard in self.keys.reserved() {
+        for shard in self.cx.keys.reserved() {
             let is_installing = match self.replicas.get(shard) {
                 Some(Replica::Installing(..)) => true,
                 Some(Replica::Quarantined(quarantined)) => quarantined.stage_id.is_some(),
                 _ => false,
             };
             assert!(
-                is_installing || self.features.incoming_snapshots.has(shard),
+                is_installing || self.jobs.incoming_snapshots.has(shard),
                 "{shard}: keys are reserved without a snapshot"
             );
         }
@@ -63,12 +62,12 @@ impl Store {
     fn assert_owns_its_range(&self, shard: ShardId) {
         let Some(Shard { range, .. }) = self.replicas.descriptor(shard) else { return };
         assert!(!self.replicas.is_in_state(shard, State::AwaitingSnapshot), "{shard} got data without an installation");
-        assert_eq!(self.keys.range_of(shard), Some(range), "{shard} holds other keys than its own");
+        assert_eq!(self.cx.keys.range_of(shard), Some(range), "{shard} holds other keys than its own");
     }
 
     /// Asserts that each pending request for `shard` has a pending proposal or read in the raft group.
     fn assert_requests(&self, shard: ShardId) {
-        let here = self.waiting.count_of(shard);
+        let here = self.cx.waiting.count_of(shard);
         let in_group = self.replicas.group(shard).map_or(0, |group| group.unreported_count());
         invariant!(here <= in_group, "{shard}: {here} requests wait for {in_group} results");
     }

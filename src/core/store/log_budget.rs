@@ -18,7 +18,7 @@ impl Store {
     /// truncation.
     pub(super) fn enforce_log_budget(&mut self) -> u64 {
         let budget =
-            LOG_BYTES_MAX.get().min(self.disk_space.available().map_or(u64::MAX, |free| free / FREE_SPACE_DIVISOR));
+            LOG_BYTES_MAX.get().min(self.disk.space.available().map_or(u64::MAX, |free| free / FREE_SPACE_DIVISOR));
         let total = self.replicas.groups().map(|(_, group)| group.log_bytes()).sum();
         if total > budget {
             probe!(Overload, "the raft logs of a store are over their budget");

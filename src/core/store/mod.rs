@@ -2,8 +2,10 @@
 //! one write batch for all shards that have work, and [`Store::advance`] reports that the batch is committed. One such
 //! round is a *turn*.
 //!
-//! Locks, consistent snapshots, exports, watches, TTLs, raft snapshots, splits and merges each have their own type: see
-//! [`feature`]. The `drive.rs` of a directory connects its features to the raft groups and to each other.
+//! Locks, consistent snapshots, exports, watches, TTLs, raft snapshots, splits and merges each have their own type in
+//! [`Jobs`]. These types have no access to the store and never change a raft group, because a failed call quarantines
+//! the replica, which changes the state of all of them. Instead, they return the command to propose or the corruption
+//! that they found, and the `drive.rs` of their directory acts on that.
 //!
 //! Invariants:
 //! - a shard has at most one replica on a store ([`lifecycle`]), and each key has at most one owner ([`keyspace`])
@@ -18,10 +20,10 @@ mod budget;
 mod by_shard;
 mod change;
 mod confirm;
+mod context;
 mod copying;
 mod corruption;
 mod disk_space;
-mod feature;
 
 mod full_peers;
 mod heartbeat;
@@ -46,7 +48,7 @@ mod tokens;
 mod ttl;
 mod turn;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 pub use inspect::{
     Inspection, inspect,
@@ -66,91 +68,48 @@ pub use ticket::Ticket;
 
 use self::{
     activity::LoadMeter,
-    change::{
-        absorb::Absorptions, early_messages::EarlyMessages, last_copies::LastCopyChecks, merge::Merges,
-        recover::Recoveries, split::Splits,
-    },
+    change::{absorb::Absorptions, last_copies::LastCopyChecks, merge::Merges, recover::Recoveries, split::Splits},
+    context::Context,
     copying::CopyPacer,
     history::Histories,
     keyspace::KeySpace,
-    lifecycle::replica::{Replicas, State},
+    lifecycle::{
+        Lifecycle,
+        replica::{Replicas, State},
+    },
     panic_guard::catch_panic,
     readers::Readers,
     requests::{
-        consistent_snapshots::ConsistentSnapshots, exports::Exports, locks::LockTable, polls::Polls,
-        throttle::Throttle, waiting::PendingDataRequests,
+        consistent_snapshots::ConsistentSnapshots, exports::Exports, locks::LockTable, polls::Polls, throttle::Throttle,
     },
     snapshot::{receive::IncomingSnapshots, send::OutgoingSnapshots},
-    tokens::{Proposer, Tokens},
+    tokens::Proposer,
     ttl::Ttls,
     turn::TurnState,
 };
 use crate::{
     engine::{EngineError, Table, View},
     invariant::invariant,
-    raft::{ApplyState, Fork, Group, Refused},
+    raft::{ApplyState, Fork, Group, Refused, SendWindows},
     shard::{Command, KvMachine},
-    types::{
-        ClusterVersion, Incarnation, Instant, ReplicaId, Rng, ShardId, ShardRoute, StaleMessage, StoreId, TraceEvent,
-    },
+    types::{ClusterVersion, Incarnation, Rng, ShardId, ShardRoute, StaleMessage, StoreId, TraceEvent},
 };
 
 /// The state machine that holds all shard replicas of a node. A driver feeds it inputs and commits its write batches.
 pub struct Store {
-    id: StoreId,
-    incarnation: Incarnation,
-    config: StoreConfig,
-    rng: Rng,
     replicas: Replicas,
-    keys: KeySpace,
-    features: Features,
-    throttle: Throttle,
-    /// For each shard whose replica was destroyed here, the lowest replica id that may still be created.
-    min_replica_ids: BTreeMap<ShardId, ReplicaId>,
-    /// Whether a range deletion, or the removal of a batch of its rows, was applied, so that the next `SweepTombstones`
-    /// should be proposed.
-    is_sweep_due: bool,
-    /// Shards whose leader may still have to finish a merge or a range deletion.
-    unsettled_shards: BTreeSet<ShardId>,
-    recoveries: Recoveries,
-    /// Evidence of the first diverged raft log that any replica has detected.
-    fork: Option<Fork>,
-    /// Replicas that the next turn creates on disk.
-    pending_creations: Vec<lifecycle::PendingCreation>,
-    early_messages: EarlyMessages,
-    /// Shards whose raft group may have work in the next turn.
-    dirty_shards: BTreeSet<ShardId>,
-    turn_state: TurnState,
-    confirmations: confirm::Confirmations,
-    copy_pacer: CopyPacer,
-    /// Whether to emit a trace event for each request, which only the simulator needs. See
-    /// [`Store::disable_request_tracing`].
-    traces_requests: bool,
-    readers: Readers,
-    waiting: PendingDataRequests,
-    tokens: Tokens,
-    /// The highest cluster version that any request has required so far.
-    max_required_version: ClusterVersion,
-    /// The highest cluster version that this store has seen. See [`Store::record_cluster_version`].
-    cluster_version: ClusterVersion,
-    /// Bytes of read results produced in this turn, counted against [`StoreConfig::response_bytes_max`].
-    response_bytes: u64,
-    /// Messages and trace events produced since the last turn, in order.
-    out: StoreReady,
-    now: Instant,
-    timers: heartbeat::HeartbeatTimers,
-    disk_space: disk_space::DiskSpace,
-    corruption: corruption::CorruptionTracker,
-    status: status::ReportedStatus,
-    peers: peer_stores::PeerStores,
-    full_peers: full_peers::FullPeers,
-    /// The flow control window for the bytes in flight to each other store.
-    windows: crate::raft::SendWindows,
+    cx: Context,
+    jobs: Jobs,
+    lifecycle: Lifecycle,
+    peers: Peers,
+    disk: DiskState,
+    turn: TurnState,
+    reports: Reports,
 }
 
-/// All features of a store.
+/// The work of a store that spans turns, with the budgets that its shards share and the sets of shards to wake.
 #[derive(Default)]
-struct Features {
+struct Jobs {
     incoming_snapshots: IncomingSnapshots,
     outgoing_snapshots: OutgoingSnapshots,
     splits: Splits,
@@ -164,6 +123,41 @@ struct Features {
     consistent_snapshots: ConsistentSnapshots,
     exports: Exports,
     last_copy_checks: LastCopyChecks,
+    recoveries: Recoveries,
+    readers: Readers,
+    copy_pacer: CopyPacer,
+    /// Whether a range deletion, or the removal of a batch of its rows, was applied, so that the next `SweepTombstones`
+    /// should be proposed.
+    is_sweep_due: bool,
+    /// Shards whose leader may still have to finish a merge or a range deletion.
+    unsettled_shards: BTreeSet<ShardId>,
+}
+
+/// What a store knows about the other stores, and the read confirmations that it exchanges with them.
+#[derive(Default)]
+struct Peers {
+    liveness: peer_stores::PeerStores,
+    full: full_peers::FullPeers,
+    /// The flow control window for the bytes in flight to each other store.
+    windows: SendWindows,
+    confirmations: confirm::Confirmations,
+}
+
+/// The condition of a store's disk: its free space, its flush lag, and the corruption found on it.
+#[derive(Default)]
+struct DiskState {
+    space: disk_space::DiskSpace,
+    corruption: corruption::CorruptionTracker,
+    throttle: Throttle,
+    /// Evidence of the first diverged raft log that any replica has detected.
+    fork: Option<Fork>,
+}
+
+/// The schedule and the last state of a store's reports to its node and to Prophet.
+#[derive(Default)]
+struct Reports {
+    status: status::ReportedStatus,
+    timers: heartbeat::HeartbeatTimers,
 }
 
 impl Store {
@@ -177,43 +171,16 @@ impl Store {
     ) -> Result<Store, EngineError> {
         assert!(!id.is_none(), "a store is opened under its id");
         let mut store = Store {
-            id,
-            incarnation,
-            config,
-            rng: rng.fork(),
             replicas: Replicas::default(),
-            keys: KeySpace::open(view)?,
-            features: Features::default(),
-            throttle: Throttle::default(),
-            min_replica_ids: BTreeMap::new(),
-            is_sweep_due: false,
-            unsettled_shards: BTreeSet::new(),
-            recoveries: Recoveries::default(),
-            fork: None,
-            pending_creations: Vec::new(),
-            early_messages: EarlyMessages::default(),
-            dirty_shards: BTreeSet::new(),
-            turn_state: TurnState::default(),
-            confirmations: confirm::Confirmations::default(),
-            copy_pacer: CopyPacer::default(),
-            traces_requests: true,
-            readers: Readers::default(),
-            waiting: PendingDataRequests::default(),
-            tokens: Tokens::default(),
-            max_required_version: ClusterVersion::OLDEST,
-            cluster_version: ClusterVersion::OLDEST,
-            response_bytes: 0,
-            out: StoreReady::default(),
-            now: Instant::default(),
-            timers: heartbeat::HeartbeatTimers::default(),
-            disk_space: disk_space::DiskSpace::default(),
-            corruption: corruption::CorruptionTracker::default(),
-            status: status::ReportedStatus::default(),
-            peers: peer_stores::PeerStores::default(),
-            full_peers: full_peers::FullPeers::default(),
-            windows: Default::default(),
+            cx: Context::new(id, incarnation, config, rng.fork(), KeySpace::open(view)?),
+            jobs: Jobs::default(),
+            lifecycle: Lifecycle::default(),
+            peers: Peers::default(),
+            disk: DiskState::default(),
+            turn: TurnState::default(),
+            reports: Reports::default(),
         };
-        store.keys.garbage.restart_grace_period(store.config.group.election_ticks as u64);
+        store.cx.keys.garbage.restart_grace_period(store.cx.config.group.election_ticks as u64);
         store.read_tombstones(view)?;
         for row in view.scan(Table::Group, &[], &[])? {
             let (key, _) = row?;
@@ -222,35 +189,35 @@ impl Store {
             store.open_replica(ShardId(id), view)?;
         }
         let installing = store.resume_installations(view)?;
-        store.features.incoming_snapshots = IncomingSnapshots::open(view, &installing)?;
+        store.jobs.incoming_snapshots = IncomingSnapshots::open(view, &installing)?;
         Ok(store)
     }
 
     /// Returns the id of this store.
     pub fn id(&self) -> StoreId {
-        self.id
+        self.cx.id
     }
 
     /// Returns the evidence of a diverged raft log, if a replica has detected one. The node must then exit, because the
     /// logs of other replicas may have diverged unnoticed.
     pub fn fork(&self) -> Option<Fork> {
-        self.fork
+        self.disk.fork
     }
 
     /// Records that the cluster has reached `version`. The recorded version never decreases, even if a new Prophet
     /// leader reports an older one.
     pub fn record_cluster_version(&mut self, version: ClusterVersion) {
-        self.cluster_version = self.cluster_version.max(version);
+        self.cx.cluster_version = self.cx.cluster_version.max(version);
     }
 
     /// Disables the per-request trace events. Call this when no simulator checks the trace of this store.
     pub fn disable_request_tracing(&mut self) {
-        self.traces_requests = false;
+        self.cx.traces_requests = false;
     }
 
     /// Emits a trace event for a message or an order that was not processed because it is stale or premature.
     fn trace_stale(&mut self, shard: ShardId, kind: StaleMessage) {
-        self.out.trace_events.push(TraceEvent::StaleMessage { shard, kind });
+        self.cx.out.trace_events.push(TraceEvent::StaleMessage { shard, kind });
     }
 
     /// Runs `work` on the raft group of `shard`. Returns `None` if there is no such group, or if `work` panics, in
@@ -279,8 +246,8 @@ impl Store {
         for (shard, open) in self.replicas.all_active() {
             match catch_panic(|| work(&mut open.group)) {
                 Ok(true) => {
-                    self.dirty_shards.insert(shard);
-                    self.status.mark_dirty(shard);
+                    self.cx.dirty_shards.insert(shard);
+                    self.reports.status.mark_dirty(shard);
                 }
                 Ok(false) => {}
                 Err(why) => broken.push((shard, why)),
@@ -297,24 +264,24 @@ impl Store {
 
     /// Proposes an internal command like [`Self::propose`], but returns the reason if the proposal is rejected.
     fn try_propose(&mut self, shard: ShardId, command: &Command, proposer: Proposer) -> Result<u64, Refused> {
-        let token = self.tokens.issue();
+        let token = self.cx.tokens.issue();
         let proposed = self.with_group(shard, |group| group.propose(token, command));
         self.mark_dirty(shard);
         proposed.unwrap_or(Err(Refused::NotLeader))?;
-        self.tokens.assign(token, shard, proposer);
+        self.cx.tokens.assign(token, shard, proposer);
         Ok(token)
     }
 
     /// Schedules the raft group of `shard` for the next turn, and for the next status report.
     fn mark_dirty(&mut self, shard: ShardId) {
-        self.dirty_shards.insert(shard);
-        self.status.mark_dirty(shard);
+        self.cx.dirty_shards.insert(shard);
+        self.reports.status.mark_dirty(shard);
     }
 
     /// Returns the status of all replicas, for the router and for administrators.
     pub fn status(&self) -> StoreStatus {
         StoreStatus {
-            store: self.id,
+            store: self.cx.id,
             routes: self.replicas.groups().filter_map(|(_, group)| route(group)).collect(),
             quarantined: self.replicas.quarantine_reasons(),
         }

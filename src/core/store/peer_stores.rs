@@ -66,42 +66,50 @@ impl PeerStores {
 impl Store {
     /// Records the node names of `stores`, for use in log messages.
     pub fn record_store_names<'a>(&mut self, stores: impl IntoIterator<Item = &'a StoreInfo>) {
-        self.peers.names.extend(stores.into_iter().map(|store| (store.id, store.full_name())));
+        self.peers.liveness.names.extend(stores.into_iter().map(|store| (store.id, store.full_name())));
     }
 
     /// Records that a message from `store` arrived. If that store was considered lost, wakes the groups shared with it.
     pub(super) fn record_contact(&mut self, store: StoreId) {
-        self.peers.last_contact.insert(store, self.peers.ticks);
-        self.peers.awaiting_first_contact.remove(&store);
-        if self.peers.lost.remove(&store) {
-            log::info!(store = self.peers.name_of(store), "a store answers again");
+        self.peers.liveness.last_contact.insert(store, self.peers.liveness.ticks);
+        self.peers.liveness.awaiting_first_contact.remove(&store);
+        if self.peers.liveness.lost.remove(&store) {
+            log::info!(store = self.peers.liveness.name_of(store), "a store answers again");
             self.with_each_active_group(|group| wake_if_affected(group, store, WakeReason::Reconnected));
         }
     }
 
     /// Sends "alive" messages to the peer stores when due, and detects the peers that have gone silent.
     pub(super) fn tick_peer_stores(&mut self) {
-        self.peers.ticks += 1;
-        self.peers.wall_clock_sent_to.clear();
-        let (ticks, timeout) = (self.peers.ticks, self.config.group.election_ticks as u64);
+        self.peers.liveness.ticks += 1;
+        self.peers.liveness.wall_clock_sent_to.clear();
+        let (ticks, timeout) = (self.peers.liveness.ticks, self.cx.config.group.election_ticks as u64);
         if ticks % (timeout / PEER_REFRESHES_PER_TIMEOUT).max(1) == 0 {
             self.refresh_neighbours();
         }
-        if ticks.is_multiple_of(self.config.group.heartbeat_ticks as u64) {
+        if ticks.is_multiple_of(self.cx.config.group.heartbeat_ticks as u64) {
             // A replica without data does not know its peers, so also reply to the stores that contacted this one.
             let lacks_peers = self.replicas.awaits_data();
-            let callers =
-                self.peers.alive_senders.iter().filter(|store| lacks_peers && !self.peers.neighbours.contains(store));
+            let callers = self
+                .peers
+                .liveness
+                .alive_senders
+                .iter()
+                .filter(|store| lacks_peers && !self.peers.liveness.neighbours.contains(store));
             let messages: Vec<_> =
-                self.peers.neighbours.iter().chain(callers).map(|to| self.alive_message(*to)).collect();
-            self.out.send_before_commit.extend(messages);
-            self.peers.alive_senders.clear();
+                self.peers.liveness.neighbours.iter().chain(callers).map(|to| self.alive_message(*to)).collect();
+            self.cx.out.send_before_commit.extend(messages);
+            self.peers.liveness.alive_senders.clear();
         }
-        let silent = |store: &&StoreId| ticks - self.peers.last_contact.get(*store).copied().unwrap_or(ticks) > timeout;
-        let lost: Vec<_> = self.peers.neighbours.iter().filter(silent).copied().collect();
+        let silent =
+            |store: &&StoreId| ticks - self.peers.liveness.last_contact.get(*store).copied().unwrap_or(ticks) > timeout;
+        let lost: Vec<_> = self.peers.liveness.neighbours.iter().filter(silent).copied().collect();
         for store in lost {
-            if self.peers.lost.insert(store) {
-                log::warn!(store = self.peers.name_of(store), "a store is silent: others lead its shards soon");
+            if self.peers.liveness.lost.insert(store) {
+                log::warn!(
+                    store = self.peers.liveness.name_of(store),
+                    "a store is silent: others lead its shards soon"
+                );
                 self.with_each_active_group(|group| wake_if_affected(group, store, WakeReason::Lost));
             }
         }
@@ -112,14 +120,14 @@ impl Store {
     }
 
     fn own_wall_clock(&self) -> Option<u64> {
-        let may_send = self.cluster_version >= ClusterVersion::SAFE_DEFAULTS;
-        self.features.ttls.wall_clocks.store_time(self.id, self.now).filter(|_| may_send)
+        let may_send = self.cx.cluster_version >= ClusterVersion::SAFE_DEFAULTS;
+        self.jobs.ttls.wall_clocks.store_time(self.cx.id, self.cx.now).filter(|_| may_send)
     }
 
     /// Sends `store` an extra "alive" message that carries the wall clock, at most once per tick.
     pub(super) fn send_wall_clock(&mut self, store: StoreId) {
-        if self.own_wall_clock().is_some() && self.peers.wall_clock_sent_to.insert(store) {
-            self.out.send_before_commit.push(self.alive_message(store));
+        if self.own_wall_clock().is_some() && self.peers.liveness.wall_clock_sent_to.insert(store) {
+            self.cx.out.send_before_commit.push(self.alive_message(store));
         }
     }
 
@@ -127,18 +135,18 @@ impl Store {
         let shards = self.replicas.groups().filter_map(|(_, group)| group.machine()).map(|machine| machine.shard());
         let peers = shards.flat_map(|shard| shard.peers.iter().map(|peer| peer.store));
         let all = peers.chain(self.replicas.quarantine_neighbours());
-        let neighbours: BTreeSet<_> = all.filter(|store| *store != self.id).collect();
-        let ticks = self.peers.ticks;
+        let neighbours: BTreeSet<_> = all.filter(|store| *store != self.cx.id).collect();
+        let ticks = self.peers.liveness.ticks;
         for store in &neighbours {
-            if let Entry::Vacant(heard_at) = self.peers.last_contact.entry(*store) {
+            if let Entry::Vacant(heard_at) = self.peers.liveness.last_contact.entry(*store) {
                 heard_at.insert(ticks);
-                self.peers.awaiting_first_contact.insert(*store);
+                self.peers.liveness.awaiting_first_contact.insert(*store);
             }
         }
-        self.peers.awaiting_first_contact.retain(|store| neighbours.contains(store));
-        self.peers.last_contact.retain(|store, _| neighbours.contains(store));
-        self.peers.lost.retain(|store| neighbours.contains(store));
-        self.peers.neighbours = neighbours;
+        self.peers.liveness.awaiting_first_contact.retain(|store| neighbours.contains(store));
+        self.peers.liveness.last_contact.retain(|store, _| neighbours.contains(store));
+        self.peers.liveness.lost.retain(|store| neighbours.contains(store));
+        self.peers.liveness.neighbours = neighbours;
     }
 
     /// Handles a broken connection to `store`. Leaders switch their followers on that store from replicating to
@@ -179,12 +187,12 @@ impl Store {
     pub(super) fn on_alive(&mut self, store: StoreId, without: Vec<ShardId>, wall_clock: Option<u64>) {
         self.record_contact(store);
         if let Some(unix_millis) = wall_clock {
-            self.features.ttls.wall_clocks.record(store, unix_millis, self.now);
+            self.jobs.ttls.wall_clocks.record(store, unix_millis, self.cx.now);
         }
-        self.peers.alive_senders.insert(store);
+        self.peers.liveness.alive_senders.insert(store);
         for shard in without {
             if self.with_group(shard, |group| wake_if_affected(group, store, WakeReason::Lost)) == Some(true) {
-                self.dirty_shards.insert(shard);
+                self.cx.dirty_shards.insert(shard);
             }
         }
     }

@@ -7,9 +7,8 @@ use protobuf::Message as _;
 use raft::eraftpb::{Message, MessageType};
 
 use super::{
-    Input, Send, Store, StoreReady, copying::SyncMode, corruption, disk_space, feature::context,
-    lifecycle::replica::State, panic_guard::catch_replica_fault, readers::job::ReadOutput,
-    requests::polls::PollSources,
+    Input, Send, Store, StoreReady, copying::SyncMode, corruption, disk_space, lifecycle::replica::State,
+    panic_guard::catch_replica_fault, readers::job::ReadOutput, requests::polls::PollSources,
 };
 use crate::{
     engine::{Batch, BlockingMode, EngineError, View},
@@ -46,12 +45,14 @@ pub(super) struct TurnState {
     /// The shard that exhausted the row read budget in the last turn. The next turn starts with the shards after it, so
     /// that no shard starves.
     budget_exhausted_by: Option<ShardId>,
+    /// Bytes of read results produced in this turn, counted against [`super::StoreConfig::response_bytes_max`].
+    pub response_bytes: u64,
 }
 
 impl Store {
     /// Handles one input. Never blocks and never reads the disk.
     pub fn step(&mut self, now: Instant, input: Input) {
-        self.now = now;
+        self.cx.now = now;
         match input {
             Input::Tick => self.tick(now),
             Input::Raft(message) => self.step_raft(message),
@@ -65,28 +66,28 @@ impl Store {
                 self.record_cluster_version(orders.version);
                 self.apply_settings(*orders.settings);
                 orders.create.into_iter().for_each(|shard| self.create_first_replica(shard));
-                self.recoveries.set_searched_shards(orders.sought_shards);
+                self.jobs.recoveries.set_searched_shards(orders.sought_shards);
                 orders.recover.into_iter().for_each(|recovery| self.recover(recovery));
             }
             Input::ShardOrders(orders) => self.execute_orders(orders),
-            Input::SplitIds { shard, ids } => self.features.splits.on_ids(shard, ids, &mut context!(self)),
+            Input::SplitIds { shard, ids } => self.jobs.splits.on_ids(shard, ids, &self.replicas, &mut self.cx),
             Input::RemovedByPeer(removal) => self.on_removal_from_peer(removal),
             Input::RemovedByProphet(removal) => self.on_removal(removal, None),
-            Input::OrphansServed(served) => self.keys.served_orphans.extend(served),
+            Input::OrphansServed(served) => self.cx.keys.served_orphans.extend(served),
             Input::Alive { store, without, wall_clock } => self.on_alive(store, without, wall_clock),
-            Input::Fullness(store, fullness) => self.full_peers.record(store, fullness, self.peers.ticks),
+            Input::Fullness(store, fullness) => self.peers.full.record(store, fullness, self.peers.liveness.ticks),
             Input::Confirm { store, confirmations } => self.queue_confirmations(store, confirmations),
             Input::Read(result) => self.on_read_result(*result),
             Input::ConsistentSnapshot(ticket, cut, step) => self.step_consistent_snapshot(ticket, cut, *step),
             Input::WritePauseTimer { snapshot, has_expired } => {
-                let must_end = self.features.consistent_snapshots.on_pause_timer(snapshot, has_expired);
+                let must_end = self.jobs.consistent_snapshots.on_pause_timer(snapshot, has_expired);
                 if must_end {
                     self.end_pause(snapshot);
                 }
             }
             Input::Poll(ticket, poll) => {
-                let sources = PollSources::new(&self.replicas, &self.features.histories, self.tokens.last());
-                self.features.polls.poll(ticket, *poll, &sources, &mut context!(self));
+                let sources = PollSources::new(&self.replicas, &self.jobs.histories, self.cx.tokens.last());
+                self.jobs.polls.poll(ticket, *poll, &sources, &mut self.cx);
             }
             Input::BoundaryOrders(orders) => orders.into_iter().for_each(|order| self.execute_boundary_order(order)),
             Input::AbsorbResponse { shard, response } => {
@@ -101,7 +102,7 @@ impl Store {
             Input::StoreExited(store) => self.on_store_exited(store),
             Input::DiskSpace { capacity, available } => self.set_disk_space(capacity, available),
             Input::TransferLeaderships => {
-                self.features.ttls.require_time_logging();
+                self.jobs.ttls.require_time_logging();
                 self.tick_ttls();
                 self.with_each_active_group(|group| {
                     group.transfer_to_best_voter();
@@ -148,13 +149,13 @@ impl Store {
             self.record_dropped_entry(shard);
             return;
         }
-        if inner.get_msg_type() == MessageType::MsgRequestVote && self.features.ttls.has_clock(shard) {
+        if inner.get_msg_type() == MessageType::MsgRequestVote && self.jobs.ttls.has_clock(shard) {
             // If the candidate wins, it may need the wall clocks of its voters before it can serve requests.
             self.send_wall_clock(message.from.store);
         }
-        self.features.absorptions.record_member_version(&message);
-        self.features.ttls.exchange_read_time(shard, &mut inner, &mut context!(self));
-        let now = self.now;
+        self.jobs.absorptions.record_member_version(&message);
+        self.jobs.ttls.exchange_read_time(shard, &mut inner, &self.replicas, &mut self.cx);
+        let now = self.cx.now;
         let mut fork = None;
         let has_work = self.with_group(shard, |group| {
             invariant!(group.replica() == message.to.replica, "{shard}: a replica takes the message of another one");
@@ -163,42 +164,42 @@ impl Store {
             fork = group.fork();
             group.has_work()
         });
-        self.fork = self.fork.or(fork);
+        self.disk.fork = self.disk.fork.or(fork);
         // A shard with TTLs needs a turn even without raft work, to check for expired keys.
-        if has_work == Some(true) || self.features.ttls.has_clock(shard) {
-            self.dirty_shards.insert(shard);
+        if has_work == Some(true) || self.jobs.ttls.has_clock(shard) {
+            self.cx.dirty_shards.insert(shard);
         }
     }
 
     /// Returns whether a call to [`Self::ready`] would have any work to do. That turn must make progress on each kind
     /// of work listed here, or the driver will busy-loop.
     pub fn has_work(&self) -> bool {
-        let are_writes_paused = self.features.consistent_snapshots.is_paused();
-        !self.dirty_shards.is_empty()
-            || !self.confirmations.is_empty()
-            || !self.pending_creations.is_empty()
+        let are_writes_paused = self.jobs.consistent_snapshots.is_paused();
+        !self.cx.dirty_shards.is_empty()
+            || !self.peers.confirmations.is_empty()
+            || !self.lifecycle.pending_creations.is_empty()
             || !self.replicas.in_state(State::Creating).is_empty()
             || self.replicas.removed().next().is_some()
-            || !self.keys.served_orphans.is_empty()
-            || self.recoveries.has_orders_for_orphans()
-            || !self.copy_pacer.is_paused() && self.has_rows_to_copy()
-            || self.features.outgoing_snapshots.has_work(&self.config, &self.readers)
-            || !are_writes_paused && self.features.splits.has_work(&self.readers)
-            || self.features.merges.has_work(&self.replicas, &self.readers, are_writes_paused)
-            || self.features.absorptions.has_work(&self.merge_claims())
-            || self.features.ttls.has_work(&self.readers)
-            || self.features.polls.has_work()
-            || !are_writes_paused && self.features.locks.has_work()
-            || self.features.consistent_snapshots.has_work(&self.replicas, &self.readers)
-            || self.features.exports.has_work(&self.readers)
-            || self.features.last_copy_checks.has_work(&self.readers)
-            || self.readers.has_work()
-            || !self.out.is_empty()
+            || !self.cx.keys.served_orphans.is_empty()
+            || self.jobs.recoveries.has_orders_for_orphans()
+            || !self.jobs.copy_pacer.is_paused() && self.has_rows_to_copy()
+            || self.jobs.outgoing_snapshots.has_work(&self.cx.config, &self.jobs.readers)
+            || !are_writes_paused && self.jobs.splits.has_work(&self.jobs.readers)
+            || self.jobs.merges.has_work(&self.replicas, &self.jobs.readers, are_writes_paused)
+            || self.jobs.absorptions.has_work(&self.merge_claims())
+            || self.jobs.ttls.has_work(&self.jobs.readers)
+            || self.jobs.polls.has_work()
+            || !are_writes_paused && self.jobs.locks.has_work()
+            || self.jobs.consistent_snapshots.has_work(&self.replicas, &self.jobs.readers)
+            || self.jobs.exports.has_work(&self.jobs.readers)
+            || self.jobs.last_copy_checks.has_work(&self.jobs.readers)
+            || self.jobs.readers.has_work()
+            || !self.cx.out.is_empty()
     }
 
     /// Returns whether any leader that took part in the last turn has entries that a quorum has not acknowledged yet.
     pub fn awaits_followers(&self) -> bool {
-        self.turn_state
+        self.turn
             .in_last_batch
             .iter()
             .filter_map(|shard| self.replicas.group(*shard))
@@ -208,16 +209,17 @@ impl Store {
     /// Runs one turn: fills `batch` and returns the messages to send. The caller must commit the batch and call
     /// [`Self::advance`] before the next input.
     pub fn ready(&mut self, batch: &mut Batch) -> Result<StoreReady, EngineError> {
-        assert!(self.turn_state.in_batch.is_empty(), "ready before advance");
+        assert!(self.turn.in_batch.is_empty(), "ready before advance");
         self.take_reader_error()?;
-        let blocking_mode = if self.readers.is_enabled() { BlockingMode::Unspecified } else { BlockingMode::Blocking };
+        let blocking_mode =
+            if self.jobs.readers.is_enabled() { BlockingMode::Unspecified } else { BlockingMode::Blocking };
         blocking_mode.run(|| self.run_phases(batch))?;
         self.send_jobs();
-        Ok(std::mem::take(&mut self.out))
+        Ok(std::mem::take(&mut self.cx.out))
     }
 
     fn run_phases(&mut self, batch: &mut Batch) -> Result<(), EngineError> {
-        self.response_bytes = 0;
+        self.turn.response_bytes = 0;
 
         // 1. Open and create replicas. A replica is opened from the view, so open those that the last batch created
         //    before this batch creates more.
@@ -229,12 +231,12 @@ impl Store {
         //    and the state machines agree only until phase 4 applies entries; that phase also appends these proposals.
         //    Consistent snapshots run first, because a shard with a pending proposal cannot join one.
         self.work_on_consistent_snapshots(&view)?;
-        if !self.features.consistent_snapshots.is_paused() {
+        if !self.jobs.consistent_snapshots.is_paused() {
             self.work_on_locks(&view)?;
             self.work_on_splits(&view)?;
         }
         self.work_on_merges(&view)?;
-        for order in self.features.last_copy_checks.work(&view, &mut self.readers, &context!(self))? {
+        for order in self.jobs.last_copy_checks.work(&view, &mut self.jobs.readers, &self.replicas, &self.cx)? {
             self.execute_order(order);
         }
         self.work_on_ttls(&view)?;
@@ -253,27 +255,27 @@ impl Store {
         self.work_on_claims(batch)?;
 
         // 4. Run the raft groups, which append and apply entries and respond to requests.
-        let read_bytes_max = TURN_LOG_BYTES_MAX.get() / self.dirty_shards.len().max(1) as u64;
-        self.turn_state.row_bytes_left =
-            TURN_ROW_BYTES_MAX.get().min(TURN_ROW_BYTES_FACTOR * self.config.group.batch_bytes_max.max(1));
-        if let Some(last) = self.turn_state.budget_exhausted_by.take() {
-            for shard in self.dirty_shards.split_off(&ShardId(last.0 + 1)) {
+        let read_bytes_max = TURN_LOG_BYTES_MAX.get() / self.cx.dirty_shards.len().max(1) as u64;
+        self.turn.row_bytes_left =
+            TURN_ROW_BYTES_MAX.get().min(TURN_ROW_BYTES_FACTOR * self.cx.config.group.batch_bytes_max.max(1));
+        if let Some(last) = self.turn.budget_exhausted_by.take() {
+            for shard in self.cx.dirty_shards.split_off(&ShardId(last.0 + 1)) {
                 self.run_shard(shard, read_bytes_max, batch)?;
             }
         }
-        while let Some(shard) = self.dirty_shards.pop_first() {
+        while let Some(shard) = self.cx.dirty_shards.pop_first() {
             self.run_shard(shard, read_bytes_max, batch)?;
         }
 
         // 5. Send raft snapshots and exports. This follows phase 4, which starts new snapshots, and whose reads have
         //    priority for the response memory.
-        let broken = self.features.outgoing_snapshots.work(&self.config, &mut self.readers, &mut self.out)?;
+        let broken = self.jobs.outgoing_snapshots.work(&self.cx.config, &mut self.jobs.readers, &mut self.cx.out)?;
         self.quarantine_all(broken);
         while self.may_read_page()
-            && let Some((export, pinned)) = self.features.exports.next_page_request()
+            && let Some((export, pinned)) = self.jobs.exports.next_page_request()
         {
             planted!(ExportFromNewest, let pinned = view.clone());
-            let page = self.features.exports.begin_page(export, pinned, &context!(self));
+            let page = self.jobs.exports.begin_page(export, pinned, &self.replicas, &self.cx);
             self.read_page(page.shard(), || ReadOutput::ExportPage(page.read()))?;
         }
         // Release a snapshot's key reservation only here, once raft has accepted the snapshot and the replica owns the
@@ -291,10 +293,10 @@ impl Store {
 
         // 7. Report the results of the earlier phases. Read confirmations are sent after the appends, so that a
         //    follower already has the entries up to its read index.
-        let sources = PollSources::new(&self.replicas, &self.features.histories, self.tokens.last());
-        self.features.polls.work(&sources, &mut self.out);
+        let sources = PollSources::new(&self.replicas, &self.jobs.histories, self.cx.tokens.last());
+        self.jobs.polls.work(&sources, &mut self.cx.out);
         self.send_confirmations();
-        self.status.report(&self.replicas, &mut self.out);
+        self.reports.status.report(&self.replicas, &mut self.cx.out);
         Ok(())
     }
 
@@ -306,8 +308,9 @@ impl Store {
 
     fn run_group(&mut self, shard: ShardId, read_bytes_max: u64, batch: &mut Batch) -> Result<(), EngineError> {
         let Some(group) = self.replicas.active_mut(shard) else { return Ok(()) };
-        group
-            .start_direct_round(|store, question| self.confirmations.outgoing.entry(store).or_default().push(question));
+        group.start_direct_round(|store, question| {
+            self.peers.confirmations.outgoing.entry(store).or_default().push(question)
+        });
         if let Some(reads) = group.take_reads_if_idle() {
             if let Some(why) = self.serve_reads(shard, reads, batch.view(), true)? {
                 self.quarantine(shard, why);
@@ -315,9 +318,9 @@ impl Store {
             return Ok(());
         }
         group.limit_log_reads(read_bytes_max);
-        group.limit_row_reads(self.turn_state.row_bytes_left);
-        group.set_has_observer(self.traces_requests);
-        if self.readers.is_enabled() {
+        group.limit_row_reads(self.turn.row_bytes_left);
+        group.set_has_observer(self.cx.traces_requests);
+        if self.jobs.readers.is_enabled() {
             group.enable_cold_deferral();
         }
         // Write into a separate part of the batch, so that the changes can be discarded if the group fails.
@@ -327,29 +330,29 @@ impl Store {
         match ready {
             Ok(None) => {}
             Ok(Some(ready)) => {
-                if group.row_bytes_left() == 0 && self.turn_state.row_bytes_left > 0 {
-                    self.turn_state.budget_exhausted_by = Some(shard);
+                if group.row_bytes_left() == 0 && self.turn.row_bytes_left > 0 {
+                    self.turn.budget_exhausted_by = Some(shard);
                 }
-                self.turn_state.row_bytes_left = group.row_bytes_left();
+                self.turn.row_bytes_left = group.row_bytes_left();
                 if group.take_route_changed() {
-                    self.status.mark_dirty(shard);
+                    self.reports.status.mark_dirty(shard);
                 }
-                self.turn_state.in_batch.push(shard);
+                self.turn.in_batch.push(shard);
                 let has_claim = group.pending_claim().is_some();
                 let (miss, log_miss) = (group.take_cache_miss(), group.take_log_miss());
                 if group.stalled_key().is_some() {
-                    self.corruption.stalled.insert(shard);
+                    self.disk.corruption.stalled.insert(shard);
                 }
                 if let Some(machine) = group.machine_mut() {
-                    self.unsettled_shards.extend(machine.has_pending_range_work().then_some(shard));
+                    self.jobs.unsettled_shards.extend(machine.has_pending_range_work().then_some(shard));
                     let news = machine.take_watch_events();
                     if news.len() > 0 {
-                        self.copy_pacer.record_client_activity(self.now);
+                        self.jobs.copy_pacer.record_client_activity(self.cx.now);
                     }
-                    self.features.histories.record(shard, news, &self.config);
+                    self.jobs.histories.record(shard, news, &self.cx.config);
                 }
                 if has_claim {
-                    self.features.absorptions.record_claim(shard);
+                    self.jobs.absorptions.record_claim(shard);
                 }
                 if let Some(miss) = miss {
                     self.prefetch_entries(shard, miss, batch.view());
@@ -357,7 +360,7 @@ impl Store {
                 if let Some(miss) = log_miss {
                     self.prefetch_log(shard, miss, read_bytes_max, batch.view());
                 }
-                self.features.polls.mark_dirty(shard);
+                self.jobs.polls.mark_dirty(shard);
                 self.handle_group_ready(shard, ready, batch)?;
             }
             Err(why) => self.quarantine(shard, why),
@@ -376,36 +379,36 @@ impl Store {
         for outgoing in ready.send_before_commit {
             match outgoing.is_snapshot {
                 true => snapshots.push(outgoing),
-                false => self.out.send_before_commit.push(to_raft_send(outgoing)),
+                false => self.cx.out.send_before_commit.push(to_raft_send(outgoing)),
             }
         }
-        self.out.send_after_commit.extend(ready.send_after_commit.into_iter().map(to_raft_send));
+        self.cx.out.send_after_commit.extend(ready.send_after_commit.into_iter().map(to_raft_send));
         if let Some(entry) = ready.last_timestamped {
-            self.features.ttls.set_clock(shard, entry, &self.replicas, self.now);
+            self.jobs.ttls.set_clock(shard, entry, &self.replicas, self.cx.now);
         }
-        self.features.ttls.close_clock_gap(shard, &context!(self));
+        self.jobs.ttls.close_clock_gap(shard, &self.replicas, &self.cx);
         let corruption = self.serve_reads(shard, ready.reads, batch.view(), false)?;
         for token in ready.refused_reads {
             let response = self.refuse_read(token);
-            self.out.send_before_commit.extend(response);
+            self.cx.out.send_before_commit.extend(response);
         }
         // These entries are durable on a quorum, so responses may be sent before this node persists the applied rows.
         // If the shard itself changed, respond only after the commit: the next request may depend on the new replicas.
         for (token, outcome) in ready.outcomes {
             let response = self.handle_outcome(token, outcome);
             match ready.events.is_empty() {
-                true => self.out.send_before_commit.extend(response),
-                false => self.out.send_after_commit.extend(response),
+                true => self.cx.out.send_before_commit.extend(response),
+                false => self.cx.out.send_after_commit.extend(response),
             }
         }
-        self.out.trace_events.extend(ready.trace_events);
-        self.features.ttls.begin_scan(shard, &context!(self));
-        self.features.locks.revalidate_queues(shard, &mut context!(self));
+        self.cx.out.trace_events.extend(ready.trace_events);
+        self.jobs.ttls.begin_scan(shard, &self.replicas, &self.cx);
+        self.jobs.locks.revalidate_queues(shard, &self.replicas, &mut self.cx);
         ready.events.into_iter().try_for_each(|event| self.handle_event(shard, event, batch))?;
         // Do these steps last, because they may quarantine the replica. The group's output is already in the batch and
         // stays valid.
         for snapshot in snapshots {
-            if let Err(to) = self.features.outgoing_snapshots.begin(snapshot, batch.view(), &mut context!(self)) {
+            if let Err(to) = self.jobs.outgoing_snapshots.begin(snapshot, batch.view(), &mut self.cx) {
                 self.end_snapshot(to, false);
             }
         }
@@ -427,7 +430,7 @@ impl Store {
         let (rows, mut corruption) = (ShardView::new(view, shard), None);
         for token in reads {
             match self.serve_read(token, &rows, is_view_current) {
-                Ok(response) => self.out.send_before_commit.extend(response),
+                Ok(response) => self.cx.out.send_before_commit.extend(response),
                 Err(EngineError::CorruptRow(why)) => corruption = Some(why),
                 Err(error) => return Err(error),
             }
@@ -440,18 +443,18 @@ impl Store {
     fn handle_event(&mut self, id: ShardId, event: Event, batch: &mut Batch) -> Result<(), EngineError> {
         match event {
             Event::DescriptorChanged { shard, removed } => {
-                self.keys.hold(id, &shard.range);
+                self.cx.keys.hold(id, &shard.range);
                 let group = self.replicas.group(id).expect("it has just applied something");
                 let is_newest = group.machine().is_some_and(|machine| machine.shard().epoch == shard.epoch);
                 let (replica, voters) = (group.replica(), is_newest.then(|| group.voters()));
-                self.out.trace_events.push(TraceEvent::DescriptorChanged { replica, shard, voters });
+                self.cx.out.trace_events.push(TraceEvent::DescriptorChanged { replica, shard, voters });
                 removed.into_iter().for_each(|peer| self.on_removal_applied(id, peer));
                 Ok(())
             }
             Event::Split { left, right } => self.on_split_applied(left, *right, batch),
             Event::Frozen(shard) => {
                 let replica = self.replicas.group(id).expect("it has just applied something").replica();
-                self.out.trace_events.push(TraceEvent::Frozen { replica, shard });
+                self.cx.out.trace_events.push(TraceEvent::Frozen { replica, shard });
                 Ok(())
             }
             Event::Absorbed { left, right, revision } => {
@@ -465,19 +468,19 @@ impl Store {
     /// waiting for that commit.
     pub fn advance(&mut self) -> Vec<Send> {
         let mut sends = Vec::new();
-        let turned = std::mem::take(&mut self.turn_state.in_batch);
+        let turned = std::mem::take(&mut self.turn.in_batch);
         for &shard in &turned {
             let Some((released, has_work)) = self.with_group(shard, |group| (group.advance(), group.has_work())) else {
                 continue;
             };
             sends.extend(released.into_iter().map(to_raft_send));
             if has_work {
-                self.dirty_shards.insert(shard);
+                self.cx.dirty_shards.insert(shard);
             }
         }
         self.assert_invariants(&turned);
         self.continue_sweeping();
-        self.turn_state.in_last_batch = turned;
+        self.turn.in_last_batch = turned;
         sends
     }
 
@@ -487,18 +490,18 @@ impl Store {
     /// The batch is visible in views, but is not durable until [`Self::synced`]. The caller must hold back the messages
     /// that depend on the commit until then.
     pub fn advance_staged(&mut self, batch: u64) -> Vec<Send> {
-        for &shard in &self.turn_state.in_batch {
+        for &shard in &self.turn.in_batch {
             let own_entries = self.replicas.group_mut(shard).and_then(Group::on_written_unsynced);
-            self.turn_state.unsynced.extend(own_entries.map(|last| (batch, shard, last)));
+            self.turn.unsynced.extend(own_entries.map(|last| (batch, shard, last)));
         }
         self.advance()
     }
 
     /// Notifies the store that all batches up to and including number `batch` are durable.
     pub fn synced(&mut self, batch: u64) {
-        while let Some((_, shard, last)) = self.turn_state.unsynced.pop_front_if(|(number, ..)| *number <= batch) {
+        while let Some((_, shard, last)) = self.turn.unsynced.pop_front_if(|(number, ..)| *number <= batch) {
             if self.with_group(shard, |group| group.on_synced(last)) == Some(true) {
-                self.dirty_shards.insert(shard);
+                self.cx.dirty_shards.insert(shard);
             }
         }
     }

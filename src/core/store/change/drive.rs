@@ -15,7 +15,6 @@ use crate::{
     store::{
         Send, Store,
         budget::{Budget, delete_within_budget},
-        feature::context,
         keyspace::orphaned_ranges::OrphanedRange,
         lifecycle::replica::FirstLeader,
         readers::job::BackgroundWork,
@@ -29,7 +28,7 @@ impl Store {
     /// Advances the split jobs that are ready: scans their rows and proposes their commands.
     pub(in crate::store) fn work_on_splits(&mut self, view: &View) -> Result<(), EngineError> {
         let mut budget = Budget::with_bytes(split::SLICE_BYTES.get());
-        for shard in self.features.splits.runnable_shards() {
+        for shard in self.jobs.splits.runnable_shards() {
             if budget.is_exhausted() {
                 break;
             }
@@ -38,24 +37,24 @@ impl Store {
             // to be lost too, and another node may already have reported them as lost.
             let range = self.replicas.descriptor(shard).map(|shard| &shard.range);
             if let Some((key, _)) =
-                range.and_then(|range| self.corruption.values_in(range).max_by_key(|(_, fate)| *fate))
+                range.and_then(|range| self.disk.corruption.values_in(range).max_by_key(|(_, fate)| *fate))
             {
-                let refusal = self.corruption.refusal(key);
-                self.features.splits.abort(shard, refusal, &mut context!(self));
+                let refusal = self.disk.corruption.refusal(key);
+                self.jobs.splits.abort(shard, refusal, &mut self.cx);
                 continue;
             }
-            let scanned = self.features.splits.view_of(shard).unwrap_or(view).clone();
+            let scanned = self.jobs.splits.view_of(shard).unwrap_or(view).clone();
             let rows = (&scanned, range.map_or(&[][..], |range| &range.end), split::SLICE_BYTES.get());
-            let advance = || self.features.splits.advance(shard, view, &mut budget, &mut context!(self));
-            match self.readers.try_background_work(BackgroundWork::Splits, rows, advance).map(Option::flatten) {
+            let advance = || self.jobs.splits.advance(shard, view, &mut budget, &self.replicas, &mut self.cx);
+            match self.jobs.readers.try_background_work(BackgroundWork::Splits, rows, advance).map(Option::flatten) {
                 Ok(Some(command)) => {
                     let token = self.propose(shard, &command, Proposer::Split);
-                    self.features.splits.on_proposed(shard, token, &mut context!(self));
+                    self.jobs.splits.on_proposed(shard, token, &mut self.cx);
                 }
                 Ok(None) => {}
                 Err(EngineError::CorruptRow(why)) => self.quarantine(shard, why),
                 Err(EngineError::CorruptValue(key)) => {
-                    self.features.splits.abort(shard, self.corruption.refusal(&key), &mut context!(self));
+                    self.jobs.splits.abort(shard, self.disk.corruption.refusal(&key), &mut self.cx);
                 }
                 Err(error) => return Err(error),
             }
@@ -75,25 +74,25 @@ impl Store {
         let shard = right.shard().clone();
         probe!(
             SplitsAndMerges,
-            !is_leader && self.waiting.count_of(left.id) > 0,
+            !is_leader && self.cx.waiting.count_of(left.id) > 0,
             "a follower applies a split while reads wait"
         );
         // Abort any incoming snapshot from before the split. It is stale, and reserves the keys of both halves.
         planted!(KeepSnapshotOverSplit, let left_id = shard.id);
-        self.features.incoming_snapshots.abort(left_id, &mut self.keys);
+        self.jobs.incoming_snapshots.abort(left_id, &mut self.cx.keys);
         planted!(KeepSnapshotOverSplit, let left_id = left.id);
-        self.keys.hold(left.id, &left.range);
-        self.features.activity.reset_idle_time(left.id);
+        self.cx.keys.hold(left.id, &left.range);
+        self.jobs.activity.reset_idle_time(left.id);
         let kept = left.range.clone();
-        self.out.trace_events.push(TraceEvent::Split { replica, left, right: shard.clone(), is_leader });
-        let here = shard.peer_on(self.id).map(|peer| peer.replica);
-        let was_proposed_here = self.features.splits.take_proposed_here(shard.id);
+        self.cx.out.trace_events.push(TraceEvent::Split { replica, left, right: shard.clone(), is_leader });
+        let here = shard.peer_on(self.cx.id).map(|peer| peer.replica);
+        let was_proposed_here = self.jobs.splits.take_proposed_here(shard.id);
         let newer = |id| self.replicas.group(shard.id).is_some_and(|group| group.replica() > id);
         let is_quarantined = self.replicas.quarantined(shard.id).is_some();
         let Some(replica) = here.filter(|id| !self.was_destroyed(shard.id, *id) && !newer(*id) && !is_quarantined)
         else {
             // The new shard's replica was already destroyed, or is quarantined without data, so the rows have no owner.
-            self.features.histories.split((left_id, &kept), None);
+            self.jobs.histories.split((left_id, &kept), None);
             let rows = OrphanedRange::new(self.replicas.group(left_id).expect("it has just applied its split"), &right);
             self.release_rows(&rows, None, batch);
             return Ok(());
@@ -108,8 +107,8 @@ impl Store {
         planted!(ManyFirstLeaders, let was_proposed_here = was_proposed_here || is_leader);
         let first_leader =
             if was_proposed_here { Some(FirstLeader::Inherit) } else { is_leader.then_some(FirstLeader::Campaign) };
-        self.features.ttls.split_clock(left_id, shard.id);
-        self.features.histories.split((left_id, &kept), Some((shard.id, &shard.range)));
+        self.jobs.ttls.split_clock(left_id, shard.id);
+        self.jobs.histories.split((left_id, &kept), Some((shard.id, &shard.range)));
         self.create_with_data(shard, first_leader);
         Ok(())
     }
@@ -118,39 +117,39 @@ impl Store {
     #[inline]
     pub(in crate::store) fn is_merging(&self, shard: ShardId) -> bool {
         let is_frozen = || self.replicas.group(shard).and_then(Group::machine).is_some_and(KvMachine::is_frozen);
-        self.features.merges.has(shard) || self.unsettled_shards.contains(&shard) && is_frozen()
+        self.jobs.merges.has(shard) || self.jobs.unsettled_shards.contains(&shard) && is_frozen()
     }
 
     /// Advances the merge jobs that are ready to read their rows. `view` must contain everything that the raft groups
     /// have applied.
     pub(in crate::store) fn work_on_merges(&mut self, view: &View) -> Result<(), EngineError> {
         let mut budget = Budget::with_bytes(merge::SLICE_BYTES.get());
-        let due: Vec<_> = self
-            .features
-            .merges
-            .runnable_shards(&self.replicas, self.features.consistent_snapshots.is_paused())
-            .collect();
+        let due: Vec<_> =
+            self.jobs.merges.runnable_shards(&self.replicas, self.jobs.consistent_snapshots.is_paused()).collect();
         for shard in due {
             if budget.is_exhausted() {
                 break;
             }
-            let ttls = &self.features.ttls;
-            let time = ttls.knows_time(shard, &self.replicas).then(|| ttls.leader_time(shard, self.now));
+            let ttls = &self.jobs.ttls;
+            let time = ttls.knows_time(shard, &self.replicas).then(|| ttls.leader_time(shard, self.cx.now));
             let end = self.replicas.descriptor(shard).map_or(&[][..], |shard| &shard.range.end);
-            let advance = || self.features.merges.advance(shard, time, view, &mut budget, &mut context!(self));
-            match self.readers.try_background_work(BackgroundWork::Merges, (view, end, FrozenShard::BYTES_MAX), advance)
-            {
+            let advance = || self.jobs.merges.advance(shard, time, view, &mut budget, &self.replicas, &mut self.cx);
+            match self.jobs.readers.try_background_work(
+                BackgroundWork::Merges,
+                (view, end, FrozenShard::BYTES_MAX),
+                advance,
+            ) {
                 Ok(Some(MergeAction::Done) | None) => {}
-                Ok(Some(MergeAction::TooLarge)) => self.features.activity.reset_idle_time(shard),
+                Ok(Some(MergeAction::TooLarge)) => self.jobs.activity.reset_idle_time(shard),
                 Ok(Some(MergeAction::Freeze { epoch_version, stats })) => {
                     let token = self.propose(shard, &Command::Freeze { epoch_version, sums: stats }, Proposer::Freeze);
-                    self.features.merges.on_proposed(shard, token, &mut context!(self));
+                    self.jobs.merges.on_proposed(shard, token, &mut self.cx);
                 }
                 Err(EngineError::CorruptValue(_)) => {
-                    self.features.merges.abort(shard, "has a damaged value here", &mut self.out);
+                    self.jobs.merges.abort(shard, "has a damaged value here", &mut self.cx.out);
                 }
                 Err(EngineError::CorruptRow(why)) => {
-                    self.features.merges.abort(shard, "is damaged here", &mut self.out);
+                    self.jobs.merges.abort(shard, "is damaged here", &mut self.cx.out);
                     self.quarantine(shard, why);
                 }
                 Err(error) => return Err(error),
@@ -162,7 +161,7 @@ impl Store {
     /// Handles the left shard's response to [`Send::Absorb`]. Once the merge is confirmed, notifies all replicas of
     /// `shard` that they are removed.
     pub(in crate::store) fn on_absorb_response(&mut self, shard: ShardId, response: Option<RangeReply>) {
-        let Some(frozen) = self.features.merges.on_absorb_response(shard, response, &mut context!(self)) else {
+        let Some(frozen) = self.jobs.merges.on_absorb_response(shard, response, &self.replicas, &mut self.cx) else {
             return;
         };
         // Keep the frozen shard's version. A peer with another version has missed a split, and holds keys that the left
@@ -170,37 +169,37 @@ impl Store {
         let epoch = Epoch { version: frozen.epoch.version, ..Epoch::MERGED };
         for peer in frozen.peers {
             let removal = Removal { shard, replica: peer.replica, epoch };
-            match peer.store == self.id {
+            match peer.store == self.cx.id {
                 true => self.on_removal_from_peer(removal),
-                false => self.out.send_before_commit.push(Send::Removed { to: peer.store, removal }),
+                false => self.cx.out.send_before_commit.push(Send::Removed { to: peer.store, removal }),
             }
         }
     }
 
     pub(in crate::store) fn merge_claims(&self) -> MergeClaims<'_> {
-        MergeClaims { replicas: &self.replicas, keys: &self.keys, recoveries: &self.recoveries }
+        MergeClaims { replicas: &self.replicas, keys: &self.cx.keys, recoveries: &self.jobs.recoveries }
     }
 
     /// Frees the key ranges that replicas need to apply a merge. Each replica that is granted its keys runs in this
     /// same batch.
     pub(in crate::store) fn work_on_claims(&mut self, batch: &mut Batch) -> Result<(), EngineError> {
-        let mut budget = Budget::with_bytes(self.config.snapshot_chunk_bytes);
-        for shard in self.features.absorptions.shards_with_claims(&self.replicas) {
+        let mut budget = Budget::with_bytes(self.cx.config.snapshot_chunk_bytes);
+        for shard in self.jobs.absorptions.shards_with_claims(&self.replicas) {
             let Some(right) = self.merge_claims().claim_of(shard).cloned() else { continue };
             let owners = self.merge_claims().old_owners(&right);
             probe!(SplitsAndMerges, !owners.is_empty(), "a store destroys the replica of a shard that is merged");
-            self.features.absorptions.trace_claim(shard, &right, &mut self.out);
+            self.jobs.absorptions.trace_claim(shard, &right, &mut self.cx.out);
             owners.into_iter().for_each(|owner| self.mark_removed(owner, Some(right.range.clone())));
-            for owner in self.features.incoming_snapshots.older_overlapping(&right) {
-                self.features.incoming_snapshots.abort(owner, &mut self.keys);
+            for owner in self.jobs.incoming_snapshots.older_overlapping(&right) {
+                self.jobs.incoming_snapshots.abort(owner, &mut self.cx.keys);
             }
             if !self.merge_claims().are_keys_free(shard, &right) {
                 continue;
             }
             // The orphaned rows are deleted below. Do not register their range as garbage, or the merge would have to
             // wait for that sweep too.
-            if !self.keys.orphaned_ranges.take(&right.range, None, batch).is_empty() {
-                self.keys.garbage.add_unowned(right.id, batch);
+            if !self.cx.keys.orphaned_ranges.take(&right.range, None, batch).is_empty() {
+                self.cx.keys.garbage.add_unowned(right.id, batch);
             }
             // Delete any remaining unowned rows, which a replica with an unreadable range may have left. Usually there
             // are none, so this blocks for only one lookup.
@@ -218,21 +217,21 @@ impl Store {
     pub(in crate::store) fn on_merge_applied(&mut self, left: Shard, right: Shard, revision: u64) {
         let group = self.replicas.group(left.id).expect("it has just applied its merge");
         let (replica, is_leader) = (group.replica(), group.is_leader());
-        self.keys.hold(left.id, &left.range);
-        self.features.histories.merge(left.id, &right.range.start, revision);
-        self.features.ttls.scan_from(left.id, &right.range.start, &context!(self));
-        self.features.activity.keep_idle(left.id);
-        self.out.trace_events.push(TraceEvent::Merged { replica, left, right, is_leader });
+        self.cx.keys.hold(left.id, &left.range);
+        self.jobs.histories.merge(left.id, &right.range.start, revision);
+        self.jobs.ttls.scan_from(left.id, &right.range.start, &self.replicas, &self.cx);
+        self.jobs.activity.keep_idle(left.id);
+        self.cx.out.trace_events.push(TraceEvent::Merged { replica, left, right, is_leader });
     }
 
     /// Proposes the confirmation of the last merge of `shard`, which this store leads. If that is not possible yet,
     /// keeps the raft group from quiescing.
     fn confirm_merge(&mut self, shard: ShardId) {
         let Some(grown) = self.replicas.machine_if_leader(shard).map(KvMachine::shard) else { return };
-        if self.features.absorptions.have_all_members_merged(grown, self.id)
-            && !self.features.consistent_snapshots.is_paused()
+        if self.jobs.absorptions.have_all_members_merged(grown, self.cx.id)
+            && !self.jobs.consistent_snapshots.is_paused()
         {
-            self.features.absorptions.stop_tracking_members(shard);
+            self.jobs.absorptions.stop_tracking_members(shard);
             self.propose(shard, &Command::ConfirmMerge { epoch_version: grown.epoch.version }, Proposer::ConfirmMerge);
         } else {
             self.with_group(shard, Group::wake);
@@ -247,16 +246,16 @@ impl Store {
     ) {
         let machine = self.replicas.machine_if_leader(shard).filter(|machine| machine.shard().epoch.version == version);
         let Some(machine) = machine.filter(|machine| !machine.has_pending_range_work()) else { return };
-        if self.features.merges.has(shard) || self.features.splits.has(shard) {
+        if self.jobs.merges.has(shard) || self.jobs.splits.has(shard) {
             return;
         }
-        let is_idle = self.features.activity.is_unchanged(shard, machine.stats());
+        let is_idle = self.jobs.activity.is_unchanged(shard, machine.stats());
         match split_key {
             Some(key) if machine.shard().range.contains(&key) => {
-                drop(self.features.splits.split_at(None, shard, key, false, &mut context!(self)))
+                drop(self.jobs.splits.split_at(None, shard, key, false, &self.replicas, &mut self.cx))
             }
             None if is_idle && !machine.shard().range.start.is_empty() => {
-                self.features.merges.begin(shard, None, &context!(self))
+                self.jobs.merges.begin(shard, None, &self.replicas, &self.cx)
             }
             _ => {}
         }
@@ -264,15 +263,15 @@ impl Store {
 
     /// Continues the unfinished merges and range deletions of the shards that this store leads.
     pub(in crate::store) fn finish_pending_changes(&mut self) {
-        for shard in self.unsettled_shards.clone() {
+        for shard in self.jobs.unsettled_shards.clone() {
             let machine = self.replicas.group(shard).and_then(Group::machine);
             if !machine.is_some_and(KvMachine::has_pending_range_work) {
-                self.unsettled_shards.remove(&shard);
+                self.jobs.unsettled_shards.remove(&shard);
             }
             match self.replicas.machine_if_leader(shard) {
-                Some(machine) if machine.is_frozen() => self.features.merges.begin(shard, None, &context!(self)),
+                Some(machine) if machine.is_frozen() => self.jobs.merges.begin(shard, None, &self.replicas, &self.cx),
                 Some(machine) if machine.has_unconfirmed_merge() => self.confirm_merge(shard),
-                _ => self.features.absorptions.stop_tracking_members(shard),
+                _ => self.jobs.absorptions.stop_tracking_members(shard),
             }
         }
         self.sweep();

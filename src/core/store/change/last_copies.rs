@@ -11,7 +11,8 @@ use crate::{
     probe::probe,
     store::{
         budget::Budget,
-        feature::Context,
+        context::Context,
+        lifecycle::replica::Replicas,
         panic_guard::catch_replica_fault,
         readers::{Readers, job::BackgroundWork},
     },
@@ -57,13 +58,19 @@ impl LastCopyChecks {
 
     /// Continues the scans within one turn's budget. Returns the orders whose scan has just finished, except those that
     /// are old enough that Prophet may have cancelled them.
-    pub fn work(&mut self, view: &View, readers: &mut Readers, cx: &Context) -> Result<Vec<ShardOrder>, EngineError> {
+    pub fn work(
+        &mut self,
+        view: &View,
+        readers: &mut Readers,
+        replicas: &Replicas,
+        cx: &Context,
+    ) -> Result<Vec<ShardOrder>, EngineError> {
         let mut due = Vec::new();
-        self.0.retain(|shard, _| cx.replicas.machine_if_leader(*shard).is_some());
+        self.0.retain(|shard, _| replicas.machine_if_leader(*shard).is_some());
         let mut budget = Budget::with_bytes(cx.config.snapshot_chunk_bytes);
         for (shard, check) in &mut self.0 {
             let CheckProgress::ResumeAt(from) = &check.progress else { continue };
-            let range = &cx.replicas.descriptor(*shard).expect("it is led here").range;
+            let range = &replicas.descriptor(*shard).expect("it is led here").range;
             let from = from.max(&range.start);
             let read = || {
                 if !range.contains(from) {

@@ -37,10 +37,10 @@ use crate::{
 impl Store {
     /// Schedules the creation of the first replica of a new shard, as ordered by Prophet. The order is idempotent.
     pub(in crate::store) fn create_first_replica(&mut self, shard: Shard) {
-        let free = self.keys.range_of(shard.id).is_none() && self.keys.is_free(shard.id, &shard.range);
-        let is_new = shard.peer_on(self.id).is_some_and(|peer| !self.was_destroyed(shard.id, peer.replica));
+        let free = self.cx.keys.range_of(shard.id).is_none() && self.cx.keys.is_free(shard.id, &shard.range);
+        let is_new = shard.peer_on(self.cx.id).is_some_and(|peer| !self.was_destroyed(shard.id, peer.replica));
         if free && is_new {
-            self.pending_creations.push(PendingCreation::First(shard));
+            self.lifecycle.pending_creations.push(PendingCreation::First(shard));
         }
     }
 
@@ -49,7 +49,7 @@ impl Store {
     pub(in crate::store) fn admit_message(&mut self, message: &RaftMessage) -> bool {
         let shard = message.shard;
         self.record_contact(message.from.store);
-        if message.to.store != self.id || self.is_fenced(message.to.replica) {
+        if message.to.store != self.cx.id || self.is_fenced(message.to.replica) {
             return false;
         }
         if self.was_destroyed(shard, message.to.replica) {
@@ -64,7 +64,7 @@ impl Store {
         }
         if let Some(group) = self.replicas.group(shard).filter(|group| group.replica() == message.to.replica) {
             if group.machine().is_some_and(|own| own.shard().epoch.version < message.epoch.version) {
-                self.recoveries.record_newer_version(message);
+                self.jobs.recoveries.record_newer_version(message);
             }
             return true;
         }
@@ -87,7 +87,7 @@ impl Store {
     /// acknowledged an entry. Messages for destroyed replicas never get here, because of their tombstones.
     fn message_for_absent_replica(&mut self, message: &RaftMessage) {
         let RaftMessage { shard, to, epoch, .. } = *message;
-        let is_range_free = message.range.as_ref().is_some_and(|range| self.keys.is_free(shard, range));
+        let is_range_free = message.range.as_ref().is_some_and(|range| self.cx.keys.is_free(shard, range));
         let creation = PendingCreation::AwaitingSnapshot { shard, replica: to.replica, first_conf_ver: epoch.conf_ver };
         // A new leader's first append may arrive before this store has applied the split, or while it is creating the
         // replica.
@@ -95,7 +95,7 @@ impl Store {
             && (!is_range_free || self.replicas.is_in_state(shard, State::Creating));
         let kind = early_messages::message_type(message);
         if matches!(kind, Some(MessageType::MsgAppend | MessageType::MsgHeartbeat)) {
-            self.recoveries.record_live_leader(message, self.now, &self.config);
+            self.jobs.recoveries.record_live_leader(message, self.cx.now, &self.cx.config);
             if !is_range_free {
                 self.check_membership_soon();
             }
@@ -103,17 +103,17 @@ impl Store {
         match kind {
             Some(MessageType::MsgAppend) if is_too_early => self.buffer_early_message(message.clone()),
             Some(MessageType::MsgAppend | MessageType::MsgHeartbeat | MessageType::MsgSnapshot) if is_range_free => {
-                self.pending_creations.push(creation);
+                self.lifecycle.pending_creations.push(creation);
             }
             // Do not create a voter: Prophet is planning the shard's recovery based on the report that this store has
             // no replica.
             Some(MessageType::MsgRequestPreVote | MessageType::MsgRequestVote)
-                if self.recoveries.searched_shards().contains(&shard) => {}
+                if self.jobs.recoveries.searched_shards().contains(&shard) => {}
             Some(MessageType::MsgRequestPreVote | MessageType::MsgRequestVote) => {
                 planted!(LoseVoteOnSplit, let is_range_free = true);
                 planted!(CandidateCreatesNoVoter, let is_range_free = false);
                 if is_range_free {
-                    self.pending_creations.push(creation);
+                    self.lifecycle.pending_creations.push(creation);
                 }
                 self.buffer_early_message(message.clone());
             }
@@ -124,7 +124,7 @@ impl Store {
     fn buffer_early_message(&mut self, message: RaftMessage) {
         self.trace_stale(message.shard, StaleMessage::Early);
         probe!(Membership, "a message arrives before the split that creates its replica");
-        self.early_messages.buffer(message);
+        self.lifecycle.early_messages.buffer(message);
     }
 
     /// Returns the key range of a peer that has `shard` at `epoch`. The range is known only if the local replica has
@@ -175,7 +175,7 @@ impl Store {
             return false;
         }
         let removal = Removal { shard: shard.id, replica: message.from.replica, epoch: shard.epoch };
-        self.out.send_before_commit.push(Send::Removed { to: message.from.store, removal });
+        self.cx.out.send_before_commit.push(Send::Removed { to: message.from.store, removal });
         true
     }
 
@@ -196,14 +196,15 @@ impl Store {
             planted!(LingeringLearner if removed.role == crate::types::PeerRole::Learner, return);
             let epoch = group.machine().expect("its descriptor just changed").shard().epoch;
             let removal = Removal { shard, replica: removed.replica, epoch };
-            self.out.send_after_commit.push(Send::Removed { to: removed.store, removal });
+            self.cx.out.send_after_commit.push(Send::Removed { to: removed.store, removal });
         }
     }
 
     /// Moves the next membership check forward. Used when a local replica blocks the keys of another shard: it may be
     /// left over from a merge, which only Prophet knows.
     pub(in crate::store) fn check_membership_soon(&mut self) {
-        self.timers.membership_check = self.timers.membership_check.min(self.now + self.shard_heartbeat_interval());
+        self.reports.timers.membership_check =
+            self.reports.timers.membership_check.min(self.cx.now + self.shard_heartbeat_interval());
     }
 
     /// Periodically checks with Prophet that the local replicas are still members of their shards.
@@ -212,14 +213,14 @@ impl Store {
     /// otherwise. So are the leaders of frozen shards, and quiesced leaders, which contact no follower and would not
     /// notice that the group has moved on without them.
     pub(in crate::store) fn check_membership(&mut self, now: Instant) {
-        if now < self.timers.membership_check {
+        if now < self.reports.timers.membership_check {
             return;
         }
-        self.timers.membership_check = now + self.config.membership_check_interval;
+        self.reports.timers.membership_check = now + self.cx.config.membership_check_interval;
         let all = self
             .replicas
             .groups()
-            .filter(|(shard, group)| !group.is_leader() || group.is_quiesced() || self.features.merges.has(*shard));
+            .filter(|(shard, group)| !group.is_leader() || group.is_quiesced() || self.jobs.merges.has(*shard));
         let queries =
             all.map(|(shard, group)| MembershipQuery { shard, replica: group.replica(), conf_ver: group.conf_ver() });
         let queries: Vec<_> = queries.chain(self.replicas.quarantined_member_queries()).collect();
@@ -229,7 +230,7 @@ impl Store {
         }
         planted!(LingeringLearner, return);
         if !queries.is_empty() {
-            self.out.send_before_commit.push(Send::CheckMembership(queries));
+            self.cx.out.send_before_commit.push(Send::CheckMembership(queries));
         }
     }
 }

@@ -20,7 +20,7 @@ use crate::{
     store::{
         Send, StoreReady, Ticket,
         budget::Budget,
-        feature::Context,
+        context::Context,
         lifecycle::replica::Replicas,
         readers::{Readers, job::BackgroundWork},
         route,
@@ -102,9 +102,10 @@ impl Merges {
         shard: ShardId,
         key: &[u8],
         is_splitting: bool,
+        replicas: &Replicas,
         cx: &Context,
     ) -> Result<(), Refusal> {
-        let group = cx.replicas.group(shard).expect("the caller has looked");
+        let group = replicas.group(shard).expect("the caller has looked");
         let machine = group.machine().ok_or(RefusalCause::NoSuchShard(shard))?;
         if !group.is_leader() {
             return Err(RefusalCause::NotLeader(Box::new(route(group).expect("it has a machine"))).into());
@@ -115,13 +116,13 @@ impl Merges {
         if machine.has_deleted_ranges() || is_splitting {
             return Err(Refusal::overloaded(format!("{shard} is being split, or sweeps deleted rows")));
         }
-        self.begin(shard, Some(ticket), cx);
+        self.begin(shard, Some(ticket), replicas, cx);
         Ok(())
     }
 
     /// Starts the merge of a shard that this store leads, or resumes a merge that an earlier leader began.
-    pub fn begin(&mut self, shard: ShardId, ticket: Option<Ticket>, cx: &Context) {
-        let Some(machine) = cx.replicas.machine_if_leader(shard).filter(|_| !self.has(shard)).cloned() else { return };
+    pub fn begin(&mut self, shard: ShardId, ticket: Option<Ticket>, replicas: &Replicas, cx: &Context) {
+        let Some(machine) = replicas.machine_if_leader(shard).filter(|_| !self.has(shard)).cloned() else { return };
         probe!(SplitsAndMerges, machine.is_frozen(), "a leader goes on with a merge that another one has begun");
         let stage = if machine.is_frozen() { MergeStage::Sending } else { MergeStage::CheckingSize };
         self.jobs.insert(shard, MergeJob { stage, since: cx.now, machine, absorbed_at: None, ticket });
@@ -171,6 +172,7 @@ impl Merges {
         time: Option<u64>,
         view: &View,
         budget: &mut Budget,
+        replicas: &Replicas,
         cx: &mut Context,
     ) -> Result<MergeAction, EngineError> {
         let job = &self.jobs[&shard];
@@ -182,22 +184,22 @@ impl Merges {
         }
         let version = job.machine.shard().epoch.version;
         let Some(machine) =
-            cx.replicas.machine_if_leader(shard).filter(|own| own.shard().epoch.version == version).cloned()
+            replicas.machine_if_leader(shard).filter(|own| own.shard().epoch.version == version).cloned()
         else {
-            self.abort(shard, "has another leader or range", cx.out);
+            self.abort(shard, "has another leader or range", &mut cx.out);
             return Ok(MergeAction::Done);
         };
         let is_pinned = || machine.is_pinned() || cx.waiting.ops_of(shard).any(|op| matches!(op, Op::Split { .. }));
         let stays = !machine.is_frozen() && job.ticket.is_none() && is_pinned();
         planted!(MergePinned, let stays = false);
         if stays {
-            self.abort(shard, "has the boundary of an administrator", cx.out);
+            self.abort(shard, "has the boundary of an administrator", &mut cx.out);
             return Ok(MergeAction::Done);
         }
         let bytes_max = if machine.is_frozen() { usize::MAX } else { FrozenShard::BYTES_MAX as usize };
         let Some(rows) = rows_of(view, &machine.shard().range, bytes_max, budget)? else {
             let why = format!("{shard} has over {bytes_max} bytes of rows; only a smaller shard is merged");
-            self.respond(shard, DataReply::Refused(Refusal::invalid(why)), cx.out);
+            self.respond(shard, DataReply::Refused(Refusal::invalid(why)), &mut cx.out);
             self.jobs.remove(&shard);
             return Ok(MergeAction::TooLarge);
         };
@@ -224,7 +226,7 @@ impl Merges {
     pub fn on_proposed(&mut self, shard: ShardId, token: Option<u64>, cx: &mut Context) {
         match token {
             Some(token) => self.set_stage(shard, MergeStage::Freezing(token), cx.now),
-            None => self.abort(shard, "takes no proposals just now", cx.out),
+            None => self.abort(shard, "takes no proposals just now", &mut cx.out),
         }
     }
 
@@ -243,10 +245,10 @@ impl Merges {
         }
         match outcome {
             Outcome::Applied(Reply::Done) => self.set_stage(shard, MergeStage::Sending, cx.now),
-            Outcome::Unknown => self.abort(shard, "has lost its leader", cx.out),
+            Outcome::Unknown => self.abort(shard, "has lost its leader", &mut cx.out),
             _ => {
                 self.set_stage(shard, MergeStage::CheckingSize, cx.now);
-                self.abort(shard, "has changed before it was frozen", cx.out);
+                self.abort(shard, "has changed before it was frozen", &mut cx.out);
             }
         }
     }
@@ -257,14 +259,15 @@ impl Merges {
         &mut self,
         shard: ShardId,
         answer: Option<RangeReply>,
+        replicas: &Replicas,
         cx: &mut Context,
     ) -> Option<Shard> {
         let job = self.jobs.get_mut(&shard).filter(|job| matches!(job.stage, MergeStage::Sent))?;
         let is_taken = matches!(answer, Some(RangeReply::Done | RangeReply::Unconfirmed));
         job.absorbed_at = is_taken.then(|| job.absorbed_at.unwrap_or(cx.now));
-        let frozen = cx.replicas.descriptor(shard).unwrap_or(job.machine.shard()).clone();
+        let frozen = replicas.descriptor(shard).unwrap_or(job.machine.shard()).clone();
         let unknown = || DataReply::Unknown(format!("{shard} is frozen, and its left neighbour does not answer yet"));
-        self.respond(shard, if is_taken { RangeReply::Done.into() } else { unknown() }, cx.out);
+        self.respond(shard, if is_taken { RangeReply::Done.into() } else { unknown() }, &mut cx.out);
         if answer != Some(RangeReply::Done) {
             self.set_stage(shard, MergeStage::BackingOff, cx.now);
             return None;
@@ -275,20 +278,20 @@ impl Merges {
 
     /// Resumes the jobs whose retry delay has elapsed, and drops those that have timed out. Prophet removes any
     /// replicas that a dropped job leaves behind.
-    pub fn tick(&mut self, cx: &mut Context) {
+    pub fn tick(&mut self, replicas: &Replicas, cx: &mut Context) {
         let mut late = Vec::new();
         for (shard, job) in &mut self.jobs {
             let is_orphan = job.absorbed_at.is_some_and(|since| cx.now.since(since) > RESPONSE_TIMEOUT);
             match (&job.stage, cx.now.since(job.since)) {
-                _ if is_orphan && cx.replicas.group(*shard).is_none_or(|group| !group.is_leader()) => late.push(*shard),
+                _ if is_orphan && replicas.group(*shard).is_none_or(|group| !group.is_leader()) => late.push(*shard),
                 (MergeStage::BackingOff, age) if age >= RETRY_DELAY => job.stage = MergeStage::Sending,
                 (MergeStage::CheckingSize, age) if age > DRAIN_TIMEOUT => late.push(*shard),
-                (MergeStage::Freezing(_), _) if cx.replicas.group(*shard).is_none() => late.push(*shard),
+                (MergeStage::Freezing(_), _) if replicas.group(*shard).is_none() => late.push(*shard),
                 (MergeStage::Sent, age) if age > RESPONSE_TIMEOUT => late.push(*shard),
                 _ => {}
             }
         }
-        late.into_iter().for_each(|shard| self.abort(shard, "was not merged in time", cx.out));
+        late.into_iter().for_each(|shard| self.abort(shard, "was not merged in time", &mut cx.out));
     }
 
     /// Returns whether a merge job can advance in the next turn.

@@ -16,7 +16,7 @@ impl Store {
     /// Executes Prophet's orders. More are likely to follow, so the store polls for orders at every tick for a while.
     pub(in crate::store) fn execute_orders(&mut self, orders: Vec<ShardOrder>) {
         if !orders.is_empty() {
-            self.timers.fast_poll_until = self.now + self.shard_heartbeat_interval() * 2;
+            self.reports.timers.fast_poll_until = self.cx.now + self.shard_heartbeat_interval() * 2;
         }
         orders.into_iter().for_each(|order| self.execute_order(order));
     }
@@ -25,7 +25,7 @@ impl Store {
     pub(in crate::store) fn execute_order(&mut self, order: ShardOrder) {
         // Defer the order while a consistent snapshot has paused writes. A new entry or leader would exclude the shard
         // from the snapshot, so every attempt would fail during a rebalance.
-        if self.features.consistent_snapshots.defer_order(order) {
+        if self.jobs.consistent_snapshots.defer_order(order) {
             return;
         }
         let ShardOrder { shard, conf_ver, step } = order;
@@ -43,14 +43,14 @@ impl Store {
         let is_last = |peer: Peer| {
             let voters = group.voters();
             voters.contains(&peer.replica)
-                && voters.len() <= self.config.settings.max_replicas.max(REDUNDANT_VOTERS_MIN)
+                && voters.len() <= self.cx.config.settings.max_replicas.max(REDUNDANT_VOTERS_MIN)
         };
         if matches!(step, ShardStep::Remove(peer) if peer.replica != group.replica() && is_last(peer))
-            && !self.features.last_copy_checks.may_remove(ShardOrder { shard, conf_ver: current, step }, self.now)
+            && !self.jobs.last_copy_checks.may_remove(ShardOrder { shard, conf_ver: current, step }, self.cx.now)
         {
             return;
         }
-        let token = self.tokens.issue();
+        let token = self.cx.tokens.issue();
         self.with_group(shard, |group| execute_step(group, token, current, step));
         self.mark_dirty(shard);
     }

@@ -51,9 +51,9 @@ impl Store {
         let row = ApplyState::read(view, shard).ok().flatten();
         let descriptor = row.as_ref().and_then(|row| descriptor(shard, row));
         let range = descriptor.as_ref().map(|shard| &shard.range);
-        let is_free = |range: &&KeyRange| self.keys.is_free(shard, range);
+        let is_free = |range: &&KeyRange| self.cx.keys.is_free(shard, range);
         if let Some(range) = range.filter(is_free) {
-            self.keys.hold(shard, range);
+            self.cx.keys.hold(shard, range);
         }
         let (replica, first_conf_ver) = row.map_or((ReplicaId::NONE, 0), |row| (row.replica, row.first_conf_ver));
         let version = descriptor.as_ref().map_or(0, |shard| shard.epoch.version);
@@ -66,8 +66,8 @@ impl Store {
     /// Schedules an immediate heartbeat to Prophet and a status update, after the set of quarantined replicas has
     /// changed.
     pub(in crate::store) fn on_quarantine_changed(&mut self) {
-        self.status.quarantine_changed();
-        self.timers.store_heartbeat = self.now;
+        self.reports.status.quarantine_changed();
+        self.reports.timers.store_heartbeat = self.cx.now;
     }
 }
 

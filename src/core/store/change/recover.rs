@@ -110,7 +110,7 @@ impl Store {
     /// Returns whether `replica` predates the last restore. Such a replica does not participate in raft. It is kept
     /// even if its own log removes it, because the volume snapshots of the other nodes may lack its successor.
     pub(in crate::store) fn is_fenced(&self, replica: ReplicaId) -> bool {
-        replica < self.config.min_unfenced_replica
+        replica < self.cx.config.min_unfenced_replica
     }
 
     /// Returns the replicas with data that know no leader, and the learners of the shards that Prophet is trying to
@@ -122,14 +122,14 @@ impl Store {
     /// Returns the replicas that Prophet must know about to plan a recovery. These are the leaderless ones, and the
     /// followers that missed a split, since they may hold the last copy of the split-off keys.
     pub(in crate::store) fn recovery_candidates(&self) -> Vec<LeaderlessReplica> {
-        let is_seeking = !self.recoveries.searched_shards().is_empty();
+        let is_seeking = !self.jobs.recoveries.searched_shards().is_empty();
         planted!(IgnoreFollowerBehind, let is_seeking = false);
-        self.leaderless_or(|shard| is_seeking && self.recoveries.lagging.contains_key(&shard))
+        self.leaderless_or(|shard| is_seeking && self.jobs.recoveries.lagging.contains_key(&shard))
     }
 
     fn leaderless_or(&self, is_wanted: impl Fn(ShardId) -> bool) -> Vec<LeaderlessReplica> {
         let serving = self.replicas.groups().filter(|(shard, _)| !self.replicas.is_in_state(*shard, State::Installing));
-        let is_sought = |shard, group| is_learner(group) && self.recoveries.searched_shards().contains(&shard);
+        let is_sought = |shard, group| is_learner(group) && self.jobs.recoveries.searched_shards().contains(&shard);
         let is_reported = |shard, group| self.is_leaderless(group) || is_sought(shard, group) || is_wanted(shard);
         let found = serving.filter(|(shard, group)| is_reported(*shard, group)).filter_map(|(_, group)| {
             let shard = group.machine()?.shard().clone();
@@ -142,7 +142,7 @@ impl Store {
     /// be determined.
     pub(in crate::store) fn has_data(&self, shard: ShardId) -> bool {
         match self.replicas.active(shard) {
-            Some(group) => group.machine().is_some() || self.features.incoming_snapshots.has(shard),
+            Some(group) => group.machine().is_some() || self.jobs.incoming_snapshots.has(shard),
             None => self.replicas.get(shard).is_some(),
         }
     }
@@ -151,29 +151,33 @@ impl Store {
     /// a learner never campaigns, and so keeps its old leader.
     fn is_leaderless(&self, group: &Group<KvMachine>) -> bool {
         let leader = group.machine().and_then(|machine| machine.shard().peer(group.leadership().0));
-        leader.is_none_or(|leader| self.peers.lost.contains(&leader.store))
+        leader.is_none_or(|leader| self.peers.liveness.lost.contains(&leader.store))
     }
 
     /// Starts the recovery that Prophet ordered. The order is idempotent.
     pub(in crate::store) fn recover(&mut self, recovery: Recovery) {
-        let living = self.recoveries.conflicting_live_shard(&recovery, self.now);
+        let living = self.jobs.recoveries.conflicting_live_shard(&recovery, self.cx.now);
         planted!(TakeLivingKeys, let living = None);
         if let Some(living) = living {
             log::warn!(shard = %recovery.shard, %living, "a recovery is refused: a shard with a leader has its keys");
             return;
         }
         if recovery.replica.is_none() {
-            let mut holders = recovery.new_shards.iter().flat_map(|target| self.keys.shards_in(&target.range));
+            let mut holders = recovery.new_shards.iter().flat_map(|target| self.cx.keys.shards_in(&target.range));
             if let Some(holder) = holders.find(|holder| *holder != recovery.shard) {
                 log::warn!(shard = %recovery.shard, %holder, "a recovery waits: another replica here has its keys");
             }
             return recovery.new_shards.into_iter().for_each(|shard| self.create_first_replica(shard));
         }
         let has_orphan =
-            |target: &&Shard| self.keys.orphaned_ranges.at_start_of(&target.range, recovery.replica).is_some();
+            |target: &&Shard| self.cx.keys.orphaned_ranges.at_start_of(&target.range, recovery.replica).is_some();
         let targets: Vec<_> = recovery.new_shards.iter().filter(has_orphan).cloned().collect();
         if !targets.is_empty() {
-            return self.recoveries.from_orphans.extend(targets.into_iter().map(|target| (recovery.replica, target)));
+            return self
+                .jobs
+                .recoveries
+                .from_orphans
+                .extend(targets.into_iter().map(|target| (recovery.replica, target)));
         }
         let mut sources = vec![recovery.shard];
         sources.extend(recovery.new_shards.iter().map(|shard| shard.id));
@@ -188,11 +192,11 @@ impl Store {
         for shard in sources {
             let recovers =
                 |shard: &Shard| TraceEvent::RecoveryForced { range: shard.range.clone(), epoch: shard.epoch };
-            self.out.trace_events.extend(self.replicas.descriptor(shard).map(recovers));
+            self.cx.out.trace_events.extend(self.replicas.descriptor(shard).map(recovers));
             self.with_group(shard, Group::leave_and_commit_all);
             self.mark_dirty(shard);
         }
-        self.recoveries.pending.insert(recovery.shard, recovery);
+        self.jobs.recoveries.pending.insert(recovery.shard, recovery);
     }
 
     /// Returns whether the replica of `shard` provides data for `recovery`: it is the replica that Prophet chose, or
@@ -209,13 +213,13 @@ impl Store {
     /// Completes the recoveries whose source replicas have applied their logs, and those that start from an orphaned
     /// range.
     pub(in crate::store) fn work_on_recoveries(&mut self, batch: &mut Batch) -> Result<(), EngineError> {
-        for (replica, target) in std::mem::take(&mut self.recoveries.from_orphans) {
+        for (replica, target) in std::mem::take(&mut self.jobs.recoveries.from_orphans) {
             self.recover_from_orphan(replica, target, batch)?;
         }
-        for (id, recovery) in self.recoveries.pending.clone() {
+        for (id, recovery) in self.jobs.recoveries.pending.clone() {
             if self.replicas.quarantined(id).is_some() {
                 // Abandon the recovery. Prophet will choose another replica.
-                self.recoveries.pending.remove(&id);
+                self.jobs.recoveries.pending.remove(&id);
                 continue;
             }
             let is_unfinished = |shard: ShardId| match self.replicas.active(shard) {
@@ -228,10 +232,10 @@ impl Store {
             if is_splitting || recovery.new_shards.iter().map(|target| target.id).chain([id]).any(is_unfinished) {
                 continue;
             }
-            self.recoveries.pending.remove(&id);
+            self.jobs.recoveries.pending.remove(&id);
             let mut by_source: BTreeMap<ShardId, Vec<Shard>> = BTreeMap::new();
             for target in &recovery.new_shards {
-                let holder = self.keys.shards_in(&target.range).first().copied();
+                let holder = self.cx.keys.shards_in(&target.range).first().copied();
                 if let Some(source) = holder.filter(|holder| self.is_source(*holder, &recovery)) {
                     by_source.entry(source).or_default().push(target.clone());
                 }
@@ -249,8 +253,8 @@ impl Store {
         let replica = shard.peers[0].replica;
         let is_older = self.replicas.active(shard.id).is_some_and(|old| old.replica() < replica);
         let is_in_the_way = is_older && self.replicas.is_in_state(shard.id, State::AwaitingSnapshot);
-        if is_in_the_way && shard.epoch.quorum_losses() > 0 && self.keys.is_free(shard.id, &shard.range) {
-            self.out.trace_events.push(TraceEvent::DescriptorChanged {
+        if is_in_the_way && shard.epoch.quorum_losses() > 0 && self.cx.keys.is_free(shard.id, &shard.range) {
+            self.cx.out.trace_events.push(TraceEvent::DescriptorChanged {
                 replica,
                 shard: shard.clone(),
                 voters: Some(vec![replica]),
@@ -270,7 +274,7 @@ impl Store {
         let old = self.erase(source, batch);
         erase_sessions(source, batch)?;
         let rows = OrphanedRange::new(&old, old.machine().expect("a source has data"));
-        self.keys.release(source);
+        self.cx.keys.release(source);
         for rest in rows.range().subtract(shards.iter().map(|shard| shard.range.clone()).collect()) {
             self.release_rows(&rows.narrowed_to(rest), None, batch);
         }
@@ -284,16 +288,17 @@ impl Store {
     /// Creates a replica of `target` over the orphaned range that `replica` left behind. Does nothing if another
     /// replica or owner conflicts with it; Prophet will repeat the order.
     fn recover_from_orphan(&mut self, replica: ReplicaId, target: Shard, batch: &mut Batch) -> Result<(), EngineError> {
-        let Some(orphan) = self.keys.orphaned_ranges.at_start_of(&target.range, replica) else { return Ok(()) };
+        let Some(orphan) = self.cx.keys.orphaned_ranges.at_start_of(&target.range, replica) else { return Ok(()) };
         let shared = orphan.range().intersection(&target.range).expect("it has the first key");
         let has_place =
             self.replicas.get(target.id).is_none() || self.replicas.is_in_state(target.id, State::AwaitingSnapshot);
-        if !has_place || !self.keys.is_unused(&shared) || self.was_destroyed(target.id, target.peers[0].replica) {
+        if !has_place || !self.cx.keys.is_unused(&shared) || self.was_destroyed(target.id, target.peers[0].replica) {
             return Ok(());
         }
         probe!(Recovery, "a shard goes on with the rows that a store has kept of a former replica");
-        for rows in self.keys.orphaned_ranges.take(&shared, Some(replica), batch) {
-            self.out
+        for rows in self.cx.keys.orphaned_ranges.take(&shared, Some(replica), batch) {
+            self.cx
+                .out
                 .trace_events
                 .push(TraceEvent::RecoveryForced { range: shared.clone(), epoch: rows.report.shard.epoch });
             self.create_successor(&rows, rows.report.log_end, target.clone(), batch)?;
@@ -320,7 +325,7 @@ impl Store {
         };
         let (peer, shard) = (peers[0], Shard { id, range: shared, epoch, peers });
         let voters = Some(vec![peer.replica]);
-        self.out.trace_events.push(TraceEvent::DescriptorChanged {
+        self.cx.out.trace_events.push(TraceEvent::DescriptorChanged {
             replica: peer.replica,
             shard: shard.clone(),
             voters,

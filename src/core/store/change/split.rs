@@ -25,7 +25,8 @@ use crate::{
     store::{
         Send, Ticket,
         budget::Budget,
-        feature::Context,
+        context::Context,
+        lifecycle::replica::Replicas,
         readers::{Readers, job::BackgroundWork},
         route,
     },
@@ -190,7 +191,7 @@ impl Splits {
     }
 
     /// Starts splitting the shards that exceed their capacity, and drops the jobs that have timed out.
-    pub fn tick(&mut self, is_merging: impl Fn(ShardId) -> bool, cx: &mut Context) {
+    pub fn tick(&mut self, is_merging: impl Fn(ShardId) -> bool, replicas: &Replicas, cx: &mut Context) {
         let now = cx.now;
         self.retry_at.retain(|_, until| *until > now);
         let late = |job: &SplitJob| !job.is_runnable() && now.since(job.since) > STAGE_TIMEOUT;
@@ -198,7 +199,7 @@ impl Splits {
         for shard in late {
             self.abort(shard, Refusal::unavailable("the split was not done in time".into()), cx);
         }
-        for (shard, group) in cx.replicas.groups().filter(|(_, group)| group.is_leader()) {
+        for (shard, group) in replicas.groups().filter(|(_, group)| group.is_leader()) {
             if self.jobs.len() >= JOBS_MAX.get() {
                 break;
             }
@@ -228,9 +229,10 @@ impl Splits {
         shard: ShardId,
         key: Bytes,
         is_pinned: bool,
+        replicas: &Replicas,
         cx: &mut Context,
     ) -> Result<(), Refusal> {
-        let group = cx.replicas.group(shard).expect("the caller has looked");
+        let group = replicas.group(shard).expect("the caller has looked");
         let machine = group.machine().ok_or(RefusalCause::NoSuchShard(shard))?;
         let Shard { range, epoch, peers, .. } = machine.shard();
         if !group.is_leader() {
@@ -260,12 +262,12 @@ impl Splits {
     }
 
     /// Handles Prophet's response to [`Send::RequestSplitIds`].
-    pub fn on_ids(&mut self, shard: ShardId, ids: Option<SplitIds>, cx: &mut Context) {
+    pub fn on_ids(&mut self, shard: ShardId, ids: Option<SplitIds>, replicas: &Replicas, cx: &mut Context) {
         let Some(job) = self.jobs.get_mut(&shard).filter(|job| matches!(job.stage, SplitStage::AwaitingIds)) else {
             return;
         };
         // Reject ids that are already in use: a new shard cannot have a replica on this store yet.
-        match ids.filter(|(new, _)| cx.replicas.get(*new).is_none()) {
+        match ids.filter(|(new, _)| replicas.get(*new).is_none()) {
             Some(ids) => job.stage = SplitStage::IdsAllocated(ids),
             None => self.abort(shard, Refusal::unavailable("Prophet gives no ids for a split just now".into()), cx),
         }
@@ -346,9 +348,10 @@ impl Splits {
         shard: ShardId,
         view: &View,
         budget: &mut Budget,
+        replicas: &Replicas,
         cx: &mut Context,
     ) -> Result<Option<Command>, EngineError> {
-        let led = cx.replicas.group(shard).filter(|group| group.is_leader()).and_then(Group::machine);
+        let led = replicas.group(shard).filter(|group| group.is_leader()).and_then(Group::machine);
         if led.is_none_or(|machine| machine.shard().epoch != self.jobs[&shard].epoch) {
             self.abort(shard, Refusal::unavailable(format!("{shard} changed while it was being split")), cx);
             return Ok(None);
@@ -360,7 +363,7 @@ impl Splits {
             job.stage = SplitStage::Preparing(ids.clone());
             return Ok(Some(command));
         }
-        self.search(shard, view, budget, cx)?;
+        self.search(shard, view, budget, replicas, cx)?;
         self.count(shard, view, budget, cx)
     }
 
@@ -370,9 +373,10 @@ impl Splits {
         shard: ShardId,
         view: &View,
         budget: &mut Budget,
+        replicas: &Replicas,
         cx: &mut Context,
     ) -> Result<(), EngineError> {
-        let group = cx.replicas.group(shard).expect("the caller has looked");
+        let group = replicas.group(shard).expect("the caller has looked");
         let machine = group.machine().expect("only a machine is split");
         let range = &machine.shard().range;
         let job = self.jobs.get_mut(&shard).expect("listed by the caller");

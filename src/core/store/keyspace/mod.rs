@@ -156,7 +156,7 @@ impl Store {
         planted!(RemoveUnprovenKeys, let copied = Some(rows.range()));
         self.keep_as_orphaned(rows, copied, batch);
         if let Some(range) = copied.and_then(|copied| copied.intersection(rows.range())) {
-            self.keys.discard(rows.report.shard.id, rows.report.replica, range, batch);
+            self.cx.keys.discard(rows.report.shard.id, rows.report.replica, range, batch);
         }
     }
 
@@ -165,17 +165,17 @@ impl Store {
         for range in rows.range().subtract(Vec::from_iter(copied.cloned())) {
             probe!(Membership, "a store keeps rows of which it knows no other copy");
             log::info!(shard = %rows.report.shard.id, ?range, "rows are kept until their keys are served elsewhere");
-            self.out.trace_events.push(TraceEvent::OrphanedRangeKept { range: range.clone() });
-            self.keys.orphaned_ranges.add(rows.narrowed_to(range), batch);
-            self.timers.store_heartbeat = self.now;
+            self.cx.out.trace_events.push(TraceEvent::OrphanedRangeKept { range: range.clone() });
+            self.cx.keys.orphaned_ranges.add(rows.narrowed_to(range), batch);
+            self.reports.timers.store_heartbeat = self.cx.now;
         }
     }
 
     /// Drops the parts of orphaned ranges that Prophet has reported as served by a shard leader.
     pub(super) fn drop_served_orphans(&mut self, batch: &mut Batch) {
-        for ServedKeys { replica, range } in std::mem::take(&mut self.keys.served_orphans) {
+        for ServedKeys { replica, range } in std::mem::take(&mut self.cx.keys.served_orphans) {
             read_trace::report(|| ReadTrace::OrphanDropped(range.clone()));
-            self.keys.drop_orphaned_ranges(&range, Some(replica), batch);
+            self.cx.keys.drop_orphaned_ranges(&range, Some(replica), batch);
         }
     }
 
@@ -186,20 +186,20 @@ impl Store {
     /// while a snapshot has keys reserved: the sweep would skip those keys, and old rows would remain if the snapshot
     /// were aborted.
     pub(super) fn may_sweep(&self) -> bool {
-        let is_due = || self.keys.reserved().len() == 0 && !self.keys.garbage.is_in_grace_period();
-        self.keys.garbage.ranges().next().is_some() || self.has_unowned_rows() && is_due()
+        let is_due = || self.cx.keys.reserved().len() == 0 && !self.cx.keys.garbage.is_in_grace_period();
+        self.cx.keys.garbage.ranges().next().is_some() || self.has_unowned_rows() && is_due()
     }
 
     /// Returns whether unowned keys may still have rows that a sweep will delete.
     pub(super) fn has_unowned_rows(&self) -> bool {
-        let are_known = || self.replicas.all_quarantined().all(|(shard, _)| self.keys.range_of(shard).is_some());
-        self.keys.garbage.unknown_range_count() > 0 && are_known()
+        let are_known = || self.replicas.all_quarantined().all(|(shard, _)| self.cx.keys.range_of(shard).is_some());
+        self.cx.keys.garbage.unknown_range_count() > 0 && are_known()
     }
 
     pub(super) fn tick_garbage(&mut self) {
-        self.keys.garbage.tick(self.replicas.awaits_data());
+        self.cx.keys.garbage.tick(self.replicas.awaits_data());
         if self.is_disk_full() {
-            self.keys.garbage.end_grace_period();
+            self.cx.keys.garbage.end_grace_period();
         }
     }
 
@@ -208,11 +208,14 @@ impl Store {
         if !self.may_sweep() {
             return Ok(());
         }
-        let mut budget = Budget::with_bytes(self.config.snapshot_chunk_bytes);
-        let unowned = if self.keys.garbage.has_only_unknown_ranges() { self.keys.unowned() } else { Vec::new() };
-        let rows = (&batch.view().clone(), &[][..], self.config.snapshot_chunk_bytes);
-        self.readers
-            .try_background_work(BackgroundWork::Garbage, rows, || self.keys.garbage.sweep(unowned, batch, &mut budget))
+        let mut budget = Budget::with_bytes(self.cx.config.snapshot_chunk_bytes);
+        let unowned = if self.cx.keys.garbage.has_only_unknown_ranges() { self.cx.keys.unowned() } else { Vec::new() };
+        let rows = (&batch.view().clone(), &[][..], self.cx.config.snapshot_chunk_bytes);
+        self.jobs
+            .readers
+            .try_background_work(BackgroundWork::Garbage, rows, || {
+                self.cx.keys.garbage.sweep(unowned, batch, &mut budget)
+            })
             .map(drop)
     }
 }

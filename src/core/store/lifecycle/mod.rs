@@ -27,10 +27,13 @@
 
 pub mod replica;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use self::replica::{Creating, FirstLeader, Installing, OpenReplica, Quarantined, Replica, State};
-use super::{Store, feature::context, keyspace::orphaned_ranges::OrphanedRange, panic_guard::catch_replica_fault};
+use super::{
+    Store, change::early_messages::EarlyMessages, keyspace::orphaned_ranges::OrphanedRange,
+    panic_guard::catch_replica_fault,
+};
 use crate::{
     engine::{Batch, EngineError, Table, View, group_key},
     invariant::invariant,
@@ -40,6 +43,16 @@ use crate::{
     shard::{KvMachine, erase_sessions},
     types::{Epoch, KeyRange, ReplicaId, Shard, ShardId, TraceEvent},
 };
+
+/// What a store keeps for replicas that do not exist yet, or no longer exist.
+#[derive(Default)]
+pub(super) struct Lifecycle {
+    /// For each shard whose replica was destroyed here, the lowest replica id that may still be created.
+    min_replica_ids: BTreeMap<ShardId, ReplicaId>,
+    /// Replicas that the next turn creates on disk.
+    pub pending_creations: Vec<PendingCreation>,
+    pub early_messages: EarlyMessages,
+}
 
 /// A replica that the next batch will create.
 pub(super) enum PendingCreation {
@@ -67,13 +80,13 @@ enum RetireReason {
 impl Store {
     /// Writes the replicas whose creation was requested since the last turn into `batch`.
     pub(super) fn write_creations(&mut self, batch: &mut Batch) -> Result<(), EngineError> {
-        for creation in std::mem::take(&mut self.pending_creations) {
+        for creation in std::mem::take(&mut self.lifecycle.pending_creations) {
             if let PendingCreation::First(shard) = &creation {
                 // Wait until leftover rows are deleted, or the empty shard would serve them as its own. Prophet will
                 // repeat the order.
-                self.keys.drop_orphaned_ranges(&shard.range, None, batch);
+                self.cx.keys.drop_orphaned_ranges(&shard.range, None, batch);
                 if self.has_unowned_rows() {
-                    self.keys.garbage.end_grace_period();
+                    self.cx.keys.garbage.end_grace_period();
                     continue;
                 }
                 self.destroy_stale_empty_replica(shard, batch);
@@ -82,9 +95,9 @@ impl Store {
                 PendingCreation::First(Shard { id, .. }) | PendingCreation::AwaitingSnapshot { shard: id, .. }
                     if self.replicas.get(id).is_some() => {}
                 // Another replica or a snapshot has taken the key range since the creation was ordered.
-                PendingCreation::First(shard) if !self.keys.is_free(shard.id, &shard.range) => {}
+                PendingCreation::First(shard) if !self.cx.keys.is_free(shard.id, &shard.range) => {}
                 PendingCreation::First(shard) => {
-                    let replica = shard.peer_on(self.id).expect("checked when it was ordered").replica;
+                    let replica = shard.peer_on(self.cx.id).expect("checked when it was ordered").replica;
                     // Pin the boundaries of a cluster's initial shards, which come from `initial-split-keys`.
                     let is_pinned = shard.epoch == Epoch::FIRST && !shard.range.start.is_empty();
                     let machine = match KvMachine::bootstrap(shard.clone()) {
@@ -107,8 +120,8 @@ impl Store {
     /// the shard that is awaiting a snapshot; that replica's persisted vote is kept.
     pub(super) fn create_with_data(&mut self, shard: Shard, first_leader: Option<FirstLeader>) {
         self.replicas.take(shard.id);
-        self.features.incoming_snapshots.abort(shard.id, &mut self.keys);
-        self.keys.hold(shard.id, &shard.range);
+        self.jobs.incoming_snapshots.abort(shard.id, &mut self.cx.keys);
+        self.cx.keys.hold(shard.id, &shard.range);
         self.replicas.put(shard.id, Replica::Creating(Box::new(Creating { shard: Some(shard), first_leader })));
     }
 
@@ -116,7 +129,7 @@ impl Store {
     pub(super) fn open_created_replicas(&mut self, view: &View) -> Result<(), EngineError> {
         while let Some(&shard) = self.replicas.in_state(State::Creating).first() {
             let Some(Replica::Creating(creating)) = self.replicas.take(shard) else { unreachable!("it is listed") };
-            let early = self.early_messages.take(shard);
+            let early = self.lifecycle.early_messages.take(shard);
             self.open_replica(shard, view)?;
             self.with_group(shard, |group| {
                 let replica = group.replica();
@@ -136,9 +149,9 @@ impl Store {
 
     /// Opens a persisted replica, or quarantines it if it is corrupt.
     pub(super) fn open_replica(&mut self, shard: ShardId, view: &View) -> Result<(), EngineError> {
-        let (incarnation, config, rng) = (self.incarnation, self.config.group.clone(), self.rng.fork());
+        let (incarnation, config, rng) = (self.cx.incarnation, self.cx.config.group.clone(), self.cx.rng.fork());
         let opened = catch_replica_fault(|| {
-            let mut group = Group::<KvMachine>::open(shard, incarnation, config, rng, self.peers.ticks, view)?;
+            let mut group = Group::<KvMachine>::open(shard, incarnation, config, rng, self.peers.liveness.ticks, view)?;
             invariant!(!self.was_destroyed(shard, group.replica()), "{shard}: a destroyed replica comes back");
             if self.is_fenced(group.replica()) {
                 group.leave();
@@ -154,7 +167,7 @@ impl Store {
                 return Ok(());
             }
         }
-        self.features.ttls.open_clock(shard, &self.replicas, self.now);
+        self.jobs.ttls.open_clock(shard, &self.replicas, self.cx.now);
         self.mark_dirty(shard);
         Ok(())
     }
@@ -164,21 +177,21 @@ impl Store {
     fn initial_state(&mut self, shard: ShardId, open: Box<OpenReplica>) -> Result<Replica, String> {
         let Some(machine) = open.group.machine() else { return Ok(Replica::AwaitingSnapshot(open)) };
         let (replica, descriptor) = (open.group.replica(), machine.shard().clone());
-        if !self.keys.is_free(shard, &descriptor.range) {
+        if !self.cx.keys.is_free(shard, &descriptor.range) {
             return Err(format!("its keys {:?} belong to another replica as well", descriptor.range));
         }
-        self.keys.hold(shard, &descriptor.range);
-        self.features.histories.open(shard, machine.revision());
+        self.cx.keys.hold(shard, &descriptor.range);
+        self.jobs.histories.open(shard, machine.revision());
         // The replica may have applied its own removal before the store stopped.
         let is_member = descriptor.peer(replica).is_some();
-        self.out.trace_events.push(TraceEvent::DescriptorChanged {
+        self.cx.out.trace_events.push(TraceEvent::DescriptorChanged {
             replica,
             shard: descriptor,
             voters: Some(open.group.voters()),
         });
         probe!(
             Membership,
-            self.keys.garbage.ranges().next().is_some(),
+            self.cx.keys.garbage.ranges().next().is_some(),
             "a replica is opened while rows of a destroyed one are still swept"
         );
         Ok(if is_member || self.is_fenced(replica) { Replica::Serving(open) } else { Replica::Removing(open, None) })
@@ -191,7 +204,7 @@ impl Store {
     pub(super) fn begin_install(&mut self, shard: ShardId, installing: Installing) {
         let open = self.replicas.take_active(shard);
         self.replicas.put(shard, Replica::Installing(open, Box::new(installing)));
-        self.features.polls.mark_dirty(shard);
+        self.jobs.polls.mark_dirty(shard);
     }
 
     /// Moves the replica of `shard` back to `Serving` once all rows of its snapshot are in place, so that the raft
@@ -231,7 +244,7 @@ impl Store {
                  one here was removed"
             );
         }
-        self.out.trace_events.push(TraceEvent::Quarantined { shard, replica: *replica, reason: reason.clone() });
+        self.cx.out.trace_events.push(TraceEvent::Quarantined { shard, replica: *replica, reason: reason.clone() });
         self.replicas.put(shard, Replica::Quarantined(Box::new(quarantined)));
         self.on_quarantine_changed();
         self.retire(shard, RetireReason::Quarantined);
@@ -255,13 +268,13 @@ impl Store {
     pub(super) fn destroy_removed(&mut self, batch: &mut Batch) -> Result<(), EngineError> {
         for shard in self.replicas.removed().collect::<BTreeSet<_>>() {
             // Keep a replica whose rows a recovery still needs, even if it has applied its own removal.
-            let stays = self.recoveries.has(shard);
+            let stays = self.jobs.recoveries.has(shard);
             planted!(ReadAfterRemoval, let stays = {
                 // The planted bug: keep the replica, and let it serve reads, until a newer one replaces it.
                 stays
                     || self.replicas.group(shard).map(Group::replica).is_some_and(|replica| {
                         let is_new = !self.was_destroyed(shard, replica);
-                        self.min_replica_ids.insert(shard, ReplicaId(replica.0 + 1));
+                        self.lifecycle.min_replica_ids.insert(shard, ReplicaId(replica.0 + 1));
                         is_new
                     })
             });
@@ -295,7 +308,7 @@ impl Store {
             panic!("{shard}: its replica is not being removed");
         };
         open.group.erase(batch);
-        self.keys.release(shard);
+        self.cx.keys.release(shard);
         if let Some(machine) = open.group.machine() {
             self.release_rows(&OrphanedRange::new(&open.group, machine), copied.as_deref(), batch);
         }
@@ -313,11 +326,11 @@ impl Store {
         assert!(!replica.is_none(), "{shard}: a replica with an unknown id is destroyed");
         Group::<KvMachine>::erase_unopened(shard, batch)?;
         batch.delete(Table::Install, group_key(shard));
-        stage_id.into_iter().for_each(|stage| self.features.incoming_snapshots.discard(stage));
-        self.keys.hold_reserved(shard);
-        match self.keys.release(shard) {
-            Some(range) => self.keys.discard(shard, replica, range, batch),
-            None => self.keys.garbage.add_unknown(shard, replica, batch),
+        stage_id.into_iter().for_each(|stage| self.jobs.incoming_snapshots.discard(stage));
+        self.cx.keys.hold_reserved(shard);
+        match self.cx.keys.release(shard) {
+            Some(range) => self.cx.keys.discard(shard, replica, range, batch),
+            None => self.cx.keys.garbage.add_unknown(shard, replica, batch),
         }
         self.on_quarantine_changed();
         Ok(replica)
@@ -327,10 +340,10 @@ impl Store {
     pub(super) fn write_tombstone(&mut self, shard: ShardId, replica: ReplicaId, batch: &mut Batch) {
         let min_next = ReplicaId(replica.0 + 1);
         batch.put(Table::Tombstone, group_key(shard), min_next.0.to_be_bytes().to_vec().into());
-        self.min_replica_ids.insert(shard, min_next);
+        self.lifecycle.min_replica_ids.insert(shard, min_next);
         self.retire(shard, RetireReason::Removed);
         log::info!(%shard, %replica, "a replica was removed and is destroyed");
-        self.out.trace_events.push(TraceEvent::Destroyed { shard, replica });
+        self.cx.out.trace_events.push(TraceEvent::Destroyed { shard, replica });
     }
 
     pub(super) fn read_tombstones(&mut self, view: &View) -> Result<(), EngineError> {
@@ -338,7 +351,8 @@ impl Store {
             let (key, value) = row?;
             let number = |bytes: &[u8]| bytes.try_into().map(u64::from_be_bytes);
             let damaged = |_| EngineError::CorruptRow(format!("the row {key:?} of the tombstones"));
-            self.min_replica_ids
+            self.lifecycle
+                .min_replica_ids
                 .insert(ShardId(number(&key).map_err(damaged)?), ReplicaId(number(&value).map_err(damaged)?));
         }
         Ok(())
@@ -347,7 +361,7 @@ impl Store {
     /// Returns whether `replica`, or a newer replica of `shard`, was destroyed on this store.
     pub(super) fn was_destroyed(&self, shard: ShardId, replica: ReplicaId) -> bool {
         planted!(ComeBack, return false);
-        self.min_replica_ids.get(&shard).is_some_and(|min_next| replica < *min_next)
+        self.lifecycle.min_replica_ids.get(&shard).is_some_and(|min_next| replica < *min_next)
     }
 
     /// Releases everything that the store holds for a replica that was destroyed or quarantined, and responds to the
@@ -355,31 +369,31 @@ impl Store {
     ///
     /// The shard must have no raft group anymore, so that no rejection redirects a client to this replica.
     fn retire(&mut self, shard: ShardId, reason: RetireReason) {
-        self.status.mark_dirty(shard);
-        self.early_messages.take(shard);
-        self.tokens.remove_shard(shard);
-        self.features.incoming_snapshots.abort(shard, &mut self.keys);
-        self.features.outgoing_snapshots.remove_shard(shard);
-        self.features.splits.remove_shard(shard, &mut context!(self));
-        self.features.ttls.remove_shard(shard);
-        self.features.activity.reset_idle_time(shard);
-        self.features.histories.remove_shard(shard);
-        self.features.polls.mark_dirty(shard);
-        self.features.locks.revalidate_queues(shard, &mut context!(self));
-        self.features.consistent_snapshots.fail_confirmations(shard, &mut self.out);
+        self.reports.status.mark_dirty(shard);
+        self.lifecycle.early_messages.take(shard);
+        self.cx.tokens.remove_shard(shard);
+        self.jobs.incoming_snapshots.abort(shard, &mut self.cx.keys);
+        self.jobs.outgoing_snapshots.remove_shard(shard);
+        self.jobs.splits.remove_shard(shard, &mut self.cx);
+        self.jobs.ttls.remove_shard(shard);
+        self.jobs.activity.reset_idle_time(shard);
+        self.jobs.histories.remove_shard(shard);
+        self.jobs.polls.mark_dirty(shard);
+        self.jobs.locks.revalidate_queues(shard, &self.replicas, &mut self.cx);
+        self.jobs.consistent_snapshots.fail_confirmations(shard, &mut self.cx.out);
         let why = match reason {
             RetireReason::Removed => "the replica was removed from its shard",
             RetireReason::Quarantined => "the replica was quarantined",
         };
-        for token in self.waiting.tokens_of(shard) {
+        for token in self.cx.waiting.tokens_of(shard) {
             probe!(Membership, "a replica is destroyed or quarantined while requests wait");
             self.fail_as_unknown(token, why);
         }
         // Pinned views outlive a removed replica. A quarantined replica's rows may be corrupt in those views too, and
         // must not be served.
         if reason == RetireReason::Quarantined {
-            self.features.consistent_snapshots.remove_shard(shard);
-            self.features.exports.abort_quarantined(shard, &mut self.out);
+            self.jobs.consistent_snapshots.remove_shard(shard);
+            self.jobs.exports.abort_quarantined(shard, &mut self.cx.out);
         }
     }
 }

@@ -21,21 +21,21 @@ impl Store {
     /// Enables reader threads, so that turns do not wait for the disk. The node must then run each [`Send::Read`] and
     /// [`Send::Scan`].
     pub fn enable_readers(&mut self) {
-        self.readers.enable(&self.config, SCAN_BYTES_MAX.get() as u64);
+        self.jobs.readers.enable(&self.cx.config, SCAN_BYTES_MAX.get() as u64);
     }
 
     /// Parks the confirmed read `token`, which needs an uncached row of `view`, and starts a prefetch. A later turn
     /// serves the read. Returns false if the read cannot be parked and must be rejected.
     pub(in crate::store) fn prefetch_read(&mut self, token: u64, miss: Box<CacheMiss>, view: &View) -> bool {
         probe!(Reads, "a read waits until its cold rows are read");
-        let request = self.waiting.get(token).expect("it has just been tried");
+        let request = self.cx.waiting.get(token).expect("it has just been tried");
         let (shard, op, rows) = (request.shard, request.op.clone(), view.prefetcher());
-        let timeout = request.deadline.since(self.now);
+        let timeout = request.deadline.since(self.cx.now);
         if self.with_group(shard, |group| group.park_read(token)) != Some(true) {
             return false;
         }
-        let is_first = self.waiting.prefetches(token) == 0;
-        self.waiting.record_prefetch(token);
+        let is_first = self.cx.waiting.prefetches(token) == 0;
+        self.cx.waiting.record_prefetch(token);
         let read = move || {
             let result = match is_first {
                 true => prefetch::request(&rows, &op, SCAN_BYTES_MAX.get()),
@@ -43,7 +43,7 @@ impl Store {
             };
             (ReadOutput::Request(shard, token), result)
         };
-        self.readers.submit(ReadQueue::Requests, Some(shard), read).expiry =
+        self.jobs.readers.submit(ReadQueue::Requests, Some(shard), read).expiry =
             Some((timeout, ReadOutput::ExpiredRequest(shard, token)));
         true
     }
@@ -58,20 +58,22 @@ impl Store {
         if self.throttle_cold_entries(shard) {
             return;
         }
-        self.readers.entry_prefetch_ticks.insert(shard, 0);
+        self.jobs.readers.entry_prefetch_ticks.insert(shard, 0);
         // Divide the limit among all prefetching shards. Their pages must stay cached until they are used, or they
         // would be evicted and read repeatedly.
-        let keys_max = self.config.response_bytes_max as usize / PAGE_BYTES / self.readers.entry_prefetch_ticks.len();
+        let keys_max =
+            self.cx.config.response_bytes_max as usize / PAGE_BYTES / self.jobs.readers.entry_prefetch_ticks.len();
         let rows = view.prefetcher();
         let read = move || (ReadOutput::Entries(shard), prefetch::entries(&rows, &miss, &entries, keys_max));
-        self.readers.submit(ReadQueue::Entries, Some(shard), read);
+        self.jobs.readers.submit(ReadQueue::Entries, Some(shard), read);
     }
 
     /// Starts a prefetch of about `bytes` of old log entries, which a follower of `shard` needs and which are not
     /// cached.
     pub(in crate::store) fn prefetch_log(&mut self, shard: ShardId, miss: Box<CacheMiss>, bytes: u64, view: &View) {
         let rows = view.prefetcher();
-        self.readers
+        self.jobs
+            .readers
             .submit(ReadQueue::Bulk, Some(shard), move || (ReadOutput::Log(shard), prefetch::log(&rows, &miss, bytes)));
     }
 
@@ -81,16 +83,16 @@ impl Store {
         shard: ShardId,
         read: impl FnOnce() -> ReadOutput + std::marker::Send + 'static,
     ) -> Result<(), EngineError> {
-        self.readers.read_page(shard, read).map_or(Ok(()), |done| self.handle_read_output(done))
+        self.jobs.readers.read_page(shard, read).map_or(Ok(()), |done| self.handle_read_output(done))
     }
 
     /// Handles the result of a read job. An error is saved, and returned by the next turn.
     pub(in crate::store) fn on_read_result(&mut self, ReadResult { output, shard, error }: ReadResult) {
         if matches!(output, ReadOutput::ConsistentSnapshotPage(_) | ReadOutput::ExportPage(_)) {
-            self.readers.pages_in_flight -= 1;
+            self.jobs.readers.pages_in_flight -= 1;
         }
         if let Some(error) = self.handle_read_output(output).err().or(error) {
-            self.readers.failure.get_or_insert(shard.into_iter().fold(error, attribute_to_shard));
+            self.jobs.readers.failure.get_or_insert(shard.into_iter().fold(error, attribute_to_shard));
         }
     }
 
@@ -98,33 +100,35 @@ impl Store {
         match done {
             ReadOutput::Request(shard, token) => {
                 self.with_group(shard, |group| group.resume_read(token));
-                self.dirty_shards.insert(shard);
+                self.cx.dirty_shards.insert(shard);
             }
             ReadOutput::ExpiredRequest(shard, token) => {
                 let was_parked = self.with_group(shard, |group| group.drop_read(token)) == Some(true);
-                if was_parked && let Some(request) = self.waiting.remove(token) {
-                    self.out.reply(request.ticket, DataReply::Refused(Refusal::deadline_exceeded()));
+                if was_parked && let Some(request) = self.cx.waiting.remove(token) {
+                    self.cx.out.reply(request.ticket, DataReply::Refused(Refusal::deadline_exceeded()));
                 }
             }
             ReadOutput::Entries(shard) => {
-                self.readers.entry_prefetch_ticks.remove(&shard);
+                self.jobs.readers.entry_prefetch_ticks.remove(&shard);
                 self.retry_entries(shard, PrefetchOutcome::Done);
             }
             ReadOutput::Log(shard) => {
                 self.with_group(shard, |group| group.retry_log_read());
-                self.dirty_shards.insert(shard);
+                self.cx.dirty_shards.insert(shard);
             }
-            ReadOutput::BackgroundWork(slice) => self.readers.misses.entry(slice).or_default().is_prefetching = false,
+            ReadOutput::BackgroundWork(slice) => {
+                self.jobs.readers.misses.entry(slice).or_default().is_prefetching = false
+            }
             ReadOutput::ConsistentSnapshotPage(read) => {
-                let page = self.features.consistent_snapshots.finish_page(read, &self.corruption, &mut self.out)?;
+                let page = self.jobs.consistent_snapshots.finish_page(read, &self.disk.corruption, &mut self.cx.out)?;
                 self.send_page(page);
             }
             ReadOutput::ExportPage(read) => {
-                let page = self.features.exports.finish_page(read, &self.corruption)?;
+                let page = self.jobs.exports.finish_page(read, &self.disk.corruption)?;
                 self.send_page(page);
             }
             ReadOutput::Chunk(read) => {
-                let broken = self.features.outgoing_snapshots.on_chunk_read(read)?;
+                let broken = self.jobs.outgoing_snapshots.on_chunk_read(read)?;
                 self.quarantine_all(Vec::from_iter(broken));
             }
         }
@@ -134,9 +138,10 @@ impl Store {
     /// Times out the prefetches for committed entries. If one takes longer than an election timeout, the disk may be
     /// hung. The next turn then blocks on the disk too, so that this store goes silent and others take over its shards.
     pub(in crate::store) fn tick_readers(&mut self) {
-        let ticks_max = self.config.group.election_ticks;
-        self.readers.entry_prefetch_ticks.values_mut().for_each(|ticks| *ticks += 1);
-        let late: Vec<_> = self.readers.entry_prefetch_ticks.extract_if(.., |_, ticks| *ticks > ticks_max).collect();
+        let ticks_max = self.cx.config.group.election_ticks;
+        self.jobs.readers.entry_prefetch_ticks.values_mut().for_each(|ticks| *ticks += 1);
+        let late: Vec<_> =
+            self.jobs.readers.entry_prefetch_ticks.extract_if(.., |_, ticks| *ticks > ticks_max).collect();
         for (shard, _) in late {
             self.retry_entries(shard, PrefetchOutcome::TimedOut);
         }
@@ -144,20 +149,23 @@ impl Store {
 
     pub(in crate::store) fn retry_entries(&mut self, shard: ShardId, after: PrefetchOutcome) {
         self.with_group(shard, |group| group.retry_after_prefetch(after));
-        self.dirty_shards.insert(shard);
+        self.cx.dirty_shards.insert(shard);
     }
 
     /// Returns the error of a failed read job, if there is one.
     #[inline]
     pub(in crate::store) fn take_reader_error(&mut self) -> Result<(), EngineError> {
-        self.readers.failure.take().map_or(Ok(()), Err)
+        self.jobs.readers.failure.take().map_or(Ok(()), Err)
     }
 
     /// Hands the read jobs queued in this turn to the node.
     #[inline]
     pub(in crate::store) fn send_jobs(&mut self) {
-        if !self.readers.jobs.is_empty() {
-            self.out.send_before_commit.extend(self.readers.jobs.drain(..).map(|job| Send::Read(Box::new(job))));
+        if !self.jobs.readers.jobs.is_empty() {
+            self.cx
+                .out
+                .send_before_commit
+                .extend(self.jobs.readers.jobs.drain(..).map(|job| Send::Read(Box::new(job))));
         }
     }
 }

@@ -30,7 +30,7 @@ use crate::{
     planted,
     probe::probe,
     store::{
-        Send, StoreReady, Ticket, corruption::CorruptionTracker, feature::Context, history::Histories,
+        Send, StoreReady, Ticket, context::Context, corruption::CorruptionTracker, history::Histories,
         io::PageResponse, lifecycle::replica::Replicas, pinned_view::PinnedView, readers::Readers, ttl::Ttls,
     },
     threshold::{Threshold, threshold},
@@ -230,13 +230,13 @@ impl ConsistentSnapshots {
         range: &KeyRange,
         after: u64,
         histories: &Histories,
-        cx: &Context,
+        replicas: &Replicas,
     ) -> ConsistentSnapshotReply {
         let piece = self.held.get(&id).and_then(|cut| cut.shard_view(&range.start));
         let Some(piece) = piece.filter(|piece| piece.range.covers(range)) else {
             return ConsistentSnapshotReply::NotFound;
         };
-        let machine = cx.replicas.group(piece.shard).and_then(|group| group.machine());
+        let machine = replicas.group(piece.shard).and_then(|group| group.machine());
         let machine = machine.filter(|machine| machine.revision() >= piece.revision);
         let own = machine.and_then(|machine| machine.shard().range.intersection(range));
         let Some((own, history)) = own.zip(histories.get_for_backup(piece.shard)) else {
@@ -417,10 +417,11 @@ impl ConsistentSnapshots {
         view: &View,
         time_of: impl Fn(ShardId, Instant) -> Option<u64>,
         (locks, ttls): (&LockTable, &Ttls),
+        replicas: &Replicas,
         cx: &mut Context,
     ) {
         let pause = self.pause.as_mut().expect("its view is due");
-        let led = cx.replicas.groups().filter(|(shard, _)| cx.replicas.active(*shard).is_some());
+        let led = replicas.groups().filter(|(shard, _)| replicas.active(*shard).is_some());
         let candidates = led.filter_map(|(shard, group)| {
             let log_position = group.fully_applied_position()?;
             let machine = group.machine().filter(|machine| machine.is_serving())?;
@@ -429,7 +430,7 @@ impl ConsistentSnapshots {
             let mut known = locks.locked(shard, range).cloned();
             let locked = known.by_ref().take(LOCKS_MAX.get()).collect();
             // A new leader discovers earlier leaders' locks during its TTL scan, so the unscanned keys may have more.
-            let not_walked = ttls.first_unscanned_key(shard, cx.replicas).map(|key| key.max(&range.start));
+            let not_walked = ttls.first_unscanned_key(shard, replicas).map(|key| key.max(&range.start));
             let more_locks_from = known.next().into_iter().chain(not_walked.map(Bytes::copy_from_slice)).min();
             let more_locks_from = more_locks_from.filter(|key| range.contains(key));
             Some(SnapshotShardView {

@@ -8,7 +8,7 @@ use crate::{
     engine::{BlockingMode, EngineError, View},
     planted,
     probe::probe,
-    store::{Send, Store, Ticket, feature::context, io::PageResponse, readers::job::ReadOutput},
+    store::{Send, Store, Ticket, io::PageResponse, readers::job::ReadOutput},
     wire::{ConsistentSnapshotId, ConsistentSnapshotReply, ConsistentSnapshotStep, Op, TxnOp},
 };
 
@@ -16,7 +16,7 @@ impl Store {
     /// Restarts a request that waited for a lock or a write pause. Uses the current epoch, since the shard may have
     /// split meanwhile.
     fn restart_request(&mut self, request: PendingDataRequest) {
-        self.waiting.unpark(&request);
+        self.cx.waiting.unpark(&request);
         let epoch_version = self.replicas.descriptor(request.shard).map_or(0, |here| here.epoch.version);
         self.begin_or_refuse(request, epoch_version);
     }
@@ -25,21 +25,21 @@ impl Store {
     pub(in crate::store) fn work_on_locks(&mut self, view: &View) -> Result<(), EngineError> {
         let mut broken = Vec::new();
         // Blocking is acceptable: these rows were written or read a moment ago, so they are likely cached.
-        let reports = BlockingMode::Blocking.run(|| self.features.locks.take_overdue(view, self.now, &mut broken))?;
+        let reports = BlockingMode::Blocking.run(|| self.jobs.locks.take_overdue(view, self.cx.now, &mut broken))?;
         self.quarantine_all(broken);
-        self.out.send_before_commit.extend(reports);
-        while let Some((shard, key, reads)) = self.features.locks.next_ready_queue(&mut context!(self)) {
+        self.cx.out.send_before_commit.extend(reports);
+        while let Some((shard, key, reads)) = self.jobs.locks.next_ready_queue(&self.replicas, &mut self.cx) {
             for read in reads {
                 self.restart_request(read);
             }
-            while let Some(write) = self.features.locks.next_write(shard, &key) {
+            while let Some(write) = self.jobs.locks.next_write(shard, &key) {
                 let is_lock = matches!(&write.op, Op::Txn(op) if matches!(**op, TxnOp::Lock(_)));
-                let (ticket, before) = (write.ticket, self.waiting.count_of(shard));
+                let (ticket, before) = (write.ticket, self.cx.waiting.count_of(shard));
                 self.restart_request(write);
                 // The shard's count of pending requests rises only if the write was proposed, and neither refused nor
                 // queued for another key.
-                if is_lock && self.waiting.count_of(shard) > before {
-                    self.features.locks.block_queue_on(shard, &key, ticket);
+                if is_lock && self.cx.waiting.count_of(shard) > before {
+                    self.jobs.locks.block_queue_on(shard, &key, ticket);
                 }
             }
         }
@@ -49,20 +49,20 @@ impl Store {
     /// Returns whether this turn's responses leave room in the memory budget for another one.
     #[inline]
     pub(in crate::store) fn has_response_budget(&self) -> bool {
-        self.response_bytes < self.config.response_bytes_max
+        self.turn.response_bytes < self.cx.config.response_bytes_max
     }
 
     #[inline]
     pub(in crate::store) fn may_read_page(&self) -> bool {
-        self.has_response_budget() && self.readers.has_room_for_page()
+        self.has_response_budget() && self.jobs.readers.has_room_for_page()
     }
 
     pub(in crate::store) fn send_page(&mut self, page: PageResponse) {
         if let Some((shard, why)) = page.corruption {
             self.quarantine(shard, why);
         }
-        self.response_bytes += page.bytes;
-        self.out.send_before_commit.push(page.reply);
+        self.turn.response_bytes += page.bytes;
+        self.cx.out.send_before_commit.push(page.reply);
     }
 
     pub(in crate::store) fn step_consistent_snapshot(
@@ -71,7 +71,7 @@ impl Store {
         id: ConsistentSnapshotId,
         step: ConsistentSnapshotStep,
     ) {
-        self.features.consistent_snapshots.keep_alive(id, self.now);
+        self.jobs.consistent_snapshots.keep_alive(id, self.cx.now);
         let reply = match step {
             ConsistentSnapshotStep::Pause(length, true) => {
                 self.pause_for_snapshot(ticket, id, length, SnapshotPurpose::Admin)
@@ -83,43 +83,41 @@ impl Store {
                 self.pause_for_snapshot(ticket, id, length, SnapshotPurpose::Shared)
             }
             ConsistentSnapshotStep::AnnounceShared => {
-                Some(self.features.consistent_snapshots.announce_shared(&mut context!(self)))
+                Some(self.jobs.consistent_snapshots.announce_shared(&mut self.cx))
             }
             ConsistentSnapshotStep::Copy { shared, is_admin } => {
                 let purpose = if is_admin { SnapshotPurpose::Admin } else { SnapshotPurpose::User };
-                Some(self.features.consistent_snapshots.copy(shared, id, purpose, &context!(self)))
+                Some(self.jobs.consistent_snapshots.copy(shared, id, purpose, &self.cx))
             }
             ConsistentSnapshotStep::Resume => self.resume_after_snapshot(ticket, id),
-            ConsistentSnapshotStep::ShardViews => Some(self.features.consistent_snapshots.served_ranges(id)),
+            ConsistentSnapshotStep::ShardViews => Some(self.jobs.consistent_snapshots.served_ranges(id)),
             ConsistentSnapshotStep::Release => {
                 self.end_pause(id);
-                self.features.consistent_snapshots.release(id, &mut self.out);
+                self.jobs.consistent_snapshots.release(id, &mut self.cx.out);
                 Some(ConsistentSnapshotReply::NotFound)
             }
             ConsistentSnapshotStep::Revisions => {
-                self.features.histories.keep_for_backup(self.now);
-                Some(self.features.consistent_snapshots.revisions(id, &context!(self)))
+                self.jobs.histories.keep_for_backup(self.cx.now);
+                Some(self.jobs.consistent_snapshots.revisions(id, &self.cx))
             }
-            ConsistentSnapshotStep::ChangedKeys { range, after } => {
-                Some(self.features.consistent_snapshots.changed_keys(
-                    id,
-                    &range,
-                    after,
-                    &self.features.histories,
-                    &context!(self),
-                ))
-            }
+            ConsistentSnapshotStep::ChangedKeys { range, after } => Some(self.jobs.consistent_snapshots.changed_keys(
+                id,
+                &range,
+                after,
+                &self.jobs.histories,
+                &self.replicas,
+            )),
             ConsistentSnapshotStep::Page { .. }
             | ConsistentSnapshotStep::ReversePage { .. }
             | ConsistentSnapshotStep::KeysPage { .. }
             | ConsistentSnapshotStep::Effects(_)
             | ConsistentSnapshotStep::LockedKeys(_)
             | ConsistentSnapshotStep::Rows { .. } => {
-                self.features.consistent_snapshots.queue_page_request(ticket, id, step, self.config.requests_max)
+                self.jobs.consistent_snapshots.queue_page_request(ticket, id, step, self.cx.config.requests_max)
             }
         };
         if let Some(reply) = reply {
-            self.out.send_before_commit.push(Send::ConsistentSnapshot { ticket, reply });
+            self.cx.out.send_before_commit.push(Send::ConsistentSnapshot { ticket, reply });
         }
     }
 
@@ -131,18 +129,18 @@ impl Store {
         length: Duration,
         purpose: SnapshotPurpose,
     ) -> Option<ConsistentSnapshotReply> {
-        let refusal = self.features.consistent_snapshots.admit(id, purpose, &context!(self));
+        let refusal = self.jobs.consistent_snapshots.admit(id, purpose, &self.cx);
         if refusal.is_none() {
             // Remove overdue keys first, since nothing is proposed during the pause.
             self.expire_before_snapshot();
-            self.features.consistent_snapshots.begin_pause(ticket, id, purpose, length, self.now);
+            self.jobs.consistent_snapshots.begin_pause(ticket, id, purpose, length, self.cx.now);
         }
         refusal
     }
 
     pub(in crate::store) fn end_pause(&mut self, cut: ConsistentSnapshotId) {
-        let orders = self.features.consistent_snapshots.take_orders(cut);
-        for write in self.features.consistent_snapshots.end_pause(cut, self.now, &mut self.out) {
+        let orders = self.jobs.consistent_snapshots.take_orders(cut);
+        for write in self.jobs.consistent_snapshots.end_pause(cut, self.cx.now, &mut self.cx.out) {
             self.restart_request(write);
         }
         // Run Prophet's orders after the writes: a leader that is transferring leadership would reject them.
@@ -154,12 +152,12 @@ impl Store {
     /// Handles `Resume`: starts a quorum check of the leadership of each shard whose log is unchanged, and ends the
     /// write pause.
     fn resume_after_snapshot(&mut self, ticket: Ticket, id: ConsistentSnapshotId) -> Option<ConsistentSnapshotReply> {
-        let Some(candidates) = self.features.consistent_snapshots.take_candidates(id) else {
+        let Some(candidates) = self.jobs.consistent_snapshots.take_candidates(id) else {
             return Some(ConsistentSnapshotReply::NotFound);
         };
         let mut confirming = BTreeMap::new();
         for piece in candidates {
-            let (shard, token) = (piece.shard(), self.tokens.issue());
+            let (shard, token) = (piece.shard(), self.cx.tokens.issue());
             let is_same = piece.has_same_log(&self.replicas);
             probe!(ConsistentSnapshots, !is_same, "the log of a shard changes during the pause of a cut");
             planted!(CutChangedLog, let is_same = true);
@@ -174,37 +172,39 @@ impl Store {
                 group.allow_direct_reads();
                 group.read(token, false)
             });
-            self.dirty_shards.insert(shard);
+            self.cx.dirty_shards.insert(shard);
             confirming.extend((asked == Some(Ok(()))).then_some((token, piece)));
         }
         // Resume writes only after the comparison above, because they change the logs.
         self.end_pause(id);
-        self.features.consistent_snapshots.await_confirmations(ticket, id, confirming)
+        self.jobs.consistent_snapshots.await_confirmations(ticket, id, confirming)
     }
 
     /// Pins the view for a write pause if it is due, and reads requested snapshot pages. `view` must contain everything
     /// that the raft groups have applied.
     pub(in crate::store) fn work_on_consistent_snapshots(&mut self, view: &View) -> Result<(), EngineError> {
-        if self.features.consistent_snapshots.is_view_due(&self.replicas) {
+        if self.jobs.consistent_snapshots.is_view_due(&self.replicas) {
             // Ignore overdue keys on a full disk: they cannot be removed, and a backup must still be possible.
             let is_disk_full = self.has_no_space_for_entries();
-            let ttls = &self.features.ttls;
+            let ttls = &self.jobs.ttls;
+            let now = self.cx.now;
             let time_of = |shard, arrived| {
                 let is_fit = is_disk_full || !ttls.may_show_overdue(shard, arrived, &self.replicas);
-                is_fit.then(|| ttls.leader_time(shard, self.now))
+                is_fit.then(|| ttls.leader_time(shard, now))
             };
-            self.features.consistent_snapshots.pin_view(
+            self.jobs.consistent_snapshots.pin_view(
                 view,
                 time_of,
-                (&self.features.locks, ttls),
-                &mut context!(self),
+                (&self.jobs.locks, ttls),
+                &self.replicas,
+                &mut self.cx,
             );
         }
         while self.may_read_page()
-            && let Some((asked, pinned)) = self.features.consistent_snapshots.next_page_request()
+            && let Some((asked, pinned)) = self.jobs.consistent_snapshots.next_page_request()
         {
             planted!(CutFromNewest, let pinned = Some(view.clone()));
-            if let Some(page) = self.features.consistent_snapshots.begin_page(asked, pinned, &mut self.out) {
+            if let Some(page) = self.jobs.consistent_snapshots.begin_page(asked, pinned, &mut self.cx.out) {
                 self.read_page(page.shard(), || ReadOutput::ConsistentSnapshotPage(page.read()))?;
             }
         }

@@ -20,7 +20,7 @@ use crate::{
     probe::probe,
     shard::NotOwned,
     store::{
-        Send, StoreConfig, StoreReady, Ticket, corruption::CorruptionTracker, feature::Context, io::PageResponse,
+        Send, StoreConfig, StoreReady, Ticket, context::Context, corruption::CorruptionTracker, io::PageResponse,
         lifecycle::replica::Replicas, pinned_view::PinnedView, readers::Readers,
     },
     types::{Incarnation, ShardId, StoreId},
@@ -131,18 +131,18 @@ impl Exports {
     }
 
     /// Creates the read job for the export that [`Self::next_page_request`] returned.
-    pub fn begin_page(&mut self, number: u64, view: View, cx: &Context) -> ExportPageJob {
+    pub fn begin_page(&mut self, number: u64, view: View, replicas: &Replicas, cx: &Context) -> ExportPageJob {
         let export = self.in_progress.get_mut(&number).expect("listed just now");
         let ExportPageRequest { ticket, from, bytes_max } = export.pending_request.take().expect("listed just now");
         probe!(Backups, "a later page of an export is read from its held view");
         probe!(
             Backups,
-            cx.replicas.descriptor(export.shard).is_some_and(|shard| !shard.range.contains(&from)),
+            replicas.descriptor(export.shard).is_some_and(|shard| !shard.range.contains(&from)),
             "an export outlives a split that took its next keys away"
         );
         probe!(
             Backups,
-            !cx.replicas.group(export.shard).is_some_and(|group| group.is_leader()),
+            !replicas.group(export.shard).is_some_and(|group| group.is_leader()),
             "an export outlives the leadership of its replica"
         );
         let held = HeldView { store: cx.id, incarnation: cx.incarnation, number };

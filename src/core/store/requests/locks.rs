@@ -25,7 +25,7 @@ use crate::{
     probe::probe,
     raft::Refused,
     shard::ShardView,
-    store::{Overdue, Send, Ticket, feature::Context, lifecycle::replica::Replicas},
+    store::{Overdue, Send, Ticket, context::Context, lifecycle::replica::Replicas},
     types::{Instant, KeyRange, ShardId},
     wire::{DataReply, LockOwner, LockRequest, LongLock, Op, Refusal, RefusalCause, TxnId, TxnOp, TxnReply},
 };
@@ -159,18 +159,33 @@ impl LockTable {
     }
 
     /// Returns the wait queue for `key`, and creates it if needed. Returns `None` unless this store leads the key.
-    fn queue_or_insert(&mut self, shard: ShardId, key: Bytes, cx: &mut Context) -> Option<&mut LockQueue> {
-        self.revalidate_queues(shard, cx);
-        let leadership = Leadership::current(shard, cx.replicas)
-            .filter(|_| cx.replicas.descriptor(shard).is_some_and(|own| own.range.contains(&key)))?;
+    fn queue_or_insert(
+        &mut self,
+        shard: ShardId,
+        key: Bytes,
+        replicas: &Replicas,
+        cx: &mut Context,
+    ) -> Option<&mut LockQueue> {
+        self.revalidate_queues(shard, replicas, cx);
+        let leadership = Leadership::current(shard, replicas)
+            .filter(|_| replicas.descriptor(shard).is_some_and(|own| own.range.contains(&key)))?;
         let lines = self.shards.entry(shard).or_insert(ShardLockQueues { leadership, by_key: BTreeMap::new() });
         Some(lines.by_key.entry(key).or_default())
     }
 
     /// Records that `owner` has locked `key`.
-    pub fn record_lock(&mut self, shard: ShardId, key: Bytes, owner: &LockOwner, cx: &mut Context) {
+    pub fn record_lock(
+        &mut self,
+        shard: ShardId,
+        key: Bytes,
+        owner: &LockOwner,
+        replicas: &Replicas,
+        cx: &mut Context,
+    ) {
         let now = cx.now;
-        if let Some(line) = self.queue_or_insert(shard, key, cx).filter(|line| !line.is_locked_by(Some(owner.id))) {
+        if let Some(line) =
+            self.queue_or_insert(shard, key, replicas, cx).filter(|line| !line.is_locked_by(Some(owner.id)))
+        {
             line.lock = Some(KnownLock {
                 owner: owner.clone(),
                 since: now,
@@ -251,27 +266,37 @@ impl LockTable {
         request: PendingDataRequest,
         key: Bytes,
         owner: &LockOwner,
+        replicas: &Replicas,
         cx: &mut Context,
     ) -> Option<Send> {
-        self.record_lock(request.shard, key.clone(), owner, cx);
+        self.record_lock(request.shard, key.clone(), owner, replicas, cx);
         match LockDecision::for_locked_key(&key, &request) {
-            LockDecision::Wait(key) if request.op.is_read() => {
-                self.enqueue(PendingDataRequest { wait_state: WaitState::WaitedFor(owner.id), ..request }, key, cx)
-            }
-            LockDecision::Wait(key) => self.enqueue(request, key, cx),
+            LockDecision::Wait(key) if request.op.is_read() => self.enqueue(
+                PendingDataRequest { wait_state: WaitState::WaitedFor(owner.id), ..request },
+                key,
+                replicas,
+                cx,
+            ),
+            LockDecision::Wait(key) => self.enqueue(request, key, replicas, cx),
             _ => Some(Send::Reply { ticket: request.ticket, reply: TxnReply::Conflict.into() }),
         }
     }
 
     /// Adds a request to the wait queue of `key`. Returns a rejection if this store does not lead the key, or if the
     /// request's deadline is too close.
-    pub fn enqueue(&mut self, request: PendingDataRequest, key: Bytes, cx: &mut Context) -> Option<Send> {
+    pub fn enqueue(
+        &mut self,
+        request: PendingDataRequest,
+        key: Bytes,
+        replicas: &Replicas,
+        cx: &mut Context,
+    ) -> Option<Send> {
         let (ticket, shard) = (request.ticket, request.shard);
-        if self.queue_or_insert(shard, key.clone(), cx).is_none() {
+        if self.queue_or_insert(shard, key.clone(), replicas, cx).is_none() {
             probe!(Transactions, request.op.is_read(), "a follower refuses the read of a held key");
             return Some(Send::Reply {
                 ticket,
-                reply: DataReply::Refused(cx.replicas.to_refusal(shard, Refused::NotLeader)),
+                reply: DataReply::Refused(replicas.to_refusal(shard, Refused::NotLeader)),
             });
         }
         // Reject now if the next tick would be too late: the sender would time out without knowing that the write had
@@ -309,6 +334,7 @@ impl LockTable {
         request: &PendingDataRequest,
         answer: &TxnReply,
         released: Vec<Bytes>,
+        replicas: &Replicas,
         cx: &mut Context,
     ) {
         let shard = request.shard;
@@ -318,40 +344,45 @@ impl LockTable {
             take.keys
                 .iter()
                 .take(seen.len())
-                .for_each(|(key, _)| self.record_lock(shard, key.clone(), &take.owner, cx));
+                .for_each(|(key, _)| self.record_lock(shard, key.clone(), &take.owner, replicas, cx));
         }
         if let (Op::Txn(op), TxnReply::Concluded(_, settlements)) = (&request.op, answer)
             && let TxnOp::Commit(owner, ..) = &**op
             && settlements.iter().any(|(_, effect)| effect.is_some())
         {
-            self.record_lock(shard, owner.primary.clone(), owner, cx);
+            self.record_lock(shard, owner.primary.clone(), owner, replicas, cx);
         }
         released.into_iter().for_each(|key| self.release(shard, key));
     }
 
     /// Rejects the requests that wait for keys which this store no longer leads, after an election, a split or a
     /// freeze.
-    pub fn revalidate_queues(&mut self, shard: ShardId, cx: &mut Context) {
+    pub fn revalidate_queues(&mut self, shard: ShardId, replicas: &Replicas, cx: &mut Context) {
         let Some(of) = self.shards.get(&shard).map(|lines| lines.leadership) else { return };
-        let led = Leadership::current(shard, cx.replicas);
+        let led = Leadership::current(shard, replicas);
         if led == Some(of) {
             return;
         }
         let mut lines = self.shards.remove(&shard).expect("looked at just now");
-        let led = led.filter(|led| led.term == of.term).zip(cx.replicas.descriptor(shard));
+        let led = led.filter(|led| led.term == of.term).zip(replicas.descriptor(shard));
         let is_lost = |key: &Bytes| led.is_none_or(|(_, own)| !own.range.contains(key));
         let lost: Vec<_> = lines.by_key.extract_if(.., |key, _| is_lost(key)).collect();
         self.shards.extend(led.map(|(leadership, _)| (shard, ShardLockQueues { leadership, ..lines })));
         for request in lost.into_iter().flat_map(|(_, line)| line.into_requests()) {
             probe!(Transactions, "a split or an election refuses a request that waits for a held key");
-            refuse(request, cx.replicas.to_refusal(shard, Refused::NotLeader), cx);
+            refuse(request, replicas.to_refusal(shard, Refused::NotLeader), cx);
         }
     }
 
     /// Rejects queued requests shortly before their deadlines, while their senders are still waiting, and marks overdue
     /// locks for reporting.
-    pub fn tick(&mut self, cx: &mut Context) {
-        self.shards.keys().copied().collect::<Vec<_>>().into_iter().for_each(|shard| self.revalidate_queues(shard, cx));
+    pub fn tick(&mut self, replicas: &Replicas, cx: &mut Context) {
+        self.shards
+            .keys()
+            .copied()
+            .collect::<Vec<_>>()
+            .into_iter()
+            .for_each(|shard| self.revalidate_queues(shard, replicas, cx));
         self.shards.retain(|_, lines| !lines.by_key.is_empty());
         let (mut late, soon) = (Vec::new(), refusal_cutoff(cx));
         for (shard, lines) in &mut self.shards {
@@ -371,15 +402,19 @@ impl LockTable {
             "a request waits for a lock past its deadline"
         );
         invariant!(
-            self.requests().all(|request| cx.replicas.group(request.shard).is_some_and(|group| group.is_leader())),
+            self.requests().all(|request| replicas.group(request.shard).is_some_and(|group| group.is_leader())),
             "a request waits for a lock at a replica that does not lead"
         );
     }
 
     /// Returns the next wait queue that may proceed, with all of its reads, which the caller must restart.
-    pub fn next_ready_queue(&mut self, cx: &mut Context) -> Option<(ShardId, Bytes, Vec<PendingDataRequest>)> {
+    pub fn next_ready_queue(
+        &mut self,
+        replicas: &Replicas,
+        cx: &mut Context,
+    ) -> Option<(ShardId, Bytes, Vec<PendingDataRequest>)> {
         while let Some((shard, key)) = self.ready_queues.pop_first() {
-            self.revalidate_queues(shard, cx);
+            self.revalidate_queues(shard, replicas, cx);
             if let Some(line) = self.queue_mut(shard, &key) {
                 return Some((shard, key, std::mem::take(&mut line.reads)));
             }

@@ -22,9 +22,7 @@ use self::{
     read::{ReadContext, read, response_bytes},
     waiting::{PendingDataRequest, WaitState},
 };
-use super::{
-    Send, Store, Ticket, change::absorb::precheck_absorb, feature::context, panic_guard::catch_panic, tokens::Proposer,
-};
+use super::{Send, Store, Ticket, change::absorb::precheck_absorb, panic_guard::catch_panic, tokens::Proposer};
 use crate::{
     engine::{BlockingMode, EngineError},
     invariant::invariant,
@@ -46,9 +44,15 @@ impl Store {
     pub(super) fn handle_request(&mut self, ticket: Ticket, request: DataRequest) {
         let DataRequest { shard, epoch, timeout, op, is_local } = request;
         let wait_state = if is_local && op.allows_follower_read() { WaitState::Local } else { WaitState::New };
-        self.copy_pacer.record_client_activity(self.now);
-        let request =
-            PendingDataRequest { ticket, shard, op, accepted_at: self.now, deadline: self.now + timeout, wait_state };
+        self.jobs.copy_pacer.record_client_activity(self.cx.now);
+        let request = PendingDataRequest {
+            ticket,
+            shard,
+            op,
+            accepted_at: self.cx.now,
+            deadline: self.cx.now + timeout,
+            wait_state,
+        };
         if let Some(request) = self.throttle_or_pass(request, epoch.version) {
             self.begin_or_refuse(request, epoch.version);
         }
@@ -57,36 +61,36 @@ impl Store {
     fn begin_or_refuse(&mut self, request: PendingDataRequest, epoch_version: u64) {
         let ticket = request.ticket;
         if let Err(refusal) = self.try_request(request, epoch_version) {
-            self.out.reply(ticket, DataReply::Refused(refusal));
+            self.cx.out.reply(ticket, DataReply::Refused(refusal));
         }
     }
 
     fn try_request(&mut self, request: PendingDataRequest, epoch_version: u64) -> Result<(), Refusal> {
         let PendingDataRequest { ticket, shard, mut op, accepted_at, deadline, wait_state } = request;
-        deduct_wait(&mut op, self.features.ttls.elapsed(accepted_at, self.now));
+        deduct_wait(&mut op, self.jobs.ttls.elapsed(accepted_at, self.cx.now));
         let since = op.min_version();
-        if since > self.max_required_version {
-            self.max_required_version = since;
-            self.out.trace_events.push(TraceEvent::VersionUsed { version: self.max_required_version });
+        if since > self.cx.max_required_version {
+            self.cx.max_required_version = since;
+            self.cx.out.trace_events.push(TraceEvent::VersionUsed { version: self.cx.max_required_version });
         }
-        let is_late = deadline <= self.now;
+        let is_late = deadline <= self.cx.now;
         if is_late {
             probe!(Routing, "a request waits in a store until its sender has given up");
             self.trace_stale(shard, StaleMessage::Late);
             return Err(Refusal::deadline_exceeded());
         }
-        check_limits(&op, &self.config)?;
+        check_limits(&op, &self.cx.config)?;
         planted!(ResumeLostExport, let op = {
             // If the pinned view of an export is no longer held, treat a request for a later page as the first page of
             // a new export.
             let mut op = op;
             if let Op::Export { view, .. } = &mut op {
-                *view = view.filter(|held| self.features.exports.has_view(*held, &context!(self)));
+                *view = view.filter(|held| self.jobs.exports.has_view(*held, &self.cx));
             }
             op
         });
         if let Op::Export { from, view: Some(view), bytes_max, .. } = op {
-            return self.features.exports.queue_page_request(ticket, view, from, bytes_max, &mut context!(self));
+            return self.jobs.exports.queue_page_request(ticket, view, from, bytes_max, &mut self.cx);
         }
         if let Some(bad) = self.replicas.quarantined(shard) {
             return Err(Refusal::unavailable(format!("the replica of {shard} is quarantined: {}", bad.reason)));
@@ -125,39 +129,40 @@ impl Store {
             return Err(Refusal::unavailable(format!("{shard} is being merged into the shard before it")));
         }
         if let Some(key) = group.stalled_key() {
-            return Err(self.corruption.refusal(key));
+            return Err(self.disk.corruption.refusal(key));
         }
         // Only a leader rejects for a full disk or a corrupt value. A follower redirects to its leader, which may have
         // neither problem.
         if group.is_leader() {
             self.check_disk_space(&op, here)?;
-            self.corruption.check_write(&op)?;
+            self.disk.corruption.check_write(&op)?;
         }
-        check_load(&op, &self.waiting, &self.config)?;
+        check_load(&op, &self.cx.waiting, &self.cx.config)?;
         probe!(Routing, self.replicas.active(shard).is_none(), "a request reaches a replica that installs a snapshot");
-        let request = PendingDataRequest { ticket, shard, op, accepted_at: self.now, deadline, wait_state };
+        let request = PendingDataRequest { ticket, shard, op, accepted_at: self.cx.now, deadline, wait_state };
         let taken = match &request.op {
             Op::Split { key, pins_boundary: true } if self.may_pin(shard, key) => {
                 self.begin_write(request, epoch_version)
             }
             Op::Split { key, pins_boundary } => {
-                return self.features.splits.split_at(
+                return self.jobs.splits.split_at(
                     Some(ticket),
                     shard,
                     key.clone(),
                     *pins_boundary,
-                    &mut context!(self),
+                    &self.replicas,
+                    &mut self.cx,
                 );
             }
             Op::Range(op) => match &**op {
                 RangeOp::Merge(key) => {
-                    let is_splitting = self.features.splits.has(shard);
-                    return self.features.merges.merge_at(ticket, shard, key, is_splitting, &context!(self));
+                    let is_splitting = self.jobs.splits.has(shard);
+                    return self.jobs.merges.merge_at(ticket, shard, key, is_splitting, &self.replicas, &self.cx);
                 }
                 RangeOp::Absorb { right, confirm_only, .. } => {
                     match precheck_absorb(shard, right, *confirm_only, &self.replicas) {
                         Some(reply) => {
-                            self.out.reply(ticket, reply);
+                            self.cx.out.reply(ticket, reply);
                             Ok(())
                         }
                         None => self.begin_write(request, epoch_version),
@@ -180,23 +185,23 @@ impl Store {
         if let Some(named) = named.filter(|named| *named.range.start < *key) {
             range.start.clone_from(&named.range.start);
         }
-        let shards = self.keys.shards_in(&range);
+        let shards = self.cx.keys.shards_in(&range);
         let last = shards.len().saturating_sub(ROUTES_MAX.get());
-        shards[last..].iter().filter_map(|shard| self.replicas.route(*shard, self.id)).collect()
+        shards[last..].iter().filter_map(|shard| self.replicas.route(*shard, self.cx.id)).collect()
     }
 
     /// Proposes a write or a transaction step, unless it has to wait for a lock or for a consistent snapshot.
     fn begin_write(&mut self, mut request: PendingDataRequest, epoch_version: u64) -> Result<(), Refused> {
-        if self.features.consistent_snapshots.is_paused() {
-            self.features.consistent_snapshots.defer_write(request, &mut self.waiting);
+        if self.jobs.consistent_snapshots.is_paused() {
+            self.jobs.consistent_snapshots.defer_write(request, &mut self.cx.waiting);
             return Ok(());
         }
-        match self.features.locks.check_write(&mut request, &mut context!(self)) {
+        match self.jobs.locks.check_write(&mut request, &mut self.cx) {
             LockDecision::Propose => return self.propose_write(request, epoch_version),
-            LockDecision::Conflict => self.out.reply(request.ticket, TxnReply::Conflict.into()),
+            LockDecision::Conflict => self.cx.out.reply(request.ticket, TxnReply::Conflict.into()),
             LockDecision::Wait(key) => {
-                let refusal = self.features.locks.enqueue(request, key, &mut context!(self));
-                self.out.send_before_commit.extend(refusal);
+                let refusal = self.jobs.locks.enqueue(request, key, &self.replicas, &mut self.cx);
+                self.cx.out.send_before_commit.extend(refusal);
             }
         }
         Ok(())
@@ -205,7 +210,7 @@ impl Store {
     fn propose_write(&mut self, request: PendingDataRequest, epoch_version: u64) -> Result<(), Refused> {
         let PendingDataRequest { ticket, shard, op, accepted_at, deadline, wait_state } = request;
         invariant!(
-            !self.features.consistent_snapshots.is_paused(),
+            !self.jobs.consistent_snapshots.is_paused(),
             "{shard}: a write is proposed during the pause of a cut"
         );
         if matches!(op, Op::Range(_) | Op::Split { .. }) {
@@ -215,25 +220,25 @@ impl Store {
             );
         }
         if let Op::Write(write) = &op
-            && let Some(due) = self.features.ttls.expiry_to_remove_first(shard, write, &context!(self))?
+            && let Some(due) = self.jobs.ttls.expiry_to_remove_first(shard, write, &self.replicas, &self.cx)?
         {
             self.propose_removal(shard, vec![(write.key.clone(), due)]);
         }
         let time = self.timestamp_for(shard, &op)?;
-        let proposal = ProposalContext { epoch_version, value_bytes_max: self.config.value_bytes_max as u64, time };
+        let proposal = ProposalContext { epoch_version, value_bytes_max: self.cx.config.value_bytes_max as u64, time };
         let command = match op {
             Op::Write(write) => Command::Write(write, proposal),
             Op::Txn(op) => Command::Txn(op, proposal),
             _ => unreachable!("only these are proposed"),
         };
-        let token = self.tokens.issue();
+        let token = self.cx.tokens.issue();
         self.with_group(shard, |group| group.propose(token, &command)).unwrap_or(Err(Refused::NotLeader))?;
-        self.dirty_shards.insert(shard);
+        self.cx.dirty_shards.insert(shard);
         planted!(AcknowledgeBeforeCommit, {
             let is_plain =
                 matches!(&command, Command::Write(write, _) if write.id.is_none_or(|id| id.is_kept_in_row()));
             if is_plain {
-                self.out.reply(ticket, DataReply::Done(OpResult::Written(Written::DONE)));
+                self.cx.out.reply(ticket, DataReply::Done(OpResult::Written(Written::DONE)));
                 return Ok(());
             }
         });
@@ -243,20 +248,20 @@ impl Store {
             Command::Txn(op, _) => Op::Txn(op),
             _ => unreachable!("made just now"),
         };
-        self.features.activity.count(shard, &op);
-        self.waiting.insert(token, PendingDataRequest { ticket, shard, op, accepted_at, deadline, wait_state });
+        self.jobs.activity.count(shard, &op);
+        self.cx.waiting.insert(token, PendingDataRequest { ticket, shard, op, accepted_at, deadline, wait_state });
         Ok(())
     }
 
     /// Returns the shard time to put into the command for `op`, or zero if it needs none.
     fn timestamp_for(&mut self, shard: ShardId, op: &Op) -> Result<u64, Refused> {
-        if self.features.ttls.needs_time(shard, op) { self.time_for_proposal(shard) } else { Ok(0) }
+        if self.jobs.ttls.needs_time(shard, op) { self.time_for_proposal(shard) } else { Ok(0) }
     }
 
     fn begin_read(&mut self, request: PendingDataRequest) -> Result<(), Refused> {
         let (shard, op) = (request.shard, &request.op);
-        let token = self.tokens.issue();
-        let may_ask_leader = op.follower_read_since().is_some_and(|since| self.cluster_version >= since);
+        let token = self.cx.tokens.issue();
+        let may_ask_leader = op.follower_read_since().is_some_and(|since| self.cx.cluster_version >= since);
         // Do not serve follower or local reads during a snapshot installation: they would block until it ends.
         let is_active = self.replicas.active(shard).is_some();
         let may_ask_leader = may_ask_leader && is_active;
@@ -269,67 +274,73 @@ impl Store {
             if is_local { group.read_applied(token) } else { group.read(token, may_ask_leader) }
         });
         taken.unwrap_or(Err(Refused::NotLeader))?;
-        self.dirty_shards.insert(shard);
-        self.features.activity.count(shard, &request.op);
-        if self.traces_requests && request.wait_state != WaitState::Local {
-            self.out.trace_events.push(TraceEvent::ReadAccepted { shard, token });
+        self.cx.dirty_shards.insert(shard);
+        self.jobs.activity.count(shard, &request.op);
+        if self.cx.traces_requests && request.wait_state != WaitState::Local {
+            self.cx.out.trace_events.push(TraceEvent::ReadAccepted { shard, token });
         }
-        self.waiting.insert(token, request);
+        self.cx.waiting.insert(token, request);
         Ok(())
     }
 
     /// Fails the pending request with `token`. A read is rejected as unavailable, and a write gets an unknown outcome.
     pub(super) fn fail_as_unknown(&mut self, token: u64, why: &str) {
-        if let Some(waiting) = self.waiting.remove(token) {
+        if let Some(waiting) = self.cx.waiting.remove(token) {
             let reply = if waiting.op.is_read() {
                 DataReply::Refused(Refusal::unavailable(why.into()))
             } else {
                 DataReply::Unknown(why.into())
             };
-            self.out.reply(waiting.ticket, reply);
+            self.cx.out.reply(waiting.ticket, reply);
         }
     }
 
     /// Handles the outcome of a proposal, and returns the response if a request is waiting for it.
     pub(super) fn handle_outcome(&mut self, token: u64, outcome: Outcome<Reply>) -> Option<Send> {
-        self.is_sweep_due |= matches!(outcome, Outcome::Applied(Reply::RangeDeleted { .. }));
-        let Some(request) = self.waiting.remove(token) else {
-            let (shard, proposer) = self.tokens.take(token)?;
+        self.jobs.is_sweep_due |= matches!(outcome, Outcome::Applied(Reply::RangeDeleted { .. }));
+        let Some(request) = self.cx.waiting.remove(token) else {
+            let (shard, proposer) = self.cx.tokens.take(token)?;
             match proposer {
-                Proposer::Expiry => self.features.ttls.on_removal_outcome(shard, token, &outcome, &context!(self)),
-                Proposer::Clock => self.features.ttls.on_clock_outcome(shard, &outcome),
-                Proposer::Split => self.features.splits.on_outcome(shard, token, &outcome, &mut context!(self)),
-                Proposer::Freeze => self.features.merges.on_outcome(shard, token, &outcome, &mut context!(self)),
-                Proposer::Sweep => self.is_sweep_due |= matches!(outcome, Outcome::Applied(_)),
+                Proposer::Expiry => self.jobs.ttls.on_removal_outcome(shard, token, &outcome, &self.replicas, &self.cx),
+                Proposer::Clock => self.jobs.ttls.on_clock_outcome(shard, &outcome),
+                Proposer::Split => self.jobs.splits.on_outcome(shard, token, &outcome, &mut self.cx),
+                Proposer::Freeze => self.jobs.merges.on_outcome(shard, token, &outcome, &mut self.cx),
+                Proposer::Sweep => self.jobs.is_sweep_due |= matches!(outcome, Outcome::Applied(_)),
                 // Nothing to do: if the merge is still unconfirmed, the shard proposes again on a later tick.
                 Proposer::ConfirmMerge => {}
             }
             return None;
         };
-        self.features.locks.wake_queue_of(&request);
+        self.jobs.locks.wake_queue_of(&request);
         let (ticket, shard, op) = (request.ticket, request.shard, &request.op);
         let reply = match outcome {
             Outcome::Applied(Reply::Locked(key, owner)) => {
-                return self.features.locks.on_lock_conflict(request, key, &owner, &mut context!(self));
+                return self.jobs.locks.on_lock_conflict(request, key, &owner, &self.replicas, &mut self.cx);
             }
             Outcome::Applied(Reply::Transacted(transacted)) => {
                 let Transacted { mut response, released_keys, expiries } = *transacted;
                 self.add_unix_time(shard, &mut response);
-                self.features.locks.on_txn_applied(&request, &response, released_keys, &mut context!(self));
+                self.jobs.locks.on_txn_applied(&request, &response, released_keys, &self.replicas, &mut self.cx);
                 for (key, due) in expiries {
-                    self.features.ttls.record_expiry(shard, key, due, &context!(self));
+                    self.jobs.ttls.record_expiry(shard, key, due, &self.replicas, &self.cx);
                 }
                 response.into()
             }
             Outcome::Applied(Reply::Written(written, due, bucket_due)) => {
                 if let Some((bucket, due)) = bucket_due.map(|boxed| *boxed) {
-                    self.features.ttls.record_expiry(shard, bucket, due, &context!(self));
+                    self.jobs.ttls.record_expiry(shard, bucket, due, &self.replicas, &self.cx);
                 }
                 if let Some(due) = due {
-                    self.features.ttls.record_expiry(shard, Bytes::copy_from_slice(op.key()), due, &context!(self));
+                    self.jobs.ttls.record_expiry(
+                        shard,
+                        Bytes::copy_from_slice(op.key()),
+                        due,
+                        &self.replicas,
+                        &self.cx,
+                    );
                 }
                 if written.condition_result.is_done {
-                    self.corruption.record_overwrite(op.key());
+                    self.disk.corruption.record_overwrite(op.key());
                 }
                 DataReply::Done(OpResult::Written(written))
             }
@@ -366,8 +377,8 @@ impl Store {
 
     /// Adds the shard's Unix time to a response with keys that a transaction has read, for use by its scripts.
     fn add_unix_time(&mut self, shard: ShardId, answer: &mut TxnReply) {
-        if self.cluster_version >= ClusterVersion::SAFE_DEFAULTS && matches!(answer, TxnReply::Observed(_)) {
-            let unix_time = self.features.ttls.wall_time(shard, &context!(self));
+        if self.cx.cluster_version >= ClusterVersion::SAFE_DEFAULTS && matches!(answer, TxnReply::Observed(_)) {
+            let unix_time = self.jobs.ttls.wall_time(shard, &self.replicas, &self.cx);
             if unix_time > 0 {
                 answer.set_unix_time(unix_time);
             }
@@ -383,20 +394,21 @@ impl Store {
         is_as_in_view: bool,
     ) -> Result<Option<Send>, EngineError> {
         // On an error the request stays pending, and is failed when the replica is quarantined.
-        let Some(request @ PendingDataRequest { ticket, shard, op, wait_state, .. }) = self.waiting.get(token) else {
-            return Ok(self.features.consistent_snapshots.confirm_shard_view(token, true));
+        let Some(request @ PendingDataRequest { ticket, shard, op, wait_state, .. }) = self.cx.waiting.get(token)
+        else {
+            return Ok(self.jobs.consistent_snapshots.confirm_shard_view(token, true));
         };
         let (ticket, shard) = (*ticket, *shard);
         if !self.has_response_budget() {
-            self.waiting.remove(token);
+            self.cx.waiting.remove(token);
             let why = "too many bytes are being read at once (limits.memory-max)".into();
             return Ok(Some(Send::Reply { ticket, reply: DataReply::Refused(Refusal::overloaded(why)) }));
         }
         // A read that panics has changed nothing, so the replica keeps running. The request is rejected permanently,
         // since it would panic on another store too.
-        let leader_time = || self.waiting.leader_time(token);
+        let leader_time = || self.cx.waiting.leader_time(token);
         let is_disk_full = self.has_no_space_for_entries();
-        let times = self.features.ttls.read_times(request, leader_time, is_disk_full, &self.replicas, self.now);
+        let times = self.jobs.ttls.read_times(request, leader_time, is_disk_full, &self.replicas, self.cx.now);
         let waited_for = if let WaitState::WaitedFor(id) = wait_state { Some(*id) } else { None };
         planted!(ReadLocallyDuringInstall, keep unguarded = ShardView::new(rows.view, shard));
         planted!(ReadLocallyDuringInstall if *wait_state == WaitState::Local, let rows = {
@@ -408,10 +420,10 @@ impl Store {
         {
             return Ok(Some(scan));
         }
-        let op = &self.waiting.get(token).expect("looked at just now").op;
-        let export_view = self.features.exports.next_view(self.id, self.incarnation);
+        let op = &self.cx.waiting.get(token).expect("looked at just now").op;
+        let export_view = self.jobs.exports.next_view(self.cx.id, self.cx.incarnation);
         let has_no_changes = |span: &Span| {
-            self.features.histories.get(shard).is_some_and(|history| history.has_no_changes(&span.range, span.revision))
+            self.jobs.histories.get(shard).is_some_and(|history| history.has_no_changes(&span.range, span.revision))
         };
         let reader = ReadContext {
             replicas: &self.replicas,
@@ -424,14 +436,14 @@ impl Store {
         let own = self.replicas.group(shard).filter(|_| is_as_in_view).and_then(Group::applied_machine);
         let known = own.map(|(applied, machine)| rows.with_machine(applied, machine)).transpose()?;
         // After two prefetches, block on the disk: the caches may be too small to hold a long page.
-        let may_wait = !self.readers.is_enabled() || self.waiting.prefetches(token) >= 2;
+        let may_wait = !self.jobs.readers.is_enabled() || self.cx.waiting.prefetches(token) >= 2;
         let patience = if may_wait { BlockingMode::Blocking } else { BlockingMode::NonBlocking };
         let read = catch_panic(|| patience.run(|| read(known.as_ref().unwrap_or(rows), op, &reader)))
             .unwrap_or_else(|why| Ok(Ok(DataReply::Refused(Refusal::new(RefusalCause::Panicked, why)))));
         let read = match read {
             Err(EngineError::CorruptValue(key)) => {
                 probe!(Routing, "a read meets a damaged value");
-                Ok(DataReply::Refused(self.corruption.refusal(&key)))
+                Ok(DataReply::Refused(self.disk.corruption.refusal(&key)))
             }
             Err(EngineError::NotCached(miss)) => {
                 let is_waiting = self.prefetch_read(token, miss, rows.view);
@@ -441,8 +453,8 @@ impl Store {
         };
         if let Err(ReadObstacle::Locked(blocked)) = read {
             let (request, BlockingLock(key, owner)) =
-                (self.waiting.remove(token).expect("looked at just now"), *blocked);
-            return Ok(self.features.locks.on_lock_conflict(request, key, &owner, &mut context!(self)));
+                (self.cx.waiting.remove(token).expect("looked at just now"), *blocked);
+            return Ok(self.jobs.locks.on_lock_conflict(request, key, &owner, &self.replicas, &mut self.cx));
         }
         if let Err(ReadObstacle::Expired(keys)) = read {
             let is_waiting = self.remove_and_read_again(shard, token, keys);
@@ -454,17 +466,17 @@ impl Store {
         probe!(
             Routing,
             matches!(read, Ok(DataReply::Done(OpResult::Found(Some(Found { millis_left: Some(_), .. }), _))))
-                && self.waiting.leader_time(token).is_some(),
+                && self.cx.waiting.leader_time(token).is_some(),
             "a follower answers a read with the rest of a lifetime"
         );
-        if self.traces_requests
+        if self.cx.traces_requests
             && let (Some(group), Ok(applied)) = (self.replicas.group(shard), rows.applied())
             && (read.is_ok() || !rows.is_frozen())
         {
             assert!(own.is_none_or(|(own, _)| own == applied), "{shard}: the view has another applied index");
-            self.out.trace_events.push(TraceEvent::ReadServed { shard, replica: group.replica(), token, applied });
+            self.cx.out.trace_events.push(TraceEvent::ReadServed { shard, replica: group.replica(), token, applied });
         }
-        let PendingDataRequest { op, .. } = self.waiting.remove(token).expect("looked at just now");
+        let PendingDataRequest { op, .. } = self.cx.waiting.remove(token).expect("looked at just now");
         let read = read.map(|mut reply| {
             if let (Op::Txn(op), DataReply::Done(OpResult::Txn(answer))) = (&op, &mut reply)
                 && matches!(**op, TxnOp::ReadWithTime(_))
@@ -472,9 +484,9 @@ impl Store {
                 self.add_unix_time(shard, answer);
             }
             let time = times.now.unwrap_or(0);
-            self.features.exports.hold_view(reply, shard, rows.view, time, &self.replicas, &self.config)
+            self.jobs.exports.hold_view(reply, shard, rows.view, time, &self.replicas, &self.cx.config)
         });
-        self.response_bytes += read.as_ref().map_or(0, response_bytes);
+        self.turn.response_bytes += read.as_ref().map_or(0, response_bytes);
         let reply = read.unwrap_or_else(|_not_owned| {
             let named = self.replicas.descriptor(shard);
             DataReply::Refused(RefusalCause::StaleEpoch(self.routes_between(named, op.key())).into())
@@ -484,8 +496,8 @@ impl Store {
 
     /// Removes a pending read that this replica cannot serve, and returns its rejection.
     pub(super) fn refuse_read(&mut self, token: u64) -> Option<Send> {
-        let Some(PendingDataRequest { ticket, shard, .. }) = self.waiting.remove(token) else {
-            return self.features.consistent_snapshots.confirm_shard_view(token, false);
+        let Some(PendingDataRequest { ticket, shard, .. }) = self.cx.waiting.remove(token) else {
+            return self.jobs.consistent_snapshots.confirm_shard_view(token, false);
         };
         Some(Send::Reply { ticket, reply: DataReply::Refused(self.replicas.to_refusal(shard, Refused::NotLeader)) })
     }

@@ -22,7 +22,7 @@ use crate::{
     shard::KvMachine,
     store::{
         Send, StoreReady, Ticket,
-        feature::Context,
+        context::Context,
         history::{Histories, History},
         lifecycle::replica::Replicas,
     },
@@ -102,7 +102,7 @@ impl Polls {
                     unknown.push(SpanUpdate {
                         span,
                         range,
-                        outcome: PollOutcome::Elsewhere(cx.replicas.route(shard, cx.id).map(Box::new)),
+                        outcome: PollOutcome::Elsewhere(sources.replicas.route(shard, cx.id).map(Box::new)),
                     });
                     continue;
                 };
@@ -129,7 +129,7 @@ impl Polls {
             }
             let elsewhere = |range| SpanUpdate { span, range, outcome: PollOutcome::Elsewhere(None) };
             unknown.extend(asked.range.subtract(known).into_iter().map(elsewhere));
-            if parts.len() + unknown.len() > PARTS_MAX.max(cx.replicas.durable_count() + Poll::SPANS_MAX) {
+            if parts.len() + unknown.len() > PARTS_MAX.max(sources.replicas.durable_count() + Poll::SPANS_MAX) {
                 return reply(Err("the spans of a poll have too many shards".into()));
             }
         }

@@ -54,7 +54,7 @@ impl Store {
             Some(RangeOp::Delete(range)) => match self.deletable_prefix(shard, range) {
                 DeletablePrefix::Range(range) => Command::DeleteRange { epoch_version, range },
                 DeletablePrefix::Locked => {
-                    self.out.reply(ticket, RangeReply::Locked(range.start.clone().into()).into());
+                    self.cx.out.reply(ticket, RangeReply::Locked(range.start.clone().into()).into());
                     return Ok(());
                 }
                 DeletablePrefix::LocksUnknown => return Err(Refused::Overloaded),
@@ -67,26 +67,26 @@ impl Store {
             }
         };
         if let Command::DeleteRange { range, .. } = &command {
-            invariant!(self.features.locks.locked(shard, range).next().is_none(), "{shard}: a deletion covers a lock");
+            invariant!(self.jobs.locks.locked(shard, range).next().is_none(), "{shard}: a deletion covers a lock");
         }
-        let token = self.tokens.issue();
+        let token = self.cx.tokens.issue();
         self.with_group(shard, |group| group.propose(token, &command)).unwrap_or(Err(Refused::NotLeader))?;
-        self.dirty_shards.insert(shard);
-        self.waiting.insert(token, request);
+        self.cx.dirty_shards.insert(shard);
+        self.cx.waiting.insert(token, request);
         Ok(())
     }
 
     fn deletable_prefix(&self, shard: ShardId, range: &KeyRange) -> DeletablePrefix {
-        let unseen = self.features.ttls.first_unscanned_key(shard, &self.replicas);
+        let unseen = self.jobs.ttls.first_unscanned_key(shard, &self.replicas);
         if unseen.is_some_and(|unseen| *unseen <= *range.start) {
             return DeletablePrefix::LocksUnknown;
         }
-        let proposed = self.waiting.ops_of(shard).filter_map(|op| {
+        let proposed = self.cx.waiting.ops_of(shard).filter_map(|op| {
             let Op::Txn(op) = op else { return None };
             let TxnOp::Lock(take) = &**op else { return None };
             op.keys().find(|key| range.contains(key) && **key != take.owner.primary)
         });
-        let locked = proposed.chain(self.features.locks.locked(shard, range).next()).map(|key| &key[..]).min();
+        let locked = proposed.chain(self.jobs.locks.locked(shard, range).next()).map(|key| &key[..]).min();
         planted!(DeleteHeld, let locked = None);
         let end = locked.into_iter().chain(unseen).filter(|key| range.contains(key)).min();
         probe!(RangeDeletions, end.is_some(), "the deletion of a range ends before a held key");
@@ -100,7 +100,7 @@ impl Store {
 
     /// Proposes the next sweeps after a turn in which a sweep or a range deletion was applied.
     pub(in crate::store) fn continue_sweeping(&mut self) {
-        if !self.copy_pacer.is_paused() && std::mem::take(&mut self.is_sweep_due) {
+        if !self.jobs.copy_pacer.is_paused() && std::mem::take(&mut self.jobs.is_sweep_due) {
             self.sweep();
         }
     }
@@ -108,18 +108,18 @@ impl Store {
     /// Proposes sweeps for shards with range tombstones, unless background copying or writes are paused, or the disk is
     /// full.
     pub(in crate::store) fn sweep(&mut self) {
-        if self.copy_pacer.is_paused()
-            || self.features.consistent_snapshots.is_paused()
+        if self.jobs.copy_pacer.is_paused()
+            || self.jobs.consistent_snapshots.is_paused()
             || self.has_no_space_for_entries()
         {
             return;
         }
-        let sweeping: Vec<_> = self.tokens.pending(Proposer::Sweep).collect();
+        let sweeping: Vec<_> = self.cx.tokens.pending(Proposer::Sweep).collect();
         let is_due = |shard: &ShardId| {
             self.replicas.machine_if_leader(*shard).is_some_and(KvMachine::has_deleted_ranges)
                 && !sweeping.contains(shard)
         };
-        let due = self.unsettled_shards.iter().copied().filter(is_due).take(SWEEPS_MAX.get() - sweeping.len());
+        let due = self.jobs.unsettled_shards.iter().copied().filter(is_due).take(SWEEPS_MAX.get() - sweeping.len());
         for shard in due.collect::<Vec<_>>() {
             self.propose(shard, &Command::SweepTombstones, Proposer::Sweep);
         }

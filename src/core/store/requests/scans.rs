@@ -79,24 +79,25 @@ impl Store {
         times: ReadTimes,
     ) -> Result<Option<Send>, EngineError> {
         let is_long = |op: &Op| matches!(op, Op::Scan { rows_max, .. } if *rows_max >= DETACH_ROWS_MIN.get());
-        let request = self
-            .waiting
-            .get(token)
-            .filter(|request| is_long(&request.op) && matches!(request.wait_state, WaitState::New | WaitState::Local));
-        let Some(shard) = request.map(|request| request.shard).filter(|_| self.readers.is_enabled()) else {
+        let request =
+            self.cx.waiting.get(token).filter(|request| {
+                is_long(&request.op) && matches!(request.wait_state, WaitState::New | WaitState::Local)
+            });
+        let Some(shard) = request.map(|request| request.shard).filter(|_| self.jobs.readers.is_enabled()) else {
             return Ok(None);
         };
         let Some(group) = self.replicas.group(shard).filter(|_| rows.view.layer_count() <= LAYERS_MAX) else {
             return Ok(None);
         };
         let Some(epoch) = self.replicas.descriptor(shard).map(|here| here.epoch) else { return Ok(None) };
-        if self.traces_requests && !rows.is_frozen() {
+        if self.cx.traces_requests && !rows.is_frozen() {
             let (replica, applied) = (group.replica(), rows.applied()?);
-            self.out.trace_events.push(TraceEvent::ReadServed { shard, replica, token, applied });
+            self.cx.out.trace_events.push(TraceEvent::ReadServed { shard, replica, token, applied });
         }
         probe!(Reads, "a scan is read beside the turns of its store");
-        let PendingDataRequest { ticket, op, deadline, .. } = self.waiting.remove(token).expect("looked at just now");
-        let request = DataRequest::new(shard, epoch, deadline.since(self.now), op);
+        let PendingDataRequest { ticket, op, deadline, .. } =
+            self.cx.waiting.remove(token).expect("looked at just now");
+        let request = DataRequest::new(shard, epoch, deadline.since(self.cx.now), op);
         let scan = DetachedScan {
             ticket,
             request,
@@ -118,8 +119,8 @@ impl Store {
             ticket,
             shard,
             op,
-            accepted_at: self.now,
-            deadline: self.now + timeout,
+            accepted_at: self.cx.now,
+            deadline: self.cx.now + timeout,
             wait_state: WaitState::Rescan,
         };
         self.begin_or_refuse(request, epoch.version);

@@ -59,17 +59,17 @@ impl Store {
         request: PendingDataRequest,
         epoch_version: u64,
     ) -> Option<PendingDataRequest> {
-        let must_wait = (self.throttle.lag >= FlushLag::Late || !self.throttle.writes.is_empty())
+        let must_wait = (self.disk.throttle.lag >= FlushLag::Late || !self.disk.throttle.writes.is_empty())
             && begins_write(&request.op)
             && self.replicas.group(request.shard).is_some_and(Group::is_leader)
-            && check_load(&request.op, &self.waiting, &self.config).is_ok();
+            && check_load(&request.op, &self.cx.waiting, &self.cx.config).is_ok();
         if !must_wait {
             return Some(request);
         }
         probe!(Overload, "a write waits for a late flush");
         invariant!(!matches!(&request.op, Op::Txn(op) if op.finishes_txn()), "the end of a transaction is throttled");
-        self.waiting.park(&request);
-        self.throttle.writes.push((request, epoch_version));
+        self.cx.waiting.park(&request);
+        self.disk.throttle.writes.push((request, epoch_version));
         None
     }
 
@@ -77,14 +77,14 @@ impl Store {
     /// them as out of order and resend everything.
     #[inline]
     pub(in crate::store) fn must_throttle_append(&self, has_commands: impl FnOnce() -> bool) -> bool {
-        !self.throttle.appends.is_empty() || self.throttle.lag == FlushLag::Overdue && has_commands()
+        !self.disk.throttle.appends.is_empty() || self.disk.throttle.lag == FlushLag::Overdue && has_commands()
     }
 
     /// Queues an append, or drops it if the queue is full, in which case the leader resends it.
     pub(in crate::store) fn throttle_append(&mut self, append: RaftMessage) {
         probe!(Overload, "an append waits for a late flush");
-        let Throttle { appends, append_bytes, .. } = &mut self.throttle;
-        if appends.is_empty() || *append_bytes + bytes_of(&append) <= self.config.requests_bytes_max / 2 {
+        let Throttle { appends, append_bytes, .. } = &mut self.disk.throttle;
+        if appends.is_empty() || *append_bytes + bytes_of(&append) <= self.cx.config.requests_bytes_max / 2 {
             *append_bytes += bytes_of(&append);
             appends.push_back(append);
         }
@@ -95,23 +95,23 @@ impl Store {
     /// throttle.
     pub(in crate::store) fn throttle_cold_entries(&mut self, shard: ShardId) -> bool {
         let must_wait =
-            self.throttle.lag == FlushLag::Overdue && !self.replicas.group(shard).is_some_and(Group::is_leader);
+            self.disk.throttle.lag == FlushLag::Overdue && !self.replicas.group(shard).is_some_and(Group::is_leader);
         if must_wait {
-            self.throttle.delayed_prefetches.insert(shard);
+            self.disk.throttle.delayed_prefetches.insert(shard);
         }
         must_wait
     }
 
     fn release_followers(&mut self, now: Instant) {
-        while let Some(shard) = self.throttle.delayed_prefetches.pop_first() {
+        while let Some(shard) = self.disk.throttle.delayed_prefetches.pop_first() {
             self.retry_entries(shard, PrefetchOutcome::NotStarted);
         }
         let mut bytes = 0;
         while bytes <= RELEASE_BYTES.get() / APPEND_RELEASE_DIVISOR
-            && let Some(append) = self.throttle.appends.pop_front()
+            && let Some(append) = self.disk.throttle.appends.pop_front()
         {
-            self.now = now;
-            self.throttle.append_bytes -= bytes_of(&append);
+            self.cx.now = now;
+            self.disk.throttle.append_bytes -= bytes_of(&append);
             bytes += bytes_of(&append);
             self.step_throttled(append);
         }
@@ -120,17 +120,17 @@ impl Store {
     /// Returns whether any writes or appends are delayed, so that [`Self::throttle_writes`] should be called again
     /// soon.
     pub fn has_throttled_writes(&self) -> bool {
-        !self.throttle.writes.is_empty()
-            || !self.throttle.appends.is_empty()
-            || !self.throttle.delayed_prefetches.is_empty()
+        !self.disk.throttle.writes.is_empty()
+            || !self.disk.throttle.appends.is_empty()
+            || !self.disk.throttle.delayed_prefetches.is_empty()
     }
 
     /// Updates the throttle with the current flush `lag`, and releases the writes that may proceed. Returns how many
     /// were released.
     pub fn throttle_writes(&mut self, now: Instant, lag: FlushLag) -> usize {
-        self.throttle.lag = lag;
-        planted!(OutrunFlush, self.throttle.lag = FlushLag::None);
-        if self.throttle.lag < FlushLag::Overdue {
+        self.disk.throttle.lag = lag;
+        planted!(OutrunFlush, self.disk.throttle.lag = FlushLag::None);
+        if self.disk.throttle.lag < FlushLag::Overdue {
             self.release_followers(now);
         }
         let is_on = lag >= FlushLag::Late;
@@ -145,16 +145,16 @@ impl Store {
             bytes += if goes_on { write.op.bytes() } else { 0 };
             goes_on
         };
-        let due: Vec<_> = self.throttle.writes.extract_if(.., goes_on).collect();
+        let due: Vec<_> = self.disk.throttle.writes.extract_if(.., goes_on).collect();
         probe!(Overload, is_on && !due.is_empty(), "a write goes on although the flush is still late");
         invariant!(
-            !due.is_empty() || self.throttle.writes().all(|write| is_on && now < write.deadline),
+            !due.is_empty() || self.disk.throttle.writes().all(|write| is_on && now < write.deadline),
             "a write is throttled without need, or until its deadline"
         );
         let count = due.len();
         for (write, epoch_version) in due {
-            self.now = now;
-            self.waiting.unpark(&write);
+            self.cx.now = now;
+            self.cx.waiting.unpark(&write);
             self.begin_or_refuse(write, epoch_version);
         }
         count

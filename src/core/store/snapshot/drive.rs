@@ -17,7 +17,6 @@ use crate::{
         Store,
         budget::Budget,
         copying::SyncMode,
-        feature::context,
         keyspace::{garbage::Garbage, orphaned_ranges::OrphanedRange},
         lifecycle::replica::{Installing, State},
         panic_guard::catch_replica_fault,
@@ -30,7 +29,7 @@ use crate::{
 impl Store {
     /// Ends an outgoing snapshot, and reports its result to raft.
     pub(in crate::store) fn end_snapshot(&mut self, (shard, replica): (ShardId, ReplicaId), has_arrived: bool) {
-        self.features.outgoing_snapshots.end(shard, replica);
+        self.jobs.outgoing_snapshots.end(shard, replica);
         self.with_group(shard, |group| group.on_snapshot_finished(replica, has_arrived));
         self.mark_dirty(shard);
     }
@@ -38,7 +37,7 @@ impl Store {
     /// Handles the receiver's acknowledgement of a snapshot chunk.
     pub(in crate::store) fn on_chunk_ack(&mut self, ack: SnapshotAck) {
         let (shard, replica) = (ack.shard, ack.replica.replica);
-        match self.features.outgoing_snapshots.acknowledge(&ack, &mut self.windows) {
+        match self.jobs.outgoing_snapshots.acknowledge(&ack, &mut self.peers.windows) {
             Some(AckOutcome::ChunksAcked) => _ = self.with_group(shard, |group| group.on_snapshot_progress(replica)),
             Some(AckOutcome::Finished { has_arrived }) => self.end_snapshot((shard, replica), has_arrived),
             None => {}
@@ -54,7 +53,7 @@ impl Store {
             self.receive_chunk(chunk);
         } else if !has_space || self.replicas.quarantined(chunk.head.shard).is_some() {
             // Reject explicitly, or the sender would wait until its timeout.
-            respond(&chunk, SnapshotState::Refused, &mut self.out);
+            respond(&chunk, SnapshotState::Refused, &mut self.cx.out);
         }
     }
 
@@ -67,17 +66,17 @@ impl Store {
             if (*id, header.from) == (chunk.id, chunk.head.from) {
                 planted!(InstallSilently, return);
                 probe!(Snapshots, "the sender of a snapshot hears that its installation goes on");
-                respond(&chunk, SnapshotState::Staged(chunk.number.saturating_add(1)), &mut self.out);
+                respond(&chunk, SnapshotState::Staged(chunk.number.saturating_add(1)), &mut self.cx.out);
             }
             return;
         }
         match self.with_group(shard, |group| group.check_snapshot(&chunk.head)) {
             Some(SnapshotVerdict::Needed) => {}
-            Some(SnapshotVerdict::Redundant) => return respond(&chunk, SnapshotState::Done, &mut self.out),
-            Some(SnapshotVerdict::Outdated) | None => return respond(&chunk, SnapshotState::Refused, &mut self.out),
+            Some(SnapshotVerdict::Redundant) => return respond(&chunk, SnapshotState::Done, &mut self.cx.out),
+            Some(SnapshotVerdict::Outdated) | None => return respond(&chunk, SnapshotState::Refused, &mut self.cx.out),
         }
         if let Err(SnapshotRejected) =
-            self.features.incoming_snapshots.accept_chunk(chunk, &mut self.keys, &mut self.out)
+            self.jobs.incoming_snapshots.accept_chunk(chunk, &mut self.cx.keys, &mut self.cx.out)
         {
             self.check_membership_soon();
         }
@@ -87,9 +86,9 @@ impl Store {
     /// complete.
     pub(in crate::store) fn stage_incoming_snapshots(&mut self, batch: &mut Batch) -> Result<SyncMode, EngineError> {
         let mut commit = SyncMode::Deferred;
-        let mut budget = Budget::with_bytes(self.config.snapshot_chunk_bytes);
-        for shard in self.features.incoming_snapshots.shards_with_ready_chunks() {
-            match self.features.incoming_snapshots.stage_chunks(shard, batch, &mut budget, &mut context!(self)) {
+        let mut budget = Budget::with_bytes(self.cx.config.snapshot_chunk_bytes);
+        for shard in self.jobs.incoming_snapshots.shards_with_ready_chunks() {
+            match self.jobs.incoming_snapshots.stage_chunks(shard, batch, &mut budget, &self.replicas, &mut self.cx) {
                 Ok(Some(complete)) => {
                     let has_begun = self.check_and_install(complete, batch)?;
                     if has_begun {
@@ -100,10 +99,10 @@ impl Store {
                 Err(why) => self.quarantine(shard, why),
             }
         }
-        if self.features.incoming_snapshots.has_stale_rows() {
-            let rows = (&batch.view().clone(), &[][..], self.config.snapshot_chunk_bytes);
-            self.readers.try_background_work(BackgroundWork::StaleStages, rows, || {
-                self.features.incoming_snapshots.sweep_stages(batch, &mut budget)
+        if self.jobs.incoming_snapshots.has_stale_rows() {
+            let rows = (&batch.view().clone(), &[][..], self.cx.config.snapshot_chunk_bytes);
+            self.jobs.readers.try_background_work(BackgroundWork::StaleStages, rows, || {
+                self.jobs.incoming_snapshots.sweep_stages(batch, &mut budget)
             })?;
         }
         Ok(commit)
@@ -124,9 +123,9 @@ impl Store {
                 continue;
             };
             stages.insert(installing.stage_id);
-            installing.header.range.iter().for_each(|range| self.keys.reserve(shard, range.clone()));
+            installing.header.range.iter().for_each(|range| self.cx.keys.reserve(shard, range.clone()));
             if self.replicas.group(shard).is_some() {
-                let ranges = ranges_to_clear(&installing.header, &self.replicas, &self.keys.garbage);
+                let ranges = ranges_to_clear(&installing.header, &self.replicas, &self.cx.keys.garbage);
                 installing.to_clear = if installing.is_cleared { Vec::new() } else { ranges };
                 probe!(Snapshots, "a start goes on with an interrupted installation");
                 self.begin_install(shard, installing);
@@ -143,16 +142,16 @@ impl Store {
         let shard = incoming.header.shard;
         let range = incoming.header.range.clone().expect("a snapshot is received under its range");
         let may_install = is_intact(&incoming, batch.view())?
-            && self.keys.orphaned_ranges.are_superseded_by(&range, incoming.header.epoch)
+            && self.cx.keys.orphaned_ranges.are_superseded_by(&range, incoming.header.epoch)
             && self.with_group(shard, |group| group.check_snapshot(&incoming.header)) == Some(SnapshotVerdict::Needed)
             && !self.replicas.is_in_state(shard, State::Removing);
         if !may_install {
             probe!(Snapshots, "a snapshot is not needed any more when its last chunk is staged");
-            self.features.incoming_snapshots.clean_up_aborted(&incoming, &mut self.keys);
-            self.out.send_after_commit.push(ack(&incoming.header, incoming.id, SnapshotState::Refused));
+            self.jobs.incoming_snapshots.clean_up_aborted(&incoming, &mut self.cx.keys);
+            self.cx.out.send_after_commit.push(ack(&incoming.header, incoming.id, SnapshotState::Refused));
             return Ok(false);
         }
-        self.keys.drop_orphaned_ranges(&range, None, batch);
+        self.cx.keys.drop_orphaned_ranges(&range, None, batch);
         if skips_split(&incoming.header, &self.replicas) {
             self.keep_split_off_rows(shard, &range, batch);
         }
@@ -162,13 +161,17 @@ impl Store {
             Garbage::mark_snapshot_finished(shard, batch);
             Vec::new()
         } else {
-            ranges_to_clear(&header, &self.replicas, &self.keys.garbage)
+            ranges_to_clear(&header, &self.replicas, &self.cx.keys.garbage)
         };
         let installing = Installing { header, id, stage_id, is_cleared: is_in_place, to_clear, next_key: None };
         installing.write(batch);
         let (replica, index) = (installing.header.to.replica, Group::<KvMachine>::snapshot_index(&installing.header));
-        probe!(Snapshots, self.waiting.count_of(shard) > 0, "a snapshot begins to replace the rows while reads wait");
-        self.out.trace_events.push(TraceEvent::InstallingSnapshot { shard, replica, index });
+        probe!(
+            Snapshots,
+            self.cx.waiting.count_of(shard) > 0,
+            "a snapshot begins to replace the rows while reads wait"
+        );
+        self.cx.out.trace_events.push(TraceEvent::InstallingSnapshot { shard, replica, index });
         self.begin_install(shard, installing);
         Ok(true)
     }
@@ -179,7 +182,7 @@ impl Store {
         // Defer the deletion of these rows. If the shard already has rows whose deletion is deferred, the same sweep of
         // unowned keys covers both, and has to start over.
         probe!(Snapshots, "a replica that skips a split spares the rows of the other half");
-        self.keys.garbage.add_with_grace_period(shard, self.config.group.election_ticks as u64, batch);
+        self.cx.keys.garbage.add_with_grace_period(shard, self.cx.config.group.election_ticks as u64, batch);
         planted!(SweepSkippedHalf, return);
         let group = self.replicas.group(shard).expect("it has just judged the snapshot");
         let rows = OrphanedRange::new(group, group.machine().expect("only a replica with data skips a split"));
@@ -192,16 +195,16 @@ impl Store {
         &mut self,
         batch: &mut Batch,
     ) -> Result<Vec<Installing>, EngineError> {
-        let mut budget = Budget::with_bytes(self.config.snapshot_chunk_bytes);
+        let mut budget = Budget::with_bytes(self.cx.config.snapshot_chunk_bytes);
         let (mut in_place, mut broken) = (Vec::new(), Vec::new());
         for shard in self.replicas.in_state(State::Installing).clone() {
             if budget.is_exhausted() {
                 break;
             }
             let installing = self.replicas.installing_mut(shard).expect("it is listed as installing");
-            let rows = (&batch.view().clone(), &[][..], self.config.snapshot_chunk_bytes);
+            let rows = (&batch.view().clone(), &[][..], self.cx.config.snapshot_chunk_bytes);
             let work = || catch_replica_fault(|| installing.advance(batch, &mut budget));
-            match self.readers.try_background_work(BackgroundWork::Installations, rows, work)? {
+            match self.jobs.readers.try_background_work(BackgroundWork::Installations, rows, work)? {
                 Some(Ok(true)) => in_place.push(shard),
                 Some(Ok(false)) | None => {}
                 Some(Err(why)) => broken.push((shard, why)),
@@ -230,11 +233,11 @@ impl Store {
                 continue;
             }
             log::info!(shard = %header.shard, from = %header.from.store, "a snapshot is installed");
-            self.keys.end_reservation(header.shard);
+            self.cx.keys.end_reservation(header.shard);
             let machine = self.replicas.group(header.shard).and_then(Group::machine);
-            machine.into_iter().for_each(|machine| self.features.histories.reset(header.shard, machine.revision()));
+            machine.into_iter().for_each(|machine| self.jobs.histories.reset(header.shard, machine.revision()));
             batch.delete(Table::Install, group_key(header.shard));
-            self.out.send_after_commit.push(ack(&header, id, SnapshotState::Done));
+            self.cx.out.send_after_commit.push(ack(&header, id, SnapshotState::Done));
         }
     }
 }

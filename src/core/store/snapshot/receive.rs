@@ -24,8 +24,9 @@ use crate::{
     store::{
         Send, StoreConfig, StoreReady,
         budget::{Budget, delete_within_budget},
-        feature::Context,
+        context::Context,
         keyspace::{KeySpace, garbage::Garbage},
+        lifecycle::replica::Replicas,
         panic_guard::catch_panic,
     },
     threshold::{Threshold, threshold},
@@ -282,6 +283,7 @@ impl IncomingSnapshots {
         shard: ShardId,
         batch: &mut Batch,
         budget: &mut Budget,
+        replicas: &Replicas,
         cx: &mut Context,
     ) -> Result<Option<IncomingSnapshot>, String> {
         while !budget.is_exhausted() {
@@ -296,10 +298,10 @@ impl IncomingSnapshots {
                 cx.keys.reserved().any(|own| own == shard),
                 "{shard}: rows are staged for keys that are not reserved"
             );
-            let has_data = cx.replicas.descriptor(shard).is_some();
+            let has_data = replicas.descriptor(shard).is_some();
             if let Err(error) = catch_panic(|| stage(incoming, &chunk, has_data, batch, budget))? {
                 log::warn!(%shard, %error, "a snapshot is given up");
-                self.abort(shard, cx.keys);
+                self.abort(shard, &mut cx.keys);
                 cx.out.send_after_commit.push(ack(&chunk.head, chunk.id, SnapshotState::Refused));
                 break;
             }

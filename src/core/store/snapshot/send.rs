@@ -21,7 +21,7 @@ use crate::{
     raft::{Outgoing, SEND_WINDOW_MIN, SendWindows},
     store::{
         Send, StoreConfig, StoreReady,
-        feature::Context,
+        context::Context,
         lifecycle::replica::Replicas,
         pinned_view::PinnedView,
         readers::{

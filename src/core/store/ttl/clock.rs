@@ -17,7 +17,7 @@ use super::Ttls;
 use crate::{
     planted,
     raft::{Group, TimestampedEntry},
-    store::{feature::Context, lifecycle::replica::Replicas},
+    store::{context::Context, lifecycle::replica::Replicas},
     types::{Instant, ShardId},
 };
 
@@ -119,8 +119,8 @@ impl Ttls {
     }
 
     /// Returns the timestamp for a proposal in `shard`. Never zero, which denotes a shard without TTLs.
-    pub(super) fn shard_time(&mut self, shard: ShardId, cx: &Context) -> u64 {
-        self.expiries(shard, cx).map_or(1, |(expiries, _)| expiries.time)
+    pub(super) fn shard_time(&mut self, shard: ShardId, replicas: &Replicas, cx: &Context) -> u64 {
+        self.expiries(shard, replicas, cx).map_or(1, |(expiries, _)| expiries.time)
     }
 }
 

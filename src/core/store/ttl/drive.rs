@@ -9,7 +9,7 @@ use crate::{
     engine::{EngineError, View},
     raft::{Group, Refused},
     shard::Command,
-    store::{Store, budget::Budget, feature::context, readers::job::BackgroundWork, tokens::Proposer},
+    store::{Store, budget::Budget, readers::job::BackgroundWork, tokens::Proposer},
     types::{ClusterVersion, Instant, ShardId},
 };
 
@@ -17,9 +17,9 @@ impl Store {
     /// Updates the store with the node's wall clock at `now`. `stall` is how long the process was stalled since the
     /// last call, which `now` does not include, or zero.
     pub fn set_clocks(&mut self, now: Instant, unix_time: Duration, stall: Duration) {
-        self.features.ttls.wall_clocks.record(self.id, unix_time.as_millis() as u64, now);
+        self.jobs.ttls.wall_clocks.record(self.cx.id, unix_time.as_millis() as u64, now);
         if !stall.is_zero() {
-            self.features.ttls.record_stall(stall, now);
+            self.jobs.ttls.record_stall(stall, now);
         }
     }
 
@@ -30,20 +30,20 @@ impl Store {
             // Return a placeholder: the group rejects the proposal itself, which also wakes it if it is quiesced.
             return Ok(1);
         }
-        if !self.features.ttls.knows_time(shard, &self.replicas) {
+        if !self.jobs.ttls.knows_time(shard, &self.replicas) {
             return Err(Refused::Transferring);
         }
         self.log_clock(shard, true)?;
-        Ok(self.features.ttls.shard_time(shard, &context!(self)))
+        Ok(self.jobs.ttls.shard_time(shard, &self.replicas, &self.cx))
     }
 
     fn log_clock(&mut self, shard: ShardId, precedes_time: bool) -> Result<(), Refused> {
-        if self.cluster_version < ClusterVersion::SAFE_DEFAULTS {
+        if self.cx.cluster_version < ClusterVersion::SAFE_DEFAULTS {
             return Ok(());
         }
-        if let Some(command) = self.features.ttls.clock_command(shard, precedes_time, &context!(self)) {
+        if let Some(command) = self.jobs.ttls.clock_command(shard, precedes_time, &self.replicas, &self.cx) {
             self.try_propose(shard, &command, Proposer::Clock)?;
-            self.features.ttls.on_clock_proposed(shard);
+            self.jobs.ttls.on_clock_proposed(shard);
         }
         Ok(())
     }
@@ -51,42 +51,42 @@ impl Store {
     /// Continues the TTL scans, and proposes the removal of expired keys.
     pub(in crate::store) fn work_on_ttls(&mut self, view: &View) -> Result<(), EngineError> {
         let mut budget = Budget::with_bytes(SCAN_BYTES_PER_TURN.get());
-        for shard in self.features.ttls.scanning_shards() {
+        for shard in self.jobs.ttls.scanning_shards() {
             let mut locks = Vec::new();
             let end = self.replicas.descriptor(shard).map_or(&[][..], |shard| &shard.range.end);
-            let walk = || self.features.ttls.continue_scan(shard, view, &mut budget, &mut locks, &context!(self));
-            let walked = self.readers.try_background_work(
+            let walk = || self.jobs.ttls.continue_scan(shard, view, &mut budget, &mut locks, &self.replicas, &self.cx);
+            let walked = self.jobs.readers.try_background_work(
                 BackgroundWork::LeaderScans,
                 (view, end, SCAN_BYTES_PER_TURN.get()),
                 walk,
             );
             for (key, owner) in locks {
-                self.features.locks.record_lock(shard, key, &owner, &mut context!(self));
+                self.jobs.locks.record_lock(shard, key, &owner, &self.replicas, &mut self.cx);
             }
             match walked {
                 Err(EngineError::CorruptRow(why)) => self.quarantine(shard, why),
                 Err(EngineError::CorruptValue(key)) => {
-                    self.features.ttls.pause_scan(shard, &key, self.corruption.is_lost(&key));
+                    self.jobs.ttls.pause_scan(shard, &key, self.disk.corruption.is_lost(&key));
                 }
                 other => drop(other?),
             }
         }
-        self.features.ttls.schedule_checks(&self.dirty_shards);
-        while let Some(shard) = self.features.ttls.next_shard_to_check() {
+        self.jobs.ttls.schedule_checks(&self.cx.dirty_shards);
+        while let Some(shard) = self.jobs.ttls.next_shard_to_check() {
             self.remove_expired_of(shard);
         }
         Ok(())
     }
 
     pub(in crate::store) fn tick_ttls(&mut self) {
-        let may_propose = !self.has_no_space_for_entries() && !self.features.consistent_snapshots.is_paused();
-        self.features.ttls.wall_clocks.tick(self.config.group.election_ticks);
+        let may_propose = !self.has_no_space_for_entries() && !self.jobs.consistent_snapshots.is_paused();
+        self.jobs.ttls.wall_clocks.tick(self.cx.config.group.election_ticks);
         if self.is_disk_full() {
-            self.features.ttls.record_outage();
+            self.jobs.ttls.record_outage();
         }
-        for shard in self.features.ttls.tick(self.now) {
-            self.features.ttls.close_clock_gap(shard, &context!(self));
-            if may_propose && self.features.ttls.knows_time(shard, &self.replicas) {
+        for shard in self.jobs.ttls.tick(self.cx.now) {
+            self.jobs.ttls.close_clock_gap(shard, &self.replicas, &self.cx);
+            if may_propose && self.jobs.ttls.knows_time(shard, &self.replicas) {
                 // Ignore a rejection, since the next tick retries.
                 let _ = self.log_clock(shard, false);
             }
@@ -101,9 +101,9 @@ impl Store {
         if self.has_no_space_for_entries() {
             return;
         }
-        for shard in self.features.ttls.tick(self.now) {
-            if self.features.ttls.may_show_overdue(shard, self.now, &self.replicas)
-                && self.features.ttls.knows_time(shard, &self.replicas)
+        for shard in self.jobs.ttls.tick(self.cx.now) {
+            if self.jobs.ttls.may_show_overdue(shard, self.cx.now, &self.replicas)
+                && self.jobs.ttls.knows_time(shard, &self.replicas)
                 && !self.is_merging(shard)
             {
                 self.remove_expired_of(shard);
@@ -113,13 +113,12 @@ impl Store {
     }
 
     fn remove_expired_of(&mut self, shard: ShardId) {
-        let may_propose = !self.has_no_space_for_entries()
-            && !self.features.consistent_snapshots.is_paused()
-            && !self.is_merging(shard);
-        let knows_time = self.features.ttls.knows_time(shard, &self.replicas);
+        let may_propose =
+            !self.has_no_space_for_entries() && !self.jobs.consistent_snapshots.is_paused() && !self.is_merging(shard);
+        let knows_time = self.jobs.ttls.knows_time(shard, &self.replicas);
         let group = self.replicas.group_mut(shard).filter(|_| knows_time && may_propose);
         let has_newcomer = group.map(Group::take_has_new_follower);
-        let Some(plan) = self.features.ttls.plan_removal(shard, has_newcomer, &context!(self)) else { return };
+        let Some(plan) = self.jobs.ttls.plan_removal(shard, has_newcomer, &self.replicas, &self.cx) else { return };
         if let Some(keys) = plan.removal {
             self.propose_removal(shard, keys);
         }
@@ -136,7 +135,7 @@ impl Store {
             let keys = keys.iter().map(|(key, _)| key.clone()).collect();
             self.propose(shard, &Command::Expire { epoch_version, time, keys }, Proposer::Expiry)
         });
-        self.features.ttls.on_removal_proposed(shard, token, keys);
+        self.jobs.ttls.on_removal_proposed(shard, token, keys);
         token.is_some()
     }
 
@@ -151,7 +150,7 @@ impl Store {
     ) -> bool {
         let mut bytes = 0;
         keys.retain(|(key, _)| {
-            let fits = bytes < entry_bytes(&self.config);
+            let fits = bytes < entry_bytes(&self.cx.config);
             bytes += key.len() + KEY_OVERHEAD_BYTES;
             fits
         });

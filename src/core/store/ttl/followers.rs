@@ -9,7 +9,7 @@ use raft::eraftpb::{Message, MessageType};
 
 use super::Ttls;
 use crate::{
-    store::{feature::Context, lifecycle::replica::Replicas},
+    store::{context::Context, lifecycle::replica::Replicas},
     types::{Instant, ShardId},
 };
 
@@ -17,13 +17,11 @@ impl Ttls {
     /// Adds the leader's shard time to a ReadIndex request, or records the time from a ReadIndex response. Must be
     /// called before the replica of `shard` steps `message`.
     #[inline]
-    pub fn exchange_read_time(&self, shard: ShardId, message: &mut Message, cx: &mut Context) {
+    pub fn exchange_read_time(&self, shard: ShardId, message: &mut Message, replicas: &Replicas, cx: &mut Context) {
         match (message.get_msg_type(), message.entries.as_mut_slice()) {
-            (MessageType::MsgReadIndex, [context]) => {
-                context.index = self.time_for_followers(shard, cx.replicas, cx.now)
-            }
+            (MessageType::MsgReadIndex, [context]) => context.index = self.time_for_followers(shard, replicas, cx.now),
             (MessageType::MsgReadIndexResp, [context]) if context.index > 0 => {
-                let tokens = cx.replicas.group(shard).map_or(&[][..], |group| group.unconfirmed_reads(&context.data));
+                let tokens = replicas.group(shard).map_or(&[][..], |group| group.unconfirmed_reads(&context.data));
                 tokens.iter().for_each(|token| cx.waiting.set_leader_time(*token, context.index));
             }
             _ => {}

@@ -27,7 +27,7 @@ use self::{
 use super::{
     StoreConfig,
     budget::Budget,
-    feature::Context,
+    context::Context,
     lifecycle::replica::Replicas,
     readers::{Readers, job::BackgroundWork},
 };
@@ -225,8 +225,13 @@ impl Ttls {
 
     /// Returns the expiry state of `shard` with its time updated, or `None` if this store does not lead it. The state
     /// is rebuilt in each term.
-    fn expiries<'a>(&mut self, shard: ShardId, cx: &Context<'a>) -> Option<(&mut ExpiryState, &'a KvMachine)> {
-        let group = cx.replicas.group(shard).filter(|group| group.is_leader());
+    fn expiries<'a>(
+        &mut self,
+        shard: ShardId,
+        replicas: &'a Replicas,
+        cx: &Context,
+    ) -> Option<(&mut ExpiryState, &'a KvMachine)> {
+        let group = replicas.group(shard).filter(|group| group.is_leader());
         let Some((group, machine)) = group.and_then(|group| Some((group, group.machine()?))) else {
             self.expiries.remove(&shard);
             return None;
@@ -244,14 +249,14 @@ impl Ttls {
     }
 
     /// Starts a new leader's TTL scan once it has applied all earlier entries. Called after each turn of `shard`.
-    pub fn begin_scan(&mut self, shard: ShardId, cx: &Context) {
+    pub fn begin_scan(&mut self, shard: ShardId, replicas: &Replicas, cx: &Context) {
         if !self.clocks.contains_key(&shard) {
             return;
         }
-        let has_all = cx.replicas.group(shard).is_some_and(Group::has_applied_own_term);
+        let has_all = replicas.group(shard).is_some_and(Group::has_applied_own_term);
         planted!(WalkTooSoon, let has_all = true);
         if has_all
-            && let Some((expiries, machine)) = self.expiries(shard, cx)
+            && let Some((expiries, machine)) = self.expiries(shard, replicas, cx)
             && std::mem::take(&mut expiries.must_scan)
         {
             let start = machine.shard().range.start.clone();
@@ -260,8 +265,9 @@ impl Ttls {
     }
 
     /// Starts a TTL scan of the rows from `start` on, which a merge has added. A scan in progress reaches them anyway.
-    pub fn scan_from(&mut self, shard: ShardId, start: &[u8], cx: &Context) {
-        if self.has_clock(shard) && self.expiries(shard, cx).is_some_and(|(expiries, _)| !expiries.must_scan) {
+    pub fn scan_from(&mut self, shard: ShardId, start: &[u8], replicas: &Replicas, cx: &Context) {
+        if self.has_clock(shard) && self.expiries(shard, replicas, cx).is_some_and(|(expiries, _)| !expiries.must_scan)
+        {
             self.scans.entry(shard).or_insert_with(|| start.to_vec());
         }
     }
@@ -279,8 +285,8 @@ impl Ttls {
     }
 
     /// Records that the value or the write ids of `key` expire at shard time `due`.
-    pub fn record_expiry(&mut self, shard: ShardId, key: Bytes, due: u64, cx: &Context) {
-        if let Some((expiries, _)) = self.expiries(shard, cx) {
+    pub fn record_expiry(&mut self, shard: ShardId, key: Bytes, due: u64, replicas: &Replicas, cx: &Context) {
+        if let Some((expiries, _)) = self.expiries(shard, replicas, cx) {
             expiries.queue.insert(key, due, expiries.queue_capacity);
         }
     }
@@ -297,10 +303,11 @@ impl Ttls {
         view: &View,
         budget: &mut Budget,
         locks: &mut Vec<(Bytes, LockOwner)>,
+        replicas: &Replicas,
         cx: &Context,
     ) -> Result<(), EngineError> {
         let mut from = self.scans.remove(&shard).expect("the shard is being scanned");
-        let Some((expiries, machine)) = self.expiries(shard, cx) else { return Ok(()) };
+        let Some((expiries, machine)) = self.expiries(shard, replicas, cx) else { return Ok(()) };
         let end = &machine.shard().range.end;
         if !end.is_empty() && from >= *end {
             // The keys that remained to be scanned were split off into another shard.
@@ -310,7 +317,7 @@ impl Ttls {
         let remaining = KeyRange { start: from.clone(), end: end.clone() };
         let is_done = if must_pause { Ok(false) } else { expiries.scan_rows(view, &mut from, machine, budget, locks) };
         read_trace::report(|| {
-            let (_, applied) = cx.replicas.group(shard).expect("it leads").last_applied_position();
+            let (_, applied) = replicas.group(shard).expect("it leads").last_applied_position();
             let as_of = ReadPosition { shard, epoch: machine.shard().epoch, applied };
             ReadTrace::TtlScanStep { as_of, term: expiries.term, remaining, is_done: matches!(is_done, Ok(true)) }
         });
@@ -355,12 +362,18 @@ impl Ttls {
 
     /// Decides which keys of `shard` to remove next, and dequeues them. `has_newcomer` says whether a replica has
     /// joined or returned, and is `None` while the shard may not propose.
-    fn plan_removal(&mut self, shard: ShardId, has_newcomer: Option<bool>, cx: &Context) -> Option<RemovalPlan> {
+    fn plan_removal(
+        &mut self,
+        shard: ShardId,
+        has_newcomer: Option<bool>,
+        replicas: &Replicas,
+        cx: &Context,
+    ) -> Option<RemovalPlan> {
         let is_walking = self.scans.contains_key(&shard);
-        let entry_bytes = entry_bytes(cx.config);
+        let entry_bytes = entry_bytes(&cx.config);
         // Call `expiries` even if the shard may not propose, since it drops the state of a replica that no longer
         // leads.
-        let ((expiries, machine), has_newcomer) = self.expiries(shard, cx).zip(has_newcomer)?;
+        let ((expiries, machine), has_newcomer) = self.expiries(shard, replicas, cx).zip(has_newcomer)?;
         expiries.must_log_time |= has_newcomer;
         let has_overdue = expiries.has_overdue();
         let removal = expiries.next_removal(machine.time(), entry_bytes);
@@ -386,8 +399,15 @@ impl Ttls {
     }
 
     /// Handles the outcome of an `Expire` proposal, and requeues the keys that were not removed.
-    pub fn on_removal_outcome(&mut self, shard: ShardId, token: u64, outcome: &Outcome<Reply>, cx: &Context) {
-        let Some((expiries, _)) = self.expiries(shard, cx) else { return };
+    pub fn on_removal_outcome(
+        &mut self,
+        shard: ShardId,
+        token: u64,
+        outcome: &Outcome<Reply>,
+        replicas: &Replicas,
+        cx: &Context,
+    ) {
+        let Some((expiries, _)) = self.expiries(shard, replicas, cx) else { return };
         let keys = expiries.removals_in_flight.remove(&token).unwrap_or_default();
         let Outcome::Applied(Reply::Expired(left)) = outcome else {
             expiries.requeue(keys);

@@ -18,7 +18,7 @@ use crate::{
     probe::probe,
     raft::{Group, Outcome},
     shard::{Command, Reply, WallTime},
-    store::feature::Context,
+    store::{context::Context, lifecycle::replica::Replicas},
     types::ShardId,
 };
 
@@ -31,11 +31,11 @@ impl Ttls {
     /// Advances the clock of `shard` by the downtime that it may have missed (its *gap*), if this store leads the shard
     /// and has applied all entries of earlier leaders.
     #[inline]
-    pub fn close_clock_gap(&mut self, shard: ShardId, cx: &Context) {
-        if !self.has_gap(shard) || !cx.replicas.group(shard).is_some_and(Group::has_applied_own_term) {
+    pub fn close_clock_gap(&mut self, shard: ShardId, replicas: &Replicas, cx: &Context) {
+        if !self.has_gap(shard) || !replicas.group(shard).is_some_and(Group::has_applied_own_term) {
             return;
         }
-        let Some((expiries, machine)) = self.expiries(shard, cx) else { return };
+        let Some((expiries, machine)) = self.expiries(shard, replicas, cx) else { return };
         let counted = expiries.time;
         let has_waited = cx.now.since(expiries.leader_since) >= WALL_CLOCK_WAIT;
         let wall = self.wall_clocks.voters_time(machine.shard(), cx.now);
@@ -52,10 +52,16 @@ impl Ttls {
     /// Returns the `SetClock` command that `shard` must propose now, if any. `precedes_time` says that another
     /// timestamped command follows. Otherwise only changed offsets are logged, so that an election alone writes
     /// nothing.
-    pub(super) fn clock_command(&mut self, shard: ShardId, precedes_time: bool, cx: &Context) -> Option<Command> {
-        let machine = cx.replicas.machine_if_leader(shard)?;
+    pub(super) fn clock_command(
+        &mut self,
+        shard: ShardId,
+        precedes_time: bool,
+        replicas: &Replicas,
+        cx: &Context,
+    ) -> Option<Command> {
+        let machine = replicas.machine_if_leader(shard)?;
         let wall = self.wall_clocks.voters_time(machine.shard(), cx.now);
-        let (expiries, _) = self.expiries(shard, cx)?;
+        let (expiries, _) = self.expiries(shard, replicas, cx)?;
         let time = expiries.time;
         let ends_outage = expiries.has_had_outage;
         let is_logged =
@@ -86,8 +92,8 @@ impl Ttls {
 
     /// Returns the Unix time in milliseconds according to the clock of a shard that this store leads, so that the
     /// result does not depend on the node. A shard without offsets uses its leader's wall clock.
-    pub fn wall_time(&self, shard: ShardId, cx: &Context) -> u64 {
-        let machine = cx.replicas.machine_if_leader(shard).filter(|_| self.knows_time(shard, cx.replicas));
+    pub fn wall_time(&self, shard: ShardId, replicas: &Replicas, cx: &Context) -> u64 {
+        let machine = replicas.machine_if_leader(shard).filter(|_| self.knows_time(shard, replicas));
         let by_shard = machine.and_then(|machine| machine.unix_millis(self.leader_time(shard, cx.now)));
         by_shard.or_else(|| self.wall_clocks.store_time(cx.id, cx.now)).unwrap_or(0)
     }

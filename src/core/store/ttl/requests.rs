@@ -12,7 +12,7 @@ use crate::{
     raft::{Group, Refused},
     shard::{EXPIRY_GRACE_MILLIS, KvMachine},
     store::{
-        feature::Context,
+        context::Context,
         lifecycle::replica::Replicas,
         requests::{read::ReadTimes, waiting::PendingDataRequest},
     },
@@ -28,22 +28,23 @@ impl Ttls {
         &mut self,
         shard: ShardId,
         write: &Write,
+        replicas: &Replicas,
         cx: &Context,
     ) -> Result<Option<u64>, Refused> {
         if !write.needs_time() && (write.is_blind() || !self.clocks.contains_key(&shard)) {
             return Ok(None);
         }
-        if cx.replicas.group(shard).is_some_and(Group::is_leader) && !self.knows_time(shard, cx.replicas) {
+        if replicas.group(shard).is_some_and(Group::is_leader) && !self.knows_time(shard, replicas) {
             probe!(Ttls, "a write needs the time of a leader that has not applied its term yet");
             return Err(Refused::Transferring);
         }
         let is_walking = self.scans.contains_key(&shard);
-        let Some((expiries, _)) = self.expiries(shard, cx) else { return Ok(None) };
+        let Some((expiries, _)) = self.expiries(shard, replicas, cx) else { return Ok(None) };
         let time = expiries.time;
         let may_be_unknown = is_walking || expiries.must_scan || expiries.queue.has_evicted_before(time);
         let due = expiries.queue.take_if_expired(&write.key, time).or(may_be_unknown.then_some(time));
         invariant!(
-            due.is_some() || self.first_unscanned_key(shard, cx.replicas).is_none_or(|next| *write.key < *next),
+            due.is_some() || self.first_unscanned_key(shard, replicas).is_none_or(|next| *write.key < *next),
             "{shard}: a write counts its key as not expired, and the leader's scan for TTLs has not reached it"
         );
         Ok(due)

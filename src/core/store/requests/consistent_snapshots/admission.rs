@@ -9,7 +9,7 @@ use std::time::Duration;
 use super::{ConsistentSnapshots, IDLE_TIMEOUT};
 use crate::{
     probe::probe,
-    store::feature::Context,
+    store::context::Context,
     wire::{ConsistentSnapshotId, ConsistentSnapshotReply},
 };
 
@@ -80,7 +80,7 @@ impl ConsistentSnapshots {
             let old = self.held.iter().filter(|(_, cut)| cut.purpose == SnapshotPurpose::Shared && is_old(cut.since));
             if let Some((&unused, _)) = old.min_by_key(|(_, cut)| cut.last_request_at) {
                 probe!(ConsistentSnapshots, "a shared cut gives its slot to the next one");
-                self.release(unused, cx.out);
+                self.release(unused, &mut cx.out);
             }
         }
         let is_ready = !self.is_paused() && self.require_slot(SnapshotPurpose::Shared, cx).is_none();

@@ -1,0 +1,52 @@
+//! The store-wide state that most operations on a replica need: identity, configuration, time and output.
+
+use std::collections::BTreeSet;
+
+use super::{StoreConfig, StoreReady, keyspace::KeySpace, requests::waiting::PendingDataRequests, tokens::Tokens};
+use crate::types::{ClusterVersion, Incarnation, Instant, Rng, ShardId, StoreId};
+
+/// The state that a store shares with its replicas and jobs. It contains no replica, so a function can borrow it
+/// mutably together with one.
+pub struct Context {
+    pub id: StoreId,
+    pub incarnation: Incarnation,
+    pub config: StoreConfig,
+    pub rng: Rng,
+    /// The time of the store's latest input.
+    pub now: Instant,
+    /// The highest cluster version that this store has seen. See [`super::Store::record_cluster_version`].
+    pub cluster_version: ClusterVersion,
+    /// The highest cluster version that any request has required so far.
+    pub max_required_version: ClusterVersion,
+    /// Whether to emit a trace event for each request, which only the simulator needs. See
+    /// [`super::Store::disable_request_tracing`].
+    pub traces_requests: bool,
+    /// The owner of each key range on the store.
+    pub keys: KeySpace,
+    pub waiting: PendingDataRequests,
+    pub tokens: Tokens,
+    /// Messages and trace events produced since the last turn, in order.
+    pub out: StoreReady,
+    /// Shards whose raft group may have work in the next turn.
+    pub dirty_shards: BTreeSet<ShardId>,
+}
+
+impl Context {
+    pub fn new(id: StoreId, incarnation: Incarnation, config: StoreConfig, rng: Rng, keys: KeySpace) -> Context {
+        Context {
+            id,
+            incarnation,
+            config,
+            rng,
+            now: Instant::default(),
+            cluster_version: ClusterVersion::OLDEST,
+            max_required_version: ClusterVersion::OLDEST,
+            traces_requests: true,
+            keys,
+            waiting: PendingDataRequests::default(),
+            tokens: Tokens::default(),
+            out: StoreReady::default(),
+            dirty_shards: BTreeSet::new(),
+        }
+    }
+}
