@@ -3,14 +3,17 @@
 //! Invariant: a request only updates counters, and the number of sampled requests is bounded regardless of the load (by
 //! construction).
 
-use std::{collections::BTreeMap, time::Duration};
+use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::{Send, context::Context, lifecycle::replica::Replicas};
+use super::{
+    Send,
+    context::Context,
+    lifecycle::replica::{IdlePeriod, Replicas},
+};
 use crate::{
     planted,
-    shard::ShardStats,
     types::{Instant, Rng, ShardId},
     wire::{Activity, FrozenShard, Op, RangeOp, TxnOp},
 };
@@ -32,9 +35,6 @@ pub struct LoadMeter {
     /// The request count at which the next sample is taken.
     next_sample: u64,
     rng: Rng,
-    /// The last seen stats of each replica that is small enough to merge, and the time when they last changed. A merge
-    /// does not count as a change: it resets the stats to `None` and keeps the time.
-    idle_since: BTreeMap<ShardId, (Option<ShardStats>, Instant)>,
     /// The last shard in the previous report of idle shards. The next report resumes after it.
     last_idle: ShardId,
 }
@@ -48,7 +48,7 @@ impl Default for LoadMeter {
             sample_interval: 1,
             next_sample: 0,
             rng: Rng::new(0),
-            idle_since: BTreeMap::new(),
+
             last_idle: ShardId::default(),
         }
     }
@@ -86,23 +86,8 @@ impl LoadMeter {
         self.next_sample = self.requests + self.rng.between(1, 2 * self.sample_interval - 1);
     }
 
-    /// Resets the idle time of `shard`, as if it had just changed.
-    pub fn reset_idle_time(&mut self, shard: ShardId) {
-        self.idle_since.remove(&shard);
-    }
-
-    /// Preserves the idle time of `shard` across a merge, although the merge changes its stats.
-    pub fn keep_idle(&mut self, shard: ShardId) {
-        self.idle_since.get_mut(&shard).into_iter().for_each(|(stats, _)| *stats = None);
-    }
-
-    /// Returns whether `stats` equals the stats that `shard` had at the last report, or the shard is not tracked.
-    pub fn is_unchanged(&self, shard: ShardId, stats: ShardStats) -> bool {
-        self.idle_since.get(&shard).is_none_or(|(before, _)| *before == Some(stats))
-    }
-
     /// Sends the key samples and the idle shards to Prophet, at most once per `interval`.
-    pub fn report(&mut self, interval: Duration, replicas: &Replicas, cx: &mut Context) {
+    pub fn report(&mut self, interval: Duration, replicas: &mut Replicas, cx: &mut Context) {
         let window = cx.now.since(*self.window_start.get_or_insert(cx.now));
         if window < interval {
             return;
@@ -122,23 +107,25 @@ impl LoadMeter {
 
     /// Returns the locally led shards that are idle and small enough to merge, with their epoch versions. Followers
     /// track idle time too, so that a new leader need not start from zero.
-    fn idle_shards(&mut self, replicas: &Replicas, cx: &Context) -> Vec<(ShardId, u64)> {
-        let (merge_after, mut idle) = (cx.config.settings.merge_after, Vec::new());
-        for (shard, group) in replicas.groups() {
-            let Some(machine) = group.machine().filter(|machine| machine.bytes() <= FrozenShard::BYTES_MAX) else {
-                self.reset_idle_time(shard);
+    fn idle_shards(&mut self, replicas: &mut Replicas, cx: &Context) -> Vec<(ShardId, u64)> {
+        let merge_after = cx.config.settings.merge_after;
+        let mut idle = Vec::new();
+        for replica in replicas.iter_mut() {
+            let Some(machine) = replica.machine().filter(|machine| machine.bytes() <= FrozenShard::BYTES_MAX) else {
+                replica.idle = None;
                 continue;
             };
-            let (stats, since) = self.idle_since.entry(shard).or_insert((None, cx.now));
-            if stats.replace(machine.stats()).is_some_and(|before| before != machine.stats()) {
-                *since = cx.now;
-            }
+            let stats = machine.stats();
+            let unchanged = replica.idle.filter(|period| period.stats.is_none_or(|before| before == stats));
+            let since = unchanged.map_or(cx.now, |period| period.since);
             let is_pinned = machine.is_pinned();
             planted!(MergePinned, let is_pinned = false);
             let stays = is_pinned || machine.shard().range.start.is_empty() || merge_after.is_zero();
-            if group.is_leader() && !stays && !machine.has_pending_range_work() && cx.now.since(*since) >= merge_after {
-                idle.push((shard, machine.shard().epoch.version));
+            if replica.is_leader() && !stays && !machine.has_pending_range_work() && cx.now.since(since) >= merge_after
+            {
+                idle.push((replica.shard, machine.shard().epoch.version));
             }
+            replica.idle = Some(IdlePeriod { stats: Some(stats), since });
         }
         let first = idle.partition_point(|(shard, _)| *shard <= self.last_idle);
         idle.rotate_left(first);

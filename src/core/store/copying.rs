@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::{Store, lifecycle::replica::State, readers::job::BackgroundWork, tokens::Proposer};
+use super::{Store, lifecycle::replica::StateKind, readers::job::BackgroundWork, tokens::Proposer};
 use crate::{
     engine::{Batch, EngineError},
     types::Instant,
@@ -45,7 +45,7 @@ impl Store {
         self.may_sweep() && is_free(BackgroundWork::Garbage)
             || self.jobs.incoming_snapshots.has_rows_to_copy()
             || self.jobs.incoming_snapshots.has_stale_rows() && is_free(BackgroundWork::StaleStages)
-            || !self.replicas.in_state(State::Installing).is_empty() && is_free(BackgroundWork::Installations)
+            || !self.replicas.in_state(StateKind::Installing).is_empty() && is_free(BackgroundWork::Installations)
     }
 
     /// Pauses or resumes background work on incoming snapshots and garbage. Returns whether any such work is now held

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use super::{
     Send, Store, StoreStats, Ticket,
-    lifecycle::replica::{LastHeartbeat, OpenReplica, State},
+    lifecycle::replica::{LastHeartbeat, OpenReplica, StateKind},
     requests::polls::PollSources,
     route,
     tokens::Proposer,
@@ -61,7 +61,7 @@ impl Store {
         self.jobs.splits.tick(|shard| self.jobs.merges.has(shard), &self.replicas, &mut self.cx);
         self.jobs.merges.tick(&self.replicas, &mut self.cx);
         self.finish_pending_changes();
-        self.jobs.activity.report(self.shard_heartbeat_interval(), &self.replicas, &mut self.cx);
+        self.jobs.activity.report(self.shard_heartbeat_interval(), &mut self.replicas, &mut self.cx);
         let sources = PollSources::new(&self.replicas, &self.jobs.histories, self.cx.tokens.last());
         self.jobs.polls.tick(now, &sources, &mut self.cx.out);
         self.jobs.histories.tick(now);
@@ -97,7 +97,7 @@ impl Store {
             self.store_heartbeat_interval().min(self.shard_heartbeat_interval())
         };
         self.reports.timers.store_heartbeat = now + interval;
-        self.jobs.recoveries.forget_caught_up(&self.replicas);
+
         self.cx
             .out
             .trace_events
@@ -177,10 +177,10 @@ impl Store {
             ("exports", self.jobs.exports.len()),
             ("held keys", self.jobs.locks.len()),
             ("cuts", self.jobs.consistent_snapshots.len()),
-            ("snapshots installed", self.replicas.in_state(State::Installing).len()),
+            ("snapshots installed", self.replicas.in_state(StateKind::Installing).len()),
             (
                 "replicas to be created",
-                self.lifecycle.pending_creations.len() + self.replicas.in_state(State::Creating).len(),
+                self.lifecycle.pending_creations.len() + self.replicas.in_state(StateKind::Creating).len(),
             ),
             ("replicas to be destroyed", self.replicas.removed().count()),
             ("splits", self.jobs.splits.len()),

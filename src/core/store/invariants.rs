@@ -3,7 +3,7 @@
 
 use super::{
     Store,
-    lifecycle::replica::{Replica, State},
+    lifecycle::replica::{ReplicaState, StateKind},
 };
 use crate::{
     invariant::{self, invariant},
@@ -46,9 +46,9 @@ impl Store {
     /// Asserts that keys are reserved only for a snapshot that is being received, or whose installation is unfinished.
     fn assert_reservations(&self) {
         for shard in self.cx.keys.reserved() {
-            let is_installing = match self.replicas.get(shard) {
-                Some(Replica::Installing(..)) => true,
-                Some(Replica::Quarantined(quarantined)) => quarantined.stage_id.is_some(),
+            let is_installing = match self.replicas.state(shard) {
+                Some(ReplicaState::Installing(..)) => true,
+                Some(ReplicaState::Quarantined(quarantined)) => quarantined.stage_id.is_some(),
                 _ => false,
             };
             assert!(
@@ -61,7 +61,10 @@ impl Store {
     /// Asserts that the replica of `shard` owns exactly the key range in its descriptor.
     fn assert_owns_its_range(&self, shard: ShardId) {
         let Some(Shard { range, .. }) = self.replicas.descriptor(shard) else { return };
-        assert!(!self.replicas.is_in_state(shard, State::AwaitingSnapshot), "{shard} got data without an installation");
+        assert!(
+            !self.replicas.is_in_state(shard, StateKind::AwaitingSnapshot),
+            "{shard} got data without an installation"
+        );
         assert_eq!(self.cx.keys.range_of(shard), Some(range), "{shard} holds other keys than its own");
     }
 

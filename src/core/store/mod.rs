@@ -75,7 +75,7 @@ use self::{
     keyspace::KeySpace,
     lifecycle::{
         Lifecycle,
-        replica::{Replicas, State},
+        replica::{Replicas, StateKind},
     },
     panic_guard::catch_panic,
     readers::Readers,
@@ -186,7 +186,7 @@ impl Store {
             let (key, _) = row?;
             let id = key.as_slice().try_into().map(u64::from_be_bytes);
             let id = id.map_err(|_| EngineError::CorruptRow("a group's key is not eight bytes".into()))?;
-            store.open_replica(ShardId(id), view)?;
+            store.load_replica(ShardId(id), view)?;
         }
         let installing = store.resume_installations(view)?;
         store.jobs.incoming_snapshots = IncomingSnapshots::open(view, &installing)?;
@@ -291,7 +291,9 @@ impl Store {
     /// and the simulator call this.
     pub fn find_stats_mismatches(&self, view: &View) -> Result<Vec<ShardId>, EngineError> {
         let mut wrong = Vec::new();
-        for (id, group) in self.replicas.groups().filter(|(id, _)| !self.replicas.is_in_state(*id, State::Installing)) {
+        for (id, group) in
+            self.replicas.groups().filter(|(id, _)| !self.replicas.is_in_state(*id, StateKind::Installing))
+        {
             // The in-memory state machine may be ahead of the view, so read the stats from the same view as the rows.
             let Some(row) = ApplyState::read(view, id)?.filter(ApplyState::is_initialised) else { continue };
             let machine = KvMachine::decode(&row.machine)?;

@@ -7,7 +7,7 @@ use protobuf::Message as _;
 use raft::eraftpb::{Message, MessageType};
 
 use super::{
-    Input, Send, Store, StoreReady, copying::SyncMode, corruption, disk_space, lifecycle::replica::State,
+    Input, Send, Store, StoreReady, copying::SyncMode, corruption, disk_space, lifecycle::replica::StateKind,
     panic_guard::catch_replica_fault, readers::job::ReadOutput, requests::polls::PollSources,
 };
 use crate::{
@@ -140,7 +140,7 @@ impl Store {
         // Ignore a bare `MsgSnapshot`. That message travels in the header of each chunk, and the group receives it only
         // once all rows are installed.
         let is_snapshot = inner.get_msg_type() == MessageType::MsgSnapshot;
-        if !self.admit_message(&message) || self.replicas.is_in_state(shard, State::Installing) || is_snapshot {
+        if !self.admit_message(&message) || self.replicas.is_in_state(shard, StateKind::Installing) || is_snapshot {
             return;
         }
         // Dropping entries on a full disk is safe, because the leader resends them.
@@ -153,7 +153,7 @@ impl Store {
             // If the candidate wins, it may need the wall clocks of its voters before it can serve requests.
             self.send_wall_clock(message.from.store);
         }
-        self.jobs.absorptions.record_member_version(&message);
+        self.replicas[shard].record_member_version(&message);
         self.jobs.ttls.exchange_read_time(shard, &mut inner, &self.replicas, &mut self.cx);
         let now = self.cx.now;
         let mut fork = None;
@@ -178,7 +178,7 @@ impl Store {
         !self.cx.dirty_shards.is_empty()
             || !self.peers.confirmations.is_empty()
             || !self.lifecycle.pending_creations.is_empty()
-            || !self.replicas.in_state(State::Creating).is_empty()
+            || !self.replicas.in_state(StateKind::Creating).is_empty()
             || self.replicas.removed().next().is_some()
             || !self.cx.keys.served_orphans.is_empty()
             || self.jobs.recoveries.has_orders_for_orphans()

@@ -19,7 +19,7 @@ use crate::{
     store::{
         StoreReady,
         keyspace::KeySpace,
-        lifecycle::replica::{Replica, Replicas},
+        lifecycle::replica::{Replica, ReplicaState, Replicas},
     },
     types::{Peer, ReplicaId, Shard, ShardId, StoreId, TraceEvent},
     wire::{DataReply, FrozenShard, RaftMessage, RangeReply, Refusal},
@@ -31,26 +31,11 @@ pub struct Absorptions {
     /// Shards whose replica is waiting for this store to free the keys of the right shard that it absorbs. The value is
     /// the right shard for which a trace event was last emitted.
     claims: BTreeMap<ShardId, Option<ShardId>>,
-    /// For each locally led shard with an unconfirmed merge, the highest epoch version seen in each member's messages.
-    member_versions: BTreeMap<ShardId, BTreeMap<ReplicaId, u64>>,
 }
 
 impl Absorptions {
     pub fn len(&self) -> usize {
         self.claims.len()
-    }
-
-    /// Records the sender's epoch version, if the message is for a shard whose merge is waiting for confirmation.
-    #[inline]
-    pub fn record_member_version(&mut self, message: &RaftMessage) {
-        if let Some(shown) = self.member_versions.get_mut(&message.shard) {
-            let version = shown.entry(message.from.replica).or_default();
-            *version = message.epoch.version.max(*version);
-        }
-    }
-
-    pub fn stop_tracking_members(&mut self, shard: ShardId) {
-        self.member_versions.remove(&shard);
     }
 
     /// Records that the replica of `shard` has paused before an `Absorb` entry, and is waiting for this store to free
@@ -73,22 +58,34 @@ impl Absorptions {
         }
     }
 
-    /// Returns whether all members of the shard `grown` have applied its last merge. The first call starts tracking the
-    /// epochs in their messages.
-    pub fn have_all_members_merged(&mut self, grown: &Shard, leader: StoreId) -> bool {
-        let Shard { id, epoch, peers, .. } = grown;
-        let shown = self.member_versions.entry(*id).or_default();
-        let has_applied = |replica: &ReplicaId| shown.get(replica).is_some_and(|version| *version >= epoch.version);
-        let lags = |peer: &Peer| peer.store != leader && !has_applied(&peer.replica);
-        planted!(ConfirmByMajority if 2 * peers.iter().filter(|peer| lags(peer)).count() < peers.len(), return true);
-        !peers.iter().any(lags)
-    }
-
     /// Returns whether the next turn can grant a waiting replica the keys of its merge, or destroy their old owners.
     #[inline]
     pub fn has_work(&self, claims: &MergeClaims) -> bool {
         let may_go_on = |shard, right| claims.are_keys_free(shard, right) || !claims.old_owners(right).is_empty();
         self.claims.keys().any(|shard| claims.claim_of(*shard).is_some_and(|right| may_go_on(*shard, right)))
+    }
+}
+
+/// The leader's confirmation of a merge.
+impl Replica {
+    /// Records the epoch version of the sender of `message`, if a merge is waiting for confirmation.
+    #[inline]
+    pub fn record_member_version(&mut self, message: &RaftMessage) {
+        if let Some(versions) = &mut self.member_versions {
+            let version = versions.entry(message.from.replica).or_default();
+            *version = message.epoch.version.max(*version);
+        }
+    }
+
+    /// Returns whether all members of the shard have applied the merge that resulted in the descriptor `grown`. The
+    /// first call starts tracking the epochs in their messages.
+    pub fn have_all_members_merged(&mut self, grown: &Shard, leader: StoreId) -> bool {
+        let Shard { epoch, peers, .. } = grown;
+        let versions = self.member_versions.get_or_insert_default();
+        let has_applied = |replica: &ReplicaId| versions.get(replica).is_some_and(|version| *version >= epoch.version);
+        let lags = |peer: &Peer| peer.store != leader && !has_applied(&peer.replica);
+        planted!(ConfirmByMajority if 2 * peers.iter().filter(|peer| lags(peer)).count() < peers.len(), return true);
+        !peers.iter().any(lags)
     }
 }
 
@@ -122,9 +119,9 @@ impl MergeClaims<'_> {
 
     /// Returns the replicas that overlap `right`, are not newer than it, and can be destroyed now.
     pub fn old_owners(&self, right: &Shard) -> Vec<ShardId> {
-        let version = |owner: ShardId| match self.replicas.get(owner)? {
-            Replica::Serving(open) => Some(open.group.machine()?.shard().epoch.version),
-            Replica::Quarantined(bad) if !bad.is_removed && !bad.replica.is_none() => Some(bad.version),
+        let version = |owner: ShardId| match self.replicas.state(owner)? {
+            ReplicaState::Serving(open) => Some(open.group.machine()?.shard().epoch.version),
+            ReplicaState::Quarantined(bad) if !bad.is_removed && !bad.replica.is_none() => Some(bad.version),
             _ => None,
         };
         planted!(LeaveOldOwners, return Vec::new());

@@ -44,8 +44,9 @@ impl Store {
                 continue;
             }
             let scanned = self.jobs.splits.view_of(shard).unwrap_or(view).clone();
-            let rows = (&scanned, range.map_or(&[][..], |range| &range.end), split::SLICE_BYTES.get());
-            let advance = || self.jobs.splits.advance(shard, view, &mut budget, &self.replicas, &mut self.cx);
+            let end = range.map(|range| range.end.clone()).unwrap_or_default();
+            let rows = (&scanned, &end[..], split::SLICE_BYTES.get());
+            let advance = || self.jobs.splits.advance(&mut self.replicas[shard], view, &mut budget, &mut self.cx);
             match self.jobs.readers.try_background_work(BackgroundWork::Splits, rows, advance).map(Option::flatten) {
                 Ok(Some(command)) => {
                     let token = self.propose(shard, &command, Proposer::Split);
@@ -82,7 +83,7 @@ impl Store {
         self.jobs.incoming_snapshots.abort(left_id, &mut self.cx.keys);
         planted!(KeepSnapshotOverSplit, let left_id = left.id);
         self.cx.keys.hold(left.id, &left.range);
-        self.jobs.activity.reset_idle_time(left.id);
+        self.replicas[left.id].idle = None;
         let kept = left.range.clone();
         self.cx.out.trace_events.push(TraceEvent::Split { replica, left, right: shard.clone(), is_leader });
         let here = shard.peer_on(self.cx.id).map(|peer| peer.replica);
@@ -140,7 +141,7 @@ impl Store {
                 advance,
             ) {
                 Ok(Some(MergeAction::Done) | None) => {}
-                Ok(Some(MergeAction::TooLarge)) => self.jobs.activity.reset_idle_time(shard),
+                Ok(Some(MergeAction::TooLarge)) => self.replicas[shard].idle = None,
                 Ok(Some(MergeAction::Freeze { epoch_version, stats })) => {
                     let token = self.propose(shard, &Command::Freeze { epoch_version, sums: stats }, Proposer::Freeze);
                     self.jobs.merges.on_proposed(shard, token, &mut self.cx);
@@ -220,18 +221,20 @@ impl Store {
         self.cx.keys.hold(left.id, &left.range);
         self.jobs.histories.merge(left.id, &right.range.start, revision);
         self.jobs.ttls.scan_from(left.id, &right.range.start, &self.replicas, &self.cx);
-        self.jobs.activity.keep_idle(left.id);
+        // A merge changes the stats, but does not end the idle period.
+        if let Some(idle) = &mut self.replicas[left.id].idle {
+            idle.stats = None;
+        }
         self.cx.out.trace_events.push(TraceEvent::Merged { replica, left, right, is_leader });
     }
 
     /// Proposes the confirmation of the last merge of `shard`, which this store leads. If that is not possible yet,
     /// keeps the raft group from quiescing.
     fn confirm_merge(&mut self, shard: ShardId) {
-        let Some(grown) = self.replicas.machine_if_leader(shard).map(KvMachine::shard) else { return };
-        if self.jobs.absorptions.have_all_members_merged(grown, self.cx.id)
-            && !self.jobs.consistent_snapshots.is_paused()
-        {
-            self.jobs.absorptions.stop_tracking_members(shard);
+        let replica = &mut self.replicas[shard];
+        let Some(grown) = replica.machine_if_leader().map(KvMachine::shard).cloned() else { return };
+        if replica.have_all_members_merged(&grown, self.cx.id) && !self.jobs.consistent_snapshots.is_paused() {
+            replica.member_versions = None;
             self.propose(shard, &Command::ConfirmMerge { epoch_version: grown.epoch.version }, Proposer::ConfirmMerge);
         } else {
             self.with_group(shard, Group::wake);
@@ -249,10 +252,10 @@ impl Store {
         if self.jobs.merges.has(shard) || self.jobs.splits.has(shard) {
             return;
         }
-        let is_idle = self.jobs.activity.is_unchanged(shard, machine.stats());
+        let is_idle = self.replicas[shard].idle.is_none_or(|idle| idle.stats == Some(machine.stats()));
         match split_key {
             Some(key) if machine.shard().range.contains(&key) => {
-                drop(self.jobs.splits.split_at(None, shard, key, false, &self.replicas, &mut self.cx))
+                drop(self.jobs.splits.split_at(None, &self.replicas[shard], key, false, &mut self.cx))
             }
             None if is_idle && !machine.shard().range.start.is_empty() => {
                 self.jobs.merges.begin(shard, None, &self.replicas, &self.cx)
@@ -268,10 +271,11 @@ impl Store {
             if !machine.is_some_and(KvMachine::has_pending_range_work) {
                 self.jobs.unsettled_shards.remove(&shard);
             }
-            match self.replicas.machine_if_leader(shard) {
+            let Some(replica) = self.replicas.get_mut(shard) else { continue };
+            match replica.machine_if_leader() {
                 Some(machine) if machine.is_frozen() => self.jobs.merges.begin(shard, None, &self.replicas, &self.cx),
                 Some(machine) if machine.has_unconfirmed_merge() => self.confirm_merge(shard),
-                _ => self.jobs.absorptions.stop_tracking_members(shard),
+                _ => replica.member_versions = None,
             }
         }
         self.sweep();

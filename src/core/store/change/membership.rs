@@ -27,7 +27,7 @@ use crate::{
         Send, Store,
         lifecycle::{
             PendingCreation,
-            replica::{Replica, State},
+            replica::{ReplicaState, StateKind},
         },
     },
     types::{Epoch, Instant, KeyRange, Peer, Shard, ShardId, StaleMessage},
@@ -62,14 +62,16 @@ impl Store {
             self.trace_stale(shard, StaleMessage::Removed);
             return false;
         }
-        if let Some(group) = self.replicas.group(shard).filter(|group| group.replica() == message.to.replica) {
-            if group.machine().is_some_and(|own| own.shard().epoch.version < message.epoch.version) {
-                self.jobs.recoveries.record_newer_version(message);
+        if let Some(replica) = self.replicas.get_mut(shard)
+            && let Some(group) = replica.group().filter(|group| group.replica() == message.to.replica)
+        {
+            if group.machine().is_some() {
+                replica.max_peer_version = replica.max_peer_version.max(message.epoch.version);
             }
             return true;
         }
-        match self.replicas.get(shard) {
-            None | Some(Replica::Creating(_)) => self.message_for_absent_replica(message),
+        match self.replicas.state(shard) {
+            None | Some(ReplicaState::Creating(_)) => self.message_for_absent_replica(message),
             Some(ours) if is_superseded(ours, message) => {
                 let copied = message.range.clone().or_else(|| self.range_of_peer(shard, message.epoch));
                 self.mark_removed(shard, copied);
@@ -92,7 +94,7 @@ impl Store {
         // A new leader's first append may arrive before this store has applied the split, or while it is creating the
         // replica.
         let is_too_early = early_messages::is_small_enough(message)
-            && (!is_range_free || self.replicas.is_in_state(shard, State::Creating));
+            && (!is_range_free || self.replicas.is_in_state(shard, StateKind::Creating));
         let kind = early_messages::message_type(message);
         if matches!(kind, Some(MessageType::MsgAppend | MessageType::MsgHeartbeat)) {
             self.jobs.recoveries.record_live_leader(message, self.cx.now, &self.cx.config);
@@ -237,12 +239,12 @@ impl Store {
 
 /// Returns whether a message for another replica id proves that `ours` was removed: the sender has a newer membership,
 /// which places a different replica on this store.
-fn is_superseded(ours: &Replica, RaftMessage { to, epoch, .. }: &RaftMessage) -> bool {
+fn is_superseded(ours: &ReplicaState, RaftMessage { to, epoch, .. }: &RaftMessage) -> bool {
     match ours {
-        Replica::AwaitingSnapshot(open) | Replica::Serving(open) => epoch.conf_ver > open.group.conf_ver(),
-        Replica::Quarantined(bad) => {
+        ReplicaState::AwaitingSnapshot(open) | ReplicaState::Serving(open) => epoch.conf_ver > open.group.conf_ver(),
+        ReplicaState::Quarantined(bad) => {
             !bad.replica.is_none() && to.replica > bad.replica && epoch.conf_ver > bad.first_conf_ver
         }
-        Replica::Creating(_) | Replica::Installing(..) | Replica::Removing(..) => false,
+        ReplicaState::Creating(_) | ReplicaState::Installing(..) | ReplicaState::Removing(..) => false,
     }
 }

@@ -21,7 +21,7 @@ use crate::{
     store::{
         Store, StoreConfig,
         keyspace::orphaned_ranges::OrphanedRange,
-        lifecycle::replica::{Replicas, State},
+        lifecycle::replica::{Replica, StateKind},
     },
     types::{Epoch, Instant, KeyRange, ReplicaId, Shard, ShardId, TraceEvent},
     wire::{LeaderlessReplica, RaftMessage, Recovery},
@@ -44,8 +44,6 @@ pub struct Recoveries {
     /// Shards without a local replica whose leader recently sent a message. Each has its key range, and the time until
     /// which it is considered alive.
     live_shards: BTreeMap<ShardId, (KeyRange, Instant)>,
-    /// Shards whose local replica has missed a split or a merge, each with the newer epoch version seen from a peer.
-    lagging: BTreeMap<ShardId, u64>,
 }
 
 impl Recoveries {
@@ -74,18 +72,6 @@ impl Recoveries {
     /// Replaces the set of shards for which Prophet is looking for surviving data.
     pub fn set_searched_shards(&mut self, shards: Vec<ShardId>) {
         self.searched_shards = shards;
-    }
-
-    /// Records that the sender of `message` has a newer epoch version than the local replica.
-    pub fn record_newer_version(&mut self, message: &RaftMessage) {
-        let version = self.lagging.entry(message.shard).or_default();
-        *version = message.epoch.version.max(*version);
-    }
-
-    /// Stops tracking the lagging replicas that have caught up or no longer exist.
-    pub fn forget_caught_up(&mut self, replicas: &Replicas) {
-        self.lagging
-            .retain(|shard, version| replicas.descriptor(*shard).is_some_and(|own| own.epoch.version < *version));
     }
 
     /// Records that a shard without a local replica has a live leader, so that no recovery takes its keys.
@@ -124,11 +110,12 @@ impl Store {
     pub(in crate::store) fn recovery_candidates(&self) -> Vec<LeaderlessReplica> {
         let is_seeking = !self.jobs.recoveries.searched_shards().is_empty();
         planted!(IgnoreFollowerBehind, let is_seeking = false);
-        self.leaderless_or(|shard| is_seeking && self.jobs.recoveries.lagging.contains_key(&shard))
+        self.leaderless_or(|shard| is_seeking && has_missed_range_change(&self.replicas[shard]))
     }
 
     fn leaderless_or(&self, is_wanted: impl Fn(ShardId) -> bool) -> Vec<LeaderlessReplica> {
-        let serving = self.replicas.groups().filter(|(shard, _)| !self.replicas.is_in_state(*shard, State::Installing));
+        let serving =
+            self.replicas.groups().filter(|(shard, _)| !self.replicas.is_in_state(*shard, StateKind::Installing));
         let is_sought = |shard, group| is_learner(group) && self.jobs.recoveries.searched_shards().contains(&shard);
         let is_reported = |shard, group| self.is_leaderless(group) || is_sought(shard, group) || is_wanted(shard);
         let found = serving.filter(|(shard, group)| is_reported(*shard, group)).filter_map(|(_, group)| {
@@ -228,7 +215,7 @@ impl Store {
             };
             // Wait for replicas that are being created: a split in the log may have produced shards that Prophet does
             // not know.
-            let is_splitting = !self.replicas.in_state(State::Creating).is_empty();
+            let is_splitting = !self.replicas.in_state(StateKind::Creating).is_empty();
             if is_splitting || recovery.new_shards.iter().map(|target| target.id).chain([id]).any(is_unfinished) {
                 continue;
             }
@@ -252,15 +239,15 @@ impl Store {
     pub(in crate::store) fn destroy_stale_empty_replica(&mut self, shard: &Shard, batch: &mut Batch) {
         let replica = shard.peers[0].replica;
         let is_older = self.replicas.active(shard.id).is_some_and(|old| old.replica() < replica);
-        let is_in_the_way = is_older && self.replicas.is_in_state(shard.id, State::AwaitingSnapshot);
+        let is_in_the_way = is_older && self.replicas.is_in_state(shard.id, StateKind::AwaitingSnapshot);
         if is_in_the_way && shard.epoch.quorum_losses() > 0 && self.cx.keys.is_free(shard.id, &shard.range) {
             self.cx.out.trace_events.push(TraceEvent::DescriptorChanged {
                 replica,
                 shard: shard.clone(),
                 voters: Some(vec![replica]),
             });
-            let old = self.erase(shard.id, batch).replica();
-            self.write_tombstone(shard.id, old, batch);
+            let erased = self.erase(shard.id, batch);
+            self.write_tombstone(erased, batch);
         }
     }
 
@@ -271,9 +258,10 @@ impl Store {
         shards: Vec<Shard>,
         batch: &mut Batch,
     ) -> Result<(), EngineError> {
-        let old = self.erase(source, batch);
+        let erased = self.erase(source, batch);
+        let old = erased.group().expect("a source is active");
         erase_sessions(source, batch)?;
-        let rows = OrphanedRange::new(&old, old.machine().expect("a source has data"));
+        let rows = OrphanedRange::new(old, old.machine().expect("a source has data"));
         self.cx.keys.release(source);
         for rest in rows.range().subtract(shards.iter().map(|shard| shard.range.clone()).collect()) {
             self.release_rows(&rows.narrowed_to(rest), None, batch);
@@ -281,7 +269,7 @@ impl Store {
         for target in shards {
             self.create_successor(&rows, old.term_and_applied_index(), target, batch)?;
         }
-        self.write_tombstone(source, old.replica(), batch);
+        self.write_tombstone(erased, batch);
         Ok(())
     }
 
@@ -291,7 +279,7 @@ impl Store {
         let Some(orphan) = self.cx.keys.orphaned_ranges.at_start_of(&target.range, replica) else { return Ok(()) };
         let shared = orphan.range().intersection(&target.range).expect("it has the first key");
         let has_place =
-            self.replicas.get(target.id).is_none() || self.replicas.is_in_state(target.id, State::AwaitingSnapshot);
+            self.replicas.get(target.id).is_none() || self.replicas.is_in_state(target.id, StateKind::AwaitingSnapshot);
         if !has_place || !self.cx.keys.is_unused(&shared) || self.was_destroyed(target.id, target.peers[0].replica) {
             return Ok(());
         }
@@ -332,8 +320,8 @@ impl Store {
         });
         // Replace any replica of the target shard that already exists here without data.
         if self.replicas.active(id).is_some() {
-            let replica = self.erase(id, batch).replica();
-            self.write_tombstone(id, replica, batch);
+            let erased = self.erase(id, batch);
+            self.write_tombstone(erased, batch);
         }
         let successor = KvMachine::new(shard.clone(), stats).with_clock_from(machine).with_txn_fence_from(machine);
         let successor = successor.with_range_state_from(machine).with_expired_sessions_from(machine);
@@ -349,6 +337,11 @@ impl Store {
         probe!(Recovery, "a shard that lost its majority goes on with the data of one replica");
         Ok(())
     }
+}
+
+/// Returns whether a peer has shown a newer epoch version than `replica` has, because of a split or a merge.
+fn has_missed_range_change(replica: &Replica) -> bool {
+    replica.machine().is_some_and(|machine| machine.shard().epoch.version < replica.max_peer_version)
 }
 
 /// Returns whether the replica is not a voter. A learner does not notice that its leader has stepped down, because

@@ -26,7 +26,7 @@ use crate::{
         Send, Ticket,
         budget::Budget,
         context::Context,
-        lifecycle::replica::Replicas,
+        lifecycle::replica::{Replica, Replicas},
         readers::{Readers, job::BackgroundWork},
         route,
     },
@@ -171,11 +171,9 @@ pub struct Splits {
     /// The new shards of splits that this store proposed. An entry lives from the proposal's outcome until the same
     /// turn creates the replica.
     proposed_here: BTreeSet<ShardId>,
-    /// Shards whose split failed, each with the earliest time for a retry.
+    /// Shards whose split failed, each with the earliest time for a retry. An entry outlives the replica, since
+    /// retiring a replica aborts its split.
     retry_at: BTreeMap<ShardId, Instant>,
-    /// Shards that cannot be split because they hold a single key, with their stats at that time. They are scanned
-    /// again once the stats change.
-    single_key_shards: BTreeMap<ShardId, ShardStats>,
 }
 
 impl Splits {
@@ -199,18 +197,19 @@ impl Splits {
         for shard in late {
             self.abort(shard, Refusal::unavailable("the split was not done in time".into()), cx);
         }
-        for (shard, group) in replicas.groups().filter(|(_, group)| group.is_leader()) {
+        for replica in replicas.iter().filter(|replica| replica.is_leader()) {
             if self.jobs.len() >= JOBS_MAX.get() {
                 break;
             }
-            let Some(machine) = group.machine().filter(|machine| machine.bytes() > cx.config.settings.shard_capacity)
+            let shard = replica.shard;
+            let Some(machine) = replica.machine().filter(|machine| machine.bytes() > cx.config.settings.shard_capacity)
             else {
                 continue;
             };
-            let is_single = self.single_key_shards.get(&shard) == Some(&machine.stats());
+            let is_single = replica.single_key_stats == Some(machine.stats());
             let waits = is_single || self.jobs.contains_key(&shard) || self.retry_at.contains_key(&shard);
             let waits = waits || machine.has_pending_range_work() || is_merging(shard);
-            if waits || machine.shard().peer(group.replica()).is_none() {
+            if waits || machine.shard().peer(replica.id()).is_none() {
                 continue;
             }
             let (epoch, stage) = (machine.shard().epoch, SplitStage::Searching(None));
@@ -221,18 +220,19 @@ impl Splits {
         }
     }
 
-    /// Starts splitting `shard` at `key`, for the administrator with `ticket` or for Prophet. If `is_pinned` is set,
-    /// the boundary is exactly `key`. Otherwise it is adjusted to [a legal boundary](valid_split_key).
+    /// Starts splitting the shard of `replica` at `key`, for the administrator with `ticket` or for Prophet. If
+    /// `is_pinned` is set, the boundary is exactly `key`. Otherwise it is adjusted to [a legal
+    /// boundary](valid_split_key).
     pub fn split_at(
         &mut self,
         ticket: Option<Ticket>,
-        shard: ShardId,
+        replica: &Replica,
         key: Bytes,
         is_pinned: bool,
-        replicas: &Replicas,
         cx: &mut Context,
     ) -> Result<(), Refusal> {
-        let group = replicas.group(shard).expect("the caller has looked");
+        let shard = replica.shard;
+        let group = replica.group().expect("the caller has looked");
         let machine = group.machine().ok_or(RefusalCause::NoSuchShard(shard))?;
         let Shard { range, epoch, peers, .. } = machine.shard();
         if !group.is_leader() {
@@ -341,17 +341,17 @@ impl Splits {
         }
     }
 
-    /// Advances the split job of `shard`, and returns the command to propose, if any: `PrepareSplit` once the job has
+    /// Advances the split job of `replica`, and returns the command to propose, if any: `PrepareSplit` once the job has
     /// its ids, and `Split` once all rows left of the key are counted.
     pub fn advance(
         &mut self,
-        shard: ShardId,
+        replica: &mut Replica,
         view: &View,
         budget: &mut Budget,
-        replicas: &Replicas,
         cx: &mut Context,
     ) -> Result<Option<Command>, EngineError> {
-        let led = replicas.group(shard).filter(|group| group.is_leader()).and_then(Group::machine);
+        let shard = replica.shard;
+        let led = replica.group().filter(|group| group.is_leader()).and_then(Group::machine);
         if led.is_none_or(|machine| machine.shard().epoch != self.jobs[&shard].epoch) {
             self.abort(shard, Refusal::unavailable(format!("{shard} changed while it was being split")), cx);
             return Ok(None);
@@ -363,21 +363,21 @@ impl Splits {
             job.stage = SplitStage::Preparing(ids.clone());
             return Ok(Some(command));
         }
-        self.search(shard, view, budget, replicas, cx)?;
+        self.search(replica, view, budget, cx)?;
         self.count(shard, view, budget, cx)
     }
 
     /// Determines the split key, and then requests ids from Prophet.
     fn search(
         &mut self,
-        shard: ShardId,
+        replica: &mut Replica,
         view: &View,
         budget: &mut Budget,
-        replicas: &Replicas,
         cx: &mut Context,
     ) -> Result<(), EngineError> {
-        let group = replicas.group(shard).expect("the caller has looked");
-        let machine = group.machine().expect("only a machine is split");
+        let shard = replica.shard;
+        let machine = replica.machine().expect("only a machine is split");
+        let peer_count = machine.shard().peers.len() as u32;
         let range = &machine.shard().range;
         let job = self.jobs.get_mut(&shard).expect("listed by the caller");
         let boundary = match &mut job.stage {
@@ -395,7 +395,7 @@ impl Splits {
                     ScanProgress::Finished => valid_split_key(&scan.view, range, &scan.last_key)?,
                 };
                 if boundary.is_none() {
-                    self.single_key_shards.insert(shard, scan.stats);
+                    replica.single_key_stats = Some(scan.stats);
                 }
                 boundary
             }
@@ -408,7 +408,7 @@ impl Splits {
             return Ok(());
         };
         (job.key, job.stage, job.since) = (Some(boundary.into()), SplitStage::AwaitingIds, cx.now);
-        cx.out.send_before_commit.push(Send::RequestSplitIds { shard, replicas: machine.shard().peers.len() as u32 });
+        cx.out.send_before_commit.push(Send::RequestSplitIds { shard, replicas: peer_count });
         Ok(())
     }
 
@@ -453,11 +453,5 @@ impl Splits {
     #[inline]
     pub fn has_work(&self, readers: &Readers) -> bool {
         self.jobs.values().any(SplitJob::is_runnable) && !readers.is_prefetching(BackgroundWork::Splits)
-    }
-
-    /// Aborts the split of `shard`, whose replica was destroyed or quarantined.
-    pub fn remove_shard(&mut self, shard: ShardId, cx: &mut Context) {
-        self.single_key_shards.remove(&shard);
-        self.abort(shard, Refusal::unavailable(format!("the replica of {shard} is gone")), cx);
     }
 }

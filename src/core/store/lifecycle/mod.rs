@@ -29,7 +29,7 @@ pub mod replica;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use self::replica::{Creating, FirstLeader, Installing, OpenReplica, Quarantined, Replica, State};
+use self::replica::{Creating, FirstLeader, Installing, OpenReplica, Quarantined, Replica, ReplicaState, StateKind};
 use super::{
     Store, change::early_messages::EarlyMessages, keyspace::orphaned_ranges::OrphanedRange,
     panic_guard::catch_replica_fault,
@@ -42,6 +42,7 @@ use crate::{
     raft::Group,
     shard::{KvMachine, erase_sessions},
     types::{Epoch, KeyRange, ReplicaId, Shard, ShardId, TraceEvent},
+    wire::Refusal,
 };
 
 /// What a store keeps for replicas that do not exist yet, or no longer exist.
@@ -109,26 +110,32 @@ impl Store {
                 }
                 PendingCreation::AwaitingSnapshot { shard, replica, first_conf_ver } => {
                     Group::<KvMachine>::write_uninitialised(shard, replica, first_conf_ver, batch);
-                    self.replicas.put(shard, Replica::Creating(Box::new(Creating { shard: None, first_leader: None })));
+                    self.replicas.insert(shard, ReplicaState::Creating(Box::default()));
                 }
             }
         }
         Ok(())
     }
 
-    /// Registers a replica of `shard` that the current batch creates over existing rows. This replaces any replica of
-    /// the shard that is awaiting a snapshot; that replica's persisted vote is kept.
+    /// Registers a replica of `shard` that the current batch creates over existing rows. This replaces the state of any
+    /// replica of the shard that is awaiting a snapshot; that replica's persisted vote is kept.
     pub(super) fn create_with_data(&mut self, shard: Shard, first_leader: Option<FirstLeader>) {
-        self.replicas.take(shard.id);
-        self.jobs.incoming_snapshots.abort(shard.id, &mut self.cx.keys);
-        self.cx.keys.hold(shard.id, &shard.range);
-        self.replicas.put(shard.id, Replica::Creating(Box::new(Creating { shard: Some(shard), first_leader })));
+        let id = shard.id;
+        self.jobs.incoming_snapshots.abort(id, &mut self.cx.keys);
+        self.cx.keys.hold(id, &shard.range);
+        let state = ReplicaState::Creating(Box::new(Creating { shard: Some(shard), first_leader }));
+        if self.replicas.get(id).is_some() {
+            self.replicas.set_state(id, state);
+        } else {
+            self.replicas.insert(id, state);
+        }
     }
 
     /// Opens the replicas that the last batch created, and delivers the messages that arrived before they existed.
     pub(super) fn open_created_replicas(&mut self, view: &View) -> Result<(), EngineError> {
-        while let Some(&shard) = self.replicas.in_state(State::Creating).first() {
-            let Some(Replica::Creating(creating)) = self.replicas.take(shard) else { unreachable!("it is listed") };
+        while let Some(&shard) = self.replicas.in_state(StateKind::Creating).first() {
+            let ReplicaState::Creating(creating) = self.replicas[shard].state() else { unreachable!("it is listed") };
+            let first_leader = creating.first_leader;
             let early = self.lifecycle.early_messages.take(shard);
             self.open_replica(shard, view)?;
             self.with_group(shard, |group| {
@@ -137,7 +144,7 @@ impl Store {
                     .into_iter()
                     .filter(|message| message.to.replica == replica)
                     .for_each(|message| group.step(message));
-                match creating.first_leader {
+                match first_leader {
                     Some(FirstLeader::Inherit) => group.lead_first_term(),
                     Some(FirstLeader::Campaign) => group.campaign(),
                     None => {}
@@ -147,9 +154,17 @@ impl Store {
         Ok(())
     }
 
-    /// Opens a persisted replica, or quarantines it if it is corrupt.
-    pub(super) fn open_replica(&mut self, shard: ShardId, view: &View) -> Result<(), EngineError> {
-        let (incarnation, config, rng) = (self.cx.incarnation, self.cx.config.group.clone(), self.cx.rng.fork());
+    /// Adds a replica that the store finds on disk at startup, and opens it.
+    pub(super) fn load_replica(&mut self, shard: ShardId, view: &View) -> Result<(), EngineError> {
+        self.replicas.insert(shard, ReplicaState::Creating(Box::default()));
+        self.open_replica(shard, view)
+    }
+
+    /// Opens the raft group of a `Creating` replica from `view`, or quarantines the replica if it is corrupt.
+    fn open_replica(&mut self, shard: ShardId, view: &View) -> Result<(), EngineError> {
+        let incarnation = self.cx.incarnation;
+        let config = self.cx.config.group.clone();
+        let rng = self.cx.rng.fork();
         let opened = catch_replica_fault(|| {
             let mut group = Group::<KvMachine>::open(shard, incarnation, config, rng, self.peers.liveness.ticks, view)?;
             invariant!(!self.was_destroyed(shard, group.replica()), "{shard}: a destroyed replica comes back");
@@ -161,7 +176,7 @@ impl Store {
             Ok(Box::new(OpenReplica { group, last_heartbeat: None }))
         });
         match opened?.and_then(|open| self.initial_state(shard, open)) {
-            Ok(replica) => self.replicas.put(shard, replica),
+            Ok(state) => _ = self.replicas.set_state(shard, state),
             Err(why) => {
                 self.quarantine_unopened(shard, why, view);
                 return Ok(());
@@ -174,8 +189,8 @@ impl Store {
 
     /// Returns the initial state of a replica that was just opened. If the replica has data, registers it as the owner
     /// of its key range.
-    fn initial_state(&mut self, shard: ShardId, open: Box<OpenReplica>) -> Result<Replica, String> {
-        let Some(machine) = open.group.machine() else { return Ok(Replica::AwaitingSnapshot(open)) };
+    fn initial_state(&mut self, shard: ShardId, open: Box<OpenReplica>) -> Result<ReplicaState, String> {
+        let Some(machine) = open.group.machine() else { return Ok(ReplicaState::AwaitingSnapshot(open)) };
         let (replica, descriptor) = (open.group.replica(), machine.shard().clone());
         if !self.cx.keys.is_free(shard, &descriptor.range) {
             return Err(format!("its keys {:?} belong to another replica as well", descriptor.range));
@@ -194,7 +209,11 @@ impl Store {
             self.cx.keys.garbage.ranges().next().is_some(),
             "a replica is opened while rows of a destroyed one are still swept"
         );
-        Ok(if is_member || self.is_fenced(replica) { Replica::Serving(open) } else { Replica::Removing(open, None) })
+        Ok(if is_member || self.is_fenced(replica) {
+            ReplicaState::Serving(open)
+        } else {
+            ReplicaState::Removing(open, None)
+        })
     }
 }
 
@@ -202,18 +221,17 @@ impl Store {
 impl Store {
     /// Moves the replica of `shard` to the `Installing` state, in which a snapshot replaces its data.
     pub(super) fn begin_install(&mut self, shard: ShardId, installing: Installing) {
-        let open = self.replicas.take_active(shard);
-        self.replicas.put(shard, Replica::Installing(open, Box::new(installing)));
+        self.replicas.change_active(shard, |open| ReplicaState::Installing(open, Box::new(installing)));
         self.jobs.polls.mark_dirty(shard);
     }
 
     /// Moves the replica of `shard` back to `Serving` once all rows of its snapshot are in place, so that the raft
     /// group can receive the snapshot message.
     pub(super) fn finish_install(&mut self, shard: ShardId) -> Installing {
-        let Some(Replica::Installing(open, installing)) = self.replicas.take(shard) else {
+        let ReplicaState::Installing(open, installing) = self.replicas.take_state(shard) else {
             panic!("{shard}: no snapshot is being installed");
         };
-        self.replicas.put(shard, Replica::Serving(open));
+        self.replicas.set_state(shard, ReplicaState::Serving(open));
         *installing
     }
 
@@ -227,13 +245,12 @@ impl Store {
             version: group.machine().map_or(0, |machine| machine.shard().epoch.version),
             peers: self.replicas.descriptor(shard).map(|shard| shard.peers.clone()).unwrap_or_default(),
             stage_id: self.replicas.installing_mut(shard).map(|installing| installing.stage_id),
-            is_removed: self.replicas.is_in_state(shard, State::Removing),
+            is_removed: self.replicas.is_in_state(shard, StateKind::Removing),
         };
-        self.replicas.take(shard);
         self.enter_quarantine(shard, quarantined);
     }
 
-    /// Stores the replica of `shard` as quarantined, and [retires](Self::retire) it.
+    /// [Retires](Self::retire) the replica of `shard`, and leaves an empty one in the `Quarantined` state in its place.
     pub(super) fn enter_quarantine(&mut self, shard: ShardId, quarantined: Quarantined) {
         let Quarantined { reason, replica, .. } = &quarantined;
         log::error!(%shard, %replica, reason, "a replica is quarantined: it is out of service and is to be replaced");
@@ -245,9 +262,10 @@ impl Store {
             );
         }
         self.cx.out.trace_events.push(TraceEvent::Quarantined { shard, replica: *replica, reason: reason.clone() });
-        self.replicas.put(shard, Replica::Quarantined(Box::new(quarantined)));
+        let retired = self.replicas.remove(shard);
+        self.replicas.insert(shard, ReplicaState::Quarantined(Box::new(quarantined)));
         self.on_quarantine_changed();
-        self.retire(shard, RetireReason::Quarantined);
+        self.retire(retired, RetireReason::Quarantined);
     }
 }
 
@@ -260,8 +278,7 @@ impl Store {
             quarantined.is_removed = true;
             return;
         }
-        let open = self.replicas.take_active(shard);
-        self.replicas.put(shard, Replica::Removing(open, copied.map(Box::new)));
+        self.replicas.change_active(shard, |open| ReplicaState::Removing(open, copied.map(Box::new)));
     }
 
     /// Destroys the replicas that are marked as removed.
@@ -278,33 +295,37 @@ impl Store {
                         is_new
                     })
             });
-            let is_quarantined = self.replicas.is_in_state(shard, State::Quarantined);
+            let is_quarantined = self.replicas.is_in_state(shard, StateKind::Quarantined);
             if stays && !is_quarantined {
-                let open = self.replicas.take_active(shard);
-                let state = if open.group.machine().is_some() { Replica::Serving } else { Replica::AwaitingSnapshot };
-                self.replicas.put(shard, state(open));
+                self.replicas.change_active(shard, |open| match open.group.machine() {
+                    Some(_) => ReplicaState::Serving(open),
+                    None => ReplicaState::AwaitingSnapshot(open),
+                });
                 continue;
             }
             let replica =
                 if is_quarantined { self.erase_quarantined(shard, batch)? } else { self.erase_removed(shard, batch) };
             erase_sessions(shard, batch)?;
-            self.write_tombstone(shard, replica, batch);
+            self.write_tombstone(replica, batch);
         }
         Ok(())
     }
 
-    /// Deletes the raft state of an active replica, but not its rows. The caller must write the tombstone into the same
-    /// batch.
-    pub(super) fn erase(&mut self, shard: ShardId, batch: &mut Batch) -> Group<KvMachine> {
-        let group = self.replicas.take_active(shard).group;
+    /// Deletes the raft state of an active replica, but not its rows. The caller must pass the returned replica to
+    /// [`Self::write_tombstone`] in the same batch.
+    #[must_use]
+    pub(super) fn erase(&mut self, shard: ShardId, batch: &mut Batch) -> Replica {
+        let replica = self.replicas.remove(shard);
+        let Some(group) = replica.active() else { panic!("{shard}: its replica is erased, but is not active") };
         group.erase(batch);
-        group
+        replica
     }
 
     /// Deletes the raft state of a replica that is marked as removed. Unlike [`Self::erase`], this also releases its
     /// rows.
-    fn erase_removed(&mut self, shard: ShardId, batch: &mut Batch) -> ReplicaId {
-        let Some(Replica::Removing(open, copied)) = self.replicas.take(shard) else {
+    fn erase_removed(&mut self, shard: ShardId, batch: &mut Batch) -> Replica {
+        let replica = self.replicas.remove(shard);
+        let ReplicaState::Removing(open, copied) = replica.state() else {
             panic!("{shard}: its replica is not being removed");
         };
         open.group.erase(batch);
@@ -312,17 +333,18 @@ impl Store {
         if let Some(machine) = open.group.machine() {
             self.release_rows(&OrphanedRange::new(&open.group, machine), copied.as_deref(), batch);
         }
-        open.group.replica()
+        replica
     }
 
     /// Deletes the raft state of a quarantined replica, and any interrupted snapshot installation. Unlike in
     /// [`Self::erase_removed`], all rows become garbage, because a recovery could not trust the rows of a corrupt
     /// replica.
-    fn erase_quarantined(&mut self, shard: ShardId, batch: &mut Batch) -> Result<ReplicaId, EngineError> {
-        let Some(Replica::Quarantined(quarantined)) = self.replicas.take(shard) else {
+    fn erase_quarantined(&mut self, shard: ShardId, batch: &mut Batch) -> Result<Replica, EngineError> {
+        let erased = self.replicas.remove(shard);
+        let ReplicaState::Quarantined(quarantined) = erased.state() else {
             panic!("{shard}: its replica is not quarantined");
         };
-        let Quarantined { replica, stage_id, .. } = *quarantined;
+        let Quarantined { replica, stage_id, .. } = **quarantined;
         assert!(!replica.is_none(), "{shard}: a replica with an unknown id is destroyed");
         Group::<KvMachine>::erase_unopened(shard, batch)?;
         batch.delete(Table::Install, group_key(shard));
@@ -333,15 +355,18 @@ impl Store {
             None => self.cx.keys.garbage.add_unknown(shard, replica, batch),
         }
         self.on_quarantine_changed();
-        Ok(replica)
+        Ok(erased)
     }
 
-    /// Writes the tombstone of `replica`. This must happen in the batch that deletes the replica.
-    pub(super) fn write_tombstone(&mut self, shard: ShardId, replica: ReplicaId, batch: &mut Batch) {
+    /// Writes the tombstone of an erased replica, and [retires](Self::retire) it. This must happen in the batch that
+    /// erases the replica.
+    pub(super) fn write_tombstone(&mut self, erased: Replica, batch: &mut Batch) {
+        let shard = erased.shard;
+        let replica = erased.id();
         let min_next = ReplicaId(replica.0 + 1);
         batch.put(Table::Tombstone, group_key(shard), min_next.0.to_be_bytes().to_vec().into());
         self.lifecycle.min_replica_ids.insert(shard, min_next);
-        self.retire(shard, RetireReason::Removed);
+        self.retire(erased, RetireReason::Removed);
         log::info!(%shard, %replica, "a replica was removed and is destroyed");
         self.cx.out.trace_events.push(TraceEvent::Destroyed { shard, replica });
     }
@@ -367,16 +392,18 @@ impl Store {
     /// Releases everything that the store holds for a replica that was destroyed or quarantined, and responds to the
     /// requests that wait for it. Pending writes get an unknown outcome, and pending reads are rejected.
     ///
-    /// The shard must have no raft group anymore, so that no rejection redirects a client to this replica.
-    fn retire(&mut self, shard: ShardId, reason: RetireReason) {
+    /// Dropping the replica is not enough, because jobs, reserved keys and waiting clients refer to it by shard id. The
+    /// shard may already have another entry in the store: a quarantined replica, or a successor from a recovery.
+    fn retire(&mut self, replica: Replica, reason: RetireReason) {
+        let shard = replica.shard;
         self.reports.status.mark_dirty(shard);
         self.lifecycle.early_messages.take(shard);
         self.cx.tokens.remove_shard(shard);
         self.jobs.incoming_snapshots.abort(shard, &mut self.cx.keys);
         self.jobs.outgoing_snapshots.remove_shard(shard);
-        self.jobs.splits.remove_shard(shard, &mut self.cx);
+        self.jobs.splits.abort(shard, Refusal::unavailable(format!("the replica of {shard} is gone")), &mut self.cx);
         self.jobs.ttls.remove_shard(shard);
-        self.jobs.activity.reset_idle_time(shard);
+
         self.jobs.histories.remove_shard(shard);
         self.jobs.polls.mark_dirty(shard);
         self.jobs.locks.revalidate_queues(shard, &self.replicas, &mut self.cx);

@@ -1,15 +1,18 @@
 //! The replicas of a store and their lifecycle states. Only the parent module can change a replica's state.
 
-use std::collections::BTreeSet;
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    ops::{Index, IndexMut},
+};
 
 use serde::{Deserialize, Serialize};
 use strum::EnumCount;
 
 use crate::{
     raft::{Group, Refused},
-    shard::KvMachine,
+    shard::{KvMachine, ShardStats},
     store::{by_shard::ByShard, route},
-    types::{Epoch, KeyRange, Peer, ReplicaId, Shard, ShardId, ShardRoute, StoreId},
+    types::{Epoch, Instant, KeyRange, Peer, ReplicaId, Shard, ShardId, ShardRoute, StoreId},
     wire::{RaftMessage, Refusal, RefusalCause, SnapshotId},
 };
 
@@ -21,10 +24,35 @@ pub struct LastHeartbeat {
     pub is_quiesced: bool,
 }
 
-/// A replica on this store, in one of its lifecycle states.
+/// A store's replica of one shard, with all in-memory state that belongs to that shard alone.
+///
+/// The fields beside `state` survive a change of state, and are dropped when the replica is destroyed or quarantined.
+pub struct Replica {
+    pub shard: ShardId,
+    state: ReplicaState,
+    /// The shard's stats when a split found only a single key in it. No split is tried again until they change.
+    pub single_key_stats: Option<ShardStats>,
+    /// Since when the shard is unchanged. `None` if it is too large to merge, or has not been measured yet.
+    pub idle: Option<IdlePeriod>,
+    /// The highest epoch version seen in each member's messages. Only tracked by a leader with an unconfirmed merge.
+    pub member_versions: Option<BTreeMap<ReplicaId, u64>>,
+    /// The highest epoch version seen in any peer's message while this replica had data. If that is above the
+    /// replica's own version, the replica has missed a split or a merge.
+    pub max_peer_version: u64,
+}
+
+/// The period for which a shard's stats have not changed.
+#[derive(Clone, Copy)]
+pub struct IdlePeriod {
+    /// The stats that were last seen. A merge resets them to `None`, so that it does not count as a change.
+    pub stats: Option<ShardStats>,
+    pub since: Instant,
+}
+
+/// The lifecycle state of a replica.
 #[derive(strum::EnumDiscriminants)]
-#[strum_discriminants(name(State), derive(EnumCount))]
-pub enum Replica {
+#[strum_discriminants(name(StateKind), derive(EnumCount))]
+pub enum ReplicaState {
     /// The current batch is writing the replica. It is opened once that batch is durable.
     Creating(Box<Creating>),
     /// The replica has no data yet. It can vote, and waits for its first snapshot.
@@ -41,6 +69,7 @@ pub enum Replica {
 }
 
 /// A replica that the current batch is creating.
+#[derive(Default)]
 pub struct Creating {
     /// The shard descriptor, or `None` if the replica starts without data and waits for a snapshot.
     pub shard: Option<Shard>,
@@ -102,9 +131,8 @@ pub struct Quarantined {
     pub is_removed: bool,
 }
 
-impl Replica {
-    /// Returns the replica's raft group, or `None` if the replica is being created or is quarantined.
-    pub fn group(&self) -> Option<&Group<KvMachine>> {
+impl ReplicaState {
+    fn group(&self) -> Option<&Group<KvMachine>> {
         match self {
             Self::AwaitingSnapshot(open)
             | Self::Serving(open)
@@ -122,57 +150,170 @@ impl Replica {
     }
 }
 
+impl Replica {
+    pub fn new(shard: ShardId, state: ReplicaState) -> Replica {
+        Replica { shard, state, single_key_stats: None, idle: None, member_versions: None, max_peer_version: 0 }
+    }
+
+    pub fn state(&self) -> &ReplicaState {
+        &self.state
+    }
+
+    /// Returns the replica id, or zero if the replica is being created or its metadata is unreadable.
+    pub fn id(&self) -> ReplicaId {
+        match &self.state {
+            ReplicaState::Quarantined(quarantined) => quarantined.replica,
+            state => state.group().map_or(ReplicaId::NONE, Group::replica),
+        }
+    }
+
+    /// Returns the replica's raft group, or `None` if the replica is being created or is quarantined.
+    pub fn group(&self) -> Option<&Group<KvMachine>> {
+        self.state.group()
+    }
+
+    /// Returns the replica's raft group, unless it has none or is installing a snapshot.
+    pub fn active(&self) -> Option<&Group<KvMachine>> {
+        self.group().filter(|_| !matches!(self.state, ReplicaState::Installing(..)))
+    }
+
+    pub fn active_mut(&mut self) -> Option<&mut Group<KvMachine>> {
+        Some(&mut self.state.active_mut()?.group)
+    }
+
+    /// Returns the replica's state machine, if the replica is open and has data.
+    pub fn machine(&self) -> Option<&KvMachine> {
+        self.group()?.machine()
+    }
+
+    /// Returns the replica's state machine, if the replica is active and leads its shard.
+    pub fn machine_if_leader(&self) -> Option<&KvMachine> {
+        self.active().filter(|group| group.is_leader()).and_then(Group::machine)
+    }
+
+    /// Returns whether the replica's raft group is the leader of its shard.
+    pub fn is_leader(&self) -> bool {
+        self.group().is_some_and(Group::is_leader)
+    }
+
+    /// Converts the error with which the raft group rejected a request into the error for the client.
+    pub fn to_refusal(&self, refused: Refused) -> Refusal {
+        match self.group().and_then(route) {
+            Some(here) => refusal(refused, here),
+            None => RefusalCause::NoSuchShard(self.shard).into(),
+        }
+    }
+}
+
 /// All replicas of a store. A replica is *open* if it has a raft group, and *active* if that group receives ticks and
 /// messages.
 #[derive(Default)]
 pub struct Replicas {
-    by_shard: ByShard<Replica>,
+    by_shard: ByShard<Box<Replica>>,
     /// The shards in each replica state. This index saves a turn from scanning all replicas.
-    by_state: [BTreeSet<ShardId>; State::COUNT],
+    by_state: [BTreeSet<ShardId>; StateKind::COUNT],
+}
+
+/// Returns the replica of a shard, and panics if the store has none.
+impl Index<ShardId> for Replicas {
+    type Output = Replica;
+
+    #[inline]
+    fn index(&self, shard: ShardId) -> &Replica {
+        self.get(shard).unwrap_or_else(|| panic!("{shard} has no replica on this store"))
+    }
+}
+
+impl IndexMut<ShardId> for Replicas {
+    #[inline]
+    fn index_mut(&mut self, shard: ShardId) -> &mut Replica {
+        self.get_mut(shard).unwrap_or_else(|| panic!("{shard} has no replica on this store"))
+    }
 }
 
 impl Replicas {
-    pub(super) fn put(&mut self, shard: ShardId, replica: Replica) {
-        self.by_state[State::from(&replica) as usize].insert(shard);
-        let before = self.by_shard.insert(shard, replica);
+    /// Adds a new replica of `shard`.
+    pub(super) fn insert(&mut self, shard: ShardId, state: ReplicaState) {
+        self.by_state[StateKind::from(&state) as usize].insert(shard);
+        let before = self.by_shard.insert(shard, Box::new(Replica::new(shard, state)));
         assert!(before.is_none(), "{shard} has two replicas on this store");
     }
 
-    pub(super) fn take(&mut self, shard: ShardId) -> Option<Replica> {
-        let replica = self.by_shard.remove(shard)?;
-        self.by_state[State::from(&replica) as usize].remove(&shard);
-        Some(replica)
+    /// Removes the replica of `shard`. The caller must pass it to `Store::retire`.
+    pub(super) fn remove(&mut self, shard: ShardId) -> Replica {
+        let replica = self.by_shard.remove(shard).unwrap_or_else(|| panic!("{shard} has no replica on this store"));
+        self.by_state[StateKind::from(&replica.state) as usize].remove(&shard);
+        *replica
     }
 
-    pub(super) fn take_active(&mut self, shard: ShardId) -> Box<OpenReplica> {
-        match self.take(shard) {
-            Some(Replica::AwaitingSnapshot(open) | Replica::Serving(open) | Replica::Removing(open, _)) => open,
-            other => panic!("{shard}: its replica is {:?}, and should be active", other.map(State::from)),
-        }
+    /// Changes the state of the replica of `shard`, and returns the previous state. Its other fields are kept.
+    pub(super) fn set_state(&mut self, shard: ShardId, state: ReplicaState) -> ReplicaState {
+        let kind = StateKind::from(&state);
+        let before = std::mem::replace(&mut self[shard].state, state);
+        self.by_state[StateKind::from(&before) as usize].remove(&shard);
+        self.by_state[kind as usize].insert(shard);
+        before
+    }
+
+    /// Moves the state out of the replica of `shard`, so that its raft group can pass to the next state. The replica
+    /// is `Creating` until the caller [sets](Self::set_state) that state.
+    pub(super) fn take_state(&mut self, shard: ShardId) -> ReplicaState {
+        self.set_state(shard, ReplicaState::Creating(Box::default()))
+    }
+
+    /// Moves the raft group of an active replica into the state that `next` builds.
+    pub(super) fn change_active(&mut self, shard: ShardId, next: impl FnOnce(Box<OpenReplica>) -> ReplicaState) {
+        let open = match self.take_state(shard) {
+            ReplicaState::AwaitingSnapshot(open) | ReplicaState::Serving(open) | ReplicaState::Removing(open, _) => {
+                open
+            }
+            other => panic!("{shard}: its replica is {:?}, and should be active", StateKind::from(other)),
+        };
+        self.set_state(shard, next(open));
     }
 
     /// Returns the replica of `shard`, whatever its state.
+    #[inline]
     pub fn get(&self, shard: ShardId) -> Option<&Replica> {
-        self.by_shard.get(shard)
+        self.by_shard.get(shard).map(Box::as_ref)
+    }
+
+    #[inline]
+    pub fn get_mut(&mut self, shard: ShardId) -> Option<&mut Replica> {
+        self.by_shard.get_mut(shard).map(Box::as_mut)
+    }
+
+    /// Returns the lifecycle state of the replica of `shard`.
+    pub fn state(&self, shard: ShardId) -> Option<&ReplicaState> {
+        self.get(shard).map(Replica::state)
+    }
+
+    /// Returns all replicas, ordered by shard id. A store has thousands, so an ordinary turn must not call this.
+    pub fn iter(&self) -> impl Iterator<Item = &Replica> {
+        self.by_shard.iter().map(|(_, replica)| replica.as_ref())
+    }
+
+    pub fn iter_mut(&mut self) -> impl Iterator<Item = &mut Replica> {
+        self.by_shard.iter_mut().map(|(_, replica)| replica.as_mut())
     }
 
     /// Returns the shards whose replica is in `state`.
-    pub fn in_state(&self, state: State) -> &BTreeSet<ShardId> {
+    pub fn in_state(&self, state: StateKind) -> &BTreeSet<ShardId> {
         &self.by_state[state as usize]
     }
 
     /// Returns whether any replica is waiting for its first snapshot, or is installing a snapshot.
     pub fn awaits_data(&self) -> bool {
-        [State::AwaitingSnapshot, State::Installing].into_iter().any(|state| !self.in_state(state).is_empty())
+        [StateKind::AwaitingSnapshot, StateKind::Installing].into_iter().any(|state| !self.in_state(state).is_empty())
     }
 
-    pub fn is_in_state(&self, shard: ShardId, state: State) -> bool {
+    pub fn is_in_state(&self, shard: ShardId, state: StateKind) -> bool {
         self.in_state(state).contains(&shard)
     }
 
     /// Returns the number of persisted replicas, which excludes those that the current batch is creating.
     pub fn durable_count(&self) -> usize {
-        self.by_shard.len() - self.in_state(State::Creating).len()
+        self.by_shard.len() - self.in_state(StateKind::Creating).len()
     }
 
     /// Returns the raft group of `shard`, if its replica is open.
@@ -181,8 +322,8 @@ impl Replicas {
     }
 
     pub fn group_mut(&mut self, shard: ShardId) -> Option<&mut Group<KvMachine>> {
-        match self.by_shard.get_mut(shard)? {
-            Replica::Installing(open, _) => Some(&mut open.group),
+        match &mut self.get_mut(shard)?.state {
+            ReplicaState::Installing(open, _) => Some(&mut open.group),
             other => Some(&mut other.active_mut()?.group),
         }
     }
@@ -199,44 +340,46 @@ impl Replicas {
 
     /// Returns the raft group of `shard`, if its replica is open and is not installing a snapshot.
     pub fn active(&self, shard: ShardId) -> Option<&Group<KvMachine>> {
-        self.group(shard).filter(|_| !self.is_in_state(shard, State::Installing))
+        self.get(shard)?.active()
     }
 
     pub fn active_mut(&mut self, shard: ShardId) -> Option<&mut Group<KvMachine>> {
-        Some(&mut self.by_shard.get_mut(shard)?.active_mut()?.group)
+        self.get_mut(shard)?.active_mut()
     }
 
     pub fn all_active(&mut self) -> impl Iterator<Item = (ShardId, &mut OpenReplica)> {
-        self.by_shard.iter_mut().filter_map(|(shard, replica)| Some((shard, replica.active_mut()?)))
+        self.by_shard.iter_mut().filter_map(|(shard, replica)| Some((shard, replica.state.active_mut()?)))
     }
 
     pub fn are_all_active(&self) -> bool {
-        [State::Creating, State::Installing, State::Quarantined].iter().all(|state| self.in_state(*state).is_empty())
+        [StateKind::Creating, StateKind::Installing, StateKind::Quarantined]
+            .iter()
+            .all(|state| self.in_state(*state).is_empty())
     }
 
     /// Returns the shards whose replica is marked as removed, and will be destroyed by the next turn.
     pub fn removed(&self) -> impl Iterator<Item = ShardId> {
         let quarantined = self.all_quarantined().filter(|(_, quarantined)| quarantined.is_removed);
-        self.in_state(State::Removing).iter().copied().chain(quarantined.map(|(shard, _)| shard))
+        self.in_state(StateKind::Removing).iter().copied().chain(quarantined.map(|(shard, _)| shard))
     }
 
     pub fn installing_mut(&mut self, shard: ShardId) -> Option<&mut Installing> {
-        match self.by_shard.get_mut(shard)? {
-            Replica::Installing(_, installing) => Some(installing),
+        match &mut self.get_mut(shard)?.state {
+            ReplicaState::Installing(_, installing) => Some(installing),
             _ => None,
         }
     }
 
     pub fn quarantined(&self, shard: ShardId) -> Option<&Quarantined> {
-        match self.get(shard)? {
-            Replica::Quarantined(quarantined) => Some(quarantined),
+        match self.state(shard)? {
+            ReplicaState::Quarantined(quarantined) => Some(quarantined),
             _ => None,
         }
     }
 
     pub fn quarantined_mut(&mut self, shard: ShardId) -> Option<&mut Quarantined> {
-        match self.by_shard.get_mut(shard)? {
-            Replica::Quarantined(quarantined) => Some(quarantined),
+        match &mut self.get_mut(shard)?.state {
+            ReplicaState::Quarantined(quarantined) => Some(quarantined),
             _ => None,
         }
     }
@@ -244,19 +387,19 @@ impl Replicas {
     /// Returns all quarantined replicas, ordered by shard id.
     pub fn all_quarantined(&self) -> impl ExactSizeIterator<Item = (ShardId, &Quarantined)> {
         let get = |shard: &ShardId| (*shard, self.quarantined(*shard).expect("it is listed as quarantined"));
-        self.in_state(State::Quarantined).iter().map(get)
+        self.in_state(StateKind::Quarantined).iter().map(get)
     }
 
     /// Returns the state machine of `shard`, if this store is its leader.
     pub fn machine_if_leader(&self, shard: ShardId) -> Option<&KvMachine> {
-        self.active(shard).filter(|group| group.is_leader()).and_then(Group::machine)
+        self.get(shard)?.machine_if_leader()
     }
 
     /// Returns the locally known route of `shard`, even if the current batch is still creating its replica. `store` is
     /// the id of this store.
     pub fn route(&self, shard: ShardId, store: StoreId) -> Option<ShardRoute> {
         let created = || {
-            let Some(Replica::Creating(creating)) = self.get(shard) else { return None };
+            let Some(ReplicaState::Creating(creating)) = self.state(shard) else { return None };
             let shard = creating.shard.clone()?;
             let leader = creating.first_leader.and_then(|_| shard.peer_on(store).copied());
             Some(ShardRoute { shard, leader, term: 0 })
@@ -266,8 +409,8 @@ impl Replicas {
 
     /// Converts the error with which the raft group of `shard` rejected a request into the error for the client.
     pub fn to_refusal(&self, shard: ShardId, refused: Refused) -> Refusal {
-        match self.group(shard).and_then(route) {
-            Some(here) => refusal(refused, here),
+        match self.get(shard) {
+            Some(replica) => replica.to_refusal(refused),
             None => RefusalCause::NoSuchShard(shard).into(),
         }
     }

@@ -147,10 +147,9 @@ impl Store {
             Op::Split { key, pins_boundary } => {
                 return self.jobs.splits.split_at(
                     Some(ticket),
-                    shard,
+                    &self.replicas[shard],
                     key.clone(),
                     *pins_boundary,
-                    &self.replicas,
                     &mut self.cx,
                 );
             }

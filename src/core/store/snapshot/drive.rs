@@ -18,7 +18,7 @@ use crate::{
         budget::Budget,
         copying::SyncMode,
         keyspace::{garbage::Garbage, orphaned_ranges::OrphanedRange},
-        lifecycle::replica::{Installing, State},
+        lifecycle::replica::{Installing, StateKind},
         panic_guard::catch_replica_fault,
         readers::job::BackgroundWork,
     },
@@ -47,8 +47,8 @@ impl Store {
     /// Handles an incoming snapshot chunk, rejecting it if the disk is full or the replica is quarantined.
     pub(in crate::store) fn step_chunk(&mut self, chunk: SnapshotChunk) {
         // Skip the space check during an installation: chunks that arrive then only poll for its progress.
-        let has_space =
-            self.replicas.is_in_state(chunk.head.shard, State::Installing) || self.has_space_for_snapshot(&chunk.head);
+        let has_space = self.replicas.is_in_state(chunk.head.shard, StateKind::Installing)
+            || self.has_space_for_snapshot(&chunk.head);
         if has_space && self.admit_message(&chunk.head) {
             self.receive_chunk(chunk);
         } else if !has_space || self.replicas.quarantined(chunk.head.shard).is_some() {
@@ -144,7 +144,7 @@ impl Store {
         let may_install = is_intact(&incoming, batch.view())?
             && self.cx.keys.orphaned_ranges.are_superseded_by(&range, incoming.header.epoch)
             && self.with_group(shard, |group| group.check_snapshot(&incoming.header)) == Some(SnapshotVerdict::Needed)
-            && !self.replicas.is_in_state(shard, State::Removing);
+            && !self.replicas.is_in_state(shard, StateKind::Removing);
         if !may_install {
             probe!(Snapshots, "a snapshot is not needed any more when its last chunk is staged");
             self.jobs.incoming_snapshots.clean_up_aborted(&incoming, &mut self.cx.keys);
@@ -197,7 +197,7 @@ impl Store {
     ) -> Result<Vec<Installing>, EngineError> {
         let mut budget = Budget::with_bytes(self.cx.config.snapshot_chunk_bytes);
         let (mut in_place, mut broken) = (Vec::new(), Vec::new());
-        for shard in self.replicas.in_state(State::Installing).clone() {
+        for shard in self.replicas.in_state(StateKind::Installing).clone() {
             if budget.is_exhausted() {
                 break;
             }
