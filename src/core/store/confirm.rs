@@ -31,9 +31,11 @@ impl Store {
     /// processes them.
     pub(super) fn queue_confirmations(&mut self, store: StoreId, confirmations: Vec<Confirmation>) {
         self.record_contact(store);
-        self.cx
-            .dirty_shards
-            .extend(confirmations.iter().map(|known| known.shard).filter(|shard| self.jobs.ttls.has_clock(*shard)));
+        for Confirmation { shard, .. } in &confirmations {
+            if self.replicas.get(*shard).is_some_and(|replica| replica.ttl.has_clock()) {
+                self.cx.dirty_shards.insert(*shard);
+            }
+        }
         self.peers.confirmations.incoming.extend(confirmations.into_iter().map(|confirmation| (store, confirmation)));
     }
 
@@ -46,9 +48,8 @@ impl Store {
                 continue;
             };
             if confirmation.step == ConfirmStep::Request {
-                let response = group.handle_confirm_request(&confirmation, || {
-                    self.jobs.ttls.time_for_followers(shard, &self.replicas, self.cx.now)
-                });
+                let response = group
+                    .handle_confirm_request(&confirmation, || self.replicas[shard].time_for_followers(self.cx.now));
                 self.peers.confirmations.outgoing.entry(store).or_default().push(response);
                 continue;
             }

@@ -30,7 +30,7 @@ impl Store {
         if !invariant::is_checked() || !self.peers.liveness.ticks.is_multiple_of(RECOUNT_TICKS) {
             return;
         }
-        self.jobs.ttls.check_invariants();
+        self.jobs.ttls.check_invariants(&self.replicas);
         self.jobs.histories.check_invariants(&self.replicas);
         self.jobs.polls.check_invariants();
         self.jobs.locks.check_invariants(&self.cx);

@@ -102,7 +102,10 @@ impl Store {
             Input::StoreExited(store) => self.on_store_exited(store),
             Input::DiskSpace { capacity, available } => self.set_disk_space(capacity, available),
             Input::TransferLeaderships => {
-                self.jobs.ttls.require_time_logging();
+                // Log the shard times before this node shuts down, since all other replicas may stop as well.
+                for replica in self.replicas.iter_mut() {
+                    replica.ttl.require_time_logging();
+                }
                 self.tick_ttls();
                 self.with_each_active_group(|group| {
                     group.transfer_to_best_voter();
@@ -149,12 +152,13 @@ impl Store {
             self.record_dropped_entry(shard);
             return;
         }
-        if inner.get_msg_type() == MessageType::MsgRequestVote && self.jobs.ttls.has_clock(shard) {
+        if inner.get_msg_type() == MessageType::MsgRequestVote && self.replicas[shard].ttl.has_clock() {
             // If the candidate wins, it may need the wall clocks of its voters before it can serve requests.
             self.send_wall_clock(message.from.store);
         }
-        self.replicas[shard].record_member_version(&message);
-        self.jobs.ttls.exchange_read_time(shard, &mut inner, &self.replicas, &mut self.cx);
+        let replica = &mut self.replicas[shard];
+        replica.record_member_version(&message);
+        replica.exchange_read_time(&mut inner, &mut self.cx);
         let now = self.cx.now;
         let mut fork = None;
         let has_work = self.with_group(shard, |group| {
@@ -166,7 +170,7 @@ impl Store {
         });
         self.disk.fork = self.disk.fork.or(fork);
         // A shard with TTLs needs a turn even without raft work, to check for expired keys.
-        if has_work == Some(true) || self.jobs.ttls.has_clock(shard) {
+        if has_work == Some(true) || self.replicas[shard].ttl.has_clock() {
             self.cx.dirty_shards.insert(shard);
         }
     }
@@ -187,7 +191,7 @@ impl Store {
             || !are_writes_paused && self.jobs.splits.has_work(&self.jobs.readers)
             || self.jobs.merges.has_work(&self.replicas, &self.jobs.readers, are_writes_paused)
             || self.jobs.absorptions.has_work(&self.merge_claims())
-            || self.jobs.ttls.has_work(&self.jobs.readers)
+            || self.jobs.ttls.has_work(&self.replicas, &self.jobs.readers)
             || self.jobs.polls.has_work()
             || !are_writes_paused && self.jobs.locks.has_work()
             || self.jobs.consistent_snapshots.has_work(&self.replicas, &self.jobs.readers)
@@ -383,10 +387,11 @@ impl Store {
             }
         }
         self.cx.out.send_after_commit.extend(ready.send_after_commit.into_iter().map(to_raft_send));
+        let replica = &mut self.replicas[shard];
         if let Some(entry) = ready.last_timestamped {
-            self.jobs.ttls.set_clock(shard, entry, &self.replicas, self.cx.now);
+            self.jobs.ttls.set_clock(replica, entry, self.cx.now);
         }
-        self.jobs.ttls.close_clock_gap(shard, &self.replicas, &self.cx);
+        self.jobs.ttls.close_clock_gap(replica, &self.cx);
         let corruption = self.serve_reads(shard, ready.reads, batch.view(), false)?;
         for token in ready.refused_reads {
             let response = self.refuse_read(token);
@@ -402,7 +407,7 @@ impl Store {
             }
         }
         self.cx.out.trace_events.extend(ready.trace_events);
-        self.jobs.ttls.begin_scan(shard, &self.replicas, &self.cx);
+        self.jobs.ttls.begin_scan(&mut self.replicas[shard], &self.cx);
         self.jobs.locks.revalidate_queues(shard, &self.replicas, &mut self.cx);
         ready.events.into_iter().try_for_each(|event| self.handle_event(shard, event, batch))?;
         // Do these steps last, because they may quarantine the replica. The group's output is already in the batch and

@@ -108,9 +108,10 @@ impl Store {
         planted!(ManyFirstLeaders, let was_proposed_here = was_proposed_here || is_leader);
         let first_leader =
             if was_proposed_here { Some(FirstLeader::Inherit) } else { is_leader.then_some(FirstLeader::Campaign) };
-        self.jobs.ttls.split_clock(left_id, shard.id);
+        let clock = self.replicas[left_id].ttl.clock;
         self.jobs.histories.split((left_id, &kept), Some((shard.id, &shard.range)));
-        self.create_with_data(shard, first_leader);
+        let created = self.create_with_data(shard, first_leader);
+        created.ttl.clock = clock.or(created.ttl.clock);
         Ok(())
     }
 
@@ -131,8 +132,8 @@ impl Store {
             if budget.is_exhausted() {
                 break;
             }
-            let ttls = &self.jobs.ttls;
-            let time = ttls.knows_time(shard, &self.replicas).then(|| ttls.leader_time(shard, self.cx.now));
+            let leader = self.replicas.get(shard).filter(|replica| replica.knows_time());
+            let time = leader.map(|replica| replica.ttl.time_at(self.cx.now));
             let end = self.replicas.descriptor(shard).map_or(&[][..], |shard| &shard.range.end);
             let advance = || self.jobs.merges.advance(shard, time, view, &mut budget, &self.replicas, &mut self.cx);
             match self.jobs.readers.try_background_work(
@@ -220,7 +221,7 @@ impl Store {
         let (replica, is_leader) = (group.replica(), group.is_leader());
         self.cx.keys.hold(left.id, &left.range);
         self.jobs.histories.merge(left.id, &right.range.start, revision);
-        self.jobs.ttls.scan_from(left.id, &right.range.start, &self.replicas, &self.cx);
+        self.jobs.ttls.scan_from(&mut self.replicas[left.id], &right.range.start, &self.cx);
         // A merge changes the stats, but does not end the idle period.
         if let Some(idle) = &mut self.replicas[left.id].idle {
             idle.stats = None;

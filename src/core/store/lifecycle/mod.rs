@@ -119,7 +119,7 @@ impl Store {
 
     /// Registers a replica of `shard` that the current batch creates over existing rows. This replaces the state of any
     /// replica of the shard that is awaiting a snapshot; that replica's persisted vote is kept.
-    pub(super) fn create_with_data(&mut self, shard: Shard, first_leader: Option<FirstLeader>) {
+    pub(super) fn create_with_data(&mut self, shard: Shard, first_leader: Option<FirstLeader>) -> &mut Replica {
         let id = shard.id;
         self.jobs.incoming_snapshots.abort(id, &mut self.cx.keys);
         self.cx.keys.hold(id, &shard.range);
@@ -129,6 +129,7 @@ impl Store {
         } else {
             self.replicas.insert(id, state);
         }
+        &mut self.replicas[id]
     }
 
     /// Opens the replicas that the last batch created, and delivers the messages that arrived before they existed.
@@ -182,7 +183,7 @@ impl Store {
                 return Ok(());
             }
         }
-        self.jobs.ttls.open_clock(shard, &self.replicas, self.cx.now);
+        self.replicas[shard].open_clock(self.cx.now);
         self.mark_dirty(shard);
         Ok(())
     }

@@ -11,7 +11,7 @@ use strum::EnumCount;
 use crate::{
     raft::{Group, Refused},
     shard::{KvMachine, ShardStats},
-    store::{by_shard::ByShard, route},
+    store::{by_shard::ByShard, route, ttl::state::ShardTtl},
     types::{Epoch, Instant, KeyRange, Peer, ReplicaId, Shard, ShardId, ShardRoute, StoreId},
     wire::{RaftMessage, Refusal, RefusalCause, SnapshotId},
 };
@@ -30,6 +30,7 @@ pub struct LastHeartbeat {
 pub struct Replica {
     pub shard: ShardId,
     state: ReplicaState,
+    pub ttl: ShardTtl,
     /// The shard's stats when a split found only a single key in it. No split is tried again until they change.
     pub single_key_stats: Option<ShardStats>,
     /// Since when the shard is unchanged. `None` if it is too large to merge, or has not been measured yet.
@@ -152,7 +153,15 @@ impl ReplicaState {
 
 impl Replica {
     pub fn new(shard: ShardId, state: ReplicaState) -> Replica {
-        Replica { shard, state, single_key_stats: None, idle: None, member_versions: None, max_peer_version: 0 }
+        Replica {
+            shard,
+            state,
+            ttl: ShardTtl::default(),
+            single_key_stats: None,
+            idle: None,
+            member_versions: None,
+            max_peer_version: 0,
+        }
     }
 
     pub fn state(&self) -> &ReplicaState {
@@ -179,6 +188,11 @@ impl Replica {
 
     pub fn active_mut(&mut self) -> Option<&mut Group<KvMachine>> {
         Some(&mut self.state.active_mut()?.group)
+    }
+
+    /// Borrows the TTL state mutably together with the raft group, which [`Self::group`] would not allow.
+    pub fn ttl_and_group(&mut self) -> (&mut ShardTtl, Option<&Group<KvMachine>>) {
+        (&mut self.ttl, self.state.group())
     }
 
     /// Returns the replica's state machine, if the replica is open and has data.

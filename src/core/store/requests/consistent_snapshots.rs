@@ -30,8 +30,15 @@ use crate::{
     planted,
     probe::probe,
     store::{
-        Send, StoreReady, Ticket, context::Context, corruption::CorruptionTracker, history::Histories,
-        io::PageResponse, lifecycle::replica::Replicas, pinned_view::PinnedView, readers::Readers, ttl::Ttls,
+        Send, StoreReady, Ticket,
+        context::Context,
+        corruption::CorruptionTracker,
+        history::Histories,
+        io::PageResponse,
+        lifecycle::replica::{Replica, Replicas},
+        pinned_view::PinnedView,
+        readers::Readers,
+        ttl::Ttls,
     },
     threshold::{Threshold, threshold},
     types::{Instant, KeyRange, ShardId, TraceEvent},
@@ -415,22 +422,23 @@ impl ConsistentSnapshots {
     pub(in crate::store) fn pin_view(
         &mut self,
         view: &View,
-        time_of: impl Fn(ShardId, Instant) -> Option<u64>,
+        time_of: impl Fn(&Replica, Instant) -> Option<u64>,
         (locks, ttls): (&LockTable, &Ttls),
         replicas: &Replicas,
         cx: &mut Context,
     ) {
         let pause = self.pause.as_mut().expect("its view is due");
-        let led = replicas.groups().filter(|(shard, _)| replicas.active(*shard).is_some());
-        let candidates = led.filter_map(|(shard, group)| {
+        let candidates = replicas.iter().filter_map(|replica| {
+            let shard = replica.shard;
+            let group = replica.active()?;
             let log_position = group.fully_applied_position()?;
             let machine = group.machine().filter(|machine| machine.is_serving())?;
-            let time = time_of(shard, pause.since)?.max(machine.time());
+            let time = time_of(replica, pause.since)?.max(machine.time());
             let range = &machine.shard().range;
             let mut known = locks.locked(shard, range).cloned();
             let locked = known.by_ref().take(LOCKS_MAX.get()).collect();
             // A new leader discovers earlier leaders' locks during its TTL scan, so the unscanned keys may have more.
-            let not_walked = ttls.first_unscanned_key(shard, replicas).map(|key| key.max(&range.start));
+            let not_walked = ttls.first_unscanned_key(replica).map(|key| key.max(&range.start));
             let more_locks_from = known.next().into_iter().chain(not_walked.map(Bytes::copy_from_slice)).min();
             let more_locks_from = more_locks_from.filter(|key| range.contains(key));
             Some(SnapshotShardView {

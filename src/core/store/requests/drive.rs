@@ -8,7 +8,7 @@ use crate::{
     engine::{BlockingMode, EngineError, View},
     planted,
     probe::probe,
-    store::{Send, Store, Ticket, io::PageResponse, readers::job::ReadOutput},
+    store::{Send, Store, Ticket, io::PageResponse, lifecycle::replica::Replica, readers::job::ReadOutput},
     wire::{ConsistentSnapshotId, ConsistentSnapshotReply, ConsistentSnapshotStep, Op, TxnOp},
 };
 
@@ -188,9 +188,9 @@ impl Store {
             let is_disk_full = self.has_no_space_for_entries();
             let ttls = &self.jobs.ttls;
             let now = self.cx.now;
-            let time_of = |shard, arrived| {
-                let is_fit = is_disk_full || !ttls.may_show_overdue(shard, arrived, &self.replicas);
-                is_fit.then(|| ttls.leader_time(shard, now))
+            let time_of = |replica: &Replica, arrived| {
+                let is_fit = is_disk_full || !ttls.may_show_overdue(replica, arrived);
+                is_fit.then(|| replica.ttl.time_at(now))
             };
             self.jobs.consistent_snapshots.pin_view(
                 view,

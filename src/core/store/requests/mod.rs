@@ -219,7 +219,7 @@ impl Store {
             );
         }
         if let Op::Write(write) = &op
-            && let Some(due) = self.jobs.ttls.expiry_to_remove_first(shard, write, &self.replicas, &self.cx)?
+            && let Some(due) = self.jobs.ttls.expiry_to_remove_first(&mut self.replicas[shard], write, &self.cx)?
         {
             self.propose_removal(shard, vec![(write.key.clone(), due)]);
         }
@@ -254,7 +254,7 @@ impl Store {
 
     /// Returns the shard time to put into the command for `op`, or zero if it needs none.
     fn timestamp_for(&mut self, shard: ShardId, op: &Op) -> Result<u64, Refused> {
-        if self.jobs.ttls.needs_time(shard, op) { self.time_for_proposal(shard) } else { Ok(0) }
+        if self.replicas[shard].needs_time(op) { self.time_for_proposal(shard) } else { Ok(0) }
     }
 
     fn begin_read(&mut self, request: PendingDataRequest) -> Result<(), Refused> {
@@ -300,8 +300,10 @@ impl Store {
         let Some(request) = self.cx.waiting.remove(token) else {
             let (shard, proposer) = self.cx.tokens.take(token)?;
             match proposer {
-                Proposer::Expiry => self.jobs.ttls.on_removal_outcome(shard, token, &outcome, &self.replicas, &self.cx),
-                Proposer::Clock => self.jobs.ttls.on_clock_outcome(shard, &outcome),
+                Proposer::Expiry => {
+                    self.jobs.ttls.on_removal_outcome(&mut self.replicas[shard], token, &outcome, &self.cx)
+                }
+                Proposer::Clock => self.replicas[shard].ttl.on_clock_outcome(&outcome),
                 Proposer::Split => self.jobs.splits.on_outcome(shard, token, &outcome, &mut self.cx),
                 Proposer::Freeze => self.jobs.merges.on_outcome(shard, token, &outcome, &mut self.cx),
                 Proposer::Sweep => self.jobs.is_sweep_due |= matches!(outcome, Outcome::Applied(_)),
@@ -321,20 +323,19 @@ impl Store {
                 self.add_unix_time(shard, &mut response);
                 self.jobs.locks.on_txn_applied(&request, &response, released_keys, &self.replicas, &mut self.cx);
                 for (key, due) in expiries {
-                    self.jobs.ttls.record_expiry(shard, key, due, &self.replicas, &self.cx);
+                    self.jobs.ttls.record_expiry(&mut self.replicas[shard], key, due, &self.cx);
                 }
                 response.into()
             }
             Outcome::Applied(Reply::Written(written, due, bucket_due)) => {
                 if let Some((bucket, due)) = bucket_due.map(|boxed| *boxed) {
-                    self.jobs.ttls.record_expiry(shard, bucket, due, &self.replicas, &self.cx);
+                    self.jobs.ttls.record_expiry(&mut self.replicas[shard], bucket, due, &self.cx);
                 }
                 if let Some(due) = due {
                     self.jobs.ttls.record_expiry(
-                        shard,
+                        &mut self.replicas[shard],
                         Bytes::copy_from_slice(op.key()),
                         due,
-                        &self.replicas,
                         &self.cx,
                     );
                 }
@@ -377,7 +378,7 @@ impl Store {
     /// Adds the shard's Unix time to a response with keys that a transaction has read, for use by its scripts.
     fn add_unix_time(&mut self, shard: ShardId, answer: &mut TxnReply) {
         if self.cx.cluster_version >= ClusterVersion::SAFE_DEFAULTS && matches!(answer, TxnReply::Observed(_)) {
-            let unix_time = self.jobs.ttls.wall_time(shard, &self.replicas, &self.cx);
+            let unix_time = self.jobs.ttls.wall_time(&self.replicas[shard], &self.cx);
             if unix_time > 0 {
                 answer.set_unix_time(unix_time);
             }
@@ -407,7 +408,7 @@ impl Store {
         // since it would panic on another store too.
         let leader_time = || self.cx.waiting.leader_time(token);
         let is_disk_full = self.has_no_space_for_entries();
-        let times = self.jobs.ttls.read_times(request, leader_time, is_disk_full, &self.replicas, self.cx.now);
+        let times = self.jobs.ttls.read_times(&self.replicas[shard], request, leader_time, is_disk_full, self.cx.now);
         let waited_for = if let WaitState::WaitedFor(id) = wait_state { Some(*id) } else { None };
         planted!(ReadLocallyDuringInstall, keep unguarded = ShardView::new(rows.view, shard));
         planted!(ReadLocallyDuringInstall if *wait_state == WaitState::Local, let rows = {

@@ -77,7 +77,7 @@ impl Store {
     }
 
     fn deletable_prefix(&self, shard: ShardId, range: &KeyRange) -> DeletablePrefix {
-        let unseen = self.jobs.ttls.first_unscanned_key(shard, &self.replicas);
+        let unseen = self.jobs.ttls.first_unscanned_key(&self.replicas[shard]);
         if unseen.is_some_and(|unseen| *unseen <= *range.start) {
             return DeletablePrefix::LocksUnknown;
         }

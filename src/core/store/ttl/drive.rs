@@ -9,7 +9,7 @@ use crate::{
     engine::{EngineError, View},
     raft::{Group, Refused},
     shard::Command,
-    store::{Store, budget::Budget, readers::job::BackgroundWork, tokens::Proposer},
+    store::{Store, budget::Budget, lifecycle::replica::Replica, readers::job::BackgroundWork, tokens::Proposer},
     types::{ClusterVersion, Instant, ShardId},
 };
 
@@ -19,7 +19,7 @@ impl Store {
     pub fn set_clocks(&mut self, now: Instant, unix_time: Duration, stall: Duration) {
         self.jobs.ttls.wall_clocks.record(self.cx.id, unix_time.as_millis() as u64, now);
         if !stall.is_zero() {
-            self.jobs.ttls.record_stall(stall, now);
+            self.jobs.ttls.record_stall(&mut self.replicas, stall, now);
         }
     }
 
@@ -30,20 +30,20 @@ impl Store {
             // Return a placeholder: the group rejects the proposal itself, which also wakes it if it is quiesced.
             return Ok(1);
         }
-        if !self.jobs.ttls.knows_time(shard, &self.replicas) {
+        if !self.replicas[shard].knows_time() {
             return Err(Refused::Transferring);
         }
         self.log_clock(shard, true)?;
-        Ok(self.jobs.ttls.shard_time(shard, &self.replicas, &self.cx))
+        Ok(self.jobs.ttls.shard_time(&mut self.replicas[shard], &self.cx))
     }
 
     fn log_clock(&mut self, shard: ShardId, precedes_time: bool) -> Result<(), Refused> {
         if self.cx.cluster_version < ClusterVersion::SAFE_DEFAULTS {
             return Ok(());
         }
-        if let Some(command) = self.jobs.ttls.clock_command(shard, precedes_time, &self.replicas, &self.cx) {
+        if let Some(command) = self.jobs.ttls.clock_command(&mut self.replicas[shard], precedes_time, &self.cx) {
             self.try_propose(shard, &command, Proposer::Clock)?;
-            self.jobs.ttls.on_clock_proposed(shard);
+            self.replicas[shard].ttl.on_clock_proposed();
         }
         Ok(())
     }
@@ -53,11 +53,12 @@ impl Store {
         let mut budget = Budget::with_bytes(SCAN_BYTES_PER_TURN.get());
         for shard in self.jobs.ttls.scanning_shards() {
             let mut locks = Vec::new();
-            let end = self.replicas.descriptor(shard).map_or(&[][..], |shard| &shard.range.end);
-            let walk = || self.jobs.ttls.continue_scan(shard, view, &mut budget, &mut locks, &self.replicas, &self.cx);
+            let end = self.replicas.descriptor(shard).map(|shard| shard.range.end.clone()).unwrap_or_default();
+            let walk =
+                || self.jobs.ttls.continue_scan(&mut self.replicas[shard], view, &mut budget, &mut locks, &self.cx);
             let walked = self.jobs.readers.try_background_work(
                 BackgroundWork::LeaderScans,
-                (view, end, SCAN_BYTES_PER_TURN.get()),
+                (view, &end, SCAN_BYTES_PER_TURN.get()),
                 walk,
             );
             for (key, owner) in locks {
@@ -82,11 +83,13 @@ impl Store {
         let may_propose = !self.has_no_space_for_entries() && !self.jobs.consistent_snapshots.is_paused();
         self.jobs.ttls.wall_clocks.tick(self.cx.config.group.election_ticks);
         if self.is_disk_full() {
-            self.jobs.ttls.record_outage();
+            for replica in self.replicas.iter_mut() {
+                replica.ttl.record_outage();
+            }
         }
-        for shard in self.jobs.ttls.tick(self.cx.now) {
-            self.jobs.ttls.close_clock_gap(shard, &self.replicas, &self.cx);
-            if may_propose && self.jobs.ttls.knows_time(shard, &self.replicas) {
+        for shard in self.jobs.ttls.tick(&mut self.replicas, self.cx.now) {
+            self.jobs.ttls.close_clock_gap(&mut self.replicas[shard], &self.cx);
+            if may_propose && self.replicas[shard].knows_time() {
                 // Ignore a rejection, since the next tick retries.
                 let _ = self.log_clock(shard, false);
             }
@@ -101,9 +104,9 @@ impl Store {
         if self.has_no_space_for_entries() {
             return;
         }
-        for shard in self.jobs.ttls.tick(self.cx.now) {
-            if self.jobs.ttls.may_show_overdue(shard, self.cx.now, &self.replicas)
-                && self.jobs.ttls.knows_time(shard, &self.replicas)
+        for shard in self.jobs.ttls.tick(&mut self.replicas, self.cx.now) {
+            if self.jobs.ttls.may_show_overdue(&self.replicas[shard], self.cx.now)
+                && self.replicas[shard].knows_time()
                 && !self.is_merging(shard)
             {
                 self.remove_expired_of(shard);
@@ -115,10 +118,10 @@ impl Store {
     fn remove_expired_of(&mut self, shard: ShardId) {
         let may_propose =
             !self.has_no_space_for_entries() && !self.jobs.consistent_snapshots.is_paused() && !self.is_merging(shard);
-        let knows_time = self.jobs.ttls.knows_time(shard, &self.replicas);
+        let Some(knows_time) = self.replicas.get(shard).map(Replica::knows_time) else { return };
         let group = self.replicas.group_mut(shard).filter(|_| knows_time && may_propose);
         let has_newcomer = group.map(Group::take_has_new_follower);
-        let Some(plan) = self.jobs.ttls.plan_removal(shard, has_newcomer, &self.replicas, &self.cx) else { return };
+        let Some(plan) = self.jobs.ttls.plan_removal(&mut self.replicas[shard], has_newcomer, &self.cx) else { return };
         if let Some(keys) = plan.removal {
             self.propose_removal(shard, keys);
         }
@@ -135,7 +138,7 @@ impl Store {
             let keys = keys.iter().map(|(key, _)| key.clone()).collect();
             self.propose(shard, &Command::Expire { epoch_version, time, keys }, Proposer::Expiry)
         });
-        self.jobs.ttls.on_removal_proposed(shard, token, keys);
+        self.replicas[shard].on_removal_proposed(token, keys);
         token.is_some()
     }
 

@@ -7,31 +7,28 @@
 
 use raft::eraftpb::{Message, MessageType};
 
-use super::Ttls;
 use crate::{
-    store::{context::Context, lifecycle::replica::Replicas},
-    types::{Instant, ShardId},
+    store::{context::Context, lifecycle::replica::Replica},
+    types::Instant,
 };
 
-impl Ttls {
+impl Replica {
     /// Adds the leader's shard time to a ReadIndex request, or records the time from a ReadIndex response. Must be
-    /// called before the replica of `shard` steps `message`.
+    /// called before the raft group steps `message`.
     #[inline]
-    pub fn exchange_read_time(&self, shard: ShardId, message: &mut Message, replicas: &Replicas, cx: &mut Context) {
+    pub fn exchange_read_time(&self, message: &mut Message, cx: &mut Context) {
         match (message.get_msg_type(), message.entries.as_mut_slice()) {
-            (MessageType::MsgReadIndex, [context]) => context.index = self.time_for_followers(shard, replicas, cx.now),
+            (MessageType::MsgReadIndex, [context]) => context.index = self.time_for_followers(cx.now),
             (MessageType::MsgReadIndexResp, [context]) if context.index > 0 => {
-                let tokens = replicas.group(shard).map_or(&[][..], |group| group.unconfirmed_reads(&context.data));
+                let tokens = self.group().map_or(&[][..], |group| group.unconfirmed_reads(&context.data));
                 tokens.iter().for_each(|token| cx.waiting.set_leader_time(*token, context.index));
             }
             _ => {}
         }
     }
 
-    /// Returns the shard time to send to followers, or zero unless this store [knows the time](Self::knows_time) of
-    /// `shard`.
-    pub fn time_for_followers(&self, shard: ShardId, replicas: &Replicas, now: Instant) -> u64 {
-        let clock = self.clocks.get(&shard).copied().filter(|_| self.knows_time(shard, replicas));
-        clock.map_or(0, |mut clock| clock.at(now))
+    /// Returns the shard time to send to followers, or zero unless this replica [knows the time](Self::knows_time).
+    pub fn time_for_followers(&self, now: Instant) -> u64 {
+        if self.ttl.has_clock() && self.knows_time() { self.ttl.time_at(now) } else { 0 }
     }
 }

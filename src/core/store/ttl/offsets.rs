@@ -12,14 +12,13 @@
 
 use std::time::Duration;
 
-use super::{Ttls, clock::ShardClock};
+use super::{Ttls, state::ShardClock};
 use crate::{
     planted,
     probe::probe,
-    raft::{Group, Outcome},
-    shard::{Command, Reply, WallTime},
-    store::{context::Context, lifecycle::replica::Replicas},
-    types::ShardId,
+    raft::Group,
+    shard::{Command, WallTime},
+    store::{context::Context, lifecycle::replica::Replica},
 };
 
 /// How long a leader whose shard clock may have missed downtime waits for a majority of wall clocks that agree. Voters
@@ -28,14 +27,14 @@ use crate::{
 const WALL_CLOCK_WAIT: Duration = Duration::from_secs(1);
 
 impl Ttls {
-    /// Advances the clock of `shard` by the downtime that it may have missed (its *gap*), if this store leads the shard
-    /// and has applied all entries of earlier leaders.
+    /// Advances the clock of `replica` by the downtime that it may have missed (its *gap*), if the replica leads its
+    /// shard and has applied all entries of earlier leaders.
     #[inline]
-    pub fn close_clock_gap(&mut self, shard: ShardId, replicas: &Replicas, cx: &Context) {
-        if !self.has_gap(shard) || !replicas.group(shard).is_some_and(Group::has_applied_own_term) {
+    pub fn close_clock_gap(&mut self, replica: &mut Replica, cx: &Context) {
+        if !replica.ttl.has_gap() || !replica.group().is_some_and(Group::has_applied_own_term) {
             return;
         }
-        let Some((expiries, machine)) = self.expiries(shard, replicas, cx) else { return };
+        let Some((expiries, machine)) = self.expiries(replica, cx) else { return };
         let counted = expiries.time;
         let has_waited = cx.now.since(expiries.leader_since) >= WALL_CLOCK_WAIT;
         let wall = self.wall_clocks.voters_time(machine.shard(), cx.now);
@@ -46,22 +45,20 @@ impl Ttls {
         let by_wall = wall.map_or(0, |wall| machine.shard_time_at(wall));
         planted!(IgnoreStops, let by_wall = 0);
         probe!(Ttls, by_wall > counted, "a restarted leader counts its downtime by the wall clocks");
-        self.clocks.insert(shard, ShardClock { since: cx.now, time: counted.max(by_wall), has_gap: false });
+        replica.ttl.clock = Some(ShardClock { since: cx.now, time: counted.max(by_wall), has_gap: false });
     }
 
-    /// Returns the `SetClock` command that `shard` must propose now, if any. `precedes_time` says that another
+    /// Returns the `SetClock` command that `replica` must propose now, if any. `precedes_time` says that another
     /// timestamped command follows. Otherwise only changed offsets are logged, so that an election alone writes
     /// nothing.
     pub(super) fn clock_command(
         &mut self,
-        shard: ShardId,
+        replica: &mut Replica,
         precedes_time: bool,
-        replicas: &Replicas,
         cx: &Context,
     ) -> Option<Command> {
-        let machine = replicas.machine_if_leader(shard)?;
-        let wall = self.wall_clocks.voters_time(machine.shard(), cx.now);
-        let (expiries, _) = self.expiries(shard, replicas, cx)?;
+        let wall = self.wall_clocks.voters_time(replica.machine_if_leader()?.shard(), cx.now);
+        let (expiries, machine) = self.expiries(replica, cx)?;
         let time = expiries.time;
         let ends_outage = expiries.has_had_outage;
         let is_logged =
@@ -69,32 +66,11 @@ impl Ttls {
         (ends_outage && precedes_time || !is_logged).then_some(Command::SetClock { time, ends_outage, wall })
     }
 
-    /// Records that the command from [`Self::clock_command`] was proposed.
-    pub(super) fn on_clock_proposed(&mut self, shard: ShardId) {
-        if let Some(expiries) = self.expiries.get_mut(&shard) {
-            expiries.has_had_outage = false;
-            expiries.pending_clock_proposals += 1;
-        }
-    }
-
-    /// Handles the outcome of a `SetClock` proposal. If it was not applied, the next one reports an outage again.
-    pub fn on_clock_outcome(&mut self, shard: ShardId, outcome: &Outcome<Reply>) {
-        if let Some(expiries) = self.expiries.get_mut(&shard) {
-            expiries.has_had_outage |= !matches!(outcome, Outcome::Applied(_));
-            expiries.pending_clock_proposals = expiries.pending_clock_proposals.saturating_sub(1);
-        }
-    }
-
-    /// Records an outage for all shards that this store leads, because it currently rejects writes.
-    pub(super) fn record_outage(&mut self) {
-        self.expiries.values_mut().for_each(|expiries| expiries.has_had_outage = true);
-    }
-
     /// Returns the Unix time in milliseconds according to the clock of a shard that this store leads, so that the
     /// result does not depend on the node. A shard without offsets uses its leader's wall clock.
-    pub fn wall_time(&self, shard: ShardId, replicas: &Replicas, cx: &Context) -> u64 {
-        let machine = replicas.machine_if_leader(shard).filter(|_| self.knows_time(shard, replicas));
-        let by_shard = machine.and_then(|machine| machine.unix_millis(self.leader_time(shard, cx.now)));
+    pub fn wall_time(&self, replica: &Replica, cx: &Context) -> u64 {
+        let machine = replica.machine_if_leader().filter(|_| replica.knows_time());
+        let by_shard = machine.and_then(|machine| machine.unix_millis(replica.ttl.time_at(cx.now)));
         by_shard.or_else(|| self.wall_clocks.store_time(cx.id, cx.now)).unwrap_or(0)
     }
 }

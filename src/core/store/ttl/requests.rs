@@ -5,20 +5,39 @@
 //! A consistent snapshot or an export cannot wait for removals once its view is pinned. The leader therefore logs its
 //! time beforehand, which binds all later leaders, and the view hides the keys that are overdue at that time.
 
-use super::{Ttls, clock::applied_time};
+use super::Ttls;
 use crate::{
     invariant::invariant,
     probe::probe,
-    raft::{Group, Refused},
+    raft::Refused,
     shard::{EXPIRY_GRACE_MILLIS, KvMachine},
     store::{
         context::Context,
-        lifecycle::replica::Replicas,
+        lifecycle::replica::Replica,
         requests::{read::ReadTimes, waiting::PendingDataRequest},
     },
-    types::{Instant, ShardId},
+    types::Instant,
     wire::{Op, RangeOp, Ttl, TxnOp, Write},
 };
+
+impl Replica {
+    /// Returns whether the command for `op` must carry the shard time.
+    pub fn needs_time(&self, op: &Op) -> bool {
+        match op {
+            // A write that keeps the TTL needs the time too, because watches report the remaining TTL.
+            Op::Write(write) => write.needs_time() || write.ttl == Ttl::Keep && self.ttl.has_clock(),
+            // A transaction needs the time to remove expired keys itself. A lock request always gets one, because only
+            // leaders of shards with a clock run the TTL scan, which also finds the locks of earlier leaders.
+            Op::Txn(op) => {
+                !matches!(&**op, TxnOp::Run(program, None) | TxnOp::RunSteps(program) if !program.needs_time())
+                    || self.ttl.has_clock()
+            }
+            Op::Range(op) => matches!(&**op, RangeOp::Absorb { right, .. }
+                if KvMachine::decode(&right.machine).is_ok_and(|right| right.time() > 0)),
+            _ => false,
+        }
+    }
+}
 
 impl Ttls {
     /// Returns the expiry of the key of `write` if a removal must be proposed before the write. A write that depends on
@@ -26,70 +45,49 @@ impl Ttls {
     #[inline]
     pub fn expiry_to_remove_first(
         &mut self,
-        shard: ShardId,
+        replica: &mut Replica,
         write: &Write,
-        replicas: &Replicas,
         cx: &Context,
     ) -> Result<Option<u64>, Refused> {
-        if !write.needs_time() && (write.is_blind() || !self.clocks.contains_key(&shard)) {
+        if !write.needs_time() && (write.is_blind() || !replica.ttl.has_clock()) {
             return Ok(None);
         }
-        if replicas.group(shard).is_some_and(Group::is_leader) && !self.knows_time(shard, replicas) {
+        if replica.is_leader() && !replica.knows_time() {
             probe!(Ttls, "a write needs the time of a leader that has not applied its term yet");
             return Err(Refused::Transferring);
         }
+        let shard = replica.shard;
         let is_walking = self.scans.contains_key(&shard);
-        let Some((expiries, _)) = self.expiries(shard, replicas, cx) else { return Ok(None) };
+        let Some((expiries, _)) = self.expiries(replica, cx) else { return Ok(None) };
         let time = expiries.time;
         let may_be_unknown = is_walking || expiries.must_scan || expiries.queue.has_evicted_before(time);
         let due = expiries.queue.take_if_expired(&write.key, time).or(may_be_unknown.then_some(time));
         invariant!(
-            due.is_some() || self.first_unscanned_key(shard, replicas).is_none_or(|next| *write.key < *next),
+            due.is_some() || self.first_unscanned_key(replica).is_none_or(|next| *write.key < *next),
             "{shard}: a write counts its key as not expired, and the leader's scan for TTLs has not reached it"
         );
         Ok(due)
     }
 
-    /// Returns whether the command for `op` must carry the shard time.
-    pub fn needs_time(&self, shard: ShardId, op: &Op) -> bool {
-        match op {
-            // A write that keeps the TTL needs the time too, because watches report the remaining TTL.
-            Op::Write(write) => write.needs_time() || write.ttl == Ttl::Keep && self.has_clock(shard),
-            // A transaction needs the time to remove expired keys itself. A lock request always gets one, because only
-            // leaders of shards with a clock run the TTL scan, which also finds the locks of earlier leaders.
-            Op::Txn(op) => {
-                !matches!(&**op, TxnOp::Run(program, None) | TxnOp::RunSteps(program) if !program.needs_time())
-                    || self.has_clock(shard)
-            }
-            Op::Range(op) => matches!(&**op, RangeOp::Absorb { right, .. }
-                if KvMachine::decode(&right.machine).is_ok_and(|right| right.time() > 0)),
-            _ => false,
-        }
-    }
-
-    /// Returns the shard time at `now` for a shard that this store leads, or zero if it has no clock.
-    pub fn leader_time(&self, shard: ShardId, now: Instant) -> u64 {
-        self.clocks.get(&shard).copied().map_or(0, |mut clock| clock.at(now))
-    }
-
-    /// Returns the time that the log of `shard` must reach before a view is pinned for a request that arrived at
+    /// Returns the time that the log of `replica` must reach before a view is pinned for a request that arrived at
     /// `arrived`. Returns zero if the leader knows that no key was overdue then.
-    fn time_for_view(&self, shard: ShardId, arrived: Instant, replicas: &Replicas) -> u64 {
-        let time = self.leader_time(shard, arrived);
+    fn time_for_view(&self, replica: &Replica, arrived: Instant) -> u64 {
+        let time = replica.ttl.time_at(arrived);
         let overdue = time.saturating_sub(EXPIRY_GRACE_MILLIS);
-        let has_none = self.first_unscanned_key(shard, replicas).is_none()
-            && self
+        let has_none = self.first_unscanned_key(replica).is_none()
+            && replica
+                .ttl
                 .expiries
-                .get(&shard)
+                .as_ref()
                 .is_none_or(|own| !own.has_expiry_before(overdue) && !own.queue.has_evicted_before(overdue));
         if has_none { 0 } else { time }
     }
 
-    /// Returns whether a view of the applied state of `shard` may show a key that was already overdue at `arrived`,
+    /// Returns whether a view of the applied state of `replica` may show a key that was already overdue at `arrived`,
     /// when a consistent snapshot was requested.
-    pub fn may_show_overdue(&self, shard: ShardId, arrived: Instant, replicas: &Replicas) -> bool {
-        let is_behind = |time| time < self.time_for_view(shard, arrived, replicas);
-        self.has_gap(shard) || applied_time(shard, replicas).is_some_and(is_behind)
+    pub fn may_show_overdue(&self, replica: &Replica, arrived: Instant) -> bool {
+        let is_behind = |time| time < self.time_for_view(replica, arrived);
+        replica.ttl.has_gap() || replica.applied_time().is_some_and(is_behind)
     }
 
     /// Returns the shard times that `read` needs to evaluate TTLs. On a follower, `leader_time` returns the time that
@@ -97,16 +95,17 @@ impl Ttls {
     #[inline]
     pub fn read_times(
         &self,
+        replica: &Replica,
         read: &PendingDataRequest,
         leader_time: impl FnOnce() -> Option<u64>,
         is_disk_full: bool,
-        replicas: &Replicas,
+
         now: Instant,
     ) -> ReadTimes {
-        let (shard, arrived) = (read.shard, read.accepted_at);
-        let Some(mut clock) = self.clocks.get(&shard).copied() else { return ReadTimes::default() };
+        let arrived = read.accepted_at;
+        let Some(mut clock) = replica.ttl.clock else { return ReadTimes::default() };
         let leader_time = leader_time();
-        let leads = replicas.group(shard).is_some_and(Group::is_leader);
+        let leads = replica.is_leader();
         if clock.has_gap && leader_time.is_none() {
             // Any key with a TTL may have expired during downtime that the shard's clock has not counted yet, so a read
             // that finds one must be retried.
@@ -123,7 +122,7 @@ impl Ttls {
         ReadTimes {
             now,
             expiry_cutoff,
-            logged_time_min: if is_export { self.time_for_view(shard, arrived, replicas) } else { 0 },
+            logged_time_min: if is_export { self.time_for_view(replica, arrived) } else { 0 },
         }
     }
 }

@@ -1,0 +1,184 @@
+//! The TTL state that a replica owns: its shard clock and, on a leader, the keys that expire next.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+
+use super::{QUEUE_KEYS_MIN, REMOVALS_IN_FLIGHT_MAX, TIME_LOG_INTERVAL_MILLIS, expiry_queue::ExpiryQueue};
+use crate::{
+    invariant::invariant,
+    probe::probe,
+    raft::{Group, Outcome},
+    shard::{EXPIRY_GRACE_MILLIS, KvMachine, Reply},
+    types::Instant,
+};
+
+/// The TTL state of one replica. It is empty until a key of the shard has a TTL.
+#[derive(Default)]
+pub struct ShardTtl {
+    pub clock: Option<ShardClock>,
+    /// The state for expiring keys, which only a leader has. Only [`super::Ttls::expiries`] creates and drops it.
+    pub(super) expiries: Option<Box<ExpiryState>>,
+}
+
+impl ShardTtl {
+    /// Returns whether the shard has a clock, which is the case once any of its keys has had a TTL.
+    pub fn has_clock(&self) -> bool {
+        self.clock.is_some()
+    }
+
+    /// Returns whether the shard's clock may have missed a long interval, such as downtime before a restart.
+    pub(super) fn has_gap(&self) -> bool {
+        self.clock.is_some_and(|clock| clock.has_gap)
+    }
+
+    /// Returns the shard time at `now` by this replica's clock, or zero if the shard has no clock.
+    pub fn time_at(&self, now: Instant) -> u64 {
+        self.clock.map_or(0, |mut clock| clock.at(now))
+    }
+
+    /// Makes a leader log its shard time with the next proposal for expired keys.
+    pub fn require_time_logging(&mut self) {
+        if let Some(expiries) = &mut self.expiries {
+            expiries.must_log_time = true;
+        }
+    }
+
+    /// Records on a leader that the shard cannot accept writes at present.
+    pub(super) fn record_outage(&mut self) {
+        if let Some(expiries) = &mut self.expiries {
+            expiries.has_had_outage = true;
+        }
+    }
+
+    /// Records that a `SetClock` command was proposed.
+    pub(super) fn on_clock_proposed(&mut self) {
+        if let Some(expiries) = &mut self.expiries {
+            expiries.has_had_outage = false;
+            expiries.pending_clock_proposals += 1;
+        }
+    }
+
+    /// Handles the outcome of a `SetClock` proposal. If it was not applied, the next one reports an outage again.
+    pub fn on_clock_outcome(&mut self, outcome: &Outcome<Reply>) {
+        if let Some(expiries) = &mut self.expiries {
+            expiries.has_had_outage |= !matches!(outcome, Outcome::Applied(_));
+            expiries.pending_clock_proposals = expiries.pending_clock_proposals.saturating_sub(1);
+        }
+    }
+}
+
+/// A replica's clock for its shard, which showed `time` milliseconds at the instant `since`.
+#[derive(Clone, Copy)]
+pub struct ShardClock {
+    /// The instant at which the clock showed `time`. Zero until the store's first input, since it does not know the
+    /// node's time before that.
+    pub since: Instant,
+    pub time: u64,
+    /// Whether the clock may have missed a long interval, such as downtime before a restart.
+    pub has_gap: bool,
+}
+
+impl ShardClock {
+    /// Starts the clock at `now`, unless it is already running.
+    pub fn start(&mut self, now: Instant) {
+        if self.since == Instant::default() {
+            self.since = now;
+        }
+    }
+
+    /// Returns the shard time at `now`, in milliseconds.
+    pub fn at(&mut self, now: Instant) -> u64 {
+        self.start(now);
+        self.time + now.since(self.since).as_millis() as u64
+    }
+}
+
+/// A leader's state for expiring the keys of one shard.
+pub(super) struct ExpiryState {
+    /// The raft term in which this state is valid.
+    pub term: u64,
+    /// When this store first noticed that it leads in `term`.
+    pub leader_since: Instant,
+    /// Whether the shard may have been unable to accept writes since the last timestamp in its log. True at the start
+    /// of each term.
+    pub has_had_outage: bool,
+    /// The number of pending `SetClock` proposals.
+    pub pending_clock_proposals: usize,
+    /// The shard time at the last call of [`super::Ttls::expiries`].
+    pub time: u64,
+    pub queue: ExpiryQueue,
+    /// The capacity of `queue`, in keys.
+    pub queue_capacity: usize,
+    /// Whether the TTL scan still has to start. It waits until all entries of earlier leaders are applied.
+    pub must_scan: bool,
+    /// Whether the leader must log a timestamp, because a replica's clock may have missed some time.
+    pub must_log_time: bool,
+    /// The keys of each removal in flight, by proposal token, with their expiries in ascending order.
+    pub removals_in_flight: BTreeMap<u64, Vec<(Bytes, u64)>>,
+}
+
+impl ExpiryState {
+    pub fn new(group: &Group<KvMachine>, machine: &KvMachine, now: Instant) -> ExpiryState {
+        // No scan is needed if the shard time is zero after all earlier entries are applied: no key has ever had a TTL.
+        let must_scan = machine.time() > 0 || !group.has_applied_own_term();
+        probe!(Ttls, machine.time() > 0, "a new leader goes on with the time of its shard");
+        ExpiryState {
+            term: group.leadership().1,
+            leader_since: now,
+            has_had_outage: true,
+            pending_clock_proposals: 0,
+            time: 0,
+            queue: ExpiryQueue::default(),
+            queue_capacity: QUEUE_KEYS_MIN,
+            must_scan,
+            must_log_time: must_scan,
+            removals_in_flight: BTreeMap::new(),
+        }
+    }
+
+    /// Returns whether the TTL scan must wait for removals, because the expiry queue is full of expired keys.
+    pub fn is_full_of_expired(&self) -> bool {
+        self.queue.is_full_of_expired(self.time, self.queue_capacity)
+    }
+
+    fn is_overdue(&self, due: u64) -> bool {
+        due < self.time.saturating_sub(EXPIRY_GRACE_MILLIS)
+    }
+
+    /// Returns whether a key is expired for longer than the grace period, so that reads must wait for its removal.
+    pub fn has_overdue(&self) -> bool {
+        self.has_expiry_before(self.time.saturating_sub(EXPIRY_GRACE_MILLIS))
+    }
+
+    /// Returns whether a known key that is not removed yet expired before `time`.
+    pub fn has_expiry_before(&self, time: u64) -> bool {
+        let removing = self.removals_in_flight.values().filter_map(|keys| Some(keys.first()?.1));
+        removing.chain(self.queue.earliest_expiry()).any(|due| due < time)
+    }
+
+    /// Returns the keys for the next `Expire` proposal, or `None` if none is due. An empty list means that the proposal
+    /// only logs the time. Keys are batched while a proposal is in flight, unless they become overdue and would block
+    /// reads. `written` is the last timestamp in the log.
+    pub fn next_removal(&mut self, written: u64, bytes_max: usize) -> Option<Vec<(Bytes, u64)>> {
+        let is_urgent = self.queue.earliest_expiry().is_some_and(|due| self.is_overdue(due));
+        let may_add =
+            is_urgent && self.removals_in_flight.values().map(Vec::len).sum::<usize>() < REMOVALS_IN_FLIGHT_MAX.get();
+        if !self.removals_in_flight.is_empty() && !may_add {
+            return None;
+        }
+        let expired = self.queue.take_expired(self.time, bytes_max);
+        invariant!(expired.iter().all(|(_, due)| *due < self.time), "a key is to be removed before its expiry");
+        let must_write_time = self.must_log_time || self.time > written + TIME_LOG_INTERVAL_MILLIS.get();
+        (!expired.is_empty() || must_write_time && self.queue.may_have_keys()).then_some(expired)
+    }
+
+    /// Requeues keys whose removal failed. They are retried in the next turn or tick.
+    pub fn requeue(&mut self, keys: Vec<(Bytes, u64)>) {
+        self.must_log_time = true;
+        for (key, due) in keys {
+            probe!(Ttls, "a removal of expired keys fails and is tried again");
+            self.queue.requeue(key, due, self.queue_capacity);
+        }
+    }
+}
