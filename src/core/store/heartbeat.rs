@@ -62,9 +62,9 @@ impl Store {
         self.jobs.merges.tick(&self.replicas, &mut self.cx);
         self.finish_pending_changes();
         self.jobs.activity.report(self.shard_heartbeat_interval(), &mut self.replicas, &mut self.cx);
-        let sources = PollSources::new(&self.replicas, &self.jobs.histories, self.cx.tokens.last());
+        let sources = PollSources::new(&self.replicas, self.cx.tokens.last());
         self.jobs.polls.tick(now, &sources, &mut self.cx.out);
-        self.jobs.histories.tick(now);
+        self.jobs.history_budget.tick(&mut self.replicas, now);
         self.tick_ttls();
         self.jobs.locks.tick(&self.replicas, &mut self.cx);
         if let Some(cut) = self.jobs.consistent_snapshots.overdue_pause(now) {

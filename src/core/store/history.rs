@@ -1,29 +1,24 @@
-//! The recent key changes of a store's replicas, kept in memory only. Watches need the changed values, and scans use
-//! the history to validate their partial results. A continuous backup needs only the keys, but for longer, so it gets a
-//! second set of histories for as long as it keeps requesting them.
+//! The recent key changes of a replica, kept in memory only. Watches need the changed values, and scans use the history
+//! to validate their partial results. A continuous backup needs only the keys, but for longer, so it gets a second
+//! history for as long as it keeps requesting them. [`super::history_budget`] limits the memory of all histories.
 //!
 //! The *floor* of a key is the revision above which its history is complete.
 //!
-//! Invariants:
-//! - a history has every change of a key above the floor of that key (check W, workload `backups`);
-//! - each set of histories stays within its limit, `limits.watch-history-bytes` or `limits.backup-history-bytes`. The
-//!   oldest changes are evicted first (asserted).
+//! Invariant: a history has every change of a key above the floor of that key (check W, workload `backups`).
 
 use std::{
     collections::{BTreeSet, VecDeque},
-    time::Duration,
     vec::Drain,
 };
 
 use bytes::Bytes;
 
-use super::{StoreConfig, by_shard::ByShard, lifecycle::replica::Replicas};
 use crate::{
     invariant::invariant,
     planted,
     probe::probe,
     threshold::{Threshold, threshold},
-    types::{Instant, KeyRange, ShardId},
+    types::{KeyRange, Shard, ShardId},
     wire::{ChangeEvent, ChangeKind, ChangedKeys},
 };
 
@@ -32,14 +27,9 @@ const CHANGE_OVERHEAD_BYTES: usize = 2 * size_of::<ChangeEvent>();
 /// The maximum number of key ranges in one history that have their own *floor*, the revision above which their history
 /// is complete. Each merge adds one.
 const FLOORS_MAX: Threshold<usize> = threshold!("history-floors", 256);
-/// An extra cap, in bytes, on the backup histories, which only simulations lower. In production, only the configured
-/// limit applies.
-const BACKUP_BYTES_MAX: Threshold<usize> = threshold!("backup-history-bytes", usize::MAX);
 /// The size limit of one page of [`ChangedKeys`] in bytes, exceeded only to finish a revision. Pages are built on the
 /// store's loop, so they must stay small.
 const PAGE_BYTES: Threshold<usize> = threshold!("changed-keys-bytes", 512 << 10);
-/// The backup histories are dropped when no backup has requested them for this long.
-const BACKUP_IDLE_TIMEOUT: Duration = Duration::from_secs(3600);
 
 /// The recent key changes of one replica.
 pub struct History {
@@ -49,6 +39,19 @@ pub struct History {
     floor: u64,
     /// The floor revisions of later key ranges, as (start key, floor) in ascending key order. Merges add these.
     floors: Vec<(Vec<u8>, u64)>,
+}
+
+/// The last revision and the total size of consecutive changes in a history.
+#[derive(Clone, Copy, Default)]
+pub struct ChangeExtent {
+    pub revision: u64,
+    pub bytes: usize,
+}
+
+/// The changes that one turn has appended to each history of a replica. `None` if the replica lacks that history.
+pub struct AppendedChanges {
+    pub for_watches: Option<ChangeExtent>,
+    pub for_backup: Option<ChangeExtent>,
 }
 
 fn bytes_of(changed: &ChangeEvent) -> usize {
@@ -64,8 +67,25 @@ fn without_value(changed: &ChangeEvent) -> ChangeEvent {
 }
 
 impl History {
-    fn with_floor(floor: u64) -> History {
-        History { changes: VecDeque::new(), floor, floors: Vec::new() }
+    /// Creates an empty history for a replica whose rows are at `revision`.
+    fn new(revision: u64) -> History {
+        planted!(OpenWithoutFloor, let revision = 0);
+        History { changes: VecDeque::new(), floor: revision, floors: Vec::new() }
+    }
+
+    /// Returns a copy of the history without the values.
+    pub fn without_values(&self) -> History {
+        History {
+            changes: self.changes.iter().map(without_value).collect(),
+            floor: self.floor,
+            floors: self.floors.clone(),
+        }
+    }
+
+    /// Returns the extent of all changes in the history, or `None` if it has none.
+    pub fn extent(&self) -> Option<ChangeExtent> {
+        let revision = self.changes.back()?.revision;
+        Some(ChangeExtent { revision, bytes: self.changes.iter().map(bytes_of).sum() })
     }
 
     fn floor_at(&mut self, key: &[u8]) -> &mut u64 {
@@ -129,7 +149,8 @@ impl History {
         ChangedKeys { keys: keys.into_iter().collect(), ranges, next }
     }
 
-    fn evict_up_to(&mut self, revision: u64) {
+    /// Drops the changes up to and including `revision`, and raises the floors of their keys.
+    pub fn evict_up_to(&mut self, revision: u64) {
         while let Some(changed) = self.changes.pop_front_if(|changed| changed.revision <= revision) {
             planted!(TrimKeepsFloor, continue);
             let raise = |floor: &mut u64| *floor = changed.revision.max(*floor);
@@ -142,194 +163,101 @@ impl History {
             self.changes.shrink_to(2 * self.changes.len());
         }
     }
-}
 
-/// The histories of all replicas with data, sharing one memory limit.
-#[derive(Default)]
-struct HistorySet {
-    by_shard: ByShard<History>,
-    /// The eviction queue, oldest first. Each item covers a shard's changes up to a revision, and holds their size in
-    /// bytes.
-    eviction_queue: VecDeque<(ShardId, u64, usize)>,
-    bytes: usize,
-}
-
-impl HistorySet {
-    /// Returns a copy of the histories without the values. The copied changes are still charged at their original size
-    /// until they are evicted.
-    fn without_values(&self) -> HistorySet {
-        let mut by_shard = ByShard::default();
-        for (shard, History { changes, floor, floors }) in self.by_shard.iter() {
-            let changes = changes.iter().map(without_value).collect();
-            by_shard.insert(shard, History { changes, floor: *floor, floors: floors.clone() });
-        }
-        HistorySet { by_shard, eviction_queue: self.eviction_queue.clone(), bytes: self.bytes }
-    }
-
-    fn open(&mut self, shard: ShardId, revision: u64) {
-        planted!(OpenWithoutFloor, let revision = 0);
-        if self.by_shard.get(shard).is_none() {
-            self.by_shard.insert(shard, History::with_floor(revision));
-        }
-    }
-
-    fn reset(&mut self, shard: ShardId, revision: u64) {
-        planted!(SnapshotKeepsFloor, return self.open(shard, revision));
-        self.forget(shard);
-        self.open(shard, revision);
-    }
-
-    fn forget(&mut self, shard: ShardId) {
-        self.by_shard.remove(shard);
-    }
-
-    fn record(&mut self, shard: ShardId, changes: impl ExactSizeIterator<Item = ChangeEvent>, bytes_max: usize) {
-        if changes.len() == 0 {
-            return;
-        }
-        let Some(history) = self.by_shard.get_mut(shard) else { return };
-        let newest = history.changes.len().saturating_sub(1);
-        let (mut bytes, mut last) = (0, 0);
-        history
-            .changes
-            .extend(changes.inspect(|changed| (bytes, last) = (bytes + bytes_of(changed), changed.revision)));
+    fn append(&mut self, shard: ShardId, changes: impl Iterator<Item = ChangeEvent>) -> ChangeExtent {
+        let newest = self.changes.len().saturating_sub(1);
+        let mut extent = ChangeExtent::default();
+        self.changes.extend(changes.inspect(|changed| {
+            extent.revision = changed.revision;
+            extent.bytes += bytes_of(changed);
+        }));
         invariant!(
-            history.changes.range(newest..).is_sorted_by_key(|changed| changed.revision),
+            self.changes.range(newest..).is_sorted_by_key(|changed| changed.revision),
             "{shard}: the revisions of its history go back"
         );
-        self.trim(bytes_max.saturating_sub(bytes));
-        // Keep the newest changes even if they exceed the limit, or watchers would never see a large value.
-        self.eviction_queue.push_back((shard, last, bytes));
-        self.bytes += bytes;
-        invariant!(self.bytes <= bytes_max.max(bytes), "the histories have {} bytes of {bytes_max}", self.bytes);
+        extent
     }
 
-    fn trim(&mut self, bytes_max: usize) {
-        while let Some((shard, revision, bytes)) = self.eviction_queue.pop_front_if(|_| self.bytes > bytes_max) {
-            probe!(Watches, "a store forgets its oldest changes");
-            self.bytes -= bytes;
-            self.by_shard.get_mut(shard).into_iter().for_each(|history| history.evict_up_to(revision));
-        }
-    }
-
-    fn split(&mut self, (left, kept): (ShardId, &KeyRange), right: Option<(ShardId, &KeyRange)>) {
-        let Some(old) = self.by_shard.get_mut(left) else { return };
-        let floor_before = right.map(|(_, range)| *old.floor_at(&range.start));
-        let floor = *old.floor_at(&kept.end);
-        let floors = old.floors.extract_if(.., |(start, _)| *start >= kept.end).collect();
-        let changes = std::mem::take(&mut old.changes);
-        old.changes = changes.iter().filter_map(|changed| changed.within(kept)).collect();
-        let Some((right, range)) = right else { return };
+    fn split(&mut self, kept: &KeyRange, right: Option<&Shard>) -> Option<History> {
+        let floor_before = right.map(|right| *self.floor_at(&right.range.start));
+        let floor = *self.floor_at(&kept.end);
+        let floors = self.floors.extract_if(.., |(start, _)| *start >= kept.end).collect();
+        let changes = std::mem::take(&mut self.changes);
+        self.changes = changes.iter().filter_map(|changed| changed.within(kept)).collect();
+        let Shard { id, range, .. } = right?;
         planted!(SplitLosesHistory, let changes = VecDeque::new());
-        let changes: VecDeque<_> = changes.iter().filter_map(|changed| changed.within(range)).collect();
-        // These bytes are charged twice until the parent shard's items leave the eviction queue.
-        if let Some(last) = changes.back() {
-            let bytes = changes.iter().map(bytes_of).sum();
-            self.eviction_queue.push_back((right, last.revision, bytes));
-            self.bytes += bytes;
-        }
+        let changes = changes.iter().filter_map(|changed| changed.within(range)).collect();
         let mut history = History { changes, floor, floors };
         invariant!(
             floor_before == Some(*history.floor_at(&range.start)),
-            "{right}: a split changes what its history lacks"
+            "{id}: a split changes what its history lacks"
         );
-        self.by_shard.insert(right, history);
+        Some(history)
     }
 
-    fn merge(&mut self, shard: ShardId, start: &[u8], revision: u64) {
-        let Some(history) = self.by_shard.get_mut(shard) else { return };
-        planted!(MergeRaisesFloors, history.floor = history.floor.max(revision));
-        if history.floors.len() == FLOORS_MAX.get() {
-            history.floor = history.floor.max(history.floors.remove(0).1);
+    fn merge(&mut self, start: &[u8], revision: u64) {
+        planted!(MergeRaisesFloors, self.floor = self.floor.max(revision));
+        if self.floors.len() == FLOORS_MAX.get() {
+            self.floor = self.floor.max(self.floors.remove(0).1);
         }
         planted!(MergeWithoutFloor, let revision = 0);
-        history.floors.push((start.to_vec(), revision));
+        self.floors.push((start.to_vec(), revision));
     }
 
-    fn check(&self, replicas: &Replicas) {
-        let bytes: usize = self.eviction_queue.iter().map(|(.., bytes)| bytes).sum();
-        invariant!(bytes == self.bytes, "the histories have {bytes} bytes, and {} are counted", self.bytes);
-        for (shard, history) in self.by_shard.iter() {
-            invariant!(replicas.get(shard).is_some(), "{shard}: its history outlives its replica");
-            invariant!(history.floors.is_sorted_by_key(|(start, _)| start), "{shard}: its floors are out of order");
-        }
+    /// Asserts that the floors of this history of `shard` are in key order.
+    pub fn check_invariants(&self, shard: ShardId) {
+        invariant!(self.floors.is_sorted_by_key(|(start, _)| start), "{shard}: its floors are out of order");
     }
 }
 
-/// The change histories of a store: one set for watches, and optionally one for a continuous backup.
+/// The change histories of one replica. A replica without data has none.
 #[derive(Default)]
 pub struct Histories {
-    for_watches: HistorySet,
-    for_backup: Option<HistorySet>,
-    /// The time of the last request from a continuous backup.
-    last_backup_request: Instant,
+    /// The history with values, which watches and scans use.
+    pub for_watches: Option<History>,
+    /// The keys-only history, which exists only while a continuous backup is active.
+    pub for_backup: Option<History>,
 }
 
 impl Histories {
-    /// Returns the history of `shard` that includes values, as watches and scans use it.
-    pub fn get(&self, shard: ShardId) -> Option<&History> {
-        self.for_watches.by_shard.get(shard)
-    }
-
-    /// Returns the keys-only history of `shard`, if a continuous backup is active.
-    pub fn get_for_backup(&self, shard: ShardId) -> Option<&History> {
-        self.for_backup.as_ref()?.by_shard.get(shard)
-    }
-
-    /// Starts or keeps recording changes for a continuous backup. A new set starts as a copy of the watch histories,
-    /// which reach back to the backup's last consistent snapshot if this store has only just started.
-    pub fn keep_for_backup(&mut self, now: Instant) {
-        self.for_backup.get_or_insert_with(|| self.for_watches.without_values());
-        self.last_backup_request = now;
-    }
-
-    pub fn tick(&mut self, now: Instant) {
-        self.for_backup.take_if(|_| now.since(self.last_backup_request) > BACKUP_IDLE_TIMEOUT);
-    }
-
-    fn sets(&mut self) -> impl Iterator<Item = &mut HistorySet> {
-        std::iter::once(&mut self.for_watches).chain(&mut self.for_backup)
-    }
-
-    /// Starts an empty history for a replica that was opened at `revision`. A replica that a split created keeps the
-    /// history it inherited.
-    pub fn open(&mut self, shard: ShardId, revision: u64) {
-        self.sets().for_each(|set| set.open(shard, revision));
-    }
-
-    /// Discards the history of `shard` and starts a new one at `revision`, after a raft snapshot was installed.
-    pub fn reset(&mut self, shard: ShardId, revision: u64) {
-        self.sets().for_each(|set| set.reset(shard, revision));
-    }
-
-    /// Appends the changes that `shard` applied in this turn, and evicts the oldest changes if over the limit.
-    pub fn record(&mut self, shard: ShardId, changes: Drain<ChangeEvent>, config: &StoreConfig) {
-        if let Some(set) = &mut self.for_backup {
-            let bytes_max = config.backup_history_bytes_max.min(BACKUP_BYTES_MAX.get());
-            set.record(shard, changes.as_slice().iter().map(without_value), bytes_max);
+    /// Starts empty histories for a replica that was opened at `revision`. A replica that a split created keeps the
+    /// histories that it inherited.
+    pub fn open(&mut self, revision: u64, is_backup_active: bool) {
+        self.for_watches.get_or_insert_with(|| History::new(revision));
+        if is_backup_active {
+            self.for_backup.get_or_insert_with(|| History::new(revision));
         }
-        self.for_watches.record(shard, changes, config.history_bytes_max);
     }
 
-    /// Divides a history after a split. `left` keeps the changes in its new range. `right` receives the others, if that
-    /// shard has a replica on this store.
-    pub fn split(&mut self, left: (ShardId, &KeyRange), right: Option<(ShardId, &KeyRange)>) {
-        self.sets().for_each(|set| set.split(left, right));
+    /// Discards the histories and starts new ones at `revision`, after a raft snapshot was installed.
+    pub fn reset(&mut self, revision: u64, is_backup_active: bool) {
+        planted!(SnapshotKeepsFloor, return self.open(revision, is_backup_active));
+        *self = Histories::default();
+        self.open(revision, is_backup_active);
     }
 
-    /// Records that a merge gave `shard` the keys from `start` on. The history of those keys is not transferred, so it
-    /// is complete only above `revision`.
-    pub fn merge(&mut self, shard: ShardId, start: &[u8], revision: u64) {
-        self.sets().for_each(|set| set.merge(shard, start, revision));
+    /// Appends the changes that `shard` applied in this turn. The caller must charge the result to the store's budget.
+    pub fn append(&mut self, shard: ShardId, changes: Drain<ChangeEvent>) -> AppendedChanges {
+        let keys = changes.as_slice().iter().map(without_value);
+        let for_backup = self.for_backup.as_mut().map(|history| history.append(shard, keys));
+        let for_watches = self.for_watches.as_mut().map(|history| history.append(shard, changes));
+        AppendedChanges { for_watches, for_backup }
     }
 
-    /// Drops the histories of `shard`, whose replica was destroyed or quarantined.
-    pub fn remove_shard(&mut self, shard: ShardId) {
-        self.sets().for_each(|set| set.forget(shard));
+    /// Keeps only the changes in `kept` after a split, and returns the histories of the new shard. `right` is that
+    /// shard, or `None` if it gets no replica on this store.
+    pub fn split(&mut self, kept: &KeyRange, right: Option<&Shard>) -> Histories {
+        Histories {
+            for_watches: self.for_watches.as_mut().and_then(|history| history.split(kept, right)),
+            for_backup: self.for_backup.as_mut().and_then(|history| history.split(kept, right)),
+        }
     }
 
-    /// Asserts that the byte counts match the eviction queues, and that each history is consistent.
-    pub fn check_invariants(&self, replicas: &Replicas) {
-        std::iter::once(&self.for_watches).chain(&self.for_backup).for_each(|set| set.check(replicas));
+    /// Records that a merge added the keys from `start` on. The history of those keys is not transferred, so it is
+    /// complete only above `revision`.
+    pub fn merge(&mut self, start: &[u8], revision: u64) {
+        for history in self.for_watches.iter_mut().chain(&mut self.for_backup) {
+            history.merge(start, revision);
+        }
     }
 }

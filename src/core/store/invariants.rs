@@ -31,7 +31,7 @@ impl Store {
             return;
         }
         self.jobs.ttls.check_invariants(&self.replicas);
-        self.jobs.histories.check_invariants(&self.replicas);
+        self.jobs.history_budget.check_invariants(&self.replicas);
         self.jobs.polls.check_invariants();
         self.jobs.locks.check_invariants(&self.cx);
         self.jobs.consistent_snapshots.check_invariants();

@@ -28,6 +28,7 @@ mod disk_space;
 mod full_peers;
 mod heartbeat;
 mod history;
+mod history_budget;
 mod inspect;
 mod invariants;
 mod io;
@@ -71,7 +72,7 @@ use self::{
     change::{absorb::Absorptions, last_copies::LastCopyChecks, merge::Merges, recover::Recoveries, split::Splits},
     context::Context,
     copying::CopyPacer,
-    history::Histories,
+    history_budget::HistoryBudget,
     keyspace::KeySpace,
     lifecycle::{
         Lifecycle,
@@ -117,7 +118,7 @@ struct Jobs {
     absorptions: Absorptions,
     ttls: Ttls,
     activity: LoadMeter,
-    histories: Histories,
+    history_budget: HistoryBudget,
     polls: Polls,
     locks: LockTable,
     consistent_snapshots: ConsistentSnapshots,

@@ -16,7 +16,7 @@ use crate::{
     planted,
     probe::probe,
     raft::{Group, GroupReady, Outgoing},
-    shard::{Event, Reply, ShardView},
+    shard::{Event, KvMachine, Reply, ShardView},
     threshold::{Threshold, threshold},
     types::{Instant, ShardId, TraceEvent},
     wire::RaftMessage,
@@ -86,7 +86,7 @@ impl Store {
                 }
             }
             Input::Poll(ticket, poll) => {
-                let sources = PollSources::new(&self.replicas, &self.jobs.histories, self.cx.tokens.last());
+                let sources = PollSources::new(&self.replicas, self.cx.tokens.last());
                 self.jobs.polls.poll(ticket, *poll, &sources, &mut self.cx);
             }
             Input::BoundaryOrders(orders) => orders.into_iter().for_each(|order| self.execute_boundary_order(order)),
@@ -297,7 +297,7 @@ impl Store {
 
         // 7. Report the results of the earlier phases. Read confirmations are sent after the appends, so that a
         //    follower already has the entries up to its read index.
-        let sources = PollSources::new(&self.replicas, &self.jobs.histories, self.cx.tokens.last());
+        let sources = PollSources::new(&self.replicas, self.cx.tokens.last());
         self.jobs.polls.work(&sources, &mut self.cx.out);
         self.send_confirmations();
         self.reports.status.report(&self.replicas, &mut self.cx.out);
@@ -311,7 +311,8 @@ impl Store {
     }
 
     fn run_group(&mut self, shard: ShardId, read_bytes_max: u64, batch: &mut Batch) -> Result<(), EngineError> {
-        let Some(group) = self.replicas.active_mut(shard) else { return Ok(()) };
+        let Some(replica) = self.replicas.get_mut(shard) else { return Ok(()) };
+        let Some(group) = replica.active_mut() else { return Ok(()) };
         group.start_direct_round(|store, question| {
             self.peers.confirmations.outgoing.entry(store).or_default().push(question)
         });
@@ -347,13 +348,12 @@ impl Store {
                 if group.stalled_key().is_some() {
                     self.disk.corruption.stalled.insert(shard);
                 }
-                if let Some(machine) = group.machine_mut() {
-                    self.jobs.unsettled_shards.extend(machine.has_pending_range_work().then_some(shard));
-                    let news = machine.take_watch_events();
-                    if news.len() > 0 {
-                        self.jobs.copy_pacer.record_client_activity(self.cx.now);
-                    }
-                    self.jobs.histories.record(shard, news, &self.cx.config);
+                if group.machine().is_some_and(KvMachine::has_pending_range_work) {
+                    self.jobs.unsettled_shards.insert(shard);
+                }
+                if let Some(appended) = replica.record_changes() {
+                    self.jobs.copy_pacer.record_client_activity(self.cx.now);
+                    self.jobs.history_budget.charge(shard, appended, &mut self.replicas, &self.cx.config);
                 }
                 if has_claim {
                     self.jobs.absorptions.record_claim(shard);

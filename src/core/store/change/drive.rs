@@ -93,7 +93,7 @@ impl Store {
         let Some(replica) = here.filter(|id| !self.was_destroyed(shard.id, *id) && !newer(*id) && !is_quarantined)
         else {
             // The new shard's replica was already destroyed, or is quarantined without data, so the rows have no owner.
-            self.jobs.histories.split((left_id, &kept), None);
+            self.replicas[left_id].histories.split(&kept, None);
             let rows = OrphanedRange::new(self.replicas.group(left_id).expect("it has just applied its split"), &right);
             self.release_rows(&rows, None, batch);
             return Ok(());
@@ -108,10 +108,15 @@ impl Store {
         planted!(ManyFirstLeaders, let was_proposed_here = was_proposed_here || is_leader);
         let first_leader =
             if was_proposed_here { Some(FirstLeader::Inherit) } else { is_leader.then_some(FirstLeader::Campaign) };
-        let clock = self.replicas[left_id].ttl.clock;
-        self.jobs.histories.split((left_id, &kept), Some((shard.id, &shard.range)));
+        let parent = &mut self.replicas[left_id];
+        let clock = parent.ttl.clock;
+        let histories = parent.histories.split(&kept, Some(&shard));
+        self.jobs.history_budget.charge_inherited(shard.id, &histories);
         let created = self.create_with_data(shard, first_leader);
         created.ttl.clock = clock.or(created.ttl.clock);
+        if histories.for_watches.is_some() {
+            created.histories = histories;
+        }
         Ok(())
     }
 
@@ -220,10 +225,11 @@ impl Store {
         let group = self.replicas.group(left.id).expect("it has just applied its merge");
         let (replica, is_leader) = (group.replica(), group.is_leader());
         self.cx.keys.hold(left.id, &left.range);
-        self.jobs.histories.merge(left.id, &right.range.start, revision);
-        self.jobs.ttls.scan_from(&mut self.replicas[left.id], &right.range.start, &self.cx);
+        let grown = &mut self.replicas[left.id];
+        grown.histories.merge(&right.range.start, revision);
+        self.jobs.ttls.scan_from(grown, &right.range.start, &self.cx);
         // A merge changes the stats, but does not end the idle period.
-        if let Some(idle) = &mut self.replicas[left.id].idle {
+        if let Some(idle) = &mut grown.idle {
             idle.stats = None;
         }
         self.cx.out.trace_events.push(TraceEvent::Merged { replica, left, right, is_leader });

@@ -197,7 +197,7 @@ impl Store {
             return Err(format!("its keys {:?} belong to another replica as well", descriptor.range));
         }
         self.cx.keys.hold(shard, &descriptor.range);
-        self.jobs.histories.open(shard, machine.revision());
+        self.replicas[shard].histories.open(machine.revision(), self.jobs.history_budget.is_backup_active());
         // The replica may have applied its own removal before the store stopped.
         let is_member = descriptor.peer(replica).is_some();
         self.cx.out.trace_events.push(TraceEvent::DescriptorChanged {
@@ -405,7 +405,6 @@ impl Store {
         self.jobs.splits.abort(shard, Refusal::unavailable(format!("the replica of {shard} is gone")), &mut self.cx);
         self.jobs.ttls.remove_shard(shard);
 
-        self.jobs.histories.remove_shard(shard);
         self.jobs.polls.mark_dirty(shard);
         self.jobs.locks.revalidate_queues(shard, &self.replicas, &mut self.cx);
         self.jobs.consistent_snapshots.fail_confirmations(shard, &mut self.cx.out);

@@ -11,7 +11,12 @@ use strum::EnumCount;
 use crate::{
     raft::{Group, Refused},
     shard::{KvMachine, ShardStats},
-    store::{by_shard::ByShard, route, ttl::state::ShardTtl},
+    store::{
+        by_shard::ByShard,
+        history::{AppendedChanges, Histories},
+        route,
+        ttl::state::ShardTtl,
+    },
     types::{Epoch, Instant, KeyRange, Peer, ReplicaId, Shard, ShardId, ShardRoute, StoreId},
     wire::{RaftMessage, Refusal, RefusalCause, SnapshotId},
 };
@@ -31,6 +36,7 @@ pub struct Replica {
     pub shard: ShardId,
     state: ReplicaState,
     pub ttl: ShardTtl,
+    pub histories: Histories,
     /// The shard's stats when a split found only a single key in it. No split is tried again until they change.
     pub single_key_stats: Option<ShardStats>,
     /// Since when the shard is unchanged. `None` if it is too large to merge, or has not been measured yet.
@@ -157,6 +163,7 @@ impl Replica {
             shard,
             state,
             ttl: ShardTtl::default(),
+            histories: Histories::default(),
             single_key_stats: None,
             idle: None,
             member_versions: None,
@@ -208,6 +215,13 @@ impl Replica {
     /// Returns whether the replica's raft group is the leader of its shard.
     pub fn is_leader(&self) -> bool {
         self.group().is_some_and(Group::is_leader)
+    }
+
+    /// Moves the key changes that the state machine applied in this turn into the histories. Returns `None` if there
+    /// were none.
+    pub fn record_changes(&mut self) -> Option<AppendedChanges> {
+        let changes = self.state.active_mut()?.group.machine_mut()?.take_watch_events();
+        (changes.len() > 0).then(|| self.histories.append(self.shard, changes))
     }
 
     /// Converts the error with which the raft group rejected a request into the error for the client.
@@ -355,10 +369,6 @@ impl Replicas {
     /// Returns the raft group of `shard`, if its replica is open and is not installing a snapshot.
     pub fn active(&self, shard: ShardId) -> Option<&Group<KvMachine>> {
         self.get(shard)?.active()
-    }
-
-    pub fn active_mut(&mut self, shard: ShardId) -> Option<&mut Group<KvMachine>> {
-        self.get_mut(shard)?.active_mut()
     }
 
     pub fn all_active(&mut self) -> impl Iterator<Item = (ShardId, &mut OpenReplica)> {

@@ -33,7 +33,6 @@ use crate::{
         Send, StoreReady, Ticket,
         context::Context,
         corruption::CorruptionTracker,
-        history::Histories,
         io::PageResponse,
         lifecycle::replica::{Replica, Replicas},
         pinned_view::PinnedView,
@@ -236,17 +235,18 @@ impl ConsistentSnapshots {
         id: ConsistentSnapshotId,
         range: &KeyRange,
         after: u64,
-        histories: &Histories,
+
         replicas: &Replicas,
     ) -> ConsistentSnapshotReply {
         let piece = self.held.get(&id).and_then(|cut| cut.shard_view(&range.start));
         let Some(piece) = piece.filter(|piece| piece.range.covers(range)) else {
             return ConsistentSnapshotReply::NotFound;
         };
-        let machine = replicas.group(piece.shard).and_then(|group| group.machine());
-        let machine = machine.filter(|machine| machine.revision() >= piece.revision);
+        let replica = replicas.get(piece.shard);
+        let history = replica.and_then(|replica| replica.histories.for_backup.as_ref());
+        let machine = replica.and_then(Replica::machine).filter(|machine| machine.revision() >= piece.revision);
         let own = machine.and_then(|machine| machine.shard().range.intersection(range));
-        let Some((own, history)) = own.zip(histories.get_for_backup(piece.shard)) else {
+        let Some((own, history)) = own.zip(history) else {
             return ConsistentSnapshotReply::ChangedKeys(ChangedKeys {
                 ranges: vec![range.clone()],
                 ..ChangedKeys::default()

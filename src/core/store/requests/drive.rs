@@ -97,16 +97,12 @@ impl Store {
                 Some(ConsistentSnapshotReply::NotFound)
             }
             ConsistentSnapshotStep::Revisions => {
-                self.jobs.histories.keep_for_backup(self.cx.now);
+                self.jobs.history_budget.keep_for_backup(&mut self.replicas, self.cx.now);
                 Some(self.jobs.consistent_snapshots.revisions(id, &self.cx))
             }
-            ConsistentSnapshotStep::ChangedKeys { range, after } => Some(self.jobs.consistent_snapshots.changed_keys(
-                id,
-                &range,
-                after,
-                &self.jobs.histories,
-                &self.replicas,
-            )),
+            ConsistentSnapshotStep::ChangedKeys { range, after } => {
+                Some(self.jobs.consistent_snapshots.changed_keys(id, &range, after, &self.replicas))
+            }
             ConsistentSnapshotStep::Page { .. }
             | ConsistentSnapshotStep::ReversePage { .. }
             | ConsistentSnapshotStep::KeysPage { .. }

@@ -32,9 +32,7 @@ use crate::{
     shard::{BlockingLock, Command, ProposalContext, ReadObstacle, Reply, ShardView, Transacted, deduct_wait},
     threshold::{Threshold, threshold},
     types::{ClusterVersion, KeyRange, Shard, ShardId, ShardRoute, StaleMessage, TraceEvent},
-    wire::{
-        DataReply, DataRequest, Found, Op, OpResult, RangeOp, Refusal, RefusalCause, Span, TxnOp, TxnReply, Written,
-    },
+    wire::{DataReply, DataRequest, Found, Op, OpResult, RangeOp, Refusal, RefusalCause, TxnOp, TxnReply, Written},
 };
 
 /// The maximum number of routes returned in one stale-epoch rejection.
@@ -422,18 +420,9 @@ impl Store {
         }
         let op = &self.cx.waiting.get(token).expect("looked at just now").op;
         let export_view = self.jobs.exports.next_view(self.cx.id, self.cx.incarnation);
-        let has_no_changes = |span: &Span| {
-            self.jobs.histories.get(shard).is_some_and(|history| history.has_no_changes(&span.range, span.revision))
-        };
-        let reader = ReadContext {
-            replicas: &self.replicas,
-            has_no_changes: &has_no_changes,
-            shard,
-            export_view,
-            times,
-            waited_for,
-        };
-        let own = self.replicas.group(shard).filter(|_| is_as_in_view).and_then(Group::applied_machine);
+        let replica = &self.replicas[shard];
+        let reader = ReadContext { replica, export_view, times, waited_for };
+        let own = replica.group().filter(|_| is_as_in_view).and_then(Group::applied_machine);
         let known = own.map(|(applied, machine)| rows.with_machine(applied, machine)).transpose()?;
         // After two prefetches, block on the disk: the caches may be too small to hold a long page.
         let may_wait = !self.jobs.readers.is_enabled() || self.cx.waiting.prefetches(token) >= 2;

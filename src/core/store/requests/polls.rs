@@ -20,12 +20,7 @@ use crate::{
     planted,
     probe::probe,
     shard::KvMachine,
-    store::{
-        Send, StoreReady, Ticket,
-        context::Context,
-        history::{Histories, History},
-        lifecycle::replica::Replicas,
-    },
+    store::{Send, StoreReady, Ticket, context::Context, history::History, lifecycle::replica::Replicas},
     types::{Instant, KeyRange, ShardId},
     wire::{ChangeEvent, Poll, PollOutcome, SpanUpdate},
 };
@@ -202,23 +197,24 @@ impl Polls {
     }
 }
 
-/// The replicas and change histories from which polls are served.
+/// The replicas from whose change histories polls are served.
 pub struct PollSources<'a> {
     replicas: &'a Replicas,
-    histories: &'a Histories,
+
     /// A number that varies with the store's traffic, and selects which part of a poll is served first.
     rotation: u64,
 }
 
 impl<'a> PollSources<'a> {
-    pub fn new(replicas: &'a Replicas, histories: &'a Histories, rotation: u64) -> Self {
-        PollSources { replicas, histories, rotation }
+    pub fn new(replicas: &'a Replicas, rotation: u64) -> Self {
+        PollSources { replicas, rotation }
     }
 
     /// Returns the state machine and change history of `shard`, if this replica may serve the poll.
     fn source(&self, shard: ShardId, asks_followers: bool) -> Option<(&KvMachine, &History)> {
-        let group = self.replicas.active(shard).filter(|group| asks_followers || group.is_leader())?;
-        group.machine().zip(self.histories.get(shard))
+        let replica = self.replicas.get(shard)?;
+        let group = replica.active().filter(|group| asks_followers || group.is_leader())?;
+        group.machine().zip(replica.histories.for_watches.as_ref())
     }
 
     /// Returns the state machine and change history for `part`, if the shard's range is unchanged and its history is
@@ -232,9 +228,8 @@ impl<'a> PollSources<'a> {
     }
 
     fn has_changes(&self, part: &SpanPart) -> bool {
-        self.histories
-            .get(part.shard)
-            .is_some_and(|history| history.changes_after(&part.range, part.checked_revision).next().is_some())
+        let history = self.replicas.get(part.shard).and_then(|replica| replica.histories.for_watches.as_ref());
+        history.is_some_and(|history| history.changes_after(&part.range, part.checked_revision).next().is_some())
     }
 
     /// Advances `part` to its shard's current revision. Returns false if it has changes, or if the watcher must poll

@@ -5,11 +5,9 @@ use bytes::Bytes;
 use crate::{
     engine::EngineError,
     planted,
-    raft::Group,
     shard::{self, BlockingLock, CurrentValue, NotOwned, Page, ReadObstacle, ReadStart, ShardView, VersionedValue},
-    store::lifecycle::replica::Replicas,
+    store::lifecycle::replica::Replica,
     threshold::{Threshold, threshold},
-    types::ShardId,
     wire::{
         DataReply, Exported, Found, HeldView, ObservedKey, Op, OpResult, RangeOp, RangeReply, Read, ReadDetail, Span,
         TxnId, TxnOp, TxnReply,
@@ -32,10 +30,7 @@ pub struct ReadTimes {
 
 /// The context that a read needs in addition to its view.
 pub struct ReadContext<'a> {
-    pub replicas: &'a Replicas,
-    /// Returns whether the replica's change history proves that the keys of a span are unchanged.
-    pub has_no_changes: &'a dyn Fn(&Span) -> bool,
-    pub shard: ShardId,
+    pub replica: &'a Replica,
     /// The view id that an export returns to its client if it has more pages.
     pub export_view: HeldView,
     pub times: ReadTimes,
@@ -74,7 +69,7 @@ pub fn read(shard: &ShardView, op: &Op, reader: &ReadContext) -> Result<Result<D
             let (TxnOp::Read(keys) | TxnOp::ReadWithTime(keys)) = &**op else {
                 unreachable!("only reads wait for a read index")
             };
-            let Some(newest) = reader.replicas.group(reader.shard).and_then(Group::machine) else {
+            let Some(newest) = reader.replica.machine() else {
                 return Ok(Err(ReadObstacle::NotOwned));
             };
             let time = times.now.unwrap_or(0).max(shard.time()?);
@@ -85,7 +80,7 @@ pub fn read(shard: &ShardView, op: &Op, reader: &ReadContext) -> Result<Result<D
             }
         }
         Op::Range(op) if let RangeOp::Check(span) = &**op => {
-            let checked = shard::is_span_unchanged(shard, span, || has_no_changes(span, reader))?;
+            let checked = shard::is_span_unchanged(shard, span, || has_no_changes(span, reader.replica))?;
             checked.map(|is_unchanged| RangeReply::Checked { is_unchanged }.into())
         }
         Op::Range(op) => {
@@ -101,9 +96,10 @@ pub fn read(shard: &ShardView, op: &Op, reader: &ReadContext) -> Result<Result<D
 /// Returns whether the change history proves that `span` is unchanged. The history belongs to the replica's latest
 /// state, which may be ahead of the view. If a split has since moved keys away, their history has moved too, and
 /// nothing is proven.
-fn has_no_changes(span: &Span, reader: &ReadContext) -> bool {
-    let has_keys = reader.replicas.descriptor(reader.shard).is_some_and(|newest| newest.range.covers(&span.range));
-    has_keys && (reader.has_no_changes)(span)
+fn has_no_changes(span: &Span, replica: &Replica) -> bool {
+    let has_keys = replica.machine().is_some_and(|newest| newest.shard().range.covers(&span.range));
+    let history = replica.histories.for_watches.as_ref();
+    has_keys && history.is_some_and(|history| history.has_no_changes(&span.range, span.revision))
 }
 
 fn read_key(
@@ -114,7 +110,7 @@ fn read_key(
     let Ok(row) = shard.row(&read.key)? else { return Ok(Err(ReadObstacle::NotOwned)) };
     let times = reader.times;
     let since = ReadStart { expiry_cutoff: times.expiry_cutoff, waited_for: reader.waited_for };
-    planted!(FollowerReadsPastHold if !reader.replicas.group(reader.shard).is_none_or(Group::is_leader), let since = {
+    planted!(FollowerReadsPastHold if reader.replica.group().is_some_and(|group| !group.is_leader()), let since = {
         ReadStart { waited_for: row.lock().map(|lock| TxnId { number: u64::MAX, ..lock.owner.id }), ..since }
     });
     let found = match row.current(since) {

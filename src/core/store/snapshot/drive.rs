@@ -234,8 +234,10 @@ impl Store {
             }
             log::info!(shard = %header.shard, from = %header.from.store, "a snapshot is installed");
             self.cx.keys.end_reservation(header.shard);
-            let machine = self.replicas.group(header.shard).and_then(Group::machine);
-            machine.into_iter().for_each(|machine| self.jobs.histories.reset(header.shard, machine.revision()));
+            let replica = &mut self.replicas[header.shard];
+            if let Some(revision) = replica.machine().map(KvMachine::revision) {
+                replica.histories.reset(revision, self.jobs.history_budget.is_backup_active());
+            }
             batch.delete(Table::Install, group_key(header.shard));
             self.cx.out.send_after_commit.push(ack(&header, id, SnapshotState::Done));
         }

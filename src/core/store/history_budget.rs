@@ -1,0 +1,146 @@
+//! Limits the memory of the [change histories](super::history), which all replicas of a store share. A change in one
+//! shard can evict the changes of any other.
+//!
+//! Invariant: the histories for watches stay within `limits.watch-history-bytes`, and those for a backup within
+//! `limits.backup-history-bytes`. The oldest changes are evicted first (asserted).
+
+use std::{collections::VecDeque, time::Duration};
+
+use super::{
+    StoreConfig,
+    history::{AppendedChanges, ChangeExtent, Histories, History},
+    lifecycle::replica::Replicas,
+};
+use crate::{
+    invariant::invariant,
+    probe::probe,
+    threshold::{Threshold, threshold},
+    types::{Instant, ShardId},
+};
+
+/// An extra cap, in bytes, on the backup histories, which only simulations lower. In production, only the configured
+/// limit applies.
+const BACKUP_BYTES_MAX: Threshold<usize> = threshold!("backup-history-bytes", usize::MAX);
+/// The backup histories are dropped when no backup has requested them for this long.
+const BACKUP_IDLE_TIMEOUT: Duration = Duration::from_secs(3600);
+
+/// The recorded changes of all shards that count towards one memory limit, oldest first.
+#[derive(Clone, Default)]
+struct EvictionQueue {
+    items: VecDeque<(ShardId, ChangeExtent)>,
+    /// The total size of `items`.
+    bytes: usize,
+}
+
+impl EvictionQueue {
+    fn push(&mut self, shard: ShardId, extent: ChangeExtent) {
+        self.items.push_back((shard, extent));
+        self.bytes += extent.bytes;
+    }
+
+    /// Adds new changes of `shard`, and evicts the oldest ones to stay within `bytes_max`. `history_of` selects the
+    /// history of a replica that this queue limits.
+    fn push_and_evict(
+        &mut self,
+        shard: ShardId,
+        new: ChangeExtent,
+        bytes_max: usize,
+        replicas: &mut Replicas,
+        history_of: fn(&mut Histories) -> Option<&mut History>,
+    ) {
+        let old_bytes_max = bytes_max.saturating_sub(new.bytes);
+        while let Some((owner, old)) = self.items.pop_front_if(|_| self.bytes > old_bytes_max) {
+            probe!(Watches, "a store forgets its oldest changes");
+            self.bytes -= old.bytes;
+            if let Some(history) = replicas.get_mut(owner).and_then(|replica| history_of(&mut replica.histories)) {
+                history.evict_up_to(old.revision);
+            }
+        }
+        // Keep the newest changes even if they exceed the limit, or watchers would never see a large value.
+        self.push(shard, new);
+        invariant!(self.bytes <= bytes_max.max(new.bytes), "the histories have {} bytes of {bytes_max}", self.bytes);
+    }
+
+    fn check_invariants(&self) {
+        let bytes: usize = self.items.iter().map(|(_, extent)| extent.bytes).sum();
+        invariant!(bytes == self.bytes, "the histories have {bytes} bytes, and {} are counted", self.bytes);
+    }
+}
+
+/// The memory accounting for the change histories of all replicas.
+#[derive(Default)]
+pub struct HistoryBudget {
+    for_watches: EvictionQueue,
+    /// `None` unless a continuous backup is active.
+    for_backup: Option<EvictionQueue>,
+    /// The time of the last request from a continuous backup.
+    last_backup_request: Instant,
+}
+
+impl HistoryBudget {
+    /// Returns whether replicas must keep a history for a continuous backup.
+    pub fn is_backup_active(&self) -> bool {
+        self.for_backup.is_some()
+    }
+
+    /// Starts or keeps recording changes for a continuous backup. Its histories start as copies of the watch histories,
+    /// which reach back to the backup's last consistent snapshot if this store has only just started.
+    pub fn keep_for_backup(&mut self, replicas: &mut Replicas, now: Instant) {
+        if !self.is_backup_active() {
+            for replica in replicas.iter_mut() {
+                replica.histories.for_backup = replica.histories.for_watches.as_ref().map(History::without_values);
+            }
+            // The copies have no values, but are charged at their original size until they are evicted.
+            self.for_backup = Some(self.for_watches.clone());
+        }
+        self.last_backup_request = now;
+    }
+
+    /// Drops the backup histories once no backup has requested them for [`BACKUP_IDLE_TIMEOUT`].
+    pub fn tick(&mut self, replicas: &mut Replicas, now: Instant) {
+        if self.is_backup_active() && now.since(self.last_backup_request) > BACKUP_IDLE_TIMEOUT {
+            self.for_backup = None;
+            for replica in replicas.iter_mut() {
+                replica.histories.for_backup = None;
+            }
+        }
+    }
+
+    /// Charges the changes that `shard` applied in this turn, and evicts the oldest changes if over a limit.
+    pub fn charge(&mut self, shard: ShardId, appended: AppendedChanges, replicas: &mut Replicas, config: &StoreConfig) {
+        if let Some((queue, new)) = self.for_backup.as_mut().zip(appended.for_backup) {
+            let bytes_max = config.backup_history_bytes_max.min(BACKUP_BYTES_MAX.get());
+            queue.push_and_evict(shard, new, bytes_max, replicas, |histories| histories.for_backup.as_mut());
+        }
+        if let Some(new) = appended.for_watches {
+            let bytes_max = config.history_bytes_max;
+            self.for_watches
+                .push_and_evict(shard, new, bytes_max, replicas, |histories| histories.for_watches.as_mut());
+        }
+    }
+
+    /// Charges the histories that the new shard of a split inherited. Their bytes count twice until the parent shard's
+    /// items leave the eviction queue.
+    pub fn charge_inherited(&mut self, shard: ShardId, inherited: &Histories) {
+        if let Some(extent) = inherited.for_watches.as_ref().and_then(History::extent) {
+            self.for_watches.push(shard, extent);
+        }
+        if let Some(queue) = &mut self.for_backup
+            && let Some(extent) = inherited.for_backup.as_ref().and_then(History::extent)
+        {
+            queue.push(shard, extent);
+        }
+    }
+
+    /// Asserts that the byte counts match the eviction queues, and that each history is consistent.
+    pub fn check_invariants(&self, replicas: &Replicas) {
+        std::iter::once(&self.for_watches).chain(&self.for_backup).for_each(EvictionQueue::check_invariants);
+        for replica in replicas.iter() {
+            let shard = replica.shard;
+            for history in replica.histories.for_watches.iter().chain(&replica.histories.for_backup) {
+                invariant!(replicas.quarantined(shard).is_none(), "{shard}: its history outlives its replica");
+                history.check_invariants(shard);
+            }
+        }
+    }
+}
