@@ -66,7 +66,7 @@ impl Store {
         self.jobs.polls.tick(now, &sources, &mut self.cx.out);
         self.jobs.history_budget.tick(&mut self.replicas, now);
         self.tick_ttls();
-        self.jobs.locks.tick(&self.replicas, &mut self.cx);
+        self.jobs.locks.tick(&mut self.replicas, &mut self.cx);
         if let Some(cut) = self.jobs.consistent_snapshots.overdue_pause(now) {
             self.end_pause(cut);
         }
@@ -175,7 +175,7 @@ impl Store {
             ("snapshots received", self.jobs.incoming_snapshots.len()),
             ("snapshots sent", self.jobs.outgoing_snapshots.len()),
             ("exports", self.jobs.exports.len()),
-            ("held keys", self.jobs.locks.len()),
+            ("held keys", self.replicas.iter().map(|replica| replica.lock_queues().count()).sum()),
             ("cuts", self.jobs.consistent_snapshots.len()),
             ("snapshots installed", self.replicas.in_state(StateKind::Installing).len()),
             (

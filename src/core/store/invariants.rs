@@ -3,7 +3,7 @@
 
 use super::{
     Store,
-    lifecycle::replica::{ReplicaState, StateKind},
+    lifecycle::replica::{Replica, ReplicaState, StateKind},
 };
 use crate::{
     invariant::{self, invariant},
@@ -33,10 +33,11 @@ impl Store {
         self.jobs.ttls.check_invariants(&self.replicas);
         self.jobs.history_budget.check_invariants(&self.replicas);
         self.jobs.polls.check_invariants();
-        self.jobs.locks.check_invariants(&self.cx);
+        self.jobs.locks.check_invariants(&self.replicas, &self.cx);
         self.jobs.consistent_snapshots.check_invariants();
         self.jobs.exports.check_invariants(&self.cx.config);
-        let aside = self.jobs.locks.requests().chain(self.jobs.consistent_snapshots.paused_writes());
+        let queued = self.replicas.iter().flat_map(Replica::queued_requests);
+        let aside = queued.chain(self.jobs.consistent_snapshots.paused_writes());
         self.cx.waiting.check(aside.chain(self.disk.throttle.writes()).collect());
         for shard in self.cx.tokens.shards().chain(self.cx.waiting.in_raft_groups().map(|request| request.shard)) {
             invariant!(self.replicas.group(shard).is_some(), "{shard}: a result is awaited from a group that is gone");

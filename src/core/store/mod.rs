@@ -81,7 +81,8 @@ use self::{
     panic_guard::catch_panic,
     readers::Readers,
     requests::{
-        consistent_snapshots::ConsistentSnapshots, exports::Exports, locks::LockTable, polls::Polls, throttle::Throttle,
+        consistent_snapshots::ConsistentSnapshots, exports::Exports, locks::LockScheduler, polls::Polls,
+        throttle::Throttle,
     },
     snapshot::{receive::IncomingSnapshots, send::OutgoingSnapshots},
     tokens::Proposer,
@@ -120,7 +121,7 @@ struct Jobs {
     activity: LoadMeter,
     history_budget: HistoryBudget,
     polls: Polls,
-    locks: LockTable,
+    locks: LockScheduler,
     consistent_snapshots: ConsistentSnapshots,
     exports: Exports,
     last_copy_checks: LastCopyChecks,

@@ -407,8 +407,9 @@ impl Store {
             }
         }
         self.cx.out.trace_events.extend(ready.trace_events);
-        self.jobs.ttls.begin_scan(&mut self.replicas[shard], &self.cx);
-        self.jobs.locks.revalidate_queues(shard, &self.replicas, &mut self.cx);
+        let replica = &mut self.replicas[shard];
+        self.jobs.ttls.begin_scan(replica, &self.cx);
+        replica.revalidate_queues(&mut self.cx);
         ready.events.into_iter().try_for_each(|event| self.handle_event(shard, event, batch))?;
         // Do these steps last, because they may quarantine the replica. The group's output is already in the batch and
         // stays valid.

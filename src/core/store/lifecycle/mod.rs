@@ -395,7 +395,7 @@ impl Store {
     ///
     /// Dropping the replica is not enough, because jobs, reserved keys and waiting clients refer to it by shard id. The
     /// shard may already have another entry in the store: a quarantined replica, or a successor from a recovery.
-    fn retire(&mut self, replica: Replica, reason: RetireReason) {
+    fn retire(&mut self, mut replica: Replica, reason: RetireReason) {
         let shard = replica.shard;
         self.reports.status.mark_dirty(shard);
         self.lifecycle.early_messages.take(shard);
@@ -406,7 +406,7 @@ impl Store {
         self.jobs.ttls.remove_shard(shard);
 
         self.jobs.polls.mark_dirty(shard);
-        self.jobs.locks.revalidate_queues(shard, &self.replicas, &mut self.cx);
+        replica.refuse_queued_requests(&mut self.cx);
         self.jobs.consistent_snapshots.fail_confirmations(shard, &mut self.cx.out);
         let why = match reason {
             RetireReason::Removed => "the replica was removed from its shard",

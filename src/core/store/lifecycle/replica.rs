@@ -14,6 +14,7 @@ use crate::{
     store::{
         by_shard::ByShard,
         history::{AppendedChanges, Histories},
+        requests::lock_queues::ShardLockQueues,
         route,
         ttl::state::ShardTtl,
     },
@@ -37,6 +38,8 @@ pub struct Replica {
     state: ReplicaState,
     pub ttl: ShardTtl,
     pub histories: Histories,
+    /// The known locks and the requests that wait for them. Only a leader has any.
+    pub locks: Option<ShardLockQueues>,
     /// The shard's stats when a split found only a single key in it. No split is tried again until they change.
     pub single_key_stats: Option<ShardStats>,
     /// Since when the shard is unchanged. `None` if it is too large to merge, or has not been measured yet.
@@ -164,6 +167,7 @@ impl Replica {
             state,
             ttl: ShardTtl::default(),
             histories: Histories::default(),
+            locks: None,
             single_key_stats: None,
             idle: None,
             member_versions: None,

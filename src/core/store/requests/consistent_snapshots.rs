@@ -20,7 +20,6 @@ use bytes::Bytes;
 
 pub use self::admission::SnapshotPurpose;
 use super::{
-    locks::LockTable,
     pages::{SnapshotPageJob, SnapshotPageResult},
     waiting::{PendingDataRequest, PendingDataRequests},
 };
@@ -423,26 +422,25 @@ impl ConsistentSnapshots {
         &mut self,
         view: &View,
         time_of: impl Fn(&Replica, Instant) -> Option<u64>,
-        (locks, ttls): (&LockTable, &Ttls),
+        ttls: &Ttls,
         replicas: &Replicas,
         cx: &mut Context,
     ) {
         let pause = self.pause.as_mut().expect("its view is due");
         let candidates = replicas.iter().filter_map(|replica| {
-            let shard = replica.shard;
             let group = replica.active()?;
             let log_position = group.fully_applied_position()?;
             let machine = group.machine().filter(|machine| machine.is_serving())?;
             let time = time_of(replica, pause.since)?.max(machine.time());
             let range = &machine.shard().range;
-            let mut known = locks.locked(shard, range).cloned();
+            let mut known = replica.locked_keys(range).cloned();
             let locked = known.by_ref().take(LOCKS_MAX.get()).collect();
             // A new leader discovers earlier leaders' locks during its TTL scan, so the unscanned keys may have more.
             let not_walked = ttls.first_unscanned_key(replica).map(|key| key.max(&range.start));
             let more_locks_from = known.next().into_iter().chain(not_walked.map(Bytes::copy_from_slice)).min();
             let more_locks_from = more_locks_from.filter(|key| range.contains(key));
             Some(SnapshotShardView {
-                shard,
+                shard: replica.shard,
                 range: range.clone(),
                 log_position,
                 time,

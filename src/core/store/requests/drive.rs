@@ -25,21 +25,22 @@ impl Store {
     pub(in crate::store) fn work_on_locks(&mut self, view: &View) -> Result<(), EngineError> {
         let mut broken = Vec::new();
         // Blocking is acceptable: these rows were written or read a moment ago, so they are likely cached.
-        let reports = BlockingMode::Blocking.run(|| self.jobs.locks.take_overdue(view, self.cx.now, &mut broken))?;
+        let reports = BlockingMode::Blocking
+            .run(|| self.jobs.locks.take_overdue(&mut self.replicas, view, self.cx.now, &mut broken))?;
         self.quarantine_all(broken);
         self.cx.out.send_before_commit.extend(reports);
-        while let Some((shard, key, reads)) = self.jobs.locks.next_ready_queue(&self.replicas, &mut self.cx) {
+        while let Some((shard, key, reads)) = self.jobs.locks.next_ready_queue(&mut self.replicas, &mut self.cx) {
             for read in reads {
                 self.restart_request(read);
             }
-            while let Some(write) = self.jobs.locks.next_write(shard, &key) {
+            while let Some(write) = self.replicas[shard].next_queued_write(&key) {
                 let is_lock = matches!(&write.op, Op::Txn(op) if matches!(**op, TxnOp::Lock(_)));
                 let (ticket, before) = (write.ticket, self.cx.waiting.count_of(shard));
                 self.restart_request(write);
                 // The shard's count of pending requests rises only if the write was proposed, and neither refused nor
                 // queued for another key.
                 if is_lock && self.cx.waiting.count_of(shard) > before {
-                    self.jobs.locks.block_queue_on(shard, &key, ticket);
+                    self.replicas[shard].block_queue_on(&key, ticket);
                 }
             }
         }
@@ -188,13 +189,7 @@ impl Store {
                 let is_fit = is_disk_full || !ttls.may_show_overdue(replica, arrived);
                 is_fit.then(|| replica.ttl.time_at(now))
             };
-            self.jobs.consistent_snapshots.pin_view(
-                view,
-                time_of,
-                (&self.jobs.locks, ttls),
-                &self.replicas,
-                &mut self.cx,
-            );
+            self.jobs.consistent_snapshots.pin_view(view, time_of, ttls, &self.replicas, &mut self.cx);
         }
         while self.may_read_page()
             && let Some((asked, pinned)) = self.jobs.consistent_snapshots.next_page_request()

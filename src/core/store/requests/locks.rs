@@ -1,7 +1,7 @@
 //! The locked keys of the shards that this store leads, and the requests that wait for them.
 //!
-//! The stored rows are authoritative: they decide at apply time whether a key is locked. The lock table is only the
-//! leader's cache of those rows. It lets requests wait in a queue instead of filling the log, and detects locks that
+//! The stored rows are authoritative: they decide at apply time whether a key is locked. The lock queues of a replica
+//! are only the leader's cache of those rows. They let requests wait instead of filling the log, and reveal locks that
 //! are held too long.
 //!
 //! Invariants:
@@ -18,14 +18,21 @@ use std::{
 
 use bytes::Bytes;
 
-use super::waiting::{PendingDataRequest, WaitState};
+use super::{
+    lock_queues::{KnownLock, Leadership, LockQueue, ShardLockQueues},
+    waiting::{PendingDataRequest, WaitState},
+};
 use crate::{
     engine::{EngineError, View},
     invariant::invariant,
     probe::probe,
     raft::Refused,
     shard::ShardView,
-    store::{Overdue, Send, Ticket, context::Context, lifecycle::replica::Replicas},
+    store::{
+        Overdue, Send, Ticket,
+        context::Context,
+        lifecycle::replica::{Replica, Replicas},
+    },
     types::{Instant, KeyRange, ShardId},
     wire::{DataReply, LockOwner, LockRequest, LongLock, Op, Refusal, RefusalCause, TxnId, TxnOp, TxnReply},
 };
@@ -35,157 +42,81 @@ const LOCK_REPORT_AGE: Duration = Duration::from_millis(200);
 /// The interval at which a long-held lock is reported again.
 const LOCK_REPORT_INTERVAL: Duration = Duration::from_millis(400);
 
-/// The leader's record of a lock on a key.
-struct KnownLock {
-    owner: LockOwner,
-    /// When this leader learned of the lock.
-    since: Instant,
-    /// When the lock is next reported as overdue.
-    report_at: Instant,
-    /// Whether the release of the lock has been proposed.
-    is_releasing: bool,
-}
-
-/// The wait queue for one key, and the lock that its requests wait for.
-#[derive(Default)]
-struct LockQueue {
-    lock: Option<KnownLock>,
-    /// The dequeued request that is about to lock the key. The queue is blocked until that request has a result.
-    in_flight: Option<Ticket>,
-    /// The waiting writes, ordered by deadline.
-    writes: BTreeMap<(Instant, Ticket), PendingDataRequest>,
-    reads: Vec<PendingDataRequest>,
-}
-
-impl LockQueue {
-    fn is_locked_by(&self, id: Option<TxnId>) -> bool {
-        self.lock.as_ref().is_some_and(|lock| Some(lock.owner.id) == id)
-    }
-
-    fn has_requests(&self) -> bool {
-        self.in_flight.is_some() || !self.writes.is_empty() || !self.reads.is_empty()
-    }
-
-    /// Returns whether a new write can skip the queue: the lock's release is already proposed, and no other request is
-    /// waiting.
-    fn can_bypass(&self) -> bool {
-        let is_opening = self.lock.as_ref().is_some_and(|lock| lock.is_releasing) && !self.has_requests();
-        probe!(Transactions, is_opening, "a write follows the release of its key into the log");
-        is_opening
-    }
-
-    /// Rejects the queued lock requests of transaction `id`.
-    fn refuse_requests_of(&mut self, id: TxnId, cx: &mut Context) {
-        let is_own = |op: &Op| matches!(op, Op::Txn(op) if matches!(&**op, TxnOp::Lock(take) if take.owner.id == id));
-        for (_, request) in self.writes.extract_if(.., |_, request| is_own(&request.op)) {
-            refuse(request, RefusalCause::Locked.into(), cx);
-        }
-    }
-
-    fn into_requests(self) -> impl Iterator<Item = PendingDataRequest> {
-        self.writes.into_values().chain(self.reads)
-    }
-}
-
-/// The term and epoch version in which a shard's wait queues are valid.
-#[derive(Clone, Copy, PartialEq)]
-struct Leadership {
-    term: u64,
-    /// The shard's epoch version, which changes with its range.
-    epoch_version: u64,
-}
-
-impl Leadership {
-    /// Returns the current leadership, or `None` if this store does not lead `shard` or the shard is frozen.
-    fn current(shard: ShardId, replicas: &Replicas) -> Option<Leadership> {
-        let group = replicas.group(shard).filter(|group| group.is_leader())?;
-        let machine = group.machine().filter(|own| !own.is_frozen())?;
-        Some(Leadership { term: group.leadership().1, epoch_version: machine.shard().epoch.version })
-    }
-}
-
-/// The wait queues of one shard.
-struct ShardLockQueues {
-    leadership: Leadership,
-    by_key: BTreeMap<Bytes, LockQueue>,
-}
-
-/// The known locks and their wait queues, for all shards that this store leads.
-#[derive(Default)]
-pub struct LockTable {
-    shards: BTreeMap<ShardId, ShardLockQueues>,
-    /// The wait queues whose requests may be able to proceed.
-    ready_queues: BTreeSet<(ShardId, Bytes)>,
-    /// The locks to report as overdue, if their rows still have them.
-    to_report: BTreeSet<(ShardId, Bytes)>,
-}
-
-impl LockTable {
-    /// Returns the number of keys that are locked or waited for.
-    pub fn len(&self) -> usize {
-        self.shards.values().map(|lines| lines.by_key.len()).sum()
+/// The locks of one shard.
+impl Replica {
+    /// Returns the wait queues of all keys that are locked or waited for.
+    pub fn lock_queues(&self) -> impl Iterator<Item = (&Bytes, &LockQueue)> {
+        self.locks.iter().flat_map(|queues| &queues.by_key)
     }
 
     /// Returns the requests in all wait queues.
-    pub fn requests(&self) -> impl Iterator<Item = &PendingDataRequest> {
-        let lines = self.shards.values().flat_map(|lines| lines.by_key.values());
-        lines.flat_map(|line| line.writes.values().chain(&line.reads))
+    pub fn queued_requests(&self) -> impl Iterator<Item = &PendingDataRequest> {
+        self.lock_queues().flat_map(|(_, queue)| queue.writes.values().chain(&queue.reads))
+    }
+
+    /// Returns the leadership in which wait queues are valid now, or `None` if this replica does not lead or its shard
+    /// is frozen.
+    fn lock_leadership(&self) -> Option<Leadership> {
+        let group = self.group().filter(|group| group.is_leader())?;
+        let machine = group.machine().filter(|own| !own.is_frozen())?;
+        Some(Leadership { term: group.leadership().1, epoch_version: machine.shard().epoch.version })
+    }
+
+    /// Returns whether `key` is in the shard's range, as this replica has applied it.
+    fn owns_key(&self, key: &[u8]) -> bool {
+        self.machine().is_some_and(|machine| machine.shard().range.contains(key))
+    }
+
+    /// Rejects the requests that wait for keys which this replica no longer leads, after an election, a split or a
+    /// freeze.
+    pub fn revalidate_queues(&mut self, cx: &mut Context) {
+        let Some(before) = self.locks.as_ref().map(|queues| queues.leadership) else { return };
+        let current = self.lock_leadership();
+        if current == Some(before) {
+            return;
+        }
+        let mut by_key = self.locks.take().expect("looked at just now").by_key;
+        let current = current.filter(|current| current.term == before.term);
+        let lost = by_key.extract_if(.., |key, _| current.is_none() || !self.owns_key(key));
+        refuse_queues(lost, &self.to_refusal(Refused::NotLeader), cx);
+        self.locks = current.map(|leadership| ShardLockQueues { leadership, by_key });
+    }
+
+    /// Rejects all requests that wait for locks, because this replica is destroyed or quarantined.
+    pub fn refuse_queued_requests(&mut self, cx: &mut Context) {
+        if let Some(queues) = self.locks.take() {
+            refuse_queues(queues.by_key, &RefusalCause::NoSuchShard(self.shard).into(), cx);
+        }
     }
 
     /// Returns the keys in `range` that are known to be locked, in ascending order. Primary locks are skipped, since no
     /// transaction reads their value.
-    pub fn locked(&self, shard: ShardId, range: &KeyRange) -> impl Iterator<Item = &Bytes> {
+    pub fn locked_keys(&self, range: &KeyRange) -> impl Iterator<Item = &Bytes> {
         let is_read = |key: &Bytes, line: &LockQueue| line.lock.as_ref().is_some_and(|lock| lock.owner.primary != *key);
         let from = (Bound::Included(&range.start[..]), Bound::Unbounded);
-        let lines = self.shards.get(&shard).into_iter().flat_map(move |lines| lines.by_key.range::<[u8], _>(from));
+        let lines = self.locks.iter().flat_map(move |lines| lines.by_key.range::<[u8], _>(from));
         lines
             .take_while(|(key, _)| range.contains(key))
             .filter(move |(key, line)| is_read(key, line))
             .map(|(key, _)| key)
     }
 
-    fn queue_mut(&mut self, shard: ShardId, key: &[u8]) -> Option<&mut LockQueue> {
-        self.shards.get_mut(&shard)?.by_key.get_mut(key)
-    }
-
-    /// Records that `key` is no longer locked, and wakes its wait queue.
-    fn release(&mut self, shard: ShardId, key: Bytes) {
-        let Some(lines) = self.shards.get_mut(&shard) else { return };
-        // Reinsert the queue's own key: the argument may be a slice that keeps a whole log entry in memory.
-        if let Some((key, line)) = lines.by_key.remove_entry(&key[..]).filter(|(_, line)| line.has_requests()) {
-            lines.by_key.insert(key.clone(), LockQueue { lock: None, ..line });
-            self.ready_queues.insert((shard, key));
-        }
+    fn queue_mut(&mut self, key: &[u8]) -> Option<&mut LockQueue> {
+        self.locks.as_mut()?.by_key.get_mut(key)
     }
 
     /// Returns the wait queue for `key`, and creates it if needed. Returns `None` unless this store leads the key.
-    fn queue_or_insert(
-        &mut self,
-        shard: ShardId,
-        key: Bytes,
-        replicas: &Replicas,
-        cx: &mut Context,
-    ) -> Option<&mut LockQueue> {
-        self.revalidate_queues(shard, replicas, cx);
-        let leadership = Leadership::current(shard, replicas)
-            .filter(|_| replicas.descriptor(shard).is_some_and(|own| own.range.contains(&key)))?;
-        let lines = self.shards.entry(shard).or_insert(ShardLockQueues { leadership, by_key: BTreeMap::new() });
+    fn queue_or_insert(&mut self, key: Bytes, cx: &mut Context) -> Option<&mut LockQueue> {
+        self.revalidate_queues(cx);
+        let leadership = self.lock_leadership().filter(|_| self.owns_key(&key))?;
+        let lines = self.locks.get_or_insert(ShardLockQueues { leadership, by_key: BTreeMap::new() });
         Some(lines.by_key.entry(key).or_default())
     }
 
     /// Records that `owner` has locked `key`.
-    pub fn record_lock(
-        &mut self,
-        shard: ShardId,
-        key: Bytes,
-        owner: &LockOwner,
-        replicas: &Replicas,
-        cx: &mut Context,
-    ) {
+    pub fn record_lock(&mut self, key: Bytes, owner: &LockOwner, cx: &mut Context) {
         let now = cx.now;
-        if let Some(line) =
-            self.queue_or_insert(shard, key, replicas, cx).filter(|line| !line.is_locked_by(Some(owner.id)))
-        {
+        if let Some(line) = self.queue_or_insert(key, cx).filter(|line| !line.is_locked_by(Some(owner.id))) {
             line.lock = Some(KnownLock {
                 owner: owner.clone(),
                 since: now,
@@ -194,14 +125,14 @@ impl LockTable {
             });
             // After a broken connection, a retry may be queued behind its first attempt, whose response is lost, and
             // would then wait for its own lock. Reject it: the router resends it, and it then bypasses the queue.
-            line.refuse_requests_of(owner.id, cx);
+            refuse_requests_of(line, owner.id, cx);
         }
     }
 
     /// Decides whether a write is proposed, queued behind a lock, or rejected as a conflict. A lock request that may
     /// wait is truncated before its first key that has a wait queue.
-    pub fn check_write(&mut self, request: &mut PendingDataRequest, cx: &mut Context) -> LockDecision {
-        let Some(lines) = self.shards.get(&request.shard) else { return LockDecision::Propose };
+    pub fn check_locks(&mut self, request: &mut PendingDataRequest, cx: &mut Context) -> LockDecision {
+        let Some(lines) = &self.locks else { return LockDecision::Propose };
         let is_closed = |key: &Bytes, id| {
             let is_its_turn = matches!(&request.wait_state, WaitState::DequeuedFrom(own) if own == key);
             lines.by_key.get(key).is_some_and(|line| !line.is_locked_by(id) && !is_its_turn && !line.can_bypass())
@@ -221,15 +152,15 @@ impl LockTable {
                 },
                 TxnOp::Settle(id, keys) => {
                     for (key, effect) in keys {
-                        self.on_release_proposed(request.shard, key, *id, cx);
+                        self.on_release_proposed(key, *id, cx);
                         if effect.is_none() {
-                            self.refuse_coordinator_requests(request.shard, key, *id, cx);
+                            self.refuse_coordinator_requests(key, *id, cx);
                         }
                     }
                     None
                 }
                 TxnOp::SettleMany(keys) => {
-                    keys.iter().for_each(|(key, (id, _))| self.on_release_proposed(request.shard, key, *id, cx));
+                    keys.iter().for_each(|(key, (id, _))| self.on_release_proposed(key, *id, cx));
                     None
                 }
                 _ => None,
@@ -240,18 +171,18 @@ impl LockTable {
     }
 
     /// Records that transaction `id` is about to release `key`, and rejects its queued lock requests for that key.
-    fn on_release_proposed(&mut self, shard: ShardId, key: &[u8], id: TxnId, cx: &mut Context) {
-        let Some(line) = self.queue_mut(shard, key) else { return };
+    fn on_release_proposed(&mut self, key: &[u8], id: TxnId, cx: &mut Context) {
+        let Some(line) = self.queue_mut(key) else { return };
         line.lock.iter_mut().for_each(|lock| lock.is_releasing |= lock.owner.id == id);
-        line.refuse_requests_of(id, cx);
+        refuse_requests_of(line, id, cx);
     }
 
     /// Rejects the queued lock requests from the node that coordinates `id`, if its overdue lock is released without a
     /// write. That node may be down, and each of its requests would hold the key for just as long. A live coordinator
     /// resends them, and their deadlines restore their positions in the queue.
-    fn refuse_coordinator_requests(&mut self, shard: ShardId, key: &[u8], id: TxnId, cx: &mut Context) {
+    fn refuse_coordinator_requests(&mut self, key: &[u8], id: TxnId, cx: &mut Context) {
         let is_overdue = |lock: &KnownLock| lock.owner.id == id && cx.now.since(lock.since) >= LOCK_REPORT_AGE;
-        let Some(line) = self.queue_mut(shard, key).filter(|line| line.lock.as_ref().is_some_and(is_overdue)) else {
+        let Some(line) = self.queue_mut(key).filter(|line| line.lock.as_ref().is_some_and(is_overdue)) else {
             return;
         };
         let is_its = |op: &TxnOp| matches!(op, TxnOp::Lock(take) if take.owner.id.store == id.store);
@@ -260,173 +191,12 @@ impl LockTable {
         }
     }
 
-    /// Handles a request that found `key` locked by `owner`. Returns the response, or `None` if the request is queued.
-    pub fn on_lock_conflict(
-        &mut self,
-        request: PendingDataRequest,
-        key: Bytes,
-        owner: &LockOwner,
-        replicas: &Replicas,
-        cx: &mut Context,
-    ) -> Option<Send> {
-        self.record_lock(request.shard, key.clone(), owner, replicas, cx);
-        match LockDecision::for_locked_key(&key, &request) {
-            LockDecision::Wait(key) if request.op.is_read() => self.enqueue(
-                PendingDataRequest { wait_state: WaitState::WaitedFor(owner.id), ..request },
-                key,
-                replicas,
-                cx,
-            ),
-            LockDecision::Wait(key) => self.enqueue(request, key, replicas, cx),
-            _ => Some(Send::Reply { ticket: request.ticket, reply: TxnReply::Conflict.into() }),
-        }
-    }
-
-    /// Adds a request to the wait queue of `key`. Returns a rejection if this store does not lead the key, or if the
-    /// request's deadline is too close.
-    pub fn enqueue(
-        &mut self,
-        request: PendingDataRequest,
-        key: Bytes,
-        replicas: &Replicas,
-        cx: &mut Context,
-    ) -> Option<Send> {
-        let (ticket, shard) = (request.ticket, request.shard);
-        if self.queue_or_insert(shard, key.clone(), replicas, cx).is_none() {
-            probe!(Transactions, request.op.is_read(), "a follower refuses the read of a held key");
-            return Some(Send::Reply {
-                ticket,
-                reply: DataReply::Refused(replicas.to_refusal(shard, Refused::NotLeader)),
-            });
-        }
-        // Reject now if the next tick would be too late: the sender would time out without knowing that the write had
-        // no effect.
-        if !request.op.is_idempotent() && request.deadline < refusal_cutoff(cx) {
-            return Some(Send::Reply { ticket, reply: DataReply::Refused(RefusalCause::Locked.into()) });
-        }
-        probe!(Transactions, request.op.is_read(), "a read waits for a held key");
-        probe!(Transactions, !request.op.is_read(), "a write waits for a held key");
-        cx.waiting.park(&request);
-        let line = self.queue_mut(shard, &key).expect("made just now");
-        match request.op.is_read() {
-            true => line.reads.push(request),
-            false => drop(line.writes.insert((request.deadline, ticket), request)),
-        }
-        if line.lock.is_none() {
-            self.ready_queues.insert((shard, key));
-        }
-        None
-    }
-
-    /// Unblocks the wait queue that `request` came from, because its proposal has a result.
-    #[inline]
-    pub fn wake_queue_of(&mut self, request: &PendingDataRequest) {
-        let WaitState::DequeuedFrom(key) = &request.wait_state else { return };
-        if let Some(line) = self.queue_mut(request.shard, key).filter(|line| line.in_flight == Some(request.ticket)) {
-            line.in_flight = None;
-            self.ready_queues.insert((request.shard, key.clone()));
-        }
-    }
-
-    /// Updates the lock table with the locks that an applied transaction command took or released.
-    pub fn on_txn_applied(
-        &mut self,
-        request: &PendingDataRequest,
-        answer: &TxnReply,
-        released: Vec<Bytes>,
-        replicas: &Replicas,
-        cx: &mut Context,
-    ) {
-        let shard = request.shard;
-        if let (Op::Txn(op), TxnReply::Observed(seen)) = (&request.op, answer)
-            && let TxnOp::Lock(take) = &**op
-        {
-            take.keys
-                .iter()
-                .take(seen.len())
-                .for_each(|(key, _)| self.record_lock(shard, key.clone(), &take.owner, replicas, cx));
-        }
-        if let (Op::Txn(op), TxnReply::Concluded(_, settlements)) = (&request.op, answer)
-            && let TxnOp::Commit(owner, ..) = &**op
-            && settlements.iter().any(|(_, effect)| effect.is_some())
-        {
-            self.record_lock(shard, owner.primary.clone(), owner, replicas, cx);
-        }
-        released.into_iter().for_each(|key| self.release(shard, key));
-    }
-
-    /// Rejects the requests that wait for keys which this store no longer leads, after an election, a split or a
-    /// freeze.
-    pub fn revalidate_queues(&mut self, shard: ShardId, replicas: &Replicas, cx: &mut Context) {
-        let Some(of) = self.shards.get(&shard).map(|lines| lines.leadership) else { return };
-        let led = Leadership::current(shard, replicas);
-        if led == Some(of) {
-            return;
-        }
-        let mut lines = self.shards.remove(&shard).expect("looked at just now");
-        let led = led.filter(|led| led.term == of.term).zip(replicas.descriptor(shard));
-        let is_lost = |key: &Bytes| led.is_none_or(|(_, own)| !own.range.contains(key));
-        let lost: Vec<_> = lines.by_key.extract_if(.., |key, _| is_lost(key)).collect();
-        self.shards.extend(led.map(|(leadership, _)| (shard, ShardLockQueues { leadership, ..lines })));
-        for request in lost.into_iter().flat_map(|(_, line)| line.into_requests()) {
-            probe!(Transactions, "a split or an election refuses a request that waits for a held key");
-            refuse(request, replicas.to_refusal(shard, Refused::NotLeader), cx);
-        }
-    }
-
-    /// Rejects queued requests shortly before their deadlines, while their senders are still waiting, and marks overdue
-    /// locks for reporting.
-    pub fn tick(&mut self, replicas: &Replicas, cx: &mut Context) {
-        self.shards
-            .keys()
-            .copied()
-            .collect::<Vec<_>>()
-            .into_iter()
-            .for_each(|shard| self.revalidate_queues(shard, replicas, cx));
-        self.shards.retain(|_, lines| !lines.by_key.is_empty());
-        let (mut late, soon) = (Vec::new(), refusal_cutoff(cx));
-        for (shard, lines) in &mut self.shards {
-            for (key, line) in &mut lines.by_key {
-                assert!(line.writes.len() + line.reads.len() <= cx.waiting.len(), "{shard}: a line is not counted");
-                late.extend(line.writes.extract_if(..(soon, Ticket(0)), |_, _| true).map(|(_, request)| request));
-                late.extend(line.reads.extract_if(.., |request| request.deadline < soon));
-                if let Some(lock) = line.lock.as_mut().filter(|lock| lock.report_at <= cx.now) {
-                    lock.report_at = cx.now + LOCK_REPORT_INTERVAL;
-                    self.to_report.insert((*shard, key.clone()));
-                }
-            }
-        }
-        late.into_iter().for_each(|request| refuse(request, RefusalCause::Locked.into(), cx));
-        invariant!(
-            self.requests().all(|request| request.deadline > cx.now),
-            "a request waits for a lock past its deadline"
-        );
-        invariant!(
-            self.requests().all(|request| replicas.group(request.shard).is_some_and(|group| group.is_leader())),
-            "a request waits for a lock at a replica that does not lead"
-        );
-    }
-
-    /// Returns the next wait queue that may proceed, with all of its reads, which the caller must restart.
-    pub fn next_ready_queue(
-        &mut self,
-        replicas: &Replicas,
-        cx: &mut Context,
-    ) -> Option<(ShardId, Bytes, Vec<PendingDataRequest>)> {
-        while let Some((shard, key)) = self.ready_queues.pop_first() {
-            self.revalidate_queues(shard, replicas, cx);
-            if let Some(line) = self.queue_mut(shard, &key) {
-                return Some((shard, key, std::mem::take(&mut line.reads)));
-            }
-        }
-        None
-    }
-
     /// Dequeues the write with the earliest deadline, if the key is free. Drops the queue if it has no writes left.
-    pub fn next_write(&mut self, shard: ShardId, key: &Bytes) -> Option<PendingDataRequest> {
-        let line = self.queue_mut(shard, key).filter(|line| line.lock.is_none() && line.in_flight.is_none())?;
+    pub fn next_queued_write(&mut self, key: &Bytes) -> Option<PendingDataRequest> {
+        let shard = self.shard;
+        let line = self.queue_mut(key).filter(|line| line.lock.is_none() && line.in_flight.is_none())?;
         let Some((_, write)) = line.writes.pop_first() else {
-            self.shards.get_mut(&shard)?.by_key.remove(key);
+            self.locks.as_mut()?.by_key.remove(key);
             return None;
         };
         invariant!(
@@ -436,18 +206,176 @@ impl LockTable {
         Some(PendingDataRequest { wait_state: WaitState::DequeuedFrom(key.clone()), ..write })
     }
 
-    /// Blocks the wait queue until the write from [`Self::next_write`], which was proposed and will lock the key, has a
-    /// result.
-    pub fn block_queue_on(&mut self, shard: ShardId, key: &[u8], ticket: Ticket) {
-        if let Some(line) = self.queue_mut(shard, key) {
+    /// Blocks the wait queue until the write from [`Self::next_queued_write`], which was proposed and will lock the
+    /// key, has a result.
+    pub fn block_queue_on(&mut self, key: &[u8], ticket: Ticket) {
+        let shard = self.shard;
+        if let Some(line) = self.queue_mut(key) {
             assert!(line.in_flight.is_none(), "{shard}: two requests have left a line to lock one key");
             line.in_flight = Some(ticket);
         }
+    }
+}
+
+/// Schedules the work on the lock queues of all replicas, so that a turn visits only the queues that need it.
+#[derive(Default)]
+pub struct LockScheduler {
+    /// The wait queues whose requests may be able to proceed.
+    ready_queues: BTreeSet<(ShardId, Bytes)>,
+    /// The locks to report as overdue, if their rows still have them.
+    to_report: BTreeSet<(ShardId, Bytes)>,
+}
+
+impl LockScheduler {
+    /// Records that `key` is no longer locked, and wakes its wait queue.
+    fn release(&mut self, replica: &mut Replica, key: Bytes) {
+        let Some(lines) = &mut replica.locks else { return };
+        // Reinsert the queue's own key: the argument may be a slice that keeps a whole log entry in memory.
+        if let Some((key, line)) = lines.by_key.remove_entry(&key[..]).filter(|(_, line)| line.has_requests()) {
+            lines.by_key.insert(key.clone(), LockQueue { lock: None, ..line });
+            self.ready_queues.insert((replica.shard, key));
+        }
+    }
+
+    /// Handles a request that found `key` locked by `owner`. Returns the response, or `None` if the request is queued.
+    pub fn on_lock_conflict(
+        &mut self,
+        replica: &mut Replica,
+        request: PendingDataRequest,
+        key: Bytes,
+        owner: &LockOwner,
+        cx: &mut Context,
+    ) -> Option<Send> {
+        replica.record_lock(key.clone(), owner, cx);
+        match LockDecision::for_locked_key(&key, &request) {
+            LockDecision::Wait(key) if request.op.is_read() => self.enqueue(
+                replica,
+                PendingDataRequest { wait_state: WaitState::WaitedFor(owner.id), ..request },
+                key,
+                cx,
+            ),
+            LockDecision::Wait(key) => self.enqueue(replica, request, key, cx),
+            _ => Some(Send::Reply { ticket: request.ticket, reply: TxnReply::Conflict.into() }),
+        }
+    }
+
+    /// Adds a request to the wait queue of `key`. Returns a rejection if this store does not lead the key, or if the
+    /// request's deadline is too close.
+    pub fn enqueue(
+        &mut self,
+        replica: &mut Replica,
+        request: PendingDataRequest,
+        key: Bytes,
+        cx: &mut Context,
+    ) -> Option<Send> {
+        let ticket = request.ticket;
+        if replica.queue_or_insert(key.clone(), cx).is_none() {
+            probe!(Transactions, request.op.is_read(), "a follower refuses the read of a held key");
+            return Some(Send::Reply { ticket, reply: DataReply::Refused(replica.to_refusal(Refused::NotLeader)) });
+        }
+        // Reject now if the next tick would be too late: the sender would time out without knowing that the write had
+        // no effect.
+        if !request.op.is_idempotent() && request.deadline < refusal_cutoff(cx) {
+            return Some(Send::Reply { ticket, reply: DataReply::Refused(RefusalCause::Locked.into()) });
+        }
+        probe!(Transactions, request.op.is_read(), "a read waits for a held key");
+        probe!(Transactions, !request.op.is_read(), "a write waits for a held key");
+        cx.waiting.park(&request);
+        let line = replica.queue_mut(&key).expect("made just now");
+        match request.op.is_read() {
+            true => line.reads.push(request),
+            false => drop(line.writes.insert((request.deadline, ticket), request)),
+        }
+        if line.lock.is_none() {
+            self.ready_queues.insert((replica.shard, key));
+        }
+        None
+    }
+
+    /// Unblocks the wait queue that `request` came from, because its proposal has a result.
+    #[inline]
+    pub fn wake_queue_of(&mut self, replica: &mut Replica, request: &PendingDataRequest) {
+        let WaitState::DequeuedFrom(key) = &request.wait_state else { return };
+        if let Some(line) = replica.queue_mut(key).filter(|line| line.in_flight == Some(request.ticket)) {
+            line.in_flight = None;
+            self.ready_queues.insert((request.shard, key.clone()));
+        }
+    }
+
+    /// Updates the wait queues with the locks that an applied transaction command took or released.
+    pub fn on_txn_applied(
+        &mut self,
+        replica: &mut Replica,
+        request: &PendingDataRequest,
+        answer: &TxnReply,
+        released: Vec<Bytes>,
+        cx: &mut Context,
+    ) {
+        if let (Op::Txn(op), TxnReply::Observed(seen)) = (&request.op, answer)
+            && let TxnOp::Lock(take) = &**op
+        {
+            take.keys.iter().take(seen.len()).for_each(|(key, _)| replica.record_lock(key.clone(), &take.owner, cx));
+        }
+        if let (Op::Txn(op), TxnReply::Concluded(_, settlements)) = (&request.op, answer)
+            && let TxnOp::Commit(owner, ..) = &**op
+            && settlements.iter().any(|(_, effect)| effect.is_some())
+        {
+            replica.record_lock(owner.primary.clone(), owner, cx);
+        }
+        released.into_iter().for_each(|key| self.release(replica, key));
+    }
+
+    /// Rejects queued requests shortly before their deadlines, while their senders are still waiting, and marks overdue
+    /// locks for reporting.
+    pub fn tick(&mut self, replicas: &mut Replicas, cx: &mut Context) {
+        let soon = refusal_cutoff(cx);
+        let mut late = Vec::new();
+        for replica in replicas.iter_mut() {
+            let shard = replica.shard;
+            replica.revalidate_queues(cx);
+            replica.locks.take_if(|queues| queues.by_key.is_empty());
+            let Some(queues) = &mut replica.locks else { continue };
+            for (key, line) in &mut queues.by_key {
+                assert!(line.writes.len() + line.reads.len() <= cx.waiting.len(), "{shard}: a line is not counted");
+                late.extend(line.writes.extract_if(..(soon, Ticket(0)), |_, _| true).map(|(_, request)| request));
+                late.extend(line.reads.extract_if(.., |request| request.deadline < soon));
+                if let Some(lock) = line.lock.as_mut().filter(|lock| lock.report_at <= cx.now) {
+                    lock.report_at = cx.now + LOCK_REPORT_INTERVAL;
+                    self.to_report.insert((shard, key.clone()));
+                }
+            }
+        }
+        late.into_iter().for_each(|request| refuse(request, RefusalCause::Locked.into(), cx));
+        invariant!(
+            replicas.iter().flat_map(Replica::queued_requests).all(|request| request.deadline > cx.now),
+            "a request waits for a lock past its deadline"
+        );
+        invariant!(
+            replicas.iter().all(|replica| replica.is_leader() || replica.queued_requests().next().is_none()),
+            "a request waits for a lock at a replica that does not lead"
+        );
+    }
+
+    /// Returns the next wait queue that may proceed, with all of its reads, which the caller must restart.
+    pub fn next_ready_queue(
+        &mut self,
+        replicas: &mut Replicas,
+        cx: &mut Context,
+    ) -> Option<(ShardId, Bytes, Vec<PendingDataRequest>)> {
+        while let Some((shard, key)) = self.ready_queues.pop_first() {
+            let Some(replica) = replicas.get_mut(shard) else { continue };
+            replica.revalidate_queues(cx);
+            if let Some(line) = replica.queue_mut(&key) {
+                return Some((shard, key, std::mem::take(&mut line.reads)));
+            }
+        }
+        None
     }
 
     /// Returns reports for the overdue locks that still exist in `view`. Adds shards with a corrupt row to `broken`.
     pub fn take_overdue(
         &mut self,
+        replicas: &mut Replicas,
         view: &View,
         now: Instant,
         broken: &mut Vec<(ShardId, String)>,
@@ -460,8 +388,10 @@ impl LockTable {
             if broken.last().is_some_and(|(damaged, _)| *damaged == shard) {
                 continue;
             }
-            let Some(lock) = self.queue_mut(shard, &key).and_then(|line| line.lock.as_ref()) else { continue };
-            let (owner, age) = (lock.owner.clone(), now.since(lock.since));
+            let Some(replica) = replicas.get_mut(shard) else { continue };
+            let Some(lock) = replica.queue_mut(&key).and_then(|line| line.lock.as_ref()) else { continue };
+            let owner = lock.owner.clone();
+            let age = now.since(lock.since);
             match ShardView::new(view, shard).row(&key) {
                 Err(EngineError::CorruptRow(why)) => broken.push((shard, why)),
                 // Skip a corrupt value: the lock will soon be checked again.
@@ -472,7 +402,7 @@ impl LockTable {
                     let new = Overdue { lock, owner: owner.clone(), keys: Vec::new() };
                     overdue.entry((shard, owner)).or_insert(new).keys.push(key);
                 }
-                Ok(_) => self.release(shard, key),
+                Ok(_) => self.release(replica, key),
             }
         }
         Ok(overdue.into_values().map(|overdue| Send::Overdue(Box::new(overdue))).collect())
@@ -485,16 +415,17 @@ impl LockTable {
     }
 
     /// Asserts that each wait queue has an event that will wake it.
-    pub fn check_invariants(&self, cx: &Context) {
-        for (shard, lines) in &self.shards {
-            for (key, line) in &lines.by_key {
+    pub fn check_invariants(&self, replicas: &Replicas, cx: &Context) {
+        for replica in replicas.iter() {
+            let shard = replica.shard;
+            for (key, line) in replica.lock_queues() {
                 match line.in_flight {
                     Some(ticket) => invariant!(
                         cx.waiting.in_raft_groups().any(|request| request.ticket == ticket),
                         "{shard}: the queue of {key:?} waits behind a request that has its result"
                     ),
                     None => invariant!(
-                        line.lock.is_some() || self.ready_queues.contains(&(*shard, key.clone())),
+                        line.lock.is_some() || self.ready_queues.contains(&(shard, key.clone())),
                         "{shard}: nothing will wake the queue of the free key {key:?}"
                     ),
                 }
@@ -503,7 +434,7 @@ impl LockTable {
     }
 }
 
-/// What happens to a new write after it is checked against the lock table.
+/// What happens to a new write after it is checked against the known locks.
 pub enum LockDecision {
     /// The write is proposed.
     Propose,
@@ -537,6 +468,22 @@ fn refusal_cutoff(cx: &Context) -> Instant {
     cx.now + 2 * cx.config.group.tick
 }
 
+/// Rejects the lock requests of transaction `id` in `queue`.
+fn refuse_requests_of(queue: &mut LockQueue, id: TxnId, cx: &mut Context) {
+    let is_own = |op: &Op| matches!(op, Op::Txn(op) if matches!(&**op, TxnOp::Lock(take) if take.owner.id == id));
+    for (_, request) in queue.writes.extract_if(.., |_, request| is_own(&request.op)) {
+        refuse(request, RefusalCause::Locked.into(), cx);
+    }
+}
+
+/// Rejects all requests in wait queues that their replica no longer serves.
+fn refuse_queues(queues: impl IntoIterator<Item = (Bytes, LockQueue)>, refusal: &Refusal, cx: &mut Context) {
+    for request in queues.into_iter().flat_map(|(_, queue)| queue.into_requests()) {
+        probe!(Transactions, "a split or an election refuses a request that waits for a held key");
+        refuse(request, refusal.clone(), cx);
+    }
+}
+
 /// Rejects a request that was removed from a wait queue.
 fn refuse(request: PendingDataRequest, refusal: Refusal, cx: &mut Context) {
     cx.waiting.unpark(&request);
@@ -546,6 +493,7 @@ fn refuse(request: PendingDataRequest, refusal: Refusal, cx: &mut Context) {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::store::lifecycle::replica::ReplicaState;
 
     #[test]
     fn writes_dequeue_by_deadline_and_wait_for_a_proposed_lock() {
@@ -562,15 +510,16 @@ mod tests {
             leadership: Leadership { term: 1, epoch_version: 1 },
             by_key: [(key.clone(), line)].into(),
         };
-        let mut locks = LockTable { shards: [(shard, lines)].into(), ..LockTable::default() };
+        let mut replica = Replica::new(shard, ReplicaState::Creating(Box::default()));
+        replica.locks = Some(lines);
 
-        let first = locks.next_write(shard, &key).unwrap();
+        let first = replica.next_queued_write(&key).unwrap();
         assert_eq!(first.ticket, Ticket(2));
-        locks.block_queue_on(shard, &key, first.ticket);
-        assert!(locks.next_write(shard, &key).is_none());
-        locks.wake_queue_of(&first);
-        assert_eq!(locks.next_write(shard, &key).unwrap().ticket, Ticket(1));
-        assert!(locks.next_write(shard, &key).is_none());
-        assert_eq!(locks.len(), 0);
+        replica.block_queue_on(&key, first.ticket);
+        assert!(replica.next_queued_write(&key).is_none());
+        LockScheduler::default().wake_queue_of(&mut replica, &first);
+        assert_eq!(replica.next_queued_write(&key).unwrap().ticket, Ticket(1));
+        assert!(replica.next_queued_write(&key).is_none());
+        assert_eq!(replica.lock_queues().count(), 0);
     }
 }

@@ -5,6 +5,7 @@ pub mod consistent_snapshots;
 mod drive;
 pub mod exports;
 mod limits;
+pub mod lock_queues;
 pub mod locks;
 pub mod pages;
 pub mod polls;
@@ -193,11 +194,12 @@ impl Store {
             self.jobs.consistent_snapshots.defer_write(request, &mut self.cx.waiting);
             return Ok(());
         }
-        match self.jobs.locks.check_write(&mut request, &mut self.cx) {
+        let replica = &mut self.replicas[request.shard];
+        match replica.check_locks(&mut request, &mut self.cx) {
             LockDecision::Propose => return self.propose_write(request, epoch_version),
             LockDecision::Conflict => self.cx.out.reply(request.ticket, TxnReply::Conflict.into()),
             LockDecision::Wait(key) => {
-                let refusal = self.jobs.locks.enqueue(request, key, &self.replicas, &mut self.cx);
+                let refusal = self.jobs.locks.enqueue(replica, request, key, &mut self.cx);
                 self.cx.out.send_before_commit.extend(refusal);
             }
         }
@@ -310,18 +312,19 @@ impl Store {
             }
             return None;
         };
-        self.jobs.locks.wake_queue_of(&request);
-        let (ticket, shard, op) = (request.ticket, request.shard, &request.op);
+        let PendingDataRequest { ticket, shard, ref op, .. } = request;
+        self.jobs.locks.wake_queue_of(&mut self.replicas[shard], &request);
         let reply = match outcome {
             Outcome::Applied(Reply::Locked(key, owner)) => {
-                return self.jobs.locks.on_lock_conflict(request, key, &owner, &self.replicas, &mut self.cx);
+                return self.jobs.locks.on_lock_conflict(&mut self.replicas[shard], request, key, &owner, &mut self.cx);
             }
             Outcome::Applied(Reply::Transacted(transacted)) => {
                 let Transacted { mut response, released_keys, expiries } = *transacted;
                 self.add_unix_time(shard, &mut response);
-                self.jobs.locks.on_txn_applied(&request, &response, released_keys, &self.replicas, &mut self.cx);
+                let replica = &mut self.replicas[shard];
+                self.jobs.locks.on_txn_applied(replica, &request, &response, released_keys, &mut self.cx);
                 for (key, due) in expiries {
-                    self.jobs.ttls.record_expiry(&mut self.replicas[shard], key, due, &self.cx);
+                    self.jobs.ttls.record_expiry(replica, key, due, &self.cx);
                 }
                 response.into()
             }
@@ -443,7 +446,7 @@ impl Store {
         if let Err(ReadObstacle::Locked(blocked)) = read {
             let (request, BlockingLock(key, owner)) =
                 (self.cx.waiting.remove(token).expect("looked at just now"), *blocked);
-            return Ok(self.jobs.locks.on_lock_conflict(request, key, &owner, &self.replicas, &mut self.cx));
+            return Ok(self.jobs.locks.on_lock_conflict(&mut self.replicas[shard], request, key, &owner, &mut self.cx));
         }
         if let Err(ReadObstacle::Expired(keys)) = read {
             let is_waiting = self.remove_and_read_again(shard, token, keys);

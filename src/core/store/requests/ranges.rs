@@ -67,7 +67,7 @@ impl Store {
             }
         };
         if let Command::DeleteRange { range, .. } = &command {
-            invariant!(self.jobs.locks.locked(shard, range).next().is_none(), "{shard}: a deletion covers a lock");
+            invariant!(self.replicas[shard].locked_keys(range).next().is_none(), "{shard}: a deletion covers a lock");
         }
         let token = self.cx.tokens.issue();
         self.with_group(shard, |group| group.propose(token, &command)).unwrap_or(Err(Refused::NotLeader))?;
@@ -86,7 +86,7 @@ impl Store {
             let TxnOp::Lock(take) = &**op else { return None };
             op.keys().find(|key| range.contains(key) && **key != take.owner.primary)
         });
-        let locked = proposed.chain(self.jobs.locks.locked(shard, range).next()).map(|key| &key[..]).min();
+        let locked = proposed.chain(self.replicas[shard].locked_keys(range).next()).map(|key| &key[..]).min();
         planted!(DeleteHeld, let locked = None);
         let end = locked.into_iter().chain(unseen).filter(|key| range.contains(key)).min();
         probe!(RangeDeletions, end.is_some(), "the deletion of a range ends before a held key");

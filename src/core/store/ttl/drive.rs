@@ -62,7 +62,7 @@ impl Store {
                 walk,
             );
             for (key, owner) in locks {
-                self.jobs.locks.record_lock(shard, key, &owner, &self.replicas, &mut self.cx);
+                self.replicas[shard].record_lock(key, &owner, &mut self.cx);
             }
             match walked {
                 Err(EngineError::CorruptRow(why)) => self.quarantine(shard, why),
