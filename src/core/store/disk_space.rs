@@ -213,7 +213,8 @@ impl Store {
             self.release_pinned_views();
         }
         self.request_smaller_snapshot();
-        let (ticks, group) = (self.peers.liveness.ticks, &self.cx.config.group);
+        let ticks = self.peers.liveness.ticks;
+        let group = &self.cx.config.group;
         self.peers.full.expire_before(ticks.saturating_sub(group.election_ticks as u64));
         if self.disk.space.is_full && ticks.is_multiple_of(group.heartbeat_ticks as u64) {
             self.announce_fullness();
@@ -268,7 +269,8 @@ impl Store {
         let needed = if self.jobs.incoming_snapshots.has(head.shard) { 0 } else { SNAPSHOT_COPIES * new };
         // If the file system cannot punch holes, the space that the snapshot's rows take may never be returned. So only
         // a tiny snapshot may use the last free space, without which not even an empty snapshot could be installed.
-        let (reserve, is_tiny) = (self.cx.config.disk_reserve, new <= self.cx.config.disk_reserve / TINY_SIZE_DIVISOR);
+        let reserve = self.cx.config.disk_reserve;
+        let is_tiny = new <= reserve / TINY_SIZE_DIVISOR;
         planted!(SnapshotTakesLastSpace, let is_tiny = true);
         // A flush may need a quarter of the reserve. Keep more than that free, or the next few writes would make
         // flushing impossible forever.
@@ -293,7 +295,8 @@ impl Store {
         }
         // Send a heartbeat immediately, so that Prophet moves leaderships off this store, or may assign some again.
         self.reports.timers.store_heartbeat = self.cx.now;
-        let (available, free) = (self.disk.space.available, self.disk.space.free(reserve));
+        let available = self.disk.space.available;
+        let free = self.disk.space.free(reserve);
         if is_full {
             probe!(DiskSpace, "a store refuses writes since its disk is full");
             log::warn!(available, reserve, "the disk is full: writes are refused");

@@ -45,7 +45,8 @@ impl Store {
         self.jobs.exports.tick();
         self.jobs.incoming_snapshots.tick(&self.cx.config, &mut self.cx.keys);
         let mut one_gave_up = false;
-        let (ticks, lost) = (self.peers.liveness.ticks, self.peers.liveness.lost.clone());
+        let ticks = self.peers.liveness.ticks;
+        let lost = self.peers.liveness.lost.clone();
         let mut windows = std::mem::take(&mut self.peers.windows);
         self.with_each_active_group(|group| {
             group.tick(now, ticks, &lost);

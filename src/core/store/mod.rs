@@ -2,8 +2,9 @@
 //! one write batch for all shards that have work, and [`Store::advance`] reports that the batch is committed. One such
 //! round is a *turn*.
 //!
+//! A [`Replica`](lifecycle::replica::Replica) owns the state of its shard, and the store keeps what spans shards.
 //! Locks, consistent snapshots, exports, watches, TTLs, raft snapshots, splits and merges each have their own type in
-//! [`Jobs`]. These types have no access to the store and never change a raft group, because a failed call quarantines
+//! [`Jobs`]. These types have no access to the store and make no raft call that may fail, because a failure quarantines
 //! the replica, which changes the state of all of them. Instead, they return the command to propose or the corruption
 //! that they found, and the `drive.rs` of their directory acts on that.
 //!

@@ -83,7 +83,8 @@ impl Store {
     pub(super) fn tick_peer_stores(&mut self) {
         self.peers.liveness.ticks += 1;
         self.peers.liveness.wall_clock_sent_to.clear();
-        let (ticks, timeout) = (self.peers.liveness.ticks, self.cx.config.group.election_ticks as u64);
+        let ticks = self.peers.liveness.ticks;
+        let timeout = self.cx.config.group.election_ticks as u64;
         if ticks % (timeout / PEER_REFRESHES_PER_TIMEOUT).max(1) == 0 {
             self.refresh_neighbours();
         }

@@ -1,11 +1,11 @@
 //! Tokens identify the proposals and reads that are pending in raft groups. [`super::requests::waiting`] maps tokens to
-//! client requests. This module tracks the store's internal proposals, so that each outcome reaches the right feature.
+//! client requests. This module tracks the store's internal proposals, so that each outcome reaches the right job.
 
 use std::collections::BTreeMap;
 
 use crate::types::ShardId;
 
-/// The feature that made an internal proposal and is waiting for its outcome.
+/// The job that made an internal proposal and is waiting for its outcome.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Proposer {
     Expiry,
@@ -16,7 +16,7 @@ pub enum Proposer {
     Sweep,
 }
 
-/// Issues unique tokens for proposals and reads, and tracks which feature made each internal proposal.
+/// Issues unique tokens for proposals and reads, and tracks which job made each internal proposal.
 pub struct Tokens {
     /// The most recently issued token.
     last: u64,

@@ -231,7 +231,7 @@ impl Store {
         let view = batch.view().clone();
         self.write_creations(batch)?;
 
-        // 2. Run the features that propose commands, or compare the view with the in-memory state machines. The view
+        // 2. Run the jobs that propose commands, or compare the view with the in-memory state machines. The view
         //    and the state machines agree only until phase 4 applies entries; that phase also appends these proposals.
         //    Consistent snapshots run first, because a shard with a pending proposal cannot join one.
         self.work_on_consistent_snapshots(&view)?;

@@ -19,6 +19,9 @@
 //! create and remove replicas, and [`super::snapshot`] transfers the rows. Membership changes themselves go through the
 //! shard's raft log: the leader proposes them on Prophet's orders.
 //!
+//! A replica keeps its other fields across these transitions, until it is quarantined or destroyed. Both of those end
+//! in [`Store::retire`].
+//!
 //! Invariants:
 //! - a shard has at most one replica on a store, in exactly one state (asserted in `lifecycle/replica.rs`);
 //! - a single batch deletes a replica's log, hard state and metadata and writes its tombstone, so no replica with that
@@ -404,7 +407,6 @@ impl Store {
         self.jobs.outgoing_snapshots.remove_shard(shard);
         self.jobs.splits.abort(shard, Refusal::unavailable(format!("the replica of {shard} is gone")), &mut self.cx);
         self.jobs.ttls.remove_shard(shard);
-
         self.jobs.polls.mark_dirty(shard);
         replica.refuse_queued_requests(&mut self.cx);
         self.jobs.consistent_snapshots.fail_confirmations(shard, &mut self.cx.out);

@@ -1,4 +1,5 @@
-//! The replicas of a store and their lifecycle states. Only the parent module can change a replica's state.
+//! The replicas of a store, with the state that each owns. Only the parent module can add or remove a replica, or
+//! change its lifecycle state.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

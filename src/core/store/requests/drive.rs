@@ -35,7 +35,8 @@ impl Store {
             }
             while let Some(write) = self.replicas[shard].next_queued_write(&key) {
                 let is_lock = matches!(&write.op, Op::Txn(op) if matches!(**op, TxnOp::Lock(_)));
-                let (ticket, before) = (write.ticket, self.cx.waiting.count_of(shard));
+                let ticket = write.ticket;
+                let before = self.cx.waiting.count_of(shard);
                 self.restart_request(write);
                 // The shard's count of pending requests rises only if the write was proposed, and neither refused nor
                 // queued for another key.
@@ -154,7 +155,8 @@ impl Store {
         };
         let mut confirming = BTreeMap::new();
         for piece in candidates {
-            let (shard, token) = (piece.shard(), self.cx.tokens.issue());
+            let shard = piece.shard();
+            let token = self.cx.tokens.issue();
             let is_same = piece.has_same_log(&self.replicas);
             probe!(ConsistentSnapshots, !is_same, "the log of a shard changes during the pause of a cut");
             planted!(CutChangedLog, let is_same = true);
