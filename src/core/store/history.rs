@@ -184,13 +184,13 @@ impl History {
         let floors = self.floors.extract_if(.., |(start, _)| *start >= kept.end).collect();
         let changes = std::mem::take(&mut self.changes);
         self.changes = changes.iter().filter_map(|changed| changed.within(kept)).collect();
-        let Shard { id, range, .. } = right?;
+        let Shard { id: right, range, .. } = right?;
         planted!(SplitLosesHistory, let changes = VecDeque::new());
         let changes = changes.iter().filter_map(|changed| changed.within(range)).collect();
         let mut history = History { changes, floor, floors };
         invariant!(
             floor_before == Some(*history.floor_at(&range.start)),
-            "{id}: a split changes what its history lacks"
+            "{right}: a split changes what its history lacks"
         );
         Some(history)
     }

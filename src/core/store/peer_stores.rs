@@ -85,7 +85,7 @@ impl Store {
         self.peers.liveness.wall_clock_sent_to.clear();
         let ticks = self.peers.liveness.ticks;
         let timeout = self.cx.config.group.election_ticks as u64;
-        if ticks % (timeout / PEER_REFRESHES_PER_TIMEOUT).max(1) == 0 {
+        if ticks.is_multiple_of((timeout / PEER_REFRESHES_PER_TIMEOUT).max(1)) {
             self.refresh_neighbours();
         }
         if ticks.is_multiple_of(self.cx.config.group.heartbeat_ticks as u64) {
