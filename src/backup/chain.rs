@@ -33,7 +33,8 @@ impl Backup {
                 (Some(link), None) => find(later, link)?,
                 (Some(link), Some(folder)) => fitting(Backup::open_link(Place::new(storage, folder))?, later, link)?,
                 (None, Some(folder)) => {
-                    let (full, other) = (later.folder.display(), folder.display());
+                    let full = later.folder.display();
+                    let other = folder.display();
                     return Err(format!(
                         "{full} is a full backup, and does not build on {other}; name the oldest first"
                     ));
@@ -78,7 +79,8 @@ fn find(increment: &Backup, link: &Link) -> Result<Backup, String> {
          takes each earlier one with --since"
             .into()
     });
-    let (increment, link) = (increment.folder.display(), &link.folder);
+    let increment = increment.folder.display();
+    let link = &link.folder;
     Err(format!("{increment} is an increment, and needs the backup that was in {link:?}: {cause}"))
 }
 
@@ -87,6 +89,7 @@ fn fitting(base: Backup, increment: &Backup, link: &Link) -> Result<Backup, Stri
     if base.digest == link.digest {
         return Ok(base);
     }
-    let (base, increment) = (base.folder.display(), increment.folder.display());
+    let base = base.folder.display();
+    let increment = increment.folder.display();
     Err(format!("{increment} does not build on {base}, but on another backup, which was in {:?}", link.folder))
 }

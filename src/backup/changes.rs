@@ -79,7 +79,8 @@ impl<'a> Changes<'a> {
             let (escaped_key, value) = line.split_once('\t').ok_or("a row of the export has no TAB")?;
             let key = unescaped(escaped_key)?;
             self.add_deletions(&mut text, &key)?;
-            let (earlier, value) = (self.rows.next_if(|next| next == key)?, unescaped(value)?);
+            let earlier = self.rows.next_if(|next| next == key)?;
+            let value = unescaped(value)?;
             match (earlier.filter(|(_, entry)| entry.value == value).map(|(_, entry)| entry.millis), millis) {
                 (Some(None), None) => {}
                 (Some(Some(before)), Some(now)) => {
@@ -155,7 +156,8 @@ mod tests {
                 cluster_id: 7,
                 error: String::new(),
             };
-            let (page, broken) = (page_before(None), page_before(Some(Next { from: escape(&end), view: "1".into() })));
+            let page = page_before(None);
+            let broken = page_before(Some(Next { from: escape(&end), view: "1".into() }));
             let failed_try = [None, Some(&broken), Some(&page)][number % 3];
             let mut lines = all_rows(&page);
             for page in failed_try.into_iter().chain([&page]) {

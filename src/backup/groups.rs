@@ -32,9 +32,13 @@ impl Group {
     pub fn all(pairs: Pairs, layout: &Layout) -> Vec<Group> {
         // By the place of a group within its shard, and then by the shard.
         let mut groups: BTreeMap<(usize, usize), Vec<_>> = BTreeMap::new();
-        let (mut place, mut shard, mut keys, mut bytes) = (0, None, 0, 0);
+        let mut place = 0;
+        let mut shard = None;
+        let mut keys = 0;
+        let mut bytes = 0;
         for (key, entry) in pairs {
-            let (own_shard, own_bytes) = (layout.shard_of(&key), key.len() + entry.value.len());
+            let own_shard = layout.shard_of(&key);
+            let own_bytes = key.len() + entry.value.len();
             if shard.replace(own_shard) != shard {
                 (place, keys, bytes) = (0, 0, 0);
             } else if keys >= KEYS_MAX.get() || bytes + own_bytes > BYTES_MAX {

@@ -305,7 +305,8 @@ impl Closed<'_> {
     /// Lets the copy of the keyspace with `head` serve, at a revision that no client has seen. Gives that revision.
     pub(super) async fn open_raised(self, head: &Head) -> Result<i64, Failure> {
         let (head, log) = head.with_bumped_revision(self.former_revision);
-        let (revision, log) = (head.revision, Step::set(self.rows.log(head.revision), log.encode_to_vec()));
+        let revision = head.revision;
+        let log = Step::set(self.rows.log(head.revision), log.encode_to_vec());
         self.open(head, vec![log]).await.map(|()| revision)
     }
 
@@ -317,7 +318,8 @@ impl Closed<'_> {
     }
 
     async fn wipe(&mut self) -> Result<(), Failure> {
-        let (all, head) = (self.rows.all(), self.rows.head());
+        let all = self.rows.all();
+        let head = self.rows.head();
         let mut start = Bytes::from(all.start.clone());
         loop {
             // With values, since those end a page. A transaction reads the rows that it removes, and a thousand long
@@ -355,7 +357,8 @@ fn batch(changes: &[Change], Position { change: first, offset }: Position, bytes
         );
     }
     let rows_max = if bytes_max > BATCH_BYTES_MIN { BATCH_ROWS } else { 1 };
-    let (mut steps, mut bytes) = (Vec::new(), 0);
+    let mut steps = Vec::new();
+    let mut bytes = 0;
     for (key, value) in changes[first..].iter().take(rows_max) {
         bytes += key.len() + value.as_ref().map_or(0, Bytes::len);
         if bytes > bytes_max && !steps.is_empty() {

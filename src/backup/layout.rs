@@ -89,7 +89,9 @@ impl Layout {
         let total: u64 = pieces.iter().map(|(_, bytes)| bytes).sum();
         // Two neighbours together have more than this, so there are no more than `SHARDS_MAX`.
         let bytes_max = (capacity / 4 * 3).max(2 * total / SHARDS_MAX);
-        let (mut keys, mut shard, mut filled) = (Vec::new(), None, 0);
+        let mut keys = Vec::new();
+        let mut shard = None;
+        let mut filled = 0;
         for &(key, bytes) in pieces {
             if shard.replace(self.shard_of(key)) != shard {
                 filled = 0;

@@ -44,7 +44,8 @@ impl<'a> Lines<'a> {
             let mut rest = &self.piece[self.taken..];
             // A damaged file may have gigabytes without a line end. A lower limit would refuse the longest values.
             if !line.is_empty() && (line.len() as u64 > LINE_BYTES_MAX || line.try_reserve(rest.len()).is_err()) {
-                let (path, megabytes) = (self.path.display(), line.len() >> 20);
+                let path = self.path.display();
+                let megabytes = line.len() >> 20;
                 let why = format!("{path}: a line of over {megabytes} MiB is too long to be read");
                 return Err(io::Error::new(io::ErrorKind::OutOfMemory, why));
             }

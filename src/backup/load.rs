@@ -109,16 +109,19 @@ pub(super) async fn write_pairs(
     let singles = match layout.filter(|_| matches!(present, Present::Replace)) {
         Some(layout) => {
             layout.refresh(tool).await;
-            let (shared, progress_of_groups) = (tool.clone(), progress.clone());
+            let shared = tool.clone();
+            let progress_of_groups = progress.clone();
             let write = move |group| write_group(shared.clone(), group, progress_of_groups.clone());
             for_each(tool.env(), Group::all(pairs, layout), in_flight.min(groups::IN_FLIGHT_MAX), write).await;
             std::mem::take(&mut *lock(&progress.singles))
         }
         None => pairs.into_iter().collect(),
     };
-    let (shared, progress_of_singles) = (tool.clone(), progress.clone());
+    let shared = tool.clone();
+    let progress_of_singles = progress.clone();
     let write_one = move |(key, mut entry): (Vec<u8>, Entry)| {
-        let (tool, progress) = (shared.clone(), progress_of_singles.clone());
+        let tool = shared.clone();
+        let progress = progress_of_singles.clone();
         async move {
             if progress.shorten_ttl(tool.env(), &mut entry) {
                 progress.count(&key, write(&tool, &key, &entry, present).await);
@@ -175,7 +178,9 @@ async fn for_each<T: Send + 'static, F: Future<Output = ()> + Send>(
     let items = Arc::new(Mutex::new(items.into_iter()));
     let (done, mut finished) = tokio::sync::mpsc::channel::<()>(1);
     for _ in 0..workers {
-        let (items, work, done) = (items.clone(), work.clone(), done.clone());
+        let items = items.clone();
+        let work = work.clone();
+        let done = done.clone();
         env.spawn("load", async move {
             loop {
                 let next = lock(&items).next();

@@ -222,7 +222,8 @@ impl Backup {
             ));
         }
         for (name, extension) in parts {
-            let (path, expected) = (folder.join(name), backup.next_path(extension));
+            let path = folder.join(name);
+            let expected = backup.next_path(extension);
             if path > expected && !backup.is_complete() {
                 return Err(format!("{} is missing before {}; {remedy}", expected.display(), path.display()));
             }
@@ -580,7 +581,8 @@ mod tests {
             }
             backup.is_of_one_moment()
         };
-        let (a, b) = (Some("a"), Some("b"));
+        let a = Some("a");
+        let b = Some("b");
         assert!(is_one(&[a, a, a]));
         assert!(![[a, b, b], [a, b, a], [None, a, a], [a, None, a], [a, a, None]].iter().any(|cuts| is_one(cuts)));
     }

@@ -125,7 +125,8 @@ mod tests {
         let disk: std::sync::Arc<dyn Disk> = std::sync::Arc::new(MemoryDisk::default());
         let path = Path::new("000001.rows");
         disk.create(path).unwrap().write_at(0, text.as_bytes()).unwrap();
-        let (mut records, mut entries) = (Records::new(&disk, path, PIECE_BYTES), Vec::new());
+        let mut records = Records::new(&disk, path, PIECE_BYTES);
+        let mut entries = Vec::new();
         while let Some((_, Record::Put(put))) = records.next()? {
             entries.push(put.into_entry(None)?);
         }

@@ -71,8 +71,9 @@ impl Rescued {
         if self.is_empty() {
             return (first.await, Vec::new());
         }
-        let (tool, mut contents, mut rows) =
-            (ToolClient::new(env, nodes, tries.give_up), Contents::default(), BTreeMap::new());
+        let tool = ToolClient::new(env, nodes, tries.give_up);
+        let mut contents = Contents::default();
+        let mut rows = BTreeMap::new();
         contents.default_owner = self.default_owner;
         for (name, head, pairs) in self.keyspaces {
             contents.heads.push((name.clone(), Some(head)));

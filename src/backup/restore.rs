@@ -123,7 +123,8 @@ pub async fn restore(
              add an administrator first (`ctl user add NAME --role admin`)"
         ));
     }
-    let (gets_users, gets_settings) = (is_new && !has_keys || must_protect, is_new && !has_keys);
+    let gets_users = is_new && !has_keys || must_protect;
+    let gets_settings = is_new && !has_keys;
     if backup.metadata.is_some() && !gets_settings {
         let kept = if gets_users { "settings" } else { "users and settings" };
         admin.notes.push(format!("the cluster keeps its {kept}, since it is in use"));
@@ -218,7 +219,8 @@ async fn write_keys(
     while !sums.has_given_up && !pairs.is_empty() {
         // The nodes work on one batch while this task reads the next one.
         let (done, written) = tokio::sync::oneshot::channel();
-        let (own_tool, on_key) = (tool.clone(), on_key.clone());
+        let own_tool = tool.clone();
+        let on_key = on_key.clone();
         tool.env().spawn("load", async move {
             let sums = write_pairs(&own_tool, pairs, Present::Replace, layout.as_mut(), in_flight, sums, on_key).await;
             let _ = done.send((sums, layout));

@@ -31,7 +31,8 @@ impl Contents {
         if !backup.has_keyspaces() {
             return Ok(Contents::default());
         }
-        let (mut contents, mut rows) = (Contents::default(), Rows::new(backup, RESERVED));
+        let mut contents = Contents::default();
+        let mut rows = Rows::new(backup, RESERVED);
         while let Some((key, entry)) = rows.next_if(|_| true)? {
             if key == rows::default_owner_key() {
                 contents.default_owner = String::from_utf8(entry.value).ok().filter(|name| !name.contains('\0'));

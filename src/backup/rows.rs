@@ -83,7 +83,8 @@ impl<'a> Rows<'a> {
 
     /// As [`Self::batch`], for one of so many `readers` that fill a batch together.
     pub fn share_of_batch(&mut self, end: &[u8], readers: usize) -> Result<Pairs, String> {
-        let (mut pairs, mut bytes) = (Vec::new(), 0);
+        let mut pairs = Vec::new();
+        let mut bytes = 0;
         while bytes < BATCH_BYTES / readers
             && let Some((key, entry)) = self.next_if(|key| end.is_empty() || key < end)?
         {

@@ -79,7 +79,8 @@ impl Selection {
 
     /// The number of its keys in `backup`.
     pub fn count(&self, backup: &Backup) -> Result<usize, String> {
-        let (mut rows, mut count) = (Rows::new(backup, &self.range.start), 0);
+        let mut rows = Rows::new(backup, &self.range.start);
+        let mut count = 0;
         let end = self.end(backup);
         while rows.next_if(|key| end.is_empty() || key < end)?.is_some() {
             count += 1;
@@ -105,7 +106,8 @@ impl Selection {
         let tool = Arc::new(ToolClient::new(env, nodes, tries.give_up));
         demand_protection(&tool, backup).await?;
         let present = if overwrite { Present::Replace } else { Present::Keep };
-        let (mut sums, mut rows) = (Sums::default(), Rows::new(backup, &self.range.start));
+        let mut sums = Sums::default();
+        let mut rows = Rows::new(backup, &self.range.start);
         let mut layout = Layout::read(&tool).await;
         while !sums.has_given_up
             && let Some(pairs) = self.batch(backup, &mut rows)?
@@ -126,14 +128,16 @@ impl Selection {
     ) -> Result<Preview, String> {
         let tool = ToolClient::new(env, nodes, tries.give_up);
         tool.check_reachable().await.map_err(|error| error.to_string())?;
-        let (preview, mut rows) = (Mutex::new(Preview::default()), Rows::new(backup, &self.range.start));
+        let preview = Mutex::new(Preview::default());
+        let mut rows = Rows::new(backup, &self.range.start);
         while let Some(mut pairs) = self.batch(backup, &mut rows)? {
             let clock = TargetClock::for_pairs(&tool, &pairs).await?;
             for _ended in pairs.extract_if(.., |_, entry| !clock.shorten(entry, env.now())) {
                 preview.lock().expect("no holder panics").ended += 1;
                 on_key();
             }
-            let (workers, work) = (tries.in_flight.min(pairs.len()), Mutex::new(pairs.into_iter()));
+            let workers = tries.in_flight.min(pairs.len());
+            let work = Mutex::new(pairs.into_iter());
             let take = || work.lock().expect("no holder panics").next();
             let worker = async |_| {
                 while let Some((key, entry)) = take() {

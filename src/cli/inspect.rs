@@ -86,7 +86,8 @@ fn inspect_or_dump(given: &Path, prints_rows: bool) -> Result<Option<Inspection>
     let new_disk = || ReadOnlyDisk::default();
     let is_file = given.is_file() && given.to_string_lossy().ends_with("store.redb");
     let path = if is_file { given.to_owned() } else { given.join("store.redb") };
-    let (disk, dir) = (new_disk(), path.parent().expect("it is a file"));
+    let disk = new_disk();
+    let dir = path.parent().expect("it is a file");
     // Check this first, so that nothing is created in a directory that does not belong to a node.
     if !path.is_file() {
         return Err(format!("{} holds no node's data: there is no store.redb in it", dir.display()));
@@ -118,7 +119,8 @@ fn inspect_or_dump(given: &Path, prints_rows: bool) -> Result<Option<Inspection>
     }
     print_size(&path, &engine)?;
     if engine.has_value_log() {
-        let (values, bytes) = (path.with_extension("values"), BinaryBytes(engine.value_log_bytes()));
+        let values = path.with_extension("values");
+        let bytes = BinaryBytes(engine.value_log_bytes());
         println!("file      {}: {bytes} of long values, with those that were replaced lately", values.display());
     }
     let prophet = dir.join("prophet.redb");
@@ -149,7 +151,8 @@ fn print_rows(
     let mut written = writeln!(out, "{FIRST_LINE} of {}", dir.display());
     let mut lacks = usize::from(outdated.is_some());
     if let Some(KeyRange { start, end }) = outdated {
-        let (start, end) = (escape(&start), escape(&end));
+        let start = escape(&start);
+        let end = escape(&end);
         written =
             written.and_then(|()| writeln!(out, "# damaged, so writes may be missing from, and up to: {start}\t{end}"));
     }

@@ -42,7 +42,8 @@ pub async fn address_warning(config: &Config) -> Option<String> {
         let is_local = |ip: &IpAddr| !ip.is_loopback() && std::net::UdpSocket::bind((*ip, 0)).is_ok();
         let is_own = |ip: &IpAddr| own.contains(ip) || own.iter().all(IpAddr::is_loopback) && is_local(ip);
         if let Some((peer, _)) = peers.iter().zip(&found).find(|(_, ips)| ips.iter().any(is_own)) {
-            let (peer, host) = (host_name(peer), config.host.as_deref().unwrap_or_default());
+            let peer = host_name(peer);
+            let host = config.host.as_deref().unwrap_or_default();
             return Some(format!(
                 "the peer {peer} is this machine, but the node's host {host} is not in the list, so it is a store \
                  only. To make it that member of Prophet, set host to {peer}"

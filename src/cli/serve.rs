@@ -143,7 +143,8 @@ fn raise_fd_limit(config: &mut Config) {
     let raised = rustix::process::setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, ..limit });
     let descriptors = if raised.is_ok() { most } else { limit.current.unwrap_or(u64::MAX) };
     let shares = DescriptorLimits::of(config, usize::try_from(descriptors).unwrap_or(usize::MAX));
-    let (connections, watchers) = (shares.connections_max, shares.watchers_max);
+    let connections = shares.connections_max;
+    let watchers = shares.watchers_max;
     if connections < config.limits.connections_max {
         let asked = config.limits.connections_max;
         tracing::warn!(
@@ -162,7 +163,8 @@ fn raise_fd_limit(config: &mut Config) {
 
 /// Logs a panic as one line.
 fn log_panic(panic: &std::panic::PanicHookInfo) {
-    let (place, why) = (panic.location().map(ToString::to_string), panic.payload_as_str());
+    let place = panic.location().map(ToString::to_string);
+    let why = panic.payload_as_str();
     let backtrace = std::backtrace::Backtrace::capture();
     let trace = match backtrace.status() {
         std::backtrace::BacktraceStatus::Captured => format!("\n{backtrace}"),

@@ -134,7 +134,8 @@ impl BatchQueue {
     /// Removes the oldest parts from the queue, as one batch. If the returned flag is `true`, parts remain and the
     /// caller must spawn another task for them.
     pub fn take(&self) -> (OutgoingBatch, bool) {
-        let (mut batch, mut state) = (OutgoingBatch::default(), self.state());
+        let mut batch = OutgoingBatch::default();
+        let mut state = self.state();
         let queued_bytes: usize =
             state.parts.values().take(BATCH_PARTS_MAX.get()).map(|queued| queued.part.line.len()).sum();
         batch.body.reserve(queued_bytes.min(2 * BATCH_BYTES_MAX));

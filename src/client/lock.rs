@@ -135,7 +135,8 @@ impl<E: Env> Client<E> {
 
     /// Waits until the lock is acquired. A `label` is stored in the key's value, after the holder's name and a space.
     pub(super) async fn wait_for_lock(&self, key: &[u8], label: Option<&[u8]>, ttl: Duration) -> Result<Lock, Failure> {
-        let (client, mut watch) = (self.lock_client(ttl), None);
+        let client = self.lock_client(ttl);
+        let mut watch = None;
         loop {
             if let Some(lock) = client.attempt_lock(key, label, ttl).await? {
                 return Ok(lock);
@@ -207,9 +208,11 @@ impl<E: Env> LockTask<E> {
             other => return drop(grant.send(other.map(|_| None))),
         };
         let (lost, (release, mut is_released)) = (SignalSender::new(), oneshot::channel());
-        let (env, until) = (self.client.nodes.env.clone(), self.valid_until.clone());
+        let env = self.client.nodes.env.clone();
+        let until = self.valid_until.clone();
         let is_before_deadline = Box::new(move || env.now() < *until.lock().expect("no holder panics"));
-        let (key, holder) = (self.key.clone(), self.holder.clone());
+        let key = self.key.clone();
+        let holder = self.holder.clone();
         // If the caller has stopped waiting, this drops the lock, which triggers the release below.
         drop(grant.send(Ok(Some(Lock { key, holder, token, lost: lost.signal(), is_before_deadline, release }))));
         let released = match select(&mut is_released, pin!(self.keep_alive())).await {
@@ -230,7 +233,8 @@ impl<E: Env> LockTask<E> {
 
     /// Acquires the lock if it is free, and returns the fencing token.
     async fn acquire(&self) -> Result<Option<u64>, Failure> {
-        let (sent, set) = (self.now(), Step::set(&self.key, &self.holder).with_lifetime(self.ttl));
+        let sent = self.now();
+        let set = Step::set(&self.key, &self.holder).with_lifetime(self.ttl);
         let take = Txn::new().when(&self.key, When::Absent).then(set).otherwise(Step::get(&self.key));
         let taken = self.client.txn(&take).await?;
         let token = match (taken.is_then, taken.results.as_deref()) {

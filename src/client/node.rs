@@ -150,7 +150,8 @@ impl NodeClient {
         let result = within(env, timeout, asking).await;
         let error = match result {
             Some(Ok((connection, response, hint))) => {
-                let (now, mut state) = (env.now(), self.state());
+                let now = env.now();
+                let mut state = self.state();
                 state.record_response(now, response.status, hint.as_ref());
                 state.put_idle(now, connection);
                 return Ok((response, hint));

@@ -104,7 +104,8 @@ impl NodePool {
     /// Returns the index in `nodes` of the cached leader of `key`, if that node is serving and has responded recently.
     /// Otherwise starts readiness checks to find or refresh the leader.
     fn leader_index(&self, key: &[u8], nodes: &[&Arc<NodeClient>]) -> Option<usize> {
-        let (leader, now) = (self.leaders().leader_of(key)?, self.env.now());
+        let leader = self.leaders().leader_of(key)?;
+        let now = self.env.now();
         let answered_as_leader =
             |node: &NodeClient| node.reported_name().filter(|(name, _)| *name == leader).map(|(_, at)| at);
         // A node that has not responded recently may be paused and no longer the leader. A write sent to it would have
@@ -144,7 +145,9 @@ impl NodePool {
         if !node.begin_check(now, self.timeout) {
             return;
         }
-        let (env, timeout, node) = (self.env.clone(), self.timeout, node.clone());
+        let env = self.env.clone();
+        let timeout = self.timeout;
+        let node = node.clone();
         self.env.spawn("check a node", async move {
             let request = Request { headers: &[(WANT_ROUTE_HINT, "1")], ..Request::get("/ready") };
             let was_serving = node.rank(env.now()) == NodeRank::Serving;

@@ -44,7 +44,8 @@ fn first_escape(bytes: &[u8]) -> Option<usize> {
 
 /// Reverses [`escape`]. Returns `None` if `text` contains an invalid escape sequence.
 pub fn unescape(text: &str) -> Option<Vec<u8>> {
-    let (mut bytes, mut rest) = (Vec::with_capacity(text.len()), text);
+    let mut bytes = Vec::with_capacity(text.len());
+    let mut rest = text;
     while let Some((before, after)) = rest.split_once('\\') {
         bytes.extend(before.as_bytes());
         let (byte, length) = match after.as_bytes().first()? {

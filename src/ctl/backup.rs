@@ -305,12 +305,15 @@ pub(super) async fn copy(
     bar.finish_and_clear();
     let Copied { backup, bytes } = copied?;
     backup.gaps().iter().for_each(|gap| eprintln!("matrixkv: {gap}"));
-    let (rows, shards, took) = (backup.keys(), backup.shards(), env.now().since(began));
+    let rows = backup.keys();
+    let shards = backup.shards();
+    let took = env.now().since(began);
     let since = args.since.last().map(PathBuf::as_path).or_else(|| base?.folders().pop());
     let increment = since.map_or_else(String::new, |base| {
         format!(", as {} of changes since {}", BinaryBytes(backup.bytes), shown(base))
     });
-    let (folder, read) = (folder.display().to_string(), BinaryBytes(bytes));
+    let folder = folder.display().to_string();
+    let read = BinaryBytes(bytes);
     let message = format!("{rows} keys of {shards} shards are in {folder} ({read} in {took:.1?}){increment}");
     let fields = json!({
         "folder": folder, "keys": rows, "shards": shards, "bytes": backup.bytes, "seconds": took.as_secs_f64(),

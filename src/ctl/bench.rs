@@ -82,10 +82,12 @@ pub(super) async fn bench(env: &Platform, nodes: &[String], load: BenchOptions) 
         }
     };
     let tool = Arc::new(ToolClient::for_bench(env, nodes, RETRY_TIMEOUT));
-    let (results, began) = (Arc::new(BenchResults::default()), env.now());
+    let results = Arc::new(BenchResults::default());
+    let began = env.now();
     let (done, mut finished) = tokio::sync::mpsc::channel::<()>(1);
     for client in 0..load.clients {
-        let (results, done) = (results.clone(), done.clone());
+        let results = results.clone();
+        let done = done.clone();
         let writer = BenchClient { env: env.clone(), tool: tool.clone(), index: client, rng: env.rng() };
         env.spawn("bench", async move {
             writer.run(load, began + load.duration, &results).await;
@@ -143,7 +145,8 @@ struct BenchClient {
 impl BenchClient {
     async fn run(mut self, load: BenchOptions, end: Instant, results: &BenchResults) {
         let value = "v".repeat(load.value_bytes);
-        let (mut writes, mut reads) = (Vec::new(), Vec::new());
+        let mut writes = Vec::new();
+        let mut reads = Vec::new();
         // Stagger the clients, so that their requests are spread evenly over the interval.
         let mut due = self.env.now() + load.interval().mul_f64(self.index as f64 / load.clients as f64);
         while self.env.now() < end && !results.is_aborted.load(Ordering::Relaxed) {

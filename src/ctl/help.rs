@@ -17,7 +17,8 @@ const OTHERS_HEADING: &str = "Other commands";
 /// rest to that subcommand's own help.
 pub(super) fn template(ctl: &Command) -> String {
     let styles = Styles::default();
-    let (header, literal) = (styles.get_header(), styles.get_literal());
+    let header = styles.get_header();
+    let literal = styles.get_literal();
     let shown: Vec<_> = ctl.get_subcommands().filter(|command| !command.is_hide_set()).collect();
     let width = shown.iter().map(|command| command.get_name().len()).max().unwrap_or_default();
     let is_grouped = |name: &&str| GROUPS.iter().any(|(_, names)| names.contains(name));

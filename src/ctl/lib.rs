@@ -291,8 +291,8 @@ async fn run(env: &Platform, nodes: &[String], command: CtlCommand) -> CommandSt
         }
         CtlCommand::Keys(command) => keys::run(env, nodes, command).await,
         CtlCommand::Shards { local } => {
-            let (path, names) =
-                (if local { "/shards?local=true" } else { "/shards" }, fetch_node_names(env, nodes).await);
+            let path = if local { "/shards?local=true" } else { "/shards" };
+            let names = fetch_node_names(env, nodes).await;
             print_response(get(path).await, |shards| show::shards(shards, &names))
         }
         CtlCommand::Where { key } => {
@@ -349,13 +349,15 @@ async fn run(env: &Platform, nodes: &[String], command: CtlCommand) -> CommandSt
             wait.admin_client(env, nodes).restored(without, accept_loss).await
         }
         CtlCommand::Bench { clients, keys, value_bytes, seconds, rate, reads: read_percent } => {
-            let (clients, value_bytes) = (clients as usize, value_bytes as usize);
+            let clients = clients as usize;
+            let value_bytes = value_bytes as usize;
             let duration = Duration::from_secs(seconds);
             let load = bench::BenchOptions { clients, keys, value_bytes, duration, rate, read_percent };
             bench::bench(env, nodes, load).await
         }
         CtlCommand::Settled { replicas, stores, even: tolerance_percent, calm, wait } => {
-            let (quiet_period, timeout) = (Duration::from_secs(calm), Duration::from_secs(wait));
+            let quiet_period = Duration::from_secs(calm);
+            let timeout = Duration::from_secs(wait);
             let demand = settled::SettleOptions {
                 replicas: (replicas > 0).then_some(replicas as usize),
                 stores,

@@ -29,7 +29,8 @@ pub(super) async fn load(
     let keyspaces = backup::Rescued::take(&mut pairs);
     let total = pairs.len();
     let plain = async {
-        let (bar, began) = (progress::bar(total, "loading"), env.now());
+        let bar = progress::bar(total, "loading");
+        let began = env.now();
         let sums = backup::load(env, nodes, pairs, tries, Sums::default(), progress::progress_callback(&bar)).await;
         bar.finish_and_clear();
         report(&sums, total, env.now().since(began))

@@ -68,7 +68,9 @@ pub(super) async fn lock(env: &Platform, client: &Client<Platform>, options: Loc
         Err(end) => return end,
     };
     let end = run_command(env, &lock, &options, &mut signals).await;
-    let (was_held, ended, grace) = (lock.is_held(), env.now(), options.ttl / GRACE_TTL_DIVISOR);
+    let was_held = lock.is_held();
+    let ended = env.now();
+    let grace = options.ttl / GRACE_TTL_DIVISOR;
     let released = tokio::select! {
         biased;
         // Limit the wait for the unlock: the lock's key expires by itself within about this time.
@@ -172,7 +174,8 @@ async fn run_command(
     options: &LockArgs,
     signals: &mut (impl Stream<Item = Signal> + Unpin),
 ) -> CommandStatus {
-    let (token, holder) = (lock.token().to_string(), String::from_utf8_lossy(lock.holder()));
+    let token = lock.token().to_string();
+    let holder = String::from_utf8_lossy(lock.holder());
     let variables = [("MATRIXKV_LOCK_TOKEN", &token[..]), ("MATRIXKV_LOCK_HOLDER", &holder)];
     let tree = match ProcessTree::start(&options.command, variables) {
         Ok(tree) => tree,

@@ -47,7 +47,8 @@ impl MarkingStorage {
         match self.storages.hold_as_guest(&path) {
             Ok(hold) => Some(ReadMarker { storages: self.storages.clone(), path, hold: Some(hold) }),
             Err(error) => {
-                let (dir, why) = (printable(&dir.display().to_string()), printable(&error.to_string()));
+                let dir = printable(&dir.display().to_string());
+                let why = printable(&error.to_string());
                 eprintln!(
                     "matrixkv: warning: a run of `backup --keep` may prune {dir} while it is read, since it cannot be marked: {why}"
                 );

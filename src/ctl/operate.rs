@@ -116,7 +116,8 @@ impl AdminClient<'_> {
 
     /// Sends `command` to `POST /operators`, then waits until `goal` is reached.
     async fn run_command(&self, command: Admin, goal: Goal) -> CommandStatus {
-        let (body, deadline) = (json(command), self.env.now() + self.timeout);
+        let body = json(command);
+        let deadline = self.env.now() + self.timeout;
         let mut progress = ProgressReporter::new(self.env.now());
         loop {
             let was_reached = self.is_reached(&goal).await;
@@ -214,7 +215,8 @@ impl AdminClient<'_> {
     /// Merges two shards with `POST /merge`, retrying while either is not ready. Then waits until `/shards` shows the
     /// merge.
     pub async fn merge(&self, key: &str) -> CommandStatus {
-        let (body, deadline) = (json(Key { key }), self.env.now() + self.timeout);
+        let body = json(Key { key });
+        let deadline = self.env.now() + self.timeout;
         let goal = Goal::MergedAt { key: key.to_owned() };
         let was_reached = self.is_reached(&goal).await;
         let mut last_reason = String::new();

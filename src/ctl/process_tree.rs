@@ -112,7 +112,8 @@ fn descendants(others: &BTreeSet<i32>) -> Vec<Pid> {
     let pids = entries.filter_map(|entry| Pid::from_raw(entry.file_name().to_str()?.parse().ok()?));
     let pids = pids.filter(|pid| !others.contains(&pid.as_raw_pid()));
     let parents: Vec<_> = pids.filter_map(|pid| Some((pid, stat_field(pid, STAT_PARENT_PID)?))).collect();
-    let (mut found, mut open) = (Vec::new(), vec![getpid()]);
+    let mut found = Vec::new();
+    let mut open = vec![getpid()];
     while let Some(parent) = open.pop() {
         for (child, _) in parents.iter().filter(|(_, of)| *of == parent.as_raw_pid()) {
             found.push(*child);

@@ -94,7 +94,8 @@ pub(super) async fn delete(client: &Client<Platform>, range: KeysToDelete) -> Co
 /// Counts the keys in a range with a bounded scan. The deletion returns no count, but an administrator should notice
 /// when a prefix matched nothing.
 async fn count(client: &Client<Platform>, mut pages: ScanPager) -> Result<KeyCount, CommandStatus> {
-    let (mut keys, mut bytes) = (0, 0);
+    let mut keys = 0;
+    let mut bytes = 0;
     while !pages.is_done() && keys < COUNTED_KEYS_MAX && bytes < COUNTED_BYTES_MAX {
         let (page, body) = pages.read(client, COUNTED_KEYS_MAX - keys).await?;
         keys += page.rows.len() as u64;

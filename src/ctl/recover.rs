@@ -155,7 +155,8 @@ impl AdminClient<'_> {
     async fn preview(&self, wanted: &[String]) -> Result<Recovery, String> {
         let lost = wanted.iter().map(|name| format!("lost={}", utf8_percent_encode(name, NON_ALPHANUMERIC)));
         let path = format!("/recovery?{}", lost.collect::<Vec<_>>().join("&"));
-        let (deadline, mut reported) = (self.env.now() + self.timeout, String::new());
+        let deadline = self.env.now() + self.timeout;
+        let mut reported = String::new();
         let mut first_at = None;
         loop {
             let Answer { status, body, .. } =
@@ -183,7 +184,8 @@ impl AdminClient<'_> {
         let mut commands = vec![("/prophet", json(to_prophet), None)];
         commands.extend(lost.iter().map(|store| ("/operators", json(Admin::GiveUp { store: store.id }), Some(store))));
         let deadline = self.env.now() + self.timeout;
-        let (mut next, mut reported) = (0, String::new());
+        let mut next = 0;
+        let mut reported = String::new();
         while let Some((path, body, store)) = commands.get(next) {
             let why = match send_request(self.env, self.nodes, "POST", path, body.as_bytes()).await {
                 Ok(Answer { status: 200, .. }) => {

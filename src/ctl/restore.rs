@@ -201,7 +201,8 @@ impl Restore<'_> {
     async fn all(&self) -> Result<CommandStatus, String> {
         let Restore { env, nodes, backup, keys, args } = self;
         let token = new_token().ok_or("the system gives no random numbers")?;
-        let (bar, began) = (progress::bar(*keys, "restoring"), env.now());
+        let bar = progress::bar(*keys, "restoring");
+        let began = env.now();
         let options =
             RestoreOptions { overwrite: args.overwrite, tries: retry_options(args.in_flight, args.give_up), token };
         let restored = backup::restore(env, nodes, backup, options, progress::progress_callback(&bar)).await;
@@ -214,8 +215,9 @@ impl Restore<'_> {
 
     async fn some(&self, selection: &Selection) -> Result<CommandStatus, String> {
         let Restore { env, nodes, backup, keys, args } = self;
-        let (bar, began, tries) =
-            (progress::bar(*keys, "restoring"), env.now(), retry_options(args.in_flight, args.give_up));
+        let bar = progress::bar(*keys, "restoring");
+        let began = env.now();
+        let tries = retry_options(args.in_flight, args.give_up);
         let sums =
             selection.restore(env, nodes, backup, args.overwrite, tries, progress::progress_callback(&bar)).await;
         bar.finish_and_clear();
@@ -231,7 +233,8 @@ impl Restore<'_> {
 
     async fn preview(&self, selection: Option<Selection>) -> Result<CommandStatus, String> {
         let Restore { env, nodes, backup, keys, args } = self;
-        let (is_whole, tries) = (selection.is_none(), retry_options(args.in_flight, args.give_up));
+        let is_whole = selection.is_none();
+        let tries = retry_options(args.in_flight, args.give_up);
         if !is_whole {
             Selection::check_cluster(env, nodes, backup, tries).await?;
         }

@@ -254,7 +254,8 @@ impl PlacementSettings {
 /// Describes the first store whose replica or leader count is more than `even` percent off the average of the stores
 /// that should hold as many.
 fn check_balance(shards: &[Shard], stores: &[&Store], placement: &PlacementSettings, even: f64) -> Option<String> {
-    let (mut held, mut led) = (BTreeMap::new(), BTreeMap::new());
+    let mut held = BTreeMap::new();
+    let mut led = BTreeMap::new();
     for replica in shards.iter().flat_map(|shard| &shard.replicas) {
         *held.entry(replica.store_id).or_default() += 1.0;
         *led.entry(replica.store_id).or_default() += f64::from(u8::from(replica.role == ReplicaRole::Leader));

@@ -14,7 +14,8 @@ pub(super) fn show(Timeline { events, missing_nodes, .. }: Timeline, names: &Nod
     let mut lines = Vec::new();
     for event in events {
         let time = UNIX_EPOCH + Duration::from_secs((event.at_ms / 1000).min(SECONDS_MAX));
-        let (time, kind) = (humantime::format_rfc3339_seconds(time), printable(&event.kind));
+        let time = humantime::format_rfc3339_seconds(time);
+        let kind = printable(&event.kind);
         let mut line = format!("{time}  {kind:<8}  {}", names.annotate(&event.what));
         if !event.nodes.iter().any(|node| event.what.starts_with(&format!("{node} "))) {
             line += &format!(" [{}]", printable(&event.nodes.join(", ")));

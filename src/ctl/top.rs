@@ -64,7 +64,8 @@ fn slow_request_table(all: &[SlowRequest]) -> String {
     for SlowRequest { node, took_ms, kind, outcome, user, address, key, spent, .. } in
         all.iter().take(SLOW_REQUESTS_SHOWN_MAX)
     {
-        let (request, from) = (format!("{kind} {key}"), format!("{user} {address}"));
+        let request = format!("{kind} {key}");
+        let from = format!("{user} {address}");
         let cells = [&request, from.trim(), node, &format!("{took_ms} ms, {outcome}"), spent];
         table.add_row(cells.map(|cell| printable(cell).to_string()));
     }

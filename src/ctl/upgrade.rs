@@ -28,8 +28,10 @@ pub(super) async fn show(env: &Platform, nodes: &[String]) -> CommandStatus {
 /// Finalizes the upgrade and waits for it to complete. The request is resent on every poll, because the receiving node
 /// keeps it only in memory.
 pub(super) async fn finish(env: &Platform, nodes: &[String], timeout: Duration) -> CommandStatus {
-    let (body, deadline) = (show::json(UpgradeCommand::Finish {}), env.now() + timeout);
-    let (mut has_begun, mut report_at) = (false, env.now());
+    let body = show::json(UpgradeCommand::Finish {});
+    let deadline = env.now() + timeout;
+    let mut has_begun = false;
+    let mut report_at = env.now();
     loop {
         let response = send_request(env, nodes, "POST", "/upgrade", body.as_bytes()).await;
         let keeps_polling = match &response {

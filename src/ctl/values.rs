@@ -28,7 +28,8 @@ pub fn size(text: &str) -> Result<u64, String> {
 
 /// Parses the value of `--shard-capacity`, and checks its range.
 pub fn shard_capacity(text: &str) -> Result<u64, String> {
-    let (bytes, valid) = (size(text)?, SHARD_CAPACITY_MIN..=SHARD_CAPACITY_MAX);
+    let bytes = size(text)?;
+    let valid = SHARD_CAPACITY_MIN..=SHARD_CAPACITY_MAX;
     if valid.contains(&bytes) { Ok(bytes) } else { Err(format!("{bytes} is not in {valid:?}")) }
 }
 

@@ -69,8 +69,12 @@ async fn verify_on_node(
     let differences = Arc::new(Mutex::new(Vec::new()));
     let (done, mut finished) = tokio::sync::mpsc::channel::<()>(1);
     for _ in 0..in_flight {
-        let (env, node, work, differences) = (env.clone(), node.to_owned(), work.clone(), differences.clone());
-        let (bar, done) = (bar.clone(), done.clone());
+        let env = env.clone();
+        let node = node.to_owned();
+        let work = work.clone();
+        let differences = differences.clone();
+        let bar = bar.clone();
+        let done = done.clone();
         env.clone().spawn("verify", async move {
             let mut connection = None;
             loop {
@@ -102,7 +106,8 @@ async fn read_back(
     give_up: Duration,
 ) -> Result<(), String> {
     let deadline = env.now() + give_up;
-    let (name, text) = (String::from_utf8_lossy(key), str::from_utf8(key).ok().zip(str::from_utf8(value).ok()));
+    let name = String::from_utf8_lossy(key);
+    let text = str::from_utf8(key).ok().zip(str::from_utf8(value).ok());
     // Use `/kv` if the key or value is not UTF-8, since the JSON of `/get` only carries text.
     let path = text.map_or_else(|| matrixkv_client::key_path(key), |(key, _)| get_path(key));
     loop {

@@ -74,7 +74,8 @@ impl Mounts {
     /// Returns why the files in `directory` are not durable, or `None` if they appear to be.
     pub fn volatility(&self, directory: &Path) -> Option<Volatility> {
         let directory = resolved(directory)?;
-        let (mount, top) = (self.mount_of(&directory)?, self.mount_of(Path::new("/"))?);
+        let mount = self.mount_of(&directory)?;
+        let top = self.mount_of(Path::new("/"))?;
         // A file of `CONTAINER_MARKERS` does not prove that this is a container: a machine that was built from a
         // container image has it too, but its root is a whole disk.
         let is_container =

@@ -80,7 +80,8 @@ pub(super) async fn watch(env: &Platform, client: &Client<Platform>, options: Wa
 
 /// Prints events until `count` changes have arrived, a signal is caught, or the watch fails permanently.
 async fn print_events(env: &Platform, watch: &mut Watch, mut count: Option<u64>) -> CommandStatus {
-    let (signalled, reader_gone) = (pin!(on_signal(env)), pin!(exit_on_closed_pipe()));
+    let signalled = pin!(on_signal(env));
+    let reader_gone = pin!(exit_on_closed_pipe());
     let mut asked_to_end = select(signalled, reader_gone);
     // Announce that the watch is established. A script can start writing once it sees this line.
     if out::is_json() {

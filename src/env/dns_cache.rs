@@ -93,7 +93,9 @@ impl<T: Clone + Send + 'static> DnsCache<T> {
         invariant!(result.as_ref().is_none_or(|(at, _)| now.since(*at) <= CACHE_TTL), "{host} keeps an old answer");
         hosts.insert(host.to_owned(), HostEntry { result, lookup_done: looked_up.clone() });
         drop(hosts);
-        let (names, clock, host) = (self.clone(), env.clone(), host.to_owned());
+        let names = self.clone();
+        let clock = env.clone();
+        let host = host.to_owned();
         env.spawn("look up a name", async move {
             let answer = look_up.await.map_err(|error| error.to_string());
             names.lock().entry(host).and_modify(|known| known.result = Some((clock.now(), answer)));

@@ -162,7 +162,9 @@ mod tests {
         let mut failures = FailureTable::default();
         failures.record_failure(at(1), Channel::Raft, "a:1", TIMED_OUT.into());
         failures.record_failure(at(4), Channel::Raft, "a:1", DNS_TIMED_OUT.into());
-        let (address, reason, duration) = ("a:1".into(), DNS_TIMED_OUT.into(), Duration::from_secs(7));
+        let address = "a:1".into();
+        let reason = DNS_TIMED_OUT.into();
+        let duration = Duration::from_secs(7);
         assert_eq!(
             failures.list(at(8)),
             [LinkFailure { channel: Channel::Raft, address, reason, duration, has_new_data_dir: false }]

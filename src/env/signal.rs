@@ -99,7 +99,8 @@ mod tests {
 
     #[test]
     fn wakes_the_task_that_polled_last() {
-        let (raise, tasks) = (SignalSender::new(), <[Arc<Task>; 2]>::default());
+        let raise = SignalSender::new();
+        let tasks = <[Arc<Task>; 2]>::default();
         let signal = raise.signal();
         let mut raised = pin!(signal.raised());
         let mut poll = |task: usize| raised.as_mut().poll(&mut Context::from_waker(&tasks[task].clone().into()));

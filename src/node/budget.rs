@@ -133,7 +133,8 @@ impl Pool {
 
     /// Grows or shrinks `share` to `count` units, capped at the pool's size. On error, `share` is unchanged.
     pub fn resize(&self, share: &mut Reservation, count: usize) -> Result<(), PoolExhausted> {
-        let (before, after) = (share.size(), count.min(self.size));
+        let before = share.size();
+        let after = count.min(self.size);
         if after > before {
             match (&mut share.0, self.try_reserve(after - before)?.0) {
                 (Some(permit), Some(more)) => permit.merge(more),

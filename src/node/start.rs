@@ -106,12 +106,14 @@ async fn run_until_exit(
     stop: StopSignal,
 ) -> Result<(), NodeError> {
     let (fatal, mut failed) = mpsc::channel(16);
-    let (delay, delayed) = (options.config.shutdown_delay, SignalSender::new());
+    let delay = options.config.shutdown_delay;
+    let delayed = SignalSender::new();
     let closing = if delay.is_zero() { stop.clone() } else { delayed.signal() };
     let mut keeper = DataDirKeeper::new(&env, &options.config);
     let Some(folder) = keeper.open(options.build, &stop).await? else { return Ok(()) };
     let mut node = Node::start(env, options, protocols, folder, &keeper, closing, fatal).await?;
-    let (context, disk_state) = (node.context.clone(), node.disk_state.clone());
+    let context = node.context.clone();
+    let disk_state = node.disk_state.clone();
     let (report_failure, failure) = oneshot::channel();
     let (report_end, mut ended) = mpsc::channel(1);
     // The `DataDirKeeper` gets its own task because its I/O may hang on a stalled disk, and this task must still be
@@ -200,7 +202,8 @@ impl Node {
             }
             router.node_status().refuse_writes(forming::NOT_JOINED_REASON);
         }
-        let (own_versions, asked) = (folder.record.versions.clone(), SignalSender::new());
+        let own_versions = folder.record.versions.clone();
+        let asked = SignalSender::new();
         let clock = env.clone();
         let access = AccessControl::new(&config.security, folder.known_users());
         let access = Arc::new(access.with_node(router.node_status().clone(), move || clock.unix_time()));
@@ -213,7 +216,8 @@ impl Node {
         let disk_state = Arc::new(DiskState::new(folder.prophet.clone()));
         let fencing = Mutex::new(folder.new_fencing(&config));
         let saved_address_book = SavedAddressBook::new(folder.address_book.clone());
-        let (engine, policy) = (folder.engine.clone(), folder.policy.clone());
+        let engine = folder.engine.clone();
+        let policy = folder.policy.clone();
         let folder = Arc::new(AsyncMutex::new(folder));
         let (store, prophet): (StoreMailbox, ProphetMailbox) =
             (Mailbox::new(network.clone()), Mailbox::new(network.clone()));
@@ -264,8 +268,10 @@ impl Node {
         };
         let seal_of_calls = seal.clone();
         rpc.call_prophet_locally_while(move || seal_of_calls.is_sealed());
-        let (env, limits) = (context.env.clone(), context.config.limits.clone());
-        let (transactions, watches) = (services.transactions.clone(), services.watches.clone());
+        let env = context.env.clone();
+        let limits = context.config.limits.clone();
+        let transactions = services.transactions.clone();
+        let watches = services.watches.clone();
         let consistent_snapshots = services.snapshots.clone();
         let gateway = Gateway::from_services(env, services, &limits);
         let handles = NodeHandles { gateway: &gateway, config: &context.config, router: &context.router };
@@ -421,8 +427,8 @@ async fn serve_discovery(
 ) -> Result<(), NodeError> {
     let discovered = discovered.clone();
     context.env.spawn("survey", health_report::export_cluster_health(context.clone(), discovered.clone()));
-    let (own, had_cluster) =
-        (context.clone(), CorruptionFiles::new(&context.env, &context.config).has_quarantined_files()?);
+    let own = context.clone();
+    let had_cluster = CorruptionFiles::new(&context.env, &context.config).has_quarantined_files()?;
     let node = context.clone();
     let members = move || address_change::without_old_addresses(&node, discovered.borrow().clone());
     let bootstrap_status = move || peer_list::own_bootstrap_status(&own, had_cluster);

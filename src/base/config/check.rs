@@ -226,7 +226,8 @@ fn check_frames(config: &Config) -> Result<(), InvalidSetting> {
     let Some((key, bytes)) = sizes.into_iter().find(|(_, bytes)| *bytes > payload_max) else {
         return check_chunks(config, payload_max);
     };
-    let (payload_max, frame) = (format_size(payload_max), format_size(frame));
+    let payload_max = format_size(payload_max);
+    let frame = format_size(frame);
     let valid =
         format!("at most \"{payload_max}\", which is 1MB under limits.frame-bytes-max (\"{frame}\"); or raise that");
     Err((key, quoted(&format_size(bytes)), valid))
@@ -235,7 +236,8 @@ fn check_frames(config: &Config) -> Result<(), InvalidSetting> {
 /// Checks that a raft snapshot chunk fits into a network frame. A chunk may exceed its configured size by one row.
 fn check_chunks(config: &Config, payload_max: u64) -> Result<(), InvalidSetting> {
     let row = (config.limits.value_bytes_max + config.limits.key_bytes_max) as u64;
-    let (chunk, payload_max) = (config.snapshot.snap_chunk_size, payload_max.saturating_sub(row));
+    let chunk = config.snapshot.snap_chunk_size;
+    let payload_max = payload_max.saturating_sub(row);
     if chunk <= payload_max {
         return Ok(());
     }

@@ -115,7 +115,8 @@ pub fn parse_user_duration(text: &str) -> Result<Duration, String> {
 pub fn parse_duration(text: &str) -> Option<Duration> {
     let text = if has_capital_m(text) { text.to_owned() } else { text.to_ascii_lowercase() };
     // Sum the parts here, because humantime panics on some sums that overflow.
-    let (mut sum, mut rest) = (Duration::ZERO, text.trim());
+    let mut sum = Duration::ZERO;
+    let mut rest = text.trim();
     loop {
         let unit = rest.find(char::is_alphabetic).unwrap_or(rest.len());
         let end = rest[unit..].find(|letter: char| !letter.is_alphabetic()).map_or(rest.len(), |length| unit + length);

@@ -91,7 +91,8 @@ fn suggest_security_variable(name: &str, rest: &str) -> Option<String> {
 fn warning(name: &str, rest: &str) -> Warning {
     let is_near = |known: &String| strsim::osa_distance(name, known) <= 2 || known.ends_with(&format!("_{rest}"));
     let meant = variables().filter(is_near).min_by_key(|known| strsim::osa_distance(name, known));
-    let (file, key) = ("the environment".to_owned(), name.escape_debug().to_string());
+    let file = "the environment".to_owned();
+    let key = name.escape_debug().to_string();
     match meant {
         _ if matches!(rest, "ADDR" | "PORT") => Warning::Ambiguous {
             file,

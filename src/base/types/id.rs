@@ -166,7 +166,8 @@ mod tests {
     #[test]
     fn copied_data_dir_gets_a_distinct_incarnation() {
         let copied = Incarnation(7);
-        let (real, copy) = (copied.next(1), copied.next(u64::MAX));
+        let real = copied.next(1);
+        let copy = copied.next(u64::MAX);
         assert_eq!((real.number(), copy.number()), (8, 8));
         assert!(real > copied && real.may_follow(copied) && real.may_follow(real));
         assert!(!copy.may_follow(real) && !real.may_follow(copy) && !copied.may_follow(real));

@@ -89,7 +89,8 @@ impl KeyRange {
     pub fn subtract(&self, mut held: Vec<KeyRange>) -> Vec<KeyRange> {
         held.retain(|range| range.overlaps(self));
         held.sort_by(|a, b| a.start.cmp(&b.start));
-        let (mut rest, mut start) = (Vec::new(), self.start.clone());
+        let mut rest = Vec::new();
+        let mut start = self.start.clone();
         for range in held {
             if range.start > start {
                 rest.push(KeyRange { start, end: range.start });
@@ -143,7 +144,8 @@ pub fn abbreviate_key(key: &[u8]) -> String {
     if key.len() <= 3 * KEY_DISPLAY_BYTES {
         return key.escape_ascii().to_string();
     }
-    let (head, tail) = (&key[..KEY_DISPLAY_BYTES], &key[key.len() - KEY_DISPLAY_BYTES..]);
+    let head = &key[..KEY_DISPLAY_BYTES];
+    let tail = &key[key.len() - KEY_DISPLAY_BYTES..];
     format!("{}…{} ({} bytes)", head.escape_ascii(), tail.escape_ascii(), key.len())
 }
 

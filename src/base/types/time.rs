@@ -73,7 +73,8 @@ mod tests {
 
     #[test]
     fn steady_clock_advances_without_jumping() {
-        let (start, second) = (Instant(7), Duration::from_secs(1));
+        let start = Instant(7);
+        let second = Duration::from_secs(1);
         let mut steady = SteadyClock::new(start, second);
         assert_eq!(steady.advance(start + second), (start + second, Duration::ZERO));
         assert_eq!(steady.advance(start + second * 3600), (start + second * 2, second * 3598));

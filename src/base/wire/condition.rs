@@ -79,8 +79,8 @@ pub struct SlowStore {
 
 impl fmt::Display for SlowStore {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (own, usual) =
-            (self.delays.0.as_millis(), self.delays.1.max(self.cause.min_delay() / NodeCondition::SLOW_FACTOR));
+        let own = self.delays.0.as_millis();
+        let usual = self.delays.1.max(self.cause.min_delay() / NodeCondition::SLOW_FACTOR);
         let what = match self.cause {
             SlowCause::Cpu => "CPU: its work waits",
             SlowCause::Disk => "disk: a sync takes",

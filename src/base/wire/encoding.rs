@@ -387,7 +387,9 @@ impl ReplyForm<'_> {
             OpResult::Found(found, detail)
         };
         let exported = |Page(rows, end, next), ttls, stamp| {
-            let (rows, end, next) = (rows.into_owned(), end.into_owned(), next.into_owned());
+            let rows = rows.into_owned();
+            let end = end.into_owned();
+            let next = next.into_owned();
             OpResult::Exported(Exported { rows, end, next, ttls, stamp })
         };
         DataReply::Done(match self {

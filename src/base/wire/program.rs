@@ -265,7 +265,8 @@ impl Program {
         let steps = if conditions_held { &self.then } else { &self.otherwise };
         let mut results = Vec::with_capacity(steps.len());
         // Limit the total bytes copied: a few short steps could otherwise copy a large value many times.
-        let (mut made, made_max) = (0, value_bytes_max.max(1 << 20).saturating_mul(GROWTH_MAX));
+        let mut made = 0;
+        let made_max = value_bytes_max.max(1 << 20).saturating_mul(GROWTH_MAX);
         for (place, step) in steps.iter().enumerate() {
             let result = step.run(slots, value_bytes_max);
             results.push(result.map_err(|why| format!("step {}: {why}", place + 1))?);

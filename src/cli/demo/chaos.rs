@@ -110,13 +110,15 @@ async fn kill_and_restart(
 
 /// Repeatedly writes a random key and checks another, each through a random node.
 async fn write_and_read(env: &Platform, tally: &Mutex<ChaosStats>) {
-    let (mut rng, mut keys) = (env.rng(), vec![ExpectedValues::default(); KEYS]);
+    let mut rng = env.rng();
+    let mut keys = vec![ExpectedValues::default(); KEYS];
     // Use a random key prefix, since the data directories may hold keys from an earlier demo.
     let run = rng.below(1 << 20);
     let name = |key: usize| format!("chaos-{run}-{key}");
     let mut connections: Vec<Option<Connection>> = (0..NODES).map(|_| None).collect();
     for value in 1..=u64::MAX {
-        let (key, node) = (rng.below(KEYS as u64) as usize, rng.below(u64::from(NODES)) as usize);
+        let key = rng.below(KEYS as u64) as usize;
+        let node = rng.below(u64::from(NODES)) as usize;
         let body = json!(Pair { key: &name(key), value: &value.to_string() }).to_string();
         let began = Instant::now();
         let written = send_request(env, &mut connections, node, "POST", "/set", &body).await;
@@ -131,7 +133,8 @@ async fn write_and_read(env: &Platform, tally: &Mutex<ChaosStats>) {
             // The write certainly had no effect.
             Ok(_) | Err(RequestError::NotSent(_)) => {}
         }
-        let (key, node) = (rng.below(KEYS as u64) as usize, rng.below(u64::from(NODES)) as usize);
+        let key = rng.below(KEYS as u64) as usize;
+        let node = rng.below(u64::from(NODES)) as usize;
         if let Ok(Answer { status: 200, body, .. }) =
             send_request(env, &mut connections, node, "GET", &get_path(&name(key)), "").await
         {

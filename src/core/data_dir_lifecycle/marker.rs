@@ -160,7 +160,8 @@ mod tests {
     #[test]
     fn witnesses_need_wrong_bytes_or_repeated_read_errors() {
         let line = |fault| FileFault { message: format!("{fault:?}"), fault, is_zeroed: false, shard: None };
-        let (error, wrong) = (|| line(ReadFault::Unreadable), || line(ReadFault::WrongBytes));
+        let error = || line(ReadFault::Unreadable);
+        let wrong = || line(ReadFault::WrongBytes);
         let once = CorruptionMarker::default().with_error(error());
         assert!(
             !once.needs_witnesses()

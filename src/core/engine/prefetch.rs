@@ -55,7 +55,8 @@ impl Prefetcher {
         if keys.len() > 1 {
             self.0.btree_table(table).prefetch(keys)?;
         }
-        let (mut pointers, mut bytes) = (Vec::new(), 0);
+        let mut pointers = Vec::new();
+        let mut bytes = 0;
         for (key, depth) in wanted {
             let Some(pointer) = self.0.pointer(table, &Key::new(key))? else { continue };
             if bytes < VALUE_BYTES_MAX && self.needs_value(key, &pointer, *depth)? {
@@ -91,7 +92,9 @@ impl Prefetcher {
             return Ok(());
         }
         let table = if table == Table::Headers { Table::Data } else { table };
-        let (mut pointers, mut pointed, mut bytes) = (Vec::new(), 0, 0);
+        let mut pointers = Vec::new();
+        let mut pointed = 0;
+        let mut bytes = 0;
         for row in self.0.clone().scan::<ValueOrPointer>(table, start, end, order)?.take(rows_max.saturating_add(1)) {
             let (key, row) = row?;
             let value_bytes = match row {

@@ -128,7 +128,8 @@ impl Diagnosis {
         let oldest = self.long_locks.iter().max_by_key(|lock| lock.age)?;
         let shards: BTreeSet<ShardId> = self.long_locks.iter().map(|lock| lock.shard).collect();
         let shards: Vec<_> = shards.iter().map(ShardId::to_string).collect();
-        let (shards, store) = (format_list(&shards), oldest.id.store);
+        let shards = format_list(&shards);
+        let store = oldest.id.store;
         Some(Problem {
             code: ProblemCode::LongLocks,
             severity: Severity::Outage,
@@ -265,7 +266,8 @@ impl Diagnosis {
         // Prophet's followers send each other no messages, so use the connectivity between their stores instead.
         let others =
             others.filter_map(|(member, ..)| stores().find(|info| info.node == member.node)).map(|info| info.id);
-        let (left, all) = (self.poll.max_reachable_votes(&others.collect::<Vec<_>>(), false), self.poll.members.len());
+        let left = self.poll.max_reachable_votes(&others.collect::<Vec<_>>(), false);
+        let all = self.poll.members.len();
         if is_member && 2 * left <= all {
             obstacles.push(format!("without {name}, Prophet has {left} of its {all} members, and needs most of them"));
         }
@@ -283,13 +285,14 @@ impl Diagnosis {
         let mut shards = ShardCounts::new(settings.as_ref().map_or(0, |settings| settings.max_replicas));
         let mut replicas: BTreeMap<StoreId, u64> = BTreeMap::new();
         for ObservedShard { shard, has_leader, unhealthy_stores, failed_stores, .. } in self.shards.values() {
-            let (runs, follows) = (|store| !failed_stores.contains(&store), |store| !unhealthy_stores.contains(&store));
+            let runs = |store| !failed_stores.contains(&store);
+            let follows = |store| !unhealthy_stores.contains(&store);
             shards.add_with_laggards(shard, *has_leader, |peer| runs(peer.store), |peer| follows(peer.store));
             shard.peers.iter().for_each(|peer| *replicas.entry(peer.store).or_default() += 1);
         }
         let stores = self.poll.stores.iter().map(|(id, (info, _))| {
-            let (health_report, silence) =
-                (self.poll.store_report(*id), info.heartbeat_age_ms.map(Duration::from_millis));
+            let health_report = self.poll.store_report(*id);
+            let silence = info.heartbeat_age_ms.map(Duration::from_millis);
             let available =
                 health_report.and_then(|health_report| health_report.available).unwrap_or(info.available.max(1));
             let store = ObservedStore {

@@ -350,7 +350,8 @@ impl ObservedCluster {
         let (what, remedy) = if self.members.is_empty() {
             (cause.map_or_else(String::new, |why| format!(": {why}")), "look into the log of this node".into())
         } else if 2 * silent.len() >= self.members.len() {
-            let (lost, all) = (silent.len(), self.members.len());
+            let lost = silent.len();
+            let all = self.members.len();
             let remedy =
                 format!("start these nodes again; if their disks are lost, follow {}", self.disaster_procedure());
             (format!(": {lost} of its {all} members do not answer: {}", format_list(&silent)), remedy)
@@ -484,7 +485,8 @@ impl ObservedCluster {
             return None;
         }
         let answering = self.members.iter().filter(|(_, contact)| *contact == Responsiveness::Responsive).count();
-        let (all, needed) = (self.members.len(), self.members.len() / 2 + 1);
+        let all = self.members.len();
+        let needed = self.members.len() / 2 + 1;
         if answering < needed {
             return Some(Problem {
                 code: ProblemCode::MemberSilent,
@@ -512,8 +514,8 @@ impl ObservedCluster {
     fn disk_full_problem(&self, ObservedStore { info, responsiveness, .. }: &ObservedStore) -> Option<Problem> {
         let is_full = |info: &StoreInfo| info.capacity > 0 && info.available == 0;
         (*responsiveness == Responsiveness::Responsive && is_full(info)).then(|| {
-            let (with_space, wanted) =
-                (self.usable_stores().filter(|store| !is_full(&store.info)).count(), self.shards.wanted_replicas);
+            let with_space = self.usable_stores().filter(|store| !is_full(&store.info)).count();
+let wanted = self.shards.wanted_replicas;
             let leaders = match with_space {
                 0 => "no store has space, so all writes are refused",
                 _ if 2 * with_space <= wanted => "no majority has space, so writes are refused",

@@ -148,7 +148,8 @@ impl HealthPoll {
 
     /// Reports a single point of failure that results from the administrator's configuration.
     fn single_point_problem(&self) -> Option<Problem> {
-        let (replicas, members) = (self.settings.as_ref()?.max_replicas, self.members.len());
+        let replicas = self.settings.as_ref()?.max_replicas;
+        let members = self.members.len();
         let (what, remedy) = if replicas < REDUNDANT_VOTERS_MIN {
             (format!("max-replicas is {replicas}, so the loss of one node stops its shards"), String::new())
         } else if members < REDUNDANT_VOTERS_MIN && self.stores.len() >= REDUNDANT_VOTERS_MIN {

@@ -94,7 +94,8 @@ impl HealthPoll {
         };
         let crowded: Vec<_> = shards.values().filter_map(majority_in).collect();
         let places: Vec<_> = BTreeSet::from_iter(&crowded).into_iter().map(|place| format!("{place:?}")).collect();
-        let (count, all) = (crowded.len(), shards.len());
+        let count = crowded.len();
+        let all = shards.len();
         (count > 0).then(|| {
             let what = format!(
                 "{count} of {all} shards have half or more of their voters in one {label}, and stop without it: {}",

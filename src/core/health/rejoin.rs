@@ -22,7 +22,9 @@ impl Diagnosis {
         let lacks: Vec<_> =
             self.shards.values().filter_map(|seen| Some((seen, self.shard_blocker(seen, own)?))).collect();
         if let Some((first, why)) = lacks.first() {
-            let (count, all, id) = (lacks.len(), self.shards.len(), first.shard.id);
+            let count = lacks.len();
+            let all = self.shards.len();
+            let id = first.shard.id;
             return Some(format!("{count} of {all} shards lack a replica because of this node; {id} {why}"));
         }
         self.prophet_blocker(own).or_else(|| self.connectivity_blocker(own))
@@ -130,14 +132,17 @@ mod tests {
     /// Builds a poll of three responding stores, of which the last two host the only shard.
     fn healthy_poll() -> HealthPoll {
         let answer = |node| {
-            let (raft_address, client_address) = (format!("raft{node}"), format!("client{node}"));
+            let raft_address = format!("raft{node}");
+            let client_address = format!("client{node}");
             let info = StoreInfo {
                 raft_address,
                 client_address,
                 heartbeat_age_ms: Some(0),
                 ..store(node, Responsiveness::Responsive).info
             };
-            let (id, name, node) = (info.id, info.name.clone(), info.node);
+            let id = info.id;
+            let name = info.name.clone();
+            let node = info.node;
             let (led_shards, leaderless, quarantined, neighbours) = Default::default();
             let store =
                 Some(StoreHealthReport { id, led_shards, leaderless, quarantined, neighbours, available: None });

@@ -359,7 +359,8 @@ impl<'a> Converter<'a> {
     fn checksum_delta(&self, table: Table, start: &[u8], end: &[u8], key_at: usize) -> Result<u64, EngineError> {
         self.old.scan(table, start, end)?.try_fold(0u64, |sum, row| {
             let (key, old) = row?;
-            let (new, key) = (self.convert(table, &key, &old)?, &key[key_at..]);
+            let new = self.convert(table, &key, &old)?;
+            let key = &key[key_at..];
             Ok(sum.wrapping_add(hash(key, &new)).wrapping_sub(hash(key, &old)))
         })
     }
@@ -378,7 +379,8 @@ fn local_settings_row() -> Row {
 /// no other node has seen a version of this data directory.
 fn convert_node_record(old: &[u8]) -> Result<Vec<u8>, CodecError> {
     let (node, incarnation, cluster, store, name, member): OldNodeRecord = decode(old)?;
-    let (versions, prophet_batches) = (Vec::<DataDirVersion>::new(), 0u64);
+    let versions = Vec::<DataDirVersion>::new();
+    let prophet_batches = 0u64;
     Ok(encode(&(node, incarnation, versions, cluster, store, name, member, prophet_batches, CLUSTER_VERSION)))
 }
 

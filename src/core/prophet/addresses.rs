@@ -50,7 +50,8 @@ impl Prophet {
 
     /// Proposes the new addresses of a member that has moved, one member per call. Runs on the leader.
     pub(super) fn save_addresses(&mut self) {
-        let (own, members) = (self.own_info(), self.meta().map(|meta| meta.members()).unwrap_or_default());
+        let own = self.own_info();
+        let members = self.meta().map(|meta| meta.members()).unwrap_or_default();
         let moved = members.into_iter().find_map(|known| {
             let current = own.as_ref().filter(|own| own.id == known.id).or_else(|| self.member(known.id))?;
             let current = known.clone().with_addresses_of(current);

@@ -276,7 +276,8 @@ impl Prophet {
         let cluster = self.scheduling_view()?;
         cluster.stores.get(&store).filter(|info| matches!(info.state, StoreState::Up | StoreState::Down))?;
         let others = cluster.stores.iter().filter(|(other, info)| **other != store && info.state == StoreState::Up);
-        let (in_use, usable) = (others.count(), cluster.usable_stores().filter(|other| *other != store).count());
+        let in_use = others.count();
+        let usable = cluster.usable_stores().filter(|other| *other != store).count();
         let wanted = cluster.settings.max_replicas;
         (usable < wanted && wanted <= in_use).then(|| format!("{} stores do not answer now", in_use - usable))
     }
@@ -310,7 +311,8 @@ impl Prophet {
         if !self.may_be_running(store) {
             return Ok(());
         }
-        let (name, silence) = (self.store_name(store), self.leader.view().time_since_heartbeat(store, self.now));
+        let name = self.store_name(store);
+        let silence = self.leader.view().time_since_heartbeat(store, self.now);
         Err(format!(
             "{name} sent a heartbeat {silence:.1?} ago: drain it if it lives, or wait until it counts as silent"
         ))

@@ -131,7 +131,8 @@ impl Cluster<'_> {
 
     /// Returns the reason why `peer` must be replaced, if any.
     pub fn replacement_reason(&self, heartbeat: &ShardHeartbeat, peer: &Peer) -> Option<String> {
-        let (replica, store) = (peer.replica, peer.store);
+        let replica = peer.replica;
+        let store = peer.store;
         match self.store_state(store) {
             StoreState::Draining => Some(format!("{store} is drained")),
             state @ (StoreState::Down | StoreState::Lost | StoreState::Removed) => {
@@ -252,7 +253,8 @@ impl Cluster<'_> {
     /// it.
     pub fn select_store(&self, shard: &Shard, leaving: Option<ReplicaId>) -> Result<StoreId, String> {
         let stay = || shard.peers.iter().filter(|peer| Some(peer.replica) != leaving).map(|peer| peer.store);
-        let (mut fit, mut unfit) = (Vec::new(), BTreeMap::new());
+        let mut fit = Vec::new();
+        let mut unfit = BTreeMap::new();
         for store in self.stores.keys().copied() {
             match self.placement_blocker(shard, store) {
                 Some(why) => drop(unfit.insert(store, why)),
@@ -387,8 +389,8 @@ impl Cluster<'_> {
     }
 
     fn target_blocker_with_space(&self, has_space: bool, store: StoreId) -> Option<String> {
-        let (pending, snapshots) =
-            (self.view.load(store).pending_learners, self.incoming_snapshots(store, SMALL_SNAPSHOT_BYTES));
+        let pending = self.view.load(store).pending_learners;
+        let snapshots = self.incoming_snapshots(store, SMALL_SNAPSHOT_BYTES);
         let pending = pending.max(self.incoming_snapshots(store, 0));
         match self.store_state(store) {
             StoreState::Up if !self.is_alive(store) => Some(format!("{store} is silent")),

@@ -37,7 +37,9 @@ const DECISIONS_MAX: usize = 64;
 impl Prophet {
     pub(super) fn scheduling_view(&self) -> Option<Cluster<'_>> {
         let meta = self.meta()?;
-        let (settings, stores, location_counts) = (meta.settings(), meta.stores(), meta.location_counts());
+        let settings = meta.settings();
+        let stores = meta.stores();
+        let location_counts = meta.location_counts();
         Some(Cluster {
             settings,
             stores,
@@ -201,7 +203,8 @@ impl Prophet {
         if steps.is_empty() {
             return Err("nothing is to be done".into());
         }
-        let (conf_ver, created_at) = (known.epoch.conf_ver, self.now);
+        let conf_ver = known.epoch.conf_ver;
+        let created_at = self.now;
         let kind = if draft.kind == OperatorKind::Repair { DecisionKind::Repair } else { DecisionKind::Move };
         self.log_decision(kind, format!("{shard}: {}: {reason}", draft.kind));
         let operator = Operator {

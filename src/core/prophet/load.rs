@@ -76,15 +76,18 @@ impl Prophet {
         let Some(cluster) = self.scheduling_view().filter(|_| self.now >= self.leader.view().traffic.next_round) else {
             return;
         };
-        let (split_load, merge_after) = (cluster.settings.split_load as f64, cluster.settings.merge_after);
-        let (now, interval, stores) =
-            (self.now, self.shard_heartbeat_interval(), cluster.usable_stores().count() as f64);
+        let split_load = cluster.settings.split_load as f64;
+        let merge_after = cluster.settings.merge_after;
+        let now = self.now;
+        let interval = self.shard_heartbeat_interval();
+        let stores = cluster.usable_stores().count() as f64;
         let view = self.leader.view_mut();
         let traffic = &mut view.traffic;
         traffic.next_round = now + interval;
         traffic.reports.retain(|_, (report, at)| split_load > 0.0 && now.since(*at) <= report.window * 2);
         traffic.last_busy_at.retain(|_, at| now.since(*at) <= merge_after + interval * HOT_ROUNDS);
-        let (rates, mut was_hot) = (traffic.key_rates(), std::mem::take(&mut traffic.split_candidates));
+        let rates = traffic.key_rates();
+        let mut was_hot = std::mem::take(&mut traffic.split_candidates);
         let total: f64 = rates.values().flat_map(BTreeMap::values).sum();
         (traffic.busy_rates, traffic.hot_keys, traffic.pending_splits) = Default::default();
         for (shard, keys) in rates {

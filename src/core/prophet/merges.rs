@@ -52,7 +52,8 @@ impl Prophet {
     pub(super) fn detect_merged(&mut self, shard: &Shard, ended: &mut Vec<MergedShard>) -> bool {
         let Some(meta) = self.meta() else { return false };
         if meta.dropped_start_key(shard.id).is_some() {
-            let (now, kept) = (self.now, self.warmup_timeout() * 10);
+            let now = self.now;
+            let kept = self.warmup_timeout() * 10;
             self.leader.view_mut().merges.dropped_with_leader.retain(|_, (_, heard)| now.since(*heard) < kept);
             self.leader.view_mut().merges.dropped_with_leader.insert(shard.id, (shard.range.clone(), now));
             return true;
@@ -75,7 +76,8 @@ impl Prophet {
     /// leftover from one.
     pub(super) fn detect_leaderless_merges(&mut self, replicas: &[LeaderlessReplica]) {
         let Some(meta) = self.meta() else { return };
-        let (mut grown, mut ended) = (Vec::new(), Vec::new());
+        let mut grown = Vec::new();
+        let mut ended = Vec::new();
         for LeaderlessReplica { shard, .. } in
             replicas.iter().filter(|replica| meta.dropped_start_key(replica.shard.id).is_none())
         {
@@ -156,7 +158,8 @@ impl Prophet {
 
     /// Returns merge orders for the eligible `idle` shards led by `store`. No shard takes part in two merges at once.
     pub(super) fn order_merges(&mut self, store: StoreId, idle: &[(ShardId, u64)]) -> Vec<BoundaryOrder> {
-        let (now, interval) = (self.now, self.shard_heartbeat_interval());
+        let now = self.now;
+        let interval = self.shard_heartbeat_interval();
         let patience = interval * MERGE_TIMEOUT_HEARTBEATS;
         self.leader.view_mut().merges.ordered.retain(|_, (_, since)| now.since(*since) < patience);
         self.leader.view_mut().merges.dropping.retain(|_, since| now.since(*since) < patience * 10);
@@ -183,7 +186,8 @@ impl Prophet {
 
     /// Returns the left neighbour into which the idle `shard` should be merged now, if any.
     fn merge_target(&self, store: StoreId, shard: ShardId, version: u64, patience: Duration) -> Option<ShardId> {
-        let (meta, ordered) = (self.meta()?, &self.leader.view().merges.ordered);
+        let meta = self.meta()?;
+        let ordered = &self.leader.view().merges.ordered;
         let settings = meta.settings();
         let known = meta.shards().get(&shard).filter(|known| known.epoch.version == version)?;
         // Never merge away a boundary from `initial_split_keys`. Prophet must check that itself, because shards created

@@ -79,7 +79,8 @@ impl Prophet {
                 let decisions = self.leader.view().decisions.iter();
                 let decisions = decisions
                     .map(|(at, what)| Decision { what: what.clone(), age_ms: self.now.since(*at).as_millis() as u64 });
-                let (decisions, total) = (decisions.collect(), self.leader.view().operators.total_started());
+                let decisions = decisions.collect();
+                let total = self.leader.view().operators.total_started();
                 ProphetReply::Operators { running, recent, decisions, total }
             }
             ProphetRequest::Explain(shard) => match self.explain(shard) {
@@ -145,7 +146,8 @@ impl Prophet {
             return Some(ProphetReply::Refused("a store registers for another data folder".into()));
         }
         if let Some(known) = meta.store_of(node) {
-            let (cluster, version) = (meta.cluster(), meta.version());
+            let cluster = meta.cluster();
+            let version = meta.version();
             return Some(ProphetReply::Registered { cluster, store: known.id, version });
         }
         match self.check_node_access(meta, node) {
@@ -170,7 +172,8 @@ impl Prophet {
         if state == StoreState::Draining {
             self.record_decision(format!("{} returns with a new data folder, and stays drained", info.name));
         }
-        let (info, split_keys) = (StoreInfo { state, ..info }, self.config.initial_split_keys.clone());
+        let info = StoreInfo { state, ..info };
+        let split_keys = self.config.initial_split_keys.clone();
         let taken = self.propose(PendingRequest::Register(ticket), &Command::Register { info, split_keys });
         (!taken).then(|| ProphetReply::NotLeader(self.leader_rpc_address()))
     }
@@ -256,7 +259,8 @@ impl Prophet {
             || known.raft_address != info.raft_address
             || known.client_address != info.client_address
             || (known.build, known.data_dir_version) != (info.build, info.data_dir_version);
-        let (id, build) = (info.id, info.build);
+        let id = info.id;
+        let build = info.build;
         self.detect_leaderless_merges(&heartbeat.leaderless);
         // `served_keys` uses the store's previous heartbeat, so call it before recording the new one.
         let served = if orphaned_ranges.is_empty() { Vec::new() } else { self.served_keys(id) };
@@ -269,11 +273,14 @@ impl Prophet {
         if moved {
             self.propose(PendingRequest::Internal, &Command::PutStores(vec![info]));
         }
-        let (stores, members) = (self.stores(), self.members());
-        let (create, recover, sought_shards) =
-            (self.shards_to_create(id), self.recovery_orders_for(id), self.queried_shards());
+        let stores = self.stores();
+        let members = self.members();
+        let create = self.shards_to_create(id);
+        let recover = self.recovery_orders_for(id);
+        let sought_shards = self.queried_shards();
         // Cap the version at the node's build, so that a node that was rolled back can still open its data directory.
-        let (data_dir_version, settings) = (self.data_dir_version().min(build), self.settings());
+        let data_dir_version = self.data_dir_version().min(build);
+        let settings = self.settings();
         let orders =
             StoreOrders { stores, members, create, recover, sought_shards, version, data_dir_version, settings };
         if served.is_empty() { ProphetReply::Store(orders) } else { ProphetReply::StoreWithServedKeys(orders, served) }
@@ -288,7 +295,8 @@ impl Prophet {
 
     fn handle_shard_heartbeats(&mut self, store: StoreId, heartbeats: Vec<ShardHeartbeat>) -> Vec<ShardOrder> {
         let mut news = Vec::new();
-        let (mut orders, mut ended) = (Vec::new(), Vec::new());
+        let mut orders = Vec::new();
+        let mut ended = Vec::new();
         let is_of_operator =
             |heartbeat: &ShardHeartbeat| self.leader.view().operators.get(heartbeat.route.shard.id).is_some();
         let may_free_a_store = heartbeats.iter().any(is_of_operator);

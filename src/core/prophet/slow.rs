@@ -74,7 +74,8 @@ impl Prophet {
             .max(self.leader.view().leader_since + LEADER_TRANSFER_INTERVAL / 2);
         planted!(HandBackAtOnce, let due = self.leader.view().slow_detector.next_transfer_at);
         let Some((own, ..)) = own.filter(|_| self.now >= due) else { return };
-        let (voters, fit) = (self.group.voters(), self.group.status().caught_up);
+        let voters = self.group.voters();
+        let fit = self.group.status().caught_up;
         let best = fit.into_iter().filter(|replica| voters.contains(replica)).filter_map(handicap).min();
         if let Some((_, _, successor)) = best.filter(|(other, ..)| *other < own && cluster.settings.leader_limit > 0) {
             probe!(Prophet, "Prophet's leader leaves a node that should not lead");

@@ -234,19 +234,22 @@ mod tests {
 
     #[test]
     fn avoiding_a_distant_store_clears_its_slow_mark() {
-        let (conditions, now) = (&mut SlowStoreDetector::default(), &mut Instant::default());
+        let conditions = &mut SlowStoreDetector::default();
+        let now = &mut Instant::default();
         assert_eq!(run_reports(conditions, now, &[FAST, FAST, (Neutral, 1, 30)], 10), [2]);
         assert!(run_reports(conditions, now, &[FAST, FAST, (Avoided, 1, 30)], 1).is_empty());
     }
 
     #[test]
     fn much_slower_store_displaces_a_marked_one() {
-        let (distant, slow_disk) = ((Neutral, 1, 30), (Neutral, 200, 1));
+        let distant = (Neutral, 1, 30);
+        let slow_disk = (Neutral, 200, 1);
         let avoided = (Avoided, 900, 1);
         // The third store is distant, or avoided with a slow disk, or on probation.
         let cases = [(distant, distant, slow_disk), (avoided, avoided, distant), (slow_disk, FAST, slow_disk)];
         for (before, after, slower) in cases {
-            let (conditions, now) = (&mut SlowStoreDetector::default(), &mut Instant::default());
+            let conditions = &mut SlowStoreDetector::default();
+            let now = &mut Instant::default();
             assert_eq!(run_reports(conditions, now, &[FAST, FAST, before], 10), [2]);
             assert_eq!(run_reports(conditions, now, &[slower, FAST, after], 5), [0], "{after:?}");
             for _ in 0..60 {
@@ -258,7 +261,8 @@ mod tests {
 
     #[test]
     fn slow_mark_does_not_flap_between_similar_stores() {
-        let (conditions, now) = (&mut SlowStoreDetector::default(), &mut Instant::default());
+        let conditions = &mut SlowStoreDetector::default();
+        let now = &mut Instant::default();
         assert_eq!(run_reports(conditions, now, &[FAST, FAST, (Neutral, 1, 60)], 10), [2]);
         assert_eq!(run_reports(conditions, now, &[(Neutral, 90, 1), FAST, (Neutral, 1, 60)], 60), [2]);
     }
@@ -278,7 +282,8 @@ mod tests {
 
     #[test]
     fn each_relapse_doubles_the_probation() {
-        let (conditions, now) = (&mut SlowStoreDetector::default(), &mut Instant::default());
+        let conditions = &mut SlowStoreDetector::default();
+        let now = &mut Instant::default();
         for probation in [30, 60, 120] {
             assert_eq!(run_with_syncs(conditions, now, &[1, 900, 1], 10), [1]);
             assert_eq!(run_with_syncs(conditions, now, &[1, 1, 1], probation - 1), [1]);

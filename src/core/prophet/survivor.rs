@@ -58,7 +58,8 @@ impl Prophet {
         let info = heartbeat.info;
         let is_store = info.node == node && !info.id.is_none();
         if is_store && self.group.leadership().0.is_none() {
-            let (now, lately) = (self.now, self.store_discovery_time() * 2);
+            let now = self.now;
+            let lately = self.store_discovery_time() * 2;
             self.heartbeat_senders.stores.retain(|_, (_, at)| now.since(*at) <= lately);
             let is_full = self.heartbeat_senders.stores.len() >= STORES_MAX;
             self.heartbeat_senders.stores.extend((!is_full).then_some((info.id, (info, now))));
@@ -155,7 +156,8 @@ impl Prophet {
     pub(super) fn open_new_group(&mut self, view: &View) -> Result<(), EngineError> {
         let Some(SurvivorState::GroupWritten(ticket)) = self.survivor else { return Ok(()) };
         self.survivor = None;
-        let (config, rng) = (self.config.group.clone(), self.rng.fork());
+        let config = self.config.group.clone();
+        let rng = self.rng.fork();
         self.group = Group::open(ShardId::METADATA, self.incarnation, config, rng, self.ticks, view)?;
         self.group.campaign_if_sole_voter();
         log::warn!("this node goes on as the only member of Prophet");

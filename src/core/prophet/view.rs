@@ -149,7 +149,8 @@ impl ClusterView {
     pub fn record_store_heartbeat(&mut self, now: Instant, heartbeat: StoreHeartbeat) -> bool {
         let StoreHeartbeat { info, mut quarantined, leaderless, missing_shards } = heartbeat;
         quarantined.sort_unstable();
-        let (id, reported) = (info.id, quarantined.clone());
+        let id = info.id;
+        let reported = quarantined.clone();
         let known = self.stores.get(&id).filter(|known| known.info.incarnation == info.incarnation);
         let first_received_at = known.map_or(now, |known| known.first_received_at);
         let incoming = self
@@ -197,7 +198,8 @@ impl ClusterView {
 
     /// Records a shard heartbeat. Returns false, and ignores the heartbeat, if its epoch or term is stale.
     pub fn record_shard_heartbeat(&mut self, heartbeat: ShardHeartbeat) -> bool {
-        let (id, route) = (heartbeat.route.shard.id, &heartbeat.route);
+        let id = heartbeat.route.shard.id;
+        let route = &heartbeat.route;
         let known = self.shards.get(&id).map(|known| &known.route);
         if known.is_some_and(|known| is_stale(route, known)) {
             return false;

@@ -91,7 +91,8 @@ impl Log {
             Some(bytes) => HardState::parse_from_bytes(&bytes).map_err(corruption_error)?,
             None => HardState::default(),
         };
-        let (mut entry_metas, mut unapplied_entries) = (VecDeque::<EntryMeta>::new(), VecDeque::new());
+        let mut entry_metas = VecDeque::<EntryMeta>::new();
+        let mut unapplied_entries = VecDeque::new();
         for entry in entries_from(shard, row.truncated + 1, view)? {
             let entry = entry?;
             entry_metas.push_back(EntryMeta::new(&entry, entry_metas.back().map_or(0, |before| before.end_offset)));
@@ -154,7 +155,8 @@ impl Log {
 
     /// Deletes all log entries and the hard state of `shard` without opening the log, which may be unreadable.
     pub fn erase_unopened(shard: ShardId, batch: &mut Batch) -> Result<(), EngineError> {
-        let (first, end) = (log_key(shard, 0), log_key(ShardId(shard.0 + 1), 0));
+        let first = log_key(shard, 0);
+        let end = log_key(ShardId(shard.0 + 1), 0);
         let rows = batch.scan(Table::Log, &first, &end)?;
         let rows: Vec<_> = rows.map(|row| Ok(row?.0)).collect::<Result<_, EngineError>>()?;
         rows.into_iter().for_each(|row| batch.delete(Table::Log, row));

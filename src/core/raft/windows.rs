@@ -68,7 +68,8 @@ mod tests {
 
     #[test]
     fn window_tracks_link_throughput_and_is_shared() {
-        let (mut windows, store) = (SendWindows::default(), StoreId(1));
+        let mut windows = SendWindows::default();
+        let store = StoreId(1);
         let mut shares = [0; 4];
         for _ in 0..100 {
             shares = shares.map(|_| windows.share(store, 25_000, true));

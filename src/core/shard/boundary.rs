@@ -45,7 +45,8 @@ mod tests {
     fn shard() -> (Engine, KvMachine) {
         let engine = Engine::open(&MemoryDisk::default(), "/store.redb".as_ref()).unwrap();
         let shard = Shard { id: ShardId(1), range: KeyRange::all(), epoch: Epoch::FIRST, peers: Vec::new() };
-        let (mut machine, mut batch) = (KvMachine::empty(shard), Batch::new(engine.view()));
+        let mut machine = KvMachine::empty(shard);
+        let mut batch = Batch::new(engine.view());
         for (number, key) in (0_u64..).zip(["a", "a\0", "c"].into_iter().chain(["busy"; 100])) {
             let mut write = Write::plain(key.into(), Edit::Put("v".into())).once(&number.to_be_bytes());
             write.id = write.id.map(|id| id.spilling(true));

@@ -33,8 +33,8 @@ impl KvMachine {
         self.revision += 1;
         // Use a placeholder for the old value, because watchers are notified of a deletion only if there was one.
         let old = VersionedValue { version: self.revision - 1, expiry: None, value: Bytes::new() };
-        let (old, cause) =
-            (RowSummary::with_stats(ShardStats::default(), Some(&old)), ChangeCause::Write { id: None, is_done: true });
+        let old = RowSummary::with_stats(ShardStats::default(), Some(&old));
+        let cause = ChangeCause::Write { id: None, is_done: true };
         self.replace_row(Bytes::copy_from_slice(key), old, &Row::default(), cause, batch);
         // The discarded row's contribution to the shard stats is unknown, so recompute them. Abandon any prepared split
         // too, since it tracks the stats of its left half incrementally.

@@ -89,7 +89,8 @@ impl KvMachine {
         }
         deleted.retain(|earlier| !range.covers(&earlier.range));
         self.revision += 1;
-        let (revision, end) = (self.revision, Bytes::from(range.end.clone()));
+        let revision = self.revision;
+        let end = Bytes::from(range.end.clone());
         self.range_state_mut().tombstones.push(RangeTombstone { range: range.clone(), revision });
         self.watch_events.push(ChangeEvent {
             revision,
@@ -117,7 +118,10 @@ impl KvMachine {
         else {
             return Ok(());
         };
-        let (rows_max, mut rows, mut bytes, mut next) = (rows_max.get(), Vec::new(), 0, None);
+        let rows_max = rows_max.get();
+        let mut rows = Vec::new();
+        let mut bytes = 0;
+        let mut next = None;
         for row in batch.scan_previews(Table::Data, &range.start, &range.end)? {
             let (key, row) = row?;
             if rows.len() == rows_max || bytes >= bytes_max {

@@ -164,9 +164,13 @@ mod tests {
     /// The expected bytes are what released builds write to their logs, after the version byte.
     #[test]
     fn command_encoding_is_stable() {
-        let (epoch_version, conf_ver, replica, shard) = (4, 5, ReplicaId(6), ShardId(7));
+        let epoch_version = 4;
+        let conf_ver = 5;
+        let replica = ReplicaId(6);
+        let shard = ShardId(7);
         let peer = Peer { replica, store: StoreId(2), role: PeerRole::Learner };
-        let (epoch, left) = (Epoch { conf_ver, version: epoch_version }, ShardStats { bytes: 8, checksum: 9 });
+        let epoch = Epoch { conf_ver, version: epoch_version };
+        let left = ShardStats { bytes: 8, checksum: 9 };
         let plain = ProposalContext::plain(epoch_version);
         let put = Write::plain("k".into(), Edit::Put("v".into()));
         let conditional = Write { when: When::Version(8), detail: WriteDetail::Version, ..put.clone() };

@@ -203,7 +203,9 @@ impl<'a> ShardView<'a> {
         range: &KeyRange,
         (rows_max, bytes_max): (usize, usize),
     ) -> Result<Result<(u64, Option<Bytes>), NotOwned>, EngineError> {
-        let (mut count, mut bytes, last_bytes) = (0, 0, Cell::new(0));
+        let mut count = 0;
+        let mut bytes = 0;
+        let last_bytes = Cell::new(0);
         let without_value = |(key, head): (_, RowHeader)| {
             last_bytes.set(head.bytes);
             (key, head.row, head.bytes)
@@ -262,7 +264,8 @@ impl<'a> ShardView<'a> {
         if order == Order::Descending && !is_over {
             return Ok(Ok((None, shard_end)));
         }
-        let (mut last, mut stop) = (None::<Bytes>, None);
+        let mut last = None::<Bytes>;
+        let mut stop = None;
         let mut bytes = 0;
         let mut claimed = read_trace::has_listener().then(Vec::new);
         let mut gaps = self.view.gap_finder(order, [&range.start, end]);

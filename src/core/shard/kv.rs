@@ -324,7 +324,8 @@ impl KvMachine {
         cause: ChangeCause,
         batch: &mut Batch,
     ) -> ShardStats {
-        let (bytes, is_locked) = (new.encode(), new.lock.is_some());
+        let bytes = new.encode();
+        let is_locked = new.lock.is_some();
         if new.content.as_ref().map(|content| content.version) != old.state.version && cause != ChangeCause::Sweep {
             self.emit_watch_event(&key, new.content.as_ref().zip(bytes.as_ref()), cause);
         }
@@ -347,8 +348,10 @@ impl KvMachine {
             Some(bytes) if cause == ChangeCause::Lock => batch.put_or_restore(&key, bytes),
             bytes => batch.write(Table::Data, &key, bytes),
         }
-        let (epoch, time) = (self.shard.epoch, self.time);
-        let (before, after) = (old.state, new.state);
+        let epoch = self.shard.epoch;
+        let time = self.time;
+        let before = old.state;
+        let after = new.state;
         self.changes.push(RowChange { key, epoch, time, cause, before, after, is_locked, value_hash });
         new.stats
     }

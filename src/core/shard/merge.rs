@@ -88,7 +88,8 @@ impl KvMachine {
         probe!(SplitsAndMerges, right.time > 0 && !frozen.rows.is_empty(), "a shard with rows and a time is merged");
         planted!(AbsorbWithoutTime, let time = 0);
         self.advance_time(time);
-        let (own, other) = (self.shard.epoch, right.shard.epoch);
+        let own = self.shard.epoch;
+        let other = right.shard.epoch;
         self.shard.epoch =
             Epoch { conf_ver: own.conf_ver.max(other.conf_ver), version: own.version.max(other.version) + 1 };
         planted!(MergeLowVersion, self.shard.epoch.version = own.version + 1);

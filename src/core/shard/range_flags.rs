@@ -43,7 +43,8 @@ impl KvMachine {
     /// Returns this recovered machine with the merge state, pin and range tombstones that it inherits from `source`. A
     /// copy of a frozen shard stays frozen, since its left neighbour may still absorb the original.
     pub(crate) fn with_range_state_from(self, source: &KvMachine) -> KvMachine {
-        let (own, old) = (&self.shard.range, &source.shard.range);
+        let own = &self.shard.range;
+        let old = &source.shard.range;
         let tail = source.range_state.as_ref().map(|tail| RangeState {
             is_frozen: tail.is_frozen && own == old,
             is_pinned: tail.is_pinned && own.start == old.start,

@@ -64,7 +64,8 @@ pub(crate) fn read_for_txn(
     newest: &KvMachine,
     (time, overdue): (u64, u64),
 ) -> Result<Result<Vec<ObservedKey>, ReadObstacle>, EngineError> {
-    let (mut seen, mut bytes) = (Vec::with_capacity(keys.len()), 0);
+    let mut seen = Vec::with_capacity(keys.len());
+    let mut bytes = 0;
     for (key, needs_value) in keys {
         let Some(machine) = shard.machine_serving(key)? else { break };
         let Ok(row) = shard.row(key)? else { break };
@@ -214,7 +215,9 @@ fn current_page<T>(
     detail: ScanDetail,
     shown: impl Fn(VersionedValue) -> T,
 ) -> Result<Result<PageAndLock<T>, ReadObstacle>, EngineError> {
-    let (mut rows, mut obstacle, mut passed) = (Vec::new(), None, None);
+    let mut rows = Vec::new();
+    let mut obstacle = None;
+    let mut passed = None;
     let mut lock = None;
     let scanned = shard.scan_with_detail(detail, range, order, bytes_max, |key, row| {
         if passed.is_some() || rows.len() >= rows_max {
@@ -267,7 +270,8 @@ fn expired_keys(
     since: ReadStart,
     detail: ScanDetail,
 ) -> Result<ReadObstacle, EngineError> {
-    let (mut keys, mut rows) = (Vec::new(), 0);
+    let mut keys = Vec::new();
+    let mut rows = 0;
     let scanned = shard.scan_with_detail(detail, range, order, bytes_max, |key, row| {
         if let CurrentValue::Expired(expiry) = row.current(since) {
             keys.push((key.clone(), expiry));

@@ -298,7 +298,8 @@ mod tests {
 
     #[test]
     fn long_results_stay_within_the_budget_and_displace_no_short_one() {
-        let (engine, mut replays) = (engine(), ReplaySummary::default());
+        let engine = engine();
+        let mut replays = ReplaySummary::default();
         let batch = &mut Batch::new(engine.view());
         let id = |number: u64| Program::default().id(&number.to_be_bytes());
         replays.record(SHARD, id(0), replay(1), 1, batch).unwrap();
@@ -313,7 +314,8 @@ mod tests {
 
     #[test]
     fn each_user_gets_their_own_results_until_the_next_write_of_the_session() {
-        let (engine, mut replays) = (engine(), ReplaySummary::default());
+        let engine = engine();
+        let mut replays = ReplaySummary::default();
         let batch = &mut Batch::new(engine.view());
         let id = |user, number| WriteId::in_session(Sequence::new(user, b"session", number), &());
         replays.record(SHARD, id("ann", 1), replay(1), 1, batch).unwrap();

@@ -46,7 +46,8 @@ impl KvMachine {
         replay: Option<Replay>,
         batch: &mut Batch,
     ) -> Result<(), EngineError> {
-        let (shard, mut acknowledged) = (self.shard.id, None);
+        let shard = self.shard.id;
+        let mut acknowledged = None;
         if let Some(sequence) = id.sequence() {
             acknowledged = self.sessions.record(shard, sequence, (id.bytes(), judged), self.service_time(), batch)?;
         }
@@ -65,8 +66,10 @@ impl KvMachine {
     /// Returns this machine with its sessions and transaction results embedded, for transfer in a raft snapshot or a
     /// merge.
     pub(crate) fn pack_sessions(self, view: &View) -> Result<KvMachine, EngineError> {
-        let (shard, batch) = (self.shard.id, &Batch::new(view.clone()));
-        let (packed_sessions, packed_replays) = (self.sessions.load(shard, batch)?, self.replays.load(shard, batch)?);
+        let shard = self.shard.id;
+        let batch = &Batch::new(view.clone());
+        let packed_sessions = self.sessions.load(shard, batch)?;
+        let packed_replays = self.replays.load(shard, batch)?;
         Ok(KvMachine { packed_sessions, packed_replays, ..self })
     }
 

@@ -51,7 +51,8 @@ impl KvMachine {
         let PreparedSplit { key, left_delta, .. } = self.prepared_split.take().expect("looked at just now");
         let left = left.plus(left_delta);
         if left.bytes > self.stats.bytes {
-            let (part, all) = (left.bytes, self.stats.bytes);
+            let part = left.bytes;
+            let all = self.stats.bytes;
             return Err(EngineError::CorruptRow(format!("{}: {part} bytes left of a split of {all}", self.shard.id)));
         }
         probe!(SplitsAndMerges, self.time > 0, "a shard with lifetimes is split");

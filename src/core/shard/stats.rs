@@ -67,7 +67,8 @@ mod tests {
 
     #[test]
     fn negative_difference_is_formatted_as_negative() {
-        let (small, large) = (ShardStats { bytes: 20, checksum: 1 }, ShardStats { bytes: 163, checksum: 1 });
+        let small = ShardStats { bytes: 20, checksum: 1 };
+        let large = ShardStats { bytes: 163, checksum: 1 };
         assert_eq!(format!("{:?}", small.minus(large)), "-143 bytes (content 0000000000000000)");
     }
 }

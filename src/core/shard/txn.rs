@@ -223,8 +223,8 @@ impl TxnApplier<'_> {
             )?;
         }
         let own_slots = slots.drain(before.len()..before.len() + rows.len());
-        let (bytes_after, locked_bytes) =
-            (program.bytes_after(ran.conditions_held, &keys), locked.iter().map(encoded_bytes).sum::<usize>());
+        let bytes_after = program.bytes_after(ran.conditions_held, &keys);
+        let locked_bytes = locked.iter().map(encoded_bytes).sum::<usize>();
         for ((open, later_bytes), Slot { change, .. }) in rows.iter_mut().zip(bytes_after).zip(own_slots) {
             let own_id = id.filter(|(_, of)| *of == open.key).map(|(id, _)| id);
             if change.is_some() || own_id.is_some_and(WriteId::is_kept_in_row) {
@@ -340,7 +340,8 @@ impl TxnApplier<'_> {
         }
         rows.iter_mut().filter(|open| open.row.lock.is_none()).for_each(|open| self.remove_if_expired(open));
         self.machine.revision += 1;
-        let (revision, mut seen) = (self.machine.revision, Vec::with_capacity(rows.len()));
+        let revision = self.machine.revision;
+        let mut seen = Vec::with_capacity(rows.len());
         for (open, (_, key_use)) in rows.iter_mut().zip(&keys) {
             let must_lock = open.row.lock.is_none();
             planted!(SkipReadHolds if !key_use.may_write && *open.key != owner.primary, let must_lock = false);

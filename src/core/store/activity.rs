@@ -92,7 +92,8 @@ impl LoadMeter {
         if window < interval {
             return;
         }
-        let (requests, mut samples) = (std::mem::take(&mut self.requests), std::mem::take(&mut self.samples));
+        let requests = std::mem::take(&mut self.requests);
+        let mut samples = std::mem::take(&mut self.samples);
         (self.window_start, self.sample_interval, self.next_sample) = (Some(cx.now), 1, 0);
         let split_load = cx.config.settings.split_load as f64;
         if split_load == 0.0 || ((requests * REPORT_LOAD_DIVISOR) as f64) < split_load * window.as_secs_f64() {

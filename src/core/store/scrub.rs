@@ -137,7 +137,8 @@ impl Scrub {
     pub fn for_store(view: &View, from: Vec<u8>) -> Result<Scrub, EngineError> {
         let tables = Table::ALL.iter().copied().filter(|table| *table != Table::Data).collect();
         let all = stored_replicas(view)?;
-        let (bytes_total, replicas) = (all.iter().map(|replica| replica.stats.bytes).sum(), all.len());
+        let bytes_total = all.iter().map(|replica| replica.stats.bytes).sum();
+        let replicas = all.len();
         Ok(Scrub { next_key: Some(from), tables: (tables, Vec::new()), bytes_total, replicas, ..Scrub::for_tables() })
     }
 
@@ -209,7 +210,8 @@ impl Scrub {
             return Ok(None);
         };
         let is_installing = view.get(Table::Install, &group_key(replica.shard.id))?.is_some();
-        let (unread, stats) = (replica.shard.range.clone(), (!is_installing).then(ShardStats::default));
+        let unread = replica.shard.range.clone();
+        let stats = (!is_installing).then(ShardStats::default);
         Ok(Some(ReplicaScan { view: view.clone(), replica, unread, stats }))
     }
 

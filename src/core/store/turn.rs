@@ -344,7 +344,8 @@ impl Store {
                 }
                 self.turn.in_batch.push(shard);
                 let has_claim = group.pending_claim().is_some();
-                let (miss, log_miss) = (group.take_cache_miss(), group.take_log_miss());
+                let miss = group.take_cache_miss();
+                let log_miss = group.take_log_miss();
                 if group.stalled_key().is_some() {
                     self.disk.corruption.stalled.insert(shard);
                 }
@@ -433,7 +434,8 @@ impl Store {
         view: &View,
         is_view_current: bool,
     ) -> Result<Option<String>, EngineError> {
-        let (rows, mut corruption) = (ShardView::new(view, shard), None);
+        let rows = ShardView::new(view, shard);
+        let mut corruption = None;
         for token in reads {
             match self.serve_read(token, &rows, is_view_current) {
                 Ok(response) => self.cx.out.send_before_commit.extend(response),
@@ -452,7 +454,8 @@ impl Store {
                 self.cx.keys.hold(id, &shard.range);
                 let group = self.replicas.group(id).expect("it has just applied something");
                 let is_newest = group.machine().is_some_and(|machine| machine.shard().epoch == shard.epoch);
-                let (replica, voters) = (group.replica(), is_newest.then(|| group.voters()));
+                let replica = group.replica();
+                let voters = is_newest.then(|| group.voters());
                 self.cx.out.trace_events.push(TraceEvent::DescriptorChanged { replica, shard, voters });
                 removed.into_iter().for_each(|peer| self.on_removal_applied(id, peer));
                 Ok(())

@@ -47,7 +47,8 @@ impl SourceState {
     /// source has changed in any other way.
     async fn removed_leases(&self, source: &Source) -> Result<Vec<i64>, Failure> {
         // Read the revision first, so that every lease that was removed by then is absent from the list.
-        let (revision, leases) = (source.revision().await?, source.leases().await?);
+        let revision = source.revision().await?;
+        let leases = source.leases().await?;
         let is_expiry = |event: &Event| {
             let lease = event.prev_kv.as_ref().map_or(0, |kv| kv.lease);
             event.kind == DELETE && self.leases.contains(&lease) && !leases.contains(&lease)
@@ -69,7 +70,8 @@ pub(super) async fn import(keyspaces: &Keyspaces<'_>, name: &str, from: Endpoint
     // Read one key first, so that a user without access to all keys fails before the target keyspace is closed.
     source.page(UNBOUNDED, 1, state.revision).await?;
     let mut closed = keyspaces.close(name).await?;
-    let (title, revision) = (Keyspace::title_of(name), state.revision);
+    let title = Keyspace::title_of(name);
+    let revision = state.revision;
     let copied = async {
         copy_leases(&source, &state, &mut closed).await?;
         let keys = copy_keys(&source, &state, keyspaces, name, &mut closed).await?;
@@ -106,10 +108,14 @@ async fn copy_keys(
     closed: &mut Closed<'_>,
 ) -> Result<usize, Failure> {
     let bar = progress::spinner("importing");
-    let (mut start, mut limit, mut keys, mut longest) = (UNBOUNDED, FIRST_PAGE_KEYS, 0, 0);
+    let mut start = UNBOUNDED;
+    let mut limit = FIRST_PAGE_KEYS;
+    let mut keys = 0;
+    let mut longest = 0;
     loop {
         let RangeResponse { kvs, more, .. } = source.page(start, limit as i64, state.revision).await?;
-        let (mut changes, mut bytes) = (Vec::new(), 1);
+        let mut changes = Vec::new();
+        let mut bytes = 1;
         for kv in &kvs {
             if kv.key.len() > longest {
                 keyspaces.check_length(name, &kv.key).await?;

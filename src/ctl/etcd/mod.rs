@@ -129,15 +129,18 @@ fn state_name(keyspace: &Keyspace) -> &'static str {
 const STATS_COLUMNS: [&str; 6] = ["key-bytes", "history-bytes", "leases", "watchers", "lag", "sequencer"];
 
 async fn list(tool: &ToolClient, keyspaces: &Keyspaces<'_>) -> Result<CommandStatus, Failure> {
-    let (all, default_owner) = (keyspaces.list().await?, keyspaces.default_owner().await?);
+    let all = keyspaces.list().await?;
+    let default_owner = keyspaces.default_owner().await?;
     // Ignore errors, since the list is useful without the statistics.
     let measured = tool.get::<api::keyspaces::Keyspaces>("/keyspaces").await.unwrap_or_default().keyspaces;
     let columns = [&["keyspace", "user", "revision", "compacted", "state"][..], &STATS_COLUMNS].concat();
-    let (mut table, mut objects) = (show::table(&columns), Vec::new());
+    let mut table = show::table(&columns);
+    let mut objects = Vec::new();
     for keyspace in &all {
         let user = if keyspace.name.is_empty() { default_owner.as_deref() } else { Some(keyspace.name.as_str()) };
         let (revision, compacted) = keyspace.head().map(|head| (head.revision, head.compacted)).unzip();
-        let (name, state) = (keyspace.title(), state_name(keyspace));
+        let name = keyspace.title();
+        let state = state_name(keyspace);
         let mut object =
             json!({ "name": name, "user": user, "revision": revision, "compacted": compacted, "state": state });
         let figures = json!(measured.iter().find(|measured| measured.name == name));

@@ -151,7 +151,9 @@ impl Source {
             return Ok(last == after);
         }
         let watch = async {
-            let (key, range_end, start_revision) = (UNBOUNDED, UNBOUNDED, after + 1);
+            let key = UNBOUNDED;
+            let range_end = UNBOUNDED;
+            let start_revision = after + 1;
             let create = WatchCreateRequest { key, range_end, start_revision, prev_kv: true, ..Default::default() };
             let request = WatchRequest { create_request: Some(create), ..WatchRequest::default() };
             let (_requests, mut responses) = self.connection.stream("Watch/Watch", &request).await?;

@@ -51,7 +51,8 @@ pub(super) async fn add(env: &Platform, nodes: &[String], args: &BackupArgs, kee
 
 /// Begins a run and takes it back, so that a job which waits for the night shows its mistakes at once.
 pub(super) fn try_place(env: &Platform, args: &BackupArgs) -> Result<(), String> {
-    let (storages, root) = (args.storages(env)?, place(&args.dir)?);
+    let storages = args.storages(env)?;
+    let root = place(&args.dir)?;
     match Run::next(env, &storages, &root).and_then(|mut run| run.begin()) {
         // The run itself may make room.
         Err(error) if !is_full(error.kind()) => Err(error.to_string()),

@@ -98,7 +98,8 @@ pub fn take_frame(input: &mut BytesMut, bytes_max: u64) -> Result<Option<Frame>,
         return Ok(None);
     };
     let [l0, l1, l2, l3, c0, c1, c2, c3] = *header;
-    let (length, announced) = ([l0, l1, l2, l3], u32::from_le_bytes([c0, c1, c2, c3]));
+    let length = [l0, l1, l2, l3];
+    let announced = u32::from_le_bytes([c0, c1, c2, c3]);
     let bytes = u32::from_le_bytes(length);
     if u64::from(bytes) > bytes_max {
         return Err(LinkRefusal::TooLong { bytes: u64::from(bytes), bytes_max });

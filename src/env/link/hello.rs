@@ -59,7 +59,8 @@ impl Hello {
     /// Returns whether this hello may follow `before` on the same connection. Only the cluster and store ids may
     /// change, and only from unset to set.
     pub(super) fn may_follow(&self, before: &Hello) -> bool {
-        let (new, old) = (&self.identity, &before.identity);
+        let new = &self.identity;
+        let old = &before.identity;
         self.channel == before.channel
             && (new.node, new.incarnation) == (old.node, old.incarnation)
             && (old.cluster.is_none() || old.cluster == new.cluster)

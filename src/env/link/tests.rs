@@ -26,7 +26,8 @@ const fn identity(node: u64, cluster: u64, incarnation: u64) -> Identity {
 
 fn body(call: u64, value: &[u8]) -> Body {
     let op = Op::set(BytesMut::from("key").freeze(), value.to_vec().into());
-    let (epoch, timeout) = (Epoch { conf_ver: 1, version: 2 }, Duration::from_millis(5));
+    let epoch = Epoch { conf_ver: 1, version: 2 };
+    let timeout = Duration::from_millis(5);
     let request = Request::Data(DataRequest::new(ShardId(3), epoch, timeout, op));
     Body::Request { call: CallId(call), request }
 }
@@ -88,7 +89,8 @@ proptest! {
     #[test]
     fn decoding_is_independent_of_chunking(values in values(), cuts in prop::collection::vec(1usize..50, 1..100)) {
         let bytes = peer_bytes(&values);
-        let (mut chunks, mut rest) = (Vec::new(), bytes.as_slice());
+        let mut chunks = Vec::new();
+let mut rest = bytes.as_slice();
         for cut in cuts.iter().cycle() {
             if rest.is_empty() { break }
             let (chunk, more) = rest.split_at((*cut).min(rest.len()));
@@ -191,7 +193,8 @@ fn nothing_comes_before_the_hello() {
 
 #[test]
 fn envelope_of_another_incarnation_is_rejected() {
-    let (hello, stamp) = (peer_bytes(&[]), EnvelopeStamper::default());
+    let hello = peer_bytes(&[]);
+    let stamp = EnvelopeStamper::default();
     let next = Identity { incarnation: Incarnation(THEIRS.incarnation.0 + 1), ..THEIRS };
     let other_store = Identity { store: StoreId(77), ..THEIRS };
     for envelope in [

@@ -60,7 +60,8 @@ mod tests {
 
     #[test]
     fn a_slow_read_makes_the_file_cold_until_many_were_quick() {
-        let (guess, micros) = (CacheGuess::default(), Duration::from_micros);
+        let guess = CacheGuess::default();
+        let micros = Duration::from_micros;
         guess.record_latency(1 << 20, micros(500));
         assert!(!guess.is_cold(), "a long value takes its time from memory too");
         guess.record_latency(4096, micros(500));

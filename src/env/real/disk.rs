@@ -304,7 +304,8 @@ mod tests {
 
     #[tokio::test]
     async fn file_operations_round_trip() {
-        let (env, dir) = (RealEnv::new().into_platform(), TempDir::new("write"));
+        let env = RealEnv::new().into_platform();
+        let dir = TempDir::new("write");
         let disk = env.disk();
         let deep = dir.0.join("a/b");
         disk.create_dir(&deep).unwrap();
@@ -342,7 +343,8 @@ mod tests {
 
     #[tokio::test]
     async fn only_a_dir_without_foreign_files_becomes_private() {
-        let (env, dir) = (RealEnv::new().into_platform(), TempDir::new("private"));
+        let env = RealEnv::new().into_platform();
+        let dir = TempDir::new("private");
         let mode = |path: &Path| fs::metadata(path).unwrap().mode() & 0o777;
         let old = dir.0.join("old");
         fs::write(&old, "").unwrap();
@@ -357,7 +359,8 @@ mod tests {
 
     #[tokio::test]
     async fn dir_lock_is_exclusive() {
-        let (env, dir) = (RealEnv::new().into_platform(), TempDir::new("lock"));
+        let env = RealEnv::new().into_platform();
+        let dir = TempDir::new("lock");
         let path = dir.0.join("lock");
         let held = env.disk().lock(&path).unwrap();
         let error = env.disk().lock(&path).err().unwrap();

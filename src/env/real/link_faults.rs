@@ -282,7 +282,8 @@ mod tests {
         let env = RealEnv::connected(Some(links.clone()), None).into_platform();
         let (address, mut dialled, mut accepted) = pair(&env).await;
         let reset = Command { number: 1, reset: vec![address], ..Command::default() };
-        let (mut byte, mut end) = ([0], [0]);
+        let mut byte = [0];
+        let mut end = [0];
         let (read, ()) = tokio::join!(dialled.read(&mut byte), async { links.apply(&reset).unwrap() });
         assert_eq!(read.unwrap_err().kind(), io::ErrorKind::ConnectionReset, "a reader that waits is woken");
         drop(dialled);

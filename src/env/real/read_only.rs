@@ -173,7 +173,8 @@ fn pages(offset: u64, len: usize) -> impl Iterator<Item = (u64, usize, std::ops:
     let mut done = 0;
     std::iter::from_fn(move || {
         let at = offset + done as u64;
-        let (number, from) = (at / PAGE_BYTES, (at % PAGE_BYTES) as usize);
+        let number = at / PAGE_BYTES;
+        let from = (at % PAGE_BYTES) as usize;
         let count = (PAGE_BYTES as usize - from).min(len - done);
         done += count;
         (count > 0).then_some((number, from, done - count..done))

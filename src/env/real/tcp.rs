@@ -89,7 +89,8 @@ impl Listener for RealListener {
             };
             set_socket_options(&stream, callers);
             // Omit the source port. It differs for each connection, and the log deduplicates only identical lines.
-            let (tcp, from) = (Tcp::new(stream, None), from.ip().to_canonical().to_string());
+            let tcp = Tcp::new(stream, None);
+            let from = from.ip().to_canonical().to_string();
             let stream = match &self.tls {
                 Some(tls) => RealStream::accepted(tls.accept(callers, tcp)),
                 None => RealStream::plain(tcp),

@@ -56,7 +56,8 @@ impl Dialer {
                     }
                     self.fail(end).await;
                     if is_gone {
-                        let (channel, address) = (self.channel, self.address.clone());
+                        let channel = self.channel;
+                        let address = self.address.clone();
                         self.shared.report(NetworkEvent::PeerGone { channel, address }).await;
                     }
                     !was_a_look
@@ -114,7 +115,8 @@ impl Dialer {
 
     /// Runs the connection until it closes. Returns true if it was lost, and false if this node closed it deliberately.
     async fn serve(&self, connection: Connection) -> bool {
-        let (channel, address) = (self.channel, self.address.clone());
+        let channel = self.channel;
+        let address = self.address.clone();
         let peer = connection.peer();
         lock(&self.shared.failures).record_connected(channel, &address, peer.node);
         self.shared.report(NetworkEvent::PeerUp { channel, address: address.clone(), peer }).await;

@@ -233,7 +233,8 @@ impl Transport {
 impl NetworkState {
     /// Spawns `task`, and cancels it when the transport shuts down.
     fn spawn(self: &Arc<Self>, name: &'static str, task: impl Future<Output = ()> + Send + 'static) {
-        let (over, events) = (self.stopped.clone(), self.events.clone());
+        let over = self.stopped.clone();
+        let events = self.events.clone();
         self.env.spawn(name, async move {
             tokio::select! {
                 biased;
@@ -288,7 +289,9 @@ impl NetworkState {
 
     /// Reports that this node or the peer rejected a connection.
     async fn report_refused(&self, peer: Option<Identity>, address: &str, channels: &[Channel], verdict: &CloseReason) {
-        let (address, channels, reason) = (address.to_owned(), channels.to_vec(), self.explain(verdict));
+        let address = address.to_owned();
+        let channels = channels.to_vec();
+        let reason = self.explain(verdict);
         self.report(NetworkEvent::Refused { peer, address, channels, reason }).await;
     }
 

@@ -160,7 +160,8 @@ mod tests {
             store: Default::default(),
             role: matrixkv_base::types::PeerRole::Voter,
         };
-        let (shard, epoch) = (Default::default(), Default::default());
+        let shard = Default::default();
+        let epoch = Default::default();
         Body::Raft(matrixkv_base::wire::RaftMessage {
             shard,
             from: peer,

@@ -139,7 +139,8 @@ impl HealthChecker {
             let mut stores: Vec<StoreInfo> = self.router.address_book().stores.values().cloned().collect();
             stores.retain(|info| !info.state.is_gone());
             let responses = stores.into_iter().map(async |info| {
-                let (rpc, address) = (self.router.rpc(), &info.client_address);
+                let rpc = self.router.rpc();
+                let address = &info.client_address;
                 match rpc.call(Channel::Client, address, Request::Top, self.peer_timeout()).await {
                     Ok(Response::Top(store, top)) if store == info.id => (info, Some(*top)),
                     _ => (info, None),
@@ -155,7 +156,8 @@ impl HealthChecker {
             let mut stores: Vec<StoreInfo> = self.router.address_book().stores.values().cloned().collect();
             stores.retain(|info| !info.state.is_gone());
             let responses = stores.into_iter().map(async |info| {
-                let (rpc, address) = (self.router.rpc(), &info.client_address);
+                let rpc = self.router.rpc();
+                let address = &info.client_address;
                 match rpc.call(Channel::Client, address, Request::ShardLoad, self.peer_timeout()).await {
                     Ok(Response::ShardLoad(store, load)) if store == info.id => Some(load),
                     _ => None,
@@ -280,7 +282,8 @@ impl HealthChecker {
             (member, response, silence)
         }));
         let verifier = Verifier::new(self.router.clone());
-        let (disks, slow) = (verifier.disk_reports(DiskRequest::Report), self.slow_stores(prophet_error.is_none()));
+        let disks = verifier.disk_reports(DiskRequest::Report);
+        let slow = self.slow_stores(prophet_error.is_none());
         let (stores, members, disks, slow_stores) = join4(self.poll_stores(stores), members, disks, slow).await;
         let disks = disks.into_iter().filter_map(|(_, report)| report).map(|report| (report.store, report)).collect();
         let stores = stores.into_iter().map(|(info, response)| (info.id, (info, response))).collect();
@@ -332,7 +335,8 @@ impl HealthChecker {
     /// Checks whether a Prophet member takes part in its group. A member that knows no leader is disconnected or has
     /// lost its data directory. `is_missed` is set if Prophet's leader gets no messages from it.
     async fn poll_member(&self, member: &MemberInfo, is_missed: bool) -> MemberPollStatus {
-        let (request, store) = (Request::Prophet(ProphetRequest::Settings), self.router.store());
+        let request = Request::Prophet(ProphetRequest::Settings);
+        let store = self.router.store();
         let own = self.router.address_book().stores.get(&store).map(|store| store.node);
         match self.router.rpc().call(Channel::Prophet, &member.rpc_address, request, self.peer_timeout()).await {
             Ok(Response::Prophet(ProphetReply::Settings(_) | ProphetReply::NotLeader(Some(_)))) if !is_missed => {

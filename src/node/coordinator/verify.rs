@@ -135,7 +135,8 @@ impl Verifier {
             buggify!(Refills, "verification-poll-late");
             let reports = self.disk_reports(DiskRequest::Report).await.into_iter().filter_map(|(_, report)| report);
             let reports: BTreeMap<_, _> = reports.map(|report| (report.store, report)).collect();
-            let (mut is_done, mut corrupt_store) = (true, None);
+            let mut is_done = true;
+            let mut corrupt_store = None;
             for store in &awaited {
                 let report = reports.get(store).filter(|report| report.corrupt_file.is_none());
                 let found = report.and_then(|report| Some((report.corrupt_values, report.verification.as_ref()?)));
@@ -236,7 +237,8 @@ mod tests {
     /// Runs a comparison over `polls`, with stores 1 and 2 as the voters of every shard.
     fn compare(polls: &[HashPoll]) -> ReplicaComparison {
         let voters = VotersByShard::from([1, 2, 3].map(|shard| (ShardId(shard), [StoreId(1), StoreId(2)].into())));
-        let (mut found, mut earlier) = (ReplicaComparison::default(), HashHistory::new());
+        let mut found = ReplicaComparison::default();
+        let mut earlier = HashHistory::new();
         for poll in polls {
             let replicas = poll.iter().map(|(shard, store, hashes)| {
                 (StoreId(*store), ReplicaHashes { shard: ShardId(*shard), hashes: hashes.to_vec() })

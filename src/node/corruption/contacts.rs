@@ -15,7 +15,8 @@ use crate::{
 /// Periodically writes or deletes `store.peers`, according to whether the cluster can survive the loss of this node.
 pub(crate) async fn maintain_peers_file(context: Arc<Context>) -> Result<(), NodeError> {
     let files = CorruptionFiles::new(&context.env, &context.config);
-    let (mut has_file, mut saved) = (files.has_peers_file()?, files.contacts());
+    let mut has_file = files.has_peers_file()?;
+    let mut saved = files.contacts();
     loop {
         match can_be_refilled(&context) {
             Some(true) => {
@@ -44,7 +45,8 @@ fn current_contacts(context: &Context) -> PeerContacts {
 
 /// Returns whether the cluster is built to survive the loss of this node, or `None` while its settings are unknown.
 fn can_be_refilled(context: &Context) -> Option<bool> {
-    let (book, own) = (context.address_book(), context.identity.get().node);
+    let book = context.address_book();
+    let own = context.identity.get().node;
     let replicas = book.settings.as_ref()?.max_replicas;
     let stores = book.stores.values().filter(|store| !store.state.is_gone()).count();
     let voters = || book.members.iter().filter(|member| member.voter);

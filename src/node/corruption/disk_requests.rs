@@ -37,7 +37,8 @@ pub(crate) struct DiskRequestHandler {
 impl DiskRequestHandler {
     /// Handles `request`, and sends the response to `reply_to`.
     pub fn handle_request(&self, reply_to: ReplyTo, request: DiskRequest) {
-        let (state, ticket) = (&*self.disk_state, self.store.issue_ticket(reply_to));
+        let state = &*self.disk_state;
+        let ticket = self.store.issue_ticket(reply_to);
         let wants_hashes = request == DiskRequest::Hashes;
         match request {
             DiskRequest::Copy { shard, key, hash, start } => {

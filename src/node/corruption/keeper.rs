@@ -53,8 +53,9 @@ struct ClusterSurveyor {
 
 impl DataDirKeeper {
     pub fn new(env: &Platform, config: &Config) -> Self {
-        let (files, lifecycle, status) =
-            (CorruptionFiles::new(env, config), DataDirLifecycle::default(), DataDirStatus::default());
+        let files = CorruptionFiles::new(env, config);
+        let lifecycle = DataDirLifecycle::default();
+        let status = DataDirStatus::default();
         DataDirKeeper { env: env.clone(), config: config.clone(), files, lifecycle, status }
     }
 
@@ -66,7 +67,8 @@ impl DataDirKeeper {
     /// Opens the data directory. Returns `None` if the node was stopped while it was dealing with a disk error.
     pub async fn open(&mut self, build: ClusterVersion, stop: &StopSignal) -> Result<Option<DataDir>, NodeError> {
         let lock = SharedLock::new(data_dir::lock(self.env.disk(), &self.config.dir_data)?);
-        let (mut event, mut surveyor) = (Event::Done, None);
+        let mut event = Event::Done;
+        let mut surveyor = None;
         loop {
             event = match self.step(event, false)? {
                 Action::Open => match DataDir::open(&self.env, &self.config, build, lock.clone()).await {
@@ -96,7 +98,8 @@ impl DataDirKeeper {
         disk_state: Arc<DiskState>,
         failure: oneshot::Receiver<Event>,
     ) -> NodeError {
-        let (mut action, mut failure) = (Action::AwaitStore, Some(failure));
+        let mut action = Action::AwaitStore;
+        let mut failure = Some(failure);
         loop {
             let event = if action.changes_files() {
                 match self.change_files(action).await {

@@ -33,7 +33,8 @@ pub(super) struct OfflineClient {
 impl OfflineClient {
     /// Creates a client with a new random node token.
     pub async fn connect(env: &Platform, config: &Config, cluster: ClusterId) -> Result<Self, String> {
-        let (node, incarnation) = (NodeToken(env.rng().id() >> 11), Incarnation::NONE.next(env.rng().id()));
+        let node = NodeToken(env.rng().id() >> 11);
+        let incarnation = Incarnation::NONE.next(env.rng().id());
         Self::connect_as(env, config, Identity { cluster, node, store: StoreId::NONE, incarnation }).await
     }
 
@@ -72,7 +73,8 @@ impl OfflineClient {
     /// addresses that responded.
     pub async fn fetch_inventories(&self, addresses: &[String]) -> (ClusterKnowledge, BTreeSet<String>) {
         let answers = join_all(addresses.iter().map(|address| self.call(address, Request::Inventory))).await;
-        let (mut knowledge, mut answered) = (ClusterKnowledge::default(), BTreeSet::new());
+        let mut knowledge = ClusterKnowledge::default();
+        let mut answered = BTreeSet::new();
         for (address, answer) in addresses.iter().zip(answers) {
             if let Some(Response::Inventory(inventory)) = answer {
                 knowledge.merge(inventory.knowledge);
@@ -86,7 +88,9 @@ impl OfflineClient {
     pub fn router(&self, config: &Config, knowledge: ClusterKnowledge, store: StoreId) -> Router {
         let mut book = AddressBook { version: knowledge.version, ..AddressBook::default() };
         book.update_from_prophet(knowledge.stores, knowledge.members);
-        let (env, rpc, book) = (self.env.clone(), self.rpc.clone(), Arc::new(Mutex::new(book)));
+        let env = self.env.clone();
+        let rpc = self.rpc.clone();
+        let book = Arc::new(Mutex::new(book));
         let prophet = ProphetClient::new(env.clone(), rpc.clone(), book.clone(), self.identity.clone(), Vec::new());
         let router = Router::new(env, rpc, prophet, book, config);
         router.set_store(store, self.identity.get().cluster);

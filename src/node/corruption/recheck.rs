@@ -38,7 +38,9 @@ async fn check_blocks(
 ) -> Result<Option<ReadFault>, NodeError> {
     let mut offset = Some(0);
     while let Some(at) = offset {
-        let (engine, disk, path) = (engine.clone(), context.env.shared_disk(), context.config.dir_data.join(name));
+        let engine = engine.clone();
+        let disk = context.env.shared_disk();
+        let path = context.config.dir_data.join(name);
         let read = context.env.offload(move || engine.verify_blocks(&*disk, &path, at, STEP_BYTES));
         let BlockCheck { next_offset, fault } = read.await?;
         match fault.as_ref().and_then(ReadFault::from_error) {
@@ -54,7 +56,8 @@ async fn check_blocks(
 /// Returns whether the value log of the engine `name` can be read without I/O errors. Wrong bytes are not checked,
 /// because corrupt values are repaired individually and are no reason to keep the corruption marker file.
 async fn are_values_readable(context: &Context, name: &str) -> Result<bool, NodeError> {
-    let (disk, path) = (context.env.disk(), context.config.dir_data.join(name).with_extension("values"));
+    let disk = context.env.disk();
+    let path = context.config.dir_data.join(name).with_extension("values");
     let file = Arc::new(disk.open(&path).map_err(NodeError::disk)?);
     let length = file.len().map_err(NodeError::disk)?;
     for at in (0..length).step_by(STEP_BYTES as usize) {

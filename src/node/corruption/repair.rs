@@ -98,7 +98,9 @@ pub(crate) async fn run(
 ) -> Result<(), NodeError> {
     let engine = context.engine.clone();
     let saved_keys = context.env.offload(move || recheck_saved_keys(&engine)).await?;
-    let (pending, sent_to_store, published_at) = (BTreeMap::new(), Some(BTreeMap::new()), Instant::default());
+    let pending = BTreeMap::new();
+    let sent_to_store = Some(BTreeMap::new());
+    let published_at = Instant::default();
     let mut repairer = Repairer {
         context: context.clone(),
         disk_state: disk_state.clone(),
@@ -149,7 +151,8 @@ impl Repairer {
     /// Synchronizes the pending repairs with the engine's list of corrupt values. Returns the offsets of the values
     /// that have been due longest.
     fn take_due(&mut self) -> Vec<u64> {
-        let (now, mut before) = (self.context.env.now(), std::mem::take(&mut self.pending));
+        let now = self.context.env.now();
+        let mut before = std::mem::take(&mut self.pending);
         let must_discard = self.disk_state.must_discard.swap(false, Ordering::AcqRel);
         for value in self.context.engine.corrupt_values() {
             let known = before.remove(&value.offset()).filter(|known| known.value.hash() == value.hash());
@@ -268,7 +271,8 @@ impl Repairer {
                 // A node that is still searching, or that did not respond, may have the last copy.
                 let is_undecided = further.iter().any(|reply| matches!(reply, None | Some(DiskReply::Report(_))));
                 // This node may have the last copy too, if its disk merely fails to read it.
-                let (engine, damaged) = (self.context.engine.clone(), value.clone());
+                let engine = self.context.engine.clone();
+                let damaged = value.clone();
                 if is_superseded {
                     repair_state = RepairState::Superseded;
                 } else if is_undecided
@@ -286,7 +290,8 @@ impl Repairer {
         // `ctl verify` does not report the node as intact in the meantime.
         let is_arriving = owners.incoming_ranges.iter().any(|range| range.contains(&value.key));
         probe!(Corruption, is_arriving, "a damaged value waits for the rest of its snapshot");
-        let (engine, damaged) = (self.context.engine.clone(), value.clone());
+        let engine = self.context.engine.clone();
+        let damaged = value.clone();
         let is_needed = owner.is_some() || is_arriving;
         if is_needed && self.context.env.offload(move || engine.is_current(&damaged)).await? {
             return Ok(Some(repair_state));
@@ -321,7 +326,9 @@ impl Repairer {
         if self.context.address_book().stores.get(&store)?.state.is_gone() {
             return Some(DiskReply::NoCopy { applied: 0, has_other_row: false });
         }
-        let (key, hash, start) = (value.key.clone(), value.hash(), value.prefix());
+        let key = value.key.clone();
+        let hash = value.hash();
+        let start = value.prefix();
         self.call(store, DiskRequest::Copy { shard: owner.shard.id, key, hash, start }).await
     }
 
@@ -343,7 +350,8 @@ impl Repairer {
 
     async fn repair(&self, value: &CorruptValue, copy: Option<Bytes>) -> Result<bool, EngineError> {
         planted!(NeverRepair, return Ok(false));
-        let (engine, damaged) = (self.context.engine.clone(), value.clone());
+        let engine = self.context.engine.clone();
+        let damaged = value.clone();
         let is_repaired = self.context.env.offload(move || engine.repair(&damaged, copy)).await?;
         if is_repaired {
             self.disk_state.searches().remove(&value.key);
@@ -417,7 +425,8 @@ fn has_later_owner<'a>(routed: Option<Epoch>, own: Epoch, mut replies: impl Iter
 /// condition fails.
 fn delete_lost_key(context: &Context, value: &CorruptValue) {
     let when = When::Version(readable_version(value).unwrap_or(u64::MAX));
-    let (router, write) = (context.router.clone(), Write { when, ..Write::plain(value.key.clone(), Edit::Remove) });
+    let router = context.router.clone();
+    let write = Write { when, ..Write::plain(value.key.clone(), Edit::Remove) };
     // Ignore the result, because the deletion is retried for as long as the value is listed.
     context.env.spawn("delete a lost key", async move { drop(router.send(Op::Write(write)).await) });
 }

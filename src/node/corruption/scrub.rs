@@ -75,7 +75,8 @@ pub(crate) async fn run(
     data_dir: SharedDataDir,
 ) -> Result<(), NodeError> {
     let prophet = disk_state.prophet.clone();
-    let (interval, engine) = (context.config.limits.scrub_interval, context.engine.clone());
+    let interval = context.config.limits.scrub_interval;
+    let engine = context.engine.clone();
     let saved = context.env.offload(move || engine.view().get(Table::Meta, POSITION_ROW)).await?;
     let saved = saved.and_then(|row| decode::<ScrubPosition>(&row).ok());
     let scrubber = Scrubber { context: context.clone(), disk_state: disk_state.clone(), store, data_dir, prophet };
@@ -111,10 +112,12 @@ impl Scrubber {
     /// Scrubs the replica that starts at `from`, and after the last replica all remaining rows. Returns the position to
     /// continue from.
     async fn scrub_next_replica(&self, from: Vec<u8>, interval: Duration) -> Result<ScrubPosition, EngineError> {
-        let (env, began) = (&self.context.env, self.context.env.unix_time());
+        let env = &self.context.env;
+        let began = self.context.env.unix_time();
         let mut scrub = self.begin(from.clone()).await?;
         let due = began + interval / scrub.replicas.max(1) as u32;
-        let (mut engine, mut next) = (&self.context.engine, self.prophet.as_ref());
+        let mut engine = &self.context.engine;
+        let mut next = self.prophet.as_ref();
         while !self.disk_state.must_verify.load(Ordering::Acquire) {
             buggify!(Corruption, "scrub-late");
             let step_began = env.now();
@@ -198,14 +201,18 @@ impl Scrubber {
     /// Checks the blocks of the data file of `engine`, with the background scrub's pauses if `is_slow` is set. Returns
     /// `false` if interrupted by a verification request, which checks all blocks itself.
     async fn check_blocks(&self, engine: &Engine, is_slow: bool) -> Result<bool, EngineError> {
-        let (env, is_store) = (&self.context.env, std::ptr::eq(engine, &self.context.engine));
+        let env = &self.context.env;
+        let is_store = std::ptr::eq(engine, &self.context.engine);
         let path = self.context.config.dir_data.join(if is_store { STORE_FILE } else { PROPHET_FILE });
         let mut next = Some(0);
         while let Some(offset) = next {
             if self.disk_state.must_verify.load(Ordering::Acquire) {
                 return Ok(false);
             }
-            let (engine, disk, path, began) = (engine.clone(), env.shared_disk(), path.clone(), env.now());
+            let engine = engine.clone();
+            let disk = env.shared_disk();
+            let path = path.clone();
+            let began = env.now();
             next = env.offload(move || engine.scrub_blocks(&*disk, &path, offset, BLOCK_CHECK_BYTES)).await?;
             if is_slow {
                 self.pause(env.now().since(began)).await;

@@ -57,7 +57,8 @@ pub async fn take_back(
     config: &Config,
     stopped: &[String],
 ) -> Result<TakenBack, String> {
-    let (files, folder) = (CorruptionFiles::new(env, config), &config.dir_data);
+    let files = CorruptionFiles::new(env, config);
+    let folder = &config.dir_data;
     // Check that the data directory exists first, because locking would create it.
     env.disk().list(folder).map_err(error_text)?;
     let _lock = data_dir::lock(env.disk(), folder).map_err(error_text)?;
@@ -163,7 +164,8 @@ async fn query_peers(
     inquiry: &mut UnquarantineEvidence,
 ) -> Result<(), String> {
     let outside = OfflineClient::connect(env, config, own.cluster).await?;
-    let (mut asked, mut answered) = (BTreeSet::from([config.addr_advertise_client.clone()]), BTreeSet::new());
+    let mut asked = BTreeSet::from([config.addr_advertise_client.clone()]);
+    let mut answered = BTreeSet::new();
     // Repeat until no new address turns up, because the other nodes may know stores that the files do not.
     loop {
         let new: Vec<_> = known.keys().filter(|address| asked.insert((*address).clone())).cloned().collect();

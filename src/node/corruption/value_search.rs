@@ -145,11 +145,13 @@ async fn search(
     paths: &[PathBuf],
     wanted: ValueSearch,
 ) -> io::Result<BTreeMap<ValueId, ValueLogLocation>> {
-    let (wanted, mut found) = (Arc::new(wanted), BTreeMap::new());
+    let wanted = Arc::new(wanted);
+    let mut found = BTreeMap::new();
     for path in paths {
         let file = Arc::<dyn File>::from(env.disk().open(path)?);
         for start in (0..file.len()?).step_by(CHUNK_BYTES as usize) {
-            let (file, wanted) = (file.clone(), wanted.clone());
+            let file = file.clone();
+            let wanted = wanted.clone();
             let in_piece = env.offload(move || wanted.find(&*file, start..start + CHUNK_BYTES)).await?;
             found.extend(in_piece.into_iter().map(|(id, range)| (id, (path.clone(), range))));
         }

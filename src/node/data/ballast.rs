@@ -48,7 +48,8 @@ pub(super) fn remove_if_disk_full(disk: &dyn Disk, folder: &Path, reserve: u64) 
 
 /// Creates the ballast file if it is missing or too short, and the disk has room for it in addition to `reserve`.
 pub(crate) fn ensure_exists(disk: &dyn Disk, folder: &Path, reserve: u64) -> io::Result<()> {
-    let (path, length) = (folder.join(FILE_NAME), file_length(reserve));
+    let path = folder.join(FILE_NAME);
+    let length = file_length(reserve);
     let found = disk.open(&path).and_then(|file| file.len()).unwrap_or(0);
     if found >= length || disk.space(folder).map_or(0, |space| space.available) < reserve + length {
         return Ok(());

@@ -161,7 +161,8 @@ impl CorruptionFiles {
     /// Writes `contacts` to `store.peers`. Returns `false` if the disk is full, in which case the file keeps its old
     /// content or is left empty.
     pub async fn save_contacts(&self, contacts: &PeerContacts) -> Result<bool, NodeError> {
-        let (text, has_file) = (serde_json::to_string(contacts).expect("it is JSON"), self.has_peers_file()?);
+        let text = serde_json::to_string(contacts).expect("it is JSON");
+        let has_file = self.has_peers_file()?;
         self.change_and_sync(move |files| {
             let path = files.data_dir.join(PEERS_TEMP_FILE);
             let file = files.env.disk().create(&path);
@@ -222,10 +223,8 @@ impl CorruptionFiles {
     pub async fn unquarantine(&self, proof: FilePermit<UnquarantineFiles>) -> Result<String, NodeError> {
         let number = proof.number;
         let mut names = self.env.disk().list(&self.data_dir).map_err(NodeError::disk)?;
-        let (aside, displaced) = (
-            format!("{QUARANTINE_PREFIX}{number}."),
-            format!("{DISPLACED_PREFIX}{}.", next_file_set_number(&names, DISPLACED_PREFIX)),
-        );
+        let aside = format!("{QUARANTINE_PREFIX}{number}.");
+        let displaced = format!("{DISPLACED_PREFIX}{}.", next_file_set_number(&names, DISPLACED_PREFIX));
         let pattern = format!("{displaced}*");
         // Move `store.redb` first. A retry could not open it without its companion files, and so could not tell which
         // store it belongs to.
@@ -260,7 +259,8 @@ impl CorruptionFiles {
 
     async fn remove_set(&self, number: u32) -> Result<(), NodeError> {
         self.change_and_sync(move |files| {
-            let (prefix, peers) = (format!("{QUARANTINE_PREFIX}{number}."), files.quarantined_path(number, PEERS_FILE));
+            let prefix = format!("{QUARANTINE_PREFIX}{number}.");
+            let peers = files.quarantined_path(number, PEERS_FILE);
             let names = files.env.disk().list(&files.data_dir)?;
             let paths = names.iter().filter(|name| name.starts_with(&prefix)).map(|name| files.data_dir.join(name));
             paths.filter(|path| *path != peers).try_for_each(|path| files.env.disk().remove(&path))?;

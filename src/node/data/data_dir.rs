@@ -119,7 +119,8 @@ impl DataDir {
         build: ClusterVersion,
         lock: SharedLock,
     ) -> Result<DataDir, NodeError> {
-        let (disk, folder) = (env.disk(), &config.dir_data);
+        let disk = env.disk();
+        let folder = &config.dir_data;
         free_ballast_if_full(env, config)?;
         let engine = open_engine(env, config, STORE_FILE, lock.clone()).await?;
         let names = disk.list(folder).map_err(NodeError::disk)?;
@@ -158,7 +159,9 @@ impl DataDir {
         folder.save(env).await?;
         // Raise the file format only after saving the record, so that a release which cannot read the format rejects
         // the data directory by its cluster version.
-        let (engine, disk, path) = (folder.engine.clone(), env.shared_disk(), config.dir_data.join(STORE_FILE));
+        let engine = folder.engine.clone();
+        let disk = env.shared_disk();
+        let path = config.dir_data.join(STORE_FILE);
         env.offload(move || migrate::raise_format(&engine, &*disk, &path)).await?;
         Ok(folder)
     }
@@ -272,7 +275,9 @@ async fn open_engine(
 async fn migrate_format6(env: &Platform, config: &Config, lock: SharedLock) -> Result<(), EngineError> {
     let parts = [(PROPHET_FILE, FileKind::prophet(&config.cluster)), (STORE_FILE, FileKind::Store)];
     let parts = parts.map(|(name, content)| DataFile { name, content, segment_bytes: segment_bytes(config, name) });
-    let (disk, folder, began) = (env.shared_disk(), config.dir_data.clone(), env.now());
+    let disk = env.shared_disk();
+    let folder = config.dir_data.clone();
+    let began = env.now();
     log::info!("the data folder has format 6: migrating it, which copies all rows");
     let migrate = move || {
         // Hold the directory lock here, because the migration may outlive a node that is stopped.
@@ -297,7 +302,8 @@ async fn open_current(
     name: &'static str,
     lock: SharedLock,
 ) -> Result<Engine, EngineError> {
-    let (opener, path) = (env.shared_disk(), config.dir_data.join(name));
+    let opener = env.shared_disk();
+    let path = config.dir_data.join(name);
     let limits = &config.limits;
     let space = env.disk().space(&config.dir_data).map_err(|error| EngineError::Disk(error.to_string()))?;
     // Checkpoint while opening if the disk is nearly full, because the space that the ballast freed may be gone by the
@@ -588,7 +594,8 @@ mod tests {
         let mut config = Config { dir_data: dir_data.clone(), ..Config::default() };
         config.prophet.prophet_node = true;
         let folder = open(&env, &config).await;
-        let (identity, prophet) = (folder.identity(), folder.prophet.clone().unwrap());
+        let identity = folder.identity();
+        let prophet = folder.prophet.clone().unwrap();
         let before = identity.durable();
         put_meta(&env, &prophet, b"key", Vec::new()).await.unwrap();
         assert_eq!(identity.durable(), before + 1);

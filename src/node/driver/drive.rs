@@ -141,7 +141,9 @@ pub(crate) async fn drive<M: DrivenMachine>(
     deliver: impl FnMut(&M, Vec<M::Send>) + Send,
 ) -> Result<M, EngineError> {
     let steady_clock = SteadyClock::new(env.now(), setup.tick_interval * CLOCK_JUMP_TICKS_MAX);
-    let (next_tick, syncs, pacer) = (env.now() + setup.tick_interval, SyncQueue::new(), BackgroundPacer::default());
+    let next_tick = env.now() + setup.tick_interval;
+    let syncs = SyncQueue::new();
+    let pacer = BackgroundPacer::default();
     let mut driver = Driver {
         env,
         engine,
@@ -192,8 +194,10 @@ impl<M: DrivenMachine, D: FnMut(&M, Vec<M::Send>) + Send> Driver<M, D> {
     /// Feeds one turn's inputs to the state machine. If it has no work, waits for an input, a tick or a completed sync.
     /// Returns `false` if the inbox is closed.
     async fn receive_inputs(&mut self, inbox: &mut Inbox<M::Input>) -> bool {
-        let (mut count, mut bytes) = (0, 0);
-        let (clock, is_flush_behind) = (self.env.now(), self.engine.is_flush_behind());
+        let mut count = 0;
+        let mut bytes = 0;
+        let clock = self.env.now();
+        let is_flush_behind = self.engine.is_flush_behind();
         let pause = self.pacer.pauses_until(clock, is_flush_behind);
         let waits = self.machine.pause_copying(pause.is_some());
         probe!(Commits, waits && is_flush_behind, "the rows of a snapshot or of garbage wait for a flush");
@@ -213,7 +217,8 @@ impl<M: DrivenMachine, D: FnMut(&M, Vec<M::Send>) + Send> Driver<M, D> {
                 Err(mpsc::error::TryRecvError::Disconnected) => None,
                 Err(mpsc::error::TryRecvError::Empty) if count > 0 || self.machine.has_work() => break,
                 Err(mpsc::error::TryRecvError::Empty) => {
-                    let (input, synced) = (pin!(inbox.recv()), pin!(self.syncs.completed()));
+                    let input = pin!(inbox.recv());
+                    let synced = pin!(self.syncs.completed());
                     match within(&self.env, end.since(self.env.now()), select(input, synced)).await {
                         Some(Either::Left((next, _))) => {
                             // Let other tasks queue their inputs first, so that they share this turn.
@@ -281,7 +286,8 @@ impl<M: DrivenMachine, D: FnMut(&M, Vec<M::Send>) + Send> Driver<M, D> {
 
     /// Returns whether the sync in flight has taken so long that the disk may have stalled. Called once per tick.
     fn is_sync_overdue(&mut self) -> bool {
-        let (now, tick) = (self.env.now(), self.setup.tick_interval);
+        let now = self.env.now();
+        let tick = self.setup.tick_interval;
         if self.setup.flusher.is_writing() {
             self.last_flushing_at = now;
         }
@@ -320,7 +326,8 @@ impl<M: DrivenMachine, D: FnMut(&M, Vec<M::Send>) + Send> Driver<M, D> {
         let watch = self.setup.watchdog.clone();
         let _underway = watch.begin_turn();
         let mut batch = Batch::new(self.view.take().unwrap_or_else(|| self.engine.view()));
-        let (began, scanned_before) = (self.env.now(), rows_scanned());
+        let began = self.env.now();
+        let scanned_before = rows_scanned();
         let Turn { send_before_commit, send_after_commit, mut trace_events } = self.machine.ready(&mut batch)?;
         self.work.rows_scanned += rows_scanned() - scanned_before;
         self.work.bytes += batch.bytes();
@@ -334,8 +341,11 @@ impl<M: DrivenMachine, D: FnMut(&M, Vec<M::Send>) + Send> Driver<M, D> {
             .driver_delays
             .record_turn(self.env.now().since(began).saturating_sub(cpu_time_budget(&work)));
         (self.deliver)(&self.machine, send_before_commit);
-        let (mut staged, mut space) = (None, None);
-        let (bytes, must_sync, durable) = (batch.bytes(), batch.must_sync(), self.engine.last_durable());
+        let mut staged = None;
+        let mut space = None;
+        let bytes = batch.bytes();
+        let must_sync = batch.must_sync();
+        let durable = self.engine.last_durable();
         if batch.is_empty() {
             self.view = Some(batch.into_view()).filter(|view| !view.has_stale_gaps());
         } else {
@@ -393,10 +403,13 @@ impl<M: DrivenMachine, D: FnMut(&M, Vec<M::Send>) + Send> Driver<M, D> {
 
     /// Commits `batch` and measures the disk's free space.
     async fn commit(&mut self, batch: Batch) -> Result<Option<Space>, EngineError> {
-        let (began, must_sync) = (self.env.now(), batch.must_sync());
+        let began = self.env.now();
+        let must_sync = batch.must_sync();
         let is_brief = self.engine.is_fast_commit(&batch);
         let writes_through = self.engine.forced_checkpoints();
-        let (committer, disk, folder) = (self.engine.clone(), self.env.shared_disk(), self.setup.data_dir.clone());
+        let committer = self.engine.clone();
+        let disk = self.env.shared_disk();
+        let folder = self.setup.data_dir.clone();
         let work = move || committer.commit(batch).map(|()| disk.space(&folder).ok());
         let pool = if is_brief { BlockingPool::Inline } else { BlockingPool::General };
         let space = self.env.offload_to(pool, work).await?;
@@ -421,7 +434,8 @@ impl<M: DrivenMachine, D: FnMut(&M, Vec<M::Send>) + Send> Driver<M, D> {
         // half of the reserve the store rejects deletions too, so a flush would only use up pages.
         let reserve = self.setup.disk_reserve;
         if (reserve / 2..reserve).contains(&space.available) && !self.engine.must_flush() {
-            let (engine, _underway) = (self.engine.clone(), self.setup.watchdog.begin_turn());
+            let engine = self.engine.clone();
+            let _underway = self.setup.watchdog.begin_turn();
             self.env.offload(move || engine.close_segment()).await.inspect_err(|error| failed(&self.env, error))?;
             self.setup.flusher.start_if_needed(&self.env, &self.engine);
         }
@@ -483,7 +497,8 @@ mod tests {
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn a_read_that_hangs_is_noticed() {
-        let (env, limit) = (RealEnv::new().into_platform(), Duration::from_millis(80));
+        let env = RealEnv::new().into_platform();
+        let limit = Duration::from_millis(80);
         let folder = std::env::temp_dir().join(format!("matrixkv-drive-{}", std::process::id()));
         env.disk().create_dir(&folder).unwrap();
         let engine = Engine::open(env.disk(), &folder.join("hangs.redb")).unwrap();

@@ -101,7 +101,8 @@ impl Flusher {
         if env.now().since(self.last_slack_check) >= SLACK_CHECK_INTERVAL {
             (self.last_slack_check, state.pending_slack_check) = (env.now(), Some(live));
         }
-        let (has_work, slack) = (state.pending_slack_check.is_some() || engine.can_release_space(), state.slack.take());
+        let has_work = state.pending_slack_check.is_some() || engine.can_release_space();
+        let slack = state.slack.take();
         drop(state);
         if has_work {
             self.spawn(env, engine);
@@ -144,7 +145,9 @@ struct FlushTask {
 impl FlushTask {
     async fn run(&self) -> Result<(), EngineError> {
         loop {
-            let (engine, disk, path) = (self.engine.clone(), self.env.shared_disk(), self.path.clone());
+            let engine = self.engine.clone();
+            let disk = self.env.shared_disk();
+            let path = self.path.clone();
             let (look, shrinking, mut reclaimer) = {
                 let mut state = lock(&self.state);
                 state.is_writing =

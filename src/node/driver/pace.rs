@@ -38,7 +38,8 @@ mod tests {
 
     #[test]
     fn pause_grows_with_the_slice_up_to_a_limit() {
-        let (mut pace, at) = (BackgroundPacer::default(), |millis| Instant::default() + Duration::from_millis(millis));
+        let mut pace = BackgroundPacer::default();
+        let at = |millis| Instant::default() + Duration::from_millis(millis);
         pace.pause_after_slice(at(100), at(102));
         assert_eq!([102, 109, 110].map(|now| pace.pauses_until(at(now), false)), [Some(at(110)), Some(at(110)), None]);
         assert_eq!(pace.pauses_until(at(110), true), Some(at(120)));

@@ -63,7 +63,9 @@ impl<S> SyncQueue<S> {
         if self.in_flight.is_some() || self.completed.is_some() || !(must_sync || writes_all && engine.has_staged()) {
             return;
         }
-        let (engine, disk, folder) = (engine.clone(), env.shared_disk(), folder.to_owned());
+        let engine = engine.clone();
+        let disk = env.shared_disk();
+        let folder = folder.to_owned();
         let work = env.offload(move || engine.sync(must_sync).map(|()| disk.space(&folder).ok()));
         self.in_flight =
             Some(InFlightSync { work: Box::pin(work), started_at: env.now(), covered_batch: self.needed_batch });

@@ -45,14 +45,16 @@ impl Watchdog {
     /// Returns the number of finished turns if any turn is running, and `None` otherwise. Concurrent scans count as a
     /// single hung turn for as long as none of them finishes.
     fn progress_if_busy(&self) -> Option<u64> {
-        let (ended, begun) = (self.0.finished.load(Ordering::Relaxed), self.0.started.load(Ordering::Relaxed));
+        let ended = self.0.finished.load(Ordering::Relaxed);
+        let begun = self.0.started.load(Ordering::Relaxed);
         (begun > ended).then_some(ended)
     }
 
     /// Fails once a turn has been running for longer than `limit`. Returns `Ok` when all other clones have been
     /// dropped.
     pub async fn run(self, env: Platform, limit: Duration) -> Result<(), NodeError> {
-        let (mut seen, mut looks) = (None, 0);
+        let mut seen = None;
+        let mut looks = 0;
         let turns = Arc::downgrade(&self.0);
         drop(self);
         loop {
@@ -82,7 +84,9 @@ mod tests {
 
     #[tokio::test]
     async fn reports_a_hung_turn_but_not_many_short_ones() {
-        let (env, watch, limit) = (RealEnv::new().into_platform(), Watchdog::default(), Duration::from_millis(80));
+        let env = RealEnv::new().into_platform();
+        let watch = Watchdog::default();
+        let limit = Duration::from_millis(80);
         let busy = async {
             loop {
                 let _turn = watch.begin_turn();

@@ -48,7 +48,8 @@ impl Gateway {
     /// Audits a range deletion, which any user with write access can request. The timeline event contains keys, so it
     /// is recorded as [`EventKind::Command`], which only administrators see.
     pub(super) fn audit_deletion(&self, range: &KeyRange) {
-        let (start, end) = (abbreviate_key(&range.start), abbreviate_key(&range.end));
+        let start = abbreviate_key(&range.start);
+        let end = abbreviate_key(&range.end);
         let keys = match (start.is_empty(), end.is_empty()) {
             (true, true) => "all keys".to_owned(),
             _ if *range == KeyRange::of_prefix(&range.start) => format!("the keys with the prefix \"{start}\""),

@@ -66,7 +66,8 @@ mod tests {
 
     #[test]
     fn failed_logins_are_counted_by_address_and_period() {
-        let (clients, now) = (ClientTable::default(), Instant::default());
+        let clients = ClientTable::default();
+        let now = Instant::default();
         let counts = ["a", "a", "b", "a"].map(|address| clients.get_or_insert(address, 10).record_failed_login(now));
         assert_eq!(counts, [1, 2, 1, 3]);
         assert_eq!(clients.get_or_insert("a", 10).record_failed_login(now + FAILED_LOGIN_WINDOW), 1);

@@ -150,7 +150,8 @@ impl Gateway {
     ) -> Result<(ScanPage, Option<ConsistentSnapshotId>), Error> {
         let scan = async {
             if let [only] = &parts[..] {
-                let (rows_max, bytes_max) = (rows_max as u32, bytes_max as u32);
+                let rows_max = rows_max as u32;
+                let bytes_max = bytes_max as u32;
                 let origin = RequestOrigin::default();
                 let only = only.clone();
                 let page = match order {
@@ -201,7 +202,8 @@ impl Gateway {
     ) -> Result<Exported, Error> {
         let ConsistentSnapshotPage { rows: found, next, end, stamp } =
             self.measure_with_key("export", KeyAndSize::default(), encoded_bytes, reading).await?;
-        let (mut rows, mut ttls) = (Vec::new(), Vec::new());
+        let mut rows = Vec::new();
+        let mut ttls = Vec::new();
         for ConsistentSnapshotRow { key, content, .. } in found {
             let Some((value, millis_left)) = content else { continue };
             ttls.extend(millis_left.map(|millis| (rows.len(), millis)));

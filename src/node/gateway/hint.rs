@@ -16,7 +16,8 @@ impl Gateway {
     /// Builds the route hint for a response, including the leader of `key` if a key is given and another node leads it.
     /// Returns `None` before this node has a store.
     pub fn route_hint(&self, key: Option<&[u8]>) -> Option<RouteHint> {
-        let (cluster, store) = (self.router.cluster(), self.router.store());
+        let cluster = self.router.cluster();
+        let store = self.router.store();
         if store.is_none() {
             return None;
         }

@@ -38,7 +38,9 @@ impl RequestTimer<'_> {
 
     #[cold]
     fn record_slow_request(&self, now: Instant) {
-        let (gateway, took, key) = (self.gateway, now.since(self.started_at), &self.subject.0);
+        let gateway = self.gateway;
+        let took = now.since(self.started_at);
+        let key = &self.subject.0;
         gateway.metrics.usage.record_slow_request(SlowRequest {
             id: 0,
             began: gateway.env.unix_time().saturating_sub(took),

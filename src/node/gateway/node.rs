@@ -117,7 +117,8 @@ impl Gateway {
             let issuers = address_book.stores.values().filter(|store| may_be_issuer(store.id));
             issuers.filter(|store| !store.state.is_gone()).map(|store| store.client_address.clone()).collect()
         };
-        let (rpc, mut calls) = (self.router.rpc(), Vec::new());
+        let rpc = self.router.rpc();
+        let mut calls = Vec::new();
         for address in &addresses {
             calls.push(rpc.call(
                 Channel::Client,

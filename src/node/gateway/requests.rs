@@ -123,7 +123,8 @@ impl CounterGuard<'_> {
     /// Increments `count` and returns a guard, or returns `None` if the counter has already reached `max`.
     #[inline]
     fn try_increment(count: &AtomicUsize, max: usize) -> Option<CounterGuard<'_>> {
-        let (before, counted) = (count.fetch_add(1, Ordering::Relaxed), CounterGuard(count));
+        let before = count.fetch_add(1, Ordering::Relaxed);
+        let counted = CounterGuard(count);
         if before < max {
             return Some(counted);
         }
@@ -196,7 +197,8 @@ impl Gateway {
     /// Records a failed login, and delays the response if the client's address has had too many. Valid tokens are never
     /// delayed, so one client cannot lock out others behind the same proxy.
     pub async fn on_failed_login(&self) {
-        let (count, most) = (self.client.record_failed_login(self.env.now()), self.limits.failed_logins_per_client_max);
+        let count = self.client.record_failed_login(self.env.now());
+        let most = self.limits.failed_logins_per_client_max;
         if count == most + 1 {
             log::warn!(
                 from = self.client.address,
@@ -262,7 +264,8 @@ impl Gateway {
 
     /// Starts a watch. Every write that is sent after this call returns produces an event.
     pub async fn watch(&self, start: WatchStart, ids: TokenFormat) -> Result<Watcher, Error> {
-        let (caller, token) = (self.caller.clone(), self.token.clone());
+        let caller = self.caller.clone();
+        let token = self.token.clone();
         let subscriber = Subscriber { caller, token, watchers: self.client.watchers.clone() };
         self.measure("watch", self.watches.begin(subscriber, start, ids)).await
     }

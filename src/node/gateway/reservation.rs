@@ -50,7 +50,8 @@ impl Gateway {
         if self.router.is_reserved().await? {
             return Ok(());
         }
-        let (key, value) = (Bytes::from_static(RESERVED), Bytes::from_static(RESERVATION_VALUE));
+        let key = Bytes::from_static(RESERVED);
+        let value = Bytes::from_static(RESERVATION_VALUE);
         planted!(ReserveWithoutLock, return self.router.send(matrixkv_base::wire::Op::set(key, value)).await.map(drop));
         let locked = self.lock_etcd_row(key.clone()).await?;
         // Start the scan after the locked row, or it would wait for this transaction's own lock.

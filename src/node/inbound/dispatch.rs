@@ -433,7 +433,8 @@ impl Dispatcher {
             (Channel::Client, Request::AcquireSharedSnapshot(needed)) => {
                 // A duplicate would count as another reader, which never releases the shared snapshot.
                 if self.is_new(&sender) {
-                    let (context, cuts) = (self.context.clone(), self.consistent_snapshots.clone());
+                    let context = self.context.clone();
+                    let cuts = self.consistent_snapshots.clone();
                     self.context.env.spawn("share a cut", async move {
                         let response = Response::SharedSnapshot(cuts.host_shared(needed).await);
                         context.network.reply(&via, Body::Response { call, response });

@@ -132,7 +132,8 @@ pub(crate) async fn restrict_if_moved(
 /// Returns whether this node's addresses as a Prophet member have changed. This check is needed because a member
 /// persists the other members' addresses before its store has registered.
 async fn has_member_moved(context: &Context, folder: &SharedDataDir) -> Result<bool, EngineError> {
-    let (config, node) = (&context.config, context.identity.get().node);
+    let config = &context.config;
+    let node = context.identity.get().node;
     Ok(known_members(context, folder).await?.iter().any(|member| {
         member.node == node
             && member.peer_address != config.peer_address()
@@ -143,7 +144,8 @@ async fn has_member_moved(context: &Context, folder: &SharedDataDir) -> Result<b
 /// Sets the allow-list, or lifts the restriction for `None`. The addresses in the node's configuration are always
 /// allowed.
 fn set_allow_list(context: &Context, list: Option<BTreeSet<String>>) {
-    let (config, allowed) = (&context.config, context.network.allowed());
+    let config = &context.config;
+    let allowed = context.network.allowed();
     allowed.set(list);
     allowed.add(own_addresses(config).into_iter().chain(configured_peers(config)));
     if config.prophet.prophet_node {
@@ -172,7 +174,8 @@ fn is_member_allowed(allowed: &AllowList, member: &MemberInfo) -> bool {
 impl PendingMove {
     /// Decides which nodes this one may dial. Neither the store nor the Prophet member may start before this returns.
     pub async fn decide(self, context: &Context, folder: &SharedDataDir) -> Result<(), NodeError> {
-        let (config, node) = (&context.config, context.identity.get().node);
+        let config = &context.config;
+        let node = context.identity.get().node;
         let (own, others): (Vec<_>, Vec<_>) =
             known_members(context, folder).await?.into_iter().partition(|member| member.node == node);
         let peers = configured_peers(config);
@@ -209,7 +212,8 @@ impl PendingMove {
 async fn known_members(context: &Context, folder: &SharedDataDir) -> Result<Vec<MemberInfo>, EngineError> {
     let folder = folder.lock().await;
     if let (Membership::Member(_), Some(engine)) = (folder.record.membership, &folder.prophet) {
-        let (env, config) = (&context.env, ProphetConfig::new(&context.config));
+        let env = &context.env;
+        let config = ProphetConfig::new(&context.config);
         let prophet = Prophet::open(env.now(), folder.record.incarnation, config, env.rng(), &engine.view())?;
         let members = prophet.status().members;
         if !members.is_empty() {
@@ -272,7 +276,8 @@ pub(crate) fn allow_from_message(allowed: &AllowList, sender: &Identity, via: &R
 /// Removes disallowed addresses from the member list that this node serves at its client URL. A new node has no
 /// allow-list yet, and dials every address that it finds there.
 pub(crate) fn without_old_addresses(context: &Context, mut discovery: DiscoveredMembers) -> DiscoveredMembers {
-    let (config, allowed) = (&context.config, context.network.allowed());
+    let config = &context.config;
+    let allowed = context.network.allowed();
     for member in discovery.members.iter_mut().filter(|member| !is_member_allowed(allowed, member)) {
         // Substitute this member's own new addresses. Without a quorum they never reach the metadata, but a recovery
         // must be able to contact the member.
@@ -326,8 +331,11 @@ pub(crate) async fn maintain_allow_list(
     context: Arc<Context>,
     discovered: watch::Receiver<DiscoveredMembers>,
 ) -> Result<(), NodeError> {
-    let (env, allowed) = (&context.env, context.network.allowed());
-    let (mut saved, mut complete_since, mut warn_at) = (None, env.now(), env.now() + WARN_AFTER);
+    let env = &context.env;
+    let allowed = context.network.allowed();
+    let mut saved = None;
+    let mut complete_since = env.now();
+    let mut warn_at = env.now() + WARN_AFTER;
     while let Some(list) = allowed.get() {
         if saved.as_ref() != Some(&list) {
             save_allow_list(&context).await?;

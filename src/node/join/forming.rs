@@ -86,8 +86,8 @@ fn replication_shortfall(status: &ClusterStatus, peers: usize, max_replicas: usi
     if !status.is_fresh {
         return Some("Prophet does not answer".into());
     }
-    let (members, wanted) =
-        (status.members.iter().filter(|member| member.voter).count(), peers.min(REDUNDANT_VOTERS_MIN));
+    let members = status.members.iter().filter(|member| member.voter).count();
+    let wanted = peers.min(REDUNDANT_VOTERS_MIN);
     if members < wanted {
         return Some(format!("Prophet has {members} of {wanted} members"));
     }

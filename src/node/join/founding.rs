@@ -56,7 +56,8 @@ impl ProphetTask {
     /// Joins a cluster or founds one. A node with other `peers` decides by the rule in [`peer_list`].
     pub(super) async fn join_or_found(&self, engine: &Engine, inbox: &mut Inbox<Input>) -> Result<(), NodeError> {
         let Context { env, config, .. } = &*self.context;
-        let (began, mut logged) = (env.now(), String::new());
+        let began = env.now();
+        let mut logged = String::new();
         let mut members = config.join_addresses();
         let mut rounds = peer_list::PeerPoller::new();
         // Once a member has contacted this node, the decision to join is final. Prophet removes a lost member before

@@ -78,7 +78,8 @@ impl PeerPoller {
 
     /// Queries all other peers concurrently.
     pub async fn poll(&mut self, context: &Context) -> Vec<PeerPollResult> {
-        let (began, timeout) = (context.env.now(), self.timeout);
+        let began = context.env.now();
+        let timeout = self.timeout;
         let answers = context.config.prophet.external_etcd.iter().map(async |url| {
             let answer = fetch_bootstrap_status(&context.env, url, timeout).await;
             answer.map_err(|why| format!("{url} does not answer ({why})"))
@@ -162,7 +163,8 @@ mod tests {
 
     #[test]
     fn the_timeout_grows_while_peers_miss_it_and_none_has_a_cluster() {
-        let (mut rounds, silent) = (PeerPoller::new(), || Err("no answer in time".into()));
+        let mut rounds = PeerPoller::new();
+        let silent = || Err("no answer in time".into());
         rounds.adapt_timeout(Duration::from_millis(1), &[Err("connection refused".into())]);
         assert_eq!(rounds.timeout, RESPONSE_TIMEOUT_MIN);
         for seconds in [8, 16, 32, 32] {

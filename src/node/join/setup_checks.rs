@@ -28,7 +28,8 @@ const MEMBERS_TIMEOUT: Duration = Duration::from_secs(4);
 /// Polls the peers for setup mistakes until the node stops, because a peer may start later or with another data
 /// directory.
 pub(crate) async fn watch_peers(context: Arc<Context>, prophet: ProphetMailbox, may_start: Signal) {
-    let (mut rounds, mut heard) = (peer_list::PeerPoller::new(), PeerObservations::default());
+    let mut rounds = peer_list::PeerPoller::new();
+    let mut heard = PeerObservations::default();
     may_start.raised().await;
     loop {
         let unlisted = unlisted_member_warning(&context.config).filter(|_| prophet.is_open());
@@ -173,7 +174,8 @@ mod tests {
 
     #[test]
     fn not_ready_only_if_most_peers_are_in_other_clusters() {
-        let (mut heard, own) = (PeerObservations::default(), standing("a", 1));
+        let mut heard = PeerObservations::default();
+        let own = standing("a", 1);
         let mut are_most = |answers| {
             heard.record_poll(&own, answers, &[]);
             heard.other_clusters(&own).map(|others| others.are_majority)
@@ -201,7 +203,8 @@ mod tests {
 
     #[test]
     fn a_founder_is_lost_only_if_no_peer_takes_writes() {
-        let (mut heard, own) = (PeerObservations::default(), standing("b", 1));
+        let mut heard = PeerObservations::default();
+        let own = standing("b", 1);
         let mut is_lost = |answers| {
             heard.record_poll(&own, answers, &[]);
             heard.stuck_founding_warning(&own).is_some()

@@ -121,7 +121,9 @@ async fn check_with_peer(
     may_start: Signal,
     mut first_try: Option<mpsc::Sender<()>>,
 ) {
-    let (env, rpc, config) = (&context.env, context.router.rpc(), &context.config);
+    let env = &context.env;
+    let rpc = context.router.rpc();
+    let config = &context.config;
     let timeout = config.raft.tick_interval * config.raft.election_timeout_ticks as u32;
     let mut backoff = Backoff::new(RETRY_BACKOFF.0, RETRY_BACKOFF.1);
     loop {

@@ -423,7 +423,9 @@ mod tests {
 
     #[test]
     fn records_pass_through_a_third_node_once_and_keep_their_age() {
-        let (first, second, third) = (node(1, at(9000)), node(2, at(0)), node(3, at(0)));
+        let first = node(1, at(9000));
+        let second = node(2, at(0));
+        let third = node(3, at(0));
         first.record_event(at(9010), EventKind::Command, "drain".into());
         for _ in 0..2 {
             second.merge(at(50), first.page(at(9020), StoreId(1), &TelemetryCursor::new()));

@@ -194,7 +194,8 @@ mod tests {
 
     #[test]
     fn busiest_names_are_found_among_many_and_expire() {
-        let (usage, now) = (UsageTracker::default(), Instant::default());
+        let usage = UsageTracker::default();
+        let now = Instant::default();
         for number in 0..400_000_u32 {
             let key = if number % 4 == 0 { b"hot".to_vec() } else { number.to_be_bytes().repeat(50) };
             usage.count(now, [b"", [b"a", b"b"][number as usize % 2], &key], 10, || Some(ShardId(1)));

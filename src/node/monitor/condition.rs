@@ -20,12 +20,16 @@ pub(crate) async fn measure_delays(
     disk_state: Arc<DiskState>,
     condition: mpsc::Sender<NodeCondition>,
 ) {
-    let (env, strain, mut rng) = (&context.env, &context.metrics.driver_delays, context.env.rng());
-    let (mut cpu, mut disk) = (DelaySamples::default(), DelaySamples::default());
+    let env = &context.env;
+    let strain = &context.metrics.driver_delays;
+    let mut rng = context.env.rng();
+    let mut cpu = DelaySamples::default();
+    let mut disk = DelaySamples::default();
     loop {
         // Randomize the interval. A fixed one could align with the periods of a CPU quota, and then never observe
         // throttling.
-        let (began, pause) = (env.now(), rng.duration(SAMPLE_INTERVAL * 3 / 4, SAMPLE_INTERVAL * 5 / 4));
+        let began = env.now();
+        let pause = rng.duration(SAMPLE_INTERVAL * 3 / 4, SAMPLE_INTERVAL * 5 / 4);
         env.sleep(pause).await;
         let now = env.now();
         cpu.add(now, now.since(began + pause).max(strain.turns.take().unwrap_or_default()));
@@ -41,7 +45,8 @@ pub(crate) async fn measure_delays(
 
 /// Reports the measured `conditions` to Prophet, whose response says whether this node counts as slow.
 pub(crate) async fn report_delays(context: Arc<Context>, mut conditions: mpsc::Receiver<NodeCondition>) {
-    let (mut is_slow, mut next) = (false, context.env.now());
+    let mut is_slow = false;
+    let mut next = context.env.now();
     while let Some(own) = conditions.recv().await {
         if context.env.now() < next || !(is_slow || own.should_report()) {
             continue;

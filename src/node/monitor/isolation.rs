@@ -19,7 +19,8 @@ const OUTAGE_MIN: Duration = Duration::from_secs(3);
 
 /// Keeps the cut-off flag in the node's status up to date.
 pub(crate) async fn watch(router: Router) {
-    let (env, status) = (router.env(), router.node_status());
+    let env = router.env();
+    let status = router.node_status();
     let timeout = OUTAGE_MIN.max(router.election_timeout() * CUT_OFF_ELECTION_TIMEOUTS);
     loop {
         env.sleep(CHECK_INTERVAL).await;

@@ -18,13 +18,15 @@ const OUTAGE_MIN: Duration = Duration::from_secs(2);
 const DIAGNOSIS_INTERVAL: Duration = Duration::from_secs(5);
 
 pub(super) async fn watch(context: Arc<Context>) {
-    let (env, checker) = (&context.env, HealthChecker::new(context.router.clone()));
+    let env = &context.env;
+    let checker = HealthChecker::new(context.router.clone());
     let mut log = OutageLog::default();
     let mut troubled_since: Option<Instant> = None;
     let mut next_diagnosis = env.now();
     loop {
         env.sleep(CHECK_INTERVAL).await;
-        let (now, was_troubled) = (env.now(), troubled_since.is_some());
+        let now = env.now();
+        let was_troubled = troubled_since.is_some();
         // A shard that has no replica left is noticed only by the health survey of Prophet's leader, which updates the
         // metrics.
         let is_troubled = context.router.has_voter_without_leader() || context.metrics.has_unavailable_shards();

@@ -18,10 +18,12 @@ const PING_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Checks whether this node has rejoined each time a request needs to know, until it has.
 pub(crate) async fn watch(context: Arc<Context>) {
-    let (rejoin, checker) = (&context.status().rejoin, HealthChecker::new(context.router.clone()));
+    let rejoin = &context.status().rejoin;
+    let checker = HealthChecker::new(context.router.clone());
     loop {
         rejoin.evaluation_requested().await;
-        let (own, diagnosis) = (context.identity.get().store, checker.diagnose().await);
+        let own = context.identity.get().store;
+        let diagnosis = checker.diagnose().await;
         let blocker = match diagnosis.rejoin_blocker(own) {
             None => find_peer_that_cannot_ping(&context, diagnosis.responding_peers(own)).await,
             blocker => blocker,
@@ -42,7 +44,8 @@ pub(crate) async fn watch(context: Arc<Context>) {
 /// Asks each of the `peers` to ping this node, and returns a message about the first that fails. A peer's list of
 /// failed connections is not enough, because it is empty until the peer has tried to connect.
 async fn find_peer_that_cannot_ping(context: &Context, peers: Vec<&StoreInfo>) -> Option<String> {
-    let (address, timeout) = (context.router.rpc().own_address(), context.router.rpc().extend_timeout(PING_TIMEOUT));
+    let address = context.router.rpc().own_address();
+    let timeout = context.router.rpc().extend_timeout(PING_TIMEOUT);
     let pings = peers.into_iter().map(async |peer| {
         let ping = Request::Forward(Box::new(Forward { address: address.into(), timeout, request: Forwarded::Ping }));
         let answer = context.router.rpc().call(Channel::Client, &peer.client_address, ping, timeout * 2).await;

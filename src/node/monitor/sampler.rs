@@ -45,7 +45,8 @@ pub(crate) fn start(context: &Arc<Context>) {
 }
 
 async fn run(context: Arc<Context>) {
-    let (env, metrics) = (&context.env, &context.metrics);
+    let env = &context.env;
+    let metrics = &context.metrics;
     let checker = HealthChecker::new(context.router.clone());
     let read = || CounterReading { at: env.now(), cpu: env.process_cpu_time(), totals: metrics.request_totals() };
     let mut before = read();

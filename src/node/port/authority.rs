@@ -131,7 +131,8 @@ mod tests {
             fields.concat()
         };
         for piece in [1, 3, 1000] {
-            let (mut bytes, mut authority) = (block(b',', 7), AuthorityRewriter::default());
+            let mut bytes = block(b',', 7);
+            let mut authority = AuthorityRewriter::default();
             bytes.chunks_mut(piece).for_each(|piece| authority.overwrite(piece));
             assert_eq!(bytes, block(b'X', 0xfc));
         }

@@ -51,7 +51,8 @@ impl Connection {
         closing: Signal,
         evicted: Option<Signal>,
     ) -> Connection {
-        let (stream, signals) = (GuardedStream::new(env.clone(), stream, limits), CloseSignals { closing, evicted });
+        let stream = GuardedStream::new(env.clone(), stream, limits);
+        let signals = CloseSignals { closing, evicted };
         Connection { stream, client, env, signals, linger_max: limits.request_deadline }
     }
 

@@ -79,7 +79,8 @@ impl FrameTracker {
             return;
         }
         let length = u32::from_be_bytes([0, high, middle, low]) as usize;
-        let (offset, has) = (length - self.remaining, |flag| kind == HEADERS && flags & flag != 0);
+        let offset = length - self.remaining;
+        let has = |flag| kind == HEADERS && flags & flag != 0;
         if offset == 0 {
             self.padding = if has(PADDED) { part[0].into() } else { 0 };
         }
@@ -120,7 +121,8 @@ mod tests {
             [&[b'P'; PREFACE_BYTES][..], &first, &[0, 0, 1, CONTINUATION, END_HEADERS, 0, 0, 0, 1, text]].concat()
         };
         for piece in [1, 1000] {
-            let (mut sent, mut frames) = (bytes(b','), FrameTracker::new());
+            let mut sent = bytes(b',');
+            let mut frames = FrameTracker::new();
             for piece in sent.chunks_mut(piece) {
                 frames.consume(piece);
             }

@@ -110,7 +110,8 @@ pub struct GuardedStream {
 
 impl GuardedStream {
     pub(super) fn new(env: Platform, stream: Box<dyn ByteStream>, limits: &Limits) -> GuardedStream {
-        let (stall_timeout, half_close_timeout) = (limits.header_timeout, limits.request_deadline);
+        let stall_timeout = limits.header_timeout;
+        let half_close_timeout = limits.request_deadline;
         let progress = Arc::default();
         GuardedStream {
             env,
@@ -153,7 +154,8 @@ impl GuardedStream {
             self.stall_timer = None;
             return Poll::Pending;
         }
-        let (step, has_ended) = (bytes / PROGRESS_BYTES, self.progress.has_ended.swap(false, Relaxed));
+        let step = bytes / PROGRESS_BYTES;
+        let has_ended = self.progress.has_ended.swap(false, Relaxed);
         self.stall_timer.take_if(|(started_at, _)| has_ended || *started_at != step);
         let (_, timer) = self.stall_timer.get_or_insert_with(|| (step, self.env.sleep(self.stall_timeout).boxed()));
         ready!(timer.poll_unpin(context));

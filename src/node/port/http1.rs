@@ -101,7 +101,8 @@ struct Http1Connection<'a, H> {
 impl Http1Server {
     /// Creates a server, and a receiver that closes once the server is dropped and every [`Takeover`] has finished.
     pub fn new(port_type: PortType, owner: &PortContext) -> (Arc<Http1Server>, mpsc::Receiver<Infallible>) {
-        let (limits, status) = (owner.limits.clone(), owner.status.clone());
+        let limits = owner.limits.clone();
+        let status = owner.status.clone();
         let keep_alive = port_type.closes_idle_connections().then(|| keep_alive(&limits));
         let (streaming, streams) = mpsc::channel(1);
         (
@@ -121,7 +122,9 @@ impl Http1Server {
     /// Serves a connection until it closes or a response takes it over.
     pub async fn serve<H: Handler>(self: Arc<Self>, mut connection: Connection, handler: H) {
         let Connection { stream, env, signals, client, .. } = &mut connection;
-        let (limits, progress, is_spare) = (&self.limits, stream.progress().clone(), signals.evicted.is_some());
+        let limits = &self.limits;
+        let progress = stream.progress().clone();
+        let is_spare = signals.evicted.is_some();
         let exchange = Http1Connection {
             server: &self,
             env,
@@ -179,8 +182,8 @@ impl Http1Server {
         drop(metered);
         if let Some((Takeover(write), head, is_chunked)) = exchange.takeover.into_inner() {
             let write = lock(&write).take().expect("a response is sent once");
-            let (written, streaming) =
-                (write(connection.stream.into_inner(), head, is_chunked), self.streaming.clone());
+            let written = write(connection.stream.into_inner(), head, is_chunked);
+            let streaming = self.streaming.clone();
             return connection.env.spawn("watch", written.map(move |()| drop(streaming)));
         }
         if must_refuse_head {

@@ -193,7 +193,8 @@ mod tests {
         // The preface, an empty SETTINGS frame, and the headers of `POST /` on stream 1.
         let request = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0\0\0\x03\x01\x05\0\0\0\x01\x83\x86\x84";
         let (mut client, server) = duplex(4096);
-        let (limits, closing) = (Config::default().limits, SignalSender::new());
+        let limits = Config::default().limits;
+        let closing = SignalSender::new();
         let calls = Arc::<std::sync::Mutex<Vec<_>>>::default();
         let spawned = calls.clone();
         let spawn = Arc::new(move |call| lock(&spawned).push(call));

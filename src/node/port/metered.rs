@@ -96,7 +96,8 @@ impl<'a, S> MeteredStream<'a, S> {
 impl<S: AsyncRead + Unpin> AsyncRead for MeteredStream<'_, S> {
     fn poll_read(mut self: Pin<&mut Self>, context: &mut Context<'_>, out: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         self.reserve_header_memory()?;
-        let (before, begins_head) = (out.filled().len(), self.progress.bytes() == 0);
+        let before = out.filled().len();
+        let begins_head = self.progress.bytes() == 0;
         if self.large_reads.is_some() {
             ready!(Pin::new(&mut self.stream).poll_read(context, out))?;
         } else {

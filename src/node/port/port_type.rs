@@ -97,7 +97,8 @@ pub struct DescriptorLimits {
 impl DescriptorLimits {
     /// Returns the limits in `config`, lowered as far as needed for a process that may open `descriptors` files.
     pub fn of(config: &Config, descriptors: usize) -> DescriptorLimits {
-        let (mut ports, mut free) = (0, descriptors.saturating_sub(RESERVED_DESCRIPTORS));
+        let mut ports = 0;
+        let mut free = descriptors.saturating_sub(RESERVED_DESCRIPTORS);
         for port_type in PortType::VARIANTS.iter().filter(|port_type| port_type.is_enabled(config)) {
             free = free
                 .saturating_sub(port_type.spare_connections() + port_type.fixed_connection_limit().unwrap_or_default());

@@ -116,7 +116,8 @@ impl AdmissionControl {
             let Some(queue) = lanes.get_mut(&lane) else { return };
             queue.in_flight_bytes -= cost;
             while let Some(next) = queue.waiting.first_entry() {
-                let (cost, is_gone) = (next.get().0, next.get().1.is_closed());
+                let cost = next.get().0;
+                let is_gone = next.get().1.is_closed();
                 if !is_gone && queue.in_flight_bytes > 0 && queue.in_flight_bytes + cost > queue.budget {
                     break;
                 }
@@ -198,7 +199,8 @@ mod tests {
 
     #[test]
     fn a_light_caller_overtakes_the_backlog_of_a_heavy_one() {
-        let (admission, lane) = (AdmissionControl::default(), (StoreId(1), true));
+        let admission = AdmissionControl::default();
+        let lane = (StoreId(1), true);
         let enter = |origin| admission.enqueue(lane, RequestOrigin(origin), 10, 10);
         let mut greedy: Vec<_> = (0..50).map(|_| enter(1)).collect();
         let mut modest = enter(2);

@@ -135,7 +135,9 @@ impl Router {
                 let mut state = lock(&self.state);
                 (state.cluster, state.prophet_leader) = (cluster, leader);
                 state.cluster_quarantined = quarantined.into_iter().collect();
-                let (store, mut routes, quarantined) = (state.store, state.cache.all(), state.known_quarantined());
+                let store = state.store;
+                let mut routes = state.cache.all();
+                let quarantined = state.known_quarantined();
                 // Hide leaders on stores that miss their heartbeats. A dead store cannot report that it lost its
                 // leaderships.
                 let leads = |leader: &Peer| !stores.iter().any(|store| store.id == leader.store && store.is_silent());

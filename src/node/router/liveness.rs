@@ -144,7 +144,8 @@ impl Router {
         let shard = lock(&self.state).cache.find_before(op.key()).map(|route| route.shard.clone());
         let Some(shard) = shard else { return Error::new(cause, format!("not done in time: {why}")) };
         let address_book = lock(&self.address_book);
-        let (mut causes, mut unreachable_voters) = (String::new(), 0);
+        let mut causes = String::new();
+        let mut unreachable_voters = 0;
         for peer in &shard.peers {
             let Some(store) = address_book.stores.get(&peer.store) else { continue };
             if let Some(cause) = self.rpc.why_unreachable(Channel::Client, &store.client_address) {

@@ -214,7 +214,8 @@ impl Router {
         }
         let rng = Arc::new(Mutex::new(env.rng()));
         let store_heartbeat_interval = config.replication.store_heartbeat_duration;
-        let (deadline, slow_request_threshold) = (config.limits.request_deadline, config.limits.slow_request);
+        let deadline = config.limits.request_deadline;
+        let slow_request_threshold = config.limits.slow_request;
         let state = Arc::new(Mutex::new(state));
         let relay = RelayClient::new(env.clone(), rpc.clone(), Channel::Client, address_book.clone());
         Router {
@@ -525,7 +526,8 @@ impl Router {
         tries: &mut RetryState,
         mut left: Duration,
     ) -> AttemptOutcome {
-        let (mut now, mut pass) = (tries.last_attempt_at, None);
+        let mut now = tries.last_attempt_at;
+        let mut pass = None;
         (tries.store, tries.queue_time) = (peer.store, Duration::ZERO);
         if let Some(cost) = admission::cost(op).filter(|_| tries.origin != RequestOrigin::URGENT) {
             let began = self.env.now();
@@ -545,13 +547,16 @@ impl Router {
         let mut request =
             DataRequest { shard: route.shard.id, epoch: route.shard.epoch, timeout, op: op.clone(), is_local };
         matrixkv_core::shard::deduct_wait(&mut request.op, now.since(tries.started_at));
-        let (mut beside, retry_state) = (None, &*tries);
+        let mut beside = None;
+        let retry_state = &*tries;
         let end = async {
             let early = LEADER_SEARCH_DELAY.min(read_timeout);
             self.env.sleep(early).await;
             // Read the clock again, because a ping may have delayed the request.
-            let (now, store) = (self.env.now(), peer.store);
-            let (hedge_at, deadline) = (now + (read_timeout - early), now + (timeout - early));
+            let now = self.env.now();
+            let store = peer.store;
+            let hedge_at = now + (read_timeout - early);
+            let deadline = now + (timeout - early);
             beside = self
                 .supervise_late_attempt(
                     LateAttempt { op, route, store, address, retry_state, hedge_at, deadline },

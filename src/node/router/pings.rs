@@ -82,7 +82,9 @@ impl Router {
             pinged.last_ping = Some((began, true));
             pinged.no_response_since.get_or_insert(began);
         }
-        let (env, rpc, state) = (self.env.clone(), self.rpc.clone(), self.state.clone());
+        let env = self.env.clone();
+        let rpc = self.rpc.clone();
+        let state = self.state.clone();
         self.env.spawn("ping", async move {
             let response = rpc.call(Channel::Client, &address, Request::Ping, PING_TIMEOUT).await;
             let (now, mut state) = (env.now(), lock(&state));
@@ -182,7 +184,8 @@ impl Router {
     /// Pings up to [`PINGED_PEERS_MAX`] peers, and returns the lower median of their typical round-trip times. A high
     /// value means that this node is the distant one.
     pub(crate) fn measure_peers(&self) -> Duration {
-        let (own, book) = (self.store(), self.address_book());
+        let own = self.store();
+        let book = self.address_book();
         let ring = book.stores.range(own..).chain(book.stores.range(..own)).map(|(_, info)| info);
         let peers = ring.filter(|info| info.id != own && matches!(info.state, StoreState::Up | StoreState::Draining));
         let peers: Vec<_> = peers.map(|info| info.id).take(PINGED_PEERS_MAX).collect();

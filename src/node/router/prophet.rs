@@ -103,7 +103,8 @@ impl ProphetClient {
             if hops > MEMBER_ATTEMPTS_MAX {
                 break;
             }
-            let (began, timeout) = (self.env.now(), self.timeout());
+            let began = self.env.now();
+            let timeout = self.timeout();
             let response = self.relay.call(&address, Forwarded::Prophet(request.clone()), timeout).await;
             self.adapt_timeout(began, timeout);
             match response {
@@ -161,7 +162,9 @@ impl ProphetClient {
             |member: &&MemberInfo| self.rpc.why_unreachable(Channel::Prophet, &member.rpc_address).is_some();
         let names: Vec<_> = voters.iter().filter(is_unreachable).map(|member| member.name.as_str()).collect();
         (voters.len() > 1 && 2 * names.len() >= voters.len()).then(|| {
-            let (count, all, names) = (names.len(), voters.len(), names.join(", "));
+            let count = names.len();
+let all = voters.len();
+let names = names.join(", ");
             format!("Prophet lacks a majority, since {count} of its {all} members cannot be reached from this node ({names})")
         })
     }
@@ -187,7 +190,8 @@ impl ProphetClient {
         let is_ours = !cluster.is_none();
         let mut first = None;
         for url in self.discovery_urls.iter() {
-            let (began, timeout) = (self.env.now(), self.timeout());
+            let began = self.env.now();
+            let timeout = self.timeout();
             let response = fetch_members(&self.env, url, timeout).await;
             self.adapt_timeout(began, timeout);
             match response {

@@ -173,8 +173,8 @@ mod tests {
     #[test]
     fn a_leader_known_only_to_a_learner_does_not_count_for_readiness() {
         let peer = |id, role| Peer { replica: ReplicaId(id), store: StoreId(id), role };
-        let (other, mut state) =
-            (peer(1, PeerRole::Voter), RouterState { store: StoreId(2), ..RouterState::default() });
+        let other = peer(1, PeerRole::Voter);
+        let mut state = RouterState { store: StoreId(2), ..RouterState::default() };
         let mut add = |id, role, leader| {
             let peers = vec![other, peer(2, role)];
             let shard = Shard { id: ShardId(id), range: KeyRange::all(), epoch: Epoch::FIRST, peers };

@@ -193,7 +193,8 @@ impl RelayClient {
 
     /// Returns the first candidate relay through which `address` responds to a ping.
     async fn find_relay(&self, address: &str, turn: usize) -> Option<String> {
-        let (stores, timeout) = (self.candidates(address, turn), self.0.rpc.extend_timeout(RELAY_PING_TIMEOUT));
+        let stores = self.candidates(address, turn);
+        let timeout = self.0.rpc.extend_timeout(RELAY_PING_TIMEOUT);
         let pings = stores.iter().map(|via| {
             let end = self.0.env.sleep(timeout);
             Box::pin(async move { self.call_via(via, address, Forwarded::Ping, timeout, end).await.map(|_| via) })

@@ -53,7 +53,8 @@ mod tests {
     #[test]
     fn an_unresponsive_store_is_tried_last() {
         let peers = [1, 2, 3].map(|id| Peer { replica: ReplicaId(id), store: StoreId(id), role: PeerRole::Voter });
-        let (mut rotation, now) = (ReplicaRotation::default(), Instant::default());
+        let mut rotation = ReplicaRotation::default();
+        let now = Instant::default();
         rotation.avoid(StoreId(2), now);
         let mut asked = |peers: &[Peer], tries, now| -> BTreeSet<_> {
             (0..3).map(|_| rotation.next(peers, tries, now).unwrap().store.0).collect()

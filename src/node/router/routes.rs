@@ -153,7 +153,8 @@ impl RouteCache {
 /// Returns whether the `known` route is newer than `new`, by epoch and then by term. In the same term, a route with a
 /// leader wins.
 fn is_newer_route(known: &ShardRoute, new: &ShardRoute) -> bool {
-    let (ours, theirs) = (known.shard.epoch, new.shard.epoch);
+    let ours = known.shard.epoch;
+    let theirs = new.shard.epoch;
     if ours.version != theirs.version {
         return ours.version > theirs.version;
     }

@@ -106,7 +106,8 @@ impl Drop for PendingCallGuard<'_> {
 impl Rpc {
     /// Creates an RPC client. Calls to `own_address`, this node's client address, go to `local` instead of the network.
     pub fn new(env: Platform, network: Transport, own_address: String, local: mpsc::Sender<LocalCall>) -> Rpc {
-        let (pending, next_call_id) = (Arc::default(), Arc::new(AtomicU64::new(1)));
+        let pending = Arc::default();
+        let next_call_id = Arc::new(AtomicU64::new(1));
         let (is_prophet_local, longest_round_trip) = Default::default();
         Rpc { env, network, own_address, local, is_prophet_local, pending, next_call_id, longest_round_trip }
     }
@@ -293,7 +294,9 @@ mod tests {
     /// The second write finds the send queue closed, which is reported only after the broken connection.
     #[tokio::test]
     async fn a_broken_connection_leaves_only_its_own_writes_unknown() {
-        let (rpc, channel, timeout) = (rpc().await, Channel::Client, Duration::from_secs(10));
+        let rpc = rpc().await;
+        let channel = Channel::Client;
+        let timeout = Duration::from_secs(10);
         let request = DataRequest::new(ShardId(1), Epoch::FIRST, timeout, Op::set("k".into(), "v".into()));
         let write = || rpc.call(channel, "127.0.0.1:1", Request::Data(request.clone()), timeout);
         let events = async {
@@ -310,7 +313,8 @@ mod tests {
     /// Responses must not be forgeable, because a response from Prophet or another store can make a node exit.
     #[tokio::test]
     async fn responses_from_other_connections_are_ignored() {
-        let (rpc, channel) = (rpc().await, Channel::Prophet);
+        let rpc = rpc().await;
+        let channel = Channel::Prophet;
         let dialled = |address: &str| ReplyPath::Dialled { channel, address: address.into() };
         let answer = |batch| Response::DataDirVersion(Some(DataDirVersion { batch, ..DataDirVersion::default() }));
         let answers = async {

@@ -109,9 +109,11 @@ impl Router {
     /// Returns the bytes stored in `range`, counting one replica per shard and reading no values. The range must have
     /// an end key.
     pub async fn stored_bytes(&self, KeyRange { start, end }: KeyRange) -> Result<u64, Error> {
-        let (mut bytes, mut next) = (0, Some(Bytes::from(start)));
+        let mut bytes = 0;
+        let mut next = Some(Bytes::from(start));
         while let Some(start) = next.filter(|start| **start < *end) {
-            let (range, rows_max) = (KeyRange { start: start.into(), end: end.clone() }, COUNT_PAGE_KEYS as u32);
+            let range = KeyRange { start: start.into(), end: end.clone() };
+            let rows_max = COUNT_PAGE_KEYS as u32;
             let op = Op::Scan {
                 range,
                 rows_max,
@@ -136,7 +138,8 @@ impl Router {
         page_bytes: u32,
     ) -> Result<ScanPage, Error> {
         let KeyRange { start, end } = range;
-        let (mut keys, mut next) = (0, Some(Bytes::from(start)));
+        let mut keys = 0;
+        let mut next = Some(Bytes::from(start));
         while let Some(start) = next.take_if(|_| keys < keys_max) {
             let part = KeyRange { start: start.into(), end: end.clone() };
             let rows_max = (keys_max - keys).min(COUNT_PAGE_KEYS) as u32;

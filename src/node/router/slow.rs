@@ -44,7 +44,9 @@ pub(super) struct RetryState {
 
 impl RetryState {
     pub fn new(origin: RequestOrigin, started_at: Instant) -> RetryState {
-        let (attempts, queue_time, store) = (Attempts::default(), Duration::ZERO, StoreId::NONE);
+        let attempts = Attempts::default();
+        let queue_time = Duration::ZERO;
+        let store = StoreId::NONE;
         RetryState {
             attempts,
             started_at,
@@ -121,7 +123,8 @@ impl Router {
             let route = state.cache.find(op.key());
             (route.map(|route| display(route.shard.id)), route.map(|route| route.term), unlogged)
         };
-        let (kind, last_try) = (op.name(), now.since(tries.last_attempt_at));
+        let kind = op.name();
+        let last_try = now.since(tries.last_attempt_at);
         let RetryState { retry_count, last_error, .. } = tries;
         let before = last_error.as_ref().map(Error::to_string).unwrap_or_default();
         log::warn!(

@@ -57,7 +57,8 @@ mod tests {
 
     #[test]
     fn leader_changes_are_summarized_in_one_line() {
-        let (mut elections, address_book) = (LeaderChanges::default(), AddressBook::default());
+        let mut elections = LeaderChanges::default();
+        let address_book = AddressBook::default();
         elections.record(&led_by(Some(1), 0..1000));
         assert_eq!(elections.take_summary(&address_book), None, "the first leader that this node hears of");
         elections.record(&led_by(None, 0..1000));

@@ -341,7 +341,8 @@ impl HeartbeatClient {
     /// maintains the ballast file, which reserves space for the next start.
     pub async fn watch_disk_space(self) -> Result<(), NodeError> {
         loop {
-            let (disk, folder) = (self.context.env.shared_disk(), self.context.config.dir_data.clone());
+            let disk = self.context.env.shared_disk();
+            let folder = self.context.config.dir_data.clone();
             let reserve = self.context.config.limits.disk_reserve;
             let look = move || ballast::ensure_exists(&*disk, &folder, reserve).map(|()| disk.space(&folder));
             let space = self.context.env.offload(look).await.map_err(|error| NodeError::Disk(error.to_string()))?;

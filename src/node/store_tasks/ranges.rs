@@ -28,7 +28,9 @@ pub(super) fn spawn_merge(
     right: FrozenShard,
     confirm_only: bool,
 ) {
-    let (own, store, mut via) = (context.clone(), store.clone(), key_before(start));
+    let own = context.clone();
+    let store = store.clone();
+    let mut via = key_before(start);
     let stamped = context.env.now();
     context.env.spawn("merge a shard", async move {
         buggify!(SplitsAndMerges, "merge-late");

@@ -63,15 +63,18 @@ impl ReaderPool {
 
     /// Runs `job` in a new task, and sends its result to the store.
     pub fn begin(&self, job: Box<ReadJob>) {
-        let (own, queued) = (self.clone(), self.context.env.now());
+        let own = self.clone();
+        let queued = self.context.env.now();
         self.context.env.spawn("read cold rows", async move {
-            let (env, lane) = (&own.context.env, job.queue);
+            let env = &own.context.env;
+            let lane = job.queue;
             let _place = own.lane_permits(lane).acquire().await;
             match lane {
                 ReadQueue::Requests | ReadQueue::Entries => buggify!(Overload, "cold-read-late"),
                 ReadQueue::Bulk => buggify!(Snapshots, "snapshot-read-late"),
             }
-            let (began, client_jobs) = (env.now(), own.client_jobs.load(Ordering::Relaxed));
+            let began = env.now();
+            let client_jobs = own.client_jobs.load(Ordering::Relaxed);
             let result = own.offload(lane, move || job.run(began.since(queued))).await;
             own.store.send_reliably(Input::Read(result)).await;
             if lane == ReadQueue::Bulk && own.client_jobs.load(Ordering::Relaxed) > client_jobs {

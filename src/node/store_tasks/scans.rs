@@ -73,7 +73,8 @@ impl ScanRunner {
         let Ok(place) = self.pending_permits.clone().try_acquire_owned() else {
             return self.refuse(scan.ticket, Refusal::overloaded("too many scans wait in this store".into()));
         };
-        let (scans, until) = (self.clone(), self.context.env.now() + scan.request.timeout);
+        let scans = self.clone();
+        let until = self.context.env.now() + scan.request.timeout;
         self.context.env.spawn("scan", async move {
             scans.run(*scan, until, place).await;
         });
@@ -81,8 +82,10 @@ impl ScanRunner {
 
     /// Reads the scan's page on the current thread. Returns [`ScanResult::Cold`] if its rows are not cached.
     async fn read_cached(&self, scan: &DetachedScan) -> ScanResult {
-        let (underway, scanned_before) = (self.watchdog.begin_turn(), rows_scanned());
-        let (page, rows_scanned) = (scan.read(BlockingMode::NonBlocking), rows_scanned() - scanned_before);
+        let underway = self.watchdog.begin_turn();
+        let scanned_before = rows_scanned();
+        let page = scan.read(BlockingMode::NonBlocking);
+        let rows_scanned = rows_scanned() - scanned_before;
         drop(underway);
         self.context.env.compute(CpuWork { rows_scanned, ..CpuWork::default() }).await;
         page

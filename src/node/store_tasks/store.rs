@@ -52,7 +52,8 @@ pub(crate) struct StoreTask {
 pub(crate) async fn run_store(task: StoreTask) -> Result<(), NodeError> {
     let StoreTask { client, disk_requests, health_reporter, transactions, disk_state, corruption_marker, may_start } =
         task;
-    let (context, mailbox) = (client.context.clone(), client.store.clone());
+    let context = client.context.clone();
+    let mailbox = client.store.clone();
     may_start.raised().await;
     let (cluster, id) = client.register().await?;
     let incarnation = context.identity.get().incarnation;
@@ -125,7 +126,8 @@ pub(crate) async fn run_store(task: StoreTask) -> Result<(), NodeError> {
     let store = poll_fn(|task| {
         // Read the CPU time before the clock. The kernel may preempt the thread in that call, and the wait would count
         // as busy time.
-        let (cpu_before, began) = (context.env.thread_cpu_time(), context.env.now());
+        let cpu_before = context.env.thread_cpu_time();
+        let began = context.env.now();
         let polled = driver.as_mut().poll(task);
         context.metrics.record_driver_time(context.env.now().since(began), context.env.thread_cpu_time() - cpu_before);
         polled

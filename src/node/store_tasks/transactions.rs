@@ -18,7 +18,8 @@ pub(super) fn resolve_overdue_txn(
     transactions: &Arc<Transactions>,
     Overdue { lock, owner, keys }: Overdue,
 ) {
-    let (transactions, metrics) = (transactions.clone(), context.metrics.clone());
+    let transactions = transactions.clone();
+    let metrics = context.metrics.clone();
     context.env.spawn("resolve a transaction", async move {
         if let Some(is_committed) = transactions.resolve_if_abandoned(lock, owner, keys).await {
             metrics.record_transaction_event(if is_committed { "finished" } else { "aborted" });
@@ -37,7 +38,9 @@ pub(crate) fn step_consistent_snapshot(
 ) {
     if let ConsistentSnapshotStep::Pause(length, _) | ConsistentSnapshotStep::PauseShared(length) = &mut step {
         *length = context.config.limits.longest_write_pause().min(*length);
-        let (half, env, store) = (*length / 2, context.env.clone(), store.clone());
+        let half = *length / 2;
+        let env = context.env.clone();
+        let store = store.clone();
         context.env.spawn("time a pause", async move {
             for has_expired in [false, true] {
                 env.sleep(half).await;

@@ -318,8 +318,11 @@ impl Transactions {
         op: impl Fn(Vec<(Bytes, T)>) -> TxnOp,
         mut mark_locked: impl FnMut(Range<usize>, bool),
     ) -> Result<GatherResult, Error> {
-        let (keys, deadline) = (gathering.keys, gathering.deadline);
-        let (mut all, mut bytes, mut stop) = (vec![None; keys.len()], 0, None);
+        let keys = gathering.keys;
+        let deadline = gathering.deadline;
+        let mut all = vec![None; keys.len()];
+        let mut bytes = 0;
+        let mut stop = None;
         let mut running = None::<FuturesUnordered<_>>;
         loop {
             let mut ask = |part: Range<usize>| {

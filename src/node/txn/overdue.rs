@@ -129,7 +129,9 @@ mod tests {
 
     #[test]
     fn one_timeout_fails_all_queries_queued_for_the_coordinator() {
-        let (paused, other, at) = (StoreId(1), StoreId(2), |seconds| Instant::default() + Duration::from_secs(seconds));
+        let paused = StoreId(1);
+        let other = StoreId(2);
+        let at = |seconds| Instant::default() + Duration::from_secs(seconds);
         let mut overdue = OverdueLocks::default();
         let queue = overdue.queue(ResolverTarget::Coordinator(paused));
         let _asking = queue.try_acquire_many(REQUESTS_PER_TARGET_MAX.get() as u32).unwrap();

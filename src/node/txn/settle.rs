@@ -151,7 +151,8 @@ impl Settler {
         buggify!(Transactions, "txn-secondaries-late");
         let mut all = std::mem::take(&mut *lock(&self.pending_settlements));
         all.sort_by(|(a, _), (b, _)| a.cmp(b));
-        let (shards, mut all) = (self.router.group_by_shard(&all), all.into_iter().map(|(_, short)| short));
+        let shards = self.router.group_by_shard(&all);
+        let mut all = all.into_iter().map(|(_, short)| short);
         let bytes_max = SETTLE_BATCH_BYTES_MAX.get().min(self.router.entry_bytes_max() / 2) as usize;
         let commands =
             shards.into_iter().flat_map(|shard| split_into_batches(all.by_ref().take(shard.len()), bytes_max));
@@ -161,7 +162,8 @@ impl Settler {
     async fn settle_batch(&self, shared: Vec<(LockOwner, Settlements)>) {
         probe!(Transactions, shared.len() > 1, "several transactions are settled by one command");
         let numbers: Vec<_> = shared.iter().map(|(owner, _)| owner.id.number).collect();
-        let (mut keys, mut primaries) = (Vec::with_capacity(shared.len()), Vec::with_capacity(shared.len()));
+        let mut keys = Vec::with_capacity(shared.len());
+        let mut primaries = Vec::with_capacity(shared.len());
         for (LockOwner { id, primary }, settlements) in shared {
             primaries.extend(has_effects(&settlements).then_some((primary, id)));
             keys.extend(settlements.into_iter().map(|(key, effect)| (key, (id, effect))));
@@ -183,7 +185,8 @@ impl Settler {
     /// Sends `op` for the sorted `keys`, repeating it until each shard has released all of its keys.
     async fn release<T: Clone>(&self, keys: &[(Bytes, T)], op: impl Fn(Vec<(Bytes, T)>) -> TxnOp) -> Result<(), Error> {
         invariant!(keys.is_sorted_by_key(|(key, _)| key), "keys are released out of order");
-        let (deadline, op) = (self.router.env().now() + self.router.deadline(), &op);
+        let deadline = self.router.env().now() + self.router.deadline();
+        let op = &op;
         let release = |mut part: Range<usize>| async move {
             while !part.is_empty() {
                 buggify!(Transactions, "txn-release-late");
@@ -266,7 +269,8 @@ fn split_into_batches(
     all: impl Iterator<Item = (LockOwner, Settlements)>,
     bytes_max: usize,
 ) -> Vec<Vec<(LockOwner, Settlements)>> {
-    let (mut commands, mut sum) = (Vec::<Vec<_>>::new(), 0);
+    let mut commands = Vec::<Vec<_>>::new();
+    let mut sum = 0;
     for (owner, keys) in all {
         let bytes = encoded_bytes(&keys) + keys.len() * encoded_bytes(&owner.id);
         sum += bytes;

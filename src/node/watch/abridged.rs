@@ -230,7 +230,8 @@ mod tests {
     }
 
     fn token_at(now: &[Span]) -> Token {
-        let (start, end) = (now[0].range.start.clone(), now[now.len() - 1].range.end.clone());
+        let start = now[0].range.start.clone();
+        let end = now[now.len() - 1].range.end.clone();
         let mut spans = Spans::default();
         spans.set(&start, &end, Some(UNWATCHED_REVISION));
         now.iter().for_each(|span| spans.set(&span.range.start, &span.range.end, Some(span.revision)));

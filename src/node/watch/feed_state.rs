@@ -276,7 +276,8 @@ mod tests {
         let mut fed = TestFeed::new();
         let bytes = fed.hub.memory.bytes_max / 8;
         let keys: Vec<_> = (10..30).map(|number| number.to_string()).collect();
-        let (fast, stalled) = (fed.watch(""), keys.iter().map(|key| fed.watch(key)).collect::<Vec<_>>());
+        let fast = fed.watch("");
+        let stalled = keys.iter().map(|key| fed.watch(key)).collect::<Vec<_>>();
         for (revision, key) in (1..).zip(&keys) {
             fed.hub.dispatch_changes(&KeyRange::all(), revision - 1, &[put(revision, key, bytes)], revision);
             assert_eq!(revisions(&fast), [revision]);

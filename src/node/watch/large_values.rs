@@ -130,8 +130,8 @@ mod tests {
     fn large_value_encoding_matches_plain_event_and_predicted_length() {
         let all_bytes = Vec::from_iter(0..=u8::MAX);
         for piece in [&b"plain"[..], &all_bytes, b"\"\n\0\xc3\xa9", b"\xff\xc3(\xf0\x9f\0"] {
-            let (key, value) =
-                (Bytes::from_static(b"k\xff"), Bytes::from(piece.repeat(LIST_PAGE_BYTES.get() / piece.len() + 1)));
+            let key = Bytes::from_static(b"k\xff");
+            let value = Bytes::from(piece.repeat(LIST_PAGE_BYTES.get() / piece.len() + 1));
             let long_values = LargeValueCache::default();
             let announced = long_values.unshared_bytes(&key, 7, &value);
             let event = Event::Put { key, value, version: 7, ttl_ms: Some(5), listed: true };

@@ -149,7 +149,8 @@ fn a_gap_affects_only_keys_that_missed_changes() {
 
 #[test]
 fn a_gap_up_to_the_reserved_range_reports_the_end_of_the_watch() {
-    let (mut spans, before) = (RangeMap::default(), KeyRange { start: Vec::new(), end: RESERVED.to_vec() });
+    let mut spans = RangeMap::default();
+    let before = KeyRange { start: Vec::new(), end: RESERVED.to_vec() };
     spans.set(&[], RESERVED, Some(5));
     spans.set(RESERVED, &[], Some(UNWATCHED_REVISION));
     let all =
@@ -160,8 +161,10 @@ fn a_gap_up_to_the_reserved_range_reports_the_end_of_the_watch() {
 
 #[test]
 fn lists_and_changes_share_the_text_of_a_long_value() {
-    let (page, memory) = (Arc::new(range(0, KEYS)), memory());
-    let (key, value) = (Bytes::from(vec![5]), Bytes::from([&[0xff][..], &vec![b'v'; 200_000]].concat()));
+    let page = Arc::new(range(0, KEYS));
+    let memory = memory();
+    let key = Bytes::from(vec![5]);
+    let value = Bytes::from([&[0xff][..], &vec![b'v'; 200_000]].concat());
     let row = |millis_left| {
         let found = Found { version: 3, millis_left, value: value.clone() };
         QueueEntry::Row(Arc::new(EncodedEvent::from_row(key.clone(), found, &page, 1, &memory)))

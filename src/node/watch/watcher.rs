@@ -282,7 +282,8 @@ impl Watcher {
     /// Waits for a page permit and for memory for the page's large values, and returns the latter. Returns `None` if a
     /// keep-alive becomes due first.
     async fn reserve_page(&mut self) -> Option<Reservation> {
-        let (env, pools) = (self.watches.router.env(), &self.watches.pools);
+        let env = self.watches.router.env();
+        let pools = &self.watches.pools;
         // Reserve the large values first, so that a watcher that waits for their memory does not hold a page permit
         // that others need.
         let both = async { (pools.large_values.reserve(self.bytes_to_reserve).await, pools.pages.reserve(1).await) };
@@ -412,7 +413,8 @@ impl Watcher {
         let PollOutcome::Changes(changes, revision) = outcome else {
             return self.fetched.extend(self.cursor.gaps(&range, from).map(|gap| QueueEntry::Gap(Arc::new(gap))));
         };
-        let (part, memory) = (Arc::new(range.clone()), &self.watches.feeds.memory);
+        let part = Arc::new(range.clone());
+        let memory = &self.watches.feeds.memory;
         for (place, change) in changes.iter().enumerate() {
             let item = EncodedEvent::from_change(change, changes.get(place + 1), &part, memory);
             self.fetched.push_back(QueueEntry::Change(Arc::new(item)));

@@ -63,7 +63,9 @@ type Chunk = (Bytes, bool);
 pub(super) async fn batch(gateway: Gateway, head: &Parts, body: Body) -> Result<Response, ApiError> {
     let body = read_body(&gateway, body).await?;
     let detail = ReadDetail::Ttl;
-    let (limits, caller, unix_time) = (&gateway.limits, gateway.caller(), gateway.env.unix_time());
+    let limits = &gateway.limits;
+    let caller = gateway.caller();
+    let unix_time = gateway.env.unix_time();
     let parts = BatchParser { body: &body.bytes, limits, caller, unix_time, detail }.parse_parts()?;
     let mut line_memory = Reservation::default();
     let line_bytes = parts.len() * LINE_OVERHEAD_BYTES;

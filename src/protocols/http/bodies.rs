@@ -135,7 +135,8 @@ async fn read_body_limited(
 /// The buffer grows only as data arrives, so a client that announces a large body and sends nothing takes no memory.
 /// Frames are copied, because each would otherwise keep one of hyper's buffers alive.
 async fn collect_body(mut body: Body, max: usize, budget: &Budget) -> Result<Option<RequestBody>, ApiError> {
-    let (mut bytes, mut shares) = (Vec::new(), Vec::new());
+    let mut bytes = Vec::new();
+    let mut shares = Vec::new();
     let most = body.size_hint().exact().map_or(max, |announced| usize::try_from(announced).unwrap_or(usize::MAX));
     if most > max {
         return Ok(None);
@@ -149,7 +150,8 @@ async fn collect_body(mut body: Body, max: usize, budget: &Budget) -> Result<Opt
         }
         if needed > bytes.capacity() {
             let capacity = needed.max(2 * bytes.capacity()).min(most);
-            let (more, is_short) = (capacity - bytes.capacity(), most as u64 <= CHARGED_BYTES_MIN);
+            let more = capacity - bytes.capacity();
+            let is_short = most as u64 <= CHARGED_BYTES_MIN;
             let spare = |full| if is_short { budget.short_requests.try_reserve(more) } else { Err(full) };
             let share = budget.requests.try_reserve(more).or_else(spare);
             shares.push(share.map_err(|full| ApiError::for_key("", full))?);

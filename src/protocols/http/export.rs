@@ -141,7 +141,8 @@ pub(super) async fn backup_command(gateway: Exporter, body: Body) -> Result<Resp
 }
 
 fn parse_export_params(uri: &Uri, mut from: Bytes, gateway: &Gateway) -> Result<ExportParams, ApiError> {
-    let (mut view, mut bytes_max) = (None, BYTES_MAX);
+    let mut view = None;
+    let mut bytes_max = BYTES_MAX;
     let mut parameters = parse::parameters(uri)?;
     let snapshot = parameters.remove("cut").map(|cut| parse::snapshot_id(&cut)).transpose()?;
     for (name, value) in parameters {

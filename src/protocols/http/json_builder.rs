@@ -126,7 +126,8 @@ impl JsonBuilder<'_> {
         }
         self.flush_tail()?;
         self.reserve(bytes.len())?;
-        let (mut rest, before) = (bytes.clone(), self.length);
+        let mut rest = bytes.clone();
+        let before = self.length;
         while !rest.is_empty() {
             self.length += form.escape_next_chunk(&mut rest).len();
         }
@@ -283,7 +284,8 @@ mod tests {
                 (StringEncoding::Base64, BASE64_STANDARD.encode(&value)),
                 (StringEncoding::Row, row_format::escape(&value)),
             ] {
-                let (mut rest, mut json) = (value.clone(), b"\"".to_vec());
+                let mut rest = value.clone();
+                let mut json = b"\"".to_vec();
                 while !rest.is_empty() {
                     json.extend(form.escape_next_chunk(&mut rest));
                 }

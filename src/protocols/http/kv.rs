@@ -92,7 +92,8 @@ fn parse_ttl(uri: &Uri, method: &Method) -> Result<Ttl, ApiError> {
 pub(super) async fn import(Authorized(gateway): Authorized, uri: Uri, headers: HeaderMap, body: Body) -> Response {
     let written = async {
         require_any_write_access(gateway.caller())?;
-        let (mut key_bytes, mut ttl) = (None, Ttl::Forever);
+        let mut key_bytes = None;
+        let mut ttl = Ttl::Forever;
         for (name, value) in parse::parameters(&uri)? {
             match name.as_str() {
                 "key-bytes" => key_bytes = value.parse().ok(),

@@ -68,7 +68,8 @@ pub(super) fn format_etag(version: u64) -> String {
 
 /// Builds an error response in the JSON format of a read, with an empty `value`.
 fn read_error_response(ApiError { status, code, key, error, .. }: &ApiError, found: bool) -> Response {
-    let (key, error) = (key.into(), error.into());
+    let key = key.into();
+    let error = error.into();
     json(*status, &Read { key, value: "".into(), error, code: Some(*code), found, value_base64: None })
 }
 

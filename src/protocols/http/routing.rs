@@ -86,7 +86,8 @@ async fn call<F: Future<Output = Response>>(request: Request, handler: impl FnOn
     if !is_read(request.method()) {
         return handler(request).await;
     }
-    let (path, has_body) = (request.uri().path(), request.body().size_hint().lower() > EMPTY_BODY_BYTES_MAX);
+    let path = request.uri().path();
+    let has_body = request.body().size_hint().lower() > EMPTY_BODY_BYTES_MAX;
     let has_query = request.uri().query().is_some_and(|query| !query.is_empty());
     let has_surplus = has_body || has_query && !PATHS_WITH_PARAMETERS.contains(&path);
     // Reject the body, which probably holds the parameters. These routes would otherwise run with their defaults and

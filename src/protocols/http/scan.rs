@@ -168,10 +168,12 @@ fn base64(name: &str, value: &str) -> Result<Vec<u8>, ApiError> {
 fn parameters(uri: &Uri, limits: &Limits) -> Result<ScanParams, ApiError> {
     let key_bytes_max = limits.key_bytes_max;
     let mut range = KeyRange::all();
-    let (mut prefix, mut prefix_base64) = (None, None);
+    let mut prefix = None;
+    let mut prefix_base64 = None;
     let mut order = Order::Ascending;
     let mut limit = None;
-    let (mut is_keys_only, mut is_count_only) = (false, false);
+    let mut is_keys_only = false;
+    let mut is_count_only = false;
     let mut is_consistent = None;
     let mut cut = None;
     for (name, value) in parse::parameters(uri)? {

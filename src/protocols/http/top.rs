@@ -29,7 +29,8 @@ pub(super) async fn show(gateway: Admin) -> Response {
 pub(super) async fn collect(gateway: &Admin) -> Top {
     let tops = gateway.health_checker().top_reports().await;
     let names: BTreeMap<_, _> = tops.iter().map(|(info, _)| (info.id, info.name.clone())).collect();
-    let (mut all, mut rates) = (Top::default(), <[BTreeMap<Bytes, (f64, f64)>; 3]>::default());
+    let mut all = Top::default();
+    let mut rates = <[BTreeMap<Bytes, (f64, f64)>; 3]>::default();
     for (info, top) in tops {
         let Some(wire::Top { window, busiest, slow }) = top else {
             all.missing_nodes.push(info.name);
@@ -73,7 +74,8 @@ fn printable_name(name: &[u8]) -> String {
 
 fn slow_request(node: &str, slow: wire::SlowRequest, names: &BTreeMap<StoreId, String>) -> SlowRequest {
     let wire::SlowRequest { began, took, kind, outcome, user, address, key, attempts, .. } = slow;
-    let (began_ms, took_ms) = (began.as_millis() as u64, took.as_millis() as u64);
+    let began_ms = began.as_millis() as u64;
+    let took_ms = took.as_millis() as u64;
     let spent = attempts.map_or_else(
         || "in several steps, or waiting for other keys".into(),
         |tries| describe_time_spent(tries, names),

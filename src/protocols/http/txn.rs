@@ -35,7 +35,8 @@ pub(super) async fn txn(gateway: &Gateway, head: &Parts, body: Body) -> Result<R
     let counted = spare.min(entries * ENTRY_OVERHEAD_BYTES);
     let _entries = gateway.budget.requests.try_reserve(counted).map_err(|full| ApiError::for_key("", full))?;
     let _in_flight = gateway.admit("txn").map_err(|full| ApiError::for_key("", full))?;
-    let (then, otherwise) = (BranchSummary::from_steps(then), BranchSummary::from_steps(otherwise));
+    let then = BranchSummary::from_steps(then);
+    let otherwise = BranchSummary::from_steps(otherwise);
     let id = match session {
         Some(session) => {
             Some(WriteId::in_session(session.sequence(gateway.caller(), gateway.env.unix_time())?, &program))

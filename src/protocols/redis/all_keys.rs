@@ -58,7 +58,8 @@ pub(super) async fn scan_page(
 
 /// Handles `DBSIZE`.
 pub(super) async fn count(gateway: &Gateway) -> Result<Reply, Error> {
-    let (mut count, mut next) = (0, Some(Bytes::new()));
+    let mut count = 0;
+    let mut next = Some(Bytes::new());
     while let Some(start) = next {
         let range = KeyRange { start: start.to_vec(), end: Vec::new() };
         let counted =
@@ -80,8 +81,10 @@ pub(super) struct KeyspaceStats {
 /// Counts the keys and samples their TTLs. Returns `None` if the keys fill more than [`STATS_PAGES_MAX`] pages. The
 /// work is bounded because monitoring tools request it every few seconds.
 pub(super) async fn keyspace_stats(gateway: &Gateway) -> Result<Option<KeyspaceStats>, Error> {
-    let (mut count, mut next) = (0, Some(Bytes::new()));
-    let (mut sample, mut stride) = (Vec::new(), 1);
+    let mut count = 0;
+    let mut next = Some(Bytes::new());
+    let mut sample = Vec::new();
+    let mut stride = 1;
     for _ in 0..STATS_PAGES_MAX {
         let Some(start) = next else { break };
         let keys;

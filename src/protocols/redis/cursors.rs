@@ -165,7 +165,8 @@ mod tests {
 
     #[test]
     fn a_long_scan_evicts_no_cursor_of_another_connection() {
-        let (mut cursors, busy) = (CursorTable::default(), RecentCursors::default());
+        let mut cursors = CursorTable::default();
+        let busy = RecentCursors::default();
         let slow = cursors.add("a".into(), 7, &RecentCursors::default());
         for _ in 0..2 * CURSORS_MAX {
             cursors.add("b".into(), 7, &busy);

@@ -182,7 +182,8 @@ impl TxnDraft {
     }
 
     fn run_per_key(&mut self, parts: &[(Bytes, SingleKeyCommand)]) -> Vec<Reply> {
-        let (clock, value_bytes_max) = (self.clock, self.limits.value_bytes_max);
+        let clock = self.clock;
+        let value_bytes_max = self.limits.value_bytes_max;
         let run = |(key, command): &(Bytes, SingleKeyCommand)| {
             let before = self.slots[key].length();
             let reply = self.edit(key, |slot| command.apply(slot, clock, value_bytes_max));

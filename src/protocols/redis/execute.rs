@@ -66,7 +66,8 @@ impl CommandBatch {
         write: &Write,
         memory: &mut Reservation,
     ) -> Result<Option<Reply>, CommandError> {
-        let (answers, longest) = (&self.gateway.budget.responses, self.gateway.limits.value_bytes_max);
+        let answers = &self.gateway.budget.responses;
+        let longest = self.gateway.limits.value_bytes_max;
         if answers.leaves_half_free(longest) && answers.resize(memory, longest).is_ok() {
             return Ok(None);
         }

@@ -31,10 +31,13 @@ impl GlobPattern {
             return Err(Error::invalid(format!("pattern: {} bytes; 0 to {BYTES_MAX} are valid", pattern.len())));
         }
         let words = pattern.len() / 64 + 1;
-        let (mut elements, mut byte_masks, mut star_mask) = (0, vec![0; BYTE_VALUES * words], vec![0; words]);
+        let mut elements = 0;
+        let mut byte_masks = vec![0; BYTE_VALUES * words];
+        let mut star_mask = vec![0; words];
         let prefix = literal_prefix(pattern);
         loop {
-            let (word, bit) = (elements / 64, 1 << (elements % 64));
+            let word = elements / 64;
+            let bit = 1 << (elements % 64);
             let mut take = |letter: u8| byte_masks[usize::from(letter) * words + word] |= bit;
             pattern = match pattern {
                 [] => return Ok(GlobPattern { prefix, elements, byte_masks, star_mask }),
@@ -75,7 +78,8 @@ impl GlobPattern {
         states[0] = 1;
         for letter in text {
             let takes = &self.byte_masks[usize::from(*letter) * self.star_mask.len()..];
-            let (mut carry, mut any) = (0, 0);
+            let mut carry = 0;
+            let mut any = 0;
             for ((state, takes), stars) in states.iter_mut().zip(takes).zip(&self.star_mask) {
                 let moved = *state & takes;
                 *state = (moved << 1) | carry | (*state & stars);
@@ -151,7 +155,8 @@ mod tests {
 
     #[test]
     fn long_patterns_agree_with_the_reference_matcher() {
-        let (mut rng, mut matched) = (Rng::new(1), 0);
+        let mut rng = Rng::new(1);
+        let mut matched = 0;
         for _ in 0..1000 {
             let text: Vec<u8> = (0..rng.below(200)).map(|_| b"ab"[rng.below(2) as usize]).collect();
             let mut pattern = text.clone();

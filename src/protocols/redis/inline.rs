@@ -5,7 +5,8 @@ use bytes::Bytes;
 /// Splits a line into arguments. Returns `None` if a quote is not closed, or if a closing quote is not followed by
 /// white space.
 pub(super) fn split_args(line: &[u8]) -> Option<Vec<Bytes>> {
-    let (mut words, mut rest) = (Vec::new(), line.trim_ascii_start());
+    let mut words = Vec::new();
+    let mut rest = line.trim_ascii_start();
     while !rest.is_empty() {
         let is_end = |letter: &u8| letter.is_ascii_whitespace() || matches!(letter, b'"' | b'\'');
         let (plain, after) = rest.split_at(rest.iter().position(is_end).unwrap_or(rest.len()));

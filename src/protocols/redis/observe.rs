@@ -42,7 +42,9 @@ pub(super) struct ClientList(Mutex<BTreeMap<u64, Arc<Mutex<ClientEntry>>>>);
 
 impl ClientList {
     pub fn add(&self, id: u64, address: &str, now: Instant) -> Arc<Mutex<ClientEntry>> {
-        let (address, name, user) = (address.into(), Bytes::new(), String::new());
+        let address = address.into();
+        let name = Bytes::new();
+        let user = String::new();
         let new = ClientEntry {
             address,
             connected_at: now,
@@ -97,7 +99,8 @@ impl ClientEntry {
 
     fn line(&self, id: u64, now: Instant) -> String {
         let ClientEntry { protocol, command_count, .. } = self;
-        let (age, idle) = (now.since(self.connected_at).as_secs(), now.since(self.last_active_at).as_secs());
+        let age = now.since(self.connected_at).as_secs();
+        let idle = now.since(self.last_active_at).as_secs();
         let command = self.last_command.filter(|name| *name != CommandName::Unknown);
         let command = command.map_or("NULL".into(), |name| name.to_string().to_lowercase());
         let name = escape_field(&self.name[..self.name.len().min(NAME_BYTES_SHOWN)]);

@@ -156,7 +156,8 @@ impl CommandArgs<'_> {
     /// Parses `COPY from to [DB 0] [REPLACE]`.
     fn copy(&self) -> Result<KeyCommand, String> {
         let ([from, to], options) = self.split();
-        let (mut options, mut may_replace) = (options.iter(), false);
+        let mut options = options.iter();
+        let mut may_replace = false;
         while let Some(option) = options.next() {
             match &to_keyword(option)[..] {
                 "REPLACE" => may_replace = true,
@@ -164,7 +165,8 @@ impl CommandArgs<'_> {
                 _ => return Err(SYNTAX_ERROR.into()),
             }
         }
-        let (from, to) = (to_stored_key(from), to_stored_key(to));
+        let from = to_stored_key(from);
+        let to = to_stored_key(to);
         if from == to {
             return Err("ERR source and destination objects are the same".into());
         }
@@ -238,8 +240,11 @@ impl CommandArgs<'_> {
 
     fn set(&self) -> Result<SingleKeyCommand, String> {
         let ([_, value], options) = self.split();
-        let (mut when, mut timing, mut reply) = (When::Always, None, SetReply::Ok);
-        let (mut options, mut expected) = (options.iter(), None);
+        let mut when = When::Always;
+        let mut timing = None;
+        let mut reply = SetReply::Ok;
+        let mut options = options.iter();
+        let mut expected = None;
         while let Some(option) = options.next() {
             match &to_keyword(option)[..] {
                 "NX" if when != When::Present && expected.is_none() => when = When::Absent,
@@ -265,7 +270,8 @@ impl CommandArgs<'_> {
     }
 
     fn get_and_expire(&self) -> Result<SingleKeyCommand, String> {
-        let (mut timing, mut options) = (None, self.args[1..].iter());
+        let mut timing = None;
+        let mut options = self.args[1..].iter();
         while let Some(option) = options.next() {
             parse_ttl_option(&mut timing, &to_keyword(option), "PERSIST", &mut options)?;
         }

@@ -319,7 +319,9 @@ mod tests {
             format!("\r\n*2\r\n$3\r\nGET\r\n$5\r\na\r\nb\0\r\nPING  x\r\n{long}*0\r\n*1\r\n$0\r\n\r\n").into_bytes();
         let words = |words: &[&'static [u8]]| Request::Args(words.iter().copied().map(Bytes::from_static).collect());
         for cut in 0..whole.len() {
-            let (mut reader, mut input, mut found) = (RequestParser::default(), BytesMut::new(), Vec::new());
+            let mut reader = RequestParser::default();
+            let mut input = BytesMut::new();
+            let mut found = Vec::new();
             for part in [&whole[..cut], &whole[cut..]] {
                 input.extend_from_slice(part);
                 while let Some(request) = read(&mut reader, &mut input).unwrap() {
@@ -358,7 +360,8 @@ mod tests {
     fn partial_request_is_accounted_and_can_be_skipped_anywhere() {
         let whole = b"*3\r\n$3\r\nset\r\n$4\r\nabcd\r\n$1\r\ne\r\n";
         for cut in 4..whole.len() {
-            let (mut reader, mut input) = (RequestParser::default(), BytesMut::from(&whole[..cut]));
+            let mut reader = RequestParser::default();
+            let mut input = BytesMut::from(&whole[..cut]);
             assert_eq!(read(&mut reader, &mut input), Ok(None));
             assert!(cut != 19 || reader.memory() == ARG_OVERHEAD_BYTES + 5);
             reader.skip(SkipReason::NoMemory);
@@ -374,14 +377,15 @@ mod tests {
     }
 
     proptest! {
-        #[test]
-        fn no_bytes_panic(bytes in proptest::collection::vec(any::<u8>(), 0..200), text in "[*$0-9\r\n a-]{0,60}") {
-            for bytes in [&bytes[..], text.as_bytes()] {
-                let (mut reader, mut input) = (RequestParser::default(), BytesMut::from(bytes));
-                while let Ok(Some(_)) = read(&mut reader, &mut input) {}
+            #[test]
+            fn no_bytes_panic(bytes in proptest::collection::vec(any::<u8>(), 0..200), text in "[*$0-9\r\n a-]{0,60}") {
+                for bytes in [&bytes[..], text.as_bytes()] {
+                    let mut reader = RequestParser::default();
+    let mut input = BytesMut::from(bytes);
+                    while let Ok(Some(_)) = read(&mut reader, &mut input) {}
+                }
             }
         }
-    }
 
     #[test]
     fn replies_encode_in_resp2_and_resp3() {

@@ -383,7 +383,8 @@ impl Session {
         memory: &mut Reservation,
         batch: &CommandBatch,
     ) -> Result<Vec<TxnCommand>, Error> {
-        let (mut jobs, mut bytes) = (Vec::with_capacity(commands.len()), 0);
+        let mut jobs = Vec::with_capacity(commands.len());
+        let mut bytes = 0;
         for command in commands {
             let job = match command {
                 Command::OnKeys(_, command) => TxnCommand::OnKeys(command),
@@ -510,7 +511,8 @@ impl Session {
 
     /// Handles `HELLO [version [AUTH user password] [SETNAME name]]`.
     fn hello(&mut self, args: &[Bytes]) -> Reply {
-        let (mut protocol, mut name) = (self.protocol, None);
+        let mut protocol = self.protocol;
+        let mut name = None;
         let mut args = args.iter();
         match args.next().map(|version| parse_integer(version)) {
             None => {}
@@ -564,7 +566,9 @@ impl Session {
             parse_integer(cursor).and_then(|cursor| u64::try_from(cursor).ok()).ok_or(invalid("invalid cursor"))?;
         let start = cursors.resolve(&batch.gateway, cursor).await;
         let start = start.ok_or(invalid("this node does not know the cursor (any more); begin with 0 again"))?;
-        let (mut pattern, mut count, mut is_string) = (None, 10, true);
+        let mut pattern = None;
+        let mut count = 10;
+        let mut is_string = true;
         let (pairs, rest) = options.as_chunks::<2>();
         for [option, value] in pairs {
             match &option.to_ascii_uppercase()[..] {

@@ -345,7 +345,8 @@ fn write_at(slot: &mut WorkingKey, at: usize, part: &[u8], value_bytes_max: usiz
 fn range(value: &[u8], from: i64, to: i64) -> Bytes {
     let length = value.len() as i64;
     let place = |at: i64| if at < 0 { (length + at).max(0) } else { at };
-    let (first, last) = (place(from), place(to).min(length - 1));
+    let first = place(from);
+    let last = place(to).min(length - 1);
     if first > last || to < from && from < 0 {
         return Bytes::new();
     }

@@ -148,7 +148,8 @@ impl Socket {
                 }
                 Ok(())
             };
-            let (write, read) = (pin!(write), pin!(read_ahead(gateway, &mut from, read_ahead_chunks)));
+            let write = pin!(write);
+            let read = pin!(read_ahead(gateway, &mut from, read_ahead_chunks));
             let step = select(write, read).map(|either| either.factor_first().0);
             within(&gateway.env, IDLE_TIMEOUT, step).await.ok_or(io::ErrorKind::TimedOut)??;
         }

@@ -346,7 +346,8 @@ fn run_jobs(
     replies_max: usize,
     run_script: impl Fn(&ScriptCall, &mut TxnDraft) -> Result<Reply, Error>,
 ) -> Result<Evaluation, Error> {
-    let (mut replies, mut bytes) = (Vec::with_capacity(jobs.len()), 0);
+    let mut replies = Vec::with_capacity(jobs.len());
+    let mut bytes = 0;
     for job in jobs {
         let reply = match job {
             TxnCommand::OnKeys(command) => draft.run(command)?,

@@ -287,28 +287,29 @@ mod tests {
     }
 
     proptest! {
-        #[test]
-        fn events_round_trip_in_any_chunk_size(key in vec(any::<u8>(), 0..9), text in "[\n\r\"é:a ]{0,9}", piece in 1..99_usize) {
-            let (key, value) = (Bytes::from(key), Bytes::from(text.clone()));
-            let events = [
-                Event::Put { key: key.clone(), value: value.clone(), version: 3, ttl_ms: Some(5), listed: true },
-                Event::Put { key: value.clone(), value: key.clone(), version: 4, ttl_ms: None, listed: false },
-                Event::Delete { key: key.clone() },
-                Event::Expire { key: value.clone() },
-                Event::DeleteRange { start: key.clone(), end: value.clone() },
-                Event::ReadAgain { start: value, end: key },
-                Event::Listed,
-                Event::Position,
-                Event::Error { code: Code::Slow, error: text },
-            ];
-            let body: Vec<_> = events.iter().flat_map(|event| [event.lines(), b"id: x\n\n".into()]).flatten().collect();
-            let mut parser = Parser::default();
-            let mut messages = Vec::new();
-            for piece in body.chunks(piece) {
-                parser.push(piece);
-                messages.extend(std::iter::from_fn(|| parser.next_message().unwrap()));
+            #[test]
+            fn events_round_trip_in_any_chunk_size(key in vec(any::<u8>(), 0..9), text in "[\n\r\"é:a ]{0,9}", piece in 1..99_usize) {
+                let key = Bytes::from(key);
+    let value = Bytes::from(text.clone());
+                let events = [
+                    Event::Put { key: key.clone(), value: value.clone(), version: 3, ttl_ms: Some(5), listed: true },
+                    Event::Put { key: value.clone(), value: key.clone(), version: 4, ttl_ms: None, listed: false },
+                    Event::Delete { key: key.clone() },
+                    Event::Expire { key: value.clone() },
+                    Event::DeleteRange { start: key.clone(), end: value.clone() },
+                    Event::ReadAgain { start: value, end: key },
+                    Event::Listed,
+                    Event::Position,
+                    Event::Error { code: Code::Slow, error: text },
+                ];
+                let body: Vec<_> = events.iter().flat_map(|event| [event.lines(), b"id: x\n\n".into()]).flatten().collect();
+                let mut parser = Parser::default();
+                let mut messages = Vec::new();
+                for piece in body.chunks(piece) {
+                    parser.push(piece);
+                    messages.extend(std::iter::from_fn(|| parser.next_message().unwrap()));
+                }
+                prop_assert_eq!(messages, events.map(|event| Message { event, id: Some("x".into()), step: None }));
             }
-            prop_assert_eq!(messages, events.map(|event| Message { event, id: Some("x".into()), step: None }));
         }
-    }
 }

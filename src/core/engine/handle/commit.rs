@@ -91,7 +91,8 @@ impl Engine {
 
     /// Returns whether `batch` fits in the active WAL segment, by both bytes and rows.
     fn fits_in_segment(&self, wal: &WalFile, batch: &Batch) -> bool {
-        let (bytes, memory) = (record::encoded_len(batch.changes()), self.memtable());
+        let bytes = record::encoded_len(batch.changes());
+        let memory = self.memtable();
         wal.has_space(bytes)
             && memory.bytes() + bytes <= wal.segment_limit()
             && memory.weighted_rows() + memory.weighted_rows_of(batch.changes()) <= self.0.sizes.segment_rows
@@ -164,7 +165,8 @@ impl Engine {
         occasion: CheckpointReason,
     ) -> Result<(), EngineError> {
         let mut tree = self.tree();
-        let (layers, mark) = (self.memtable().layers(), wal.checkpoint_position());
+        let layers = self.memtable().layers();
+        let mark = wal.checkpoint_position();
         let layers = layers.iter().map(|layer| &**layer).chain(later.into_iter().map(|layer| -> &Layer { layer }));
         // Record the error before unlocking the tree. Otherwise a flush could continue on a tree in a failed state.
         tree.checkpoint(layers, mark, occasion).inspect_err(|error| self.record_fatal_error(error))?;

@@ -102,7 +102,8 @@ impl Engine {
     /// Returns how full the active WAL segment is, from 0 to 1.
     fn segment_fill(&self) -> f64 {
         let by_bytes = self.wal().idle_file().map_or(1.0, |wal| wal.segment_fill());
-        let (memtable, sizes) = (self.memtable(), &self.0.sizes);
+        let memtable = self.memtable();
+        let sizes = &self.0.sizes;
         let in_memory = memtable.bytes() as f64 / sizes.segment_bytes as f64;
         by_bytes.max(in_memory).max(memtable.weighted_rows() as f64 / sizes.segment_rows as f64)
     }

@@ -116,27 +116,30 @@ mod tests {
     use super::*;
 
     proptest! {
-        #[test]
-        fn interleaved_scans_and_changes_match_a_btree_map(steps in vec((0..4u8, 0..30u8, any::<Option<u8>>()), 0..200)) {
-            let (mut changes, mut twin, mut tree) = (Changes::default(), Changes::default(), BTreeMap::new());
-            for (step, number, change) in steps {
-                let (key, change) = (Key::new(&vec![number % 3; number.into()]), change.map(|byte| vec![byte].into()));
-                if step == 0 {
-                    prop_assert!(changes.range((Bound::Included(&key), Bound::Unbounded)).eq(tree.range(key..)));
-                    continue;
-                }
-                let earlier = tree.insert(key.clone(), change.clone());
-                for changes in [&mut changes, &mut twin] {
-                    let (index, replaced) = changes.insert(key.clone(), change.clone());
-                    prop_assert_eq!(&replaced, &earlier);
-                    if step == 1 {
-                        changes.restore(index, None);
-                        tree.remove(&key);
+            #[test]
+            fn interleaved_scans_and_changes_match_a_btree_map(steps in vec((0..4u8, 0..30u8, any::<Option<u8>>()), 0..200)) {
+                let mut changes = Changes::default();
+    let mut twin = Changes::default();
+    let mut tree = BTreeMap::new();
+                for (step, number, change) in steps {
+                    let key = Key::new(&vec![number % 3; number.into()]);
+    let change = change.map(|byte| vec![byte].into());
+                    if step == 0 {
+                        prop_assert!(changes.range((Bound::Included(&key), Bound::Unbounded)).eq(tree.range(key..)));
+                        continue;
                     }
+                    let earlier = tree.insert(key.clone(), change.clone());
+                    for changes in [&mut changes, &mut twin] {
+                        let (index, replaced) = changes.insert(key.clone(), change.clone());
+                        prop_assert_eq!(&replaced, &earlier);
+                        if step == 1 {
+                            changes.restore(index, None);
+                            tree.remove(&key);
+                        }
+                    }
+                    prop_assert_eq!(changes.get(&key), tree.get(&key));
                 }
-                prop_assert_eq!(changes.get(&key), tree.get(&key));
+                prop_assert!(changes.iter().eq(twin.iter()), "the places depend on the seed of the hash");
             }
-            prop_assert!(changes.iter().eq(twin.iter()), "the places depend on the seed of the hash");
         }
-    }
 }

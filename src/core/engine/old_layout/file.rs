@@ -94,7 +94,8 @@ impl OldFile {
     /// Extends the WAL to two segments. The zeros are actually written, because a commit must never need to allocate
     /// disk space.
     pub fn grow_wal(&self, disk: &dyn Disk, segment_bytes: usize) -> io::Result<()> {
-        let (wal, end) = (disk.open(&wal_path(&self.path))?, WAL_BYTES + wal_growth(segment_bytes));
+        let wal = disk.open(&wal_path(&self.path))?;
+        let end = WAL_BYTES + wal_growth(segment_bytes);
         let zeros = vec![0; SEGMENT_BYTES];
         for at in (WAL_BYTES..end).step_by(zeros.len()) {
             wal.write_at(at, &zeros[..zeros.len().min((end - at) as usize)])?;
@@ -116,7 +117,8 @@ fn read_wal(disk: &dyn Disk, path: &Path, held: WalPosition) -> Result<(Layer, W
     let mut bytes = vec![0; WAL_BYTES as usize];
     let read = disk.open(path).and_then(|file| file.read_at(0, &mut bytes));
     read.map_err(|why| error(&format!("it has the latest commits, and cannot be read: {why}")))?;
-    let (mut changes, mut last) = (Layer::new(), held);
+    let mut changes = Layer::new();
+    let mut last = held;
     for record in record::valid_records(&bytes[HEADER_BYTES..], held.checksum)
         .iter()
         .filter(|record| record.number > held.number.0)
@@ -221,7 +223,8 @@ impl StorageBackend for ReadOnlyBackend {
     }
 
     fn set_len(&self, len: u64) -> Result<(), BackendError> {
-        let (mut changes, count) = (self.changes(), len as usize / BLOCK_BYTES);
+        let mut changes = self.changes();
+        let count = len as usize / BLOCK_BYTES;
         changes.block_count = count;
         changes.blocks_in_file = changes.blocks_in_file.min(count);
         changes.written.retain(|number, _| *number < count);
@@ -235,7 +238,8 @@ impl StorageBackend for ReadOnlyBackend {
     fn write(&self, offset: u64, mut data: &[u8]) -> Result<(), BackendError> {
         let mut at = offset as usize;
         while !data.is_empty() {
-            let (number, within) = (at / BLOCK_BYTES, at % BLOCK_BYTES);
+            let number = at / BLOCK_BYTES;
+            let within = at % BLOCK_BYTES;
             // Skip the read if the whole block is overwritten: a free block may be torn and fail its checksum.
             let is_whole = within == 0 && data.len() >= BLOCK_BYTES;
             let mut block = if is_whole { vec![0; BLOCK_BYTES] } else { self.block(number, UnwrittenBlocks::Accept)? };

@@ -95,7 +95,8 @@ pub fn copy_files(disk: &dyn Disk, data_dir: &Path, parts: &[FileToMigrate]) -> 
 /// Returns lower and upper bounds on the free disk space in bytes that the copies need.
 fn space_needed(old: &[(OldFile, &FileToMigrate)]) -> Result<(u64, u64), EngineError> {
     old.iter().try_fold((0, 0), |(least, most), (file, part)| {
-        let (rows, wal) = (file.bytes_of_rows()?, file::wal_growth(part.segment_bytes));
+        let rows = file.bytes_of_rows()?;
+        let wal = file::wal_growth(part.segment_bytes);
         Ok((least + rows + wal, most + FILE_TO_ROW_BYTES_RATIO * rows + wal + EMPTY_FILE_BYTES))
     })
 }

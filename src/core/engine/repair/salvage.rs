@@ -48,9 +48,12 @@ impl Salvage {
         let database = open(health.clone())?;
         let read = database.begin_read().map_err(EngineError::disk)?;
         let (_, found, is_whole) = WalFile::read(&new_disk(), &wal_path(path), read_wal_position(&read)?)?;
-        let (mut deferred, mut long_values, mut outdated) = (Arc::default(), None, None);
+        let mut deferred = Arc::default();
+        let mut long_values = None;
+        let mut outdated = None;
         if read_format(&read)? > PLAIN_FORMAT {
-            let (mut before, mut behind) = (RunChunks::new(), RunChunks::new());
+            let mut before = RunChunks::new();
+            let mut behind = RunChunks::new();
             let has_gap = read_run_chunks(&open(Arc::default())?, false, &mut before).is_err();
             if has_gap {
                 // Read backwards from the end. This also fails at the corruption, so ignore the error.
@@ -58,8 +61,10 @@ impl Salvage {
             }
             let sliced = before.keys().chain(behind.keys()).filter(|(_, nth)| *nth == END_MARKER_CHUNK);
             let sliced = Vec::from_iter(sliced.map(|(flush, _)| *flush));
-            let (before, behind) = (concat_chunks(before), concat_chunks(behind));
-            let (first, second) = (decode_partial_runs(&before), decode_partial_runs(&behind));
+            let before = concat_chunks(before);
+            let behind = concat_chunks(behind);
+            let first = decode_partial_runs(&before);
+            let second = decode_partial_runs(&behind);
             outdated = has_gap.then(|| lost_range_between(first.last(), second.first()));
             let rows = [first, second].concat();
             let run = |rows: &[DeferredRow]| Run::new(rows[0].flush, rows.iter().map(|row| (row.key, row.value)));

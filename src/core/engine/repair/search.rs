@@ -52,7 +52,8 @@ impl ValueSearch {
     /// Returns the wanted values whose records start within the byte range `piece`. Each comes with the file range of
     /// its bytes after the header.
     pub fn find(&self, file: &dyn File, piece: Range<u64>) -> io::Result<Vec<(ValueId, Range<u64>)>> {
-        let (length, longest_key) = (file.len()?, self.key_lengths.last().copied().unwrap_or(0));
+        let length = file.len()?;
+        let longest_key = self.key_lengths.last().copied().unwrap_or(0);
         let bytes = read(file, piece.start..length.min(piece.end + (RECORD_HEADER_BYTES + longest_key) as u64))?;
         let mut found = Vec::new();
         // Try every offset as the start of a record: following the lengths would lose all records after a corrupt one.

@@ -84,7 +84,8 @@ pub struct Backend {
 
 /// Returns whether a non-empty file lacks the magic number of this layout, as files from before format 10 do.
 pub fn has_older_layout(file: &dyn File) -> io::Result<bool> {
-    let (length, mut mark) = (file.len()?, [0; MAGIC.len()]);
+    let length = file.len()?;
+    let mut mark = [0; MAGIC.len()];
     if length >= HEADER_AREA_BYTES as u64 {
         file.read_at(MAGIC_OFFSET as u64, &mut mark)?;
     }
@@ -113,8 +114,8 @@ struct BlockOffsets {
 
 fn block_offsets(block: usize) -> BlockOffsets {
     let Some(block) = block.checked_sub(1) else { return BlockOffsets { checksum: 0, block: CHECKSUM_BYTES } };
-    let (start, nth) =
-        (HEADER_AREA_BYTES + block / BLOCKS_PER_GROUP * (BLOCKS_PER_GROUP + 1) * BLOCK_BYTES, block % BLOCKS_PER_GROUP);
+    let start = HEADER_AREA_BYTES + block / BLOCKS_PER_GROUP * (BLOCKS_PER_GROUP + 1) * BLOCK_BYTES;
+    let nth = block % BLOCKS_PER_GROUP;
     BlockOffsets { checksum: start + nth * CHECKSUM_BYTES, block: start + (1 + nth) * BLOCK_BYTES }
 }
 
@@ -153,7 +154,8 @@ pub enum UnwrittenBlocks {
 pub fn verify_checksums(first: usize, blocks: &[u8], sums: &[u8], unwritten: UnwrittenBlocks) -> io::Result<()> {
     let (sums, _) = sums.as_chunks::<CHECKSUM_BYTES>();
     for (nth, (bytes, found)) in blocks.as_chunks::<BLOCK_BYTES>().0.iter().zip(sums).enumerate() {
-        let (block, found) = (first + nth, u64::from_le_bytes(*found));
+        let block = first + nth;
+        let found = u64::from_le_bytes(*found);
         let is_fresh = found == 0 && bytes.iter().all(|byte| *byte == 0);
         if is_fresh && unwritten == UnwrittenBlocks::Reject {
             return Err(crate::env::ZeroedBlock(format!("block {block} of the file has only zeros")).into());
@@ -193,15 +195,16 @@ impl Backend {
     fn block_count(&self) -> io::Result<usize> {
         let length = self.file.len()? as usize;
         let Some(behind) = length.checked_sub(HEADER_AREA_BYTES) else { return Ok(0) };
-        let (groups, rest) =
-            (behind / BLOCK_BYTES / (BLOCKS_PER_GROUP + 1), behind / BLOCK_BYTES % (BLOCKS_PER_GROUP + 1));
+        let groups = behind / BLOCK_BYTES / (BLOCKS_PER_GROUP + 1);
+        let rest = behind / BLOCK_BYTES % (BLOCKS_PER_GROUP + 1);
         Ok(1 + groups * BLOCKS_PER_GROUP + rest.saturating_sub(1))
     }
 
     /// Fails if the file is shorter than redb's header says. Such a file is corrupt, because redb syncs a file
     /// extension before it writes the header, and syncs the header before it truncates the file.
     pub fn check_length(&self) -> io::Result<()> {
-        let (blocks, mut header) = (self.block_count()?, [0; BLOCK_BYTES]);
+        let blocks = self.block_count()?;
+        let mut header = [0; BLOCK_BYTES];
         if blocks > 0 {
             self.read_blocks(0, &mut header, UnwrittenBlocks::Reject)?;
         }
@@ -220,7 +223,8 @@ impl Backend {
             let part = &mut out[(run.start - first) * BLOCK_BYTES..(run.end - first) * BLOCK_BYTES];
             let (BlockOffsets { checksum, block }, mut sums) =
                 (block_offsets(run.start), vec![0; run.len() * CHECKSUM_BYTES]);
-            let (block, sum_at) = ((block as u64, part.len()), (checksum as u64, sums.len()));
+            let block = (block as u64, part.len());
+            let sum_at = (checksum as u64, sums.len());
             if !self.file.read_cached_at(block.0, part)? {
                 self.on_cache_miss(&[self.widen(block), sum_at]);
                 self.file.read_at(block.0, part)?;
@@ -289,7 +293,8 @@ impl Backend {
         unwritten: UnwrittenBlocks,
         work: impl FnOnce(usize, &mut [u8], Range<usize>) -> io::Result<()>,
     ) -> io::Result<()> {
-        let (first, within) = (offset as usize / BLOCK_BYTES, offset as usize % BLOCK_BYTES);
+        let first = offset as usize / BLOCK_BYTES;
+        let within = offset as usize % BLOCK_BYTES;
         let mut blocks = vec![0; (within + length).next_multiple_of(BLOCK_BYTES)];
         self.read_blocks(first, &mut blocks, unwritten)?;
         work(first, &mut blocks, within..within + length)
@@ -442,7 +447,8 @@ mod tests {
     #[test]
     fn partial_write_blocks_even_inside_a_non_blocking_read() {
         for on_miss in [OnMiss::Unwind, OnMiss::ReadAhead] {
-            let (backend, mut header) = (backend(2), [0; 320]);
+            let backend = backend(2);
+            let mut header = [0; 320];
             assert!(on_miss.run(|| backend.write(0, &[7; 320]).unwrap()).is_some(), "the write has unwound");
             assert!(on_miss.run(|| backend.read(0, &mut header)).is_none(), "the block is cold");
             backend.read(0, &mut header).unwrap();

@@ -194,7 +194,9 @@ impl PageLoader {
     /// Loads the leaves that hold `keys` concurrently. `keys` must be sorted.
     pub fn prefetch(&self, mut keys: Vec<&[u8]>) -> Result<(), EngineError> {
         for _ in 0..ROUNDS_MAX * keys.len().div_ceil(CONCURRENT_PAGE_READS) {
-            let (mut cold, mut pages, mut rest) = (Vec::new(), 0, &keys[..]);
+            let mut cold = Vec::new();
+            let mut pages = 0;
+            let mut rest = &keys[..];
             while let [key, others @ ..] = rest
                 && pages < CONCURRENT_PAGE_READS
             {

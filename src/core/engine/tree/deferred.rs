@@ -48,7 +48,8 @@ impl<'a> DeferredRow<'a> {
     /// Decodes the row at the start of `bytes`, and advances past it. Returns `None` if the row is incomplete.
     pub fn decode(bytes: &mut &'a [u8]) -> Option<DeferredRow<'a>> {
         let flush = FlushNumber(bytes.try_get_u64_le().ok()?);
-        let (key, value) = (bytes.try_get_u32_le().ok()?, bytes.try_get_u32_le().ok()?);
+        let key = bytes.try_get_u32_le().ok()?;
+        let value = bytes.try_get_u32_le().ok()?;
         let key = bytes.split_off(..key as usize)?;
         let value = if value == DELETED_LENGTH { None } else { Some(bytes.split_off(..value as usize)?) };
         Some(DeferredRow { key, value, flush })
@@ -279,7 +280,9 @@ impl DeferredRows {
     ) -> (DeferredRows, Slice) {
         let flush = run.flush;
         let number = self.first_run + self.runs.len() as u32;
-        let (mut all, mut bytes, mut old) = (Vec::with_capacity(self.len() + run.rows().count()), self.bytes, 0);
+        let mut all = Vec::with_capacity(self.len() + run.rows().count());
+        let mut bytes = self.bytes;
+        let mut old = 0;
         for (offset, row) in run.rows() {
             let rank = old + self.count_before(old, row.key);
             all.extend(&self.slots[old..rank]);
@@ -297,7 +300,8 @@ impl DeferredRows {
         let first_later = left.first_run + left.runs.partition_point(|run| run.flush <= self.round_start) as u32;
         let next = all.iter().position(|slot| slot.run < first_later);
         let first = next.unwrap_or(0);
-        let (end, wrapped) = (all.len().min(first + count), (first + count).saturating_sub(all.len()));
+        let end = all.len().min(first + count);
+        let wrapped = (first + count).saturating_sub(all.len());
         left.round_start = if next.is_some() && end < all.len() { self.round_start } else { flush };
 
         let mut slice = Slice { rows: Vec::with_capacity(count), spans: Vec::new() };
@@ -337,7 +341,10 @@ mod tests {
     /// Simulates a series of flushes with keys from `draw`. Returns the mean number of rows that a slice writes to a
     /// page of 64 keys, and the maximum number of flushes for which a row stays deferred.
     fn simulate_flushes(mut draw: impl FnMut(u64) -> u64) -> (usize, u64) {
-        let (mut waiting, mut rows, mut pages, mut longest) = (DeferredRows::default(), 0, 0, 0);
+        let mut waiting = DeferredRows::default();
+        let mut rows = 0;
+        let mut pages = 0;
+        let mut longest = 0;
         for flush in 1..200 {
             let keys: BTreeSet<_> = (0..400).map(|nth| draw(flush * 400 + nth).to_be_bytes()).collect();
             let run = Run::new(FlushNumber(flush), keys.iter().map(|key| (&key[..], None)));

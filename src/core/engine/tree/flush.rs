@@ -282,7 +282,8 @@ impl Flush {
     /// Writes and syncs the next portion of the long values at `offset`, and returns the offset after them.
     fn write_values(&mut self, offset: u64, values: &ValueLog) -> std::io::Result<u64> {
         // Reserve extra capacity, because the last value of a chunk extends past the chunk size.
-        let (mut records, mut end) = (Vec::with_capacity(2 * self.chunk_bytes()), offset);
+        let mut records = Vec::with_capacity(2 * self.chunk_bytes());
+        let mut end = offset;
         while self.next_row < self.rows.len() && end - offset < self.step_bytes() as u64 {
             let is_long = self.is_long(&self.rows[self.next_row]);
             let (table, key, value) = &mut self.rows[self.next_row];
@@ -357,7 +358,8 @@ impl Flush {
             fits
         };
         let part = self.next_row..self.next_row + self.rows[self.next_row..].iter().take_while(fits).count();
-        let (is_first, is_last) = (part.start == 0, part.end == self.rows.len());
+        let is_first = part.start == 0;
+        let is_last = part.end == self.rows.len();
         self.next_row = part.end;
         let mut transaction = tree.database.begin_write().map_err(EngineError::disk)?;
         let has_pointers = self.base_tables.value_log.is_some();

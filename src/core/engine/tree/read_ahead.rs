@@ -78,7 +78,8 @@ impl<I: Iterator<Item = Row<ValueOrPointer>>> ReadAhead<I> {
     /// Fills the look-ahead window, starting with `first`. Returns the value pointers in it, each with the index of its
     /// row.
     fn look_ahead(&mut self, first: Row<ValueOrPointer>) -> Vec<(ValuePointer, usize)> {
-        let (mut pointers, mut bytes) = (Vec::with_capacity(self.next_window_rows.min(ROWS_MAX)), 0);
+        let mut pointers = Vec::with_capacity(self.next_window_rows.min(ROWS_MAX));
+        let mut bytes = 0;
         for row in std::iter::once(first).chain(&mut self.rows).take(self.next_window_rows) {
             let has_failed = row.is_err();
             match &row {
@@ -132,7 +133,8 @@ impl<I: Iterator<Item = Row<ValueOrPointer>>> ReadAhead<I> {
         probe!(Engine, run.len() > 1, "a scan reads several long values at once");
         let length = (last.offset - first.offset) as usize + last.bytes as usize;
         self.buffer.resize(self.buffer.len().max(length), 0);
-        let (log, buffer) = (self.tables.expect_value_log(), &mut self.buffer[..length]);
+        let log = self.tables.expect_value_log();
+        let buffer = &mut self.buffer[..length];
         let read = match may_wait {
             true => Some(log.read_at(first.offset, buffer)?),
             false => log.read_cached_at(first.offset, buffer)?,

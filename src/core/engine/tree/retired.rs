@@ -74,7 +74,8 @@ impl Retired {
     /// Returns the memory in bytes that old views pin for deferred rows, in addition to what `present`, the current
     /// deferred rows, use.
     pub fn bytes_of_deferred(&self, present: &DeferredRows) -> usize {
-        let (mut runs, mut slots) = (BTreeMap::new(), 0);
+        let mut runs = BTreeMap::new();
+        let mut slots = 0;
         for tables in self.versions.values().filter_map(Weak::upgrade) {
             runs.extend(
                 tables.deferred.runs().filter(|(flush, _)| present.oldest_flush.is_none_or(|oldest| *flush < oldest)),

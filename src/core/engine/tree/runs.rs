@@ -92,7 +92,8 @@ pub fn still_deferred(
         Err(TableError::TableDoesNotExist(_)) => return Ok(DeferredRows::from_runs(runs, &[], FlushNumber(0))),
         table => table?,
     };
-    let (mut slices, mut round) = (Vec::new(), 0);
+    let mut slices = Vec::new();
+    let mut round = 0;
     for &flush in sliced {
         let Some(slice) = table.get(flush)? else { continue };
         let (after, spans) = slice.value();
@@ -118,7 +119,9 @@ struct RunReader {
 
 impl RunMerger {
     pub fn new(transaction: &ReadTransaction) -> Result<RunMerger, redb::Error> {
-        let (table, mut merge, mut first) = (transaction.open_table(RUNS)?, RunMerger { next: BTreeMap::new() }, 0);
+        let table = transaction.open_table(RUNS)?;
+        let mut merge = RunMerger { next: BTreeMap::new() };
+        let mut first = 0;
         while let Some((key, _)) = table.range((first, 0)..)?.next().transpose()? {
             let (flush, _) = key.value();
             merge.advance(&table, flush, RunReader::default())?;
@@ -130,7 +133,8 @@ impl RunMerger {
     /// Returns up to `rows_max` further rows. `transaction` may be newer than that of the previous call, as long as it
     /// has the same runs.
     pub fn take(&mut self, transaction: &ReadTransaction, rows_max: usize) -> Result<Vec<rows::Row>, redb::Error> {
-        let (table, mut rows) = (transaction.open_table(RUNS)?, Vec::<rows::Row>::new());
+        let table = transaction.open_table(RUNS)?;
+        let mut rows = Vec::<rows::Row>::new();
         while let Some(first) = self.next.first_entry() {
             let is_replaced = rows.last().is_some_and(|(_, last, _)| *last == first.key().0);
             if rows.len() == rows_max && !is_replaced {
@@ -154,7 +158,8 @@ impl RunMerger {
     ) -> Result<(), redb::Error> {
         loop {
             if let Some(row) = DeferredRow::decode(&mut &reader.bytes[..]) {
-                let (key, value) = (Key::new(row.key), row.value.map(Bytes::copy_from_slice));
+                let key = Key::new(row.key);
+                let value = row.value.map(Bytes::copy_from_slice);
                 reader.bytes.advance(row.bytes());
                 self.next.insert((key, Reverse(flush)), (value, reader));
                 return Ok(());
@@ -190,7 +195,8 @@ pub fn save(
 
 /// Removes the runs and slices of all flushes before `flush`.
 pub fn remove_before(FlushNumber(flush): FlushNumber, transaction: &WriteTransaction) -> Result<(), redb::Error> {
-    let (mut runs, mut slices) = (transaction.open_table(RUNS)?, transaction.open_table(SLICES)?);
+    let mut runs = transaction.open_table(RUNS)?;
+    let mut slices = transaction.open_table(SLICES)?;
     while runs.first()?.is_some_and(|(key, _)| key.value().0 < flush) {
         runs.pop_first()?;
     }

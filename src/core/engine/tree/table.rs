@@ -104,7 +104,8 @@ impl TreeTable {
 
     /// Returns a cursor over the rows with `start <= key < end` in the given `order`. An empty `end` means unbounded.
     pub fn cursor_in(self: &Arc<Self>, order: Order, start: &[u8], end: &[u8]) -> Cursor {
-        let (start, end) = (start.to_vec(), end.to_vec());
+        let start = start.to_vec();
+        let end = end.to_vec();
         Cursor {
             table: self.clone(),
             start,

@@ -59,7 +59,8 @@ impl Extents {
     /// Loads the extents of a value log that is `length` bytes long. Also returns the offsets of the gaps between them,
     /// which the caller must [release](Self::release), because a crash may have left data there.
     pub fn open(transaction: &ReadTransaction, length: u64) -> Result<(Extents, Vec<u64>), redb::Error> {
-        let (mut extents, mut end) = (Extents::default(), 0);
+        let mut extents = Extents::default();
+        let mut end = 0;
         for row in transaction.open_table(EXTENTS)?.iter()? {
             let (offset, (bytes, live_bytes, flush)) = row.map(|(offset, extent)| (offset.value(), extent.value()))?;
             extents

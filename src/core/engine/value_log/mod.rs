@@ -137,7 +137,8 @@ pub fn put_record(records: &mut Vec<u8>, offset: u64, table: Table, key: &[u8], 
     records.put_u32_le(key.len() as u32);
     records.put_u32_le(value.len() as u32);
     records.put_slice(key);
-    let (offset, hash) = (offset + records.len() as u64, row_hash(key, value).to_le_bytes());
+    let offset = offset + records.len() as u64;
+    let hash = row_hash(key, value).to_le_bytes();
     records.put_slice(value);
     let prefix = std::array::from_fn(|at| value.get(at).copied().unwrap_or(0));
     let row = (TAG, ValuePointer { offset, bytes: value.len() as u32, hash, prefix });
@@ -159,7 +160,8 @@ impl Record<'_> {
     fn parse(bytes: &[u8], offset: u64) -> Result<Record<'_>, usize> {
         let (mut head, rest) = bytes.split_at_checked(RECORD_HEADER_BYTES).ok_or(RECORD_HEADER_BYTES)?;
         let table = *Table::ALL.get(head.get_u8() as usize).ok_or(usize::MAX)?;
-        let (key_bytes, value_bytes) = (head.get_u32_le() as usize, head.get_u32_le() as usize);
+        let key_bytes = head.get_u32_le() as usize;
+        let value_bytes = head.get_u32_le() as usize;
         let both = rest.get(..key_bytes + value_bytes).ok_or(RECORD_HEADER_BYTES + key_bytes + value_bytes)?;
         let (key, value) = both.split_at(key_bytes);
         Ok(Record { table, key, value, offset: offset + (RECORD_HEADER_BYTES + key_bytes) as u64 })
@@ -247,7 +249,8 @@ impl ValueLog {
     /// Reads a value like [`Self::read`], and also lists it as corrupt if its record's header or key is. Clients never
     /// need those bytes, but garbage collection cannot parse past them.
     pub fn read_record(&self, table: Table, key: &[u8], pointer: &ValuePointer) -> Result<Bytes, EngineError> {
-        let (offset, mut bytes) = (pointer.record_offset(key), vec![0; pointer.record_bytes(key) as usize]);
+        let offset = pointer.record_offset(key);
+        let mut bytes = vec![0; pointer.record_bytes(key) as usize];
         let is_readable = self.is_readable(self.file.read_at(offset, &mut bytes))?;
         let is_own =
             |record: Record| (record.table, record.key, record.value.len()) == (table, key, pointer.bytes as usize);
@@ -301,7 +304,8 @@ impl ValueLog {
     /// Durably rewrites the record at `pointer` in place. Neighbouring records in the same sector keep their bytes, so
     /// a power failure cannot corrupt them.
     pub fn rewrite_record(&self, key: &[u8], value: &[u8], pointer: &ValuePointer) -> Result<(), EngineError> {
-        let (offset, mut record) = (pointer.record_offset(key), Vec::new());
+        let offset = pointer.record_offset(key);
+        let mut record = Vec::new();
         put_record(&mut record, offset, Table::Data, key, value);
         let written = self.file.write_at(offset, &record).and_then(|()| self.file.sync());
         // Read the record back, whether or not the write succeeded. A disk may accept a write and still be unable to
@@ -345,7 +349,8 @@ impl ValueLog {
         piece_bytes: usize,
         mut take: impl FnMut(Vec<Record<'_>>) -> Result<(), EngineError>,
     ) -> Result<(), EngineError> {
-        let (mut piece, mut needed) = (Vec::new(), RECORD_HEADER_BYTES);
+        let mut piece = Vec::new();
+        let mut needed = RECORD_HEADER_BYTES;
         while needed as u64 <= extent.end - extent.start {
             let offset = extent.start;
             piece.resize(needed.max(piece_bytes).min((extent.end - offset) as usize), 0);

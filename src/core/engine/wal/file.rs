@@ -180,7 +180,9 @@ impl WalFile {
         let segment_bytes = segments.len() / 2;
         let durable = decode_header(head).unwrap_or(u64::MAX);
         let segments: [&[u8]; 2] = segments.split_at(segment_bytes).into();
-        let (file, offset, segment_limit) = (Arc::from(file), segment_bytes, segment_bytes);
+        let file = Arc::from(file);
+        let offset = segment_bytes;
+        let segment_limit = segment_bytes;
         let (unwritten, spare_buffer) = Default::default();
         let mut wal = WalFile {
             file,
@@ -195,7 +197,8 @@ impl WalFile {
         };
         let mut found = Vec::new();
         while let Some((segment, records)) = next_records(segments, wal.last_position) {
-            let (mut rows, mut synced) = (Layer::new(), 0);
+            let mut rows = Layer::new();
+            let mut synced = 0;
             (wal.segment, wal.offset) = (segment, 0);
             for record in records {
                 let batch = record.decode(&rows).ok_or_else(|| error("this build cannot decode a record"))?;
@@ -262,7 +265,8 @@ impl WalFile {
 
     /// Encodes `changes` as the next record in the write buffer. Nothing is written to the file yet.
     pub fn append(&mut self, changes: &BatchChanges, references: &[(usize, EntryPosition)]) {
-        let (number, before) = (self.last_position.number.next(), self.unwritten.len());
+        let number = self.last_position.number.next();
+        let before = self.unwritten.len();
         let checksum = record::encode(self.last_position.checksum, number.0, changes, references, &mut self.unwritten);
         self.offset += self.unwritten.len() - before;
         assert!(self.has_space(0), "a record beyond the end of its segment");
@@ -350,6 +354,7 @@ fn encode_header(number: u64) -> Vec<u8> {
 
 /// Decodes the number of the last durable batch from the WAL header. Returns `None` if the header is corrupt.
 pub fn decode_header(mut head: &[u8]) -> Option<u64> {
-    let (number, found) = (head.get_u64_le(), head.get_u64_le());
+    let number = head.get_u64_le();
+    let found = head.get_u64_le();
     (found == checksum(0, &number.to_le_bytes())).then_some(number)
 }

@@ -100,7 +100,8 @@ pub fn encode(
     references: &[(usize, EntryPosition)],
     record: &mut Vec<u8>,
 ) -> u64 {
-    let (start, mut references) = (record.len(), references.iter().peekable());
+    let start = record.len();
+    let mut references = references.iter().peekable();
     record.reserve(encoded_len(changes));
     record.put_u64_le(0);
     record.put_u64_le(number);
@@ -139,7 +140,9 @@ pub fn valid_records(mut bytes: &[u8], mut seed: u64) -> Vec<Record<'_>> {
     let mut records = Vec::new();
     while bytes.len() >= RECORD_HEADER_BYTES {
         let mut rest = bytes;
-        let (found, number, length) = (rest.get_u64_le(), rest.get_u64_le(), rest.get_u32_le() as usize);
+        let found = rest.get_u64_le();
+        let number = rest.get_u64_le();
+        let length = rest.get_u32_le() as usize;
         if length > rest.len() || found != checksum(seed, &bytes[8..RECORD_HEADER_BYTES + length]) {
             break;
         }
@@ -164,14 +167,15 @@ impl Record<'_> {
             let table = *Table::ALL_IN_WAL.get(bytes.try_get_u8().ok()? as usize)?;
             let mut rows = Changes::default();
             for _ in 0..bytes.try_get_u32_le().ok()? {
-                let (flags, value) = (bytes.try_get_u32_le().ok()?, bytes.try_get_u32_le().ok()?);
+                let flags = bytes.try_get_u32_le().ok()?;
+                let value = bytes.try_get_u32_le().ok()?;
                 let key = Key::with_new_flag(
                     take(&mut bytes, flags & !(NEW_KEY_FLAG | REFERENCE_FLAG))?,
                     flags & NEW_KEY_FLAG != 0,
                 );
                 if flags & REFERENCE_FLAG != 0 {
-                    let (own, entry) =
-                        (take(&mut bytes, INLINE_PREFIX_BYTES as u32)?, take(&mut bytes, 16)?.try_into().ok()?);
+                    let own = take(&mut bytes, INLINE_PREFIX_BYTES as u32)?;
+                    let entry = take(&mut bytes, 16)?.try_into().ok()?;
                     let source = EntryPosition { entry, bytes_after: bytes.try_get_u32_le().ok()? };
                     let entry = source.entry(&changes, |key| earlier.get(&Table::Log)?.get(key))?;
                     let referenced =

@@ -52,8 +52,8 @@ pub fn resolve_hints<'a>(
 
 /// Returns the position in `entry` at which `tail` ends, searching a short distance back from the end of `command`.
 fn locate_value_end(tail: &[u8], entry: &[u8], command: EntryPosition) -> Option<EntryPosition> {
-    let (before, end) =
-        (&entry[..entry.len().checked_sub(command.bytes_after as usize)?], tail.last_chunk::<MATCH_SUFFIX_BYTES>()?);
+    let before = &entry[..entry.len().checked_sub(command.bytes_after as usize)?];
+    let end = tail.last_chunk::<MATCH_SUFFIX_BYTES>()?;
     let more = before.windows(MATCH_SUFFIX_BYTES).rev().take(TRAILER_BYTES_MAX + 1).position(|bytes| bytes == end)?;
     let place = EntryPosition { bytes_after: command.bytes_after + more as u32, ..command };
     (place.referenced_bytes(entry, tail.len())? == tail).then_some(place)

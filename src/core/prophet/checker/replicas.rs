@@ -101,7 +101,8 @@ fn remove_surplus(cluster: &Cluster, heartbeat: &ShardHeartbeat, reason: String)
 }
 
 fn check_learner(cluster: &Cluster, heartbeat: &ShardHeartbeat, learner: &Peer, is_wanted: bool) -> CheckResult {
-    let (replica, store) = (learner.replica, learner.store);
+    let replica = learner.replica;
+    let store = learner.store;
     probe!(Membership, "Prophet finds a learner without an operator");
     let unheard = || format!("the learner {replica} is on {store}, which is silent");
     let lost = cluster.replacement_reason(heartbeat, learner).or_else(|| (!cluster.is_alive(store)).then(unheard));

@@ -133,7 +133,8 @@ impl MetaMachine {
             return Ok(());
         };
         ended.new_shards.retain(|target| !is_of(target));
-        let (id, left) = (ended.shard, ended.clone());
+        let id = ended.shard;
+        let left = ended.clone();
         if left.new_shards.is_empty() {
             self.recoveries.remove(&id);
             return self.delete_row(RECOVERY, id.0, batch);

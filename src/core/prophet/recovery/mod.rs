@@ -88,7 +88,8 @@ impl Prophet {
         self.leader.get_mut().replace_recovery_round(Some(next));
         self.leader.view_mut().blocked.extend(blocked);
         for recovery in recoveries {
-            let (shard, store) = (recovery.new_shards[0].id, recovery.new_shards[0].peers[0].store);
+            let shard = recovery.new_shards[0].id;
+            let store = recovery.new_shards[0].peers[0].store;
             let how = if recovery.replica.is_none() { "empty, since no replica is left," } else { "with the data" };
             let reason = format!("{shard} goes on {how} on {}: its majority is lost", self.store_name(store));
             if !self.propose(PendingRequest::Internal, &Command::Recover(recovery)) {

@@ -69,10 +69,13 @@ impl Prophet {
         let known = meta.shards().values().filter(|shard| !is_refused(shard)).chain(&refused);
         let Layout { shards, gaps } =
             Layout::new(known.chain(led).chain(reports.iter().map(|(_, replica)| &replica.shard)));
-        let (mut plan, mut drafts, mut without_data) = (RecoveryPlan::default(), Vec::new(), VecDeque::new());
+        let mut plan = RecoveryPlan::default();
+        let mut drafts = Vec::new();
+        let mut without_data = VecDeque::new();
         // Collect the key ranges that may still need the rows of a replica that missed a split, and the shards without
         // a quorum.
-        let (mut open, mut without_quorum) = (Vec::new(), BTreeSet::new());
+        let mut open = Vec::new();
+        let mut without_quorum = BTreeSet::new();
         let mut left = LeftNeighbour::HasLeader;
         for shard in &shards {
             let own =

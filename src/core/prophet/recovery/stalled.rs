@@ -62,7 +62,8 @@ impl Prophet {
     /// Reports to the administrator the recovery orders that stayed pending for the whole round.
     pub(super) fn report_overdue(&mut self, search: &RecoveryRound) {
         for target in &search.pending_targets {
-            let (shard, store) = (target.id, target.peers[0].store);
+            let shard = target.id;
+            let store = target.peers[0].store;
             if self.is_recovered(target) || self.is_superseded(target) || self.is_store_gone(store) {
                 continue;
             }

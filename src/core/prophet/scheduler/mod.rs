@@ -48,7 +48,8 @@ pub fn balance_blocker(cluster: &Cluster, heartbeat: &ShardHeartbeat) -> Option<
 /// Returns the reason why the shard's membership is changing or about to change, if any.
 fn pending_change(cluster: &Cluster, heartbeat: &ShardHeartbeat) -> Option<String> {
     let shard = &heartbeat.route.shard;
-    let (voters, wanted) = (shard.voters().count(), cluster.settings.max_replicas);
+    let voters = shard.voters().count();
+    let wanted = cluster.settings.max_replicas;
     if shard.peers.len() != wanted || voters != wanted {
         let learners = shard.peers.len() - voters;
         return Some(format!("it has {voters} voters and {learners} learners, and {wanted} voters are wanted"));

@@ -108,9 +108,11 @@ fn pick_move_from(
     if best.affinity_gain < gain_min {
         return None;
     }
-    let (shard, target) = (&heartbeat.route.shard, best.target);
+    let shard = &heartbeat.route.shard;
+    let target = best.target;
     let reason = format!("{source} has a load of {load:.1} average replicas, {} of {:.1}", target.store, target.load);
-    let (add, remove) = (Some(target.store), shard.peer_on(source).map(|old| old.replica));
+    let add = Some(target.store);
+    let remove = shard.peer_on(source).map(|old| old.replica);
     Some((shard.id, OperatorDraft { add, remove, ..OperatorDraft::new(OperatorKind::BalanceShards, reason) }))
 }
 
@@ -201,6 +203,7 @@ fn balance_move_blocker(
 /// as much load as the target afterwards. A smaller source is treated as being as large as the target, or a tiny disk
 /// could never lose its last replica.
 fn required_load_gap(cluster: &Cluster, weight: f64, source: StoreId, target: StoreId) -> f64 {
-    let (source, target) = (cluster.view.capacity_share(source), cluster.view.capacity_share(target));
+    let source = cluster.view.capacity_share(source);
+    let target = cluster.view.capacity_share(target);
     weight / target + weight / source.max(target)
 }

@@ -47,7 +47,8 @@ fn pick_largest_move(
             stores.find(|target| move_blocker(cluster, heartbeat, source, *target, SpaceLevel::Ample).is_none())?;
         let shard = &heartbeat.route.shard;
         let reason = format!("the disk of {source} is above low-space-ratio, and {target} has space");
-        let (add, remove) = (Some(target), shard.peer_on(source).map(|old| old.replica));
+        let add = Some(target);
+        let remove = shard.peer_on(source).map(|old| old.replica);
         Some((shard.id, OperatorDraft { add, remove, ..OperatorDraft::new(OperatorKind::BalanceShards, reason) }))
     })
 }

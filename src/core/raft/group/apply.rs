@@ -23,7 +23,9 @@ impl<M: Machine> Group<M> {
         let mut stall = self.unapplied.take_stall();
         while let Some(entry) = entries.next() {
             assert_eq!(entry.index, self.apply_state.applied + 1, "{}: applied out of order", self.shard);
-            let (savepoint, outcomes, facts) = (batch.savepoint(), out.outcomes.len(), out.trace_events.len());
+            let savepoint = batch.savepoint();
+            let outcomes = out.outcomes.len();
+            let facts = out.trace_events.len();
             // Block on the disk if the entry cannot be deferred. The grant of a claimed key range and the retry after a
             // corrupt value are valid for one attempt only, and a recovery from quorum loss applies its whole log in
             // one turn.
@@ -90,7 +92,9 @@ impl<M: Machine> Group<M> {
         }
         // Leave the proposals registered until the whole entry is applied, because it may still stall.
         let mut tokens = self.proposals.tokens_at(entry.index, entry.term).iter().copied();
-        let (shard, replica, index) = (self.shard, self.apply_state.replica, entry.index);
+        let shard = self.shard;
+        let replica = self.apply_state.replica;
+        let index = entry.index;
         let _sharing = ZeroCopyGuard::of(&entry.data);
         for (command, bytes) in (0..).zip(commands) {
             if !is_change {

@@ -65,7 +65,8 @@ impl<M: Machine> Group<M> {
         if !self.can_confirm_directly() {
             return self.resume_ticking();
         }
-        let (from, raft) = (self.apply_state.replica, &self.raft);
+        let from = self.apply_state.replica;
+        let raft = &self.raft;
         let round = (self.incarnation, self.reads.start_direct_round(self.ticks));
         let asked = if self.is_leader() { &self.apply_state.voters[..] } else { &[raft.leader_id] };
         let peers =

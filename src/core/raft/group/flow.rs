@@ -43,7 +43,8 @@ impl<M: Machine> Group<M> {
     /// share of the window is full.
     fn send_credit(&self, id: u64, progress: &Progress, sent: u64) -> Option<u64> {
         let share = self.peers.flow(id).map(|flow| flow.window_share).filter(|share| *share > 0);
-        let (log, share) = (self.raft.store(), share.unwrap_or(SEND_WINDOW_MIN.get()));
+        let log = self.raft.store();
+        let share = share.unwrap_or(SEND_WINDOW_MIN.get());
         let under_way = log.offset(sent).saturating_sub(log.offset(progress.matched));
         // Limit each message to half the share, so that one is in transit while the other is being acknowledged.
         (under_way == 0 || under_way < share).then(|| (share - under_way).min(share / 2))
@@ -68,7 +69,8 @@ impl<M: Machine> Group<M> {
         planted!(SendAllAppends, return Some(append.compute_size() as usize > BULK_BYTES.get()));
         let is_current = self.is_leader() && append.term == self.raft.term;
         let Some(progress) = self.raft.prs().get(append.to).filter(|_| is_current) else { return Some(false) };
-        let (bytes, matched) = (append.entries.iter().map(entry_bytes).sum::<u64>(), progress.matched);
+        let bytes = append.entries.iter().map(entry_bytes).sum::<u64>();
+        let matched = progress.matched;
         if progress.state != ProgressState::Replicate {
             if bytes > PROBE_BYTES_MAX.get() {
                 probe!(Raft, "a probe leaves without its long entries");
@@ -114,10 +116,12 @@ impl<M: Machine> Group<M> {
     /// tick.
     pub(crate) fn share_windows(&mut self, windows: &mut SendWindows) {
         let Some(machine) = self.machine.as_ref().filter(|_| self.is_leader() && !self.is_quiesced()) else { return };
-        let (raft, log) = (&self.raft, self.raft.store());
+        let raft = &self.raft;
+        let log = self.raft.store();
         for (id, progress) in raft.prs().iter().filter(|(id, _)| **id != raft.id) {
             let Some(peer) = machine.peer(ReplicaId(*id)) else { continue };
-            let (flow, offset) = (self.peers.flow_mut(*id), log.offset(progress.matched));
+            let flow = self.peers.flow_mut(*id);
+            let offset = log.offset(progress.matched);
             let has_gained = flow.matched.0 > 0 && progress.matched > flow.matched.0;
             let acknowledged = if has_gained { offset.saturating_sub(flow.matched.1) } else { 0 };
             flow.last_progress_tick = has_gained.then_some(self.ticks).or(flow.last_progress_tick);
@@ -128,7 +132,8 @@ impl<M: Machine> Group<M> {
 
     /// Returns whether a follower is catching up fast enough that the log should be retained for it.
     pub(super) fn is_catching_up(&self, id: u64, progress: &Progress) -> bool {
-        let (log, patience) = (self.raft.store(), CATCHING_UP_TIMEOUTS * self.config.election_ticks as u64);
+        let log = self.raft.store();
+        let patience = CATCHING_UP_TIMEOUTS * self.config.election_ticks as u64;
         let gained_at = self.peers.flow(id).and_then(|flow| flow.last_progress_tick);
         gained_at.is_some_and(|tick| self.ticks < tick + patience)
             && progress.matched >= log.truncated()

@@ -32,7 +32,8 @@ impl<M: Machine> Group<M> {
             self.log_growth = LogGrowth::default();
             return;
         }
-        let (now, raft) = (self.now(), &self.raft);
+        let now = self.now();
+        let raft = &self.raft;
         let [(earlier, began), (known, _)] = self.log_growth.recent_samples;
         let last = raft.raft_log.last_index();
         self.log_growth.recent_samples = [self.log_growth.recent_samples[1], (last, now)];

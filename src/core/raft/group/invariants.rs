@@ -12,8 +12,12 @@ impl<M: Machine> Group<M> {
 
     /// Asserts that the apply state, the log and raft-rs agree on the applied, committed and truncated indexes.
     fn assert_log(&self) {
-        let (shard, row, log, raft) = (self.shard, &self.apply_state, self.raft.store(), &self.raft);
-        let (committed, last) = (raft.raft_log.committed, raft.raft_log.last_index());
+        let shard = self.shard;
+        let row = &self.apply_state;
+        let log = self.raft.store();
+        let raft = &self.raft;
+        let committed = raft.raft_log.committed;
+        let last = raft.raft_log.last_index();
         let applied = row.applied;
         assert!(applied <= committed && committed <= last, "{shard}: applied {applied} of {committed} of {last}");
         assert_eq!(raft.raft_log.applied, applied, "{shard}: raft-rs applied another number of entries");
@@ -25,7 +29,8 @@ impl<M: Machine> Group<M> {
     /// Asserts that the state machine's descriptor and raft-rs have the same voters and learners.
     fn assert_members(&self) {
         let Some(machine) = &self.machine else { return };
-        let (shard, row) = (self.shard, &self.apply_state);
+        let shard = self.shard;
+        let row = &self.apply_state;
         let has = |id: &u64, role| machine.peer(ReplicaId(*id)).is_some_and(|peer| peer.role == role);
         assert!(row.voters.iter().all(|id| has(id, PeerRole::Voter)), "{shard}: voters {:?}", row.voters);
         assert!(row.learners.iter().all(|id| has(id, PeerRole::Learner)), "{shard}: learners {:?}", row.learners);
@@ -35,8 +40,10 @@ impl<M: Machine> Group<M> {
     /// Asserts that proposals are pending only on a leader and only for unapplied entries, and that reads are pending
     /// only on a leader or follower. A quiesced group must have no request that needs ticks.
     fn assert_requests(&self) {
-        let (shard, committed) = (self.shard, self.raft.raft_log.committed);
-        let (proposals, state) = (self.proposals.len(), self.raft.state);
+        let shard = self.shard;
+        let committed = self.raft.raft_log.committed;
+        let proposals = self.proposals.len();
+        let state = self.raft.state;
         assert!(self.is_leader() || proposals == 0, "{shard}: {proposals} proposals wait on a follower");
         let may_read = matches!(state, StateRole::Leader | StateRole::Follower);
         assert!(may_read || self.reads.len() == 0, "{shard}: reads wait on a {state:?}");

@@ -239,7 +239,8 @@ impl<M: Machine> Group<M> {
         probe!(Raft, self.reads.len() > 0, "role or term change while reads wait");
         self.next_ready.refused_reads.extend(self.reads.abort_all());
         if self.is_leader() {
-            let (shard, replica) = (self.shard, self.apply_state.replica);
+            let shard = self.shard;
+            let replica = self.apply_state.replica;
             self.next_ready.trace_events.push(TraceEvent::BecameLeader { shard, replica, term: seen.0 });
         }
     }

@@ -25,7 +25,8 @@ impl<M: Machine> Group<M> {
 
     /// On a leader: returns whether the group keeps a live quorum if `stopping` shuts down but remains a member.
     pub(crate) fn has_live_quorum_without(&self, stopping: ReplicaId) -> bool {
-        let (voters, caught_up) = (self.voters(), self.status().caught_up);
+        let voters = self.voters();
+        let caught_up = self.status().caught_up;
         let live = voters.iter().filter(|voter| **voter != stopping && caught_up.contains(voter)).count();
         2 * live > voters.len()
     }

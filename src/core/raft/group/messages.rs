@@ -85,7 +85,8 @@ impl<M: Machine> Group<M> {
             MessageType::MsgAppend if inner.index < log.committed => self.raft.step_append_below_commit(inner),
             MessageType::MsgSnapshot => self.step_snapshot(inner),
             MessageType::MsgAppendResponse if !inner.reject && self.is_leader() && inner.term == self.raft.term => {
-                let (from, index) = (inner.from, inner.index);
+                let from = inner.from;
+                let index = inner.index;
                 let is_news = self.raft.prs().get(from).is_some_and(|progress| index != progress.matched);
                 self.raft.step(inner);
                 if !is_news {
@@ -125,7 +126,8 @@ impl<M: Machine> Group<M> {
 
     /// Returns whether raft-rs would mishandle the message or panic on it.
     fn must_drop(&self, message: &Message) -> bool {
-        let (raft, own) = (&self.raft, self.apply_state.replica.0);
+        let raft = &self.raft;
+        let own = self.apply_state.replica.0;
         let kind = message.get_msg_type();
         // raft-rs treats a message without a term as local. Only a follower's ReadIndex request legitimately has none.
         let has_term = message.term != 0 || kind == MessageType::MsgReadIndex;

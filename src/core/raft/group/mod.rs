@@ -323,10 +323,13 @@ impl<M: Machine> Group<M> {
         let election_timeout_ticks = random_election_ticks(&mut rng, config.election_ticks);
         let last_term_and_role = (raft.term, raft.state);
         let mut next_ready = GroupReady::default();
-        let (replica, index, rolling_hash) = (apply_state.replica, apply_state.applied, apply_state.rolling_hash);
+        let replica = apply_state.replica;
+        let index = apply_state.applied;
+        let rolling_hash = apply_state.rolling_hash;
         let (term, vote) = raft.store().term_and_vote();
         next_ready.trace_events.push(TraceEvent::Opened { shard, replica, index, rolling_hash, term, vote });
-        let (index, term) = (raft.raft_log.last_index(), raft.raft_log.last_term());
+        let index = raft.raft_log.last_index();
+        let term = raft.raft_log.last_term();
         next_ready.trace_events.push(TraceEvent::LogPersisted { shard, replica, index, term, is_new: false });
         Ok(Group {
             shard,
@@ -459,7 +462,8 @@ impl<M: Machine> Group<M> {
             ids.sort_unstable();
             for id in ids {
                 let progress = raft.prs().get(id).expect("listed just now");
-                let (silent, is_silent) = (self.silent_ticks(id), self.is_silent(id));
+                let silent = self.silent_ticks(id);
+                let is_silent = self.is_silent(id);
                 let is_near = progress.matched >= kept_from && progress.state != raft::ProgressState::Snapshot;
                 let answers = !is_silent && !self.is_slow(id) && !self.peers.is_unreachable(id);
                 if id == raft.id || is_near && answers {

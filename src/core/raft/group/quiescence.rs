@@ -116,7 +116,8 @@ impl<M: Machine> Group<M> {
             return false;
         }
         let absent = self.replicas_on(lost);
-        let (mut complete, mut voters) = (1, 1);
+        let mut complete = 1;
+        let mut voters = 1;
         for (id, progress) in raft.prs().iter().filter(|(id, _)| **id != raft.id) {
             let is_voter = self.apply_state.voters.contains(id);
             voters += usize::from(is_voter);

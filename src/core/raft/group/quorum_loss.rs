@@ -35,7 +35,8 @@ impl<M: Machine> Group<M> {
         machine: &M,
         batch: &mut Batch,
     ) {
-        let (term, index) = (term + RECOVERY_OFFSET, index + RECOVERY_OFFSET);
+        let term = term + RECOVERY_OFFSET;
+        let index = index + RECOVERY_OFFSET;
         let first = ApplyState::initial(peer.replica, &[peer], machine.encode_metadata());
         let row = ApplyState { applied: index, truncated: index, applied_term: term, truncated_term: term, ..first };
         row.write(shard, batch);

@@ -189,9 +189,13 @@ impl<M: Machine> Group<M> {
         if !self.raft.commit_to_current_term() {
             return;
         }
-        let (now, time_out, oldest) = (self.now(), self.election_timeout(), self.reads.oldest_round_start());
+        let now = self.now();
+        let time_out = self.election_timeout();
+        let oldest = self.reads.oldest_round_start();
         if oldest.is_some_and(|asked| now.since(asked) > time_out * 2) {
-            let (shard, replica, term) = (self.shard, self.apply_state.replica, self.raft.term);
+            let shard = self.shard;
+            let replica = self.apply_state.replica;
+            let term = self.raft.term;
             self.next_ready.trace_events.push(TraceEvent::SteppedDown { shard, replica, term });
             probe!(Raft, "a leader gives up since its rounds are answered too late");
             self.quorum_check.stepped_down = true;

@@ -45,7 +45,8 @@ impl<M: Machine> Group<M> {
     /// [`SnapshotVerdict::Needed`].
     pub fn check_snapshot(&self, message: &RaftMessage) -> SnapshotVerdict {
         let Ok(message) = Message::parse_from_bytes(&message.message) else { return SnapshotVerdict::Outdated };
-        let (metadata, raft) = (metadata(&message), &self.raft);
+        let metadata = metadata(&message);
+        let raft = &self.raft;
         let conf = metadata.get_conf_state();
         let is_member = conf.voters.contains(&raft.id) || conf.learners.contains(&raft.id);
         if message.term < raft.term || self.is_leader() || !is_member {

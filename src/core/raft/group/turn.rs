@@ -22,7 +22,8 @@ impl<M: Machine> Group<M> {
         if self.proposals.len() >= self.config.proposals_max {
             return Err(Refused::Overloaded);
         }
-        let (encoded, row_use) = (encode(command), M::row_access(command));
+        let encoded = encode(command);
+        let row_use = M::row_access(command);
         if encoded.len() as u64 > self.config.max_entry_bytes && row_use != RowAccess::Imports {
             return Err(Refused::TooLarge);
         }
@@ -229,7 +230,8 @@ impl<M: Machine> Group<M> {
     /// entries changes the voters, so they are still the ones that raft-rs used for the quorum.
     fn commit_trace_event(&mut self) -> Option<TraceEvent> {
         let raft = &self.raft;
-        let (index, term) = (raft.raft_log.committed, raft.term);
+        let index = raft.raft_log.committed;
+        let term = raft.term;
         if !self.has_observer || index <= self.reported_commit || !self.is_leader() || !raft.commit_to_current_term() {
             return None;
         }
@@ -248,7 +250,9 @@ impl<M: Machine> Group<M> {
     fn flush_proposals(&mut self) {
         let mut queued = std::mem::take(&mut self.proposals.queued).into_iter().peekable();
         while queued.peek().is_some() {
-            let (mut tokens, mut commands, mut bytes) = (Vec::new(), Vec::new(), 0);
+            let mut tokens = Vec::new();
+            let mut commands = Vec::new();
+            let mut bytes = 0;
             let mut reads = 0;
             while let Some((token, command, row_use)) = queued.next_if(|(_, command, row_use)| {
                 bytes == 0
@@ -282,7 +286,8 @@ impl<M: Machine> Group<M> {
         for wanted in self.raft.mut_store().take_fetch_requests() {
             // Skip followers whose window is full. Their next acknowledgement makes raft-rs repeat the request.
             let Some(credit) = self.fetch_credit(wanted.from) else { continue };
-            let (bytes_max, patience) = (self.read_bytes_max.min(credit), self.take_log_blocking_mode());
+            let bytes_max = self.read_bytes_max.min(credit);
+            let patience = self.take_log_blocking_mode();
             match patience.run(|| self.raft.mut_store().read(&wanted, bytes_max, view)) {
                 Ok(()) => self.raft.on_entries_fetched(wanted.context),
                 Err(EngineError::NotCached(miss)) => self.wait_for_log_prefetch(wanted, miss),
@@ -299,7 +304,8 @@ impl<M: Machine> Group<M> {
     /// leader counts itself towards the quorum only after [`Self::on_synced`], so it returns the term and index of its
     /// last entry for that call.
     pub(crate) fn on_written_unsynced(&mut self) -> Option<(u64, u64)> {
-        let (last, leads) = (self.last_log_position(), self.is_leader());
+        let last = self.last_log_position();
+        let leads = self.is_leader();
         let has_staged = self.pending_ready.is_some() && self.raft.raft_log.persisted != last.1;
         planted!(CountOwnBeforeSync, let has_staged = has_staged && !leads);
         if !has_staged {
@@ -327,7 +333,8 @@ impl<M: Machine> Group<M> {
         let farewell = self.step_down_if_removed();
         let mut light = self.raft.advance(*ready, self.apply_state.applied);
         self.unapplied.push(light.take_committed_entries());
-        let (mut messages, mut after) = (Vec::new(), Vec::new());
+        let mut messages = Vec::new();
+        let mut after = Vec::new();
         self.collect_messages(farewell, &mut messages);
         self.collect_messages(
             light.take_messages(),

@@ -73,7 +73,8 @@ impl Node {
 impl Node {
     /// Becomes a follower without a leader. The term and vote are preserved, so this is equivalent to a restart.
     pub fn step_down(&mut self) {
-        let (term, vote) = (self.term, self.vote);
+        let term = self.term;
+        let vote = self.vote;
         self.raw.raft.become_follower(term, INVALID_ID);
         assert_eq!((self.term, self.vote), (term, vote), "a replica votes once in a term");
     }
@@ -253,7 +254,8 @@ impl Node {
     /// on arrival. The request is a rejection, which promises nothing and only changes what the leader sends.
     pub fn request_snapshot_once(&mut self) {
         assert!(self.has_leader());
-        let (answer, last) = (self.message(MessageType::MsgAppendResponse, self.leader_id), self.raft_log.last_index());
+        let answer = self.message(MessageType::MsgAppendResponse, self.leader_id);
+        let last = self.raft_log.last_index();
         let request = Message { index: last, reject: true, reject_hint: last, request_snapshot: last, ..answer };
         self.raw.raft.msgs.push(request);
     }
@@ -291,7 +293,8 @@ impl Node {
     /// leader can have replaced them.
     pub fn record_log_persisted(&mut self, term: u64, index: u64) -> bool {
         assert!(self.is_leader() && self.term == term && index <= self.raft_log.last_index());
-        let (id, raft) = (self.id, &mut self.raw.raft);
+        let id = self.id;
+        let raft = &mut self.raw.raft;
         let has_risen = raft.mut_prs().get_mut(id).is_some_and(|own| own.maybe_update(index));
         let commits = has_risen && raft.maybe_commit();
         if commits && raft.should_bcast_commit() {

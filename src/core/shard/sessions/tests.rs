@@ -35,12 +35,15 @@ fn engine() -> Engine {
 #[test]
 fn no_number_is_executed_twice_across_expiry_splits_and_merges() {
     let engine = engine();
-    let (mut retries, mut refusals) = (0, 0);
+    let mut retries = 0;
+    let mut refusals = 0;
     for seed in 0..100 {
         let mut rng = Rng::new(seed);
         let batch = &mut Batch::new(engine.view());
         let mut by_first_key = BTreeMap::from([(0, Shard::default())]);
-        let (mut sent, mut locks, mut executed) = (Vec::new(), BTreeMap::new(), BTreeSet::new());
+        let mut sent = Vec::new();
+        let mut locks = BTreeMap::new();
+        let mut executed = BTreeSet::new();
         let mut time = 1;
         for step in 1..300 {
             if step % 4 == 1 {

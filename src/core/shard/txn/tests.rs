@@ -13,7 +13,8 @@ use crate::{
 fn applied_transaction_does_not_retain_its_log_entry() {
     let engine = Engine::open(&MemoryDisk::default(), "/store.redb".as_ref()).unwrap();
     let shard = Shard { id: ShardId(1), range: KeyRange::all(), epoch: Epoch::FIRST, peers: Vec::new() };
-    let (mut machine, mut batch) = (KvMachine::empty(shard), Batch::new(engine.view()));
+    let mut machine = KvMachine::empty(shard);
+    let mut batch = Batch::new(engine.view());
     let put = Step::Write("key".into(), Edit::Put("value".into()), Ttl::Millis(5));
     let entry = Bytes::from(encode(&TxnOp::Run(Program { then: vec![put], ..Program::default() }, None)));
     let sharing = ZeroCopyGuard::of(&entry);

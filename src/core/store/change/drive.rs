@@ -71,7 +71,9 @@ impl Store {
         batch: &mut Batch,
     ) -> Result<(), EngineError> {
         let parent = self.replicas.group(left.id).expect("it has just applied its split");
-        let (left_id, replica, is_leader) = (left.id, parent.replica(), parent.is_leader());
+        let left_id = left.id;
+        let replica = parent.replica();
+        let is_leader = parent.is_leader();
         let shard = right.shard().clone();
         probe!(
             SplitsAndMerges,
@@ -223,7 +225,8 @@ impl Store {
     /// `right`.
     pub(in crate::store) fn on_merge_applied(&mut self, left: Shard, right: Shard, revision: u64) {
         let group = self.replicas.group(left.id).expect("it has just applied its merge");
-        let (replica, is_leader) = (group.replica(), group.is_leader());
+        let replica = group.replica();
+        let is_leader = group.is_leader();
         self.cx.keys.hold(left.id, &left.range);
         let grown = &mut self.replicas[left.id];
         grown.histories.merge(&right.range.start, revision);

@@ -69,14 +69,16 @@ mod tests {
         let peer = |replica| Peer { replica: ReplicaId(replica), store: StoreId(replica), role: PeerRole::Voter };
         let inner = Message { msg_type: kind, term, ..Default::default() };
         let message = inner.write_to_bytes().unwrap().into();
-        let (shard, epoch) = (ShardId(shard), Epoch::NONE);
+        let shard = ShardId(shard);
+        let epoch = Epoch::NONE;
         RaftMessage { shard, from: peer(from), to: peer(1), epoch, range: None, quiesce_index: None, message }
     }
 
     #[test]
     fn the_last_of_each_sender_and_kind_waits() {
         let mut held = EarlyMessages::default();
-        let (vote, append) = (MessageType::MsgRequestVote, MessageType::MsgAppend);
+        let vote = MessageType::MsgRequestVote;
+        let append = MessageType::MsgAppend;
         let last = [message(7, 3, vote, 5), message(7, 2, append, 6), message(7, 2, vote, 6)];
         held.buffer(message(7, 2, vote, 5));
         last.iter().for_each(|message| held.buffer(message.clone()));

@@ -309,7 +309,8 @@ fn rows_of(
     bytes_max: usize,
     budget: &mut Budget,
 ) -> Result<Option<Vec<(Bytes, Bytes)>>, EngineError> {
-    let (mut rows, mut bytes) = (Vec::new(), 0);
+    let mut rows = Vec::new();
+    let mut bytes = 0;
     for row in view.scan(Table::Data, &range.start, &range.end)? {
         let (key, row) = row?;
         budget.charge_row(key.len() + row.len());

@@ -311,7 +311,8 @@ impl Store {
             true => machine.stats(),
             false => KvMachine::stats_of_readable_rows(&shared, batch)?,
         };
-        let (peer, shard) = (peers[0], Shard { id, range: shared, epoch, peers });
+        let peer = peers[0];
+        let shard = Shard { id, range: shared, epoch, peers };
         let voters = Some(vec![peer.replica]);
         self.cx.out.trace_events.push(TraceEvent::DescriptorChanged {
             replica: peer.replica,

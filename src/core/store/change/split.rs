@@ -212,7 +212,8 @@ impl Splits {
             if waits || machine.shard().peer(replica.id()).is_none() {
                 continue;
             }
-            let (epoch, stage) = (machine.shard().epoch, SplitStage::Searching(None));
+            let epoch = machine.shard().epoch;
+            let stage = SplitStage::Searching(None);
             self.jobs.insert(
                 shard,
                 SplitJob { epoch, key: None, stage, since: now, ticket: None, is_pinned: false, proposal: None },
@@ -254,7 +255,8 @@ impl Splits {
         if is_pinned {
             cx.out.send_before_commit.push(Send::RequestSplitIds { shard, replicas: peers.len() as u32 });
         }
-        let (epoch, since) = (*epoch, cx.now);
+        let epoch = *epoch;
+        let since = cx.now;
         let stage = if is_pinned { SplitStage::AwaitingIds } else { SplitStage::KeyChosen };
         let job = SplitJob { epoch, key: Some(key), stage, since, ticket, is_pinned, proposal: None };
         self.jobs.insert(shard, job);

@@ -25,7 +25,8 @@ pub fn scan_skipping_corruption(
     open: &mut dyn FnMut() -> Result<View, EngineError>,
     mut take: impl FnMut(ScanItem),
 ) -> Result<View, EngineError> {
-    let (mut reader, mut from) = (GapReader { view, open }, Vec::new());
+    let mut reader = GapReader { view, open };
+    let mut from = Vec::new();
     while reader.scan(&mut from, &mut take).is_err() {
         reader.view = (reader.open)()?;
         let behind = reader.first_key_after_gap(&from)?;

@@ -45,7 +45,8 @@ pub fn find_row_in_log(
     let Some(row) = ApplyState::read(view, shard)?.filter(ApplyState::is_initialised) else {
         return Ok(LogSearchResult::Missing { blocked_by });
     };
-    let (mut machine, mut batch) = (KvMachine::open(&row.machine, view)?, Batch::new(view.clone()));
+    let mut machine = KvMachine::open(&row.machine, view)?;
+    let mut batch = Batch::new(view.clone());
     batch.begin_undo_scope();
     for command in raft::unapplied_commands(shard, view)? {
         let command = format6::decode::<Command>(&command)?;
@@ -55,7 +56,8 @@ pub fn find_row_in_log(
             // Other commands write no values, and depend on shard stats that skipped commands may have left wrong.
             _ => continue,
         };
-        let (before, savepoint) = (machine.encode_metadata(), batch.savepoint());
+        let before = machine.encode_metadata();
+        let savepoint = batch.savepoint();
         let row = machine.apply(command, &mut batch).and_then(|_| match has_key {
             true => batch.get(Table::Data, key),
             false => Ok(None),

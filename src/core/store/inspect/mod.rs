@@ -119,7 +119,8 @@ fn count(view: &View, table: Table) -> Result<u64, EngineError> {
 
 /// Returns all key ranges that have an owner, in key order. Counts the owners and records inconsistencies in `found`.
 pub(super) fn owners(view: &View, found: &mut Inspection) -> Result<Vec<(KeyRange, RangeOwner)>, EngineError> {
-    let (mut held, mut owners) = (Ranges::default(), BTreeMap::new());
+    let mut held = Ranges::default();
+    let mut owners = BTreeMap::new();
     for row in view.scan(Table::Group, &[], &[])? {
         let (key, row) = row?;
         let shard = shard_of(&key)?;
@@ -211,7 +212,9 @@ fn inspect_rows(view: &View, owners: &[(KeyRange, RangeOwner)], found: &mut Insp
     for (range, owner) in owners {
         // Rows before the range have no owner.
         count_unowned_rows(&mut rows, found, |key| key < &range.start[..])?;
-        let (mut count, mut stats, mut is_whole) = (0, ShardStats::default(), true);
+        let mut count = 0;
+        let mut stats = ShardStats::default();
+        let mut is_whole = true;
         while let Some(row) = rows.next_if(|row| row.as_ref().is_ok_and(|(key, _)| range.contains(key))) {
             count += 1;
             match row? {

@@ -195,7 +195,8 @@ impl Store {
     /// of its key range.
     fn initial_state(&mut self, shard: ShardId, open: Box<OpenReplica>) -> Result<ReplicaState, String> {
         let Some(machine) = open.group.machine() else { return Ok(ReplicaState::AwaitingSnapshot(open)) };
-        let (replica, descriptor) = (open.group.replica(), machine.shard().clone());
+        let replica = open.group.replica();
+        let descriptor = machine.shard().clone();
         if !self.cx.keys.is_free(shard, &descriptor.range) {
             return Err(format!("its keys {:?} belong to another replica as well", descriptor.range));
         }

@@ -29,7 +29,9 @@ impl Store {
     pub(in crate::store) fn prefetch_read(&mut self, token: u64, miss: Box<CacheMiss>, view: &View) -> bool {
         probe!(Reads, "a read waits until its cold rows are read");
         let request = self.cx.waiting.get(token).expect("it has just been tried");
-        let (shard, op, rows) = (request.shard, request.op.clone(), view.prefetcher());
+        let shard = request.shard;
+        let op = request.op.clone();
+        let rows = view.prefetcher();
         let timeout = request.deadline.since(self.cx.now);
         if self.with_group(shard, |group| group.park_read(token)) != Some(true) {
             return false;

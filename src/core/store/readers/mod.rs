@@ -132,7 +132,8 @@ impl Readers {
         };
         probe!(Overload, "a slice of background work waits until its cold rows are read");
         self.misses.insert(slice, MissState { count: times + 1, is_prefetching: true });
-        let (rows, end) = (view.prefetcher(), end.to_vec());
+        let rows = view.prefetcher();
+        let end = end.to_vec();
         self.submit(ReadQueue::Bulk, None, move || {
             (ReadOutput::BackgroundWork(slice), prefetch::background_work(&rows, slice, &miss, &end, bytes))
         });

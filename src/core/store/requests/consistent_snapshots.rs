@@ -310,7 +310,10 @@ impl ConsistentSnapshots {
                 || self.admin_reservation.is_none_or(|(own, until)| own == snapshot_id || until <= now),
             "cut {snapshot_id} takes the pause of an administrator"
         );
-        let (since, until, writes, orders) = (now, now + length, Vec::new(), BTreeMap::new());
+        let since = now;
+        let until = now + length;
+        let writes = Vec::new();
+        let orders = BTreeMap::new();
         self.pause = Some(WritePause {
             snapshot_id,
             purpose,
@@ -604,7 +607,8 @@ mod tests {
     #[test]
     fn only_the_owning_snapshot_ends_a_pause_and_a_cooldown_follows() {
         let at = |millis| Instant(0) + Duration::from_millis(millis);
-        let (snapshot_id, other) = (ConsistentSnapshotId(1), ConsistentSnapshotId(2));
+        let snapshot_id = ConsistentSnapshotId(1);
+        let other = ConsistentSnapshotId(2);
         let pause = WritePause {
             snapshot_id,
             purpose: SnapshotPurpose::User,

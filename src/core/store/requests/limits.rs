@@ -49,7 +49,8 @@ pub fn check_limits(op: &Op, config: &StoreConfig) -> Result<(), Refusal> {
         let max = config.key_bytes_max;
         return Err(Refusal::invalid(format!("key: {key_bytes} bytes; 1 to {max} are valid")));
     }
-    let (value_bytes, max) = (op.value_bytes(), config.value_bytes_max);
+    let value_bytes = op.value_bytes();
+    let max = config.value_bytes_max;
     if value_bytes > max {
         return Err(Refusal::invalid(format!("value: {value_bytes} bytes; 0 to {max} are valid")));
     }
@@ -65,7 +66,8 @@ pub fn check_limits(op: &Op, config: &StoreConfig) -> Result<(), Refusal> {
 /// end of a transaction is never rejected, because its keys are locked.
 fn check_transaction(op: &TxnOp, config: &StoreConfig) -> Result<(), Refusal> {
     let primary = if let TxnOp::Lock(take) = op { Some(&take.owner.primary) } else { None };
-    let (key_max, value_max) = (config.key_bytes_max, config.value_bytes_max);
+    let key_max = config.key_bytes_max;
+    let value_max = config.value_bytes_max;
     let mut keys = op.keys().filter(|key| Some(*key) != primary && !op.finishes_txn());
     keys.try_for_each(|key| Program::check_key(key, key_max)).map_err(Refusal::invalid)?;
     let Some(program) = op.program() else { return Ok(()) };

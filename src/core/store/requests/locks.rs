@@ -497,7 +497,8 @@ mod tests {
 
     #[test]
     fn writes_dequeue_by_deadline_and_wait_for_a_proposed_lock() {
-        let (shard, key) = (ShardId(1), Bytes::from_static(b"k"));
+        let shard = ShardId(1);
+        let key = Bytes::from_static(b"k");
         let mut line = LockQueue::default();
         for (ticket, deadline) in [(Ticket(1), Instant(9)), (Ticket(2), Instant(5))] {
             let op = Op::Split { key: key.clone(), pins_boundary: true };

@@ -258,7 +258,8 @@ impl Store {
     }
 
     fn begin_read(&mut self, request: PendingDataRequest) -> Result<(), Refused> {
-        let (shard, op) = (request.shard, &request.op);
+        let shard = request.shard;
+        let op = &request.op;
         let token = self.cx.tokens.issue();
         let may_ask_leader = op.follower_read_since().is_some_and(|since| self.cx.cluster_version >= since);
         // Do not serve follower or local reads during a snapshot installation: they would block until it ends.
@@ -399,7 +400,8 @@ impl Store {
         else {
             return Ok(self.jobs.consistent_snapshots.confirm_shard_view(token, true));
         };
-        let (ticket, shard) = (*ticket, *shard);
+        let ticket = *ticket;
+        let shard = *shard;
         if !self.has_response_budget() {
             self.cx.waiting.remove(token);
             let why = "too many bytes are being read at once (limits.memory-max)".into();

@@ -84,7 +84,8 @@ impl Polls {
     pub fn poll(&mut self, ticket: Ticket, poll: Poll, sources: &PollSources, cx: &mut Context) {
         let Poll { spans, wait, bytes_max, allows_followers } = poll;
         let mut reply = |polled| cx.out.send_before_commit.push(Send::PollResponse { ticket, polled });
-        let (mut parts, mut unknown) = (Vec::new(), Vec::new());
+        let mut parts = Vec::new();
+        let mut unknown = Vec::new();
         for (span, asked) in (0..).zip(spans) {
             let mut known = Vec::new();
             for shard in cx.keys.shards_in(&asked.range) {
@@ -106,7 +107,8 @@ impl Polls {
                     unknown.push(SpanUpdate { span, range, outcome: PollOutcome::Elsewhere(None) });
                     continue;
                 }
-                let (epoch_version, start_revision) = (machine.shard().epoch.version, asked.revision);
+                let epoch_version = machine.shard().epoch.version;
+                let start_revision = asked.revision;
                 for (range, is_known) in history.coverage(&range, start_revision) {
                     probe!(Watches, !is_known, "a poll asks for changes that a replica has forgotten");
                     match is_known {
@@ -129,7 +131,8 @@ impl Polls {
             }
         }
         parts.sort_by_key(|part| part.shard);
-        let (deadline, bytes_max) = (cx.now + wait.min(WAIT_MAX), SCAN_BYTES_MAX.get().min(bytes_max as usize));
+        let deadline = cx.now + wait.min(WAIT_MAX);
+        let bytes_max = SCAN_BYTES_MAX.get().min(bytes_max as usize);
         let mut poll = PendingPoll { parts, deadline, bytes_max, allows_followers };
         if wait.is_zero()
             || !unknown.is_empty()
@@ -252,9 +255,11 @@ impl<'a> PollSources<'a> {
         // Rotate which part goes first, so that a busy shard cannot use up the byte budget of the others.
         let first = self.rotation as usize % parts.len().max(1);
         parts.rotate_left(first);
-        let (mut polled, mut bytes) = (Vec::new(), 0);
+        let mut polled = Vec::new();
+        let mut bytes = 0;
         for part in parts {
-            let (mut changes, mut revision) = (Vec::<ChangeEvent>::new(), part.checked_revision);
+            let mut changes = Vec::<ChangeEvent>::new();
+            let mut revision = part.checked_revision;
             if let Some((machine, history)) = self.source_of(&part, allows_followers) {
                 invariant!(machine.shard().range.covers(&part.range), "{} answers a poll for foreign keys", part.shard);
                 revision = revision.max(machine.revision());

@@ -43,7 +43,8 @@ impl Store {
     /// Proposes a range deletion, the merge of a frozen shard, a new version generation, or the pinning of an existing
     /// boundary.
     pub(super) fn propose_range(&mut self, request: PendingDataRequest, epoch_version: u64) -> Result<(), Refused> {
-        let (ticket, shard) = (request.ticket, request.shard);
+        let ticket = request.ticket;
+        let shard = request.shard;
         self.replicas.machine_if_leader(shard).ok_or(Refused::NotLeader)?;
         let op = if let Op::Range(op) = &request.op { Some(&**op) } else { None };
         let command = match op {

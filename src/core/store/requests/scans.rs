@@ -38,10 +38,8 @@ impl DetachedScan {
             unreachable!("only scans are detached")
         };
         let limits = page_limits(*rows_max, *bytes_max);
-        let (rows, since) = (
-            ShardView::new(&self.view, self.request.shard),
-            ReadStart { expiry_cutoff: self.expiry_cutoff, waited_for: None },
-        );
+        let rows = ShardView::new(&self.view, self.request.shard);
+        let since = ReadStart { expiry_cutoff: self.expiry_cutoff, waited_for: None };
         match catch_panic(|| {
             patience.run(|| shard::scan(&rows, range, *order, limits, since, (*detail, self.shard_time), *is_part))
         }) {
@@ -91,7 +89,8 @@ impl Store {
         };
         let Some(epoch) = self.replicas.descriptor(shard).map(|here| here.epoch) else { return Ok(None) };
         if self.cx.traces_requests && !rows.is_frozen() {
-            let (replica, applied) = (group.replica(), rows.applied()?);
+            let replica = group.replica();
+            let applied = rows.applied()?;
             self.cx.out.trace_events.push(TraceEvent::ReadServed { shard, replica, token, applied });
         }
         probe!(Reads, "a scan is read beside the turns of its store");

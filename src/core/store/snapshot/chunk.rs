@@ -49,7 +49,8 @@ impl ChunkJob {
 /// Reads about `bytes_max` bytes of rows from `range`, and at least one row. Also returns the first key of the next
 /// chunk, if any rows remain.
 fn read(view: &View, range: &KeyRange, bytes_max: u64) -> Result<(Vec<SnapshotRow>, Option<Vec<u8>>), EngineError> {
-    let (mut rows, mut bytes) = (Vec::new(), 0);
+    let mut rows = Vec::new();
+    let mut bytes = 0;
     for row in view.scan(Table::Data, &range.start, &range.end)? {
         let (key, value) = row?;
         if bytes >= bytes_max {

@@ -36,7 +36,8 @@ impl Store {
 
     /// Handles the receiver's acknowledgement of a snapshot chunk.
     pub(in crate::store) fn on_chunk_ack(&mut self, ack: SnapshotAck) {
-        let (shard, replica) = (ack.shard, ack.replica.replica);
+        let shard = ack.shard;
+        let replica = ack.replica.replica;
         match self.jobs.outgoing_snapshots.acknowledge(&ack, &mut self.peers.windows) {
             Some(AckOutcome::ChunksAcked) => _ = self.with_group(shard, |group| group.on_snapshot_progress(replica)),
             Some(AckOutcome::Finished { has_arrived }) => self.end_snapshot((shard, replica), has_arrived),
@@ -165,7 +166,8 @@ impl Store {
         };
         let installing = Installing { header, id, stage_id, is_cleared: is_in_place, to_clear, next_key: None };
         installing.write(batch);
-        let (replica, index) = (installing.header.to.replica, Group::<KvMachine>::snapshot_index(&installing.header));
+        let replica = installing.header.to.replica;
+        let index = Group::<KvMachine>::snapshot_index(&installing.header);
         probe!(
             Snapshots,
             self.cx.waiting.count_of(shard) > 0,
@@ -196,7 +198,8 @@ impl Store {
         batch: &mut Batch,
     ) -> Result<Vec<Installing>, EngineError> {
         let mut budget = Budget::with_bytes(self.cx.config.snapshot_chunk_bytes);
-        let (mut in_place, mut broken) = (Vec::new(), Vec::new());
+        let mut in_place = Vec::new();
+        let mut broken = Vec::new();
         for shard in self.replicas.in_state(StateKind::Installing).clone() {
             if budget.is_exhausted() {
                 break;

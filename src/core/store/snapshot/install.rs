@@ -63,7 +63,8 @@ impl Installing {
     /// Moves staged rows into the data table, as many as `budget` allows. Returns true once none are left.
     fn move_staged_rows(&mut self, batch: &mut Batch, budget: &mut Budget) -> Result<bool, EngineError> {
         assert!(self.is_cleared, "rows of a snapshot are moved before the old ones are gone");
-        let (first, end) = (stage_key(self.stage_id, &[]), stage_key(self.stage_id + 1, &[]));
+        let first = stage_key(self.stage_id, &[]);
+        let end = stage_key(self.stage_id + 1, &[]);
         let range = self.header.range.as_ref().expect("a snapshot is received under its range");
         let staged = batch.scan(Table::Stage, self.next_key.as_ref().unwrap_or(&first), &end)?;
         let (rows, rest) = read_within_budget(staged, Bytes::len, budget)?;
@@ -94,7 +95,8 @@ pub fn ranges_to_clear(head: &RaftMessage, replicas: &Replicas, garbage: &Garbag
 
 /// Returns whether the staged rows match the sender's stats, and the snapshot's shard and range match its header.
 pub fn is_intact(incoming: &IncomingSnapshot, view: &View) -> Result<bool, EngineError> {
-    let (head, shard) = (&incoming.header, incoming.header.shard);
+    let head = &incoming.header;
+    let shard = incoming.header.shard;
     let senders_machine = catch_replica_fault(|| Group::<KvMachine>::snapshot_machine(head, view))?;
     let is_same = |machine: &KvMachine| {
         let Shard { id, range, .. } = machine.shard();

@@ -372,7 +372,8 @@ mod tests {
 
     fn head() -> RaftMessage {
         let peer = |replica| Peer { replica: ReplicaId(replica), store: StoreId(replica), role: PeerRole::Voter };
-        let (shard, epoch) = (ShardId(7), Epoch::NONE);
+        let shard = ShardId(7);
+        let epoch = Epoch::NONE;
         RaftMessage {
             shard,
             from: peer(1),
@@ -386,7 +387,8 @@ mod tests {
 
     #[test]
     fn chunks_wait_in_whatever_order_they_come_and_memory_is_bounded() {
-        let (buffered, stats) = (BTreeMap::new(), ShardStats::default());
+        let buffered = BTreeMap::new();
+        let stats = ShardStats::default();
         let mut incoming = IncomingSnapshot {
             header: head(),
             id: ID,

@@ -269,9 +269,11 @@ impl OutgoingSnapshots {
         readers: &mut Readers,
         out: &mut StoreReady,
     ) -> Result<Vec<(ShardId, String)>, EngineError> {
-        let (maximum, chunk_bytes) = (config.snapshot_chunks_max, config.snapshot_chunk_bytes);
+        let maximum = config.snapshot_chunks_max;
+        let chunk_bytes = config.snapshot_chunk_bytes;
         let mut left = self.free_chunk_slots(maximum);
-        let (mut bytes, mut broken) = (0, Vec::new());
+        let mut bytes = 0;
+        let mut broken = Vec::new();
         // Serve the oldest snapshots first. One that gets no share of the window is eventually aborted, and the newest
         // loses the least work by that.
         let mut oldest_first: Vec<_> = self.jobs.iter().map(|(to, job)| (job.id, *to)).collect();

@@ -113,7 +113,8 @@ impl ExpiryQueue {
 
     /// Removes and returns keys that have expired at `time`, up to `bytes_max` bytes plus one key.
     pub fn take_expired(&mut self, time: u64, bytes_max: usize) -> Vec<(Bytes, u64)> {
-        let (mut expired, mut bytes) = (Vec::new(), 0);
+        let mut expired = Vec::new();
+        let mut bytes = 0;
         while bytes < bytes_max && self.by_time.first().is_some_and(|(expiry, _)| *expiry < time) {
             let (expiry, key) = self.by_time.pop_first().expect("looked at just now");
             self.remove_from_key_index(&key);
@@ -131,7 +132,8 @@ mod tests {
     #[test]
     fn full_queue_evicts_the_latest_expiries() {
         const KEYS_MAX: usize = 100;
-        let (mut known, count) = (ExpiryQueue::default(), 2 * KEYS_MAX as u64);
+        let mut known = ExpiryQueue::default();
+        let count = 2 * KEYS_MAX as u64;
         let key = |number: u64| Bytes::from(number.to_be_bytes().to_vec());
         (0..count).rev().for_each(|number| known.insert(key(number), number, KEYS_MAX));
         assert!(known.has_evicted_before(KEYS_MAX as u64 + 1) && !known.has_evicted_before(KEYS_MAX as u64));

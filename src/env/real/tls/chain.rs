@@ -38,7 +38,8 @@ impl Authorities {
         for certificate in &certificates {
             roots.add(certificate.clone()).map_err(describe)?;
         }
-        let (roots, provider) = (Arc::new(roots), provider());
+        let roots = Arc::new(roots);
+        let provider = provider();
         let clients = WebPkiClientVerifier::builder_with_provider(roots.clone(), provider.clone()).build();
         Ok(Authorities { certificates, roots, client_verifier: clients.map_err(|error| error.to_string())?, provider })
     }
@@ -74,7 +75,8 @@ impl Authorities {
         intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<Duration, webpki::Error> {
-        let (algorithms, usage) = (self.provider.signature_verification_algorithms.all, KeyUsage::client_auth());
+        let algorithms = self.provider.signature_verification_algorithms.all;
+        let usage = KeyUsage::client_auth();
         let parsed = EndEntityCert::try_from(first)?;
         let path = parsed.verify_for_usage(algorithms, &self.roots.roots, intermediates, now, usage, None, None)?;
         let roots = self.certificates.iter().zip(&self.roots.roots).filter(|(_, root)| *root == path.anchor());
@@ -137,7 +139,8 @@ impl ClientCertVerifier for Authorities {
             first_error(certificate, now, KeyUsage::required(SERVER_AUTH)),
             Some(webpki::Error::UnknownIssuer)
         );
-        let (algorithms, usage) = (self.provider.signature_verification_algorithms.all, KeyUsage::server_auth());
+        let algorithms = self.provider.signature_verification_algorithms.all;
+        let usage = KeyUsage::server_auth();
         let may_serve = EndEntityCert::try_from(certificate).is_ok_and(|parsed| {
             parsed.verify_for_usage(algorithms, &self.roots.roots, intermediates, now, usage, None, None).is_ok()
         });

@@ -324,7 +324,8 @@ impl ConsistentSnapshotCoordinator {
         order: Order,
         bytes_max: u32,
     ) -> Result<ConsistentSnapshotPage, Error> {
-        let (mut committed, mut bytes) = (BTreeMap::new(), 0);
+        let mut committed = BTreeMap::new();
+        let mut bytes = 0;
         for ConsistentSnapshotRow { key, mut content, writer } in std::mem::take(&mut page.rows) {
             planted!(CutIgnoresAnchor, let writer = None);
             if let Some((owner, version)) = writer {

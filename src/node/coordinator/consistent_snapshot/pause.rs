@@ -104,7 +104,8 @@ impl ConsistentSnapshotCoordinator {
             let reply = self.call_store(address, snapshot, step.clone(), pause * 7 / 10);
             replies.push(async move { (address, reply.await) });
         }
-        let (mut stores, mut late) = (Vec::new(), Vec::new());
+        let mut stores = Vec::new();
+        let mut late = Vec::new();
         let mut slowest_response = Duration::ZERO;
         while let Some((address, reply)) = replies.next().await {
             let has_paused = reply == Some(ConsistentSnapshotReply::Paused);

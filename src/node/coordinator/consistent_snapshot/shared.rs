@@ -72,7 +72,8 @@ impl Drop for SharedSnapshotHandle {
     fn drop(&mut self) {
         lock(&self.coordinator.cache).remove_reader(self.id);
         let Some(host) = self.host.take() else { return self.coordinator.release_shared(self.id) };
-        let (router, request) = (self.coordinator.router.clone(), Request::ReleaseSharedSnapshot(self.id));
+        let router = self.coordinator.router.clone();
+        let request = Request::ReleaseSharedSnapshot(self.id);
         let release = async move { drop(router.call_while_responsive(&host, request, STEP_TIMEOUT).await) };
         self.coordinator.router.env().spawn("release a shared cut", release);
     }
@@ -119,7 +120,8 @@ impl ConsistentSnapshotCoordinator {
         deadline: Instant,
     ) -> Result<SharedSnapshotHandle, String> {
         let (sender, receiver) = oneshot::channel();
-        let (coordinator, needed) = (self.clone(), needed.clone());
+        let coordinator = self.clone();
+        let needed = needed.clone();
         // Use a separate task, so that if the caller is cancelled, the handle is still created and dropped, which
         // releases the snapshot.
         self.router.env().spawn("ask for a shared cut", async move {

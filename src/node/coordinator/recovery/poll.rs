@@ -32,7 +32,8 @@ pub(super) fn collect_inventory(router: &Router) -> BoxFuture<'_, Result<Cluster
         }
         let mut inventory = ClusterInventory::default();
         let mut stores = vec![router.rpc().own_address().to_owned()];
-        let (mut members, mut asked) = (Vec::new(), BTreeSet::from_iter(stores.clone()));
+        let mut members = Vec::new();
+        let mut asked = BTreeSet::from_iter(stores.clone());
         let mut has_response = false;
         while !stores.is_empty() || !members.is_empty() {
             has_response |= poll_nodes(router, &stores, &members, &mut inventory).await;

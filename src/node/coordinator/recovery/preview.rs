@@ -142,7 +142,8 @@ impl SurvivingReplicas<'_> {
     fn find_force_recovered(&self, shards: &[Shard], by_votes: &[RangePrediction]) -> BTreeSet<ShardId> {
         let kept: BTreeSet<_> =
             by_votes.iter().filter(|outlook| outlook.fate == Fate::Kept).filter_map(|outlook| outlook.id).collect();
-        let (mut evicted, mut is_left_lost) = (BTreeSet::new(), false);
+        let mut evicted = BTreeSet::new();
+        let mut is_left_lost = false;
         for shard in shards {
             let has_data = |peer: &Peer| match self.replicas.get(&peer.store) {
                 Some(replicas) => replicas.contains_key(&shard.id),
@@ -167,7 +168,8 @@ impl SurvivingReplicas<'_> {
         // Process shards in id order: a shard has a higher id than the one it was split from, whose outcome is then
         // already known.
         let by_id: BTreeMap<_, _> = shards.iter().map(|shard| (shard.id, shard.clone())).collect();
-        let (mut kept, mut fates) = (ShardsWithQuorum::new(), Vec::new());
+        let mut kept = ShardsWithQuorum::new();
+        let mut fates = Vec::new();
         for shard in by_id.into_values() {
             if !evicted.contains(&shard.id)
                 && has_majority(&shard, |peer| self.counts_toward_quorum(&shard, peer, &kept))
@@ -232,7 +234,8 @@ impl SurvivingReplicas<'_> {
         // Find the replicas that could supply rows for `range`. A member of a shard that keeps its quorum overlaps
         // `range` only because it lags behind a split, and cannot supply rows until it has applied or skipped that
         // split.
-        let (mut lagging, mut sources) = (Vec::new(), self.orphaned_ranges.clone());
+        let mut lagging = Vec::new();
+        let mut sources = self.orphaned_ranges.clone();
         for (store, replicas) in &self.replicas {
             for other in replicas.values().filter(|other| other.range.overlaps(range)) {
                 let is_member = kept.get(&other.id).is_some_and(|peers| peers.iter().any(|peer| peer.store == *store));
@@ -240,7 +243,8 @@ impl SurvivingReplicas<'_> {
             }
         }
         let empty = if has_replica { Vec::new() } else { range.subtract(sources) };
-        let (id, is_left) = (shard.map(|shard| shard.id), |peer: &Peer| self.replicas.contains_key(&peer.store));
+        let id = shard.map(|shard| shard.id);
+        let is_left = |peer: &Peer| self.replicas.contains_key(&peer.store);
         let mut outlooks = Vec::new();
         for range in range.subtract(empty.clone()) {
             // A surviving voter without data may have been removed long ago, or may still receive its data.
@@ -288,7 +292,8 @@ mod tests {
 
     #[test]
     fn a_fate_is_final_when_the_replica_that_missed_the_split_has_caught_up() {
-        let (unsplit, left) = (shard(1, ["", ""], 1, [1, 2, 7]), shard(1, ["", "m"], 2, [1, 2, 7]));
+        let unsplit = shard(1, ["", ""], 1, [1, 2, 7]);
+        let left = shard(1, ["", "m"], 2, [1, 2, 7]);
         let right = shard(2, ["m", ""], 2, [2, 7, 8]);
         assert_eq!(last_prediction([&left, &right], [&[&left], &[&unsplit]], &[]), (Fate::Empty, false));
         assert_eq!(last_prediction([&left, &right], [&[&left], &[&left, &right]], &[]), (Fate::OneReplica, true));
@@ -298,7 +303,8 @@ mod tests {
 
     #[test]
     fn keys_whose_merge_the_last_replica_has_missed_need_a_replica_of_their_own() {
-        let (left, right) = (shard(1, ["", "m"], 2, [1, 7, 8]), shard(2, ["m", ""], 2, [2, 7, 8]));
+        let left = shard(1, ["", "m"], 2, [1, 7, 8]);
+        let right = shard(2, ["m", ""], 2, [2, 7, 8]);
         let merged = shard(1, ["", ""], 3, [1, 7, 8]);
         assert_eq!(last_prediction([&merged, &right], [&[&left], &[]], &[]), (Fate::Empty, false));
         assert_eq!(last_prediction([&merged, &right], [&[&left], &[&right]], &[]), (Fate::OneReplica, false));
@@ -326,7 +332,8 @@ mod tests {
 
     #[test]
     fn each_key_of_a_lost_shard_depends_on_its_surviving_rows() {
-        let (left, right) = (shard(1, ["", "m"], 2, [1, 3, 4]), shard(2, ["m", ""], 2, [7, 8, 9]));
+        let left = shard(1, ["", "m"], 2, [1, 3, 4]);
+        let right = shard(2, ["m", ""], 2, [7, 8, 9]);
         let fates = |removed: Option<&Shard>, orphaned_ranges| {
             let replicas = [(1, Some(&left)), (2, removed), (3, Some(&left))];
             let replicas =
@@ -349,7 +356,8 @@ mod tests {
 
     #[test]
     fn a_leader_confirms_a_voter_without_data() {
-        let (left, right) = (shard(1, ["", "m"], 2, [7, 8, 9]), shard(2, ["m", ""], 2, [1, 2, 7]));
+        let left = shard(1, ["", "m"], 2, [7, 8, 9]);
+        let right = shard(2, ["m", ""], 2, [1, 2, 7]);
         assert_eq!(last_prediction([&left, &right], [&[&right], &[]], &[]), (Fate::OneReplica, false));
         assert_eq!(last_prediction([&left, &right], [&[&right], &[]], &[right.id]), (Fate::Kept, true));
     }

@@ -64,7 +64,8 @@ pub(crate) async fn campaign(
     request: Bytes,
     options: CallOptions,
 ) -> Result<Bytes, Status> {
-    let (request, shared) = (decode::<LockRequest>(request)?, Arc::clone(&session.mirror().shared));
+    let request = decode::<LockRequest>(request)?;
+    let shared = Arc::clone(&session.mirror().shared);
     let (place, (mut sender, outcome)) = (shared.stream_permit()?, oneshot::channel());
     let run = async move {
         let _place = place;
@@ -182,7 +183,8 @@ impl Session {
     /// Streams the current leader of an election, and then each change of the leader or its value. A slow client gets
     /// only the latest state.
     pub async fn observe(&self, request: LockRequest, out: &Outbound) -> Result<(), Status> {
-        let (listener, mut sent) = (self.mirror().subscriptions().listen(), None);
+        let listener = self.mirror().subscriptions().listen();
+        let mut sent = None;
         let subscription = listener.subscribe(candidates_range(&request.name), 0);
         loop {
             let read = self

@@ -61,7 +61,8 @@ pub(crate) async fn guard_stream(session: &Session, options: CallOptions) -> Res
 /// row. A read that fails fast, such as under overload, counts only if the failures persist.
 pub(crate) fn require_leader(mirror: &KeyspaceMirror) -> Result<(), Status> {
     let host = mirror.host();
-    let (unanswered, is_cut_off) = (mirror.unreachable_for(), host.is_isolated());
+    let unanswered = mirror.unreachable_for();
+    let is_cut_off = host.is_isolated();
     if unanswered < CHECK_INTERVAL && !is_cut_off {
         return Ok(());
     }

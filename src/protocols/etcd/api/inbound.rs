@@ -145,7 +145,8 @@ impl Inbound {
         if !self.is_single && self.is_buffer_empty() && self.body.size_hint().lower() == 0 {
             return Ok(self.body.frame().await);
         }
-        let (host, length) = (&*self.shared.host, self.buffer.len());
+        let host = &*self.shared.host;
+        let length = self.buffer.len();
         self.receive_deadline.take_if(|(_, enough)| length >= *enough);
         let (due, _) = *self
             .receive_deadline

@@ -108,7 +108,8 @@ pub(crate) fn write_message(message: &[u8], fields: &[Field], out: &mut Vec<u8>)
     out.push(b'{');
     let start = out.len();
     for field in fields {
-        let (mut rest, mut count) = (message, 0);
+        let mut rest = message;
+        let mut count = 0;
         while let Some((number, value)) = next_field(&mut rest) {
             if number != field.number {
                 continue;

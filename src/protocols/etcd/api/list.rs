@@ -54,7 +54,8 @@ pub(crate) async fn read(
     let mut listing = RangeCursor::new(draft, request, request.keys_wanted());
     let mut response = RangeResponse::default();
     let mut budget = Some(Budget::new(mirror.host(), Pool::Lists, BUFFERED_PAGES_MAX * mirror.limits().part_bytes));
-    let (mut keys, mut bytes) = (0, 0);
+    let mut keys = 0;
+    let mut bytes = 0;
     loop {
         // On a memory shortage, drop the buffered pages and switch to streaming. Range reads that kept their pages
         // while waiting for more memory could deadlock each other.
@@ -118,7 +119,8 @@ impl StreamedRange {
         out.send(first.into()).await?;
         let draft = Draft::new(View::new(mirror, mirror.limits().request_timeout));
         let mut listing = RangeCursor::new(&draft, &self.request, self.keys);
-        let (mut keys, mut bytes) = (0, 0);
+        let mut keys = 0;
+        let mut bytes = 0;
         while keys < self.keys {
             let permit = wait_for_memory(mirror, &out.backlog).await;
             let page = next_page(mirror, &mut listing, || {}).await?;
@@ -155,7 +157,8 @@ async fn next_page(
     listing: &mut RangeCursor<'_>,
     mut free_memory: impl FnMut(),
 ) -> Result<Option<Vec<KeyValue>>, Error> {
-    let (host, deadline) = (mirror.host(), mirror.host().now() + mirror.limits().request_timeout);
+    let host = mirror.host();
+    let deadline = mirror.host().now() + mirror.limits().request_timeout;
     let is_passing = |why: &Error| why.is_transient() || why.is(Cause::NoMemory);
     loop {
         match listing.next().await {

@@ -40,7 +40,8 @@ pub(crate) async fn handle_cluster_call(
     method: Method,
     request: Bytes,
 ) -> Result<Bytes, Status> {
-    let (host, header) = (&*layer.shared.host, layer.shared.header(0));
+    let host = &*layer.shared.host;
+    let header = layer.shared.header(0);
     Ok(match method {
         Method::Members => {
             decode::<MemberListRequest>(request)?;
@@ -84,7 +85,8 @@ fn alarms(layer: &Layer, AlarmRequest { action, alarm, .. }: AlarmRequest) -> Re
 /// Returns a status with only the fields that do not depend on a keyspace. The database size is never zero, because
 /// etcdctl divides by it.
 pub(crate) fn node_status(layer: &Layer, revision: i64) -> StatusResponse {
-    let (header, version) = (layer.shared.header(revision), layer.shared.limits.version.clone());
+    let header = layer.shared.header(revision);
+    let version = layer.shared.limits.version.clone();
     StatusResponse { header, version, raft_term: 1, db_size: 1, db_size_in_use: 1, ..StatusResponse::default() }
 }
 
@@ -99,7 +101,8 @@ pub(crate) async fn status(
     decode::<Empty>(request)?;
     host.require_registered()?;
     let revision = layer.known_revision(caller.keyspace());
-    let (errors, timeout) = (vec![Status::NO_LEADER.message.into()], host.scale_timeout(STATUS_TIMEOUT));
+    let errors = vec![Status::NO_LEADER.message.into()];
+    let timeout = host.scale_timeout(STATUS_TIMEOUT);
     let outcome =
         if host.is_isolated() { None } else { host.with_timeout(timeout, quorum_status(layer, caller, route)).await };
     let (mut status, keyspace) = match outcome {

@@ -76,7 +76,8 @@ impl SizeMeter {
     }
 
     async fn run(self: Arc<Self>, began: Instant) {
-        let (sizes, now) = (self.measure().await.ok(), self.shared.host.now());
+        let sizes = self.measure().await.ok();
+        let now = self.shared.host.now();
         // A failed measurement has spent most of its time waiting, so its duration does not reflect its cost. Retry
         // soon.
         let lasts = if sizes.is_some() { now.since(began) * CACHE_DURATION_FACTOR } else { WAIT_TIMEOUT };

@@ -47,7 +47,8 @@ impl Layer {
             else {
                 continue;
             };
-            let (watchers, sequencer) = (watchers.get(&name).copied().unwrap_or(0), self.node_name(head.node));
+            let watchers = watchers.get(&name).copied().unwrap_or(0);
+            let sequencer = self.node_name(head.node);
             reports.push(KeyspaceReport { name, head, sizes, watchers, sequencer });
         }
         Ok(reports)
@@ -59,7 +60,8 @@ impl Layer {
         let mut reports = Vec::new();
         for keyspace in self.all_keyspaces() {
             let Some(head) = keyspace.mirror().known().filter(|_| !keyspace.mirror().is_replaced()) else { continue };
-            let (name, watchers) = (keyspace.mirror().name.clone(), keyspace.mirror().subscriptions().count() as u64);
+            let name = keyspace.mirror().name.clone();
+            let watchers = keyspace.mirror().subscriptions().count() as u64;
             let is_here = keyspace.writer().has_sequencer() && head.node == self.shared.host.identity().1;
             let (sizes, sequencer) =
                 if is_here { (self.meter(&name).last(), self.node_name(head.node)) } else { (None, None) };
@@ -73,7 +75,8 @@ impl Layer {
     }
 
     async fn all_watchers(&self) -> BTreeMap<String, u64> {
-        let (host, mut all) = (&self.shared.host, self.local_watchers());
+        let host = &self.shared.host;
+        let mut all = self.local_watchers();
         let mut others = host.nodes();
         others.retain(|node| node.id != host.identity().1);
         let call = Call { command: Some(Command::Watchers(Empty {})), ..Call::default() }.encode_to_vec();

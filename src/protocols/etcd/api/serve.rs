@@ -94,7 +94,8 @@ impl Connection {
     }
 
     async fn call(&self, head: &Parts, body: Body) -> Result<Response<Body>, Status> {
-        let (host, headers) = (&*self.layer.shared.host, &head.headers);
+        let host = &*self.layer.shared.host;
+        let headers = &head.headers;
         // Reject browser requests. Otherwise any web page could make a visitor's browser write to a node on the
         // visitor's machine.
         if headers.contains_key(header::ORIGIN) {
@@ -126,7 +127,8 @@ impl Connection {
         mut requests: Inbound,
         options: CallOptions,
     ) -> Result<Response<Body>, Status> {
-        let (layer, host) = (&*self.layer, &*self.layer.shared.host);
+        let layer = &*self.layer;
+        let host = &*self.layer.shared.host;
         let content_type = if options.json_fields.is_some() { JSON } else { grpc::CONTENT_TYPE };
         if matches!(route.method, Method::Watch | Method::KeepAlive) {
             let session = pin!(layer.session(login::caller(&*self.peer, headers).await?));
@@ -190,7 +192,8 @@ impl Connection {
         mut requests: Inbound,
         options: CallOptions,
     ) -> Result<UnaryResponse, Status> {
-        let (layer, peer) = (&*self.layer, &*self.peer);
+        let layer = &*self.layer;
+        let peer = &*self.peer;
         match route.method {
             Method::Authenticate => {
                 return Box::pin(login::authenticate(layer, peer, requests.read_single().await?))

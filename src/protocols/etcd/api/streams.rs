@@ -47,7 +47,8 @@ pub(crate) fn spawn_stream(
     options: CallOptions,
     backlog: Arc<Backlog>,
 ) -> Result<Body, Status> {
-    let (shared, session) = (session.mirror().shared.clone(), Arc::new(session));
+    let shared = session.mirror().shared.clone();
+    let session = Arc::new(session);
     let place = shared.stream_permit()?;
     let (sender, mut receiver) = mpsc::channel(1);
     let out = Outbound { sender, session: session.clone(), backlog };

@@ -79,11 +79,13 @@ impl Session {
     }
 
     pub async fn range(&self, route: &Route, request: Bytes) -> Result<RangeResult, Status> {
-        let (bytes, range) = (request.len(), decode::<RangeRequest>(request)?);
+        let bytes = request.len();
+        let range = decode::<RangeRequest>(request)?;
         let pool = if range.range_end.is_empty() { Pool::Responses } else { Pool::Lists };
         let is_list = !range.range_end.is_empty() && range.is_ascending();
         let txn = TxnRequest::from_op(RequestOp { request_range: Some(range), ..RequestOp::default() });
-        let (key, mut streamed) = (txn.first_key(), None);
+        let key = txn.first_key();
+        let mut streamed = None;
         if !is_list {
             let answer = Box::pin(self.handle_kv(Method::Range, txn, bytes));
             return Ok(RangeResult {
@@ -106,7 +108,8 @@ impl Session {
 
     /// Handles a unary call on the keyspace other than `Range`, and returns the framed response.
     pub async fn call(&self, route: &Route, request: Bytes) -> Result<Bytes, Status> {
-        let (bytes, mut op) = (request.len(), RequestOp::default());
+        let bytes = request.len();
+        let mut op = RequestOp::default();
         let txn = match route.method {
             Method::Txn => {
                 validate::check_size(&request)?;
@@ -198,7 +201,8 @@ impl Session {
             }
             Method::TimeToLive => {
                 let request: LeaseTimeToLiveRequest = decode(request)?;
-                let (id, command) = (request.id, Command::TimeToLive(request));
+                let id = request.id;
+                let command = Command::TimeToLive(request);
                 let Reply { revision, ttl, granted_ttl, keys, .. } =
                     routing::send(self.keyspace.writer(), command).await?;
                 self.require_readable(&keys)?;
@@ -235,7 +239,8 @@ impl Session {
     }
 
     async fn renew(&self, request: Result<LeaseId, Status>) -> Result<Bytes, Status> {
-        let (request, kind) = (request?, "etcd_lease");
+        let request = request?;
+        let kind = "etcd_lease";
         self.require_valid_login()?;
         let _in_flight = self.caller.admit(kind)?;
         let renew = async {

@@ -124,7 +124,8 @@ fn collect_writes(branch: &[RequestOp]) -> Result<WriteSet<'_>, Status> {
         all.deletes.push((&delete.key, &delete.range_end));
     }
     for nested in branch.iter().filter_map(|op| op.request_txn.as_ref()) {
-        let (success, failure) = (collect_writes(&nested.success)?, collect_writes(&nested.failure)?);
+        let success = collect_writes(&nested.success)?;
+        let failure = collect_writes(&nested.failure)?;
         success.puts.union(&failure.puts).try_for_each(|key| all.put(key))?;
         all.deletes.extend(success.deletes.into_iter().chain(failure.deletes));
     }

@@ -148,7 +148,8 @@ impl Head {
     /// from a restore of the same backup.
     pub fn with_bumped_revision(&self, replaced: i64) -> (Head, LogRow) {
         let revision = self.highest_revision().max(replaced) + RESTORE_REVISION_BUMP;
-        let (applied, commits) = (self.applied, self.commits + 1);
+        let applied = self.applied;
+        let commits = self.commits + 1;
         let head = Head { revision, compacted: revision, applied, commits, ..Head::default() };
         (head, LogRow { after: self.revision, last: revision, ..LogRow::default() })
     }

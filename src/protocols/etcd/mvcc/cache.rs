@@ -56,7 +56,8 @@ impl KeyCache {
             return self.remove(&kv.key);
         }
         // Copy the key and the value, because a slice would keep its whole source buffer alive.
-        let (key, value) = (Bytes::copy_from_slice(&kv.key), Bytes::copy_from_slice(&kv.value));
+        let key = Bytes::copy_from_slice(&kv.key);
+        let value = Bytes::copy_from_slice(&kv.value);
         self.bytes += bytes_of(kv);
         let replaced = self.keys.insert(key, KeyValue { key: Bytes::new(), value, ..*kv });
         self.bytes -= replaced.map_or(0, |replaced| kv.key.len() + bytes_of(&replaced));
@@ -81,7 +82,8 @@ mod tests {
     fn cache_respects_its_limit_and_drops_oversized_keys() {
         let kv =
             |key: u8, bytes| KeyValue { key: vec![key].into(), value: vec![0; bytes].into(), ..KeyValue::default() };
-        let (mut cache, bytes_max) = (KeyCache::default(), 10 * bytes_of(&kv(0, 100)));
+        let mut cache = KeyCache::default();
+        let bytes_max = 10 * bytes_of(&kv(0, 100));
         (0..=255).chain(0..=255).for_each(|key| cache.insert(&kv(key, 100), bytes_max));
         assert_eq!((cache.keys.len(), cache.bytes), (10, bytes_max));
         let kept = cache.keys.first_key_value().unwrap().0[0];

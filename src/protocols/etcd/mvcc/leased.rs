@@ -51,7 +51,8 @@ impl LeasedKeys {
             })
             .await?;
         let begin = |lease: &i64| {
-            let (prefix, candidates) = (mirror.rows.attachment(*lease, &[]), recent.remove(lease).unwrap_or_default());
+            let prefix = mirror.rows.attachment(*lease, &[]);
+            let candidates = recent.remove(lease).unwrap_or_default();
             LeasedKeys { lease: *lease, candidates, next_row: Some(prefix.clone()), prefix }
         };
         Ok(leases.iter().map(begin).collect())

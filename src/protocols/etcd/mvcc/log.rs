@@ -61,7 +61,9 @@ impl HistoryCache {
 
     /// Returns about `bytes_max` of contiguous log rows after `revision`, or none if the first of them is not cached.
     pub fn rows_after(&self, revision: i64, bytes_max: usize) -> Vec<Arc<LogBatch>> {
-        let (mut rows, mut bytes, mut end) = (Vec::new(), 0, revision);
+        let mut rows = Vec::new();
+        let mut bytes = 0;
+        let mut end = revision;
         for (last, batch) in self.batches.range(revision + 1..) {
             if batch.row.after > end || bytes >= bytes_max {
                 break;
@@ -143,7 +145,8 @@ impl LogTail {
 
     /// Returns about `bytes_max` of the log rows after `revision`, or none if the first of them is not cached.
     pub fn rows_after(&self, revision: i64, bytes_max: usize) -> Vec<Arc<LogBatch>> {
-        let (mut rows, mut bytes) = (Vec::new(), 0);
+        let mut rows = Vec::new();
+        let mut bytes = 0;
         for batch in self.batches_after(revision) {
             if rows.is_empty() && batch.row.after > revision || bytes >= bytes_max {
                 break;
@@ -176,7 +179,8 @@ mod tests {
         let lasts = |history: &HistoryCache, revision| {
             Vec::from_iter(history.rows_after(revision, usize::MAX).iter().map(|batch| batch.row.last))
         };
-        let (mut history, three) = (HistoryCache::default(), 3 * batch(1, 2).bytes);
+        let mut history = HistoryCache::default();
+        let three = 3 * batch(1, 2).bytes;
         history.add(0, &[batch(1, 3), batch(3, 4), batch(6, 7)], three);
         assert_eq!([2, 4, 6].map(|revision| lasts(&history, revision)), [vec![3, 4], vec![], vec![7]]);
         history.add(0, &[batch(3, 4), batch(4, 6)], three);

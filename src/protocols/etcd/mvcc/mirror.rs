@@ -215,7 +215,8 @@ impl KeyspaceMirror {
                 known.begin_head_read(now);
                 (known.head().cloned(), known.tail.end)
             };
-            let (mut rows, mut has_all) = (Vec::new(), false);
+            let mut rows = Vec::new();
+            let mut has_all = false;
             if before.is_some() {
                 let range = KeyRange { start: self.rows.log(end + 1).into(), end: KeyRange::of_key(&head_key).end };
                 let scan =

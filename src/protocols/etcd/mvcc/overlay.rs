@@ -47,7 +47,8 @@ fn bytes_of(key: &Bytes, kv: &Option<KeyValue>) -> usize {
 impl Overlay {
     /// Returns an empty overlay that will collect the events after the revision `after`.
     pub fn new(head: &Head, revision: i64, range: KeyRange, after: i64, bytes_max: usize) -> Overlay {
-        let (generation, changes) = (head.generation, Changes::new());
+        let generation = head.generation;
+        let changes = Changes::new();
         Overlay { generation, revision, range, after, until: after, changes, bytes: 0, bytes_max, permit: None }
     }
 
@@ -84,7 +85,8 @@ impl Overlay {
     /// returns the key at which they end.
     pub fn changes_in(&self, window: &KeyRange, bytes_max: usize) -> (Changes, Option<Vec<u8>>) {
         assert!(self.range.contains(&window.start), "a page begins inside its overlay");
-        let (mut first, mut bytes) = (Changes::new(), 0);
+        let mut first = Changes::new();
+        let mut bytes = 0;
         let from_start = self.changes.range::<[u8], _>((Bound::Included(&window.start[..]), Bound::Unbounded));
         for (key, kv) in from_start.take_while(|(key, _)| window.contains(key)) {
             if bytes >= bytes_max {

@@ -220,7 +220,8 @@ async fn count_remaining(draft: &Draft<'_>, range: KeyRange, revision: Option<i6
     if draft.view.is_for_sequencer() {
         return count(draft, range, revision).await;
     }
-    let (counts, head) = (draft.view.mirror.counts(), draft.view.head().await?);
+    let counts = draft.view.mirror.counts();
+    let head = draft.view.head().await?;
     let version = (head.generation, revision.unwrap_or(head.revision));
     let keys = match counts.nearest(version, &range) {
         Some(earlier) if earlier.range == range => return Ok(earlier.keys),

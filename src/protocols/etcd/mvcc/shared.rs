@@ -157,7 +157,8 @@ impl Shared {
 
     /// Returns the names of all keyspaces that have at least one row.
     pub async fn keyspace_names(&self) -> Result<Vec<String>, Error> {
-        let (mut names, mut rest) = (Vec::new(), rows::keyspaces_range());
+        let mut names = Vec::new();
+        let mut rest = rows::keyspaces_range();
         while self.is_in_use().await?
             && let Some(name) =
                 self.first_key(rest.clone()).await?.and_then(|key| RowKeys::keyspace_of(&key).map(String::from))

@@ -132,7 +132,8 @@ fn select_branches<'a, 't: 'a>(
 
 /// Returns whether `compare` holds for all keys in its range.
 async fn compare_holds(draft: &Draft<'_>, compare: &Compare) -> Result<bool, Error> {
-    let (mut rest, mut has_keys) = (key_range(&compare.key, &compare.range_end), false);
+    let mut rest = key_range(&compare.key, &compare.range_end);
+    let mut has_keys = false;
     while let Some(range) = rest {
         let page = draft.page(&range, full_page_spec(&compare.range_end), None).await?;
         if !page.kvs.iter().all(|kv| kv_matches(kv, compare)) {
@@ -205,7 +206,8 @@ async fn delete(
     request: &DeleteRangeRequest,
     budget: &mut Budget<'_>,
 ) -> Result<DeleteRangeResponse, Error> {
-    let (mut deleted, mut prev_kvs) = (0, Vec::new());
+    let mut deleted = 0;
+    let mut prev_kvs = Vec::new();
     if let Some(range) = key_range(&request.key, &request.range_end) {
         let visit = |kv: &KeyValue| {
             deleted += 1;

@@ -256,7 +256,8 @@ impl<'a> View<'a> {
 
     /// Adds the log's events up to `head` to `overlay`.
     async fn extend_overlay(&self, mut overlay: Overlay, head: &Head) -> Result<Overlay, Error> {
-        let (range, until) = (overlay.range.clone(), overlay.until);
+        let range = overlay.range.clone();
+        let until = overlay.until;
         self.mirror.visit_log(&range, until, head, |event| overlay.add(event)).await?;
         overlay.until = until.max(head.revision);
         Ok(overlay)

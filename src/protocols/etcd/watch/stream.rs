@@ -234,7 +234,8 @@ impl<'a> WatchStream<'a> {
         let behind = self.awake.iter().map(|id| self.watchers[id].next_revision).filter(|next| *next <= head.revision);
         let Some(first) = (if self.serves_oldest { behind.min() } else { behind.max() }) else { return true };
         let mirror = self.mirror;
-        let (mut ended, mut has_all) = (Vec::new(), true);
+        let mut ended = Vec::new();
+        let mut has_all = true;
         let batches = match mirror.cached_log(first - 1, head) {
             Some(batches) => Ok(batches),
             None => {
@@ -253,7 +254,8 @@ impl<'a> WatchStream<'a> {
                 // behind the events sent.
                 batches.retain(|batch| batch.row.after < head.revision);
                 let last = batches.last().map_or(first, |batch| batch.row.last);
-                let (header, mut bytes) = (mirror.shared.header(0).unwrap_or_default(), 0);
+                let header = mirror.shared.header(0).unwrap_or_default();
+                let mut bytes = 0;
                 for id in &self.awake {
                     let watcher = self.watchers.get_mut(id).expect("a canceled watcher is not awake");
                     if !(first..=last).contains(&watcher.next_revision) {

@@ -116,7 +116,8 @@ impl Watcher {
                     None => batch.prev_contents(event).filter(|_| self.request.prev_kv).cloned(),
                 };
             let event = &Event { kind: event.kind, kv: event.kv.clone(), prev_kv };
-            let (revision, bytes) = (event.key_value().mod_revision, message::encoded_len(EVENTS_FIELD, event));
+            let revision = event.key_value().mod_revision;
+            let bytes = message::encoded_len(EVENTS_FIELD, event);
             let is_same = revision == responses.revision;
             if !is_same && responses.current.len() + bytes > RESPONSE_BYTES {
                 self.finish_response(responses, header, false);

@@ -128,7 +128,8 @@ pub(crate) async fn execute(writer: &Arc<Writer>, writes: Vec<Bytes>, timeout: D
         sequencer::submit(writer, Some(Job { command, deadline, reply }));
         replied
     };
-    let (replies, mut outcomes) = (Vec::from_iter(writes.into_iter().map(submit)), Vec::new());
+    let replies = Vec::from_iter(writes.into_iter().map(submit));
+    let mut outcomes = Vec::new();
     let gather = async {
         let mut bytes = 0;
         for replied in replies {

@@ -110,7 +110,8 @@ async fn request_takeover(mirror: &KeyspaceMirror, node: u64) {
 /// because this node may not know the new leader yet, and because it must still send its reply to the successor.
 pub(crate) async fn hand_over(writer: &Writer) {
     let mirror = &writer.mirror;
-    let (host, began) = (mirror.host(), mirror.host().now());
+    let host = mirror.host();
+    let began = mirror.host().now();
     let is_alone = host.nodes().len() < 2;
     while !is_alone && (writer.state().is_in_round() || host.now().since(began) < HANDOVER_TIMEOUT) {
         if let Some(node) = successor(mirror) {

@@ -74,7 +74,8 @@ pub(crate) fn take_resign_request(jobs: &mut VecDeque<Job>, name: u64) -> Option
 /// Removes the next batch of runnable jobs from `jobs`. Writes stay queued while the applier lags, and jobs that are
 /// past their deadline are failed.
 pub(crate) fn take_batch(jobs: &mut VecDeque<Job>, room: WriteCapacity, now: Instant) -> VecDeque<Job> {
-    let (mut batch, mut held) = (VecDeque::new(), Vec::new());
+    let mut batch = VecDeque::new();
+    let mut held = Vec::new();
     while batch.len() < COMMANDS_MAX
         && let Some(job) = jobs.pop_front()
     {

@@ -118,7 +118,8 @@ impl LeaseClock {
     /// Returns the remaining time of a lease with this `checkpoint` after a failover or an outage. The lease gets the
     /// [`grace_period`] only once, because otherwise frequent failovers would keep it alive forever.
     fn remaining(self, checkpoint: LeaseCheckpoint, now: Instant) -> Duration {
-        let (deadline, time) = (Duration::from_millis(checkpoint.deadline), Duration::from_millis(self.millis_at(now)));
+        let deadline = Duration::from_millis(checkpoint.deadline);
+        let time = Duration::from_millis(self.millis_at(now));
         (time + grace_period()).clamp(deadline, deadline + grace_period()).saturating_sub(time)
     }
 }

@@ -56,7 +56,8 @@ pub(super) async fn load_leases(
     head: &Head,
     remaining: BTreeMap<i64, Duration>,
 ) -> Result<Leases, Error> {
-    let (mut range, mut granted) = (mirror.rows.leases(), Vec::new());
+    let mut range = mirror.rows.leases();
+    let mut granted = Vec::new();
     loop {
         let page = mirror.storage().scan(Scan::values(range.clone(), PAGE_ROWS.get(), mirror.limits().part_bytes));
         let (rows, next) = page.await?;

@@ -103,8 +103,11 @@ impl SequencerLocator {
 /// idempotent.
 pub(crate) async fn send(writer: &Arc<Writer>, command: Command) -> Result<Reply, Error> {
     let mirror = &writer.mirror;
-    let (host, timeout) = (mirror.host(), mirror.limits().request_timeout);
-    let (deadline, mut pause, mut search) = (host.now() + timeout, BACKOFF_MIN, SequencerLocator::default());
+    let host = mirror.host();
+    let timeout = mirror.limits().request_timeout;
+    let deadline = host.now() + timeout;
+    let mut pause = BACKOFF_MIN;
+    let mut search = SequencerLocator::default();
     if mirror.known().is_none() {
         mirror.sync().await?;
     }

@@ -107,14 +107,16 @@ impl<'a> Trimmer<'a> {
     /// Removes the first rows of `range` that lie in one shard. Returns the key at which to continue, if more rows may
     /// follow.
     async fn remove_page(&mut self, range: KeyRange) -> Result<Option<Bytes>, Error> {
-        let (host, storage) = (self.mirror.host(), self.mirror.storage());
+        let host = self.mirror.host();
+        let storage = self.mirror.storage();
         let (rows, next) = storage.scan(Scan::keys(range, self.removal_rows, self.mirror.limits().part_bytes)).await?;
         let mut removals = Vec::from_iter(rows.into_iter().map(|(key, _)| (key, Edit::Remove)));
         let Some(first_shard) = storage.group_by_shard(&removals).first().cloned() else { return Ok(next) };
         let next = removals.drain(first_shard.end..).next().map(|(key, _)| key).or(next);
         probe!(Etcd, "an etcd applier removes history");
         buggify!(Etcd, "etcd-compaction-late");
-        let (began, rows) = (host.now(), removals.len());
+        let began = host.now();
+        let rows = removals.len();
         let removed = self.mirror.write_fenced(self.sequencer_id, removals).await;
         let is_quick = removed.is_ok() && host.now().since(began) < self.mirror.limits().request_timeout / 4;
         self.removal_rows =

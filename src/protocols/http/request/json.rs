@@ -115,7 +115,8 @@ impl<'de> Visitor<'de> for ShallowVisitor<'_> {
     }
 
     fn visit_map<A: MapAccess<'de>>(self, mut object: A) -> Result<Value, A::Error> {
-        let (mut fields, mut unknown) = (Map::new(), None);
+        let mut fields = Map::new();
+        let mut unknown = None;
         while let Some((name, value)) =
             object.next_entry_seed(std::marker::PhantomData::<String>, ShallowVisitor(&[]))?
         {

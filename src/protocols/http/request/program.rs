@@ -142,7 +142,8 @@ mod tests {
             ],
             "else": [{"op":"get","key":"a"}, {"op":"delete","key":"a"}, {"op":"copy","key":"a","from":"b"}]
         }"#;
-        let (a, raw) = (|| Bytes::from("a"), || Bytes::from_static(b"\xff"));
+        let a = || Bytes::from("a");
+        let raw = || Bytes::from_static(b"\xff");
         let wanted = Program {
             conditions: vec![
                 (a(), Test::When(When::Absent)),

@@ -18,7 +18,8 @@ pub fn requested_range(headers: &HeaderMap, tag: &str, length: usize) -> Option<
         ("", count) => Some(length.saturating_sub(number(count)?)..length),
         (first, "") => Some(number(first)?..length),
         (first, last) => {
-            let (first, last) = (number(first)?, number(last)?);
+            let first = number(first)?;
+            let last = number(last)?;
             (first <= last).then(|| first..last.saturating_add(1).min(length))
         }
     }

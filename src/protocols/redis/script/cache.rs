@@ -93,7 +93,8 @@ impl ScriptThreads {
     ) -> Result<T, CommandError> {
         let in_turn = async {
             let turn = self.0.clone().acquire_owned().await.expect("the line is never closed");
-            let (gateway, rng) = (batch.gateway.clone(), batch.gateway.env.rng());
+            let gateway = batch.gateway.clone();
+            let rng = batch.gateway.env.rng();
             let work = move || {
                 let _turn = turn;
                 work(ScriptBudget::new(&gateway, rng))
@@ -257,7 +258,8 @@ mod tests {
 
     #[test]
     fn loaded_script_outlives_eval_scripts_and_unused_scripts() {
-        let (mut known, source) = (ScriptCache::default(), Bytes::from("return"));
+        let mut known = ScriptCache::default();
+        let source = Bytes::from("return");
         known.add("loaded", &source, true);
         (0..2 * SCRIPTS_MAX).for_each(|number| known.add(&format!("evaluated {number}"), &source, false));
         for number in 0..2 * SCRIPTS_MAX {

@@ -177,7 +177,8 @@ fn search(
     budget: &ScriptBudget,
     (text, pattern, from, mode): (LuaString, LuaString, usize, LuaString),
 ) -> mlua::Result<MultiValue> {
-    let (text, pattern) = (text.as_bytes(), pattern.as_bytes());
+    let text = text.as_bytes();
+    let pattern = pattern.as_bytes();
     let pay = |steps| budget.spend(steps).is_ok();
     let mut search = PatternMatcher::new(&text, &pay);
     let from = from.min(text.len());
@@ -263,7 +264,8 @@ impl CommandRunner<'_> {
     }
 
     fn build_request(&self, words: &Table) -> mlua::Result<Vec<Bytes>> {
-        let (mut request, mut bytes) = (Vec::new(), 0);
+        let mut request = Vec::new();
+        let mut bytes = 0;
         for word in words.sequence_values::<LuaString>() {
             let word = word?;
             bytes += word.as_bytes().len();
