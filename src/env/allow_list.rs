@@ -1,5 +1,5 @@
-//! Restricts the addresses that a node may dial. `node::join::address_change` decides when a restriction is needed, and
-//! fills the list.
+//! Restricts the addresses that a node may dial. The module `join::address_change` of `matrixkv-node` decides when a
+//! restriction is needed, and fills the list.
 
 use std::{
     collections::BTreeSet,

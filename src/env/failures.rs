@@ -16,8 +16,8 @@ pub const TIMED_OUT: &str = "timed out";
 /// The failure message for a connection attempt that timed out while still waiting for DNS.
 pub const DNS_TIMED_OUT: &str = "the name does not resolve in time: a name server is slow or dead";
 
-/// How long a failure stays in the list of unreachable addresses after the last connection attempt. While there is
-/// traffic for the address, the next failed attempt comes sooner than this.
+/// How long a failure stays in the list of unreachable addresses after the last connection attempt. An address that
+/// still has traffic is retried more often than this, so it stays in the list.
 const LISTING_WINDOW: Duration = Duration::from_secs(5);
 /// How long a failure is remembered after the last attempt, so that infrequent messages do not log it repeatedly.
 const FAILURE_RETENTION: Duration = Duration::from_secs(120);
@@ -33,7 +33,8 @@ struct FailureRecord {
     last_attempt: Instant,
     /// The unexpected node that was found at the address. Reconnecting to the same node does not clear the failure.
     wrong_node: Option<NodeToken>,
-    /// Whether `wrong_node` has a new data directory and has not registered as a store yet.
+    /// Whether the unexpected node that was found at the address (`wrong_node`) has a new data directory and has not
+    /// registered as a store yet.
     has_new_data_dir: bool,
     /// Whether this failure has been logged with its current cause.
     is_logged: bool,

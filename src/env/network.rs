@@ -64,8 +64,9 @@ pub struct SharedIdentity {
     identity: Arc<Mutex<Identity>>,
     /// The number of the last durable write batch, for each engine file in the data directory.
     durable: Vec<Arc<AtomicU64>>,
-    /// The latest write batches that are left out of the count that envelopes announce, see [`Self::hide_batch_after`].
-    /// While the batch count equals `end`, envelopes announce `start`.
+    /// Each outgoing envelope announces this node's count of durable write batches. This range holds the latest batches
+    /// that are left out of that count, see [`Self::hide_batch_after`]. While the real count equals `end`, envelopes
+    /// announce `start`.
     hidden_batches: Arc<Mutex<std::ops::Range<u64>>>,
     /// Whether this node sends a hello that builds below [`matrixkv_base::types::ClusterVersion::OLDEST`] reject.
     locks_out_old_builds: Arc<AtomicBool>,
@@ -102,9 +103,9 @@ impl SharedIdentity {
         if batches == hidden.end { hidden.start } else { batches }
     }
 
-    /// Omits the write batch that the caller just committed from the batch count that envelopes announce. A peer
-    /// persists every count that it receives, which raises its own count, so idle nodes would otherwise keep each other
-    /// writing.
+    /// Omits the write batch that the caller just committed from the batch count that outgoing envelopes announce. A
+    /// peer persists every count that it receives. That write raises the peer's own count, which this node persists
+    /// again, so idle nodes would otherwise keep each other writing.
     ///
     /// `before` is the count before that commit, and no peer may depend on the batch being durable. As soon as any
     /// other batch is committed, all batches are announced.
@@ -197,9 +198,9 @@ pub struct NetworkSetup {
 /// The sender of an envelope.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct EnvelopeSender {
-    /// The identity from the sender's hello.
+    /// The identity that the sender presented in the connection's handshake.
     pub identity: Identity,
-    /// The envelope's sequence number, which is unique within the sender's incarnation.
+    /// The envelope's sequence number, which is unique until the sender restarts.
     pub seq: u64,
     /// The number of durable write batches in the sender's data directory, from which a stale copy of that directory is
     /// detected.
@@ -259,7 +260,8 @@ impl LinkFailure {
     }
 }
 
-/// The write requests that were sent on one connection. Recent ones are tracked exactly, older ones by an upper bound.
+/// The write requests that were sent on one connection. The call ids of recent writes are listed. Of older writes, only
+/// the highest call id is kept.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SentWrites {
     /// The call ids of the most recent writes.
@@ -278,7 +280,8 @@ impl SentWrites {
 /// An incoming message or a change of connectivity, which the transport reports to the node.
 #[derive(Debug)]
 pub enum NetworkEvent {
-    /// An envelope arrived and passed the version, checksum, cluster and incarnation checks.
+    /// An envelope arrived and passed the checks of its version, checksum and cluster id. It is addressed to the
+    /// current run of this node.
     Message {
         /// The channel on which the envelope arrived.
         channel: Channel,

@@ -39,7 +39,8 @@ pub trait Network: Send + Sync {
         false
     }
 
-    /// Returns whether `caller` is another container in a network of the container in which this node runs.
+    /// Returns whether the IP address `caller` belongs to another container that shares a network with this node's
+    /// container.
     fn is_container(&self, _caller: &str) -> bool {
         false
     }
@@ -113,7 +114,7 @@ impl Platform {
         self.offload_to(BlockingPool::General, work)
     }
 
-    /// Runs blocking `work` in the given pool, and returns its result.
+    /// Runs blocking `work` in the given thread pool, and returns its result.
     pub fn offload_to<T, W>(&self, pool: BlockingPool, work: W) -> impl Future<Output = T> + Send + use<T, W>
     where
         T: Send + 'static,

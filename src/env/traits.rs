@@ -116,8 +116,7 @@ pub trait ByteStream: AsyncRead + AsyncWrite + Unpin + Send {
     }
 }
 
-/// The amount of work in one iteration of a state machine's event loop, for which the simulator charges virtual CPU
-/// time.
+/// The amount of work in one ready cycle of a state machine, for which the simulator charges virtual CPU time.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct CpuWork {
     /// The number of requests and messages processed.
@@ -128,7 +127,7 @@ pub struct CpuWork {
     pub rows_scanned: u64,
 }
 
-/// The hooks through which the simulator watches and disturbs a node. A real node has none.
+/// The hooks through which the simulator observes a node and injects faults into it. A real node has none.
 pub trait Simulator: Send + Sync {
     /// Records a trace event of a state machine, for the invariant checks.
     fn observe(&self, event: &TraceEvent);

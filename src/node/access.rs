@@ -88,8 +88,8 @@ impl Token {
         Token { hash: None, name: Some(name) }
     }
 
-    /// Returns whether the name that the client sent, if any, matches `user`. `default` matches everyone, because Redis
-    /// clients send it when they have only a password.
+    /// Returns whether the name that the client sent, if any, matches `user`. The name `default` matches every user,
+    /// because Redis clients send it when they have only a password.
     fn matches_user(&self, user: &User) -> bool {
         self.name.as_ref().is_none_or(|name| name == "default" || *name == user.name)
     }

@@ -9,7 +9,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use crate::error::{Cause, Error};
 
 /// Responses smaller than this many bytes are not charged to a memory pool, since their connection already takes more
-/// memory. Requests up to this size may also use the extra pool for short requests.
+/// memory. Requests up to this size may fall back on `Budget::short_requests` when the main request pool is exhausted.
 pub const CHARGED_BYTES_MIN: u64 = 4 << 10;
 /// Maximum size of one page of a scan or an export, in bytes.
 pub const PAGE_BYTES_MAX: u32 = matrixkv_client::api::export::BYTES_MAX;
@@ -98,8 +98,8 @@ impl Pool {
         self.free.available_permits() == 0
     }
 
-    /// Returns whether half of the pool would stay free after taking `count`. Reservations that are only an
-    /// optimization check this first.
+    /// Returns whether half of the pool would stay free after taking `count`. Callers that want memory only as an
+    /// optimization check this first, to leave room for those that need it.
     pub fn leaves_half_free(&self, count: usize) -> bool {
         self.free.available_permits() >= count + self.size / 2
     }

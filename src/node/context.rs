@@ -54,13 +54,14 @@ impl Context {
         lock(&self.fencing)
     }
 
-    /// Updates whether the hello that opens each connection locks out unsupported builds. It does so while the address
-    /// book lists a store in use whose last known build is older than [`ClusterVersion::OLDEST`].
+    /// Updates whether this node's connection handshake locks out unsupported builds. They are locked out while the
+    /// address book lists an active store whose last known build is older than [`ClusterVersion::OLDEST`].
     pub fn update_old_build_lockout(&self) {
         self.identity.set_lock_out_old_builds(migrate::must_lock_out_old_builds(self.address_book().stores.values()));
     }
 
-    /// Persists the address book together with the current fencing state, if either has changed.
+    /// Persists the address book together with the current fencing state (what this node knows to detect stale copies
+    /// of data directories), if either has changed.
     pub async fn save_fencing_state(&self) -> Result<(), EngineError> {
         let versions = self.fencing().to_saved();
         self.address_book().versions = versions.clone();
@@ -71,9 +72,9 @@ impl Context {
         }
         let before = self.identity.durable_batch_count();
         self.save_address_book().await?;
-        // Do not announce a batch that only recorded the versions of the peers' data directories. Peers persist each
-        // batch number that this node announces, which is a new batch for them, so idle nodes would keep each other
-        // writing.
+        // This write batch only recorded how many batches the peers have written, so leave it out of the batch count
+        // that this node announces. Otherwise each peer would persist the new count, which raises its own, and idle
+        // nodes would keep each other writing.
         if book == (AddressBook { versions, ..saved }) {
             self.identity.hide_batch_after(before);
         }

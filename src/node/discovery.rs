@@ -20,7 +20,7 @@ use crate::{
 pub(crate) struct DiscoveryHandler {
     /// Returns Prophet's current members and leader.
     pub members: Box<dyn Fn() -> DiscoveredMembers + Send + Sync>,
-    /// Returns this node's progress in founding or joining a cluster.
+    /// Returns this node's progress in bootstrapping or joining a cluster.
     pub bootstrap_status: Box<dyn Fn() -> BootstrapStatus + Send + Sync>,
 }
 

@@ -59,7 +59,7 @@ pub enum Cause {
     },
     /// A limit on requests, connections or watchers has been reached.
     Overloaded,
-    /// The part of `memory-max` that this node reserves for such requests is exhausted.
+    /// The memory pool that this request needs, which is a share of `memory-max`, is exhausted.
     NoMemory,
     /// The disk of this store, or of too many followers, is full.
     DiskFull {
@@ -159,8 +159,9 @@ impl Error {
     #[must_use]
     pub fn mark_not_done(self) -> Error {
         match (self.outcome, self.is_permanent()) {
-            // The first attempt may have been applied, and so may itself have caused the permanent rejection of the
-            // router's retry. Report a transient error, since the client's own retry can still succeed.
+            // The router retried the request, and the retry was rejected permanently. The first attempt may have been
+            // applied, and may be the very cause of that rejection. Report a transient error, since the client's own
+            // retry can still succeed.
             (Outcome::Unknown, true) => Error::new(Cause::Unavailable, self.text),
             _ => Error { outcome: Outcome::NotDone, ..self },
         }

@@ -1,5 +1,6 @@
-//! The node's view of the etcd layer, which stores its keyspaces in a [reserved range](matrixkv_base::types::reserved).
-//! The router and the gateway guard that range, but only the layer understands its rows.
+//! The node's interface to the etcd layer, which stores its keyspaces in a [reserved
+//! range](matrixkv_base::types::reserved). The router and the gateway guard that range, but only the layer understands
+//! its rows.
 
 use futures_util::future::BoxFuture;
 use matrixkv_base::wire::Program;
@@ -7,7 +8,7 @@ use matrixkv_client::api::keyspaces::Keyspace;
 
 use crate::error::Error;
 
-/// What the node needs to know about the keyspaces in the reserved range.
+/// What the node needs to know about the keyspaces in the key range that is reserved for the etcd API.
 pub trait Keyspaces: Send + Sync {
     /// Returns the statistics of all keyspaces in the cluster.
     fn report(&self) -> BoxFuture<'_, Result<Vec<Keyspace>, Error>>;
@@ -22,6 +23,7 @@ pub trait Keyspaces: Send + Sync {
     /// Returns whether `key` and `value` are a valid row of a keyspace, which proves that the range is reserved.
     fn is_keyspace_row(&self, key: &[u8], value: &[u8]) -> bool;
 
-    /// Appends the steps to an admin tool's transaction that stop the layer's own delayed writes to the same keyspace.
+    /// Extends an admin tool's transaction on an etcd keyspace, so that writes which the etcd layer still has in flight
+    /// for that keyspace fail instead of overwriting the tool's.
     fn fence_writers(&self, program: Program) -> Program;
 }

@@ -1,5 +1,5 @@
-//! A running node: the drivers of Store and Prophet, the router, transactions, watches, and the [`gateway`] through which
-//! client protocols reach them. The node knows no protocol by name, see [`Protocol`].
+//! A running node: the drivers of Store and Prophet, the router, transactions, watches, and the [`gateway`] through
+//! which client protocols reach them. The node knows no protocol by name, see [`Protocol`].
 //!
 //! [`run`] starts a node. It reaches the clock, tasks, network and disk only through a `Platform`, so the same compiled
 //! code runs on tokio and in the simulator.
@@ -23,9 +23,9 @@
 //!    were the leader, the request would take an in-process channel instead.
 //! 6. **Dispatch.** On B, `queue_in_store` records under a ticket where the response must go, and puts the request into
 //!    the store's inbox. A full inbox rejects the request.
-//! 7. **Replicate.** `node::driver::drive` passes the request to `Store::step` and runs the store's turns, each of
-//!    which commits one write batch. `Outbox::deliver` sends the resulting raft messages. The page of `matrixkv-core`
-//!    follows this step in detail.
+//! 7. **Replicate.** `driver::drive::drive` passes the request to `Store::step` and runs the store's ready cycles, each
+//!    of which commits one write batch. `Outbox::deliver` sends the resulting raft messages. The page of
+//!    `matrixkv-core` follows this step in detail.
 //! 8. **Respond.** Once a quorum has the entry and B has applied it, `Outbox::reply` sends the result to the ticket's
 //!    sender. The call on A returns, and `key_response` builds the HTTP response.
 //!
@@ -35,10 +35,10 @@
 //! `error::Error` with an unknown outcome.
 //!
 //! Invariants:
-//! - the new incarnation is durable before the node sends the first byte (by construction);
+//! - the new incarnation (start count) is durable before the node sends the first byte (by construction);
 //! - a message from another node reaches the store, Prophet or a pending call only through [`inbound::fencing`] (test
 //!   `strangers_are_refused_and_nothing_changes`);
-//! - a node that a running cluster has contacted never founds another cluster (check R);
+//! - a node that a running cluster has contacted never bootstraps another cluster (check R);
 //! - the node exits if its disk fails or hangs, whereas corruption is handled by [`corruption`] (test
 //!   `a_read_that_hangs_is_noticed`, check `stopped`).
 
@@ -108,7 +108,7 @@ pub enum NodeError {
     #[doc(hidden)]
     #[error("disk: {1}")]
     BadFile(ReadFault, FailedRead),
-    /// The disk hangs: one iteration of a driver loop, or a background read, has not finished within the given time
+    /// The disk hangs: one ready cycle, or a background read, has not finished within the given time
     /// (`limits.disk-stall-max`).
     #[error("disk: a turn has not ended for {0:?} (limits.disk-stall-max)")]
     DiskStalled(std::time::Duration),

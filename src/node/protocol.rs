@@ -46,7 +46,8 @@ pub trait Service: Send + Sync {
         None
     }
 
-    /// Passes the protocol's roles to other nodes. A stopping node calls this after it has transferred its leaderships.
+    /// Passes the duties that this node has for the protocol, such as assigning an etcd keyspace's revisions, to other
+    /// nodes. A stopping node calls this after it has transferred its leaderships.
     fn hand_over(&self) -> BoxFuture<'_, ()> {
         Box::pin(async {})
     }
@@ -62,7 +63,7 @@ pub enum PeerResponse {
 
 /// The parts of a node that a [`Protocol`] may use.
 pub struct NodeHandles<'a> {
-    /// The entry point for client requests, which checks rights and limits.
+    /// The entry point for client requests, which checks permissions and limits.
     pub gateway: &'a Gateway,
     /// The node's configuration.
     pub config: &'a Config,

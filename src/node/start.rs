@@ -373,8 +373,8 @@ impl Node {
             }
         };
         within(&self.context.env, LEADER_TRANSFER_TIMEOUT, handed_over).await;
-        // A protocol's roles, such as the sequencers of etcd keyspaces, follow shard leadership. So hand them over only
-        // after the leaderships have moved.
+        // A protocol's duties, such as assigning the revisions of an etcd keyspace, belong to the leader of a shard. So
+        // hand them over only after the leaderships have moved.
         let roles_moved = join_all(self.services.iter().map(|service| service.hand_over()));
         within(&self.context.env, DRAIN_TIMEOUT, join(self.clients_drained.recv(), roles_moved)).await;
         planted!(LeaveWithoutGoodbye, return);
@@ -411,7 +411,7 @@ async fn run_startup_checks(
         restore::wait(&context).await
     };
     if let Err(error) = prepared.await {
-        // Dropping `may_start` would let the store start before the node has exited.
+        // Dropping `may_start` would raise the signal, and so let the store start before the node has exited.
         std::mem::forget(may_start);
         return Err(error);
     }

@@ -7,7 +7,7 @@
 //! 2. The node asks each `Protocol` for its port. Redis answers with `redis.addr`, and the node binds that address.
 //! 3. Once its router and gateway exist, the node calls `Protocol::start`, which returns the protocol's `Service`.
 //! 4. The node runs `Service::serve` with the bound port. The Redis service parses `GET k` and calls
-//!    `Gateway::execute`, which checks the client's rights and routes the read.
+//!    `Gateway::execute`, which checks the client's permissions and routes the read.
 //!
 //! HTTP and Redis need nothing but the gateway, and implement `Protocol` themselves. The etcd layer is written against
 //! traits of its own, which the module `etcd` implements with the node's router.

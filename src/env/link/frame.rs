@@ -11,8 +11,8 @@ use super::hello::{Hello, LinkRefusal, MAGIC, check_protocol};
 
 const HEADER_BYTES: usize = 8;
 
-/// The maximum size in bytes of the first frame on a connection. A hello is much smaller and a refusal is truncated to
-/// fit, so a larger frame cannot come from a MatrixKV node.
+/// The maximum size in bytes of the first frame on a connection. That frame is either a handshake, which is much
+/// smaller, or a rejection, which is truncated to fit, so a larger frame cannot come from a MatrixKV node.
 pub const FIRST_FRAME_BYTES_MAX: u64 = 1024;
 
 /// The maximum size in bytes of an envelope frame's payload, excluding the body: the frame type, the codec version, and
@@ -39,7 +39,7 @@ pub enum Frame {
     Goodbye(Goodbye),
 }
 
-/// Appends a hello frame to `out`.
+/// Appends a hello (handshake) frame to `out`.
 pub fn put_hello(out: &mut Vec<u8>, hello: &Hello) {
     let mut content = MAGIC.to_vec();
     content.extend(hello.protocol.to_le_bytes());
@@ -52,12 +52,12 @@ pub fn put_envelope(out: &mut Vec<u8>, envelope: &Envelope) {
     put_with(out, ENVELOPE, |out| encode_into(envelope, out));
 }
 
-/// Appends a refusal frame to `out`. A long reason is truncated.
+/// Appends a refusal frame, which tells the peer why its connection is rejected, to `out`. A long reason is truncated.
 pub fn put_refusal(out: &mut Vec<u8>, why: &str) {
     put(out, REFUSAL, &why.as_bytes()[..why.floor_char_boundary(REASON_BYTES_MAX)]);
 }
 
-/// Appends a goodbye frame to `out`.
+/// Appends a goodbye frame, which tells the peer that this node is shutting down, to `out`.
 pub fn put_goodbye(out: &mut Vec<u8>, goodbye: Goodbye) {
     put(out, GOODBYE, &encode(&goodbye));
 }

@@ -1,6 +1,6 @@
 //! The handshake at the start of a connection. Each side sends a [`Hello`], and [`check_hello`] decides whether to
-//! accept the peer. A peer that runs on a stale copy of a data directory is accepted here, so that fencing can tell it
-//! that it is stale.
+//! accept the peer. A peer that runs on a stale copy of a data directory is accepted here, so that the fencing check,
+//! which comes later, can tell the peer to exit.
 
 use matrixkv_base::{
     types::{ClusterId, ClusterVersion, Incarnation, NodeToken},
@@ -10,14 +10,16 @@ use serde::{Deserialize, Serialize};
 
 use crate::{Channel, Identity, SharedIdentity};
 
-/// The first bytes of every hello.
+/// The first bytes of every hello (handshake) frame.
 pub(super) const MAGIC: [u8; 8] = *b"MATRIXKV";
 
-/// The protocol number in a normal hello. Releases up to 0.1.7 send this number and reject any other.
+/// The protocol number that a node normally sends in its hello (handshake). Releases up to 0.1.7 send this number and
+/// reject any other.
 pub const PROTOCOL: u32 = protocol(ClusterVersion::FIRST);
 
 /// The protocol number that a node sends after it has migrated the data of a release before 0.1.7, to lock out nodes
-/// that still run such a release. They reject this hello, and cannot send an envelope before they have accepted one.
+/// that still run such a release. Those nodes reject a handshake with this number, and send no messages without a
+/// completed handshake.
 const PROTOCOL_AFTER_MIGRATION: u32 = protocol(ClusterVersion::OLDEST);
 
 /// Builds a protocol number. The upper bits hold the cluster version that the peer must support, and the low byte holds
@@ -127,8 +129,8 @@ pub(super) fn check_same_cluster(ours: &Identity, theirs: &Identity) -> Result<(
     Err(LinkRefusal::Cluster { ours: ours.cluster, theirs: theirs.cluster })
 }
 
-/// Fails if the peer has this node's token but a different incarnation, which means that the lower incarnation runs on
-/// a copy of the data directory. A node may connect to itself.
+/// Fails if the peer has this node's token (the id of its data directory) but a different incarnation (start count).
+/// The one with the lower incarnation then runs on a copy of the data directory. A node may connect to itself.
 fn check_not_own_copy(ours: &Identity, theirs: &Identity) -> Result<(), LinkRefusal> {
     let Identity { node, incarnation, .. } = *theirs;
     match ours.node == node {

@@ -41,7 +41,7 @@ pub enum LinkEvent {
     Envelope(EnvelopeSender, Body),
 }
 
-/// The reason why a link was closed.
+/// The reason why a connection between two nodes was closed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum CloseReason {
     /// This side rejects the peer, and must send it the reason.

@@ -10,16 +10,17 @@ use matrixkv_base::{
 use super::hello::{LinkRefusal, check_same_cluster};
 use crate::{EnvelopeSender, Identity};
 
-/// Assigns sequence numbers to all envelopes that one incarnation sends. The numbers increase on each connection, but
-/// envelopes on different connections may arrive in any order.
+/// Assigns sequence numbers to all envelopes that a node sends between its start and its exit. The numbers increase on
+/// each connection, but envelopes on different connections may arrive in any order.
 #[derive(Debug, Default)]
 pub struct EnvelopeStamper {
     last_seq: AtomicU64,
 }
 
 impl EnvelopeStamper {
-    /// Wraps `body` in an envelope for the receiver's incarnation `to`. Sequence numbers start at 1. `durable_batch` is
-    /// the number of durable write batches in the sender's data directory, from which peers detect a stale copy of it.
+    /// Wraps `body` in an envelope for the receiver's incarnation (process run) `to`. Sequence numbers start at 1.
+    /// `durable_batch` is the number of durable write batches in the sender's data directory, from which peers detect a
+    /// stale copy of it.
     pub fn envelope(&self, ours: &Identity, durable_batch: u64, to: Incarnation, body: Body) -> Envelope {
         assert!(!ours.node.is_none() && !ours.incarnation.is_none(), "a node without a name sends");
         let seq = self.last_seq.fetch_add(1, Ordering::Relaxed) + 1;
@@ -35,8 +36,9 @@ impl EnvelopeStamper {
     }
 }
 
-/// Checks that `envelope` matches the identity `theirs` from the peer's hello, and is addressed to this incarnation.
-/// The cluster ids are compared again, since this node may have learned its own after the handshake.
+/// Checks that `envelope` matches the identity `theirs` from the peer's hello, and is addressed to the current
+/// incarnation (process run) of this node. The cluster ids are compared again, since this node may have learned its own
+/// after the handshake.
 pub fn check_envelope(ours: &Identity, theirs: &Identity, envelope: &Envelope) -> Result<EnvelopeSender, LinkRefusal> {
     let Envelope { from, from_store, from_incarnation, to_incarnation, seq, durable_batch, .. } = *envelope;
     if (from, from_store, from_incarnation, to_incarnation)

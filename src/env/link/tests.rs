@@ -109,8 +109,8 @@ let mut rest = bytes.as_slice();
         let mut link = link();
         let (heard, verdict) = feed(&mut link, [bytes.as_slice()]);
         prop_assert!(heard.len() < complete.len() && complete.starts_with(&heard));
-        // The link stays open only if the flip increased a length. It then waits for more bytes, and the checksum will
-        // fail.
+        // The link stays open only if the flipped bit increased a frame's length field. The link then waits for more
+        // bytes, and the frame's checksum will fail once they arrive.
         prop_assert!(verdict.is_some() || !link.input.is_empty());
     }
 

@@ -14,8 +14,8 @@ use rustix::io::Errno;
 use super::{cache_guess::CacheGuess, os};
 use crate::{Disk, File, Lock, ReadFault, Space};
 
-/// The maximum size in bytes of one write system call. Linux caches a file in units as large as the first write to
-/// them, up to 2 MB, and every later sync walks all blocks of each dirty unit.
+/// The maximum size in bytes of one write system call. Linux sizes each page cache folio by the first write to it, up
+/// to 2 MB, and a sync visits all blocks of a dirty folio. Larger writes would therefore slow down later syncs.
 const WRITE_BYTES_MAX: usize = 64 << 10;
 
 /// The permission bits for group and others.
@@ -112,7 +112,7 @@ impl Disk for RealDisk {
     /// Replaces the file with a copy that has copy-on-write disabled, since btrfs accepts the attribute only on an
     /// empty file. Files created by older builds and files in copied directories lack the attribute.
     fn disable_copy_on_write(&self, path: &Path) -> io::Result<()> {
-        // Ignore errors here. The caller will hit them again when it opens the file.
+        // Ignore errors from this check. The caller will hit them again when it opens the file.
         if !fs::File::open(path).is_ok_and(|file| os::lacks_no_copy_on_write(&file) == Ok(true)) {
             return Ok(());
         }
@@ -211,7 +211,7 @@ impl File for RealFile {
                 Err(Errno::OPNOTSUPP | Errno::NOSYS | Errno::INVAL | Errno::PERM | Errno::ACCESS) => {
                     self.cache.enable()
                 }
-                // Treat any other error as a cache miss. The blocking read will hit it again.
+                // Treat any other error as a cache miss. The caller then does a blocking read, which reports the error.
                 Err(_) => return Ok(false),
             }
         }
@@ -223,7 +223,7 @@ impl File for RealFile {
         let _ = os::advise_reading(&self.file, offset, bytes);
     }
 
-    /// Disables the kernel's read-ahead. Linux caches read-ahead data in large units, which slows down syncs as
+    /// Disables the kernel's read-ahead. Linux caches read-ahead data in large folios, which slows down syncs as
     /// described at [`WRITE_BYTES_MAX`].
     fn advise_random_access(&self) {
         // Ignore errors, since this is only a hint.

@@ -1,5 +1,5 @@
-//! Network fault injection for chaos tests on real processes: a command can cut or reset connections. A process without
-//! a fault hook has no [`LinkFaults`], and uses plain TCP.
+//! Network fault injection for chaos tests on real processes: a command can cut (block) or reset connections. A process
+//! without a fault hook has no [`LinkFaults`], and uses plain TCP.
 //!
 //! A process can cut only its outbound connections, because only those have an address that identifies the peer. Both
 //! sides of a partition therefore receive the command. A cut connection stalls rather than loses data: bytes in flight
@@ -31,10 +31,10 @@ pub(super) const ACK_TIMEOUT: Duration = Duration::from_secs(6);
 /// The maximum number of peer addresses for which a process tracks injected faults.
 pub const LINKS_MAX: usize = 1000;
 
-/// How long a connection attempt waits for a cut link to heal.
+/// How long a connection attempt waits for an injected network partition to heal.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// How often a connection attempt checks whether its cut link has healed.
+/// How often a connection attempt checks whether an injected network partition has healed.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The directions in which traffic on a link is blocked.
@@ -49,13 +49,13 @@ pub struct Cut {
     pub inward: bool,
 }
 
-/// A fault injection command, which specifies the links that a process must cut or reset.
+/// A fault injection command, which specifies the links that a process must block or reset.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Command {
     /// The sequence number, which must exceed that of every earlier command. Commands may arrive out of order.
     pub number: u64,
-    /// The links to cut, keyed by the address (`host:port`) that this process dials. All other links are healed.
+    /// The links to block, keyed by the address (`host:port`) that this process dials. All other links are healed.
     #[serde(default)]
     pub cuts: BTreeMap<String, Cut>,
     /// The addresses whose open connections are reset immediately.
@@ -106,13 +106,15 @@ impl LinkFaults {
         Ok(())
     }
 
-    /// Breaks the connections of links that have been cut for longer than the kernel would wait for an acknowledgement.
+    /// Breaks the connections of links that fault injection has blocked for longer than the kernel would wait for an
+    /// acknowledgement.
     pub fn break_if_timed_out(&self) {
         let links: Vec<_> = self.table().links.values().cloned().collect();
         links.iter().for_each(|link| link.break_if_timed_out());
     }
 
-    /// Waits until the link to `address` is not cut, and returns a handle for a new connection on it. Fails on timeout.
+    /// Waits until the link to `address` is not blocked by fault injection, and returns a handle for a new connection
+    /// on it. Fails on timeout.
     pub(super) async fn open(&self, address: &str) -> io::Result<LinkHandle> {
         let link = self.table().link(address);
         let began = Instant::now();
@@ -133,7 +135,7 @@ struct Link(Mutex<LinkState>);
 #[derive(Debug, Default)]
 struct LinkState {
     cut: Cut,
-    /// When the link was cut, or `None` while it is intact.
+    /// When fault injection began to block the link, or `None` while it is intact.
     cut_since: Option<Instant>,
     /// How many times the link has been reset. A stream is broken once this differs from the value at its creation.
     reset_count: u64,
@@ -184,7 +186,7 @@ pub(super) enum Direction {
     In,
 }
 
-/// A stream's handle to its link, through which it observes cuts and resets.
+/// A stream's handle to its link, through which it observes injected partitions and connection resets.
 #[derive(Debug)]
 pub(super) struct LinkHandle {
     link: Arc<Link>,

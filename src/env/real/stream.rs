@@ -37,8 +37,8 @@ pub struct RealStream {
     transport: StreamState,
     /// Whether nothing has been read yet. The first bytes reveal whether only one of the two sides uses TLS.
     is_unread: bool,
-    /// `Some` on an outbound TLS stream until its first write. Reads wait until then, see [`Self::poll_first_read`].
-    /// Contains the waker of a blocked reader, if any.
+    /// `Some` on an outbound TLS stream until its first write. Reads are blocked until that write, see
+    /// [`Self::poll_first_read`]. The inner option holds the waker of a blocked reader.
     early_reader: Option<Option<Waker>>,
     /// Set if the handshake accepts any client certificate. The certificate then identifies a user only if this
     /// verifier reports it as valid.
@@ -144,8 +144,8 @@ impl RealStream {
     }
 
     /// Performs the first read, and explains a TLS mismatch or a rejected certificate. An outbound TLS stream does not
-    /// read before its first write, because hyper would discard a rejection that precedes its request and report only a
-    /// closed connection.
+    /// read before its first write, because of hyper: if the server's rejection of our certificate arrived before the
+    /// request was sent, hyper would discard it and report only a closed connection.
     fn poll_first_read(&mut self, context: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         if let Some(reader) = &mut self.early_reader {
             *reader = Some(context.waker().clone());
@@ -241,7 +241,7 @@ impl AsyncWrite for RealStream {
     }
 }
 
-/// A TCP stream that a [`super::link_faults::Command`] can cut.
+/// A TCP stream that fault injection can block or reset, see [`super::link_faults::Command`].
 #[derive(Debug)]
 pub(super) struct Tcp {
     tcp: TcpStream,

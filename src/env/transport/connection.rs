@@ -32,7 +32,7 @@ const WRITE_BYTES: Threshold<usize> = threshold!("link-write-bytes", 256 << 10);
 /// How long this side keeps reading after it has sent a refusal, waiting for the peer to close. Closing a socket with
 /// unread data sends a TCP reset, which could make the peer lose the refusal.
 const LINGER_TIMEOUT: Duration = Duration::from_secs(1);
-/// The maximum number of bytes that are read and discarded after sending a refusal.
+/// The maximum number of bytes that are read and discarded after telling a peer that its connection is rejected.
 const LINGER_BYTES_MAX: u64 = 1 << 20;
 
 /// How long a stopping node waits for the responses to the writes that it has accepted. This is the default request
@@ -41,7 +41,8 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(2);
 
 /// How long a connection from a foreign cluster is read before it is rejected, to see whether that cluster treats this
-/// node as a Prophet member. A Prophet member without a leader requests votes within this time.
+/// node as a Prophet member. That shows in a raft message, and even a Prophet member without a leader sends one (a vote
+/// request) within this time.
 const INSPECT_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The reason why a connection closed or could not be established.
@@ -107,8 +108,8 @@ impl Connection {
         channels: &[Channel],
     ) -> Result<Self, ConnectionEnd> {
         let (mut reader, stream) = tokio::io::split(stream);
-        // The channel is a placeholder. This hello is replaced, before it is sent, once the peer has chosen the
-        // channel.
+        // `Channel::Raft` is a placeholder. The peer's hello names the real channel, and our hello is replaced with one
+        // for that channel before it is sent.
         let mut writer = FrameWriter::new(stream, Hello::for_node(&shared.identity, Channel::Raft));
         let mut link = Link::new(channels, shared.limits.frame_bytes_max);
         let hear = async {
@@ -131,8 +132,8 @@ impl Connection {
                 shared.report(NetworkEvent::ForeignRaftMessage { peer: *peer }).await;
             }
             writer.send_refusal(shared, &mut reader, end).await;
-            // Do not report a refusal. The node reacts to one by requesting another inspection, so every connection
-            // from that cluster would be inspected.
+            // Do not report `NetworkEvent::Refused`. The node reacts to that event by asking to inspect the foreign
+            // cluster's next connection, so every connection from that cluster would be inspected.
             return Err(ConnectionEnd::Broken("it is of another cluster".into()));
         }
         Self::finish_handshake(shared, reader, writer, link, heard).await

@@ -63,7 +63,7 @@ use super::{
 
 /// The timeout for establishing a connection.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
-/// The timeout for the exchange of hellos on a new connection.
+/// The timeout for the handshake (the exchange of hellos) on a new connection.
 const HELLO_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// How often a node that is shutting down checks whether its inbound request connections have closed.
@@ -177,8 +177,8 @@ impl Transport {
 
     /// Sends `body` back to the sender of an envelope. The message is lost if that connection has closed.
     pub fn reply(&self, via: &ReplyPath, mut body: Body) {
-        // Remove a leader hint that is not on the [allow list](Self::allowed). The receiver would follow the redirect,
-        // and Prophet's metadata may still contain the leader's old address.
+        // Remove a leader hint whose address this node may not dial. After this node has moved, Prophet's metadata may
+        // still contain the leader's old address, and the receiver would follow the redirect there.
         if let Body::Response { response, .. } = &mut body
             && let Response::Prophet(ProphetReply::NotLeader(leader)) | Response::Join(JoinReply::NotLeader(leader)) =
                 response
@@ -295,8 +295,8 @@ impl NetworkState {
         self.report(NetworkEvent::Refused { peer, address, channels, reason }).await;
     }
 
-    /// Formats `verdict` for the log. A release before 0.1.7 that rejects our hello cannot suggest a fix, so this side
-    /// appends the upgrade instructions.
+    /// Formats the reason for a closed connection for the log. A peer that runs a release before 0.1.7 rejects our
+    /// handshake without suggesting a fix, so this node appends the upgrade instructions.
     fn explain(&self, verdict: &CloseReason) -> String {
         if matches!(verdict, CloseReason::RejectedByPeer(_)) && self.identity.locks_out_old_builds() {
             return format!(

@@ -1,5 +1,5 @@
-//! Keeps `store.peers` up to date. The file exists while the cluster is built to survive the loss of this node, and
-//! lists the nodes to contact if the engines cannot be opened. A file written by release 0.1.3 is empty.
+//! Keeps `store.peers` up to date. The file exists while the cluster has enough replicas to survive the loss of this
+//! node, and lists the nodes to contact if the engines cannot be opened. A file written by release 0.1.3 is empty.
 
 use std::sync::Arc;
 
@@ -43,7 +43,8 @@ fn current_contacts(context: &Context) -> PeerContacts {
     PeerContacts { cluster, store, addresses: in_use.map(|store| store.client_address.clone()).collect() }
 }
 
-/// Returns whether the cluster is built to survive the loss of this node, or `None` while its settings are unknown.
+/// Returns whether the cluster has enough replicas, stores and Prophet members to survive the loss of this node, or
+/// `None` while its settings are unknown.
 fn can_be_refilled(context: &Context) -> Option<bool> {
     let book = context.address_book();
     let own = context.identity.get().node;

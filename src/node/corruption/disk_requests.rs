@@ -59,8 +59,9 @@ impl DiskRequestHandler {
             DiskRequest::Report | DiskRequest::Hashes => {}
         }
         if !self.store.send(store::Input::DiskRequest(store::Ticket(ticket), wants_hashes)) {
-            // Report quarantined files even without a running store. Without Prophet such a node cannot register a new
-            // store, and the preview of a recovery needs to know about the files.
+            // Report quarantined files even though no store is running. While Prophet is down, a node that has
+            // quarantined its files cannot register a new store, and the preview of a disaster recovery must still
+            // learn of those files.
             state.report().has_quarantined_files =
                 CorruptionFiles::new(&self.context.env, &self.context.config).has_quarantined_files().unwrap_or(false);
             let report = DiskReport { store: self.context.identity.get().store, ..DiskReport::default() };
@@ -68,7 +69,8 @@ impl DiskRequestHandler {
         }
     }
 
-    /// Sends `reply`. A disk report from the store is first completed with the node's own part.
+    /// Sends `reply`. A disk report from the store is first completed with the results of this node's scrubs and
+    /// repairs.
     pub fn respond(&self, ticket: u64, mut reply: DiskReply) {
         if let DiskReply::Report(report) = &mut reply {
             let DiskReport { store, drops_entries, stalled_shards, .. } = std::mem::take(&mut **report);
@@ -113,9 +115,9 @@ impl DiskRequestHandler {
             buggify!(Corruption, "value-copy-late");
             let engine = self.context.engine.clone();
             let id = ValueId { key: key.clone(), hash, header: Bytes::copy_from_slice(row_header_bytes(&start)) };
-            // With a corrupt file, search the value log before the B-tree, because reading a corrupt page makes the
-            // node exit. This node must not exit now: it can abandon its files only after the requester's value is
-            // repaired.
+            // If this node has a corrupt file, search the value log before the B-tree, because reading a corrupt B-tree
+            // page makes the node exit. This node may hold the last intact copy of the value, and it cannot abandon its
+            // files until the requester has repaired that value.
             let has_damage = self.disk_state.has_corrupt_file();
             planted!(MissCopyBehindDamage, let has_damage = false);
             if has_damage {
@@ -191,8 +193,8 @@ fn find_copy(
         }
         Err(error) => return Err(error),
     };
-    // Take the view after the search, so that its applied index covers every overwrite that could have hidden the row
-    // from the search.
+    // Take the engine snapshot after the search. If a write replaced the row during the search, the applied index that
+    // is reported from this snapshot then includes that write.
     let view = engine.view();
     let followed = StoredReplica::shard_to_follow(&view, shard, key)?;
     let blocked_by = match store::find_row_in_log(&view, followed, key, hash, start)? {
@@ -200,18 +202,20 @@ fn find_copy(
         LogSearchResult::Missing { blocked_by } => blocked_by,
     };
     // A transaction in this node's log may write the last copy of the requested value, but be blocked on the repair of
-    // another key. Stay undecided until that repair has failed too.
+    // another key. Reply that the search is undecided until the repair of that other key has failed too.
     let search = |key: &[u8]| disk_state.searches().get(key).copied();
     if blocked_by.iter().any(|key| search(key) != Some(CopySearchOutcome::Exhausted)) {
         disk_state.begin_repair();
         return Ok(undecided_reply());
     }
-    // The key may still be in this node's replica of the parent shard, which has yet to apply the split. The requester
-    // cannot see that, so stay undecided, unless the replica is stuck and will never apply the split.
+    // The key may still be in this node's replica of the parent shard, which has yet to apply the split that created
+    // the requested shard. The requester cannot tell that this replica lags, so reply that the search is undecided,
+    // unless the replica is stuck and will never apply the split.
     let will_split = followed != shard && blocked_by.is_empty() && !disk_state.has_corrupt_file();
     planted!(LoseValueOfLaggard, let will_split = false);
     let has_other_row = match view.get(Table::Data, key) {
-        // A lagging replica may still compute the value. The requester's log may be too short for it to detect that.
+        // This node's copy is corrupt too, but a lagging replica may still recreate the value by applying its log. The
+        // requester may have truncated too much of its own log to notice that, so reply that the search is undecided.
         Err(EngineError::CorruptValue(_)) if search(key) == Some(CopySearchOutcome::AwaitsReplica) => {
             return Ok(undecided_reply());
         }

@@ -18,29 +18,31 @@ use crate::data::data_dir::{PROPHET_FILE, STORE_FILE};
 pub(super) enum CopySearchOutcome {
     /// No replica has a copy or can obtain one.
     Exhausted,
-    /// A lagging replica may still compute the value from entries that this node's log retains.
+    /// A lagging replica may still recreate the value by applying entries that are still in this node's raft log.
     AwaitsReplica,
 }
 
 /// The disk report and the signals that the repair, scrub and data directory tasks share.
 #[derive(Default)]
 pub(crate) struct DiskState {
-    /// The node's part of the disk report. The store adds its own part on request.
+    /// The disk report, with the results of this node's scrubs and repairs. The store adds the state of its replicas
+    /// when a report is requested.
     report: Mutex<DiskReport>,
     /// The outcome of the last search for each corrupt value, by key. A key is listed only if every replica has
     /// responded, and none with a copy.
     searches: Mutex<BTreeMap<Bytes, CopySearchOutcome>>,
     pub(super) wake_repair: Notify,
-    /// Whether an administrator has asked to delete the lost values.
+    /// Whether an administrator has asked to delete the keys whose values are corrupt on all replicas.
     pub(super) must_discard: AtomicBool,
-    /// Notified once the store is running, which the data directory's lifecycle waits for.
+    /// Notified once the store is running. The task that handles corrupt data files waits for this.
     pub(super) store_started: Notify,
     /// Wakes the scrub task to start a verification, which is a scrub at full speed.
     pub(super) wake_scrub: Notify,
-    /// Whether a verification was requested and has not started yet.
+    /// Whether a verification (a full-speed scrub for `ctl verify`) was requested and has not started yet.
     pub(super) must_verify: AtomicBool,
     pub(super) quarantined_values: ValueLogSearcher,
-    /// Searches the live value log, which is needed while the tree has a corrupt page.
+    /// Searches the value log that is in use by scanning it. This finds values that cannot be looked up because the
+    /// B-tree has a corrupt page.
     pub(super) live_values: ValueLogSearcher,
     /// Prophet's engine, if the data directory has one.
     pub(super) prophet: Option<Engine>,

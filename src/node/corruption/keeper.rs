@@ -117,9 +117,9 @@ impl DataDirKeeper {
                 Ok(action) => action,
                 Err(error) => return error,
             };
-            // Publish the disk report before executing the action. A survey of the cluster is safe only if the other
-            // nodes can see that this one wants to abandon its files, or two nodes could each rely on the other's
-            // replicas.
+            // Publish the disk report before executing the action, which may ask the other nodes whether this one can
+            // safely abandon its corrupt files. They must already see that intention, or two nodes could abandon their
+            // files at once, each relying on the other's replicas.
             self.publish(&context, &disk_state);
         }
     }
@@ -176,8 +176,8 @@ impl DataDirKeeper {
         Ok(Event::Done)
     }
 
-    /// Executes an action while the engines cannot be opened. `surveyor` caches the connections to the other nodes
-    /// between calls.
+    /// Executes a lifecycle action while the engines cannot be opened. `surveyor` caches the connections to the other
+    /// nodes between calls.
     async fn perform_unopened(&self, action: Action, surveyor: &mut Option<ClusterSurveyor>) -> Event {
         if let Action::Sleep(pause) = action {
             self.env.sleep(pause).await;
@@ -185,8 +185,9 @@ impl DataDirKeeper {
         }
         let surveyor = match surveyor {
             Some(surveyor) => surveyor,
-            // Report a failure to connect as an incomplete survey of the cluster, which makes the node exit. That fits
-            // any action, because the first one that needs a connection is always a survey.
+            // Report a failure to connect as an incomplete health survey of the cluster, which makes the node exit. The
+            // lifecycle expects a survey result here, because its first action that needs a connection is always a
+            // survey.
             None => match self.connect().await {
                 Ok(connected) => surveyor.insert(connected),
                 Err(why) => return Event::Surveyed(ClusterSurvey::incomplete(why)),
@@ -209,7 +210,7 @@ impl DataDirKeeper {
         Ok(ClusterSurveyor { router, cluster: contacts.cluster, store: contacts.store })
     }
 
-    /// Executes an action that changes no file while the node is running.
+    /// Executes a lifecycle action that changes no file while the node is running.
     async fn perform(&self, action: Action, context: &Context, disk_state: &DiskState) -> Event {
         match action {
             Action::AwaitStore => disk_state.store_started.notified().await,
@@ -219,8 +220,8 @@ impl DataDirKeeper {
             Action::Recheck { counts_wrong_bytes } => {
                 match recheck::find_remaining_fault(context, disk_state, counts_wrong_bytes).await {
                     Ok(fault) => return Event::Rechecked(fault),
-                    // Report the error like that of any other task: it either exits the node or comes back as a failure
-                    // event.
+                    // Report the error like that of any other task. The node then exits, unless the error indicates
+                    // corruption, in which case it is passed back to this task as a failed read.
                     Err(error) => drop(context.fatal.try_send(error)),
                 }
                 pending::<()>().await;

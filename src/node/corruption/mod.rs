@@ -1,6 +1,6 @@
 //! Detects and repairs disk corruption. Single values are fetched from other replicas, and whole files are replaced by
-//! a *refill*, in which the node rejoins as a new store. [`matrixkv_core::data_dir_lifecycle`] makes the decisions about whole
-//! files, and the [`keeper`] executes them.
+//! a *refill*, in which the node rejoins as a new store. [`matrixkv_core::data_dir_lifecycle`] makes the decisions
+//! about whole files, and the [`keeper`] executes them.
 
 pub(super) mod contacts;
 pub(super) mod disk_requests;

@@ -38,9 +38,9 @@ impl OfflineClient {
         Self::connect_as(env, config, Identity { cluster, node, store: StoreId::NONE, incarnation }).await
     }
 
-    /// Creates a client with the node token and incarnation of `identity`, but without its store id. Peers remember
-    /// each data directory's version (its incarnation and count of durable batches) by node token, so a request for
-    /// that version must carry the directory's token.
+    /// Creates a client that identifies itself as the data directory of `identity`, but without its store id. Peers
+    /// remember the last version (start count and number of durable batches) of each data directory by its node token,
+    /// so a request for that version must carry the directory's token.
     pub async fn connect_as(env: &Platform, config: &Config, identity: Identity) -> Result<Self, String> {
         let identity = SharedIdentity::new(Identity { store: StoreId::NONE, ..identity });
         let setup = NetworkSetup { identity: identity.clone(), listen: Vec::new(), limits: (&config.limits).into() };

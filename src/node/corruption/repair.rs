@@ -44,7 +44,7 @@ const CONCURRENT_REPAIRS_MAX: usize = 8;
 const PEER_TIMEOUT: Duration = Duration::from_secs(5);
 /// The delay before the repair of a value is retried.
 const RETRY_AFTER: Duration = Duration::from_millis(500);
-/// The minimum delay between two repair rounds, which limits the load on the peers.
+/// The minimum delay between two rounds of repairing corrupt values, which limits the load on the peers.
 const ROUND_PAUSE: Duration = Duration::from_millis(5);
 /// The interval at which the store is told about progress while many values are being repaired.
 const PUBLISH_INTERVAL: Duration = Duration::from_millis(100);
@@ -59,8 +59,8 @@ struct PendingRepair {
     written_by: Option<(ShardId, u64)>,
 }
 
-/// The replicas and incoming raft snapshots that own a store's rows. Both lists are read from one view, because an
-/// installed snapshot moves its range from one to the other.
+/// The replicas and incoming raft snapshots that own a store's rows. Both lists are read at the same point in time,
+/// because installing a raft snapshot moves its range from `incoming_ranges` to `replicas`.
 struct RowOwners {
     replicas: Vec<StoredReplica>,
     incoming_ranges: Vec<KeyRange>,
@@ -148,8 +148,8 @@ fn recheck_saved_keys(engine: &Engine) -> Result<BTreeSet<Bytes>, EngineError> {
 }
 
 impl Repairer {
-    /// Synchronizes the pending repairs with the engine's list of corrupt values. Returns the offsets of the values
-    /// that have been due longest.
+    /// Synchronizes the pending repairs with the engine's list of corrupt values. Returns the value log offsets of the
+    /// values to attempt next, which are those whose retry is most overdue.
     fn take_due(&mut self) -> Vec<u64> {
         let now = self.context.env.now();
         let mut before = std::mem::take(&mut self.pending);
@@ -186,7 +186,8 @@ impl Repairer {
         for offset in &offsets {
             let sought = self.pending.get_mut(offset).expect("it is due");
             let now = owners.owner_of(&sought.value.key).map(|owner| (owner.shard.id, owner.applied));
-            // Reset the index after a split or a merge, because it refers to another shard's log.
+            // Reset the recorded applied index if a split or merge has moved the key, because that index refers to the
+            // log of the key's previous shard.
             if sought.written_by.map(|(shard, _)| shard) != now.map(|(shard, _)| shard) {
                 sought.written_by = now;
             }
@@ -237,14 +238,14 @@ impl Repairer {
             if self.repair_from(&replies, value).await? {
                 return Ok(None);
             }
-            // Count a peer that is still undecided as having responded. Otherwise two replicas that are both stalled at
-            // a corrupt value would wait for each other forever.
+            // Count a peer as having responded even if it cannot tell yet whether it has a copy. Otherwise two replicas
+            // that are both stalled at a corrupt value would wait for each other forever.
             let mut search = (!replies.contains(&None)).then_some(CopySearchOutcome::Exhausted);
             let written_by = sought.written_by.map_or(owner.applied, |(_, index)| index);
             let mut replies = replies;
             for (store, reply) in others.iter().zip(&mut replies) {
                 // Wait only for a replica that can catch up from the log. One that is further behind needs a raft
-                // snapshot, which cannot be sent past a corrupt value.
+                // snapshot, which cannot be sent while its range contains a corrupt value.
                 let lacks_entries = |applied| (owner.truncated..written_by).contains(&applied);
                 let is_behind = matches!(reply, Some(DiskReply::NoCopy { applied, .. }) if lacks_entries(*applied));
                 planted!(LoseValueOfLaggard, let is_behind = false);
@@ -286,8 +287,9 @@ impl Repairer {
                 }
             }
         }
-        // Keep a corrupt value of an incoming raft snapshot listed until its replica can query the peers, so that
-        // `ctl verify` does not report the node as intact in the meantime.
+        // If the corrupt value belongs to a raft snapshot that is still arriving, keep it listed until the snapshot is
+        // installed and the repair can query the shard's peers. Otherwise `ctl verify` would report the node as intact
+        // in the meantime.
         let is_arriving = owners.incoming_ranges.iter().any(|range| range.contains(&value.key));
         probe!(Corruption, is_arriving, "a damaged value waits for the rest of its snapshot");
         let engine = self.context.engine.clone();
@@ -409,9 +411,9 @@ fn repair_state_from(replies: &[Option<DiskReply>], own: u64) -> RepairState {
     }
 }
 
-/// Returns whether the value has been superseded in a shard that split or merged after the epoch `own`. `routed` is the
-/// epoch of the key's cached route. This check is needed because the stores of a shard that was merged and then moved
-/// cannot report being ahead of the old shard.
+/// Returns whether the corrupt value is obsolete, because its key belongs to a shard that split or merged after this
+/// replica's epoch `own`. `routed` is the epoch of the key's cached route. Applied indexes cannot show this: after a
+/// shard was merged and then moved, no store has a replica of the old shard whose index could be compared.
 fn has_later_owner<'a>(routed: Option<Epoch>, own: Epoch, mut replies: impl Iterator<Item = &'a DiskReply>) -> bool {
     // Compare only the range version. The route may belong to a neighbour that owned the key earlier and has had more
     // membership changes.
@@ -420,9 +422,9 @@ fn has_later_owner<'a>(routed: Option<Epoch>, own: Epoch, mut replies: impl Iter
     is_later && replies.all(|reply| *reply != DiskReply::AlsoCorrupt)
 }
 
-/// Deletes the key of a lost value that an administrator has discarded, unless a client has overwritten it since. If
-/// the row's version is unreadable too, the leader removes the row when the entry stalls at it, and the write's
-/// condition fails.
+/// Deletes a key whose value is corrupt on all replicas, after an administrator has asked for that. The delete is
+/// conditional on the row's version, so it spares a key that a client has overwritten since. If the version is
+/// unreadable too, the condition fails, but the leader removes the row once applying this write stalls on it.
 fn delete_lost_key(context: &Context, value: &CorruptValue) {
     let when = When::Version(readable_version(value).unwrap_or(u64::MAX));
     let router = context.router.clone();

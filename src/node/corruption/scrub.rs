@@ -40,8 +40,8 @@ const FLUSH_WAIT_MAX: Duration = Duration::from_secs(60);
 /// makes the scrub yield when clients keep the disk or the CPU busy.
 const PAUSE_FACTOR: u32 = 19;
 const PAUSE_MIN: Duration = Duration::from_millis(5);
-/// The scrub position is persisted only if the next replica is due more than this far in the future. Otherwise losing
-/// it in a restart repeats little work.
+/// The scrub position is persisted only if the scrub of the next replica starts more than this far in the future. A
+/// scrub that advances faster repeats little work if a restart loses its position.
 const SAVE_POSITION_THRESHOLD: Duration = Duration::from_secs(10);
 /// The longest time that the scrub task sleeps before it checks its schedule again.
 const SLEEP_MAX: Duration = Duration::from_secs(600);
@@ -53,9 +53,9 @@ const REPAIR_BACKLOG_DELAY: Duration = Duration::from_secs(1);
 /// reach its last keys.
 #[derive(Clone, Serialize, Deserialize)]
 struct ScrubPosition {
-    /// The first key of the next replica.
+    /// The first key of the next replica to scrub.
     from: Vec<u8>,
-    /// The time at which the next replica is due, since the Unix epoch.
+    /// When the scrub of the next replica is to start, as time since the Unix epoch.
     due: Duration,
 }
 
@@ -88,8 +88,8 @@ pub(crate) async fn run(
         let wait = if interval.is_zero() { SLEEP_MAX } else { position.due.saturating_sub(context.env.unix_time()) };
         within(&context.env, wait.min(SLEEP_MAX), disk_state.wake_scrub.notified()).await;
         if disk_state.has_corrupt_file() {
-            // Wait until the corruption marker file is removed. A scrub would only hit the corrupt page again, and stop
-            // a node that a quorum may need.
+            // Do not scrub while this node is known to have a corrupt file. A scrub would only hit the corrupt page
+            // again, and stop a node that a quorum may need.
             while disk_state.has_corrupt_file() {
                 context.env.sleep(POLL_INTERVAL).await;
             }
@@ -122,7 +122,7 @@ impl Scrubber {
             buggify!(Corruption, "scrub-late");
             let step_began = env.now();
             (scrub, _) = self.step(engine, scrub).await?;
-            // Measure before the block check, which takes its own pauses.
+            // Measure the step's duration before calling `check_blocks`, whose own pauses must not count as work.
             let worked = env.now().since(step_began);
             if let Some(from) = scrub.resume_key() {
                 return Ok(ScrubPosition { from: from.to_vec(), due });
@@ -178,8 +178,9 @@ impl Scrubber {
         Ok(())
     }
 
-    /// Waits until no restart needs the old WAL records, and every file with a corrupt block is either rewritten or
-    /// lacks the space for that. The node's disk report lists such a file.
+    /// Waits until the faults that the scrub found are dealt with: a flush has made the old WAL records unnecessary,
+    /// and every file with a corrupt block is rewritten. Does not wait for a file that lacks the disk space for its
+    /// rewrite, which the node's disk report lists instead.
     async fn wait_for_rewrites(&self) -> Result<(), EngineError> {
         let until = self.context.env.now() + FLUSH_WAIT_MAX;
         loop {

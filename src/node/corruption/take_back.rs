@@ -1,4 +1,4 @@
-//! Takes back the quarantined files of a stopped node, for the case that they turn out to be intact.
+//! Puts the quarantined files of a stopped node back into use, if they turn out to be intact.
 //!
 //! Invariants:
 //! - the files are intact, and no responding node knows of a write that they lack (test
@@ -39,7 +39,7 @@ const STEP_BYTES: u64 = 1 << 20;
 /// instead.
 type PeerNames = BTreeMap<String, String>;
 
-/// The result of [`take_back`].
+/// The result of putting a node's quarantined files back into use with [`take_back`].
 pub struct TakenBack {
     /// The id of the store that the data directory holds again.
     pub store: StoreId,
@@ -202,16 +202,16 @@ async fn query_peers(
         };
         inquiry.peer_responses.push((name.clone(), testimony));
     }
-    // Stop here if the store must not return anyway. The remaining request is sent under the store's own node token,
-    // and that should not happen needlessly.
+    // Stop here if the responses so far already forbid restoring this store. The next request identifies itself as the
+    // quarantined data directory, which should not contact the cluster needlessly.
     if inquiry.objection_to_store().is_some() {
         return Ok(());
     }
     let folder = OfflineClient::connect_as(env, config, own).await?;
     for (address, (_, testimony)) in known.keys().zip(&mut inquiry.peer_responses) {
         if *testimony == PeerResponse::Pending {
-            // Without a response the node stays `Pending`, which makes the inquiry fail, so the remaining nodes need
-            // not be asked.
+            // Without a response the node stays `Pending`, which forbids restoring the files, so the remaining nodes
+            // need not be asked.
             let Some(Response::DataDirVersion(heard)) = folder.call(address, Request::GetDataDirVersion).await else {
                 break;
             };

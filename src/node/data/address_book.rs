@@ -46,8 +46,8 @@ impl SavedAddressBook {
         Ok(())
     }
 
-    /// Asserts that every store which counts as persisted is in the stored row. Skips the check if the row cannot be
-    /// read.
+    /// Asserts that every store in the cached copy of the persisted address book is also in the row on disk. Skips the
+    /// check if the row cannot be read.
     pub fn assert_persisted(&self, engine: &Engine) {
         let Ok(Some(row)) = engine.view().get(Table::Meta, ADDRESS_BOOK_KEY) else { return };
         let Ok(AddressBook { stores, .. }) = decode(&row) else { return };
@@ -57,8 +57,8 @@ impl SavedAddressBook {
 }
 
 /// Returns the part of `address_book` that may be persisted: no other node's addresses until the book has this node's
-/// own. A copy of the data directory detects that it has moved by its own saved addresses, so without them it would
-/// dial the original's cluster.
+/// own. A copy of the data directory notices that it has moved by comparing its saved addresses with its configured
+/// ones. Without saved addresses of its own, it would dial the nodes of the original's cluster.
 fn persistable_part(mut address_book: AddressBook, own: Identity) -> AddressBook {
     if own.store.is_none() && saved_addresses(&address_book, own).is_none() {
         address_book.stores.clear();

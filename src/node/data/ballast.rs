@@ -10,11 +10,11 @@ use matrixkv_env::Disk;
 
 const FILE_NAME: &str = "ballast";
 
-/// The maximum size of the ballast file, which is roughly the number of bytes that a start writes.
+/// The maximum size of the ballast file, which is roughly the number of bytes that a node writes at startup.
 const BYTES_MAX: u64 = 128 << 20;
 
-/// The bytes that a node's start writes per row that a WAL segment can hold: one redb page for a row in each of the two
-/// WAL segments, plus 50% for everything else.
+/// The disk space in bytes that replaying the WAL at startup may need, for each row of a WAL segment's capacity. There
+/// are two segments, and each row may dirty one redb page. Another 50% covers everything else.
 const ROW_BYTES: u64 = 3 * 4096;
 /// The minimum row capacity of a WAL segment, no matter how little space is reserved.
 const ROWS_MIN: u64 = 2048;
@@ -30,12 +30,13 @@ fn file_length(reserve: u64) -> u64 {
     BYTES_MAX.min(reserve / 4)
 }
 
-/// Returns the maximum number of rows per WAL segment for which the ballast frees enough space for a start.
+/// Returns the maximum number of rows per WAL segment such that deleting the ballast file frees enough space to replay
+/// the WAL at startup.
 pub(super) fn segment_rows(reserve: u64) -> usize {
     (file_length(reserve) / ROW_BYTES).max(ROWS_MIN) as usize
 }
 
-/// Deletes the ballast file if the disk has no other space for a start.
+/// Deletes the ballast file, which reserves disk space, if the node would otherwise lack the space to start.
 pub(super) fn remove_if_disk_full(disk: &dyn Disk, folder: &Path, reserve: u64) -> io::Result<()> {
     let available = disk.space(folder)?.available;
     if available >= file_length(reserve) || !disk.list(folder)?.iter().any(|name| name == FILE_NAME) {

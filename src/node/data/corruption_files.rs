@@ -9,8 +9,8 @@
 //! | `displaced-N.*` | Files that were moved away when quarantined ones were taken back. |
 //!
 //! Invariants:
-//! - this module renames or deletes a data file only with a [`FilePermit`] from [`matrixkv_core::data_dir_lifecycle`] (by
-//!   construction);
+//! - this module renames or deletes a data file only with a [`FilePermit`] from [`matrixkv_core::data_dir_lifecycle`]
+//!   (by construction);
 //! - `store.given-up` is durable before the first file is renamed, and is itself renamed last. So a power failure never
 //!   leaves only some of the old files in use (test `a_refill_survives_a_power_cut_at_each_step`).
 
@@ -70,7 +70,7 @@ fn next_file_set_number(names: &[String], prefix: &str) -> u32 {
     file_set_numbers(names, prefix).last().map_or(1, |last| last + u32::from(is_complete(last)))
 }
 
-/// Reads and writes the corruption markers and quarantined files of one data directory.
+/// Reads and writes the files that record corruption, and the quarantined files, of one data directory.
 #[derive(Clone)]
 pub(crate) struct CorruptionFiles {
     env: Platform,
@@ -127,7 +127,8 @@ impl CorruptionFiles {
         serde_json::from_slice(&self.env.disk().read(&self.data_dir.join(PEERS_FILE)).ok()?).ok()
     }
 
-    /// Reads the contacts of the quarantined set `number`. Returns `None` if the file is missing, empty or unreadable.
+    /// Reads the peer addresses from the `store.peers` file of the quarantined file set `number`. Returns `None` if the
+    /// file is missing, empty or unreadable.
     pub fn quarantined_contacts(&self, number: u32) -> Option<PeerContacts> {
         serde_json::from_slice(&self.env.disk().read(&self.quarantined_path(number, PEERS_FILE)).ok()?).ok()
     }
@@ -226,8 +227,8 @@ impl CorruptionFiles {
         let aside = format!("{QUARANTINE_PREFIX}{number}.");
         let displaced = format!("{DISPLACED_PREFIX}{}.", next_file_set_number(&names, DISPLACED_PREFIX));
         let pattern = format!("{displaced}*");
-        // Move `store.redb` first. A retry could not open it without its companion files, and so could not tell which
-        // store it belongs to.
+        // Move `store.redb` first. If a power failure left it without its WAL and value log, a retry could not open it,
+        // and so could not tell which store it belongs to.
         names.sort_by_key(|name| name != "store.redb");
         self.change_and_sync(move |files| {
             let rename =

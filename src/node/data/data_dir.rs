@@ -49,8 +49,9 @@ const PROPHET_SEGMENT_BYTES: usize = 1 << 20;
 pub(crate) struct NodeRecord {
     pub node: NodeToken,
     pub incarnation: Incarnation,
-    /// The data directory's version (incarnation and count of durable batches) at each recent start, with the current
-    /// one last. Fencing uses these to detect stale copies.
+    /// The data directory's version (start count and number of durable write batches) at each recent start, with the
+    /// current one last. Comparing these with the version that a peer remembers reveals whether this directory is a
+    /// stale copy.
     pub versions: Vec<DataDirVersion>,
     pub cluster: ClusterId,
     pub store: StoreId,
@@ -66,8 +67,8 @@ pub(crate) struct NodeRecord {
 }
 
 impl NodeRecord {
-    /// Appends the current incarnation to the version history, starting at the number of batches that the engines had
-    /// when they were opened.
+    /// Appends an entry for this start to the data directory's version history: the incarnation (start count), and the
+    /// number of write batches that the engines had when they were opened.
     pub fn begin_version(&mut self, store: &Engine, prophet: Option<&Engine>) {
         let found = prophet.map_or(0, Engine::last_batch_at_open);
         let is_member = matches!(self.membership, Membership::Member(_));
@@ -86,7 +87,8 @@ pub(crate) enum Membership {
     Member(ReplicaId),
     /// The node was a member with this replica id, and no longer participates.
     Removed(ReplicaId),
-    /// The node founded or joined a second cluster by mistake, although it is a member of the cluster with this id.
+    /// The node bootstrapped or joined a second cluster by mistake, after starting with an empty data directory. It is
+    /// still a member of its original cluster, which has this id.
     SecondCluster(ClusterId),
 }
 
@@ -100,7 +102,7 @@ pub(crate) struct DataDir {
     pub policy: Option<Policy>,
     /// Whether the node must reject writes because it has not yet seen its new cluster fully replicated.
     pub is_forming: bool,
-    /// The restores that this data directory has been through, as of this start.
+    /// The restores from volume snapshots that this data directory has been through, as of this start.
     pub restores: RestoreRecord,
     /// The reason why this data directory was fenced (barred from the cluster, for example as a stale copy) before this
     /// start. A fenced directory opens only to wait for a restore.
@@ -112,7 +114,8 @@ pub(crate) struct DataDir {
 pub(crate) type SharedDataDir = Arc<AsyncMutex<DataDir>>;
 
 impl DataDir {
-    /// Opens or creates the data directory, and starts a new incarnation. The caller must hold its [`lock`].
+    /// Opens or creates the data directory, and increments its incarnation (start count). The caller must hold its
+    /// [`lock`].
     pub async fn open(
         env: &Platform,
         config: &Config,
@@ -135,16 +138,16 @@ impl DataDir {
             // Drop the cached routes. The restored replicas may be older than them, and a router never accepts an older
             // route than it has.
             address_book.routes.clear();
-            // Mark the name as used: a new data directory has nothing to restore, and must not wait at its next start
-            // either.
+            // Mark the restore name in the configuration as used. A new data directory has nothing to restore, and must
+            // not wait for that restore at its next start either.
             if record.as_ref().is_none_or(|record| record.store.is_none()) {
                 restores.used_names.push(name.clone());
                 put_meta(env, &engine, RESTORE_KEY, encode(&restores)).await?;
             }
         }
         let waits = !config.peers.is_empty() || config.waits_for_replicas;
-        // Write the flag before the node record. Otherwise a crash in between would leave a data directory that appears
-        // to have finished waiting.
+        // Persist that this node is waiting for its new cluster to be replicated, before saving the node record.
+        // Otherwise a crash in between would leave a data directory that appears to have finished waiting.
         if waits && record.as_ref().is_none_or(|record| record.store.is_none()) {
             put_meta(env, &engine, FORMING_KEY, vec![1]).await?;
         }
@@ -153,8 +156,9 @@ impl DataDir {
         record.begin_version(&engine, prophet.as_ref());
         let mut folder =
             DataDir { engine, prophet, record, address_book, policy, is_forming, restores, fence_reason, users };
-        // Persist the new cluster version in the same batch as the new incarnation. With a separate batch before it, a
-        // stale copy that crashed in between could pass for a later state of the data directory.
+        // Persist the new cluster version in the same write batch as the new incarnation (start count). Peers detect a
+        // stale copy of a data directory by its incarnation and batch count. An extra batch under the old incarnation,
+        // followed by a crash, could make a stale copy look up to date.
         folder.raise_version();
         folder.save(env).await?;
         // Raise the file format only after saving the record, so that a release which cannot read the format rejects
@@ -196,7 +200,8 @@ impl DataDir {
         self.users.clone()
     }
 
-    /// Creates the fencing state machine for this run, from the state that the previous run saved.
+    /// Creates the fencing state machine, which detects stale copies of data directories, from the state that the
+    /// previous run saved.
     pub fn new_fencing(&self, config: &Config) -> Fencing {
         let own = LocalDataDir {
             node: self.record.node,
@@ -226,8 +231,9 @@ pub(crate) fn pending_restore_name<'a>(config: &'a Config, restores: &RestoreRec
     config.restored.as_ref().filter(|name| !restores.used_names.contains(name))
 }
 
-/// Fails if the data directory cannot be migrated, or if it was [fenced](matrixkv_core::fencing) before this start. A fenced
-/// directory may still open to wait for a restore, in which case the fencing reason is returned.
+/// Fails if the data directory cannot be migrated, or if it was [fenced](matrixkv_core::fencing) (barred from the
+/// cluster) before this start. A fenced directory may still open to wait for a restore, in which case the fencing
+/// reason is returned.
 fn check_not_fenced(
     config: &Config,
     record: Option<&NodeRecord>,
@@ -251,7 +257,7 @@ fn check_migration(config: &Config, version: ClusterVersion, is_restore: bool) -
         .map_err(|why| NodeError::Start(format!("dir-data = {:?}: {why}", config.dir_data.display().to_string())))
 }
 
-/// Deletes the ballast file if the disk has no other space for a start.
+/// Deletes the ballast file, which reserves disk space, if the node would otherwise lack the space to start.
 pub(crate) fn free_ballast_if_full(env: &Platform, config: &Config) -> Result<(), NodeError> {
     ballast::remove_if_disk_full(env.disk(), &config.dir_data, config.limits.disk_reserve).map_err(NodeError::disk)
 }
@@ -306,8 +312,8 @@ async fn open_current(
     let path = config.dir_data.join(name);
     let limits = &config.limits;
     let space = env.disk().space(&config.dir_data).map_err(|error| EngineError::Disk(error.to_string()))?;
-    // Checkpoint while opening if the disk is nearly full, because the space that the ballast freed may be gone by the
-    // next flush.
+    // Checkpoint while opening if the disk is nearly full, because the space that deleting the ballast file freed may
+    // be gone by the next flush.
     let is_disk_short = space.available <= 2 * limits.disk_reserve;
     let sizes = match name {
         STORE_FILE => EngineOptions {
@@ -336,7 +342,7 @@ pub(crate) async fn end_forming(env: &Platform, engine: &Engine) -> Result<(), E
     env.offload(move || engine.commit(batch)).await
 }
 
-/// Persists the policy and its users in one batch.
+/// Persists the cluster's policy (its users and settings), and a separate row with the users, in one batch.
 pub(crate) async fn save_policy(env: &Platform, engine: &Engine, policy: &Policy) -> Result<(), EngineError> {
     put_meta_rows(env, engine, vec![(POLICY_KEY, encode(policy)), (USERS_KEY, encode(&policy.users))]).await
 }
@@ -426,8 +432,8 @@ pub(crate) fn read_metadata(engine: &Engine) -> Result<NodeMetadata, EngineError
     Ok((record, address_book, users, policy))
 }
 
-/// Checks the stored record `found` against the configuration and the build, and returns it with the next incarnation.
-/// Creates a record if there is none.
+/// Checks the stored record `found` against the configuration and the build, and returns it with its incarnation (start
+/// count) incremented. Creates a record if there is none.
 pub(crate) fn record_for_start(
     env: &Platform,
     config: &Config,
@@ -531,8 +537,9 @@ mod tests {
         assert_matches!(record.membership, Membership::Member(_));
     }
 
-    /// A batch that only records the peers' versions is not announced to them, or idle nodes would keep each other
-    /// writing. The next batch must be announced, or a copy of the data directory that lacks it would pass fencing.
+    /// A write batch that only records the peers' batch counts is left out of the count that this node announces, or
+    /// idle nodes would keep each other writing. The next batch must be announced, or a copy of the data directory that
+    /// lacks it would not be detected as stale.
     #[test]
     fn hidden_batches_are_announced_only_with_the_next_one() {
         let batches = Arc::new(std::sync::atomic::AtomicU64::new(10));

@@ -1,4 +1,5 @@
-//! The errors with which a node exits when its data directory is fenced, in this run or an earlier one.
+//! The errors with which a node exits when its data directory is fenced (barred from the cluster), in this run or an
+//! earlier one.
 
 use matrixkv_base::{
     config::Config,
@@ -21,14 +22,15 @@ const RESTORE_ADVICE: &str = "If the nodes were restored from snapshots, empty n
                        and start each with restored = NAME (MATRIXKV_RESTORED) and a name that was never used, see \
                        docs/snapshots.md";
 
-/// Returns whether `disown-incarnation` covers `incarnation`. With that key, an administrator vouches for this data
-/// directory against what other nodes remember of the incarnation.
+/// Returns whether `incarnation` (a start count) is at or below the setting `disown-incarnation`. With that setting, an
+/// administrator declares this data directory valid, even if other nodes remember writes from that start which the
+/// directory lacks.
 pub(crate) fn is_disowned(config: &Config, incarnation: Incarnation) -> bool {
     u64::from(incarnation.number()) <= config.disown_incarnation
 }
 
 /// Returns the saved reason why the data directory was fenced (barred from the cluster) before this start, unless an
-/// administrator has overridden it. `last_run` is the directory's last incarnation.
+/// administrator has overridden it. `last_run` is the incarnation (start count) of the directory's last run.
 pub(crate) fn saved_fence_reason(
     config: &Config,
     address_book: &AddressBook,
@@ -43,8 +45,8 @@ pub(crate) fn ensure_not_fenced(config: &Config, saved: Option<FenceReason>) -> 
     saved.map_or(Ok(()), |refusal| Err(fenced_error(config, refusal, "a node that refused an earlier start")))
 }
 
-/// Returns the exit error for the fencing reason `refusal`. `witness` describes the peer that reported this data
-/// directory as a stale copy, or its store as removed.
+/// Returns the exit error for a node that is barred from its cluster because of `refusal`. `witness` describes the peer
+/// that reported this data directory as a stale copy, or its store as removed.
 pub(crate) fn fenced_error(config: &Config, refusal: FenceReason, witness: &str) -> NodeError {
     let folder = config.dir_data.display().to_string();
     let number = refusal.disown_threshold();
@@ -64,8 +66,8 @@ pub(crate) fn fenced_error(config: &Config, refusal: FenceReason, witness: &str)
     }
 }
 
-/// Returns the exit error for a node whose raft log has forked from its leader's. The fork is not persisted, so every
-/// start compares the logs again.
+/// Returns the exit error for a node that has committed a different raft entry than its leader has at the same index.
+/// This finding is not persisted, so every start compares the logs again.
 pub(crate) fn forked_log_error(config: &Config, Fork { shard, index }: Fork) -> NodeError {
     let folder = config.dir_data.display().to_string();
     let group = if shard == ShardId::METADATA { "Prophet".into() } else { shard.to_string() };
@@ -86,8 +88,8 @@ pub(crate) fn describe_ignored(name: &str, why: IgnoreReason) -> String {
     }
 }
 
-/// Appends a warning to a fencing `error` if this node would found a new cluster. The error advises restarting with an
-/// empty data directory, which would make the cluster's first member do just that.
+/// Appends a warning to an `error` that advises restarting with an empty data directory, if this node's configuration
+/// names no cluster to join. Following the advice would then bootstrap a second cluster.
 pub(crate) fn add_founding_warning(config: &Config, error: NodeError) -> NodeError {
     // No separate check of `peers` is needed, because other peers imply join addresses.
     let would_found = config.prophet.prophet_node

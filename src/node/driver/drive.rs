@@ -28,13 +28,14 @@ use super::{
 };
 use crate::{metrics::Metrics, status::LastTick};
 
-/// The maximum number of inputs per turn (one iteration of the driver loop). This bounds the size of the turn's write
-/// batch, and how long a tick can be delayed.
+/// The maximum number of inputs per ready cycle. This bounds the size of the cycle's write batch, and how long a tick
+/// can be delayed.
 const INPUTS_PER_TURN: Threshold<usize> = threshold!("turn-inputs", 1024);
-/// The input bytes after which a turn of the driver loop accepts no more inputs. The turn's write batch and messages
-/// hold several copies of these bytes.
+/// The input bytes after which a ready cycle accepts no more inputs. The cycle's write batch and messages hold several
+/// copies of these bytes.
 const BYTES_PER_TURN: Threshold<usize> = threshold!("turn-input-bytes", 4 << 20);
-/// The lower bound for the per-turn byte limit, which shrinks below [`BYTES_PER_TURN`] if WAL segments are small.
+/// The lower bound for the input bytes that one ready cycle may accept, a limit that shrinks below [`BYTES_PER_TURN`]
+/// if WAL segments are small.
 const BYTES_PER_TURN_MIN: usize = 128 << 10;
 
 /// The maximum number of ticks by which the state machine's time advances between two clock readings. Without this cap,
@@ -105,7 +106,7 @@ pub(crate) trait DrivenMachine: Send + 'static {
     fn set_slack(&mut self, _bytes: u64, _flush_bytes: u64) {}
 }
 
-/// The output of one turn of the driver loop, as returned by [`DrivenMachine::ready`].
+/// The output of one ready cycle, as returned by [`DrivenMachine::ready`].
 pub(crate) struct Turn<S> {
     pub send_before_commit: Vec<S>,
     pub send_after_commit: Vec<S>,
@@ -116,7 +117,7 @@ pub(crate) struct Turn<S> {
 #[derive(Clone)]
 pub(crate) struct DriverSetup {
     pub tick_interval: Duration,
-    /// The watchdog that exits the node if a turn of the driver loop hangs on the disk.
+    /// The watchdog that exits the node if a ready cycle hangs on the disk.
     pub watchdog: Watchdog,
     /// The time of the driver's last tick, which tells the rest of the node that the driver is alive.
     pub last_tick: LastTick,
@@ -177,22 +178,21 @@ struct Driver<M: DrivenMachine, D> {
     next_tick: Instant,
     /// The last tick at which the flusher was writing.
     last_flushing_at: Instant,
-    /// A sync that starts by this time carries the entries that piled up while the previous sync waited for a flush. It
-    /// may therefore be slow without counting as a stalled disk.
+    /// After a sync has waited for a flush, the next sync has a backlog of entries to write. A sync that starts by this
+    /// time may therefore be slow without counting as a stalled disk.
     backlog_sync_deadline: Instant,
-    /// A cached view of the engine, to reuse in the next turn. It stays valid because other tasks commit only rows of
-    /// [`Table::Meta`](matrixkv_core::engine::Table::Meta), which no state machine reads.
+    /// A cached read snapshot of the engine, to reuse in the next ready cycle. It stays valid because other tasks
+    /// commit only rows of [`Table::Meta`](matrixkv_core::engine::Table::Meta), which no state machine reads.
     view: Option<View>,
     syncs: SyncQueue<M::Send>,
     pacer: BackgroundPacer,
-    /// The inputs, bytes and scanned rows accumulated for the next turn of the driver loop, from which its CPU time is
-    /// estimated.
+    /// The inputs, bytes and scanned rows accumulated for the next ready cycle, from which its CPU time is estimated.
     work: CpuWork,
 }
 
 impl<M: DrivenMachine, D: FnMut(&M, Vec<M::Send>) + Send> Driver<M, D> {
-    /// Feeds one turn's inputs to the state machine. If it has no work, waits for an input, a tick or a completed sync.
-    /// Returns `false` if the inbox is closed.
+    /// Feeds the inputs of one ready cycle to the state machine. If it has no work, waits for an input, a tick or a
+    /// completed sync. Returns `false` if the inbox is closed.
     async fn receive_inputs(&mut self, inbox: &mut Inbox<M::Input>) -> bool {
         let mut count = 0;
         let mut bytes = 0;
@@ -208,7 +208,8 @@ impl<M: DrivenMachine, D: FnMut(&M, Vec<M::Send>) + Send> Driver<M, D> {
         self.setup.metrics.throttled_writes(released as u64);
         let glance = self.machine.has_throttled_writes().then(|| clock + FLUSH_POLL_INTERVAL);
         let end = pause.filter(|_| waits).into_iter().chain(glance).fold(self.next_tick, Instant::min);
-        // A turn's entries and rows must fit into a WAL segment, together with those of the preceding turns.
+        // The entries and rows of a ready cycle must fit into a WAL segment, together with those of the preceding
+        // cycles.
         let room = self.engine.segment_bytes() / if lag == FlushLag::None { 4 } else { 16 };
         let bytes_max = BYTES_PER_TURN.get().min(room.max(BYTES_PER_TURN_MIN));
         while count < INPUTS_PER_TURN.get() && bytes < bytes_max {
@@ -221,7 +222,7 @@ impl<M: DrivenMachine, D: FnMut(&M, Vec<M::Send>) + Send> Driver<M, D> {
                     let synced = pin!(self.syncs.completed());
                     match within(&self.env, end.since(self.env.now()), select(input, synced)).await {
                         Some(Either::Left((next, _))) => {
-                            // Let other tasks queue their inputs first, so that they share this turn.
+                            // Let other tasks queue their inputs first, so that they share this ready cycle.
                             self.env.yield_now().await;
                             next
                         }
@@ -250,8 +251,8 @@ impl<M: DrivenMachine, D: FnMut(&M, Vec<M::Send>) + Send> Driver<M, D> {
         now
     }
 
-    /// Does the work that is due after the inputs: handles a completed sync, ticks, runs a turn and starts the next
-    /// sync.
+    /// Does the work that is due after the inputs: handles a completed sync, ticks, runs a ready cycle and starts the
+    /// next sync.
     async fn work(&mut self) -> Result<(), EngineError> {
         let is_tick = self.env.now() >= self.next_tick;
         if is_tick && self.is_sync_overdue() {
@@ -308,7 +309,7 @@ impl<M: DrivenMachine, D: FnMut(&M, Vec<M::Send>) + Send> Driver<M, D> {
         // Missed ticks are skipped: a burst of ticks after a stalled disk would start elections.
         self.next_tick = clock + self.setup.tick_interval;
         self.setup.last_tick.set(clock);
-        // An old view would keep the engine from reusing freed pages.
+        // Drop the cached read snapshot, which would keep the engine from reusing freed pages.
         self.view = None;
         // Check for a failed flush, since an idle store has no commit that would notice the error.
         self.engine.check().inspect_err(|error| self.report_disk_error(error))?;
@@ -320,7 +321,7 @@ impl<M: DrivenMachine, D: FnMut(&M, Vec<M::Send>) + Send> Driver<M, D> {
         Ok(())
     }
 
-    /// Runs one turn: collects the state machine's writes, commits or stages them, and sends its messages.
+    /// Runs one ready cycle: collects the state machine's writes, commits or stages them, and sends its messages.
     async fn turn(&mut self) -> Result<(), EngineError> {
         // The state machine reads rows on this thread, and a read can hang on the disk just like a commit.
         let watch = self.setup.watchdog.clone();
@@ -331,8 +332,8 @@ impl<M: DrivenMachine, D: FnMut(&M, Vec<M::Send>) + Send> Driver<M, D> {
         let Turn { send_before_commit, send_after_commit, mut trace_events } = self.machine.ready(&mut batch)?;
         self.work.rows_scanned += rows_scanned() - scanned_before;
         self.work.bytes += batch.bytes();
-        // Report early trace events before any time passes, because the simulator's checks treat an event's time as the
-        // time of its step.
+        // Report the trace events that do not depend on the commit before any time passes. The simulator's checks
+        // assume that an event happened at the time at which it is reported.
         trace_events.extract_if(.., |fact| fact.precedes_commit()).for_each(|fact| self.env.observe(&fact));
         let work = std::mem::take(&mut self.work);
         self.env.compute(work).await;
@@ -357,7 +358,8 @@ impl<M: DrivenMachine, D: FnMut(&M, Vec<M::Send>) + Send> Driver<M, D> {
             self.setup.flusher.start_if_needed(&self.env, &self.engine);
             self.emit_trace_event(&TraceEvent::Disk(DiskEvent::Committed { bytes }));
         }
-        // Report new entries as durable only if the engine really synced, regardless of what the state machine assumes.
+        // Emit the trace events that declare new log entries durable only if the engine really synced, regardless of
+        // what the state machine assumes.
         let is_new = |fact: &mut TraceEvent| matches!(fact, TraceEvent::LogPersisted { is_new: true, .. });
         let is_synced = staged.is_none() && self.engine.last_durable() > durable;
         let unsynced: Vec<_> = trace_events.extract_if(.., |fact| !is_synced && is_new(fact)).collect();

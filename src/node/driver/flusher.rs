@@ -43,7 +43,8 @@ struct FlusherState {
     /// A pending check for reclaimable space. The inner value is the size of the live rows, if the state machine tracks
     /// it.
     pending_slack_check: Option<Option<LiveBytes>>,
-    /// The reusable bytes in the files as of the last check, until the driver takes the value.
+    /// The reusable bytes inside the data files, as measured by the last check. `None` once the driver has taken the
+    /// value.
     slack: Option<u64>,
     shrinking: Option<ShrinkJob>,
 }
@@ -154,7 +155,8 @@ impl FlushTask {
                     state.pending_slack_check.is_none() && (engine.must_flush() || state.shrinking.is_some());
                 (state.pending_slack_check.take(), state.shrinking, state.reclaimer)
             };
-            // Measure the slack first, because a busy engine always has something to flush and would starve the check.
+            // Measure the reclaimable space first, because a busy engine always has something to flush and would starve
+            // the check.
             if let Some(live) = look {
                 let look =
                     move || engine.check_slack(&mut reclaimer, &*disk, &path, live).map(|found| (found, reclaimer));

@@ -1,4 +1,4 @@
-//! The inboxes of a node's state machines, bounded in messages and in bytes. Client requests have their own lane, so
+//! The inboxes of a node's state machines, bounded in messages and in bytes. Client requests have their own queue, so
 //! raft messages are neither delayed nor dropped because of them.
 
 use std::{future::poll_fn, sync::Arc, task::Poll};

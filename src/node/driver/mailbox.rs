@@ -35,7 +35,8 @@ pub(crate) type ProphetMailbox = Arc<Mailbox<prophet::Input>>;
 /// Queues inputs of type `I` for a state machine, and routes its responses back to the requesters.
 pub(crate) struct Mailbox<I> {
     sender: OnceLock<InboxSender<I>>,
-    /// The reply destinations of pending requests, by ticket. The state machines bound their number.
+    /// The reply destinations of pending requests, by ticket (the id that the state machine returns with its response).
+    /// The state machines bound their number.
     pending: Mutex<BTreeMap<u64, ReplyTo>>,
     next_ticket: AtomicU64,
     network: Transport,
@@ -74,7 +75,8 @@ impl<I: 'static> Mailbox<I> {
         self.pending.lock().expect("no holder panics").len()
     }
 
-    /// Issues a ticket for a request. Every ticket must get a response, even if the inbox rejects the request.
+    /// Records where to send the response to a request, and returns the ticket (request id) to pass to
+    /// [`Self::respond`]. Every ticket must get a response, even if the inbox rejects the request.
     pub fn issue_ticket(&self, reply_to: ReplyTo) -> u64 {
         let ticket = self.next_ticket.fetch_add(1, Ordering::Relaxed);
         self.pending.lock().expect("no holder panics").insert(ticket, reply_to);

@@ -19,8 +19,8 @@ pub(super) struct BackgroundPacer {
 }
 
 impl BackgroundPacer {
-    /// Schedules a pause after a turn that did a slice of background work from `began` to `ended` while clients were
-    /// active.
+    /// Schedules a pause after a ready cycle that did a slice of background work from `began` to `ended` while clients
+    /// were active.
     pub fn pause_after_slice(&mut self, began: Instant, ended: Instant) {
         self.resume_at = ended + (ended.since(began) * PAUSE_FACTOR).min(PAUSE_MAX);
     }

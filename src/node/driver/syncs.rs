@@ -16,7 +16,7 @@ use matrixkv_env::{Platform, Space};
 /// The result of a sync, with the free disk space measured afterwards.
 pub(super) type SyncResult = Result<Option<Space>, EngineError>;
 
-/// The output of one turn of the driver loop, held back until the write batch with the number `batch` is durable.
+/// The output of one ready cycle, held back until the write batch with the number `batch` is durable.
 pub(super) struct HeldOutput<S> {
     pub batch: u64,
     pub sends: Vec<S>,
@@ -46,7 +46,7 @@ impl<S> SyncQueue<S> {
         SyncQueue { needed_batch: 0, durable_batch: 0, in_flight: None, completed: None, held: VecDeque::new() }
     }
 
-    /// Records that the staged `batch` needs a sync.
+    /// Records that the staged (written but not yet durable) `batch` needs a sync.
     pub fn require_sync(&mut self, batch: u64) {
         self.needed_batch = batch;
     }
@@ -98,7 +98,8 @@ impl<S> SyncQueue<S> {
         Some(ended)
     }
 
-    /// Holds the last turn's messages and trace events until every batch that needs a sync so far is durable.
+    /// Holds the messages and trace events of the last ready cycle until every batch that needs a sync so far is
+    /// durable.
     pub fn hold(&mut self, sends: Vec<S>, trace_events: Vec<TraceEvent>) {
         if !sends.is_empty() || !trace_events.is_empty() {
             self.held.push_back(HeldOutput { batch: self.needed_batch, sends, trace_events });

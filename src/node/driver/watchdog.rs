@@ -1,6 +1,6 @@
 //! Detects a hung disk. A driver can do nothing else while it reads or commits, and the system call cannot be
-//! cancelled. So a task on a separate thread checks whether a turn has been running for too long, and exits the node if
-//! so. That closes the node's connections, and other stores take over its leaderships.
+//! cancelled. So a task on a separate thread checks whether a ready cycle or a read has been running for too long, and
+//! exits the node if so. That closes the node's connections, and other stores take over its leaderships.
 //!
 //! The watchdog counts its own checks instead of elapsed time, so that a paused process (a suspended machine, a paused
 //! container) is not mistaken for a hung disk.
@@ -20,8 +20,8 @@ use crate::NodeError;
 /// The number of checks per stall timeout. A hung disk is detected at most one check late.
 const CHECKS_PER_TIMEOUT: u32 = 8;
 
-/// Tracks the running disk operations ("turns") of one task, to detect one that hangs. Cheap to clone; all clones share
-/// one state.
+/// Tracks the running disk operations of one task, to detect one that hangs. Cheap to clone; all clones share one
+/// state.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Watchdog(Arc<TurnCounters>);
 
@@ -35,23 +35,23 @@ struct TurnCounters {
 pub(crate) struct TurnGuard<'a>(&'a TurnCounters);
 
 impl Watchdog {
-    /// Marks the start of a turn, which here is any operation that may hang on the disk. It lasts until the returned
-    /// guard is dropped.
+    /// Marks the start of an operation that may hang on the disk, such as a ready cycle or a read. The operation lasts
+    /// until the returned guard is dropped.
     pub fn begin_turn(&self) -> TurnGuard<'_> {
         self.0.started.fetch_add(1, Ordering::Relaxed);
         TurnGuard(&self.0)
     }
 
-    /// Returns the number of finished turns if any turn is running, and `None` otherwise. Concurrent scans count as a
-    /// single hung turn for as long as none of them finishes.
+    /// Returns the number of finished disk operations if any is running, and `None` otherwise. Concurrent scans count
+    /// as a single hung operation for as long as none of them finishes.
     fn progress_if_busy(&self) -> Option<u64> {
         let ended = self.0.finished.load(Ordering::Relaxed);
         let begun = self.0.started.load(Ordering::Relaxed);
         (begun > ended).then_some(ended)
     }
 
-    /// Fails once a turn has been running for longer than `limit`. Returns `Ok` when all other clones have been
-    /// dropped.
+    /// Fails once a disk operation has been running for longer than `limit`. Returns `Ok` when all other clones have
+    /// been dropped.
     pub async fn run(self, env: Platform, limit: Duration) -> Result<(), NodeError> {
         let mut seen = None;
         let mut looks = 0;

@@ -24,7 +24,7 @@ const SENDERS_MAX: usize = 1024;
 pub(super) struct EnvelopeId {
     /// The token of the sender's data directory.
     pub node: NodeToken,
-    /// The sender's incarnation.
+    /// The sender's incarnation, which increases with each start of the sender.
     pub incarnation: Incarnation,
     /// The envelope's sequence number.
     pub seq: u64,

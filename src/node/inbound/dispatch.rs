@@ -35,7 +35,8 @@ use crate::{
     watch::{TokenIssuer, Watches},
 };
 
-/// The error message with which a [sealed](super::seal) node rejects requests.
+/// The error message for a request from another node, if this node is [sealed](super::seal): it is a single node with
+/// users but neither TLS nor a trusted network, so it cannot authenticate other nodes.
 const SEALED_MESSAGE: &str = "this single node has users and no TLS, and takes no requests of other nodes without --secret or \
                       security.trusted-networks";
 
@@ -117,8 +118,9 @@ impl Dispatcher {
             NetworkEvent::Refused { peer, address, channels, reason } => {
                 let name = peer.and_then(|peer| self.name_of(peer.node));
                 log::warn!(name, ?peer, address, reason, "a connection was refused");
-                // A node whose `peers` key lists other hosts must not exit as a mistakenly founded second cluster. It
-                // reports not ready instead, and keeps running so that its keys can be backed up.
+                // A connection from a foreign cluster may show that this node bootstrapped a second cluster by mistake,
+                // in which case it exits. Skip that check if `peers` lists other hosts: the node then reports not ready
+                // instead, and keeps running so that its keys can be backed up.
                 let may_end = channels == [Channel::Member] && !has_other_peers(&self.context.config);
                 if let Some(peer) = peer.filter(|_| may_end && self.may_be_second_cluster()) {
                     self.context.network.overhear(peer.cluster);
@@ -152,8 +154,8 @@ impl Dispatcher {
         address_book.stores.values().find(|store| store.node == node).map(StoreInfo::full_name)
     }
 
-    /// Returns whether this cluster is small enough that it could have been founded by mistake next to another one.
-    /// Prophet makes the actual decision; this check only spares larger clusters from listening to foreign nodes.
+    /// Returns whether this cluster is small enough that it could have been bootstrapped by mistake next to another
+    /// one. Prophet makes the actual decision; this check only spares larger clusters from listening to foreign nodes.
     fn may_be_second_cluster(&self) -> bool {
         self.context.address_book().stores.len() < prophet::ESTABLISHED_CLUSTER_STORES
     }
@@ -165,7 +167,8 @@ impl Dispatcher {
             return self.refuse(&via, body, "the asking node is in no cluster yet: it may only join and register");
         }
         // A sealed node (a single node with users but no TLS) never calls itself over the network, so this sender is an
-        // impostor. Reject it before fencing, which would obey its order to exit.
+        // impostor. Reject it before the fencing check, where the impostor could make this node exit by declaring it
+        // stale.
         if sender.identity.node == self.seal.node && matches!(via, ReplyPath::Accepted(_)) && self.seal.is_sealed() {
             return self.refuse(&via, body, SEALED_MESSAGE);
         }
@@ -202,9 +205,10 @@ impl Dispatcher {
         }
     }
 
-    /// Routes a message that has passed fencing to its handler.
+    /// Routes a message that has passed fencing (the check for stale or removed senders) to its handler.
     fn deliver(&mut self, channel: Channel, sender: EnvelopeSender, via: ReplyPath, body: Body) {
-        // Reject messages to a sealed node only after fencing, which must still tell a store that was given up to exit.
+        // A sealed node (a single node with users but no TLS) rejects messages from other nodes. Do that only after the
+        // fencing check, which must still be able to tell a removed store to exit.
         if !may_newcomer_send(&body) && self.seal.is_sealed() {
             return self.refuse(&via, body, SEALED_MESSAGE);
         }
@@ -372,8 +376,8 @@ impl Dispatcher {
             (Channel::Prophet, Request::Ping) => {
                 self.context.network.reply(&via, Body::Response { call, response: Response::Pong });
             }
-            // Fencing has already recorded the version of the sender's data directory, as it does for every ordinary
-            // message that it accepts.
+            // Nothing is left to do. The fencing check has already recorded the version of the sender's data directory,
+            // as it does for every ordinary message that it accepts.
             (Channel::Client, Request::RecordDataDirVersion) => {
                 self.context.network.reply(&via, Body::Response { call, response: Response::DataDirVersion(None) });
             }
@@ -424,8 +428,8 @@ impl Dispatcher {
                 self.context.network.reply(&via, Body::Response { call, response });
             }
             (Channel::Client, Request::ConsistentSnapshot(cut, step)) => {
-                // Late duplicates of a write pause and of its end would recreate the snapshot's shard views at a
-                // different point in time.
+                // Ignore duplicates. If the steps that pause and resume writes arrived again later, the store would
+                // take its part of the consistent snapshot again, at a different point in time.
                 if self.is_new(&sender) {
                     transactions::step_consistent_snapshot(&self.context, &self.store, reply_to, cut, step);
                 }

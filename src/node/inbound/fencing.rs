@@ -1,5 +1,5 @@
-//! Passes every message from another node through [fencing](matrixkv_core::fencing), and holds it until the handshake with
-//! its sender completes.
+//! Passes every message from another node through [fencing](matrixkv_core::fencing), which rejects removed stores and
+//! stale copies of data directories. A message is buffered until the fencing handshake with its sender completes.
 
 use std::{collections::VecDeque, sync::Arc, time::Duration};
 
@@ -22,7 +22,7 @@ use crate::{
     watch::{IssuerRegistry, TokenIssuer},
 };
 
-/// Limits on the count, bytes and age of the messages that are held until the fencing handshake with their sender
+/// Limits on the count, bytes and age of the messages that are buffered until the fencing handshake with their sender
 /// completes. A handshake takes one round trip, so older messages are treated as lost.
 const HELD_MAX: usize = 1024;
 const HELD_BYTES_MAX: usize = 4 << 20;
@@ -36,11 +36,12 @@ pub(super) struct InboundMessage {
     pub body: Body,
 }
 
-/// Applies the fencing decision for each incoming message: deliver it, hold it, drop it, or exit the node.
+/// Applies the fencing decision for each incoming message: deliver it, buffer it until its sender is verified, drop it,
+/// or exit the node. Fencing keeps removed stores and stale copies of data directories out of the cluster.
 pub(crate) struct FencingGate {
     context: Arc<Context>,
-    /// The known issuers of watch tokens. Every incarnation that passes fencing is added, because its tokens outlive
-    /// it.
+    /// The node incarnations (process runs) whose watch resume tokens this node accepts. Every verified sender is
+    /// added, because clients keep its tokens after it has exited.
     issuers: IssuerRegistry,
     held: HeldMessages,
 }
@@ -60,19 +61,20 @@ impl FencingGate {
         !is_gone && self.context.fencing().accepts_on_fast_path(&caller(sender), body)
     }
 
-    /// Runs `message` through fencing. Returns the messages that may now be delivered, including earlier held ones, in
-    /// arrival order.
+    /// Runs `message` through fencing, the check for stale or removed senders. Returns the messages that may now be
+    /// delivered, including earlier buffered ones, in arrival order.
     pub(super) fn admit(&mut self, message: InboundMessage) -> Vec<InboundMessage> {
-        // Restore messages bypass fencing, because volume snapshots from different times would reject each other as
-        // stale copies. These messages promise nothing, and do not advance the recorded versions of the peers' data
-        // directories.
+        // Messages about a restore from volume snapshots bypass fencing, because nodes restored from different times
+        // would reject each other as stale copies. This is safe: these messages carry no votes or acknowledgements, and
+        // do not advance the recorded versions of the peers' data directories.
         if matches!(
             message.body,
             Body::Request { request: Request::Restore(_), .. } | Body::Response { response: Response::Restore(_), .. }
         ) {
             return vec![message];
         }
-        // Drop everything else while a restore is pending, even handshakes, so that no node exits and none is admitted.
+        // While a restore is pending, drop all other messages, even fencing handshakes. No node must exit as a stale
+        // copy, or be accepted as up to date, before the restore is decided.
         if self.context.status().restore().wait.is_some() {
             return Vec::new();
         }
@@ -169,8 +171,8 @@ impl HeldMessages {
         }
     }
 
-    /// Removes and returns the held messages from the `admitted` incarnation. Also drops expired messages from any
-    /// sender.
+    /// Removes and returns the buffered messages from the `admitted` sender, whose fencing handshake has just
+    /// completed. Also drops expired messages from any sender.
     fn release(&mut self, now: Instant, admitted: &Identity) -> Vec<InboundMessage> {
         let mut released = Vec::new();
         for held in std::mem::take(&mut self.queue) {

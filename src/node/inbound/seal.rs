@@ -15,7 +15,8 @@ use crate::{
     router::{AddressBook, DiscoveredMembers},
 };
 
-/// The state that decides whether the node is sealed.
+/// The state that decides whether the node is sealed, which means that it rejects requests from other nodes. A single
+/// node with users but neither TLS nor a trusted network does so, because it cannot authenticate them.
 #[derive(Clone)]
 pub(crate) struct Seal {
     pub trusts_peers: bool,

@@ -48,18 +48,18 @@ use crate::{
 const ALLOW_LIST_ROW: &[u8] = b"allow-list";
 const FINGERPRINT_ROW: &[u8] = b"fingerprint";
 
-/// The interval at which a node with an allow-list looks for its peers.
+/// The interval at which a node that has moved to new addresses looks for the new addresses of its peers.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// The timeout for a request to a member's client URL.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(4);
-/// The time for which the allow-list is kept after it covers all known nodes, so that Prophet's members can persist the
-/// new addresses.
+/// How long a node that has moved keeps its allow-list (the addresses that it may dial) after the list covers all known
+/// nodes. This gives Prophet's members time to persist the new addresses.
 const KEEP_COMPLETE_FOR: Duration = Duration::from_secs(60);
-/// The time after which a node logs the stores that its allow-list excludes. The warning repeats every
+/// The time after which a node that has moved logs the stores that it may not dial yet. The warning repeats every
 /// [`WARNING_INTERVAL`].
 const WARN_AFTER: Duration = Duration::from_secs(30);
 const WARNING_INTERVAL: Duration = Duration::from_secs(600);
-/// The placeholder for the addresses of a member that has not been seen since the move.
+/// The placeholder for the addresses of a member that has not been seen since this node moved to new addresses.
 const NO_ADDRESS: &str = "0.0.0.0:0";
 
 /// The persisted form of the allow-list, which holds the only addresses that a node may dial after it has moved.
@@ -98,14 +98,16 @@ impl DataDirFingerprint {
     }
 }
 
-/// A start at new addresses, for which it is not yet known whether only this node has moved.
+/// State of a node that has started at new addresses, until it has decided whether it moved alone or the whole cluster
+/// was moved or copied.
 pub(crate) struct PendingMove {
     /// The allow-list that the node had at its old addresses, if any.
     previous_allow_list: Option<BTreeSet<String>>,
 }
 
-/// Sets up the allow-list if the node has moved, at this start or an earlier one. Returns a [`PendingMove`] to decide
-/// if the move is new. Must run before any task dials another node.
+/// Restricts the addresses that this node may dial if it has moved to new addresses, at this start or an earlier one.
+/// If the addresses changed at this start, returns a [`PendingMove`] on which the caller must call `decide`. Must run
+/// before any task dials another node.
 pub(crate) async fn restrict_if_moved(
     context: &Context,
     folder: &SharedDataDir,
@@ -115,8 +117,8 @@ pub(crate) async fn restrict_if_moved(
         context.engine.view().get(Table::Meta, ALLOW_LIST_ROW)?.map(|row| decode(&row)).transpose()?;
     let (old, previous_allow_list) = row.map(|row| (row.own, row.allowed)).unzip();
     let old = old.or_else(|| saved_addresses(&context.address_book(), context.identity.get()));
-    // Count it as a move only if both addresses changed. A copy that shared an address with its original could not run
-    // alongside it.
+    // The node counts as moved only if both its raft and its client address changed. A copy that shared an address with
+    // its original could not run alongside it.
     let has_moved = match old {
         Some(old) => old.iter().zip(own_addresses(&context.config)).all(|(old, new)| *old != new),
         None => has_member_moved(context, folder).await?,
@@ -242,17 +244,19 @@ fn original_running_error(config: &Config, original: &MemberInfo) -> NodeError {
     ))
 }
 
-/// Adds to the allow-list the addresses at which, according to this message, a node has run since this node moved. The
-/// message can be trusted, because the nodes of an original cluster never learn the new addresses of a copy.
+/// Adds the node addresses in a message to the allow-list (the addresses that this node may dial after it has moved),
+/// if the message shows that they have been in use since the move. The message cannot come from the cluster that this
+/// node was copied from, because that cluster never learns a copy's new addresses.
 pub(crate) fn allow_from_message(allowed: &AllowList, sender: &Identity, via: &ReplyPath, body: &Body) {
     match body {
         Body::MemberRaft { from: Some(from), .. } | Body::MemberAnnouncement { from, .. } if allowed.is_set() => {
             allowed.add(member_addresses(from));
         }
-        // Allow a joining member now: without data it sends no addresses, and the leader must dial it first.
+        // Allow a joining member's addresses right away. The leader must dial it first, because a member without data
+        // sends no other message that carries its addresses.
         Body::Request { request: Request::Join(join), .. } => allowed.add(member_addresses(&join.member)),
-        // Check the incarnation, because a store sends the addresses of its previous one until Prophet has responded to
-        // its heartbeat.
+        // Accept the addresses only if they belong to the sender's current run. A restarted store keeps sending those
+        // of its previous run until Prophet has responded to its heartbeat.
         Body::Addresses(store) if store.incarnation == sender.incarnation => allowed.add(store_addresses(store)),
         Body::Response { response, .. } if matches!(via, ReplyPath::Dialled { .. }) => {
             let stores = match response {
@@ -299,7 +303,7 @@ pub(crate) fn propagate_allow_list(context: &Context, via: &ReplyPath) {
     }
 }
 
-/// Starts an allow-list on this node when a member has asked for one with [`propagate_allow_list`].
+/// Restricts the addresses that this node may dial when a member has asked for that with [`propagate_allow_list`].
 pub(crate) fn inherit_allow_list(
     context: &Arc<Context>,
     via: &ReplyPath,
@@ -325,8 +329,9 @@ pub(crate) async fn save_allow_list(context: &Context) -> Result<(), EngineError
     .await
 }
 
-/// Extends and persists the allow-list until it is complete, and then drops it. `discovered` has the members according
-/// to this node's replica of Prophet.
+/// Extends and persists the allow-list (the addresses that this node may dial after it has moved) until it covers all
+/// known nodes, and then lifts the restriction. `discovered` has the members according to this node's replica of
+/// Prophet.
 pub(crate) async fn maintain_allow_list(
     context: Arc<Context>,
     discovered: watch::Receiver<DiscoveredMembers>,
@@ -348,7 +353,7 @@ pub(crate) async fn maintain_allow_list(
             discover_members(&context, &address_book).await;
             complete_since = env.now();
         }
-        // Removed stores count too, because a node that has lost its routes queries them.
+        // The allow-list must cover removed stores too, because a node that has lost its routes queries them.
         let is_missing = |store: &&StoreInfo| !store_addresses(store).iter().all(|address| allowed.allows(address));
         let missing: Vec<_> = address_book.stores.values().filter(is_missing).collect();
         if address_book.stores.is_empty() || !missing.is_empty() {

@@ -28,8 +28,8 @@ pub(crate) const NOT_JOINED_REASON: &str = "this node has not joined it yet";
 
 /// Waits until the cluster is replicated or a peer reports that it once was, and then starts accepting writes.
 pub(crate) async fn wait_until_formed(context: Arc<Context>) -> Result<(), NodeError> {
-    // Run both checks concurrently, because an unreachable peer makes a poll slow and must not delay the check of the
-    // cluster.
+    // Run both checks concurrently. An unreachable peer makes polling the peers slow, and that must not delay the check
+    // of the cluster's replication.
     tokio::select! {
         biased;
         () = wait_until_replicated(&context) => {}

@@ -1,5 +1,5 @@
-//! How a Prophet node becomes a member: it joins the configured members, founds a cluster, or rejoins the cluster that
-//! contacts it.
+//! How a Prophet node becomes a member: it joins the configured members, bootstraps a new cluster, or rejoins the
+//! cluster that contacts it.
 //!
 //! A running cluster contacts all its members continuously. So if a member contacts a node whose data directory is
 //! empty, that node has lost its data. Otherwise it is a new node.
@@ -35,8 +35,8 @@ use crate::{
 const JOIN_TIMEOUT: Duration = Duration::from_secs(2);
 /// The delay between two rounds of join requests.
 const JOIN_RETRY_DELAY: Duration = Duration::from_millis(100);
-/// The time after a store's first contact within which the members of its cluster will have connected too: twice the
-/// longest delay between two connection attempts.
+/// After a store of an existing cluster has contacted this node, the cluster's Prophet members will connect within this
+/// time too. It is twice the longest delay between two connection attempts.
 const MEMBER_CONTACT_MARGIN: Duration = Duration::from_secs(2);
 
 /// The result of one round of join requests.
@@ -53,7 +53,7 @@ enum JoinOutcome {
 }
 
 impl ProphetTask {
-    /// Joins a cluster or founds one. A node with other `peers` decides by the rule in [`peer_list`].
+    /// Joins a cluster or bootstraps a new one. A node with other `peers` decides by the rule in [`peer_list`].
     pub(super) async fn join_or_found(&self, engine: &Engine, inbox: &mut Inbox<Input>) -> Result<(), NodeError> {
         let Context { env, config, .. } = &*self.context;
         let began = env.now();
@@ -90,7 +90,8 @@ impl ProphetTask {
                 is_called |= self.listen_for_members(inbox, &mut members).await?;
                 continue;
             }
-            // This node has nobody to ask, so it listens for the rest of `founding-wait` without interruption.
+            // This node knows no member to send a join request to, so it spends the rest of `founding-wait` waiting for
+            // one to contact it.
             let rest = config.prophet.founding_wait.saturating_sub(waited);
             if let Some(member) =
                 self.wait_for_member_contact(inbox, if rest.is_zero() { JOIN_RETRY_DELAY } else { rest }).await?
@@ -102,22 +103,23 @@ impl ProphetTask {
         }
     }
 
-    /// Returns the reason not to found a cluster yet, although this node knows of none to join. `waited` is how long it
-    /// has been looking.
+    /// Returns the reason not to bootstrap a new cluster yet, although this node knows of none to join. `waited` is how
+    /// long it has been looking.
     fn reason_not_to_found(&self, waited: Duration) -> Result<Option<String>, NodeError> {
         let config = &self.context.config;
         let wait = config.prophet.founding_wait;
         let contact = *self.cluster_contact.borrow();
         planted!(FoundTwice, let contact = None);
-        // Never found a cluster in a data directory with quarantined files: they show that a cluster exists, and the
-        // new one would report all of its keys as missing.
+        // Never bootstrap a new cluster in a data directory with quarantined files: they show that a cluster exists,
+        // and the new one would report all of its keys as missing.
         Ok(if CorruptionFiles::new(&self.context.env, config).has_quarantined_files()? {
             Some("it has set damaged files aside, and waits for its old cluster, see docs/disasters.md".into())
         } else if config.prophet.embed_etcd.initial_cluster_state == "existing" {
             Some("it waits for its old cluster, since initial-cluster-state = \"existing\" forbids to found one".into())
         } else if let Some(store) = contact {
-            // Other peers may still come back with the cluster, so keep waiting for them. Without any, fail: the
-            // configuration must specify a member.
+            // A store of an existing cluster has contacted this node. If `peers` lists other hosts, one of them may
+            // still return as a member of that cluster, so keep waiting. Otherwise fail, because the configuration must
+            // name a member to join.
             if !peer_list::has_other_peers(config) && waited >= wait + wait.max(MEMBER_CONTACT_MARGIN) {
                 return Err(founding_refused_error(&store));
             }
@@ -200,8 +202,8 @@ impl ProphetTask {
         let mut members = self.context.config.join_addresses();
         let mut logged = String::new();
         loop {
-            // Add the members from the address book, because the founder has no `join`, and the members may change
-            // while this node waits.
+            // Add the members from the address book, because the node that bootstrapped the cluster has no `join`
+            // setting, and the members may change while this node waits.
             members.extend(self.context.address_book().members.iter().map(|member| member.peer_address.clone()));
             members.retain(|address| *address != self.context.config.peer_address());
             members.sort();
@@ -261,10 +263,10 @@ impl ProphetTask {
     }
 
     /// Persists the membership in the node record, after the raft group's rows have been made durable. After a crash
-    /// between the two, the node founds or joins again and overwrites those rows.
+    /// between the two, the node bootstraps or joins again and overwrites those rows.
     async fn become_member(&self, cluster: ClusterId, id: ReplicaId) -> Result<(), NodeError> {
-        // Persist the allow-list first. A member does not join again after a restart, so it could not inherit the list
-        // a second time.
+        // First persist the allow-list (the addresses that this node may dial), which it may have inherited while
+        // joining. A member does not join again after a restart, so it could not inherit the list a second time.
         address_change::save_allow_list(&self.context).await?;
         let mut folder = self.data_dir.lock().await;
         check_cluster(folder.record.cluster, cluster)?;

@@ -1,4 +1,4 @@
-//! How a node finds or founds its cluster, and how it keeps copies and other clusters away from it.
+//! How a node joins or bootstraps its cluster, and how it keeps copies and other clusters away from it.
 
 pub(super) mod address_change;
 mod discovery;

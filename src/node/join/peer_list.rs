@@ -1,7 +1,8 @@
-//! Bootstrapping with the `peers` key: asks the listed members whether they have a cluster, and decides who founds one.
+//! Bootstrapping with the `peers` key: asks the listed members whether they have a cluster, and decides which of them
+//! bootstraps a new one.
 //!
-//! Invariant: at most one of the nodes that share a list founds a cluster. It is the first host in the list, and only
-//! after every other host has responded that it has the same list and no cluster. A missing response never counts,
+//! Invariant: at most one of the nodes that share a list bootstraps a cluster. It is the first host in the list, and
+//! only after every other host has responded that it has the same list and no cluster. A missing response never counts,
 //! because an unreachable peer may hold all the data (test
 //! `only_the_first_peer_founds_and_only_after_all_have_answered`, check R).
 
@@ -103,7 +104,8 @@ fn has_cluster(peer: &BootstrapStatus) -> bool {
     peer.cluster_id != 0
 }
 
-/// Decides whether the member `host` of `peers` joins a cluster, founds one or waits, given the other peers' `answers`.
+/// Decides whether the member `host` of `peers` joins a cluster, bootstraps a new one or waits, given the other peers'
+/// `answers`.
 pub(super) fn decide(host: &str, peers: &[String], answers: &[PeerPollResult]) -> BootstrapDecision {
     if answers.iter().flatten().any(has_cluster) {
         return BootstrapDecision::Join;

@@ -80,8 +80,8 @@ pub(crate) struct ProphetTask {
 }
 
 impl ProphetTask {
-    /// Joins or founds a cluster if this node is not a member yet, then drives Prophet until the inbox closes or the
-    /// member is removed.
+    /// Joins or bootstraps a cluster if this node is not a member yet, then drives Prophet until the inbox closes or
+    /// the member is removed.
     pub async fn run(self, mut inbox: Inbox<Input>) -> Result<(), NodeError> {
         self.may_start.raised().await;
         let (membership, engine) = {
@@ -129,7 +129,7 @@ impl ProphetTask {
     }
 
     /// Rejects the requests left in a removed member's inbox. Otherwise their callers would wait for a timeout, and
-    /// their tickets would leak.
+    /// their entries in the mailbox's table of pending requests would leak.
     fn refuse_queued(&self, mut inbox: Inbox<Input>) {
         inbox.close();
         while let Ok((input, _)) = inbox.try_recv() {

@@ -35,7 +35,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(300);
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Makes the node wait for a restore from volume snapshots if its configuration specifies a new one. Must run before
-/// any message from another node reaches fencing. `store` describes the node's own store.
+/// any message from another node is handled, since peers may take this node for a stale copy. `store` describes the
+/// node's own store.
 ///
 /// Returns the member list to serve at the client URL during the wait, so that stores at new addresses can find this
 /// node.
@@ -168,8 +169,9 @@ async fn apply_plan(context: &Context, plan: RestorePlan) -> Result<(), EngineEr
     let mut record = context.status().restore().record.clone();
     record.used_names.push(plan.name.clone());
     record.plan = Some(plan.clone());
-    // Write the plan and the cleared fencing state in one batch. A data directory that lost its fencing state without
-    // getting the plan would let its old replicas vote.
+    // Write the restore plan and the cleared fencing state (which detects stale data directories) in one batch. A data
+    // directory that lost its fencing state without getting the plan would let its replicas from before the restore
+    // vote.
     let forget = || {
         context.fencing().reset();
         *context.address_book() = book.clone();

@@ -1,6 +1,6 @@
-//! Detects setup mistakes that show only when comparing with the `peers`: some have founded other clusters, one has
-//! lost its data directory before the first write, or a member is missing from the list. Each mistake is reported in
-//! the log, `/ready` and the status. None is fixed automatically, because the remedies move data away.
+//! Detects setup mistakes that show only when comparing with the `peers`: some have bootstrapped other clusters, one
+//! has lost its data directory before the first write, or a member is missing from the list. Each mistake is reported
+//! in the log, `/ready` and the status. None is fixed automatically, because the remedies move data away.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -34,8 +34,8 @@ pub(crate) async fn watch_peers(context: Arc<Context>, prophet: ProphetMailbox, 
     loop {
         let unlisted = unlisted_member_warning(&context.config).filter(|_| prophet.is_open());
         set_warning(&context, "member", unlisted.as_deref());
-        // Skip the poll while there is an allow-list, because a copy of a cluster may contact only the nodes that were
-        // copied with it.
+        // Do not query the peers while this node restricts the addresses that it dials. It may be a copy, and a copy of
+        // a cluster may contact only the nodes that were copied with it.
         let answers = if context.network.allowed().is_set() { Vec::new() } else { rounds.poll(&context).await };
         let is_complete = answers.iter().all(Result::is_ok);
         let own = peer_list::own_bootstrap_status(&context, false);
@@ -114,8 +114,8 @@ impl PeerObservations {
         answers.retain(|peer| own.peers.contains(&peer.host) && peer.host != own.host);
         let all: Vec<_> = answers.iter().chain([own]).collect();
         let has_all = own.peers.iter().all(|host| all.iter().any(|peer| peer.host == *host && peer.peers == own.peers));
-        // The founder may have responded just before it founded the cluster, so it counts as lost only if an earlier
-        // poll already saw a cluster.
+        // The first host in `peers` bootstraps the cluster. It may have reported no cluster just before it did so, so
+        // it counts as having lost its data directory only if an earlier poll already saw a cluster.
         let is_empty = answers.iter().any(|peer| peer.host == own.peers[0] && peer.cluster_id == 0)
             || own.host == own.peers[0] && own.cluster_id == 0;
         if all.iter().any(|peer| peer.takes_writes || peer.had_cluster) {
@@ -123,8 +123,9 @@ impl PeerObservations {
         } else if has_all && is_empty && self.was_founded {
             self.lost_host = Some(own.peers[0].clone());
         } else if has_all && self.lost_host.is_none() {
-            // Compare the other peers with the registered data directories. A peer without a cluster may simply not
-            // have joined yet, and its first data directory may have come and gone between two polls.
+            // Check whether a peer runs with a different data directory than the one that the cluster has registered
+            // for it. The peer's own status cannot show that: without a cluster it may simply not have joined yet, and
+            // it may have joined and lost its data directory between two polls.
             self.lost_host = all.iter().find(|peer| has_other_data_dir(peer, folders)).map(|peer| peer.host.clone());
         }
         self.was_founded = all.iter().any(|peer| peer.cluster_id != 0);

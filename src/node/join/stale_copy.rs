@@ -1,9 +1,10 @@
 //! The fencing checks at startup and shutdown, for a data directory that may be a stale copy or belong to a removed
 //! store.
 //!
-//! A starting node requests a [challenge](matrixkv_core::fencing) from every store that it knows, and waits up to an election
-//! timeout for each. This keeps it from serving a single-replica shard from a data directory that would be fenced. It
-//! keeps retrying the unresponsive stores, because no node contacts a removed store on its own.
+//! A starting node asks every store that it knows for the last version of this data directory that the store has seen
+//! (see [fencing](matrixkv_core::fencing)), and waits up to an election timeout for each. This keeps it from serving a
+//! single-replica shard from a stale copy. It keeps retrying the unresponsive stores, because no node contacts a
+//! removed store on its own.
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
@@ -33,8 +34,8 @@ const RETRY_BACKOFF: (Duration, Duration) = (Duration::from_secs(1), Duration::f
 /// The timeout for persisting the fencing state when the node exits.
 const SAVE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Raises this start's incarnation above `disown-incarnation` if needed, because Prophet rejects a lower number than it
-/// has seen.
+/// Raises this start's incarnation (start count) above the setting `disown-incarnation` if needed, because Prophet
+/// rejects a lower incarnation than it has already seen for this node.
 pub(crate) async fn skip_disowned_incarnations(
     env: &Platform,
     config: &Config,
@@ -73,9 +74,9 @@ pub(crate) async fn save_last_versions(context: &Context) {
     }
 }
 
-/// Queries all known stores, and raises `may_start` after the first attempts unless one of them fences this data
-/// directory. Stores that are discovered later are queried too, so that they also check and record this directory's
-/// version.
+/// Asks all known stores whether this data directory is a stale copy or was removed. Raises `may_start` once each has
+/// been tried, unless one of them says so. Stores that are discovered later are queried too, so that they also check
+/// and record this directory's version.
 pub(crate) async fn check_with_peers(context: Arc<Context>, peers: DialledPeers, may_start: SignalSender) {
     let (answer, mut answers) = mpsc::channel(COMPLETION_QUEUE_LEN);
     let mut asked = BTreeSet::from([context.config.addr_advertise_client.clone()]);
@@ -127,16 +128,16 @@ async fn check_with_peer(
     let timeout = config.raft.tick_interval * config.raft.election_timeout_ticks as u32;
     let mut backoff = Backoff::new(RETRY_BACKOFF.0, RETRY_BACKOFF.1);
     loop {
-        // The response carries the last version of this data directory that the peer has seen. Fencing delivers it only
-        // if the directory has reached that version.
+        // The response carries the last version of this data directory that the peer has seen. If the directory has not
+        // reached that version, it is a stale copy, and the fencing check withholds the response.
         let answer = rpc.call(Channel::Client, &address, Request::GetDataDirVersion, timeout).await;
         if let Some(first_try) = first_try.take() {
             // The receiver is gone if the node has exited.
             let _ = first_try.send(()).await;
         }
         if let Ok(Response::DataDirVersion(_)) = answer {
-            // Wait before letting the peer record this version. Another store may still fence this data directory as a
-            // copy, and the peer would then reject the original.
+            // Wait before letting the peer record this version. Another store may still report that this data directory
+            // is a stale copy, and the peer would then reject the original.
             may_start.raised().await;
             let is_remembered =
                 rpc.call(Channel::Client, &address, Request::RecordDataDirVersion, timeout).await.is_ok();
@@ -147,8 +148,8 @@ async fn check_with_peer(
             }
         }
         env.sleep(env.rng().jitter(backoff.next_delay())).await;
-        // Stop once the address has left the address book. If this node is a copy, the original store runs there, and
-        // the allow-list that blocks it will be lifted.
+        // Stop once the address has left the address book. If this node is a copy, a store of the original cluster runs
+        // at that address, and the restriction that keeps this node from dialling it is about to be lifted.
         if context.address_book().nodes_at(Channel::Client, &address).next().is_none() {
             return;
         }

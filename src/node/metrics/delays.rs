@@ -58,13 +58,13 @@ impl WeightedMean {
     }
 }
 
-/// The delays of a node's drivers, the tasks that run its event loops: disk commits and loop iterations (turns).
+/// The delays of a node's drivers, the tasks that run its event loops: disk commits and ready cycles.
 #[derive(Default)]
 pub(crate) struct DriverDelays {
     /// Mean commit duration, weighted by duration, since a longer commit delays proportionally more requests.
     pub commits: WeightedMean,
-    /// Mean time by which an event-loop turn exceeded the expected time for its work. Only the excess counts, so that a
-    /// busy node is not mistaken for a slow one.
+    /// Mean time by which a ready cycle exceeded the expected time for its work. Only the excess counts, so that a busy
+    /// node is not mistaken for a slow one.
     pub turns: WeightedMean,
 }
 

@@ -325,7 +325,8 @@ impl Metrics {
         self.watchers.inc_by(more);
     }
 
-    /// Counts the key events and the `read-again` events that were sent to a watcher.
+    /// Counts the key events and the `read-again` events (which tell a watcher to reread a range whose changes it
+    /// missed) that were sent to a watcher.
     pub(crate) fn watch_events(&self, changes: u64, read_agains: u64) {
         self.watch_events.inc_by(changes);
         self.read_again_events.inc_by(read_agains);
@@ -452,7 +453,8 @@ impl Metrics {
         self.disk_available.set(available as i64);
     }
 
-    /// Sets the cluster-wide gauges from the view of Prophet's leader. Other nodes pass `None`, which clears them.
+    /// Sets the cluster-wide gauges from the cluster's health as Prophet's leader sees it. Other nodes pass `None`,
+    /// which clears them.
     pub fn set_cluster_health(&self, health: Option<&Health>) {
         let Some(health) = health else {
             self.cluster_shards.clear();

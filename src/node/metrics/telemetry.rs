@@ -1,7 +1,8 @@
 //! The recent history of a cluster: an hour of load samples from each node, and the events of the timeline.
 //!
-//! A node numbers the records of its own *run* (one incarnation), and copies the records of other runs from its peers.
-//! A node's history thus survives its crash or restart, although nothing is written to disk or to Prophet's log.
+//! A node numbers the records of its own *run* (from one start to the exit), and copies the records of other runs from
+//! its peers. A node's history thus survives its crash or restart, although nothing is written to disk or to Prophet's
+//! log.
 //!
 //! Invariants:
 //! - a node has all records of a run up to the last one that it received, except those dropped for their age or number
@@ -59,7 +60,7 @@ enum Tally {
     Burst(EventKind),
 }
 
-/// The records of one incarnation of a node.
+/// The load samples and events that a node recorded between one start and its exit.
 struct RunRecords {
     info: RunInfo,
     /// Sequence number of the last record that was added. That record may have been dropped since.
@@ -69,7 +70,7 @@ struct RunRecords {
 
 #[derive(Default)]
 struct TelemetryState {
-    /// The id of this node's current incarnation. `None` until the node has started.
+    /// The id of this node's current run (process lifetime). `None` until the node has started.
     own_run_id: Option<RunId>,
     runs: BTreeMap<RunId, RunRecords>,
     /// For each class of counted events, the time of its latest event and its count since the last load sample.
@@ -88,7 +89,7 @@ pub struct NodeEvent {
     pub unix_ms: i64,
     /// The category of the event.
     pub kind: EventKind,
-    /// A description for operators.
+    /// A description for administrators.
     pub text: String,
     /// The name of the node that recorded the event.
     pub node: String,
@@ -108,7 +109,7 @@ impl Telemetry {
         self.0.lock().expect("no holder panics")
     }
 
-    /// Starts recording for this incarnation of the node, and records its start as an event.
+    /// Starts recording for this run of the node, and records its start as an event.
     pub fn begin(&self, info: RunInfo, unix_time: Duration) {
         let mut state = self.lock();
         let started = info.started;
@@ -230,7 +231,8 @@ impl Telemetry {
         state.trim(now);
     }
 
-    /// Returns, for each node incarnation, the sequence number of the last record that this node has.
+    /// Returns, for each run (process lifetime) of each node, the sequence number of the last record that this node
+    /// has.
     pub fn cursor(&self) -> TelemetryCursor {
         self.lock().runs.iter().map(|(id, run)| (*id, run.last_number)).collect()
     }
@@ -240,7 +242,8 @@ impl Telemetry {
         TelemetryPage { store, now: millis(now), runs: self.records_after(cursor, PAGE_RECORDS_MAX) }
     }
 
-    /// Returns at most `limit` records after `cursor`, grouped by the node incarnation that made them.
+    /// Returns at most `limit` records after `cursor`, grouped by the run (process lifetime) of the node that made
+    /// them.
     pub fn records_after(&self, cursor: &TelemetryCursor, mut limit: usize) -> Vec<(RunInfo, Vec<Record>)> {
         let mut runs = Vec::new();
         for (id, run) in &self.lock().runs {
@@ -359,7 +362,7 @@ impl TelemetryState {
     }
 }
 
-/// Returns the event that summarizes `count` events of a tally on the node `name`, or `None` if all were recorded
+/// Returns the event that summarizes `count` events of one class on the node `name`, or `None` if all were recorded
 /// individually.
 fn summarize_tally(tally: Tally, count: u64, name: &str) -> Option<(EventKind, String)> {
     let counted = |count: u64, noun: &str| format!("{count} {noun}{}", if count == 1 { "" } else { "s" });

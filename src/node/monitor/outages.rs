@@ -48,8 +48,8 @@ pub(super) async fn watch(context: Arc<Context>) {
             );
         }
         if !log.is_ongoing() {
-            // This was a false alarm, caused for example by a removed replica. A later outage must not be dated from
-            // it.
+            // The diagnosis found no outage, so the sign of trouble was a false alarm, caused for example by a removed
+            // replica. Forget its time, which must not become the start time of a later outage.
             troubled_since = None;
         }
     }

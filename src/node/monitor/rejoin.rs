@@ -16,7 +16,8 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(300);
 /// The timeout for a peer's ping to this node.
 const PING_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Checks whether this node has rejoined each time a request needs to know, until it has.
+/// Checks whether this node has fully rejoined its cluster since it started, each time a strict readiness request asks.
+/// Returns once it has.
 pub(crate) async fn watch(context: Arc<Context>) {
     let rejoin = &context.status().rejoin;
     let checker = HealthChecker::new(context.router.clone());

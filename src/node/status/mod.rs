@@ -75,8 +75,8 @@ pub struct NodeStatus {
     /// Whether `why_writes_refused` is set. Every write checks this flag, which avoids taking the lock.
     is_starting: AtomicBool,
     why_writes_refused: Mutex<Option<String>>,
-    /// The node's start time, set by [`Self::refuse_reads_too`] only if the node was started with a role file and a new
-    /// data directory. Such a node rejects reads for as long as it rejects writes.
+    /// The node's start time, if it must reject reads for as long as it rejects writes, see [`Self::refuse_reads_too`].
+    /// That applies to a node with a new data directory whose configuration sets its role but has no `peers`.
     role_file_start_time: OnceLock<Instant>,
     is_isolated: AtomicBool,
     /// Wakes the ports when `is_isolated` changes.
@@ -97,7 +97,7 @@ pub struct NodeStatus {
     startup_warnings: Mutex<BTreeMap<&'static str, String>>,
     restore: Mutex<NodeRestoreState>,
     pub(crate) rejoin: RejoinTracker,
-    /// Whether this node holds the cluster at its old version, so that an upgrade can still be rolled back.
+    /// Whether this node keeps the cluster at its old version, so that an upgrade can still be rolled back.
     pub upgrade: UpgradeHold,
     pub(crate) store_tick: LastTick,
 }

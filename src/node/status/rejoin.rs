@@ -30,8 +30,8 @@ pub enum RejoinStatus {
     Unknown,
     /// The node has not rejoined yet, for the given reason.
     NotYet(String),
-    /// The node has not rejoined yet, for the given reason, but neither has any other. It reports ready, so that one
-    /// node serves.
+    /// The node has not rejoined yet, for the given reason, but neither has any other node. It reports ready anyway, so
+    /// that at least one node serves clients.
     ReadyAsFallback(String),
     HasRejoined,
 }

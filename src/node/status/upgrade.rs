@@ -1,6 +1,6 @@
-//! Holds an upgrade open. Prophet raises the cluster version once all stores report a build that supports it, and
-//! Prophet's leader may still run the old build. A node with `hold-upgrade` therefore keeps reporting the current
-//! version as its build.
+//! Keeps an upgrade reversible, by holding back the cluster version. Prophet raises the cluster version once all stores
+//! report a build that supports it, and Prophet's leader may still run the old build. A node with `hold-upgrade`
+//! therefore keeps reporting the current version as its build.
 //!
 //! The old cluster version has no message to release the hold. Instead, the node that receives the administrator's
 //! command sets a flag in its heartbeats, and each holding node sees that flag in the store list that Prophet returns.
@@ -22,7 +22,7 @@ struct UpgradeHoldState {
 
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
 enum UpgradeHoldPhase {
-    /// The node does not hold the upgrade, and reports its real build.
+    /// The node does not hold back the cluster version, and reports its real build.
     #[default]
     NotHolding,
     /// The node reports the current cluster version as its build, which keeps Prophet from raising the version.
@@ -32,7 +32,8 @@ enum UpgradeHoldPhase {
 }
 
 impl UpgradeHold {
-    /// Initializes the state at startup, with the node's `build` and whether it `holds` the upgrade.
+    /// Initializes the state at startup, with the node's `build` and whether it `holds` back the cluster version
+    /// (`hold-upgrade`).
     pub fn begin(&self, build: ClusterVersion, holds: bool) {
         planted!(IgnoreHold, let holds = false);
         *lock(&self.0) = UpgradeHoldState {
@@ -46,8 +47,8 @@ impl UpgradeHold {
         lock(&self.0).build
     }
 
-    /// Finishes the upgrade at an administrator's request. The node's heartbeats then ask all others to release their
-    /// holds.
+    /// Finishes the upgrade at an administrator's request. The node's heartbeats then ask all others to stop holding
+    /// back the cluster version.
     pub fn finish(&self) {
         lock(&self.0).phase = UpgradeHoldPhase::Finishing;
     }
@@ -57,7 +58,8 @@ impl UpgradeHold {
         lock(&self.0).phase == UpgradeHoldPhase::Finishing
     }
 
-    /// Adjusts this node's heartbeat `info` to hold or finish the upgrade. `version` is the current cluster version.
+    /// Adjusts this node's heartbeat `info` so that it holds back the cluster version, or asks the other nodes to let
+    /// it rise. `version` is the current cluster version.
     pub fn adjust_heartbeat(&self, info: &mut StoreInfo, version: ClusterVersion) {
         let UpgradeHoldState { build, phase } = *lock(&self.0);
         // A data directory that was already upgraded cannot be downgraded, so report at least its version.
@@ -72,7 +74,8 @@ impl UpgradeHold {
         }
     }
 
-    /// Releases this node's hold if one of `stores`, from Prophet's heartbeat response, is finishing the upgrade.
+    /// Stops holding back the cluster version if one of `stores`, from Prophet's heartbeat response, is finishing the
+    /// upgrade.
     pub fn on_heartbeat_response(&self, stores: &[StoreInfo]) {
         let mut state = lock(&self.0);
         let finishes = |store: &StoreInfo| store.upgrade_target == Some(state.build);

@@ -1,4 +1,4 @@
-//! The store's calls to Prophet: registration, and then heartbeats, whose responses carry orders.
+//! The store's calls to Prophet: registration, and then heartbeats, whose responses carry scheduling commands.
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
@@ -66,7 +66,8 @@ impl HeartbeatClient {
             let request =
                 ProphetRequest::Register(Box::new(self.initial_store_info(StoreId::NONE, ClusterVersion::FIRST)));
             let answer = self.context.router.prophet().call(request).await;
-            // Until a Prophet node has a cluster, it reports a more precise reason: it is waiting to found or join one.
+            // Do not overwrite the reason that a Prophet node without a cluster already reports. That one is more
+            // precise: the node is waiting to bootstrap or join a cluster.
             let has_other_reason =
                 self.context.config.prophet.prophet_node && self.context.identity.get().cluster.is_none();
             if let (Err(why), false) = (&answer, has_other_reason) {
@@ -87,8 +88,9 @@ impl HeartbeatClient {
                     // Set the cluster id first, because Prophet responds only to nodes of its cluster. The node admits
                     // no clients until it has fetched the users.
                     self.context.identity.set_cluster(cluster);
-                    // Persist the cluster version before the users and the store id. Knowing the users admits clients,
-                    // and having a store id lets a restart skip registration, so both need the version.
+                    // Persist the cluster version before the users and the store id. The node serves clients as soon as
+                    // it knows the users, and skips registration after a restart once it has a store id. In both cases
+                    // it must already know the version.
                     self.save_version(version).await?;
                     // If either fetch fails, register again: a Prophet member that continues alone after a recovery may
                     // lack this registration.
@@ -120,8 +122,8 @@ impl HeartbeatClient {
         store: StoreId,
         version: ClusterVersion,
     ) -> Result<(), NodeError> {
-        // Persist the allow-list first. A store does not register again after a restart, so it could not inherit the
-        // list a second time.
+        // First persist the allow-list (the addresses that this node may dial), which it may have inherited while
+        // registering. A store does not register again after a restart, so it could not inherit the list a second time.
         address_change::save_allow_list(&self.context).await?;
         self.context.update_old_build_lockout();
         let mut folder = self.data_dir.lock().await;
@@ -162,8 +164,8 @@ impl HeartbeatClient {
             ..StoreInfo::default()
         };
         self.context.status().set_disk_full(info.capacity > 0 && info.available == 0);
-        // Skip this before registration: a new data directory has no version to hold an upgrade at, and Prophet would
-        // reject the first version.
+        // Apply `hold-upgrade` only after registration. A new data directory has no cluster version to stay at, so it
+        // would report the very first version as its build, which Prophet rejects.
         if !store.is_none() {
             let version = self.context.address_book().version;
             self.context.status().upgrade.adjust_heartbeat(&mut info, version);
@@ -265,8 +267,8 @@ impl HeartbeatClient {
         }
     }
 
-    /// Reports the number of pending outgoing and incoming calls to the simulator. Both kinds of heartbeat trigger a
-    /// report, because the store heartbeat may always coincide with other calls.
+    /// Reports the number of pending outgoing and incoming calls to the simulator. Shard heartbeats trigger a report
+    /// too, because other calls may be in flight at every store heartbeat, and would then look like a leak.
     fn report_pending_calls(&self) {
         if !self.context.env.is_simulated() {
             return;

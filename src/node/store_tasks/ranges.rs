@@ -18,8 +18,8 @@ use crate::{
     driver::mailbox::{ReplyTo, StoreMailbox},
 };
 
-/// Spawns a task that sends the frozen shard `right` to its left neighbour, which owns the keys just before `start`,
-/// for merging. The response is passed back to the store.
+/// Spawns a task that sends the shard `right`, which is frozen for a merge, to its left neighbour, which owns the keys
+/// just before `start`. The response is passed back to the store.
 pub(super) fn spawn_merge(
     context: &Arc<Context>,
     store: &StoreMailbox,
@@ -56,7 +56,8 @@ fn key_before(key: &[u8]) -> Bytes {
     }
 }
 
-/// Passes a watch poll to the store, or responds with an error if the store cannot accept it.
+/// Passes a watcher's long-poll request for changes to the store, or responds with an error if the store cannot accept
+/// it.
 pub(crate) fn queue_watch_poll(store: &StoreMailbox, reply_to: ReplyTo, poll: Box<Poll>) {
     let ticket = store.issue_ticket(reply_to);
     if !store.send(Input::Poll(Ticket(ticket), poll)) {

@@ -1,5 +1,6 @@
-//! Runs the reads that would make the store's event loop wait for the disk; see `store::readers`. Each [`ReadQueue`]
-//! has its own queue, so thousands of uncached gets do not delay log entries, and a backup delays neither.
+//! Runs the reads that would make the store's event loop wait for the disk; see `matrixkv_core::store::ReadJob`. Each
+//! [`ReadQueue`] has its own queue, so thousands of uncached gets do not delay log entries, and a backup delays
+//! neither.
 
 use std::{
     sync::{

@@ -2,8 +2,8 @@
 //! that continues alone after a recovery restores the policy from these copies.
 //!
 //! Invariant: users and settings never revert to an older state. Prophet's leader checks with a quorum before it sends
-//! them, this node has only one fetch in flight and accepts no older stamp, and no request is authorized by a user list
-//! that a restart would lose (asserted, check `access`).
+//! them, this node has only one fetch in flight and accepts no older version, and no request is authorized by a user
+//! list that a restart would lose (asserted, check `access`).
 
 use std::{
     sync::{
@@ -95,8 +95,9 @@ impl PolicySync {
         setup_checks::set_warning(&self.context, "trusted networks", is_untrusted.then_some(UNTRUSTED_NETWORK_WARNING));
     }
 
-    /// Replaces the settings in `orders` with those of this node's policy. A heartbeat response may come from a deposed
-    /// leader, so different settings in it only trigger a fetch of the policy.
+    /// Replaces the cluster settings in a heartbeat response (`orders`) with those of this node's policy, which
+    /// Prophet's leader confirmed with a quorum. A heartbeat response may come from a deposed leader, so different
+    /// settings in it only trigger a fetch of the policy.
     pub async fn confirm_settings(&self, orders: &mut StoreOrders) -> Result<(), NodeError> {
         if self.policy().is_none_or(|policy| policy.settings != *orders.settings) {
             self.refresh().await?;
@@ -116,8 +117,9 @@ impl PolicySync {
         let request = ProphetRequest::Policy { known: stamp };
         planted!(ListenToGivenUp, let stamp = 0);
         let users = match self.context.router.prophet().call(request).await {
-            // Ignore an older policy. Members that were given up may still form their own quorum, and a node that is
-            // unaware of this may relay the request to them.
+            // Ignore users and settings that are older than this node's. Prophet members that a disaster recovery has
+            // excluded may still form their own quorum, and a node that is unaware of the recovery may relay the
+            // request to them.
             Ok(ProphetReply::Policy(Some(policy))) if policy.stamp < stamp => {
                 log::warn!(
                     sent = policy.stamp,

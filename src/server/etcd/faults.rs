@@ -1,5 +1,5 @@
-//! The [fault injection sites](matrixkv_base::buggify) at which the simulator fails or delays the etcd layer's calls. In a real
-//! server, each function passes its call through unchanged.
+//! The [fault injection sites](matrixkv_base::buggify) at which the simulator fails or delays the etcd layer's calls.
+//! In a real server, each function passes its call through unchanged.
 
 use std::future::ready;
 

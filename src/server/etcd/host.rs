@@ -110,8 +110,8 @@ impl Host for NodeHost {
     }
 
     fn reserve_range(&self) -> Pending<'_, ()> {
-        // The reservation precedes the client's write, so that write has certainly not happened, whatever the
-        // reservation's outcome.
+        // The etcd layer reserves its key range before it executes the client's write. So if reserving fails, even with
+        // an unknown outcome, the client's write has certainly not happened.
         async move { self.gateway.reserve_range().await.map_err(|error| to_layer_error(error.mark_not_done())) }.boxed()
     }
 

@@ -22,7 +22,8 @@ pub(super) struct Client {
     gateway: Gateway,
     /// The common name in the client's TLS certificate, if it has one.
     certified_name: Option<String>,
-    /// Whether this connection has already asked Prophet if the cluster has users, on behalf of its certificate.
+    /// Whether Prophet was already asked on this connection whether the cluster has users. A client that has only a
+    /// certificate triggers that check once.
     has_checked_users: AtomicBool,
 }
 

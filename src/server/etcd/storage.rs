@@ -23,7 +23,8 @@ fn origin(queue: ScanQueue) -> RequestOrigin {
     match queue {
         ScanQueue::Bypass => RequestOrigin::URGENT,
         ScanQueue::Node => RequestOrigin::default(),
-        // Small numbers do not collide with the origins of other clients, because those are hashes.
+        // The origin is the key by which scans are queued fairly. These small numbers do not collide with the origins
+        // of other protocols' clients, because those are hashes.
         ScanQueue::Clients(number) => RequestOrigin(number + 1),
     }
 }

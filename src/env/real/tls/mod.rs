@@ -45,7 +45,8 @@ use super::stream::Tcp;
 
 /// How often the certificate files are checked for changes.
 const RELOAD_CHECK_INTERVAL: Duration = Duration::from_secs(2);
-/// An issued certificate is renewed when the wall clock has moved this far, in either direction.
+/// A certificate that this process issued from the cluster secret is renewed once the wall clock differs by this much
+/// from the time of issue, in either direction.
 const RENEW_AFTER: Duration = Duration::from_hours(24);
 
 /// The paths of the PEM files that configure TLS.
