@@ -43,6 +43,6 @@ impl AllowList {
     }
 
     fn lock(&self) -> MutexGuard<'_, Option<BTreeSet<String>>> {
-        self.0.lock().expect("no holder panics")
+        self.0.lock().expect("lock poisoned")
     }
 }

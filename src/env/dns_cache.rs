@@ -57,7 +57,7 @@ impl<T: Clone + Send + 'static> DnsCache<T> {
         } else {
             looked_up.raised().await;
         }
-        let answer = self.cached_result(host).unwrap_or_else(|| Err("the look-up was given up".into()));
+        let answer = self.cached_result(host).unwrap_or_else(|| Err("the lookup was abandoned".into()));
         // Docker and Kubernetes remove the DNS name of a stopped container, so a stopped node is more likely than a
         // wrong name.
         let cause = |why| format!("the name does not resolve: {why} (its container may be stopped)");
@@ -88,9 +88,9 @@ impl<T: Clone + Send + 'static> DnsCache<T> {
         let over = SignalSender::new();
         let looked_up = over.signal();
         let earlier = hosts.remove(host);
-        invariant!(earlier.as_ref().is_none_or(|known| known.lookup_done.is_raised()), "{host} has two look-ups");
+        invariant!(earlier.as_ref().is_none_or(|known| known.lookup_done.is_raised()), "two concurrent DNS lookups for {host}");
         let result = earlier.and_then(|known| known.result);
-        invariant!(result.as_ref().is_none_or(|(at, _)| now.since(*at) <= CACHE_TTL), "{host} keeps an old answer");
+        invariant!(result.as_ref().is_none_or(|(at, _)| now.since(*at) <= CACHE_TTL), "expired DNS result for {host} was not evicted");
         hosts.insert(host.to_owned(), HostEntry { result, lookup_done: looked_up.clone() });
         drop(hosts);
         let names = self.clone();
@@ -109,6 +109,6 @@ impl<T: Clone + Send + 'static> DnsCache<T> {
     }
 
     fn lock(&self) -> MutexGuard<'_, BTreeMap<String, HostEntry<T>>> {
-        self.0.lock().expect("no holder panics")
+        self.0.lock().expect("lock poisoned")
     }
 }

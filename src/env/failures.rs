@@ -111,7 +111,7 @@ impl FailureTable {
         });
         let was_logged = before.is_some_and(names_cause);
         if !was_logged && !is_covered {
-            log::warn!(?channel, address, reason, "an address cannot be reached");
+            log::warn!(?channel, address, reason, "cannot reach peer");
         }
         // Restart the duration after a long gap between two attempts, since the link may have worked in between.
         let first_attempt = before
@@ -132,14 +132,14 @@ impl FailureTable {
     fn clear_if(&mut self, channel: Channel, address: &str, is_over: impl Fn(&FailureRecord) -> bool) {
         let key = (channel, address.to_owned());
         if self.0.get(&key).is_some_and(is_over) && self.0.remove(&key).is_some_and(|failure| failure.is_logged) {
-            log::info!(?channel, address, "an address is reached again");
+            log::info!(?channel, address, "peer is reachable again");
         }
     }
 
     fn evict_old(&mut self, now: Instant) {
         let old = self.0.extract_if(.., |_, failure| now.since(failure.last_attempt) > FAILURE_RETENTION);
         for ((channel, address), _) in old.filter(|(_, failure)| failure.is_logged) {
-            log::info!(?channel, address, "an address that could not be reached is no longer needed");
+            log::info!(?channel, address, "stopped dialling unreachable peer: nothing to send");
         }
     }
 }

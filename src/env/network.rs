@@ -86,7 +86,7 @@ impl SharedIdentity {
 
     /// Returns the current identity.
     pub fn get(&self) -> Identity {
-        *self.identity.lock().expect("no holder panics")
+        *self.identity.lock().expect("lock poisoned")
     }
 
     /// Returns the total number of durable write batches in the data directory.
@@ -99,7 +99,7 @@ impl SharedIdentity {
     /// [`Self::hide_batch_after`].
     pub fn durable(&self) -> u64 {
         let batches = self.durable_batch_count();
-        let hidden = self.hidden_batches.lock().expect("no holder panics");
+        let hidden = self.hidden_batches.lock().expect("lock poisoned");
         if batches == hidden.end { hidden.start } else { batches }
     }
 
@@ -110,7 +110,7 @@ impl SharedIdentity {
     /// `before` is the count before that commit, and no peer may depend on the batch being durable. As soon as any
     /// other batch is committed, all batches are announced.
     pub fn hide_batch_after(&self, before: u64) {
-        let mut hidden = self.hidden_batches.lock().expect("no holder panics");
+        let mut hidden = self.hidden_batches.lock().expect("lock poisoned");
         let start = if before == hidden.end { hidden.start } else { before };
         *hidden = start..before + 1;
     }
@@ -128,15 +128,15 @@ impl SharedIdentity {
 
     /// Sets the cluster id. Panics if a different one is already set.
     pub fn set_cluster(&self, cluster: ClusterId) {
-        let mut identity = self.identity.lock().expect("no holder panics");
-        assert!(identity.cluster.is_none() || identity.cluster == cluster, "a node changes its cluster");
+        let mut identity = self.identity.lock().expect("lock poisoned");
+        assert!(identity.cluster.is_none() || identity.cluster == cluster, "the node's cluster id must not change");
         identity.cluster = cluster;
     }
 
     /// Sets the store id. Panics if a different one is already set.
     pub fn set_store(&self, store: StoreId) {
-        let mut identity = self.identity.lock().expect("no holder panics");
-        assert!(identity.store.is_none() || identity.store == store, "a node changes its store");
+        let mut identity = self.identity.lock().expect("lock poisoned");
+        assert!(identity.store.is_none() || identity.store == store, "the node's store id must not change");
         identity.store = store;
     }
 }

@@ -34,13 +34,13 @@ impl<F: Future, B: Fn() -> S, S: Future> Future for Within<F, B, S> {
 
     fn poll(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
         let mut this = self.project();
-        let result = match this.task.as_mut().as_pin_mut().expect("it has not ended").poll(context) {
+        let result = match this.task.as_mut().as_pin_mut().expect("polled after completion").poll(context) {
             Poll::Ready(value) => Some(value),
             Poll::Pending => {
                 if this.sleep.is_none() {
                     this.sleep.set(Some((this.start_timer)()));
                 }
-                ready!(this.sleep.as_mut().as_pin_mut().expect("it has begun").poll(context));
+                ready!(this.sleep.as_mut().as_pin_mut().expect("the timer was just started").poll(context));
                 None
             }
         };

@@ -141,7 +141,7 @@ impl AccessControl {
 
     /// Replaces the cached users with the cluster's current list.
     pub fn set_users(&self, users: Vec<User>) {
-        *self.known.write().expect("no holder panics") = Some(Arc::new(UserIndex::new(users)));
+        *self.known.write().expect("lock poisoned") = Some(Arc::new(UserIndex::new(users)));
     }
 
     /// Returns all users, or `None` if this node has not received the list yet.
@@ -150,7 +150,7 @@ impl AccessControl {
     }
 
     fn known(&self) -> RwLockReadGuard<'_, Option<Arc<UserIndex>>> {
-        self.known.read().expect("no holder panics")
+        self.known.read().expect("lock poisoned")
     }
 
     /// Authenticates a request by its token. Every caller is anonymous if token authentication is disabled.
@@ -179,7 +179,7 @@ impl AccessControl {
             None => Caller::Unauthenticated("no user has this token"),
             Some((_, Some(end))) if (self.clock)() >= end => {
                 probe!(Users, "an old token has ended");
-                Caller::Unauthenticated("this token was rotated, and its time is over")
+                Caller::Unauthenticated("this token was rotated, and has expired")
             }
             Some((user, end)) => {
                 probe!(Users, end.is_some(), "an old token is still valid");

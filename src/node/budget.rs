@@ -143,7 +143,7 @@ impl Pool {
         } else if after < before {
             share.0 = share.0.take().and_then(|mut permit| permit.split(after));
         }
-        invariant!(share.size() == after, "a share of {before} is resized to {}, and not to {after}", share.size());
+        invariant!(share.size() == after, "reservation of {before} was resized to {}, expected {after}", share.size());
         Ok(())
     }
 }

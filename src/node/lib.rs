@@ -110,7 +110,7 @@ pub enum NodeError {
     BadFile(ReadFault, FailedRead),
     /// The disk hangs: one ready cycle, or a background read, has not finished within the given time
     /// (`limits.disk-stall-max`).
-    #[error("disk: a turn has not ended for {0:?} (limits.disk-stall-max)")]
+    #[error("disk: an operation has not finished within {0:?} (limits.disk-stall-max)")]
     DiskStalled(std::time::Duration),
     /// The node must not participate with this data directory, for example because it is a stale copy.
     #[error("{0}")]

@@ -77,7 +77,7 @@ fn put_with(out: &mut Vec<u8>, kind: u8, append_content: impl FnOnce(&mut Vec<u8
     out.push(kind);
     append_content(out);
     let (header, payload) = out[start..].split_at_mut(HEADER_BYTES);
-    let length = u32::try_from(payload.len()).expect("a frame is within the limits").to_le_bytes();
+    let length = u32::try_from(payload.len()).expect("frame length fits in u32").to_le_bytes();
     header.copy_from_slice([length, checksum(length, payload).to_le_bytes()].as_flattened());
 }
 
@@ -128,8 +128,8 @@ fn decode_payload(payload: &[u8]) -> Result<Frame, LinkRefusal> {
         Some((&ENVELOPE, content)) => decode(content).map(Frame::Envelope).map_err(malformed),
         Some((&REFUSAL, content)) => Ok(Frame::Refusal(String::from_utf8_lossy(content).into_owned())),
         Some((&GOODBYE, content)) => decode(content).map(Frame::Goodbye).map_err(malformed),
-        Some((kind, _)) => Err(LinkRefusal::Malformed(format!("no frame is of kind {kind}"))),
-        None => Err(LinkRefusal::Malformed("a frame without a kind".into())),
+        Some((kind, _)) => Err(LinkRefusal::Malformed(format!("unknown frame type {kind}"))),
+        None => Err(LinkRefusal::Malformed("missing frame type".into())),
     }
 }
 

@@ -78,7 +78,7 @@ pub enum LinkRefusal {
     NotAPeer,
     #[error("protocol versions {theirs:#x} and {PROTOCOL:#x} do not mix: the nodes run different releases")]
     Protocol { theirs: u32 },
-    #[error("the hello names no data folder or no incarnation")]
+    #[error("the handshake lacks a node token or an incarnation")]
     MissingIdentity,
     #[error("{theirs} and {ours} do not mix: an address points into another cluster")]
     Cluster { ours: ClusterId, theirs: ClusterId },
@@ -90,9 +90,9 @@ pub enum LinkRefusal {
     Superseded { node: NodeToken, incarnation: Incarnation, newer: Incarnation },
     #[error("this socket does not serve {0:?} connections: an address and its use do not match")]
     Channel(Channel),
-    #[error("an envelope came before the hello")]
+    #[error("received a message before the handshake")]
     NoHello,
-    #[error("a later hello contradicts the first one")]
+    #[error("the peer changed its identity or channel after the handshake")]
     InconsistentHello,
     #[error(
         "an envelope from {from} {from_incarnation} to {to_incarnation} came over a connection between other incarnations"
@@ -100,9 +100,9 @@ pub enum LinkRefusal {
     MisdirectedEnvelope { from: NodeToken, from_incarnation: Incarnation, to_incarnation: Incarnation },
     #[error("a frame of {bytes} bytes; at most {bytes_max} are taken")]
     TooLong { bytes: u64, bytes_max: u64 },
-    #[error("a frame was damaged on its way")]
+    #[error("frame checksum mismatch")]
     ChecksumMismatch,
-    #[error("a frame does not decode: {0}")]
+    #[error("malformed frame: {0}")]
     Malformed(String),
 }
 

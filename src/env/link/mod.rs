@@ -51,7 +51,7 @@ pub enum CloseReason {
     #[error("the other side refused: {0}")]
     RejectedByPeer(String),
     /// The peer is shutting down.
-    #[error("the other side stops")]
+    #[error("the peer is shutting down")]
     PeerShutdown(Goodbye),
 }
 

@@ -65,7 +65,7 @@ fn feed<'a>(link: &mut Link, chunks: impl IntoIterator<Item = &'a [u8]>) -> (Vec
                 Ok(Some(event)) => heard.push(event),
                 Ok(None) => break,
                 Err(verdict) => {
-                    assert_eq!(link.next(&OURS), Err(verdict.clone()), "a verdict ends the link for good");
+                    assert_eq!(link.next(&OURS), Err(verdict.clone()), "a closed link must stay closed");
                     return (heard, Some(verdict));
                 }
             }
@@ -248,7 +248,7 @@ fn the_hello_decides_whether_a_peer_is_accepted() {
     assert_eq!(judge(OURS, identity(4, 0, 1)), Ok(()));
     assert_eq!(judge(OURS, identity(0, 9, 1)), Err(LinkRefusal::MissingIdentity));
     assert_eq!(judge(OURS, identity(4, 9, 0)), Err(LinkRefusal::MissingIdentity));
-    assert_eq!(judge(OURS, identity(2, 9, 6)), Ok(()), "admission must see an old copy");
+    assert_eq!(judge(OURS, identity(2, 9, 6)), Ok(()), "a stale copy must reach the fencing check");
     assert_eq!(judge(OURS, identity(2, 9, 8)), Ok(()));
 
     assert_eq!(judge(OURS, OURS), Ok(()));

@@ -63,7 +63,7 @@ mod tests {
         let guess = CacheGuess::default();
         let micros = Duration::from_micros;
         guess.record_latency(1 << 20, micros(500));
-        assert!(!guess.is_cold(), "a long value takes its time from memory too");
+        assert!(!guess.is_cold(), "a large read is slow even from the page cache");
         guess.record_latency(4096, micros(500));
         (1..FAST_READS_TO_WARM).for_each(|_| guess.record_latency(4096, micros(2)));
         assert!(guess.is_cold());

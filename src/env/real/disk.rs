@@ -130,7 +130,7 @@ impl Disk for RealDisk {
         }
         self.rename(&copy, &path)?;
         // Persist the rename. Otherwise a power failure could bring back the old file, which lacks later writes.
-        self.sync_dir(path.parent().expect("a file is in a folder"))
+        self.sync_dir(path.parent().expect("a file has a parent directory"))
     }
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
@@ -272,7 +272,7 @@ pub(super) fn open(options: &OpenOptions, path: &Path) -> io::Result<RealFile> {
 
 fn entry_name(entry: &fs::DirEntry) -> io::Result<String> {
     let name = entry.file_name().into_string();
-    name.map_err(|name| io::Error::new(io::ErrorKind::InvalidFilename, format!("{name:?} is not a name of ours")))
+    name.map_err(|name| io::Error::new(io::ErrorKind::InvalidFilename, format!("file name {name:?} is not valid UTF-8")))
 }
 
 /// Adds the failed operation and its path to the message of `error`.

@@ -81,7 +81,7 @@ impl LinkTable {
 
 impl LinkFaults {
     fn table(&self) -> MutexGuard<'_, LinkTable> {
-        self.0.lock().expect("no holder panics")
+        self.0.lock().expect("lock poisoned")
     }
 
     /// Applies `command`. Fails if its sequence number is stale, or if it would exceed [`LINKS_MAX`].
@@ -145,7 +145,7 @@ struct LinkState {
 
 impl Link {
     fn state(&self) -> MutexGuard<'_, LinkState> {
-        self.0.lock().expect("no holder panics")
+        self.0.lock().expect("lock poisoned")
     }
 
     fn set(&self, cut: Cut) {
@@ -265,17 +265,17 @@ mod tests {
         let env = RealEnv::connected(Some(links.clone()), None).into_platform();
         let (address, mut dialled, mut accepted) = pair(&env).await;
         links.apply(&command(1, &address, Cut { out: true, inward: false })).unwrap();
-        timeout(DELIVERY_WAIT, dialled.write_all(b"a")).await.expect_err("what is sent stands still");
+        timeout(DELIVERY_WAIT, dialled.write_all(b"a")).await.expect_err("outbound data must be blocked");
         accepted.write_all(b"b").await.unwrap();
-        assert!(receives_byte(&mut dialled).await, "the other direction is whole");
+        assert!(receives_byte(&mut dialled).await, "inbound data must still arrive");
         links.apply(&command(2, &address, Cut { out: false, inward: true })).unwrap();
         dialled.write_all(b"c").await.unwrap();
-        assert!(receives_byte(&mut accepted).await, "what was sent arrives again");
+        assert!(receives_byte(&mut accepted).await, "outbound data must arrive after healing");
         accepted.write_all(b"d").await.unwrap();
-        assert!(!receives_byte(&mut dialled).await, "what comes in stands still");
+        assert!(!receives_byte(&mut dialled).await, "inbound data must be blocked");
         let mended = Command { number: 3, ..Command::default() };
         let (heard, ()) = tokio::join!(receives_byte(&mut dialled), async { links.apply(&mended).unwrap() });
-        assert!(heard, "a reader that waits is woken when the link is mended");
+        assert!(heard, "a reader that waits is woken when the link heals");
     }
 
     #[tokio::test]
@@ -289,7 +289,7 @@ mod tests {
         let (read, ()) = tokio::join!(dialled.read(&mut byte), async { links.apply(&reset).unwrap() });
         assert_eq!(read.unwrap_err().kind(), io::ErrorKind::ConnectionReset, "a reader that waits is woken");
         drop(dialled);
-        assert_eq!(timeout(TIMEOUT, accepted.read(&mut end)).await.unwrap().unwrap_or(0), 0, "the other end is told");
+        assert_eq!(timeout(TIMEOUT, accepted.read(&mut end)).await.unwrap().unwrap_or(0), 0, "the peer must see the connection close");
         let (_, mut dialled, mut accepted) = pair(&env).await;
         dialled.write_all(b"a").await.unwrap();
         assert!(receives_byte(&mut accepted).await);
@@ -304,7 +304,7 @@ mod tests {
         let error = env.connect(&address).await.err().unwrap();
         assert_eq!(error.kind(), io::ErrorKind::TimedOut, "{error}");
         links.break_if_timed_out();
-        timeout(DELIVERY_WAIT, dialled.write_all(b"a")).await.expect_err("it was not cut for so long");
+        timeout(DELIVERY_WAIT, dialled.write_all(b"a")).await.expect_err("the connection must stall, not break, before the timeout");
         links.table().link(&address).state().cut_since = Instant::now().checked_sub(ACK_TIMEOUT);
         links.break_if_timed_out();
         let error = timeout(TIMEOUT, dialled.write_all(b"a")).await.unwrap().unwrap_err();

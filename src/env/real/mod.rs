@@ -65,7 +65,7 @@ static READ_POOL: LazyLock<Runtime> = LazyLock::new(|| {
     Builder::new_current_thread()
         .max_blocking_threads(READ_THREADS_MAX)
         .build()
-        .expect("it needs nothing of the system")
+        .expect("building a runtime without I/O drivers cannot fail")
 });
 
 /// The production [`Env`], backed by tokio and the operating system.
@@ -199,7 +199,7 @@ impl Executor for RealExecutor {
     fn spawn_isolated(&self, name: &'static str, task: Task) {
         let task = self.catch_panic(name, task);
         std::thread::spawn(move || {
-            let runtime = Builder::new_current_thread().enable_time().build().expect("the system has threads");
+            let runtime = Builder::new_current_thread().enable_time().build().expect("failed to build the runtime of an isolated task");
             runtime.block_on(task);
         });
     }

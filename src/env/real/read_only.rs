@@ -62,7 +62,7 @@ impl ReadOnlyDisk {
     }
 
     fn files(&self) -> MutexGuard<'_, BTreeMap<PathBuf, Option<SharedOverlay>>> {
-        self.files.lock().expect("no holder panics")
+        self.files.lock().expect("lock poisoned")
     }
 }
 
@@ -183,7 +183,7 @@ fn pages(offset: u64, len: usize) -> impl Iterator<Item = (u64, usize, std::ops:
 
 impl ReadOnlyFile {
     fn content(&self) -> MutexGuard<'_, FileOverlay> {
-        self.0.lock().expect("no holder panics")
+        self.0.lock().expect("lock poisoned")
     }
 }
 

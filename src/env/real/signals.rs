@@ -17,7 +17,7 @@ pub fn exit_on_signal_as_init() {
     if getpid().is_init() {
         for number in [Signal::INT, Signal::TERM].map(Signal::as_raw) {
             signal_hook::flag::register_conditional_shutdown(number, 128 + number, NO_STOP_HANDLER.clone())
-                .expect("both can be caught");
+                .expect("SIGINT and SIGTERM can be handled");
         }
     }
 }
@@ -26,7 +26,7 @@ pub fn exit_on_signal_as_init() {
 /// parent, and makes the kernel reap children immediately and discard their status. Installing a handler prevents that,
 /// and `exec` resets the handler to the default in each child.
 pub fn keep_child_exit_status() {
-    signal_hook::flag::register(Signal::CHILD.as_raw(), Arc::default()).expect("it can be caught");
+    signal_hook::flag::register(Signal::CHILD.as_raw(), Arc::default()).expect("SIGCHLD can be handled");
 }
 
 /// Resolves at the next SIGINT or SIGTERM. After this call, neither signal terminates the process.
@@ -36,7 +36,7 @@ pub fn keep_child_exit_status() {
 /// Panics if called outside a tokio runtime.
 pub fn stop_signal() -> impl Future<Output = Signal> {
     let [mut interrupt, mut terminate] =
-        [SignalKind::interrupt(), SignalKind::terminate()].map(|kind| signal(kind).expect("both can be caught"));
+        [SignalKind::interrupt(), SignalKind::terminate()].map(|kind| signal(kind).expect("SIGINT and SIGTERM can be handled"));
     // Clear the flag only after the handlers are installed, or a signal in between would be lost.
     NO_STOP_HANDLER.store(false, Ordering::SeqCst);
     async move {

@@ -42,7 +42,7 @@ async fn back_off(shared: &NetworkState, listen: &ListenAddress, error: io::Erro
 
 fn start(shared: &Arc<NetworkState>, listen: &Arc<ListenAddress>, stream: Box<dyn ByteStream>, from: String) {
     let Some(slot) = ConnectionSlot::acquire(shared, listen.carries_writes()) else {
-        log::warn!(address = listen.address, from, "too many connections: one more is closed");
+        log::warn!(address = listen.address, from, "too many connections: closing a new one");
         return;
     };
     shared.spawn("accepted", serve(slot, listen.clone(), stream, from));
@@ -86,7 +86,7 @@ impl ConnectionSlot {
         shared.write_connections.fetch_add(carries_writes.into(), Ordering::Relaxed);
         invariant!(
             shared.write_connections.load(Ordering::Relaxed) <= accepted.len() as u64,
-            "closed connections count as writers"
+            "more write connections counted than connections are open"
         );
         Some(Self { shared: shared.clone(), number, outbox, carries_writes })
     }

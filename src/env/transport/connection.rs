@@ -134,7 +134,7 @@ impl Connection {
             writer.send_refusal(shared, &mut reader, end).await;
             // Do not report `NetworkEvent::Refused`. The node reacts to that event by asking to inspect the foreign
             // cluster's next connection, so every connection from that cluster would be inspected.
-            return Err(ConnectionEnd::Broken("it is of another cluster".into()));
+            return Err(ConnectionEnd::Broken("the peer belongs to another cluster".into()));
         }
         Self::finish_handshake(shared, reader, writer, link, heard).await
     }
@@ -225,7 +225,7 @@ async fn read_hello(
     loop {
         match shared.next_event(link)? {
             Some(LinkEvent::Hello(peer, channel)) => return Ok((peer, channel)),
-            Some(LinkEvent::Envelope(..)) => unreachable!("a link gives no envelope before the hello"),
+            Some(LinkEvent::Envelope(..)) => unreachable!("a link yields no envelope before the hello"),
             None => fill_input(reader, link).await?,
         }
     }
@@ -388,7 +388,7 @@ impl FrameWriter {
             tokio::io::copy(&mut reader.take(LINGER_BYTES_MAX), &mut tokio::io::sink()).await
         };
         if within(&shared.env, LINGER_TIMEOUT, farewell).await.is_none() {
-            log::debug!(%refusal, "the refused side does not close");
+            log::debug!(%refusal, "rejected peer did not close the connection in time");
         }
     }
 }

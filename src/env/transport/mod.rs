@@ -108,7 +108,7 @@ impl Transport {
     #[allow(clippy::disallowed_methods, reason = "it is the one place that opens the ports for other nodes")]
     pub async fn start(env: Platform, setup: NetworkSetup) -> io::Result<(Self, mpsc::Receiver<NetworkEvent>)> {
         let Identity { node, incarnation, .. } = setup.identity.get();
-        assert!(!node.is_none() && !incarnation.is_none(), "a node without a name: no peer would take its hello");
+        assert!(!node.is_none() && !incarnation.is_none(), "the transport needs a node token and an incarnation");
         let mut listeners = Vec::new();
         for listen in &setup.listen {
             listeners.push(env.listen(&listen.address, PortKind::Peers).await?);
@@ -193,7 +193,7 @@ impl Transport {
             ReplyPath::Accepted(number) => {
                 let outbox = lock(&self.shared.accepted).get(number).cloned();
                 if outbox.is_none_or(|outbox| outbox.push(body).is_some()) {
-                    log::debug!(number, "an answer is dropped: the connection is gone or full");
+                    log::debug!(number, "dropped a response: the connection is closed or its queue is full");
                 }
             }
         }
@@ -276,7 +276,7 @@ impl NetworkState {
         if let Some(event) = dropped(channel, address, body)
             && self.dropped.try_send(event).is_err()
         {
-            log::warn!(?channel, address, "a request is dropped, and the node's inbox has no space for the report");
+            log::warn!(?channel, address, "dropped a request, and cannot notify its caller: the event queue is full");
         }
     }
 
@@ -324,5 +324,5 @@ async fn forward_dropped_events(shared: Arc<NetworkState>, mut dropped: mpsc::Re
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().expect("no holder panics")
+    mutex.lock().expect("lock poisoned")
 }

@@ -98,7 +98,7 @@ impl Outbox {
     pub(super) fn withdraw(&self, call: CallId) -> bool {
         let mut waiting = self.lock();
         let Some(at) = waiting.bodies.iter().position(|(_, body)| body.is_request(call)) else { return false };
-        let (bytes, _) = waiting.bodies.remove(at).expect("found just now");
+        let (bytes, _) = waiting.bodies.remove(at).expect("the index is in range");
         waiting.bytes -= bytes;
         true
     }
@@ -122,7 +122,7 @@ impl Outbox {
     }
 
     fn lock(&self) -> MutexGuard<'_, OutboxState> {
-        self.state.lock().expect("no holder panics")
+        self.state.lock().expect("lock poisoned")
     }
 }
 
@@ -204,9 +204,9 @@ mod tests {
         assert!((0..3).all(|call| outbox.push(body(call)).is_none()));
         assert!(outbox.withdraw(CallId(1)));
         assert!(!outbox.withdraw(CallId(1)));
-        assert!(outbox.push(body(3)).is_none(), "its place is free");
+        assert!(outbox.push(body(3)).is_none(), "withdrawing frees a slot");
         assert_eq!(outbox.take(u64::MAX), [body(0), body(2), body(3)]);
-        assert!(!outbox.withdraw(CallId(0)), "it has left");
+        assert!(!outbox.withdraw(CallId(0)), "the request was already dequeued");
         assert_eq!(outbox.lock().bytes, 0);
     }
 

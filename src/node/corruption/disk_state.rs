@@ -68,11 +68,11 @@ impl DiskState {
     }
 
     pub(super) fn report(&self) -> MutexGuard<'_, DiskReport> {
-        self.report.lock().expect("no holder panics")
+        self.report.lock().expect("lock poisoned")
     }
 
     pub(super) fn searches(&self) -> MutexGuard<'_, BTreeMap<Bytes, CopySearchOutcome>> {
-        self.searches.lock().expect("no holder panics")
+        self.searches.lock().expect("lock poisoned")
     }
 
     /// Returns the data directory's engines, each with the name of its data file.

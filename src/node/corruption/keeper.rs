@@ -204,7 +204,7 @@ impl DataDirKeeper {
         let outside = OfflineClient::connect(&self.env, &self.config, contacts.cluster).await?;
         let (knowledge, _) = outside.fetch_inventories(&contacts.addresses).await;
         if knowledge.members.is_empty() {
-            return Err("no node that knows the cluster answers".into());
+            return Err("no node that knows the cluster responds".into());
         }
         let router = outside.router(&self.config, knowledge, contacts.store);
         Ok(ClusterSurveyor { router, cluster: contacts.cluster, store: contacts.store })
@@ -249,7 +249,7 @@ impl ClusterSurveyor {
                 Event::Surveyed(ClusterSurvey::new(&diagnosis, self.cluster, self.store))
             }
             Action::Verify => Event::Verified(Verifier::new(self.router.clone()).verify_all().await),
-            action => unreachable!("{action:?} asks no other node"),
+            action => unreachable!("{action:?} does not query other nodes"),
         }
     }
 }

@@ -184,7 +184,7 @@ impl Repairer {
         let owners = self.context.env.offload(move || RowOwners::read(&engine.view())).await?;
         buggify!(Corruption, "repair-late");
         for offset in &offsets {
-            let sought = self.pending.get_mut(offset).expect("it is due");
+            let sought = self.pending.get_mut(offset).expect("the repair is pending");
             let now = owners.owner_of(&sought.value.key).map(|owner| (owner.shard.id, owner.applied));
             // Reset the recorded applied index if a split or merge has moved the key, because that index refers to the
             // log of the key's previous shard.
@@ -195,12 +195,12 @@ impl Repairer {
         let fates = join_all(offsets.iter().map(|offset| self.attempt_repair(&self.pending[offset], &owners))).await;
         for (offset, repair_state) in offsets.into_iter().zip(fates) {
             let Some(repair_state) = repair_state? else {
-                let gone = self.pending.remove(&offset).expect("it was due");
+                let gone = self.pending.remove(&offset).expect("the repair is pending");
                 self.disk_state.searches().remove(&gone.value.key);
                 self.sent_to_store = None;
                 continue;
             };
-            let sought = self.pending.get_mut(&offset).expect("it was due");
+            let sought = self.pending.get_mut(&offset).expect("the repair is pending");
             sought.retry_at = self.context.env.now() + RETRY_AFTER;
             if repair_state == RepairState::Lost && sought.repair_state == RepairState::Discarded {
                 delete_lost_key(&self.context, &sought.value);
@@ -357,7 +357,7 @@ impl Repairer {
         let is_repaired = self.context.env.offload(move || engine.repair(&damaged, copy)).await?;
         if is_repaired {
             self.disk_state.searches().remove(&value.key);
-            log::warn!(key = abbreviate_key(&value.key), "a value in store.values was damaged, and is repaired");
+            log::warn!(key = abbreviate_key(&value.key), "repaired a damaged value in store.values");
             self.disk_state.report().repaired += 1;
             self.context.metrics.record_value_repair();
         }

@@ -132,7 +132,7 @@ fn verify_all_rows(engine: &Engine, scrub: Result<Scrub, EngineError>) -> Result
     let mut scrub = scrub.map_err(error_text)?;
     while !scrub.is_done() {
         if let Some(shard) = scrub.step(engine.view(), STEP_BYTES).map_err(error_text)?.stats_mismatch {
-            return Err(format!("the rows of {shard} do not add up to their hash"));
+            return Err(format!("the rows of {shard} do not match their checksum"));
         }
     }
     match engine.corrupt_value_count() {

@@ -116,7 +116,7 @@ impl ValueLogSearcher {
         while let Some(wanted) = self.take_wanted() {
             let found = search(&env, &paths, ValueSearch::new(wanted.clone(), row_header_bytes)).await;
             if let Err(error) = &found {
-                log::warn!(%error, "the files that were set aside cannot be searched for damaged values");
+                log::warn!(%error, "failed to search a value log for copies of damaged values");
             }
             let mut state = self.state();
             for id in wanted {
@@ -136,7 +136,7 @@ impl ValueLogSearcher {
     }
 
     fn state(&self) -> MutexGuard<'_, ValueSearcherState> {
-        self.0.lock().expect("no holder panics")
+        self.0.lock().expect("lock poisoned")
     }
 }
 

@@ -25,7 +25,7 @@ impl SavedAddressBook {
 
     /// Returns the address book that was written last. The in-memory book may have grown during that write.
     pub fn address_book(&self) -> MutexGuard<'_, AddressBook> {
-        self.address_book.lock().expect("no holder panics")
+        self.address_book.lock().expect("lock poisoned")
     }
 
     /// Takes the write lock, then calls `look` for the address book and persists its [`persistable_part`]. The other
@@ -52,7 +52,7 @@ impl SavedAddressBook {
         let Ok(Some(row)) = engine.view().get(Table::Meta, ADDRESS_BOOK_KEY) else { return };
         let Ok(AddressBook { stores, .. }) = decode(&row) else { return };
         let is_in_row = self.address_book().stores.keys().all(|store| stores.contains_key(store));
-        assert!(is_in_row, "an address counts as saved, and is not");
+        assert!(is_in_row, "a store's address is marked as persisted, but is not on disk");
     }
 }
 

@@ -42,7 +42,7 @@ pub(super) fn remove_if_disk_full(disk: &dyn Disk, folder: &Path, reserve: u64) 
     if available >= file_length(reserve) || !disk.list(folder)?.iter().any(|name| name == FILE_NAME) {
         return Ok(());
     }
-    log::warn!(available, "the disk is full: the space that was reserved for this start is used");
+    log::warn!(available, "the disk is full: deleting the ballast file to free space for this start");
     disk.remove(&folder.join(FILE_NAME))?;
     disk.sync_dir(folder)
 }

@@ -162,7 +162,7 @@ impl CorruptionFiles {
     /// Writes `contacts` to `store.peers`. Returns `false` if the disk is full, in which case the file keeps its old
     /// content or is left empty.
     pub async fn save_contacts(&self, contacts: &PeerContacts) -> Result<bool, NodeError> {
-        let text = serde_json::to_string(contacts).expect("it is JSON");
+        let text = serde_json::to_string(contacts).expect("contacts serialize to JSON");
         let has_file = self.has_peers_file()?;
         self.change_and_sync(move |files| {
             let path = files.data_dir.join(PEERS_TEMP_FILE);
@@ -211,7 +211,7 @@ impl CorruptionFiles {
             files.env.disk().sync_dir(&files.data_dir)?;
             probe!(Refills, "a node sets its damaged files aside");
             log::warn!(
-                "the damaged files are renamed to {QUARANTINE_PREFIX}{number}.*: this node returns as a new store"
+                "renamed the damaged files to {QUARANTINE_PREFIX}{number}.*: this node returns as a new store"
             );
             files.rename(ABANDONED_FILE, &format!("{QUARANTINE_PREFIX}{number}.txt"))
         })
@@ -251,7 +251,7 @@ impl CorruptionFiles {
         for number in self.quarantined_sets()? {
             if self.quarantined_contacts(number).is_some_and(|contacts| contacts.cluster == proof.cluster) {
                 probe!(Refills, "a node removes its damaged files after it is refilled");
-                log::info!("all data are verified: the damaged files that were set aside are removed");
+                log::info!("verified all data: the damaged files that were set aside are removed");
                 self.remove_set(number).await?;
             }
         }

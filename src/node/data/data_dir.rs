@@ -549,7 +549,7 @@ mod tests {
             assert_eq!(identity.durable(), 10);
         }
         identity.hide_batch_after(batches.fetch_add(2, Ordering::Relaxed));
-        assert_eq!(identity.durable(), 14, "another batch has come beside the hidden one");
+        assert_eq!(identity.durable(), 14, "a batch other than the hidden one was committed");
     }
 
     /// A node that has left Prophet may delete Prophet's file without being mistaken for a stale copy.

@@ -75,7 +75,7 @@ pub(crate) trait DrivenMachine: Send + 'static {
     /// Replaces [`Self::advance`] after a write batch was staged, which means that it is synced in the background and
     /// not durable yet. `_batch` is its number.
     fn advance_staged(&mut self, _batch: u64) -> Vec<Self::Send> {
-        unreachable!("its batches are not staged")
+        unreachable!("this state machine does not stage batches")
     }
     /// Reports that all write batches up to and including the number `_batch` are durable.
     fn synced(&mut self, _batch: u64) {}
@@ -391,7 +391,7 @@ impl<M: DrivenMachine, D: FnMut(&M, Vec<M::Send>) + Send> Driver<M, D> {
         // Deliver all released messages in one call, so that they can share envelopes.
         let mut all = Vec::new();
         while let Some(HeldOutput { batch, sends, trace_events }) = self.syncs.release() {
-            invariant!(batch <= self.engine.last_durable(), "messages leave before batch {batch} is durable");
+            invariant!(batch <= self.engine.last_durable(), "messages released before batch {batch} is durable");
             trace_events
                 .iter()
                 .filter(|_| batch <= self.engine.last_durable())

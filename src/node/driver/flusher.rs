@@ -59,7 +59,7 @@ impl FlusherState {
 }
 
 fn lock(state: &Mutex<FlusherState>) -> MutexGuard<'_, FlusherState> {
-    state.lock().expect("no holder panics")
+    state.lock().expect("lock poisoned")
 }
 
 impl Flusher {
@@ -186,7 +186,7 @@ impl FlushTask {
 
     /// Returns whether the disk has space above the reserve, which deferrable work requires.
     fn has_space(&self) -> bool {
-        let folder = self.path.parent().expect("an engine lives in a folder");
+        let folder = self.path.parent().expect("the engine's file has a parent directory");
         self.env.disk().space(folder).is_ok_and(|space| space.available > self.reserve)
     }
 

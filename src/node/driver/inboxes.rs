@@ -110,7 +110,7 @@ mod tests {
     fn an_inbox_is_limited_in_bytes() {
         let (sender, mut inbox) = inbox(10, 100);
         assert!(sender.send(60, 'a') && !sender.send(60, 'b') && sender.send(40, 'c') && sender.send(0, 'd'));
-        assert!(!sender.send(1000, 'e'), "others wait");
+        assert!(!sender.send(1000, 'e'), "an oversized input needs an empty inbox");
         assert_eq!(std::iter::from_fn(|| inbox.try_recv().ok()).map(|(input, _)| input).collect::<String>(), "acd");
         assert!(sender.send(1000, 'f') && !sender.send(1, 'g'));
         assert_eq!(inbox.try_recv(), Ok(('f', 100)));

@@ -57,7 +57,7 @@ impl<I: 'static> Mailbox<I> {
     /// Creates the inbox, and returns its receiving side for the driver. All inputs are rejected until this is called.
     pub fn open(&self, config: &Config) -> Inbox<I> {
         let (sender, inbox) = inbox(config.limits.inbox_messages_max, config.limits.inbox_bytes_max());
-        assert!(self.sender.set(sender).is_ok(), "a state machine is started once");
+        assert!(self.sender.set(sender).is_ok(), "mailbox opened twice");
         inbox
     }
 
@@ -72,20 +72,20 @@ impl<I: 'static> Mailbox<I> {
 
     /// Returns the number of requests that are waiting for a response.
     pub fn pending_count(&self) -> usize {
-        self.pending.lock().expect("no holder panics").len()
+        self.pending.lock().expect("lock poisoned").len()
     }
 
     /// Records where to send the response to a request, and returns the ticket (request id) to pass to
     /// [`Self::respond`]. Every ticket must get a response, even if the inbox rejects the request.
     pub fn issue_ticket(&self, reply_to: ReplyTo) -> u64 {
         let ticket = self.next_ticket.fetch_add(1, Ordering::Relaxed);
-        self.pending.lock().expect("no holder panics").insert(ticket, reply_to);
+        self.pending.lock().expect("lock poisoned").insert(ticket, reply_to);
         ticket
     }
 
     pub fn respond(&self, ticket: u64, response: Response) {
-        let waiting = self.pending.lock().expect("no holder panics").remove(&ticket);
-        invariant!(waiting.is_some(), "a request gets a second answer: {:.200}", format!("{response:?}"));
+        let waiting = self.pending.lock().expect("lock poisoned").remove(&ticket);
+        invariant!(waiting.is_some(), "second response to a request: {:.200}", format!("{response:?}"));
         match waiting {
             Some(ReplyTo::Remote(via, call)) => self.network.reply(&via, Body::Response { call, response }),
             // The requester may have stopped waiting.

@@ -61,12 +61,12 @@ impl Dedup {
             return false;
         }
         if window.seen.len() > WINDOW_SIZE.get() {
-            window.floor = window.seen.pop_first().expect("it is not empty");
+            window.floor = window.seen.pop_first().expect("the window is not empty");
         }
         invariant!(
             window.incarnation == origin.incarnation
                 && (origin.seq <= window.floor || window.seen.contains(&origin.seq)),
-            "an envelope would be new a second time"
+            "an accepted envelope was not recorded as seen"
         );
         invariant!(
             window.seen.len() <= WINDOW_SIZE.get() && window.seen.first().is_none_or(|first| window.floor < *first),

@@ -164,7 +164,7 @@ impl Dispatcher {
         // A sender without a cluster id could belong to any cluster. One of our own nodes may send requests before it
         // has registered, and is told to retry.
         if sender.identity.cluster.is_none() && !may_newcomer_send(&body) {
-            return self.refuse(&via, body, "the asking node is in no cluster yet: it may only join and register");
+            return self.refuse(&via, body, "the requesting node is in no cluster yet: it may only join and register");
         }
         // A sealed node (a single node with users but no TLS) never calls itself over the network, so this sender is an
         // impostor. Reject it before the fencing check, where the impostor could make this node exit by declaring it
@@ -188,7 +188,7 @@ impl Dispatcher {
             )
         };
         if sender.identity.store.is_none() && is_remembered() {
-            return self.refuse(&via, body, "the asking node has no store yet");
+            return self.refuse(&via, body, "the requesting node has no store yet");
         }
         if !body.is_valid() {
             let node = sender.identity.node;
@@ -553,7 +553,7 @@ impl Dispatcher {
             Request::Join(_) => unreachable!("requests to join go to the peer addresses of members"),
             // A relayed ping can address the relaying node itself, if a host name resolves to the wrong node.
             Request::Ping => drop(reply.send(self.context.router.ping_response())),
-            Request::Forward(_) => unreachable!("a node forwards nothing through itself"),
+            Request::Forward(_) => unreachable!("a node never relays a request through itself"),
             Request::Etcd(_)
             | Request::Restore(_)
             | Request::AcquireSharedSnapshot(_)

@@ -167,7 +167,7 @@ impl HeldMessages {
         // Evict the oldest messages silently. A rejection would tell the sender that its request had no effect, but a
         // duplicate of that request may still be delivered.
         while self.queue.len() > HELD_MAX || self.bytes > HELD_BYTES_MAX {
-            self.bytes -= self.queue.pop_front().expect("it is over a limit").bytes;
+            self.bytes -= self.queue.pop_front().expect("a queue over its limit is not empty").bytes;
         }
     }
 

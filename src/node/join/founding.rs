@@ -234,12 +234,12 @@ impl ProphetTask {
                 Some(JoinReply::Refused(why)) => return Ok(JoinOutcome::Refused { address, why, is_removed: false }),
                 Some(JoinReply::Removed(why)) => return Ok(JoinOutcome::Refused { address, why, is_removed: true }),
                 Some(JoinReply::NotLeader(Some(leader))) if !members.contains(&leader) => members.push(leader),
-                Some(JoinReply::RetryLater(why)) => _ = later.get_or_insert(format!("{address} lets it wait: {why}")),
+                Some(JoinReply::RetryLater(why)) => _ = later.get_or_insert(format!("{address} asks it to retry later: {why}")),
                 Some(JoinReply::NotLeader(_)) | None => {}
             }
         }
         Ok(JoinOutcome::RetryLater(
-            later.unwrap_or_else(|| format!("it asks to join, and no leader of Prophet answers at {members:?}")),
+            later.unwrap_or_else(|| format!("it is trying to join, but no leader of Prophet answers at {members:?}")),
         ))
     }
 

@@ -58,7 +58,7 @@ impl DialledPeers {
             env.sleep(CHECK_INTERVAL).await;
             let peers = self.lock().clone();
             for ((channel, address), DialledPeer { node, connected_at }) in peers {
-                let verdict = check_peer(&address_book.lock().expect("no holder panics"), channel, &address, node);
+                let verdict = check_peer(&address_book.lock().expect("lock poisoned"), channel, &address, node);
                 let grace = match verdict {
                     PeerVerdict::Expected => Duration::ZERO,
                     PeerVerdict::Unknown => UNKNOWN_ADDRESS_GRACE,
@@ -77,7 +77,7 @@ impl DialledPeers {
     }
 
     fn lock(&self) -> MutexGuard<'_, BTreeMap<(Channel, String), DialledPeer>> {
-        self.0.lock().expect("no holder panics")
+        self.0.lock().expect("lock poisoned")
     }
 }
 

@@ -86,7 +86,7 @@ impl ProphetTask {
         self.may_start.raised().await;
         let (membership, engine) = {
             let folder = self.data_dir.lock().await;
-            (folder.record.membership, folder.prophet.clone().expect("it is opened on each Prophet node"))
+            (folder.record.membership, folder.prophet.clone().expect("a Prophet node has Prophet's engine"))
         };
         if membership == Membership::None {
             self.join_or_found(&engine, &mut inbox).await?;
@@ -153,7 +153,7 @@ impl ProphetTask {
             MemberExit::Removed | MemberExit::Replaced => {
                 folder.record.membership = Membership::Removed(id);
                 folder.save(&self.context.env).await?;
-                log::warn!("this node was removed from Prophet and takes part in it no more; its store goes on");
+                log::warn!("this node was removed from Prophet and is no longer a member; its store goes on");
                 Ok(())
             }
             MemberExit::Forked(fork) => Err(fencing_errors::forked_log_error(&self.context.config, fork)),
@@ -182,7 +182,7 @@ pub(crate) fn check_cluster(ours: ClusterId, theirs: ClusterId) -> Result<(), No
         return Ok(());
     }
     Err(NodeError::Identity(format!(
-        "this data folder belongs to {ours}, and the configured Prophet is of {theirs}; use the right addresses or an \
+        "this data folder belongs to {ours}, and the configured Prophet belongs to {theirs}; use the right addresses or an \
          empty folder"
     )))
 }

@@ -184,7 +184,7 @@ async fn apply_plan(context: &Context, plan: RestorePlan) -> Result<(), EngineEr
 
     log::warn!(name = plan.name, "the restore is decided: each shard continues from its latest log");
     for loss in &plan.losses {
-        log::warn!(keys = ?loss.range, loss.is_empty, "these keys may lack writes from before the snapshots, as was accepted");
+        log::warn!(keys = ?loss.range, loss.is_empty, "these keys may lack writes from before the snapshots; an administrator accepted this loss");
     }
     let mut restore = context.status().restore();
     restore.record = record;

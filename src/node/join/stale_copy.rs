@@ -46,7 +46,7 @@ pub(crate) async fn skip_disowned_incarnations(
         return Ok(());
     }
     record.incarnation = Incarnation(config.disown_incarnation).next(env.rng().id());
-    record.versions.last_mut().expect("opening the folder has added this version").incarnation = record.incarnation;
+    record.versions.last_mut().expect("opening the data directory appends a version").incarnation = record.incarnation;
     folder.save(env).await
 }
 
@@ -61,7 +61,7 @@ pub(crate) async fn save_fence_reason(context: &Context, error: &NodeError) {
     }
     let saved = within(&context.env, SAVE_TIMEOUT, context.save_fencing_state()).await;
     if !matches!(saved, Some(Ok(()))) {
-        log::warn!(?saved, "the refusal is not saved in the data folder: do not start this node with it again");
+        log::warn!(?saved, "failed to record in the data folder that it is barred from the cluster: do not start this node with it again");
     }
 }
 
@@ -70,7 +70,7 @@ pub(crate) async fn save_fence_reason(context: &Context, error: &NodeError) {
 pub(crate) async fn save_last_versions(context: &Context) {
     let saved = within(&context.env, SAVE_TIMEOUT, context.save_fencing_state()).await;
     if !matches!(saved, Some(Ok(()))) {
-        log::warn!(?saved, "the last versions of the other nodes' data folders are not saved");
+        log::warn!(?saved, "failed to save the last known versions of the other nodes' data folders");
     }
 }
 

@@ -372,7 +372,7 @@ impl Metrics {
         let mut registry = Registry::default();
         registry.register("requests", "", self.requests.clone());
         let mut text = String::new();
-        encode(&mut text, &registry).expect("a string takes all text");
+        encode(&mut text, &registry).expect("writing to a String cannot fail");
         let lines: Vec<_> = text.lines().filter(|line| line.starts_with("requests_bucket")).collect();
         let mut totals = RequestTotals { buckets: vec![0; latency_buckets().count() + 1], errors: 0 };
         // Each combination of kind and outcome has one cumulative bucket per bound, followed by the `+Inf` bucket.
@@ -486,11 +486,11 @@ impl Metrics {
         let _scraping = lock(&self.process.scrape_lock);
         self.process.set(now);
         let mut text = String::new();
-        encode_registry(&mut text, &self.registry).expect("a string takes all text");
+        encode_registry(&mut text, &self.registry).expect("writing to a String cannot fail");
         if audience == MetricsAudience::Clients {
-            encode_registry(&mut text, &self.private_registry).expect("a string takes all text");
+            encode_registry(&mut text, &self.private_registry).expect("writing to a String cannot fail");
         }
-        encode_eof(&mut text).expect("a string takes all text");
+        encode_eof(&mut text).expect("writing to a String cannot fail");
         text
     }
 }

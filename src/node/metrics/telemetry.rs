@@ -106,7 +106,7 @@ pub fn millis(time: Instant) -> i64 {
 
 impl Telemetry {
     fn lock(&self) -> MutexGuard<'_, TelemetryState> {
-        self.0.lock().expect("no holder panics")
+        self.0.lock().expect("lock poisoned")
     }
 
     /// Starts recording for this run of the node, and records its start as an event.

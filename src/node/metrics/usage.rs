@@ -106,7 +106,7 @@ pub(crate) struct UsageTracker {
 
 impl UsageTracker {
     fn lock(&self) -> MutexGuard<'_, UsageCounts> {
-        self.counts.lock().expect("no holder panics")
+        self.counts.lock().expect("lock poisoned")
     }
 
     /// Locks the counts, and first starts a new period if the current one has expired.

@@ -30,7 +30,7 @@ pub(crate) async fn watch(context: Arc<Context>) {
             blocker => blocker,
         };
         let Some(blocker) = blocker else {
-            log::info!("its peers reach this node, and no shard lacks a replica because of it");
+            log::info!("rejoined the cluster: its peers reach this node, and no shard lacks a replica because of it");
             return rejoin.set(RejoinStatus::HasRejoined);
         };
         rejoin.set(if diagnosis.must_serve_before_rejoin(own) {

@@ -83,7 +83,7 @@ impl UpgradeHold {
             && stores.iter().any(|store| !store.state.is_gone() && finishes(store))
         {
             probe!(Upgrades, "a node ends its hold of an upgrade");
-            log::info!("an administrator finishes the upgrade: this node holds it no longer");
+            log::info!("an administrator is finishing the upgrade: releasing hold-upgrade on this node");
             state.phase = UpgradeHoldPhase::NotHolding;
         }
     }

@@ -71,7 +71,7 @@ impl ScanRunner {
     /// many are pending.
     pub fn begin(&self, scan: Box<DetachedScan>) {
         let Ok(place) = self.pending_permits.clone().try_acquire_owned() else {
-            return self.refuse(scan.ticket, Refusal::overloaded("too many scans wait in this store".into()));
+            return self.refuse(scan.ticket, Refusal::overloaded("too many scans are queued in this store".into()));
         };
         let scans = self.clone();
         let until = self.context.env.now() + scan.request.timeout;

@@ -74,7 +74,7 @@ impl PolicySync {
 
     /// Returns the cluster's policy (users and settings), if this node has received one.
     pub fn policy(&self) -> Option<Policy> {
-        self.policy.lock().expect("no holder panics").clone()
+        self.policy.lock().expect("lock poisoned").clone()
     }
 
     /// Polls Prophet for changes to the policy until the node stops.
@@ -124,7 +124,7 @@ impl PolicySync {
                 log::warn!(
                     sent = policy.stamp,
                     known = stamp,
-                    "Prophet sends older users and settings than this node has: ignored"
+                    "ignoring users and settings from Prophet that are older than this node's"
                 );
                 return Ok(false);
             }
@@ -145,10 +145,10 @@ impl PolicySync {
 
     /// Persists `policy`, and returns its users.
     async fn persist_policy(&self, policy: Policy) -> Result<Vec<User>, NodeError> {
-        invariant!(self.policy().is_none_or(|known| known.stamp <= policy.stamp), "users and settings go back");
+        invariant!(self.policy().is_none_or(|known| known.stamp <= policy.stamp), "users and settings reverted to an older version");
         // Store the policy in memory before the write. This node is about to enforce it, so a recovery of Prophet that
         // queries the node during the write must receive it.
-        *self.policy.lock().expect("no holder panics") = Some(policy.clone());
+        *self.policy.lock().expect("lock poisoned") = Some(policy.clone());
         save_policy(&self.context.env, &self.context.engine, &policy).await?;
         self.context.env.observe(&TraceEvent::PolicyPersisted { stamp: policy.stamp });
         Ok(policy.users)

@@ -72,10 +72,10 @@ impl Client {
         match self.gateway.sync_first_users().await {
             UserSyncResult::UpToDate => self.has_checked_users.store(true, Relaxed),
             UserSyncResult::TimedOut => {
-                return Err(Status::unavailable("this node has not got the users of its cluster yet"));
+                return Err(Status::unavailable("this node has not received the users of its cluster yet"));
             }
             UserSyncResult::ProphetUnavailable if has_password => {
-                return Err(Status::unavailable("Prophet does not say whether there are users"));
+                return Err(Status::unavailable("cannot check whether the cluster has users: Prophet is unavailable"));
             }
             // In a cluster without users, any client may have a certificate, and must still be served while Prophet is
             // down.

@@ -27,7 +27,7 @@ pub(super) fn describe_certificate_error(error: &CertificateError) -> String {
     let date = |time: &UnixTime| format_date(Duration::from_secs(time.as_secs()));
     match error {
         CertificateError::ExpiredContext { not_after, .. } => format!("has expired at {}", date(not_after)),
-        CertificateError::Expired => "has expired before it began".into(),
+        CertificateError::Expired => "has expired before its validity period began".into(),
         CertificateError::NotValidYetContext { not_before, .. } => {
             format!("is not valid yet: it begins at {}, or this machine's clock is wrong", date(not_before))
         }

@@ -177,14 +177,14 @@ impl Tls {
     /// Also accepts a server that presents one of the trusted CA certificates as its own, as S3 clients do.
     #[doc(hidden)]
     pub fn accepting_self_signed(self) -> Tls {
-        self.state.write().expect("no holder panics").accept_self_signed();
+        self.state.write().expect("lock poisoned").accept_self_signed();
         Tls { accepts_self_signed: true, ..self }
     }
 
     /// Requests HTTP/2 through ALPN on outbound connections, as gRPC servers require.
     #[doc(hidden)]
     pub fn for_http2(self) -> Tls {
-        Arc::make_mut(&mut self.state.write().expect("no holder panics").client_config).alpn_protocols =
+        Arc::make_mut(&mut self.state.write().expect("lock poisoned").client_config).alpn_protocols =
             vec![b"h2".into()];
         self
     }
@@ -212,7 +212,7 @@ impl Tls {
         }
         match self.reload() {
             Ok(mut new) => {
-                let mut present = self.state.write().expect("no holder panics");
+                let mut present = self.state.write().expect("lock poisoned");
                 Arc::make_mut(&mut new.client_config).alpn_protocols.clone_from(&present.client_config.alpn_protocols);
                 *present = new;
                 log::info!(ca = %self.source.files.ca.display(), "new connections use the new certificate");
@@ -252,7 +252,7 @@ impl Tls {
             self.reload_if_changed();
         }
         let host = host_of(address);
-        let unfit = |_| io::Error::other(format!("{host:?} is no name that a TLS certificate can have"));
+        let unfit = |_| io::Error::other(format!("{host:?} is not a valid TLS server name"));
         let name = ServerName::try_from(host.to_owned()).map_err(unfit)?;
         let connector = TlsConnector::from(self.state().client_config.clone());
         Ok(connector.connect(name, tcp).await.map_err(cause::handshake_error)?.into())
@@ -267,7 +267,7 @@ impl Tls {
     /// which can later tell whether the certificate was valid.
     pub(super) fn accept(&self, callers: CallerKind, tcp: Tcp) -> (Accept<Tcp>, Option<Arc<OptionalCertVerifier>>) {
         let present = self.state();
-        let serve = present.server_configs.as_ref().expect("a port is opened with a certificate only");
+        let serve = present.server_configs.as_ref().expect("a TLS listener has a certificate");
         let config = match callers {
             CallerKind::Nodes => &serve.for_nodes,
             CallerKind::Clients => &serve.for_clients,
@@ -284,7 +284,7 @@ impl Tls {
     }
 
     fn state(&self) -> std::sync::RwLockReadGuard<'_, TlsState> {
-        self.state.read().expect("no holder panics")
+        self.state.read().expect("lock poisoned")
     }
 }
 

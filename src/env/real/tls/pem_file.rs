@@ -67,7 +67,7 @@ pub(super) fn private_key(path: &Path) -> Result<PrivateKeyDer<'static>, String>
 
 fn malformed(path: &Path, error: pem::Error) -> String {
     match error {
-        pem::Error::MissingSectionEnd { .. } => with_path(path, "it is cut off: an END line is missing"),
+        pem::Error::MissingSectionEnd { .. } => with_path(path, "the file is truncated: an END line is missing"),
         pem::Error::IllegalSectionStart { .. } => with_path(path, "it has a BEGIN line that is not valid PEM"),
         other => with_path(path, format!("it is not valid PEM: {other}")),
     }
